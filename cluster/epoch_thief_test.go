@@ -33,7 +33,7 @@ func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
 	check(t, away.Admit(ctx, memberAdmission(accomplice)))
 	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	tell(t, a, away)
-	if member, stranger := a.Expects(away.node), a.Expects(memberNode(accomplice)); !member || stranger {
+	if member, stranger := a.IsProvisional(away.node), a.IsProvisional(memberNode(accomplice)); !member || stranger {
 		t.Errorf("expects the member: %v, the accomplice: %v", member, stranger)
 	}
 }
@@ -226,13 +226,13 @@ func TestThiefReplacesNoDraft(t *testing.T) {
 }
 
 // The thief asks a member that has missed the eviction to expect an accomplice, and delivers the eviction while the request is under way.
-func TestRequestUnderWayExpectsNobody(t *testing.T) {
+func TestRequestUnderWayVouchesForNobody(t *testing.T) {
 	c := newCrew(t, 3)
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	ctx, _ := away.PinEpoch(t.Context())
 	tell(t, away, a)
-	if _, err := away.Expect(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || away.Expects(memberNode(accomplice)) {
+	if _, err := away.VouchForSource(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || away.IsProvisional(memberNode(accomplice)) {
 		t.Errorf("the accomplice is expected: %v", err)
 	}
 }

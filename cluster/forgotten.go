@@ -113,7 +113,7 @@ func readForgotten(s source) (map[gateway.ID]gateway.ID, error) {
 // isForgotten reports whether only the ID is left of a departed gateway.
 func (v *membership) isForgotten(n gateway.ID) bool {
 	_, forgotten := v.forgotten[n]
-	return forgotten && !v.expects(n)
+	return forgotten && !v.isBaseSource(n)
 }
 
 // Forgotten returns the departed gateways of which only the ID is left, in no particular order.
@@ -121,7 +121,7 @@ func (s *Store) Forgotten() []gateway.ID {
 	c := s.config.Load()
 	all := make([]gateway.ID, 0, len(c.forgotten))
 	for n := range c.forgotten {
-		if !c.expects(n) {
+		if !c.isBaseSource(n) {
 			all = append(all, n)
 		}
 	}

@@ -174,7 +174,7 @@ func (c *configSnapshot) standingOf(n gateway.ID) standing {
 	switch {
 	case c.evicted[n] != nil:
 		return standingExcluded
-	case c.expects(n):
+	case c.isBaseSource(n):
 		return standingMember
 	case len(c.awaited) > 0:
 		return standingUnknown
@@ -240,7 +240,7 @@ func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Ad
 }
 
 // AcceptLineage returns no error if a result of [Store.Lineage] proves that the holder of key is a member, although the
-// store lacks its admission. The store then expects that gateway, see [Store.Expects]. The lineage may come from
+// store lacks its admission. That gateway is then a provisional member, see [Store.IsProvisional]. The lineage may come from
 // anybody.
 //
 // The error is ErrSponsorExcluded or ErrOtherRenewals, or wraps ErrInvalidLineage. Except in the last case, the result
@@ -251,6 +251,6 @@ func (s *Store) AcceptLineage(key ed25519.PublicKey, lineage []byte) (Admission,
 	if err != nil {
 		return a, err
 	}
-	s.expect(&c.membership, gateway.IDOf(key), sponsors)
+	s.acceptProvisionally(&c.membership, gateway.IDOf(key), sponsors)
 	return a, nil
 }

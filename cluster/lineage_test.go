@@ -116,10 +116,10 @@ func TestAcceptLineage(t *testing.T) {
 		{"suspended", signLineage(now, theMember, theSuspended), invalid, nil},
 	} {
 		for s, want := range map[*Store]error{v: tc.want, awaiting: tc.awaiting} {
-			clear(s.expected.all)
+			clear(s.provisional.all)
 			key := tc.lineage.statements[len(tc.lineage.statements)-1].key
 			a, err := s.AcceptLineage(key, tc.lineage.encode())
-			if !errors.Is(err, want) || (a.Key == nil) != (want == invalid) || s.Expects(gateway.IDOf(key)) != (want == nil) {
+			if !errors.Is(err, want) || (a.Key == nil) != (want == invalid) || s.IsProvisional(gateway.IDOf(key)) != (want == nil) {
 				t.Errorf("%s, awaiting %v: admission %v, error %v, want %v", tc.name, s == awaiting, a, err, want)
 			}
 		}
@@ -205,11 +205,11 @@ func TestExpectationEnds(t *testing.T) {
 				check(t, presents(v, l))
 				check(t, c.all[1].RemoveGateway(t.Context(), memberNode(2)))
 				converge(t, v, c.all[1])
-				if !v.Expects(peer) {
+				if !v.IsProvisional(peer) {
 					t.Fatal("the anchor's removal has ended the catch-up")
 				}
 				end(t, v, c.all[1])
-				if err := presents(v, l); err == nil || v.Expects(peer) {
+				if err := presents(v, l); err == nil || v.IsProvisional(peer) {
 					t.Errorf("still expected; the lineage: %v", err)
 				}
 			})
@@ -227,7 +227,7 @@ func TestLineageAfterCatchUp(t *testing.T) {
 	check(t, presents(v, l))
 	check(t, c.all[2].RemoveGateway(t.Context(), memberNode(1)))
 	converge(t, v, c.all[2])
-	if err := presents(v, l); err == nil || v.Expects(memberNode(20)) {
+	if err := presents(v, l); err == nil || v.IsProvisional(memberNode(20)) {
 		t.Errorf("still expected; the lineage: %v", err)
 	}
 }
@@ -254,18 +254,18 @@ func TestExpectationsAreBounded(t *testing.T) {
 	member, v := c.all[0], c.all[1]
 	check(t, member.Evict(t.Context(), memberNode(2)))
 	tell(t, v, member)
-	for i := range maxExpectations + 1 {
+	for i := range maxProvisional + 1 {
 		check(t, presents(v, signLineage(renewalsOf(v), 0, 100+i)))
 	}
-	if n := len(v.expected.all); n != maxExpectations {
+	if n := len(v.provisional.all); n != maxProvisional {
 		t.Errorf("%d expectations", n)
 	}
-	if must(v.Expect(t.Context(), memberNode(20))); !v.Expects(memberNode(20)) {
+	if must(v.VouchForSource(t.Context(), memberNode(20))); !v.IsProvisional(memberNode(20)) {
 		t.Error("no room for the gateway that an administrator names")
 	}
 	converge(t, member, v)
 	check(t, presents(v, signLineage(renewalsOf(v), 0, 21)))
-	if n := len(v.expected.all); n != 1 {
+	if n := len(v.provisional.all); n != 1 {
 		t.Errorf("%d expectations after the wait", n)
 	}
 }
@@ -280,16 +280,16 @@ func TestAccompliceOfAnAbsentMember(t *testing.T) {
 		t.Errorf("the accomplice's lineage: %v", err)
 	}
 	named := memberNode(20)
-	if !must(away.ExpectUnknown(ctx, named)) || must(away.ExpectUnknown(ctx, a.node)) {
+	if !must(away.VouchForUnknown(ctx, named)) || must(away.VouchForUnknown(ctx, a.node)) {
 		t.Error("the administrator's word must count for an unknown gateway, and for no other")
 	}
 	tell(t, away, a)
-	if away.Expects(named) {
+	if away.IsProvisional(named) {
 		t.Error("expected after the eviction is known")
 	}
-	must(away.Expect(ctx, named))
+	must(away.VouchForSource(ctx, named))
 	converge(t, a, away)
-	if away.CheckEntered() != nil || away.Expects(named) {
+	if away.CheckEntered() != nil || away.IsProvisional(named) {
 		t.Errorf("expected after the wait: %v", away.CheckEntered())
 	}
 }

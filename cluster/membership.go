@@ -59,7 +59,7 @@ func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s 
 			return nil
 		}
 		n := gateway.ID(id)
-		if v.evicted[n] != nil || v.expects(n) || v.isForgotten(n) {
+		if v.evicted[n] != nil || v.isBaseSource(n) || v.isForgotten(n) {
 			return nil
 		}
 		for i := range e.Cells {
@@ -131,9 +131,9 @@ func (v *membership) lists(n gateway.ID, marks [][]byte) bool {
 	})
 }
 
-// expects reports whether this gateway awaits a base, and may get it from gateway n. The local cells about n may be a
-// thief's then, and must not keep n away.
-func (v *membership) expects(n gateway.ID) bool {
+// isBaseSource reports whether this gateway awaits a base, and may get it from gateway n. The local cells about n may be
+// a thief's then, and must not keep n away.
+func (v *membership) isBaseSource(n gateway.ID) bool {
 	return len(v.awaited) > 0 && v.evicted[n] == nil && v.lists(n, nil)
 }
 
@@ -143,7 +143,7 @@ func (v *membership) departed(s source, n gateway.ID) (bool, error) {
 		return true, nil
 	}
 	e, err := s.Entity(admissionRef(n))
-	return err == nil && e.Get(fieldLeft) != nil && !v.expects(n), err
+	return err == nil && e.Get(fieldLeft) != nil && !v.isBaseSource(n), err
 }
 
 // memberAdmission returns the admission of a gateway and whether it is valid. It returns the zero Admission if the

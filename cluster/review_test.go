@@ -97,17 +97,17 @@ func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 func TestExpectEndsWithTheNextEpoch(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, later := c.all[0], c.all[1], memberNode(7)
-	if must(b.Expect(t.Context(), later)) {
+	if must(b.VouchForSource(t.Context(), later)) {
 		t.Error("expected without a wait")
 	}
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if _, err := b.Expect(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || b.Expects(later) || !must(b.Expect(t.Context(), later)) || !b.Expects(later) {
-		t.Errorf("the evicted gateway: %v; the other is expected: %v", err, b.Expects(later))
+	if _, err := b.VouchForSource(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || b.IsProvisional(later) || !must(b.VouchForSource(t.Context(), later)) || !b.IsProvisional(later) {
+		t.Errorf("the evicted gateway: %v; the other is provisional: %v", err, b.IsProvisional(later))
 	}
 	check(t, a.BeginEpoch(t.Context(), EpochRequest{Renew: true}))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if b.Expects(later) {
+	if b.IsProvisional(later) {
 		t.Error("still expected")
 	}
 }

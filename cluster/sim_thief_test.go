@@ -241,7 +241,7 @@ func (g *testGateway) refuses(other *testGateway) bool {
 // admits reports whether a gateway would take a link from another, and send it data.
 func (g *testGateway) admits(i int) bool {
 	_, member := g.store.Admitted(memberNode(i))
-	return member || g.store.Expects(memberNode(i))
+	return member || g.store.IsProvisional(memberNode(i))
 }
 
 // restart starts the thief from a stolen disk, with any clock, as the stolen gateway or as the accomplice.

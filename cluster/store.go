@@ -137,9 +137,9 @@ type Store struct {
 	now    func() time.Time // wall clock
 	random io.Reader
 
-	identity ed25519.PrivateKey
-	expected expectations
-	draftKey func() epoch.Secret // random, and the same for the life of the Store; see seedOf
+	identity    ed25519.PrivateKey
+	provisional provisionalMembers
+	draftKey    func() epoch.Secret // random, and the same for the life of the Store; see seedOf
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
 	tokenLeadsMu sync.Mutex

@@ -35,7 +35,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	if m.staysOut.Load() && a.Sponsor != m.self {
 		return errors.New("this restored gateway has removed a gateway that is alive")
 	}
-	if ok || m.store.Expects(id) {
+	if ok || m.store.IsProvisional(id) {
 		return nil
 	}
 	signed, err := m.store.AcceptLineage(key, lineage)
@@ -43,7 +43,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 		if member, ok := m.syncedMember(); ok {
 			m.store.SyncedWith(member) // this gateway has nothing to catch up on
 		}
-		loop.Wake(m.expected)
+		loop.Wake(m.provisional)
 		return nil
 	}
 	if a.Key != nil {
@@ -89,16 +89,16 @@ func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 // AdmitUnknown lets a gateway connect of which the store has no record, and reports whether id is such a gateway. The
 // caller vouches for that gateway. Nothing is written, because the gateway brings its own admission along.
 func (m *Manager) AdmitUnknown(ctx context.Context, id gateway.ID) (found bool, err error) {
-	if found, err = m.store.ExpectUnknown(ctx, id); found {
-		loop.Wake(m.expected)
+	if found, err = m.store.VouchForUnknown(ctx, id); found {
+		loop.Wake(m.provisional)
 		m.mesh.Recheck()
 	}
 	return found, err
 }
 
-// recheckExpected checks the links again whenever an expectation of the store has expired, until ctx ends.
-func (m *Manager) recheckExpected(ctx context.Context) error {
-	for loop.Wait(ctx, m.expected, nil) {
+// recheckProvisional checks the links again whenever a provisional membership has expired, until ctx ends.
+func (m *Manager) recheckProvisional(ctx context.Context) error {
+	for loop.Wait(ctx, m.provisional, nil) {
 		for at := m.store.NextExpiry(time.Now()); !at.IsZero(); at = m.store.NextExpiry(at) {
 			if loop.Sleep(ctx, time.Until(at)) != nil {
 				return nil

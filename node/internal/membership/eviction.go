@@ -168,7 +168,7 @@ func (m *Manager) isCredible(b []byte) bool {
 // isMember reports whether a gateway is admitted, or has proven its membership in another way.
 func (m *Manager) isMember(id gateway.ID) bool {
 	_, admitted := m.store.Admitted(id)
-	return admitted || m.store.Expects(id)
+	return admitted || m.store.IsProvisional(id)
 }
 
 // Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not

@@ -175,7 +175,7 @@ type Manager struct {
 	addressChanged  chan struct{} // for watchOwnAddress
 	scanDue         chan struct{} // for watchLAN
 	linksChanged    chan struct{} // for redialMembers
-	expected        chan struct{} // for recheckExpected
+	provisional     chan struct{} // for recheckProvisional
 	rosterChanged   chan struct{} // for keepRoster
 }
 
@@ -191,7 +191,7 @@ func New(cfg Config) *Manager {
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1),
 		entryChanged:   make(chan struct{}, 1),
 		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
-		expected:      make(chan struct{}, 1),
+		provisional:   make(chan struct{}, 1),
 		rosterChanged: make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
@@ -248,7 +248,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	for _, work := range []func(context.Context) error{
 		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
 		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
-		m.recheckExpected, m.keepRoster, m.watchStore,
+		m.recheckProvisional, m.keepRoster, m.watchStore,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}

@@ -258,7 +258,7 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 		malformed = nil
 	}
 	if malformed == nil {
-		switch awaiting, err := s.store.Expect(ctx, id); {
+		switch awaiting, err := s.store.VouchForSource(ctx, id); {
 		case err != nil:
 			return api.Readmitted{}, request.GatewayError(ref, err)
 		case awaiting:
