@@ -76,7 +76,8 @@ func (p *bufferPool) reclaim(now time.Time) {
 	var buffers []*tcpBuffer
 	p.mu.Lock()
 	if now.Sub(p.reclaimed) >= reclaimInterval {
-		p.reclaimed, buffers = now, slices.Collect(maps.Keys(p.buffers))
+		p.reclaimed = now
+		buffers = slices.Collect(maps.Keys(p.buffers))
 	}
 	p.mu.Unlock()
 	for _, b := range buffers {
@@ -134,7 +135,8 @@ func (b *tcpBuffer) copySize(units int) int {
 // twice as much. Busy connections thus converge to similar sizes, and leave room for a new connection.
 func (b *tcpBuffer) beginCopy() int {
 	b.mu.Lock()
-	held, room := len(b.units), b.pool.units.room(b.device)
+	held := len(b.units)
+	room := b.pool.units.room(b.device)
 	wanted := b.unitsFor(max(b.sizes.initial, b.justified()))
 	if wanted > held {
 		wanted = min(wanted, b.unitsFor(max(b.sizes.initial, b.queue.useful())))
@@ -149,7 +151,8 @@ func (b *tcpBuffer) beginCopy() int {
 		target = held * 3 / 4
 	}
 	if target == 0 && !b.starved {
-		b.starved, b.target = true, -1
+		b.starved = true
+		b.target = -1
 	}
 	if target != b.target || b.draining {
 		b.resize(target)
@@ -167,7 +170,8 @@ func (b *tcpBuffer) beginCopy() int {
 func (b *tcpBuffer) endCopy(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.copying, b.copied = 0, b.copied+int64(n)
+	b.copying = 0
+	b.copied += int64(n)
 }
 
 // resize asks the queue to use target units, and releases the other units if they are unused. b.mu must be held.

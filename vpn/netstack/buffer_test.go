@@ -40,8 +40,8 @@ func manualReclaim(p *bufferPool) func() {
 	}
 }
 
-// busy lets the buffers copy data in turn.
-func busy(buffers ...*tcpBuffer) {
+// copyInTurn lets the buffers copy data in turn, often enough for their sizes to settle.
+func copyInTurn(buffers ...*tcpBuffer) {
 	for range 200 {
 		for _, b := range buffers {
 			b.endCopy(b.beginCopy())
@@ -49,28 +49,44 @@ func busy(buffers ...*tcpBuffer) {
 	}
 }
 
+// A single stream gets a large buffer, but a device with many connections cannot take the pool from other devices.
 func TestBuffersAreShared(t *testing.T) {
-	const size = 16 << 20
+	const (
+		size         = 16 << 20
+		connsOfFirst = 9 // three other devices follow, with one connection each
+	)
 	pool, _ := testPool(size)
 	var buffers []*tcpBuffer
-	for i := range 12 { // nine connections of one device, then one each of three other devices
-		device := netip.AddrFrom4([4]byte{100, 64, 0, byte(max(i, 8))})
+	for i := range connsOfFirst + 3 {
+		device := netip.AddrFrom4([4]byte{100, 64, 0, byte(max(i, connsOfFirst-1))})
 		buffers = append(buffers, pool.open(device, sendSizes, new(fakeQueue)))
-		busy(buffers...)
+		copyInTurn(buffers...)
 		if got := buffers[0].queue.(*fakeQueue).size; i == 0 && got < 3<<20 {
-			t.Errorf("a single stream has %d bytes", got)
+			t.Errorf("a single stream has a buffer of %d bytes, want at least 3 MiB", got)
 		}
 	}
+
 	total := 0
 	for i, b := range buffers {
-		got := b.queue.(*fakeQueue).size
-		if total += got - sendSizes.base; got < 128<<10 || (i > 8 && got < 1<<20) {
-			t.Errorf("connection %d has %d bytes", i, got)
+		want := 128 << 10
+		if i >= connsOfFirst {
+			want = 1 << 20
 		}
+		got := b.queue.(*fakeQueue).size
+		if got < want {
+			t.Errorf("connection %d has a buffer of %d bytes, want at least %d", i, got, want)
+		}
+		total += got - sendSizes.base
 		b.close()
 	}
-	if total > size || pool.units.inUse() != 0 || len(pool.buffers) != 0 {
-		t.Errorf("%d bytes were lent, and %d units remain in use", total, pool.units.inUse())
+	if total > size {
+		t.Errorf("the pool has lent %d bytes, want at most its size of %d", total, size)
+	}
+	if n := pool.units.inUse(); n != 0 {
+		t.Errorf("after all buffers are closed, %d units are in use, want none", n)
+	}
+	if n := len(pool.buffers); n != 0 {
+		t.Errorf("after all buffers are closed, the pool lists %d, want none", n)
 	}
 }
 
@@ -81,22 +97,28 @@ func TestStalledBuffersAreBounded(t *testing.T) {
 	total := 0
 	for i := range 100 {
 		q := new(fakeQueue)
-		busy(pool.open(netip.AddrFrom4([4]byte{100, 64, 0, byte(i)}), sendSizes, q))
-		q.content, queues = q.size, append(queues, q)
+		copyInTurn(pool.open(netip.AddrFrom4([4]byte{100, 64, 0, byte(i)}), sendSizes, q))
+		q.content = q.size // the receiver stops reading
+		queues = append(queues, q)
 		total += q.size - sendSizes.base
 		reclaim()
 	}
 	if total > size {
-		t.Errorf("stalled connections hold %d bytes of %d", total, size)
+		t.Errorf("stalled connections hold %d bytes, want at most the pool's %d", total, size)
 	}
-	if first, last := queues[0], queues[99]; first.host != 0 || last.host != minHostBuffer {
-		t.Errorf("kernel buffers of %d and %d bytes, want only the last limited", first.host, last.host)
+	if got := queues[0].host; got != 0 {
+		t.Errorf("the kernel's buffer of the first connection was set to %d bytes, want it left alone", got)
 	}
+	if got := queues[99].host; got != minHostBuffer {
+		t.Errorf("the kernel's buffer of the last connection was set to %d bytes, want %d", got, minHostBuffer)
+	}
+
 	for _, q := range queues {
 		q.content = 0
 	}
-	if reclaim(); pool.units.inUse() != 0 {
-		t.Errorf("idle connections hold %d units", pool.units.inUse())
+	reclaim()
+	if n := pool.units.inUse(); n != 0 {
+		t.Errorf("idle connections hold %d units, want none", n)
 	}
 }
 
@@ -105,7 +127,7 @@ func await(t *testing.T, what string, done func() bool) {
 	t.Helper()
 	for end := time.Now().Add(5 * time.Minute); !done(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatal("never happened:", what)
+			t.Fatal("timed out waiting for", what)
 		}
 	}
 }
@@ -125,6 +147,7 @@ func bufferOf(t *testing.T, pool *bufferPool, sizes bufferSizes) (found *tcpBuff
 	return found
 }
 
+// held returns the number of units that b has borrowed from its pool.
 func (b *tcpBuffer) held() int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -134,42 +157,52 @@ func (b *tcpBuffer) held() int {
 // Segments behind a gap keep their buffer, so that they are counted and the gap can still be filled.
 func TestReceiveBufferKeepsSegmentsOutOfOrder(t *testing.T) {
 	d := connectScripted(t, false, 64)
-	reclaim, b := manualReclaim(d.u.buffers), bufferOf(t, d.u.buffers, receiveSizes)
+	reclaim := manualReclaim(d.u.buffers)
+	b := bufferOf(t, d.u.buffers, receiveSizes)
 	packets, data := d.segments(1, 10_000, 10_000)
 	d.write(packets[1:]...)
-	if reclaim(); b.held() == 0 {
+	reclaim()
+	if b.held() == 0 {
 		t.Fatal("a buffer in use was returned to the pool")
 	}
 	d.write(packets[0])
 	d.expect(t, data)
-	await(t, "idle buffer returned", func() bool { reclaim(); return b.held() == 0 })
+	await(t, "the return of the idle buffer", func() bool { reclaim(); return b.held() == 0 })
 }
 
 // Data that a device has not acknowledged counts against the limits, even after both sides have closed the connection.
 func TestSendBufferOutlivesClose(t *testing.T) {
 	d := connectScripted(t, false, 64)
-	reclaim, b := manualReclaim(d.u.buffers), bufferOf(t, d.u.buffers, sendSizes)
+	reclaim := manualReclaim(d.u.buffers)
+	b := bufferOf(t, d.u.buffers, sendSizes)
 	queue := b.queue.(*sendQueue)
+
+	// Both sides close, but the device acknowledges nothing.
 	const size = 30_000
 	d.host.Write(make([]byte, size))
 	d.host.Close()
 	endpoint := queue.device.Endpoint()
-	await(t, "close", func() bool { return endpoint.EndpointState() == tcp.StateFinWait1 })
+	await(t, "the server's FIN", func() bool { return endpoint.EndpointState() == tcp.StateFinWait1 })
 	d.next.Flags |= packettest.FIN
 	fin, _ := d.segments(0)
 	d.write(fin...)
-	await(t, "FIN", func() bool { return endpoint.Readiness(waiter.ReadableEvents) != 0 })
-	for range 100 {
+	await(t, "the device's FIN", func() bool { return endpoint.Readiness(waiter.ReadableEvents) != 0 })
+	for range 100 { // gives the relay time to end, which it must not do
 		runtime.Gosched()
 		reclaim()
 	}
-	if b.held() == 0 || d.u.Stats().Open != 1 {
-		t.Errorf("%d units and %d connections count", b.held(), d.u.Stats().Open)
+	if b.held() == 0 {
+		t.Error("a buffer with unacknowledged data was returned to the pool")
 	}
+	if got := d.u.Stats().Open; got != 1 {
+		t.Errorf("with unacknowledged data, %d connections are open, want 1", got)
+	}
+
+	// A reset frees the buffer.
 	endpoint.Abort()
-	await(t, "release", func() bool { return d.u.Stats().Open == 0 })
+	await(t, "the end of the connection", func() bool { return d.u.Stats().Open == 0 })
 	if n := d.u.buffers.units.inUse(); n != 0 {
-		t.Errorf("%d units remain in use", n)
+		t.Errorf("after the reset, %d units are in use, want none", n)
 	}
 }
 
@@ -179,8 +212,11 @@ func TestUserspaceFitsMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer u.Close()
-	if pool := u.buffers.units.all * bufferUnit; u.conns.all > 1024 || pool != 24<<20 {
-		t.Errorf("%d connections and a pool of %d bytes", u.conns.all, pool)
+	if u.conns.all > 1024 {
+		t.Errorf("192 MiB allow %d connections, want at most 1024", u.conns.all)
+	}
+	if pool := u.buffers.units.all * bufferUnit; pool != 24<<20 {
+		t.Errorf("192 MiB allow a pool of %d bytes, want 24 MiB", pool)
 	}
 }
 
@@ -193,6 +229,9 @@ func TestUserspaceWarnsOfLimit(t *testing.T) {
 	}
 	defer u.Close()
 	limit := u.conns.all // lower than 256 if the process may open few files
+	if limit > 256 {
+		t.Errorf("the limit is %d connections, want at most 256", limit)
+	}
 	reserve := func(device netip.Addr) bool {
 		release := u.reserve(device)
 		if release != nil {
@@ -203,10 +242,13 @@ func TestUserspaceWarnsOfLimit(t *testing.T) {
 	for range limit {
 		reserve(device4)
 	}
-	if open := u.Stats().Open; limit > 256 || open == 0 || open > limit/2 || !reserve(device4.Next()) {
-		t.Errorf("one device has %d of %d connections, or another device was refused", open, limit)
+	if open := u.Stats().Open; open == 0 || open > limit/2 {
+		t.Errorf("one device has %d connections, want 1 to %d", open, limit/2)
+	}
+	if !reserve(device4.Next()) {
+		t.Error("the first connection of another device was refused")
 	}
 	if got := log.String(); strings.Count(got, "level=WARN") != 1 || !strings.Contains(got, fmt.Sprintf("limit=%d ", limit)) {
-		t.Errorf("want one warning with the limit, got %q", got)
+		t.Errorf("the log is %q, want one warning with limit=%d", got, limit)
 	}
 }

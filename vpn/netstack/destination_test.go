@@ -10,7 +10,8 @@ import (
 )
 
 func TestUserspaceCachesRoutes(t *testing.T) {
-	routed, lookups := netip.MustParseAddr("2001:db8::1"), 0
+	routed := netip.MustParseAddr("2001:db8::1")
+	lookups := 0
 	u, err := New(Config{Routed: func(dst netip.Addr) bool { lookups++; return dst == routed }})
 	if err != nil {
 		t.Fatal(err)
@@ -20,15 +21,18 @@ func TestUserspaceCachesRoutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // the goroutines of the stack would stop the fake clock
 		for second := range 2 {
 			for range 10 {
-				if refuses(routed) || !refuses(routed.Next()) {
-					t.Fatalf("wrong answer in second %d", second)
+				if refuses(routed) {
+					t.Fatalf("second %d: Refuses = true for %v, which has a route", second, routed)
+				}
+				if !refuses(routed.Next()) {
+					t.Fatalf("second %d: Refuses = false for %v, which has no route", second, routed.Next())
 				}
 			}
 			if want := 2 * (second + 1); lookups != want {
-				t.Fatalf("%d lookups, want %d", lookups, want)
+				t.Fatalf("second %d: Routed was called %d times in all, want %d", second, lookups, want)
 			}
 			routed = routed.Next()
-			time.Sleep(time.Second)
+			time.Sleep(time.Second) // the cache expires
 		}
 	})
 }

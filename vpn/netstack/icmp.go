@@ -35,7 +35,8 @@ func timeExceeded(from netip.Addr) icmpError {
 	return icmpError{from: from, kind: packet.ByFamily[uint8](from, 11, 3)}
 }
 
-// message builds the ICMP error message for a packet from src to dst, reconstructing the quoted IP header.
+// message builds the ICMP error message for a packet from src to dst, reconstructing the quoted IP header. about is
+// that packet's IP payload.
 func (p icmpError) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
 	ip := packet.ByFamily(src, packet.IPv4Header, packet.IPv6Header)
 	quoted := about[:min(len(about),
@@ -46,14 +47,20 @@ func (p icmpError) message(src, dst netip.Addr, protocol uint8, about []byte) []
 	if src.Is4() {
 		h := header.IPv4(b[packet.ICMPHeader:])
 		h.Encode(&header.IPv4Fields{
-			TotalLength: uint16(ip + len(about)), TTL: 1, Protocol: protocol, SrcAddr: toStack(src),
-			DstAddr: toStack(dst),
+			TotalLength: uint16(ip + len(about)),
+			TTL:         1,
+			Protocol:    protocol,
+			SrcAddr:     toStack(src),
+			DstAddr:     toStack(dst),
 		})
 		h.SetChecksum(^h.CalculateChecksum())
 	} else {
 		header.IPv6(b[packet.ICMPHeader:]).Encode(&header.IPv6Fields{
-			PayloadLength: uint16(len(about)), HopLimit: 1, TransportProtocol: tcpip.TransportProtocolNumber(protocol),
-			SrcAddr: toStack(src), DstAddr: toStack(dst),
+			PayloadLength:     uint16(len(about)),
+			HopLimit:          1,
+			TransportProtocol: tcpip.TransportProtocolNumber(protocol),
+			SrcAddr:           toStack(src),
+			DstAddr:           toStack(dst),
 		})
 	}
 	packet.SetICMPChecksum(p.from, src, b)

@@ -48,7 +48,7 @@ type timedPacket struct {
 	arrives time.Time
 }
 
-// onLine runs f in a bubble. dial replaces Config.Dial, unless it is nil.
+// onLine runs f in a synctest bubble. If dial is not nil, it is called before each dial, and its error fails the dial.
 func onLine(t *testing.T, roundTrip time.Duration, dial func(context.Context, string) error, f func(*testing.T, *line)) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &line{
@@ -117,6 +117,7 @@ func (l *line) next(packets chan timedPacket) []byte {
 	return nil
 }
 
+// enqueue implements stacklink.Config.Send. It sends a packet of the Stack down the line.
 func (l *line) enqueue(p *stack.PacketBuffer) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -193,7 +194,7 @@ type pipeEnd struct {
 	net.Conn // nil
 	in       *io.PipeReader
 	out      *io.PipeWriter
-	resets   atomic.Bool
+	resets   atomic.Bool // Close resets the connection
 	peer     *pipeEnd
 	wasReset atomic.Bool
 	delay    atomic.Int64 // of SetLinger, in nanoseconds

@@ -23,27 +23,39 @@ import (
 
 // However the stack's buffers divide a super-packet, the result is the packets that would have been sent one by one.
 func TestSplitPieces(t *testing.T) {
+	flags := []byte{0, packettest.PSH, packettest.PSH | packettest.FIN, packettest.CWR, packettest.ECE, byte(header.TCPFlagRst)}
 	rapid.Check(t, func(t *rapid.T) {
 		whole := packettest.Shape{
-			Protocol: packet.ProtocolTCP, TTL: 64, IPv6: rapid.Bool().Draw(t, "six"), ID: 0xfffe, Seq: 1<<32 - 1000,
-			TCPOptions: rapid.ByteRange(0, 1).Draw(t, "options"), Payload: rapid.IntRange(0, 5000).Draw(t, "payload"),
-			Flags: packettest.ACK | rapid.SampledFrom([]byte{0, packettest.PSH, packettest.PSH | packettest.FIN, packettest.CWR, packettest.ECE, 0x04}).Draw(t, "flags"),
+			Protocol:   packet.ProtocolTCP,
+			TTL:        64,
+			IPv6:       rapid.Bool().Draw(t, "IPv6"),
+			ID:         0xfffe, // about to wrap around, like Seq
+			Seq:        1<<32 - 1000,
+			TCPOptions: rapid.ByteRange(0, 1).Draw(t, "options"),
+			Payload:    rapid.IntRange(0, 5000).Draw(t, "payload"),
+			Flags:      packettest.ACK | rapid.SampledFrom(flags).Draw(t, "flags"),
 		}
-		pkt, mss := whole.Build(), rapid.SampledFrom([]int{8, 535, 1200, 1341}).Draw(t, "mss")
-		headers, ip := len(pkt)-whole.Payload, packet.IPv4Header
+		pkt := whole.Build()
+		mss := rapid.SampledFrom([]int{8, 535, 1200, 1341}).Draw(t, "mss")
+		headers := len(pkt) - whole.Payload
+		ip := packet.IPv4Header
 		if whole.IPv6 {
 			ip = packet.IPv6Header
 		}
 		var pieces [][]byte
 		for rest := pkt; len(rest) > 0; {
 			n := rapid.IntRange(1, len(rest)).Draw(t, "piece")
-			pieces, rest = append(pieces, rest[:n]), rest[n:]
+			pieces = append(pieces, rest[:n])
+			rest = rest[n:]
 		}
+
 		var s packet.Splitter
 		s.BeginTCP(pieces, len(pkt), make([]byte, headers), ip, mss)
 		for done := 0; done == 0 || done < whole.Payload; done += mss {
 			part := whole
-			part.Payload, part.Seq, part.ID = min(mss, whole.Payload-done), whole.Seq+uint32(done), whole.ID+uint16(done/mss)
+			part.Payload = min(mss, whole.Payload-done)
+			part.Seq += uint32(done)
+			part.ID += uint16(done / mss)
 			if done > 0 {
 				part.Flags &^= packettest.CWR
 			}
@@ -53,12 +65,13 @@ func TestSplitPieces(t *testing.T) {
 			want := part.Build()
 			copy(want[headers:], pkt[headers+done:])
 			got := make([]byte, s.Size())
-			if s.Next(got); !bytes.Equal(got, withChecksums(want)) {
+			s.Next(got)
+			if !bytes.Equal(got, withChecksums(want)) {
 				t.Fatalf("packet at %d:\n%x\nwant\n%x", done, got, withChecksums(want))
 			}
 		}
 		if s.Size() != 0 {
-			t.Fatal("too many packets")
+			t.Fatalf("after the last packet, Size() = %d, want 0", s.Size())
 		}
 	})
 }
@@ -77,8 +90,12 @@ func TestUserspaceSegments(t *testing.T) {
 					return
 				}
 				packets.Add(1)
-				if len(p) > min(c.mtu, tun.DefaultMTU) || !bytes.Equal(p, withChecksums(p)) {
-					t.Errorf("packet of %d bytes is too large or has a wrong checksum: %x", len(p), p[:40])
+				if limit := min(c.mtu, tun.DefaultMTU); len(p) > limit {
+					t.Errorf("the device gets a packet of %d bytes, want at most %d", len(p), limit)
+					host.Close()
+				}
+				if want := withChecksums(p); !bytes.Equal(p, want) {
+					t.Errorf("the device gets a wrong checksum in %.60x, want %.60x", p, want)
 					host.Close()
 				}
 			}, device4, device6)
@@ -102,7 +119,7 @@ func TestUserspaceSegments(t *testing.T) {
 				t.Errorf("read %d bytes, %v; want the %d sent", len(got), err, len(data))
 			}
 			if sent := u.stack.Stats().TCP.SegmentsSent.Value(); sent >= packets.Load() {
-				t.Errorf("the stack has built %d packets for %d at the device", sent, packets.Load())
+				t.Errorf("the stack has built %d packets, want fewer than the %d that the device got", sent, packets.Load())
 			}
 		})
 	}
@@ -127,8 +144,16 @@ type scriptedDevice struct {
 	next packettest.Shape
 }
 
-func connectScripted(t *testing.T, six bool, ttl byte) *scriptedDevice {
-	d := &scriptedDevice{next: packettest.Shape{Protocol: packet.ProtocolTCP, IPv6: six, TTL: ttl, AddressOffset: 7, Flags: 0x02, Window: 1 << 15}}
+// connectScripted makes the handshake of a device whose packets arrive with the given TTL.
+func connectScripted(t *testing.T, ipv6 bool, ttl byte) *scriptedDevice {
+	d := &scriptedDevice{next: packettest.Shape{
+		Protocol:      packet.ProtocolTCP,
+		IPv6:          ipv6,
+		TTL:           ttl,
+		AddressOffset: 7,
+		Flags:         byte(header.TCPFlagSyn),
+		Window:        1 << 15,
+	}}
 	d.u, d.host = pipedUserspace(t)
 	d.u.Write([][]byte{d.next.Build()}, 0)
 	bufs, sizes := [][]byte{make([]byte, tun.DefaultMTU)}, []int{0}
@@ -136,7 +161,9 @@ func connectScripted(t *testing.T, six bool, ttl byte) *scriptedDevice {
 		t.Fatal(err)
 	}
 	synAck := bufs[0][sizes[0]-payloadSize(bufs[0]) : sizes[0]]
-	d.next.Seq, d.next.Ack, d.next.Flags = 1, header.TCP(synAck).SequenceNumber()+1, packettest.ACK
+	d.next.Seq = 1
+	d.next.Ack = header.TCP(synAck).SequenceNumber() + 1
+	d.next.Flags = packettest.ACK
 	d.u.Write([][]byte{d.next.Build()}, 0)
 	return d
 }
@@ -144,9 +171,11 @@ func connectScripted(t *testing.T, six bool, ttl byte) *scriptedDevice {
 // segments returns the next segments with these payload sizes, and their data.
 func (d *scriptedDevice) segments(sizes ...int) (packets [][]byte, data []byte) {
 	for _, n := range sizes {
-		d.next.Payload, d.next.ID = n, d.next.ID+1
+		d.next.Payload = n
+		d.next.ID++
 		p := d.next.Build()
-		packets, data = append(packets, p), append(data, p[len(p)-n:]...)
+		packets = append(packets, p)
+		data = append(data, p[len(p)-n:]...)
 		d.next.Seq += uint32(n)
 	}
 	return packets, data
@@ -160,6 +189,7 @@ func (d *scriptedDevice) write(packets ...[]byte) uint64 {
 	return valid.Value() - before
 }
 
+// expect checks the data that the server reads next.
 func (d *scriptedDevice) expect(t *testing.T, want []byte) {
 	t.Helper()
 	got := make([]byte, len(want))
@@ -168,37 +198,48 @@ func (d *scriptedDevice) expect(t *testing.T, want []byte) {
 	}
 }
 
+// Consecutive segments of one Write reach the stack as one super-packet, and the server gets the same data.
 func TestUserspaceMerges(t *testing.T) {
-	for _, six := range []bool{false, true} {
-		d := connectScripted(t, six, 64)
-		for _, c := range []struct {
-			sizes  []int
-			supers uint64
-		}{{[]int{1}, 1}, {[]int{1341, 1341, 1341, 7}, 1}, {[]int{535, 535, 3, 535, 1200}, 3}, {slices.Repeat([]int{9}, 100), 2}} {
-			packets, data := d.segments(c.sizes...)
-			first := bytes.Clone(packets[0])
-			if got := d.write(packets...); got != c.supers {
-				t.Errorf("IPv6 %v: sizes %v became %d packets, want %d", six, c.sizes, got, c.supers)
+	for family, ipv6 := range map[string]bool{"IPv4": false, "IPv6": true} {
+		t.Run(family, func(t *testing.T) {
+			d := connectScripted(t, ipv6, 64)
+			for _, c := range []struct {
+				name   string
+				sizes  []int
+				supers uint64
+			}{
+				{"one segment", []int{1}, 1},
+				{"a short last segment", []int{1341, 1341, 1341, 7}, 1},
+				{"a shorter and a longer segment in between", []int{535, 535, 3, 535, 1200}, 3},
+				{"too many segments for one super-packet", slices.Repeat([]int{9}, 100), 2},
+			} {
+				packets, data := d.segments(c.sizes...)
+				first := bytes.Clone(packets[0])
+				if got := d.write(packets...); got != c.supers {
+					t.Errorf("%s: the stack got %d packets, want %d", c.name, got, c.supers)
+				}
+				if !bytes.Equal(first, packets[0]) {
+					t.Errorf("%s: Write has modified the first packet", c.name)
+				}
+				d.expect(t, data)
 			}
-			if !bytes.Equal(first, packets[0]) {
-				t.Error("Write has modified a packet")
+
+			packets, data := d.segments(101, 101, 101, 101, 101)
+			if got := d.write(packets[3], packets[4], packets[0], packets[1], packets[1], packets[2]); got != 3 {
+				t.Errorf("reordered and repeated segments became %d packets, want 3", got)
 			}
 			d.expect(t, data)
-		}
 
-		packets, data := d.segments(101, 101, 101, 101, 101)
-		if got := d.write(packets[3], packets[4], packets[0], packets[1], packets[1], packets[2]); got != 3 {
-			t.Errorf("IPv6 %v: reordered and repeated segments became %d packets, want 3", six, got)
-		}
-		d.expect(t, data)
-
-		packets, data = d.segments(101, 101)
-		d.next.Flags |= packettest.FIN
-		last, end := d.segments(101)
-		d.write(append(packets, last...)...)
-		if got, err := io.ReadAll(d.host); err != nil || !bytes.Equal(got, append(data, end...)) {
-			t.Errorf("IPv6 %v: read %d bytes up to the FIN, %v", six, len(got), err)
-		}
+			// The FIN of the last segment is not lost.
+			packets, data = d.segments(101, 101)
+			d.next.Flags |= packettest.FIN
+			last, end := d.segments(101)
+			d.write(append(packets, last...)...)
+			data = append(data, end...)
+			if got, err := io.ReadAll(d.host); err != nil || !bytes.Equal(got, data) {
+				t.Errorf("the server has read %d bytes, %v; want the %d sent and EOF", len(got), err, len(data))
+			}
+		})
 	}
 }
 
@@ -209,26 +250,29 @@ func TestUserspaceChecksums(t *testing.T) {
 		p[at] ^= 1
 		return p
 	}
-	for _, six := range []bool{false, true} {
-		routed := connectScripted(t, six, 63)
-		packets, data := routed.segments(501, 501, 501)
-		if got := routed.write(packets[0], damaged(packets[1], 400), packets[2]); got != 2 {
-			t.Errorf("IPv6 %v: %d segments around a damaged one, want 2", six, got)
-		}
-		routed.write(packets[1])
-		routed.expect(t, data)
+	const inPayload, inIPv4Checksum = 400, 10 // offsets
+	for family, ipv6 := range map[string]bool{"IPv4": false, "IPv6": true} {
+		t.Run(family, func(t *testing.T) {
+			routed := connectScripted(t, ipv6, 63) // one hop behind the device
+			packets, data := routed.segments(501, 501, 501)
+			if got := routed.write(packets[0], damaged(packets[1], inPayload), packets[2]); got != 2 {
+				t.Errorf("the stack got %d of three routed segments, want the 2 undamaged", got)
+			}
+			routed.write(packets[1])
+			routed.expect(t, data)
 
-		own := connectScripted(t, six, 64)
-		packets, _ = own.segments(0, 501)
-		if ack := packets[0]; own.write(damaged(ack, len(ack)-5)) != 0 {
-			t.Errorf("IPv6 %v: a damaged ACK was accepted", six)
-		}
-		if !six && own.write(damaged(packets[1], 10)) != 0 {
-			t.Error("a damaged IPv4 header was accepted")
-		}
-		if own.write(damaged(packets[1], 400)) != 1 {
-			t.Errorf("IPv6 %v: the checksum of a device's own segment was verified", six)
-		}
+			own := connectScripted(t, ipv6, 64)
+			packets, _ = own.segments(0, 501)
+			if ack := packets[0]; own.write(damaged(ack, len(ack)-5)) != 0 {
+				t.Error("a damaged ACK was accepted")
+			}
+			if !ipv6 && own.write(damaged(packets[1], inIPv4Checksum)) != 0 {
+				t.Error("a damaged IPv4 header was accepted")
+			}
+			if own.write(damaged(packets[1], inPayload)) != 1 {
+				t.Error("a device's own segment with a wrong checksum was dropped, want it accepted unchecked")
+			}
+		})
 	}
 }
 

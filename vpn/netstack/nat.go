@@ -76,11 +76,11 @@ type inboundMessage struct {
 // endpoint-independent mapping with address and port-dependent filtering, so STUN and hole punching work. Unlike Linux,
 // translator does not preserve the source port, because devices could then occupy the ports of the host's services.
 type translator struct {
-	echo           bool
+	echo           bool // translates echo requests, not UDP
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
 	sockets, flows *Quota
-	// is called after a packet was sent, once in reportInterval for each flow; may be nil
+	// sent is called after a packet was sent, once in reportInterval for each flow; may be nil
 	sent func(device, peer netip.AddrPort, s socket)
 	// Datagrams of up to mtu bytes, with their IP header, go straight to the device's queue. 0: all go to toDevice.
 	mtu     int
@@ -99,7 +99,11 @@ func newTranslator(
 	open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota,
 ) *translator {
 	return &translator{
-		open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{},
+		open:     open,
+		toDevice: toDevice,
+		sockets:  sockets,
+		flows:    flows,
+		mappings: map[netip.AddrPort]*mapping{},
 	}
 }
 
@@ -169,7 +173,8 @@ func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report b
 		m.flows[peer] = &natFlow{release: release}
 	}
 	f := m.flows[peer]
-	f.last, f.expects = time.Now(), peer.Port() == tftpPort
+	f.last = time.Now()
+	f.expects = peer.Port() == tftpPort
 	f.pending++
 	if report = f.last.Sub(f.reported) >= reportInterval; report {
 		f.reported = f.last
@@ -225,7 +230,8 @@ func anyFlow(netip.AddrPort, *natFlow) bool { return true }
 
 // inbound forwards a message to the device if it belongs to a live flow.
 func (n *translator) inbound(m *mapping, a inboundMessage) {
-	failed, now := a.icmpError.from.IsValid(), time.Now()
+	failed := a.icmpError.from.IsValid()
+	now := time.Now()
 	n.mu.Lock()
 	f := m.flows[a.peer]
 	if f == nil && !failed {
@@ -236,7 +242,8 @@ func (n *translator) inbound(m *mapping, a inboundMessage) {
 		return
 	}
 	if !failed {
-		f.last, f.answered = now, true
+		f.last = now
+		f.answered = true
 	}
 	f.pending--
 	done := a.peer.Port() == dnsPort && f.pending <= 0
@@ -430,16 +437,17 @@ func (u *Stack) forwardUDP(src, dst netip.Addr, fields ipFields, message []byte)
 // handleEcho handles a reassembled ICMP message from a device. It returns false for the gateway's addresses, so that
 // the stack itself answers their echo requests.
 func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
-	src, peer := fromStack(id.RemoteAddress), netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
+	src := fromStack(id.RemoteAddress)
+	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
 	if slices.Contains(*u.own.Load(), peer.Addr()) {
 		return false
 	}
 	view := stack.PayloadSince(p.TransportHeader())
 	defer view.Release()
 	message := view.AsSlice()
-	if len(message) >= packet.ICMPHeader && message[0] == packet.EchoRequestOf(src) && message[1] == 0 &&
-		packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff &&
-		u.permits(packet.ProtocolICMP, src, peer) {
+	isRequest := len(message) >= packet.ICMPHeader && message[0] == packet.EchoRequestOf(src) && message[1] == 0
+	intact := isRequest && packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff
+	if intact && u.permits(packet.ProtocolICMP, src, peer) {
 		device := netip.AddrPortFrom(src, be.Uint16(message[packet.EchoID:]))
 		u.forward(u.echo, device, peer, message, fieldsOf(p.NetworkHeader().Slice()))
 	}

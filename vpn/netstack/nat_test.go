@@ -59,6 +59,8 @@ type testNAT struct {
 	delivered chan struct{}
 }
 
+// withNAT runs f in a synctest bubble, and checks that nothing is left after close. The translator has 3 sockets, 2 for
+// one device, and 6 flows, 4 for one device.
 func withNAT(t *testing.T, f func(t *testing.T, n *testNAT)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &testNAT{delivered: make(chan struct{}, 1)}
@@ -70,8 +72,15 @@ func withNAT(t *testing.T, f func(t *testing.T, n *testNAT)) {
 		n.translator = newTranslator(open, toDevice, NewQuota(3, 2, noBranch), NewQuota(6, 4, noBranch))
 		f(t, n)
 		n.close()
-		if n.sockets.inUse() != 0 || n.flows.inUse() != 0 || len(n.flows.byAddr) != 0 || len(n.mappings) != 0 {
-			t.Errorf("%d sockets and %d flows are left", n.sockets.inUse(), n.flows.inUse())
+		for what, left := range map[string]int{
+			"sockets":              n.sockets.inUse(),
+			"flows":                n.flows.inUse(),
+			"addresses with flows": len(n.flows.byAddr),
+			"mappings":             len(n.mappings),
+		} {
+			if left != 0 {
+				t.Errorf("after close, %d %s are left, want none", left, what)
+			}
 		}
 	})
 }
@@ -110,16 +119,16 @@ func TestTranslatorTimeouts(t *testing.T) {
 				time.Sleep(time.Second) // out of step with the sweeper
 				n.forward(devicePort, peer, nil, ipFields{})
 				if test.answered {
-					time.Sleep(2 * time.Second)
+					time.Sleep(2 * time.Second) // the timeout must count from the answer
 					n.answers(peer)
 				}
 				time.Sleep(silence)
 				if got := n.answers(peer); got != want {
-					t.Errorf("%s: after %v an answer passes: %t", test.name, silence, got)
+					t.Errorf("%s: after %v an answer passes: %t, want %t", test.name, silence, got, want)
 				}
 				time.Sleep(answeredIdle + sweepInterval + time.Second)
 				if n.sockets.inUse() != 0 {
-					t.Errorf("%s: the socket stays open", test.name)
+					t.Errorf("%s: the socket is still open after the longest timeout", test.name)
 				}
 			})
 		}
@@ -131,9 +140,13 @@ func TestTranslatorEndsDNSWithLastAnswer(t *testing.T) {
 		for range 2 { // glibc asks for A and AAAA from one port
 			n.forward(devicePort, serverPort(53), nil, ipFields{})
 		}
-		first, second := n.answers(serverPort(53)), n.answers(serverPort(53))
-		if !first || !second || n.sockets.inUse() != 0 {
-			t.Errorf("an answer is lost, or %d sockets stay open", n.sockets.inUse())
+		for i := range 2 {
+			if !n.answers(serverPort(53)) {
+				t.Errorf("answer %d does not reach the device", i)
+			}
+		}
+		if got := n.sockets.inUse(); got != 0 {
+			t.Errorf("after the last answer, %d sockets are open, want none", got)
 		}
 	})
 }
@@ -143,7 +156,7 @@ func TestTranslatorAdmitsOneAnswerToTFTP(t *testing.T) {
 		expect := func(when string, peer netip.AddrPort, want bool) {
 			t.Helper()
 			if got := n.answers(peer); got != want {
-				t.Errorf("%s: a datagram from %s passes: %t", when, peer, got)
+				t.Errorf("%s: a datagram from %s passes: %t, want %t", when, peer, got, want)
 			}
 		}
 		n.forward(devicePort, serverPort(70), nil, ipFields{})
@@ -162,34 +175,36 @@ func TestTranslatorAdmitsOneAnswerToTFTP(t *testing.T) {
 func TestTranslatorLimits(t *testing.T) {
 	withNAT(t, func(t *testing.T, n *testNAT) {
 		a, b := device4, device4.Next()
-		for i, step := range []struct {
+		for _, step := range []struct {
+			name     string
 			device   netip.Addr
-			from, to uint16
+			from, to uint16 // ports
 			want     error
 		}{
-			{a, 1, 1, nil},
-			{a, 2, 1, nil},
-			{a, 3, 1, errQuota}, // its sockets
-			{a, 1, 2, nil},
-			{a, 1, 3, nil},
-			{a, 1, 4, errQuota}, // its flows
-			{a, 1, 1, nil},
-			{b, 1, 1, nil},
-			{b, 2, 1, errQuota}, // all sockets
-			{b, 1, 2, nil},
-			{b, 1, 3, errQuota}, // all flows
+			{name: "a's first socket", device: a, from: 1, to: 1},
+			{name: "a's second socket", device: a, from: 2, to: 1},
+			{name: "above a's limit of sockets", device: a, from: 3, to: 1, want: errQuota},
+			{name: "a's third flow", device: a, from: 1, to: 2},
+			{name: "a's fourth flow", device: a, from: 1, to: 3},
+			{name: "above a's limit of flows", device: a, from: 1, to: 4, want: errQuota},
+			{name: "an existing flow", device: a, from: 1, to: 1},
+			{name: "b's first socket", device: b, from: 1, to: 1},
+			{name: "above the limit of all sockets", device: b, from: 2, to: 1, want: errQuota},
+			{name: "b's second flow", device: b, from: 1, to: 2},
+			{name: "above the limit of all flows", device: b, from: 1, to: 3, want: errQuota},
 		} {
 			if err := n.forward(netip.AddrPortFrom(step.device, step.from), serverPort(step.to), nil, ipFields{}); err != step.want {
-				t.Errorf("step %d: %v, want %v", i, err, step.want)
+				t.Errorf("%s: forward = %v, want %v", step.name, err, step.want)
 			}
 		}
 		time.Sleep(unansweredIdle + time.Second)
 		if err := n.forward(netip.AddrPortFrom(a, 3), server4, nil, ipFields{}); err != nil {
-			t.Errorf("after the others have ended: %v", err)
+			t.Errorf("after all flows have expired, forward = %v, want nil", err)
 		}
 	})
 }
 
+// A branch gets at most half of the free units, however many addresses it uses.
 func TestQuotaOfBranches(t *testing.T) {
 	q := NewQuota(4096, 256, func(a netip.Addr) string {
 		if b := a.As4(); b[0] == 10 {
@@ -217,8 +232,11 @@ func TestQuotaOfBranches(t *testing.T) {
 	for _, release := range releases {
 		release()
 	}
-	if q.used != 0 || len(q.byAddr) != 0 || len(q.byBranch) != 0 {
-		t.Errorf("left: %d, %v, %v", q.used, q.byAddr, q.byBranch)
+	if q.used != 0 {
+		t.Errorf("after all releases, %d units are in use, want none", q.used)
+	}
+	if len(q.byAddr) != 0 || len(q.byBranch) != 0 {
+		t.Errorf("after all releases, the quota counts the addresses %v and the branches %v, want none", q.byAddr, q.byBranch)
 	}
 }
 
@@ -233,8 +251,11 @@ func TestQuotaLeavesRoomForOthers(t *testing.T) {
 		}
 		got = append(got, n)
 	}
-	if got[0] != connsEach || got[16] < connsEach/4 {
-		t.Errorf("one address after the other gets %v", got)
+	if got[0] != connsEach {
+		t.Errorf("the first address gets %d units, want %d", got[0], connsEach)
+	}
+	if got[16] < connsEach/4 {
+		t.Errorf("the addresses get %v units, want at least %d for the last", got, connsEach/4)
 	}
 }
 
@@ -243,16 +264,16 @@ func TestFitDescriptors(t *testing.T) {
 		a, b := NewQuota(4000, 256, noBranch), NewQuota(8000, 512, noBranch)
 		fitDescriptors(descriptors, a, b)
 		if got := [4]int{a.all, a.each, b.all, b.each}; got != want {
-			t.Errorf("%d descriptors: %v, want %v", descriptors, got, want)
+			t.Errorf("with %d descriptors, the total and per-address limits of two quotas are %v, want %v", descriptors, got, want)
 		}
 	}
 }
 
 func TestUserspacePermits(t *testing.T) {
-	named := func(_ uint8, src netip.Addr, dst netip.AddrPort) bool { return dst.Port() != 80 }
+	forbidAllButPort80 := func(_ uint8, _ netip.Addr, dst netip.AddrPort) bool { return dst.Port() != 80 }
 	for _, test := range []struct {
-		to              string
-		without, byRule bool
+		to                     string
+		withoutRules, withRule bool
 	}{
 		{"192.0.2.1:7946", true, true}, // the engine's filter has decided
 		{"169.254.169.254:80", false, true},
@@ -265,12 +286,17 @@ func TestUserspacePermits(t *testing.T) {
 		{"127.0.0.1:80", false, false},
 		{"0.0.0.0:80", false, false},
 	} {
-		u, to := new(Stack), netip.MustParseAddrPort(test.to)
-		u.own.Store(new([]netip.Addr))
-		without := u.permits(packet.ProtocolTCP, device4, to)
-		u.guards = named
-		if byRule := u.permits(packet.ProtocolTCP, device4, to); without != test.without || byRule != test.byRule {
-			t.Errorf("%s: without rules %t, with one for port 80 %t", to, without, byRule)
-		}
+		t.Run(test.to, func(t *testing.T) {
+			to := netip.MustParseAddrPort(test.to)
+			u := new(Stack)
+			u.own.Store(new([]netip.Addr))
+			if got := u.permits(packet.ProtocolTCP, device4, to); got != test.withoutRules {
+				t.Errorf("without rules, permits = %t, want %t", got, test.withoutRules)
+			}
+			u.guards = forbidAllButPort80
+			if got := u.permits(packet.ProtocolTCP, device4, to); got != test.withRule {
+				t.Errorf("with a rule for port 80, permits = %t, want %t", got, test.withRule)
+			}
+		})
 	}
 }

@@ -332,8 +332,11 @@ func (u *Stack) Close() error {
 // Stats returns the current counters. It is safe for concurrent use.
 func (u *Stack) Stats() Stats {
 	return Stats{
-		Open: u.conns.inUse(), Flows: u.udp.flows.inUse(), Dialed: u.dialed.Load(), Refused: u.refused.Load(),
-		Failed: u.failed.Load(),
+		Open:    u.conns.inUse(),
+		Flows:   u.udp.flows.inUse(),
+		Dialed:  u.dialed.Load(),
+		Refused: u.refused.Load(),
+		Failed:  u.failed.Load(),
 	}
 }
 
@@ -399,13 +402,15 @@ func forwardable(dst netip.Addr, own []netip.Addr) bool {
 	return !dst.Is4In6() && !dst.IsLinkLocalUnicast() && [12]byte(b[:12]) != [12]byte{} // ::/96, RFC 4291 §2.5.5.1
 }
 
+// embedded returns the IPv4 address in a NAT64 address.
 func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlice()[12:])) }
 
 // Refuses reports whether the packet, which must be valid IPv6, is a TCP SYN or ICMPv6 message for an address without a
 // route. It returns false for UDP. A UDP packet needs no route lookup here, because the device gets an ICMP error
 // anyway when the host socket finds no route.
 func (u *Stack) Refuses(packet []byte) bool {
-	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
+	ip := header.IPv6(packet)
+	segment := header.TCP(packet[header.IPv6MinimumSize:])
 	syn := ip.NextHeader() == uint8(header.TCPProtocolNumber) && len(segment) >= header.TCPMinimumSize &&
 		segment.Flags().Contains(header.TCPFlagSyn)
 	if u.routed == nil || (!syn && ip.NextHeader() != uint8(header.ICMPv6ProtocolNumber)) {
@@ -431,7 +436,8 @@ func (c *routeCache) lookup(dst netip.Addr, routed func(netip.Addr) bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now := time.Now(); !now.Before(c.expires) || len(c.answers) >= routeCacheSize {
-		c.expires, c.answers = now.Add(routeCacheTime), map[netip.Addr]bool{}
+		c.expires = now.Add(routeCacheTime)
+		c.answers = map[netip.Addr]bool{}
 	}
 	answer, ok := c.answers[dst]
 	if !ok {

@@ -45,7 +45,7 @@ func onOwnHost(t *testing.T) bool {
 	cmd.Env = append(os.Environ(), variable+"=1")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET}
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Errorf("%v\n%s", err, out)
+		t.Errorf("the test in its own network namespace: %v\n%s", err, out)
 	}
 	return false
 }
@@ -68,7 +68,7 @@ func listenOnHost(t *testing.T, a netip.Addr) (*net.UDPConn, netip.AddrPort) {
 	return c, c.LocalAddr().(*net.UDPAddr).AddrPort()
 }
 
-// listen opens a socket of the device, for UDP or echo requests.
+// listenAt opens a socket of the device, for UDP or echo requests.
 func listenAt(d *tuntest.Device, t *testing.T, family netip.Addr, protocol uint8) *gonet.UDPConn {
 	var queue waiter.Queue
 	network, _ := tuntest.NetworkOf(family)
@@ -115,6 +115,8 @@ func TestUserspaceUDP(t *testing.T) {
 				inUserspace(t, nil, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
 					u.udp.open = open
 					device := listenAt(d, t, server, packet.ProtocolUDP)
+
+					// Datagrams pass in both directions, whole or in fragments.
 					first, firstAt := listenOnHost(t, server)
 					var mapped netip.AddrPort
 					for _, size := range []int{0, 1, 1372, 1392, 1393, 9000, 65507} {
@@ -127,6 +129,7 @@ func TestUserspaceUDP(t *testing.T) {
 						}
 					}
 
+					// A second peer sees the same source, and only the two peers can answer.
 					second, secondAt := listenOnHost(t, server)
 					sendTo(t, device, []byte("STUN"), secondAt)
 					if got := expectData(t, second, []byte("STUN")); got != mapped {
@@ -138,8 +141,11 @@ func TestUserspaceUDP(t *testing.T) {
 						sendTo(t, peer, []byte("peer"), mapped)
 						expectData(t, device, []byte("peer"))
 					}
-					if s := u.Stats(); s.Flows != 2 || u.udp.sockets.inUse() != 1 {
-						t.Errorf("%+v, %d sockets; want two flows of one socket", s, u.udp.sockets.inUse())
+					if got := u.Stats().Flows; got != 2 {
+						t.Errorf("Stats().Flows = %d, want 2", got)
+					}
+					if got := u.udp.sockets.inUse(); got != 1 {
+						t.Errorf("the two flows use %d sockets, want 1", got)
 					}
 				})
 			})
@@ -154,6 +160,7 @@ type rawUserspace struct {
 	log tuntest.Log
 }
 
+// newRawUserspace returns a Stack that closes itself after patience, so that no Read waits for ever.
 func newRawUserspace(t *testing.T) *rawUserspace {
 	r := &rawUserspace{t: t}
 	var err error
@@ -168,28 +175,36 @@ func newRawUserspace(t *testing.T) *rawUserspace {
 	return r
 }
 
-// expectProblem sends a packet, and checks that an ICMP error about it comes back.
-func (r *rawUserspace) expectProblem(pkt []byte, want icmpError) {
+// expectICMPError sends a packet, and checks that an ICMP error about it comes back.
+func (r *rawUserspace) expectICMPError(pkt []byte, want icmpError) {
 	r.t.Helper()
 	r.Write([][]byte{pkt}, 0)
 	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
 	if _, err := r.Read(bufs, sizes, 0); err != nil {
-		r.t.Fatalf("no answer, want %+v", want)
+		r.t.Fatalf("read the answer: %v, want %+v", err, want)
 	}
 	answer, from, to, _ := packet.ParseIP(bufs[0][:sizes[0]])
 	ip := packet.ByFamily(from, packet.IPv4Header, packet.IPv6Header)
-	message, addresses := answer[ip:], packet.ByFamily(from, 12, 8)
+	message := answer[ip:]
 	if got := (icmpError{from: from, kind: message[0], code: message[1]}); got != want {
 		r.t.Fatalf("answered with %+v, want %+v", got, want)
 	}
-	// Who gets it finds the socket by addresses, and by ports or identifier.
-	quoted, ports := message[packet.ICMPHeader:], ip
+
+	// The device finds its socket by the quoted addresses, and by the ports or the echo identifier.
+	quoted := message[packet.ICMPHeader:]
+	addresses := packet.ByFamily(from, 12, 8) // an offset, like ports
+	ports := ip
 	if pkt[packet.ByFamily(from, 9, 6)] != packet.ProtocolUDP {
 		ports += packet.EchoID
 	}
-	if !bytes.Equal(quoted[addresses:ip], pkt[addresses:ip]) || !bytes.Equal(quoted[ports:][:4], pkt[ports:][:4]) ||
-		packet.MessageSum(from, to, packet.ICMPOf(to), message) != 0xffff {
-		r.t.Errorf("sent\n%x, and the error is\n%x", pkt, message)
+	if got, want := quoted[addresses:ip], pkt[addresses:ip]; !bytes.Equal(got, want) {
+		r.t.Errorf("the error quotes the addresses %x, want %x", got, want)
+	}
+	if got, want := quoted[ports:][:4], pkt[ports:][:4]; !bytes.Equal(got, want) {
+		r.t.Errorf("the error quotes the ports or identifier %x, want %x", got, want)
+	}
+	if packet.MessageSum(from, to, packet.ICMPOf(to), message) != 0xffff {
+		r.t.Errorf("the error %x has a wrong checksum", message)
 	}
 }
 
@@ -203,6 +218,7 @@ func datagramTo(to netip.AddrPort, payload string) []byte {
 	return innerPacket(from.Addr(), to.Addr(), packet.ProtocolUDP, udpMessage(from, to, []byte(payload)))
 }
 
+// A device gets the ICMP errors that it would get from a router.
 func TestUserspaceErrors(t *testing.T) {
 	if !onOwnHost(t) {
 		return
@@ -217,26 +233,27 @@ func TestUserspaceErrors(t *testing.T) {
 		for _, open := range udpSockets {
 			r := newRawUserspace(t)
 			r.udp.open = open
-			r.expectProblem(udpPacket(f.device, f.server), portUnreachable(f.server))
-			r.expectProblem(udpPacket(f.device, f.unrouted), unreachable(f.unrouted, 0))
-			r.expectProblem(udpPacket(f.device, f.gateway), portUnreachable(f.gateway))
-			r.expectProblem(withTTL(udpPacket(f.device, f.server), 1), timeExceeded(f.gateway))
+			r.expectICMPError(udpPacket(f.device, f.server), portUnreachable(f.server))
+			r.expectICMPError(udpPacket(f.device, f.unrouted), unreachable(f.unrouted, 0))
+			r.expectICMPError(udpPacket(f.device, f.gateway), portUnreachable(f.gateway))
+			r.expectICMPError(withTTL(udpPacket(f.device, f.server), 1), timeExceeded(f.gateway))
 		}
 		// The host finds that nobody has the address, and its error is passed on.
 		r := newRawUserspace(t)
-		r.expectProblem(udpPacket(f.device, f.server.Next()), unreachable(f.server, 3))
+		r.expectICMPError(udpPacket(f.device, f.server.Next()), unreachable(f.server, 3))
 		for _, groups := range []string{"0 0", "1 0"} { // a ping socket, a raw one
 			setSysctl(t, "ipv4/ping_group_range", groups)
-			newRawUserspace(t).expectProblem(echoRequest(f.device, f.server.Next()), unreachable(f.server, 3))
+			newRawUserspace(t).expectICMPError(echoRequest(f.device, f.server.Next()), unreachable(f.server, 3))
 		}
 	}
 
+	// The TTL is passed on, so that routers beyond the host answer a traceroute.
 	c, at := listenOnHost(t, server4.Addr())
 	server := ipv4.NewPacketConn(c)
 	server.SetControlMessage(ipv4.FlagTTL, true)
 	newRawUserspace(t).Write([][]byte{withTTL(datagramTo(at, "traceroute"), 5)}, 0)
 	if _, control, _, err := server.ReadFrom(make([]byte, 100)); err != nil || control.TTL != 4 {
-		t.Errorf("sent with TTL 5, arrives with %v, %v", control, err)
+		t.Errorf("a datagram with TTL 5 arrives with %v, %v; want TTL 4", control, err)
 	}
 }
 
@@ -284,7 +301,8 @@ func TestUserspaceKeepsTrafficClass(t *testing.T) {
 	}
 }
 
-// A service of the host that listens at all addresses gets nothing by those that mean the host itself.
+// A service that listens at all addresses of the host gets nothing that a device sends to loopback, broadcast and the
+// like. Each datagram carries its destination, so a failure names the address that leaked.
 func TestUserspaceKeepsHostClosed(t *testing.T) {
 	if !onOwnHost(t) {
 		return
@@ -324,40 +342,46 @@ func TestUserspaceEcho(t *testing.T) {
 		b := make([]byte, 1<<16)
 		n, from, err := c.ReadFrom(b)
 		if err == nil && (from.(*net.UDPAddr).AddrPort().Addr() != to || !bytes.Equal(b[6:n], request[6:])) {
-			t.Errorf("%d bytes to %s are answered by %d others from %s", size, to, n, from)
+			t.Errorf("a ping of %d bytes to %s is answered with %d bytes from %s, want the same data from its destination", size, to, n, from)
 		}
 		return err == nil
 	}
-	all := func(what string, want bool, within time.Duration, change func(*Config)) {
+	pingAll := func(what string, want bool, within time.Duration, change func(*Config)) {
 		inUserspace(t, change, func(_ *Stack, d *tuntest.Device, _ *net.TCPListener) {
 			for _, size := range []int{0, 56, 3000, 30000} {
 				for _, to := range []netip.Addr{server4.Addr(), server6.Addr()} {
 					if got := ping(d, to, size, within); got != want {
-						t.Errorf("%s: %d bytes to %s are answered: %t", what, size, to, got)
+						t.Errorf("%s: %d bytes to %s are answered: %t, want %t", what, size, to, got, want)
 					}
 				}
-				if !ping(d, gateway4, size, patience) || !ping(d, gateway6, size, patience) {
-					t.Errorf("%s: the gateway does not answer %d bytes", what, size)
+				for _, to := range []netip.Addr{gateway4, gateway6} {
+					if !ping(d, to, size, patience) {
+						t.Errorf("%s: the gateway does not answer %d bytes to %s", what, size, to)
+					}
 				}
 			}
 		})
 	}
 	const briefly = 10 * time.Millisecond // a reply of the stack's own would be there at once
-	all("raw socket", true, patience, nil)
+	pingAll("raw socket", true, patience, nil)
 	setSysctl(t, "ipv4/ping_group_range", "0 0")
-	all("ping socket", true, patience, nil)
+	pingAll("ping socket", true, patience, nil)
 	setSysctl(t, "ipv4/icmp_echo_ignore_all", "1")
 	setSysctl(t, "ipv6/icmp/echo_ignore_all", "1")
-	all("silent destination", false, briefly, nil)
+	pingAll("silent destination", false, briefly, nil)
 
+	// An ordinary user may open neither kind of socket.
 	setSysctl(t, "ipv4/ping_group_range", "1 0")
 	if err := syscall.Setuid(65534); err != nil {
 		t.Fatal(err)
 	}
 	var log tuntest.Log
-	all("no permission", false, briefly, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(&log, nil)) })
-	if err := CheckEcho(); !errors.Is(err, errNoEcho) || strings.Count(log.String(), "sysctl -w net.ipv4.ping_group_range") != 1 {
-		t.Errorf("CheckEcho: %v; want one hint in the log:\n%s", err, log.String())
+	pingAll("no permission", false, briefly, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(&log, nil)) })
+	if err := CheckEcho(); !errors.Is(err, errNoEcho) {
+		t.Errorf("CheckEcho() = %v, want %v", err, errNoEcho)
+	}
+	if n := strings.Count(log.String(), "sysctl -w net.ipv4.ping_group_range"); n != 1 {
+		t.Errorf("the log has the hint %d times, want once:\n%s", n, log.String())
 	}
 }
 
@@ -405,7 +429,8 @@ func TestStreamReaderAfterFullBuffer(t *testing.T) {
 	r, await := hostReader(host)
 	expect := func(want int, wantErr error) {
 		t.Helper()
-		n, err := 0, await()
+		n := 0
+		err := await()
 		if err == nil {
 			n, err = r.Read(make([]byte, 4))
 		}

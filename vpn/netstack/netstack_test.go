@@ -15,6 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
 	"go.uber.org/goleak"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
@@ -34,8 +36,8 @@ var (
 	server6  = netip.MustParseAddrPort("[2001:db8::7]:80")
 )
 
-// inUserspace gives f a device behind a Stack and a listener of this host's
-// loopback at which all its connections end; then nothing may be left.
+// inUserspace gives f a Stack, a device behind it, and a listener on loopback that gets all of the device's
+// connections. change, if not nil, edits the Config. After f, no connection and no goroutine may be left.
 func inUserspace(t testing.TB, change func(*Config), f func(u *Stack, d *tuntest.Device, l *net.TCPListener)) {
 	ignore := goleak.IgnoreCurrent()
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
@@ -67,14 +69,14 @@ func inUserspace(t testing.TB, change func(*Config), f func(u *Stack, d *tuntest
 		t.Error("second Close:", err)
 	}
 	if got := u.Stats().Open; got != 0 {
-		t.Errorf("%d connections open after Close", got)
+		t.Errorf("after Close, %d connections are open, want none", got)
 	}
 	if err := goleak.Find(ignore); err != nil {
 		t.Error(err)
 	}
 }
 
-// connect returns both ends of a device's connection.
+// connectDevice returns both ends of a device's connection.
 func connectDevice(t testing.TB, d *tuntest.Device, l *net.TCPListener, to netip.AddrPort) (device *gonet.TCPConn, host *net.TCPConn) {
 	device, err := d.Dial(to)
 	if err != nil {
@@ -90,6 +92,14 @@ func connectDevice(t testing.TB, d *tuntest.Device, l *net.TCPListener, to netip
 	return device, host
 }
 
+// expectTotals compares Dialed, Refused and Failed of u's statistics.
+func expectTotals(t *testing.T, u *Stack, want Stats) {
+	t.Helper()
+	if diff := cmp.Diff(want, u.Stats(), cmpopts.IgnoreFields(Stats{}, "Open", "Flows")); diff != "" {
+		t.Errorf("Stats() (-want +got):\n%s", diff)
+	}
+}
+
 func TestDeviceBehind(t *testing.T) {
 	inUserspace(t, nil, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
 		device, host := connectDevice(t, d, l, server4)
@@ -102,14 +112,14 @@ func TestDeviceBehind(t *testing.T) {
 		}
 		from, to := netip.MustParseAddrPort(host.RemoteAddr().String()), netip.MustParseAddrPort(host.LocalAddr().String())
 		if got, _ := u.DeviceBehind(from, to); got.Addr() != device4 {
-			t.Errorf("the connection comes from %v", got)
+			t.Errorf("DeviceBehind(%v, %v) = %v, want the address %v", from, to, got, device4)
 		}
 		if got, ok := u.DeviceBehind(from, server4); ok {
-			t.Errorf("a connection to another server comes from %v", got)
+			t.Errorf("DeviceBehind = %v for another destination, want none", got)
 		}
 		u.Close()
 		if got, ok := u.DeviceBehind(from, to); ok {
-			t.Errorf("a closed connection comes from %v", got)
+			t.Errorf("DeviceBehind = %v after Close, want none", got)
 		}
 	})
 }
@@ -147,9 +157,7 @@ func TestUserspaceSplice(t *testing.T) {
 				wg.Wait()
 				device.Close()
 				host.Close()
-				if s := u.Stats(); s.Dialed != 1 || s.Refused != 0 || s.Failed != 0 {
-					t.Errorf("stats %+v, want one connection dialed", s)
-				}
+				expectTotals(t, u, Stats{Dialed: 1})
 			})
 		})
 	}
@@ -193,26 +201,22 @@ func TestUserspaceRefuses(t *testing.T) {
 	inUserspace(t, func(c *Config) {
 		c.Dial = func(_ context.Context, _, address string) (net.Conn, error) {
 			if address != server4.String() {
-				t.Errorf("dialed %s", address)
+				t.Errorf("dialed %s, want only %s", address, server4)
 			}
 			return nil, refusal
 		}
 	}, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
 		for _, to := range []string{"127.0.0.1:22", "100.64.0.1:80", "[fd00:64::1]:80", "169.254.169.254:80", "[::ffff:127.0.0.1]:22"} {
 			if c, err := d.Dial(netip.MustParseAddrPort(to)); err == nil {
-				t.Errorf("connected to %s", to)
+				t.Errorf("Dial(%s) succeeded, want a refusal", to)
 				c.Close()
 			}
 		}
-		if got := u.Stats(); got.Refused != 5 || got.Failed != 0 {
-			t.Errorf("stats %+v, want 5 refused", got)
-		}
+		expectTotals(t, u, Stats{Refused: 5})
 		if _, err := d.Dial(server4); err == nil {
 			t.Error("connected to a host that refuses")
 		}
-		if got := u.Stats(); got.Refused != 5 || got.Failed != 1 {
-			t.Errorf("stats %+v, want 5 refused and 1 failed", got)
-		}
+		expectTotals(t, u, Stats{Refused: 5, Failed: 1})
 	})
 }
 
@@ -265,18 +269,20 @@ func TestUserspaceLimits(t *testing.T) {
 		connectDevice(t, d, l, server4)
 		device, host := connectDevice(t, d, l, server4)
 		if _, err := d.Dial(server4); err == nil {
-			t.Fatal("third connection of a device that may have two")
+			t.Fatal("a device that may have two connections got a third")
 		}
 		if s := u.Stats(); s.Open != 2 || s.Refused != 1 {
-			t.Errorf("stats %+v, want 2 open and 1 refused", s)
+			t.Errorf("Stats() = %+v, want 2 open and 1 refused", s)
 		}
 		if _, err := d.Dial(server6); err != nil { // comes from the device's other address
 			t.Fatal(err)
 		}
+
 		u.conns.all = 3
 		if _, err := d.Dial(server6); err == nil {
-			t.Fatal("fourth connection where there may be three")
+			t.Fatal("a stack that may have three connections made a fourth")
 		}
+
 		device.CloseWrite()
 		host.CloseWrite()
 		for deadline := time.Now().Add(30 * time.Second); ; {
@@ -291,8 +297,10 @@ func TestUserspaceLimits(t *testing.T) {
 }
 
 func TestUserspaceDialTimeout(t *testing.T) {
-	silence := func() (begun chan struct{}, ended chan error, change func(*Config)) {
-		begun, ended = make(chan struct{}, 1), make(chan error, 1)
+	// silentServer returns a change of the Config with which each dial hangs, and channels that report on the dial.
+	silentServer := func() (begun chan struct{}, ended chan error, change func(*Config)) {
+		begun = make(chan struct{}, 1)
+		ended = make(chan error, 1)
 		return begun, ended, func(c *Config) {
 			c.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) {
 				begun <- struct{}{}
@@ -303,17 +311,17 @@ func TestUserspaceDialTimeout(t *testing.T) {
 		}
 	}
 	t.Run("timeout", func(t *testing.T) {
-		_, ended, change := silence()
+		_, ended, change := silentServer()
 		inUserspace(t, change, func(u *Stack, _ *tuntest.Device, _ *net.TCPListener) {
 			u.dialTimeout = 20 * time.Millisecond
 			u.Write([][]byte{tcpSYN(device4, server4)}, 0)
 			if err := <-ended; !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("dialing ended with %v", err)
+				t.Errorf("the dial ended with %v, want %v", err, context.DeadlineExceeded)
 			}
 		})
 	})
 	t.Run("Close", func(t *testing.T) {
-		begun, ended, change := silence()
+		begun, ended, change := silentServer()
 		inUserspace(t, change, func(u *Stack, d *tuntest.Device, _ *net.TCPListener) {
 			failed := make(chan error)
 			go func() {
@@ -323,7 +331,7 @@ func TestUserspaceDialTimeout(t *testing.T) {
 			<-begun
 			u.Close()
 			if err := <-ended; !errors.Is(err, context.Canceled) {
-				t.Errorf("dialing ended with %v", err)
+				t.Errorf("the dial ended with %v, want %v", err, context.Canceled)
 			}
 			for _, e := range d.Stack.RegisteredEndpoints() {
 				e.Abort()
@@ -360,13 +368,13 @@ func TestUserspaceHalfOpen(t *testing.T) {
 		t.Errorf("the host's connection reads %v, want its end", err)
 	}
 	if got := dials.Load(); got != 1 {
-		t.Errorf("dialed %d times", got)
+		t.Errorf("three copies of a SYN caused %d dials, want 1", got)
 	}
 	if _, err := u.Read(buf, []int{0}, 0); !errors.Is(err, os.ErrClosed) {
-		t.Errorf("Read after Close: %v", err)
+		t.Errorf("Read after Close = %v, want %v", err, os.ErrClosed)
 	}
 	if _, err := u.Write(buf, 0); !errors.Is(err, os.ErrClosed) {
-		t.Errorf("Write after Close: %v", err)
+		t.Errorf("Write after Close = %v, want %v", err, os.ErrClosed)
 	}
 	if err := goleak.Find(ignore); err != nil {
 		t.Error(err)
@@ -430,7 +438,7 @@ func TestNewUserspaceErrors(t *testing.T) {
 		{Addresses: []netip.Addr{gateway4, gateway4}},
 	} {
 		if u, err := New(c); err == nil {
-			t.Errorf("%+v: no error", c)
+			t.Errorf("New(%+v) succeeded, want an error", c)
 			u.Close()
 		}
 	}
@@ -448,7 +456,8 @@ func FuzzUserspace(f *testing.F) {
 		f.Fatal(err)
 	}
 	open := func(netip.AddrPort) (socket, error) { return newFakeSocket(true), nil }
-	u.udp.open, u.echo.open = open, open
+	u.udp.open = open
+	u.echo.open = open
 	d := tuntest.NewDevice(f, u, 1420, nil, device4, device6) // takes the answers
 	f.Cleanup(func() { u.Close(); d.Stop() })
 	f.Add([]byte{})
@@ -464,7 +473,7 @@ func FuzzUserspace(f *testing.F) {
 	f.Add(binary.BigEndian.AppendUint64([]byte{0x60, 0, 0, 0, 0, 8, 44, 64, 39: 1}, 0)) // fragment header
 	f.Fuzz(func(t *testing.T, packet []byte) {
 		if n, err := u.Write([][]byte{packet, withChecksums(packet)}, 0); n != 2 || err != nil {
-			t.Errorf("wrote %d, %v", n, err)
+			t.Errorf("Write = %d, %v; want 2, nil", n, err)
 		}
 	})
 }
@@ -489,8 +498,8 @@ func withChecksums(b []byte) []byte {
 	return pkt
 }
 
-// BenchmarkUserspace measures one device's download and upload through the stack:
-// the device's own stack runs here too.
+// BenchmarkUserspace measures one device's download and upload through the stack. The time includes the device's own
+// stack.
 func BenchmarkUserspace(b *testing.B) {
 	for _, up := range []bool{true, false} {
 		b.Run(map[bool]string{true: "upload", false: "download"}[up], func(b *testing.B) {
@@ -519,9 +528,10 @@ func BenchmarkUserspace(b *testing.B) {
 	}
 }
 
-// One device's dials to where nobody answers are in nobody else's way.
+// A device that has reached its limit with dials that hang does not hold up another device.
 func TestUserspaceDialsPerDevice(t *testing.T) {
-	begun, release := make(chan struct{}, 1024), make(chan struct{})
+	begun := make(chan struct{}, 1024)
+	release := make(chan struct{})
 	u, err := New(Config{Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		begun <- struct{}{}
 		select {
@@ -542,25 +552,30 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 			u.Write([][]byte{tcpSYN(device, netip.AddrPortFrom(server4.Addr(), 1000+port))}, 0)
 		}
 	}
+	// resets reads n resets, and counts them by device.
 	resets := func(n int) (got map[netip.Addr]int) {
 		got = make(map[netip.Addr]int)
 		buf := [][]byte{make([]byte, 1<<16)}
 		for range n {
 			if n, err := u.Read(buf, []int{0}, 0); n != 1 || err != nil {
-				t.Fatal(n, err)
+				t.Fatalf("Read = %d, %v; want 1, nil", n, err)
 			}
 			ip := header.IPv4(buf[0])
-			if !header.TCP(ip.Payload()).Flags().Contains(header.TCPFlagRst) {
-				t.Fatal("answered with something else than RST")
+			if flags := header.TCP(ip.Payload()).Flags(); !flags.Contains(header.TCPFlagRst) {
+				t.Fatalf("a SYN is answered with the flags %v, want RST", flags)
 			}
 			got[fromStack(ip.DestinationAddress())]++
 		}
 		return got
 	}
+
+	// The SYNs above the limit are refused at once.
 	connect(device4, connsEach+10)
 	if got := resets(10); got[device4] != 10 {
-		t.Errorf("%v", got)
+		t.Errorf("resets by device: %v, want 10 for %v", got, device4)
 	}
+
+	// The other device's dials begin, and then all dials fail.
 	connect(other, 3)
 	for range connsEach + 3 {
 		<-begun
@@ -569,7 +584,8 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 	if got := resets(connsEach + 3); got[device4] != connsEach || got[other] != 3 {
 		t.Errorf("resets by device: %v, want %d for %v and 3 for %v", got, connsEach, device4, other)
 	}
-	u.Close() // waits for conversations
+
+	u.Close() // waits for the goroutines of the connections
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if len(u.conns.byAddr) != 0 {
@@ -640,7 +656,5 @@ func TestUserspaceBehindGateway(t *testing.T) {
 		}
 		exchange(t, c, s, tuntest.RandomBytes(256<<10))
 	}
-	if s := u.Stats(); s.Dialed != 2 || s.Failed != 0 || s.Refused != 0 {
-		t.Errorf("stats %+v, want two connections dialed", s)
-	}
+	expectTotals(t, u, Stats{Dialed: 2})
 }

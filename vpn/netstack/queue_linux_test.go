@@ -73,11 +73,11 @@ func TestWholeDatagramsBypassTheStack(t *testing.T) {
 			t.Errorf("two datagrams have the identification %d", ids[0])
 		}
 		if n := testing.AllocsPerRun(20, exchange); n > 0 {
-			t.Errorf("%s: %v allocations for a datagram and its answer", device, n)
+			t.Errorf("%s: %v allocations for a datagram and its answer, want none", device, n)
 		}
 		ip := r.stack.Stats().IP
 		if n := ip.PacketsReceived.Value() + ip.PacketsSent.Value(); n > 0 {
-			t.Errorf("%s: the stack has handled %d packets", device, n)
+			t.Errorf("%s: the stack has handled %d packets, want none", device, n)
 		}
 	}
 }
@@ -96,11 +96,11 @@ func TestSocketsNeedNoGoroutines(t *testing.T) {
 		t.Errorf("the device has %d sockets, want its limit of %d", n, mappingsEach)
 	}
 	if n := runtime.NumGoroutine() - before; n > 10 {
-		t.Errorf("%d more goroutines", n)
+		t.Errorf("%d sockets have added %d goroutines, want at most 10", mappingsEach, n)
 	}
 	r.Close()
 	if n := len(r.queueOf(device4).poller.sockets); n > 0 {
-		t.Errorf("%d sockets are polled after Close", n)
+		t.Errorf("%d sockets are polled after Close, want none", n)
 	}
 }
 
@@ -161,7 +161,7 @@ func TestFloodedSocketDelaysNoOtherPacket(t *testing.T) {
 	readBatch(t, r, 4)
 	sendTo(t, server, []byte("call"), mapped)
 	r.Write([][]byte{tcpSYN(device4, netip.AddrPortFrom(gateway4, 80))}, 0)
-	await(t, "the stack refuses the connection", func() bool { return !r.queueOf(device4).segments.IsEmpty() })
+	await(t, "the reset that refuses the connection", func() bool { return !r.queueOf(device4).segments.IsEmpty() })
 	packets := readBatch(t, r, 64)
 	if !slices.ContainsFunc(packets, func(p []byte) bool { return string(packet.Payload(p)) == "call" }) {
 		t.Error("the datagram of another socket waits behind the flood")
@@ -218,7 +218,7 @@ func TestDevicesHaveDifferentReaders(t *testing.T) {
 		packets := readBatch(t, reader, 1)
 		packets = append(packets, readBatch(t, reader, 1)...)
 		if a, b := header.IPv4(packets[0]), header.IPv4(packets[1]); a.DestinationAddress() != b.DestinationAddress() {
-			t.Errorf("reader %d has packets for %s and %s", i, a.DestinationAddress(), b.DestinationAddress())
+			t.Errorf("reader %d has packets for %s and %s, want both for one device", i, a.DestinationAddress(), b.DestinationAddress())
 		}
 	}
 }

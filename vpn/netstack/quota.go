@@ -150,7 +150,8 @@ func (q *Quota) inUse() int {
 // fitDescriptors scales down socket quotas so that a quarter of the process's file descriptors remain for the store and
 // the mesh.
 func fitDescriptors(descriptors int, sockets ...*Quota) {
-	wanted, room := 0, descriptors/4*3
+	room := descriptors / 4 * 3
+	wanted := 0
 	for _, q := range sockets {
 		wanted += q.all
 	}

@@ -11,7 +11,7 @@ import (
 
 func TestQuotaServesWaitersInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		q := NewQuota(1, 1, func(netip.Addr) string { return "" })
+		q := NewQuota(1, 1, noBranch)
 		release := q.Take(netip.MustParseAddr("100.64.0.2"))
 		var served []int
 		for i, patience := range []time.Duration{time.Hour, time.Second, time.Hour} {
@@ -25,14 +25,14 @@ func TestQuotaServesWaitersInOrder(t *testing.T) {
 			}()
 			synctest.Wait()
 		}
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // waiter 1 gives up
 		release()
 		synctest.Wait()
 		if !slices.Equal(served, []int{0, 2}) {
-			t.Errorf("served %v", served)
+			t.Errorf("the waiters %v were served, want [0 2]", served)
 		}
 		if q.inUse()+len(q.waiting) > 0 {
-			t.Errorf("%d units are in use, and %d addresses wait", q.inUse(), len(q.waiting))
+			t.Errorf("%d units are in use, and %d addresses wait; want none", q.inUse(), len(q.waiting))
 		}
 	})
 }

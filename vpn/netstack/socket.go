@@ -49,7 +49,9 @@ func openPortable(first netip.AddrPort) (socket, error) {
 }
 
 func (s *portableSocket) use(c *net.UDPConn) {
-	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // best effort
+	// Both are best effort.
+	_ = c.SetReadBuffer(socketBuffer)
+	_ = c.SetWriteBuffer(socketBuffer)
 	s.conn = c
 }
 
@@ -75,7 +77,8 @@ func (s *portableSocket) send(data []byte, to netip.AddrPort, _ ipFields) (err e
 
 // disconnect reopens the socket unconnected on the same port. On failure the socket is closed. s.mu must be held.
 func (s *portableSocket) disconnect() error {
-	network, port := packet.ByFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
+	network := packet.ByFamily(s.only.Addr(), "udp4", "udp6")
+	port := s.conn.LocalAddr().(*net.UDPAddr).Port
 	s.conn.Close()
 	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network,
 		fmt.Sprintf(":%d", port))
@@ -91,7 +94,9 @@ func (s *portableSocket) disconnect() error {
 func (s *portableSocket) receive(deliver func(inboundMessage)) {
 	for {
 		s.mu.Lock()
-		c, only, closed := s.conn, s.only, s.closed
+		c := s.conn
+		only := s.only
+		closed := s.closed
 		s.mu.Unlock()
 		if closed {
 			return

@@ -216,7 +216,8 @@ func readICMPError(fd int, b []byte) (inboundMessage, bool) {
 	if err != nil || i < 0 || len(messages[i].Data) < sender+unix.SizeofSockaddrInet4 {
 		return inboundMessage{}, true
 	}
-	e, peer := messages[i].Data, addrPortOf(to)
+	e := messages[i].Data
+	peer := addrPortOf(to)
 	p := icmpError{kind: e[5], code: e[6]}
 	switch {
 	case e[4] == unix.SO_EE_ORIGIN_ICMP && peer.Addr().Is4():

@@ -178,7 +178,8 @@ func openEcho(first netip.AddrPort) (socket, error) {
 	for {
 		id := uint16(rand.Uint32())
 		if _, taken := echoIDs.LoadOrStore(id, nil); !taken {
-			return &echoSocket{s, true, id, sync.OnceFunc(func() { echoIDs.Delete(id) })}, nil
+			free := sync.OnceFunc(func() { echoIDs.Delete(id) })
+			return &echoSocket{unixSocket: s, shared: true, id: id, free: free}, nil
 		}
 	}
 }

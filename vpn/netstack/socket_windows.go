@@ -37,7 +37,8 @@ func forbidBroadcast(fd uintptr) error {
 func reportRefusals(c syscall.Conn) {
 	if raw, err := c.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
-			on, returned := uint32(1), uint32(0)
+			on := uint32(1)
+			var returned uint32
 			_ = windows.WSAIoctl(windows.Handle(fd), windows.SIO_UDP_CONNRESET, (*byte)(unsafe.Pointer(&on)), 4, nil, 0,
 				&returned, nil, 0)
 		})
@@ -88,7 +89,9 @@ func openEcho(netip.AddrPort) (socket, error) {
 		return nil, fmt.Errorf("%w: %w", errNoEcho, err)
 	}
 	return &echoSocket{
-		pending: make(chan struct{}, echoesPending), replies: make(chan inboundMessage), closed: make(chan struct{}),
+		pending: make(chan struct{}, echoesPending),
+		replies: make(chan inboundMessage),
+		closed:  make(chan struct{}),
 	}, nil
 }
 
@@ -131,7 +134,8 @@ func sendEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 	}
 	defer icmpCloseHandle.Call(handle)
 	reply := make([]byte, len(payload)+echoSlack)
-	data, buffer := unsafe.Pointer(unsafe.SliceData(payload)), unsafe.Pointer(&reply[0])
+	data := unsafe.Pointer(unsafe.SliceData(payload))
+	buffer := unsafe.Pointer(&reply[0])
 	if dst.Is6() {
 		from := windows.RawSockaddrInet6{Family: windows.AF_INET6}
 		to := windows.RawSockaddrInet6{Family: windows.AF_INET6, Addr: dst.As16()}
@@ -144,7 +148,8 @@ func sendEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 	n, _, _ := icmpSendEcho2.Call(handle, 0, 0, 0, uintptr(binary.LittleEndian.Uint32(dst.AsSlice())),
 		uintptr(data), uintptr(len(payload)), 0, uintptr(buffer), uintptr(len(reply)), echoTimeout)
 	// ICMP_ECHO_REPLY: address 4 │ status 4 │ round trip 4 │ size 2 │ 2 │ pointer to the payload, within the buffer
-	at, size := *(*uintptr)(unsafe.Pointer(&reply[16]))-uintptr(buffer), uintptr(binary.LittleEndian.Uint16(reply[12:]))
+	at := *(*uintptr)(unsafe.Pointer(&reply[16])) - uintptr(buffer)
+	size := uintptr(binary.LittleEndian.Uint16(reply[12:]))
 	if uint32(n) == 0 || binary.LittleEndian.Uint32(reply[4:]) != 0 || [4]byte(reply) != dst.As4() {
 		return nil, false
 	}

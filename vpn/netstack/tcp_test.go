@@ -21,7 +21,8 @@ import (
 	"gatemesh/vpn/packet/packettest"
 )
 
-const nearby = 40 * time.Millisecond // a round trip
+// nearby is the round trip to the device in most tests.
+const nearby = 40 * time.Millisecond
 
 func (l *line) expectOpen(when string, want int) {
 	l.t.Helper()
@@ -55,10 +56,10 @@ func TestBurstIsRefusedOnlyAtTheLimit(t *testing.T) {
 		wg.Wait()
 		time.Sleep(nearby) // for the last ACKs
 		if got := l.Stats(); got.Dialed != connsEach {
-			t.Fatalf("%+v after %d connections at once, want all dialed", got, connsEach)
+			t.Fatalf("Stats() = %+v after %d connections at once, want all dialed", got, connsEach)
 		}
 		if got := l.Limited(); len(got) > 0 {
-			t.Errorf("Limited() = %v before a refusal", got)
+			t.Errorf("Limited() = %v before a refusal, want none", got)
 		}
 		if _, err := l.device.Dial(server4); err == nil {
 			t.Error("a connection above the limit was made")
@@ -68,7 +69,7 @@ func TestBurstIsRefusedOnlyAtTheLimit(t *testing.T) {
 		}
 		time.Sleep(refusalMemory)
 		if got := l.Limited(); len(got) > 0 {
-			t.Errorf("Limited() = %v long after the refusal", got)
+			t.Errorf("Limited() = %v long after the refusal, want none", got)
 		}
 	})
 }
@@ -112,6 +113,7 @@ func TestDialOutlastsTimeout(t *testing.T) {
 	onLine(t, nearby, late, func(_ *testing.T, l *line) { l.connect(0) })
 }
 
+// A device that reuses a source port connects within a round trip, however the previous connection has ended.
 func TestPortIsUsableAtOnce(t *testing.T) {
 	for name, end := range map[string]func(deviceEnd, *pipeEnd){
 		"server closes first": func(device deviceEnd, server *pipeEnd) {
@@ -165,6 +167,8 @@ func TestTimeWait(t *testing.T) {
 			return header.IPv4((<-answers).ip).Payload()
 		}
 		const syn, fin = byte(header.TCPFlagSyn), packettest.FIN | packettest.ACK
+
+		// The server closes the connection, and the device sends its own FIN twice.
 		next := send(syn, 100, 0).SequenceNumber() + 1
 		send(packettest.ACK, 101, next)
 		(<-l.servers).Close()
@@ -183,7 +187,7 @@ func TestTimeWait(t *testing.T) {
 		}
 		l.expectOpen("in TIME-WAIT", 0)
 		if got := send(syn, 100, 0); got != nil {
-			t.Errorf("a duplicate of the SYN is answered with %x", got)
+			t.Errorf("a duplicate of the SYN is answered with %x, want no answer", got)
 		}
 		time.Sleep(timeWait)
 		synctest.Wait()
@@ -216,7 +220,7 @@ func TestClosedConnectionsAreBounded(t *testing.T) {
 		time.Sleep(timeWait)
 		synctest.Wait()
 		if got := entries() + l.tcp.closed.inUse(); got != 0 {
-			t.Errorf("%d closed connections are left after TIME-WAIT", got)
+			t.Errorf("%d closed connections are left after TIME-WAIT, want none", got)
 		}
 	})
 }
@@ -237,7 +241,7 @@ func TestResetFollowsTheData(t *testing.T) {
 			began := time.Now()
 			expect(t, "the device", device)
 			if took := time.Since(began); took > time.Second {
-				t.Errorf("the reset came after %v", took)
+				t.Errorf("the reset came after %v, want at most 1s", took)
 			}
 		})
 	})
@@ -395,7 +399,10 @@ func TestIdleConnection(t *testing.T) {
 
 // A device delays the ACK of a keystroke's echo. That must not count as a loss, however steady and long the line is.
 func TestKeystrokesDoNotSlowDownload(t *testing.T) {
-	const roundTrip, delayedACK = 250 * time.Millisecond, 40 * time.Millisecond
+	const (
+		roundTrip  = 250 * time.Millisecond
+		delayedACK = 40 * time.Millisecond
+	)
 	var took [2]time.Duration
 	for i, keystrokes := range []int{0, 8} {
 		onLine(t, roundTrip, nil, func(t *testing.T, l *line) {
@@ -413,12 +420,12 @@ func TestKeystrokesDoNotSlowDownload(t *testing.T) {
 			time.Sleep(time.Second)
 			took[i] = fetch(t, device, server, 1_000_000)
 			if n := l.stack.Stats().TCP.Timeouts.Value(); n > 0 {
-				t.Errorf("%d timeouts after %d keystrokes on a line without loss", n, keystrokes)
+				t.Errorf("%d timeouts after %d keystrokes on a line without loss, want none", n, keystrokes)
 			}
 		})
 	}
 	if took[1] > took[0]+roundTrip {
-		t.Errorf("the download takes %v after keystrokes, and %v without", took[1], took[0])
+		t.Errorf("the download takes %v after keystrokes, want at most a round trip more than the %v without", took[1], took[0])
 	}
 }
 
@@ -463,9 +470,9 @@ func TestSmallMessagesDoNotSlowDownload(t *testing.T) {
 		})
 	}
 	if drops[1] > drops[0]+100 {
-		t.Errorf("the download loses %d packets after the messages, and %d without", drops[1], drops[0])
+		t.Errorf("the download loses %d packets after the messages, want at most 100 more than the %d without", drops[1], drops[0])
 	}
 	if took[1] > took[0]+2*nearby {
-		t.Errorf("the download takes %v after the messages, and %v without", took[1], took[0])
+		t.Errorf("the download takes %v after the messages, want at most two round trips more than the %v without", took[1], took[0])
 	}
 }

@@ -71,7 +71,8 @@ func Attach(s *stack.Stack, c Config) (*Link, error) {
 	l := &Link{stack: s, intercept: c.Intercept}
 	l.timeouts.stack = s
 	l.endpoint = &endpoint{Endpoint: channel.New(0, uint32(c.MTU), ""), send: c.Send, timeouts: &l.timeouts}
-	l.reorder.clock, l.reorder.deliver = s.Clock(), l.inject
+	l.reorder.clock = s.Clock()
+	l.reorder.deliver = l.inject
 	l.reorder.window = func(id stack.TransportEndpointID) time.Duration { return reorderWindow(s, id) }
 	l.endpoint.SupportedGSOKind = stack.HostGSOSupported
 	if err := s.CreateNIC(NIC, l.endpoint); err != nil {
@@ -173,14 +174,16 @@ func (l *Link) injectSuper(s *packet.Super) {
 	pieces := s.Pieces()
 	first := pieces[0]
 	headerSize, payloadSize := s.Sizes()
-	headers, payload := buffer.NewViewWithData(first[:headerSize]), buffer.NewView(payloadSize)
+	headers := buffer.NewViewWithData(first[:headerSize])
+	payload := buffer.NewView(payloadSize)
 	_, _ = payload.Write(first[headerSize:]) // cannot fail
 	for _, piece := range pieces[1:] {
 		_, _ = payload.Write(piece)
 	}
 	pieces[0] = headers.AsSlice() // Finish must not modify the caller's packet
 	s.Finish(new([packet.VnetSize]byte))
-	whole, rest := buffer.MakeWithView(headers), buffer.MakeWithView(payload)
+	whole := buffer.MakeWithView(headers)
+	rest := buffer.MakeWithView(payload)
 	whole.Merge(&rest)
 	l.deliver(whole, first[0]>>4 == 4, true)
 }

@@ -43,6 +43,7 @@ func newLink(t *testing.T, clock tcpip.Clock) (*stack.Stack, *queuedLink) {
 	return s, l
 }
 
+// A Queue takes packets until it holds queueBytes, and has that room again after it was read.
 func TestQueueIsBounded(t *testing.T) {
 	const size = 60_000
 	_, l := newLink(t, nil)
@@ -50,12 +51,12 @@ func TestQueueIsBounded(t *testing.T) {
 	packets.PushBack(stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(make([]byte, size))}))
 	defer packets.DecRef()
 	bufs, sizes := [][]byte{make([]byte, size)}, []int{0}
-	for range 2 {
+	for round := range 2 {
 		for range 2 * queueBytes / size {
 			l.endpoint.WritePackets(packets)
 		}
 		if got, want := l.n, queueBytes/size+1; got != want {
-			t.Errorf("%d packets are queued, want %d", got, want)
+			t.Errorf("round %d: %d packets are queued, want %d", round, got, want)
 		}
 		for !l.IsEmpty() {
 			l.Read(bufs, sizes, 0)
@@ -82,6 +83,7 @@ func TestQueueBoundsSmallSegments(t *testing.T) {
 	}
 }
 
+// Read leaves buffers unused rather than divide a super-packet, unless the super-packet is the first of the call.
 func TestReadKeepsSegmentsTogether(t *testing.T) {
 	const mss, segments = 100, 3
 	_, l := newLink(t, nil)
@@ -98,34 +100,48 @@ func TestReadKeepsSegmentsTogether(t *testing.T) {
 	if _, err := l.endpoint.WritePackets(packets); err != nil {
 		t.Fatal(err)
 	}
-	for _, c := range []struct{ room, want int }{{5, 3}, {2, 2}, {4, 4}} {
+	for _, c := range []struct {
+		name       string
+		room, want int
+	}{
+		{"the first super-packet, and no part of the second", 5, 3},
+		{"as much of the second as fits", 2, 2},
+		{"the rest of the second, and the third", 4, 4},
+	} {
 		bufs := slices.Repeat([][]byte{make([]byte, testMTU)}, c.room)
 		if n := l.Read(bufs, make([]int, c.room), 0); n != c.want {
-			t.Fatalf("read %d packets into %d buffers, want %d", n, c.room, c.want)
+			t.Fatalf("read %d packets into %d buffers, want %d: %s", n, c.room, c.want, c.name)
 		}
 	}
 }
 
 // The right edge of the receive window never moves back (RFC 9293 section 3.8.6).
 func TestWindowDoesNotShrink(t *testing.T) {
-	x, scale := newTransfer(t, 2), tcp.FindWndScale(tcp.MaxBufferSize)
+	x := newTransfer(t, 2)
+	scale := tcp.FindWndScale(tcp.MaxBufferSize)
 	var edges []seqnum.Value
 	for range 10 {
 		_, _ = x.sender.Write(bytes.NewReader(make([]byte, 100)), tcpip.WriteOptions{}) // the buffer has room
 		x.step()
-		for _, p := range x.underway[0][x.tick] {
+		for _, p := range x.underway[senderSide][x.tick] {
 			_, ack := ParseTCP(p)
 			edges = append(edges, seqnum.Value(ack.AckNumber()).Add(seqnum.Size(ack.WindowSize())<<scale))
 		}
 	}
-	if len(edges) < 5 || !slices.IsSortedFunc(edges, func(a, b seqnum.Value) int { return int(int32(a - b)) }) {
-		t.Errorf("the right edges of the window are %v", edges)
+	if len(edges) < 5 {
+		t.Errorf("the receiver has sent %d ACKs, want at least 5", len(edges))
+	}
+	if !slices.IsSortedFunc(edges, func(a, b seqnum.Value) int { return int(int32(a - b)) }) {
+		t.Errorf("the right edges of the window are %v, want them in ascending order", edges)
 	}
 }
 
 // With Nagle's algorithm, the second part of a request waits for the ACK of the first part.
 func TestACKsAreNotDelayed(t *testing.T) {
-	const roundTrip, part = 2, 10
+	const (
+		roundTrip = 2  // milliseconds
+		part      = 10 // bytes
+	)
 	x := newTransfer(t, roundTrip)
 	x.sender.SocketOptions().SetDelayOption(true)
 	for request := range 20 {

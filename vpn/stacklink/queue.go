@@ -123,7 +123,8 @@ type segmentReader struct {
 
 // begin takes ownership of p.
 func (r *segmentReader) begin(p *stack.PacketBuffer) {
-	r.packet, r.pieces = p, r.pieces[:0]
+	r.packet = p
+	r.pieces = r.pieces[:0]
 	views, skip := p.AsViewList()
 	for v := views.Front(); v != nil; v = v.Next() {
 		if skip < v.Size() {

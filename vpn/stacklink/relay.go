@@ -22,8 +22,8 @@ const (
 	// halfClosedPatience is how long the tunnel's peer may send no data after the host's peer has closed its direction.
 	halfClosedPatience = 2 * time.Hour
 
-	halfClosedPause = 4 * time.Minute       // between two looks at the age of a half-closed connection
-	maxDrainPause   = 50 * time.Millisecond // between two looks at the queues, which announce no change
+	halfClosedPause = 4 * time.Minute       // between two checks of the age of a half-closed connection
+	maxDrainPause   = 50 * time.Millisecond // between two checks of the queues, which do not signal changes
 )
 
 // CopyFunc copies one direction of a connection to dst. It returns nil at EOF, and otherwise the error of either side.
@@ -80,7 +80,7 @@ type relay struct {
 //
 // A program that never closes its socket answers keepalives for ever, and nothing reads the host's socket after a FIN.
 func (r *relay) awaitEnd(ctx context.Context) bool {
-	written := int64(-1) // to the host, at the last look after the host's FIN
+	written := int64(-1) // to the host, at the last check after the host's FIN
 	var moved time.Time
 	for {
 		pause, cancel := context.WithTimeout(ctx, halfClosedPause)

@@ -25,8 +25,8 @@ const (
 //
 // A receiver reports a gap in its data with duplicate ACKs. After the third, the stack retransmits and shrinks its
 // congestion window, and it never undoes that. So the filter holds these ACKs for up to a quarter of the round trip,
-// the reordering window of RFC 8985, and drops them if the gap closes meanwhile. Where the filter cannot hold on, it
-// delivers the ACKs, and the gap counts as a loss.
+// the reordering window of RFC 8985, and drops them if the gap closes meanwhile. If the filter cannot hold an ACK, it
+// delivers the ACKs that it has, and the gap counts as a loss.
 type reorderFilter struct {
 	clock   tcpip.Clock
 	deliver func(ip []byte)                                  // passes a held ACK to the stack
@@ -44,7 +44,7 @@ type reorderShard struct {
 type gap struct {
 	at    seqnum.Value // the first byte that was missing
 	acks  [][]byte
-	lost  bool // ACKs pass
+	lost  bool // the gap counts as a loss, so its ACKs are no longer held
 	timer tcpip.Timer
 }
 
@@ -78,13 +78,15 @@ func (f *reorderFilter) holds(ip []byte, id stack.TransportEndpointID, segment h
 		f.release(s, g)
 		return false
 	}
-	g.acks, s.held = append(g.acks, bytes.Clone(ip)), s.held+1
+	g.acks = append(g.acks, bytes.Clone(ip))
+	s.held++
 	return true
 }
 
 // open adds a gap. The shard's lock must be held.
 func (f *reorderFilter) open(id stack.TransportEndpointID, at seqnum.Value) *gap {
-	s, g := f.shard(id), &gap{at: at}
+	s := f.shard(id)
+	g := &gap{at: at}
 	if s.gaps == nil {
 		s.gaps = map[stack.TransportEndpointID]*gap{}
 	}
@@ -124,7 +126,8 @@ func (f *reorderFilter) release(s *reorderShard, g *gap) {
 		f.deliver(ack)
 	}
 	s.held -= len(g.acks)
-	g.acks, g.lost = nil, true
+	g.acks = nil
+	g.lost = true
 }
 
 // forget removes a gap, and drops its ACKs. s.mu must be held.
@@ -160,9 +163,11 @@ func ParseTCP(ip []byte) (id stack.TransportEndpointID, segment header.TCP) {
 	v4 := header.IPv4(ip)
 	if v4.IsValid(len(ip)) && v4.TransportProtocol() == header.TCPProtocolNumber &&
 		!v4.More() && v4.FragmentOffset() == 0 {
-		id.RemoteAddress, id.LocalAddress, segment = v4.SourceAddress(), v4.DestinationAddress(), v4.Payload()
+		id.RemoteAddress, id.LocalAddress = v4.SourceAddress(), v4.DestinationAddress()
+		segment = v4.Payload()
 	} else if v6 := header.IPv6(ip); v6.IsValid(len(ip)) && v6.NextHeader() == uint8(header.TCPProtocolNumber) {
-		id.RemoteAddress, id.LocalAddress, segment = v6.SourceAddress(), v6.DestinationAddress(), v6.Payload()
+		id.RemoteAddress, id.LocalAddress = v6.SourceAddress(), v6.DestinationAddress()
+		segment = v6.Payload()
 	}
 	if len(segment) < header.TCPMinimumSize || segment.DataOffset() < header.TCPMinimumSize ||
 		int(segment.DataOffset()) > len(segment) {

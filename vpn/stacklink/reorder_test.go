@@ -19,6 +19,12 @@ import (
 	"gatemesh/vpn/packet/packettest"
 )
 
+// The indexes of the two stacks of a transfer.
+const (
+	senderSide   = 0
+	receiverSide = 1
+)
+
 // transfer is a TCP connection between two stacks, on a fake clock that ticks once a millisecond.
 type transfer struct {
 	clock    *faketime.ManualClock
@@ -43,25 +49,26 @@ func newTransfer(t *testing.T, roundTrip int) *transfer {
 		}
 	}
 	var ends [2]tcpip.Endpoint
-	var address tcpip.Address
+	var address tcpip.Address // after the loop, the receiver's
 	for i := range ends {
 		x.stacks[i], x.links[i] = newLink(t, x.clock)
-		x.underway[i], address = map[int][][]byte{}, tcpip.AddrFrom4([4]byte{10, 0, 0, byte(1 + i)})
+		x.underway[i] = map[int][][]byte{}
+		address = tcpip.AddrFrom4([4]byte{10, 0, 0, byte(1 + i)})
 		check(x.stacks[i].AddProtocolAddress(NIC, tcpip.ProtocolAddress{Protocol: ipv4.ProtocolNumber, AddressWithPrefix: address.WithPrefix()},
 			stack.AddressProperties{}))
 		var err tcpip.Error
 		ends[i], err = x.stacks[i].NewEndpoint(tcp.ProtocolNumber, ipv4.ProtocolNumber, new(waiter.Queue))
 		check(err)
 	}
-	check(ends[1].Bind(tcpip.FullAddress{Port: 9}))
-	check(ends[1].Listen(10)) // with a backlog of 1 the stack uses SYN cookies, and no SACK
-	check(ends[0].Connect(tcpip.FullAddress{Addr: address, Port: 9}))
+	check(ends[receiverSide].Bind(tcpip.FullAddress{Port: 9}))
+	check(ends[receiverSide].Listen(10)) // with a backlog of 1 the stack uses SYN cookies, and no SACK
+	check(ends[senderSide].Connect(tcpip.FullAddress{Addr: address, Port: 9}))
 	for range 2 * roundTrip {
 		x.step()
 	}
-	receiver, _, err := ends[1].Accept(nil)
+	receiver, _, err := ends[receiverSide].Accept(nil)
 	check(err)
-	x.sender, x.receiver = ends[0], receiver
+	x.sender, x.receiver = ends[senderSide], receiver
 	return x
 }
 
@@ -105,11 +112,13 @@ func (x *transfer) run(ticks, offered int) (received int) {
 	return received
 }
 
+// One packet in 50 is 3 ms late, which is within the reordering window of a quarter of the round trip.
 func TestLatePacketsAreNoLoss(t *testing.T) {
 	const roundTrip = 30
-	x, packets := newTransfer(t, roundTrip), 0
+	x := newTransfer(t, roundTrip)
+	packets := 0
 	x.arrival = func(to, now int) int {
-		if to == 1 {
+		if to == receiverSide {
 			if packets++; packets%50 == 25 {
 				return now + roundTrip/2 + 3
 			}
@@ -117,8 +126,11 @@ func TestLatePacketsAreNoLoss(t *testing.T) {
 		return now + roundTrip/2
 	}
 	x.run(150, 3000)
-	if stats := x.stacks[0].Stats().TCP; packets < 100 || stats.Retransmits.Value() > 0 {
-		t.Errorf("%d of %d packets are retransmissions", stats.Retransmits.Value(), packets)
+	if packets < 100 {
+		t.Errorf("%d packets were sent, want at least 100", packets)
+	}
+	if n := x.stacks[senderSide].Stats().TCP.Retransmits.Value(); n > 0 {
+		t.Errorf("%d of %d packets are retransmissions, want none", n, packets)
 	}
 }
 
@@ -134,27 +146,30 @@ func TestLossIsRepairedWithoutTimeout(t *testing.T) {
 		"behind a late packet":   {roundTrip: 20, late: 4, lost: 7},
 		"the receiver sends too": {roundTrip: 20, lost: 5, answers: true},
 	} {
-		x, packets := newTransfer(t, c.roundTrip), 0
-		x.arrival = func(to, now int) int {
-			if to == 1 {
-				switch packets++; packets {
-				case c.late:
-					return now + c.roundTrip/2 + 2
-				case c.lost:
-					return 0
+		t.Run(name, func(t *testing.T) {
+			x := newTransfer(t, c.roundTrip)
+			packets := 0
+			x.arrival = func(to, now int) int {
+				if to == receiverSide {
+					switch packets++; packets {
+					case c.late:
+						return now + c.roundTrip/2 + 2
+					case c.lost:
+						return 0
+					}
 				}
+				return now + c.roundTrip/2
 			}
-			return now + c.roundTrip/2
-		}
-		x.run(2, 100)
-		x.run(2*c.roundTrip, 0)
-		received := x.run(1, size) + x.run(c.roundTrip/2+2, 0)
-		if c.answers {
-			_, _ = x.receiver.Write(bytes.NewReader([]byte{1}), tcpip.WriteOptions{}) // the buffer is empty
-		}
-		if received += x.run(5*c.roundTrip/2, 0); received != size {
-			t.Errorf("%s: %d of %d bytes have arrived", name, received, size)
-		}
+			x.run(2, 100)
+			x.run(2*c.roundTrip, 0)
+			received := x.run(1, size) + x.run(c.roundTrip/2+2, 0)
+			if c.answers {
+				_, _ = x.receiver.Write(bytes.NewReader([]byte{1}), tcpip.WriteOptions{}) // the buffer is empty
+			}
+			if received += x.run(5*c.roundTrip/2, 0); received != size {
+				t.Errorf("%d bytes have arrived, want all %d", received, size)
+			}
+		})
 	}
 }
 
@@ -162,13 +177,14 @@ func TestLossIsRepairedWithoutTimeout(t *testing.T) {
 func TestLossOnALongLineIsNoTimeout(t *testing.T) {
 	const roundTrip = 180
 	for _, lost := range []int{1, 3} {
-		x, packets := newTransfer(t, roundTrip), 0
+		x := newTransfer(t, roundTrip)
+		packets := 0
 		for range 25 { // the variance of the round trip settles
 			x.run(1, 3000)
 			x.run(roundTrip+10, 0)
 		}
 		x.arrival = func(to, now int) int {
-			if to == 1 {
+			if to == receiverSide {
 				if packets++; packets == lost {
 					return 0
 				}
@@ -177,8 +193,12 @@ func TestLossOnALongLineIsNoTimeout(t *testing.T) {
 		}
 		x.run(1, 13_000)
 		x.run(3*roundTrip, 0)
-		if stats := x.stacks[0].Stats().TCP; stats.Timeouts.Value() > 0 || stats.Retransmits.Value() == 0 {
-			t.Errorf("packet %d lost: %d timeouts, %d retransmissions", lost, stats.Timeouts.Value(), stats.Retransmits.Value())
+		stats := x.stacks[senderSide].Stats().TCP
+		if n := stats.Timeouts.Value(); n > 0 {
+			t.Errorf("after the loss of packet %d, the sender had %d timeouts, want none", lost, n)
+		}
+		if stats.Retransmits.Value() == 0 {
+			t.Errorf("after the loss of packet %d, the sender has retransmitted nothing", lost)
 		}
 	}
 }
@@ -190,15 +210,15 @@ func TestLateAcknowledgementsAreNoLoss(t *testing.T) {
 	x.run(100, 4000)
 	resume := x.tick + pause
 	x.arrival = func(to, now int) int {
-		if to == 0 {
+		if to == senderSide {
 			return max(now+1, resume)
 		}
 		return now + 1
 	}
 	x.run(1, 4000)
 	x.run(2*pause, 0)
-	if stats := x.stacks[0].Stats().TCP; stats.SACKRecovery.Value() > 0 {
-		t.Errorf("the sender has shrunk its window, after %d retransmissions", stats.Retransmits.Value())
+	if stats := x.stacks[senderSide].Stats().TCP; stats.SACKRecovery.Value() > 0 {
+		t.Errorf("the sender has entered loss recovery and retransmitted %d packets, want no recovery", stats.Retransmits.Value())
 	}
 }
 
@@ -215,12 +235,16 @@ func duplicateACK(port uint16) []byte {
 
 func TestReorderFilterIsBounded(t *testing.T) {
 	const window = 10 * time.Millisecond
-	clock, delivered := faketime.NewManualClock(), 0
+	clock := faketime.NewManualClock()
+	delivered := 0
 	l := new(Link)
 	l.reorder = reorderFilter{
-		clock: clock, deliver: func([]byte) { delivered++ },
-		window: func(stack.TransportEndpointID) time.Duration { return window },
+		clock:   clock,
+		deliver: func([]byte) { delivered++ },
+		window:  func(stack.TransportEndpointID) time.Duration { return window },
 	}
+
+	// One connection has too many ACKs.
 	for range maxHeld {
 		l.holds(duplicateACK(0))
 	}
@@ -233,18 +257,27 @@ func TestReorderFilterIsBounded(t *testing.T) {
 	if delivered != maxHeld {
 		t.Errorf("%d ACKs were delivered at the limit, want %d", delivered, maxHeld)
 	}
+
+	// Too many connections of one shard have a gap.
 	for i := range uint16(maxGaps + 1) {
 		l.holds(duplicateACK(i * reorderShards))
 	}
 	s := &l.reorder.shards[0]
 	if len(s.gaps) != maxGaps {
-		t.Errorf("there are %d gaps", len(s.gaps))
+		t.Errorf("the shard has %d gaps, want its limit of %d", len(s.gaps), maxGaps)
 	}
-	if clock.Advance(window); s.held != 0 || l.holds(duplicateACK(reorderShards)) {
-		t.Error("an ACK is held after the window")
+
+	// Time frees the ACKs, and then the gaps.
+	clock.Advance(window)
+	if s.held != 0 {
+		t.Errorf("after the window, %d ACKs are held, want none", s.held)
 	}
-	if clock.Advance(gapLifetime); len(s.gaps) > 0 {
-		t.Errorf("%d gaps are left", len(s.gaps))
+	if l.holds(duplicateACK(reorderShards)) {
+		t.Error("holds = true for a gap whose window has passed, want false")
+	}
+	clock.Advance(gapLifetime)
+	if len(s.gaps) > 0 {
+		t.Errorf("after their lifetime, %d gaps are left, want none", len(s.gaps))
 	}
 }
 
@@ -253,9 +286,12 @@ func FuzzReorderFilter(f *testing.F) {
 	f.Add(packettest.Shape{Protocol: packet.ProtocolTCP, IPv6: true, Flags: packettest.ACK, TCPOptions: 1, Payload: 1}.Build())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		l := new(Link)
-		l.reorder = reorderFilter{clock: faketime.NewManualClock(), window: func(stack.TransportEndpointID) time.Duration { return time.Second }}
+		l.reorder = reorderFilter{
+			clock:  faketime.NewManualClock(),
+			window: func(stack.TransportEndpointID) time.Duration { return time.Second },
+		}
 		if ip, _, _, ok := packet.ParseIP(b); ok && l.holds(ip) && len(ip) > header.IPv4MaximumHeaderSize+header.TCPHeaderMaximumSize {
-			t.Errorf("a packet of %d bytes is held", len(ip))
+			t.Errorf("a packet of %d bytes is held, want only packets without data", len(ip))
 		}
 	})
 }
