@@ -3,6 +3,7 @@ package stacklink
 import (
 	"bytes"
 	"slices"
+	"strconv"
 	"testing"
 
 	"gvisor.dev/gvisor/pkg/buffer"
@@ -61,6 +62,36 @@ func TestQueueIsBounded(t *testing.T) {
 		for !l.IsEmpty() {
 			l.Read(bufs, sizes, 0)
 		}
+	}
+}
+
+// Small packets fill the ring long before they reach queueBytes. A further packet must not overwrite the oldest.
+func TestQueueRefusesWhenRingIsFull(t *testing.T) {
+	var q Queue
+	defer q.Close()
+	put := func(number int) bool {
+		p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData([]byte(strconv.Itoa(number)))})
+		defer p.DecRef()
+		return q.Put(p)
+	}
+	for i := range queuePackets {
+		if !put(i) {
+			t.Fatalf("Put of packet %d = false, want room for %d packets", i, queuePackets)
+		}
+	}
+	if put(queuePackets) {
+		t.Fatal("Put into a full ring = true, want false")
+	}
+
+	bufs, sizes := [][]byte{make([]byte, testMTU)}, []int{0}
+	for i := range queuePackets {
+		n := q.Read(bufs, sizes, 0)
+		if got := string(bufs[0][:sizes[0]]); n != 1 || got != strconv.Itoa(i) {
+			t.Fatalf("Read = %d with packet %s, want 1 with packet %d", n, got, i)
+		}
+	}
+	if !q.IsEmpty() {
+		t.Error("IsEmpty() = false after all packets were read, want true")
 	}
 }
 
