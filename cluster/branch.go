@@ -104,6 +104,13 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 }
 
 func networkObstacles(networks []model.Network) (all []obstacle) {
+	for _, r := range model.SyntheticRanges(networks) {
+		all = append(all, obstacle{
+			prefix:  r,
+			maxBits: r.Addr().BitLen(),
+			reason:  fmt.Sprintf("overlaps the synthetic range of the domain networks (%s)", r),
+		})
+	}
 	for _, n := range networks {
 		for _, q := range n.Prefixes {
 			all = append(all, obstacle{

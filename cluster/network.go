@@ -27,6 +27,9 @@ var networkKind = declare(kind{
 		{name: fieldProbe, flags: networkFlags},
 		{name: fieldRouted, flags: networkFlags},
 		{name: fieldNAT, flags: networkFlags},
+		{name: fieldDomains, flags: networkFlags},
+		{name: fieldResolvesTo, flags: networkFlags},
+		{name: fieldSyntheticPrefix, flags: networkFlags},
 		{name: "*", flags: revokes},
 	},
 })
@@ -40,6 +43,10 @@ const (
 	fieldProbe    = "probe"
 	fieldRouted   = "routed"
 	fieldNAT      = "nat-addresses"
+
+	fieldDomains         = "domains"
+	fieldResolvesTo      = "resolves-to"
+	fieldSyntheticPrefix = "synthetic-prefix"
 )
 
 func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
@@ -47,10 +54,21 @@ func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
 // encodeNetwork returns the values of the network's fields.
 func encodeNetwork(n model.Network) map[string][]byte {
 	probe, _ := n.Probe.MarshalText() // never fails; empty for none
-	return map[string][]byte{
-		fieldPrefixes: []byte(joinAddrs(n.Prefixes)), fieldVia: []byte(joinAddrs(n.Via)), fieldProbe: probe,
-		fieldRouted: []byte(flagText(n.Routed)), fieldNAT: []byte(joinAddrs(n.NAT)),
+	fields := map[string][]byte{
+		fieldPrefixes:        []byte(joinAddrs(n.Prefixes)),
+		fieldVia:             []byte(joinAddrs(n.Via)),
+		fieldProbe:           probe,
+		fieldRouted:          []byte(flagText(n.Routed)),
+		fieldNAT:             []byte(joinAddrs(n.NAT)),
+		fieldDomains:         []byte(strings.Join(n.Domains, " ")),
+		fieldResolvesTo:      []byte(joinAddrs(n.ResolvesTo)),
+		fieldSyntheticPrefix: nil,
 	}
+	if n.HasDomains() {
+		fields[fieldSyntheticPrefix] = fields[fieldPrefixes]
+		fields[fieldPrefixes] = nil
+	}
+	return fields
 }
 
 // decodeNetwork reads the fields that value returns. It skips malformed words, and prefixes that no network may have.
@@ -77,7 +95,7 @@ func decodeNetwork(name string, value func(field string) []byte) model.Network {
 	}
 	n.Routed = n.Routed && !slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute)
 	n.NAT = filter(n.NAT, func(a netip.Addr) bool { return networkContains(n, a) && !n.Routed })
-	return n
+	return decodeDomains(n, value)
 }
 
 func sameVersion(a netip.Addr) func(netip.Addr) bool {
@@ -120,13 +138,16 @@ func (v *State) NetworksWithoutRoutes() ([]model.Network, error) {
 // networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is
 // at least one network, it also returns the pool in use.
 func (v *State) networksAfter(edits NetworkEdits) (all []model.Network, pool Pool, err error) {
-	for _, n := range v.config.Load().networks() {
+	current := v.config.Load().networks()
+	for _, n := range current {
 		if !slices.Contains(edits.Remove, n.Name) {
 			n.Prefixes, n.Via, n.NAT = slices.Clone(n.Prefixes), slices.Clone(n.Via), slices.Clone(n.NAT)
+			n.Domains = slices.Clone(n.Domains)
+			n.ResolvesTo = slices.Clone(n.ResolvesTo)
 			all = append(all, n)
 		}
 	}
-	for _, n := range edits.Put {
+	for _, n := range edits.placed(current) {
 		if i := slices.IndexFunc(all, func(o model.Network) bool { return o.Name == n.Name }); i >= 0 {
 			all[i] = n
 		} else {
@@ -212,7 +233,7 @@ func shadow(all []model.Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
 		n.Prefixes = filter(n.Prefixes, func(p netip.Prefix) bool {
-			o, found := findOverlap(p, all[:i], pool)
+			o, found := findOverlap(p, n.HasDomains(), all[:i], pool)
 			if found {
 				n.Shadowed = append(n.Shadowed, o)
 			}
@@ -221,12 +242,15 @@ func shadow(all []model.Network, pool []netip.Prefix) {
 	}
 }
 
-func findOverlap(p netip.Prefix, networks []model.Network, pool []netip.Prefix) (model.Overlap, bool) {
+// findOverlap returns the pool or the network that takes precedence over a prefix, and whether there is one. Prefixes may
+// nest, unless both are synthetic.
+func findOverlap(p netip.Prefix, isSynthetic bool, networks []model.Network, pool []netip.Prefix) (model.Overlap, bool) {
 	if i := slices.IndexFunc(pool, func(q netip.Prefix) bool { return model.Covers(q, p) }); i >= 0 {
 		return model.Overlap{Prefix: p, With: "the address pool", Other: pool[i]}, true
 	}
 	for _, n := range networks {
-		if i := slices.Index(n.Prefixes, p); i >= 0 {
+		collides := func(q netip.Prefix) bool { return q == p || (isSynthetic && n.HasDomains() && q.Overlaps(p)) }
+		if i := slices.IndexFunc(n.Prefixes, collides); i >= 0 {
 			return model.Overlap{Prefix: p, With: fmt.Sprintf("network %q", n.Name), Other: n.Prefixes[i]}, true
 		}
 	}
@@ -242,7 +266,8 @@ func (t *tx) networks() ([]model.Network, error) {
 	return v.networks(t)
 }
 
-// overlappingNetwork returns the first network that has a prefix within p, and whether there is one.
+// overlappingNetwork returns the first network that has a prefix within p, or else the synthetic range if p overlaps it.
+// It also reports whether there is either.
 func (t *tx) overlappingNetwork(p netip.Prefix) (model.Overlap, bool, error) {
 	all, err := t.networks()
 	for _, n := range all {
@@ -250,7 +275,8 @@ func (t *tx) overlappingNetwork(p netip.Prefix) (model.Overlap, bool, error) {
 			return model.Overlap{Prefix: p, With: fmt.Sprintf("network %q", n.Name), Other: n.Prefixes[i]}, true, err
 		}
 	}
-	return model.Overlap{}, false, err
+	o, found := syntheticOverlap(p, all)
+	return o, found, err
 }
 
 // networkError says why a change of a network is refused.
@@ -268,6 +294,9 @@ func unfitForNetwork(p netip.Prefix) string {
 
 // CheckNetwork validates a network in isolation. Errors: *fault.Error, *LimitError.
 func CheckNetwork(n model.Network) error {
+	if err := checkDomains(n); err != nil {
+		return err
+	}
 	switch {
 	case len(n.Prefixes) == 0 || len(n.Prefixes) > model.MaxNetworkPrefixes:
 		return &LimitError{What: "number of prefixes", Got: len(n.Prefixes), Min: 1, Max: model.MaxNetworkPrefixes}
@@ -359,7 +388,7 @@ func (w Writer) RemoveNetwork(ctx context.Context, name string, force bool) erro
 
 // NetworkEdits are changes that are checked as a whole, so that a prefix can pass from one network to another.
 type NetworkEdits struct {
-	Put    []model.Network // networks to add, or to replace by name
+	Put    []model.Network // networks to add, or to replace by name; a domain network without a prefix gets a free one
 	Remove []string
 	Force  bool // apply the edits even if they leave a branch unrouted
 }
@@ -385,6 +414,7 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 			return err
 		}
 	}
+	edits.Put = edits.placed(before)
 	was := make([]model.Network, len(edits.Put))
 	for i, n := range edits.Put {
 		if was[i], err = t.putNetwork(n); err != nil {
@@ -482,11 +512,17 @@ func (s *Store) checkNetwork(t *tx, was, n model.Network) error {
 	if err != nil {
 		return err
 	}
+	if err := checkDomainsAreFree(was, n, others); err != nil {
+		return err
+	}
 	for _, p := range n.Prefixes {
-		if slices.Contains(was.Prefixes, p) {
+		if slices.Contains(was.Prefixes, p) && was.HasDomains() == n.HasDomains() {
 			continue
 		}
-		if o, found := findOverlap(p, others, pool.All()); found {
+		if err := s.checkSyntheticRange(t, n, p, others, pool); err != nil {
+			return err
+		}
+		if o, found := findOverlap(p, n.HasDomains(), others, pool.All()); found {
 			return networkError(
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s (%s)", p, o.With, o.Other),
 				"a prefix cannot be used twice or lie within the pool: choose a longer or shorter prefix, or another range",

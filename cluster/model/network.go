@@ -11,7 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Network is a named range of addresses behind gateways.
+// Network is a named range of addresses, or a named set of domains, behind gateways.
 type Network struct {
 	Name     string
 	Prefixes []netip.Prefix // prefixes in effect: not taken by another network, and not within the pool
@@ -20,6 +20,12 @@ type Network struct {
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 	// virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
 	NAT []netip.Addr
+
+	// Domains makes the network a domain network; see ParseNetworkDomain. It then has one prefix, which is synthetic,
+	// and no Probe, Routed or NAT.
+	Domains []string
+	// ResolvesTo holds the only addresses to which an exit connects for the Domains. If it is empty, that is the internet.
+	ResolvesTo []netip.Prefix
 
 	Routes   []netip.Prefix // the parts of Prefixes that are routed to the gateways in Via; see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition

@@ -6,15 +6,19 @@ import "net/netip"
 // go into the file's JSON Schema. The command line resolves references such as file:PATH in the fields with the tag
 // "reference". A gateway takes every value literally.
 
-// ConfigNetwork is a [NewNetwork] in a [Config]. A new network needs Prefixes and Via.
+// ConfigNetwork is a [NewNetwork] in a [Config]. A new network needs Via, and either Prefixes or Domains.
 type ConfigNetwork struct {
 	Name     string         `json:"name" toml:"name" required:"true"`
-	Prefixes []netip.Prefix `json:"prefixes" toml:"prefixes" help:"address ranges, such as 10.1.0.0/16"`
+	Prefixes []netip.Prefix `json:"prefixes" toml:"prefixes,omitempty" help:"address ranges, such as 10.1.0.0/16"`
 	Via      []string       `json:"via" toml:"via" help:"gateways that reach the network"`
 	Probe    *string        `json:"probe,omitempty" toml:"probe,omitempty" help:"host that the gateways check by ping, or by TCP with a port"`
 	Routed   *bool          `json:"routed,omitempty" toml:"routed,omitempty" help:"do not masquerade the addresses of devices"`
 
 	NATAddresses []string `json:"nat_addresses,omitzero" toml:"nat-addresses,omitempty" help:"virtual addresses to translate to, so that connections survive the failure of a gateway"`
+
+	Domains         []string       `json:"domains,omitzero" toml:"domains,omitempty" help:"names that make up the network, instead of prefixes, such as *.crm.example.org"`
+	ResolvesTo      []netip.Prefix `json:"resolves_to,omitzero" toml:"resolves-to,omitempty" help:"the only addresses that the domains may lead to; an empty list stands for the internet"`
+	SyntheticPrefix string         `json:"synthetic_prefix,omitempty" toml:"synthetic-prefix,omitempty" help:"addresses that devices get for the domains; if omitted, the cluster chooses them once"`
 }
 
 // ConfigUser is a local user in a [Config]. A new user needs either Password or InitialPassword. An export has neither.

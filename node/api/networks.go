@@ -17,10 +17,10 @@ type NetworkRemoval struct {
 	Force bool `query:"force" flag:"force" help:"remove the network even if a rule or a branch uses it"`
 }
 
-// NewNetwork describes a network to add.
+// NewNetwork describes a network to add. It has either prefixes or domains.
 type NewNetwork struct {
-	Name     string         `json:"name" required:"true" arg:"NAME"`         // rules select the network as network:NAME
-	Prefixes []netip.Prefix `json:"prefixes" required:"true" arg:"PREFIXES"` // address ranges, such as 10.1.0.0/16
+	Name     string         `json:"name" required:"true" arg:"NAME"` // rules select the network as network:NAME
+	Prefixes []netip.Prefix `json:"prefixes" arg:"[PREFIXES]"`       // address ranges, such as 10.1.0.0/16
 	// names or IDs
 	Via []string `json:"via" required:"true" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
 	// "": none
@@ -28,9 +28,15 @@ type NewNetwork struct {
 	Routed bool   `json:"routed" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
 
 	NATAddresses []string `json:"nat_addresses,omitempty" flag:"nat-address ADDRESS" repeat:"true" help:"virtual address to translate to, so that connections survive the failure of a gateway; one for each IP version, or none"`
+
+	Domains []string `json:"domains,omitempty" flag:"domains DOMAINS" help:"names that make up the network, instead of prefixes, such as crm.example.org,*.crm.example.org"`
+	// empty: the internet
+	ResolvesTo []netip.Prefix `json:"resolves_to,omitempty" flag:"resolves-to PREFIXES" help:"the only addresses that the domains may lead to, or internet (the default)" empty:"internet"`
+	// "": the cluster chooses it
+	SyntheticPrefix string `json:"synthetic_prefix,omitempty" flag:"synthetic-prefix PREFIX" help:"addresses that devices get for the domains, or auto (the default): a free /22 of 198.18.0.0/16" empty:"auto"`
 }
 
-// Network is a named range of addresses behind gateways.
+// Network is a named range of addresses, or a named set of domains, behind gateways.
 type Network struct {
 	NewNetwork
 	Exits    []Exit     `json:"exits"`    // one for each of Via
@@ -82,6 +88,10 @@ type NetworkChange struct {
 	Routed   *bool           `json:"routed,omitempty" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
 
 	NATAddresses *[]string `json:"nat_addresses,omitempty" flag:"nat-address ADDRESS" repeat:"true" help:"virtual address to translate to, so that connections survive the failure of a gateway; one for each IP version, or none"`
+
+	Domains         *[]string       `json:"domains,omitempty" flag:"domains DOMAINS" help:"the network's domains, separated by commas"`
+	ResolvesTo      *[]netip.Prefix `json:"resolves_to,omitempty" flag:"resolves-to PREFIXES" help:"the only addresses that the domains may lead to, or internet" empty:"internet"`
+	SyntheticPrefix *string         `json:"synthetic_prefix,omitempty" flag:"synthetic-prefix PREFIX" help:"addresses that devices get for the domains, or auto to choose a free prefix" empty:"auto"`
 }
 
 // DNS is the state of the in-tunnel and public name servers, as this gateway sees it.

@@ -124,7 +124,7 @@ func inputFields(t reflect.Type) []reflect.StructField {
 //	flag:"name VALUE"  the flag's name, and its value's name in the help; a boolean has none. An int with DURATION holds seconds
 //	help:"text"        the flag's description
 //	preset:"text"      the value without the flag; without this tag the field stays zero or nil
-//	empty:"none"       a word that stands for ""
+//	empty:"none"       a word that stands for "", or for an empty list of prefixes
 //	min:"1"            the least value of an int
 //	repeat:"true"      a list's flag may be repeated; commas separate the items in either case
 func inputFlag(f reflect.StructField) cli.Flag {
@@ -144,6 +144,9 @@ func inputFlag(f reflect.StructField) cli.Flag {
 func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 	name, _, _ := strings.Cut(f.Tag.Get("flag"), " ")
 	arg := slices.Index(strings.Fields(c.Command.ArgsUsage), f.Tag.Get("arg"))
+	if arg >= c.NArg() { // an optional argument
+		return nil
+	}
 	text := c.Args().Get(max(arg, 0))
 	if arg < 0 {
 		if name == "" || (!c.IsSet(name) && f.Tag.Get("preset") == "") {
@@ -169,7 +172,10 @@ func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 			*p = c.StringSlice(name)
 		}
 	case *[]netip.Prefix:
-		*p, err = parseNetworkPrefixes(text)
+		*p = []netip.Prefix{}
+		if word, hasWord := f.Tag.Lookup("empty"); !hasWord || text != word {
+			*p, err = parseNetworkPrefixes(text)
+		}
 	case *time.Time:
 		*p, err = timeFlag(c, name, time.Now(), time.Now())
 	case *int:

@@ -27,9 +27,12 @@ func networkCommand() *cli.Command {
 			"Traffic to other destinations exits at the gateway that served the device when that traffic began.",
 		Subcommands: []*cli.Command{
 			derive(api.AddNetwork, cli.Command{
-				Name: "add", Usage: "add a network", ArgsUsage: "NAME PREFIXES",
-				Description: "Example: gatemesh network add servers 10.99.0.0/24,fd99::/64 --via gwa,gwb --probe 10.99.0.5",
-				Flags:       []cli.Flag{masquerade, yesFlag},
+				Name: "add", Usage: "add a network", ArgsUsage: "NAME [PREFIXES]",
+				Description: "A network has either prefixes or domains. For a domain, devices get synthetic addresses, and a gateway in --via\n" +
+					"connects to the real address.\n" +
+					"Example: gatemesh network add servers 10.99.0.0/24,fd99::/64 --via gwa,gwb --probe 10.99.0.5\n" +
+					"Example: gatemesh network add crm --domains 'crm.example.org,*.crm.example.org' --via gwa,gwb",
+				Flags: []cli.Flag{masquerade, yesFlag},
 			}, readNewNetwork, printChangedNetwork("added")),
 			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list the networks behind gateways and branches"},
 				nil, printNetworks),
@@ -87,6 +90,9 @@ func readNewNetwork(c *cli.Context, n *api.NewNetwork) error {
 		return err
 	}
 	n.Routed = *mode.Routed
+	if len(n.Prefixes)+len(n.Domains) == 0 {
+		return usagef("missing PREFIXES or --domains")
+	}
 	if n.Via == nil {
 		return usagef("missing --via with the gateways that reach the network")
 	}
@@ -134,14 +140,22 @@ var printNetworkTable = asTable("No networks.", table.Row{"name", "prefixes", "v
 		for _, e := range n.Exits {
 			via = append(via, e.Gateway+" ("+e.Health+")")
 		}
-		return table.Row{n.Name, networkPrefixes(n), dash(strings.Join(via, ", ")), networkMode(n), dash(n.Probe)}
+		return table.Row{n.Name, networkDestinations(n), dash(strings.Join(via, ", ")), networkMode(n), dash(n.Probe)}
 	})
 
-func networkPrefixes(n api.Network) string {
-	return strings.ReplaceAll(strings.Trim(fmt.Sprint(n.Prefixes), "[]"), " ", ",")
+// networkDestinations returns a network's domains or prefixes.
+func networkDestinations(n api.Network) string {
+	return cmp.Or(strings.Join(n.Domains, ","), commaList(n.Prefixes))
+}
+
+func commaList(prefixes []netip.Prefix) string {
+	return strings.ReplaceAll(strings.Trim(fmt.Sprint(prefixes), "[]"), " ", ",")
 }
 
 func networkMode(n api.Network) string {
+	if len(n.Domains) > 0 {
+		return "proxied to " + cmp.Or(commaList(n.ResolvesTo), "the internet")
+	}
 	if n.Routed {
 		return "routed"
 	}
@@ -156,7 +170,7 @@ func networkMode(n api.Network) string {
 func printChangedNetwork(done string) printer[api.Network] {
 	return func(o *output, n api.Network) error {
 		return o.printf("%s network %s: %s via %s, %s\n%s",
-			done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),
+			done, n.Name, networkDestinations(n), strings.Join(n.Via, ", "), networkMode(n),
 			lanRoutesText(n.Routes))
 	}
 }
@@ -165,9 +179,15 @@ func networkText(n api.Network) string {
 	var b strings.Builder
 	row := func(name, value string) { fmt.Fprintf(&b, "%-10s%s\n", name, value) }
 	row("name", n.Name)
-	row("prefixes", networkPrefixes(n))
-	row("mode", networkMode(n))
-	row("probe", dash(n.Probe))
+	if len(n.Domains) > 0 {
+		row("domains", networkDestinations(n))
+		row("synthetic", n.SyntheticPrefix)
+		row("mode", networkMode(n))
+	} else {
+		row("prefixes", networkDestinations(n))
+		row("mode", networkMode(n))
+		row("probe", dash(n.Probe))
+	}
 	for _, e := range n.Exits {
 		text := e.Gateway + ": " + e.Health
 		if e.Problem != "" {

@@ -112,8 +112,9 @@ const (
 	needsLogin
 	isLocked
 	isInBranch
+	isUnassigned
 
-	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64
+	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64 | isUnassigned
 )
 
 // port is a port number or one of the special values below. It is 0 for an ICMP echo and for protocols without ports.
@@ -132,14 +133,15 @@ type Reason uint8
 
 // The reasons, in the order in which they are tried.
 const (
-	ByPage      Reason = iota // one of Login.Pages
-	ByInner                   // echo or DNS at Policy.Inner
-	ByGuard                   // a guarded port
-	ByLinkLocal               // a link-local or loopback destination
-	ByRule                    // see Decision.Rule
-	ByDevices                 // Policy.BetweenDevices
-	ByNetworks                // Policy.WithNetworks
-	ByInbound                 // to a device from outside Policy.Routed
+	ByPage       Reason = iota // one of Login.Pages
+	ByInner                    // echo or DNS at Policy.Inner
+	ByUnassigned               // a destination in Policy.Unassigned
+	ByGuard                    // a guarded port
+	ByLinkLocal                // a link-local or loopback destination
+	ByRule                     // see Decision.Rule
+	ByDevices                  // Policy.BetweenDevices
+	ByNetworks                 // Policy.WithNetworks
+	ByInbound                  // to a device from outside Policy.Routed
 )
 
 // Decision is the result of Explain.
@@ -151,7 +153,9 @@ type Decision struct {
 }
 
 // guarded reports whether the destination is closed even to replies.
-func (d Decision) guarded() bool { return d.Reason == ByGuard || d.Reason == ByLinkLocal }
+func (d Decision) guarded() bool {
+	return d.Reason == ByUnassigned || d.Reason == ByGuard || d.Reason == ByLinkLocal
+}
 
 // end is one end of a flow.
 type end struct {
@@ -232,7 +236,7 @@ func (f *Filter) decideByRules(src *class, dst end, protocol uint8, to port) Dec
 	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 }
 
-// decideSpecial handles two kinds of destinations: those that are always open, and those that only a rule with
+// decideSpecial handles the destinations that are always open or always closed, and those that only a rule with
 // Rule.Names can open. For all other destinations, ok is false.
 func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
 	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
@@ -241,6 +245,8 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 		return f.decideTranslated(src, *dst.addr, protocol, to)
 	case dst.traits&isInner != 0 && (dns || (protocol == ICMP && (to == 0 || to == somePort))):
 		return Decision{Allowed: !f.noServices, Reason: ByInner}, true
+	case dst.traits&isUnassigned != 0:
+		return Decision{Reason: ByUnassigned}, true
 	case f.guardsPort(dst, protocol, to):
 		d.Reason = ByGuard
 	case dst.traits&isLinkLocal != 0, dst.traits&isMetadata != 0 && !dns:

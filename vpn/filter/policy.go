@@ -40,6 +40,9 @@ type Policy struct {
 	// devices regardless of the defaults. Only a rule with Rule.Names set can open them.
 	Guarded []netip.AddrPort
 
+	// Unassigned holds the synthetic addresses that belong to no network. No rule or default opens them.
+	Unassigned []netip.Prefix
+
 	Login Login
 
 	Sets    []Set
@@ -209,6 +212,7 @@ func Compile(p Policy) *Filter {
 	c.say(loopback, statement{gives: isLinkLocal})
 	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
 	c.say(nat64, statement{gives: isNAT64})
+	c.say(p.Unassigned, statement{gives: isUnassigned, takes: isPublic})
 	c.say(p.Devices, statement{gives: isDevice})
 	c.say(p.Branches, statement{gives: isInBranch})
 	c.say(p.Outside, statement{takes: isDevice})

@@ -202,7 +202,7 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 	for name, prefixes := range c.Networks {
 		add(of(model.SelectNetwork, name), prefixes)
 	}
-	add(unlisted, append(allPrefixes(c.Reserved), c.Pool...)) // addresses that no device has
+	add(unlisted, slices.Concat(allPrefixes(c.Reserved), c.Pool, c.unassigned())) // addresses that nothing has
 	if subject.Kind == model.SelectPrefix {
 		add(anonymous, []netip.Prefix{subject.Prefix})
 	}

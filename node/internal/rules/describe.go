@@ -100,6 +100,8 @@ func ReasonText(c *Compiled, o Outcome) string {
 		return "a device that needs a login may always reach the web page"
 	case o.Reason == filter.ByInner:
 		return "every gateway answers ping and DNS at its address in the tunnel"
+	case o.Reason == filter.ByUnassigned:
+		return "it is a synthetic address that belongs to no network"
 	case o.Reason == filter.ByGuard:
 		return "it is a gateway's mesh or admin port, and no rule lists that port with `gateways` or with this address"
 	case o.Reason == filter.ByLinkLocal && o.To.IsLoopback():

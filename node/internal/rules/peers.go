@@ -180,7 +180,10 @@ func (t *peerTable) addSpans(revoked map[model.Key]bool) {
 		nextOwner, isInBranch := isBehind.Lookup(a)
 		isRevoked, works := revoked[owner]
 		gone := false
+		_, wasSynthetic := t.before.Domains.At(a)
 		switch {
+		case t.after.IsSynthetic(a) && !wasSynthetic: // nothing was there, although `internet` selected the address
+			continue
 		case wasInBranch && works:
 			at = place{kind: inBranches}
 			gone = (isRevoked && nextOwner == owner) || (!isInBranch && !networks.Contains(a))
@@ -239,7 +242,7 @@ func placesOf(before, after *Compiled) func(netip.Addr) place {
 // prefixes returns the prefixes at whose bounds the verdicts of the rules may change, except for devices' addresses.
 func (s State) prefixes() []netip.Prefix {
 	public, private, special := filter.WellKnownPrefixes()
-	all := slices.Concat(everywhere, public, private, special, s.Pool, s.Outside, s.Links,
+	all := slices.Concat(everywhere, public, private, special, s.Pool, s.Outside, s.Links, s.Synthetic,
 		allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
 	for _, r := range s.Rules {
 		for _, end := range []model.Selector{r.From, r.To} {

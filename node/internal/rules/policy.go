@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"time"
 
+	"go4.org/netipx"
+
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/vpn/filter"
@@ -22,6 +24,8 @@ type State struct {
 	Networks   map[string][]netip.Prefix
 	Routed     map[string][]netip.Prefix    // the entries of Networks that are not masqueraded
 	Reserved   map[model.Key][]netip.Prefix // see [cluster.Branch.Reserved]
+	Domains    model.DomainTable
+	Synthetic  []netip.Prefix // see [model.SyntheticRanges]
 	Layout
 
 	LoginPolicy  model.LoginPolicy
@@ -258,11 +262,32 @@ func (s State) defaultPolicy(x selection) filter.Policy {
 		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
 		BetweenDevices: s.Devices != model.Deny, WithNetworks: s.Defaults.Networks != model.Deny, Guarded: s.guarded(),
 	}
+	p.Unassigned = s.unassigned()
 	for _, networks := range x.branches {
 		p.Devices = append(p.Devices, networks...)
 		p.Branches = append(p.Branches, networks...)
 	}
 	return p
+}
+
+// IsSynthetic reports whether an address is in the range of the domain networks.
+func (s State) IsSynthetic(a netip.Addr) bool {
+	return slices.ContainsFunc(s.Synthetic, func(r netip.Prefix) bool { return r.Contains(a) })
+}
+
+// unassigned returns the parts of the synthetic range that belong to no network, device or gateway.
+func (s State) unassigned() []netip.Prefix {
+	var free netipx.IPSetBuilder
+	for _, r := range s.Synthetic {
+		free.AddPrefix(r)
+		for _, p := range appendSingles(slices.Concat(allPrefixes(s.Networks), s.Pool), s.Gateways) {
+			if model.Covers(r, p) {
+				free.RemovePrefix(p)
+			}
+		}
+	}
+	set, _ := free.IPSet() // fails only for invalid prefixes
+	return set.Prefixes()
 }
 
 var everywhere = []netip.Prefix{
@@ -316,7 +341,7 @@ func (s State) set(end model.Selector, x selection) (set filter.Set) {
 }
 
 func (s State) internet() filter.Set {
-	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
+	except := appendSingles(slices.Concat(s.Links, s.Synthetic), slices.Concat(s.Gateways, s.Further))
 	return filter.Set{
 		Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), model.IsDefaultRoute)...),
 	}

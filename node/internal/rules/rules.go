@@ -404,6 +404,8 @@ func (s *State) readRanges(store *cluster.State) error {
 	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
 	s.Branches, s.Reserved = map[model.Key][]netip.Prefix{}, map[model.Key][]netip.Prefix{}
 	all, err := store.NetworksWithoutRoutes()
+	s.Domains = model.NewDomainTable(all)
+	s.Synthetic = model.SyntheticRanges(all)
 	for _, n := range all {
 		s.Networks[n.Name] = n.Prefixes
 		if n.Routed {

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -103,7 +104,7 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			Kind:    api.ObjectNetwork,
 			ID:      n.Name,
 			Name:    n.Name,
-			Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]"),
+			Details: cmp.Or(strings.Join(n.Domains, " "), strings.Trim(fmt.Sprint(n.Prefixes), "[]")),
 		})
 	}
 	for _, r := range m.Rules {

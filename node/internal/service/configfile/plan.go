@@ -78,7 +78,18 @@ func (s *Service) planNetworks(a *configRequest, known []model.Gateway) (plan ne
 
 // networkWith returns n with the fields that c sets.
 func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
+	hadDomains := len(n.Domains) > 0
+	if (hadDomains && len(c.Prefixes) > 0) || (!hadDomains && len(c.Domains) > 0) { // only the gateways suit both kinds
+		n = api.NewNetwork{Via: n.Via}
+	}
 	n.Name = c.Name
+	n.SyntheticPrefix = cmp.Or(c.SyntheticPrefix, n.SyntheticPrefix)
+	if c.Domains != nil {
+		n.Domains = c.Domains
+	}
+	if c.ResolvesTo != nil {
+		n.ResolvesTo = c.ResolvesTo
+	}
 	n.Probe = *cmp.Or(c.Probe, &n.Probe)
 	n.Routed = *cmp.Or(c.Routed, &n.Routed)
 	if c.Prefixes != nil {
@@ -123,6 +134,9 @@ func changedFields(was, is api.NewNetwork) (fields []string) {
 		}
 	}
 	field("prefixes", was.Prefixes, is.Prefixes)
+	field("domains", strings.Join(was.Domains, ","), strings.Join(is.Domains, ","))
+	field("resolves-to", was.ResolvesTo, is.ResolvesTo)
+	field("synthetic-prefix", was.SyntheticPrefix, is.SyntheticPrefix)
 	field("via", was.Via, is.Via)
 	field("probe", was.Probe, is.Probe)
 	field("routed", was.Routed, is.Routed)

@@ -81,12 +81,15 @@ func (s *Service) exportSections() (api.Config, error) {
 	}
 	for _, n := range networks {
 		c.Networks = append(c.Networks, api.ConfigNetwork{
-			Name:         n.Name,
-			Prefixes:     n.Prefixes,
-			Via:          n.Via,
-			Probe:        omitZero(n.Probe),
-			Routed:       omitZero(n.Routed),
-			NATAddresses: n.NATAddresses,
+			Name:            n.Name,
+			Prefixes:        n.Prefixes,
+			Via:             n.Via,
+			Probe:           omitZero(n.Probe),
+			Routed:          omitZero(n.Routed),
+			NATAddresses:    n.NATAddresses,
+			Domains:         n.Domains,
+			ResolvesTo:      n.ResolvesTo,
+			SyntheticPrefix: n.SyntheticPrefix,
 		})
 	}
 	users, err := s.configUsers()

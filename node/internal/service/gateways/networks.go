@@ -67,6 +67,9 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 		want.Probe = *cmp.Or(c.Probe, &want.Probe)
 		want.Routed = *cmp.Or(c.Routed, &want.Routed)
 		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
+		want.Domains = *cmp.Or(c.Domains, &want.Domains)
+		want.ResolvesTo = *cmp.Or(c.ResolvesTo, &want.ResolvesTo)
+		want.SyntheticPrefix = *cmp.Or(c.SyntheticPrefix, &want.SyntheticPrefix)
 		*n, err = ParseNetwork(want, gateways)
 		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
 			return err
@@ -103,7 +106,10 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 
 // ParseNetwork checks the definition of a network, and looks up the names of its exits in gateways.
 func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
-	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
+	n, err := parseDestinations(want)
+	if err != nil {
+		return n, err
+	}
 	for _, ref := range want.Via {
 		g, err := cluster.MatchGateway(gateways, ref)
 		if err != nil {
@@ -130,9 +136,52 @@ func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network,
 	return n, err
 }
 
+// parseDestinations is the part of ParseNetwork that reads the network's prefixes or domains.
+func parseDestinations(want api.NewNetwork) (model.Network, error) {
+	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed, ResolvesTo: want.ResolvesTo}
+	switch {
+	case len(want.Domains) > model.MaxDomains:
+		return n, fault.Errorf(fault.Invalid, "use a wildcard, or a second network",
+			"network %.70q has %d domains, the limit is %d", n.Name, len(want.Domains), model.MaxDomains)
+	case len(want.Domains) > 0 && len(want.Prefixes) > 0:
+		return n, fault.Errorf(fault.Invalid,
+			"use two networks; if the names lead to these addresses, list them in --resolves-to instead",
+			"network %.70q cannot have both prefixes and domains", n.Name)
+	case len(want.Domains) == 0 && want.SyntheticPrefix != "":
+		return n, fault.Errorf(fault.Invalid, "list them in --domains",
+			"network %.70q has a synthetic prefix, so it needs domains", n.Name)
+	}
+	for _, text := range want.Domains {
+		domain, err := model.ParseNetworkDomain(text)
+		if err != nil {
+			return n, fault.Errorf(fault.Invalid, "a wildcard is the whole first label; write other scripts in Punycode", "%v", err)
+		}
+		if !slices.Contains(n.Domains, domain) {
+			n.Domains = append(n.Domains, domain)
+		}
+	}
+	if want.SyntheticPrefix == "" {
+		return n, nil
+	}
+	p, err := netip.ParsePrefix(want.SyntheticPrefix)
+	if err != nil {
+		return n, fault.Errorf(fault.Invalid, "write it like 198.18.0.0/22", "%.60q is not a prefix", want.SyntheticPrefix)
+	}
+	n.Prefixes = []netip.Prefix{p}
+	return n, nil
+}
+
 // DefinitionOf is the inverse of ParseNetwork. It uses a gateway's ID if the name is ambiguous.
 func DefinitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
 	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
+	if n.HasDomains() {
+		out.Domains = n.Domains
+		out.ResolvesTo = n.ResolvesTo
+		for _, p := range out.Prefixes { // at most one
+			out.SyntheticPrefix = p.String()
+		}
+		out.Prefixes = []netip.Prefix{}
+	}
 	for _, id := range n.Via {
 		ref := gatewayOf(id, gateways).Name
 		if g, _ := cluster.MatchGateway(gateways, ref); g.Node != id {
@@ -187,6 +236,7 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 		exited := !slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return !s.cfg.Peers.Of(id).Exited() })
 		d.Problems = append(networkProblems(n, d.Exits, exited, ipv6Default), natProblems(n, gateways)...)
 		d.Problems = append(d.Problems, sourceProblems(n, d.Exits)...)
+		d.Problems = append(d.Problems, s.domainProblems(n, networks[:i])...)
 		all[i] = d
 	}
 	return all, err
@@ -234,8 +284,12 @@ func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool
 		all = append(all, k.About(n.Name, text, hint))
 	}
 	set := "`gatemesh network set " + n.Name
+	shadowedHint := "change it with " + set + " --prefixes`, or remove it"
+	if n.HasDomains() {
+		shadowedHint = "choose a free prefix with " + set + " --synthetic-prefix auto`"
+	}
 	for _, o := range n.Shadowed {
-		add(problem.NetworkUnreachable, "change it with "+set+" --prefixes`, or remove it",
+		add(problem.NetworkUnreachable, shadowedHint,
 			"has the prefix %s, which has no effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
 	}
@@ -283,6 +337,32 @@ func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool
 				"start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
 				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
 		}
+	}
+	return all
+}
+
+// domainProblems reports the overlaps of a domain network that writes refuse, but that a partition or a gateway's new
+// address can cause. earlier holds the networks that precede n by name.
+func (s *Service) domainProblems(n model.Network, earlier []model.Network) (all []api.Check) {
+	if !n.DomainPrefix().IsValid() {
+		return nil
+	}
+	add := func(hint, format string, args ...any) {
+		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
+		all = append(all, problem.NetworkDegraded.About(n.Name, text, hint))
+	}
+	for _, other := range model.NewDomainTable(earlier).Networks() {
+		for _, domain := range n.Domains {
+			if slices.Contains(other.Domains, domain) {
+				add("take the domain out of either network with `gatemesh network set NAME --domains`",
+					"has the domain %s, which has no effect: network %q has it too", domain, other.Name)
+			}
+		}
+	}
+	synthetic := model.SyntheticRangeOf(n.DomainPrefix())
+	if user, _ := s.store.UserOfRange(synthetic); user != "" { // the caller has just read the same networks
+		add("change those addresses, or move the domain networks to a free /16 with `gatemesh network set NAME --synthetic-prefix`",
+			"uses the synthetic range %s, which overlaps %s", synthetic, user)
 	}
 	return all
 }

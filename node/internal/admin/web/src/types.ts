@@ -338,6 +338,9 @@ export interface ConfigNetwork {
   probe?: string | null
   routed?: boolean | null
   nat_addresses?: Array<string> | null
+  domains?: Array<string> | null
+  resolves_to?: Array<string> | null
+  synthetic_prefix?: string
 }
 
 export interface ConfigReceiver {
@@ -1305,6 +1308,9 @@ export interface Network {
   probe?: string
   routed: boolean
   nat_addresses?: Array<string> | null
+  domains?: Array<string> | null
+  resolves_to?: Array<string> | null
+  synthetic_prefix?: string
   exits: Array<Exit> | null
   routes: Array<LANRoute> | null
   problems: Array<Check> | null
@@ -1317,6 +1323,9 @@ export interface NetworkChange {
   probe?: string | null
   routed?: boolean | null
   nat_addresses?: Array<string> | null | null
+  domains?: Array<string> | null | null
+  resolves_to?: Array<string> | null | null
+  synthetic_prefix?: string | null
 }
 
 export interface NewAPIToken {
@@ -1391,6 +1400,9 @@ export interface NewNetwork {
   probe?: string
   routed: boolean
   nat_addresses?: Array<string> | null
+  domains?: Array<string> | null
+  resolves_to?: Array<string> | null
+  synthetic_prefix?: string
 }
 
 export interface NewOwnDevice {
