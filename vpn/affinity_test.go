@@ -197,7 +197,7 @@ func TestAffinityIsForOneNetwork(t *testing.T) {
 		if r.network.Mode == Masqueraded {
 			want[firstExit] = 2 // the affinity and the UDP flow
 		}
-		if got := r.engine.ExitsInUse(r.device.key); !maps.Equal(got, want) {
+		if got := r.engine.ExitsInUse(r.device.Key); !maps.Equal(got, want) {
 			r.Errorf("the exits in use are %v, want %v", got, want)
 		}
 		r.want("the internet", thisExit, tcpPacket(rigDevice, "198.51.100.1", 1, 80, flagSYN))

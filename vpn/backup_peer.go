@@ -75,8 +75,8 @@ type backupPeerKey struct {
 
 // backupPeerTable holds the backup peers of all devices that initiated within eraseAfter.
 type backupPeerTable struct {
-	identity *identity // derived from the gateway key; nil if there is no gateway key
-	cookies  *cookies
+	identity *Identity // derived from the gateway key; nil if there is no gateway key
+	cookies  *Cookies
 	started  time.Time
 	wake     chan struct{} // capacity 1; signalled when an urgent event is queued
 	filled   chan struct{} // capacity 1; signalled when needsSweep may have become true
@@ -101,10 +101,10 @@ func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 	if private == (Key{}) {
 		return t, nil
 	}
-	if t.identity, err = newIdentity(private); err != nil {
+	if t.identity, err = NewIdentity(private); err != nil {
 		return nil, err
 	}
-	t.cookies = newCookies(t.identity)
+	t.cookies = NewCookies(t.identity)
 	return t, nil
 }
 
@@ -323,23 +323,23 @@ func (t *backupPeerTable) addressed(m []byte) bool {
 // handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet,
 // because the initiation may be a replay.
 func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
-	in, err := e.backupPeers.identity.openInitiation(d.message())
+	in, err := e.backupPeers.identity.OpenInitiation(d.message())
 	if err != nil {
 		e.count.badHandshake.Add(1)
 		return
 	}
-	if t := e.trunks.index.Load().byKey[in.device]; t != nil {
+	if t := e.trunks.index.Load().byKey[in.Device]; t != nil {
 		e.answerTrunk(t, in, newEndpoint(d.from))
 		return
 	}
 	generation := e.generation.Load()
-	device, ok := e.cfg.Lookup(in.device)
+	device, ok := e.cfg.Lookup(in.Device)
 	if !ok {
 		e.count.unknownDevice.Add(1)
 		return
 	}
 	response, err := e.backupPeers.respond(in, device, d.addr, e.now())
-	e.refreshIfChanged(in.device, generation)
+	e.refreshIfChanged(in.Device, generation)
 	if err != nil {
 		e.countRefused(err)
 		return
@@ -352,7 +352,7 @@ func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
 		e.sendFailed(newEndpoint(d.from), err)
 	}
 	e.count.backupPeerResponses.Add(1)
-	e.repeatAtBackupPeer(in.device)
+	e.repeatAtBackupPeer(in.Device)
 }
 
 // handshakes returns the source of a backup peer's initiation, which is invalid once the device has confirmed the keys.
@@ -367,14 +367,14 @@ func (t *backupPeerTable) handshakes(device Key) (unconfirmed netip.AddrPort, co
 }
 
 // respond authenticates an initiation, and creates the next key and the response. It holds no lock during an X25519.
-func (t *backupPeerTable) respond(in *incoming, d Device, from netip.AddrPort, now time.Duration) ([]byte, error) {
-	static := newStaticKey(d.Key)
+func (t *backupPeerTable) respond(in *Incoming, d Device, from netip.AddrPort, now time.Duration) ([]byte, error) {
+	static := NewRemote(d.Key)
 	secret, err := t.secret(static)
 	if err != nil {
 		return nil, err
 	}
 	defer clear(secret[:])
-	ts, err := in.openTimestamp(&secret)
+	ts, err := in.OpenTimestamp(&secret)
 	if err != nil {
 		return nil, err
 	}
@@ -382,12 +382,12 @@ func (t *backupPeerTable) respond(in *incoming, d Device, from netip.AddrPort, n
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.respond(static.key, &d.PresharedKey, 0)
+	m, k, err := in.Respond(static.Key, &d.PresharedKey, 0)
 	if err != nil {
 		return nil, err
 	}
-	clear(k.send[:])
-	defer clear(k.receive[:])
+	clear(k.Send[:])
+	defer clear(k.Receive[:])
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -395,7 +395,7 @@ func (t *backupPeerTable) respond(in *incoming, d Device, from netip.AddrPort, n
 		return nil, errDead
 	}
 	t.eraseKey(&h.next)
-	h.next, h.nextTimestamp = backupPeerKey{key: k.receive, from: from, created: now, index: t.freeIndex()}, ts
+	h.next, h.nextTimestamp = backupPeerKey{key: k.Receive, from: from, created: now, index: t.freeIndex()}, ts
 	t.byIndex[h.next.index] = h
 	le.PutUint32(m[4:], h.next.index)
 	putMAC1(&static.mac1Key, m[:])
@@ -403,14 +403,14 @@ func (t *backupPeerTable) respond(in *incoming, d Device, from netip.AddrPort, n
 }
 
 // secret returns the static shared secret. It costs one X25519 unless the device is in the table.
-func (t *backupPeerTable) secret(device *staticKey) ([32]byte, error) {
+func (t *backupPeerTable) secret(device *Remote) ([32]byte, error) {
 	t.mu.Lock()
-	if h := t.byDevice[device.key]; h != nil {
+	if h := t.byDevice[device.Key]; h != nil {
 		defer t.mu.Unlock()
 		return h.secret, nil
 	}
 	t.mu.Unlock()
-	return t.identity.shared(device)
+	return t.identity.Shared(device)
 }
 
 // recordTimestamp records the timestamp of an initiation and returns the device's backup peer. It returns an error if
@@ -613,7 +613,7 @@ func (t *backupPeerTable) endResumption(r *resumption) {
 }
 
 func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
-	t, static := e.backupPeers, newStaticKey(k)
+	t, static := e.backupPeers, NewRemote(k)
 	to, err := e.parseEndpoint(addr)
 	if err != nil {
 		return err
@@ -675,7 +675,7 @@ func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 
 // reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the
 // device's own handshake finished first: unconfirmed keys must not replace confirmed keys.
-func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool {
+func (t *backupPeerTable) reopen(r *resumption, k *Keys, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	h := t.byDevice[r.device]
@@ -687,7 +687,7 @@ func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool
 	}
 	t.endResumption(r)
 	t.eraseKey(&h.current)
-	h.current = backupPeerKey{key: k.receive, from: r.addr, created: now, index: r.local}
+	h.current = backupPeerKey{key: k.Receive, from: r.addr, created: now, index: r.local}
 	h.heard, h.lastInitiation = now, now-initiationInterval
 	t.add(h, now)
 	t.byIndex[r.local] = h

@@ -27,8 +27,8 @@ type testBackupPeer struct {
 	engine   *Engine
 	device   Device
 	removed  bool
-	id       *identity
-	to       *staticKey
+	id       *Identity
+	to       *Remote
 	secret   [32]byte
 	pending  *outgoing
 	keys     *keypair
@@ -39,7 +39,7 @@ func newSparePeer(tb testing.TB) *testBackupPeer {
 	s := &testBackupPeer{tb: tb, engine: idle(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
-	s.id, _ = newIdentity(private)
+	s.id, _ = NewIdentity(private)
 	private, public = vpntest.NewKey()
 	s.engine.backupPeers, _ = newBackupPeerTable(private)
 	s.to, s.secret, _ = s.id.newRemote(public)

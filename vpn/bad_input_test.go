@@ -40,8 +40,8 @@ func newVictim(t *testing.T) *victim {
 	}
 	v.p, v.far = live(t, v.Engine, innerOfVictim)
 	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Engine), newScriptedDevice(t, v.Engine)
-	enrolled = []Device{{Key: v.scriptedDevice.identity.public}, {Key: v.asked.identity.public}}
-	waiting, err := v.newPeer(Device{Key: v.asked.identity.public}, v.identities.current())
+	enrolled = []Device{{Key: v.scriptedDevice.Identity.public}, {Key: v.asked.Identity.public}}
+	waiting, err := v.newPeer(Device{Key: v.asked.Identity.public}, v.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,14 +70,14 @@ func (v *victim) initiation() []byte { return v.scriptedDevice.initiation(v.t).m
 
 // response is a good one of the device that it is awaited of.
 func (v *victim) response() []byte {
-	in, err := v.asked.openInitiation(v.mine[:])
+	in, err := v.asked.OpenInitiation(v.mine[:])
 	if err != nil {
 		v.t.Fatal(err)
 	}
-	if _, err := in.openTimestamp(&v.asked.secret); err != nil {
+	if _, err := in.OpenTimestamp(&v.asked.secret); err != nil {
 		v.t.Fatal(err)
 	}
-	m, _, err := in.respond(v.asked.to.key, new(Key), 77)
+	m, _, err := in.Respond(v.asked.to.Key, new(Key), 77)
 	if err != nil {
 		v.t.Fatal(err)
 	}
@@ -171,7 +171,7 @@ func TestBadInput(t *testing.T) {
 		"injected: no initiation":        {"Malformed", func(v *victim) { v.Inject(Key{}, message(typeResponse, responseSize), Route{Addr: intruder.AddrPort}) }},
 		"injected: no address":           {"Malformed", func(v *victim) { v.Inject(Key{}, v.OpenInitiation(v.t, v.initiation()), Route{Addr: netip.AddrPort{}}) }},
 		"called at no address": {"RequestsDropped", func(v *victim) {
-			v.Initiate(v.scriptedDevice.identity.public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
+			v.Initiate(v.scriptedDevice.Identity.public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -102,13 +102,13 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 func TestChannelCarriesOneDevice(t *testing.T) {
 	p := newIdleProxy(t)
 	device, far := live(t, p.engine, innerOfVictim)
-	for i, k := range []Key{{8}, device.key} {
+	for i, k := range []Key{{8}, device.Key} {
 		number := uint32(i + 1)
 		p.open(t, Channel{Device: k, Addr: proxiedAddr.AddrPort, Partner: testChannel.Partner}, number)
 		m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
 		le.PutUint32(m, number<<8|toOwner|typeTransport)
 		p.hear(m, partnerAddr)
-		if moved := device.endpoint.Load().via != nil; moved != (k == device.key) {
+		if moved := device.endpoint.Load().via != nil; moved != (k == device.Key) {
 			t.Errorf("channel %d moved the device: %v", number, moved)
 		}
 	}

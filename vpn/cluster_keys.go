@@ -15,8 +15,8 @@ type ClusterKey struct {
 
 // clusterIdentity is a ClusterKey with the values derived from it.
 type clusterIdentity struct {
-	*identity
-	cookies *cookies
+	*Identity
+	cookies *Cookies
 	name    Key // identifies the key in exports: the public key, or zero for the first key
 	// set before the keypairs under this key are erased; check it under the peer's lock before adding one
 	retired atomic.Bool
@@ -99,11 +99,11 @@ func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
 }
 
 func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
-	static, err := newIdentity(k.Private)
+	static, err := NewIdentity(k.Private)
 	if err != nil {
 		return nil, err
 	}
-	id := &clusterIdentity{identity: static, cookies: newCookies(static)}
+	id := &clusterIdentity{Identity: static, cookies: NewCookies(static)}
 	if !k.First {
 		id.name = id.public
 	}
@@ -187,7 +187,7 @@ func (e *Engine) addInitiation(p *peer, id *clusterIdentity) []byte {
 	if p.pending == nil || p.paused.Load() || p.pending.under(id) != nil || p.ensureSecret(id) != nil {
 		return nil
 	}
-	m, out, err := id.initiate(p.staticKey, &p.secret, p.pending.local, p.sent)
+	m, out, err := id.initiate(p.Remote, &p.secret, p.pending.local, p.sent)
 	if err != nil {
 		return nil
 	}
@@ -198,7 +198,7 @@ func (e *Engine) addInitiation(p *peer, id *clusterIdentity) []byte {
 
 // under returns the handshake's initiation for the given key, or nil. out may be nil.
 func (out *outgoing) under(id *clusterIdentity) *outgoing {
-	for out != nil && out.identity != id.identity {
+	for out != nil && out.identity != id.Identity {
 		out = out.other
 	}
 	return out

@@ -12,12 +12,12 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 )
 
-// cookies creates and checks the cookies with which a device proves its source address under load (whitepaper §5.4.7).
+// Cookies creates and checks the cookies with which a device proves its source address under load (whitepaper §5.4.7).
 // Gateways accept each other's cookies without coordination, because the secrets are derived from the cluster's private
 // key and a two-minute time slot. Cookies of the two adjacent slots are accepted too, so clocks may differ by up to two
 // minutes. The slot is computed from the host's clock, not from Config.Now: if the host's clock is set back, Config.Now
 // may stand still.
-type cookies struct {
+type Cookies struct {
 	aead    cipher.AEAD // encrypts cookie replies
 	key     [32]byte    // the secrets are derived from this key
 	secrets atomic.Pointer[cookieSecrets]
@@ -36,18 +36,18 @@ const (
 	labelSecrets = "gatemesh cookies1" // differs from every label of the protocol
 )
 
-func newCookies(id *identity) *cookies {
+func NewCookies(id *Identity) *Cookies {
 	key := hash([]byte(labelCookie), id.public[:])
 	aead, err := chacha20poly1305.NewX(key[:])
 	if err != nil {
 		panic(err) // cannot happen: the key has the right length
 	}
 	secret := hmac(&id.scalar, []byte(labelSecrets), nil)
-	return &cookies{aead: aead, key: secret}
+	return &Cookies{aead: aead, key: secret}
 }
 
 // secretsAt returns the secrets for a time.
-func (c *cookies) secretsAt(now time.Time) *cookieSecrets {
+func (c *Cookies) secretsAt(now time.Time) *cookieSecrets {
 	slot := now.Unix() / cookieSlot
 	if s := c.secrets.Load(); s != nil && s.slot == slot {
 		return s
@@ -57,7 +57,7 @@ func (c *cookies) secretsAt(now time.Time) *cookieSecrets {
 	return s
 }
 
-func (c *cookies) secret(slot int64) [32]byte {
+func (c *Cookies) secret(slot int64) [32]byte {
 	var b [8]byte
 	le.PutUint64(b[:], uint64(slot))
 	return hmac(&c.key, b[:], nil)
@@ -72,9 +72,9 @@ func cookie(secret *[32]byte, of netip.AddrPort) [macSize]byte {
 	return mac(secret[:], b[:])
 }
 
-// checkMAC2 reports whether an initiation's mac2 proves that the sender has received a cookie at the given source
+// CheckMAC2 reports whether an initiation's mac2 proves that the sender has received a cookie at the given source
 // address.
-func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
+func (c *Cookies) CheckMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	at := len(m) - macSize
 	if [macSize]byte(m[at:]) == [macSize]byte{} {
 		return false
@@ -90,8 +90,8 @@ func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	return false
 }
 
-// reply creates the cookie reply to an initiation.
-func (c *cookies) reply(d *handshakeMessage, now time.Time) (m [cookieSize]byte) {
+// Reply creates the cookie reply to an initiation.
+func (c *Cookies) Reply(d *handshakeMessage, now time.Time) (m [cookieSize]byte) {
 	le.PutUint32(m[:], typeCookie)
 	copy(m[4:], d.bytes[4:8])
 	rand.Read(m[8:32])
@@ -120,7 +120,7 @@ func (e *Engine) sendCookies(ctx context.Context) error {
 }
 
 // cookiesFor returns the cookies of the key that an initiation is addressed to.
-func (e *Engine) cookiesFor(d *handshakeMessage) *cookies {
+func (e *Engine) cookiesFor(d *handshakeMessage) *Cookies {
 	if d.backupPeer {
 		return e.backupPeers.cookies
 	}
@@ -128,7 +128,7 @@ func (e *Engine) cookiesFor(d *handshakeMessage) *cookies {
 }
 
 func (e *Engine) sendCookie(d *handshakeMessage) {
-	m := e.cookiesFor(d).reply(d, time.Now())
+	m := e.cookiesFor(d).Reply(d, time.Now())
 	if e.send([][]byte{m[:]}, newEndpoint(d.from)) {
 		e.count.cookiesSent.Add(1)
 	}

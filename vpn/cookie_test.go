@@ -18,7 +18,7 @@ func TestCookieOfOursIsTaken(t *testing.T) {
 	other := newPair(t)
 	at := netip.MustParseAddrPort("203.0.113.1:9")
 	now := time.Unix(1_800_000_000, 0)
-	maker := newCookies(p.gateway)
+	maker := NewCookies(p.gateway)
 
 	var generator device.CookieGenerator
 	generator.Init(p.gateway.public)
@@ -28,10 +28,10 @@ func TestCookieOfOursIsTaken(t *testing.T) {
 		return m[:]
 	}
 	m := proof()
-	if !checkMAC1(&p.gateway.mac1Key, m) || maker.checkMAC2(m, at, now) {
+	if !checkMAC1(&p.gateway.mac1Key, m) || maker.CheckMAC2(m, at, now) {
 		t.Fatal("mac1 is wrong, or mac2 is right already")
 	}
-	reply := maker.reply(newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: at}), now)
+	reply := maker.Reply(newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: at}), now)
 	if messageType(reply[:]) != typeCookie || !bytes.Equal(reply[4:8], m[4:8]) {
 		t.Fatalf("%x is no cookie reply", reply)
 	}
@@ -43,30 +43,30 @@ func TestCookieOfOursIsTaken(t *testing.T) {
 	}
 	m = proof()
 	for _, skew := range []time.Duration{0, 30 * time.Second, -30 * time.Second, cookieSlot * time.Second, -cookieSlot * time.Second} {
-		gateway := newCookies(p.gateway) // another one of the cluster
-		if !gateway.checkMAC2(m, at, now.Add(skew)) {
+		gateway := NewCookies(p.gateway) // another one of the cluster
+		if !gateway.CheckMAC2(m, at, now.Add(skew)) {
 			t.Errorf("not taken by a gateway whose clock is off by %v", skew)
 		}
 	}
 	for _, later := range []time.Duration{3 * cookieSlot * time.Second, -3 * cookieSlot * time.Second} {
-		if maker.checkMAC2(m, at, now.Add(later)) {
+		if maker.CheckMAC2(m, at, now.Add(later)) {
 			t.Errorf("taken %v later", later)
 		}
 	}
-	if !maker.checkMAC2(m, at, now) {
+	if !maker.CheckMAC2(m, at, now) {
 		t.Error("not taken any more after the clock went back")
 	}
-	if newCookies(other.gateway).checkMAC2(m, at, now) {
+	if NewCookies(other.gateway).CheckMAC2(m, at, now) {
 		t.Error("taken by another cluster")
 	}
 	for _, elsewhere := range []string{"203.0.113.1:10", "203.0.113.2:9", "[2001:db8::1]:9"} {
-		if maker.checkMAC2(m, netip.MustParseAddrPort(elsewhere), now) {
+		if maker.CheckMAC2(m, netip.MustParseAddrPort(elsewhere), now) {
 			t.Errorf("taken from %s", elsewhere)
 		}
 	}
 	for i := range m {
 		m[i] ^= 1
-		if maker.checkMAC2(m, at, now) {
+		if maker.CheckMAC2(m, at, now) {
 			t.Fatalf("byte %d does not count", i)
 		}
 		m[i] ^= 1
@@ -74,7 +74,7 @@ func TestCookieOfOursIsTaken(t *testing.T) {
 }
 
 func TestCookieSecretsDiffer(t *testing.T) {
-	c := newCookies(newPair(t).gateway)
+	c := NewCookies(newPair(t).gateway)
 	s := c.secretsAt(time.Unix(cookieSlot*1000, 0))
 	if s.current == s.before || s.current == s.next || s.current == c.secretsAt(time.Unix(cookieSlot*1001, 0)).current {
 		t.Error("secrets of different slots are the same")
@@ -182,7 +182,7 @@ func TestSecretCacheIsBounded(t *testing.T) {
 	for i := range uint32(5 * maxCachedSecrets) {
 		var k Key
 		le.PutUint32(k[:], i)
-		r.put(&peer{staticKey: &staticKey{key: k}, secret: [32]byte{1}})
+		r.put(&peer{Remote: &Remote{Key: k}, secret: [32]byte{1}})
 		if _, ok := r.get(Key{}); !ok { // in use all the time
 			t.Fatal("what is used is forgotten")
 		}

@@ -101,12 +101,12 @@ func (x *tree) begin(t *testing.T) {
 	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, e.identities.current(), &keys{send: a, receive: b, local: local, remote: 8}, e.now(), true)
+	kp := newKeypair(p, e.identities.current(), &Keys{Send: a, Receive: b, Local: local, Remote: 8}, e.now(), true)
 	p.mu.Lock()
 	p.install(kp)
 	e.indices.put(kp)
 	p.mu.Unlock()
-	x.device = Device{Key: p.key, Addresses: p.addresses}
+	x.device = Device{Key: p.Key, Addresses: p.addresses}
 	x.hold(0, 7, 0, nil)
 	x.hold(0, 8, 0, nil)
 }

@@ -55,8 +55,8 @@ func live(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
 	var a, b Key
 	cryptorand.Read(a[:])
 	cryptorand.Read(b[:])
-	far = newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, e.now(), true)
-	kp := newKeypair(p, e.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, e.now(), false)
+	far = newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
+	kp := newKeypair(p, e.identities.current(), &Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
 	p.mu.Lock()
 	p.install(kp)
 	e.indices.put(kp)
@@ -229,11 +229,11 @@ func TestEndedSessionLeavesNoSecrets(t *testing.T) {
 	if p.secret == (Key{}) || *send == (Key{}) || *receive == (Key{}) {
 		t.Fatal("no secrets to begin with")
 	}
-	e.Drop(p.key)
+	e.Drop(p.Key)
 	if p.secret != (Key{}) || p.psk != (Key{}) || *send != (Key{}) || *receive != (Key{}) {
 		t.Error("secrets are left")
 	}
-	if e.indices.get(kp.local) != nil || e.peer(p.key) != nil || e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
+	if e.indices.get(kp.local) != nil || e.peer(p.Key) != nil || e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
 		t.Error("the device is still found")
 	}
 	if len(e.schedule.heap) != 0 || e.staged.Load() != 0 || e.confirmed.Load() != 0 {
@@ -378,7 +378,7 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		private, public := vpntest.NewKey()
 		e := idle(t, Device{Key: public})
-		far, err := newIdentity(private)
+		far, err := NewIdentity(private)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -110,7 +110,7 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 	self, former := PartnerID{1}, PartnerID{2}
 	synACK := tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, flagSYN|flagACK)
 	for name, arrive := range map[string]func(*Engine, *peer){
-		"forwarded":  func(e *Engine, p *peer) { e.DeliverFrom(former, p.key, synACK) },
+		"forwarded":  func(e *Engine, p *peer) { e.DeliverFrom(former, p.Key, synACK) },
 		"by a trunk": func(e *Engine, _ *peer) { e.fromGateway(e.trunkTo(former), parse(synACK), e.now()) },
 	} {
 		for _, networks := range [][]Network{nil, {{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: []PartnerID{self, former}}}} {
@@ -133,7 +133,7 @@ func TestConnectionOpenedAtAnotherExitDuringATransfer(t *testing.T) {
 		eachNetwork(t, func(r *exitRig) {
 			r.beginAt(exit, tcpPacket(rigDevice, rigServer, 1, 22, flagSYN))
 
-			r.engine.DeliverFrom(former, r.device.key, tcpPacket(rigServer, rigDevice, 22, 2, flagSYN|flagACK))
+			r.engine.DeliverFrom(former, r.device.Key, tcpPacket(rigServer, rigDevice, 22, 2, flagSYN|flagACK))
 			r.want("forwarded", exit, tcpPacket(rigDevice, rigServer, 2, 22, flagACK))
 
 			r.arrive(former, tcpPacket(rigServer, rigDevice, 22, 3, flagSYN|flagACK))
@@ -152,7 +152,7 @@ func TestConnectionOpenedAtANewExitDuringATransfer(t *testing.T) {
 	eachNetwork(t, func(r *exitRig) {
 		r.beginAt(secondExit, tcpPacket(rigDevice, server, 1, 22, flagSYN))
 		r.set(secondExit, Exit{State: ExitUp, Distant: true})
-		r.engine.DeliverFrom(firstExit, r.device.key, tcpPacket(server, rigDevice, 22, 2, flagSYN|flagACK))
+		r.engine.DeliverFrom(firstExit, r.device.Key, tcpPacket(server, rigDevice, 22, 2, flagSYN|flagACK))
 		r.want("forwarded", firstExit, tcpPacket(rigDevice, server, 2, 22, flagACK))
 	})
 }

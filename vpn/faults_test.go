@@ -24,8 +24,8 @@ func only(addr netip.Addr) []netip.Prefix {
 
 // scriptedDevice is a device that makes initiations by hand.
 type scriptedDevice struct {
-	*identity
-	to     *staticKey
+	*Identity
+	to     *Remote
 	secret [32]byte
 	ts     Timestamp
 }
@@ -33,11 +33,11 @@ type scriptedDevice struct {
 func newScriptedDevice(tb testing.TB, e *Engine) *scriptedDevice {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
-	id, err := newIdentity(private)
+	id, err := NewIdentity(private)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	k := &scriptedDevice{identity: id, ts: stamp(time.Now())}
+	k := &scriptedDevice{Identity: id, ts: stamp(time.Now())}
 	if k.to, k.secret, err = id.newRemote(e.identities.current().public); err != nil {
 		tb.Fatal(err)
 	}
@@ -163,11 +163,11 @@ func TestAddressComesBack(t *testing.T) {
 	p, _ := live(t, e, shared)
 	q, _ := live(t, e, other)
 	set := func(p *peer, addrs ...netip.Addr) {
-		d := Device{Key: p.key}
+		d := Device{Key: p.Key}
 		for _, a := range addrs {
 			d.Addresses = append(d.Addresses, only(a)...)
 		}
-		devices[p.key] = d
+		devices[p.Key] = d
 	}
 	check := func(when string, want *peer) {
 		t.Helper()
@@ -175,10 +175,10 @@ func TestAddressComesBack(t *testing.T) {
 			t.Errorf("%s: the address is not where it belongs", when)
 		}
 	}
-	for _, keys := range [][]Key{{p.key, q.key}, {q.key, p.key}, nil} {
+	for _, keys := range [][]Key{{p.Key, q.Key}, {q.Key, p.Key}, nil} {
 		set(p, shared)
 		set(q, other, shared)
-		e.Refresh(q.key)
+		e.Refresh(q.Key)
 		check("lent", q)
 		set(q, other)
 		e.Refresh(keys...)
@@ -189,7 +189,7 @@ func TestAddressComesBack(t *testing.T) {
 	}
 	// Neither is named by Refresh again: the next handshake of its owner does.
 	set(q, other, shared)
-	e.Refresh(q.key)
+	e.Refresh(q.Key)
 	check("lent", q)
 	p.mu.Lock()
 	e.markConfirmed(p, p.endpoint.Load())
@@ -315,21 +315,21 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 				t.Fatal(err)
 			}
 			p.mu.Lock() // so that k holds its private key
-			p.staticKey, p.secret = far.staticKey, far.secret
+			p.Remote, p.secret = far.Remote, far.secret
 			p.mu.Unlock()
 			m, _, err := e.makeInitiation(p, p.endpoint.Load())
 			if err != nil {
 				t.Fatal(err)
 			}
-			in, err := k.openInitiation(m[:])
+			in, err := k.OpenInitiation(m[:])
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := in.openTimestamp(&k.secret); err != nil {
+			if _, err := in.OpenTimestamp(&k.secret); err != nil {
 				t.Fatal(err)
 			}
 			var psk Key
-			response, _, err := in.respond(k.to.key, &psk, 9)
+			response, _, err := in.Respond(k.to.Key, &psk, 9)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -361,7 +361,7 @@ func TestGoneIsToldBeforeTheNextSession(t *testing.T) {
 		}
 		return time.Now()
 	}
-	e.Drop(p.key)
+	e.Drop(p.Key)
 	if told := e.events.take(); len(told) != 1 || told[0].Kind != Ended || !p.dead.Load() {
 		t.Errorf("%+v", told)
 	}

@@ -154,7 +154,7 @@ func (e *Engine) ExportFlows(to uint64, size int, send func(chunk []byte) error,
 				}
 				chunk, inChunk = chunk[:0], inChunk[:0]
 			}
-			chunk = append(le.AppendUint16(append(chunk, p.key[:]...), uint16(len(piece))), piece...)
+			chunk = append(le.AppendUint16(append(chunk, p.Key[:]...), uint16(len(piece))), piece...)
 			inChunk = append(inChunk, p)
 		}
 	}
@@ -206,7 +206,7 @@ func (e *Engine) keepPins(p *peer, now time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// copies from other gateways come first
-	if !elsewhere || m.byDevice[p.key] != nil || len(m.byDevice) >= maxImportedSessions/2 {
+	if !elsewhere || m.byDevice[p.Key] != nil || len(m.byDevice) >= maxImportedSessions/2 {
 		return
 	}
 	if m.byDevice == nil {
@@ -214,7 +214,7 @@ func (e *Engine) keepPins(p *peer, now time.Duration) {
 	}
 	c := &flowCopy{until: now + pinLifetime}
 	c.Adopt(&p.flows, now)
-	m.byDevice[p.key] = c
+	m.byDevice[p.Key] = c
 }
 
 // importedFlows are the flows of devices that this gateway does not serve at the moment.
@@ -256,9 +256,9 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 // here, p's table has the current flows and stays. Otherwise the copy replaces that table.
 func (m *importedFlows) giveTo(p *peer, wasServed bool, now time.Duration) {
 	m.mu.Lock()
-	c := m.byDevice[p.key]
+	c := m.byDevice[p.Key]
 	if p.current.Load() != nil {
-		delete(m.byDevice, p.key)
+		delete(m.byDevice, p.Key)
 	}
 	m.mu.Unlock()
 	if c == nil || (wasServed && p.flows.Conflicts(&c.Flows)) {

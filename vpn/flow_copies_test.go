@@ -58,14 +58,14 @@ func (o flowOwner) answered(flows *filter.Flows, n int) (count int) {
 
 func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	o := newFlowOwner(t)
-	k := o.device.key
+	k := o.device.Key
 	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
 	copyTo := func(to *Engine, want int) {
 		t.Helper()
 		if err := o.ExportFlows(to.Incarnation(), 300, to.ImportFlows); err != nil {
 			t.Fatal(err)
 		}
-		p := &peer{staticKey: o.device.staticKey}
+		p := &peer{Remote: o.device.Remote}
 		to.importedFlows.giveTo(p, false, to.now())
 		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.Incarnation()) {
 			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.Incarnation()))
@@ -98,7 +98,7 @@ func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
 	o, successor := newFlowOwner(t), idle(t)
 	o.ping(0, 1)
 	o.device.current.Load().created -= RejectAfterTime
-	if _, err := o.Export(o.device.key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) || !o.FlowsDue(successor.Incarnation()) {
+	if _, err := o.Export(o.device.Key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) || !o.FlowsDue(successor.Incarnation()) {
 		t.Errorf("export: %v; the flows are due: %t", err, o.FlowsDue(successor.Incarnation()))
 	}
 }
@@ -122,7 +122,7 @@ func FuzzImportFlows(f *testing.F) {
 	_ = o.ExportFlows(1, 1000, func(chunk []byte) error {
 		f.Add(slices.Concat(k[:], chunk[len(k):], chunk)) // the second device is not enrolled
 		return nil
-	}, o.device.key)
+	}, o.device.Key)
 	e := idle(f, Device{Key: k})
 	f.Fuzz(func(t *testing.T, chunk []byte) {
 		_ = e.ImportFlows(chunk)

@@ -345,7 +345,7 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 	const most = 2048 // answers up to this size need no allocation
 	b := r.scratch.spare(most)[:headerSize]
 	if to == toControl {
-		b = r.engine.cfg.Control(from.key, b, packet)
+		b = r.engine.cfg.Control(from.Key, b, packet)
 	} else if query := r.engine.routes.resolver.Load().query; query != nil {
 		// query is nil if the resolver was disabled meanwhile
 		b = query(b, packet)

@@ -79,9 +79,9 @@ func TestNextHop(t *testing.T) {
 	exits()
 	check("no exit", anna, "10.0.0.2", "10.99.0.5", 1, hop{kind: unreachable})
 
-	e.Pause(ben.key)
+	e.Pause(ben.Key)
 	check("a paused session yields", anna, "10.0.0.2", "10.0.0.3", 1, by(far))
-	e.Unpause(ben.key)
+	e.Unpause(ben.Key)
 	e.SetFilter(filter.Compile(policy), true)
 	check("hairpin", anna, "10.0.0.2", "10.0.0.3", 1, hop{kind: toTUN})
 	check("and back from the host", nil, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})

@@ -41,7 +41,7 @@ func FuzzDatagram(f *testing.F) {
 	out := &recorder{Bind: e.cfg.Bind}
 	network := e.tun().(*vpntest.TUN)
 	e.cfg.Bind = out
-	waiting, err := e.newPeer(Device{Key: p.key}, e.identities.current())
+	waiting, err := e.newPeer(Device{Key: p.Key}, e.identities.current())
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -49,7 +49,7 @@ func FuzzDatagram(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	id, err := newIdentity(private)
+	id, err := NewIdentity(private)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -106,7 +106,7 @@ func FuzzDatagram(f *testing.F) {
 		size := copy(buffer, b)
 		r.datagram(buffer, size, from, e.now())
 		if d := e.handshakes.takeNeedCookie(); d != nil {
-			if reply := e.identities.current().cookies.reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
+			if reply := e.identities.current().cookies.Reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
 				t.Errorf("%x is challenged with %x", b, reply)
 			}
 		}

@@ -15,56 +15,56 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 )
 
-var errHandshake = errors.New("handshake message does not authenticate")
+var ErrForged = errors.New("handshake message does not authenticate")
 
-// identity is a static key of ours with the values derived from it.
-type identity struct {
+// Identity is a static key of ours with the values derived from it.
+type Identity struct {
 	privateKey
 	mac1Key [32]byte // mac1 key for messages to us
 }
 
-func newIdentity(private Key) (*identity, error) {
+func NewIdentity(private Key) (*Identity, error) {
 	if private == (Key{}) {
 		return nil, errors.New("private key is zero")
 	}
 	k := newPrivateKey(private, useCIRCL)
-	return &identity{k, mac1Key(k.public)}, nil
+	return &Identity{k, mac1Key(k.public)}, nil
 }
 
-// staticKey is a device's static key with the values derived from it.
-type staticKey struct {
-	key       Key
+// Remote is a device's static key with the values derived from it.
+type Remote struct {
+	Key       Key
 	mac1Key   [32]byte // mac1 key for messages to the device
 	cookieKey [32]byte // key for cookie replies from the device
 }
 
-func newStaticKey(key Key) *staticKey {
-	return &staticKey{key: key, mac1Key: mac1Key(key), cookieKey: hash([]byte(labelCookie), key[:])}
+func NewRemote(key Key) *Remote {
+	return &Remote{Key: key, mac1Key: mac1Key(key), cookieKey: hash([]byte(labelCookie), key[:])}
 }
 
-// shared computes the static shared secret. It costs one X25519.
-func (id *identity) shared(r *staticKey) (secret [32]byte, err error) { return id.dh(r.key) }
+// Shared computes the static shared secret. It costs one X25519.
+func (id *Identity) Shared(r *Remote) (secret [32]byte, err error) { return id.dh(r.Key) }
 
-// keys is the result of a handshake.
-type keys struct {
-	send, receive [32]byte
-	local, remote uint32 // receiver indices: of the gateway and of the device
+// Keys is the result of a handshake.
+type Keys struct {
+	Send, Receive [32]byte
+	Local, Remote uint32 // receiver indices: of the gateway and of the device
 }
 
-// incoming is a received initiation whose static key field has been decrypted. The device that it names is
+// Incoming is a received initiation whose static key field has been decrypted. The device that it names is
 // authenticated only when the timestamp decrypts too.
-type incoming struct {
+type Incoming struct {
 	symmetric
-	device    Key
+	Device    Key
 	ephemeral Key
 	sender    uint32
 	timestamp [28]byte  // sealed
 	verified  Timestamp // after authentication; zero before
 }
 
-// openInitiation decrypts the device's key in an initiation with valid length, type and mac1. It costs one X25519.
-func (id *identity) openInitiation(m []byte) (*incoming, error) {
-	in := &incoming{
+// OpenInitiation decrypts the device's key in an initiation with valid length, type and mac1. It costs one X25519.
+func (id *Identity) OpenInitiation(m []byte) (*Incoming, error) {
+	in := &Incoming{
 		symmetric: newSymmetric(id.public), ephemeral: Key(m[8:40]), sender: le.Uint32(m[4:]),
 		timestamp: [28]byte(m[88:116]),
 	}
@@ -76,17 +76,17 @@ func (id *identity) openInitiation(m []byte) (*incoming, error) {
 	}
 	key := in.mixDH(secret[:])
 	clear(secret[:])
-	if !in.open(&key, in.device[:], m[40:88]) {
-		return nil, errHandshake
+	if !in.open(&key, in.Device[:], m[40:88]) {
+		return nil, ErrForged
 	}
 	return in, nil
 }
 
-// openTimestamp authenticates the device with the static shared secret. It may be called once.
-func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
+// OpenTimestamp authenticates the device with the static shared secret. It may be called once.
+func (in *Incoming) OpenTimestamp(static *[32]byte) (ts Timestamp, err error) {
 	key := in.mixDH(static[:])
 	if !in.open(&key, ts[:], in.timestamp[:]) {
-		return Timestamp{}, errHandshake
+		return Timestamp{}, ErrForged
 	}
 	return ts, nil
 }
@@ -97,26 +97,26 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 // session keys also depend on an ephemeral key that the responder has yet to create.
 const OpenedInitiationSize = initiationSize + 32 + 32 + len(Timestamp{})
 
-// opened returns the opened form of the authenticated initiation m.
-func (in *incoming) opened(m []byte) []byte {
+// Opened returns the opened form of the authenticated initiation m.
+func (in *Incoming) Opened(m []byte) []byte {
 	return slices.Concat(m, in.chain[:], in.hash[:], in.verified[:])
 }
 
-// parseOpened reverses incoming.opened for an initiation of the given device. It returns nil if b is malformed.
-func parseOpened(device Key, b []byte) *incoming {
+// ParseOpened reverses incoming.opened for an initiation of the given device. It returns nil if b is malformed.
+func ParseOpened(device Key, b []byte) *Incoming {
 	if len(b) != OpenedInitiationSize || messageType(b[:initiationSize]) != typeInitiation {
 		return nil
 	}
 	state := b[initiationSize:]
-	return &incoming{
+	return &Incoming{
 		symmetric: symmetric{chain: [32]byte(state), hash: [32]byte(state[32:])},
-		device:    device, ephemeral: Key(b[8:40]), sender: le.Uint32(b[4:]), verified: Timestamp(state[64:]),
+		Device:    device, ephemeral: Key(b[8:40]), sender: le.Uint32(b[4:]), verified: Timestamp(state[64:]),
 	}
 }
 
-// respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519
+// Respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519
 // operations.
-func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
+func (in *Incoming) Respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k Keys, err error) {
 	ephemeral := newEphemeral()
 	defer ephemeral.erase()
 	le.PutUint32(m[:], typeResponse)
@@ -135,8 +135,8 @@ func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize
 	}
 	key := in.mixPSK(psk)
 	in.seal(&key, m[44:44], nil)
-	k = keys{local: local, remote: in.sender}
-	k.receive, k.send = in.split()
+	k = Keys{Local: local, Remote: in.sender}
+	k.Receive, k.Send = in.split()
 	return m, k, nil
 }
 
@@ -146,7 +146,7 @@ type outgoing struct {
 	ephemeral privateKey
 	local     uint32
 	created   time.Duration // on the engine's clock
-	identity  *identity
+	identity  *Identity
 	other     *outgoing // the same initiation under another cluster key; nil: none
 }
 
@@ -166,16 +166,16 @@ func (out *outgoing) timedOut(now time.Duration) bool {
 }
 
 // initiate creates an initiation, without MACs. It costs two X25519 operations.
-func (id *identity) initiate(
-	r *staticKey, secret *[32]byte, local uint32, ts Timestamp,
+func (id *Identity) initiate(
+	r *Remote, secret *[32]byte, local uint32, ts Timestamp,
 ) (m [initiationSize]byte, out *outgoing, err error) {
-	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local, identity: id}
+	out = &outgoing{symmetric: newSymmetric(r.Key), ephemeral: newEphemeral(), local: local, identity: id}
 	le.PutUint32(m[:], typeInitiation)
 	le.PutUint32(m[4:], local)
 	copy(m[8:40], out.ephemeral.public[:])
 	out.mixHash(m[8:40])
 	out.mixKey(m[8:40])
-	es, err := out.ephemeral.dh(r.key)
+	es, err := out.ephemeral.dh(r.Key)
 	if err != nil {
 		return m, nil, err
 	}
@@ -189,7 +189,7 @@ func (id *identity) initiate(
 
 // finish authenticates a response with valid length, type and mac1, and derives the keys. out is passed by value, so
 // that a forged response cannot consume the state. It costs two X25519 operations.
-func (id *identity) finish(out outgoing, psk *Key, m []byte) (k keys, err error) {
+func (id *Identity) finish(out outgoing, psk *Key, m []byte) (k Keys, err error) {
 	defer out.erase()
 	out.mixHash(m[12:44])
 	out.mixKey(m[12:44])
@@ -203,10 +203,10 @@ func (id *identity) finish(out outgoing, psk *Key, m []byte) (k keys, err error)
 	}
 	key := out.mixPSK(psk)
 	if !out.open(&key, nil, m[44:60]) {
-		return k, errHandshake
+		return k, ErrForged
 	}
-	k = keys{local: out.local, remote: le.Uint32(m[4:])}
-	k.send, k.receive = out.split()
+	k = Keys{Local: out.local, Remote: le.Uint32(m[4:])}
+	k.Send, k.Receive = out.split()
 	return k, nil
 }
 
@@ -366,7 +366,7 @@ func putMAC1(key *[32]byte, m []byte) [macSize]byte {
 // on 32-bit systems. BenchmarkX25519 compares them.
 const useCIRCL = runtime.GOARCH == "amd64"
 
-var errLowOrder = errors.New("public key of low order")
+var ErrLowOrder = errors.New("public key of low order")
 
 // privateKey is an X25519 key with its public half.
 type privateKey struct {
@@ -401,7 +401,7 @@ func newEphemeral() privateKey {
 func (k *privateKey) dh(public Key) (secret [32]byte, err error) {
 	if k.parsed == nil {
 		if !x25519.Shared((*x25519.Key)(&secret), (*x25519.Key)(&k.scalar), (*x25519.Key)(&public)) {
-			return [32]byte{}, errLowOrder
+			return [32]byte{}, ErrLowOrder
 		}
 		return secret, nil
 	}
@@ -411,7 +411,7 @@ func (k *privateKey) dh(public Key) (secret [32]byte, err error) {
 	}
 	shared, err := k.parsed.ECDH(point)
 	if err != nil {
-		return secret, errLowOrder
+		return secret, ErrLowOrder
 	}
 	defer clear(shared)
 	return [32]byte(shared), nil

@@ -15,8 +15,8 @@ import (
 // initiations come from several devices in turn, without end.
 type initiations struct {
 	b    *testing.B
-	far  []*identity
-	to   []*staticKey
+	far  []*Identity
+	to   []*Remote
 	keys [][32]byte // shared with the gateway
 	made [][initiationSize]byte
 	ts   Timestamp
@@ -26,7 +26,7 @@ func newInitiations(b *testing.B, gateway Key) *initiations {
 	k := &initiations{b: b, made: make([][initiationSize]byte, 256), ts: stamp(time.Now())}
 	for range k.made {
 		private, _ := vpntest.NewKey()
-		id, err := newIdentity(private)
+		id, err := NewIdentity(private)
 		if err != nil {
 			b.Fatal(err)
 		}

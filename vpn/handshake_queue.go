@@ -43,7 +43,7 @@ type handshakeMessage struct {
 	addr   netip.AddrPort // source address of the message
 	queued time.Duration  // time of enqueuing, on the engine's clock
 	// the initiation as another gateway has authenticated it; nil: received here, and may be steered
-	injected   *incoming
+	injected   *Incoming
 	backupPeer bool // addressed to the gateway key
 }
 
@@ -144,7 +144,7 @@ func (e *Engine) enqueue(m []byte, from conn.Endpoint) {
 	switch {
 	case kind != typeInitiation || (urgent && e.hasPriority(d.addr, now)):
 		queue = &e.handshakes.priority
-	case loaded && !e.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
+	case loaded && !e.cookiesFor(d).CheckMAC2(m, d.addr, time.Now()):
 		if [macSize]byte(m[len(m)-macSize:]) != [macSize]byte{} {
 			e.count.badCookie.Add(1)
 		}

@@ -13,9 +13,9 @@ import (
 
 // pair is both ends of a handshake made by this package.
 type pair struct {
-	gateway, device *identity
-	toDevice        *staticKey // as the gateway sees the device
-	toGateway       *staticKey
+	gateway, device *Identity
+	toDevice        *Remote // as the gateway sees the device
+	toGateway       *Remote
 	secret          [32]byte
 	psk             Key
 }
@@ -23,9 +23,9 @@ type pair struct {
 func newPair(tb testing.TB) (p pair) {
 	tb.Helper()
 	var err error
-	for _, id := range []**identity{&p.gateway, &p.device} {
+	for _, id := range []**Identity{&p.gateway, &p.device} {
 		private, _ := vpntest.NewKey()
-		if *id, err = newIdentity(private); err != nil {
+		if *id, err = NewIdentity(private); err != nil {
 			tb.Fatal(err)
 		}
 	}
@@ -51,17 +51,17 @@ func (p *pair) initiation(tb testing.TB, ts Timestamp) (m [initiationSize]byte, 
 }
 
 // handshake returns what both sides have in the end.
-func (p *pair) handshake(tb testing.TB) (device, gateway keys) {
+func (p *pair) handshake(tb testing.TB) (device, gateway Keys) {
 	tb.Helper()
 	m, out := p.initiation(tb, stamp(time.Now()))
-	in, err := p.gateway.openInitiation(m[:])
+	in, err := p.gateway.OpenInitiation(m[:])
 	if err != nil {
 		tb.Fatal(err)
 	}
-	if _, err := in.openTimestamp(&p.secret); err != nil {
+	if _, err := in.OpenTimestamp(&p.secret); err != nil {
 		tb.Fatal(err)
 	}
-	r, gateway, err := in.respond(p.toDevice.key, &p.psk, 0x0a0b0c0d)
+	r, gateway, err := in.Respond(p.toDevice.Key, &p.psk, 0x0a0b0c0d)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -75,10 +75,10 @@ func (p *pair) handshake(tb testing.TB) (device, gateway keys) {
 func TestHandshakeAgrees(t *testing.T) {
 	p := newPair(t)
 	d, g := p.handshake(t)
-	if d.send != g.receive || d.receive != g.send || d.send == d.receive {
+	if d.Send != g.Receive || d.Receive != g.Send || d.Send == d.Receive {
 		t.Error("keys differ")
 	}
-	if d.local != 0x01020304 || d.remote != 0x0a0b0c0d || g.local != d.remote || g.remote != d.local {
+	if d.Local != 0x01020304 || d.Remote != 0x0a0b0c0d || g.Local != d.Remote || g.Remote != d.Local {
 		t.Errorf("indices: %x %x", d, g)
 	}
 }
@@ -131,11 +131,11 @@ func TestEveryBitOfAnInitiationCounts(t *testing.T) {
 		if checkMAC1(&p.gateway.mac1Key, bad[:]) {
 			t.Fatalf("mac1 is right with byte %d changed", i)
 		}
-		in, err := p.gateway.openInitiation(bad[:])
+		in, err := p.gateway.OpenInitiation(bad[:])
 		if err == nil {
-			_, err = in.openTimestamp(&p.secret)
+			_, err = in.OpenTimestamp(&p.secret)
 		}
-		if !errors.Is(err, errHandshake) {
+		if !errors.Is(err, ErrForged) {
 			t.Errorf("byte %d changed: %v", i, err)
 		}
 	}
@@ -144,21 +144,21 @@ func TestEveryBitOfAnInitiationCounts(t *testing.T) {
 func TestEveryBitOfAResponseCounts(t *testing.T) {
 	p := newPair(t)
 	m, out := p.initiation(t, stamp(time.Now()))
-	in, _ := p.gateway.openInitiation(m[:])
-	in.openTimestamp(&p.secret)
-	r, _, err := in.respond(p.toDevice.key, &p.psk, 1)
+	in, _ := p.gateway.OpenInitiation(m[:])
+	in.OpenTimestamp(&p.secret)
+	r, _, err := in.Respond(p.toDevice.Key, &p.psk, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for i := 12; i < responseSize-2*macSize; i++ {
 		bad := r
 		bad[i] ^= 1 << (i % 8)
-		if _, err := p.device.finish(*out, &p.psk, bad[:]); !errors.Is(err, errHandshake) {
+		if _, err := p.device.finish(*out, &p.psk, bad[:]); !errors.Is(err, ErrForged) {
 			t.Errorf("byte %d changed: %v", i, err)
 		}
 	}
 	wrong, _ := vpntest.NewKey()
-	if _, err := p.device.finish(*out, &wrong, r[:]); !errors.Is(err, errHandshake) {
+	if _, err := p.device.finish(*out, &wrong, r[:]); !errors.Is(err, ErrForged) {
 		t.Errorf("wrong preshared key: %v", err)
 	}
 	if _, err := p.device.finish(*out, &p.psk, r[:]); err != nil {
@@ -174,11 +174,11 @@ func TestAnotherDeviceCannotPoseAsThisOne(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	in, err := p.gateway.openInitiation(m[:])
-	if err != nil || in.device != p.device.public {
+	in, err := p.gateway.OpenInitiation(m[:])
+	if err != nil || in.Device != p.device.public {
 		t.Fatalf("%v", err)
 	}
-	if _, err := in.openTimestamp(&p.secret); !errors.Is(err, errHandshake) {
+	if _, err := in.OpenTimestamp(&p.secret); !errors.Is(err, ErrForged) {
 		t.Error(err)
 	}
 }
@@ -186,24 +186,24 @@ func TestAnotherDeviceCannotPoseAsThisOne(t *testing.T) {
 func TestPointsOfLowOrder(t *testing.T) {
 	p := newPair(t)
 	for _, point := range lowOrder() {
-		if _, _, err := p.gateway.newRemote(point); !errors.Is(err, errLowOrder) {
+		if _, _, err := p.gateway.newRemote(point); !errors.Is(err, ErrLowOrder) {
 			t.Errorf("static key %x: %v", point, err)
 		}
 		m, out := p.initiation(t, stamp(time.Now()))
 		copy(m[8:], point[:])
-		if _, err := p.gateway.openInitiation(m[:]); !errors.Is(err, errLowOrder) {
+		if _, err := p.gateway.OpenInitiation(m[:]); !errors.Is(err, ErrLowOrder) {
 			t.Errorf("ephemeral key %x of an initiation: %v", point, err)
 		}
 		var r [responseSize]byte
 		copy(r[12:], point[:])
-		if _, err := p.device.finish(*out, &p.psk, r[:]); !errors.Is(err, errLowOrder) {
+		if _, err := p.device.finish(*out, &p.psk, r[:]); !errors.Is(err, ErrLowOrder) {
 			t.Errorf("ephemeral key %x of a response: %v", point, err)
 		}
 	}
 }
 
 func TestIdentityNeedsAKey(t *testing.T) {
-	if _, err := newIdentity(Key{}); err == nil {
+	if _, err := NewIdentity(Key{}); err == nil {
 		t.Error("zero key accepted")
 	}
 }
@@ -249,9 +249,9 @@ func added(ts Timestamp, seconds, nanos int) Timestamp {
 func FuzzHandshake(f *testing.F) {
 	p := newPair(f)
 	m, out := p.initiation(f, stamp(time.Unix(1, 0)))
-	in, _ := p.gateway.openInitiation(m[:])
-	in.openTimestamp(&p.secret)
-	r, _, _ := in.respond(p.toDevice.key, &p.psk, 1)
+	in, _ := p.gateway.OpenInitiation(m[:])
+	in.OpenTimestamp(&p.secret)
+	r, _, _ := in.Respond(p.toDevice.Key, &p.psk, 1)
 	f.Add(m[:])
 	f.Add(r[:])
 	f.Add(bytes.Repeat([]byte{0xff}, initiationSize))
@@ -259,11 +259,11 @@ func FuzzHandshake(f *testing.F) {
 		switch messageType(b) {
 		case typeInitiation:
 			checkMAC1(&p.gateway.mac1Key, b)
-			in, err := p.gateway.openInitiation(b)
+			in, err := p.gateway.OpenInitiation(b)
 			if err != nil {
 				return
 			}
-			if _, err := in.openTimestamp(&p.secret); err == nil && !bytes.Equal(b[8:116], m[8:116]) {
+			if _, err := in.OpenTimestamp(&p.secret); err == nil && !bytes.Equal(b[8:116], m[8:116]) {
 				t.Error("a forged initiation authenticates")
 			}
 		case typeResponse:
@@ -276,17 +276,17 @@ func FuzzHandshake(f *testing.F) {
 }
 
 // newRemote also returns the secret that both static keys share. It costs one X25519.
-func (id *identity) newRemote(key Key) (r *staticKey, secret [32]byte, err error) {
-	r = newStaticKey(key)
-	secret, err = id.shared(r)
+func (id *Identity) newRemote(key Key) (r *Remote, secret [32]byte, err error) {
+	r = NewRemote(key)
+	secret, err = id.Shared(r)
 	return r, secret, err
 }
 
 // ForgeInitiation makes an initiation in a device's name with the responder's private key instead of the device's.
 func ForgeInitiation(responder, device Key, at time.Time) []byte {
-	id, _ := newIdentity(responder)
+	id, _ := NewIdentity(responder)
 	_, secret, _ := id.newRemote(device)
-	m, _, _ := (&identity{privateKey: privateKey{public: device}}).initiate(newStaticKey(id.public), &secret, 1, stamp(at))
+	m, _, _ := (&Identity{privateKey: privateKey{public: device}}).initiate(NewRemote(id.public), &secret, 1, stamp(at))
 	putMAC1(&id.mac1Key, m[:])
 	return m[:]
 }

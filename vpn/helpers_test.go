@@ -72,13 +72,13 @@ func nextKeys(e *Engine, p *peer) *keypair {
 	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, e.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, e.now(), false)
+	kp := newKeypair(p, e.identities.current(), &Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.eraseKeypairs(p.next)
 	p.next = kp
 	e.indices.put(kp)
-	return newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, e.now(), true)
+	return newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
 }
 
 // roughUpload receives batches with replays, forgeries, new addresses and new keys, the same in each call. It returns

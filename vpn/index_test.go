@@ -11,7 +11,7 @@ func TestImportedKeysAreFoundLast(t *testing.T) {
 	for range 3 {
 		a.receiveOne(sealed(t, far, ""), deviceAddr)
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
 	there := b.cfg.Lookup
@@ -20,11 +20,11 @@ func TestImportedKeysAreFoundLast(t *testing.T) {
 		return there(k)
 	}
 	done := make(chan error)
-	go func() { done <- b.TakeOver(p.key, Route{}) }()
+	go func() { done <- b.TakeOver(p.Key, Route{}) }()
 	var kp *keypair
 	for kp == nil {
 		time.Sleep(time.Millisecond)
-		if q := b.peer(p.key); q != nil {
+		if q := b.peer(p.Key); q != nil {
 			kp = q.current.Load()
 		}
 	}

@@ -20,7 +20,7 @@ import (
 // member. A member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device
 // can complete the handshake.
 func (e *Engine) Inject(k Key, opened []byte, from Route) {
-	in := parseOpened(k, opened)
+	in := ParseOpened(k, opened)
 	ep, err := e.endpointOf(k, from)
 	if in == nil || err != nil {
 		e.count.malformed.Add(1)
@@ -79,7 +79,7 @@ func (e *Engine) queueInitiation(p *peer, retry bool) {
 	if p.queued.Swap(true) {
 		return
 	}
-	if !e.initiations.put(initiationRequest{key: p.key, peer: p, retry: retry}) {
+	if !e.initiations.put(initiationRequest{key: p.Key, peer: p, retry: retry}) {
 		p.queued.Store(false)
 		e.count.requestsDropped.Add(1)
 	}
@@ -484,7 +484,7 @@ func (e *Engine) makeDatedInitiation(
 	secret := p.secret
 	p.mu.Unlock()
 
-	m, out, err := id.initiate(p.staticKey, &secret, local, ts)
+	m, out, err := id.initiate(p.Remote, &secret, local, ts)
 	clear(secret[:])
 	if err != nil {
 		e.indices.release(local)

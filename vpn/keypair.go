@@ -29,13 +29,13 @@ type keypair struct {
 	opener       opener
 }
 
-func newKeypair(p *peer, id *clusterIdentity, k *keys, created time.Duration, initiator bool) *keypair {
-	kp := &keypair{peer: p, identity: id, local: k.local, created: created, initiator: initiator}
+func newKeypair(p *peer, id *clusterIdentity, k *Keys, created time.Duration, initiator bool) *keypair {
+	kp := &keypair{peer: p, identity: id, local: k.Local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
-	kp.sealer.remote = k.remote
+	kp.sealer.remote = k.Remote
 	kp.sealer.limit.Store(kp.sealer.counters.End())
-	kp.sealer.init(&k.send)
-	kp.opener.init(&k.receive)
+	kp.sealer.init(&k.Send)
+	kp.opener.init(&k.Receive)
 	return kp
 }
 

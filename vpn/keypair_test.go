@@ -19,8 +19,8 @@ func twoEnds(tb testing.TB) (device, gateway *keypair) {
 	tb.Helper()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	device = newKeypair(nil, nil, &keys{send: a, receive: b, local: 1, remote: 2}, 0, true)
-	gateway = newKeypair(nil, nil, &keys{send: b, receive: a, local: 2, remote: 1}, 0, false)
+	device = newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 1, Remote: 2}, 0, true)
+	gateway = newKeypair(nil, nil, &Keys{Send: b, Receive: a, Local: 2, Remote: 1}, 0, false)
 	return device, gateway
 }
 
@@ -172,7 +172,7 @@ func TestKeysAreExportedWhateverTheCiphersLayout(t *testing.T) {
 	if !sendOK || !receiveOK {
 		t.Fatal("not exported")
 	}
-	successor := newKeypair(nil, nil, &keys{send: send, receive: receive}, 0, false)
+	successor := newKeypair(nil, nil, &Keys{Send: send, Receive: receive}, 0, false)
 	if _, v := d.opener.open(sealed(t, successor, "down")); v != opened {
 		t.Errorf("from the successor: %v", v)
 	}
@@ -365,14 +365,14 @@ func BenchmarkRespond(b *testing.B) {
 		if !checkMAC1(&p.gateway.mac1Key, m[:]) {
 			b.Fatal("mac1")
 		}
-		in, err := p.gateway.openInitiation(m[:])
+		in, err := p.gateway.OpenInitiation(m[:])
 		if err != nil {
 			b.Fatal(err)
 		}
-		if _, err := in.openTimestamp(&p.secret); err != nil {
+		if _, err := in.OpenTimestamp(&p.secret); err != nil {
 			b.Fatal(err)
 		}
-		r, k, err := in.respond(p.toDevice.key, &p.psk, 1)
+		r, k, err := in.Respond(p.toDevice.Key, &p.psk, 1)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -396,9 +396,9 @@ func BenchmarkInitiate(b *testing.B) {
 func BenchmarkFinish(b *testing.B) {
 	p := newPair(b)
 	m, out := p.initiation(b, stamp(time.Now()))
-	in, _ := p.gateway.openInitiation(m[:])
-	in.openTimestamp(&p.secret)
-	r, _, _ := in.respond(p.toDevice.key, &p.psk, 1)
+	in, _ := p.gateway.OpenInitiation(m[:])
+	in.OpenTimestamp(&p.secret)
+	r, _, _ := in.Respond(p.toDevice.Key, &p.psk, 1)
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := p.device.finish(*out, &p.psk, r[:]); err != nil {

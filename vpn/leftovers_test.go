@@ -12,13 +12,13 @@ import (
 func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, p, far := exporter(t)
-		mustExport(t, a, b, p.key)
+		mustExport(t, a, b, p.Key)
 		a.receiveOne(sealed(t, far, ""), deviceAddr)
 		due := a.imports.expire(a.now())
 		if len(a.imports.unreported) != 1 {
 			t.Fatal("no floor to be told")
 		}
-		a.Drop(p.key)
+		a.Drop(p.Key)
 		for due != 0 {
 			time.Sleep(due - a.now())
 			due = a.imports.expire(a.now())
@@ -95,7 +95,7 @@ func TestClosingErasesSecrets(t *testing.T) {
 	for i := range uint32(3 * maxCachedSecrets) {
 		var k Key
 		le.PutUint32(k[:], i)
-		r.put(&peer{staticKey: &staticKey{key: k}, secret: [32]byte{1}})
+		r.put(&peer{Remote: &Remote{Key: k}, secret: [32]byte{1}})
 		all = append(all, r.young[k])
 	}
 	wiped := func() (n int) {

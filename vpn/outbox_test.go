@@ -101,9 +101,9 @@ func TestOutboxChecksDevicesAgain(t *testing.T) {
 		change func(*Engine, *peer)
 		want   []int
 	}{
-		{"paused", func(e *Engine, p *peer) { e.Pause(p.key) }, []int{0, 1, 2, 3, 5}},
-		{"dropped", func(e *Engine, p *peer) { e.Drop(p.key) }, []int{0, 1, 2, 3, 5}},
-		{"transferred", func(e *Engine, p *peer) { e.Pause(p.key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
+		{"paused", func(e *Engine, p *peer) { e.Pause(p.Key) }, []int{0, 1, 2, 3, 5}},
+		{"dropped", func(e *Engine, p *peer) { e.Drop(p.Key) }, []int{0, 1, 2, 3, 5}},
+		{"transferred", func(e *Engine, p *peer) { e.Pause(p.Key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
 	} {
 		d := newFleetDownload(t, 2)
 		d.onBatch = func() { c.change(d.engine, d.engine.allowed.lookup(fleetAddr(1))) }

@@ -97,7 +97,7 @@ func (e *Engine) unpausePeer(p *peer) {
 func (e *Engine) forwardOrDrop(p *peer, packet []byte) {
 	if p.transferred.Load() && e.cfg.Forward != nil {
 		e.count.forwarded.Add(1)
-		e.cfg.Forward(p.key, packet)
+		e.cfg.Forward(p.Key, packet)
 		return
 	}
 	e.count.paused.Add(1)

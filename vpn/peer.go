@@ -14,7 +14,7 @@ import (
 
 // peer is the state of one device that has a session here or is getting one.
 type peer struct {
-	*staticKey
+	*Remote
 	trunk *trunk // nil: the peer is a device
 	// shared secret of the static keys; guarded by mu; zero before the first handshake and after the session ends
 	secret   [32]byte
@@ -227,10 +227,10 @@ func (r *staticSecretCache) put(p *peer) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if d := r.young[p.key]; d != nil {
+	if d := r.young[p.Key]; d != nil {
 		d.secret, d.of = p.secret, p.secretOf
 	} else {
-		r.insert(p.key, &cachedSecret{secret: p.secret, of: p.secretOf})
+		r.insert(p.Key, &cachedSecret{secret: p.secret, of: p.secretOf})
 	}
 }
 

@@ -94,10 +94,10 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 	if m[0] != typeTransport {
 		p := e.awaitingPeer(m)
-		return p != nil && p.key == k
+		return p != nil && p.Key == k
 	}
 	kp := e.indices.get(le.Uint32(m[4:]))
-	for kp != nil && kp.peer.key != k {
+	for kp != nil && kp.peer.Key != k {
 		kp = kp.nextSameIndex()
 	}
 	return kp != nil

@@ -182,7 +182,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 		r.run = kp
 	}
 	if r.reroute != nil && kp.peer.trunk == nil {
-		if to, err := e.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
+		if to, err := e.endpointOf(kp.peer.Key, r.reroute(kp.peer.Key)); err == nil {
 			from = to
 			r.injected = false
 		}

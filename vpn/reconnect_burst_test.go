@@ -17,18 +17,18 @@ import (
 func (e *Engine) OpenInitiation(tb testing.TB, m []byte) []byte {
 	tb.Helper()
 	id := e.identities.of(m)
-	in, err := id.openInitiation(m)
+	in, err := id.OpenInitiation(m)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	secret, err := id.dh(in.device)
+	secret, err := id.dh(in.Device)
 	if err == nil {
-		in.verified, err = in.openTimestamp(&secret)
+		in.verified, err = in.OpenTimestamp(&secret)
 	}
 	if err != nil {
 		tb.Fatal(err)
 	}
-	return in.opened(m)
+	return in.Opened(m)
 }
 
 func TestInjectedInitiation(t *testing.T) {
@@ -46,7 +46,7 @@ func TestInjectedInitiation(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, opened := v.scriptedDevice.identity.public, v.OpenInitiation(t, v.initiation())
+			k, opened := v.scriptedDevice.Identity.public, v.OpenInitiation(t, v.initiation())
 			v.identities.current().scalar, v.identities.current().parsed = other, nil // decrypting the initiation again would fail
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
@@ -256,7 +256,7 @@ func (g *backupGateway) responses() int {
 func (g *backupGateway) confirm(device Key, from *vpntest.Endpoint) {
 	synctest.Wait()
 	if h := g.backupPeers.byDevice[device]; h != nil {
-		kp := newKeypair(nil, nil, &keys{send: h.next.key, remote: h.next.index}, 0, true)
+		kp := newKeypair(nil, nil, &Keys{Send: h.next.key, Remote: h.next.index}, 0, true)
 		m, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 		g.handleBackupPeerMessage(m, from, g.now())
 	}

@@ -19,7 +19,7 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k := v.scriptedDevice.identity.public
+			k := v.scriptedDevice.Identity.public
 			if c.injected {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
 			} else {
@@ -63,7 +63,7 @@ func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k := v.scriptedDevice.identity.public
+			k := v.scriptedDevice.Identity.public
 			if c.steered {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
 			} else {
@@ -91,7 +91,7 @@ func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 	for later, want := range map[time.Duration]uint64{-time.Millisecond: 1, time.Millisecond: 2} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, to := v.scriptedDevice.identity.public, Route{Addr: intruder.AddrPort}
+			k, to := v.scriptedDevice.Identity.public, Route{Addr: intruder.AddrPort}
 			v.Inject(k, v.OpenInitiation(t, v.initiation()), to)
 			v.handleHandshake(v.takeHandshake())
 			v.backupPeers.add(&backupPeer{device: k, current: backupPeerKey{created: v.now() + later}}, v.now())
@@ -124,10 +124,10 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 			used := map[Key]bool{}
 			for _, i := range taken {
 				k, err := s.id.finish(*s.pending, &s.device.PresharedKey, copies[i])
-				if err != nil || used[k.send] {
+				if err != nil || used[k.Send] {
 					t.Fatalf("%v: copy %d gives no new keys: %v", taken, i, err)
 				}
-				used[k.send] = true
+				used[k.Send] = true
 				s.keys = newKeypair(nil, nil, &k, 0, true)
 				s.deliver(s.transport(0), router)
 				if kp := p.current.Load(); kp == nil || kp.local != le.Uint32(copies[taken[0]][4:]) {

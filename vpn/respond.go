@@ -26,14 +26,14 @@ func (e *Engine) handleInitiation(d *handshakeMessage) {
 		return
 	}
 	generation := e.generation.Load()
-	device, ok := e.cfg.Lookup(in.device)
+	device, ok := e.cfg.Lookup(in.Device)
 	if !ok {
 		e.count.unknownDevice.Add(1)
 		return
 	}
 	p, err := e.authenticate(id, in, device, injected)
 	if err != nil {
-		e.refreshIfChanged(in.device, generation)
+		e.refreshIfChanged(in.Device, generation)
 		e.countRefused(err)
 		if errors.Is(err, errStale) && e.cfg.Stale != nil {
 			e.cfg.Stale(device, TimeOf(in.verified))
@@ -44,23 +44,23 @@ func (e *Engine) handleInitiation(d *handshakeMessage) {
 	if !injected && !e.steer(in, m, from) {
 		e.count.initiationsSteered.Add(1)
 		e.noteUnanswered(p)
-		e.refreshIfChanged(in.device, generation)
+		e.refreshIfChanged(in.Device, generation)
 		return
 	}
 	if e.fenced() { // return before recording the timestamp: the initiation cannot be answered
 		e.count.fenced.Add(1)
 		if !injected {
 			e.noteUnanswered(p)
-			e.refreshIfChanged(in.device, generation)
+			e.refreshIfChanged(in.Device, generation)
 		}
 		return
 	}
 	if !injected {
 		e.handshakes.authentic()
 	}
-	e.beforeHandshake(in.device)
+	e.beforeHandshake(in.Device)
 	p, response, err := e.acceptInitiation(id, in, p, device, from)
-	e.refreshIfChanged(in.device, generation)
+	e.refreshIfChanged(in.Device, generation)
 	if err != nil {
 		e.countRefused(err)
 		return
@@ -69,7 +69,7 @@ func (e *Engine) handleInitiation(d *handshakeMessage) {
 	e.sendResponse(p, response, from)
 	if injected && (from.via == nil || from.direct != nil) {
 		e.responded(p, cmp.Or(from.direct, from))
-		e.repeatAtBackupPeer(in.device)
+		e.repeatAtBackupPeer(in.Device)
 	} else {
 		e.responded(p, nil)
 	}
@@ -88,32 +88,32 @@ func (e *Engine) noteUnanswered(p *peer) {
 	p.mu.Lock()
 	e.staticSecrets.put(p)
 	p.mu.Unlock()
-	if e.staticSecrets.noteUnanswered(p.key, e.now()) {
+	if e.staticSecrets.noteUnanswered(p.Key, e.now()) {
 		e.handshakes.authentic()
 	}
 }
 
 // openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device
 // decrypted.
-func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *incoming, err error) {
+func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *Incoming, err error) {
 	m := d.message()
 	if d.injected == nil {
 		id = e.identities.of(m)
-		in, err = id.openInitiation(m)
+		in, err = id.OpenInitiation(m)
 		return id, in, err
 	}
 	// Nothing is decrypted here, so only mac1 reveals a key that this gateway lacks or has retired.
 	if id = e.identities.named(m); id == nil {
-		return nil, nil, errHandshake
+		return nil, nil, ErrForged
 	}
 	return id, d.injected, nil
 }
 
 // steer calls Config.Steer for the authenticated initiation m, and reports whether this gateway responds.
-func (e *Engine) steer(in *incoming, m []byte, from *endpoint) bool {
-	opened := in.opened(m)
+func (e *Engine) steer(in *Incoming, m []byte, from *endpoint) bool {
+	opened := in.Opened(m)
 	defer clear(opened)
-	return e.cfg.Steer(in.device, from.route(), opened)
+	return e.cfg.Steer(in.Device, from.route(), opened)
 }
 
 // countRefused counts an initiation that is not answered.
@@ -123,7 +123,7 @@ func (e *Engine) countRefused(err error) {
 		e.count.staleTimestamp.Add(1)
 	case errors.Is(err, errTooFrequent):
 		e.count.tooFrequent.Add(1)
-	case errors.Is(err, errHandshake), errors.Is(err, errLowOrder):
+	case errors.Is(err, ErrForged), errors.Is(err, ErrLowOrder):
 		e.count.badHandshake.Add(1)
 	default:
 		e.cfg.Log.Debug("answer initiation", "error", err)
@@ -134,7 +134,7 @@ func (e *Engine) countRefused(err error) {
 // the device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof
 // costs one X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another
 // gateway has verified.
-func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injected bool) (p *peer, err error) {
+func (e *Engine) authenticate(id *clusterIdentity, in *Incoming, d Device, injected bool) (p *peer, err error) {
 	if p = e.peer(d.Key); p == nil {
 		p = e.newPeerLazily(d)
 	}
@@ -149,7 +149,7 @@ func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injec
 	if err = p.ensureSecret(id); err != nil {
 		return p, err
 	}
-	if in.verified, err = in.openTimestamp(&p.secret); err == nil {
+	if in.verified, err = in.OpenTimestamp(&p.secret); err == nil {
 		err = p.checkTimestamp(in.verified, d, e.now())
 	}
 	if err != nil {
@@ -160,7 +160,7 @@ func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injec
 
 // acceptInitiation creates the keys and the response for an authenticated device.
 func (e *Engine) acceptInitiation(
-	id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint,
+	id *clusterIdentity, in *Incoming, p *peer, d Device, from *endpoint,
 ) (_ *peer, response []byte, err error) {
 	live := e.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
@@ -175,7 +175,7 @@ func (e *Engine) acceptInitiation(
 		return nil, nil, err
 	}
 	unanswered := *in
-	m, k, err := in.respond(p.key, &psk, local)
+	m, k, err := in.Respond(p.Key, &psk, local)
 	clear(psk[:])
 	if err != nil {
 		e.indices.release(local)
@@ -220,7 +220,7 @@ func (e *Engine) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d D
 }
 
 // installNext makes kp the next keypair and completes the response m with its macs.
-func (e *Engine) installNext(p *peer, in incoming, kp *keypair, m []byte, from *endpoint) error {
+func (e *Engine) installNext(p *peer, in Incoming, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() || p.lastAnswered() != in.verified || kp.identity.retired.Load() {
@@ -453,7 +453,7 @@ const (
 
 // unconfirmedResponse is the response that created a peer's next keypair.
 type unconfirmedResponse struct {
-	initiation incoming      // state of the authenticated initiation before the first response was created
+	initiation Incoming      // state of the authenticated initiation before the first response was created
 	sent       time.Duration // when the last copy was sent, on the engine's clock
 	overtaken  bool          // the device has confirmed a later response, to its backup peer
 	// where the copies so far went; nil stands for the initiation's route, on which a copy probably arrives
@@ -551,7 +551,7 @@ func (e *Engine) sendRepeat(p *peer, now time.Duration) {
 	p.mu.Unlock()
 	e.respondAgain(p, to)
 	e.responded(p, to)
-	e.repeatAtBackupPeer(p.key) // this copy may have displaced the copy to the backup peer
+	e.repeatAtBackupPeer(p.Key) // this copy may have displaced the copy to the backup peer
 }
 
 // respondAgain sends a copy of the response that p has not confirmed.
@@ -574,7 +574,7 @@ func (e *Engine) makeAlternate(p *peer) []byte {
 		return nil
 	}
 	in := p.response.initiation
-	m, k, err := in.respond(p.key, &p.psk, local)
+	m, k, err := in.Respond(p.Key, &p.psk, local)
 	if err != nil {
 		e.indices.release(local)
 		return nil

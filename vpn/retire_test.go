@@ -9,13 +9,13 @@ func TestRetiredKeysOnlyReceive(t *testing.T) {
 	a, b, p, far := exporter(t)
 	kp := p.current.Load()
 	p.mu.Lock()
-	p.next = newKeypair(p, kp.identity, new(keys), a.now(), false)
+	p.next = newKeypair(p, kp.identity, new(Keys), a.now(), false)
 	p.mu.Unlock()
 	if _, _, err := a.makeInitiation(p, p.endpoint.Load()); err != nil {
 		t.Fatal(err)
 	}
 	a.RetireKeys()
-	a.Unpause(p.key)
+	a.Unpause(p.Key)
 	for name, kp := range map[string]*keypair{"current": kp, "unconfirmed": p.next} {
 		if _, ok := kp.sealer.seal(make([]byte, keepaliveSize), 0); ok {
 			t.Errorf("the %s keys still seal", name)
@@ -24,7 +24,7 @@ func TestRetiredKeysOnlyReceive(t *testing.T) {
 	if p.pending != nil {
 		t.Error("a response to the old initiation would still be accepted")
 	}
-	if _, err := a.Export(p.key, b.Incarnation(), false); !errors.Is(err, ErrNoCounterRange) {
+	if _, err := a.Export(p.Key, b.Incarnation(), false); !errors.Is(err, ErrNoCounterRange) {
 		t.Errorf("export: %v", err)
 	}
 	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
@@ -35,23 +35,23 @@ func TestRetiredKeysOnlyReceive(t *testing.T) {
 
 func TestRetiredImportsAreNotUsed(t *testing.T) {
 	a, b, p, _ := exporter(t)
-	stored, inFlight := mustExport(t, a, b, p.key), mustExport(t, a, b, p.key)
+	stored, inFlight := mustExport(t, a, b, p.Key), mustExport(t, a, b, p.Key)
 	if _, err := b.Import(stored); err != nil {
 		t.Fatal(err)
 	}
-	taken := b.imports.take(p.key) // by a concurrent TakeOver
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+	taken := b.imports.take(p.Key) // by a concurrent TakeOver
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
 	b.RetireKeys()
-	d, _ := b.cfg.Lookup(p.key)
-	if b.Activity(p.key).HasImport || b.useImport(b.newTakenOverPeer(d), d, taken, Route{}) {
+	d, _ := b.cfg.Lookup(p.Key)
+	if b.Activity(p.Key).HasImport || b.useImport(b.newTakenOverPeer(d), d, taken, Route{}) {
 		t.Error("an import from before is still usable")
 	}
 	if _, err := b.Import(inFlight); !errors.Is(err, errIncarnation) {
 		t.Errorf("an export from before: %v", err)
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil || b.TakeOver(p.key, Route{}) != nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil || b.TakeOver(p.Key, Route{}) != nil {
 		t.Errorf("a new export is not usable: %v", err)
 	}
 }

@@ -98,7 +98,7 @@ func (e *Engine) exportSession(p *peer, to uint64, final bool, now time.Duration
 		return s, ErrBusy
 	}
 	s = exportedSession{
-		to: to, from: e.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received,
+		to: to, from: e.Incarnation(), device: p.Key, clusterKey: current.identity.name, received: p.received,
 		sent: p.sent,
 	}
 	if ep := p.endpoint.Load(); ep != nil {

@@ -37,7 +37,7 @@ func exporter(tb testing.TB) (a, b *Engine, p *peer, far *keypair) {
 	devices := new([]Device)
 	a, b = successorOf(tb, devices), successorOf(tb, devices)
 	p, far = live(tb, a, netip.MustParseAddr("10.0.0.9"))
-	*devices = append(*devices, Device{Key: p.key, Addresses: p.addresses})
+	*devices = append(*devices, Device{Key: p.Key, Addresses: p.addresses})
 	return a, b, p, far
 }
 
@@ -109,7 +109,7 @@ func TestEachExportHasItsOwnCounters(t *testing.T) {
 	a, b, p, _ := exporter(t)
 	free := p.current.Load().sealer.counters.End()
 	for i := range maxSubranges {
-		s, err := decode(mustExport(t, a, b, p.key))
+		s, err := decode(mustExport(t, a, b, p.Key))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -123,7 +123,7 @@ func TestEachExportHasItsOwnCounters(t *testing.T) {
 
 func TestImportRefusals(t *testing.T) {
 	a, b, p, _ := exporter(t)
-	good := mustExport(t, a, b, p.key)
+	good := mustExport(t, a, b, p.Key)
 	change := func(at int, with ...byte) []byte {
 		m := slices.Clone(good)
 		copy(m[at:], with)
@@ -172,7 +172,7 @@ func TestImportRefusals(t *testing.T) {
 	if len(b.ImportedDevices()) != 0 || len(b.imports.records) != 0 {
 		t.Fatalf("%d held, %d known", len(b.ImportedDevices()), len(b.imports.records))
 	}
-	if k, err := b.Import(good); err != nil || k != p.key {
+	if k, err := b.Import(good); err != nil || k != p.Key {
 		t.Fatal(err)
 	}
 	if _, err := b.Import(change(18, 255)); !errors.Is(err, errOverlap) {
@@ -186,12 +186,12 @@ func TestImportRefusals(t *testing.T) {
 		t.Error("an import was dropped by a refresh")
 	}
 	b.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
-	h := b.imports.byDevice[p.key]
+	h := b.imports.byDevice[p.Key]
 	b.Refresh()
 	if len(b.ImportedDevices()) != 0 || h.pairs[0].send != (Key{}) || h.pairs[0].receive != (Key{}) {
 		t.Error("the import of a disabled device is kept")
 	}
-	if err := b.TakeOver(p.key, Route{}); !errors.Is(err, ErrNoSession) {
+	if err := b.TakeOver(p.Key, Route{}); !errors.Is(err, ErrNoSession) {
 		t.Error(err)
 	}
 }
@@ -205,17 +205,17 @@ func TestNoSessionToExport(t *testing.T) {
 	current := p.current.Swap(nil)
 	p.next = current
 	current.confirmed.Store(false)
-	if _, err := e.Export(p.key, 1, true); !errors.Is(err, ErrNoSession) || p.paused.Load() {
+	if _, err := e.Export(p.Key, 1, true); !errors.Is(err, ErrNoSession) || p.paused.Load() {
 		t.Errorf("unconfirmed keys: %v", err)
 	}
 	p.next = nil
 	p.current.Store(current)
 	current.confirmed.Store(true)
-	if _, err := e.Export(p.key, 1, false); err != nil {
+	if _, err := e.Export(p.Key, 1, false); err != nil {
 		t.Error(err)
 	}
 	current.created = e.now() - RejectAfterTime
-	if _, err := e.Export(p.key, 1, false); !errors.Is(err, ErrNoSession) {
+	if _, err := e.Export(p.Key, 1, false); !errors.Is(err, ErrNoSession) {
 		t.Errorf("expired keys: %v", err)
 	}
 }
@@ -228,13 +228,13 @@ func TestExportIsWhole(t *testing.T) {
 		old := p.current.Load()
 		local, _ := a.indices.reserve()
 		time.Sleep(10*time.Second + time.Microsecond)
-		kp := newKeypair(p, a.identities.current(), &keys{send: Key{1}, receive: Key{2}, local: local, remote: 77}, a.now(), true)
+		kp := newKeypair(p, a.identities.current(), &Keys{Send: Key{1}, Receive: Key{2}, Local: local, Remote: 77}, a.now(), true)
 		p.mu.Lock()
 		p.install(kp)
 		a.indices.put(kp)
 		p.mu.Unlock()
 		time.Sleep(5 * time.Second)
-		s, err := decode(mustExport(t, a, b, p.key))
+		s, err := decode(mustExport(t, a, b, p.Key))
 		if err != nil || s.n != 2 || s.received != p.received || s.sent != p.sent || s.address != deviceAddr || s.from != a.Incarnation() {
 			t.Fatalf("%+v, %v", s, err)
 		}
@@ -244,14 +244,14 @@ func TestExportIsWhole(t *testing.T) {
 		if q := s.pairs[1]; q.local != old.local || q.remote != 7 || q.initiator || q.age != 15*time.Second+time.Millisecond || q.counters != (CounterRange{1 << 55, 1}) {
 			t.Errorf("previous: %+v", q)
 		}
-		if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+		if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if err := b.TakeOver(p.key, Route{Addr: netip.MustParseAddrPort("[2001:db8::1]:5")}); err != nil {
+		if err := b.TakeOver(p.Key, Route{Addr: netip.MustParseAddrPort("[2001:db8::1]:5")}); err != nil {
 			t.Fatal(err)
 		}
-		q := b.peer(p.key)
+		q := b.peer(p.Key)
 		if q.received != p.received || q.sent != p.sent || q.endpoint.Load().addr != netip.MustParseAddrPort("[2001:db8::1]:5") {
 			t.Errorf("%x, %x, %v", q.received, q.sent, q.endpoint.Load().addr)
 		}
@@ -280,11 +280,11 @@ func TestImportedKeysExpire(t *testing.T) {
 			return len(e.imports.records)
 		}
 		time.Sleep(100 * time.Second)
-		if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+		if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 			t.Fatal(err)
 		}
 		b.imports.mu.Lock()
-		h := b.imports.byDevice[p.key]
+		h := b.imports.byDevice[p.Key]
 		b.imports.mu.Unlock()
 		time.Sleep(80*time.Second - time.Millisecond)
 		if len(b.ImportedDevices()) != 1 {
@@ -304,7 +304,7 @@ func TestImportedKeysExpire(t *testing.T) {
 		if known(b) != 0 || known(a) != 0 {
 			t.Error("remembered for too long")
 		}
-		if err := b.TakeOver(p.key, Route{}); !errors.Is(err, ErrNoSession) {
+		if err := b.TakeOver(p.Key, Route{}); !errors.Is(err, ErrNoSession) {
 			t.Error(err)
 		}
 	})
@@ -312,15 +312,15 @@ func TestImportedKeysExpire(t *testing.T) {
 
 func TestCloseErasesImports(t *testing.T) {
 	a, b, p, _ := exporter(t)
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
-	h := b.imports.byDevice[p.key]
+	h := b.imports.byDevice[p.Key]
 	b.Close()
 	if h.pairs[0].send != (Key{}) || h.pairs[0].receive != (Key{}) || len(b.ImportedDevices()) != 0 {
 		t.Error("keys are still there")
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err == nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err == nil {
 		t.Error("imported after Close")
 	}
 }
@@ -425,7 +425,7 @@ func TestMinCounters(t *testing.T) {
 	if n := floors(); n != 0 {
 		t.Errorf("%d floors of keys that were not exported", n)
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
 	if n := floors(); n != 0 {
@@ -443,7 +443,7 @@ func TestMinCounters(t *testing.T) {
 	if n := floors(); n != 0 {
 		t.Errorf("%d floors without anything received", n)
 	}
-	if err := b.TakeOver(p.key, Route{}); err != nil {
+	if err := b.TakeOver(p.Key, Route{}); err != nil {
 		t.Fatal(err)
 	}
 	for i, m := range recorded {
@@ -462,7 +462,7 @@ func TestMinCounters(t *testing.T) {
 		t.Error("the first counter at the floor")
 	}
 	// The old owner's last word comes after the takeover; an older one does not lower it.
-	chunk := append(bytes.Clone(b.peer(p.key).current.Load().lastExport.Load().id[:]), 20, 0, 0, 0, 0, 0, 0, 0)
+	chunk := append(bytes.Clone(b.peer(p.Key).current.Load().lastExport.Load().id[:]), 20, 0, 0, 0, 0, 0, 0, 0)
 	if err := b.RaiseMinCounters(chunk); err != nil {
 		t.Fatal(err)
 	}
@@ -475,14 +475,14 @@ func TestMinCounters(t *testing.T) {
 		}
 	}
 	// It is remembered when the keys come back.
-	b.Drop(p.key)
+	b.Drop(p.Key)
 	if err := b.RaiseMinCounters(append(chunk[:16:16], 30, 0, 0, 0, 0, 0, 0, 0)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.TakeOver(p.key, Route{}); err != nil {
+	if err := b.TakeOver(p.Key, Route{}); err != nil {
 		t.Fatal(err)
 	}
 	far.sealer.next.Store(29)
@@ -530,21 +530,21 @@ func takenOver(t *testing.T) (b *Engine, p *peer, far *keypair, sent *[]sentMess
 	local, _ := a.indices.reserve()
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 8, remote: local}, a.now(), true)
-	kp := newKeypair(pa, a.identities.current(), &keys{send: x, receive: y, local: local, remote: 8}, a.now(), true)
+	far = newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 8, Remote: local}, a.now(), true)
+	kp := newKeypair(pa, a.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 8}, a.now(), true)
 	pa.mu.Lock()
 	pa.install(kp)
 	a.indices.put(kp)
 	pa.mu.Unlock()
-	if _, err := b.Import(mustExport(t, a, b, pa.key)); err != nil {
+	if _, err := b.Import(mustExport(t, a, b, pa.Key)); err != nil {
 		t.Fatal(err)
 	}
 	sent = new([]sentMessage)
 	b.cfg.Bind = captureBind{b.cfg.Bind, sent}
-	if err := b.TakeOver(pa.key, Route{}); err != nil {
+	if err := b.TakeOver(pa.Key, Route{}); err != nil {
 		t.Fatal(err)
 	}
-	return b, b.peer(pa.key), far, sent
+	return b, b.peer(pa.Key), far, sent
 }
 
 func TestTakeoverIsAnnouncedUnderBothKeys(t *testing.T) {
@@ -555,13 +555,13 @@ func TestTakeoverIsAnnouncedUnderBothKeys(t *testing.T) {
 			t.Errorf("sent %v", *sent)
 		}
 		*sent = nil
-		b.Keepalive(p.key) // again, with fresh counters
+		b.Keepalive(p.Key) // again, with fresh counters
 		if !slices.Equal(*sent, want) {
 			t.Errorf("sent %v", *sent)
 		}
 		*sent = nil
 		b.receiveOne(sealed(t, far, ""), deviceAddr) // it has followed
-		b.Keepalive(p.key)
+		b.Keepalive(p.Key)
 		if !slices.Equal(*sent, want[1:]) {
 			t.Errorf("sent %v", *sent)
 		}
@@ -573,14 +573,14 @@ func TestSendDeadlineDelaysTheAnnouncement(t *testing.T) {
 		devices := new([]Device)
 		a, b := successorOf(t, devices), successorOf(t, devices)
 		pa, _ := live(t, a, netip.MustParseAddr("10.0.0.9"))
-		*devices = append(*devices, Device{Key: pa.key})
-		if _, err := b.Import(mustExport(t, a, b, pa.key)); err != nil {
+		*devices = append(*devices, Device{Key: pa.Key})
+		if _, err := b.Import(mustExport(t, a, b, pa.Key)); err != nil {
 			t.Fatal(err)
 		}
 		sent := new([]sentMessage)
 		b.cfg.Bind = captureBind{b.cfg.Bind, sent}
 		b.SetSendDeadline(time.Time{})
-		if err := b.TakeOver(pa.key, Route{}); err != nil || len(*sent) != 0 {
+		if err := b.TakeOver(pa.Key, Route{}); err != nil || len(*sent) != 0 {
 			t.Fatal(err, *sent)
 		}
 		b.SetSendDeadline(time.Now().Add(time.Hour))
@@ -605,8 +605,8 @@ func TestLastKeepaliveUnderOldKeys(t *testing.T) {
 		local, _ := b.indices.reserve()
 		x, _ := vpntest.NewKey()
 		y, _ := vpntest.NewKey()
-		far := newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, b.now(), true)
-		kp := newKeypair(p, b.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, b.now(), false)
+		far := newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 9, Remote: local}, b.now(), true)
+		kp := newKeypair(p, b.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 9}, b.now(), false)
 		p.mu.Lock()
 		p.install(kp)
 		b.indices.put(kp)
@@ -640,7 +640,7 @@ func TestReplayDivertsNothing(t *testing.T) {
 		if confirmations(b) != 0 {
 			t.Error("the claim is confirmed")
 		}
-		b.Keepalive(p.key)
+		b.Keepalive(p.Key)
 		if !slices.Equal(*sent, []sentMessage{{deviceAddr, 7, 4}, {deviceAddr, 8, 4}}) {
 			t.Errorf("sent %v", *sent)
 		}
@@ -678,12 +678,12 @@ func TestRenewalsArePaced(t *testing.T) {
 		n := testenv.Size(2500, 5000) // without pacing, more than 2000 sessions exceed the limit below
 		for i := range n {
 			p, _ := live(t, a, netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}))
-			d := Device{Key: p.key}
+			d := Device{Key: p.Key}
 			b.cfg.Lookup = func(Key) (Device, bool) { return d, true }
-			if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
+			if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 				t.Fatal(err)
 			}
-			if err := b.TakeOver(p.key, Route{}); err != nil {
+			if err := b.TakeOver(p.Key, Route{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -712,8 +712,8 @@ func TestRenewalsArePaced(t *testing.T) {
 
 func FuzzImport(f *testing.F) {
 	a, b, p, _ := exporter(f)
-	f.Add(mustExport(f, a, b, p.key))
-	two := mustExport(f, a, b, p.key)
+	f.Add(mustExport(f, a, b, p.Key))
+	two := mustExport(f, a, b, p.Key)
 	two[1] = 2
 	f.Add(append(two, two[exportHeaderSize:]...))
 	f.Add([]byte{exportVersion})
@@ -736,7 +736,7 @@ func FuzzImport(f *testing.F) {
 
 func FuzzRaiseMinCounters(f *testing.F) {
 	a, b, p, _ := exporter(f)
-	b.Import(mustExport(f, a, b, p.key))
+	b.Import(mustExport(f, a, b, p.Key))
 	f.Add(make([]byte, 24))
 	f.Fuzz(func(t *testing.T, m []byte) {
 		if err := b.RaiseMinCounters(m); err == nil && len(m)%minCounterSize != 0 {
@@ -754,8 +754,8 @@ func synthetic(b *testing.B, n int) (a, successor *Engine, keys []Key) {
 	successor.cfg.Bind = discardBind{successor.cfg.Bind}
 	for i := range n {
 		p, _ := live(b, a, netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)}))
-		devices[p.key] = Device{Key: p.key, Addresses: p.addresses}
-		keys = append(keys, p.key)
+		devices[p.Key] = Device{Key: p.Key, Addresses: p.addresses}
+		keys = append(keys, p.Key)
 	}
 	return a, successor, keys
 }

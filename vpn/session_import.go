@@ -48,7 +48,7 @@ func (e *Engine) TakeOver(k Key, to Route) error {
 
 // newTakenOverPeer creates a peer, and defers the X25519 for the static shared secret to its first handshake.
 func (e *Engine) newTakenOverPeer(d Device) *peer {
-	p := &peer{staticKey: newStaticKey(d.Key)}
+	p := &peer{Remote: NewRemote(d.Key)}
 	p.setDevice(d)
 	return p
 }
@@ -127,7 +127,7 @@ func (e *Engine) useImportedKeypair(
 func newImportedKeypair(
 	p *peer, id *clusterIdentity, from *exportedKeypair, created time.Duration, start uint64,
 ) *keypair {
-	kp := newKeypair(p, id, &keys{send: from.send, receive: from.receive, local: from.local, remote: from.remote},
+	kp := newKeypair(p, id, &Keys{Send: from.send, Receive: from.receive, Local: from.local, Remote: from.remote},
 		created, from.initiator)
 	kp.foreignIndex = true
 	kp.imported.Store(true)
@@ -183,7 +183,7 @@ func (e *Engine) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if !to.Addr.IsValid() {
 		to.Addr = h.address
 	}
-	if ep, err := e.endpointOf(p.key, to); err == nil {
+	if ep, err := e.endpointOf(p.Key, to); err == nil {
 		e.setEndpoint(p, ep)
 	}
 	p.target, p.candidate = nil, nil

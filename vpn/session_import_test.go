@@ -14,10 +14,10 @@ import (
 func promoted(t *testing.T, age time.Duration) (a, b *Engine, q *peer, far *keypair) {
 	t.Helper()
 	a, b, p, far := exporter(t)
-	q = b.addPeer(b.newTakenOverPeer(Device{Key: p.key, Addresses: p.addresses}))
+	q = b.addPeer(b.newTakenOverPeer(Device{Key: p.Key, Addresses: p.addresses}))
 	next, _ := fresh(t, b, q, age, false)
-	mustImport(t, b, mustExport(t, a, b, p.key))
-	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
+	mustImport(t, b, mustExport(t, a, b, p.Key))
+	if err := b.TakeOver(p.Key, Route{Addr: deviceAddr}); err != nil {
 		t.Fatal(err)
 	}
 	b.confirmKeypair(next, newEndpoint(&vpntest.Endpoint{AddrPort: deviceAddr}))
@@ -33,8 +33,8 @@ func TestExportLeavesYoungerKeysOut(t *testing.T) {
 		_, b, q, _ := promoted(t, 100*time.Millisecond)
 		c := successorOf(t, new([]Device))
 		c.cfg.Lookup = b.cfg.Lookup
-		mustImport(t, c, mustExport(t, b, c, q.key))
-		if h := c.imports.take(q.key); h.n != 1 || h.pairs[0].local != q.current.Load().local {
+		mustImport(t, c, mustExport(t, b, c, q.Key))
+		if h := c.imports.take(q.Key); h.n != 1 || h.pairs[0].local != q.current.Load().local {
 			t.Errorf("held: %d keypairs", h.n)
 		}
 	})
@@ -55,8 +55,8 @@ func TestPreviousKeysOutliveTheCurrentOnes(t *testing.T) {
 	if !b.receiveOne(m, deviceAddr) {
 		t.Error("a message under them was not accepted")
 	}
-	mustImport(t, b, mustExport(t, a, b, q.key))
-	if err := b.TakeOver(q.key, Route{}); err != nil {
+	mustImport(t, b, mustExport(t, a, b, q.Key))
+	if err := b.TakeOver(q.Key, Route{}); err != nil {
 		t.Error(err)
 	}
 	if b.fireTimers(q, b.now()+RejectAfterTime); q.current.Load() != nil || b.Count() != 0 {
@@ -67,12 +67,12 @@ func TestPreviousKeysOutliveTheCurrentOnes(t *testing.T) {
 // What was left of a device's earlier state neither ends nor hinders a session that is taken over.
 func TestTakeOverRestartsTheSession(t *testing.T) {
 	a, b, p, _ := exporter(t)
-	q := b.addPeer(b.newTakenOverPeer(Device{Key: p.key, Addresses: p.addresses}))
+	q := b.addPeer(b.newTakenOverPeer(Device{Key: p.Key, Addresses: p.addresses}))
 	q.timers.erase.Store(int64(b.now() + 5*time.Second)) // of keys that ended long ago
 	q.timers.retransmit.Store(int64(b.now() + time.Second))
 	q.target = newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.1:1")})
-	mustImport(t, b, mustExport(t, a, b, p.key))
-	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
+	mustImport(t, b, mustExport(t, a, b, p.Key))
+	if err := b.TakeOver(p.Key, Route{Addr: deviceAddr}); err != nil {
 		t.Fatal(err)
 	}
 	if left := time.Duration(q.timers.erase.Load()) - b.now(); left < eraseAfter-time.Minute {
@@ -91,20 +91,20 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 func TestPauseEndsInitiate(t *testing.T) {
 	e := idle(t)
 	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
-	e.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
-	e.Pause(p.key)
+	e.Initiate(p.Key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
+	e.Pause(p.Key)
 	q, ok := e.initiations.take()
-	if _, begun := e.beginInitiation(p, q, Device{Key: p.key}); !ok || begun || p.timers.retransmit.Load() != 0 {
+	if _, begun := e.beginInitiation(p, q, Device{Key: p.Key}); !ok || begun || p.timers.retransmit.Load() != 0 {
 		t.Errorf("a takeover that waited: taken %v, begun %v", ok, begun)
 	}
-	e.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
+	e.Initiate(p.Key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	q, _ = e.initiations.take()
-	if _, begun := e.beginInitiation(p, q, Device{Key: p.key}); !begun || p.target == nil {
+	if _, begun := e.beginInitiation(p, q, Device{Key: p.Key}); !begun || p.target == nil {
 		t.Fatal("not begun")
 	}
-	e.Pause(p.key)
+	e.Pause(p.Key)
 	e.retrySoon(p)
-	e.Unpause(p.key)
+	e.Unpause(p.Key)
 	if p.target != nil || p.timers.retransmit.Load() != 0 {
 		t.Error("the handshake continues after Unpause")
 	}

@@ -20,8 +20,8 @@ func fresh(tb testing.TB, e *Engine, p *peer, age time.Duration, initiator bool)
 	}
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, e.now()-age, !initiator)
-	kp = newKeypair(p, e.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, e.now()-age, initiator)
+	far = newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 9, Remote: local}, e.now()-age, !initiator)
+	kp = newKeypair(p, e.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 9}, e.now()-age, initiator)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.install(kp)
@@ -42,7 +42,7 @@ func trio(tb testing.TB) (a, b, c *Engine, p *peer) {
 	devices := new([]Device)
 	a, b, c = successorOf(tb, devices), successorOf(tb, devices), successorOf(tb, devices)
 	p, _ = live(tb, a, netip.MustParseAddr("10.0.0.9"))
-	*devices = append(*devices, Device{Key: p.key, Addresses: p.addresses})
+	*devices = append(*devices, Device{Key: p.Key, Addresses: p.addresses})
 	return a, b, c, p
 }
 
@@ -50,17 +50,17 @@ func trio(tb testing.TB) (a, b, c *Engine, p *peer) {
 func TestNewKeysAreImportedWithoutTheOldOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, c, p := trio(t)
-		mustImport(t, b, mustExport(t, a, b, p.key)) // subrange 1
-		mustImport(t, c, mustExport(t, a, c, p.key)) // subrange 2 of the same keys
-		if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
+		mustImport(t, b, mustExport(t, a, b, p.Key)) // subrange 1
+		mustImport(t, c, mustExport(t, a, c, p.Key)) // subrange 2 of the same keys
+		if err := b.TakeOver(p.Key, Route{Addr: deviceAddr}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Import(mustExport(t, b, c, p.key)); !errors.Is(err, errOverlap) {
+		if _, err := c.Import(mustExport(t, b, c, p.Key)); !errors.Is(err, errOverlap) {
 			t.Errorf("current keys below what is held: %v", err)
 		}
-		kp, _ := fresh(t, b, b.peer(p.key), 0, true)
-		mustImport(t, c, mustExport(t, b, c, p.key))
-		h := c.imports.take(p.key)
+		kp, _ := fresh(t, b, b.peer(p.Key), 0, true)
+		mustImport(t, c, mustExport(t, b, c, p.Key))
+		h := c.imports.take(p.Key)
 		if h == nil || h.n != 1 || h.pairs[0].local != kp.local {
 			t.Fatalf("held: %+v, want the new keys alone", h)
 		}
@@ -79,16 +79,16 @@ func TestExportOfFormerOwnerIsRefused(t *testing.T) {
 		a, b, c, p := trio(t)
 		old := p.current.Load()
 		old.created -= 2 * MaxTransit
-		q := b.addPeer(b.newTakenOverPeer(Device{Key: p.key}))
+		q := b.addPeer(b.newTakenOverPeer(Device{Key: p.Key}))
 		fresh(t, b, q, 0, true)
-		newer := mustExport(t, b, c, p.key)
-		mustImport(t, c, mustExport(t, a, c, p.key))
+		newer := mustExport(t, b, c, p.Key)
+		mustImport(t, c, mustExport(t, a, c, p.Key))
 		mustImport(t, c, newer)
-		if _, err := c.Import(mustExport(t, a, c, p.key)); !errors.Is(err, errReplaced) {
+		if _, err := c.Import(mustExport(t, a, c, p.Key)); !errors.Is(err, errReplaced) {
 			t.Errorf("the former owner's export: %v", err)
 		}
 		old.created += 2*MaxTransit - MaxTransit/2 // what transit can make of keys made later
-		mustImport(t, c, mustExport(t, a, c, p.key))
+		mustImport(t, c, mustExport(t, a, c, p.Key))
 	})
 }
 
@@ -99,13 +99,13 @@ func TestConfirmationIsReportedBeforeFinalExport(t *testing.T) {
 		p.mu.Lock()
 		a.markConfirmed(p, p.endpoint.Load())
 		p.mu.Unlock()
-		if _, err := a.Export(p.key, b.Incarnation(), true); !errors.Is(err, ErrBusy) || p.paused.Load() {
+		if _, err := a.Export(p.Key, b.Incarnation(), true); !errors.Is(err, ErrBusy) || p.paused.Load() {
 			t.Fatalf("before it is told: %v", err)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		go a.notify(ctx)
 		synctest.Wait()
-		if _, err := a.Export(p.key, b.Incarnation(), true); err != nil {
+		if _, err := a.Export(p.Key, b.Incarnation(), true); err != nil {
 			t.Errorf("afterwards: %v", err)
 		}
 		cancel()

@@ -88,7 +88,7 @@ func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := Session{
-		Device: p.key, Handshake: p.handshake, Since: p.since,
+		Device: p.Key, Handshake: p.handshake, Since: p.since,
 		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(), Quality: p.quality.current(now), MTU: e.mtuOf(p),
 	}
 	s.UntakenRx, s.UntakenTx, s.LastMessage = s.RxBytes-p.takenRx.Load(), s.TxBytes-p.takenTx.Load(), Never
@@ -172,7 +172,7 @@ func (e *Engine) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 // cached.
 func (e *Engine) newPeerLazily(d Device) *peer {
 	kept, _ := e.staticSecrets.get(d.Key)
-	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
+	p := &peer{Remote: NewRemote(d.Key), secret: kept.secret, secretOf: kept.of}
 	p.setDevice(d)
 	return p
 }
@@ -182,7 +182,7 @@ func (e *Engine) newPeerLazily(d Device) *peer {
 func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
 	if p.secret == ([32]byte{}) || p.secretOf != id {
 		p.secretOf = id
-		p.secret, err = id.shared(p.staticKey)
+		p.secret, err = id.Shared(p.Remote)
 	}
 	return err
 }
@@ -190,11 +190,11 @@ func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
 // addPeer publishes p. If its device has a peer already, that one is returned instead.
 func (e *Engine) addPeer(p *peer) *peer {
 	e.mu.Lock()
-	if live := e.peers[p.key]; live != nil && !live.dead.Load() {
+	if live := e.peers[p.Key]; live != nil && !live.dead.Load() {
 		e.mu.Unlock()
 		return live
 	}
-	e.peers[p.key] = p
+	e.peers[p.Key] = p
 	e.mu.Unlock()
 	erase := e.now() + eraseAfter
 	p.timers.erase.Store(int64(erase))
@@ -276,7 +276,7 @@ func (e *Engine) Refresh(keys ...Key) {
 	e.generation.Add(1) // first, so that a worker that adds a device from now on notices it
 	if len(keys) == 0 {
 		for _, p := range e.allPeers() {
-			keys = append(keys, p.key)
+			keys = append(keys, p.Key)
 		}
 		keys = append(keys, e.imports.devices()...) // duplicates are harmless
 		keys = append(keys, e.backupPeers.devices()...)
@@ -379,8 +379,8 @@ func (e *Engine) endSession(p *peer, dropped bool) {
 
 	e.schedule.remove(p)
 	e.mu.Lock()
-	if e.peers[p.key] == p {
-		delete(e.peers, p.key)
+	if e.peers[p.Key] == p {
+		delete(e.peers, p.Key)
 	}
 	e.mu.Unlock()
 }
@@ -401,7 +401,7 @@ func (e *Engine) eraseKeypairs(keypairs ...*keypair) {
 
 // event returns an event filled with p's current state. Called with mu held.
 func (p *peer) event(kind EventKind, at time.Time) Event {
-	e := Event{Kind: kind, Device: p.key, Received: p.received, ClockReset: p.clockReset, Sent: p.sent, At: at}
+	e := Event{Kind: kind, Device: p.Key, Received: p.received, ClockReset: p.clockReset, Sent: p.sent, At: at}
 	if ep := p.endpoint.Load(); ep != nil {
 		e.setRoute(ep)
 	}

@@ -215,7 +215,7 @@ func (e *Engine) peersWithUsage(least uint64) (peers []*peer) {
 func (e *Engine) usageOf(p *peer) Usage {
 	rx, tx := p.rxBytes.Load(), p.txBytes.Load()
 	u := Usage{
-		Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since,
+		Device: p.Key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since,
 		Heard: p.handshake,
 	}
 	u.Quality, u.MTU = p.quality.take(), e.mtuOf(p)

@@ -46,7 +46,7 @@ func TestTraceTCP(t *testing.T) {
 		outcome TraceOutcome
 		last    byte
 	}{"192.0.2.9:1": {TraceAnswered, rst}, "192.0.2.9:2": {TraceRefused, syn}, "192.0.2.9:3": {TraceUnreachable, syn}} {
-		r := e.Trace(t.Context(), p.key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
+		r := e.Trace(t.Context(), p.Key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
 		if r.Outcome != want.outcome || sent[len(sent)-1] != want.last {
 			t.Errorf("%s: %+v after the flags %x, want %+v", to, r, sent, want)
 		}
@@ -67,7 +67,7 @@ func TestTraceObeysTheFilter(t *testing.T) {
 		{"10.0.0.2", "169.254.169.254:80"},
 		{"10.0.0.3", "192.0.2.9:22"},
 	} {
-		if r := e.Trace(t.Context(), p.key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
+		if r := e.Trace(t.Context(), p.Key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
 			t.Errorf("%v: %+v", f, r)
 		}
 	}
@@ -84,7 +84,7 @@ func TestDenialsAreBounded(t *testing.T) {
 		deny(port)
 	}
 	deny(again)
-	all := e.Denials(p.key)
+	all := e.Denials(p.Key)
 	if len(all) != MaxDenials || all[0].To.Port() != again || all[0].Packets != 2 || all[1].To.Port() != 2*MaxDenials-1 ||
 		all[MaxDenials-1].To.Port() != MaxDenials {
 		t.Errorf("%+v", all)

@@ -77,7 +77,7 @@ func (e *Engine) openTrunks() {
 	if e.backupPeers.identity == nil {
 		return
 	}
-	t.identity = &clusterIdentity{identity: e.backupPeers.identity}
+	t.identity = &clusterIdentity{Identity: e.backupPeers.identity}
 	lookup := e.cfg.Lookup
 	e.cfg.Lookup = func(k Key) (Device, bool) {
 		if t.index.Load().byKey[k] != nil || k == t.identity.public {
@@ -143,7 +143,7 @@ func (e *Engine) setMember(t *trunk, m Trunk) {
 	old := t.member.Load()
 	if old == nil || old.Key != m.Key {
 		e.endTrunk(t)
-		old = &trunkMember{peer: &peer{staticKey: newStaticKey(m.Key), trunk: t}}
+		old = &trunkMember{peer: &peer{Remote: NewRemote(m.Key), trunk: t}}
 	}
 	p := old.peer
 	p.mu.Lock()

@@ -25,8 +25,8 @@ func liveTrunk(e *Engine, id byte, address string, fallback func([]byte) bool) (
 	e.setMember(to, Trunk{Key: Key{9, id}, Alive: true, Fallback: fallback})
 	p := to.member.Load().peer
 	index := 1<<19 + uint32(id)
-	kp := newKeypair(p, nil, &keys{send: Key{1, id}, receive: Key{2, id}, local: index, remote: 7}, e.now(), true)
-	far = newKeypair(nil, nil, &keys{send: Key{2, id}, receive: Key{1, id}, local: 7, remote: index}, e.now(), false)
+	kp := newKeypair(p, nil, &Keys{Send: Key{1, id}, Receive: Key{2, id}, Local: index, Remote: 7}, e.now(), true)
+	far = newKeypair(nil, nil, &Keys{Send: Key{2, id}, Receive: Key{1, id}, Local: 7, Remote: index}, e.now(), false)
 	e.indices.put(kp)
 	e.useAtTrunk(p, kp, newEndpoint(trunkEndpoint), e.now())
 	return to, far

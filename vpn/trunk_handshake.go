@@ -84,9 +84,9 @@ func (e *Engine) trunkTargets(m *trunkMember) (targets []*endpoint) {
 }
 
 // answerTrunk responds to an initiation that names the key of another gateway.
-func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
+func (e *Engine) answerTrunk(t *trunk, in *Incoming, from *endpoint) {
 	member := t.member.Load()
-	if member == nil || member.Key != in.device || len(member.Secrets) == 0 {
+	if member == nil || member.Key != in.Device || len(member.Secrets) == 0 {
 		return
 	}
 	m, err := e.acceptTrunk(member.peer, trunkPSK(member.Secrets[0]), in, from)
@@ -99,7 +99,7 @@ func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
 // counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
-func (e *Engine) acceptTrunk(p *peer, psk *Key, in *incoming, from *endpoint) ([]byte, error) {
+func (e *Engine) acceptTrunk(p *peer, psk *Key, in *Incoming, from *endpoint) ([]byte, error) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -109,7 +109,7 @@ func (e *Engine) acceptTrunk(p *peer, psk *Key, in *incoming, from *endpoint) ([
 	if err := p.ensureSecret(id); err != nil {
 		return nil, err
 	}
-	ts, err := in.openTimestamp(&p.secret)
+	ts, err := in.OpenTimestamp(&p.secret)
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +120,7 @@ func (e *Engine) acceptTrunk(p *peer, psk *Key, in *incoming, from *endpoint) ([
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.respond(p.key, psk, local)
+	m, k, err := in.Respond(p.Key, psk, local)
 	if err != nil {
 		e.indices.release(local)
 		return nil, err
@@ -150,8 +150,8 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	out := p.pending
-	var k keys
-	err := errHandshake
+	var k Keys
+	err := ErrForged
 	if out != nil && out.local == le.Uint32(m[8:]) && !out.timedOut(now) {
 		k, err = p.trunk.finish(id, out, m)
 	}
@@ -171,7 +171,7 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 }
 
 // finish derives the keys from a response. The response does not name its preshared key, so each secret is tried.
-func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (keys, error) {
+func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (Keys, error) {
 	if member := t.member.Load(); member != nil {
 		for _, secret := range member.Secrets {
 			if k, err := id.finish(*out, trunkPSK(secret), response); err == nil {
@@ -179,7 +179,7 @@ func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (key
 			}
 		}
 	}
-	return keys{}, errHandshake
+	return Keys{}, ErrForged
 }
 
 // confirmTrunk is confirmKeypair for a trunk.

@@ -105,7 +105,7 @@ func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 
 func TestWaitingPacketIsCheckedAgain(t *testing.T) {
 	for name, change := range map[string]func(*unroutedRig, *peer){
-		"the sender is revoked":         func(r *unroutedRig, p *peer) { r.engine.Drop(p.key) },
+		"the sender is revoked":         func(r *unroutedRig, p *peer) { r.engine.Drop(p.Key) },
 		"its address has another owner": func(r *unroutedRig, _ *peer) { live(t, r.engine, netip.MustParseAddr(rigDevice)) },
 		"the rule is removed": func(r *unroutedRig, _ *peer) {
 			policy := openPolicy()
