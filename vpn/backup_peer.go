@@ -10,6 +10,7 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 )
 
@@ -49,7 +50,7 @@ type BackupPeerEvent struct {
 // backupPeer is the state of one device's backup peer.
 type backupPeer struct {
 	device Key
-	secret [32]byte // X25519 of the device's key and the gateway key
+	secret noise.Secret // X25519 of the device's key and the gateway key
 	initiationFilter
 	current, next   backupPeerKey
 	addr            netip.AddrPort // address of the NAT mapping; invalid if the mapping is closed
@@ -75,8 +76,8 @@ type backupPeerKey struct {
 
 // backupPeerTable holds the backup peers of all devices that initiated within eraseAfter.
 type backupPeerTable struct {
-	identity *Identity // derived from the gateway key; nil if there is no gateway key
-	cookies  *Cookies
+	identity *noise.Identity // derived from the gateway key; nil if there is no gateway key
+	cookies  *noise.Cookies
 	started  time.Time
 	wake     chan struct{} // capacity 1; signalled when an urgent event is queued
 	filled   chan struct{} // capacity 1; signalled when needsSweep may have become true
@@ -101,10 +102,10 @@ func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 	if private == (Key{}) {
 		return t, nil
 	}
-	if t.identity, err = NewIdentity(private); err != nil {
+	if t.identity, err = noise.NewIdentity(private); err != nil {
 		return nil, err
 	}
-	t.cookies = NewCookies(t.identity)
+	t.cookies = noise.NewCookies(t.identity)
 	return t, nil
 }
 
@@ -287,7 +288,7 @@ func (t *backupPeerTable) erase(h *backupPeer) {
 	t.report(h, netip.AddrPort{})
 	t.eraseKey(&h.current)
 	t.eraseKey(&h.next)
-	clear(h.secret[:])
+	h.secret.Erase()
 	delete(t.byDevice, h.device)
 	t.expiry.remove(h)
 }
@@ -316,8 +317,8 @@ const backupPeerBit = 1 << (slotBits - 1)
 // addressed reports whether a handshake message is an initiation or an awaited response addressed to the gateway key.
 func (t *backupPeerTable) addressed(m []byte) bool {
 	r, state := t.resumed(m)
-	state.erase()
-	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && checkMAC1(&t.identity.mac1Key, m)
+	state.Erase()
+	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && t.identity.CheckMAC1(m)
 }
 
 // handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet,
@@ -367,13 +368,13 @@ func (t *backupPeerTable) handshakes(device Key) (unconfirmed netip.AddrPort, co
 }
 
 // respond authenticates an initiation, and creates the next key and the response. It holds no lock during an X25519.
-func (t *backupPeerTable) respond(in *Incoming, d Device, from netip.AddrPort, now time.Duration) ([]byte, error) {
-	static := NewRemote(d.Key)
+func (t *backupPeerTable) respond(in *noise.Incoming, d Device, from netip.AddrPort, now time.Duration) ([]byte, error) {
+	static := noise.NewRemote(d.Key)
 	secret, err := t.secret(static)
 	if err != nil {
 		return nil, err
 	}
-	defer clear(secret[:])
+	defer secret.Erase()
 	ts, err := in.OpenTimestamp(&secret)
 	if err != nil {
 		return nil, err
@@ -382,7 +383,7 @@ func (t *backupPeerTable) respond(in *Incoming, d Device, from netip.AddrPort, n
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.Respond(static.Key, &d.PresharedKey, 0)
+	m, k, err := in.Respond(&d.PresharedKey, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -398,12 +399,12 @@ func (t *backupPeerTable) respond(in *Incoming, d Device, from netip.AddrPort, n
 	h.next, h.nextTimestamp = backupPeerKey{key: k.Receive, from: from, created: now, index: t.freeIndex()}, ts
 	t.byIndex[h.next.index] = h
 	le.PutUint32(m[4:], h.next.index)
-	putMAC1(&static.mac1Key, m[:])
+	static.PutMAC1(m[:])
 	return m[:], nil
 }
 
 // secret returns the static shared secret. It costs one X25519 unless the device is in the table.
-func (t *backupPeerTable) secret(device *Remote) ([32]byte, error) {
+func (t *backupPeerTable) secret(device *noise.Remote) (noise.Secret, error) {
 	t.mu.Lock()
 	if h := t.byDevice[device.Key]; h != nil {
 		defer t.mu.Unlock()
@@ -416,7 +417,7 @@ func (t *backupPeerTable) secret(device *Remote) ([32]byte, error) {
 // recordTimestamp records the timestamp of an initiation and returns the device's backup peer. It returns an error if
 // the initiation is a replay or part of a flood.
 func (t *backupPeerTable) recordTimestamp(
-	d Device, secret *[32]byte, ts Timestamp, now time.Duration,
+	d Device, secret *noise.Secret, ts Timestamp, now time.Duration,
 ) (*backupPeer, error) {
 	if after(stamp(t.started), ts) && after(ts, stamp(t.started.Add(-restartReplayWindow))) {
 		return nil, errStale
@@ -533,7 +534,7 @@ func (k *backupPeerKey) authentic(m []byte) bool {
 func (k *backupPeerKey) open(m []byte) ([]byte, error) {
 	var nonce [chacha20poly1305.NonceSize]byte
 	copy(nonce[4:], m[8:headerSize])
-	return newAEAD(&k.key).Open(nil, nonce[:], m[headerSize:], nil)
+	return noise.NewAEAD(&k.key).Open(nil, nonce[:], m[headerSize:], nil)
 }
 
 // A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two
@@ -547,7 +548,7 @@ const resumeBatch = 500
 type resumption struct {
 	*outgoing
 	device Key
-	secret [32]byte
+	secret noise.Secret
 	addr   netip.AddrPort
 }
 
@@ -607,13 +608,13 @@ func (t *backupPeerTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
 
 // endResumption removes r and erases its secrets. Called with mu held.
 func (t *backupPeerTable) endResumption(r *resumption) {
-	delete(t.resuming, r.local)
-	r.erase()
-	clear(r.secret[:])
+	delete(t.resuming, r.Local)
+	r.Erase()
+	r.secret.Erase()
 }
 
 func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
-	t, static := e.backupPeers, NewRemote(k)
+	t, static := e.backupPeers, noise.NewRemote(k)
 	to, err := e.parseEndpoint(addr)
 	if err != nil {
 		return err
@@ -622,16 +623,16 @@ func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 	if r.secret, err = t.secret(static); err != nil {
 		return err
 	}
-	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(e.initiationTime()))
+	m, out, err := newInitiation(t.identity, static, &r.secret, 0, stamp(e.initiationTime()))
 	if err != nil {
 		return err
 	}
 	t.mu.Lock()
-	out.local, out.created = t.freeIndex(), e.now()
-	r.outgoing, t.resuming[out.local] = out, r
+	out.Local, out.created = t.freeIndex(), e.now()
+	r.outgoing, t.resuming[out.Local] = out, r
 	t.mu.Unlock()
-	le.PutUint32(m[4:], out.local)
-	putMAC1(&static.mac1Key, m[:])
+	le.PutUint32(m[4:], out.Local)
+	static.PutMAC1(m[:])
 	return e.cfg.Bind.Send([][]byte{m[:]}, to)
 }
 
@@ -653,14 +654,14 @@ func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 // engine ever sends under them.
 func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 	r, state := e.backupPeers.resumed(d.message())
-	defer state.erase()
+	defer state.Erase()
 	if r == nil || d.addr != r.addr {
 		e.count.badHandshake.Add(1)
 		return
 	}
 	defer e.refreshIfChanged(r.device, e.generation.Load())
 	device, enrolled := e.cfg.Lookup(r.device)
-	k, err := e.backupPeers.identity.finish(state, &device.PresharedKey, d.message())
+	k, err := e.backupPeers.identity.Finish(state.Outgoing, &device.PresharedKey, d.message())
 	if !enrolled || err != nil || !e.backupPeers.reopen(r, &k, e.now()) {
 		e.count.badHandshake.Add(1)
 		return
@@ -675,11 +676,11 @@ func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 
 // reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the
 // device's own handshake finished first: unconfirmed keys must not replace confirmed keys.
-func (t *backupPeerTable) reopen(r *resumption, k *Keys, now time.Duration) bool {
+func (t *backupPeerTable) reopen(r *resumption, k *noise.Keys, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	h := t.byDevice[r.device]
-	if t.resuming[r.local] != r || (h != nil && h.addr.IsValid()) {
+	if t.resuming[r.Local] != r || (h != nil && h.addr.IsValid()) {
 		return false
 	}
 	if h == nil {
@@ -687,10 +688,10 @@ func (t *backupPeerTable) reopen(r *resumption, k *Keys, now time.Duration) bool
 	}
 	t.endResumption(r)
 	t.eraseKey(&h.current)
-	h.current = backupPeerKey{key: k.Receive, from: r.addr, created: now, index: r.local}
+	h.current = backupPeerKey{key: k.Receive, from: r.addr, created: now, index: r.Local}
 	h.heard, h.lastInitiation = now, now-initiationInterval
 	t.add(h, now)
-	t.byIndex[r.local] = h
+	t.byIndex[r.Local] = h
 	t.report(h, r.addr)
 	return true
 }

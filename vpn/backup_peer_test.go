@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"golang.org/x/crypto/chacha20poly1305"
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -27,9 +27,9 @@ type testBackupPeer struct {
 	engine   *Engine
 	device   Device
 	removed  bool
-	id       *Identity
-	to       *Remote
-	secret   [32]byte
+	id       *noise.Identity
+	to       *noise.Remote
+	secret   noise.Secret
 	pending  *outgoing
 	keys     *keypair
 	received []byte // from the gateway, last
@@ -39,10 +39,10 @@ func newSparePeer(tb testing.TB) *testBackupPeer {
 	s := &testBackupPeer{tb: tb, engine: idle(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
-	s.id, _ = NewIdentity(private)
+	s.id, _ = noise.NewIdentity(private)
 	private, public = vpntest.NewKey()
 	s.engine.backupPeers, _ = newBackupPeerTable(private)
-	s.to, s.secret, _ = s.id.newRemote(public)
+	s.to, s.secret, _ = newRemote(s.id, public)
 	s.Bind, s.engine.cfg.Bind = s.engine.cfg.Bind, s
 	s.engine.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
 	return s
@@ -79,8 +79,8 @@ func (s *testBackupPeer) wait(d time.Duration) {
 func atSecond(n int64) Timestamp { return stamp(time.Unix(1e9+n, 0)) }
 
 func (s *testBackupPeer) initiation(second int64) []byte {
-	m, out, _ := s.id.initiate(s.to, &s.secret, 7, atSecond(second))
-	putMAC1(&s.to.mac1Key, m[:])
+	m, out, _ := newInitiation(s.id, s.to, &s.secret, 7, atSecond(second))
+	s.to.PutMAC1(m[:])
 	s.pending = out
 	return m[:]
 }
@@ -89,10 +89,10 @@ func (s *testBackupPeer) initiation(second int64) []byte {
 func (s *testBackupPeer) handshake(initiation []byte) {
 	s.tb.Helper()
 	m := s.deliver(initiation, router)
-	if messageType(m) != typeResponse || !checkMAC1(&s.id.mac1Key, m) {
+	if messageType(m) != typeResponse || !s.id.CheckMAC1(m) {
 		s.tb.Fatalf("the answer is %x, want a response: %+v", m, s.engine.Stats())
 	}
-	k, err := s.id.finish(*s.pending, &s.device.PresharedKey, m)
+	k, err := s.id.Finish(s.pending.Outgoing, &s.device.PresharedKey, m)
 	if err != nil {
 		s.tb.Fatal(err)
 	}
@@ -257,13 +257,12 @@ func TestBackupPeerUnderLoad(t *testing.T) {
 	if messageType(reply) != typeCookie {
 		t.Fatalf("the answer is %x, want a cookie reply", reply)
 	}
-	aead, _ := chacha20poly1305.NewX(s.to.cookieKey[:])
-	cookie, err := aead.Open(nil, reply[8:32], reply[32:], m[116:132])
+	cookie, err := s.to.OpenCookie(reply, (*noise.MAC)(m[116:]))
 	if err != nil {
 		t.Fatal("the cookie is not sealed for the gateway key")
 	}
-	mac2 := mac(cookie, m[:132])
-	s.handshake(append(m[:132], mac2[:]...))
+	noise.PutMAC2(m, &cookie)
+	s.handshake(m)
 
 	for _, backupPeer := range []bool{false, true} {
 		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router})
@@ -285,7 +284,7 @@ func FuzzBackupPeer(f *testing.F) {
 		case typeTransport:
 			le.PutUint32(m[4:], s.keys.sealer.remote)
 		case typeInitiation:
-			putMAC1(&s.to.mac1Key, m)
+			s.to.PutMAC1(m)
 		}
 		if s.deliver(m, elsewhere) != nil {
 			t.Error("it was answered")

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -40,8 +41,8 @@ func newVictim(t *testing.T) *victim {
 	}
 	v.p, v.far = live(t, v.Engine, innerOfVictim)
 	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Engine), newScriptedDevice(t, v.Engine)
-	enrolled = []Device{{Key: v.scriptedDevice.Identity.public}, {Key: v.asked.Identity.public}}
-	waiting, err := v.newPeer(Device{Key: v.asked.Identity.public}, v.identities.current())
+	enrolled = []Device{{Key: v.scriptedDevice.Identity.Public}, {Key: v.asked.Identity.Public}}
+	waiting, err := v.newPeer(Device{Key: v.asked.Identity.Public}, v.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,17 +78,17 @@ func (v *victim) response() []byte {
 	if _, err := in.OpenTimestamp(&v.asked.secret); err != nil {
 		v.t.Fatal(err)
 	}
-	m, _, err := in.Respond(v.asked.to.Key, new(Key), 77)
+	m, _, err := in.Respond(new(Key), 77)
 	if err != nil {
 		v.t.Fatal(err)
 	}
-	putMAC1(&v.asked.to.mac1Key, m[:])
+	v.asked.to.PutMAC1(m[:])
 	return m[:]
 }
 
 // macked completes a handshake message whose other bytes were tampered with.
 func (v *victim) macked(m []byte) []byte {
-	putMAC1(&v.Engine.identities.current().mac1Key, m)
+	noise.NewRemote(v.Engine.identities.current().Public).PutMAC1(m)
 	return m
 }
 
@@ -171,7 +172,7 @@ func TestBadInput(t *testing.T) {
 		"injected: no initiation":        {"Malformed", func(v *victim) { v.Inject(Key{}, message(typeResponse, responseSize), Route{Addr: intruder.AddrPort}) }},
 		"injected: no address":           {"Malformed", func(v *victim) { v.Inject(Key{}, v.OpenInitiation(v.t, v.initiation()), Route{Addr: netip.AddrPort{}}) }},
 		"called at no address": {"RequestsDropped", func(v *victim) {
-			v.Initiate(v.scriptedDevice.Identity.public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
+			v.Initiate(v.scriptedDevice.Identity.Public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {

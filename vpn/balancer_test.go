@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/vpn/noise"
 )
 
 func TestUnknownIndexLimitBehindBalancer(t *testing.T) {
@@ -49,13 +51,13 @@ func TestMoveDuringRenewal(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			e, p, far, sent := takenOver(t)
 			local, _ := e.indices.reserve()
-			renewed := newKeypair(p, e.identities.current(), &Keys{Local: local, Remote: 9}, e.now(), true)
+			renewed := newKeypair(p, e.identities.current(), &noise.Keys{Local: local, Remote: 9}, e.now(), true)
 			p.mu.Lock()
 			p.install(renewed)
 			e.indices.put(renewed)
 			p.mu.Unlock()
 			if usedNewKeys {
-				e.receiveOne(sealed(t, newKeypair(nil, nil, &Keys{Local: 9, Remote: local}, e.now(), false), ""), deviceAddr)
+				e.receiveOne(sealed(t, newKeypair(nil, nil, &noise.Keys{Local: 9, Remote: local}, e.now(), false), ""), deviceAddr)
 			}
 			elsewhere := netip.MustParseAddrPort("203.0.113.77:7")
 			e.receiveOne(sealed(t, far, ""), elsewhere)

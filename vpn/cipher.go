@@ -4,6 +4,8 @@ import (
 	"crypto/cipher"
 	"reflect"
 	"sync/atomic"
+
+	"gatemesh/vpn/noise"
 )
 
 // keyedCipher is the key for one direction of a keypair, and the cipher made from that key. Session export reads the
@@ -16,7 +18,7 @@ type keyedCipher struct {
 
 // init moves key into c, and leaves zeros in its place.
 func (c *keyedCipher) init(key *Key) {
-	c.key, c.aead = *key, newAEAD(key)
+	c.key, c.aead = *key, noise.NewAEAD(key)
 	c.users.Store(1)
 	clear(key[:])
 }

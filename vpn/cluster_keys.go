@@ -1,9 +1,12 @@
 package vpn
 
 import (
+	"crypto/rand"
 	"slices"
 	"sync"
 	"sync/atomic"
+
+	"gatemesh/vpn/noise"
 )
 
 // ClusterKey is one of the cluster's WireGuard keys. There are several during a key rotation, until all devices have
@@ -15,8 +18,8 @@ type ClusterKey struct {
 
 // clusterIdentity is a ClusterKey with the values derived from it.
 type clusterIdentity struct {
-	*Identity
-	cookies *Cookies
+	*noise.Identity
+	cookies *noise.Cookies
 	name    Key // identifies the key in exports: the public key, or zero for the first key
 	// set before the keypairs under this key are erased; check it under the peer's lock before adding one
 	retired atomic.Bool
@@ -45,7 +48,7 @@ func (c *clusterIdentities) addressed(m []byte) bool { return c.named(m) != nil 
 
 // named returns the key that matches mac1 of an initiation or response, or nil.
 func (c *clusterIdentities) named(m []byte) *clusterIdentity {
-	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) })
+	return c.find(func(id *clusterIdentity) bool { return id.CheckMAC1(m) })
 }
 
 // of returns the cluster key that m is addressed to. The caller must have checked m with c.addressed. If the key has
@@ -53,7 +56,7 @@ func (c *clusterIdentities) named(m []byte) *clusterIdentity {
 func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	all := c.all()
 	for _, id := range all[1:] {
-		if checkMAC1(&id.mac1Key, m) {
+		if id.CheckMAC1(m) {
 			return id
 		}
 	}
@@ -72,7 +75,8 @@ func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
 	e.identities.mu.Lock()
 	defer e.identities.mu.Unlock()
 	if len(keys) == 0 {
-		keys = []ClusterKey{{Private: newEphemeral().scalar}} // a random key that no device knows
+		keys = make([]ClusterKey, 1)
+		rand.Read(keys[0].Private[:]) // a key that no device knows
 	}
 	var before, after []*clusterIdentity
 	if list := e.identities.list.Load(); list != nil {
@@ -83,7 +87,7 @@ func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
 		if err != nil {
 			return err
 		}
-		same := func(o *clusterIdentity) bool { return o.public == id.public && o.name == id.name }
+		same := func(o *clusterIdentity) bool { return o.Public == id.Public && o.name == id.name }
 		if i := slices.IndexFunc(before, same); i >= 0 {
 			id = before[i]
 		}
@@ -99,13 +103,13 @@ func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
 }
 
 func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
-	static, err := NewIdentity(k.Private)
+	static, err := noise.NewIdentity(k.Private)
 	if err != nil {
 		return nil, err
 	}
-	id := &clusterIdentity{Identity: static, cookies: NewCookies(static)}
+	id := &clusterIdentity{Identity: static, cookies: noise.NewCookies(static)}
 	if !k.First {
-		id.name = id.public
+		id.name = id.Public
 	}
 	return id, nil
 }
@@ -138,7 +142,8 @@ func (e *Engine) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 		e.eraseAlternates(p)
 	}
 	if p.secretOf == id {
-		p.secret, p.secretOf = [32]byte{}, nil
+		p.secret.Erase()
+		p.secretOf = nil
 	}
 	current := p.current.Load()
 	return current != nil && current.identity == id
@@ -187,7 +192,7 @@ func (e *Engine) addInitiation(p *peer, id *clusterIdentity) []byte {
 	if p.pending == nil || p.paused.Load() || p.pending.under(id) != nil || p.ensureSecret(id) != nil {
 		return nil
 	}
-	m, out, err := id.initiate(p.Remote, &p.secret, p.pending.local, p.sent)
+	m, out, err := newInitiation(id.Identity, p.Remote, &p.secret, p.pending.Local, p.sent)
 	if err != nil {
 		return nil
 	}
@@ -207,6 +212,6 @@ func (out *outgoing) under(id *clusterIdentity) *outgoing {
 // eraseAll erases the initiations of a handshake under all keys.
 func (out *outgoing) eraseAll() {
 	for ; out != nil; out = out.other {
-		out.erase()
+		out.Erase()
 	}
 }

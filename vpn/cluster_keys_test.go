@@ -113,7 +113,7 @@ func TestClusterKeysRetire(t *testing.T) {
 func TestClusterKeysTimestampUnderOldKey(t *testing.T) {
 	rotating(t, func(t *testing.T, r *rotation) {
 		c := r.client(1, r.a.addr, r.newFile)
-		forged := vpn.ForgeInitiation(r.private, c.key, time.Now().AddDate(100, 0, 0))
+		forged := vpn.ForgeInitiation(t, r.private, c.key, time.Now().AddDate(100, 0, 0))
 		for range 2 {
 			r.a.Inject(c.key, r.a.OpenInitiation(t, forged), vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
 			time.Sleep(time.Second)

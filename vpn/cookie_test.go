@@ -1,88 +1,14 @@
 package vpn
 
 import (
-	"bytes"
 	"net/netip"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
-
-	"golang.zx2c4.com/wireguard/device"
 )
-
-// TestCookieOfOursIsTaken lets the stock device's own generator answer a challenge, at gateways whose clocks differ.
-func TestCookieOfOursIsTaken(t *testing.T) {
-	p := newPair(t)
-	other := newPair(t)
-	at := netip.MustParseAddrPort("203.0.113.1:9")
-	now := time.Unix(1_800_000_000, 0)
-	maker := NewCookies(p.gateway)
-
-	var generator device.CookieGenerator
-	generator.Init(p.gateway.public)
-	proof := func() []byte {
-		m, _ := p.initiation(t, stamp(now))
-		generator.AddMacs(m[:])
-		return m[:]
-	}
-	m := proof()
-	if !checkMAC1(&p.gateway.mac1Key, m) || maker.CheckMAC2(m, at, now) {
-		t.Fatal("mac1 is wrong, or mac2 is right already")
-	}
-	reply := maker.Reply(newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: at}), now)
-	if messageType(reply[:]) != typeCookie || !bytes.Equal(reply[4:8], m[4:8]) {
-		t.Fatalf("%x is no cookie reply", reply)
-	}
-	message := device.MessageCookieReply{Type: typeCookie, Receiver: le.Uint32(reply[4:])}
-	copy(message.Nonce[:], reply[8:])
-	copy(message.Cookie[:], reply[32:])
-	if !generator.ConsumeReply(&message) {
-		t.Fatal("the stock device does not take the cookie reply")
-	}
-	m = proof()
-	for _, skew := range []time.Duration{0, 30 * time.Second, -30 * time.Second, cookieSlot * time.Second, -cookieSlot * time.Second} {
-		gateway := NewCookies(p.gateway) // another one of the cluster
-		if !gateway.CheckMAC2(m, at, now.Add(skew)) {
-			t.Errorf("not taken by a gateway whose clock is off by %v", skew)
-		}
-	}
-	for _, later := range []time.Duration{3 * cookieSlot * time.Second, -3 * cookieSlot * time.Second} {
-		if maker.CheckMAC2(m, at, now.Add(later)) {
-			t.Errorf("taken %v later", later)
-		}
-	}
-	if !maker.CheckMAC2(m, at, now) {
-		t.Error("not taken any more after the clock went back")
-	}
-	if NewCookies(other.gateway).CheckMAC2(m, at, now) {
-		t.Error("taken by another cluster")
-	}
-	for _, elsewhere := range []string{"203.0.113.1:10", "203.0.113.2:9", "[2001:db8::1]:9"} {
-		if maker.CheckMAC2(m, netip.MustParseAddrPort(elsewhere), now) {
-			t.Errorf("taken from %s", elsewhere)
-		}
-	}
-	for i := range m {
-		m[i] ^= 1
-		if maker.CheckMAC2(m, at, now) {
-			t.Fatalf("byte %d does not count", i)
-		}
-		m[i] ^= 1
-	}
-}
-
-func TestCookieSecretsDiffer(t *testing.T) {
-	c := NewCookies(newPair(t).gateway)
-	s := c.secretsAt(time.Unix(cookieSlot*1000, 0))
-	if s.current == s.before || s.current == s.next || s.current == c.secretsAt(time.Unix(cookieSlot*1001, 0)).current {
-		t.Error("secrets of different slots are the same")
-	}
-	if next := c.secretsAt(time.Unix(cookieSlot*1001-1, 0)); next.current != s.current || c.secret(1001) != s.next || c.secret(999) != s.before {
-		t.Error("slots are not next to each other")
-	}
-}
 
 func TestTokenBucket(t *testing.T) {
 	var b tokenBucket
@@ -111,16 +37,16 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 		t.Error("asked who answers what nobody has proven")
 		return true
 	}
-	forger := vpntest.NewForger(e.identities.current().public, [][32]byte{public})
+	forger := vpntest.NewForger(e.identities.current().Public, [][32]byte{public})
 	for range 3 {
 		e.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 	}
 	if s := e.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(e.allPeers()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	e.staticSecrets.young[public].secret[0]++ // a new one would differ
+	e.staticSecrets.young[public].secret = someSecret(t) // a newly computed secret would differ
 	d, ok := e.staticSecrets.get(public)
-	if p, err := e.newPeer(Device{Key: public}, e.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret == [32]byte{} {
+	if p, err := e.newPeer(Device{Key: public}, e.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret.IsZero() {
 		t.Error("what was derived was not kept")
 	}
 }
@@ -131,7 +57,7 @@ func TestReplaysAreNotSteered(t *testing.T) {
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	k := newScriptedDevice(t, e)
-	device, asked := Device{Key: k.public}, 0
+	device, asked := Device{Key: k.Public}, 0
 	e.cfg.Lookup = func(Key) (Device, bool) { return device, true }
 	e.cfg.Steer = func(Key, Route, []byte) bool { asked++; return true }
 	d := k.initiation(t)
@@ -140,9 +66,9 @@ func TestReplaysAreNotSteered(t *testing.T) {
 		t.Fatalf("%d answers, asked %d times, %d sessions", len(out.sent), asked, len(e.allPeers()))
 	}
 	device.Received = e.allPeers()[0].received
-	e.Drop(k.public)
+	e.Drop(k.Public)
 	e.handleHandshake(newHandshakeMessage(d.message(), intruder))
-	e.Inject(k.public, e.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
+	e.Inject(k.Public, e.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
 	e.handleHandshake(e.takeHandshake())
 	if s := e.Stats(); s.StaleTimestamp != 2 || len(out.sent) != 1 || asked != 1 || len(e.allPeers()) != 0 {
 		t.Errorf("%d answers, asked %d times, %d sessions: %+v", len(out.sent), asked, len(e.allPeers()), s)
@@ -179,10 +105,11 @@ func TestSteeredReplaysAreAFlood(t *testing.T) {
 
 func TestSecretCacheIsBounded(t *testing.T) {
 	var r staticSecretCache
+	secret := someSecret(t)
 	for i := range uint32(5 * maxCachedSecrets) {
 		var k Key
 		le.PutUint32(k[:], i)
-		r.put(&peer{Remote: &Remote{Key: k}, secret: [32]byte{1}})
+		r.put(&peer{Remote: &noise.Remote{Key: k}, secret: secret})
 		if _, ok := r.get(Key{}); !ok { // in use all the time
 			t.Fatal("what is used is forgotten")
 		}
@@ -197,7 +124,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := idle(t)
 		live(t, e, netip.MustParseAddr("10.0.0.9"))
-		flood := vpntest.NewForger(e.identities.current().public, nil)
+		flood := vpntest.NewForger(e.identities.current().Public, nil)
 		for range 20_000 {
 			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
@@ -224,12 +151,20 @@ func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 		e, stopped := idle(t), time.Now()
 		out := &recorder{Bind: e.cfg.Bind}
 		e.cfg.Bind, e.cfg.Now = out, func() time.Time { return stopped }
-		d := newScriptedDevice(t, e).initiation(t)
-		e.sendCookie(d)
-		first := e.identities.current().cookies.secrets.Load().current
-		time.Sleep(cookieSlot * time.Second)
-		if e.sendCookie(d); e.identities.current().cookies.secrets.Load().current == first {
-			t.Error("the secret was not replaced")
+		device := newScriptedDevice(t, e)
+		d := device.initiation(t)
+		newCookie := func() noise.MAC {
+			e.sendCookie(d)
+			cookie, err := device.to.OpenCookie(out.sent[len(out.sent)-1], (*noise.MAC)(d.message()[116:]))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return cookie
+		}
+		first := newCookie()
+		time.Sleep(cookieLifetime)
+		if newCookie() == first {
+			t.Errorf("after %v the gateway sends the same cookie, want a new one", cookieLifetime)
 		}
 	})
 }

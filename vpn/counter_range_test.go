@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -101,7 +102,7 @@ func (x *tree) begin(t *testing.T) {
 	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, e.identities.current(), &Keys{Send: a, Receive: b, Local: local, Remote: 8}, e.now(), true)
+	kp := newKeypair(p, e.identities.current(), &noise.Keys{Send: a, Receive: b, Local: local, Remote: 8}, e.now(), true)
 	p.mu.Lock()
 	p.install(kp)
 	e.indices.put(kp)

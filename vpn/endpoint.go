@@ -184,7 +184,7 @@ func (e *Engine) sendHeld(p *peer) {
 	h := p.held
 	p.held = nil
 	awaited := h != nil &&
-		((p.next != nil && p.next.local == h.index) || (p.pending != nil && p.pending.local == h.index))
+		((p.next != nil && p.next.local == h.index) || (p.pending != nil && p.pending.Local == h.index))
 	p.mu.Unlock()
 	switch {
 	case !awaited:

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/device"
@@ -55,8 +56,8 @@ func live(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
 	var a, b Key
 	cryptorand.Read(a[:])
 	cryptorand.Read(b[:])
-	far = newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
-	kp := newKeypair(p, e.identities.current(), &Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
+	far = newKeypair(nil, nil, &noise.Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
+	kp := newKeypair(p, e.identities.current(), &noise.Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
 	p.mu.Lock()
 	p.install(kp)
 	e.indices.put(kp)
@@ -226,11 +227,11 @@ func TestEndedSessionLeavesNoSecrets(t *testing.T) {
 	send, receive := aeadKey(kp.sealer.aead), aeadKey(kp.opener.aead)
 	e.staged.Add(1)
 	p.staged = [][]byte{make([]byte, 32)}
-	if p.secret == (Key{}) || *send == (Key{}) || *receive == (Key{}) {
+	if p.secret.IsZero() || *send == (Key{}) || *receive == (Key{}) {
 		t.Fatal("no secrets to begin with")
 	}
 	e.Drop(p.Key)
-	if p.secret != (Key{}) || p.psk != (Key{}) || *send != (Key{}) || *receive != (Key{}) {
+	if !p.secret.IsZero() || p.psk != (Key{}) || *send != (Key{}) || *receive != (Key{}) {
 		t.Error("secrets are left")
 	}
 	if e.indices.get(kp.local) != nil || e.peer(p.Key) != nil || e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
@@ -378,22 +379,22 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		private, public := vpntest.NewKey()
 		e := idle(t, Device{Key: public})
-		far, err := NewIdentity(private)
+		far, err := noise.NewIdentity(private)
 		if err != nil {
 			t.Fatal(err)
 		}
-		to, secret, err := far.newRemote(e.identities.current().public)
+		to, secret, err := newRemote(far, e.identities.current().Public)
 		if err != nil {
 			t.Fatal(err)
 		}
 		ts := stamp(time.Now())
 		initiation := func() {
 			ts, _ = successor(ts)
-			m, _, err := far.initiate(to, &secret, 1, ts)
+			m, _, err := newInitiation(far, to, &secret, 1, ts)
 			if err != nil {
 				t.Fatal(err)
 			}
-			putMAC1(&to.mac1Key, m[:])
+			to.PutMAC1(m[:])
 			e.handleHandshake(newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 		}
 		for range 5 {

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -24,21 +25,21 @@ func only(addr netip.Addr) []netip.Prefix {
 
 // scriptedDevice is a device that makes initiations by hand.
 type scriptedDevice struct {
-	*Identity
-	to     *Remote
-	secret [32]byte
+	*noise.Identity
+	to     *noise.Remote
+	secret noise.Secret
 	ts     Timestamp
 }
 
 func newScriptedDevice(tb testing.TB, e *Engine) *scriptedDevice {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
-	id, err := NewIdentity(private)
+	id, err := noise.NewIdentity(private)
 	if err != nil {
 		tb.Fatal(err)
 	}
 	k := &scriptedDevice{Identity: id, ts: stamp(time.Now())}
-	if k.to, k.secret, err = id.newRemote(e.identities.current().public); err != nil {
+	if k.to, k.secret, err = newRemote(id, e.identities.current().Public); err != nil {
 		tb.Fatal(err)
 	}
 	return k
@@ -47,11 +48,11 @@ func newScriptedDevice(tb testing.TB, e *Engine) *scriptedDevice {
 func (k *scriptedDevice) initiation(tb testing.TB) *handshakeMessage {
 	tb.Helper()
 	k.ts, _ = successor(k.ts)
-	m, _, err := k.initiate(k.to, &k.secret, 1, k.ts)
+	m, _, err := newInitiation(k.Identity, k.to, &k.secret, 1, k.ts)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	putMAC1(&k.to.mac1Key, m[:])
+	k.to.PutMAC1(m[:])
 	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
 }
 
@@ -210,16 +211,16 @@ func TestDeviceDisabledWhileItIsAnswered(t *testing.T) {
 		if interfere { // the store changes right after it has been read
 			interfere, enabled = false, false
 			e.Refresh(key)
-			return Device{Key: k.public}, true
+			return Device{Key: k.Public}, true
 		}
-		return Device{Key: k.public}, true
+		return Device{Key: k.Public}, true
 	}
 	e.handleHandshake(k.initiation(t))
 	if len(e.allPeers()) != 0 || len(out.sent) != 0 || e.indices.made<<entryBits != uint32(len(e.indices.free)) {
 		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
 	}
 	enabled, interfere = true, true
-	e.initiate(initiationRequest{key: k.public, target: newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})})
+	e.initiate(initiationRequest{key: k.Public, target: newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})})
 	if len(e.allPeers()) != 0 || len(out.sent) != 0 {
 		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
 	}
@@ -261,8 +262,8 @@ func TestDropCancelsInitiate(t *testing.T) {
 			t.Errorf("dropped %s: %d messages, %d sessions, %d calls", when, len(out.sent), len(e.allPeers()), len(e.initiations.calls))
 		}
 	}
-	e.Initiate(k.public, Route{Addr: at})
-	e.Drop(k.public)
+	e.Initiate(k.Public, Route{Addr: at})
+	e.Drop(k.Public)
 	work()
 	nothing("in the queue")
 
@@ -270,18 +271,18 @@ func TestDropCancelsInitiate(t *testing.T) {
 		calls := 0
 		during = func() {
 			if calls++; calls == i+1 {
-				e.Drop(k.public)
+				e.Drop(k.Public)
 			}
 		}
-		e.Initiate(k.public, Route{Addr: at})
+		e.Initiate(k.Public, Route{Addr: at})
 		work()
 		nothing(when)
 	}
 
 	during = func() {} // called again with another address
-	e.Initiate(k.public, Route{Addr: at})
-	e.Drop(k.public)
-	e.Initiate(k.public, Route{Addr: at})
+	e.Initiate(k.Public, Route{Addr: at})
+	e.Drop(k.Public)
+	e.Initiate(k.Public, Route{Addr: at})
 	work()
 	if len(out.sent) != 1 || len(e.allPeers()) != 1 || len(e.initiations.calls) != 0 {
 		t.Errorf("%d messages, %d sessions", len(out.sent), len(e.allPeers()))
@@ -310,7 +311,7 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 			e := idle(t)
 			p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 			k := newScriptedDevice(t, e)
-			far, err := e.newPeer(Device{Key: k.public}, e.identities.current())
+			far, err := e.newPeer(Device{Key: k.Public}, e.identities.current())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -329,11 +330,11 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 				t.Fatal(err)
 			}
 			var psk Key
-			response, _, err := in.Respond(k.to.Key, &psk, 9)
+			response, _, err := in.Respond(&psk, 9)
 			if err != nil {
 				t.Fatal(err)
 			}
-			putMAC1(&k.to.mac1Key, response[:])
+			k.to.PutMAC1(response[:])
 			p.mu.Lock()
 			e.markConfirmed(p, p.endpoint.Load()) // the device's own handshake
 			p.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
@@ -49,15 +50,15 @@ func FuzzDatagram(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	id, err := NewIdentity(private)
+	id, err := noise.NewIdentity(private)
 	if err != nil {
 		f.Fatal(err)
 	}
-	to, secret, err := id.newRemote(e.identities.current().public)
+	to, secret, err := newRemote(id, e.identities.current().Public)
 	if err != nil {
 		f.Fatal(err)
 	}
-	initiation, _, err := id.initiate(to, &secret, 99, stamp(time.Now()))
+	initiation, _, err := newInitiation(id, to, &secret, 99, stamp(time.Now()))
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -67,7 +68,7 @@ func FuzzDatagram(f *testing.F) {
 	response := make([]byte, responseSize)
 	le.PutUint32(response, typeResponse)
 	le.PutUint32(response[8:], le.Uint32(mine[4:]))
-	putMAC1(&e.identities.current().mac1Key, response)
+	noise.NewRemote(e.identities.current().Public).PutMAC1(response)
 	f.Add(response)
 	cookie := make([]byte, cookieSize)
 	le.PutUint32(cookie, typeCookie)
@@ -94,7 +95,7 @@ func FuzzDatagram(f *testing.F) {
 		for _, macked := range []bool{false, true} { // the second gets behind mac1, which no fuzzer finds
 			size := copy(buffer, b)
 			if kind := messageType(buffer[:size]); macked && (kind == typeInitiation || kind == typeResponse) {
-				putMAC1(&e.identities.current().mac1Key, buffer[:size])
+				noise.NewRemote(e.identities.current().Public).PutMAC1(buffer[:size])
 			}
 			r.datagram(buffer, size, from, e.now())
 			r.flush(e.now())
@@ -106,7 +107,7 @@ func FuzzDatagram(f *testing.F) {
 		size := copy(buffer, b)
 		r.datagram(buffer, size, from, e.now())
 		if d := e.handshakes.takeNeedCookie(); d != nil {
-			if reply := e.identities.current().cookies.Reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
+			if reply := e.identities.current().cookies.Reply(d.message(), d.addr, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
 				t.Errorf("%x is challenged with %x", b, reply)
 			}
 		}

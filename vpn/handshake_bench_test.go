@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/device"
@@ -15,9 +16,9 @@ import (
 // initiations come from several devices in turn, without end.
 type initiations struct {
 	b    *testing.B
-	far  []*Identity
-	to   []*Remote
-	keys [][32]byte // shared with the gateway
+	far  []*noise.Identity
+	to   []*noise.Remote
+	keys []noise.Secret // shared with the gateway
 	made [][initiationSize]byte
 	ts   Timestamp
 }
@@ -26,11 +27,11 @@ func newInitiations(b *testing.B, gateway Key) *initiations {
 	k := &initiations{b: b, made: make([][initiationSize]byte, 256), ts: stamp(time.Now())}
 	for range k.made {
 		private, _ := vpntest.NewKey()
-		id, err := NewIdentity(private)
+		id, err := noise.NewIdentity(private)
 		if err != nil {
 			b.Fatal(err)
 		}
-		r, secret, err := id.newRemote(gateway)
+		r, secret, err := newRemote(id, gateway)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -49,12 +50,12 @@ func (k *initiations) next(i int) []byte {
 	time.Sleep(initiationInterval)
 	k.ts, _ = successor(k.ts)
 	for j, id := range k.far {
-		m, out, err := id.initiate(k.to[j], &k.keys[j], uint32(j), k.ts)
+		m, out, err := newInitiation(id, k.to[j], &k.keys[j], uint32(j), k.ts)
 		if err != nil {
 			k.b.Fatal(err)
 		}
-		out.erase()
-		putMAC1(&k.to[j].mac1Key, m[:])
+		out.Erase()
+		k.to[j].PutMAC1(m[:])
 		k.made[j] = m
 	}
 	return k.made[0][:]
@@ -66,7 +67,7 @@ func BenchmarkAnswer(b *testing.B) {
 	gateway := func(b *testing.B) (*Engine, *initiations) {
 		e := idle(b)
 		e.cfg.Bind = discardBind{e.cfg.Bind}
-		k := newInitiations(b, e.identities.current().public)
+		k := newInitiations(b, e.identities.current().Public)
 		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
 		return e, k
 	}
@@ -113,7 +114,7 @@ func BenchmarkAnswer(b *testing.B) {
 		k := newInitiations(b, public)
 		text := fmt.Sprintf("private_key=%x\n", private)
 		for _, id := range k.far {
-			text += "public_key=" + hex.EncodeToString(id.public[:]) + "\n"
+			text += "public_key=" + hex.EncodeToString(id.Public[:]) + "\n"
 		}
 		if err := d.IpcSet(text); err != nil {
 			b.Fatal(err)
@@ -154,7 +155,7 @@ func BenchmarkRefuse(b *testing.B) {
 		e.cfg.Bind = discardBind{e.cfg.Bind}
 		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, k == name }
 		b.ReportAllocs()
-		return e, vpntest.NewForger(e.identities.current().public, named)
+		return e, vpntest.NewForger(e.identities.current().Public, named)
 	}
 	loaded := func(e *Engine) {
 		e.handshakes.loadedUntil = e.now() + time.Hour
@@ -214,7 +215,7 @@ func BenchmarkCookieReply(b *testing.B) {
 	e := idle(b)
 	e.cfg.Bind = discardBind{e.cfg.Bind}
 	e.handshakes.loadedUntil = e.now() + time.Hour
-	m := vpntest.NewForger(e.identities.current().public, nil).Next([16]byte{})
+	m := vpntest.NewForger(e.identities.current().Public, nil).Next([16]byte{})
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	b.ReportAllocs()
 	for b.Loop() {

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/noise"
 )
 
 const (
@@ -43,7 +45,7 @@ type handshakeMessage struct {
 	addr   netip.AddrPort // source address of the message
 	queued time.Duration  // time of enqueuing, on the engine's clock
 	// the initiation as another gateway has authenticated it; nil: received here, and may be steered
-	injected   *Incoming
+	injected   *noise.Incoming
 	backupPeer bool // addressed to the gateway key
 }
 

@@ -17,6 +17,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/udp"
 	"gatemesh/vpn/vpntest"
 )
@@ -72,13 +73,13 @@ func nextKeys(e *Engine, p *peer) *keypair {
 	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, e.identities.current(), &Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
+	kp := newKeypair(p, e.identities.current(), &noise.Keys{Send: b, Receive: a, Local: local, Remote: 7}, e.now(), false)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.eraseKeypairs(p.next)
 	p.next = kp
 	e.indices.put(kp)
-	return newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
+	return newKeypair(nil, nil, &noise.Keys{Send: a, Receive: b, Local: 7, Remote: local}, e.now(), true)
 }
 
 // roughUpload receives batches with replays, forgeries, new addresses and new keys, the same in each call. It returns
@@ -171,7 +172,7 @@ func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	p := newIdleProxy(t)
 	_, far := live(t, p.engine, heavyAddr)
 	team, batch := helpedTeam(t, p.engine, 3), udp.NewSegments()
-	far.sealer.aead = newAEAD(&Key{1}) // the owner has drawn the same index
+	far.sealer.aead = noise.NewAEAD(&Key{1}) // the owner has drawn the same index
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, proxiedAddr)
 	}

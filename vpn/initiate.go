@@ -9,6 +9,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/poll"
 )
 
@@ -20,7 +21,7 @@ import (
 // member. A member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device
 // can complete the handshake.
 func (e *Engine) Inject(k Key, opened []byte, from Route) {
-	in := ParseOpened(k, opened)
+	in := noise.ParseOpened(k, opened)
 	ep, err := e.endpointOf(k, from)
 	if in == nil || err != nil {
 		e.count.malformed.Add(1)
@@ -484,8 +485,8 @@ func (e *Engine) makeDatedInitiation(
 	secret := p.secret
 	p.mu.Unlock()
 
-	m, out, err := id.initiate(p.Remote, &secret, local, ts)
-	clear(secret[:])
+	m, out, err := newInitiation(id.Identity, p.Remote, &secret, local, ts)
+	secret.Erase()
 	if err != nil {
 		e.indices.release(local)
 		return m, event, err
@@ -494,7 +495,7 @@ func (e *Engine) makeDatedInitiation(
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() || p.paused.Load() {
-		out.erase()
+		out.Erase()
 		e.indices.release(local)
 		return m, event, errDead
 	}
@@ -509,11 +510,40 @@ func (e *Engine) makeDatedInitiation(
 	return m, event, nil
 }
 
+// outgoing is an initiation of ours that waits for its response.
+type outgoing struct {
+	noise.Outgoing
+	created  time.Duration // on the engine's clock
+	identity *noise.Identity
+	other    *outgoing // the same initiation under another cluster key; nil: none
+}
+
+// newInitiation creates an initiation from id to the peer r, without MACs. It costs two X25519 operations.
+func newInitiation(
+	id *noise.Identity, r *noise.Remote, secret *noise.Secret, local uint32, ts Timestamp,
+) (m [initiationSize]byte, out *outgoing, err error) {
+	out = &outgoing{identity: id}
+	if m, err = id.Initiate(&out.Outgoing, r, secret, local, ts); err != nil {
+		return m, nil, err
+	}
+	return m, out, nil
+}
+
+// timedOut reports whether it is too late to accept a response. Without a time limit, an attacker could hold back the
+// response and complete the handshake at any time.
+//
+// Normally a retransmission replaces the initiation before the limit is reached. The limit matters when the device has
+// completed a handshake of its own in the meantime, because that stops the retransmissions. Even then, a response
+// within the limit must be accepted, because the device relies on the keys from that response.
+func (out *outgoing) timedOut(now time.Duration) bool {
+	return now-out.created > RekeyTimeout+rekeyTimeoutJitter
+}
+
 // cancelHandshake discards our pending handshake with p, if any. Called with p.mu held.
 func (e *Engine) cancelHandshake(p *peer) {
 	if p.pending != nil {
-		e.pending.remove(p.pending.local)
-		e.indices.release(p.pending.local)
+		e.pending.remove(p.pending.Local)
+		e.indices.release(p.pending.Local)
 		p.pending.eraseAll()
 		p.pending = nil
 	}
@@ -529,7 +559,7 @@ func (e *Engine) handleResponse(m []byte, from *endpoint) {
 	id := e.identities.of(m)
 	p.mu.Lock()
 	out := p.pending
-	if out.under(id) == nil || out.local != le.Uint32(m[8:]) || out.timedOut(e.now()) {
+	if out.under(id) == nil || out.Local != le.Uint32(m[8:]) || out.timedOut(e.now()) {
 		p.mu.Unlock()
 		e.count.badHandshake.Add(1)
 		return
@@ -538,8 +568,8 @@ func (e *Engine) handleResponse(m []byte, from *endpoint) {
 	psk := p.psk
 	p.mu.Unlock()
 
-	k, err := id.finish(state, &psk, m)
-	state.erase()
+	k, err := id.Finish(state.Outgoing, &psk, m)
+	state.Erase()
 	clear(psk[:])
 	if err != nil {
 		e.count.badHandshake.Add(1)
@@ -562,7 +592,7 @@ func (e *Engine) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
 	if !p.mayHaveHeldBack(from) {
 		p.quality.noteRoundTrip(kp.created - out.created)
 	}
-	e.pending.remove(out.local)
+	e.pending.remove(out.Local)
 	out.eraseAll()
 	p.pending = nil
 	if p.current.Load() == nil {

@@ -9,6 +9,8 @@ import (
 
 	"golang.org/x/crypto/chacha20poly1305"
 	"golang.zx2c4.com/wireguard/replay"
+
+	"gatemesh/vpn/noise"
 )
 
 // keypair holds a session's keys for both directions. Its non-atomic fields are set before it is published.
@@ -29,7 +31,7 @@ type keypair struct {
 	opener       opener
 }
 
-func newKeypair(p *peer, id *clusterIdentity, k *Keys, created time.Duration, initiator bool) *keypair {
+func newKeypair(p *peer, id *clusterIdentity, k *noise.Keys, created time.Duration, initiator bool) *keypair {
 	kp := &keypair{peer: p, identity: id, local: k.Local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
 	kp.sealer.remote = k.Remote

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 	"gatemesh/vpn/vpntest"
 )
@@ -19,8 +19,8 @@ func twoEnds(tb testing.TB) (device, gateway *keypair) {
 	tb.Helper()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	device = newKeypair(nil, nil, &Keys{Send: a, Receive: b, Local: 1, Remote: 2}, 0, true)
-	gateway = newKeypair(nil, nil, &Keys{Send: b, Receive: a, Local: 2, Remote: 1}, 0, false)
+	device = newKeypair(nil, nil, &noise.Keys{Send: a, Receive: b, Local: 1, Remote: 2}, 0, true)
+	gateway = newKeypair(nil, nil, &noise.Keys{Send: b, Receive: a, Local: 2, Remote: 1}, 0, false)
 	return device, gateway
 }
 
@@ -101,7 +101,7 @@ func TestLimitsOfACounter(t *testing.T) {
 		}
 	}
 	// A peer that does not care for 2^60 is accepted, one that does not care for the end of all counters is refused.
-	aead := newAEAD(&g.sealer.key)
+	aead := noise.NewAEAD(&g.sealer.key)
 	for counter, want := range map[uint64]openResult{RejectAfterMessages - 1: opened, RejectAfterMessages: replayed} {
 		m := make([]byte, headerSize, keepaliveSize)
 		le.PutUint32(m, typeTransport)
@@ -172,7 +172,7 @@ func TestKeysAreExportedWhateverTheCiphersLayout(t *testing.T) {
 	if !sendOK || !receiveOK {
 		t.Fatal("not exported")
 	}
-	successor := newKeypair(nil, nil, &Keys{Send: send, Receive: receive}, 0, false)
+	successor := newKeypair(nil, nil, &noise.Keys{Send: send, Receive: receive}, 0, false)
 	if _, v := d.opener.open(sealed(t, successor, "down")); v != opened {
 		t.Errorf("from the successor: %v", v)
 	}
@@ -200,7 +200,7 @@ func TestEraseWhileSealing(t *testing.T) {
 					return
 				}
 				nonce := append(make([]byte, 4), m[8:16]...)
-				if _, err := newAEAD(&key).Open(nil, nonce, m[headerSize:], nil); err != nil {
+				if _, err := noise.NewAEAD(&key).Open(nil, nonce, m[headerSize:], nil); err != nil {
 					t.Error("sealed under another key")
 				}
 			}
@@ -353,56 +353,6 @@ func BenchmarkOpen(b *testing.B) {
 		g.opener.window = window{}
 		if _, v := g.opener.open(m); v != opened {
 			b.Fatal(v)
-		}
-	}
-}
-
-func BenchmarkRespond(b *testing.B) {
-	p := newPair(b)
-	m, _ := p.initiation(b, stamp(time.Now()))
-	b.ReportAllocs()
-	for b.Loop() {
-		if !checkMAC1(&p.gateway.mac1Key, m[:]) {
-			b.Fatal("mac1")
-		}
-		in, err := p.gateway.OpenInitiation(m[:])
-		if err != nil {
-			b.Fatal(err)
-		}
-		if _, err := in.OpenTimestamp(&p.secret); err != nil {
-			b.Fatal(err)
-		}
-		r, k, err := in.Respond(p.toDevice.Key, &p.psk, 1)
-		if err != nil {
-			b.Fatal(err)
-		}
-		putMAC1(&p.toDevice.mac1Key, r[:])
-		newKeypair(nil, nil, &k, 0, false)
-	}
-}
-
-func BenchmarkInitiate(b *testing.B) {
-	p := newPair(b)
-	b.ReportAllocs()
-	for b.Loop() {
-		m, _, err := p.gateway.initiate(p.toDevice, &p.secret, 1, stamp(time.Now()))
-		if err != nil {
-			b.Fatal(err)
-		}
-		putMAC1(&p.toDevice.mac1Key, m[:])
-	}
-}
-
-func BenchmarkFinish(b *testing.B) {
-	p := newPair(b)
-	m, out := p.initiation(b, stamp(time.Now()))
-	in, _ := p.gateway.OpenInitiation(m[:])
-	in.OpenTimestamp(&p.secret)
-	r, _, _ := in.Respond(p.toDevice.Key, &p.psk, 1)
-	b.ReportAllocs()
-	for b.Loop() {
-		if _, err := p.device.finish(*out, &p.psk, r[:]); err != nil {
-			b.Fatal(err)
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -34,11 +35,11 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	for _, named := range []bool{true, false} {
 		_, public := vpntest.NewKey()
 		e := idle(t, Device{Key: public})
-		forger := vpntest.NewForger(e.identities.current().public, [][32]byte{public})
+		forger := vpntest.NewForger(e.identities.current().Public, [][32]byte{public})
 		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		e.handleHandshake(d)
 		kept := e.staticSecrets.young[public]
-		if kept == nil || kept.secret == [32]byte{} {
+		if kept == nil || kept.secret.IsZero() {
 			t.Fatal("nothing is kept")
 		}
 		there := e.cfg.Lookup
@@ -48,7 +49,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 		} else {
 			e.Refresh()
 		}
-		if len(e.staticSecrets.young) != 0 || kept.secret != [32]byte{} {
+		if len(e.staticSecrets.young) != 0 || !kept.secret.IsZero() {
 			t.Error("the secret of a removed device is kept")
 		}
 		// It is removed while a worker goes by what the store said before.
@@ -74,17 +75,17 @@ func TestEndedSessionLeavesItsSecret(t *testing.T) {
 	k, enrolled := newScriptedDevice(t, e), true
 	e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, enrolled }
 	e.handleHandshake(k.initiation(t))
-	e.Drop(k.public)
-	if kept, _ := e.staticSecrets.get(k.public); kept.secret != k.secret {
+	e.Drop(k.Public)
+	if kept, _ := e.staticSecrets.get(k.Public); kept.secret != k.secret {
 		t.Error("the secret is not kept")
 	}
 	e.handleHandshake(k.initiation(t))
-	if e.peer(k.public) == nil {
+	if e.peer(k.Public) == nil {
 		t.Fatal("the device has not returned")
 	}
 	enrolled = false
-	e.Refresh(k.public)
-	if _, kept := e.staticSecrets.get(k.public); kept {
+	e.Refresh(k.Public)
+	if _, kept := e.staticSecrets.get(k.Public); kept {
 		t.Error("the secret of a removed device is kept")
 	}
 }
@@ -92,15 +93,16 @@ func TestEndedSessionLeavesItsSecret(t *testing.T) {
 func TestClosingErasesSecrets(t *testing.T) {
 	var r staticSecretCache
 	var all []*cachedSecret
+	secret := someSecret(t)
 	for i := range uint32(3 * maxCachedSecrets) {
 		var k Key
 		le.PutUint32(k[:], i)
-		r.put(&peer{Remote: &Remote{Key: k}, secret: [32]byte{1}})
+		r.put(&peer{Remote: &noise.Remote{Key: k}, secret: secret})
 		all = append(all, r.young[k])
 	}
 	wiped := func() (n int) {
 		for _, d := range all {
-			if d.secret == [32]byte{} {
+			if d.secret.IsZero() {
 				n++
 			}
 		}

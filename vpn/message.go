@@ -4,32 +4,31 @@ import (
 	"bytes"
 	"encoding/binary"
 	"time"
+
+	"gatemesh/vpn/noise"
 )
 
-// Message types and sizes (whitepaper §5.4). All integers are little endian, the three bytes after the type are zero.
+// Message types and sizes (whitepaper §5.4). All integers are little endian. Package noise shows the layout of the
+// handshake messages. The numbers are offsets.
 //
-//	initiation  type 1 │ sender │ ephemeral │ static+tag │ timestamp+tag │ mac1 │ mac2
-//	                 4        4          32           48              28     16     16   = 148
-//	response    type 2 │ sender │ receiver │ ephemeral │ empty+tag │ mac1 │ mac2
-//	                 4        4          4          32          16     16     16          = 92
-//	cookie      type 3 │ receiver │ nonce │ cookie+tag
-//	                 4          4      24           32                                    = 64
-//	transport   type 4 │ receiver │ counter │ packet+padding+tag
-//	                 4          4         8   16…                                         ≥ 32
+//	transport  0 type │ 4 receiver │ 8 counter │ 16 packet+padding+tag
 const (
-	typeInitiation = 1
-	typeResponse   = 2
-	typeCookie     = 3
+	typeInitiation = noise.TypeInitiation
+	typeResponse   = noise.TypeResponse
+	typeCookie     = noise.TypeCookieReply
 	typeTransport  = 4
 
-	initiationSize = 148
-	responseSize   = 92
-	cookieSize     = 64
+	initiationSize = noise.InitiationSize
+	responseSize   = noise.ResponseSize
+	cookieSize     = noise.CookieReplySize
 	headerSize     = 16
 	tagSize        = 16
-	macSize        = 16
+	macSize        = noise.MACSize
 	keepaliveSize  = headerSize + tagSize
 )
+
+// OpenedInitiationSize is the length of the opened initiation that a [SteerFunc] gets, and that [Engine.Inject] takes.
+const OpenedInitiationSize = noise.OpenedInitiationSize
 
 var (
 	le = binary.LittleEndian

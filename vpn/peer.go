@@ -9,15 +9,16 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 )
 
 // peer is the state of one device that has a session here or is getting one.
 type peer struct {
-	*Remote
+	*noise.Remote
 	trunk *trunk // nil: the peer is a device
 	// shared secret of the static keys; guarded by mu; zero before the first handshake and after the session ends
-	secret   [32]byte
+	secret   noise.Secret
 	secretOf *clusterIdentity // the cluster key from which secret was computed; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
@@ -199,7 +200,7 @@ type staticSecretCache struct {
 }
 
 type cachedSecret struct {
-	secret     [32]byte
+	secret     noise.Secret
 	of         *clusterIdentity
 	unanswered time.Duration // see noteUnanswered
 }
@@ -222,7 +223,7 @@ func (r *staticSecretCache) get(k Key) (d cachedSecret, ok bool) {
 
 // put caches p's secret. Called with p.mu held.
 func (r *staticSecretCache) put(p *peer) {
-	if p.secret == [32]byte{} { // the session has ended
+	if p.secret.IsZero() { // the session has ended
 		return
 	}
 	r.mu.Lock()
@@ -269,7 +270,7 @@ func (r *staticSecretCache) drop(k Key) {
 	defer r.mu.Unlock()
 	for _, kept := range [...]map[Key]*cachedSecret{r.young, r.old} {
 		if d := kept[k]; d != nil {
-			clear(d.secret[:])
+			d.secret.Erase()
 			delete(kept, k)
 		}
 	}
@@ -285,6 +286,6 @@ func (r *staticSecretCache) erase() {
 
 func eraseSecrets(kept map[Key]*cachedSecret) {
 	for _, d := range kept {
-		clear(d.secret[:])
+		d.secret.Erase()
 	}
 }

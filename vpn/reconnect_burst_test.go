@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -21,9 +22,9 @@ func (e *Engine) OpenInitiation(tb testing.TB, m []byte) []byte {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	secret, err := id.dh(in.Device)
+	secret, err := id.Shared(noise.NewRemote(in.Device))
 	if err == nil {
-		in.verified, err = in.OpenTimestamp(&secret)
+		_, err = in.OpenTimestamp(&secret)
 	}
 	if err != nil {
 		tb.Fatal(err)
@@ -46,8 +47,8 @@ func TestInjectedInitiation(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, opened := v.scriptedDevice.Identity.public, v.OpenInitiation(t, v.initiation())
-			v.identities.current().scalar, v.identities.current().parsed = other, nil // decrypting the initiation again would fail
+			k, opened := v.scriptedDevice.Identity.Public, v.OpenInitiation(t, v.initiation())
+			v.identities.current().Public[0]++ // enters the transcript hash, so decrypting the initiation again would fail
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
 			if err := c.meanwhile(v); err != nil {
@@ -60,7 +61,7 @@ func TestInjectedInitiation(t *testing.T) {
 			if s := v.Stats(); s.ResponsesSent != c.responses || s.StaleTimestamp != c.responses {
 				t.Errorf("%s: %d responses, %d replays", name, s.ResponsesSent, s.StaleTimestamp)
 			}
-			if p := v.peer(k); p != nil && p.secret != [32]byte{} {
+			if p := v.peer(k); p != nil && !p.secret.IsZero() {
 				t.Errorf("%s: the static shared secret was computed", name)
 			}
 		})
@@ -79,11 +80,11 @@ func FuzzInject(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		before, unchanged := e.Stats().ResponsesSent, bytes.Clone(b)
-		e.Inject(k.public, b, Route{Addr: intruder.AddrPort})
+		e.Inject(k.Public, b, Route{Addr: intruder.AddrPort})
 		if d := e.takeHandshake(); d != nil {
 			e.handleHandshake(d)
 		}
-		valid := len(b) == OpenedInitiationSize && e.identities.addressed(b[:initiationSize])
+		valid := len(b) == noise.OpenedInitiationSize && e.identities.addressed(b[:initiationSize])
 		if (e.Stats().ResponsesSent > before && !valid) || e.Count() != 0 || !bytes.Equal(b, unchanged) {
 			t.Fatalf("%+v", e.Stats())
 		}
@@ -241,10 +242,10 @@ func newBackupGateway(t *testing.T) *backupGateway {
 func (g *backupGateway) newBackupPeer(t *testing.T) (Key, []byte) {
 	k := newScriptedDevice(t, g.Engine)
 	var err error
-	if k.to, k.secret, err = k.newRemote(g.public); err != nil {
+	if k.to, k.secret, err = newRemote(k.Identity, g.public); err != nil {
 		t.Fatal(err)
 	}
-	return k.public, k.initiation(t).message()
+	return k.Public, k.initiation(t).message()
 }
 
 func (g *backupGateway) responses() int {
@@ -256,7 +257,7 @@ func (g *backupGateway) responses() int {
 func (g *backupGateway) confirm(device Key, from *vpntest.Endpoint) {
 	synctest.Wait()
 	if h := g.backupPeers.byDevice[device]; h != nil {
-		kp := newKeypair(nil, nil, &Keys{Send: h.next.key, Remote: h.next.index}, 0, true)
+		kp := newKeypair(nil, nil, &noise.Keys{Send: h.next.key, Remote: h.next.index}, 0, true)
 		m, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 		g.handleBackupPeerMessage(m, from, g.now())
 	}

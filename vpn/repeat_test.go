@@ -19,7 +19,7 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k := v.scriptedDevice.Identity.public
+			k := v.scriptedDevice.Identity.Public
 			if c.injected {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
 			} else {
@@ -63,7 +63,7 @@ func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k := v.scriptedDevice.Identity.public
+			k := v.scriptedDevice.Identity.Public
 			if c.steered {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
 			} else {
@@ -91,7 +91,7 @@ func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 	for later, want := range map[time.Duration]uint64{-time.Millisecond: 1, time.Millisecond: 2} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, to := v.scriptedDevice.Identity.public, Route{Addr: intruder.AddrPort}
+			k, to := v.scriptedDevice.Identity.Public, Route{Addr: intruder.AddrPort}
 			v.Inject(k, v.OpenInitiation(t, v.initiation()), to)
 			v.handleHandshake(v.takeHandshake())
 			v.backupPeers.add(&backupPeer{device: k, current: backupPeerKey{created: v.now() + later}}, v.now())
@@ -112,7 +112,7 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
 			s := newSparePeer(t)
-			s.to, s.secret, _ = s.id.newRemote(s.engine.identities.current().public)
+			s.to, s.secret, _ = newRemote(s.id, s.engine.identities.current().Public)
 			copies := [][]byte{s.deliver(s.initiation(0), router)}
 			p := s.engine.peer(s.device.Key)
 			for range 2 {
@@ -123,7 +123,7 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 			}
 			used := map[Key]bool{}
 			for _, i := range taken {
-				k, err := s.id.finish(*s.pending, &s.device.PresharedKey, copies[i])
+				k, err := s.id.Finish(s.pending.Outgoing, &s.device.PresharedKey, copies[i])
 				if err != nil || used[k.Send] {
 					t.Fatalf("%v: copy %d gives no new keys: %v", taken, i, err)
 				}

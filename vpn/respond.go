@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"time"
+
+	"gatemesh/vpn/noise"
 )
 
 // Reasons to ignore an initiation.
@@ -36,7 +38,7 @@ func (e *Engine) handleInitiation(d *handshakeMessage) {
 		e.refreshIfChanged(in.Device, generation)
 		e.countRefused(err)
 		if errors.Is(err, errStale) && e.cfg.Stale != nil {
-			e.cfg.Stale(device, TimeOf(in.verified))
+			e.cfg.Stale(device, TimeOf(in.Timestamp))
 		}
 		return
 	}
@@ -95,7 +97,7 @@ func (e *Engine) noteUnanswered(p *peer) {
 
 // openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device
 // decrypted.
-func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *Incoming, err error) {
+func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *noise.Incoming, err error) {
 	m := d.message()
 	if d.injected == nil {
 		id = e.identities.of(m)
@@ -104,13 +106,13 @@ func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *I
 	}
 	// Nothing is decrypted here, so only mac1 reveals a key that this gateway lacks or has retired.
 	if id = e.identities.named(m); id == nil {
-		return nil, nil, ErrForged
+		return nil, nil, noise.ErrForged
 	}
 	return id, d.injected, nil
 }
 
 // steer calls Config.Steer for the authenticated initiation m, and reports whether this gateway responds.
-func (e *Engine) steer(in *Incoming, m []byte, from *endpoint) bool {
+func (e *Engine) steer(in *noise.Incoming, m []byte, from *endpoint) bool {
 	opened := in.Opened(m)
 	defer clear(opened)
 	return e.cfg.Steer(in.Device, from.route(), opened)
@@ -123,7 +125,7 @@ func (e *Engine) countRefused(err error) {
 		e.count.staleTimestamp.Add(1)
 	case errors.Is(err, errTooFrequent):
 		e.count.tooFrequent.Add(1)
-	case errors.Is(err, ErrForged), errors.Is(err, ErrLowOrder):
+	case errors.Is(err, noise.ErrForged), errors.Is(err, noise.ErrLowOrder):
 		e.count.badHandshake.Add(1)
 	default:
 		e.cfg.Log.Debug("answer initiation", "error", err)
@@ -134,7 +136,7 @@ func (e *Engine) countRefused(err error) {
 // the device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof
 // costs one X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another
 // gateway has verified.
-func (e *Engine) authenticate(id *clusterIdentity, in *Incoming, d Device, injected bool) (p *peer, err error) {
+func (e *Engine) authenticate(id *clusterIdentity, in *noise.Incoming, d Device, injected bool) (p *peer, err error) {
 	if p = e.peer(d.Key); p == nil {
 		p = e.newPeerLazily(d)
 	}
@@ -144,13 +146,13 @@ func (e *Engine) authenticate(id *clusterIdentity, in *Incoming, d Device, injec
 		return nil, errDead
 	}
 	if injected {
-		return p, p.checkTimestamp(in.verified, d, e.now())
+		return p, p.checkTimestamp(in.Timestamp, d, e.now())
 	}
 	if err = p.ensureSecret(id); err != nil {
 		return p, err
 	}
-	if in.verified, err = in.OpenTimestamp(&p.secret); err == nil {
-		err = p.checkTimestamp(in.verified, d, e.now())
+	if _, err = in.OpenTimestamp(&p.secret); err == nil {
+		err = p.checkTimestamp(in.Timestamp, d, e.now())
 	}
 	if err != nil {
 		e.staticSecrets.put(p)
@@ -160,13 +162,13 @@ func (e *Engine) authenticate(id *clusterIdentity, in *Incoming, d Device, injec
 
 // acceptInitiation creates the keys and the response for an authenticated device.
 func (e *Engine) acceptInitiation(
-	id *clusterIdentity, in *Incoming, p *peer, d Device, from *endpoint,
+	id *clusterIdentity, in *noise.Incoming, p *peer, d Device, from *endpoint,
 ) (_ *peer, response []byte, err error) {
 	live := e.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
 		return nil, nil, errTooFrequent
 	}
-	psk, err := e.recordTimestamp(p, id, in.verified, d)
+	psk, err := e.recordTimestamp(p, id, in.Timestamp, d)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -175,7 +177,7 @@ func (e *Engine) acceptInitiation(
 		return nil, nil, err
 	}
 	unanswered := *in
-	m, k, err := in.Respond(p.Key, &psk, local)
+	m, k, err := in.Respond(&psk, local)
 	clear(psk[:])
 	if err != nil {
 		e.indices.release(local)
@@ -220,17 +222,17 @@ func (e *Engine) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d D
 }
 
 // installNext makes kp the next keypair and completes the response m with its macs.
-func (e *Engine) installNext(p *peer, in Incoming, kp *keypair, m []byte, from *endpoint) error {
+func (e *Engine) installNext(p *peer, in noise.Incoming, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || p.lastAnswered() != in.verified || kp.identity.retired.Load() {
+	if p.dead.Load() || p.lastAnswered() != in.Timestamp || kp.identity.retired.Load() {
 		e.eraseKeypairs(kp)
 		return errDead
 	}
 	e.putMACs(p, m)
 	kp.responded = kp.created
 	retired := p.install(kp)
-	p.nextTimestamp = in.verified
+	p.nextTimestamp = in.Timestamp
 	p.response = &unconfirmedResponse{initiation: in}
 	e.eraseAlternates(p)
 	p.timers.repeat.Store(0)
@@ -453,9 +455,9 @@ const (
 
 // unconfirmedResponse is the response that created a peer's next keypair.
 type unconfirmedResponse struct {
-	initiation Incoming      // state of the authenticated initiation before the first response was created
-	sent       time.Duration // when the last copy was sent, on the engine's clock
-	overtaken  bool          // the device has confirmed a later response, to its backup peer
+	initiation noise.Incoming // state of the authenticated initiation before the first response was created
+	sent       time.Duration  // when the last copy was sent, on the engine's clock
+	overtaken  bool           // the device has confirmed a later response, to its backup peer
 	// where the copies so far went; nil stands for the initiation's route, on which a copy probably arrives
 	sentTo []*endpoint
 	repeat *endpoint // where the next copy goes; nil: there is none
@@ -574,7 +576,7 @@ func (e *Engine) makeAlternate(p *peer) []byte {
 		return nil
 	}
 	in := p.response.initiation
-	m, k, err := in.Respond(p.Key, &p.psk, local)
+	m, k, err := in.Respond(&p.psk, local)
 	if err != nil {
 		e.indices.release(local)
 		return nil

@@ -3,13 +3,15 @@ package vpn
 import (
 	"errors"
 	"testing"
+
+	"gatemesh/vpn/noise"
 )
 
 func TestRetiredKeysOnlyReceive(t *testing.T) {
 	a, b, p, far := exporter(t)
 	kp := p.current.Load()
 	p.mu.Lock()
-	p.next = newKeypair(p, kp.identity, new(Keys), a.now(), false)
+	p.next = newKeypair(p, kp.identity, new(noise.Keys), a.now(), false)
 	p.mu.Unlock()
 	if _, _, err := a.makeInitiation(p, p.endpoint.Load()); err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -68,12 +69,12 @@ func (c *crowd) shake() {
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		k := Keys{Local: local, Remote: uint32(i)}
+		k := noise.Keys{Local: local, Remote: uint32(i)}
 		rand.Read(k.Send[:])
 		rand.Read(k.Receive[:])
 		kp := newKeypair(p, c.identities.current(), &k, c.now(), false)
 		from := newEndpoint(&vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, byte(i >> 8), byte(i)}), 9)})
-		if err := c.installNext(p, Incoming{verified: p.received}, kp, make([]byte, responseSize), from); err != nil {
+		if err := c.installNext(p, noise.Incoming{Timestamp: p.received}, kp, make([]byte, responseSize), from); err != nil {
 			c.t.Fatal(err)
 		}
 		c.confirmKeypair(kp, from)

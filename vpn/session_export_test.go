@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -228,7 +229,7 @@ func TestExportIsWhole(t *testing.T) {
 		old := p.current.Load()
 		local, _ := a.indices.reserve()
 		time.Sleep(10*time.Second + time.Microsecond)
-		kp := newKeypair(p, a.identities.current(), &Keys{Send: Key{1}, Receive: Key{2}, Local: local, Remote: 77}, a.now(), true)
+		kp := newKeypair(p, a.identities.current(), &noise.Keys{Send: Key{1}, Receive: Key{2}, Local: local, Remote: 77}, a.now(), true)
 		p.mu.Lock()
 		p.install(kp)
 		a.indices.put(kp)
@@ -530,8 +531,8 @@ func takenOver(t *testing.T) (b *Engine, p *peer, far *keypair, sent *[]sentMess
 	local, _ := a.indices.reserve()
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 8, Remote: local}, a.now(), true)
-	kp := newKeypair(pa, a.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 8}, a.now(), true)
+	far = newKeypair(nil, nil, &noise.Keys{Send: y, Receive: x, Local: 8, Remote: local}, a.now(), true)
+	kp := newKeypair(pa, a.identities.current(), &noise.Keys{Send: x, Receive: y, Local: local, Remote: 8}, a.now(), true)
 	pa.mu.Lock()
 	pa.install(kp)
 	a.indices.put(kp)
@@ -605,8 +606,8 @@ func TestLastKeepaliveUnderOldKeys(t *testing.T) {
 		local, _ := b.indices.reserve()
 		x, _ := vpntest.NewKey()
 		y, _ := vpntest.NewKey()
-		far := newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 9, Remote: local}, b.now(), true)
-		kp := newKeypair(p, b.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 9}, b.now(), false)
+		far := newKeypair(nil, nil, &noise.Keys{Send: y, Receive: x, Local: 9, Remote: local}, b.now(), true)
+		kp := newKeypair(p, b.identities.current(), &noise.Keys{Send: x, Receive: y, Local: local, Remote: 9}, b.now(), false)
 		p.mu.Lock()
 		p.install(kp)
 		b.indices.put(kp)

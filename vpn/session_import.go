@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"gatemesh/vpn/noise"
 )
 
 // New keys are made 1 to 3 s after a takeover, or later if there were too many takeovers at once.
@@ -48,7 +50,7 @@ func (e *Engine) TakeOver(k Key, to Route) error {
 
 // newTakenOverPeer creates a peer, and defers the X25519 for the static shared secret to its first handshake.
 func (e *Engine) newTakenOverPeer(d Device) *peer {
-	p := &peer{Remote: NewRemote(d.Key)}
+	p := &peer{Remote: noise.NewRemote(d.Key)}
 	p.setDevice(d)
 	return p
 }
@@ -127,7 +129,7 @@ func (e *Engine) useImportedKeypair(
 func newImportedKeypair(
 	p *peer, id *clusterIdentity, from *exportedKeypair, created time.Duration, start uint64,
 ) *keypair {
-	kp := newKeypair(p, id, &Keys{Send: from.send, Receive: from.receive, Local: from.local, Remote: from.remote},
+	kp := newKeypair(p, id, &noise.Keys{Send: from.send, Receive: from.receive, Local: from.local, Remote: from.remote},
 		created, from.initiator)
 	kp.foreignIndex = true
 	kp.imported.Store(true)

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -20,8 +21,8 @@ func fresh(tb testing.TB, e *Engine, p *peer, age time.Duration, initiator bool)
 	}
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, nil, &Keys{Send: y, Receive: x, Local: 9, Remote: local}, e.now()-age, !initiator)
-	kp = newKeypair(p, e.identities.current(), &Keys{Send: x, Receive: y, Local: local, Remote: 9}, e.now()-age, initiator)
+	far = newKeypair(nil, nil, &noise.Keys{Send: y, Receive: x, Local: 9, Remote: local}, e.now()-age, !initiator)
+	kp = newKeypair(p, e.identities.current(), &noise.Keys{Send: x, Receive: y, Local: local, Remote: 9}, e.now()-age, initiator)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.install(kp)

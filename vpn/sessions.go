@@ -7,6 +7,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"gatemesh/vpn/noise"
 )
 
 // Session is the current state of a device's session.
@@ -172,7 +174,7 @@ func (e *Engine) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 // cached.
 func (e *Engine) newPeerLazily(d Device) *peer {
 	kept, _ := e.staticSecrets.get(d.Key)
-	p := &peer{Remote: NewRemote(d.Key), secret: kept.secret, secretOf: kept.of}
+	p := &peer{Remote: noise.NewRemote(d.Key), secret: kept.secret, secretOf: kept.of}
 	p.setDevice(d)
 	return p
 }
@@ -180,7 +182,7 @@ func (e *Engine) newPeerLazily(d Device) *peer {
 // ensureSecret computes the static shared secret, with one X25519, unless p has it. Called with p.mu held, or before p
 // is published.
 func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
-	if p.secret == ([32]byte{}) || p.secretOf != id {
+	if p.secret.IsZero() || p.secretOf != id {
 		p.secretOf = id
 		p.secret, err = id.Shared(p.Remote)
 	}
@@ -372,7 +374,7 @@ func (e *Engine) endSession(p *peer, dropped bool) {
 		p.routed = false
 		e.allowed.remove(p, p.addresses)
 	}
-	clear(p.secret[:])
+	p.secret.Erase()
 	clear(p.psk[:])
 	clear(p.cookie[:])
 	p.mu.Unlock()
@@ -406,7 +408,7 @@ func (p *peer) event(kind EventKind, at time.Time) Event {
 		e.setRoute(ep)
 	}
 	if kp := p.current.Load(); kp != nil {
-		e.Initiator, e.Index, e.ClusterKey = kp.initiator, kp.local, kp.identity.public
+		e.Initiator, e.Index, e.ClusterKey = kp.initiator, kp.local, kp.identity.Public
 	}
 	return e
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/noise"
 )
 
 // Trunk describes another cluster member, for the tunnel to that member.
@@ -80,7 +81,7 @@ func (e *Engine) openTrunks() {
 	t.identity = &clusterIdentity{Identity: e.backupPeers.identity}
 	lookup := e.cfg.Lookup
 	e.cfg.Lookup = func(k Key) (Device, bool) {
-		if t.index.Load().byKey[k] != nil || k == t.identity.public {
+		if t.index.Load().byKey[k] != nil || k == t.identity.Public {
 			return Device{}, false
 		}
 		return lookup(k)
@@ -119,7 +120,7 @@ func (e *Engine) setTrunks(members []Trunk) (added []Key) {
 	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}}
 	gone := maps.Clone(table.byID)
 	for _, m := range members {
-		if table.identity == nil || index.byKey[m.Key] != nil || m.Key == table.identity.public {
+		if table.identity == nil || index.byKey[m.Key] != nil || m.Key == table.identity.Public {
 			continue
 		}
 		t := table.to(m.ID)
@@ -143,7 +144,7 @@ func (e *Engine) setMember(t *trunk, m Trunk) {
 	old := t.member.Load()
 	if old == nil || old.Key != m.Key {
 		e.endTrunk(t)
-		old = &trunkMember{peer: &peer{Remote: NewRemote(m.Key), trunk: t}}
+		old = &trunkMember{peer: &peer{Remote: noise.NewRemote(m.Key), trunk: t}}
 	}
 	p := old.peer
 	p.mu.Lock()

@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 	"gatemesh/vpn/udp"
 	"gatemesh/vpn/vpntest"
@@ -25,8 +26,8 @@ func liveTrunk(e *Engine, id byte, address string, fallback func([]byte) bool) (
 	e.setMember(to, Trunk{Key: Key{9, id}, Alive: true, Fallback: fallback})
 	p := to.member.Load().peer
 	index := 1<<19 + uint32(id)
-	kp := newKeypair(p, nil, &Keys{Send: Key{1, id}, Receive: Key{2, id}, Local: index, Remote: 7}, e.now(), true)
-	far = newKeypair(nil, nil, &Keys{Send: Key{2, id}, Receive: Key{1, id}, Local: 7, Remote: index}, e.now(), false)
+	kp := newKeypair(p, nil, &noise.Keys{Send: Key{1, id}, Receive: Key{2, id}, Local: index, Remote: 7}, e.now(), true)
+	far = newKeypair(nil, nil, &noise.Keys{Send: Key{2, id}, Receive: Key{1, id}, Local: 7, Remote: index}, e.now(), false)
 	e.indices.put(kp)
 	e.useAtTrunk(p, kp, newEndpoint(trunkEndpoint), e.now())
 	return to, far

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/internal/loop"
+	"gatemesh/vpn/noise"
 )
 
 // A trunk uses WireGuard's handshake with the two gateway keys. Unlike a device and its gateway, both ends often
@@ -19,7 +20,7 @@ const (
 
 // trunkPSK derives a preshared key from one of Trunk.Secrets. The preshared key also separates trunk handshakes from
 // backup peer handshakes, which use the same gateway key.
-func trunkPSK(secret Key) *Key { return new(Key(hash([]byte("gatemesh trunk v2"), secret[:]))) }
+func trunkPSK(secret Key) *Key { return new(noise.DeriveKey("gatemesh trunk v2", secret)) }
 
 // dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a
 // little later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
@@ -84,7 +85,7 @@ func (e *Engine) trunkTargets(m *trunkMember) (targets []*endpoint) {
 }
 
 // answerTrunk responds to an initiation that names the key of another gateway.
-func (e *Engine) answerTrunk(t *trunk, in *Incoming, from *endpoint) {
+func (e *Engine) answerTrunk(t *trunk, in *noise.Incoming, from *endpoint) {
 	member := t.member.Load()
 	if member == nil || member.Key != in.Device || len(member.Secrets) == 0 {
 		return
@@ -99,7 +100,7 @@ func (e *Engine) answerTrunk(t *trunk, in *Incoming, from *endpoint) {
 
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
 // counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
-func (e *Engine) acceptTrunk(p *peer, psk *Key, in *Incoming, from *endpoint) ([]byte, error) {
+func (e *Engine) acceptTrunk(p *peer, psk *Key, in *noise.Incoming, from *endpoint) ([]byte, error) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -120,7 +121,7 @@ func (e *Engine) acceptTrunk(p *peer, psk *Key, in *Incoming, from *endpoint) ([
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.Respond(p.Key, psk, local)
+	m, k, err := in.Respond(psk, local)
 	if err != nil {
 		e.indices.release(local)
 		return nil, err
@@ -139,7 +140,7 @@ func (e *Engine) answeredTrunk(m []byte) *peer {
 	if messageType(m) != typeResponse {
 		return nil
 	}
-	if p := e.awaitingPeer(m); p != nil && p.trunk != nil && checkMAC1(&e.trunks.identity.mac1Key, m) {
+	if p := e.awaitingPeer(m); p != nil && p.trunk != nil && e.trunks.identity.CheckMAC1(m) {
 		return p
 	}
 	return nil
@@ -150,9 +151,9 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	out := p.pending
-	var k Keys
-	err := ErrForged
-	if out != nil && out.local == le.Uint32(m[8:]) && !out.timedOut(now) {
+	var k noise.Keys
+	err := noise.ErrForged
+	if out != nil && out.Local == le.Uint32(m[8:]) && !out.timedOut(now) {
 		k, err = p.trunk.finish(id, out, m)
 	}
 	if err != nil {
@@ -160,8 +161,8 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 		e.count.badHandshake.Add(1)
 		return
 	}
-	e.pending.remove(out.local)
-	out.erase()
+	e.pending.remove(out.Local)
+	out.Erase()
 	p.pending = nil
 	kp := newKeypair(p, id, &k, now, true)
 	e.indices.put(kp)
@@ -171,15 +172,15 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 }
 
 // finish derives the keys from a response. The response does not name its preshared key, so each secret is tried.
-func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (Keys, error) {
+func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (noise.Keys, error) {
 	if member := t.member.Load(); member != nil {
 		for _, secret := range member.Secrets {
-			if k, err := id.finish(*out, trunkPSK(secret), response); err == nil {
+			if k, err := id.Finish(out.Outgoing, trunkPSK(secret), response); err == nil {
 				return k, nil
 			}
 		}
 	}
-	return Keys{}, ErrForged
+	return noise.Keys{}, noise.ErrForged
 }
 
 // confirmTrunk is confirmKeypair for a trunk.

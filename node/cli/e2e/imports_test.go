@@ -75,6 +75,7 @@ var forbidden = []struct {
 	{"cluster/placement", []string{"cluster", "cluster/crdt", "cluster/disk"}, "placement needs no store"},
 	{"cluster/crdt", []string{"cluster", "cluster/model"}, "the CRDT knows no kind by name"},
 	{"cluster/disk", []string{"cluster/..."}, "the database knows no CRDT"},
+	{"vpn/noise", []string{"vpn/...", "internal/..."}, "the handshake can be reviewed alone"},
 	{"vpn/loadgen", []string{"vpn/..."}, "the benchmarks' client shares no code with the engine"},
 	{"vpn/client/...", []string{"vpn", "vpn/kernel", "vpn/netstack"}, "our client runs on wireguard-go"},
 }

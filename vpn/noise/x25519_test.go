@@ -1,4 +1,4 @@
-package vpn
+package noise
 
 import (
 	"encoding/hex"
