@@ -25,17 +25,30 @@ var (
 // of its own, with at most 96 bytes.
 func DeriveKey(label string, key Key) Key { return hash([]byte(label), key[:]) }
 
-// hash is HASH(a || b). a and b together have at most 128 bytes.
+// hash and hmac copy their input to buffers of these sizes, so that they allocate nothing. The lengths of all inputs are
+// fixed by the protocol, so a longer input is a bug in the caller.
+const (
+	maxHashInput = 128
+	maxHMACInput = 64
+)
+
+// hash is HASH(a || b). It panics if a and b together are longer than maxHashInput.
 func hash(a, b []byte) [32]byte {
-	var buf [128]byte
+	if len(a)+len(b) > maxHashInput {
+		panic("noise: input of hash is too long")
+	}
+	var buf [maxHashInput]byte
 	n := copy(buf[:], a)
 	n += copy(buf[n:], b)
 	return blake2s.Sum256(buf[:n])
 }
 
-// hmac is HMAC-BLAKE2s(key, a || b) without allocation. a and b together have at most 64 bytes.
+// hmac is HMAC-BLAKE2s(key, a || b) (RFC 2104). It panics if a and b together are longer than maxHMACInput.
 func hmac(key *[32]byte, a, b []byte) [32]byte {
-	var inner [blake2s.BlockSize + 64]byte
+	if len(a)+len(b) > maxHMACInput {
+		panic("noise: input of hmac is too long")
+	}
+	var inner [blake2s.BlockSize + maxHMACInput]byte
 	var outer [blake2s.BlockSize + 32]byte
 	for i := range blake2s.BlockSize {
 		inner[i], outer[i] = 0x36, 0x5c

@@ -1,8 +1,12 @@
 package noise
 
 import (
+	"crypto/rand"
 	"encoding/hex"
 	"testing"
+
+	"golang.org/x/crypto/blake2s"
+	"golang.zx2c4.com/wireguard/device"
 )
 
 // TestKDF has the vectors of wireguard-go's device/kdf_test.go.
@@ -34,5 +38,43 @@ func TestKDF(t *testing.T) {
 		if got != tt.want {
 			t.Errorf("kdf(%q, %q) = %s, want %s", tt.key, tt.input, got, tt.want)
 		}
+	}
+}
+
+// hash and hmac work in buffers of a fixed size. Up to that size they equal the libraries' functions, and beyond it they
+// must never drop input.
+func TestHashesTakeAllInputOrPanic(t *testing.T) {
+	key := randomKey()
+	for _, tt := range []struct {
+		name      string
+		limit     int
+		ours      func(a, b []byte) [32]byte
+		reference func(input []byte) [32]byte
+	}{
+		{"hash", maxHashInput, hash, blake2s.Sum256},
+		{
+			"hmac", maxHMACInput,
+			func(a, b []byte) [32]byte { return hmac(&key, a, b) },
+			func(input []byte) (sum [32]byte) {
+				device.HMAC1(&sum, key[:], input)
+				return sum
+			},
+		},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			input := make([]byte, tt.limit+1)
+			rand.Read(input)
+			for n := range tt.limit + 1 {
+				if got, want := tt.ours(input[:n/2], input[n/2:n]), tt.reference(input[:n]); got != want {
+					t.Errorf("%s of %d bytes = %x, want %x", tt.name, n, got, want)
+				}
+			}
+			defer func() {
+				if recover() == nil {
+					t.Errorf("%s of %d bytes returns, want a panic", tt.name, len(input))
+				}
+			}()
+			tt.ours(input[:1], input[1:])
+		})
 	}
 }
