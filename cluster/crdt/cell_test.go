@@ -29,7 +29,7 @@ func someCells(t *rapid.T) []Cell {
 		if c.InSet() { // of a lasting set
 			c.Generation = 0
 		}
-		if len(c.Field) > 4 {
+		if len(c.Field) > len("name") { // only the other fields have ranks
 			c.Rank = rapid.Uint64Range(0, 3).Draw(t, "rank")
 		}
 		cells[i] = c.Encoded()
@@ -53,15 +53,15 @@ func TestMergeLaws(t *testing.T) {
 		cells := someCells(t)
 		want := merged(cells...).hash()
 		if got := merged(rapid.Permutation(cells).Draw(t, "order")...).hash(); got != want {
-			t.Fatal("not commutative")
+			t.Fatalf("not commutative: in another order the cells merge to %s, want %s", got, want)
 		}
 		if got := merged(append(cells, cells...)...).hash(); got != want {
-			t.Fatal("not idempotent")
+			t.Fatalf("not idempotent: given twice, the cells merge to %s, want %s", got, want)
 		}
 		cut := rapid.IntRange(0, len(cells)).Draw(t, "cut")
 		left, right := merged(cells[:cut]...), merged(cells[cut:]...)
 		if got := merged(append(right.Clone().Cells, left.Cells...)...).hash(); got != want {
-			t.Fatal("not associative")
+			t.Fatalf("not associative: in two groups the cells merge to %s, want %s", got, want)
 		}
 	})
 }
@@ -69,20 +69,21 @@ func TestMergeLaws(t *testing.T) {
 // TestMergeAccounts: the cells that merge reports as taken and gone add up to the stored ones.
 func TestMergeAccounts(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		e, there := &Entity{}, map[uint64]bool{}
+		e := &Entity{}
+		stored := map[uint64]bool{} // by seq
 		for _, c := range someCells(t) {
 			taken, gone := e.Merge(c)
 			if taken {
-				there[c.Seq] = true
+				stored[c.Seq] = true
 			}
 			for _, g := range gone {
-				if !there[g.Seq] {
-					t.Fatal("gone before it came")
+				if !stored[g.Seq] {
+					t.Fatalf("Merge(cell %d) reports cell %d as gone, which was not stored", c.Seq, g.Seq)
 				}
-				delete(there, g.Seq)
+				delete(stored, g.Seq)
 			}
-			if len(there) != len(e.Cells) {
-				t.Fatalf("%d cells, want %d", len(e.Cells), len(there))
+			if len(stored) != len(e.Cells) {
+				t.Fatalf("after Merge(cell %d) the entity has %d cells, want %d", c.Seq, len(e.Cells), len(stored))
 			}
 		}
 	})
@@ -128,10 +129,12 @@ func TestEditsSurviveABadClock(t *testing.T) {
 	}
 	now, _ := clocks[1].next()
 	if ahead := time.UnixMilli(int64(now >> 16)).Sub(at); ahead > MaxOffset+time.Millisecond {
-		t.Errorf("an honest clock is %v ahead", ahead)
+		t.Errorf("a correct clock was pushed %v ahead, want at most %v", ahead, MaxOffset)
 	}
 }
 
+// The clock always advances, however the wall clock steps. Received stamps push it at most MaxOffset beyond the latest
+// time that the wall clock has shown.
 func TestClock(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		wall := time.UnixMilli(1_000_000)
@@ -150,10 +153,11 @@ func TestClock(t *testing.T) {
 			}
 			n, _ := c.next()
 			if n <= last {
-				t.Fatalf("%d after %d", n, last)
+				t.Fatalf("next() = %d, want more than the last result %d", n, last)
 			}
-			if n > WallTime(top.Add(MaxOffset))+100 {
-				t.Fatal("beyond the bound")
+			const counterSlack = 100 // each step adds at most one to the logical counter
+			if bound := WallTime(top.Add(MaxOffset)) + counterSlack; n > bound {
+				t.Fatalf("next() = %d, want at most %d", n, bound)
 			}
 			last = n
 		}
@@ -172,7 +176,7 @@ func TestSeen(t *testing.T) {
 		a, b := some.Draw(t, "a"), some.Draw(t, "b")
 		want := newestPerNode(a, b)
 		if got := newestPerNode(newestPerNode(b), newestPerNode(a), a); !reflect.DeepEqual(got, want) {
-			t.Fatalf("got %v, want %v", got, want)
+			t.Fatalf("newestPerNode() in another order and grouping = %v, want %v", got, want)
 		}
 		for _, s := range append(a, b...) {
 			if !(&Cell{Supersedes: want}).Saw(&Cell{Stamp: s}) {
@@ -180,11 +184,17 @@ func TestSeen(t *testing.T) {
 			}
 		}
 	})
+
+	// Beyond maxSupersedes nodes, the oldest stamps are dropped.
 	var many []Stamp
 	for i := range 3 * maxSupersedes {
 		many = append(many, Stamp{Time: uint64(i), Replica: NewReplicaID(testNode(i), 1)})
 	}
-	if got := newestPerNode(many); len(got) != maxSupersedes || !(&Cell{Supersedes: got}).Saw(&Cell{Stamp: many[3*maxSupersedes-1]}) {
-		t.Errorf("%d stamps, or not the newest", len(got))
+	got := newestPerNode(many)
+	if len(got) != maxSupersedes {
+		t.Errorf("newestPerNode() of %d nodes keeps %d stamps, want %d", len(many), len(got), maxSupersedes)
+	}
+	if newest := many[len(many)-1]; !(&Cell{Supersedes: got}).Saw(&Cell{Stamp: newest}) {
+		t.Errorf("newestPerNode() = %v, want the newest stamp %v in it", got, newest)
 	}
 }

@@ -21,8 +21,11 @@ func FuzzIncomingChains(f *testing.F) {
 				want[i] += byte(i)
 			}
 			got := in.add(uint64(delta), &wireEpochs{Chain: want[page*size:][:size], Offset: uint64(page * size), More: page < pages-1})
-			if (got != nil && !bytes.Equal(got.Chain, want)) || len(in.byDelta) > maxChains {
-				t.Fatalf("%+v, with %d deltas under way", got, len(in.byDelta))
+			if got != nil && !bytes.Equal(got.Chain, want) {
+				t.Fatalf("add(delta %d, page %d) returns the chain %v, want %v", delta, page, got.Chain, want)
+			}
+			if len(in.byDelta) > maxChains {
+				t.Fatalf("%d deltas are being collected, want at most %d", len(in.byDelta), maxChains)
 			}
 		}
 	})
@@ -35,6 +38,6 @@ func TestAbandonedPagesAreGivenUp(t *testing.T) {
 		in.add(delta, &wireEpochs{Chain: []byte("a"), More: true})
 	}
 	if got := in.add(maxChains+basePatience, &wireEpochs{Chain: []byte("b"), Offset: 1}); got == nil || string(got.Chain) != "ab" {
-		t.Errorf("%+v", got)
+		t.Errorf("add(last page of the newest delta) = %+v, want the chain %q", got, "ab")
 	}
 }

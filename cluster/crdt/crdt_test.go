@@ -107,14 +107,14 @@ func parts(t testing.TB, from *Store, digest []byte) [][]byte {
 	for p, err := range from.Delta(digest) {
 		check(t, err)
 		if len(p) > 256<<10 {
-			t.Fatalf("part of %d bytes", len(p))
+			t.Fatalf("Delta() yields a part of %d bytes, want at most 256 KiB", len(p))
 		}
 		all = append(all, p)
 	}
 	return all
 }
 
-// pull sends to what it lacks and from has.
+// pull merges one delta of the store "from" into the store "to". It reports whether Merge has found a part missing.
 func pull(t testing.TB, to, from *Store) (behind bool) {
 	t.Helper()
 	for _, p := range parts(t, from, to.Digest()) {
@@ -164,7 +164,7 @@ func settled(all []*Store) bool {
 	return true
 }
 
-// contents returns the keys that begin with one of some bytes, and their values.
+// contents returns the keys of the database that begin with one of the given bytes, and their values.
 func contents(t testing.TB, s *Store, first ...byte) map[string]string {
 	t.Helper()
 	all := map[string]string{}

@@ -49,58 +49,100 @@ func (m *machine) config(dir string) Config {
 	return Config{Dir: dir, Node: testNode(0), Now: m.wall, Monotonic: m.monotonic}
 }
 
-// TestDates runs scripts of clock settings. Each clock is given by how far it is off the true time. So are the expected results:
-// EarliestNow, Now and LatestNow at the end.
+// TestDates runs scripts of clock settings, and checks EarliestNow, Now and LatestNow at the end. Each clock and each
+// result is given as its offset from the true time.
 func TestDates(t *testing.T) {
 	type step struct {
-		off, lasts time.Duration
-		peers      []time.Duration
-		down       time.Duration // the gateway is off for so long before the step
+		off   time.Duration // of the wall clock
+		lasts time.Duration
+		peers []time.Duration // offsets of the peers' clocks
+		down  time.Duration   // the gateway is switched off for so long before the step
 	}
+	type offsets struct{ earliest, now, latest time.Duration }
 	peers := func(off ...time.Duration) []time.Duration { return off }
-	week, past := step{lasts: 7 * day}, -50*year
+	const past = -50 * year
+	week := step{lasts: 7 * day} // with the right time
+	correct := offsets{}
 	for _, c := range []struct {
-		name                  string
-		script                []step
-		earliest, now, latest time.Duration
+		name   string
+		script []step
+		want   offsets
 	}{
-		{"a small step is followed", []step{week, {off: 4 * time.Minute}}, 4 * time.Minute, 4 * time.Minute, 4 * time.Minute},
-		{"ahead", []step{week, {off: year, lasts: 29 * day}}, 0, year, year},
-		{"ahead at a start", []step{week, {off: year, lasts: day, down: time.Second}}, 0, year, year},
-		{"ahead and corrected", []step{week, {off: year, lasts: 29 * day}, {}}, 0, 0, 0},
-		{"an hour ahead and corrected at a start", []step{week, {off: time.Hour}, {down: time.Second}}, 0, 0, 0},
-		{"ahead again and again", []step{{off: 0}, {off: year, lasts: 20 * day}, {lasts: 20 * day}, {off: year, lasts: 20 * day}}, 0, year, year},
-		{"ahead beyond the probation", []step{week, {off: year, lasts: 31 * day}}, year, year, year},
-		{"and corrected", []step{week, {off: year, lasts: 31 * day}, {lasts: 25 * time.Hour}}, 0, 0, 0},
-		{"off for months", []step{week, {down: 100 * day, lasts: 29 * day}}, -100 * day, 0, 0},
-		{"off for months, after the probation", []step{week, {down: 100 * day, lasts: 31 * day}}, 0, 0, 0},
-		{"off again during the probation", []step{week, {down: 100 * day, lasts: 20 * day}, {down: day, lasts: 11 * day}}, -day, 0, 0},
-		{"ahead when the probation ends", []step{week, {down: 100 * day, lasts: 29 * day}, {off: year, lasts: 2 * day}}, 0, year, year},
-		{"behind", []step{week, {off: past, lasts: 23 * time.Hour}}, past, 0, 0},
-		{"behind at a start", []step{week, {off: past, lasts: time.Hour, down: time.Hour}}, past, -time.Hour, -time.Hour},
-		{"behind and corrected", []step{week, {off: past, lasts: time.Hour}, {}}, 0, 0, 0},
-		{"behind beyond the probation", []step{week, {off: past, lasts: 25 * time.Hour}}, past, past, past},
-		{"behind at first", []step{{off: past, lasts: day}, {lasts: 29 * day}}, past, 0, 0},
-		{"behind at every start", []step{{off: past}, {lasts: 20 * day}, {off: past, lasts: time.Minute}, {lasts: 11 * day}}, 0, 0, 0},
-		{"ahead at first", []step{{off: year, lasts: time.Hour}, {lasts: 2 * time.Hour}}, 0, 0, 0},
-		{"ahead at first, and a peer confirms the correction", []step{{off: year, lasts: time.Minute}, {peers: peers(0)}}, 0, 0, 0},
-		{"all are behind after a power cut", []step{week, {off: past, lasts: time.Hour, down: time.Second, peers: peers(past)}}, past, 0, 0},
-		{"and are corrected", []step{week, {off: past, lasts: time.Hour, peers: peers(past)}, {peers: peers(0)}}, 0, 0, 0},
-		{"behind while the trusted date lags", []step{week, {down: 7 * day, lasts: day}, {off: past, down: time.Second}}, past, 0, -7 * day},
+		{"a small step is followed", []step{week, {off: 4 * time.Minute}}, offsets{4 * time.Minute, 4 * time.Minute, 4 * time.Minute}},
+
+		// The wall clock jumps forward.
+		{"ahead", []step{week, {off: year, lasts: 29 * day}}, offsets{now: year, latest: year}},
+		{"ahead at a start", []step{week, {off: year, lasts: day, down: time.Second}}, offsets{now: year, latest: year}},
+		{"ahead and corrected", []step{week, {off: year, lasts: 29 * day}, {}}, correct},
+		{"an hour ahead and corrected at a start", []step{week, {off: time.Hour}, {down: time.Second}}, correct},
+		{
+			"ahead again and again",
+			[]step{{off: 0}, {off: year, lasts: 20 * day}, {lasts: 20 * day}, {off: year, lasts: 20 * day}},
+			offsets{now: year, latest: year},
+		},
+		{"ahead beyond the probation", []step{week, {off: year, lasts: 31 * day}}, offsets{year, year, year}},
+		{"ahead beyond the probation, and corrected", []step{week, {off: year, lasts: 31 * day}, {lasts: 25 * time.Hour}}, correct},
+
+		// To the store, time that it has spent switched off looks like a jump forward.
+		{"off for months", []step{week, {down: 100 * day, lasts: 29 * day}}, offsets{earliest: -100 * day}},
+		{"off for months, after the probation", []step{week, {down: 100 * day, lasts: 31 * day}}, correct},
+		{
+			"off again during the probation",
+			[]step{week, {down: 100 * day, lasts: 20 * day}, {down: day, lasts: 11 * day}},
+			offsets{earliest: -day},
+		},
+		{
+			"ahead when the probation ends",
+			[]step{week, {down: 100 * day, lasts: 29 * day}, {off: year, lasts: 2 * day}},
+			offsets{now: year, latest: year},
+		},
+
+		// The wall clock jumps back.
+		{"behind", []step{week, {off: past, lasts: 23 * time.Hour}}, offsets{earliest: past}},
+		{"behind at a start", []step{week, {off: past, lasts: time.Hour, down: time.Hour}}, offsets{past, -time.Hour, -time.Hour}},
+		{"behind and corrected", []step{week, {off: past, lasts: time.Hour}, {}}, correct},
+		{"behind beyond the probation", []step{week, {off: past, lasts: 25 * time.Hour}}, offsets{past, past, past}},
+
+		// The wall clock is wrong when the store is created.
+		{"behind at first", []step{{off: past, lasts: day}, {lasts: 29 * day}}, offsets{earliest: past}},
+		{"behind at every start", []step{{off: past}, {lasts: 20 * day}, {off: past, lasts: time.Minute}, {lasts: 11 * day}}, correct},
+		{"ahead at first", []step{{off: year, lasts: time.Hour}, {lasts: 2 * time.Hour}}, correct},
+		{"ahead at first, and a peer confirms the correction", []step{{off: year, lasts: time.Minute}, {peers: peers(0)}}, correct},
+
+		// Mostly with peers.
+		{
+			"all are behind after a power cut",
+			[]step{week, {off: past, lasts: time.Hour, down: time.Second, peers: peers(past)}},
+			offsets{earliest: past},
+		},
+		{"all are behind, and corrected", []step{week, {off: past, lasts: time.Hour, peers: peers(past)}, {peers: peers(0)}}, correct},
+		{
+			"behind while the trusted date lags",
+			[]step{week, {down: 7 * day, lasts: day}, {off: past, down: time.Second}},
+			offsets{earliest: past, latest: -7 * day},
+		},
 		{
 			"the only peer falls behind while the trusted date lags",
 			[]step{week, {down: 7 * day, lasts: time.Hour, peers: peers(0)}, {lasts: time.Hour, peers: peers(-6 * day)}},
-			-7 * day, 0, 0,
+			offsets{earliest: -7 * day},
 		},
-		{"ahead before the only peer returns", []step{week, {off: year, lasts: day}, {off: year, lasts: 40 * day, peers: peers(0)}}, 0, year, year},
-		{"ahead of the only peer", []step{week, {off: year, lasts: 40 * day, peers: peers(0)}}, 0, 0, year},
-		{"behind the only peer", []step{week, {off: past, lasts: 40 * day, peers: peers(0)}}, 0, 0, 0},
-		{"the only peer is ahead", []step{week, {lasts: 40 * day, peers: peers(year)}}, 0, 0, 0},
-		{"the only peer is behind", []step{week, {lasts: 40 * day, peers: peers(past)}}, 0, 0, 0},
-		{"ahead of a peer that has died", []step{{lasts: day, peers: peers(0)}, {off: year, lasts: time.Minute}}, 0, 0, year},
-		{"outvoted after months off", []step{week, {down: 100 * day, off: -100 * day, peers: peers(0, 0)}}, -100 * day, 0, -100 * day},
-		{"one peer is ahead and one behind", []step{week, {lasts: 40 * day, peers: peers(year, past)}}, 0, 0, 0},
-		{"all are ahead", []step{week, {off: year, lasts: 29 * day, peers: peers(year, year)}}, 0, year, year},
+		{
+			"ahead before the only peer returns",
+			[]step{week, {off: year, lasts: day}, {off: year, lasts: 40 * day, peers: peers(0)}},
+			offsets{now: year, latest: year},
+		},
+		{"ahead of the only peer", []step{week, {off: year, lasts: 40 * day, peers: peers(0)}}, offsets{latest: year}},
+		{"behind the only peer", []step{week, {off: past, lasts: 40 * day, peers: peers(0)}}, correct},
+		{"the only peer is ahead", []step{week, {lasts: 40 * day, peers: peers(year)}}, correct},
+		{"the only peer is behind", []step{week, {lasts: 40 * day, peers: peers(past)}}, correct},
+		{"ahead of a peer that has died", []step{{lasts: day, peers: peers(0)}, {off: year, lasts: time.Minute}}, offsets{latest: year}},
+		{
+			"outvoted after months off",
+			[]step{week, {down: 100 * day, off: -100 * day, peers: peers(0, 0)}},
+			offsets{earliest: -100 * day, latest: -100 * day},
+		},
+		{"one peer is ahead and one behind", []step{week, {lasts: 40 * day, peers: peers(year, past)}}, correct},
+		{"all are ahead", []step{week, {off: year, lasts: 29 * day, peers: peers(year, year)}}, offsets{now: year, latest: year}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := newMachine()
@@ -123,7 +165,8 @@ func TestDates(t *testing.T) {
 					if clocks != nil {
 						s.CompareClocks(clocks)
 					}
-					if s.Now(); left <= 0 {
+					s.Now() // the store notices a jump only when it reads the clock
+					if left <= 0 {
 						break
 					}
 					m.wait(min(left, time.Hour))
@@ -131,7 +174,7 @@ func TestDates(t *testing.T) {
 			}
 			errorOf := func(at time.Time) time.Duration { return at.Sub(m.monotonic()).Round(time.Minute) }
 			got := [...]time.Duration{errorOf(s.EarliestNow()), errorOf(s.Now()), errorOf(s.LatestNow())}
-			if want := [...]time.Duration{c.earliest, c.now, c.latest}; got != want {
+			if want := [...]time.Duration{c.want.earliest, c.want.now, c.want.latest}; got != want {
 				t.Errorf("EarliestNow, Now and LatestNow are off by %v, want %v", got, want)
 			}
 		})
@@ -140,7 +183,8 @@ func TestDates(t *testing.T) {
 
 // After one start with a date in the future, the clock is right again, and the store remembers the times that it gave out.
 func TestCeilingInTheFutureIsDropped(t *testing.T) {
-	m, dir := newMachine(), t.TempDir()
+	m := newMachine()
+	dir := t.TempDir()
 	run := func(off time.Duration) (time.Time, Correction) {
 		m.wait(time.Minute)
 		m.set(off)
@@ -153,8 +197,12 @@ func TestCeilingInTheFutureIsDropped(t *testing.T) {
 	run(0)
 	future, _ := run(year)
 	for range 2 {
-		if now, c := run(0); !now.Equal(m.wall()) || !c.From.Equal(future) {
-			t.Errorf("at %v the clock shows %v, and the correction is %v", m.wall(), now, c)
+		now, correction := run(0)
+		if !now.Equal(m.wall()) {
+			t.Errorf("DurableNow() = %v, want %v", now, m.wall())
+		}
+		if !correction.From.Equal(future) {
+			t.Errorf("LastCorrection().From = %v, want %v", correction.From, future)
 		}
 	}
 }
@@ -164,7 +212,8 @@ func TestWritesWhileTheClockJumps(t *testing.T) {
 	m := newMachine()
 	s, stop := start(t, m.config(""))
 	defer stop()
-	other, used := openReplica(t, 1), map[Stamp]bool{}
+	other := openReplica(t, 1)
+	used := map[Stamp]bool{}
 	for i, off := range []time.Duration{0, year, 0, year, 0, time.Hour, 0, time.Hour, 0, -year, 0} {
 		m.set(off)
 		value := []byte(strings.Repeat("v", i+1))

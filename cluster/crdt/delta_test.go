@@ -13,14 +13,12 @@ import (
 // TestParts: the vector advances correctly when parts of a delta are lost, repeated or mixed.
 func TestParts(t *testing.T) {
 	a := openReplica(t, 0)
-	for i := range 12 {
-		check(t, a.SetSettings(context.Background(), map[string][]byte{fmt.Sprint(i): make([]byte, 60<<10)}))
-	}
+	fillSeveralParts(t, a)
 	t.Run("complete", func(t *testing.T) {
 		b := openReplica(t, 1)
 		ps := parts(t, a, nil)
 		if len(ps) < 3 {
-			t.Fatalf("%d parts, want several", len(ps))
+			t.Fatalf("the delta has %d parts, want at least 3", len(ps))
 		}
 		for i, p := range ps {
 			if i < len(ps)-1 && bytes.Equal(b.Digest(), a.Digest()) {
@@ -29,15 +27,15 @@ func TestParts(t *testing.T) {
 			behind, err := b.Merge(p)
 			check(t, err)
 			if behind {
-				t.Errorf("behind at part %d", i)
+				t.Errorf("Merge(part %d) reports a missing part, want none", i)
 			}
 		}
 		if !bytes.Equal(a.Digest(), b.Digest()) {
-			t.Error("not equal")
+			t.Errorf("after all parts the digest is %x, want the sender's %x", b.Digest(), a.Digest())
 		}
 		same(t, a, b)
-		for range parts(t, a, b.Digest()) {
-			t.Error("something to send where nothing is missing")
+		if n := len(parts(t, a, b.Digest())); n > 0 {
+			t.Errorf("the delta for an equal replica has %d parts, want none", n)
 		}
 	})
 	t.Run("one lost", func(t *testing.T) {
@@ -49,15 +47,15 @@ func TestParts(t *testing.T) {
 				if i == lost {
 					continue
 				}
-				x, err := b.Merge(p)
+				gap, err := b.Merge(p)
 				check(t, err)
-				behind = behind || x
+				behind = behind || gap
 			}
 			if lost < len(ps)-1 && !behind {
-				t.Errorf("part %d lost, not behind", lost)
+				t.Errorf("part %d is lost, but no Merge reports a missing part", lost)
 			}
 			if v, err := b.ExpandDigest(b.Digest()); err != nil || len(v) > 0 {
-				t.Errorf("part %d lost, vector %v, %v", lost, v, err)
+				t.Errorf("part %d is lost: ExpandDigest() = %v, %v, want an empty vector", lost, v, err)
 			}
 			pull(t, b, a)
 			same(t, a, b)
@@ -69,13 +67,13 @@ func TestParts(t *testing.T) {
 		for i := range one {
 			for _, p := range [][]byte{one[i], two[i], one[i], two[max(i-1, 0)]} {
 				if behind, err := b.Merge(p); behind || err != nil {
-					t.Fatal(behind, err)
+					t.Fatalf("round %d: Merge() = %t, %v, want false, nil", i, behind, err)
 				}
 			}
 		}
 		same(t, a, b)
 		if !bytes.Equal(a.Digest(), b.Digest()) {
-			t.Error("not equal")
+			t.Errorf("after all parts the digest is %x, want the sender's %x", b.Digest(), a.Digest())
 		}
 	})
 	t.Run("too many at once", func(t *testing.T) {
@@ -83,20 +81,31 @@ func TestParts(t *testing.T) {
 		first := parts(t, a, nil)
 		_, err := b.Merge(first[0])
 		check(t, err)
-		for range maxDeltas {
+		for range maxDeltas { // these make b forget the first delta
 			_, err := b.Merge(parts(t, a, nil)[0])
 			check(t, err)
 		}
 		behind := false
 		for _, p := range first[1:] {
-			x, err := b.Merge(p)
+			gap, err := b.Merge(p)
 			check(t, err)
-			behind = behind || x
+			behind = behind || gap
 		}
-		if !behind || len(b.incoming.order) > maxDeltas {
-			t.Error("a forgotten delta moved the vector")
+		if !behind {
+			t.Error("no Merge of the rest of a forgotten delta reports a missing part")
+		}
+		if n := len(b.incoming.order); n > maxDeltas {
+			t.Errorf("%d deltas are tracked, want at most %d", n, maxDeltas)
 		}
 	})
+}
+
+// fillSeveralParts writes so much that a delta with all cells has at least three parts.
+func fillSeveralParts(t *testing.T, s *Store) {
+	t.Helper()
+	for i := range 12 {
+		check(t, s.SetSettings(t.Context(), map[string][]byte{fmt.Sprint(i): make([]byte, 60<<10)}))
+	}
 }
 
 // TestDeltaForAnother: a delta made for a replica that knew more is merged but does not advance the vector.
@@ -110,17 +119,17 @@ func TestDeltaForAnother(t *testing.T) {
 		behind, err := c.Merge(p)
 		check(t, err)
 		if !behind {
-			t.Error("not behind")
+			t.Error("Merge(a delta for another replica) reports nothing missing")
 		}
 	}
 	if _, ok, _ := c.Setting("two"); !ok {
-		t.Error("the write was not applied")
+		t.Error("the write in the delta for another replica was not applied")
 	}
 	if behind := pull(t, c, a); behind {
-		t.Error("behind after a pull")
+		t.Error("Merge(a delta for this replica) reports a missing part")
 	}
 	if _, ok, _ := c.Setting("one"); !ok {
-		t.Error("a write was passed over")
+		t.Error("the write that the first delta omitted has never arrived")
 	}
 }
 
@@ -128,9 +137,7 @@ func TestDeltaForAnother(t *testing.T) {
 // both vectors are equal.
 func TestBeyondTheSendersVector(t *testing.T) {
 	a := openReplica(t, 0)
-	for i := range 12 {
-		check(t, a.SetSettings(context.Background(), map[string][]byte{fmt.Sprint(i): make([]byte, 60<<10)}))
-	}
+	fillSeveralParts(t, a)
 	ps := parts(t, a, nil)
 	b, c := openReplica(t, 1), openReplica(t, 2)
 	_, err := b.Merge(ps[0])
@@ -138,7 +145,7 @@ func TestBeyondTheSendersVector(t *testing.T) {
 	_, err = c.Merge(ps[1])
 	check(t, err)
 	if bytes.Equal(b.Digest(), c.Digest()) {
-		t.Fatal("equal digests of different states")
+		t.Fatal("two replicas have merged different parts, but have equal digests")
 	}
 	converge(t, b, c)
 	same(t, b, c)
@@ -166,13 +173,13 @@ func TestClonedGateway(t *testing.T) {
 	before := *two.replica.Load()
 	pull(t, two, peer)
 	if !settled([]*Store{two}) && *two.replica.Load() == before {
-		t.Error("the same incarnation still")
+		t.Error("the store keeps its incarnation, although a clone has written with it")
 	}
 	converge(t, one, two, peer)
 	same(t, one, two, peer)
 	for name, want := range map[string]string{"a": "one", "one0": "one", "one1": "one", "one2": "one", "two": string(make([]byte, 50<<10))} {
-		if v, ok, err := peer.Setting(name); !ok || err != nil || string(v) != want {
-			t.Errorf("setting %s is %.10q, %v, %v", name, v, ok, err)
+		if v, _, err := peer.Setting(name); err != nil || string(v) != want {
+			t.Errorf("at the peer, Setting(%q) = %.10q, %v, want %.10q", name, v, err, want)
 		}
 	}
 	for _, s := range []*Store{one, two, peer} {
@@ -180,8 +187,8 @@ func TestClonedGateway(t *testing.T) {
 	}
 }
 
-// TestCloneOfTheDead is TestClonedGateway with the other copy gone: its writes come back from the peer, although this
-// one used their numbers again.
+// TestCloneOfTheDead is TestClonedGateway with the other copy gone. The writes of the dead copy come back from the
+// peer, although the surviving copy has used their sequence numbers again.
 func TestCloneOfTheDead(t *testing.T) {
 	ctx := context.Background()
 	dead, two, peer := openReplica(t, 0), openReplica(t, 0), openReplica(t, 1)
@@ -199,7 +206,7 @@ func TestCloneOfTheDead(t *testing.T) {
 	for _, name := range []string{"dead0", "dead1", "dead2", "dead3", "two"} {
 		for i, s := range []*Store{two, peer} {
 			if _, ok, err := s.Setting(name); !ok || err != nil {
-				t.Errorf("replica %d: setting %s: %v, %v", i, name, ok, err)
+				t.Errorf("replica %d: Setting(%q) finds it: %t, %v, want true", i, name, ok, err)
 			}
 		}
 	}
@@ -234,11 +241,12 @@ func TestLargeEntities(t *testing.T) {
 		check(t, a.Submit(ctx, func(tx *Tx) error { return tx.Put(settingRef(fmt.Sprint(i)), "note", []byte{1}) }))
 	}
 	if n := len(parts(t, a, b.Digest())); n != 1 {
-		t.Fatalf("%d parts, want one", n)
+		t.Fatalf("the delta with the small fields has %d parts, want 1", n)
 	}
 	converge(t, a, b)
 	same(t, a, b)
 
+	// Grow one entity until it fits no transaction.
 	for i := range 8 {
 		fields := map[string]int{}
 		for j := range 3 {
@@ -247,17 +255,17 @@ func TestLargeEntities(t *testing.T) {
 		part := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i)}, fields)
 		if _, err := b.Merge(part); err != nil {
 			if !errors.Is(err, ErrTooLarge) {
-				t.Fatal(err)
+				t.Fatalf("Merge(part %d) = %v, want ErrTooLarge", i, err)
 			}
 			to := Vector{NewReplicaID(testNode(50), 1): 3}.wire()
 			last := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i) + 1, Last: true, From: &wireSummary{}, To: &to}, nil)
 			if behind, err := b.Merge(last); !behind || err != nil {
-				t.Errorf("the vector moved past a part that was not merged: %v, %v", behind, err)
+				t.Errorf("Merge(the part after a refused part) = %t, %v, want true, nil", behind, err)
 			}
 			return
 		}
 	}
-	t.Fatal("the large entity was taken")
+	t.Fatal("Merge() has accepted all parts of an oversized entity, want ErrTooLarge")
 }
 
 // TestCloneSeenByDigest: a digest that is ahead of our own writes reveals a clone.
@@ -265,26 +273,25 @@ func TestCloneSeenByDigest(t *testing.T) {
 	s := openReplica(t, 0)
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	own := *s.replica.Load()
-	for range parts(t, s, encodeDigest(vectorSummary{listed: Vector{own: 9}}, 0, epochSummary{})) {
-		continue
-	}
+	digestAhead := encodeDigest(vectorSummary{listed: Vector{own: 9}}, 0, epochSummary{})
+	parts(t, s, digestAhead)
 	settled([]*Store{s})
 	settled([]*Store{s})
 	if *s.replica.Load() == own {
-		t.Error("the same incarnation still")
+		t.Error("the store keeps its incarnation, although a clone has written with it")
 	}
 	check(t, s.View(func(txn Snapshot) error {
 		heads, err := ReadHeads(txn)
 		if h := heads[own]; h.Seq != 0 || h.Cells != 0 {
-			t.Errorf("the old incarnation's head is %+v: what its other copy wrote would not come in", heads[own])
+			t.Errorf("the old incarnation's head is %+v, want Seq and Cells 0, so that the clone's writes can be merged", h)
 		}
 		return err
 	}))
 	sound(t, s)
 }
 
-// TestRestoredBackup replaces a store by an old copy. Its newer writes come back from the others, and they get its
-// next ones.
+// TestRestoredBackup replaces a store by an old copy. The writes that the copy lacks come back from the peer, and the
+// peer gets the copy's next writes.
 func TestRestoredBackup(t *testing.T) {
 	ctx := context.Background()
 	now, old, peer := openReplica(t, 0), openReplica(t, 0), openReplica(t, 1)
@@ -297,7 +304,7 @@ func TestRestoredBackup(t *testing.T) {
 	same(t, old, peer)
 	for name, want := range map[string]string{"a": "1", "b": "2", "c": "3"} {
 		if v, _, _ := peer.Setting(name); string(v) != want {
-			t.Errorf("setting %s is %q", name, v)
+			t.Errorf("at the peer, Setting(%q) = %q, want %q", name, v, want)
 		}
 	}
 }
@@ -310,8 +317,11 @@ func TestDeadIncarnations(t *testing.T) {
 		check(t, s.SetSettings(context.Background(), map[string][]byte{"started": {byte(i)}}))
 		v, _, err := decodeDigest(s.Digest())
 		check(t, err)
-		if len(v.listed) != min(i+1, listedRuns) || v.listed[s.Replica()] != 1 {
-			t.Errorf("run %d: the digest lists %v", i, v.listed)
+		if got, want := len(v.listed), min(i+1, listedRuns); got != want {
+			t.Errorf("run %d: the digest lists %d runs, want %d", i, got, want)
+		}
+		if got := v.listed[s.Replica()]; got != 1 {
+			t.Errorf("run %d: the digest lists %d writes of the current run, want 1", i, got)
 		}
 		sound(t, s)
 		stop()
@@ -323,23 +333,28 @@ func TestInvalidParts(t *testing.T) {
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	p := parts(t, s, nil)[0]
 	bad := map[string][]byte{
-		"empty": nil, "garbage": []byte("garbage"), "cut": p[:len(p)-1], "long": append(slices.Clone(p), 0),
-		"huge": make([]byte, MaxPart+1),
+		"empty":           nil,
+		"garbage":         []byte("garbage"),
+		"truncated":       p[:len(p)-1],
+		"a trailing byte": append(slices.Clone(p), 0),
+		"too large":       make([]byte, MaxPart+1),
 	}
-	for _, name := range slices.Sorted(maps.Keys(bad)) {
-		if _, err := s.Merge(bad[name]); !errors.Is(err, ErrInvalidPart) {
-			t.Errorf("%s: %v", name, err)
-		}
+	for name, part := range bad {
+		t.Run(name, func(t *testing.T) {
+			if _, err := s.Merge(part); !errors.Is(err, ErrInvalidPart) {
+				t.Errorf("Merge() = %v, want ErrInvalidPart", err)
+			}
+		})
 	}
 	n := 0
 	for _, err := range s.Delta([]byte("garbage")) {
 		n++
 		if !errors.Is(err, ErrInvalidPart) {
-			t.Error(err)
+			t.Errorf("Delta(garbage) yields the error %v, want ErrInvalidPart", err)
 		}
 	}
 	if n != 1 {
-		t.Errorf("an invalid digest yielded %d times", n)
+		t.Errorf("Delta(garbage) yields %d times, want once", n)
 	}
 	for range s.Delta(nil) {
 		break // a consumer may stop early
@@ -358,7 +373,7 @@ func FuzzPart(f *testing.F) {
 		p, err := DecodePart(b)
 		if err != nil {
 			if !errors.Is(err, ErrInvalidPart) {
-				t.Fatal(err)
+				t.Fatalf("DecodePart() = %v, want nil or ErrInvalidPart", err)
 			}
 			return
 		}
@@ -375,11 +390,14 @@ func FuzzPart(f *testing.F) {
 			check(t, err)
 			for i := range e.Cells {
 				if back.Cells[i].Compare(&e.Cells[i]) != 0 {
-					t.Fatalf("cell %d of %q came back otherwise", i, r)
+					t.Fatalf("cell %d of %q decodes as %+v, want %+v", i, r, back.Cells[i], e.Cells[i])
 				}
-				a, seq, at, ok := CutDot(DotKey(r, &e.Cells[i]))
-				if !ok || a != e.Cells[i].Stamp.Replica || seq != e.Cells[i].Seq || at != r {
-					t.Fatalf("dot of cell %d of %q came back otherwise", i, r)
+				replica, seq, ref, ok := CutDot(DotKey(r, &e.Cells[i]))
+				if got, want := (dot{replica, seq}), e.Cells[i].dot(); !ok || got != want {
+					t.Fatalf("CutDot() of cell %d of %q gives the dot %v, %t, want %v", i, r, got, ok, want)
+				}
+				if ref != r {
+					t.Fatalf("CutDot() of cell %d gives the ref %q, want %q", i, ref, r)
 				}
 			}
 		}
@@ -396,11 +414,11 @@ func FuzzDigest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for p, err := range s.Delta(b) {
 			if err != nil && !errors.Is(err, ErrInvalidPart) {
-				t.Fatal(err)
+				t.Fatalf("Delta() yields the error %v, want nil or ErrInvalidPart", err)
 			}
 			if err == nil {
 				if _, err := DecodePart(p); err != nil {
-					t.Fatal(err)
+					t.Fatalf("DecodePart(a part from Delta) = %v, want nil", err)
 				}
 			}
 		}

@@ -34,7 +34,7 @@ func TestCellRoundTrip(t *testing.T) {
 		got, err := DecodeEntity(list)
 		clear(list) // the result must not retain the list
 		if err != nil || !reflect.DeepEqual(got.Cells, cells) {
-			t.Fatalf("got %+v, %v, want %+v", got, err, cells)
+			t.Fatalf("DecodeEntity(Encode()) = %+v, %v, want %+v", got, err, cells)
 		}
 	})
 }
@@ -42,21 +42,23 @@ func TestCellRoundTrip(t *testing.T) {
 // A cell of a newer version keeps its unknown flags and items.
 func TestUnknownItemsStay(t *testing.T) {
 	known := plainCell("name")
-	known.Generation, known.Value = 1, []byte("x")
+	known.Generation = 1
+	known.Value = []byte("x")
 	raw := append(known.Encoded().Raw, "future"...)
-	raw[stampSize+3] |= 1 << 5 // the flags
+	raw[stampSize+3] |= 1 << 5 // an unknown flag; seq, generation and rank take one byte each
 	c, err := decodeCell(raw)
 	check(t, err)
 	e, err := DecodeEntity(merged(c).Encode())
 	check(t, err)
 	known.Raw = raw
 	if !reflect.DeepEqual(e.Cells, []Cell{known}) {
-		t.Errorf("got %+v, want %+v", e.Cells, known)
+		t.Errorf("after storing and reading, the cells are %+v, want only %+v", e.Cells, known)
 	}
 }
 
+// Decoding refuses a cell with any item beyond its limit, and a cell or a list that is cut short.
 func TestCellBounds(t *testing.T) {
-	for name, spoil := range map[string]func(*Cell){
+	for name, invalidate := range map[string]func(*Cell){
 		"no seq":                      func(c *Cell) { c.Seq = 0 },
 		"seq":                         func(c *Cell) { c.Seq = MaxCount },
 		"time":                        func(c *Cell) { c.Stamp.Time = MaxCount },
@@ -67,57 +69,65 @@ func TestCellBounds(t *testing.T) {
 		"supersedes":                  func(c *Cell) { c.Supersedes = make([]Stamp, 4*maxSupersedes+1) },
 		"creation without generation": func(c *Cell) { c.Field, c.Generation = "", 0 },
 	} {
-		c := plainCell("name")
-		spoil(&c)
-		if _, err := decodeCell(c.Encoded().Raw); !errors.Is(err, ErrInvalidPart) {
-			t.Errorf("%s: %v", name, err)
-		}
+		t.Run(name, func(t *testing.T) {
+			c := plainCell("name")
+			invalidate(&c)
+			if _, err := decodeCell(c.Encoded().Raw); !errors.Is(err, ErrInvalidPart) {
+				t.Errorf("decodeCell() = %v, want ErrInvalidPart", err)
+			}
+		})
 	}
+
 	c := plainCell("name")
-	c.Value, c.Supersedes = []byte("value"), []Stamp{c.Stamp}
+	c.Value = []byte("value")
+	c.Supersedes = []Stamp{c.Stamp}
 	raw := c.Encoded().Raw
 	list := appendCell(nil, nil, raw)
 	for n := range raw {
 		if _, err := decodeCell(raw[:n]); !errors.Is(err, ErrInvalidPart) {
-			t.Errorf("cell cut at byte %d: %v", n, err)
+			t.Errorf("decodeCell(the first %d bytes) = %v, want ErrInvalidPart", n, err)
 		}
 		if _, err := DecodeEntity(list[:n+1]); !errors.Is(err, ErrInvalidPart) {
-			t.Errorf("list cut at byte %d: %v", n+1, err)
+			t.Errorf("DecodeEntity(the first %d bytes) = %v, want ErrInvalidPart", n+1, err)
 		}
 	}
 	if _, err := DecodeEntity(appendCell(nil, raw, raw)); !errors.Is(err, ErrInvalidPart) {
-		t.Errorf("first cell with a shared prefix: %v", err)
+		t.Errorf("DecodeEntity(a list whose first cell has a shared prefix) = %v, want ErrInvalidPart", err)
 	}
 }
 
 // The limits of a part count the cells after their shared prefixes were expanded, and over all entities.
 func TestPartBounds(t *testing.T) {
-	for _, x := range []struct {
+	for _, tc := range []struct {
+		name             string
 		cells, valueSize int
 		want             error
 	}{
-		{maxPartCells, 0, nil},
-		{maxPartCells + 1, 0, ErrInvalidPart},
-		{MaxPart/MaxValue - 1, MaxValue, nil},
-		{MaxPart / MaxValue, MaxValue, ErrInvalidPart},
+		{"most cells", maxPartCells, 0, nil},
+		{"too many cells", maxPartCells + 1, 0, ErrInvalidPart},
+		{"most bytes", MaxPart/MaxValue - 1, MaxValue, nil},
+		{"too many bytes", MaxPart / MaxValue, MaxValue, ErrInvalidPart},
 	} {
-		c := plainCell("name")
-		c.Value = make([]byte, x.valueSize)
-		cells := slices.Repeat([]PlacedCell{{settingRef("a"), c.Encoded()}}, x.cells)
-		cells[0].Ref = settingRef("b")
-		b := must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)}))
-		if len(b) > MaxPart {
-			t.Fatalf("the part has %d bytes", len(b))
-		}
-		if _, err := DecodePart(b); !errors.Is(err, x.want) {
-			t.Errorf("%d cells of %d bytes: %v, want %v", x.cells, x.valueSize, err, x.want)
-		}
+		t.Run(tc.name, func(t *testing.T) {
+			c := plainCell("name")
+			c.Value = make([]byte, tc.valueSize)
+			cells := slices.Repeat([]PlacedCell{{settingRef("a"), c.Encoded()}}, tc.cells)
+			cells[0].Ref = settingRef("b")
+			b := must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)}))
+			if len(b) > MaxPart {
+				t.Fatalf("the encoded part has %d bytes, want at most %d", len(b), MaxPart)
+			}
+			if _, err := DecodePart(b); !errors.Is(err, tc.want) {
+				t.Errorf("DecodePart(%d cells of %d bytes) = %v, want %v", tc.cells, tc.valueSize, err, tc.want)
+			}
+		})
 	}
 }
 
 // An entity whose stored form fits a commit may still be too large to be read again. It must not be stored.
 func TestMergedEntityStaysReadable(t *testing.T) {
-	s, r := openReplica(t, 0), settingRef("large")
+	s := openReplica(t, 0)
+	r := settingRef("large")
 	var err error
 	for i := 0; err == nil && i < 2*maxMergedEntity/minCell; {
 		var cells []PlacedCell
@@ -127,13 +137,15 @@ func TestMergedEntityStaysReadable(t *testing.T) {
 		_, err = s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)})))
 	}
 	if !errors.Is(err, ErrTooLarge) {
-		t.Errorf("got %v, want ErrTooLarge", err)
+		t.Errorf("Merge() of ever more cells = %v, want ErrTooLarge", err)
 	}
 	sound(t, s)
 }
 
+// The cells of one write share their stamp, on the disk and in a delta, and they share one key in the index of dots.
 func TestWriteIsStoredOnce(t *testing.T) {
-	s, r := openReplica(t, 0), settingRef("a")
+	s := openReplica(t, 0)
+	r := settingRef("a")
 	put := func(fields ...string) {
 		t.Helper()
 		check(t, s.Submit(t.Context(), func(tx *Tx) error {
@@ -148,15 +160,21 @@ func TestWriteIsStoredOnce(t *testing.T) {
 	put("a", "b", "c")
 	replica := s.Replica()
 	if n := strings.Count(contents(t, s, AtEntity)[string(EntityKey(r))], string(replica[:])); n != 1 {
-		t.Errorf("the stored entity names its writer %d times", n)
+		t.Errorf("the stored entity names its writer %d times, want once", n)
 	}
 	if n := bytes.Count(parts(t, s, nil)[0], replica[:]); n > 2 { // the vector may name the writer too
-		t.Errorf("the delta names the writer %d times", n)
+		t.Errorf("the delta names the writer %d times, want at most twice", n)
 	}
 	for _, step := range []struct {
 		fields []string
 		dots   int
-	}{{nil, 1}, {[]string{"a", "c"}, 2}, {[]string{"a"}, 3}, {[]string{"c"}, 3}, {[]string{"a", "b", "c"}, 2}} {
+	}{
+		{nil, 1},
+		{[]string{"a", "c"}, 2},
+		{[]string{"a"}, 3},
+		{[]string{"c"}, 3},           // replaces the last cell of the second write
+		{[]string{"a", "b", "c"}, 2}, // only the creation is left of the earlier writes
+	} {
 		put(step.fields...)
 		if n := len(contents(t, s, AtDot)); n != step.dots {
 			t.Errorf("%d dots after writing %v, want %d", n, step.fields, step.dots)
@@ -166,7 +184,8 @@ func TestWriteIsStoredOnce(t *testing.T) {
 
 // A forged cell that claims to be part of a genuine write is not taken for this gateway's own, and the genuine cells still are.
 func TestReceivedMarkIsForOneCell(t *testing.T) {
-	s, r := openReplica(t, 0), settingRef("a")
+	s := openReplica(t, 0)
+	r := settingRef("a")
 	check(t, s.SetSettings(t.Context(), map[string][]byte{"a": nil}))
 	own := func(want ...string) {
 		t.Helper()
@@ -187,7 +206,7 @@ func TestReceivedMarkIsForOneCell(t *testing.T) {
 	check(t, s.Submit(t.Context(), func(tx *Tx) error { return tx.Put(r, "forged", nil) }))
 	own("value", "forged")
 	if marks := contents(t, s, AtReceived); len(marks) > 0 {
-		t.Errorf("marks are left: %q", marks)
+		t.Errorf("the marks of received cells are %q, want none", marks)
 	}
 }
 
@@ -195,27 +214,30 @@ func TestReceivedMarkIsForOneCell(t *testing.T) {
 func FuzzCells(f *testing.F) {
 	const limit = 4 << 10
 	edit := plainCell("name")
-	edit.Rank, edit.Value, edit.Suspended, edit.Supersedes = 3, []byte("value"), true, []Stamp{edit.Stamp}
+	edit.Rank = 3
+	edit.Value = []byte("value")
+	edit.Suspended = true
+	edit.Supersedes = []Stamp{edit.Stamp}
 	f.Add(merged(plainCell("").Encoded(), plainCell("key").Encoded(), edit.Encoded()).Encode())
 	f.Fuzz(func(t *testing.T, list []byte) {
 		cells, err := decodeCells(list, limit)
 		if err != nil {
 			if !errors.Is(err, ErrInvalidPart) {
-				t.Fatal(err)
+				t.Fatalf("decodeCells() = %v, want nil or ErrInvalidPart", err)
 			}
 			return
 		}
 		e := &Entity{cells}
 		if e.size() > limit {
-			t.Fatalf("%d bytes were decoded", e.size())
+			t.Fatalf("decodeCells() returns %d bytes, want at most %d", e.size(), limit)
 		}
 		if back, err := DecodeEntity(e.Encode()); err != nil || !reflect.DeepEqual(back, e) {
-			t.Fatalf("got %+v, %v, want %+v", back, err, e)
+			t.Fatalf("DecodeEntity(Encode()) = %+v, %v, want %+v", back, err, e)
 		}
 		for _, c := range cells {
 			c = c.Encoded()
 			if back, err := decodeCell(c.Raw); err != nil || !reflect.DeepEqual(back, c) {
-				t.Fatalf("got %+v, %v, want %+v", back, err, c)
+				t.Fatalf("decodeCell(Encoded()) = %+v, %v, want %+v", back, err, c)
 			}
 		}
 	})

@@ -11,7 +11,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// TestStable: the common vector is the greatest that no awaited member is below.
+// TestStable: acknowledgedByAll is the entrywise minimum of the awaited members' acknowledgements. A member is awaited
+// unless another member has excluded it, and it has not acknowledged that exclusion yet.
 func TestStable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all := members{}
@@ -31,29 +32,30 @@ func TestStable(t *testing.T) {
 			}
 			all[testNode(i)] = a
 		}
-		cut, counted := all.acknowledgedByAll(), all.awaited()
+		got := all.acknowledgedByAll()
+		awaited := all.awaited()
 		for j := range 4 {
-			a := NewReplicaID(testNode(j), 1)
-			low := uint64(1 << 62)
-			for _, n := range counted {
-				low = min(low, all[n].acknowledged[a])
+			replica := NewReplicaID(testNode(j), 1)
+			want := uint64(1 << 62)
+			for _, n := range awaited {
+				want = min(want, all[n].acknowledged[replica])
 			}
-			if len(counted) == 0 {
-				low = 0
+			if len(awaited) == 0 {
+				want = 0
 			}
-			if cut[a] != low {
-				t.Fatalf("%d of %v, want %d", cut[a], cut, low)
+			if got[replica] != want {
+				t.Fatalf("acknowledgedByAll() has %d for node %d, want %d", got[replica], j, want)
 			}
 		}
 		for n, own := range all {
-			left := false
+			excluded := false
 			for by, a := range all {
 				for _, o := range a.excluded {
-					left = left || (by != n && o.node == n && own.acknowledged[o.replica] < o.seq)
+					excluded = excluded || (by != n && o.node == n && own.acknowledged[o.replica] < o.seq)
 				}
 			}
-			if left == slices.Contains(counted, n) {
-				t.Fatalf("member %v: left out %v, counted %v", n, left, counted)
+			if got := slices.Contains(awaited, n); got == excluded {
+				t.Fatalf("member %v is awaited: %t, want %t", n, got, !excluded)
 			}
 		}
 	})
@@ -69,16 +71,22 @@ func FuzzAck(f *testing.F) {
 			return
 		}
 		a := decodeAck(&Entity{Cells: []Cell{{Field: fieldAck, Seq: 1, Value: b}}})
-		if len(a.acknowledged) > MaxReplicas || len(a.excluded) > MaxValue/len(gateway.ID{}) {
-			t.Fatal(len(a.acknowledged), len(a.excluded))
+		if len(a.acknowledged) > MaxReplicas {
+			t.Fatalf("decodeAck() returns %d entries, want at most %d", len(a.acknowledged), MaxReplicas)
+		}
+		if limit := MaxValue / len(gateway.ID{}); len(a.excluded) > limit {
+			t.Fatalf("decodeAck() returns %d exclusions, want at most %d", len(a.excluded), limit)
 		}
 	})
 }
 
-// A request that did not fit its group is applied while that is committed. A purge at that moment must see it.
+// A request that did not fit its group is applied while the group is being committed. If the request creates a deleted
+// entity again, a purge at that moment must spare the entity.
 func TestPurgeSparesRevived(t *testing.T) {
-	ctx, r := t.Context(), RefOf("thing", []byte("a"))
-	revive, armed := newRequest(func(t *Tx) error { return t.Create(r) }), false
+	ctx := t.Context()
+	r := RefOf("thing", []byte("a"))
+	revive := newRequest(func(t *Tx) error { return t.Create(r) })
+	armed := false
 	var s *Store
 	schema := testSchema()
 	schema.Members = func(Source) (map[gateway.ID]bool, error) { return map[gateway.ID]bool{testNode(0): false}, nil }
@@ -92,7 +100,7 @@ func TestPurgeSparesRevived(t *testing.T) {
 	s, stop := startWith(t, Config{Node: testNode(0)}, schema)
 	defer stop()
 	check(t, s.Submit(ctx, func(t *Tx) error { return errors.Join(t.Create(r), t.Delete(r)) }))
-	time.Sleep(2 * time.Millisecond) // beyond its generation
+	time.Sleep(2 * time.Millisecond) // a tombstone is acknowledged only when the clock has passed its generation
 	check(t, s.Submit(ctx, func(*Tx) error { armed = true; return nil }))
 	check(t, s.AcknowledgeTombstones(ctx, DefaultMaxAbsence))
 	check(t, <-revive.done)
@@ -100,7 +108,7 @@ func TestPurgeSparesRevived(t *testing.T) {
 	check(t, s.View(func(txn Snapshot) error {
 		e, err := ReadEntity(txn, r)
 		if err == nil && !e.Alive() {
-			t.Error("an acknowledged entity is lost")
+			t.Error("the purge has dropped an entity whose new creation had succeeded")
 		}
 		return err
 	}))

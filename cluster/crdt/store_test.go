@@ -11,7 +11,8 @@ import (
 	"gatemesh/cluster/disk"
 )
 
-// Format 2 has no chain, so its evictions would be forgotten.
+// Open refuses every other format, before the schema reads anything. Format 2, for example, has no chain of epochs, so
+// its evictions would be forgotten.
 func TestOtherFormat(t *testing.T) {
 	for _, format := range []uint64{2, Format - 1, Format + 1} {
 		dir := t.TempDir()
@@ -21,9 +22,9 @@ func TestOtherFormat(t *testing.T) {
 		schema := testSchema()
 		schema.Reading = func(Snapshot) error { return errors.New("the schema cannot decode this") }
 		_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet}, schema)
-		var other *FormatError
-		if !errors.As(err, &other) || other.Found != format || other.Known != Format || other.Dir != dir {
-			t.Fatal(format, err)
+		want := FormatError{Dir: dir, Found: format, Known: Format}
+		if got, ok := errors.AsType[*FormatError](err); !ok || *got != want {
+			t.Fatalf("Open(a store of format %d) = %#v, want %#v", format, err, want)
 		}
 	}
 }
@@ -59,9 +60,13 @@ func TestDryRunCountsDots(t *testing.T) {
 		}))
 	}
 	for _, c := range []struct {
+		name string
 		refs []Ref
 		want error
-	}{{refs, ErrTooLarge}, {refs[1:], nil}} {
+	}{
+		{"too many dots", refs, ErrTooLarge},
+		{"one entity less", refs[1:], nil},
+	} {
 		remove := func(tx *Tx) (err error) {
 			for _, r := range c.refs {
 				err = errors.Join(err, tx.Delete(r))
@@ -69,8 +74,11 @@ func TestDryRunCountsDots(t *testing.T) {
 			return err
 		}
 		dry := s.View(func(txn Snapshot) error { return s.DryRun(txn, Overlay{}, remove) })
-		if write := s.Submit(t.Context(), remove); !errors.Is(dry, c.want) || !errors.Is(write, c.want) {
-			t.Errorf("%d entities: dry run %v, write %v, want %v", len(c.refs), dry, write, c.want)
+		if !errors.Is(dry, c.want) {
+			t.Errorf("%s: DryRun() = %v, want %v", c.name, dry, c.want)
+		}
+		if err := s.Submit(t.Context(), remove); !errors.Is(err, c.want) {
+			t.Errorf("%s: Submit() = %v, want %v", c.name, err, c.want)
 		}
 	}
 }
@@ -78,17 +86,19 @@ func TestDryRunCountsDots(t *testing.T) {
 // An interrupted delta can bring an edit without the creation of its entity, whose generation came from a clock that is ahead. The
 // fields of a local creation must still win over that edit.
 func TestCreateAfterAnEditWithoutItsCreation(t *testing.T) {
-	s, r := openReplica(t, 0), settingRef("a")
+	s := openReplica(t, 0)
+	r := settingRef("a")
 	edit := plainCell("value")
-	edit.Generation, edit.Value = WallTime(time.Now().Add(time.Hour))|1, []byte("edit")
+	edit.Generation = WallTime(time.Now().Add(time.Hour)) | 1
+	edit.Value = []byte("edit")
 	_, err := s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced([]PlacedCell{{r, edit.Encoded()}})})))
 	check(t, err)
 	if got, _, _ := s.Setting("a"); string(got) != "edit" {
-		t.Fatalf("the edit was not merged: %q", got)
+		t.Fatalf("after the merge the value is %q, want %q", got, "edit")
 	}
 	check(t, s.Submit(t.Context(), func(tx *Tx) error { return errors.Join(tx.Create(r), tx.Put(r, "value", []byte("new"))) }))
 	if got, _, _ := s.Setting("a"); string(got) != "new" {
-		t.Errorf("the value is %q after the creation", got)
+		t.Errorf("after the creation the value is %q, want %q", got, "new")
 	}
 }
 
@@ -102,7 +112,8 @@ func TestRunOutlastsUncheckedReads(t *testing.T) {
 		schema := testSchema()
 		schema.NextMaintenance = func(time.Time) time.Duration { return 0 }
 		schema.Maintain = func(context.Context, time.Time) error {
-			if attempts++; attempts > 2*int(lack/maintenanceRetry) {
+			attempts++
+			if attempts > 2*int(lack/maintenanceRetry) {
 				return errors.New("no pause between the attempts")
 			}
 			return disk.ErrUnchecked
@@ -110,8 +121,8 @@ func TestRunOutlastsUncheckedReads(t *testing.T) {
 		s := must(Open(Config{Node: testNode(0), Log: quiet, SmallBuffers: true}, schema))
 		defer s.Close()
 		check(t, s.Run(ctx))
-		if attempts < int(lack/maintenanceRetry) {
-			t.Errorf("only %d attempts", attempts)
+		if want := int(lack / maintenanceRetry); attempts < want {
+			t.Errorf("maintenance was tried %d times in %v, want at least %d", attempts, lack, want)
 		}
 	})
 }

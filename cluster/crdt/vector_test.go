@@ -52,6 +52,8 @@ func tableOf(v Vector) runTable {
 	return runTable{}.with(heads)
 }
 
+// A summary rebuilds the sender's vector at an equal reader. A reader that differs never concludes from the summary
+// that either side has writes which it lacks.
 func TestSummaryLaws(t *testing.T) {
 	replica := rapid.Custom(func(t *rapid.T) ReplicaID {
 		return NewReplicaID(testNode(rapid.IntRange(0, 3).Draw(t, "gateway")), rapid.Uint64Range(0, 12).Draw(t, "run"))
@@ -60,29 +62,34 @@ func TestSummaryLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		sender := Vector(rapid.MapOfN(replica, rapid.Uint64Range(1, 3), 5, 30).Draw(t, "sender"))
 		differences := rapid.MapOfN(replica, rapid.Uint64Range(0, 3), 0, 3).Draw(t, "differences")
-		reader, pending := maps.Clone(sender), map[ReplicaID]Head{}
-		for a, seq := range differences {
-			reader[a], pending[a] = seq, Head{Seq: seq}
+		reader := maps.Clone(sender)
+		pending := map[ReplicaID]Head{}
+		for id, seq := range differences {
+			reader[id] = seq
+			pending[id] = Head{Seq: seq}
 		}
 		summary := must(tableOf(sender).summary(departed).wire().summary())
 		if v := summary.expand(tableOf(sender)); !maps.Equal(v, sender) {
-			t.Fatalf("an equal reader gets %v", v)
+			t.Fatalf("at an equal reader, expand() = %v, want %v", v, sender)
 		}
-		v, difference := summary.expand(tableOf(reader)), tableOf(reader).differenceTo(summary)
-		if len(v.above(sender)) > 0 || !difference.from.isCoveredBy(tableOf(sender), nil) {
-			t.Fatalf("the reader assumes %v", v)
+		if v := summary.expand(tableOf(reader)); len(v.above(sender)) > 0 {
+			t.Fatalf("expand() = %v, want no more than the sender's %v", v, sender)
 		}
-		for a := range reader.above(sender) {
-			if difference.heads[a].Seq != reader[a] {
-				t.Fatalf("the reader does not send %x", a)
+		difference := tableOf(reader).differenceTo(summary)
+		if !difference.from.isCoveredBy(tableOf(sender), nil) {
+			t.Fatalf("differenceTo() assumes that the sender has %v, want no more than %v", difference.from, sender)
+		}
+		for id := range reader.above(sender) {
+			if got := difference.heads[id].Seq; got != reader[id] {
+				t.Fatalf("differenceTo() sends run %x up to seq %d, want %d", id, got, reader[id])
 			}
 		}
 		covered := summary.isCoveredBy(tableOf(reader), nil)
 		if covered && len(sender.above(reader)) > 0 {
 			t.Fatal("the reader lacks writes, but covers the summary")
 		}
-		if summary.isCoveredBy(tableOf(sender), pending) != covered {
-			t.Fatal("pending heads count otherwise than committed ones")
+		if got := summary.isCoveredBy(tableOf(sender), pending); got != covered {
+			t.Fatalf("isCoveredBy() with pending heads = %t, want %t as with committed heads", got, covered)
 		}
 	})
 }
@@ -92,28 +99,38 @@ func TestSummaryOfDepartedGateways(t *testing.T) {
 	v := vectorOfRuns(10_000, 1, 7)
 	summary := tableOf(v).summary(func(n gateway.ID) bool { return n != testNode(0) })
 	if digest := encodeDigest(summary, 1, epochSummary{}); len(digest) > 200 {
-		t.Errorf("digest of %d bytes", len(digest))
+		t.Errorf("the digest has %d bytes, want at most 200", len(digest))
 	}
 	v[NewReplicaID(testNode(9990), 9990)]++
-	if d := tableOf(v).differenceTo(summary); len(d.heads) != 16 {
-		t.Errorf("%d runs are sent again", len(d.heads))
+	if d := tableOf(v).differenceTo(summary); len(d.heads) != rangeGrowth*rangeGrowth {
+		t.Errorf("%d runs are sent again, want the %d of the second newest range", len(d.heads), rangeGrowth*rangeGrowth)
 	}
 }
 
+// However many runs there are, a digest stays within its limit, and a vector and an acknowledgement each fit a cell.
 func TestLargestVectorsFit(t *testing.T) {
 	v := vectorOfRuns(2*MaxReplicas, 4, MaxCount-1)
-	epochs := epochSummary{make([]byte, proofSize), make([]byte, proofSize), make([]epoch.ID, maxAwaited), make([]byte, 16*8)}
+	epochs := epochSummary{
+		Proof:   make([]byte, proofSize),
+		Chain:   make([]byte, proofSize),
+		Awaited: make([]epoch.ID, maxAwaited),
+		Locator: make([]byte, 16*8),
+	}
 	_, _, err := decodeDigest(encodeDigest(tableOf(v).summary(testSchema().Departed), math.MaxUint64, epochs))
 	check(t, err)
-	if b := v.Encode(); len(b) > MaxValue || len(must(DecodeVector(b))) != MaxReplicas {
-		t.Errorf("vector of %d bytes", len(b))
+	encoded := v.Encode()
+	if len(encoded) > MaxValue {
+		t.Errorf("the encoded vector has %d bytes, want at most %d", len(encoded), MaxValue)
+	}
+	if n := len(must(DecodeVector(encoded))); n != MaxReplicas {
+		t.Errorf("the encoded vector has %d entries, want %d", n, MaxReplicas)
 	}
 	a := ack{acknowledged: vectorOfRuns(3, maxAcknowledged, math.MaxUint32)}
 	for i := range 800 { // absent members
 		a.excluded = append(a.excluded, exclusion{node: testNode(i), seq: math.MaxUint32})
 	}
 	if b := must(a.encode()); len(b) > MaxValue {
-		t.Errorf("acknowledgement of %d bytes", len(b))
+		t.Errorf("the acknowledgement has %d bytes, want at most %d", len(b), MaxValue)
 	}
 }
 
@@ -121,7 +138,8 @@ func TestLargestVectorsFit(t *testing.T) {
 func TestManyRuns(t *testing.T) {
 	testenv.SkipUnlessLong(t, "thousands of restarts")
 	synctest.Test(t, func(t *testing.T) {
-		ctx, thing := t.Context(), RefOf("thing", []byte("a"))
+		ctx := t.Context()
+		thing := RefOf("thing", []byte("a"))
 		schema := testSchema()
 		schema.Members = func(Source) (map[gateway.ID]bool, error) {
 			return map[gateway.ID]bool{testNode(0): false, testNode(1): false, testNode(2): false}, nil
@@ -141,18 +159,23 @@ func TestManyRuns(t *testing.T) {
 
 		converge(t, a, b)
 		restart(t, a, 1)
-		if n := cellsFor(t, b, a); n != 1 || len(a.Digest()) > 300 {
-			t.Errorf("one write takes %d cells and a digest of %d bytes", n, len(a.Digest()))
+		if n := cellsFor(t, b, a); n != 1 {
+			t.Errorf("the delta for one write has %d cells, want 1", n)
 		}
+		if n := len(a.Digest()); n > 300 {
+			t.Errorf("the digest has %d bytes, want at most 300", n)
+		}
+
+		// The absent peer returns, and must drop the entity whose tombstone it has never had.
 		check(t, b.AcknowledgeTombstones(ctx, 0)) // as a gateway does regularly
 		converge(t, a, b, absent)
 		same(t, a, b, absent)
 		check(t, absent.View(func(txn Snapshot) error {
 			if e := must(ReadEntity(txn, thing)); len(e.Cells) > 0 {
-				t.Errorf("the deleted entity has the cells %v", e.Cells)
+				t.Errorf("the deleted entity has the cells %v, want none", e.Cells)
 			}
 			if awaited := must(absent.members(absent.NewTx(txn))).awaited(); len(awaited) != 3 {
-				t.Errorf("only %v are awaited again", awaited)
+				t.Errorf("the awaited members are %v, want all 3", awaited)
 			}
 			return nil
 		}))
@@ -161,14 +184,17 @@ func TestManyRuns(t *testing.T) {
 
 // A vector that takes several parts and transactions does not advance after a lost part, and a crash meanwhile causes a full sync.
 func TestLongVectorInterrupted(t *testing.T) {
-	a, want := openReplica(t, 0), vectorOfRuns(1, 2*MaxReplicas+1, 1)
+	a := openReplica(t, 0)
+	want := vectorOfRuns(1, 2*MaxReplicas+1, 1) // takes three parts
 	check(t, a.Submit(t.Context(), func(t *Tx) error {
 		for run, seq := range want {
 			t.SetHead(run, Head{Seq: seq})
 		}
 		return nil
 	}))
-	schema, heads, fullSyncDue := testSchema(), 0, false
+	heads := 0 // that the receiver has stored
+	fullSyncDue := false
+	schema := testSchema()
 	schema.Committed = func(writes Overlay, _ []ChangedEntity) {
 		for k, v := range writes {
 			if k[0] == AtHead {
@@ -178,20 +204,24 @@ func TestLongVectorInterrupted(t *testing.T) {
 			}
 		}
 		if partial := heads > 0 && heads < len(want); partial != fullSyncDue {
-			t.Errorf("%d heads are stored; a full sync is due: %t", heads, fullSyncDue)
+			t.Errorf("with %d of %d heads stored, a full sync is due: %t, want %t", heads, len(want), fullSyncDue, partial)
 		}
 	}
 	b, stop := startWith(t, Config{Node: testNode(1)}, schema)
 	defer stop()
 	ps := parts(t, a, nil)
-	if must(b.Merge(ps[0])); !must(b.Merge(ps[2])) || heads > 0 {
-		t.Error("the vector advances although a part is lost")
+	must(b.Merge(ps[0]))
+	if behind := must(b.Merge(ps[2])); !behind {
+		t.Error("Merge(part 2) does not report that part 1 is missing")
+	}
+	if heads > 0 {
+		t.Errorf("%d heads are stored although a part is lost, want none", heads)
 	}
 	for _, i := range []int{1, 1, 0, 2} {
 		must(b.Merge(ps[i]))
 	}
 	if !bytes.Equal(a.Digest(), b.Digest()) {
-		t.Errorf("%d of %d heads have arrived", heads, len(want))
+		t.Errorf("the digests differ after all parts; %d of %d heads have arrived", heads, len(want))
 	}
 }
 
@@ -207,7 +237,7 @@ func TestFullSyncAfterRestart(t *testing.T) {
 		for _, want := range []bool{true, false} {
 			s, stop := start(t, cfg)
 			if requested, restored := (TestHooks{s}).WantsFullSync(); (requested || restored) != want {
-				t.Errorf("%s: requested %t, restored %t; a full sync is due: %t", mark, requested, restored, want)
+				t.Errorf("with the mark %s, WantsFullSync() = %t, %t, want either to be set: %t", mark, requested, restored, want)
 			}
 			converge(t, s, peer)
 			stop()
@@ -218,17 +248,18 @@ func TestFullSyncAfterRestart(t *testing.T) {
 // A tombstone is purged although many runs have followed that of its writer.
 func TestTombstoneOfEarlyRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		schema, thing := testSchema(), RefOf("thing", []byte("a"))
+		thing := RefOf("thing", []byte("a"))
+		schema := testSchema()
 		schema.Members = func(Source) (map[gateway.ID]bool, error) { return map[gateway.ID]bool{testNode(0): false}, nil }
 		s, stop := startWith(t, Config{Node: testNode(0)}, schema)
 		defer stop()
 		check(t, s.Submit(t.Context(), func(t *Tx) error { return errors.Join(t.Create(thing), t.Delete(thing)) }))
 		restart(t, s, maxAcknowledged)
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // the clock must pass the tombstone's generation
 		check(t, s.AcknowledgeTombstones(t.Context(), DefaultMaxAbsence))
 		synctest.Wait()
 		if n := must(s.CountTombstones()); n != 0 {
-			t.Errorf("%d tombstones", n)
+			t.Errorf("CountTombstones() = %d, want 0", n)
 		}
 	})
 }
@@ -244,11 +275,14 @@ func TestLateWriteOfEarlyRun(t *testing.T) {
 	pull(t, peer, restored)
 	pull(t, absent, peer)
 	if lost.Mark().In(peer.Digest()) {
-		t.Error("the write counts as copied")
+		t.Error("Mark().In(the peer's digest) = true before the peer has the late write")
 	}
 	pull(t, peer, absent)
-	if _, ok, _ := peer.Setting("late"); !ok || !bytes.Equal(peer.Digest(), absent.Digest()) {
-		t.Errorf("the replicas differ; the write has arrived: %t", ok)
+	if _, ok, _ := peer.Setting("late"); !ok {
+		t.Error("the late write has not reached the peer")
+	}
+	if !bytes.Equal(peer.Digest(), absent.Digest()) {
+		t.Errorf("the peer's digest is %x, want %x", peer.Digest(), absent.Digest())
 	}
 }
 
@@ -263,12 +297,13 @@ func TestRollbackBeyondListedRuns(t *testing.T) {
 	if after.Mark().In(peer.Digest()) {
 		t.Error("the first write counts as copied too early")
 	}
-	if pull(t, peer, after); !after.Mark().In(peer.Digest()) {
+	pull(t, peer, after)
+	if !after.Mark().In(peer.Digest()) {
 		t.Error("the first write does not count as copied")
 	}
 	check(t, after.SetSettings(t.Context(), map[string][]byte{"next": nil}))
 	if n := cellsFor(t, peer, after); n != 1 {
-		t.Errorf("one write takes %d cells", n)
+		t.Errorf("the delta for one write has %d cells, want 1", n)
 	}
 }
 

@@ -40,12 +40,12 @@ func TestReadersSeePublishedCommits(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := get(early); got != "old" {
-			t.Errorf("the early reader sees %q", got)
+			t.Errorf("a reader that began before Publish sees %q, want %q", got, "old")
 		}
 		late := db.Begin(false)
 		defer late.Close()
 		if got := get(late); got != "new" {
-			t.Errorf("the late reader sees %q", got)
+			t.Errorf("a reader that began after Publish sees %q, want %q", got, "new")
 		}
 	})
 }

@@ -43,11 +43,12 @@ func TestDamagedTablesAreNotCompacted(t *testing.T) {
 	if err := errors.Join(err, f.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if _, ok := errors.AsType[*DamagedError](v.compactor.compact()); !ok {
-		t.Error("the compaction has not noticed the damage")
+	err = v.compactor.compact()
+	if _, ok := errors.AsType[*DamagedError](err); !ok {
+		t.Errorf("compact() with a damaged table = %v, want a *DamagedError", err)
 	}
 	if _, err := os.Stat(path); err != nil {
-		t.Error("the damaged table is gone")
+		t.Errorf("the damaged table is gone: %v", err)
 	}
 }
 
@@ -67,7 +68,7 @@ func TestCompactionIsNoDamage(t *testing.T) {
 			err := txn.Err()
 			txn.Close()
 			if err != nil || !found {
-				t.Errorf("found %v, error %v", found, err)
+				t.Errorf("a reader during a compaction finds its keys: %t, with the error %v, want true, nil", found, err)
 				return
 			}
 			select {
@@ -79,7 +80,7 @@ func TestCompactionIsNoDamage(t *testing.T) {
 	})
 	for range 2 {
 		if err := errors.Join(v.compactor.compact(), v.Verify()); err != nil {
-			t.Error(err)
+			t.Errorf("compact and verify: %v", err)
 		}
 		write(t, db, v, maxNewTables+2)
 		v.CheckLog()
@@ -87,7 +88,7 @@ func TestCompactionIsNoDamage(t *testing.T) {
 	close(done)
 	readers.Wait()
 	if err := v.Damage(); err != nil {
-		t.Error(err)
+		t.Errorf("after the compactions, Damage() = %v, want nil", err)
 	}
 	select {
 	case <-v.Suspect():
@@ -117,12 +118,12 @@ func TestHangingRead(t *testing.T) {
 		time.Sleep(StallLimit)
 		synctest.Wait()
 		if fault := v.Fault(); fault == nil || !fault.Hangs() {
-			t.Errorf("while the read hangs, the fault is %v", fault)
+			t.Errorf("while the read hangs, Fault() = %v, want a hanging disk", fault)
 		}
 		close(answers)
 		reader.Wait()
 		if err := v.Refusal(); err != nil {
-			t.Errorf("after the read: %v", err)
+			t.Errorf("after the read has ended, Refusal() = %v, want nil", err)
 		}
 	})
 }
@@ -133,9 +134,9 @@ func TestLackOfDescriptorsIsNoDamage(t *testing.T) {
 	defer txn.Close()
 	txn.check(func(*table) error { return syscall.EMFILE })
 	if err := txn.Err(); !errors.Is(err, ErrUnchecked) {
-		t.Errorf("the read has the result %v", err)
+		t.Errorf("after EMFILE, txn.Err() = %v, want ErrUnchecked", err)
 	}
 	if err := v.Refusal(); err != nil {
-		t.Errorf("writes are refused: %v", err)
+		t.Errorf("after EMFILE, Refusal() = %v, want nil", err)
 	}
 }

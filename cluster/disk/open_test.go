@@ -22,7 +22,8 @@ func TestSync(t *testing.T) {
 	}
 }
 
-// write commits as a store does, until that many logs were full. Keys repeat.
+// write commits as a store does, until it has filled the given number of logs. It overwrites 100 keys with values of
+// 64 KiB, so the live data is 6.4 MB.
 func write(t *testing.T, db *DB, v *Volume, logs int) {
 	t.Helper()
 	value := make([]byte, 64<<10)
@@ -46,7 +47,7 @@ func TestCompaction(t *testing.T) {
 		write(t, db, v, burstTables+db.Opts().NumMemtables+4)
 		synctest.Wait()
 		if n := v.compactor.newTables(); n >= burstTables {
-			t.Errorf("%d new tables during a burst", n)
+			t.Errorf("%d new tables during a burst, want fewer than %d", n, burstTables)
 		}
 		_ = v.Check()
 		time.Sleep(2 * burstPause)
@@ -54,8 +55,11 @@ func TestCompaction(t *testing.T) {
 		for _, l := range db.Levels() {
 			size += l.Size
 		}
-		if n := db.Levels()[0].NumTables; n > maxNewTables || size > 40<<20 {
-			t.Errorf("%d new tables, and %d bytes for 6.4 MB", n, size)
+		if n := db.Levels()[0].NumTables; n > maxNewTables {
+			t.Errorf("%d new tables after the burst, want at most %d", n, maxNewTables)
+		}
+		if size > 40<<20 {
+			t.Errorf("the tables take %d bytes for 6.4 MB of data, want at most 40 MiB", size)
 		}
 		if err := v.Close(db, ""); err != nil {
 			t.Error(err)
@@ -78,10 +82,11 @@ func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 			time.Sleep(burstPause / 2)
 		}
 		if n := v.compactor.newTables(); n <= 2*maxNewTables {
-			t.Errorf("%d new tables during the burst", n)
+			t.Errorf("%d new tables during the burst, want more than %d", n, 2*maxNewTables)
 		}
-		if time.Sleep(burstPause); v.compactor.newTables() != 0 {
-			t.Error("not compacted after the burst")
+		time.Sleep(burstPause)
+		if n := v.compactor.newTables(); n != 0 {
+			t.Errorf("%d new tables after the burst, want 0", n)
 		}
 	})
 }
@@ -102,15 +107,20 @@ func TestCompactionIsInProportion(t *testing.T) {
 			}
 		}
 		for _, step := range []struct {
+			name      string
 			logs      int
 			compacted bool
-		}{{0, true}, {stored - 2, false}, {4, true}} {
+		}{
+			{"the first data", 0, true},
+			{"less written than stored", stored - 2, false},
+			{"more written than stored", 4, true},
+		} {
 			write(t, db, v, step.logs)
 			synctest.Wait()
 			_ = v.Check()
 			time.Sleep(2 * burstPause)
 			if n := v.compactor.newTables(); (n == 0) != step.compacted {
-				t.Errorf("%d new tables after %d more logs", n, step.logs)
+				t.Errorf("%s: %d new tables, want them compacted: %t", step.name, n, step.compacted)
 			}
 		}
 	})
@@ -145,13 +155,18 @@ func TestCompactionNeedsRoom(t *testing.T) {
 		}
 		defer v.Close(db, dir)
 		time.Sleep(2 * compactRetry)
-		if n := v.compactor.newTables(); n != manyNewTables-1 || v.Check() != nil {
-			t.Fatalf("%d new tables: %v", n, v.Check())
+		if n := v.compactor.newTables(); n != manyNewTables-1 {
+			t.Fatalf("%d new tables without room for a compaction, want all %d", n, manyNewTables-1)
 		}
+		if err := v.Check(); err != nil {
+			t.Fatalf("Check() while the compaction waits = %v, want nil", err)
+		}
+
 		free.Store(30 << 20)
 		_ = v.Check()
-		if time.Sleep(2 * compactRetry); v.compactor.newTables() != 0 {
-			t.Error("not compacted although there is room")
+		time.Sleep(2 * compactRetry)
+		if n := v.compactor.newTables(); n != 0 {
+			t.Errorf("%d new tables although there is room for a compaction, want 0", n)
 		}
 	})
 }
@@ -168,8 +183,11 @@ func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
 		}
 		defer v.Close(db, dir)
 		synctest.Wait()
-		if n, own := v.compactor.newTables(), db.Opts().NumCompactors; n != 0 || own != 0 {
-			t.Errorf("%d new tables, %d compactors of Badger", n, own)
+		if n := v.compactor.newTables(); n != 0 {
+			t.Errorf("%d new tables right after Open, want 0", n)
+		}
+		if n := db.Opts().NumCompactors; n != 0 {
+			t.Errorf("Badger runs %d compactors of its own, want 0", n)
 		}
 	})
 }
@@ -194,7 +212,8 @@ func TestOverdueCompactionAtOpen(t *testing.T) {
 // TestCloseTimesOut checks that Close gives up on a slow volume, and says so.
 func TestCloseTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, delay := t.TempDir(), time.Duration(0)
+		dir := t.TempDir()
+		var delay time.Duration
 		measure := func(string) (uint64, uint64, error) { time.Sleep(delay); return 1 << 30, 1 << 30, nil }
 		db, v, err := Open(Config{Dir: dir, Measure: measure, Log: slog.Default()})
 		if err != nil {

@@ -6,23 +6,31 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The mode changes only at its two marks.
-func TestModeLaw(t *testing.T) {
+// A store turns read-only below minFree, and writable again at resumeFree. In between it stays as it was. The ballast
+// and the required free space leave most of any volume usable.
+func TestReadOnlyHysteresis(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		total := rapid.Uint64Range(1<<20, 1<<44).Draw(t, "total")
-		low, ballast := limitsOf(total)
-		back := low + low/4
-		if ballast+back > total/2 {
-			t.Fatalf("volume of %d: ballast %d and mark %d leave too little", total, ballast, back)
+		minFree, ballast := limitsOf(total)
+		resumeFree := minFree + minFree/4
+		if ballast+resumeFree > total/2 {
+			t.Fatalf("limitsOf(%d) reserves %d for the ballast and %d free, want at most half in all", total, ballast, resumeFree)
 		}
 		if ballast > total/50 {
-			t.Fatalf("volume of %d: ballast of %d", total, ballast)
+			t.Fatalf("limitsOf(%d) gives a ballast of %d, want at most 2 %%", total, ballast)
 		}
+
 		was := rapid.Bool().Draw(t, "was")
 		free := rapid.Uint64Range(0, total).Draw(t, "free")
-		now := nextReadOnly(was, free, low, back)
-		if (free < low && !now) || (free >= back && now) || (free >= low && free < back && now != was) {
-			t.Fatalf("free %d of %d: %v after %v", free, total, now, was)
+		want := was
+		switch {
+		case free < minFree:
+			want = true
+		case free >= resumeFree:
+			want = false
+		}
+		if got := nextReadOnly(was, free, minFree, resumeFree); got != want {
+			t.Fatalf("nextReadOnly(%t, %d, %d, %d) = %t, want %t", was, free, minFree, resumeFree, got, want)
 		}
 	})
 }
@@ -35,16 +43,18 @@ func TestCompactionDue(t *testing.T) {
 		compacted, spare uint64
 		want             bool
 	}{
-		{"few tables", maxNewTables, 0, 0, false},
-		{"small store", maxNewTables + 1, 1 << 20, plenty, true},
-		{"less written than stored", 5, 6 * logSize, plenty, false},
-		{"as much written as stored", 6, 6 * logSize, plenty, true},
-		{"very large store", manyNewTables - 1, 100 * logSize, plenty, false},
-		{"many tables", manyNewTables, 100 * logSize, plenty, true},
-		{"little room", 5, 6 * logSize, 20 * logSize, true},
+		{name: "few tables", newTables: maxNewTables, want: false},
+		{name: "small store", newTables: maxNewTables + 1, compacted: 1 << 20, spare: plenty, want: true},
+		{name: "less written than stored", newTables: 5, compacted: 6 * logSize, spare: plenty, want: false},
+		{name: "as much written as stored", newTables: 6, compacted: 6 * logSize, spare: plenty, want: true},
+		{name: "very large store", newTables: manyNewTables - 1, compacted: 100 * logSize, spare: plenty, want: false},
+		{name: "many tables", newTables: manyNewTables, compacted: 100 * logSize, spare: plenty, want: true},
+		{name: "little room", newTables: 5, compacted: 6 * logSize, spare: 20 * logSize, want: true},
 	} {
-		if got := compactionDue(c.newTables, c.compacted, c.spare); got != c.want {
-			t.Errorf("%s: %v, want %v", c.name, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			if got := compactionDue(c.newTables, c.compacted, c.spare); got != c.want {
+				t.Errorf("compactionDue(%d, %d, %d) = %t, want %t", c.newTables, c.compacted, c.spare, got, c.want)
+			}
+		})
 	}
 }
