@@ -78,7 +78,8 @@ func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err
 		delete(in.byDelta, p.delta)
 		return nil, true, nil
 	}
-	b.next, b.refused = b.next+1, 0
+	b.next++
+	b.refused = 0
 	maps.Copy(b.vector, p.to)
 	maps.Copy(b.purged, p.purged)
 	for _, c := range p.cells {
@@ -97,7 +98,8 @@ func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err
 	if !p.last {
 		return nil, true, nil
 	}
-	in.byDelta, in.entering = nil, true
+	in.byDelta = nil
+	in.entering = true
 	return b, true, nil
 }
 
@@ -189,7 +191,8 @@ func inBatches[T any](s *Store, all []T, size int, do func(*Tx, T) error) error 
 // start stops the exchange of cells, unless the base has become useless meanwhile.
 func (x *replacement) start(t *Tx) error {
 	was, err := ReadEpochs(t)
-	if x.onlyTheirs = was.enterable(x.secrets); err != nil || len(x.onlyTheirs) == 0 {
+	x.onlyTheirs = was.enterable(x.secrets)
+	if err != nil || len(x.onlyTheirs) == 0 {
 		return err
 	}
 	x.onlyOurs = was.notFollowed(was.Entered(), Epochs{Chain: was.Chain, secrets: x.secrets}.Entered())
@@ -199,7 +202,8 @@ func (x *replacement) start(t *Tx) error {
 }
 
 // survey reads the vector and the displaced cells, and returns the entities that may change. Records of dropped writes
-// come first, and then conflicts, so that those that the replacement writes are not dropped afterwards.
+// come first, and then conflicts. Replacing the other entities writes new records and conflicts, which must not be
+// dropped afterwards.
 func (x *replacement) survey() (refs []Ref, err error) {
 	differ := map[Ref]bool{}
 	for r := range x.entities {
@@ -218,7 +222,8 @@ func (x *replacement) survey() (refs []Ref, err error) {
 				!slices.EqualFunc(e.Cells, b.Cells, func(a, b Cell) bool { return a.Compare(&b) == 0 })
 			return nil
 		}), eachDisplaced(txn, func(d displacedCell) {
-			x.displaced[d.Ref], differ[d.Ref] = append(x.displaced[d.Ref], d.Cell), true
+			x.displaced[d.Ref] = append(x.displaced[d.Ref], d.Cell)
+			differ[d.Ref] = true
 		}))
 	})
 	var records, conflicts []Ref
@@ -278,7 +283,8 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 	if b := x.entities[r]; b != nil {
 		theirs.Entity = b
 	}
-	taken, stay := theirs.Cells, []Cell(nil)
+	taken := theirs.Cells
+	var stay []Cell // our cells that remain in the union after concurrent renewals
 	if ours := (side{e, x.ours, x.onlyOurs}); len(x.onlyOurs) > 0 {
 		taken, stay = theirs.survivors(ours), ours.survivors(theirs)
 	}

@@ -37,7 +37,8 @@ func ReadEpochs(r Reader) (e Epochs, err error) {
 	if err != nil {
 		return e, fmt.Errorf("read epochs: %w", err)
 	}
-	e.secrets, e.partial = stored.Secrets, stored.Partial
+	e.secrets = stored.Secrets
+	e.partial = stored.Partial
 	return e, nil
 }
 
@@ -111,7 +112,7 @@ func (s *Store) storeAhead(added []*epoch.Epoch) error {
 	})
 }
 
-// recentChains spares reads the decoding of the chain. A chain is public and immutable, so stores can share it.
+// recentChains saves decoding the chain for each read. A chain is public and immutable, so stores can share it.
 var recentChains chainCache
 
 // chainCache holds the chains that were last stored or decoded, by their checksums.
@@ -143,7 +144,8 @@ func (c *chainCache) put(checksum epoch.Hash, chain epoch.Chain) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.entries[c.next], c.next = cachedChain{checksum, chain}, (c.next+1)%len(c.entries)
+	c.entries[c.next] = cachedChain{checksum, chain}
+	c.next = (c.next + 1) % len(c.entries)
 }
 
 // The epochs of a delta are merged together, because an epoch that a chain ignores may be brought along by a later one.
@@ -158,7 +160,8 @@ const (
 
 // sendEpochs sends the first part of a delta, in pages.
 func (p *packer) sendEpochs(all wireEpochs) error {
-	size, offset := max(p.limit-secretsSize, minPage), 0
+	size := max(p.limit-secretsSize, minPage)
+	offset := 0
 	for ; len(all.Chain)-offset > size; offset += size {
 		page := &wireEpochs{Chain: all.Chain[offset:][:size], Offset: uint64(offset), More: true}
 		if err := p.send(wirePart{Epochs: page}); err != nil {
@@ -166,7 +169,8 @@ func (p *packer) sendEpochs(all wireEpochs) error {
 		}
 		p.index = 0
 	}
-	all.Chain, all.Offset = all.Chain[offset:], uint64(offset)
+	all.Chain = all.Chain[offset:]
+	all.Offset = uint64(offset)
 	return p.send(wirePart{Epochs: &all})
 }
 
@@ -199,7 +203,9 @@ func (in *incomingChains) add(delta uint64, page *wireEpochs) *wireEpochs {
 		delete(in.byDelta, delta)
 		return nil
 	}
-	if c.pages, c.refused = append(c.pages, page.Chain...), 0; page.More {
+	c.pages = append(c.pages, page.Chain...)
+	c.refused = 0
+	if page.More {
 		return nil
 	}
 	delete(in.byDelta, delta)

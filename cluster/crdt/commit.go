@@ -281,6 +281,12 @@ type ChangedEntity struct {
 
 func newGroup() *group { return &group{writes: Overlay{}} }
 
+// add records a request with its result.
+func (g *group) add(r *request, result error) {
+	g.done = append(g.done, r)
+	g.failed = append(g.failed, result)
+}
+
 // successor returns an empty group, preallocated to the size of g up to a limit.
 func (g *group) successor() *group {
 	n := len(g.done)
@@ -348,7 +354,7 @@ func (p *pipeline) apply(r *request) {
 		err = refusal // refuse the local write now; a group of only received changes can be kept in memory
 	}
 	if err != nil {
-		g.done, g.failed = append(g.done, r), append(g.failed, err)
+		g.add(r, err)
 		return
 	}
 	t := p.tx
@@ -365,11 +371,12 @@ func (p *pipeline) apply(r *request) {
 		err = tooLarge
 	}
 	size += t.freed
-	if err == nil && len(g.done) > 0 && (len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes) {
+	overflows := len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes
+	if err == nil && len(g.done) > 0 && overflows {
 		p.deferred = slices.Insert(p.deferred, 0, r)
 		return
 	}
-	g.done, g.failed = append(g.done, r), append(g.failed, err)
+	g.add(r, err)
 	if err != nil {
 		r.abandon()
 		return
@@ -393,7 +400,7 @@ func (p *pipeline) reader() Source {
 	return layered{p.committing.writes, Snapshot{p.base}}
 }
 
-// unlessInternal returns a refusal, unless only the lack of space refuses maintenance writes.
+// unlessInternal returns the refusal, or nil if the reason is a nearly full disk and the writes are maintenance.
 func (p *pipeline) unlessInternal(refusal error) error {
 	if _, full := errors.AsType[*disk.ReadOnlyError](refusal); full && p.internal {
 		return nil

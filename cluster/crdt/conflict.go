@@ -104,7 +104,8 @@ func (t *Tx) ListConflict(l PlacedCell) error {
 		bare := l.Cell
 		bare.Value = nil
 		bare = bare.Encoded()
-		w.Cell, w.Omitted = bare.Raw, true
+		w.Cell = bare.Raw
+		w.Omitted = true
 	}
 	value, err := Encoder.Marshal(w)
 	if err != nil {

@@ -110,7 +110,9 @@ func (d *dateTrust) pass(elapsed time.Duration) {
 	if !d.isBehind() {
 		d.age = min(d.age+elapsed, maxBackwardProbation)
 	}
-	d.agreed, d.trusted, d.candidate = d.agreed.Add(elapsed), d.trusted.Add(elapsed), d.candidate.Add(elapsed)
+	d.agreed = d.agreed.Add(elapsed)
+	d.trusted = d.trusted.Add(elapsed)
+	d.candidate = d.candidate.Add(elapsed)
 }
 
 // expected returns the date that decides a tie between clocks. After time off the trusted date lags, so a later
@@ -129,15 +131,22 @@ func (d *dateTrust) observe(date time.Time, v vote) {
 	d.agreed = date
 	switch {
 	case v == confirmed && d.isBehind() && d.age < provenAge:
-		d.trusted, d.candidate, d.credit = date, date, 0
+		d.trusted = date
+		d.beginProbation(date)
 	case sameDate(d.candidate, d.trusted), d.credit == 0 && !d.supportsCandidate():
-		d.candidate, d.credit = date, 0
+		d.beginProbation(date)
 	case v != disputed && d.supportsCandidate() && d.credit >= d.probation():
-		d.trusted, d.candidate, d.credit = d.candidate, date, 0
+		d.trusted = d.candidate
+		d.beginProbation(date)
 	}
 	if sameDate(date, d.trusted) {
 		d.trusted = date
 	}
+}
+
+func (d *dateTrust) beginProbation(candidate time.Time) {
+	d.candidate = candidate
+	d.credit = 0
 }
 
 // probation returns the credit with which the candidate becomes the trusted date.
@@ -196,9 +205,13 @@ func fromMillis(ms int64) time.Time {
 // encodeDates returns the value of MetaDates. c.mu is held.
 func (c *clock) encodeDates() []byte {
 	return must(Encoder.Marshal(wireDates{
-		Trusted: c.dates.trusted.UnixMilli(), Candidate: c.dates.candidate.UnixMilli(), Age: c.dates.age,
-		Credit:  c.dates.credit,
-		Durable: toMillis(c.durable), From: toMillis(c.correction.From), To: toMillis(c.correction.To),
+		Trusted:   c.dates.trusted.UnixMilli(),
+		Candidate: c.dates.candidate.UnixMilli(),
+		Age:       c.dates.age,
+		Credit:    c.dates.credit,
+		Durable:   toMillis(c.durable),
+		From:      toMillis(c.correction.From),
+		To:        toMillis(c.correction.To),
 	}))
 }
 
@@ -210,13 +223,17 @@ func (c *clock) loadDates(stored []byte) {
 		return
 	}
 	c.dates = newDateTrust(time.UnixMilli(w.Trusted))
-	c.dates.candidate, c.dates.age, c.dates.credit = time.UnixMilli(w.Candidate), w.Age, w.Credit
-	c.durable, c.correction = fromMillis(w.Durable), Correction{fromMillis(w.From), fromMillis(w.To)}
+	c.dates.candidate = time.UnixMilli(w.Candidate)
+	c.dates.age = w.Age
+	c.dates.credit = w.Credit
+	c.durable = fromMillis(w.Durable)
+	c.correction = Correction{From: fromMillis(w.From), To: fromMillis(w.To)}
 }
 
 // readDates brings c.dates up to date, and returns the wall clock. c.mu is held.
 func (c *clock) readDates() (wall time.Time) {
-	wall, now := c.now().Round(0), c.monotonic()
+	wall = c.now().Round(0)
+	now := c.monotonic()
 	c.dates.pass(max(now.Sub(c.read), 0))
 	c.read = now
 	ago := now.Sub(c.compared)
@@ -234,7 +251,8 @@ func (s *Store) CompareClocks(peers []time.Time) {
 	c := s.clock
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.peers, c.compared = peers, c.monotonic()
+	c.peers = peers
+	c.compared = c.monotonic()
 	c.readDates()
 }
 
@@ -274,7 +292,8 @@ func (s *Store) DistrustAfter(ctx context.Context, t time.Time) error {
 	c := s.clock
 	c.mu.Lock()
 	c.readDates()
-	c.dates.trusted, c.ceiling = earlier(c.dates.trusted, t), 0 // the next commit stores the dates with the ceiling
+	c.dates.trusted = earlier(c.dates.trusted, t)
+	c.ceiling = 0 // the next commit stores the dates with the ceiling
 	c.mu.Unlock()
 	return s.Submit(ctx, func(*Tx) error { return nil })
 }

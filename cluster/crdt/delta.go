@@ -70,7 +70,8 @@ func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 		if err != nil {
 			return nil, err
 		}
-		count, size = count+n, size+bytes
+		count += n
+		size += bytes
 		validRef := len(w.Kind) > 0 && len(w.Kind) <= maxKind && len(w.ID) > 0 && len(w.ID) <= MaxID
 		if n == 0 || count > maxPartCells || !validRef {
 			return nil, fmt.Errorf("%w: cells out of bounds", ErrInvalidPart)
@@ -150,9 +151,11 @@ func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
 	}
 	var missing difference
 	var stored uint64 // cells
-	own, cloned := s.Replica(), false
+	var cloned bool
+	own := s.Replica()
 	err := s.runs.view(txn, func(ours runTable) {
-		missing, cloned = ours.differenceTo(theirs), theirs.listed[own] > ours.get(own).Seq
+		missing = ours.differenceTo(theirs)
+		cloned = theirs.listed[own] > ours.get(own).Seq
 		if theirs.isEmpty() {
 			stored = ours.countCells()
 		}
@@ -231,8 +234,10 @@ func (p *packer) pack() error {
 			return err
 		}
 	}
-	p.part, p.partSize = append(p.part, p.transaction...), p.partSize+p.transactionSize
-	p.transaction, p.transactionSize = p.transaction[:0], 0
+	p.part = append(p.part, p.transaction...)
+	p.partSize += p.transactionSize
+	p.transaction = p.transaction[:0]
+	p.transactionSize = 0
 	return nil
 }
 
@@ -251,7 +256,8 @@ func (p *packer) last(from vectorSummary, to map[ReplicaID]Head) error {
 		}
 	}
 	w := partWithHeads(rest, to)
-	w.Last, w.From = true, new(from.wire())
+	w.Last = true
+	w.From = new(from.wire())
 	return p.send(w)
 }
 
@@ -295,13 +301,17 @@ func (p *packer) send(w wirePart) error {
 			return err
 		}
 	}
-	w.Delta, w.Index, w.Cells, w.Proof = binary.BigEndian.Uint64(p.id[:]), p.index, encodePlaced(p.part), p.proof
+	w.Delta = binary.BigEndian.Uint64(p.id[:])
+	w.Index = p.index
+	w.Cells = encodePlaced(p.part)
+	w.Proof = p.proof
 	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return fmt.Errorf("encode delta: %w", err)
 	}
 	p.index++
-	p.part, p.partSize = p.part[:0], 0
+	p.part = p.part[:0]
+	p.partSize = 0
 	if !p.yield(b, nil) {
 		return errStopped
 	}

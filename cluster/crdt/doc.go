@@ -40,7 +40,7 @@
 //	conflict.go      a write loses to a concurrent one
 //	gc.go            tombstones are purged when all members have acknowledged them
 //	fullsync.go      a replica returns after tombstones were purged without it
-//	epochs.go        replicas exchange cells only within an epoch
+//	epochs.go        replicas exchange cells only within an epoch; chain.go stores and sends the epochs
 //	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that
 //	limit.go         a thief writes the greatest possible numbers
 //	repair.go        replicas with equal vectors have different cells

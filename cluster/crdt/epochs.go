@@ -73,7 +73,7 @@ func (e Epochs) Awaited() []*epoch.Epoch {
 	return slices.DeleteFunc(e.Chain.Renewals(), func(r *epoch.Epoch) bool { _, ok := e.SecretOf(r); return ok })
 }
 
-// notFollowed returns those of the renewals from which none of the others descends.
+// notFollowed returns the elements of renewals from which no element of others descends.
 func (e Epochs) notFollowed(renewals, others []*epoch.Epoch) []*epoch.Epoch {
 	return slices.DeleteFunc(slices.Clone(renewals), func(r *epoch.Epoch) bool {
 		return slices.ContainsFunc(others, func(o *epoch.Epoch) bool { return e.Chain.Follows(o, r) })
@@ -83,7 +83,8 @@ func (e Epochs) notFollowed(renewals, others []*epoch.Epoch) []*epoch.Epoch {
 // with returns e with further secrets. It keeps only the secrets of the latest renewals.
 func (e Epochs) with(secrets []epoch.Secret) Epochs {
 	both := Epochs{Chain: e.Chain, secrets: slices.Concat(e.secrets, secrets)}
-	next, all := Epochs{Chain: e.Chain}, both.Entered()
+	next := Epochs{Chain: e.Chain}
+	all := both.Entered()
 	for i, r := range all {
 		if len(e.notFollowed(all[i:i+1], all[i+1:])) > 0 { // descendants come later in a chain
 			s, _ := both.SecretOf(r)
@@ -117,11 +118,14 @@ func (e Epochs) summary() epochSummary {
 	for _, id := range epoch.IDs(e.Chain.Renewals()) {
 		h.Write(id[:])
 	}
-	chain, awaited := e.Chain.Hash(), epoch.IDs(e.Awaited())
+	chain := e.Chain.Hash()
+	awaited := epoch.IDs(e.Awaited())
 	st := epochSummary{
-		Proof: h.Sum(nil)[:proofSize], Chain: chain[:proofSize], Awaited: awaited[:min(len(awaited), maxAwaited)],
+		Proof:   h.Sum(nil)[:proofSize],
+		Chain:   chain[:proofSize],
+		Awaited: awaited[:min(len(awaited), maxAwaited)],
+		Locator: e.Chain.ShortLocator(),
 	}
-	st.Locator = e.Chain.ShortLocator()
 	if e.partial {
 		st.Proof = nil
 	}
@@ -274,7 +278,8 @@ func (s *Store) learn(from gateway.ID, theirs *wireEpochs) (e Epochs, learned bo
 // receive runs a transaction with data of another gateway, and waits for it.
 func (s *Store) receive(run func(*Tx) error) error {
 	r := newRequest(run)
-	r.local, r.received = false, true
+	r.local = false
+	r.received = true
 	return s.enqueue(context.Background(), r)
 }
 

@@ -107,9 +107,11 @@ func (w *fullSync) hasOnly(delta uint64) bool {
 func (w *fullSync) observe(p part, hasCells, hasVector bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	switch w.filled = w.filled || hasCells; {
+	w.filled = w.filled || hasCells
+	switch {
 	case !w.filled && len(p.cells) > 0:
-		w.filled, w.filledBy = true, p.delta
+		w.filled = true
+		w.filledBy = p.delta
 	case !w.filled || p.delta == w.filledBy:
 	case !hasVector && p.index == 0: // a join begins again, and this delta has all cells anyway
 		w.filledBy = 0
@@ -161,7 +163,8 @@ func (w *fullSync) hashesOf(p *part) map[uint64]struct{} {
 func (w *fullSync) finish() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.requested, w.restoredFromBackup = false, false
+	w.requested = false
+	w.restoredFromBackup = false
 	if !w.behindPurge {
 		w.seen = nil
 	}

@@ -113,11 +113,13 @@ func (m *tombstone) purgeable(v Vector) []Cell {
 // acknowledged before.
 func (m *tombstone) capBelow(v, acknowledged Vector) {
 	for i := range m.cells {
-		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
+		a := m.cells[i].Stamp.Replica
+		below := m.cells[i].Seq - 1
 		if m.cells[i].IsLasting() && acknowledged[a] > below {
 			continue
 		}
-		if v[a] = min(v[a], below); v[a] == 0 {
+		v[a] = min(v[a], below)
+		if v[a] == 0 {
 			delete(v, a)
 		}
 	}
@@ -240,7 +242,8 @@ func (s *Store) purgeTombstones() error {
 			if len(cells) == 0 {
 				return true
 			}
-			if count++; count == 1 || gone[len(gone)-1].Ref != m.ref {
+			count++
+			if count == 1 || gone[len(gone)-1].Ref != m.ref {
 				size += m.size
 			}
 			for _, c := range cells {
@@ -364,7 +367,8 @@ func decodeAck(e *Entity) ack {
 	if err != nil {
 		return a
 	}
-	a.acknowledged, a.excluded = v, a.decodeExclusions(w.Excluded)
+	a.acknowledged = v
+	a.excluded = a.decodeExclusions(w.Excluded)
 	return a
 }
 
@@ -432,13 +436,15 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 	if !admitted || own.departed {
 		return nil
 	}
-	have, awaited := s.runs.table.vector(), all.awaited()
+	have := s.runs.table.vector()
+	awaited := all.awaited()
 	writers := map[ReplicaID]bool{} // of tombstones
 	old := uint64(0)
 	if maxAbsence > 0 {
 		old = WallTime(s.EarliestNow().Add(-maxAbsence))
 	}
-	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
+	wanted := force || own.seq == 0 || !slices.Contains(awaited, s.node)
+	excluded := map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		for i := range m.cells {
 			writers[m.cells[i].Stamp.Replica] = true
@@ -450,7 +456,8 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 		wanted = wanted || !m.covered(own.acknowledged)
 		for _, n := range awaited {
 			if n != s.node && m.cells[0].Stamp.Time < old && !m.covered(all[n].acknowledged) {
-				out[n], wanted = exclusion{node: n}, true
+				excluded[n] = exclusion{node: n}
+				wanted = true
 			}
 		}
 		return true
@@ -460,7 +467,8 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 	}
 	for _, n := range awaited { // exclude members whose last writes never arrived
 		if a := all[n]; n != s.node && a.seq > 0 && s.runs.table.get(a.replica).Seq < a.seq && a.time < old {
-			out[n], wanted = exclusion{node: n}, true
+			excluded[n] = exclusion{node: n}
+			wanted = true
 		}
 	}
 	if !wanted {
@@ -471,12 +479,13 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 			return dot{a.replica, a.seq}.compare(dot{b.replica, b.seq})
 		})
 		if n != s.node && s.runs.table.get(first.replica).Seq >= first.seq {
-			out[n] = first
+			excluded[n] = first
 		}
 	}
 	needed := slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas))
 	return s.writeAck(t, ack{
-		acknowledged: acknowledgedPart(have, s.vector.listed, needed), excluded: slices.Collect(maps.Values(out)),
+		acknowledged: acknowledgedPart(have, s.vector.listed, needed),
+		excluded:     slices.Collect(maps.Values(excluded)),
 	})
 }
 
@@ -505,9 +514,9 @@ func LastAcknowledged(s Source, n gateway.ID) (time.Time, error) {
 // maxAcknowledged limits each of the three kinds of entries in an acknowledgement; see acknowledgedPart.
 const maxAcknowledged = 256
 
-// acknowledgedPart returns the entries of v that an acknowledgement holds. Those are the first of the needed replicas;
-// the others follow after a purge. It adds the runs that a digest lists and the newest runs, because other members may
-// still store tombstones that this replica no longer has.
+// acknowledgedPart returns the entries of v that an acknowledgement holds. It takes the first maxAcknowledged of the
+// needed replicas; the rest follow after a purge. It adds the runs that a digest lists and the newest runs, because
+// other members may still store tombstones that this replica no longer has.
 func acknowledgedPart(v, listed Vector, needed []ReplicaID) Vector {
 	part := v.newest(maxAcknowledged)
 	maps.Copy(part, v.only(listed.latest(listedRuns, maxAcknowledged).replicas()))

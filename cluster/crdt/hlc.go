@@ -52,8 +52,13 @@ type clock struct {
 
 func newClock(now, monotonic func() time.Time, ceiling uint64) *clock {
 	return &clock{
-		now: now, monotonic: monotonic, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling,
-		dates: newDateTrust(now().Round(0)), read: monotonic(),
+		now:       now,
+		monotonic: monotonic,
+		steady:    newSteadyClock(now),
+		last:      ceiling,
+		ceiling:   ceiling,
+		dates:     newDateTrust(now().Round(0)),
+		read:      monotonic(),
 	}
 }
 
@@ -64,9 +69,11 @@ func (c *clock) base() uint64 {
 	c.readDates()
 	now := c.dates.latest()
 	if c.last > WallTime(now.Add(MaxDateStep)) && !c.dates.isBehind() {
-		c.last, c.ceiling = WallTime(now), 0
+		c.last = WallTime(now)
+		c.ceiling = 0
 		if c.durable.Sub(now) > MaxDateStep {
-			c.correction, c.durable = Correction{From: c.durable, To: now}, time.Time{}
+			c.correction = Correction{From: c.durable, To: now}
+			c.durable = time.Time{}
 		}
 	}
 	return WallTime(now)
@@ -106,7 +113,8 @@ func (c *clock) save(writes Overlay) uint64 {
 		return 0
 	}
 	ceiling := c.nextCeiling()
-	writes[string(MetaCeiling)], writes[string(MetaDates)] = Number(ceiling), c.encodeDates()
+	writes[string(MetaCeiling)] = Number(ceiling)
+	writes[string(MetaDates)] = c.encodeDates()
 	return ceiling
 }
 
@@ -177,7 +185,8 @@ func newSteadyClock(wall func() time.Time) *steadyClock {
 }
 
 func (c *steadyClock) now() time.Time {
-	wall, elapsed := c.wall().Round(0), time.Since(c.opened)
+	wall := c.wall().Round(0)
+	elapsed := time.Since(c.opened)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if origin := wall.Add(-elapsed); origin.After(c.origin) {

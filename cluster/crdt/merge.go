@@ -51,8 +51,9 @@ func DecodePart(b []byte) (part, error) {
 	if err := Decoder.Unmarshal(b, &w); err != nil {
 		return part{}, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
-	if w.Index >= MaxCount || (w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)) ||
-		w.Last != (w.From != nil) || (w.Last && w.To == nil) {
+	badEpochs := w.Epochs != nil && (w.Index > 0 || len(w.Epochs.Secrets) > maxAwaited)
+	badVectors := w.Last != (w.From != nil) || (w.Last && w.To == nil)
+	if w.Index >= MaxCount || badEpochs || badVectors {
 		return part{}, fmt.Errorf("%w: part out of bounds", ErrInvalidPart)
 	}
 	cells, err := decodePlaced(w.Cells)
@@ -241,12 +242,14 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 	slices.SortFunc(due, compareRuns)
 	for _, a := range due[:min(len(due), MaxReplicas)] {
 		h := ours.head(a, pending)
-		h.Seq, h.Purged = p.to[a], max(h.Purged, p.purged[a])
+		h.Seq = p.to[a]
+		h.Purged = max(h.Purged, p.purged[a])
 		t.SetHead(a, h)
 	}
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must
 	// cause a full sync.
-	if p.advancing = len(due) > MaxReplicas; p.advancing {
+	p.advancing = len(due) > MaxReplicas
+	if p.advancing {
 		t.SetKey(metaAdvancing, []byte{})
 	} else if len(p.to) > MaxReplicas {
 		t.DeleteKey(metaAdvancing)
@@ -269,14 +272,15 @@ func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 		}
 		return true, s.endFullSync(t)
 	}
-	forgot := s.needsFullSync(t, p)
-	if p.fullSync = s.fullSync.hashesOf(p) != nil; p.fullSync {
+	needed := s.needsFullSync(t, p)
+	p.fullSync = s.fullSync.hashesOf(p) != nil
+	if p.fullSync {
 		return false, nil
 	}
-	if forgot {
+	if needed {
 		s.fullSync.request()
 	}
-	return !forgot, nil
+	return !needed, nil
 }
 
 // detectClone sets s.cloned if the part has writes of our incarnation that we did not make.
@@ -468,7 +472,8 @@ func (s *Store) renewIncarnation() error {
 			if err != nil {
 				return err
 			}
-			h.Seq, h.Purged = 0, 0
+			h.Seq = 0
+			h.Purged = 0
 			t.SetHead(old, h)
 			return t.rewrite(cells)
 		})

@@ -82,7 +82,8 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 			for i := range e.Cells {
 				p.part = append(p.part, PlacedCell{r, e.Cells[i]})
 			}
-			p.partSize, upTo = p.partSize+size, []byte(r)
+			p.partSize += size
+			upTo = []byte(r)
 			if full {
 				return nil
 			}
@@ -110,12 +111,14 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 		return 0, err
 	}
 	defer s.leave()
-	p.cellsOnly, p.repair = true, true
+	p.cellsOnly = true
+	p.repair = true
 	r := newRequest(func(t *Tx) error {
 		if _, err := s.merge(t, &p); err != nil {
 			return err
 		}
-		changed, s.purgeDue = len(t.refs), true // purged tombstones may have returned
+		changed = len(t.refs)
+		s.purgeDue = true // purged tombstones may have returned
 		return nil
 	})
 	r.local = false

@@ -10,7 +10,10 @@ import (
 	"sync"
 )
 
-// Head records how many of a replica's writes this store has.
+// A store writes under a new ReplicaID after each start: its gateway's ID, and a new number, the incarnation. One such
+// ID with its writes is a run. The head of a run says how many of those writes this store has.
+
+// Head records how many of a run's writes this store has.
 type Head struct {
 	Seq    uint64 // every cell up to Seq is stored, superseded or purged
 	Cells  uint64 // number of stored cells
@@ -76,7 +79,7 @@ func (t *Tx) pendingHeads() map[ReplicaID]Head {
 	return heads
 }
 
-// run is one replica with its head.
+// run is one ReplicaID with its head.
 type run struct {
 	id ReplicaID
 	Head
@@ -184,7 +187,8 @@ func (p *publishedRuns) load(txn Snapshot) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.table, p.version = runTable{}.with(heads), version
+	p.table = runTable{}.with(heads)
+	p.version = version
 	return nil
 }
 
@@ -192,7 +196,8 @@ func (p *publishedRuns) load(txn Snapshot) error {
 func (p *publishedRuns) update(heads map[ReplicaID]Head, version uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.table, p.version = p.table.with(heads), version
+	p.table = p.table.with(heads)
+	p.version = version
 }
 
 // view calls fn with the heads of a snapshot. It reads them from Badger only if a commit lies between the snapshot and

@@ -74,7 +74,8 @@ func (c Config) WithDefaults() Config {
 	if c.Monotonic == nil {
 		c.Monotonic = time.Now
 	}
-	c.Log, c.Random = cmp.Or(c.Log, slog.Default()), cmp.Or(c.Random, rand.Reader)
+	c.Log = cmp.Or(c.Log, slog.Default())
+	c.Random = cmp.Or(c.Random, rand.Reader)
 	return c
 }
 
@@ -144,10 +145,19 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{
-		schema: schema, dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.Random,
+		schema:   schema,
+		dir:      cfg.Dir,
+		node:     cfg.Node,
+		log:      log,
+		db:       db,
+		volume:   volume,
+		random:   cfg.Random,
 		part:     MaxPart,
-		requests: make(chan *request), raise: make(chan struct{}, 1), changed: make(chan struct{}, 1),
-		closing: make(chan struct{}), stopped: make(chan struct{}),
+		requests: make(chan *request),
+		raise:    make(chan struct{}, 1),
+		changed:  make(chan struct{}, 1),
+		closing:  make(chan struct{}),
+		stopped:  make(chan struct{}),
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
 	err = s.verifyAtOpen()
@@ -193,7 +203,8 @@ func (s *Store) lastIncarnation() uint64 {
 // drawn its incarnation without knowing any. And runs that the disk had forgotten may push the current run out of the
 // digest's list: each write would then change the hash of a range, and all cells of that range would be sent again.
 func (s *Store) needsGreaterIncarnation() bool {
-	own, last := s.Replica(), s.lastIncarnation()
+	own := s.Replica()
+	last := s.lastIncarnation()
 	if last >= math.MaxUint64-incarnationStep || last <= own.Incarnation() { // only a forged incarnation is that great
 		return false
 	}
@@ -217,8 +228,10 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 	var dates []byte
 	err := s.readRaw(func(txn Snapshot) error {
 		for key, to := range map[string]*uint64{
-			string(MetaFormat): &found, string(MetaCeiling): &ceiling,
-			string(MetaStateHash): &s.stateHash, string(MetaConflicts): &s.conflicts,
+			string(MetaFormat):    &found,
+			string(MetaCeiling):   &ceiling,
+			string(MetaStateHash): &s.stateHash,
+			string(MetaConflicts): &s.conflicts,
 		} {
 			n, err := ReadNumber(txn, []byte(key))
 			if err != nil {
@@ -256,7 +269,8 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 		}
 	}
 	s.purgeDue = true
-	s.clock, s.vector = newClock(now, monotonic, ceiling), s.runs.table.summary(s.schema.Departed)
+	s.vector = s.runs.table.summary(s.schema.Departed)
+	s.clock = newClock(now, monotonic, ceiling)
 	s.clock.loadDates(dates)
 	s.newIncarnation()
 	s.mark.Store(&Mark{})
@@ -266,7 +280,8 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 
 // remember updates the in-memory state after a commit.
 func (s *Store) remember(group Overlay) {
-	summarize, heads := false, headsIn(group)
+	summarize := false
+	heads := headsIn(group)
 	for a, h := range heads {
 		if s.vector.listed[a] > 0 && h.Seq > 0 {
 			s.vector.listed[a] = h.Seq
@@ -282,7 +297,8 @@ func (s *Store) remember(group Overlay) {
 			continue
 		}
 		if r := Ref(k[1:]); s.schema.Kinds.Of(r).Membership {
-			s.purgeDue, summarize = true, true
+			s.purgeDue = true
+			summarize = true
 		} else if r.Kind() == KindAck {
 			s.purgeDue = true
 		}
@@ -309,7 +325,7 @@ func (s *Store) publishState() {
 		v = vectorSummary{}
 	}
 	s.digest.Store(new(encodeDigest(v, s.stateHash, s.summary.public())))
-	// else the last write is that of the previous incarnation, if any
+	// Until the current incarnation has written, the mark stays at the last write of the previous one.
 	if own := s.runs.table.get(s.Replica()); own.Seq > 0 {
 		s.mark.Store(&Mark{s, own.id, own.Seq})
 	}

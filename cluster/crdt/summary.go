@@ -17,7 +17,7 @@ const (
 
 // vectorSummary describes a vector in a size that grows only with the logarithm of restarts and departed gateways. A
 // run that has ended writes no more, so replicas nearly always agree on its entry, and a hash suffices to confirm that.
-// Disagreement is most likely about recent runs, so the ranges that one hash covers are the smaller the newer they are.
+// Disagreement is most likely about recent runs, so one hash covers a small range of new runs, or a large range of old ones.
 type vectorSummary struct {
 	listed Vector     // the latest runs of each gateway that has not departed
 	ranges []runRange // the other runs, the oldest first
@@ -39,7 +39,9 @@ func (table runTable) summary(departed func(gateway.ID) bool) vectorSummary {
 		}
 	}
 	s := vectorSummary{listed: current.latest(listedRuns, MaxReplicas)}
-	size, left, previous := 1, 0, uint64(0)
+	size := 1           // runs in the current range
+	left := 0           // runs that still fit into it
+	var previous uint64 // incarnation of the run before
 	for _, r := range slices.Backward(table) {
 		if r.Seq == 0 || s.listed[r.id] > 0 {
 			continue
@@ -49,7 +51,8 @@ func (table runTable) summary(departed func(gateway.ID) bool) vectorSummary {
 			left = size
 			s.ranges = append(s.ranges, runRange{Last: r.id.Incarnation()})
 		}
-		left, previous = left-1, r.id.Incarnation()
+		left--
+		previous = r.id.Incarnation()
 	}
 	slices.Reverse(s.ranges)
 	for i, hash := range s.rangeHashes(table, nil) {
@@ -69,7 +72,8 @@ func (s vectorSummary) rangeOf(a ReplicaID) int {
 // rangeHashes returns the hash that the table has for each range of s: the XOR of the hashes of its unlisted runs, with
 // the lowest bit set. The heads in pending take the place of those in the table.
 func (s vectorSummary) rangeHashes(table runTable, pending map[ReplicaID]Head) []uint64 {
-	hashes, next := make([]uint64, len(s.ranges)+1), 0 // the last element is for the runs beyond all ranges
+	hashes := make([]uint64, len(s.ranges)+1) // the last element is for the runs beyond all ranges
+	next := 0
 	for i, r := range s.ranges {
 		for ; next < len(table) && table[next].id.Incarnation() <= r.Last; next++ {
 			hashes[i] ^= table[next].hash
@@ -104,7 +108,8 @@ func (s vectorSummary) confirmedBy(table runTable) vectorSummary {
 // each calls fn with each run of the table, and the seq up to which the summarized vector covers that run. The table
 // must have confirmed s.
 func (s vectorSummary) each(table runTable, fn func(r *run, covered uint64)) {
-	listed, in := slices.SortedFunc(maps.Keys(s.listed), compareRuns), 0
+	listed := slices.SortedFunc(maps.Keys(s.listed), compareRuns)
+	in := 0 // index of the range that the run falls into
 	for i := range table {
 		r := &table[i]
 		for len(listed) > 0 && compareRuns(listed[0], r.id) < 0 {

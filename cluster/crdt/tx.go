@@ -193,14 +193,15 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	return t.account(r, &c, 1)
 }
 
-// account adds a cell to the cell count, the state hash and the marks of received cells (n = 1), or removes it (n =
-// -1).
+// account updates the cell count, the state hash and the marks of received cells. The parameter n is 1 for a cell that
+// is added, and -1 for a cell that is removed.
 func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h, err := t.head(c.Stamp.Replica)
 	if err != nil {
 		return err
 	}
-	h.Cells, h.Last = h.Cells+uint64(n), max(h.Last, c.Seq)
+	h.Cells += uint64(n)
+	h.Last = max(h.Last, c.Seq)
 	t.SetHead(c.Stamp.Replica, h)
 	if !t.dry {
 		t.hashes ^= c.Hash(r)
@@ -386,7 +387,8 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	if n := e.size() + len(c.Raw); n > maxEntity && !exempt {
 		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
 	}
-	if t.written += len(r) + len(c.Raw) + cellOverhead; t.written > maxTransaction {
+	t.written += len(r) + len(c.Raw) + cellOverhead
+	if t.written > maxTransaction {
 		return fmt.Errorf("transaction beyond %d bytes: %w", maxTransaction, ErrTooLarge)
 	}
 	return t.apply(r, c)

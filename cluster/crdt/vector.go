@@ -50,10 +50,12 @@ func (v Vector) replicas() []ReplicaID { return slices.SortedFunc(maps.Keys(v), 
 
 // byGateway returns the runs of each gateway, the earliest first. The gateway with the newest run comes first.
 func (v Vector) byGateway() (gateways [][]ReplicaID) {
-	all, start := v.replicas(), 0
+	all := v.replicas()
+	start := 0
 	for i, a := range all {
 		if i+1 == len(all) || all[i+1].Node() != a.Node() {
-			gateways, start = append(gateways, all[start:i+1]), i+1
+			gateways = append(gateways, all[start:i+1])
+			start = i + 1
 		}
 	}
 	slices.SortFunc(gateways, func(a, b []ReplicaID) int { return compareRuns(b[len(b)-1], a[len(a)-1]) })
@@ -63,7 +65,8 @@ func (v Vector) byGateway() (gateways [][]ReplicaID) {
 // latest returns at most limit entries of v, and at most perGateway of one gateway. It takes the last run of every
 // gateway first, then the run before the last, and so on.
 func (v Vector) latest(perGateway, limit int) Vector {
-	gateways, some := v.byGateway(), Vector{}
+	gateways := v.byGateway()
+	some := Vector{}
 	for back := 1; back <= perGateway && len(some) < min(limit, len(v)); back++ {
 		for _, runs := range gateways {
 			if i := len(runs) - back; i >= 0 && len(some) < limit {
@@ -89,7 +92,8 @@ type wireVector struct {
 
 func (v Vector) wire() (w wireVector) {
 	for _, a := range v.replicas() {
-		w.Replicas, w.Seqs = append(w.Replicas, a[:]...), append(w.Seqs, v[a])
+		w.Replicas = append(w.Replicas, a[:]...)
+		w.Seqs = append(w.Seqs, v[a])
 	}
 	return w
 }

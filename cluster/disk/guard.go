@@ -105,7 +105,8 @@ func newGuard(db *badger.DB, dir string, verified []listedTable, health *Health,
 func (g *guard) report(file string, cause error, e effects) error {
 	found := &DamageError{Dir: g.dir, File: file, Err: cause}
 	for {
-		known, next := g.damage.Load(), &damage{found, e}
+		known := g.damage.Load()
+		next := &damage{found, e}
 		if known != nil {
 			next = &damage{known.DamageError, known.effects | e}
 		}

@@ -195,7 +195,8 @@ func (v *Volume) freeForOpen() error {
 		return nil
 	}
 	need := openReserve + 2*logBytes(v.dir)
-	free, has := v.free.Load(), v.ballast()
+	free := v.free.Load()
+	has := v.ballast()
 	if free >= need {
 		return nil
 	}
@@ -361,7 +362,8 @@ func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
 	defer pause.Stop()
 	for tables := 0; ; {
 		if now := c.newTables(); now > tables {
-			if tables = now; tables >= burstTables || c.spare()/burstSpare < c.room() {
+			tables = now
+			if tables >= burstTables || c.spare()/burstSpare < c.room() {
 				return true
 			}
 			pause.Reset(burstPause)
@@ -384,7 +386,10 @@ func (c *compactor) compact() error {
 }
 
 func (c *compactor) run(ctx context.Context, log *slog.Logger) {
-	for due, again := c.due, (<-chan time.Time)(nil); ; {
+	// The compactor waits either for a trigger or for the time to retry. The other channel is nil.
+	due := c.due
+	var again <-chan time.Time
+	for {
 		select {
 		case <-ctx.Done():
 			return

@@ -42,7 +42,8 @@ func (t *Txn) Err() error {
 // Get returns the value of a key, or nil if the key is missing. The caller owns the slice.
 func (t *Txn) Get(key []byte) (value []byte, err error) {
 	if t.guard.dir != "" {
-		versioned, hash := y.KeyWithTs(key, t.Version()), y.Hash(key)
+		versioned := y.KeyWithTs(key, t.Version())
+		hash := y.Hash(key)
 		t.check(func(tb *table) error { return tb.checkKey(versioned, hash) })
 	}
 	t.read(func() {
