@@ -248,8 +248,8 @@ func (e *Entity) holds(c *Cell) bool {
 }
 
 // listed reports whether all the renewals list the gateway of a replica.
-func listed(a ReplicaID, renewals []*epoch.Epoch) bool {
-	return !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !r.Lists(a.Node()) })
+func listed(id ReplicaID, renewals []*epoch.Epoch) bool {
+	return !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !r.Lists(id.Node()) })
 }
 
 // side is one of two replicas that have entered concurrent renewals, with its cells of one entity.
@@ -434,34 +434,34 @@ func isOwnConflict(e *Entity, self ReplicaID) bool {
 }
 
 // resetHead sets the vector's entry of a replica to what the cells now cover.
-func (x *replacement) resetHead(t *Tx, a ReplicaID) error {
-	h, err := t.head(a)
+func (x *replacement) resetHead(t *Tx, id ReplicaID) error {
+	h, err := t.head(id)
 	if err != nil {
 		return err
 	}
 	if len(x.onlyOurs) == 0 {
 		h.Purged = 0
 	}
-	ours, theirs := x.ours[a], x.theirs[a]
+	ours, theirs := x.ours[id], x.theirs[id]
 	switch {
-	case a == t.Replica: // no number may be used twice
+	case id == t.Replica: // no number may be used twice
 		if theirs > h.Seq {
-			x.store.suspectClone(a)
+			x.store.suspectClone(id)
 		}
-		h.Purged = min(max(h.Purged, x.purged[a]), h.Seq)
-		t.SetHead(a, h)
+		h.Purged = min(max(h.Purged, x.purged[id]), h.Seq)
+		t.SetHead(id, h)
 		return nil
 	case len(x.onlyOurs) == 0:
 		ours = 0
-	case !listed(a, x.onlyOurs):
-		theirs = min(theirs, x.ours[a])
+	case !listed(id, x.onlyOurs):
+		theirs = min(theirs, x.ours[id])
 	}
-	if !listed(a, x.onlyTheirs) {
-		ours = min(ours, x.theirs[a])
+	if !listed(id, x.onlyTheirs) {
+		ours = min(ours, x.theirs[id])
 	}
-	h.Seq = max(ours, theirs, x.kept[a])
-	h.Purged = min(max(h.Purged, x.purged[a]), h.Seq)
-	t.SetHead(a, h)
+	h.Seq = max(ours, theirs, x.kept[id])
+	h.Purged = min(max(h.Purged, x.purged[id]), h.Seq)
+	t.SetHead(id, h)
 	return nil
 }
 

@@ -52,14 +52,14 @@ func must[T any](v T, err error) T {
 // ReplicaID identifies one run of a gateway's store: 16 bytes of gateway ID, then 8 bytes of incarnation.
 type ReplicaID [24]byte
 
-func NewReplicaID(n gateway.ID, incarnation uint64) (a ReplicaID) {
-	copy(a[:], n[:])
-	binary.BigEndian.PutUint64(a[16:], incarnation)
-	return a
+func NewReplicaID(n gateway.ID, incarnation uint64) (id ReplicaID) {
+	copy(id[:], n[:])
+	binary.BigEndian.PutUint64(id[16:], incarnation)
+	return id
 }
 
-func (a ReplicaID) Node() gateway.ID    { return gateway.ID(a[:16]) }
-func (a ReplicaID) Incarnation() uint64 { return binary.BigEndian.Uint64(a[16:]) }
+func (id ReplicaID) Node() gateway.ID    { return gateway.ID(id[:16]) }
+func (id ReplicaID) Incarnation() uint64 { return binary.BigEndian.Uint64(id[16:]) }
 
 // Stamp orders writes: by hybrid time, then by replica. The zero stamp is before all others.
 type Stamp struct {

@@ -57,7 +57,7 @@ func (s *Store) Run(ctx context.Context) error {
 	defer p.closeBase()
 	timer := time.NewTimer(s.wait())
 	defer timer.Stop()
-	look := s.volume.NextCheck()
+	spaceCheck := s.volume.NextCheck()
 	for {
 		select {
 		case <-ctx.Done():
@@ -78,10 +78,10 @@ func (s *Store) Run(ctx context.Context) error {
 			p.land(err)
 		case <-s.raise:
 			p.apply(newRequest(nil))
-		case <-look:
+		case <-spaceCheck:
 			_ = s.volume.Check() // later writes return the error
 			s.volume.GrowBallast()
-			look = s.volume.NextCheck()
+			spaceCheck = s.volume.NextCheck()
 		case <-timer.C:
 		}
 		p.commit()

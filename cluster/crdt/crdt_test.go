@@ -181,8 +181,8 @@ func contents(t testing.TB, s *Store, first ...byte) map[string]string {
 	return all
 }
 
-// same fails unless all stores have the same cells and indexes.
-func same(t testing.TB, all ...*Store) {
+// checkSameCells fails unless all stores have the same cells and indexes.
+func checkSameCells(t testing.TB, all ...*Store) {
 	t.Helper()
 	for i, s := range all {
 		if !maps.Equal(contents(t, s, AtEntity, AtDot, atTombstone), contents(t, all[0], AtEntity, AtDot, atTombstone)) {
@@ -191,8 +191,8 @@ func same(t testing.TB, all ...*Store) {
 	}
 }
 
-// sound fails unless the dots, the heads and the state hash of a store match its entities.
-func sound(t testing.TB, s *Store) {
+// checkIndexes fails unless the dots, the heads and the state hash of a store match its entities.
+func checkIndexes(t testing.TB, s *Store) {
 	t.Helper()
 	dots, cells, hash := map[string]string{}, map[ReplicaID]uint64{}, uint64(0)
 	check(t, s.View(func(txn Snapshot) error {

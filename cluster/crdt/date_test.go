@@ -243,5 +243,5 @@ func TestWritesWhileTheClockJumps(t *testing.T) {
 			t.Errorf("step %d: the peer has %q, want %q: %v", i, got, value, err)
 		}
 	}
-	sound(t, s)
+	checkIndexes(t, s)
 }

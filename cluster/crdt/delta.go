@@ -264,10 +264,10 @@ func (p *packer) last(from vectorSummary, to map[ReplicaID]Head) error {
 // partWithHeads returns a part that advances the vector of the given replicas, which must be sorted.
 func partWithHeads(replicas []ReplicaID, heads map[ReplicaID]Head) wirePart {
 	w := wirePart{To: &wireVector{}}
-	for _, a := range replicas {
-		w.To.Replicas = append(w.To.Replicas, a[:]...)
-		w.To.Seqs = append(w.To.Seqs, heads[a].Seq)
-		w.Purged = append(w.Purged, heads[a].Purged)
+	for _, id := range replicas {
+		w.To.Replicas = append(w.To.Replicas, id[:]...)
+		w.To.Seqs = append(w.To.Seqs, heads[id].Seq)
+		w.Purged = append(w.Purged, heads[id].Purged)
 	}
 	if !slices.ContainsFunc(w.Purged, func(seq uint64) bool { return seq > 0 }) {
 		w.Purged = nil

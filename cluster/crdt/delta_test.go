@@ -33,7 +33,7 @@ func TestParts(t *testing.T) {
 		if !bytes.Equal(a.Digest(), b.Digest()) {
 			t.Errorf("after all parts the digest is %x, want the sender's %x", b.Digest(), a.Digest())
 		}
-		same(t, a, b)
+		checkSameCells(t, a, b)
 		if n := len(parts(t, a, b.Digest())); n > 0 {
 			t.Errorf("the delta for an equal replica has %d parts, want none", n)
 		}
@@ -58,7 +58,7 @@ func TestParts(t *testing.T) {
 				t.Errorf("part %d is lost: ExpandDigest() = %v, %v, want an empty vector", lost, v, err)
 			}
 			pull(t, b, a)
-			same(t, a, b)
+			checkSameCells(t, a, b)
 		}
 	})
 	t.Run("doubled and mixed", func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestParts(t *testing.T) {
 				}
 			}
 		}
-		same(t, a, b)
+		checkSameCells(t, a, b)
 		if !bytes.Equal(a.Digest(), b.Digest()) {
 			t.Errorf("after all parts the digest is %x, want the sender's %x", b.Digest(), a.Digest())
 		}
@@ -148,13 +148,13 @@ func TestBeyondTheSendersVector(t *testing.T) {
 		t.Fatal("two replicas have merged different parts, but have equal digests")
 	}
 	converge(t, b, c)
-	same(t, b, c)
+	checkSameCells(t, b, c)
 	for _, p := range parts(t, a, nil) {
 		_, err := b.Merge(p)
 		check(t, err)
 	}
 	converge(t, b, c)
-	same(t, a, b, c)
+	checkSameCells(t, a, b, c)
 }
 
 // TestClonedGateway runs two copies of a gateway with one incarnation, as after cloning a running machine. No write
@@ -176,14 +176,14 @@ func TestClonedGateway(t *testing.T) {
 		t.Error("the store keeps its incarnation, although a clone has written with it")
 	}
 	converge(t, one, two, peer)
-	same(t, one, two, peer)
+	checkSameCells(t, one, two, peer)
 	for name, want := range map[string]string{"a": "one", "one0": "one", "one1": "one", "one2": "one", "two": string(make([]byte, 50<<10))} {
 		if v, _, err := peer.Setting(name); err != nil || string(v) != want {
 			t.Errorf("at the peer, Setting(%q) = %.10q, %v, want %.10q", name, v, err, want)
 		}
 	}
 	for _, s := range []*Store{one, two, peer} {
-		sound(t, s)
+		checkIndexes(t, s)
 	}
 }
 
@@ -202,7 +202,7 @@ func TestCloneOfTheDead(t *testing.T) {
 	pull(t, peer, dead)
 	check(t, two.SetSettings(ctx, map[string][]byte{"two": nil}))
 	converge(t, two, peer)
-	same(t, two, peer)
+	checkSameCells(t, two, peer)
 	for _, name := range []string{"dead0", "dead1", "dead2", "dead3", "two"} {
 		for i, s := range []*Store{two, peer} {
 			if _, ok, err := s.Setting(name); !ok || err != nil {
@@ -244,7 +244,7 @@ func TestLargeEntities(t *testing.T) {
 		t.Fatalf("the delta with the small fields has %d parts, want 1", n)
 	}
 	converge(t, a, b)
-	same(t, a, b)
+	checkSameCells(t, a, b)
 
 	// Grow one entity until it fits no transaction.
 	for i := range 8 {
@@ -287,7 +287,7 @@ func TestCloneSeenByDigest(t *testing.T) {
 		}
 		return err
 	}))
-	sound(t, s)
+	checkIndexes(t, s)
 }
 
 // TestRestoredBackup replaces a store by an old copy. The writes that the copy lacks come back from the peer, and the
@@ -301,7 +301,7 @@ func TestRestoredBackup(t *testing.T) {
 	pull(t, peer, now)
 	check(t, old.SetSettings(ctx, map[string][]byte{"c": []byte("3")}))
 	converge(t, old, peer)
-	same(t, old, peer)
+	checkSameCells(t, old, peer)
 	for name, want := range map[string]string{"a": "1", "b": "2", "c": "3"} {
 		if v, _, _ := peer.Setting(name); string(v) != want {
 			t.Errorf("at the peer, Setting(%q) = %q, want %q", name, v, want)
@@ -323,7 +323,7 @@ func TestDeadIncarnations(t *testing.T) {
 		if got := v.listed[s.Replica()]; got != 1 {
 			t.Errorf("run %d: the digest lists %d writes of the current run, want 1", i, got)
 		}
-		sound(t, s)
+		checkIndexes(t, s)
 		stop()
 	}
 }

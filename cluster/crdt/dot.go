@@ -38,12 +38,12 @@ func (d dot) key(at byte, r Ref) []byte {
 func DotKey(r Ref, c *Cell) []byte { return c.dot().key(AtDot, r) }
 
 // CutDot splits a key made by DotKey.
-func CutDot(key []byte) (a ReplicaID, seq uint64, r Ref, ok bool) {
+func CutDot(key []byte) (id ReplicaID, seq uint64, r Ref, ok bool) {
 	if len(key) < 1+dotSize {
-		return a, 0, "", false
+		return id, 0, "", false
 	}
 	r, _, ok = CutRef(key[1+dotSize:])
-	return ReplicaID(key[1:]), binary.BigEndian.Uint64(key[1+len(a):]), r, ok
+	return ReplicaID(key[1:]), binary.BigEndian.Uint64(key[1+len(id):]), r, ok
 }
 
 // dots returns the writes of which the entity has cells, sorted.
@@ -80,16 +80,16 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c 
 	defer it.Close()
 	reader := dotReader{txn: txn}
 	for it.Rewind(); it.Valid(); {
-		a, seq, r, ok := CutDot(it.Item().Key())
-		if ok && seq <= v[a] {
-			it.Seek(dot{a, v[a] + 1}.key(AtDot, ""))
+		id, seq, r, ok := CutDot(it.Item().Key())
+		if ok && seq <= v[id] {
+			it.Seek(dot{id, v[id] + 1}.key(AtDot, ""))
 			continue
 		}
 		it.Next()
 		if !ok {
 			continue
 		}
-		if more, err := reader.each(dot{a, seq}, r, fn); !more {
+		if more, err := reader.each(dot{id, seq}, r, fn); !more {
 			return err
 		}
 	}
@@ -120,11 +120,11 @@ func (d *dotReader) eachFrom(first dot, fn func(r Ref, e *Entity, c *Cell) bool)
 	it := d.txn.NewIterator(Prefixed(KeyAt(AtDot, first.replica[:])))
 	defer it.Close()
 	for it.Seek(first.key(AtDot, "")); it.Valid(); it.Next() {
-		a, seq, r, ok := CutDot(it.Item().Key())
+		id, seq, r, ok := CutDot(it.Item().Key())
 		if !ok {
 			continue
 		}
-		if more, err := d.each(dot{a, seq}, r, fn); !more {
+		if more, err := d.each(dot{id, seq}, r, fn); !more {
 			return false, err
 		}
 	}

@@ -139,7 +139,7 @@ func TestMergedEntityStaysReadable(t *testing.T) {
 	if !errors.Is(err, ErrTooLarge) {
 		t.Errorf("Merge() of ever more cells = %v, want ErrTooLarge", err)
 	}
-	sound(t, s)
+	checkIndexes(t, s)
 }
 
 // The cells of one write share their stamp, on the disk and in a delta, and they share one key in the index of dots.
@@ -155,7 +155,7 @@ func TestWriteIsStoredOnce(t *testing.T) {
 			}
 			return err
 		}))
-		sound(t, s)
+		checkIndexes(t, s)
 	}
 	put("a", "b", "c")
 	replica := s.Replica()

@@ -214,8 +214,8 @@ func (s *Store) hasMissedPurge(t *Tx, p *part) bool {
 		return false
 	}
 	pending := t.pendingHeads()
-	for a, seq := range p.purged {
-		if s.runs.table.head(a, pending).Seq < seq {
+	for id, seq := range p.purged {
+		if s.runs.table.head(id, pending).Seq < seq {
 			return true
 		}
 	}

@@ -69,9 +69,9 @@ func (m members) acknowledgedByAll() Vector {
 			continue
 		}
 		both := Vector{}
-		for a, seq := range m[n].acknowledged {
-			if low := min(seq, cut[a]); low > 0 {
-				both[a] = low
+		for id, seq := range m[n].acknowledged {
+			if low := min(seq, cut[id]); low > 0 {
+				both[id] = low
 			}
 		}
 		cut = both
@@ -113,14 +113,14 @@ func (m *tombstone) purgeable(v Vector) []Cell {
 // acknowledged before.
 func (m *tombstone) capBelow(v, acknowledged Vector) {
 	for i := range m.cells {
-		a := m.cells[i].Stamp.Replica
+		id := m.cells[i].Stamp.Replica
 		below := m.cells[i].Seq - 1
-		if m.cells[i].IsLasting() && acknowledged[a] > below {
+		if m.cells[i].IsLasting() && acknowledged[id] > below {
 			continue
 		}
-		v[a] = min(v[a], below)
-		if v[a] == 0 {
-			delete(v, a)
+		v[id] = min(v[id], below)
+		if v[id] == 0 {
+			delete(v, id)
 		}
 	}
 }

@@ -54,7 +54,7 @@ func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 
 func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
 
-func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
+func HeadKey(id ReplicaID) []byte { return KeyAt(AtHead, id[:]) }
 
 // Reader reads one state of the store. Get returns nil for a missing key. The returned slice is valid as long as that
 // state is.

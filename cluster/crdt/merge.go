@@ -234,17 +234,17 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 		return true, nil
 	}
 	var due []ReplicaID
-	for a, seq := range p.to {
-		if seq > ours.head(a, pending).Seq {
-			due = append(due, a)
+	for id, seq := range p.to {
+		if seq > ours.head(id, pending).Seq {
+			due = append(due, id)
 		}
 	}
 	slices.SortFunc(due, compareRuns)
-	for _, a := range due[:min(len(due), MaxReplicas)] {
-		h := ours.head(a, pending)
-		h.Seq = p.to[a]
-		h.Purged = max(h.Purged, p.purged[a])
-		t.SetHead(a, h)
+	for _, id := range due[:min(len(due), MaxReplicas)] {
+		h := ours.head(id, pending)
+		h.Seq = p.to[id]
+		h.Purged = max(h.Purged, p.purged[id])
+		t.SetHead(id, h)
 	}
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must
 	// cause a full sync.
@@ -299,9 +299,9 @@ func (s *Store) detectClone(t *Tx, p *part) error {
 }
 
 // suspectClone records that another replica has writes of our incarnation that we did not make. It does not block.
-func (s *Store) suspectClone(a ReplicaID) {
+func (s *Store) suspectClone(id ReplicaID) {
 	if !s.cloned.Swap(true) {
-		s.log.Debug("a peer has writes by this gateway that are missing locally", "replica", fmt.Sprintf("%x", a))
+		s.log.Debug("a peer has writes by this gateway that are missing locally", "replica", fmt.Sprintf("%x", id))
 	}
 	loop.Wake(s.raise)
 }
@@ -379,11 +379,11 @@ func (in *incomingDeltas) drop(id uint64) {
 // its disk. That happens if the disk was rolled back, or if a clone of this gateway has run.
 func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	for _, r := range rs {
-		a := r.Cell.Stamp.Replica
-		if a.Node() != s.node {
+		id := r.Cell.Stamp.Replica
+		if id.Node() != s.node {
 			continue
 		}
-		h, err := t.head(a)
+		h, err := t.head(id)
 		if err != nil {
 			return err
 		}
@@ -484,11 +484,11 @@ func (s *Store) renewIncarnation() error {
 }
 
 // writtenAs returns up to limit cells that this store has written as the given replica.
-func (s *Store) writtenAs(a ReplicaID, limit int) (cells []PlacedCell, err error) {
+func (s *Store) writtenAs(id ReplicaID, limit int) (cells []PlacedCell, err error) {
 	err = s.read(func(txn Snapshot) error {
 		t := s.NewTx(txn)
 		var markErr error
-		err := EachDot(txn, a[:], nil, func(r Ref, _ *Entity, c *Cell) bool {
+		err := EachDot(txn, id[:], nil, func(r Ref, _ *Entity, c *Cell) bool {
 			var written bool
 			if written, markErr = t.wrote(r, c); written {
 				cells = append(cells, PlacedCell{r, *c})

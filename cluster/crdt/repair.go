@@ -136,8 +136,8 @@ const MaxMissing = 10_000
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	err = s.View(func(txn Snapshot) error {
 		err := s.compare(txn, digest, func(theirs vectorSummary, ours runTable) {
-			for a, seq := range theirs.listed {
-				ahead += seq - min(seq, ours.get(a).Seq)
+			for id, seq := range theirs.listed {
+				ahead += seq - min(seq, ours.get(id).Seq)
 			}
 		})
 		if err != nil {

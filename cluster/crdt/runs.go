@@ -73,8 +73,8 @@ func (t *Tx) pendingHeads() map[ReplicaID]Head {
 	committing, _ := t.read.(layered)
 	heads := headsIn(committing.over)
 	maps.Copy(heads, headsIn(t.group))
-	for a, h := range t.heads {
-		heads[a] = h.Head
+	for id, h := range t.heads {
+		heads[id] = h.Head
 	}
 	return heads
 }
@@ -107,34 +107,34 @@ func compareRuns(a, b ReplicaID) int {
 // has ever written, so a write may scan the table, but not copy it or read it from Badger.
 type runTable []run
 
-func (table runTable) find(a ReplicaID) (int, bool) {
-	return slices.BinarySearchFunc(table, a, func(r run, a ReplicaID) int { return compareRuns(r.id, a) })
+func (table runTable) find(id ReplicaID) (int, bool) {
+	return slices.BinarySearchFunc(table, id, func(r run, id ReplicaID) int { return compareRuns(r.id, id) })
 }
 
 // get returns a run, or the zero value.
-func (table runTable) get(a ReplicaID) run {
-	if i, ok := table.find(a); ok {
+func (table runTable) get(id ReplicaID) run {
+	if i, ok := table.find(id); ok {
 		return table[i]
 	}
 	return run{}
 }
 
 // head returns the head of a replica from pending, or else from the table.
-func (table runTable) head(a ReplicaID, pending map[ReplicaID]Head) Head {
-	if h, ok := pending[a]; ok {
+func (table runTable) head(id ReplicaID, pending map[ReplicaID]Head) Head {
+	if h, ok := pending[id]; ok {
 		return h
 	}
-	return table.get(a).Head
+	return table.get(id).Head
 }
 
 // with returns the table with the given heads. It reuses the table's memory.
 func (table runTable) with(heads map[ReplicaID]Head) runTable {
 	var added runTable
-	for a, h := range heads {
-		if i, ok := table.find(a); ok {
-			table[i] = newRun(a, h)
+	for id, h := range heads {
+		if i, ok := table.find(id); ok {
+			table[i] = newRun(id, h)
 		} else {
-			added = append(added, newRun(a, h))
+			added = append(added, newRun(id, h))
 		}
 	}
 	if len(added) == 0 {

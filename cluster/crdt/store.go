@@ -214,8 +214,8 @@ func (s *Store) needsGreaterIncarnation() bool {
 	if s.vector.listed[own] > 0 {
 		return false
 	}
-	for a := range s.vector.listed {
-		if a.Node() == s.node && a.Incarnation() > own.Incarnation() {
+	for id := range s.vector.listed {
+		if id.Node() == s.node && id.Incarnation() > own.Incarnation() {
 			return true
 		}
 	}
@@ -282,10 +282,10 @@ func (s *Store) load(now, monotonic func() time.Time) error {
 func (s *Store) remember(group Overlay) {
 	summarize := false
 	heads := headsIn(group)
-	for a, h := range heads {
-		if s.vector.listed[a] > 0 && h.Seq > 0 {
-			s.vector.listed[a] = h.Seq
-		} else if h.Seq != s.runs.table.get(a).Seq {
+	for id, h := range heads {
+		if s.vector.listed[id] > 0 && h.Seq > 0 {
+			s.vector.listed[id] = h.Seq
+		} else if h.Seq != s.runs.table.get(id).Seq {
 			summarize = true
 		}
 	}

@@ -62,8 +62,8 @@ func (table runTable) summary(departed func(gateway.ID) bool) vectorSummary {
 }
 
 // rangeOf returns the index of the range that a run's incarnation falls into, or len(s.ranges).
-func (s vectorSummary) rangeOf(a ReplicaID) int {
-	i, _ := slices.BinarySearchFunc(s.ranges, a.Incarnation(), func(r runRange, n uint64) int {
+func (s vectorSummary) rangeOf(id ReplicaID) int {
+	i, _ := slices.BinarySearchFunc(s.ranges, id.Incarnation(), func(r runRange, n uint64) int {
 		return cmp.Compare(r.Last, n)
 	})
 	return i
@@ -79,12 +79,12 @@ func (s vectorSummary) rangeHashes(table runTable, pending map[ReplicaID]Head) [
 			hashes[i] ^= table[next].hash
 		}
 	}
-	for a := range s.listed {
-		hashes[s.rangeOf(a)] ^= table.get(a).hash
+	for id := range s.listed {
+		hashes[s.rangeOf(id)] ^= table.get(id).hash
 	}
-	for a, h := range pending {
-		if s.listed[a] == 0 {
-			hashes[s.rangeOf(a)] ^= table.get(a).hash ^ newRun(a, h).hash
+	for id, h := range pending {
+		if s.listed[id] == 0 {
+			hashes[s.rangeOf(id)] ^= table.get(id).hash ^ newRun(id, h).hash
 		}
 	}
 	for i := range hashes {
@@ -176,8 +176,8 @@ func (table runTable) differenceTo(theirs vectorSummary) difference {
 // isCoveredBy reports whether the table provably includes all writes of the summarized vector. For pending see
 // rangeHashes.
 func (s vectorSummary) isCoveredBy(table runTable, pending map[ReplicaID]Head) bool {
-	for a, seq := range s.listed {
-		if table.head(a, pending).Seq < seq {
+	for id, seq := range s.listed {
+		if table.head(id, pending).Seq < seq {
 			return false
 		}
 	}

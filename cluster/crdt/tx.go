@@ -213,26 +213,26 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	return nil
 }
 
-func (t *Tx) head(a ReplicaID) (Head, error) {
-	if h, ok := t.heads[a]; ok {
+func (t *Tx) head(id ReplicaID) (Head, error) {
+	if h, ok := t.heads[id]; ok {
 		return h.Head, nil
 	}
-	b, err := t.Get(HeadKey(a))
+	b, err := t.Get(HeadKey(id))
 	if err != nil {
 		return Head{}, err
 	}
-	t.heads[a] = txHead{Head: DecodeHead(b)}
+	t.heads[id] = txHead{Head: DecodeHead(b)}
 	return DecodeHead(b), nil
 }
 
-func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }
+func (t *Tx) SetHead(id ReplicaID, h Head) { t.heads[id] = txHead{h, true} }
 
 // storeAccounts writes the heads, the state hash and the checksum.
 func (t *Tx) storeAccounts() error {
 	changed := false
-	for a, h := range t.heads {
+	for id, h := range t.heads {
 		if h.changed {
-			t.SetKey(HeadKey(a), h.encode())
+			t.SetKey(HeadKey(id), h.encode())
 			changed = true
 		}
 	}

@@ -24,9 +24,9 @@ func (v Vector) Has(c *Cell) bool { return c.Seq <= v[c.Stamp.Replica] }
 // above returns the entries of v that o does not cover.
 func (v Vector) above(o Vector) Vector {
 	rest := Vector{}
-	for a, seq := range v {
-		if seq > o[a] {
-			rest[a] = seq
+	for id, seq := range v {
+		if seq > o[id] {
+			rest[id] = seq
 		}
 	}
 	return rest
@@ -35,9 +35,9 @@ func (v Vector) above(o Vector) Vector {
 // only returns the entries of v for the given replicas.
 func (v Vector) only(replicas []ReplicaID) Vector {
 	some := make(Vector, len(replicas))
-	for _, a := range replicas {
-		if seq := v[a]; seq > 0 {
-			some[a] = seq
+	for _, id := range replicas {
+		if seq := v[id]; seq > 0 {
+			some[id] = seq
 		}
 	}
 	return some
@@ -91,9 +91,9 @@ type wireVector struct {
 }
 
 func (v Vector) wire() (w wireVector) {
-	for _, a := range v.replicas() {
-		w.Replicas = append(w.Replicas, a[:]...)
-		w.Seqs = append(w.Seqs, v[a])
+	for _, id := range v.replicas() {
+		w.Replicas = append(w.Replicas, id[:]...)
+		w.Seqs = append(w.Seqs, v[id])
 	}
 	return w
 }

@@ -169,7 +169,7 @@ func TestManyRuns(t *testing.T) {
 		// The absent peer returns, and must drop the entity whose tombstone it has never had.
 		check(t, b.AcknowledgeTombstones(ctx, 0)) // as a gateway does regularly
 		converge(t, a, b, absent)
-		same(t, a, b, absent)
+		checkSameCells(t, a, b, absent)
 		check(t, absent.View(func(txn Snapshot) error {
 			if e := must(ReadEntity(txn, thing)); len(e.Cells) > 0 {
 				t.Errorf("the deleted entity has the cells %v, want none", e.Cells)

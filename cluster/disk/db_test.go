@@ -35,7 +35,7 @@ func TestReadersSeePublishedCommits(t *testing.T) {
 		early := db.Begin(false)
 		defer early.Close()
 		db.Publish()
-		write(t, db, v, 4)
+		fillLogs(t, db, v, 4)
 		if err := db.Flatten(1); err != nil {
 			t.Fatal(err)
 		}

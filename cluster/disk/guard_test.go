@@ -24,7 +24,7 @@ func withTables(t *testing.T) (*DB, *Volume, string) {
 	}
 	t.Cleanup(func() { _ = v.Close(db, dir) })
 	v.compactor.stop()
-	write(t, db, v, maxNewTables+3)
+	fillLogs(t, db, v, maxNewTables+3)
 	return db, v, dir
 }
 
@@ -82,7 +82,7 @@ func TestCompactionIsNoDamage(t *testing.T) {
 		if err := errors.Join(v.compactor.compact(), v.Verify()); err != nil {
 			t.Errorf("compact and verify: %v", err)
 		}
-		write(t, db, v, maxNewTables+2)
+		fillLogs(t, db, v, maxNewTables+2)
 		v.CheckLog()
 	}
 	close(done)

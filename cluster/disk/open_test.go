@@ -22,9 +22,9 @@ func TestSync(t *testing.T) {
 	}
 }
 
-// write commits as a store does, until it has filled the given number of logs. It overwrites 100 keys with values of
+// fillLogs commits as a store does, until it has filled the given number of logs. It overwrites 100 keys with values of
 // 64 KiB, so the live data is 6.4 MB.
-func write(t *testing.T, db *DB, v *Volume, logs int) {
+func fillLogs(t *testing.T, db *DB, v *Volume, logs int) {
 	t.Helper()
 	value := make([]byte, 64<<10)
 	for i := range logs * int(db.Opts().MemTableSize) / len(value) {
@@ -44,7 +44,7 @@ func TestCompaction(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, db, v, burstTables+db.Opts().NumMemtables+4)
+		fillLogs(t, db, v, burstTables+db.Opts().NumMemtables+4)
 		synctest.Wait()
 		if n := v.compactor.newTables(); n >= burstTables {
 			t.Errorf("%d new tables during a burst, want fewer than %d", n, burstTables)
@@ -76,7 +76,7 @@ func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 		}
 		defer v.Close(db, "")
 		for range maxNewTables + 2 {
-			write(t, db, v, 2)
+			fillLogs(t, db, v, 2)
 			synctest.Wait()
 			_ = v.Check()
 			time.Sleep(burstPause / 2)
@@ -115,7 +115,7 @@ func TestCompactionIsInProportion(t *testing.T) {
 			{"less written than stored", stored - 2, false},
 			{"more written than stored", 4, true},
 		} {
-			write(t, db, v, step.logs)
+			fillLogs(t, db, v, step.logs)
 			synctest.Wait()
 			_ = v.Check()
 			time.Sleep(2 * burstPause)
@@ -126,8 +126,8 @@ func TestCompactionIsInProportion(t *testing.T) {
 	})
 }
 
-// crowd leaves a store with that many tables of level 0, of 1 MB each.
-func crowd(t *testing.T, dir string, tables int) {
+// createWithNewTables leaves a store with that many tables of level 0, of 1 MB each.
+func createWithNewTables(t *testing.T, dir string, tables int) {
 	t.Helper()
 	for i := range tables {
 		db, err := badger.Open(options(dir, slog.Default()))
@@ -145,7 +145,7 @@ func crowd(t *testing.T, dir string, tables int) {
 func TestCompactionNeedsRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		crowd(t, dir, manyNewTables-1)
+		createWithNewTables(t, dir, manyNewTables-1)
 		var free atomic.Uint64
 		free.Store(9 << 20)
 		measure := func(string) (uint64, uint64, error) { return free.Load(), 32 << 20, nil }
@@ -175,7 +175,7 @@ func TestCompactionNeedsRoom(t *testing.T) {
 func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		crowd(t, dir, manyNewTables)
+		createWithNewTables(t, dir, manyNewTables)
 		measure := func(string) (uint64, uint64, error) { return 30 << 20, 32 << 20, nil }
 		db, v, err := Open(Config{Dir: dir, Measure: measure, Log: slog.Default()})
 		if err != nil {
@@ -196,7 +196,7 @@ func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
 func TestOverdueCompactionAtOpen(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it writes many tables")
 	dir := t.TempDir()
-	crowd(t, dir, overdueTables)
+	createWithNewTables(t, dir, overdueTables)
 	db, v, err := Open(Config{Dir: dir, Log: slog.Default()})
 	if err != nil {
 		t.Fatal(err)
