@@ -113,7 +113,10 @@ func networkOfWords(words string) model.Network {
 	fields := map[string][]byte{}
 	for word := range strings.FieldsSeq(words) {
 		key, text, _ := strings.Cut(word, "=")
-		field, named := map[string]string{"via": fieldVia, "probe": fieldProbe, "routed": fieldRouted, "nat": fieldNAT}[key]
+		field, named := map[string]string{
+			"via": fieldVia, "probe": fieldProbe, "routed": fieldRouted, "nat": fieldNAT,
+			"domain": fieldDomains, "to": fieldResolvesTo, "synthetic": fieldSyntheticPrefix,
+		}[key]
 		if !named {
 			field, text = fieldPrefixes, word
 		}
@@ -149,10 +152,14 @@ func TestNetworkNATEncoding(t *testing.T) {
 func FuzzDecodeNetwork(f *testing.F) {
 	f.Add([]byte("10.99.0.0/24 fd99::/64 nat=10.99.0.250 nat=fd99::250"))
 	f.Add([]byte("10.99.0.0/24 fd99::/64 0.0.0.0/0 probe=[fd99::5]:0 routed via=" + testNode(0).String()))
+	f.Add([]byte("10.99.0.0/24 routed domain=*.CRM.example domain=* to=10.1.0.0/16 synthetic=198.18.4.0/22"))
 	f.Fuzz(func(t *testing.T, value []byte) {
 		n := networkOfWords(string(value))
 		if again := decodedAgain(n); !reflect.DeepEqual(again, n) {
 			t.Errorf("%v becomes %v", n, again)
+		}
+		if err := checkDomains(n); err != nil {
+			t.Errorf("%v is decoded, although a write would refuse it: %v", n, err)
 		}
 		for _, p := range n.Prefixes {
 			if unfitForNetwork(p) != "" {

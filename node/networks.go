@@ -16,6 +16,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/netmon"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
@@ -146,6 +147,12 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		DeviceLogins: n.access.DeviceLogins,
 		Changed:      n.clients.RulesChanged,
 	})
+}
+
+// routesPrefix reports whether the device or branch with an address is known to route a synthetic prefix.
+func (n *Node) routesPrefix(asker netip.Addr, p netip.Prefix) bool {
+	d, err := n.store.DeviceBehind(asker)
+	return err == nil && devicefile.KnownToRoute(d, n.store.AdminSetting(model.SettingDeviceAllowedIPs), p)
 }
 
 // hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for

@@ -79,12 +79,18 @@ func (s *State) getsResolver(d *model.Device, f model.DeviceFile, isSafe bool) b
 	return isSafe && !hasOwnRoutes(f)
 }
 
+// resolvesWhileLocked reports whether a device needs no login, or may resolve names without one.
+func (s *State) resolvesWhileLocked(d *model.Device) bool {
+	_, needsLogin := s.rules.Login(d.Key)
+	return !needsLogin || s.rules.LoginNeedsNames()
+}
+
 // dnsLine returns the DNS line of a new file. Only the value "none" removes the line of the previous file.
 func (s *State) dnsLine(d *model.Device, f model.DeviceFile) []string {
 	chosen := s.chosenDNS(d, f)
-	_, needsLogin := s.rules.Login(d.Key)
-	isSafe := slices.Contains(s.ForwardedDomains(d), "") && (!needsLogin || s.rules.LoginNeedsNames())
-	if chosen == "" && !s.getsResolver(d, f, isSafe) {
+	isSafe := slices.Contains(s.ForwardedDomains(d), "") && s.resolvesWhileLocked(d)
+	forNetworks := isSafe && len(s.networkDomains(d, f)) > 0 && s.hasResolver() && s.answersAllNames(d)
+	if chosen == "" && !s.getsResolver(d, f, isSafe) && !forNetworks {
 		chosen = cmp.Or(f.Issued.DNS, noDNS)
 	}
 	line := s.completeDNS(chosen, d, f)
@@ -252,6 +258,11 @@ func (s *State) ForwardedDomains(d *model.Device) (all []string) {
 	return all
 }
 
+// answersAllNames reports whether the gateways' resolver refuses no query of a device that has logged in.
+func (s *State) answersAllNames(d *model.Device) bool {
+	return !s.innerService(cmp.Or(d.Addresses...)).lacksNamesOf(allNames)
+}
+
 // innerService returns what the gateways' resolver answers to an address.
 func (s *State) innerService(from netip.Addr) nameService {
 	switch {
@@ -343,7 +354,7 @@ func (s *State) judgeResolver(
 	switch {
 	case !s.Names.Answers() && names.isEmpty():
 		return names, dnsFinding("run `gatemesh dns set --inside forward`", "the name server at %s is off", resolver)
-	case names.isEmpty():
+	case names.isEmpty() && len(s.routedNetworks(d, c.Routes)) == 0:
 		return names, dnsFinding(refusedHint, "the rules allow neither a resolver nor the internet")
 	case !names.resolves("") && c.Routes != nil && !c.isFullTunnel() && !c.splitsDNS():
 		return names, dnsFinding(refusedHint,

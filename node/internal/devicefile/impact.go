@@ -65,6 +65,8 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 		was, is := s.accessOf(g.before), after.accessOf(g.after)
 		add(&impact.LoseDNS, after.lostDNS(g.after, was, is))
 		add(&impact.LoseRoute, after.lostRoute(g.after, was, is))
+		add(&impact.Bypass, newBypass(g.after, was, is))
+		impact.LoseAtNames = s.addLostAtNames(impact.LoseAtNames, after, g)
 		add(&impact.MayLoseDNS, possiblyLostDNS(was, is))
 		add(&impact.MayLoseLAN, possiblyLostLAN(s.tunnelledBranches(g.before), after.tunnelledBranches(g.after)))
 		cause := newNeed(was.findings, is.findings)
@@ -261,6 +263,10 @@ func possiblyLostDNS(was, is *access) *Finding {
 			"the cluster does not know the device's resolver, and resolvers on the internet are denied")
 	case is.lockedDNS && !was.lockedDNS:
 		return &lockedDNS
+	case is.refusedDomain != "" && is.refusedDomain != was.refusedDomain:
+		return dnsFinding("give the network both "+is.refusedDomain+" and *."+is.refusedDomain+
+			", or run `gatemesh rule allow --from DEVICE --to gateways:udp/53`",
+			"split DNS sends all names in %s to the gateways, which answer only those of the network", is.refusedDomain)
 	}
 	return nil
 }

@@ -56,9 +56,15 @@ func (c Configuration) splitsDNS() bool {
 
 // InUse returns the configuration of a device whose last file is f: that file, or what our client has instead.
 func (s *State) InUse(d *model.Device, f model.DeviceFile) Configuration {
-	switch {
-	case f.Client != nil:
+	if f.Client != nil {
 		return s.Renewed(d, f)
+	}
+	return fileInUse(f)
+}
+
+// fileInUse is InUse for a device with a stock client.
+func fileInUse(f model.DeviceFile) Configuration {
+	switch {
 	case f.Issued != model.FileLines{}:
 		routes, _, _ := model.ParseAllowedIPs(f.Issued.AllowedIPs) // nil if they are unrecorded or malformed
 		return Configuration{Routes: routes, DNS: model.SplitList(f.Issued.DNS), KnowsDNS: true}
@@ -228,6 +234,11 @@ type access struct {
 	lockedDNS  bool // a split tunnel resolves nothing while the device is locked
 
 	reachesNothing bool // see rules.Compiled.ReachesNothing
+
+	domainNetworks []model.Network // that the device uses, or would use with a new file
+	bypassed       []string        // the other domain networks that it may reach and routes
+	bypass         Finding         // why it bypasses these
+	refusedDomain  string          // see refusedDomain; only with split DNS
 }
 
 func (s *State) accessOf(d *model.DeviceRecord) *access {
@@ -256,6 +267,7 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	if inUse.Routes != nil {
 		s.judgeRoutes(a, d, f, inUse, renewed)
 	}
+	s.judgeDomains(a, d, f, inUse, renewed)
 	a.findings = append(a.findings, s.judgeSettings(d, f)...)
 	return a
 }

@@ -18,20 +18,23 @@ type Routes struct {
 	Ranges   model.Ranges   // address ranges of the pool and the networks
 	Gateways []netip.Addr   // the addresses that devices send to
 
-	Offered  []netip.Prefix // the networks behind gateways, without default routes
-	Branches []netip.Prefix // the networks behind devices
-	merged   []netip.Prefix // Pool and Networks, in as few prefixes as possible
+	Offered   []netip.Prefix // the networks behind gateways, without default routes
+	Synthetic []netip.Prefix // see model.SyntheticRanges; Networks has these in the place of the domain networks
+	Branches  []netip.Prefix // the networks behind devices
+	merged    []netip.Prefix // Pool and Networks, in as few prefixes as possible
 
 	Setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
 	SettingCluster bool           // device-allowed-ips contains "cluster"
 }
 
-// SetNetworks sets the fields that describe networks. It needs r.Pool. The summary is the setting branch-summary.
+// SetNetworks sets the fields that describe networks. It needs r.Pool and r.Synthetic. The summary is the setting
+// branch-summary.
 func (r *Routes) SetNetworks(offered, summary, branches, reserved []netip.Prefix) {
 	r.Offered = slices.DeleteFunc(slices.Clone(offered), model.IsDefaultRoute)
 	r.Branches = branches
 	r.Ranges = model.NewRanges(r.Pool, r.Offered, branches, reserved)
-	r.Networks = slices.Concat(r.Offered, summary)
+	isSynthetic := func(p netip.Prefix) bool { return covers(r.Synthetic, p) }
+	r.Networks = slices.Concat(slices.DeleteFunc(slices.Clone(r.Offered), isSynthetic), r.Synthetic, summary)
 	var routed prefixmap.Set
 	for _, p := range r.Networks {
 		routed.Insert(p)

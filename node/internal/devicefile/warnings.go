@@ -20,10 +20,12 @@ type Impact struct {
 	atRestart bool // LockedOut takes effect only when the gateways restart
 
 	LoseAccess   []LostAccess
+	LoseAtNames  []LostAtNames
 	LoseDNS      Affected
 	LoseRoute    Affected
 	LoseFailover Affected
 	NeedFile     Affected
+	Bypass       Affected // they may reach a domain network, but even a new file would not use it
 
 	// These depend on what the cluster does not know.
 	MayLoseDNS Affected
@@ -59,10 +61,14 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 		all[len(all)-1].Hint += fmt.Sprintf("; %d further %s of access %s not shown",
 			n, api.ByNumber(n, "loss", "losses"), api.ByNumber(n, "is", "are"))
 	}
+	for _, l := range i.LoseAtNames[:min(len(i.LoseAtNames), maxNameWarnings)] {
+		warn(l.Affected, willLose, l.What+" at the names of the network "+l.Network)
+	}
 	warn(i.LoseDNS, lose, "DNS")
 	warn(i.LoseRoute, lose, "a route")
 	warn(i.LoseFailover, lose, "failover")
 	warn(i.NeedFile, need, "a new file")
+	warn(i.Bypass, bypass, "a domain network")
 	warn(i.MayLoseDNS, mayLose, "DNS")
 	warn(i.MayLoseLAN, mayLose, "the local network")
 	return all
@@ -71,6 +77,7 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 // The bounds of the warnings about access. All warnings travel in one header.
 const (
 	maxAccessWarnings = 8
+	maxNameWarnings   = 6
 	maxEnds           = 8 // names in one warning
 	maxKeepingRules   = 8 // commands in the hint about a network that takes addresses out of rules
 	maxRemedies       = 3 // commands in another hint
@@ -80,12 +87,14 @@ const (
 type verb struct{ proposed, one, several string }
 
 var (
-	be      = verb{"would be", "is", "are"}
-	willBe  = verb{"would be", "will be", "will be"}
-	lose    = verb{"would lose", "has lost", "have lost"}
-	mayLose = verb{"may lose", "may have lost", "may have lost"}
-	need    = verb{"would need", "needs", "need"}
-	send    = verb{"would send", "sends", "send"}
+	be       = verb{"would be", "is", "are"}
+	willBe   = verb{"would be", "will be", "will be"}
+	lose     = verb{"would lose", "has lost", "have lost"}
+	mayLose  = verb{"may lose", "may have lost", "may have lost"}
+	willLose = verb{"would lose", "loses", "lose"}
+	bypass   = verb{"would bypass", "bypasses", "bypass"}
+	need     = verb{"would need", "needs", "need"}
+	send     = verb{"would send", "sends", "send"}
 )
 
 func (a Affected) warning(v verb, object string) api.ImpactWarning {

@@ -152,6 +152,12 @@ func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) 
 	return a
 }
 
+// OpenPorts returns the sorted ports on which an address may open flows to another, once the owners have logged in.
+// Adjacent ranges are joined. The result is empty if from is invalid.
+func (c *Compiled) OpenPorts(from, to netip.Addr) []model.Ports {
+	return c.accessOf(&Range{sample: from}, &Range{sample: to}, c.filter.Openings()).Ports
+}
+
 // appendPorts appends p, or joins p to the last range if the two are adjacent.
 func appendPorts(all []model.Ports, p model.Ports) []model.Ports {
 	if n := len(all) - 1; n >= 0 && all[n].Protocol == p.Protocol && all[n].Last+1 == p.First {

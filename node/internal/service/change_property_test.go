@@ -173,13 +173,15 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		flag := func() bool { return rapid.Bool().Draw(t, "flag") }
 		list := func(values ...string) []string { return append([]string{}, strings.Fields(oneOf(values...))...) }
 		sources := []string{"d0", "d1", "tag:a", "tag:b", "user:u0", "group:g", "10.99.0.5"}
-		switch oneOf("network", "rule", "expectation", "device", "user", "setting", "defaults", "removal") {
+		switch oneOf("network", "domains", "rule", "expectation", "device", "user", "setting", "defaults", "removal") {
 		case "network":
-			return networkEdit(oneOf("lan", "dmz"), oneOf("10.99.0.0/24", "10.99.0.0/23", "203.0.113.0/24"), flag())
+			return networkEdit(oneOf("lan", "dmz"), oneOf("10.99.0.0/24", "10.99.0.0/23", "203.0.113.0/24", "198.18.0.0/24"), flag())
+		case "domains":
+			return domainsEdit(oneOf("crm", "pay"), list("*.a.example", "a.example *.a.example", "b.example"), flag())
 		case "rule":
-			return ruleEdit(api.NewRule{From: oneOf(sources...), To: oneOf("d2", "tag:a", "internet", "10.99.0.0/24")})
+			return ruleEdit(api.NewRule{From: oneOf(sources...), To: oneOf("d2", "tag:a", "internet", "10.99.0.0/24", "198.18.0.0/16:tcp/443")})
 		case "expectation":
-			to := oneOf("d2:22", "10.99.0.9:22", "10.20.0.9:22")
+			to := oneOf("d2:22", "10.99.0.9:22", "10.20.0.9:22", "198.18.0.9:22")
 			return ruleEdit(api.NewRule{From: oneOf(sources...), To: to, Expect: oneOf(api.Allow, api.Deny)})
 		case "device":
 			return deviceEdit(oneOf(editedDevices...), oneOf(
@@ -199,7 +201,7 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 			return defaultsEdit(api.RuleDefaults{Devices: oneOf(api.Allow, api.Deny), Networks: oneOf(api.Allow, api.Deny)})
 		}
 		if flag() {
-			return networkRemoval(oneOf("lan", "dmz"))
+			return networkRemoval(oneOf("lan", "dmz", "crm"))
 		}
 		return ruleRemoval(rapid.IntRange(0, 9).Draw(t, "index"))
 	})
@@ -221,6 +223,24 @@ func networkEdit(name, prefix string, routed bool) pairedEdit {
 			return errorOf(s.Gateways.ChangeNetwork(ctx, name, api.NetworkChange{Prefixes: &prefixes, Routed: &routed}))
 		},
 		file: merging(api.Config{Networks: []api.ConfigNetwork{{Name: name, Prefixes: prefixes, Via: via, Routed: &routed}}}),
+	}
+}
+
+func domainsEdit(name string, domains []string, isPrivate bool) pairedEdit {
+	via := []string{"a"}
+	resolvesTo := []netip.Prefix{}
+	if isPrivate {
+		resolvesTo = serverRoute
+	}
+	return pairedEdit{
+		name: fmt.Sprint("network ", name, " ", domains, " resolves to ", resolvesTo),
+		command: func(ctx context.Context, s *testService) error {
+			if _, err := s.Gateways.ShowNetwork(ctx, name); err != nil {
+				return errorOf(s.Gateways.AddNetwork(ctx, api.NewNetwork{Name: name, Domains: domains, Via: via, ResolvesTo: resolvesTo}))
+			}
+			return errorOf(s.Gateways.ChangeNetwork(ctx, name, api.NetworkChange{Domains: &domains, ResolvesTo: &resolvesTo}))
+		},
+		file: merging(api.Config{Networks: []api.ConfigNetwork{{Name: name, Domains: domains, Via: via, ResolvesTo: resolvesTo}}}),
 	}
 }
 

@@ -132,6 +132,10 @@ func omittedProtections(export, current api.Config) (fields []string) {
 		if n.Routed != nil && *n.Routed && slices.ContainsFunc(export.Networks, omitsRouted) {
 			fields = append(fields, "routed of network "+n.Name)
 		}
+		omitsLimit := func(e api.ConfigNetwork) bool { return e.Name == n.Name && e.ResolvesTo == nil && len(e.Domains) > 0 }
+		if len(n.ResolvesTo) > 0 && slices.ContainsFunc(export.Networks, omitsLimit) {
+			fields = append(fields, "resolves-to of network "+n.Name)
+		}
 	}
 	for _, d := range current.Devices {
 		keepsOwner := func(u api.ConfigUser) bool { return u.Name == d.Owner.Name && (u.Enabled == nil || *u.Enabled) }
@@ -255,6 +259,10 @@ var manualEdits = map[string][]string{
 	"network": {
 		`"routed":true`, `"probe":"10.9.#.1"`, `"prefixes":["10.9.#.0/25"]`, `"routed":false,"probe":""`, "remove",
 	},
+	"domain network": {
+		`"domains":["x#.example"]`, `"resolves_to":["10.8.#.0/24"]`, `"resolves_to":[]`, `"synthetic_prefix":"198.18.#.0/24"`,
+		"remove",
+	},
 	"user": {
 		`"groups":["staff"]`, `"groups":[]`, `"role":"viewer"`, `"role":"admin"`, `"disabled":true`, `"disabled":false`,
 		"remove",
@@ -342,6 +350,9 @@ func (s *testService) editByHand(c manualChange, name string) error {
 		prefix := netip.MustParsePrefix(fmt.Sprintf("10.9.%d.0/24", c.Number))
 		_, _ = s.Gateways.AddNetwork(ctx, api.NewNetwork{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []string{"a"}})
 		return errorOf(s.Gateways.ChangeNetwork(ctx, name, requestOf[api.NetworkChange](c)))
+	case "domain network": // with the names of the other networks, so that a file may have to change a network's kind
+		_, _ = s.Gateways.AddNetwork(ctx, api.NewNetwork{Name: name, Domains: []string{"*." + name + ".example"}, Via: []string{"a"}})
+		return errorOf(s.Gateways.ChangeNetwork(ctx, name, requestOf[api.NetworkChange](c)))
 	case "user":
 		_, _ = s.Accounts.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
 		return errorOf(s.Accounts.ChangeUser(ctx, name, requestOf[api.UserChange](c)))
@@ -363,7 +374,7 @@ func (s *testService) removeByHand(noun, name string) error {
 	switch noun {
 	case "device":
 		return s.Fleet.RemoveDevice(ctx, name)
-	case "network":
+	case "network", "domain network":
 		return s.Gateways.RemoveNetwork(ctx, name, false)
 	case "user":
 		return s.Accounts.RemoveUser(ctx, name)

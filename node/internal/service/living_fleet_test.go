@@ -113,6 +113,10 @@ var ordinaryChanges = []change{
 	addingNetwork("lab", "10.98.0.0/24"),
 	addingNetwork("servers", "10.99.0.0/24"),
 	addingNetwork("saas", "203.0.113.64/26"),
+	addingCRM,
+	allowing("tag:staff", "network:crm:tcp/443"),
+	allowing("devices", "network:crm"),
+	removingNetwork("crm"),
 	removingNetwork("lab"),
 	branching("router", "10.21.0.0/24"),
 }

@@ -101,6 +101,10 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	for i, from := range sources {
 		w.rules = append(w.rules, api.ConfigRule{From: from, To: fmt.Sprint("10.99.0.", i+1)})
 	}
+	// A domain network is one more server.
+	crm := api.NewNetwork{Name: "crm", Domains: []string{"*.crm.example"}, Via: []string{"a"}}
+	must(w.s.Gateways.AddNetwork(ctx, crm))
+	w.rules = append(w.rules, api.ConfigRule{From: "tag:sales", To: "network:crm"})
 	return w
 }
 
@@ -142,7 +146,7 @@ func (w *rightsWorld) reset() {
 	w.granted, names = w.access(), append(names, "new1", "new2", "new3", "new4")
 	w.words = map[string][]string{
 		"ref": names, "name": names, "device": names, "devices": append(names, "*s", "tag:admins"), "public_key": keys,
-		"tags": {"admins", "reserved", "laptop", "other"}, "owner": append(slices.Sorted(maps.Values(w.owners)), ""),
+		"tags": {"admins", "reserved", "laptop", "other", "sales"}, "owner": append(slices.Sorted(maps.Values(w.owners)), ""),
 		"expires": {"", "2040-01-01T00:00:00Z"}, "addresses": {"100.64.9.9", "100.64.9.10"}, "note": {"a note"},
 		"dns": {"203.0.113.53"}, "endpoint": {"203.0.113.1:1"}, "call_at": {"203.0.113.1:1"}, "for": {"android"},
 		"preshared_key": {newPublicKey()},

@@ -168,7 +168,7 @@ func (a *configRequest) completeNetwork(w *api.ConfigNetwork, old api.ConfigNetw
 	if w.NATAddresses == nil && len(old.NATAddresses) > 0 && a.omit(object, "nat-addresses", false) {
 		w.NATAddresses = []string{}
 	}
-	if w.ResolvesTo == nil && len(old.ResolvesTo) > 0 && w.Prefixes == nil { // the names could then lead to the internet
+	if w.ResolvesTo == nil && len(old.ResolvesTo) > 0 && len(w.Prefixes) == 0 { // the names could then lead to the internet
 		a.omit(object, "resolves-to", true)
 	}
 }

@@ -13,12 +13,19 @@ import (
 // clientAccess holds all that a client's configuration takes from the rules, except the login state. After a change of
 // the rules, a configuration is built again only if its clientAccess differs.
 type clientAccess struct {
-	branches []netip.Prefix // see control.Config.Branches
-	allowed  []netip.Prefix // see control.Config.Allowed
-	domains  []string       // see devicefile.State.ForwardedDomains
+	branches []netip.Prefix  // see control.Config.Branches
+	allowed  []netip.Prefix  // see control.Config.Allowed
+	domains  []string        // see devicefile.State.ForwardedDomains
+	networks []model.Network // see devicefile.State.ReachedNetworks
 }
 
 func (a *clientAccess) equal(b *clientAccess) bool {
+	sameNames := func(x, y model.Network) bool {
+		return slices.Equal(x.Domains, y.Domains) && x.DomainPrefix() == y.DomainPrefix()
+	}
+	if !slices.EqualFunc(a.networks, b.networks, sameNames) {
+		return false
+	}
 	return slices.Equal(a.domains, b.domains) && slices.Equal(a.allowed, b.allowed) &&
 		slices.Equal(a.branches, b.branches)
 }
@@ -53,6 +60,7 @@ func (r clientRules) accessOf(d *model.Device) *clientAccess {
 		branches: r.compiled.BranchPrefixes(),
 		allowed:  r.allowed(d),
 		domains:  r.state.ForwardedDomains(d),
+		networks: r.state.ReachedNetworks(d),
 	}
 	if hasClass {
 		r.byClass[class] = a

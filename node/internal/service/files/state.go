@@ -64,6 +64,7 @@ func (s *Service) settingsOf(from *cluster.State, coming []netip.Prefix) (device
 
 	routes := &out.Routes
 	routes.Pool = pool.All()
+	routes.Synthetic = model.SyntheticRanges(networks)
 	routes.Setting, routes.SettingCluster, _ = model.ParseAllowedIPs(value(model.SettingDeviceAllowedIPs))
 	for _, g := range out.Gateways {
 		routes.Gateways = append(append(routes.Gateways, g.IP), g.Virtual...)

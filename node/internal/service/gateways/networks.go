@@ -341,8 +341,8 @@ func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool
 	return all
 }
 
-// domainProblems reports the overlaps of a domain network that writes refuse, but that a partition or a gateway's new
-// address can cause. earlier holds the networks that precede n by name.
+// domainProblems reports what keeps a domain network from working. Writes refuse overlaps, but a partition or a gateway's
+// new address can cause them. earlier holds the networks that precede n by name.
 func (s *Service) domainProblems(n model.Network, earlier []model.Network) (all []api.Check) {
 	if !n.DomainPrefix().IsValid() {
 		return nil
@@ -350,6 +350,9 @@ func (s *Service) domainProblems(n model.Network, earlier []model.Network) (all 
 	add := func(hint, format string, args ...any) {
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
 		all = append(all, problem.NetworkDegraded.About(n.Name, text, hint))
+	}
+	if !s.store.DNS(nil).Answers() {
+		add("run `gatemesh dns set --inside forward`", "has no effect, because the name server in the tunnel is off")
 	}
 	for _, other := range model.NewDomainTable(earlier).Networks() {
 		for _, domain := range n.Domains {

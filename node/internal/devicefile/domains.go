@@ -1,0 +1,263 @@
+package devicefile
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+)
+
+// A device uses a domain network if the rules let it reach the network, its configuration routes the network's synthetic
+// prefix, and it asks the gateways for the network's names. Any other device resolves and reaches these names as if
+// the network did not exist.
+
+// KnownToRoute reports whether the configuration of a device is known to route a synthetic prefix into the tunnel.
+// setting is the value of device-allowed-ips. It agrees with [State.InUse], but needs no State.
+func KnownToRoute(d *model.DeviceRecord, setting string, synthetic netip.Prefix) bool {
+	f := *d.File
+	if f.Client == nil {
+		return covers(fileInUse(f).Routes, synthetic)
+	}
+	var s Settings
+	s.Routes.Setting, s.Routes.SettingCluster, _ = model.ParseAllowedIPs(setting) // an invalid value counts as empty
+	if unknown, _ := s.ClientKeeps(f); unknown {
+		return false
+	}
+	chosen, withCluster := s.Routes.chosen(f, d.Networks)
+	isLAN := func(n model.BranchNetwork) bool { return n.LAN.Overlaps(synthetic) }
+	return (withCluster || covers(wgquick.Routes(chosen, false), synthetic)) && !slices.ContainsFunc(d.Networks, isLAN)
+}
+
+func covers(routes []netip.Prefix, p netip.Prefix) bool {
+	return slices.ContainsFunc(routes, func(route netip.Prefix) bool { return model.Covers(route, p) })
+}
+
+// ReachedNetworks returns the domain networks that the rules let a device reach, unless the name server is off. The
+// slices of the networks are shared.
+func (s *State) ReachedNetworks(d *model.Device) (all []model.Network) {
+	for _, n := range s.rules.Domains.Networks() {
+		to := n.DomainPrefix().Addr()
+		if from := sourceFor(d, to); from.IsValid() && s.Names.Answers() && s.rules.Reaches(from, to) {
+			all = append(all, n)
+		}
+	}
+	return all
+}
+
+// routedNetworks returns the part of ReachedNetworks that the routes cover.
+func (s *State) routedNetworks(d *model.Device, routes []netip.Prefix) []model.Network {
+	return slices.DeleteFunc(s.ReachedNetworks(d), func(n model.Network) bool { return !covers(routes, n.DomainPrefix()) })
+}
+
+// networkDomains returns the domains that contain the names of the domain networks that a new configuration can use.
+func (s *State) networkDomains(d *model.Device, f model.DeviceFile) (all []string) {
+	if s.rules.Domains.IsEmpty() {
+		return nil
+	}
+	routes := wgquick.Routes(s.Routes.allowedIPs(f, d.Networks), f.IPv4Only)
+	for _, n := range s.routedNetworks(d, routes) {
+		for _, domain := range n.Domains {
+			all = append(all, withoutWildcard(domain))
+		}
+	}
+	return all
+}
+
+func withoutWildcard(domain string) string { return strings.TrimPrefix(domain, "*.") }
+
+// asksGateways reports whether a configuration sends the queries for all names of a network to the gateways.
+func (s *State) asksGateways(c Configuration, n model.Network) bool {
+	if resolvers := resolversOf(c.DNS); len(resolvers) == 0 || !s.isInner(resolvers[0]) {
+		return false
+	}
+	isLeftOut := func(domain string) bool {
+		return !slices.ContainsFunc(c.DNS, func(entry string) bool {
+			return strings.HasSuffix("."+domain, "."+strings.Trim(entry, "~."))
+		})
+	}
+	return !c.splitsDNS() || !slices.ContainsFunc(n.Domains, isLeftOut)
+}
+
+// judgeDomains adds to a which domain networks a device uses, and why it does not use the others that it may reach.
+func (s *State) judgeDomains(a *access, d *model.Device, f model.DeviceFile, inUse, renewed Configuration) {
+	if !inUse.KnowsDNS {
+		return
+	}
+	var lacksResolver, bypassed []string
+	for _, n := range s.routedNetworks(d, slices.Concat(inUse.Routes, renewed.Routes)) {
+		switch {
+		case s.asksGateways(inUse, n):
+			a.domainNetworks = append(a.domainNetworks, n)
+		case s.asksGateways(renewed, n):
+			a.domainNetworks = append(a.domainNetworks, n)
+			lacksResolver = append(lacksResolver, n.Name)
+		default:
+			bypassed = append(bypassed, n.Name)
+		}
+	}
+	if len(lacksResolver) > 0 {
+		a.findings = append(a.findings, needsFile(api.FileOldSettings,
+			"the file does not send the names of the network %s to the gateways", api.Listed(lacksResolver)))
+	}
+	if len(bypassed) > 0 {
+		a.bypassed = bypassed
+		a.bypass = s.explainBypass(d, f, api.Listed(bypassed))
+		a.findings = append(a.findings, a.bypass)
+	}
+	if inUse.splitsDNS() {
+		a.refusedDomain = refusedDomain(a.domainNetworks, a.names)
+	}
+}
+
+// explainBypass says why even a new configuration does not ask the gateways for the names of some networks. The finding
+// is minor, because the device reaches these names as it did without the networks.
+func (s *State) explainBypass(d *model.Device, f model.DeviceFile, networks string) Finding {
+	why := "its DNS line was chosen otherwise"
+	hint := "name the gateways' resolver with `gatemesh device file NAME --dns " + s.Inner[0].String() + "`"
+	switch chosen := s.chosenDNS(d, f); {
+	case len(d.Networks) > 0 && f.DNS == "":
+		why = "a branch gets no DNS line"
+		hint = "let its router forward the network's domains to " + s.Inner[0].String()
+	case chosen != "":
+	case !s.hasResolver():
+		why = "no resolver answers this gateway"
+		hint = "set resolvers with `gatemesh dns set --resolvers`, and renew the file"
+	case !s.answersAllNames(d):
+		why = "they would refuse its other names"
+		hint = "run `gatemesh rule allow --from NAME --to gateways:udp/53`, and renew the file"
+	case !s.resolvesWhileLocked(d):
+		why = "they would refuse all its names while it is locked"
+		hint = "give the web page a host name, and renew the file"
+	}
+	return Finding{
+		Reason: api.FileOldSettings,
+		Text:   fmt.Sprintf("the device does not ask the gateways for the names of the network %s, because %s", networks, why),
+		Hint:   hint,
+		Minor:  true,
+	}
+}
+
+// refusedDomain returns a domain of which the networks have only some names, while the gateways refuse the others; "" if
+// there is none. Split DNS cannot tell these names apart.
+func refusedDomain(networks []model.Network, names nameService) string {
+	table := model.NewDomainTable(networks)
+	for _, n := range networks {
+		for _, domain := range n.Domains {
+			domain = withoutWildcard(domain)
+			_, hasApex := table.Match(domain)
+			_, hasRest := table.Match(anyLabel + domain)
+			if (!hasApex || !hasRest) && !names.resolves(domain) {
+				return domain
+			}
+		}
+	}
+	return ""
+}
+
+// anyLabel begins a name that only a wildcard matches.
+const anyLabel = "_any."
+
+// newBypass returns why a device bypasses a domain network that it did not bypass before; nil if there is none. A device
+// for which somebody has chosen the DNS line, and a branch, do not count.
+func newBypass(d *model.DeviceRecord, was, is *access) *Finding {
+	isNew := func(network string) bool { return !slices.Contains(was.bypassed, network) }
+	if d.File.DNS != "" || len(d.Networks) > 0 || !slices.ContainsFunc(is.bypassed, isNew) {
+		return nil
+	}
+	return &is.bypass
+}
+
+// LostAtNames counts the devices that reach less at some names than before, because a domain network now has the names.
+type LostAtNames struct {
+	Affected
+	What    string // "ping", "ports" or "ports and ping"
+	Network string
+}
+
+// addLostAtNames adds what a group loses at the names that it begins to reach through a domain network. s is the state
+// before the change.
+func (s *State) addLostAtNames(all []LostAtNames, after *State, g *group) []LostAtNames {
+	was := s.accessOf(g.before)
+	for _, n := range after.accessOf(g.after).domainNetworks {
+		to := n.DomainPrefix().Addr()
+		kept := after.rules.OpenPorts(sourceFor(&g.after.Device, to), to)
+		what := describeLostPorts(s.portsAtNames(&g.before.Device, was, n), kept)
+		if what == "" {
+			continue
+		}
+		i := slices.IndexFunc(all, func(l LostAtNames) bool { return l.What == what && l.Network == n.Name })
+		if i < 0 {
+			i = len(all)
+			all = append(all, LostAtNames{What: what, Network: n.Name})
+		}
+		cause := Finding{
+			Text: "once a device's file routes the network, only the rules for the network apply to its names, and ping does not pass",
+			Hint: "`gatemesh rule allow --from DEVICE --to network:" + n.Name + ":tcp/PORT` opens another port",
+		}
+		all[i].Add(cause, g.members...)
+	}
+	return all
+}
+
+var everyPort = []model.Ports{
+	{Protocol: "icmp", Last: 65535},
+	{Protocol: "tcp", Last: 65535},
+	{Protocol: "udp", Last: 65535},
+}
+
+// portsAtNames returns the ports that a device reaches at those names of a network that it does not yet reach through
+// that network. The ranges may overlap.
+func (s *State) portsAtNames(d *model.Device, a *access, n model.Network) (all []model.Ports) {
+	used := model.NewDomainTable(a.domainNetworks)
+	var hasDirectNames bool
+	var former []netip.Addr // of other domain networks
+	for _, domain := range n.Domains {
+		switch other, isUsed := used.Match(strings.Replace(domain, "*.", anyLabel, 1)); {
+		case !isUsed:
+			hasDirectNames = true
+		case other.Name != n.Name && !slices.Contains(former, other.DomainPrefix().Addr()):
+			former = append(former, other.DomainPrefix().Addr())
+		}
+	}
+	for _, to := range former {
+		all = append(all, slices.DeleteFunc(s.rules.OpenPorts(sourceFor(d, to), to), isPing)...)
+	}
+	isRouted := func(to netip.Addr) bool { return a.routes == nil || a.routes.Contains(to) }
+	switch {
+	case !hasDirectNames:
+	case len(n.ResolvesTo) == 0 && !isRouted(publicResolver):
+		return everyPort // outside the tunnel
+	case len(n.ResolvesTo) == 0:
+		all = append(all, s.rules.OpenPorts(sourceFor(d, publicResolver), publicResolver)...)
+	default:
+		for _, p := range n.ResolvesTo {
+			if from := sourceFor(d, p.Addr()); from.IsValid() && isRouted(p.Addr()) {
+				all = append(all, s.rules.OpenPorts(from, p.Addr())...)
+			}
+		}
+	}
+	return all
+}
+
+func isPing(p model.Ports) bool { return p.Protocol == "icmp" }
+
+// describeLostPorts returns LostAtNames.What, or "" if nothing is lost. The adjacent ranges in kept are joined.
+func describeLostPorts(had, kept []model.Ports) string {
+	isLost := func(p model.Ports) bool {
+		return !isPing(p) && !slices.ContainsFunc(kept, func(k model.Ports) bool {
+			return k.Protocol == p.Protocol && k.First <= max(p.First, 1) && p.Last <= k.Last
+		})
+	}
+	var lost []string
+	if slices.ContainsFunc(had, isLost) {
+		lost = append(lost, "ports")
+	}
+	if slices.ContainsFunc(had, isPing) {
+		lost = append(lost, "ping")
+	}
+	return strings.Join(lost, " and ")
+}
