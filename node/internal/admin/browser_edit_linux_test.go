@@ -110,6 +110,29 @@ func TestBrowserHarmfulChange(t *testing.T) {
 	p.inspect("Needs a new file.", "MTU is above device-mtu")
 }
 
+func TestBrowserDomainNetwork(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", "admin")
+
+	p.click("Networks", "Add network")
+	p.fill("Network name", "crm")
+	p.click("Host names")
+	p.fill("Domains", "crm.*.example")
+	p.click("berlin", "Add network")
+	p.inspect("is not a domain")
+	p.photograph("domain-network")
+	p.fill("Domains", "*.crm.example")
+	p.click("Add network")
+	p.see("Added crm.", "*.crm.example · proxied to the internet")
+
+	p.click("Actions for crm", "Edit")
+	p.fill("Domains", "*.crm.example, crm.example")
+	p.fill("Resolves to", "10.1.0.0/16")
+	p.click("Save")
+	p.see("Saved crm.", "*.crm.example, crm.example · proxied to 10.1.0.0/16")
+}
+
 // TestBrowserLostAccess takes access from devices in the ways that ask first, and in those that only count.
 func TestBrowserLostAccess(t *testing.T) {
 	s := newSite(t)

@@ -1,29 +1,84 @@
 // The networks behind gateways and branches.
+import { useState } from "preact/hooks"
 import { accessLink } from "./access"
 import { call, may, Refusal, urlOf } from "./api"
 import { BranchCard } from "./branches"
 import { close, Menu } from "./dialog"
 import { Choice, confirm, expecting, Field, listOf, Tick, type Values } from "./form"
 import { gateways, useRead } from "./live"
-import type { Exit, Network } from "./types"
+import type { Exit, Network, NewNetwork } from "./types"
 import { Advice, Empty, Heading, Icon, Loaded, Note, Said, State, Table } from "./ui"
 
-const Fields = ({ network: n }: { network?: Network }) => (
+function Fields({ network: n }: { network?: Network }) {
+  const [byDomain, setByDomain] = useState(!!n?.domains)
+  return (
+    <>
+      {!n && (
+        <>
+          <Field label="Network name" name="name" required maxLength={63} placeholder="servers" />
+          <Choice
+            label="It consists of"
+            name="kind"
+            initial="addresses"
+            onChange={kind => setByDomain(kind == "names")}
+            options={[
+              ["addresses", "Address ranges"],
+              ["names", "Host names"],
+            ]}
+          />
+        </>
+      )}
+      {byDomain ? (
+        <Field
+          key="domains"
+          label="Domains"
+          name="domains"
+          required
+          placeholder="crm.example.org, *.crm.example.org"
+          defaultValue={n?.domains?.join(", ")}
+          hint="Devices get synthetic addresses for these names, and a gateway connects to the server. A wildcard lets DNS queries carry data out."
+        />
+      ) : (
+        <Field
+          key="prefixes"
+          label="Prefixes"
+          name="prefixes"
+          required
+          placeholder="10.99.0.0/24, fd99::/64"
+          defaultValue={n?.prefixes?.join(", ")}
+        />
+      )}
+      <fieldset>
+        <legend>Gateways that reach it</legend>
+        {gateways.value.map(g => (
+          <Tick label={g.name} name={"via " + g.id} initial={n?.exits?.some(e => e.id == g.id)} />
+        ))}
+      </fieldset>
+      {byDomain ? <DomainFields network={n} /> : <AddressFields network={n} />}
+    </>
+  )
+}
+
+const DomainFields = ({ network: n }: { network?: Network }) => (
   <>
-    {!n && <Field label="Network name" name="name" required maxLength={63} placeholder="servers" />}
     <Field
-      label="Prefixes"
-      name="prefixes"
-      required
-      placeholder="10.99.0.0/24, fd99::/64"
-      defaultValue={n?.prefixes?.join(", ")}
+      label="Resolves to"
+      name="resolves_to"
+      placeholder="the internet"
+      defaultValue={n?.resolves_to?.join(", ")}
+      hint="For internal names: the only prefixes that they may lead to."
     />
-    <fieldset>
-      <legend>Gateways that reach it</legend>
-      {gateways.value.map(g => (
-        <Tick label={g.name} name={"via " + g.id} initial={n?.exits?.some(e => e.id == g.id)} />
-      ))}
-    </fieldset>
+    <Field
+      label="Synthetic prefix"
+      name="synthetic_prefix"
+      placeholder="a free part of 198.18.0.0/16"
+      defaultValue={n?.synthetic_prefix}
+    />
+  </>
+)
+
+const AddressFields = ({ network: n }: { network?: Network }) => (
+  <>
     <Field
       label="Probe"
       name="probe"
@@ -54,12 +109,18 @@ const Fields = ({ network: n }: { network?: Network }) => (
   </>
 )
 
-function entered(v: Values) {
-  const prefixes = listOf(v.prefixes),
+function prefixesIn(text: string) {
+  const prefixes = listOf(text),
     wrong = prefixes.find(p => !/^[\da-f:.]+\/\d+$/i.test(p))
   if (wrong) throw new Refusal(`"${wrong}" is not a prefix`, "write it like 10.99.0.0/24")
+  return prefixes
+}
+
+function entered(v: Values): Partial<NewNetwork> {
   const via = gateways.value.map(g => g.id).filter(id => v["via " + id])
-  return { prefixes, via, probe: v.probe, routed: v.mode == "routed", nat_addresses: listOf(v.nat) }
+  if ("domains" in v)
+    return { via, domains: listOf(v.domains), resolves_to: prefixesIn(v.resolves_to), synthetic_prefix: v.synthetic_prefix }
+  return { prefixes: prefixesIn(v.prefixes), via, probe: v.probe, routed: v.mode == "routed", nat_addresses: listOf(v.nat) }
 }
 
 const addNetwork = () =>
@@ -75,9 +136,7 @@ const editNetwork = (n: Network) =>
       const want = entered(v),
         was = { ...n, via: n.exits?.map(e => e.id), probe: n.probe ?? "" }
       const text = (value: unknown) => [value].flat().sort().join()
-      const changed = (["prefixes", "via", "probe", "routed", "nat_addresses"] as const).filter(
-        f => text(want[f]) != text(was[f]),
-      )
+      const changed = (Object.keys(want) as (keyof typeof want)[]).filter(f => text(want[f]) != text(was[f]))
       const pick = (from: typeof want | Network) => Object.fromEntries(changed.map(f => [f, from[f] ?? null]))
       if (!changed.length) return close()
       await call("changeNetwork", n.name, pick(want), expecting(pick(n), s))
@@ -85,13 +144,17 @@ const editNetwork = (n: Network) =>
     },
   })
 
-const removeNetwork = ({ name }: Network) =>
-  confirm(`Remove ${name}?`, <p>Traffic to its addresses then exits at each device's own gateway, if the rules allow it.</p>, {
-    submit: "Remove network",
-    danger: true,
-    force: "Remove anyway",
-    run: (_, s) => call("removeNetwork", name, { force: s.forced }).then(() => `Removed ${name}.`),
-  })
+const removeNetwork = ({ name, domains }: Network) =>
+  confirm(
+    `Remove ${name}?`,
+    <p>Traffic to its {domains ? "names" : "addresses"} then exits at each device's own gateway, if the rules allow it.</p>,
+    {
+      submit: "Remove network",
+      danger: true,
+      force: "Remove anyway",
+      run: (_, s) => call("removeNetwork", name, { force: s.forced }).then(() => `Removed ${name}.`),
+    },
+  )
 
 const ExitState = ({ exit: e }: { exit: Exit }) => (
   <div>
@@ -101,8 +164,10 @@ const ExitState = ({ exit: e }: { exit: Exit }) => (
   </div>
 )
 
-const modeOf = (n: Network) =>
-  n.routed ? "routed" : n.nat_addresses?.length ? "translated to " + n.nat_addresses.join(", ") : "masqueraded"
+function modeOf(n: Network) {
+  if (n.domains) return "proxied to " + (n.resolves_to?.join(", ") || "the internet")
+  return n.routed ? "routed" : n.nat_addresses?.length ? "translated to " + n.nat_addresses.join(", ") : "masqueraded"
+}
 
 function NetworkCard() {
   return (
@@ -132,7 +197,9 @@ function NetworkCard() {
                     <>
                       {n.name}
                       <small>
-                        {[n.prefixes?.join(", "), modeOf(n), n.probe && "probe " + n.probe].filter(s => s).join(" · ")}
+                        {[(n.domains ?? n.prefixes)?.join(", "), modeOf(n), n.probe && "probe " + n.probe]
+                          .filter(s => s)
+                          .join(" · ")}
                       </small>
                       {n.routes?.map(r => (
                         <small>
