@@ -225,6 +225,7 @@ func poolRules(addresses string) nft.Rules {
 	return c.rules(nil, hostLinks{}, flowLimitsFor(0))
 }
 
+// The rules that accept most packets early are only for speed. No later rule may concern a packet that they accept.
 func TestEarlyAcceptsSkipNothing(t *testing.T) {
 	for name, rules := range map[string]nft.Rules{
 		"every rule": everyRule(),
@@ -243,19 +244,22 @@ func TestEarlyAcceptsSkipNothing(t *testing.T) {
 // A rule that is added in the usual place, and concerns packets that are accepted early, is found.
 func TestSkippedRuleIsFound(t *testing.T) {
 	for _, c := range []struct {
+		name  string
 		chain string
 		match nft.Term
 	}{
-		{"prerouting", nft.InLink.Match(nft.Is, ownTunnel.name)},
-		{"prerouting", nft.IPv6.In(nft.Source, mustPrefixes("2001:db8:7::7/128"))},
-		{"forward", nft.OutLink.Match(nft.Is, ownTunnel.name)},
-		{"forward", nft.HasMark(7)},
+		{"from the tunnel", "prerouting", nft.InLink.Match(nft.Is, ownTunnel.name)},
+		{"from one IPv6 address", "prerouting", nft.IPv6.In(nft.Source, mustPrefixes("2001:db8:7::7/128"))},
+		{"into the tunnel", "forward", nft.OutLink.Match(nft.Is, ownTunnel.name)},
+		{"an unknown kind of match", "forward", nft.HasMark(7)},
 	} {
-		rules := poolRules("100.64.0.1/10 fd00:1::1/64")
-		rules.Add(c.chain, "late", c.match, nft.Drop)
-		if skipped := skippedRules(parseChain(rules, c.chain)); len(skipped) != 1 {
-			t.Errorf("%s: %d rules are skipped, want 1", rules[len(rules)-1], len(skipped))
-		}
+		t.Run(c.name, func(t *testing.T) {
+			rules := poolRules("100.64.0.1/10 fd00:1::1/64")
+			rules.Add(c.chain, "late", c.match, nft.Drop)
+			if skipped := skippedRules(parseChain(rules, c.chain)); len(skipped) != 1 {
+				t.Errorf("after adding %s, %d rules are skipped, want 1", rules[len(rules)-1], len(skipped))
+			}
+		})
 	}
 }
 
@@ -265,16 +269,19 @@ func TestUsualPacketsAreAcceptedEarly(t *testing.T) {
 	server := netip.MustParseAddr("203.0.113.5")
 	known := flowClass{state: "established", confirmed: true}
 	for _, c := range []struct {
+		name   string
 		chain  string
 		packet packetClass
 	}{
-		{"prerouting", packetClass{In: ownTunnel, From: device, To: server}},
-		{"prerouting", packetClass{In: uplink, From: server, To: gateway}},
-		{"forward", packetClass{ownTunnel, uplink, device, server, known}},
-		{"forward", packetClass{uplink, ownTunnel, server, device, known}},
+		{"request arrives", "prerouting", packetClass{In: ownTunnel, From: device, To: server}},
+		{"reply arrives", "prerouting", packetClass{In: uplink, From: server, To: gateway}},
+		{"request is forwarded", "forward", packetClass{In: ownTunnel, Out: uplink, From: device, To: server, Flow: known}},
+		{"reply is forwarded", "forward", packetClass{In: uplink, Out: ownTunnel, From: server, To: device, Flow: known}},
 	} {
-		if acceptingRule(parseChain(everyRule(), c.chain), &c.packet) < 0 {
-			t.Errorf("chain %s does not accept a packet from %v early", c.chain, c.packet.From)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			if acceptingRule(parseChain(everyRule(), c.chain), &c.packet) < 0 {
+				t.Errorf("chain %s does not accept a packet from %v early", c.chain, c.packet.From)
+			}
+		})
 	}
 }

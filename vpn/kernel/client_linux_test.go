@@ -51,7 +51,7 @@ func (n *routerNet) branchProgram() program {
 
 // A gateway and a branch router's client each enable forwarding. Neither may take the other's change for the host's own setting.
 func TestGatewayAndClientOnOneHost(t *testing.T) {
-	for _, story := range []string{
+	for _, steps := range []string{
 		"start client, start gateway, stop client, stop gateway",
 		"start client, start gateway, stop gateway, stop client",
 		"start gateway, start client, stop client, stop gateway",
@@ -62,15 +62,17 @@ func TestGatewayAndClientOnOneHost(t *testing.T) {
 		"start gateway, start client, crash gateway, start gateway, stop gateway, stop client",
 		"start gateway, crash gateway, start client, crash client, start gateway, stop gateway, start client, stop client",
 	} {
-		t.Run(story, func(t *testing.T) {
+		t.Run(steps, func(t *testing.T) {
 			n := newRouterNet(t, "g1")
 			n.set("net.ipv4.conf.g1.forwarding", "1") // the host's own choice
 			before := n.state()
 			programs := map[string]program{"gateway": n.gatewayProgram(t), "client": n.branchProgram()}
-			running, crashed := map[string]bool{}, map[string]bool{}
-			for i, step := range strings.Split(story, ", ") {
+			running := map[string]bool{}
+			crashed := map[string]bool{}
+			for i, step := range strings.Split(steps, ", ") {
 				action, name, _ := strings.Cut(step, " ")
-				p, when := programs[name], fmt.Sprintf("after step %d, %s", i+1, step)
+				p := programs[name]
+				when := fmt.Sprintf("after step %d, %s", i+1, step)
 				map[string]func(){"start": p.start, "stop": p.stop, "crash": p.crash}[action]()
 				running[name] = action == "start"
 				n.closed(when)
@@ -86,9 +88,7 @@ func TestGatewayAndClientOnOneHost(t *testing.T) {
 					n.branchReachesTunnel(when)
 				}
 			}
-			if after := n.state(); after != before {
-				t.Errorf("the host was:\n%s\nand is:\n%s", before, after)
-			}
+			n.expectState("after both have stopped", before)
 		})
 	}
 }

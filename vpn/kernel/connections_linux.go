@@ -20,8 +20,9 @@ import (
 
 // connectionsTable is the table that stays. No interface can give a gateway's table this name.
 var connectionsTable = nft.Table{
-	Name: nft.GatewayPrefix + "-open-connections", Chains: []nftables.Chain{postroutingChain, forwardChain, replyChain},
-	Rules: replyRules(),
+	Name:   nft.GatewayPrefix + "-open-connections",
+	Chains: []nftables.Chain{postroutingChain, forwardChain, replyChain},
+	Rules:  replyRules(),
 }
 
 // tunnelledElsewhere is the conntrack label of a translated flow whose device now sends through another interface, such

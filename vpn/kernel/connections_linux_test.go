@@ -33,7 +33,8 @@ type deviceNet struct {
 
 func newDeviceNet(t *testing.T, forwards bool) *deviceNet {
 	n := &deviceNet{routerNet: newRouterNet(t, "g1"), order: gatewayOrder(t, 1)}
-	n.device, n.order.Relay = n.gw+"-device", true
+	n.device = n.gw + "-device"
+	n.order.Relay = true
 	n.run("ip", "netns", "add", n.device)
 	t.Cleanup(func() { n.run("ip", "netns", "del", n.device) })
 	n.tun = n.addTUN(n.device, "d0", "10.101.7.9/16", "fd00:1::9/64")
@@ -50,7 +51,11 @@ func newDeviceNet(t *testing.T, forwards bool) *deviceNet {
 func (n *testNet) addTUN(ns, name, address4, address6 string) *os.File {
 	n.t.Helper()
 	link := &netlink.Tuntap{
-		LinkAttrs: netlink.LinkAttrs{Name: name}, Mode: netlink.TUNTAP_MODE_TUN, Flags: netlink.TUNTAP_NO_PI, Queues: 1, NonPersist: true,
+		LinkAttrs:  netlink.LinkAttrs{Name: name},
+		Mode:       netlink.TUNTAP_MODE_TUN,
+		Flags:      netlink.TUNTAP_NO_PI,
+		Queues:     1,
+		NonPersist: true,
 	}
 	n.within(ns, func() error { return netlink.LinkAdd(link) })
 	n.t.Cleanup(func() { link.Fds[0].Close() })
@@ -70,7 +75,7 @@ func (n *testNet) awaitCounted(ns string) {
 	n.t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); slices.Contains(strings.Fields(n.counted(ns)), "0"); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			n.t.Fatalf("packets do not arrive: the counters are %s", n.counted(ns))
+			n.t.Fatalf("packets do not arrive: the counters are %s, want all above 0", n.counted(ns))
 		}
 	}
 }
@@ -91,10 +96,10 @@ var endings = map[string]func(*tunProcess){
 func (n *deviceNet) expectNoLeakOrReset() {
 	n.t.Helper()
 	if got := n.counted(n.far); got != "0 0" {
-		n.t.Errorf("IPv4 and IPv6 packets for the device on the uplink: %s", got)
+		n.t.Errorf("IPv4 and IPv6 packets for the device on the uplink: %s, want 0 0", got)
 	}
 	if got := n.counted(n.lan); got != "0" {
-		n.t.Errorf("the server got %s resets", got)
+		n.t.Errorf("the server got %s resets, want none", got)
 	}
 }
 
@@ -140,7 +145,7 @@ func (n *deviceNet) connect() (all []connection) {
 	return all
 }
 
-// carry sends one message, and waits for it. Whatever was sent before must be a single dot.
+// carry sends a byte, and waits for it to arrive. It skips the dots that pushWhileAway has sent.
 func carry(t *testing.T, from, to net.Conn) {
 	t.Helper()
 	_, err := from.Write([]byte("!"))
@@ -149,7 +154,7 @@ func carry(t *testing.T, from, to net.Conn) {
 		_, err = to.Read(b)
 	}
 	if err != nil {
-		t.Fatalf("%s from %s to %s: %v", from.LocalAddr().Network(), from.LocalAddr(), to.LocalAddr(), err)
+		t.Fatalf("send a byte by %s from %s to %s: %v", from.LocalAddr().Network(), from.LocalAddr(), to.LocalAddr(), err)
 	}
 }
 
@@ -187,7 +192,7 @@ func TestConnectionsSurviveRestart(t *testing.T) {
 				}
 				n.expectNoLeakOrReset()
 				if got := n.in("nft", "list", "tables"); got != "table inet gatemesh0" {
-					t.Errorf("tables after the restart: %q", got)
+					t.Errorf("after the restart, the tables are %q, want only gatemesh0", got)
 				}
 			})
 		}
@@ -226,13 +231,17 @@ func (n *deviceNet) hasTranslated() (found bool) {
 	return found
 }
 
+// Clean leaves a running gateway alone, and removes all that a stopped gateway has left.
 func TestClean(t *testing.T) {
 	for name, end := range endings {
 		t.Run(name, func(t *testing.T) {
 			n := newDeviceNet(t, false)
-			before, clean := n.state(), tunOrder{Do: "clean", Config: n.order.Config}
-			gw, cleaner := n.start(), startHelper(t, n.gw)
-			all, running := n.connect(), n.in("nft", "-s", "list", "chains")
+			before := n.state()
+			clean := tunOrder{Do: "clean", Config: n.order.Config}
+			gw := n.start()
+			cleaner := startHelper(t, n.gw)
+			all := n.connect()
+			running := n.in("nft", "-s", "list", "chains")
 			cleaner.must(clean)
 			n.expectForwarding("after Clean beside a running gateway", "1", "1")
 			if got := n.in("nft", "-s", "list", "chains"); got != running {
@@ -252,23 +261,26 @@ func TestClean(t *testing.T) {
 			if n.hasTranslated() {
 				t.Error("Clean has left translated connections")
 			}
-			if cleaner.must(clean); cleaner.stderr.String() != "" {
-				t.Errorf("Clean has logged %s", cleaner.stderr)
+			cleaner.must(clean) // with nothing left to clean
+			if log := cleaner.stderr.String(); log != "" {
+				t.Errorf("Clean has logged %q, want nothing", log)
 			}
 		})
 	}
 }
 
+// Without the record, Clean cannot switch forwarding off, so the table that drops transit traffic must stay.
 func TestCleanWithoutRecord(t *testing.T) {
 	n := newRouterNet(t, "g1")
-	gw, cleaner := startHelper(t, n.gw), startHelper(t, n.gw)
+	gw := startHelper(t, n.gw)
+	cleaner := startHelper(t, n.gw)
 	gw.must(gatewayOrder(t, 1))
 	gw.kill()
 	cleaner.must(tunOrder{Do: "clean", Config: Config{StateDir: t.TempDir()}})
 	n.closed("after Clean with another directory")
 	cleaner.kill() // waits for the log
 	if !strings.Contains(cleaner.stderr.String(), "table=gatemesh0") {
-		t.Errorf("no warning of the table that stays: %s", cleaner.stderr)
+		t.Errorf("Clean has logged %q, want a warning about the table that stays", cleaner.stderr)
 	}
 }
 
@@ -276,12 +288,13 @@ func TestCleanWithoutRecord(t *testing.T) {
 func TestNothingStaysWithoutConnections(t *testing.T) {
 	n := newDeviceNet(t, false)
 	before := n.state()
-	gw, other := n.start(), startHelper(t, n.gw)
+	gw := n.start()
+	other := startHelper(t, n.gw)
 	other.must(gatewayOrder(t, 2))
 	n.connect()
 	endings["closed"](gw)
 	if got := n.in("nft", "list", "tables"); !strings.Contains(got, connectionsTable.Name) {
-		t.Fatalf("tables: %q", got)
+		t.Fatalf("after the first Close, the tables are %q, want %s among them", got, connectionsTable.Name)
 	}
 	n.within(n.gw, func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) })
 	other.must(tunOrder{Do: "close", ID: "2"})
@@ -306,13 +319,14 @@ func (n *deviceNet) changeNATAddresses(verb string) {
 	n.ip([]string{"-n", n.gw}, "address "+verb+" 192.0.2.250/32 dev g0", "address "+verb+" 2001:db8::250/128 dev g0 nodad preferred_lft 0")
 }
 
+// Flows to a network get its NAT address, even against the host's own masquerade. Other flows do not.
 func TestNATAddress(t *testing.T) {
 	n, gw, addresses := newNATAddressNet(t)
 	n.in("nft", "table inet router { chain out { type nat hook postrouting priority srcnat; masquerade; }; }")
 	all := n.connect()
 	for _, c := range all {
 		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); !slices.Contains(addresses, from.Addr()) || from.Port() < conntrack.OrdinaryPorts.First {
-			t.Errorf("the server sees %s", from)
+			t.Errorf("the server sees the source %s, want one of %v with a port from %d on", from, addresses, conntrack.OrdinaryPorts.First)
 		}
 	}
 	n.changeNATAddresses("delete") // the mappings stay
@@ -328,7 +342,7 @@ func TestNATAddress(t *testing.T) {
 	}}})
 	for _, c := range n.connect() {
 		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); slices.Contains(addresses, from.Addr()) {
-			t.Errorf("a server outside the network sees %s", from)
+			t.Errorf("a server outside the network sees the source %s, want no NAT address", from)
 		}
 	}
 }
@@ -387,10 +401,10 @@ func TestNATAddressKeepsPortsReserved(t *testing.T) {
 				from := datagramFrom(t, udp, server, "?")
 				expect := func(seen netip.AddrPort, want conntrack.PortRange) {
 					if seen.Addr() != addresses[i] || !want.Contains(seen.Port()) {
-						t.Errorf("port %d of %s arrives as %s", port, device, seen)
+						t.Errorf("port %d of %s arrives as %s, want %s with a port in %v", port, device, seen, addresses[i], want)
 					}
 				}
-				expect(from, rangeFor(512))
+				expect(from, rangeFor(512)) // UDP ports below 512 need no reserved port; see natRules
 				expect(netip.MustParseAddrPort(tcp.server.RemoteAddr().String()), rangeFor(1))
 				carry(t, tcp.server, tcp.device)
 				carry(t, udpServer{server, net.UDPAddrFromAddrPort(from)}, udp)
@@ -447,9 +461,16 @@ func TestNATAddressWithoutMapping(t *testing.T) {
 			defer c.Close()
 			return source(sender, c, net.UDPAddrFromAddrPort(at(port)), tries) != ""
 		}
-		if !reaches(53, manyTries) || !reaches(reserved, manyTries) || !reaches(n.order.Config.Port, manyTries) || reaches(mapped, 2) {
-			t.Errorf("%s must accept datagrams for low ports and for the devices' port, and no others", addresses[i])
+		for _, port := range []uint16{53, reserved, n.order.Config.Port} {
+			if !reaches(port, manyTries) {
+				t.Errorf("no datagram reaches the host's service at %s", at(port))
+			}
 		}
+		if reaches(mapped, 2) {
+			t.Errorf("a datagram reaches %s, want it dropped because that port is for mappings", at(mapped))
+		}
+
+		// These segments must cause no reset and no conntrack entry.
 		for _, port := range []uint16{mapped, reserved} {
 			n.within(n.lan, func() error { return sendACK(netip.MustParseAddr(server.addr), at(port)) })
 		}

@@ -40,10 +40,14 @@ func (h *tunProcess) blocked(when string, to netip.AddrPort) {
 // Each ruleset is also tried with a connection, so the kernel says whether the table is right.
 func TestBlockingChains(t *testing.T) {
 	n := newFirewallNet(t)
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	gw.must(o)
 	const replies = "ct state vmap { established : accept, invalid : drop }; "
-	for _, test := range []struct{ rules, want string }{
+	for _, test := range []struct {
+		rules string // shell commands
+		want  string // the chain that blocks; "": none
+	}{
 		{firewalld, "inet firewalld filter_FORWARD"},
 		{firewalld + "nft insert rule inet firewalld filter_FORWARD_ZONES iifname gatemesh0 accept", ""},
 		{ufw, "ip filter FORWARD"},
@@ -70,16 +74,18 @@ func TestBlockingChains(t *testing.T) {
 		n.in("sh", "-ec", "nft flush ruleset; "+test.rules)
 		gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config}) // for NAT
 		if got := gw.must(tunOrder{Do: "blocking", Prefix: o.Config.Addresses[0]}).Text; got != test.want {
-			t.Errorf("%s: blocking %q, want %q", test.rules, got, test.want)
+			t.Errorf("after %s: BlockingChains = %q, want %q", test.rules, got, test.want)
 		}
 		if test.want != "" {
 			gw.blocked(test.rules, lan4)
 		} else if a := gw.do(tunOrder{Do: "dial", ID: "1", To: lan4}); a.Error != "" {
-			t.Errorf("%s: %s", test.rules, a.Error)
+			t.Errorf("after %s: the device does not reach the LAN: %s", test.rules, a.Error)
 		}
 	}
 }
 
+// OpenFirewall lets devices through chains that drop by default, but not past a particular prohibition. Its rules go
+// with the gateway.
 func TestOpenFirewall(t *testing.T) {
 	n := newFirewallNet(t)
 	n.in("sh", "-ec", firewalld+docker+byHand("drop", "tcp dport 8 drop")+"ip6tables-nft -P FORWARD DROP")
@@ -87,11 +93,14 @@ func TestOpenFirewall(t *testing.T) {
 		return n.in("sh", "-ec", "iptables-nft -S; ip6tables-nft -S; nft -s list ruleset inet")
 	}
 	before := rules()
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	o.Config.OpenFirewall = true
 	gw.must(o)
 	gw.reaches("1")
 	gw.blocked("forbidden in particular", netip.AddrPortFrom(lan4.Addr(), echoPort))
+
+	// The gateway's rules follow changes of the firewall.
 	n.in("sh", "-ec", "iptables-nft-save | iptables-nft-restore; iptables-nft -I FORWARD -j DROP")
 	gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
 	gw.reaches("1")
@@ -99,12 +108,16 @@ func TestOpenFirewall(t *testing.T) {
 	gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
 	gw.blocked("forbidden by a rule that was appended later", lan4)
 	n.in("iptables-nft", "-D", "FORWARD", "-d", "192.0.2.2", "-j", "DROP")
-	if got := rules(); strings.Count(got, "gatemesh: from") != 4 || strings.Count(got, "gatemesh: replies") != 3 {
-		t.Errorf("want one rule for each chain and direction that was closed:\n%s", got)
+	opened := rules()
+	for comment, want := range map[string]int{"gatemesh: from": 4, "gatemesh: replies": 3} {
+		if got := strings.Count(opened, comment); got != want {
+			t.Errorf("%d rules have the comment %q, want %d, one for each chain that was closed:\n%s", got, comment, want, opened)
+		}
 	}
+
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	if got := rules(); got != before {
-		t.Errorf("after Close:\n%s", got)
+		t.Errorf("after Close, the firewall is:\n%s\nwant:\n%s", got, before)
 	}
 
 	gw.must(o)
@@ -112,14 +125,15 @@ func TestOpenFirewall(t *testing.T) {
 	o.Config.OpenFirewall = false
 	startHelper(t, n.gw).must(o)
 	if got := rules(); strings.Contains(got, "gatemesh: from") || strings.Contains(got, "gatemesh: replies") {
-		t.Errorf("after a kill and a start without OpenFirewall:\n%s", got)
+		t.Errorf("after a kill and a start without OpenFirewall, the firewall still has rules of the gateway:\n%s", got)
 	}
 }
 
 // Rules that the library cannot decode neither keep the firewall closed nor lose their effect, and they stay as they are.
 func TestOpenFirewallBesideUnusualRules(t *testing.T) {
 	n := newFirewallNet(t)
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	o.Config.OpenFirewall = true
 	const forbidden = "meta l4proto tcp ct original proto-dst 8 drop"
 	for _, rules := range []string{
@@ -134,12 +148,12 @@ func TestOpenFirewallBesideUnusualRules(t *testing.T) {
 		before := list()
 		gw.must(o)
 		if a := gw.do(tunOrder{Do: "dial", ID: "1", To: lan4}); a.Error != "" {
-			t.Errorf("%s: %s", rules, a.Error)
+			t.Errorf("after %s: the device does not reach the LAN: %s", rules, a.Error)
 		}
 		gw.blocked(rules, netip.AddrPortFrom(lan4.Addr(), echoPort))
 		gw.must(tunOrder{Do: "close", ID: "1"})
 		if got := list(); got != before {
-			t.Errorf("%s: after Close:\n%s", rules, got)
+			t.Errorf("after %s and Close, the table is:\n%s\nwant:\n%s", rules, got, before)
 		}
 	}
 }
@@ -147,7 +161,8 @@ func TestOpenFirewallBesideUnusualRules(t *testing.T) {
 // A rule that closes one pool, here that of IPv6, is no reason to let another one pass its prohibitions.
 func TestOpenFirewallKeepsProhibitionsOfOtherPools(t *testing.T) {
 	n := newFirewallNet(t)
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	o.Config.OpenFirewall = true
 	gw.must(o)
 	const forbidden = "meta nfproto ipv6 drop; tcp dport 8 drop"

@@ -19,13 +19,17 @@ var droppedAsTooFast = regexp.MustCompile(`limit rate over .* counter packets [1
 func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	n := newTestNet(t)
 	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	o.Config.Networks.Branches = mustPrefixes("10.20.0.0/24 10.20.1.0/24")
 	o.Config.Networks.ByDevice = [][]netip.Prefix{o.Config.Networks.Branches}
 	gw.must(o)
 	if want := fmt.Sprint("ct count ", hostFlowLimits().address); !strings.Contains(n.in("nft", "list", "ruleset"), want) {
 		t.Fatalf("the table has no %q", want)
 	}
+
+	// An IPv4 address, an IPv6 address, a branch and a sender to the host each open ten times the limit of an address.
+	// A branch may have four times that limit.
 	const limit = 10
 	gw.must(tunOrder{Do: "limit", ID: "1", Flows: limit})
 	n.in("nft", `table inet count { chain c { type filter hook prerouting priority 0;
@@ -60,6 +64,8 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	if served := o.Device[0].String(); strings.Contains(limited, served) {
 		t.Errorf("LimitedSources() = %s, want no %s", limited, served)
 	}
+
+	// Slow flows are refused too, while the admitted flows last.
 	passed := n.counted(n.gw)
 	time.Sleep(600 * time.Millisecond) // the rate admits another flow by then; the count must not
 	flood.Packets = nil
@@ -67,8 +73,9 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	add("fd00:1::7", lan6.Addr(), 500)
 	add("10.20.0.200", lan4.Addr(), 500)
 	gw.must(flood)
-	if gw.reaches("1"); n.counted(n.gw) != passed {
-		t.Errorf("slow flows pass the limits: %s packets, %s before", n.counted(n.gw), passed)
+	gw.reaches("1")
+	if got := n.counted(n.gw); got != passed {
+		t.Errorf("after slow flows above the limits, %s packets have passed, want %s as before", got, passed)
 	}
 	if rules := n.in("nft", "list", "chain", "inet", "gatemesh0", "admit"); len(droppedAsTooFast.FindAllString(rules, -1)) != 3 {
 		t.Errorf("floods of an address, by IPv4 and IPv6, and of a branch must be dropped before they are counted: %s", rules)
@@ -80,9 +87,13 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 }
 
 func TestFlowLimitsFitTheTable(t *testing.T) {
-	for size, want := range map[int]flowLimits{8192: {2048, 2048}, 65536: {8192, 16384}, 262144: {8192, 32768}} {
+	for size, want := range map[int]flowLimits{
+		8192:   {address: 2048, branch: 2048},
+		65536:  {address: 8192, branch: 16384},
+		262144: {address: 8192, branch: 32768},
+	} {
 		if got := flowLimitsFor(size); got != want {
-			t.Errorf("a table of %d: limits %v, want %v", size, got, want)
+			t.Errorf("flowLimitsFor(%d) = %+v, want %+v", size, got, want)
 		}
 	}
 }

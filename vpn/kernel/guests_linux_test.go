@@ -99,7 +99,8 @@ func TestRoutedContainerKeepsItsAddress(t *testing.T) {
 	container := n.listen(n.far4)
 	device := net.UDPAddrFromAddrPort(netip.AddrPortFrom(o.Device[0], 9))
 	for range manyTries {
-		if source(container, container, device, 1); n.counted(n.gw) != "0" {
+		source(container, container, device, 1) // only sends; the counter tells the result
+		if n.counted(n.gw) != "0" {
 			return
 		}
 	}
@@ -201,9 +202,11 @@ func TestIsProbe(t *testing.T) {
 		{"from a later VPN", Transit{"tun0", "eth0"}, false},
 		{"from the LAN", Transit{"eth1", "eth0"}, false},
 	} {
-		if got := h.isProbe(c.transit); got != c.want {
-			t.Errorf("%s: isProbe(%v) = %v, want %v", c.name, c.transit, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			if got := h.isProbe(c.transit); got != c.want {
+				t.Errorf("isProbe(%+v) = %v, want %v", c.transit, got, c.want)
+			}
+		})
 	}
 }
 

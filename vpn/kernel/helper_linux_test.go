@@ -33,14 +33,14 @@ import (
 	"gatemesh/vpn/tun/tuntest"
 )
 
-// The tests of Open run it in processes of their own, each in a network namespace
-// made for it, for goroutines do not stay in a namespace:
+// The tests call Open in helper processes, each in a network namespace, because goroutines do not stay in a namespace:
 //
 //	test ─ stdin, stdout: a JSON order, a JSON answer ─► helper in "gw": Open, a device's stack at the TUN
 //	                                                  ─► helper in "lan": a server that tells what it sees
 
 const helperVariable = "GATEMESH_TUN_HELPER"
 
+// tunOrder is a request to a helper. The comments name the values of Do that use a field.
 type tunOrder struct {
 	Do      string // see obey
 	ID      string // of the TUN
@@ -56,7 +56,7 @@ type tunOrder struct {
 }
 
 type tunAnswer struct {
-	Text         string   // interface's name, server's address or words
+	Text         string   // the result, such as the interface's name, or the server's report after a dial
 	MSS          int32    // dial: what the SYN-ACK offered the device
 	Routes       []string // overlap
 	Error        string
@@ -64,13 +64,14 @@ type tunAnswer struct {
 	Unsupported  bool
 }
 
-// TestTUNHelper is no test but the helper's main function.
+// TestTUNHelper is not a test. It is the main function of a helper process.
 func TestTUNHelper(t *testing.T) {
 	if os.Getenv(helperVariable) == "" {
 		t.Skip("runs only inside other tests")
 	}
 	h := tunHelper{t: t, tuns: make(map[string]*helperTUN)}
-	orders, answers := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	orders := json.NewDecoder(os.Stdin)
+	answers := json.NewEncoder(os.Stdout)
 	for {
 		var o tunOrder
 		if err := orders.Decode(&o); err != nil {
@@ -96,7 +97,7 @@ type tunHelper struct {
 type helperTUN struct {
 	*Dataplane
 	device *tuntest.Device      // nil if stock or relay is set
-	stock  *tuntest.StockDevice // nil if not
+	stock  *tuntest.StockDevice // nil unless tunOrder.Stock was set
 	relay  *os.File             // the TUN of a device in a namespace; nil if there is no such device
 	mss    atomic.Int32
 }
@@ -115,7 +116,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		} else if o.Relay {
 			x.relay = os.NewFile(3, "device")
 			x.startRelay()
-		} else { // which offers more than the tunnel bears
+		} else { // an MTU above the tunnel's, so that the MSS must be clamped
 			x.device = tuntest.NewDevice(h.t, x.Dataplane, 1500, x.capture, o.Device...)
 		}
 		h.tuns[o.ID] = x
@@ -202,7 +203,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 			err = errors.Join(err, fmt.Errorf("second Close: %w", again))
 		}
 		return a, err
-	case "close locked": // as if another gateway were frozen that has the lock
+	case "close locked": // as if a frozen gateway held the lock
 		unlock, err := host.Lock(time.Second)
 		if err != nil {
 			return a, err
@@ -331,7 +332,7 @@ func echo(c net.Conn) error {
 	}()
 	got, err := io.ReadAll(c)
 	if err == nil && !bytes.Equal(got, data) {
-		err = fmt.Errorf("%d bytes came back otherwise than the %d sent", len(got), len(data))
+		err = fmt.Errorf("the %d bytes that came back differ from the %d sent", len(got), len(data))
 	}
 	return errors.Join(err, <-sent)
 }
@@ -353,7 +354,7 @@ func serveAll(l net.Listener, serve func(net.Conn)) {
 
 func serveEcho(c net.Conn) {
 	defer c.Close()
-	_, _ = io.Copy(c, c) // the device finds out
+	_, _ = io.Copy(c, c) // the client notices missing data
 }
 
 // serveWords tells a connection its source and the segment size it may send.
@@ -403,7 +404,7 @@ type tunProcess struct {
 	stopped bool
 }
 
-// startHelper runs a helper in namespace ns, by way of prefix if there is one.
+// startHelper runs a helper in namespace ns. prefix is an optional command that starts the helper, such as setpriv.
 func startHelper(t *testing.T, ns string, prefix ...string) *tunProcess {
 	t.Helper()
 	return startHelperWithFiles(t, ns, nil, prefix...)
@@ -420,7 +421,8 @@ func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...s
 	args = append(args, self, "-test.run=^TestTUNHelper$", "-test.timeout=120s")
 	h := &tunProcess{t: t, cmd: exec.Command("ip", args...), stderr: new(tuntest.Log)}
 	h.cmd.Env = append(os.Environ(), helperVariable+"=1")
-	h.cmd.Stderr, h.cmd.ExtraFiles = h.stderr, files
+	h.cmd.Stderr = h.stderr
+	h.cmd.ExtraFiles = files
 	if h.in, err = h.cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
 	}
@@ -436,33 +438,33 @@ func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...s
 	return h
 }
 
-// kill is kill -9, as the cleanup and as a test's own deed.
+// kill ends the helper with SIGKILL, and waits for it. It may be called more than once.
 func (h *tunProcess) kill() {
 	if !h.stopped {
 		h.stopped = true
-		_ = h.cmd.Process.Kill() // ended already: as well
-		_ = h.cmd.Wait()         // killed: no news
+		_ = h.cmd.Process.Kill() // fails only if the helper has ended
+		_ = h.cmd.Wait()         // reports the signal
 	}
 }
 
 func (h *tunProcess) do(o tunOrder) tunAnswer {
 	h.t.Helper()
 	if err := json.NewEncoder(h.in).Encode(o); err != nil {
-		h.t.Fatalf("%s: %v\n%s", o.Do, err, h.stderr)
+		h.t.Fatalf("send %q to the helper: %v\n%s", o.Do, err, h.stderr)
 	}
 	var a tunAnswer
 	if err := h.out.Decode(&a); err != nil {
-		h.t.Fatalf("%s: %v\n%s", o.Do, err, h.stderr)
+		h.t.Fatalf("read the helper's answer to %q: %v\n%s", o.Do, err, h.stderr)
 	}
 	return a
 }
 
-// must is do where no error is expected.
+// must is like do, but ends the test if the helper reports an error.
 func (h *tunProcess) must(o tunOrder) tunAnswer {
 	h.t.Helper()
 	a := h.do(o)
 	if a.Error != "" {
-		h.t.Fatalf("%s %s: %s\n%s", o.Do, o.ID, a.Error, h.stderr)
+		h.t.Fatalf("%q for gateway %q failed: %s\n%s", o.Do, o.ID, a.Error, h.stderr)
 	}
 	return a
 }
@@ -535,7 +537,7 @@ func (n *testNet) run(name string, args ...string) string {
 	defer cancel()
 	out, err := exec.CommandContext(ctx, name, args...).CombinedOutput()
 	if err != nil {
-		n.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
+		n.t.Fatalf("run %s %s: %v\n%s", name, strings.Join(args, " "), err, out)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -546,6 +548,7 @@ func (n *testNet) in(name string, args ...string) string {
 	return n.run("ip", append([]string{"netns", "exec", n.gw, name}, args...)...)
 }
 
+// set sets a sysctl in namespace gw.
 func (n *testNet) set(key, value string) {
 	n.t.Helper()
 	n.in("sysctl", "-qw", strings.ReplaceAll(key, ".", "/")+"="+value)

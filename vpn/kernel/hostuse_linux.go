@@ -68,7 +68,11 @@ var daemonProtocols = []netlink.RouteProtocol{
 
 func useOfRoute(r netlink.Route, names map[int]string) Use {
 	dst := host.PrefixOf(r.Dst)
-	return Use{dst, routeText(r, dst, names), !isOnLink(r) && slices.Contains(daemonProtocols, r.Protocol)}
+	return Use{
+		Prefix:  dst,
+		Text:    routeText(r, dst, names),
+		Learned: !isOnLink(r) && slices.Contains(daemonProtocols, r.Protocol),
+	}
 }
 
 // routeOverlap returns r's destination and reports whether the route conflicts with the given prefix.
@@ -155,7 +159,8 @@ func Interfaces() (all []Interface, err error) {
 	if err != nil {
 		return nil, err
 	}
-	addresses, routes := n.Global(), routesByLink(n.Routes)
+	addresses := n.Global()
+	routes := routesByLink(n.Routes)
 	for _, l := range n.Links {
 		a := l.Attrs()
 		isUp := a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp
@@ -163,8 +168,11 @@ func Interfaces() (all []Interface, err error) {
 			continue
 		}
 		all = append(all, Interface{
-			Name: a.Name, Addresses: addresses[a.Index], Routes: routes[a.Index],
-			Omitted: n.Omitted.IPv4 || n.Omitted.IPv6, WireGuard: isWireGuard(l),
+			Name:      a.Name,
+			Addresses: addresses[a.Index],
+			Routes:    routes[a.Index],
+			Omitted:   n.Omitted.IPv4 || n.Omitted.IPv6,
+			WireGuard: isWireGuard(l),
 		})
 	}
 	return all, nil
@@ -202,8 +210,10 @@ func LinkAround(p netip.Prefix) (Link, error) {
 	subnets, err := hostSubnets("")
 	for _, s := range subnets {
 		i, err := net.InterfaceByName(s.name)
-		if err != nil || i.Flags&net.FlagBroadcast == 0 ||
-			s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
+		if err != nil || i.Flags&net.FlagBroadcast == 0 {
+			continue
+		}
+		if s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
 			continue
 		}
 		all, _ := host.ReadSysctl("net/ipv4/conf/all/proxy_arp")

@@ -10,8 +10,9 @@ const resolvConf = "# nameserver 10.0.0.1\nnameserver 127.0.0.53\nnameserver\t10
 	"nameserver x\nnameserver fe80::1%eth0\nnameserver 100.100.2.136\nnameserver ::ffff:10.0.0.2"
 
 func TestNameServers(t *testing.T) {
-	if got := fmt.Sprint(appendNameServers(nil, resolvConf)); got != "[name server 100.100.2.136 name server 10.0.0.2]" {
-		t.Error(got)
+	const want = "[name server 100.100.2.136 name server 10.0.0.2]"
+	if got := fmt.Sprint(appendNameServers(nil, resolvConf)); got != want {
+		t.Errorf("appendNameServers(nil, %q) = %s, want %s", resolvConf, got, want)
 	}
 }
 
@@ -20,7 +21,7 @@ func FuzzNameServers(f *testing.F) {
 	f.Fuzz(func(t *testing.T, conf string) {
 		for _, u := range appendNameServers(nil, conf) {
 			if !u.Prefix.Addr().IsGlobalUnicast() || !u.Prefix.IsSingleIP() {
-				t.Error(u.Prefix)
+				t.Errorf("appendNameServers(nil, %q) has %v, want only single global unicast addresses", conf, u.Prefix)
 			}
 		}
 	})
@@ -35,7 +36,7 @@ func TestSubtract(t *testing.T) {
 	} {
 		holes := []netip.Prefix{netip.MustParsePrefix("10.0.1.128/25"), netip.MustParsePrefix(hole)}
 		if got := fmt.Sprint(subtract(netip.MustParsePrefix("10.0.0.0/23"), holes)); got != want {
-			t.Errorf("without %v: %s, want %s", holes, got, want)
+			t.Errorf("subtract(10.0.0.0/23, %v) = %s, want %s", holes, got, want)
 		}
 	}
 }

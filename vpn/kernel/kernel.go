@@ -278,10 +278,15 @@ type NATAddress struct {
 
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
-	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
-		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) && n.Shared == o.Shared &&
+	return slices.Equal(n.Branches, o.Branches) &&
+		slices.Equal(n.Kept, o.Kept) &&
+		slices.Equal(n.Routed, o.Routed) &&
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) &&
+		slices.Equal(n.NoNAT, o.NoNAT) &&
+		n.Shared == o.Shared &&
 		n.Announce == o.Announce &&
-		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) && n.NameServer.Equal(o.NameServer) &&
+		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) &&
+		n.NameServer.Equal(o.NameServer) &&
 		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool {
 			return a.Address == b.Address && slices.Equal(a.To, b.To)
 		})

@@ -85,7 +85,8 @@ func open(c Config) (*Dataplane, error) {
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
-	t.want, t.close = c, sync.OnceValue(func() error { return errors.Join(t.host.Close(), device.Close()) })
+	t.want = c
+	t.close = sync.OnceValue(func() error { return errors.Join(t.host.Close(), device.Close()) })
 	t.status.Store(new(Status))
 	t.updateStatus()
 	if c.family(netip.Addr.Is6) && t.Status().IPv6Disabled {
@@ -101,7 +102,9 @@ func (t *Dataplane) SetPrefixes(addresses, masquerade []netip.Prefix, outside ..
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.want
-	c.Addresses, c.Masquerade, c.Outside = slices.Clone(addresses), slices.Clone(masquerade), slices.Clone(outside)
+	c.Addresses = slices.Clone(addresses)
+	c.Masquerade = slices.Clone(masquerade)
+	c.Outside = slices.Clone(outside)
 	c, err := c.withDefaults()
 	if err == nil {
 		t.want = c
@@ -172,9 +175,13 @@ func (t *Dataplane) applied() (Config, host.Result) {
 func (t *Dataplane) updateStatus() {
 	c, r := t.applied()
 	h := Status{
-		Interface: c.Name, Fault: r.Fault, BypassErr: r.Errors[host.PartPolicy], IPv6Disabled: !r.State.HasIPv6(),
-		OpenFirewall: c.OpenFirewall, describeTable: r.Table.Describe,
-		SharedOn: holderOf(c.Networks.Shared, r.State.Network),
+		Interface:     c.Name,
+		Fault:         r.Fault,
+		BypassErr:     r.Errors[host.PartPolicy],
+		IPv6Disabled:  !r.State.HasIPv6(),
+		OpenFirewall:  c.OpenFirewall,
+		describeTable: r.Table.Describe,
+		SharedOn:      holderOf(c.Networks.Shared, r.State.Network),
 	}
 	if h.BypassErr != nil && t.Status().BypassErr == nil {
 		c.Log.Warn("devices that send from a branch's networks may get no answer", "error", h.BypassErr)
@@ -192,7 +199,8 @@ func (t *Dataplane) updateStatus() {
 		return blockingChains(r.State.Network, c.Name, pools, routed)
 	}
 	tracked, untracked := c.sources()
-	if h.Blocking, h.FirewallErr = blocking(tracked, false); h.FirewallErr == nil && len(untracked) > 0 {
+	h.Blocking, h.FirewallErr = blocking(tracked, false)
+	if h.FirewallErr == nil && len(untracked) > 0 {
 		h.Stateful, h.FirewallErr = blocking(untracked, true)
 	}
 	if len(h.Blocking) > 0 { // on error the per-family lists stay empty
@@ -222,7 +230,8 @@ func BlockingChains(name string, pools []netip.Prefix) (chains []string, err err
 }
 
 func blockingChains(n host.Network, name string, pools []netip.Prefix, routed bool) ([]string, error) {
-	tunnel, addresses := nft.Port{Name: name}, n.Global()
+	tunnel := nft.Port{Name: name}
+	addresses := n.Global()
 	// the interfaces by which packets from the tunnel may leave the host; the key is true for IPv4
 	uplinks := map[bool][]nft.Port{}
 	for index, link := range n.Names() {
@@ -279,7 +288,8 @@ func routes6(n host.Network) *prefixmap.Set {
 // reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the
 // first few packets of a burst.
 func (t *Dataplane) Refuses(packet []byte) bool {
-	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
+	dst := netip.AddrFrom16([16]byte(packet[24:]))
+	routed := t.routes6.Load()
 	return t.status.Load().IPv6Disabled || (routed != nil && internet6.Contains(dst) && !routed.Contains(dst))
 }
 

@@ -62,30 +62,31 @@ func (h *tunProcess) reaches(id string) {
 func (n *testNet) expectForwarding(when, v4, v6 string) {
 	n.t.Helper()
 	if got4, got6 := n.forwarding(); got4 != v4 || got6 != v6 {
-		n.t.Errorf("%s: forwarding %s and %s, want %s and %s", when, got4, got6, v4, v6)
+		n.t.Errorf("%s: forwarding is %s for IPv4 and %s for IPv6, want %s and %s", when, got4, got6, v4, v6)
 	}
 }
 
 func (n *testNet) expectState(when, want string) {
 	n.t.Helper()
 	if diff := cmp.Diff(strings.Split(want, "\n"), strings.Split(n.state(), "\n")); diff != "" {
-		n.t.Errorf("%s: host differs from before:\n%s", when, diff)
+		n.t.Errorf("%s: the host has changed (-before +now):\n%s", when, diff)
 	}
 }
 
 func expectNoRecord(t *testing.T, o tunOrder) {
 	t.Helper()
 	if files, err := os.ReadDir(o.Config.StateDir); err != nil || len(files) != 0 {
-		t.Errorf("left in state directory: %v, %v", files, err)
+		t.Errorf("the state directory has %v, %v; want it empty", files, err)
 	}
 }
 
 func TestTUNForwards(t *testing.T) {
 	n := newTestNet(t)
-	n.set("net.ipv4.conf.all.accept_redirects", "0") // a hardened host stays one
+	n.set("net.ipv4.conf.all.accept_redirects", "0") // a hardened host must keep this setting
 	n.set("net.ipv6.conf.g0.forwarding", "1")
 	before := n.state()
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
 	o := gatewayOrder(t, 1)
 	if name := gw.must(o).Text; name != "gatemesh0" {
@@ -100,7 +101,7 @@ func TestTUNForwards(t *testing.T) {
 		var from string
 		var segments int
 		if _, err := fmt.Sscanf(a.Text, "from %s segments %d", &from, &segments); err != nil {
-			t.Fatal(a.Text, err)
+			t.Fatalf("parse the server's report %q: %v", a.Text, err)
 		}
 		if from != test.from {
 			t.Errorf("server at %s saw %s, want %s", test.to, from, test.from)
@@ -121,7 +122,8 @@ func TestTUNForwards(t *testing.T) {
 func TestTUNBehindGateway(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
 	o := gatewayOrder(t, 1)
 	o.Stock = true
@@ -139,27 +141,36 @@ func TestTUNBehindGateway(t *testing.T) {
 func TestTUNRoutes(t *testing.T) {
 	n := newTestNet(t)
 	n.run("ip", "-n", n.lan, "route", "add", "10.101.0.0/16", "via", "192.0.2.1")
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
 	o := gatewayOrder(t, 1)
-	o.Config.Masquerade, o.Config.Name = nil, "wg.7"
+	o.Config.Masquerade = nil
+	o.Config.Name = "wg.7"
 	gw.must(o)
 	if got := gw.must(tunOrder{Do: "dial", ID: "1", To: lan4}).Text; !strings.HasPrefix(got, "from 10.101.7.9 ") {
 		t.Errorf("server saw %q, want the device's own address", got)
 	}
 	if got := n.in("nft", "list", "tables"); got != "table inet gatemesh-wg.7" {
-		t.Errorf("tables %q", got)
+		t.Errorf("the tables are %q, want only gatemesh-wg.7", got)
 	}
 }
 
 func TestTUNSetPrefixes(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
-	o, next := gatewayOrder(t, 1), gatewayOrder(t, 2)
-	o.Config.Addresses, o.Config.Masquerade, o.Device = o.Config.Addresses[:1], o.Config.Masquerade[:1], next.Device
-	next.Do, next.ID = "prefixes", o.ID
+
+	// The gateway starts with an IPv4 pool, and gets two other pools, in which its device lies.
+	next := gatewayOrder(t, 2)
+	o := gatewayOrder(t, 1)
+	o.Config.Addresses = o.Config.Addresses[:1]
+	o.Config.Masquerade = o.Config.Masquerade[:1]
+	o.Device = next.Device
+	next.Do = "prefixes"
+	next.ID = o.ID
 	gw.must(o)
 	gw.must(next)
 	gw.reaches("1")
@@ -193,7 +204,8 @@ func TestTUNForwardingWasOn(t *testing.T) {
 func TestTUNKilled(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
 	o := gatewayOrder(t, 1)
 	gw.must(o)
@@ -203,18 +215,18 @@ func TestTUNKilled(t *testing.T) {
 		t.Error("after kill -9: no table left, so there is nothing to test")
 	}
 
-	// Opened with less, and under another name: the rest must be undone at open.
-	four := o
-	four.Config.Addresses, four.Config.Masquerade, four.Config.Name = o.Config.Addresses[:1], o.Config.Masquerade[:1], "gm"
+	// The gateway comes back with only IPv4, and under another name. Open must undo the rest.
+	onlyIPv4 := o
+	onlyIPv4.Config.Addresses = o.Config.Addresses[:1]
+	onlyIPv4.Config.Masquerade = o.Config.Masquerade[:1]
+	onlyIPv4.Config.Name = "gm"
 	gw = startHelper(t, n.gw)
-	gw.must(four)
+	gw.must(onlyIPv4)
 	n.expectForwarding("opened for IPv4 only after kill -9", "1", "0")
 	if got := n.in("nft", "list", "tables"); got != "table inet gatemesh-gm" {
-		t.Errorf("tables after kill -9 and open: %q", got)
+		t.Errorf("after kill -9 and Open, the tables are %q, want only gatemesh-gm", got)
 	}
-	if got := gw.must(tunOrder{Do: "dial", ID: "1", To: lan4}).Text; !strings.HasPrefix(got, "from 192.0.2.1 ") {
-		t.Errorf("server saw %q", got)
-	}
+	gw.sees("over IPv4", lan4, "192.0.2.1")
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 	expectNoRecord(t, o)
@@ -237,7 +249,7 @@ func TestTUNForeignRecord(t *testing.T) {
 		gw.must(o)
 		gw.must(tunOrder{Do: "close", ID: "1"})
 		if v4, _ := n.forwarding(); v4 != "1" {
-			t.Errorf("%s: forwarding switched off", name)
+			t.Errorf("with the %s record, forwarding was switched off", name)
 		}
 		expectNoRecord(t, o)
 	}
@@ -250,17 +262,17 @@ func TestTUNForeignRecord(t *testing.T) {
 // whichever that is, and also after others were killed.
 func TestTUNNeighbours(t *testing.T) {
 	tests := []struct {
-		name   string
-		script string // a gateway's number: open it; -: close it; x: kill it
+		name  string
+		steps string // each is an action and the number of a gateway
 	}{
-		{"first leaves first", "1 2 1- 2-"},
-		{"last leaves first", "1 2 2- 1-"},
-		{"first is killed and comes back", "1 2 1x 1 1- 2-"},
-		{"first is killed and comes back last", "1 2 1x 1 2- 1-"},
-		{"first is killed for good", "1 2 1x 2-"},
-		{"second came after a kill", "1 1x 2 1 1- 2-"},
-		{"third came after a kill", "1 1x 2 1 3 1- 3- 2-"},
-		{"killed one took the other's name", "1 1x 2 1 2- 1-"},
+		{"first leaves first", "open 1, open 2, close 1, close 2"},
+		{"last leaves first", "open 1, open 2, close 2, close 1"},
+		{"first is killed and comes back", "open 1, open 2, kill 1, open 1, close 1, close 2"},
+		{"first is killed and comes back last", "open 1, open 2, kill 1, open 1, close 2, close 1"},
+		{"first is killed for good", "open 1, open 2, kill 1, close 2"},
+		{"second came after a kill", "open 1, kill 1, open 2, open 1, close 1, close 2"},
+		{"third came after a kill", "open 1, kill 1, open 2, open 1, open 3, close 1, close 3, close 2"},
+		{"killed one took the other's name", "open 1, kill 1, open 2, open 1, close 2, close 1"},
 	}
 	for _, test := range testenv.Size(tests[len(tests)-1:], tests) {
 		t.Run(test.name, func(t *testing.T) {
@@ -271,17 +283,17 @@ func TestTUNNeighbours(t *testing.T) {
 			lan.must(tunOrder{Do: "serve"})
 			orders := map[string]tunOrder{"1": gatewayOrder(t, 1), "2": gatewayOrder(t, 2), "3": gatewayOrder(t, 3)}
 			running := make(map[string]*tunProcess)
-			for _, step := range strings.Fields(test.script) {
-				id, deed := step[:1], step[1:]
-				switch deed {
-				case "":
+			for step := range strings.SplitSeq(test.steps, ", ") {
+				action, id, _ := strings.Cut(step, " ")
+				switch action {
+				case "open":
 					running[id] = startHelper(t, n.gw)
 					running[id].must(orders[id])
-				case "-":
+				case "close":
 					running[id].must(tunOrder{Do: "close", ID: id})
 					expectNoRecord(t, orders[id])
 					delete(running, id)
-				case "x":
+				case "kill":
 					running[id].kill()
 					delete(running, id)
 				}
@@ -298,7 +310,7 @@ func TestTUNNeighbours(t *testing.T) {
 	}
 }
 
-// What others do to the host meanwhile is not undone, nor in the way.
+// Changes that other programs make while the gateway runs do not fail Close, and Close does not undo them.
 func TestTUNMeddling(t *testing.T) {
 	n := newTestNet(t)
 	gw := startHelper(t, n.gw)
@@ -310,10 +322,10 @@ func TestTUNMeddling(t *testing.T) {
 	n.set("net.ipv4.conf.g0.forwarding", "1")
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	if got := n.in("nft", "list", "tables"); got != "table inet theirs" {
-		t.Errorf("tables %q", got)
+		t.Errorf("after Close, the tables are %q, want only theirs", got)
 	}
 	if got := n.in("cat", "/proc/sys/net/ipv4/conf/g0/forwarding"); got != "1" {
-		t.Error("a setting of others was undone")
+		t.Errorf("after Close, forwarding of g0 is %s, want the 1 that another program has set", got)
 	}
 	n.expectForwarding("after Close", "0", "0")
 	expectNoRecord(t, o)
@@ -328,7 +340,7 @@ func TestTUNClosesWithoutTheLock(t *testing.T) {
 	o.Limit = time.Millisecond
 	gw.must(o)
 	if a := gw.do(tunOrder{Do: "close locked", ID: "1"}); !strings.Contains(a.Error, "another process holds it") {
-		t.Errorf("Close says %q", a.Error)
+		t.Errorf("Close = %q, want an error that says that another process holds the lock", a.Error)
 	}
 	n.expectState("after Close without the lock", before)
 	expectNoRecord(t, o)
@@ -351,12 +363,15 @@ func TestLocalUserCannotAttachQueue(t *testing.T) {
 	n := newTestNet(t)
 	gw := startHelper(t, n.gw)
 	gw.must(gatewayOrder(t, 1))
-	if link := n.in("ip", "-d", "link", "show", "gatemesh0"); !strings.Contains(link, "multi_queue") || !strings.Contains(link, " user root ") {
-		t.Errorf("the interface has only one queue, or no owner: %s", link)
+	link := n.in("ip", "-d", "link", "show", "gatemesh0")
+	for _, want := range []string{"multi_queue", " user root "} {
+		if !strings.Contains(link, want) {
+			t.Errorf("the interface is %q, want %q in it", link, want)
+		}
 	}
 	user := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, []string{"setpriv", "--reuid=65534"})...)
 	if a := user.do(tunOrder{Do: "attach"}); a.Error != unix.EPERM.Error() {
-		t.Errorf("a user without privileges attaches a queue: %q", a.Error)
+		t.Errorf("a user without privileges attaches a queue with the error %q, want EPERM", a.Error)
 	}
 }
 
@@ -364,7 +379,8 @@ func TestLocalUserCannotAttachQueue(t *testing.T) {
 func TestTUNKeepsRouterAdvertisements(t *testing.T) {
 	n := newTestNet(t)
 	n.set("net.ipv6.conf.g0.accept_ra", "1")
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	route := func() string { return n.in("ip", "-6", "route", "show", "default") }
 	advertise := func(when string) {
 		t.Helper()
@@ -375,13 +391,13 @@ func TestTUNKeepsRouterAdvertisements(t *testing.T) {
 				return
 			}
 		}
-		t.Errorf("%s: router advertisements are not heard %s", when, a.Error)
+		t.Errorf("%s: router advertisements add no route (last error of the sender: %q)", when, a.Error)
 	}
 	advertise("before")
 	before := n.state()
 	gw.must(gatewayOrder(t, 1))
 	if !strings.Contains(route(), "via fe80::2 dev g0 proto ra") {
-		t.Errorf("default route lost: %q", route())
+		t.Errorf("after Open, the default route is %q, want the advertised route", route())
 	}
 	n.in("ip", "-6", "route", "del", "default")
 	advertise("while forwarding")
@@ -397,13 +413,12 @@ func TestTUNWithoutIPv6(t *testing.T) {
 	n.set("net.ipv6.conf.all.disable_ipv6", "1")
 	n.set("net.ipv6.conf.default.disable_ipv6", "1")
 	before := n.state()
-	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	gw := startHelper(t, n.gw)
 	lan.must(tunOrder{Do: "serve"})
 	gw.must(gatewayOrder(t, 1))
 	n.expectForwarding("IPv6 disabled", "1", "0")
-	if got := gw.must(tunOrder{Do: "dial", ID: "1", To: lan4}).Text; !strings.HasPrefix(got, "from 192.0.2.1 ") {
-		t.Errorf("server saw %q", got)
-	}
+	gw.sees("over IPv4", lan4, "192.0.2.1")
 	if !strings.Contains(gw.stderr.String(), "IPv6 is disabled") {
 		t.Error("no warning that devices get no IPv6")
 	}
@@ -495,11 +510,17 @@ func TestTUNErrors(t *testing.T) {
 				test.change(&o.Config)
 			}
 			a := h.do(o)
-			if !strings.Contains(a.Error, test.want) || a.NoPermission != test.noPermission || a.Unsupported {
-				t.Errorf("got %+v, want an error that contains %q, no permission %v", a, test.want, test.noPermission)
+			if !strings.Contains(a.Error, test.want) {
+				t.Errorf("Open = %q, want an error that contains %q", a.Error, test.want)
+			}
+			if a.NoPermission != test.noPermission {
+				t.Errorf("Open = %q, which wraps ErrNoPermission: %t, want %t", a.Error, a.NoPermission, test.noPermission)
+			}
+			if a.Unsupported {
+				t.Errorf("Open = %q, want an error that does not wrap ErrUnsupported", a.Error)
 			}
 			if strings.Contains(a.Error, "\n") {
-				t.Errorf("error of several lines: %q", a.Error)
+				t.Errorf("Open = %q, want an error of one line", a.Error)
 			}
 			n.expectState("after the error", before)
 			if test.change == nil {
@@ -615,7 +636,7 @@ func TestOverlappingRoutes(t *testing.T) {
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {
-			t.Errorf("%s overlaps %q, want %q", prefix, got, want)
+			t.Errorf("OverlappingRoutes(%s) = %q, want %q", prefix, got, want)
 		}
 	}
 }

@@ -36,10 +36,14 @@ func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
 	}
 	l := pathList{config: c, subnets: subnets, sources: map[bool]netip.Addr{}}
 	for _, own := range c.Addresses {
-		if is4 := own.Addr().Is4(); !l.sources[is4].IsValid() {
-			if l.sources[is4] = freeSource(own, c.Outside, q.Taken); l.sources[is4].IsValid() {
-				l.all = append(l.all, Path{Kind: ToInner, From: l.sources[is4], To: own.Addr(), Interface: c.Name})
-			}
+		is4 := own.Addr().Is4()
+		if l.sources[is4].IsValid() {
+			continue
+		}
+		from := freeSource(own, c.Outside, q.Taken)
+		l.sources[is4] = from
+		if from.IsValid() {
+			l.all = append(l.all, Path{Kind: ToInner, From: from, To: own.Addr(), Interface: c.Name})
 		}
 	}
 	routers := 0
@@ -82,12 +86,16 @@ type pathList struct {
 // add appends a path to the given address and reports whether it did. It skips duplicates, and addresses for which a
 // device's packet would not leave the host through NAT.
 func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
-	c, from := l.config, l.sources[to.Is4()]
+	c := l.config
+	from := l.sources[to.Is4()]
+	if !from.IsValid() || !to.IsGlobalUnicast() {
+		return false
+	}
 	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) &&
 		!withinAny(to, c.Outside)
-	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel ||
-		withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
-		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
+	withoutNAT := withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT)
+	duplicate := slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet })
+	if inTunnel || withoutNAT || duplicate || routeOf(to).own {
 		return false
 	}
 	p := Path{Kind: kind, From: from, To: to, Interface: name}
@@ -118,7 +126,12 @@ func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 	}
 	if from := l.sources[other.Is4()]; from.IsValid() && s.address.Contains(other) && !routeOf(other).own {
 		l.all = append(l.all, Path{
-			Kind: ToSubnet, From: from, To: other, Interface: s.name, Subnet: s.address.Masked(), Own: s.address.Addr(),
+			Kind:      ToSubnet,
+			From:      from,
+			To:        other,
+			Interface: s.name,
+			Subnet:    s.address.Masked(),
+			Own:       s.address.Addr(),
 		})
 	}
 }

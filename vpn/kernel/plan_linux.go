@@ -29,9 +29,13 @@ func (c Config) recordPath() string {
 // hostConfig returns what belongs to the gateway on its host. c.Name is the actual name of the interface.
 func (c Config) hostConfig() host.Config {
 	return host.Config{
-		Interface: c.Name, Table: tableOf(c.Name), Shared: nft.GatewayPrefix, Record: c.recordPath(),
-		LockWait: c.lockWait, Log: c.Log,
-		Rules: slices.Concat(c.bypassRules(unix.AF_INET), c.bypassRules(unix.AF_INET6)),
+		Interface: c.Name,
+		Table:     tableOf(c.Name),
+		Shared:    nft.GatewayPrefix,
+		Record:    c.recordPath(),
+		LockWait:  c.lockWait,
+		Log:       c.Log,
+		Rules:     slices.Concat(c.bypassRules(unix.AF_INET), c.bypassRules(unix.AF_INET6)),
 	}
 }
 
@@ -48,7 +52,8 @@ func (c Config) plan(s host.State) host.Plan {
 	c = c.effective(s)
 	links := linksOf(s)
 	p := host.Plan{
-		MTU: c.MTU, Group: nft.GatewayGroup,
+		MTU:         c.MTU,
+		Group:       nft.GatewayGroup,
 		NoLinkLocal: true, // no host would receive the solicitations sent from that address
 		Addresses:   c.Addresses,
 		// without Networks.Kept: a stateful firewall needs the conntrack entries of those hosts
@@ -70,7 +75,8 @@ func (c Config) plan(s host.State) host.Plan {
 	for dst, source := range c.routes() {
 		// The host's own route wins over a branch, and does not fail the whole setup.
 		p.Routes = append(p.Routes, host.Route{
-			Route: prefixRoute(dst, source, s.Index), Yields: withinAny(dst.Addr(), c.Networks.Branches),
+			Route:  prefixRoute(dst, source, s.Index),
+			Yields: withinAny(dst.Addr(), c.Networks.Branches),
 		})
 	}
 	c.planAnnouncement(&p, s)
@@ -103,7 +109,8 @@ func (c Config) sysctls(s host.State) (values map[string]string, unrecorded []st
 	own := host.LinkKey("ipv4", c.Name, "forwarding")
 	values = map[string]string{}
 	if c.family(netip.Addr.Is4) {
-		values[host.ForwardingKey("ipv4")], values[own] = "1", "1"
+		values[host.ForwardingKey("ipv4")] = "1"
+		values[own] = "1"
 	}
 	if c.family(netip.Addr.Is6) {
 		values[host.ForwardingKey("ipv6")] = "1"
@@ -157,11 +164,15 @@ const metric6 = 16
 // prefixRoute imitates the kernel's own route for the prefix of an address.
 func prefixRoute(dst netip.Prefix, source netip.Addr, link int) netlink.Route {
 	r := netlink.Route{
-		Dst: netipx.PrefixIPNet(dst), Table: unix.RT_TABLE_MAIN, Type: unix.RTN_UNICAST, LinkIndex: link,
-		Protocol: unix.RTPROT_KERNEL,
+		Dst:       netipx.PrefixIPNet(dst),
+		Table:     unix.RT_TABLE_MAIN,
+		Type:      unix.RTN_UNICAST,
+		LinkIndex: link,
+		Protocol:  unix.RTPROT_KERNEL,
 	}
 	if dst.Addr().Is4() {
-		r.Scope, r.Src = netlink.SCOPE_LINK, source.AsSlice()
+		r.Scope = netlink.SCOPE_LINK
+		r.Src = source.AsSlice()
 	} else {
 		r.Priority = metric6
 	}
@@ -185,14 +196,20 @@ func (c Config) planAnnouncement(p *host.Plan, s host.State) {
 	}
 	if c.Networks.Announce == AnnounceNow {
 		for _, r := range p.Routes { // without the routes that this loop appends
-			r.Protocol, r.Priority = RouteProtocol, announcedMetric
+			r.Protocol = RouteProtocol
+			r.Priority = announcedMetric
 			p.Routes = append(p.Routes, r)
 		}
 	}
 	if a := c.Networks.Shared; a.IsValid() {
 		p.Routes = append(p.Routes, host.Route{Route: netlink.Route{
-			Dst: netipx.AddrIPNet(a), Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_LOCAL, Scope: netlink.SCOPE_HOST,
-			LinkIndex: s.Index, Protocol: unix.RTPROT_STATIC, Priority: announcedMetric,
+			Dst:       netipx.AddrIPNet(a),
+			Table:     unix.RT_TABLE_LOCAL,
+			Type:      unix.RTN_LOCAL,
+			Scope:     netlink.SCOPE_HOST,
+			LinkIndex: s.Index,
+			Protocol:  unix.RTPROT_STATIC,
+			Priority:  announcedMetric,
 		}})
 	}
 }
@@ -232,7 +249,8 @@ func (c Config) planBypass(p *host.Plan, s host.State) {
 		// A strict filter would drop datagrams for the WireGuard port that arrive through a branch's tunnel: it would
 		// look up their source in the bypass table, and so expect them on another interface. The engine already checks
 		// source addresses.
-		p.Rules, p.LoosePathFilter = c.bypassRules(unix.AF_INET), true
+		p.LoosePathFilter = true
+		p.Rules = c.bypassRules(unix.AF_INET)
 	}
 	if len(nft.IPv6.Select(branches)) > 0 {
 		p.Rules = append(p.Rules, c.bypassRules(unix.AF_INET6)...)
@@ -287,15 +305,26 @@ func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) m
 // copyRoute returns a route to dst with the next hops of r, without the kernel's state flags.
 func copyRoute(dst netip.Prefix, r *netlink.Route) netlink.Route {
 	c := netlink.Route{
-		Dst: netipx.PrefixIPNet(dst), Type: unix.RTN_UNICAST, Priority: bypassMetric, Protocol: unix.RTPROT_STATIC,
-		Scope: r.Scope, Src: r.Src, MTU: r.MTU,
-		LinkIndex: r.LinkIndex, Gw: r.Gw, Via: r.Via, Flags: r.Flags & unix.RTNH_F_ONLINK,
+		Dst:       netipx.PrefixIPNet(dst),
+		Type:      unix.RTN_UNICAST,
+		Priority:  bypassMetric,
+		Protocol:  unix.RTPROT_STATIC,
+		Scope:     r.Scope,
+		Src:       r.Src,
+		MTU:       r.MTU,
+		LinkIndex: r.LinkIndex,
+		Gw:        r.Gw,
+		Via:       r.Via,
+		Flags:     r.Flags & unix.RTNH_F_ONLINK,
 	}
 	for _, hop := range r.MultiPath {
 		if hop.Flags&unix.RTNH_F_DEAD == 0 {
 			c.MultiPath = append(c.MultiPath, &netlink.NexthopInfo{
-				LinkIndex: hop.LinkIndex, Hops: hop.Hops, Gw: hop.Gw, Via: hop.Via,
-				Flags: hop.Flags & unix.RTNH_F_ONLINK,
+				LinkIndex: hop.LinkIndex,
+				Hops:      hop.Hops,
+				Gw:        hop.Gw,
+				Via:       hop.Via,
+				Flags:     hop.Flags & unix.RTNH_F_ONLINK,
 			})
 		}
 	}

@@ -267,7 +267,8 @@ func natRules(c Config, h hostLinks, f nft.Family) (l nft.Rules) {
 		translated = append(translated, subtract(p, c.Networks.NoNAT)...)
 	}
 	sources := f.In(nft.Source, translated)
-	fromTunnel, leaving := nft.InLink.Match(nft.Is, c.Name), nft.OutLink.Match(nft.IsNot, c.Name)
+	fromTunnel := nft.InLink.Match(nft.Is, c.Name)
+	leaving := nft.OutLink.Match(nft.IsNot, c.Name)
 	// A FIN of an unknown flow comes from a device that has migrated to this gateway. Without a reset, the device would
 	// retransmit the FIN for minutes.
 	l.Add("forward", "FIN of an unknown flow", fromTunnel, leaving, nft.CtInvalid, sources, nft.TCPFin, nft.RejectAsTCP)
@@ -294,7 +295,8 @@ func natRules(c Config, h hostLinks, f nft.Family) (l nft.Rules) {
 		}
 		to := f.In(nft.Destination, n.without(guests))
 		low := conntrack.PortRange{First: 1, Last: conntrack.ReservedPorts.Last}
-		reserved, ordinary := f.SNAT(n.Address, conntrack.ReservedPorts), f.SNAT(n.Address, conntrack.OrdinaryPorts)
+		reserved := f.SNAT(n.Address, conntrack.ReservedPorts)
+		ordinary := f.SNAT(n.Address, conntrack.OrdinaryPorts)
 		translate("nat_address", "reserved port", to, nft.TCPSource.In(low), reserved)
 		// Below 512 are the fixed ports of NTP and NetBIOS, which many devices use at once. No server checks them.
 		translate("nat_address", "reserved port", to, nft.UDPSource.In(conntrack.PortRange{First: 512, Last: low.Last}),
@@ -378,7 +380,9 @@ func flowSet(f nft.Family) nft.Set {
 // rateSet returns the set in which the kernel tracks each address's rate of new flows.
 func rateSet(f nft.Family) nft.Set {
 	s := flowSet(f)
-	s.Name, s.Flags, s.Timeout = "rate_"+f.Name, s.Flags|unix.NFT_SET_TIMEOUT, time.Minute
+	s.Name = "rate_" + f.Name
+	s.Flags |= unix.NFT_SET_TIMEOUT
+	s.Timeout = time.Minute
 	return s
 }
 

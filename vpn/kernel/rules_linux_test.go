@@ -67,15 +67,20 @@ func script(l nft.Rules) string {
 // everyRule returns the rules for a host that needs every kind.
 func everyRule() nft.Rules {
 	c := Config{
-		Name: "gatemesh0", Addresses: mustPrefixes("100.64.0.1/10 fd00:1::1/64"), Masquerade: mustPrefixes("100.64.0.0/10 fd00:1::/64"),
-		Outside: mustPrefixes("100.100.0.0/17"), Port: 51820,
+		Name:       "gatemesh0",
+		Addresses:  mustPrefixes("100.64.0.1/10 fd00:1::1/64"),
+		Masquerade: mustPrefixes("100.64.0.0/10 fd00:1::/64"),
+		Outside:    mustPrefixes("100.100.0.0/17"),
+		Port:       51820,
 		Networks: Networks{
-			Branches: mustPrefixes("10.20.0.0/24 10.20.1.0/24 10.30.0.0/23 fd00:20::/48"), Kept: mustPrefixes("10.30.1.0/24"),
+			Branches: mustPrefixes("10.20.0.0/24 10.20.1.0/24 10.30.0.0/23 fd00:20::/48"),
+			Kept:     mustPrefixes("10.30.1.0/24"),
 			ByDevice: [][]netip.Prefix{mustPrefixes("10.20.0.0/24 10.20.1.0/24"), mustPrefixes("10.30.0.0/23 fd00:20::/48")},
 			Routed:   mustPrefixes("192.0.2.0/24 192.168.122.0/24 2001:db8::/64"),
 			NameServer: NameServer{
-				Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00:1::1")}, Port: 7953,
-				Sources: mustPrefixes("10.99.0.53/32 192.0.2.0/24 2001:db8::/64"),
+				Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00:1::1")},
+				Port:      7953,
+				Sources:   mustPrefixes("10.99.0.53/32 192.0.2.0/24 2001:db8::/64"),
 			},
 			NATAddresses: []NATAddress{
 				{netip.MustParseAddr("10.99.0.250"), mustPrefixes("10.99.0.0/24 fd99::/64")},
@@ -160,7 +165,7 @@ func TestTableEqualsItsText(t *testing.T) {
 				t.Fatal(err)
 			}
 			if diff := cmp.Diff(want, runNft(t, "list ruleset")); diff != "" {
-				t.Errorf("-nft +netlink:\n%.4000s", diff)
+				t.Errorf("the tables differ (-written by nft +written by Install):\n%.4000s", diff)
 			}
 			if !table.InPlace() {
 				t.Error("the table is not recognized when it is read back")
@@ -175,30 +180,44 @@ func TestRefusedTableChangesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	before := runNft(t, "list ruleset")
-	one := func(chain string, terms ...nft.Term) (l nft.Rules) { l.Add(chain, "bad", terms...); return l }
+	rule := func(chain string, terms ...nft.Term) (l nft.Rules) {
+		l.Add(chain, "bad", terms...)
+		return l
+	}
 	invalid := []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 33)}
 	for name, rules := range map[string]nft.Rules{
-		"first rule":            slices.Concat(one("inner", nft.Jump("missing")), everyRule()),
-		"last rule":             slices.Concat(everyRule(), one("missing", nft.Drop)),
-		"more errors than fit":  slices.Repeat(one("missing", nft.Drop), 5000),
-		"only the whole is bad": slices.Concat(everyRule(), one("inner", nft.Masquerade)), // NAT in a chain that a filter jumps to
-		"invalid prefix":        one("inner", nft.Families[0].In(nft.Source, invalid), nft.Accept),
+		"first rule":            slices.Concat(rule("inner", nft.Jump("missing")), everyRule()),
+		"last rule":             slices.Concat(everyRule(), rule("missing", nft.Drop)),
+		"more errors than fit":  slices.Repeat(rule("missing", nft.Drop), 5000),
+		"only the whole is bad": slices.Concat(everyRule(), rule("inner", nft.Masquerade)), // NAT in a chain that a filter jumps to
+		"invalid prefix":        rule("inner", nft.Families[0].In(nft.Source, invalid), nft.Accept),
 	} {
 		err := newTable("gatemesh0", rules).Install()
-		if err == nil || strings.Contains(err.Error(), "\n") || errors.Is(err, ErrUnsupported) {
-			t.Errorf("%s: error %q, want one line that is not ErrUnsupported", name, err)
+		if err == nil || strings.Contains(err.Error(), "\n") {
+			t.Errorf("%s: Install = %q, want an error of one line", name, err)
+		}
+		if errors.Is(err, ErrUnsupported) {
+			t.Errorf("%s: Install = %q, want an error that does not wrap ErrUnsupported", name, err)
 		}
 		if name == "more errors than fit" && !errors.Is(err, unix.ENOENT) {
-			t.Errorf("%s: error %q, want the first error, ENOENT", name, err)
+			t.Errorf("%s: Install = %q, want the first error, ENOENT", name, err)
 		}
 		if runNft(t, "list ruleset") != before {
 			t.Fatalf("%s: the table has changed", name)
 		}
 	}
-	if err := errors.Join(checkNftables(), checkRules(flowRules(Config{Name: "gatemesh0"}, flowLimits{1, 1}))); err != nil || runNft(t, "list ruleset") != before {
-		t.Errorf("the checks fail or change the ruleset: %v", err)
+
+	// The checks are dry runs.
+	if err := checkNftables(); err != nil {
+		t.Errorf("checkNftables() = %v, want nil", err)
 	}
-	if checkRules(one("missing", nft.Drop)) == nil {
+	if err := checkRules(flowRules(Config{Name: "gatemesh0"}, flowLimits{1, 1})); err != nil {
+		t.Errorf("checkRules of the flow limits = %v, want nil", err)
+	}
+	if runNft(t, "list ruleset") != before {
+		t.Error("the checks have changed the ruleset")
+	}
+	if checkRules(rule("missing", nft.Drop)) == nil {
 		t.Error("a bad rule passes the check")
 	}
 }
@@ -210,7 +229,7 @@ func TestCheckReportsUnsupported(t *testing.T) {
 		var rules nft.Rules
 		rules.Add("inner", "bad", r)
 		if err := checkRules(rules); !errors.Is(err, ErrUnsupported) || !errors.Is(err, want) {
-			t.Errorf("%s: error %v, want ErrUnsupported and %v", rules, err, want)
+			t.Errorf("checkRules(%s) = %v, want ErrUnsupported and %v", rules, err, want)
 		}
 	}
 }
@@ -224,13 +243,16 @@ func TestDescribeTable(t *testing.T) {
 	runNft(t, `add chain inet gatemesh0 added { type filter hook forward priority 0; policy drop; }
 		add table inet other; add chain inet other elsewhere`)
 	lines, err := newTable("gatemesh0", everyRule()).Describe()
+	if err != nil {
+		t.Fatalf("Describe: %v", err)
+	}
 	got := strings.Join(lines, "\n")
 	for _, want := range []string{
 		"oifname != gatemesh0 ip6 daddr != { fd00:122::/64 } masquerade # NAT", ", 0 packets", "chain inner\n", "chain added, policy drop",
 		"output, policy accept\n\ta rule that this gateway has not written\nchain",
 	} {
-		if err != nil || !strings.Contains(got, want) {
-			t.Errorf("no %q: %v\n%s", want, err, got)
+		if !strings.Contains(got, want) {
+			t.Errorf("Describe lacks %q:\n%s", want, got)
 		}
 	}
 	if strings.Contains(got, "elsewhere") {

@@ -31,7 +31,7 @@ type routerNet struct {
 	near4, near6, far4, far6 endpoint
 }
 
-// newRouterNet gives the gateway's interface to the second segment a name.
+// newRouterNet builds a routerNet. name is the name of the gateway's interface to the second segment.
 func newRouterNet(t *testing.T, name string) *routerNet {
 	n := &routerNet{testNet: newTestNet(t)}
 	n.far = n.gw + "-far"
@@ -102,7 +102,7 @@ func (n *testNet) passes(when string, from, to endpoint) {
 	n.t.Helper()
 	receiver := n.listen(to)
 	if got := source(n.listen(from), receiver, receiver.LocalAddr(), manyTries); got != from.addr {
-		n.t.Errorf("%s: a datagram from %s arrives at %s from %q", when, from.addr, to.addr, got)
+		n.t.Errorf("%s: a datagram from %s arrives at %s from %q, want it to arrive with its own source", when, from.addr, to.addr, got)
 	}
 }
 
@@ -110,7 +110,7 @@ func (n *testNet) dropped(when string, from, to endpoint) {
 	n.t.Helper()
 	receiver := n.listen(to)
 	if got := source(n.listen(from), receiver, receiver.LocalAddr(), 2); got != "" {
-		n.t.Errorf("%s: a datagram from %s arrives at %s from %s", when, from.addr, to.addr, got)
+		n.t.Errorf("%s: a datagram from %s arrives at %s from %s, want it dropped", when, from.addr, to.addr, got)
 	}
 }
 
@@ -124,7 +124,9 @@ func (n *routerNet) closed(when string) {
 func TestHostDoesNotBecomeRouter(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
-	gw, o, look := startHelper(t, n.gw), gatewayOrder(t, 1), tunOrder{Do: "look", ID: "1"}
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
+	look := tunOrder{Do: "look", ID: "1"}
 	gw.must(o)
 	gw.reaches("1")
 	n.closed("after Open")
@@ -134,7 +136,8 @@ func TestHostDoesNotBecomeRouter(t *testing.T) {
 	gw.kill()
 	n.closed("after a kill")
 
-	gw, o.Config.StateDir = startHelper(t, n.gw), t.TempDir()
+	gw = startHelper(t, n.gw)
+	o.Config.StateDir = t.TempDir()
 	gw.must(o)
 	n.closed("after a start without the record")
 	gw.must(tunOrder{Do: "close", ID: "1"})
@@ -144,10 +147,12 @@ func TestHostDoesNotBecomeRouter(t *testing.T) {
 // While another program keeps removing the table, forwarding is off.
 func TestNoForwardingWithoutTable(t *testing.T) {
 	n := newRouterNet(t, "g1")
-	gw, look := startHelper(t, n.gw), tunOrder{Do: "look", ID: "1"}
+	gw := startHelper(t, n.gw)
+	look := tunOrder{Do: "look", ID: "1"}
 	gw.must(gatewayOrder(t, 1))
-	for range 100 {
-		if n.in("nft", "flush", "ruleset"); gw.must(look).Text != "<nil>" {
+	for range 100 { // until the gateway reports a fault
+		n.in("nft", "flush", "ruleset")
+		if gw.must(look).Text != "<nil>" {
 			break
 		}
 	}
@@ -183,7 +188,8 @@ func TestRouterKeepsRouting(t *testing.T) {
 			}
 			n := newRouterNet(t, "g1")
 			n.in("sysctl", "-qw", test.before)
-			gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+			gw := startHelper(t, n.gw)
+			o := gatewayOrder(t, 1)
 			o.Config.Forwarding = test.mode
 			gw.must(o)
 			expect := map[bool]func(string, endpoint, endpoint){true: n.passes, false: n.dropped}
@@ -191,8 +197,9 @@ func TestRouterKeepsRouting(t *testing.T) {
 			expect[test.v6]("IPv6", n.near6, n.far6)
 			expect[test.back]("back", n.far4, n.near4)
 			gw.must(tunOrder{Do: "close", ID: "1"})
-			if key, want, _ := strings.Cut(test.before, "="); n.in("sysctl", "-n", key) != want {
-				t.Errorf("after Close %s is not %s", key, want)
+			key, want, _ := strings.Cut(test.before, "=")
+			if got := n.in("sysctl", "-n", key); got != want {
+				t.Errorf("after Close, %s = %s, want %s", key, got, want)
 			}
 		})
 	}
@@ -215,7 +222,7 @@ func TestForwardAllOutlastsTheGateway(t *testing.T) {
 	gw.must(all)
 	open("while the gateway runs")
 	gw.must(stop)
-	if v4, v6 := n.forwarding(); v4+v6 != "11" {
+	if v4, v6 := n.forwarding(); v4 != "1" || v6 != "1" {
 		t.Fatalf("after Close, forwarding is %s for IPv4 and %s for IPv6, want 1 for both", v4, v6)
 	}
 	open("after Close")
@@ -236,7 +243,8 @@ func TestForwardAllOutlastsTheGateway(t *testing.T) {
 func TestRouterReloadsFirewall(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.set("net.ipv4.ip_forward", "1")
-	gw, look := startHelper(t, n.gw), tunOrder{Do: "look", ID: "1"}
+	gw := startHelper(t, n.gw)
+	look := tunOrder{Do: "look", ID: "1"}
 	gw.must(gatewayOrder(t, 1))
 	n.set("net.ipv4.ip_forward", "0")
 	gw.must(look)
@@ -250,19 +258,23 @@ func TestRouterReloadsFirewall(t *testing.T) {
 // Docker starts after the gateway, finds forwarding on, and relies on it.
 func TestGuestsThatComeLater(t *testing.T) {
 	n := newRouterNet(t, "g1")
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	gw.must(o)
 	n.ip([]string{"-n", n.gw}, "link set g1 down", "link set g1 name docker0", "link set docker0 up")
 	n.in("nft", "table ip nat { chain c { type nat hook prerouting priority dstnat; ip daddr 198.51.100.1 dnat to 10.99.0.5; }; }")
 	gw.must(tunOrder{Do: "look", ID: "1"})
 	if log := gw.stderr.String(); strings.Contains(log, "another program") {
-		t.Errorf("a new bridge counts as damage: %s", log)
+		t.Errorf("after a new bridge, the log blames another program: %s", log)
 	}
 	n.passes("container to the gateway's inner address", n.far4, endpoint{n.gw, "10.101.0.1"})
 	check := func(when string) {
 		t.Helper()
 		container, server := n.listen(n.far4), n.listen(n.near4)
-		if source(container, server, server.LocalAddr(), manyTries) == "" || source(server, container, container.LocalAddr(), manyTries) == "" {
+		if source(container, server, server.LocalAddr(), manyTries) == "" {
+			t.Errorf("%s: the container does not reach the server", when)
+		}
+		if source(server, container, container.LocalAddr(), manyTries) == "" {
 			t.Errorf("%s: the container gets no answer", when)
 		}
 		container = n.listen(n.far4)
@@ -276,6 +288,7 @@ func TestGuestsThatComeLater(t *testing.T) {
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "1", "0")
 	check("after Close")
+
 	failing := o
 	failing.Config.Name = "g0" // is taken
 	if gw.do(failing).Error == "" {
@@ -286,7 +299,7 @@ func TestGuestsThatComeLater(t *testing.T) {
 	gw.must(o)
 	check("after a restart")
 	if tables := n.in("nft", "list", "tables", "inet"); tables != "table inet gatemesh7" {
-		t.Errorf("after a restart under another name: %s", tables)
+		t.Errorf("after a restart under another name, the tables are %q, want only gatemesh7", tables)
 	}
 
 	n.in("ip", "link", "del", "docker0")
@@ -298,7 +311,8 @@ func TestGuestsThatComeLater(t *testing.T) {
 // Guests for which the host did not forward stay isolated.
 func TestIsolatedGuests(t *testing.T) {
 	n := newRouterNet(t, "virbr1")
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	gw.must(o)
 	n.closed("to guests")
 	n.dropped("from guests", n.far4, n.near4)
@@ -326,9 +340,12 @@ func TestBridgeKeepsSwitching(t *testing.T) {
 func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.in("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
-	o.Config.Outside, o.Config.Networks.Branches = mustPrefixes("10.101.5.5/32"), mustPrefixes("10.20.0.0/16")
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
+	o.Config.Outside = mustPrefixes("10.101.5.5/32")
+	o.Config.Networks.Branches = mustPrefixes("10.20.0.0/16")
 	gw.must(o)
+	// neighbour gives the LAN's host a further address, from which it can send.
 	neighbour := func(addr string) endpoint {
 		command := "address add " + addr + " dev lo"
 		if strings.Contains(addr, ":") {
@@ -337,7 +354,8 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 		n.ip([]string{"-n", n.lan}, command)
 		return endpoint{n.lan, addr}
 	}
-	device4, host4 := neighbour("10.101.9.9"), endpoint{n.gw, "192.0.2.1"}
+	device4 := neighbour("10.101.9.9")
+	host4 := endpoint{n.gw, "192.0.2.1"}
 	n.dropped("own address", n.near4, endpoint{n.gw, "10.101.0.1"})
 	n.dropped("own address", n.near6, endpoint{n.gw, "fd00:1::1"})
 	n.dropped("device", device4, n.far4)
@@ -370,7 +388,9 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 // The clients of an imported server stay reachable from the LAN, although it is no routed network.
 func TestLANConnectsToDevice(t *testing.T) {
 	n := newRouterNet(t, "g1")
-	gw, lan, o := startHelper(t, n.gw), startHelper(t, n.lan), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	lan := startHelper(t, n.lan)
+	o := gatewayOrder(t, 1)
 	gw.must(o)
 	for i, device := range o.Device {
 		to := netip.AddrPortFrom(device, uint16(100+i))
@@ -414,7 +434,8 @@ func (n *testNet) counted(ns string) string {
 func TestNothingLeavesWithoutNAT(t *testing.T) {
 	n := newTestNet(t)
 	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
-	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw := startHelper(t, n.gw)
+	o := gatewayOrder(t, 1)
 	gw.must(o)
 	gw.reaches("1")
 	n.run("ip", "netns", "exec", n.lan, "nft", `table inet count { chain c { type filter hook prerouting priority raw;
@@ -433,10 +454,10 @@ func TestNothingLeavesWithoutNAT(t *testing.T) {
 	send(rawPacket(o.Device[1], lan6.Addr(), uint8(header.ICMPv6ProtocolNumber), icmp(byte(header.ICMPv6NeighborAdvert)), 2)) // is never tracked
 	gw.reaches("1")
 	if got := n.counted(n.lan); got != "0 0" {
-		t.Errorf("packets that left with the device's IPv4 and IPv6 address: %s", got)
+		t.Errorf("packets that left with the device's IPv4 and IPv6 address: %s, want 0 0", got)
 	}
 	if got := n.counted(n.gw); got != "2" {
-		t.Errorf("%s resets for 2 FINs", got)
+		t.Errorf("the device got %s resets, want 2, one for each FIN", got)
 	}
 }
 
@@ -450,6 +471,6 @@ func TestLocalUserCannotForgeASource(t *testing.T) {
 		n.in("sh", "-c", "echo | setpriv --reuid=65534 socat -u - 'UDP6-DATAGRAM:[fd00:1::7]:9,ip-freebind,bind=["+source+"]' || true")
 	}
 	if got := n.counted(n.gw); got != "1 0" {
-		t.Errorf("packets that left with the host's own address, and with a forged one: %s", got)
+		t.Errorf("packets that left with the host's own address, and with a forged one: %s, want 1 0", got)
 	}
 }
