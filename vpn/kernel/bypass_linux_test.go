@@ -25,17 +25,17 @@ func TestBypass(t *testing.T) {
 		}
 	}
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Port = 51820
 	gw.must(o)
 	expectNoBypass("without branches")
 
 	// With branches, only datagrams from the gateway's port leave by the host's routes.
-	branches := tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{Branches: mustPrefixes("10.20.0.0/16 fd20::/64")}}}
+	branches := helperRequest{Do: "networks", ID: "1", Config: Config{Networks: Networks{Branches: mustPrefixes("10.20.0.0/16 fd20::/64")}}}
 	gw.must(branches)
 	check := func(when string, want map[string]string) {
 		t.Helper()
-		if fault := gw.must(tunOrder{Do: "look", ID: "1"}).Text; fault != "<nil>" {
+		if fault := gw.must(helperRequest{Do: "check", ID: "1"}).Text; fault != "<nil>" {
 			t.Errorf("%s: the status has the fault %q, want none", when, fault)
 		}
 		for query, route := range want {
@@ -58,7 +58,7 @@ func TestBypass(t *testing.T) {
 		"192.0.2.1 from 10.20.0.2 iif g0 ipproto udp dport 53":           "Invalid",
 		"192.0.2.1 from 10.20.0.2 iif gatemesh0 ipproto udp dport 51820": "local",
 	})
-	if use := gw.must(tunOrder{Do: "use"}).Text; strings.Contains(use, "table 17") {
+	if use := gw.must(helperRequest{Do: "use"}).Text; strings.Contains(use, "table 17") {
 		t.Errorf("the bypass counts as the host's own routes: %s", use)
 	}
 
@@ -71,7 +71,7 @@ func TestBypass(t *testing.T) {
 		own6 + " fibmatch":                  "via 2001:db8::4",
 	})
 
-	gw.must(tunOrder{Do: "networks", ID: "1"})
+	gw.must(helperRequest{Do: "networks", ID: "1"})
 	expectNoBypass("after the last branch is gone")
 
 	gw.must(branches)
@@ -89,7 +89,7 @@ func TestBypass(t *testing.T) {
 	expectNoBypass("after a kill and a start without the record")
 
 	gw.must(branches)
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	expectNoBypass("after Close")
 	if log := gw.stderr.String(); strings.Contains(log, "WARN") {
 		t.Errorf("the gateway has logged a warning, want none:\n%s", log)
@@ -103,15 +103,15 @@ func TestBypassFails(t *testing.T) {
 	n.set("net.ipv4.conf.all.rp_filter", "1")
 	before := n.state()
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Port = 51820
 	gw.must(o)
 	const file = "/proc/sys/net/ipv4/conf/gatemesh0/rp_filter"
 	n.run("nsenter", "-m", "-n", "-t", fmt.Sprint(gw.cmd.Process.Pid), "mount", "--bind", "-r", file, file) // `ip netns exec` has made the mounts private
-	gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{Branches: mustPrefixes("10.20.0.0/16")}}})
-	if got := gw.must(tunOrder{Do: "look", ID: "1"}).Text; !strings.Contains(got, "rp_filter") {
+	gw.must(helperRequest{Do: "networks", ID: "1", Config: Config{Networks: Networks{Branches: mustPrefixes("10.20.0.0/16")}}})
+	if got := gw.must(helperRequest{Do: "check", ID: "1"}).Text; !strings.Contains(got, "rp_filter") {
 		t.Errorf("the status has the fault %q, want one that names rp_filter", got)
 	}
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 }

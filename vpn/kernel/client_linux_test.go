@@ -13,15 +13,15 @@ import (
 type program struct{ start, check, stop, crash func() }
 
 func (n *routerNet) gatewayProgram(t *testing.T) program {
-	var gw *tunProcess
-	order := gatewayOrder(t, 1)
+	var gw *helperProcess
+	request := openRequest(t, 1)
 	return program{
 		start: func() {
 			gw = startHelper(t, n.gw)
-			gw.must(order)
+			gw.must(request)
 		},
-		check: func() { gw.must(tunOrder{Do: "look", ID: "1"}) },
-		stop:  func() { gw.must(tunOrder{Do: "close", ID: "1"}) },
+		check: func() { gw.must(helperRequest{Do: "check", ID: "1"}) },
+		stop:  func() { gw.must(helperRequest{Do: "close", ID: "1"}) },
 		crash: func() { gw.kill() },
 	}
 }
@@ -75,14 +75,14 @@ func TestGatewayAndClientOnOneHost(t *testing.T) {
 				when := fmt.Sprintf("after step %d, %s", i+1, step)
 				map[string]func(){"start": p.start, "stop": p.stop, "crash": p.crash}[action]()
 				running[name] = action == "start"
-				n.closed(when)
+				n.expectNoTransit(when)
 				for name, p := range programs {
 					if running[name] {
 						p.check()
 					}
 				}
-				n.closed(when + ", and a check")
-				n.passes(when, n.far4, n.near4)
+				n.expectNoTransit(when + ", and a check")
+				n.expectPasses(when, n.far4, n.near4)
 				crashed[name] = action == "crash"
 				if running["client"] && !crashed["gateway"] { // the table of a crashed gateway knows no later client
 					n.branchReachesTunnel(when)

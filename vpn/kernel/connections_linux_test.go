@@ -26,15 +26,15 @@ import (
 //	                                  └── far (default route)
 type deviceNet struct {
 	*routerNet
-	device string
-	tun    *os.File // d0
-	order  tunOrder // opens the gateway
+	device  string
+	tun     *os.File      // d0
+	request helperRequest // opens the gateway
 }
 
 func newDeviceNet(t *testing.T, forwards bool) *deviceNet {
-	n := &deviceNet{routerNet: newRouterNet(t, "g1"), order: gatewayOrder(t, 1)}
+	n := &deviceNet{routerNet: newRouterNet(t, "g1"), request: openRequest(t, 1)}
 	n.device = n.gw + "-device"
-	n.order.Relay = true
+	n.request.Relay = true
 	n.run("ip", "netns", "add", n.device)
 	t.Cleanup(func() { n.run("ip", "netns", "del", n.device) })
 	n.tun = n.addTUN(n.device, "d0", "10.101.7.9/16", "fd00:1::9/64")
@@ -80,17 +80,17 @@ func (n *testNet) awaitCounted(ns string) {
 	}
 }
 
-func (n *deviceNet) start() *tunProcess {
+func (n *deviceNet) start() *helperProcess {
 	n.t.Helper()
 	gw := startHelperWithFiles(n.t, n.gw, []*os.File{n.tun})
-	gw.must(n.order)
+	gw.must(n.request)
 	return gw
 }
 
 // endings are the ways in which a gateway's process ends.
-var endings = map[string]func(*tunProcess){
-	"closed": func(gw *tunProcess) { gw.must(tunOrder{Do: "close", ID: "1"}) },
-	"killed": (*tunProcess).kill,
+var endings = map[string]func(*helperProcess){
+	"closed": func(gw *helperProcess) { gw.must(helperRequest{Do: "close", ID: "1"}) },
+	"killed": (*helperProcess).kill,
 }
 
 func (n *deviceNet) expectNoLeakOrReset() {
@@ -204,7 +204,7 @@ func TestAnotherTunnelTakesOver(t *testing.T) {
 	for name, end := range endings {
 		t.Run(name, func(t *testing.T) {
 			n := newDeviceNet(t, true)
-			n.order.Config.Name = "wg0"
+			n.request.Config.Name = "wg0"
 			gw := n.start()
 			old := n.connect()
 			end(gw)
@@ -237,7 +237,7 @@ func TestClean(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			n := newDeviceNet(t, false)
 			before := n.state()
-			clean := tunOrder{Do: "clean", Config: n.order.Config}
+			clean := helperRequest{Do: "clean", Config: n.request.Config}
 			gw := n.start()
 			cleaner := startHelper(t, n.gw)
 			all := n.connect()
@@ -257,7 +257,7 @@ func TestClean(t *testing.T) {
 			}
 			cleaner.must(clean)
 			n.expectState("after Clean", before)
-			expectNoRecord(t, n.order)
+			expectNoRecord(t, n.request)
 			if n.hasTranslated() {
 				t.Error("Clean has left translated connections")
 			}
@@ -274,10 +274,10 @@ func TestCleanWithoutRecord(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
 	cleaner := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
+	gw.must(openRequest(t, 1))
 	gw.kill()
-	cleaner.must(tunOrder{Do: "clean", Config: Config{StateDir: t.TempDir()}})
-	n.closed("after Clean with another directory")
+	cleaner.must(helperRequest{Do: "clean", Config: Config{StateDir: t.TempDir()}})
+	n.expectNoTransit("after Clean with another directory")
 	cleaner.kill() // waits for the log
 	if !strings.Contains(cleaner.stderr.String(), "table=gatemesh0") {
 		t.Errorf("Clean has logged %q, want a warning about the table that stays", cleaner.stderr)
@@ -290,26 +290,26 @@ func TestNothingStaysWithoutConnections(t *testing.T) {
 	before := n.state()
 	gw := n.start()
 	other := startHelper(t, n.gw)
-	other.must(gatewayOrder(t, 2))
+	other.must(openRequest(t, 2))
 	n.connect()
 	endings["closed"](gw)
 	if got := n.in("nft", "list", "tables"); !strings.Contains(got, connectionsTable.Name) {
 		t.Fatalf("after the first Close, the tables are %q, want %s among them", got, connectionsTable.Name)
 	}
 	n.within(n.gw, func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) })
-	other.must(tunOrder{Do: "close", ID: "2"})
+	other.must(helperRequest{Do: "close", ID: "2"})
 	n.expectState("after the last Close", before)
 }
 
 // newNATAddressNet starts a gateway that holds a NAT address for each IP version.
-func newNATAddressNet(t *testing.T) (*deviceNet, *tunProcess, []netip.Addr) {
+func newNATAddressNet(t *testing.T) (*deviceNet, *helperProcess, []netip.Addr) {
 	n := newDeviceNet(t, false)
 	to := mustPrefixes("192.0.2.0/24 2001:db8::/64")
 	addresses := []netip.Addr{netip.MustParseAddr("192.0.2.250"), netip.MustParseAddr("2001:db8::250")}
 	for _, a := range addresses {
-		n.order.Config.Networks.NATAddresses = append(n.order.Config.Networks.NATAddresses, NATAddress{a, to})
+		n.request.Config.Networks.NATAddresses = append(n.request.Config.Networks.NATAddresses, NATAddress{a, to})
 	}
-	n.order.Config.Port = 51820
+	n.request.Config.Port = 51820
 	n.changeNATAddresses("add")
 	return n, n.start(), addresses
 }
@@ -337,7 +337,7 @@ func TestNATAddress(t *testing.T) {
 	}
 
 	elsewhere := mustPrefixes("192.0.2.128/25 2001:db8:1::/64")
-	gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{
+	gw.must(helperRequest{Do: "networks", ID: "1", Config: Config{Networks: Networks{
 		NATAddresses: []NATAddress{{addresses[0], elsewhere}, {addresses[1], elsewhere}},
 	}}})
 	for _, c := range n.connect() {
@@ -409,7 +409,7 @@ func TestNATAddressKeepsPortsReserved(t *testing.T) {
 				carry(t, tcp.server, tcp.device)
 				carry(t, udpServer{server, net.UDPAddrFromAddrPort(from)}, udp)
 			}
-			if source(n.listen(at), service, service.LocalAddr().(*net.UDPAddr), manyTries) == "" {
+			if arrivalSource(n.listen(at), service, service.LocalAddr().(*net.UDPAddr), manyTries) == "" {
 				t.Errorf("the host's service at %s gets nothing", service.LocalAddr())
 			}
 		}
@@ -440,11 +440,11 @@ func TestHostHelperAdmitsRelatedFlow(t *testing.T) {
 			transfer := udpServer{n.listenAt(n.lan, address, 0), from}
 			carry(t, transfer, device)
 			carry(t, udpServer{device, transfer.LocalAddr()}, transfer)
-			if source(n.listenAt(n.lan, address, 0), device, from, 2) != "" {
+			if arrivalSource(n.listenAt(n.lan, address, 0), device, from, 2) != "" {
 				t.Errorf("a second flow to %s reaches the device", from)
 			}
 		}
-		gw.must(tunOrder{Do: "networks", ID: "1"}) // removes the NAT addresses
+		gw.must(helperRequest{Do: "networks", ID: "1"}) // removes the NAT addresses
 	}
 }
 
@@ -459,9 +459,9 @@ func TestNATAddressWithoutMapping(t *testing.T) {
 			var c *net.UDPConn
 			n.within(n.gw, func() (err error) { c, err = net.ListenUDP("udp", &net.UDPAddr{Port: int(port)}); return err })
 			defer c.Close()
-			return source(sender, c, net.UDPAddrFromAddrPort(at(port)), tries) != ""
+			return arrivalSource(sender, c, net.UDPAddrFromAddrPort(at(port)), tries) != ""
 		}
-		for _, port := range []uint16{53, reserved, n.order.Config.Port} {
+		for _, port := range []uint16{53, reserved, n.request.Config.Port} {
 			if !reaches(port, manyTries) {
 				t.Errorf("no datagram reaches the host's service at %s", at(port))
 			}

@@ -18,9 +18,9 @@ var droppedAsTooFast = regexp.MustCompile(`limit rate over .* counter packets [1
 
 func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	n := newTestNet(t)
-	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Networks.Branches = mustPrefixes("10.20.0.0/24 10.20.1.0/24")
 	o.Config.Networks.ByDevice = [][]netip.Prefix{o.Config.Networks.Branches}
 	gw.must(o)
@@ -31,10 +31,10 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	// An IPv4 address, an IPv6 address, a branch and a sender to the host each open ten times the limit of an address.
 	// A branch may have four times that limit.
 	const limit = 10
-	gw.must(tunOrder{Do: "limit", ID: "1", Flows: limit})
+	gw.must(helperRequest{Do: "limit", ID: "1", Flows: limit})
 	n.in("nft", `table inet count { chain c { type filter hook prerouting priority 0;
 		ip saddr 10.101.0.7 counter; ip6 saddr fd00:1::7 counter; ip saddr 10.20.0.0/16 counter; ip saddr 10.101.0.8 counter; }; }`)
-	flood := tunOrder{Do: "send", ID: "1"}
+	flood := helperRequest{Do: "send", ID: "1"}
 	add := func(src string, dst netip.Addr, port int) {
 		datagram := make(header.UDP, header.UDPMinimumSize)
 		datagram.Encode(&header.UDPFields{SrcPort: uint16(2000 + port), DstPort: 9, Length: header.UDPMinimumSize})
@@ -48,14 +48,14 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	}
 	add("10.101.0.7", lan4.Addr(), 0) // an admitted flow goes on
 	gw.must(flood)
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	if got, want := n.counted(n.gw), fmt.Sprint(limit+1, limit, 4*limit, limit); got != want {
 		t.Errorf("packets that passed by IPv4, by IPv6, from a branch and to the host: %s, want %s", got, want)
 	}
-	if got, want := gw.must(tunOrder{Do: "dropped"}).Text, fmt.Sprint((9+9+6+9)*limit); got != want {
+	if got, want := gw.must(helperRequest{Do: "dropped"}).Text, fmt.Sprint((9+9+6+9)*limit); got != want {
 		t.Errorf("%s flows count as dropped, want %s", got, want)
 	}
-	limited := gw.must(tunOrder{Do: "limited"}).Text
+	limited := gw.must(helperRequest{Do: "limited"}).Text
 	for _, want := range []string{"10.101.0.7", "10.101.0.8", "fd00:1::7", "10.20.1.100"} {
 		if !strings.Contains(limited, want) {
 			t.Errorf("LimitedSources() = %s, want %s among them", limited, want)
@@ -73,7 +73,7 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	add("fd00:1::7", lan6.Addr(), 500)
 	add("10.20.0.200", lan4.Addr(), 500)
 	gw.must(flood)
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	if got := n.counted(n.gw); got != passed {
 		t.Errorf("after slow flows above the limits, %s packets have passed, want %s as before", got, passed)
 	}

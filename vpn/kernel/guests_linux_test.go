@@ -13,18 +13,18 @@ import (
 
 // The tests in this file run a gateway beside other programs that route or translate on its host.
 
-// sees checks the source address from which the device's connection arrives at a server.
-func (h *tunProcess) sees(when string, server netip.AddrPort, want any) {
+// expectSource checks the source address from which the device's connection arrives at a server.
+func (h *helperProcess) expectSource(when string, server netip.AddrPort, want any) {
 	h.t.Helper()
-	got := h.do(tunOrder{Do: "dial", ID: "1", To: server})
+	got := h.do(helperRequest{Do: "dial", ID: "1", To: server})
 	if !strings.HasPrefix(got.Text, fmt.Sprintf("from %s ", want)) {
 		h.t.Errorf("%s: the server at %v answers %q (error %q), want the source %s", when, server, got.Text, got.Error, want)
 	}
 }
 
-func (h *tunProcess) setNetworks(n Networks) {
+func (h *helperProcess) setNetworks(n Networks) {
 	h.t.Helper()
-	h.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: n}})
+	h.must(helperRequest{Do: "networks", ID: "1", Config: Config{Networks: n}})
 }
 
 func TestHostSNATWinsOverMasquerade(t *testing.T) {
@@ -34,15 +34,15 @@ func TestHostSNATWinsOverMasquerade(t *testing.T) {
 			n.ip([]string{"-n", n.gw}, "address add 192.0.2.101/24 dev g0", "address add 192.0.2.250/24 dev g0")
 			n.in("nft", fmt.Sprintf("table ip own { chain c { type nat hook postrouting priority %d; "+
 				"ip saddr 10.101.0.0/16 snat to 192.0.2.101; }; }", priority))
-			startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+			startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 			gw := startHelper(t, n.gw)
-			gw.must(gatewayOrder(t, 1))
-			gw.sees("with the host's rule", lan4, "192.0.2.101")
-			gw.sees("in the family without a rule", lan6, "2001:db8::1")
+			gw.must(openRequest(t, 1))
+			gw.expectSource("with the host's rule", lan4, "192.0.2.101")
+			gw.expectSource("in the family without a rule", lan6, "2001:db8::1")
 
 			virtual := NATAddress{Address: netip.MustParseAddr("192.0.2.250"), To: mustPrefixes("192.0.2.0/24")}
 			gw.setNetworks(Networks{NATAddresses: []NATAddress{virtual}})
-			gw.sees("with a NAT address", lan4, virtual.Address)
+			gw.expectSource("with a NAT address", lan4, virtual.Address)
 		})
 	}
 }
@@ -55,14 +55,14 @@ func newDockerNet(t *testing.T) *routerNet {
 		chain in { type nat hook prerouting priority dstnat; ip daddr 192.0.2.1 tcp dport 7 dnat to 10.99.0.5; }
 		chain out { type nat hook postrouting priority srcnat; ip saddr 10.99.0.0/24 oifname != docker0 masquerade; }; }`)
 	n.ip([]string{"-n", n.far}, "link set lo up") // or Go listens only for IPv4
-	startHelper(t, n.far).must(tunOrder{Do: "serve"})
+	startHelper(t, n.far).must(helperRequest{Do: "serve"})
 	return n
 }
 
 func TestContainersSeeTheDevice(t *testing.T) {
 	n := newDockerNet(t)
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
 	everywhere := NATAddress{Address: netip.MustParseAddr("192.0.2.250"), To: mustPrefixes("0.0.0.0/0")}
 	for name, networks := range map[string]Networks{
@@ -71,9 +71,9 @@ func TestContainersSeeTheDevice(t *testing.T) {
 		"a default route's address": {NATAddresses: []NATAddress{everywhere}},
 	} {
 		gw.setNetworks(networks)
-		gw.sees(name, netip.MustParseAddrPort("192.0.2.1:7"), o.Device[0])
-		gw.sees(name, netip.MustParseAddrPort("10.99.0.5:7"), o.Device[0])
-		gw.sees(name, netip.MustParseAddrPort("[fd99::5]:7"), o.Device[1])
+		gw.expectSource(name, netip.MustParseAddrPort("192.0.2.1:7"), o.Device[0])
+		gw.expectSource(name, netip.MustParseAddrPort("10.99.0.5:7"), o.Device[0])
+		gw.expectSource(name, netip.MustParseAddrPort("[fd99::5]:7"), o.Device[1])
 	}
 }
 
@@ -83,23 +83,23 @@ func TestBridgeToTheLANKeepsMasquerade(t *testing.T) {
 	n.set("net.ipv4.ip_forward", "1")
 	n.in("ip", "route", "add", "default", "via", "10.99.0.254")
 	n.ip([]string{"-n", n.far}, "link set lo up")
-	startHelper(t, n.far).must(tunOrder{Do: "serve"})
+	startHelper(t, n.far).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
-	gw.sees("with a default route on the bridge", netip.MustParseAddrPort("10.99.0.5:7"), "10.99.0.1")
+	gw.must(openRequest(t, 1))
+	gw.expectSource("with a default route on the bridge", netip.MustParseAddrPort("10.99.0.5:7"), "10.99.0.1")
 }
 
 func TestRoutedContainerKeepsItsAddress(t *testing.T) {
 	n := newDockerNet(t)
 	n.in("nft", `table inet count { chain c { type filter hook postrouting priority 200;
 		oifname gatemesh0 udp dport 9 ip saddr 10.99.0.5 counter; }; }`)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Networks.Routed = mustPrefixes("10.99.0.0/24")
 	startHelper(t, n.gw).must(o)
 	container := n.listen(n.far4)
 	device := net.UDPAddrFromAddrPort(netip.AddrPortFrom(o.Device[0], 9))
 	for range manyTries {
-		source(container, container, device, 1) // only sends; the counter tells the result
+		arrivalSource(container, container, device, 1) // only sends; the counter tells the result
 		if n.counted(n.gw) != "0" {
 			return
 		}
@@ -112,9 +112,9 @@ func TestFlowToContainerSurvivesRestart(t *testing.T) {
 	testenv.NeedPrograms(t, "conntrack")
 	n := newDockerNet(t)
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
-	gw.sees("before the restart", netip.MustParseAddrPort("10.99.0.5:7"), o.Device[0])
+	gw.expectSource("before the restart", netip.MustParseAddrPort("10.99.0.5:7"), o.Device[0])
 	gw.kill()
 	startHelper(t, n.gw).must(o)
 	if flows := n.in("conntrack", "-L"); !strings.Contains(flows, "dst=10.99.0.5 ") {
@@ -126,46 +126,46 @@ func TestFlowToContainerSurvivesRestart(t *testing.T) {
 func TestForwardedPortIntoRoutedNetwork(t *testing.T) {
 	n := newTestNet(t)
 	n.in("nft", "table ip own { chain c { type nat hook prerouting priority dstnat; ip daddr 192.0.2.1 dnat to 192.0.2.2; }; }")
-	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Networks.Routed = mustPrefixes("192.0.2.0/24")
 	gw.must(o)
-	gw.sees("through the forwarded port", netip.MustParseAddrPort("192.0.2.1:7"), "192.0.2.1")
+	gw.expectSource("through the forwarded port", netip.MustParseAddrPort("192.0.2.1:7"), "192.0.2.1")
 }
 
 // The overlay is "g0", and k3s starts after the gateway.
 func TestOverlayLeadsOnlyToPods(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
+	gw.must(openRequest(t, 1))
 	rename := func(from, to string) {
 		n.ip([]string{"-n", n.gw}, "link set "+from+" down", "link set "+from+" name "+to, "link set "+to+" up")
-		gw.must(tunOrder{Do: "look", ID: "1"})
+		gw.must(helperRequest{Do: "check", ID: "1"})
 	}
 	rename("g1", "cni0")
-	n.dropped("from a neighbour to a pod", n.near4, n.far4)
+	n.expectDropped("from a neighbour to a pod", n.near4, n.far4)
 	rename("g0", "flannel.1")
-	n.passes("from the overlay to a pod", n.near4, n.far4)
+	n.expectPasses("from the overlay to a pod", n.near4, n.far4)
 	rename("cni0", "docker0")
-	n.dropped("from the overlay to a container", n.near4, n.far4)
+	n.expectDropped("from the overlay to a container", n.near4, n.far4)
 	rename("docker0", "cni0")
-	gw.must(tunOrder{Do: "close", ID: "1"})
-	n.passes("from the overlay to a pod after Close", n.near4, n.far4)
+	gw.must(helperRequest{Do: "close", ID: "1"})
+	n.expectPasses("from the overlay to a pod after Close", n.near4, n.far4)
 }
 
 func TestDroppedTransit(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.in("ip", "route", "add", "default", "via", "192.0.2.2")
 	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
+	gw.must(openRequest(t, 1))
 	expect := func(when, want string) {
 		t.Helper()
-		if got := gw.must(tunOrder{Do: "transit", ID: "1"}).Text; got != want {
+		if got := gw.must(helperRequest{Do: "transit", ID: "1"}).Text; got != want {
 			t.Errorf("%s: DroppedTransit() = %s, want %s", when, got, want)
 		}
 	}
-	n.closed("probes")
+	n.expectNoTransit("probes")
 	expect("after probes from the uplink", "[]")
 	n.ip([]string{"-n", n.far}, "neighbour replace fe80::99 dev f0 lladdr "+n.in("cat", "/sys/class/net/g1/address"))
 	n.within(n.far, func() error {
@@ -182,7 +182,7 @@ func TestDroppedTransit(t *testing.T) {
 		return err
 	})
 	expect("after a link-local packet for another host", "[]")
-	n.dropped("from the second segment", n.far4, n.near4)
+	n.expectDropped("from the second segment", n.far4, n.near4)
 	expect("after packets from the second segment", "[{g1 g0}]")
 	n.in("sh", "-ec", `rules=$(nft list ruleset); nft flush ruleset; echo "$rules" | nft -f -`) // a saved ruleset can be loaded
 }
@@ -238,12 +238,12 @@ func (n *routerNet) asDevice() endpoint {
 func TestHostDoesNotRouteWithinBridge(t *testing.T) {
 	n, machine := newBridgeNet(t)
 	n.in("ip", "address", "add", "192.0.2.1/24", "dev", "br0")
-	startHelper(t, n.gw).must(gatewayOrder(t, 1))
-	n.passes("bridged", n.near4, machine)
+	startHelper(t, n.gw).must(openRequest(t, 1))
+	n.expectPasses("bridged", n.near4, machine)
 	n.sendVia(machine, "02:00:00:00:00:01")
-	n.dropped("sent to the bridge's address", n.near4, machine)
+	n.expectDropped("sent to the bridge's address", n.near4, machine)
 	n.sendVia(machine, "02:00:00:00:00:02")
-	n.dropped("sent to the port's address", n.near4, machine)
+	n.expectDropped("sent to the port's address", n.near4, machine)
 }
 
 func TestBridgeKeepsSourceOfAnotherExit(t *testing.T) {
@@ -252,13 +252,13 @@ func TestBridgeKeepsSourceOfAnotherExit(t *testing.T) {
 			n, machine := newBridgeNet(t)
 			n.ip([]string{"-n", n.gw}, "address add "+address)
 			gw := startHelper(t, n.gw)
-			gw.must(gatewayOrder(t, 1))
+			gw.must(openRequest(t, 1))
 			device := n.asDevice()
-			n.dropped("without a routed network", device, machine)
+			n.expectDropped("without a routed network", device, machine)
 			gw.setNetworks(Networks{Routed: mustPrefixes("192.0.2.0/24")})
-			n.passes("this gateway is an exit too", device, machine)
+			n.expectPasses("this gateway is an exit too", device, machine)
 			gw.setNetworks(Networks{RoutedByOthers: mustPrefixes("192.0.2.0/24")})
-			n.passes("this gateway is no exit", device, machine)
+			n.expectPasses("this gateway is no exit", device, machine)
 		})
 	}
 }
@@ -268,22 +268,22 @@ func TestSwitchLetsNoForgedSourceIn(t *testing.T) {
 	n, _ := newBridgeNet(t)
 	n.ip([]string{"-n", n.gw}, "link set g1 nomaster", "address add 10.99.0.1/24 dev g1")
 	n.in("nft", "table ip own { chain c { type nat hook prerouting priority dstnat; ip daddr 10.99.0.6 dnat to 10.99.0.5; }; }")
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Networks.Routed = mustPrefixes("10.99.0.0/24")
 	startHelper(t, n.gw).must(o)
 	device := n.asDevice()
 	n.sendVia(endpoint{addr: "10.99.0.6"}, "02:00:00:00:00:01")
 	server := n.listen(n.far4)
 	forwarded := &net.UDPAddr{IP: net.IPv4(10, 99, 0, 6), Port: server.LocalAddr().(*net.UDPAddr).Port}
-	if source(n.listen(n.near4), server, forwarded, manyTries) == "" {
+	if arrivalSource(n.listen(n.near4), server, forwarded, manyTries) == "" {
 		t.Error("a datagram with the sender's own address does not pass the forwarded port")
 	}
-	if got := source(n.listen(device), server, forwarded, 2); got != "" {
+	if got := arrivalSource(n.listen(device), server, forwarded, 2); got != "" {
 		t.Errorf("a datagram with a device's address passes the forwarded port, and arrives from %s", got)
 	}
 
 	own := endpoint{n.gw, "10.99.0.1"}
 	n.sendVia(own, "02:00:00:00:00:01")
-	n.passes("to the host with the sender's own address", n.near4, own)
-	n.dropped("to the host with a device's address", device, own)
+	n.expectPasses("to the host with the sender's own address", n.near4, own)
+	n.expectDropped("to the host with a device's address", device, own)
 }

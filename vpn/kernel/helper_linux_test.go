@@ -35,14 +35,14 @@ import (
 
 // The tests call Open in helper processes, each in a network namespace, because goroutines do not stay in a namespace:
 //
-//	test ─ stdin, stdout: a JSON order, a JSON answer ─► helper in "gw": Open, a device's stack at the TUN
+//	test ─ stdin, stdout: a JSON request, a JSON reply ─► helper in "gw": Open, a device's stack at the TUN
 //	                                                  ─► helper in "lan": a server that tells what it sees
 
 const helperVariable = "GATEMESH_TUN_HELPER"
 
-// tunOrder is a request to a helper. The comments name the values of Do that use a field.
-type tunOrder struct {
-	Do      string // see obey
+// helperRequest is a request to a helper. The comments name the values of Do that use a field.
+type helperRequest struct {
+	Do      string // see handle
 	ID      string // of the TUN
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
@@ -55,7 +55,7 @@ type tunOrder struct {
 	Prefix  netip.Prefix   // blocking, overlap
 }
 
-type tunAnswer struct {
+type helperReply struct {
 	Text         string   // the result, such as the interface's name, or the server's report after a dial
 	MSS          int32    // dial: what the SYN-ACK offered the device
 	Routes       []string // overlap
@@ -70,14 +70,14 @@ func TestTUNHelper(t *testing.T) {
 		t.Skip("runs only inside other tests")
 	}
 	h := tunHelper{t: t, tuns: make(map[string]*helperTUN)}
-	orders := json.NewDecoder(os.Stdin)
+	requests := json.NewDecoder(os.Stdin)
 	answers := json.NewEncoder(os.Stdout)
 	for {
-		var o tunOrder
-		if err := orders.Decode(&o); err != nil {
+		var o helperRequest
+		if err := requests.Decode(&o); err != nil {
 			return // the test has closed stdin
 		}
-		a, err := h.obey(o)
+		a, err := h.handle(o)
 		if err != nil {
 			a.Error = err.Error()
 			a.NoPermission = errors.Is(err, ErrNoPermission)
@@ -97,12 +97,12 @@ type tunHelper struct {
 type helperTUN struct {
 	*Dataplane
 	device *tuntest.Device      // nil if stock or relay is set
-	stock  *tuntest.StockDevice // nil unless tunOrder.Stock was set
+	stock  *tuntest.StockDevice // nil unless helperRequest.Stock was set
 	relay  *os.File             // the TUN of a device in a namespace; nil if there is no such device
 	mss    atomic.Int32
 }
 
-func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
+func (h *tunHelper) handle(o helperRequest) (a helperReply, err error) {
 	switch o.Do {
 	case "open":
 		o.Config.Log = slog.New(slog.NewTextHandler(os.Stderr, nil))
@@ -156,12 +156,12 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		rules := slices.Concat(firstRules(x.want, hostLinks{}), tunnelRules(x.want, hostLinks{}), flowRules(x.want, limits))
 		return a, newTable(x.want.Name, rules).Install()
 	case "dropped":
-		return tunAnswer{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
+		return helperReply{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
 	case "limited":
-		return tunAnswer{Text: fmt.Sprint(LimitedSources("gatemesh0"))}, nil
+		return helperReply{Text: fmt.Sprint(LimitedSources("gatemesh0"))}, nil
 	case "transit":
-		return tunAnswer{Text: fmt.Sprint(h.tuns[o.ID].Status().DroppedTransit())}, nil
-	case "look": // what Watch does after a change of the host
+		return helperReply{Text: fmt.Sprint(h.tuns[o.ID].Status().DroppedTransit())}, nil
+	case "check": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
 		x.host.Check()
 		x.updateStatus()
@@ -169,12 +169,12 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		if fault == nil {
 			fault = x.Status().BypassErr
 		}
-		return tunAnswer{Text: fmt.Sprint(fault)}, nil
+		return helperReply{Text: fmt.Sprint(fault)}, nil
 	case "shared on":
 		x := h.tuns[o.ID]
 		x.host.Check()
 		x.updateStatus()
-		return tunAnswer{Text: x.Status().SharedOn}, nil
+		return helperReply{Text: x.Status().SharedOn}, nil
 	case "send":
 		for _, p := range o.Packets {
 			if _, err := h.tuns[o.ID].Write([][]byte{append(make([]byte, 16), p...)}, 16); err != nil {
@@ -188,7 +188,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, h.tuns[o.ID].SetNetworks(o.Config.Networks)
 	case "use":
 		use, err := ReadHostUse("")
-		return tunAnswer{Text: fmt.Sprint(use.Local, "\n", use.Remote)}, err
+		return helperReply{Text: fmt.Sprint(use.Local, "\n", use.Remote)}, err
 	case "close":
 		x := h.tuns[o.ID]
 		if x.stock != nil {
@@ -228,11 +228,11 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 			return a, errors.Join(echo(c), c.Close(), awaitClosed(port))
 		}
 		text, err := io.ReadAll(c)
-		return tunAnswer{Text: string(text), MSS: x.mss.Load()}, errors.Join(err, c.Close(), awaitClosed(port))
+		return helperReply{Text: string(text), MSS: x.mss.Load()}, errors.Join(err, c.Close(), awaitClosed(port))
 	case "clean":
 		return a, Clean(o.Config.StateDir, slog.New(slog.NewTextHandler(os.Stderr, nil)))
 	case "serve":
-		for port, serve := range map[int]func(net.Conn){wordsPort: serveWords, echoPort: serveEcho} {
+		for port, serve := range map[int]func(net.Conn){reportPort: serveReport, echoPort: serveEcho} {
 			l, err := net.Listen("tcp", fmt.Sprint(":", port))
 			if err != nil {
 				return a, err
@@ -244,7 +244,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, advertiseRouter("l0")
 	case "blocking":
 		chains, err := BlockingChains("gatemesh0", []netip.Prefix{o.Prefix})
-		return tunAnswer{Text: strings.Join(chains, ", ")}, err
+		return helperReply{Text: strings.Join(chains, ", ")}, err
 	case "overlap":
 		uses, err := OverlappingRoutes(o.Prefix, "")
 		for _, u := range uses {
@@ -252,7 +252,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		return a, err
 	}
-	return a, fmt.Errorf("unknown order %q", o.Do)
+	return a, fmt.Errorf("unknown request %q", o.Do)
 }
 
 // capture notes the segment size that a SYN-ACK towards the device offers.
@@ -338,8 +338,8 @@ func echo(c net.Conn) error {
 }
 
 const (
-	wordsPort = 7
-	echoPort  = 8
+	reportPort = 7
+	echoPort   = 8
 )
 
 func serveAll(l net.Listener, serve func(net.Conn)) {
@@ -357,8 +357,8 @@ func serveEcho(c net.Conn) {
 	_, _ = io.Copy(c, c) // the client notices missing data
 }
 
-// serveWords tells a connection its source and the segment size it may send.
-func serveWords(c net.Conn) {
+// serveReport tells a connection its source and the segment size it may send.
+func serveReport(c net.Conn) {
 	defer c.Close()
 	raw, err := c.(*net.TCPConn).SyscallConn()
 	if err != nil {
@@ -394,8 +394,8 @@ func advertiseRouter(name string) error {
 	return err
 }
 
-// tunProcess is a running TestTUNHelper.
-type tunProcess struct {
+// helperProcess is a running TestTUNHelper.
+type helperProcess struct {
 	t       *testing.T
 	cmd     *exec.Cmd
 	in      io.WriteCloser
@@ -405,13 +405,13 @@ type tunProcess struct {
 }
 
 // startHelper runs a helper in namespace ns. prefix is an optional command that starts the helper, such as setpriv.
-func startHelper(t *testing.T, ns string, prefix ...string) *tunProcess {
+func startHelper(t *testing.T, ns string, prefix ...string) *helperProcess {
 	t.Helper()
 	return startHelperWithFiles(t, ns, nil, prefix...)
 }
 
 // startHelperWithFiles is like startHelper. The helper inherits the files, from number 3 on.
-func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...string) *tunProcess {
+func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...string) *helperProcess {
 	t.Helper()
 	self, err := os.Executable()
 	if err != nil {
@@ -419,7 +419,7 @@ func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...s
 	}
 	args := append([]string{"netns", "exec", ns}, prefix...)
 	args = append(args, self, "-test.run=^TestTUNHelper$", "-test.timeout=120s")
-	h := &tunProcess{t: t, cmd: exec.Command("ip", args...), stderr: new(tuntest.Log)}
+	h := &helperProcess{t: t, cmd: exec.Command("ip", args...), stderr: new(tuntest.Log)}
 	h.cmd.Env = append(os.Environ(), helperVariable+"=1")
 	h.cmd.Stderr = h.stderr
 	h.cmd.ExtraFiles = files
@@ -439,7 +439,7 @@ func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...s
 }
 
 // kill ends the helper with SIGKILL, and waits for it. It may be called more than once.
-func (h *tunProcess) kill() {
+func (h *helperProcess) kill() {
 	if !h.stopped {
 		h.stopped = true
 		_ = h.cmd.Process.Kill() // fails only if the helper has ended
@@ -447,12 +447,12 @@ func (h *tunProcess) kill() {
 	}
 }
 
-func (h *tunProcess) do(o tunOrder) tunAnswer {
+func (h *helperProcess) do(o helperRequest) helperReply {
 	h.t.Helper()
 	if err := json.NewEncoder(h.in).Encode(o); err != nil {
 		h.t.Fatalf("send %q to the helper: %v\n%s", o.Do, err, h.stderr)
 	}
-	var a tunAnswer
+	var a helperReply
 	if err := h.out.Decode(&a); err != nil {
 		h.t.Fatalf("read the helper's answer to %q: %v\n%s", o.Do, err, h.stderr)
 	}
@@ -460,7 +460,7 @@ func (h *tunProcess) do(o tunOrder) tunAnswer {
 }
 
 // must is like do, but ends the test if the helper reports an error.
-func (h *tunProcess) must(o tunOrder) tunAnswer {
+func (h *helperProcess) must(o helperRequest) helperReply {
 	h.t.Helper()
 	a := h.do(o)
 	if a.Error != "" {

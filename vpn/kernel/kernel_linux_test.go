@@ -22,13 +22,13 @@ import (
 )
 
 var (
-	lan4 = netip.AddrPortFrom(netip.MustParseAddr("192.0.2.2"), wordsPort)
-	lan6 = netip.AddrPortFrom(netip.MustParseAddr("2001:db8::2"), wordsPort)
+	lan4 = netip.AddrPortFrom(netip.MustParseAddr("192.0.2.2"), reportPort)
+	lan6 = netip.AddrPortFrom(netip.MustParseAddr("2001:db8::2"), reportPort)
 )
 
-// gatewayOrder returns the order that opens the i-th gateway; each has a pool of its own.
-func gatewayOrder(t *testing.T, i int) tunOrder {
-	return tunOrder{
+// openRequest returns the request that opens the i-th gateway; each has a pool of its own.
+func openRequest(t *testing.T, i int) helperRequest {
+	return helperRequest{
 		Do: "open",
 		ID: fmt.Sprint(i),
 		Config: Config{
@@ -49,11 +49,11 @@ func gatewayOrder(t *testing.T, i int) tunOrder {
 	}
 }
 
-// reaches checks that gateway id's device gets through to the LAN under the host's address.
-func (h *tunProcess) reaches(id string) {
+// expectReachesLAN checks that gateway id's device gets through to the LAN under the host's address.
+func (h *helperProcess) expectReachesLAN(id string) {
 	h.t.Helper()
 	for to, from := range map[netip.AddrPort]string{lan4: "192.0.2.1", lan6: "2001:db8::1"} {
-		if got, want := h.must(tunOrder{Do: "dial", ID: id, To: to}).Text, "from "+from+" "; !strings.HasPrefix(got, want) {
+		if got, want := h.must(helperRequest{Do: "dial", ID: id, To: to}).Text, "from "+from+" "; !strings.HasPrefix(got, want) {
 			h.t.Errorf("gateway %s: server at %s saw %q, want %q", id, to, got, want)
 		}
 	}
@@ -73,7 +73,7 @@ func (n *testNet) expectState(when, want string) {
 	}
 }
 
-func expectNoRecord(t *testing.T, o tunOrder) {
+func expectNoRecord(t *testing.T, o helperRequest) {
 	t.Helper()
 	if files, err := os.ReadDir(o.Config.StateDir); err != nil || len(files) != 0 {
 		t.Errorf("the state directory has %v, %v; want it empty", files, err)
@@ -87,8 +87,8 @@ func TestTUNForwards(t *testing.T) {
 	before := n.state()
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
-	o := gatewayOrder(t, 1)
+	lan.must(helperRequest{Do: "serve"})
+	o := openRequest(t, 1)
 	if name := gw.must(o).Text; name != "gatemesh0" {
 		t.Errorf("interface %q, want gatemesh0", name)
 	}
@@ -97,7 +97,7 @@ func TestTUNForwards(t *testing.T) {
 		from     string
 		segments int // of a tunnel with MTU 1420
 	}{{lan4, "192.0.2.1", 1380}, {lan6, "2001:db8::1", 1360}} {
-		a := gw.must(tunOrder{Do: "dial", ID: "1", To: test.to})
+		a := gw.must(helperRequest{Do: "dial", ID: "1", To: test.to})
 		var from string
 		var segments int
 		if _, err := fmt.Sscanf(a.Text, "from %s segments %d", &from, &segments); err != nil {
@@ -113,7 +113,7 @@ func TestTUNForwards(t *testing.T) {
 			t.Errorf("device may send segments of %d bytes to %s, want %d", a.MSS, test.to, test.segments)
 		}
 	}
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 	expectNoRecord(t, o)
 }
@@ -124,15 +124,15 @@ func TestTUNBehindGateway(t *testing.T) {
 	before := n.state()
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
-	o := gatewayOrder(t, 1)
+	lan.must(helperRequest{Do: "serve"})
+	o := openRequest(t, 1)
 	o.Stock = true
 	gw.must(o)
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	for _, to := range []netip.AddrPort{lan4, lan6} {
-		gw.must(tunOrder{Do: "dial", ID: "1", To: netip.AddrPortFrom(to.Addr(), echoPort)})
+		gw.must(helperRequest{Do: "dial", ID: "1", To: netip.AddrPortFrom(to.Addr(), echoPort)})
 	}
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after the Engine's Close", before)
 	expectNoRecord(t, o)
 }
@@ -143,12 +143,12 @@ func TestTUNRoutes(t *testing.T) {
 	n.run("ip", "-n", n.lan, "route", "add", "10.101.0.0/16", "via", "192.0.2.1")
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
-	o := gatewayOrder(t, 1)
+	lan.must(helperRequest{Do: "serve"})
+	o := openRequest(t, 1)
 	o.Config.Masquerade = nil
 	o.Config.Name = "wg.7"
 	gw.must(o)
-	if got := gw.must(tunOrder{Do: "dial", ID: "1", To: lan4}).Text; !strings.HasPrefix(got, "from 10.101.7.9 ") {
+	if got := gw.must(helperRequest{Do: "dial", ID: "1", To: lan4}).Text; !strings.HasPrefix(got, "from 10.101.7.9 ") {
 		t.Errorf("server saw %q, want the device's own address", got)
 	}
 	if got := n.in("nft", "list", "tables"); got != "table inet gatemesh-wg.7" {
@@ -161,11 +161,11 @@ func TestTUNSetPrefixes(t *testing.T) {
 	before := n.state()
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
+	lan.must(helperRequest{Do: "serve"})
 
 	// The gateway starts with an IPv4 pool, and gets two other pools, in which its device lies.
-	next := gatewayOrder(t, 2)
-	o := gatewayOrder(t, 1)
+	next := openRequest(t, 2)
+	o := openRequest(t, 1)
 	o.Config.Addresses = o.Config.Addresses[:1]
 	o.Config.Masquerade = o.Config.Masquerade[:1]
 	o.Device = next.Device
@@ -173,7 +173,7 @@ func TestTUNSetPrefixes(t *testing.T) {
 	next.ID = o.ID
 	gw.must(o)
 	gw.must(next)
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	if state := n.state(); strings.Contains(state, "10.101.") {
 		t.Errorf("the former prefix is left:\n%s", state)
 	}
@@ -182,7 +182,7 @@ func TestTUNSetPrefixes(t *testing.T) {
 	if n.in("nft", "-at", "list", "ruleset") != handles {
 		t.Error("the table was written again though nothing differed")
 	}
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	if gw.do(next).Error == "" {
 		t.Error("SetPrefixes after Close: no error")
 	}
@@ -195,8 +195,8 @@ func TestTUNForwardingWasOn(t *testing.T) {
 	n.set("net.ipv6.conf.all.forwarding", "1")
 	before := n.state()
 	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(openRequest(t, 1))
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 	n.expectForwarding("after Close", "1", "1")
 }
@@ -206,8 +206,8 @@ func TestTUNKilled(t *testing.T) {
 	before := n.state()
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
-	o := gatewayOrder(t, 1)
+	lan.must(helperRequest{Do: "serve"})
+	o := openRequest(t, 1)
 	gw.must(o)
 	gw.kill()
 	n.expectForwarding("after kill -9", "1", "1")
@@ -226,8 +226,8 @@ func TestTUNKilled(t *testing.T) {
 	if got := n.in("nft", "list", "tables"); got != "table inet gatemesh-gm" {
 		t.Errorf("after kill -9 and Open, the tables are %q, want only gatemesh-gm", got)
 	}
-	gw.sees("over IPv4", lan4, "192.0.2.1")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.expectSource("over IPv4", lan4, "192.0.2.1")
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 	expectNoRecord(t, o)
 }
@@ -242,12 +242,12 @@ func TestTUNForeignRecord(t *testing.T) {
 		"torn":      `{"namespace":`,
 		"malicious": `{"namespace":"x","interface":"../x","changes":["kernel/panic=0,1"]}`,
 	} {
-		o := gatewayOrder(t, 1)
+		o := openRequest(t, 1)
 		if err := os.WriteFile(filepath.Join(o.Config.StateDir, recordName), []byte(record), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		gw.must(o)
-		gw.must(tunOrder{Do: "close", ID: "1"})
+		gw.must(helperRequest{Do: "close", ID: "1"})
 		if v4, _ := n.forwarding(); v4 != "1" {
 			t.Errorf("with the %s record, forwarding was switched off", name)
 		}
@@ -280,25 +280,25 @@ func TestTUNNeighbours(t *testing.T) {
 			n.set("net.ipv4.conf.all.accept_redirects", "0")
 			before := n.state()
 			lan := startHelper(t, n.lan)
-			lan.must(tunOrder{Do: "serve"})
-			orders := map[string]tunOrder{"1": gatewayOrder(t, 1), "2": gatewayOrder(t, 2), "3": gatewayOrder(t, 3)}
-			running := make(map[string]*tunProcess)
+			lan.must(helperRequest{Do: "serve"})
+			requests := map[string]helperRequest{"1": openRequest(t, 1), "2": openRequest(t, 2), "3": openRequest(t, 3)}
+			running := make(map[string]*helperProcess)
 			for step := range strings.SplitSeq(test.steps, ", ") {
 				action, id, _ := strings.Cut(step, " ")
 				switch action {
 				case "open":
 					running[id] = startHelper(t, n.gw)
-					running[id].must(orders[id])
+					running[id].must(requests[id])
 				case "close":
-					running[id].must(tunOrder{Do: "close", ID: id})
-					expectNoRecord(t, orders[id])
+					running[id].must(helperRequest{Do: "close", ID: id})
+					expectNoRecord(t, requests[id])
 					delete(running, id)
 				case "kill":
 					running[id].kill()
 					delete(running, id)
 				}
 				for id, h := range running {
-					h.reaches(id)
+					h.expectReachesLAN(id)
 				}
 			}
 			// A killed gateway's own table waits for its next start.
@@ -314,13 +314,13 @@ func TestTUNNeighbours(t *testing.T) {
 func TestTUNMeddling(t *testing.T) {
 	n := newTestNet(t)
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
 	n.in("nft", "flush", "ruleset")
 	n.in("nft", "add", "table", "inet", "theirs")
 	n.set("net.ipv4.ip_forward", "0")
 	n.set("net.ipv4.conf.g0.forwarding", "1")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	if got := n.in("nft", "list", "tables"); got != "table inet theirs" {
 		t.Errorf("after Close, the tables are %q, want only theirs", got)
 	}
@@ -336,10 +336,10 @@ func TestTUNClosesWithoutTheLock(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Limit = time.Millisecond
 	gw.must(o)
-	if a := gw.do(tunOrder{Do: "close locked", ID: "1"}); !strings.Contains(a.Error, "another process holds it") {
+	if a := gw.do(helperRequest{Do: "close locked", ID: "1"}); !strings.Contains(a.Error, "another process holds it") {
 		t.Errorf("Close = %q, want an error that says that another process holds the lock", a.Error)
 	}
 	n.expectState("after Close without the lock", before)
@@ -351,10 +351,10 @@ func TestLocalUserCannotTakeTheLock(t *testing.T) {
 	testenv.NeedPrograms(t, "unshare", "setpriv", "mount", "flock")
 	n := newTestNet(t)
 	user := []string{"flock", "--no-fork", "/proc/self/ns/net", "setpriv", "--reuid=65534"}
-	if a := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, user)...).do(tunOrder{Do: "lock"}); a.Error == "" {
+	if a := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, user)...).do(helperRequest{Do: "lock"}); a.Error == "" {
 		t.Error("a user without privileges has taken the lock")
 	}
-	startHelper(t, n.gw).must(gatewayOrder(t, 1))
+	startHelper(t, n.gw).must(openRequest(t, 1))
 }
 
 // Some kernels refuse the user also without an owner, so the test looks at the owner too.
@@ -362,7 +362,7 @@ func TestLocalUserCannotAttachQueue(t *testing.T) {
 	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
 	n := newTestNet(t)
 	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
+	gw.must(openRequest(t, 1))
 	link := n.in("ip", "-d", "link", "show", "gatemesh0")
 	for _, want := range []string{"multi_queue", " user root "} {
 		if !strings.Contains(link, want) {
@@ -370,7 +370,7 @@ func TestLocalUserCannotAttachQueue(t *testing.T) {
 		}
 	}
 	user := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, []string{"setpriv", "--reuid=65534"})...)
-	if a := user.do(tunOrder{Do: "attach"}); a.Error != unix.EPERM.Error() {
+	if a := user.do(helperRequest{Do: "attach"}); a.Error != unix.EPERM.Error() {
 		t.Errorf("a user without privileges attaches a queue with the error %q, want EPERM", a.Error)
 	}
 }
@@ -384,9 +384,9 @@ func TestTUNKeepsRouterAdvertisements(t *testing.T) {
 	route := func() string { return n.in("ip", "-6", "route", "show", "default") }
 	advertise := func(when string) {
 		t.Helper()
-		var a tunAnswer
+		var a helperReply
 		for range 100 {
-			a = lan.do(tunOrder{Do: "advertise"}) // fails until the cable is up
+			a = lan.do(helperRequest{Do: "advertise"}) // fails until the cable is up
 			if strings.Contains(route(), "via fe80::2 dev g0 proto ra") {
 				return
 			}
@@ -395,13 +395,13 @@ func TestTUNKeepsRouterAdvertisements(t *testing.T) {
 	}
 	advertise("before")
 	before := n.state()
-	gw.must(gatewayOrder(t, 1))
+	gw.must(openRequest(t, 1))
 	if !strings.Contains(route(), "via fe80::2 dev g0 proto ra") {
 		t.Errorf("after Open, the default route is %q, want the advertised route", route())
 	}
 	n.in("ip", "-6", "route", "del", "default")
 	advertise("while forwarding")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	expiry := regexp.MustCompile(`expires \d+sec`)
 	if diff := cmp.Diff(expiry.ReplaceAllString(before, ""), expiry.ReplaceAllString(n.state(), "")); diff != "" {
 		t.Errorf("after Close: host differs from before:\n%s", diff)
@@ -415,14 +415,14 @@ func TestTUNWithoutIPv6(t *testing.T) {
 	before := n.state()
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw)
-	lan.must(tunOrder{Do: "serve"})
-	gw.must(gatewayOrder(t, 1))
+	lan.must(helperRequest{Do: "serve"})
+	gw.must(openRequest(t, 1))
 	n.expectForwarding("IPv6 disabled", "1", "0")
-	gw.sees("over IPv4", lan4, "192.0.2.1")
+	gw.expectSource("over IPv4", lan4, "192.0.2.1")
 	if !strings.Contains(gw.stderr.String(), "IPv6 is disabled") {
 		t.Error("no warning that devices get no IPv6")
 	}
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 }
 
@@ -505,7 +505,7 @@ func TestTUNErrors(t *testing.T) {
 				prefix = append([]string{"unshare", "-m"}, prefix...)
 			}
 			h := startHelper(t, n.gw, prefix...)
-			o := gatewayOrder(t, 1)
+			o := openRequest(t, 1)
 			if test.change != nil {
 				test.change(&o.Config)
 			}
@@ -533,11 +533,11 @@ func TestTUNErrors(t *testing.T) {
 func TestTUNNeedsNoPrograms(t *testing.T) {
 	n := newTestNet(t)
 	before := n.state()
-	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw, "env", "PATH=/nowhere")
-	gw.must(gatewayOrder(t, 1))
-	gw.reaches("1")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(openRequest(t, 1))
+	gw.expectReachesLAN("1")
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 }
 
@@ -546,7 +546,7 @@ func TestTUNWithoutRoot(t *testing.T) {
 	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
 	n := newTestNet(t)
 	before := n.state()
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	dir, err := os.MkdirTemp("", "gatemesh")
 	if err != nil {
 		t.Fatal(err)
@@ -558,10 +558,10 @@ func TestTUNWithoutRoot(t *testing.T) {
 	o.Config.StateDir = dir
 	lan := startHelper(t, n.lan)
 	gw := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, nobody)...)
-	lan.must(tunOrder{Do: "serve"})
+	lan.must(helperRequest{Do: "serve"})
 	gw.must(o)
-	gw.reaches("1")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.expectReachesLAN("1")
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectState("after Close", before)
 	expectNoRecord(t, o)
 }
@@ -577,7 +577,7 @@ func TestTUNLeavesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer ns.Close()
-	tun, err := Open(gatewayOrder(t, 1).Config)
+	tun, err := Open(openRequest(t, 1).Config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -632,7 +632,7 @@ func TestOverlappingRoutes(t *testing.T) {
 		"255.255.255.0/8": {},
 	} {
 		p := netip.MustParsePrefix(prefix)
-		got := gw.must(tunOrder{Do: "overlap", Prefix: p}).Routes
+		got := gw.must(helperRequest{Do: "overlap", Prefix: p}).Routes
 		slices.Sort(got)
 		slices.Sort(want)
 		if !slices.Equal(got, want) {

@@ -123,8 +123,8 @@ func TestGoldenTable(t *testing.T) {
 	}
 }
 
-// scattered returns n prefixes of each family, of which no two touch.
-func scattered(n int) (prefixes []netip.Prefix) {
+// disjointPrefixes returns n prefixes of each family, of which no two touch.
+func disjointPrefixes(n int) (prefixes []netip.Prefix) {
 	for i := range n {
 		high, low := byte(i>>8), byte(i)
 		prefixes = append(prefixes,
@@ -147,11 +147,11 @@ func TestTableEqualsItsText(t *testing.T) {
 	edges.Add("inner", "marks", nft.MarkFlow(7), nft.MarkPacket(7))
 	edges.Add("inner", "one each", nft.InLink.NotIn([]string{"eth0"}), nft.ToMAC([][6]byte{{2, 0, 0, 0, 0, 1}}))
 	edges.Add("inner", "none", nft.InLink.NotIn(nil), nft.Drop)
-	branches := Config{Name: "gatemesh0", Networks: Networks{ByDevice: slices.Collect(slices.Chunk(scattered(512), 4))}}
+	branches := Config{Name: "gatemesh0", Networks: Networks{ByDevice: slices.Collect(slices.Chunk(disjointPrefixes(512), 4))}}
 	for name, rules := range map[string]nft.Rules{
 		"every rule":    everyRule(),
 		"edges":         edges,
-		"many elements": firstRules(Config{Name: "gatemesh0", Networks: Networks{Routed: scattered(2500)}}, hostLinks{}),
+		"many elements": firstRules(Config{Name: "gatemesh0", Networks: Networks{Routed: disjointPrefixes(2500)}}, hostLinks{}),
 		"many rules":    flowRules(branches, flowLimits{8192, 32768}),
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -48,7 +48,7 @@ func newRouterNet(t *testing.T, name string) *routerNet {
 	n.ip([]string{"-n", n.far}, "route add default via 10.99.0.1", "route add default via fd99::1")
 	n.ip([]string{"-n", n.lan}, "route add default via 192.0.2.1", "route add default via 2001:db8::1")
 	n.in("sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.g0.rp_filter=0")
-	n.passes("setting up", n.far6, endpoint{n.gw, "fd99::1"})
+	n.expectPasses("setting up", n.far6, endpoint{n.gw, "fd99::1"})
 	return n
 }
 
@@ -84,8 +84,8 @@ func (n *testNet) listen(at endpoint) (c *net.UDPConn) {
 	return c
 }
 
-// source sends datagrams until one arrives, and returns its source address; "": none arrived.
-func source(from, to *net.UDPConn, addr net.Addr, tries int) string {
+// arrivalSource sends datagrams until one arrives, and returns its source address; "": none arrived.
+func arrivalSource(from, to *net.UDPConn, addr net.Addr, tries int) string {
 	for range tries {
 		_, _ = from.WriteTo([]byte("?"), addr) // an error shows as a loss
 		_ = to.SetReadDeadline(time.Now().Add(20 * time.Millisecond))
@@ -98,49 +98,49 @@ func source(from, to *net.UDPConn, addr net.Addr, tries int) string {
 
 const manyTries = 1000 // tries of a datagram that must arrive
 
-func (n *testNet) passes(when string, from, to endpoint) {
+func (n *testNet) expectPasses(when string, from, to endpoint) {
 	n.t.Helper()
 	receiver := n.listen(to)
-	if got := source(n.listen(from), receiver, receiver.LocalAddr(), manyTries); got != from.addr {
+	if got := arrivalSource(n.listen(from), receiver, receiver.LocalAddr(), manyTries); got != from.addr {
 		n.t.Errorf("%s: a datagram from %s arrives at %s from %q, want it to arrive with its own source", when, from.addr, to.addr, got)
 	}
 }
 
-func (n *testNet) dropped(when string, from, to endpoint) {
+func (n *testNet) expectDropped(when string, from, to endpoint) {
 	n.t.Helper()
 	receiver := n.listen(to)
-	if got := source(n.listen(from), receiver, receiver.LocalAddr(), 2); got != "" {
+	if got := arrivalSource(n.listen(from), receiver, receiver.LocalAddr(), 2); got != "" {
 		n.t.Errorf("%s: a datagram from %s arrives at %s from %s, want it dropped", when, from.addr, to.addr, got)
 	}
 }
 
-// closed checks that the neighbour does not get through the host.
-func (n *routerNet) closed(when string) {
+// expectNoTransit checks that the neighbour does not get through the host.
+func (n *routerNet) expectNoTransit(when string) {
 	n.t.Helper()
-	n.dropped(when, n.near4, n.far4)
-	n.dropped(when, n.near6, n.far6)
+	n.expectDropped(when, n.near4, n.far4)
+	n.expectDropped(when, n.near6, n.far6)
 }
 
 func TestHostDoesNotBecomeRouter(t *testing.T) {
 	n := newRouterNet(t, "g1")
-	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
-	look := tunOrder{Do: "look", ID: "1"}
+	o := openRequest(t, 1)
+	check := helperRequest{Do: "check", ID: "1"}
 	gw.must(o)
-	gw.reaches("1")
-	n.closed("after Open")
+	gw.expectReachesLAN("1")
+	n.expectNoTransit("after Open")
 	n.in("nft", "flush", "ruleset")
-	gw.must(look)
-	n.closed("after a flush")
+	gw.must(check)
+	n.expectNoTransit("after a flush")
 	gw.kill()
-	n.closed("after a kill")
+	n.expectNoTransit("after a kill")
 
 	gw = startHelper(t, n.gw)
 	o.Config.StateDir = t.TempDir()
 	gw.must(o)
-	n.closed("after a start without the record")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	n.expectNoTransit("after a start without the record")
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "0", "0")
 }
 
@@ -148,23 +148,23 @@ func TestHostDoesNotBecomeRouter(t *testing.T) {
 func TestNoForwardingWithoutTable(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
-	look := tunOrder{Do: "look", ID: "1"}
-	gw.must(gatewayOrder(t, 1))
+	check := helperRequest{Do: "check", ID: "1"}
+	gw.must(openRequest(t, 1))
 	for range 100 { // until the gateway reports a fault
 		n.in("nft", "flush", "ruleset")
-		if gw.must(look).Text != "<nil>" {
+		if gw.must(check).Text != "<nil>" {
 			break
 		}
 	}
 	n.in("nft", "flush", "ruleset")
-	gw.must(look)
+	gw.must(check)
 	n.in("nft", "flush", "ruleset")
-	n.closed("during the fault")
+	n.expectNoTransit("during the fault")
 	if n.in("sysctl", "-n", "net.ipv4.conf.gatemesh0.forwarding") != "0" {
 		t.Error("during the fault the packets of devices are forwarded without NAT")
 	}
-	gw.must(look)
-	gw.must(look)
+	gw.must(check)
+	gw.must(check)
 	n.expectForwarding("after the fault", "1", "1")
 }
 
@@ -189,14 +189,14 @@ func TestRouterKeepsRouting(t *testing.T) {
 			n := newRouterNet(t, "g1")
 			n.in("sysctl", "-qw", test.before)
 			gw := startHelper(t, n.gw)
-			o := gatewayOrder(t, 1)
+			o := openRequest(t, 1)
 			o.Config.Forwarding = test.mode
 			gw.must(o)
-			expect := map[bool]func(string, endpoint, endpoint){true: n.passes, false: n.dropped}
+			expect := map[bool]func(string, endpoint, endpoint){true: n.expectPasses, false: n.expectDropped}
 			expect[test.v4]("IPv4", n.near4, n.far4)
 			expect[test.v6]("IPv6", n.near6, n.far6)
 			expect[test.back]("back", n.far4, n.near4)
-			gw.must(tunOrder{Do: "close", ID: "1"})
+			gw.must(helperRequest{Do: "close", ID: "1"})
 			key, want, _ := strings.Cut(test.before, "=")
 			if got := n.in("sysctl", "-n", key); got != want {
 				t.Errorf("after Close, %s = %s, want %s", key, got, want)
@@ -209,15 +209,15 @@ func TestRouterKeepsRouting(t *testing.T) {
 func TestForwardAllOutlastsTheGateway(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
-	auto := gatewayOrder(t, 1)
+	auto := openRequest(t, 1)
 	all := auto
 	all.Config.Forwarding = ForwardAll
-	stop := tunOrder{Do: "close", ID: "1"}
+	stop := helperRequest{Do: "close", ID: "1"}
 	open := func(when string) {
 		t.Helper()
-		n.passes(when, n.near4, n.far4)
-		n.passes(when, n.far4, n.near4)
-		n.passes(when, n.near6, n.far6)
+		n.expectPasses(when, n.near4, n.far4)
+		n.expectPasses(when, n.far4, n.near4)
+		n.expectPasses(when, n.near6, n.far6)
 	}
 	gw.must(all)
 	open("while the gateway runs")
@@ -228,13 +228,13 @@ func TestForwardAllOutlastsTheGateway(t *testing.T) {
 	open("after Close")
 
 	gw.must(auto)
-	n.closed("after a start with the default")
+	n.expectNoTransit("after a start with the default")
 	gw.must(stop)
 	n.expectForwarding("after Close with the default", "0", "0")
 
 	gw.must(all)
 	gw.must(stop)
-	gw.must(tunOrder{Do: "clean", Config: all.Config})
+	gw.must(helperRequest{Do: "clean", Config: all.Config})
 	n.expectForwarding("after Clean", "0", "0")
 	expectNoRecord(t, all)
 }
@@ -244,14 +244,14 @@ func TestRouterReloadsFirewall(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.set("net.ipv4.ip_forward", "1")
 	gw := startHelper(t, n.gw)
-	look := tunOrder{Do: "look", ID: "1"}
-	gw.must(gatewayOrder(t, 1))
+	check := helperRequest{Do: "check", ID: "1"}
+	gw.must(openRequest(t, 1))
 	n.set("net.ipv4.ip_forward", "0")
-	gw.must(look)
+	gw.must(check)
 	n.set("net.ipv4.ip_forward", "1")
-	gw.must(look)
-	n.passes("after the reload", n.near4, n.far4)
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(check)
+	n.expectPasses("after the reload", n.near4, n.far4)
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "1", "0")
 }
 
@@ -259,33 +259,33 @@ func TestRouterReloadsFirewall(t *testing.T) {
 func TestGuestsThatComeLater(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
 	n.ip([]string{"-n", n.gw}, "link set g1 down", "link set g1 name docker0", "link set docker0 up")
 	n.in("nft", "table ip nat { chain c { type nat hook prerouting priority dstnat; ip daddr 198.51.100.1 dnat to 10.99.0.5; }; }")
-	gw.must(tunOrder{Do: "look", ID: "1"})
+	gw.must(helperRequest{Do: "check", ID: "1"})
 	if log := gw.stderr.String(); strings.Contains(log, "another program") {
 		t.Errorf("after a new bridge, the log blames another program: %s", log)
 	}
-	n.passes("container to the gateway's inner address", n.far4, endpoint{n.gw, "10.101.0.1"})
+	n.expectPasses("container to the gateway's inner address", n.far4, endpoint{n.gw, "10.101.0.1"})
 	check := func(when string) {
 		t.Helper()
 		container, server := n.listen(n.far4), n.listen(n.near4)
-		if source(container, server, server.LocalAddr(), manyTries) == "" {
+		if arrivalSource(container, server, server.LocalAddr(), manyTries) == "" {
 			t.Errorf("%s: the container does not reach the server", when)
 		}
-		if source(server, container, container.LocalAddr(), manyTries) == "" {
+		if arrivalSource(server, container, container.LocalAddr(), manyTries) == "" {
 			t.Errorf("%s: the container gets no answer", when)
 		}
 		container = n.listen(n.far4)
 		published := &net.UDPAddr{IP: net.IPv4(198, 51, 100, 1), Port: container.LocalAddr().(*net.UDPAddr).Port}
-		if source(server, container, published, manyTries) == "" {
+		if arrivalSource(server, container, published, manyTries) == "" {
 			t.Errorf("%s: a published port is closed", when)
 		}
-		n.dropped(when, n.near4, n.far4)
+		n.expectDropped(when, n.near4, n.far4)
 	}
 	check("while the gateway runs")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "1", "0")
 	check("after Close")
 
@@ -303,7 +303,7 @@ func TestGuestsThatComeLater(t *testing.T) {
 	}
 
 	n.in("ip", "link", "del", "docker0")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectForwarding("after Close without guests", "0", "0")
 	expectNoRecord(t, o)
 }
@@ -312,15 +312,15 @@ func TestGuestsThatComeLater(t *testing.T) {
 func TestIsolatedGuests(t *testing.T) {
 	n := newRouterNet(t, "virbr1")
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
-	n.closed("to guests")
-	n.dropped("from guests", n.far4, n.near4)
+	n.expectNoTransit("to guests")
+	n.expectDropped("from guests", n.far4, n.near4)
 	gw.kill()
 	gw = startHelper(t, n.gw)
 	gw.must(o)
-	n.closed("to guests after a kill and a restart")
-	gw.must(tunOrder{Do: "close", ID: "1"})
+	n.expectNoTransit("to guests after a kill and a restart")
+	gw.must(helperRequest{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "0", "0")
 }
 
@@ -332,8 +332,8 @@ func TestBridgeKeepsSwitching(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.ip([]string{"-n", n.gw}, "link add br0 type bridge nf_call_iptables 1", "link set g0 master br0", "link set g1 master br0", "link set br0 up")
 	n.ip([]string{"-n", n.far}, "address add 192.0.2.5/24 dev f0")
-	startHelper(t, n.gw).must(gatewayOrder(t, 1))
-	n.passes("within a bridge", n.near4, endpoint{n.far, "192.0.2.5"})
+	startHelper(t, n.gw).must(openRequest(t, 1))
+	n.expectPasses("within a bridge", n.near4, endpoint{n.far, "192.0.2.5"})
 }
 
 // The host is a router, so only the checks of addresses stop these packets.
@@ -341,7 +341,7 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	n.in("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	o.Config.Outside = mustPrefixes("10.101.5.5/32")
 	o.Config.Networks.Branches = mustPrefixes("10.20.0.0/16")
 	gw.must(o)
@@ -356,33 +356,33 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	}
 	device4 := neighbour("10.101.9.9")
 	host4 := endpoint{n.gw, "192.0.2.1"}
-	n.dropped("own address", n.near4, endpoint{n.gw, "10.101.0.1"})
-	n.dropped("own address", n.near6, endpoint{n.gw, "fd00:1::1"})
-	n.dropped("device", device4, n.far4)
-	n.dropped("device", device4, host4)
-	n.dropped("device", neighbour("fd00:1::99"), n.far6)
-	n.dropped("branch", neighbour("10.20.0.9"), n.far4)
-	n.dropped("gateway", neighbour("fd00:1::1"), n.far6)
-	n.passes("outside the tunnel", neighbour("10.101.5.5"), n.far4)
-	if own := n.listen(endpoint{n.gw, "10.101.0.1"}); source(own, own, own.LocalAddr(), manyTries) == "" {
+	n.expectDropped("own address", n.near4, endpoint{n.gw, "10.101.0.1"})
+	n.expectDropped("own address", n.near6, endpoint{n.gw, "fd00:1::1"})
+	n.expectDropped("device", device4, n.far4)
+	n.expectDropped("device", device4, host4)
+	n.expectDropped("device", neighbour("fd00:1::99"), n.far6)
+	n.expectDropped("branch", neighbour("10.20.0.9"), n.far4)
+	n.expectDropped("gateway", neighbour("fd00:1::1"), n.far6)
+	n.expectPasses("outside the tunnel", neighbour("10.101.5.5"), n.far4)
+	if own := n.listen(endpoint{n.gw, "10.101.0.1"}); arrivalSource(own, own, own.LocalAddr(), manyTries) == "" {
 		t.Error("the host does not reach its own address in the tunnel")
 	}
 
-	gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{Routed: mustPrefixes("192.0.2.0/24")}}})
-	n.passes("from another exit of a routed network", device4, host4)
-	n.passes("from a routed network", n.near4, endpoint{n.gw, "10.101.0.1"})
-	n.dropped("through a routed network", device4, n.far4)
+	gw.must(helperRequest{Do: "networks", ID: "1", Config: Config{Networks: Networks{Routed: mustPrefixes("192.0.2.0/24")}}})
+	n.expectPasses("from another exit of a routed network", device4, host4)
+	n.expectPasses("from a routed network", n.near4, endpoint{n.gw, "10.101.0.1"})
+	n.expectDropped("through a routed network", device4, n.far4)
 
 	routedByOthers := func(prefixes string) {
-		gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{RoutedByOthers: mustPrefixes(prefixes)}}})
+		gw.must(helperRequest{Do: "networks", ID: "1", Config: Config{Networks: Networks{RoutedByOthers: mustPrefixes(prefixes)}}})
 	}
 	routedByOthers("192.0.2.0/24 10.99.0.0/24")
-	n.passes("to a gateway that is no exit", device4, host4)
-	if far := n.listen(n.far4); source(n.listen(device4), far, far.LocalAddr(), manyTries) == "" {
+	n.expectPasses("to a gateway that is no exit", device4, host4)
+	if far := n.listen(n.far4); arrivalSource(n.listen(device4), far, far.LocalAddr(), manyTries) == "" {
 		t.Error("a gateway that is the router of a routed network drops the packets of another exit")
 	}
 	routedByOthers("10.99.0.0/24")
-	n.dropped("from outside into a routed network", device4, n.far4)
+	n.expectDropped("from outside into a routed network", device4, n.far4)
 }
 
 // The clients of an imported server stay reachable from the LAN, although it is no routed network.
@@ -390,12 +390,12 @@ func TestLANConnectsToDevice(t *testing.T) {
 	n := newRouterNet(t, "g1")
 	gw := startHelper(t, n.gw)
 	lan := startHelper(t, n.lan)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
 	for i, device := range o.Device {
 		to := netip.AddrPortFrom(device, uint16(100+i))
-		gw.must(tunOrder{Do: "listen", ID: "1", To: to})
-		lan.must(tunOrder{Do: "connect", To: to})
+		gw.must(helperRequest{Do: "listen", ID: "1", To: to})
+		lan.must(helperRequest{Do: "connect", To: to})
 	}
 }
 
@@ -433,15 +433,15 @@ func (n *testNet) counted(ns string) string {
 // Packets that belong to no tracked flow get no NAT. A device sends them after it has moved from another gateway.
 func TestNothingLeavesWithoutNAT(t *testing.T) {
 	n := newTestNet(t)
-	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	startHelper(t, n.lan).must(helperRequest{Do: "serve"})
 	gw := startHelper(t, n.gw)
-	o := gatewayOrder(t, 1)
+	o := openRequest(t, 1)
 	gw.must(o)
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	n.run("ip", "netns", "exec", n.lan, "nft", `table inet count { chain c { type filter hook prerouting priority raw;
 		ip saddr 10.101.0.0/16 counter; ip6 saddr fd00:1::/64 counter; }; }`)
 	n.in("nft", `table inet count { chain c { type filter hook postrouting priority 0; oifname "gatemesh0" tcp dport 4000 tcp flags rst counter; }; }`)
-	send := func(packet []byte) { gw.must(tunOrder{Do: "send", ID: "1", Packets: [][]byte{packet}}) }
+	send := func(packet []byte) { gw.must(helperRequest{Do: "send", ID: "1", Packets: [][]byte{packet}}) }
 	for i, to := range []netip.Addr{lan4.Addr(), lan6.Addr()} {
 		for _, flags := range []header.TCPFlags{header.TCPFlagFin | header.TCPFlagAck, header.TCPFlagRst, header.TCPFlagSyn | header.TCPFlagAck} {
 			segment := make(header.TCP, header.TCPMinimumSize)
@@ -452,7 +452,7 @@ func TestNothingLeavesWithoutNAT(t *testing.T) {
 	icmp := func(kind byte) []byte { return append([]byte{kind}, make([]byte, 23)...) }
 	send(rawPacket(o.Device[0], lan4.Addr(), uint8(header.ICMPv4ProtocolNumber), icmp(byte(header.ICMPv4EchoReply)), 2))
 	send(rawPacket(o.Device[1], lan6.Addr(), uint8(header.ICMPv6ProtocolNumber), icmp(byte(header.ICMPv6NeighborAdvert)), 2)) // is never tracked
-	gw.reaches("1")
+	gw.expectReachesLAN("1")
 	if got := n.counted(n.lan); got != "0 0" {
 		t.Errorf("packets that left with the device's IPv4 and IPv6 address: %s, want 0 0", got)
 	}
@@ -464,7 +464,7 @@ func TestNothingLeavesWithoutNAT(t *testing.T) {
 func TestLocalUserCannotForgeASource(t *testing.T) {
 	testenv.NeedPrograms(t, "setpriv", "socat")
 	n := newTestNet(t)
-	startHelper(t, n.gw).must(gatewayOrder(t, 1))
+	startHelper(t, n.gw).must(openRequest(t, 1))
 	n.in("nft", `table inet count { chain c { type filter hook postrouting priority 0;
 		ip6 saddr fd00:1::1 udp dport 9 counter; ip6 saddr fd99::77 counter; }; }`)
 	for _, source := range []string{"fd00:1::1", "fd99::77"} {
