@@ -36,7 +36,8 @@ func (Table) Track(flows []Inbound) error {
 
 // track implements Track for one flow.
 func (c conn) track(f Inbound) error {
-	original, reply := tuple{f.Protocol, f.Remote, f.Device}, tuple{f.Protocol, f.Device, f.Remote}
+	original := tuple{f.Protocol, f.Remote, f.Device}
+	reply := tuple{f.Protocol, f.Device, f.Remote}
 	had, err := c.get(reply) // the kernel finds an entry by either tuple
 	switch {
 	case errors.Is(err, unix.ENOENT):

@@ -18,27 +18,56 @@ const (
 
 // Attributes, from the same header. Each block is one level of nesting.
 const (
-	ctaTupleOrig, ctaTupleReply, ctaStatus, ctaProtoinfo, ctaNATSrc, ctaTimeout = 1, 2, 3, 4, 6, 7
-	ctaHelper, ctaZone, ctaLabels                                               = 5, 18, 22
+	ctaTupleOrig  = 1
+	ctaTupleReply = 2
+	ctaStatus     = 3
+	ctaProtoinfo  = 4
+	ctaHelper     = 5
+	ctaNATSrc     = 6
+	ctaTimeout    = 7
+	ctaZone       = 18
+	ctaLabels     = 22
 
-	ctaTupleIP, ctaTupleProto                      = 1, 2
-	ctaIPv4Src, ctaIPv4Dst, ctaIPv6Src, ctaIPv6Dst = 1, 2, 3, 4
-	ctaProtoNum, ctaProtoSrcPort, ctaProtoDstPort  = 1, 2, 3
+	ctaTupleIP    = 1
+	ctaTupleProto = 2
 
-	ctaProtoinfoTCP                                = 1
-	ctaTCPState, ctaTCPFlagsOrig, ctaTCPFlagsReply = 1, 4, 5
+	ctaIPv4Src = 1
+	ctaIPv4Dst = 2
+	ctaIPv6Src = 3
+	ctaIPv6Dst = 4
 
-	ctaNATv4MinIP, ctaNATProto, ctaNATv6MinIP = 1, 3, 4
-	ctaNATPortMin, ctaNATPortMax              = 1, 2
+	ctaProtoNum     = 1
+	ctaProtoSrcPort = 2
+	ctaProtoDstPort = 3
+
+	ctaProtoinfoTCP = 1
+
+	ctaTCPState      = 1
+	ctaTCPFlagsOrig  = 4
+	ctaTCPFlagsReply = 5
+
+	ctaNATv4MinIP = 1
+	ctaNATProto   = 3
+	ctaNATv6MinIP = 4
+
+	ctaNATPortMin = 1
+	ctaNATPortMax = 2
 )
 
 // Values from linux/netfilter/nf_conntrack_common.h and nf_conntrack_tcp.h.
 const (
-	statusSeenReply, statusAssured, statusConfirmed = 1 << 1, 1 << 2, 1 << 3
-	statusSeqAdjust, statusFlowtable                = 1 << 6, 1 << 14
+	statusSeenReply = 1 << 1
+	statusAssured   = 1 << 2
+	statusConfirmed = 1 << 3
+	statusSeqAdjust = 1 << 6
+	statusFlowtable = 1 << 14
 
-	tcpEstablished, tcpCloseWait, tcpClose = 3, 5, 8
-	tcpBeLiberal, tcpMaxAckSet             = 0x08, 0x20
+	tcpEstablished = 3
+	tcpCloseWait   = 5
+	tcpClose       = 8
+
+	tcpBeLiberal = 0x08
+	tcpMaxAckSet = 0x20
 )
 
 const headerSize = 4 // struct nfgenmsg
@@ -95,7 +124,8 @@ func decodeEntry(b []byte) (e entry, err error) {
 	if err != nil {
 		return e, err
 	}
-	for d.ByteOrder = binary.BigEndian; d.Next(); {
+	d.ByteOrder = binary.BigEndian
+	for d.Next() {
 		switch d.Type() {
 		case ctaTupleOrig:
 			d.Nested(e.original.decode)

@@ -31,8 +31,17 @@ func FuzzDecodeEntry(f *testing.F) {
 		{UDP, at("[fd00::2]:1000"), at("[fd99::250]:40000"), at("[fd99::5]:5060")},
 	} {
 		b := message(f, m)
-		if e, err := decodeEntry(b); err != nil || e.mapping() != m || !e.isCopyable() || !e.isOpen() || !e.isOurs() || e.timeout != CopyLifetime {
-			f.Fatalf("%v decodes to %+v, %v", m, e, err)
+		e, err := decodeEntry(b)
+		if err != nil || e.mapping() != m {
+			f.Fatalf("decodeEntry = %v, %v; want %v", e.mapping(), err, m)
+		}
+		for name, holds := range map[string]bool{"isCopyable": e.isCopyable(), "isOpen": e.isOpen(), "isOurs": e.isOurs()} {
+			if !holds {
+				f.Fatalf("%s() = false for %+v, want true", name, e)
+			}
+		}
+		if e.timeout != CopyLifetime {
+			f.Fatalf("%v decodes with the timeout %v, want %v", m, e.timeout, CopyLifetime)
 		}
 		f.Add(b)
 		f.Add(b[:len(b)/2])

@@ -48,7 +48,8 @@ func (Table) Watch(ctx context.Context, addresses []netip.Addr, visit func(Chang
 		return err
 	}
 	defer c.Close()
-	for missed(); ; {
+	missed()
+	for {
 		messages, err := events.Receive()
 		switch {
 		case ctx.Err() != nil:
@@ -136,11 +137,15 @@ func (Table) Apply(changes []Change, holds func(netip.Addr) bool) error {
 func (c conn) apply(changes []Change, holds func(netip.Addr) bool, room int) (first error) {
 	established := establishedLifetime()
 	for _, change := range changes {
-		m, holder := change.Mapping, holds(change.NAT.Addr())
+		m := change.Mapping
+		holder := holds(m.NAT.Addr())
 		had, err := c.get(m.original())
-		exists, same := err == nil, had.mapping() == m
+		exists := err == nil
+		same := had.mapping() == m
 		switch err = ignoreMissing(err); {
-		case err != nil, holder && (exists || change.Ended), change.Ended && !same:
+		case err != nil:
+		case holder && (exists || change.Ended): // a holder only adds
+		case change.Ended && !same: // the entry, if any, belongs to another mapping
 		case change.Ended:
 			err = c.delete(ctaTupleOrig, m.original())
 		case same:
@@ -148,11 +153,14 @@ func (c conn) apply(changes []Change, holds func(netip.Addr) bool, room int) (fi
 		case room <= 0:
 			err = ErrFull
 		case holder && m.Protocol == TCP:
-			room, err = room-1, ignoreExisting(c.create(m, established))
+			room--
+			err = ignoreExisting(c.create(m, established))
 		case holder:
-			room, err = room-1, ignoreExisting(c.create(m, CopyLifetime))
+			room--
+			err = ignoreExisting(c.create(m, CopyLifetime))
 		default:
-			room, err = room-1, c.replace(m)
+			room--
+			err = c.replace(m)
 		}
 		if err != nil && first == nil {
 			first = fmt.Errorf("copy a connection: %w", err)

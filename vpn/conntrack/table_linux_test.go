@@ -76,7 +76,7 @@ func (h host) check(err error) {
 func (h host) shell(script string) {
 	h.Helper()
 	if out, err := exec.Command("sh", "-ec", script).CombinedOutput(); err != nil {
-		h.Fatalf("%v: %s", err, out)
+		h.Fatalf("run %q: %v: %s", script, err, out)
 	}
 }
 
@@ -103,6 +103,7 @@ func otherDevice(m Mapping) Mapping { m.Device = nextPort(m.Device); return m }
 func otherNAT(m Mapping) Mapping    { m.NAT = nextPort(m.NAT); return m }
 func unrelated(m Mapping) Mapping   { return otherDevice(otherNAT(m)) }
 
+// packet builds an IP packet without data. UDP ignores the TCP fields.
 func packet(t tuple, flags header.TCPFlags, seq, ack uint32) []byte {
 	src, dst := tcpip.AddrFromSlice(t.src.Addr().AsSlice()), tcpip.AddrFromSlice(t.dst.Addr().AsSlice())
 	var transport header.Transport
@@ -221,8 +222,9 @@ func TestCopyKeepsReservedPort(t *testing.T) {
 		if !h.translates(m, 1) {
 			h.Error("the copy does not translate")
 		}
-		if m.Device = netip.AddrPortFrom(m.Device.Addr(), 1024); m.Valid() {
-			h.Error("a mapping may give a reserved port to a flow from an ordinary port")
+		m.Device = netip.AddrPortFrom(m.Device.Addr(), 1024)
+		if m.Valid() {
+			h.Errorf("Valid() = true for %v, which gives a reserved port to an ordinary port; want false", m)
 		}
 	})
 }
@@ -240,6 +242,7 @@ func TestCopyReplacesStaleEntries(t *testing.T) {
 	})
 }
 
+// The entries of the holder of a NAT address are in use, so no change from another host may end or replace them.
 func TestHolderOnlyAdds(t *testing.T) {
 	forEachKind(t, func(h host, m Mapping) {
 		m = h.connect(m)
@@ -260,13 +263,14 @@ func TestTakeOverExtendsLifetime(t *testing.T) {
 		for _, takeOver := range []bool{false, true} {
 			_, err := Table{}.Dump(m.NAT.Addr(), takeOver)
 			h.check(err)
-			if got := h.lifetime(m); (got > CopyLifetime) != (takeOver && m.Protocol == TCP) {
-				h.Errorf("lifetime %v after a dump with takeOver %v", got, takeOver)
+			wantLong := takeOver && m.Protocol == TCP
+			if got := h.lifetime(m); (got > CopyLifetime) != wantLong {
+				h.Errorf("after Dump(takeOver = %t) the lifetime is %v, want above %v: %t", takeOver, got, CopyLifetime, wantLong)
 			}
 		}
 		h.mustApply(asStandby, Change{Mapping: m}) // the address has moved on
 		if got := h.lifetime(m); got > CopyLifetime {
-			h.Errorf("lifetime %v at a former holder", got)
+			h.Errorf("at a former holder the lifetime is %v, want at most %v", got, CopyLifetime)
 		}
 	})
 }
@@ -289,7 +293,8 @@ func TestDumpMakesOriginalsLiberal(t *testing.T) {
 func (h host) watch(address netip.Addr) (next func() Change) {
 	ns, err := netns.Get()
 	h.check(err)
-	changes, started := make(chan Change, 100), make(chan struct{}, 100)
+	changes := make(chan Change, 100)
+	started := make(chan struct{}, 100)
 	g, ctx := errgroup.WithContext(h.Context())
 	g.Go(func() error {
 		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
@@ -330,10 +335,13 @@ func TestWatch(t *testing.T) {
 		h.connect(Mapping{Protocol: m.Protocol, Device: netip.AddrPortFrom(m.Remote.Addr().Next(), OrdinaryPorts.First), Remote: m.Remote})
 		h.forward(tuple{TCP, m.Device, nextPort(m.Remote)}, header.TCPFlagSyn, 0, 0)
 
-		first, second := h.connect(m), h.connect(otherDevice(m))
+		first := h.connect(m)
+		second := h.connect(otherDevice(m))
 		if got, want := []Change{next(), next()}, []Change{{Mapping: first}, {Mapping: second}}; !slices.Equal(got, want) {
 			h.Fatalf("Watch reports %v, want %v", got, want)
 		}
+
+		// The first flow ends, by its timeout or by two FINs.
 		if m.Protocol == UDP {
 			h.check(h.renew(first, 0))
 			_, _ = h.get(first.original()) // a lookup removes the expired entry
@@ -354,17 +362,18 @@ func TestWatchWithoutEvents(t *testing.T) {
 	newHost(t).shell("echo 0 >/proc/sys/net/netfilter/nf_conntrack_events")
 	ctx, cancel := context.WithCancel(t.Context())
 	if err := (Table{}).Watch(ctx, nil, nil, cancel); err == nil || !strings.Contains(err.Error(), "nf_conntrack_events") {
-		t.Errorf("Watch returns %v", err)
+		t.Errorf("Watch = %v, want an error that names nf_conntrack_events", err)
 	}
 }
 
 func TestFullTable(t *testing.T) {
 	forEachKind(t, func(h host, m Mapping) {
-		ending, fits := unrelated(m), unrelated(unrelated(m))
+		ending := unrelated(m)
+		fits := unrelated(ending)
 		h.check(errors.Join(h.create(m, time.Minute), h.create(ending, time.Minute)))
 		err := h.apply([]Change{{Mapping: fits}, {Mapping: unrelated(fits)}, {Mapping: m}, {ending, true}}, asStandby, 1)
 		if !errors.Is(err, ErrFull) {
-			h.Errorf("got %v, want ErrFull", err)
+			h.Errorf("apply of two new mappings with room for one = %v, want ErrFull", err)
 		}
 		h.expectMappings("with room for one entry", m.NAT.Addr(), m, fits)
 		if h.lifetime(m) <= time.Minute {
@@ -378,7 +387,7 @@ func TestTranslatedEntries(t *testing.T) {
 		expect := func(when string, want bool) {
 			h.Helper()
 			if got, err := (Table{}).HasTranslated(); got != want || err != nil {
-				h.Errorf("%s: HasTranslated returns %v, %v", when, got, err)
+				h.Errorf("%s: HasTranslated() = %v, %v; want %v", when, got, err, want)
 			}
 		}
 		h.shell("nft 'table inet zones { chain c { type filter hook prerouting priority raw; th dport 23 ct zone set 7; th sport 23 ct zone set 7; }; }'")
@@ -393,11 +402,12 @@ func TestTranslatedEntries(t *testing.T) {
 		h.check(Table{}.DeleteTranslated())
 		expect("after DeleteTranslated", false)
 		if _, err := h.get(foreign.original()); err != nil {
-			h.Errorf("another program's entry: %v", err)
+			h.Errorf("after DeleteTranslated, get of another program's entry = %v, want it kept", err)
 		}
 	})
 }
 
+// After Track, an inbound flow passes untranslated and with any sequence numbers, whatever entry it had before.
 func TestTrack(t *testing.T) {
 	const ack = header.TCPFlagAck
 	for name, before := range map[string]func(h host, request, reply tuple){
@@ -414,16 +424,23 @@ func TestTrack(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			forEachKind(t, func(h host, m Mapping) {
-				f, request, reply := Inbound{m.Protocol, m.Remote, m.Device}, tuple{m.Protocol, m.Remote, m.Device}, m.original()
+				f := Inbound{m.Protocol, m.Remote, m.Device}
+				request := tuple{m.Protocol, m.Remote, m.Device}
+				reply := m.original()
 				before(h, request, reply)
 				h.check(Table{}.Track([]Inbound{f}))
-				if out, in := h.forward(reply, ack, 1<<30, 1<<30), h.forward(request, ack, 1<<30, 1<<30); out != reply || in != request {
-					h.Errorf("the packets become %v and %v", out, in)
+				for _, want := range []tuple{reply, request} {
+					if got := h.forward(want, ack, 1<<30, 1<<30); got != want {
+						h.Errorf("the packet %v is forwarded as %v, want it unchanged", want, got)
+					}
 				}
 				e, err := h.get(request)
 				h.check(err)
-				if e.original != request || (m.Protocol == TCP && !e.liberal) {
-					h.Errorf("the entry is %+v", e)
+				if e.original != request {
+					h.Errorf("the entry's original direction is %v, want %v", e.original, request)
+				}
+				if m.Protocol == TCP && !e.liberal {
+					h.Error("the entry checks TCP windows, want it liberal")
 				}
 			})
 		})

@@ -64,9 +64,12 @@ func (t *Tracker) Close() error { return errors.Join(t.requests.Close(), t.event
 func (t *Tracker) Find(k Tuple) (Flow, bool) {
 	asked := tuple{k.Protocol, k.Src, k.Dst}
 	e, err := t.requests.get(asked)
-	if err != nil || e.zoned || e.helped ||
-		e.status&(statusSeenReply|statusSeqAdjust|statusFlowtable) != statusSeenReply ||
-		(k.Protocol == TCP && e.tcpState != tcpEstablished) {
+	if err != nil {
+		return Flow{}, false
+	}
+	needsKernel := e.zoned || e.helped || e.status&(statusSeqAdjust|statusFlowtable) != 0
+	established := e.status&statusSeenReply != 0 && (k.Protocol != TCP || e.tcpState == tcpEstablished)
+	if needsKernel || !established {
 		return Flow{}, false
 	}
 	f := Flow{Reply: e.reply.exported(), Timeout: e.timeout, original: e.original}
@@ -92,7 +95,8 @@ func (t *Tracker) update(f Flow, more func(*encoder)) error {
 func (t *Tracker) Prolong(f Flow, extra time.Duration) error {
 	if time.Since(t.read) > time.Second {
 		stream := time.Duration(readSetting("nf_conntrack_udp_timeout_stream", 120)) * time.Second
-		t.lifetimes, t.read = map[uint8]time.Duration{TCP: establishedLifetime(), UDP: stream}, time.Now()
+		t.lifetimes = map[uint8]time.Duration{TCP: establishedLifetime(), UDP: stream}
+		t.read = time.Now()
 	}
 	return t.update(f, func(e *encoder) {
 		e.Uint32(ctaTimeout, uint32(max(f.Timeout, t.lifetimes[f.original.protocol]+extra)/time.Second))
@@ -140,7 +144,8 @@ func (t *Tracker) report(datagram []byte, visit func(Event)) bool {
 		ended := netlink.HeaderType(m.Header.Type) == msgDelete || e.tcpState > tcpEstablished
 		if (ended || m.Header.Pid != 0) && e.original.src.IsValid() && e.reply.src.IsValid() && !e.zoned {
 			visit(Event{
-				[2]Tuple{e.original.exported(), e.reply.exported()}, !ended && m.Header.Pid == t.requests.PID(),
+				Tuples: [2]Tuple{e.original.exported(), e.reply.exported()},
+				Own:    !ended && m.Header.Pid == t.requests.PID(),
 			})
 		}
 	}

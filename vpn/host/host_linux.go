@@ -106,7 +106,8 @@ func Open(c Config, planner Planner) (*Host, error) {
 }
 
 func newHost(c Config, planner Planner) *Host {
-	c.Log, c.LockWait = cmp.Or(c.Log, slog.New(slog.DiscardHandler)), cmp.Or(c.LockWait, lockTimeout)
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.LockWait = cmp.Or(c.LockWait, lockTimeout)
 	return &Host{c: c, planner: planner, changed: make(chan struct{}, 1), written: new(record)}
 }
 
@@ -164,7 +165,8 @@ func (h *Host) claim() error {
 		h.obsolete = []string{left.Table}
 	}
 	h.record = newRecord(h.c)
-	h.record.Changes, h.record.Unrouted = kept, left.Unrouted
+	h.record.Changes = kept
+	h.record.Unrouted = left.Unrouted
 	return nil
 }
 
@@ -227,9 +229,15 @@ func (h *Host) readState() (State, error) {
 	foreign := h.readForeign()
 	sysctls := ReadSysctls(ConntrackMax, LinkKey("ipv6", h.c.Interface, "disable_ipv6"))
 	return State{
-		Network: n, Rules: rules, Interface: h.c.Interface, Index: h.index, Sysctls: sysctls,
-		Forwarded: h.forwarded, Unrouted: h.record.Unrouted, changes: h.record.Changes,
-		foreign: mergeChanges(foreign, h.readForeign()),
+		Network:   n,
+		Rules:     rules,
+		Interface: h.c.Interface,
+		Index:     h.index,
+		Sysctls:   sysctls,
+		Forwarded: h.forwarded,
+		Unrouted:  h.record.Unrouted,
+		changes:   h.record.Changes,
+		foreign:   mergeChanges(foreign, h.readForeign()),
 	}, err
 }
 
@@ -320,7 +328,8 @@ func Clean(c Config, planner Planner, last func() error) error {
 	if err != nil {
 		return err
 	}
-	running, left := h.running(s.Network), h.leftovers()
+	running := h.running(s.Network)
+	left := h.leftovers()
 	if _, runs := running[left.Table]; !runs {
 		_, err = h.undo(left, cleaning)
 	}
@@ -370,7 +379,8 @@ func (h *Host) undo(r record, when occasion) (kept []Change, err error) {
 	if r.Firewall {
 		err = errors.Join(err, nft.CloseFirewall(r.Interface))
 	}
-	s.Unrouted, s.changes = r.Unrouted, r.Changes
+	s.Unrouted = r.Unrouted
+	s.changes = r.Changes
 	tables, unread := readSaved(cmp.Or(h.c.Shared, h.c.Table))
 	for name := range running {
 		s.changes = slices.DeleteFunc(slices.Clone(s.changes), func(c Change) bool {
@@ -410,7 +420,8 @@ func (h *Host) keepTable(l Lasting) {
 	if l.Table.Name == "" {
 		return
 	}
-	needed, err := true, error(nil)
+	needed := true
+	var err error
 	if l.While != nil {
 		needed, err = l.While()
 	}

@@ -58,26 +58,36 @@ func (o owner) close() {
 	o.crash()
 }
 
+// expectHost checks for which IP versions the host forwards, and which nft tables it has. Both are lists with spaces.
 func expectHost(t *testing.T, when, forwarding, tables string) {
 	t.Helper()
+	values := ReadSysctls()
+	for _, family := range []string{"ipv4", "ipv6"} {
+		want := "0"
+		if strings.Contains(forwarding, family) {
+			want = "1"
+		}
+		if got := values[ForwardingKey(family)]; got != want {
+			t.Errorf("%s: %s = %q, want %q", when, ForwardingKey(family), got, want)
+		}
+	}
 	saved, err := readSaved("")
 	must(t, err)
-	values := ReadSysctls()
-	got := values[ForwardingKey("ipv4")] + values[ForwardingKey("ipv6")]
-	if names := strings.Join(slices.Sorted(maps.Keys(saved)), " "); got != forwarding || names != tables {
-		t.Errorf("%s: forwarding %s and tables %q, want %s and %q", when, got, names, forwarding, tables)
+	if got := strings.Join(slices.Sorted(maps.Keys(saved)), " "); got != tables {
+		t.Errorf("%s: the tables are %q, want %q", when, got, tables)
 	}
 }
 
+// Plan.Lasting.Table exists while no plan is in place, until Clean.
 func TestLastingTable(t *testing.T) {
 	inNamespace(t)
 	p := Plan{Lasting: Lasting{Table: nft.Table{Name: "lasting"}}}
 	o := openOwner(t, "a", p)
-	expectHost(t, "after Open", "00", "test-a")
+	expectHost(t, "after Open", "", "test-a")
 	o.close()
-	expectHost(t, "after Close", "00", "lasting")
+	expectHost(t, "after Close", "", "lasting")
 	openOwner(t, "a", p).crash()
-	expectHost(t, "after a restart", "00", "test-a")
+	expectHost(t, "after a restart", "", "test-a")
 
 	must(t, netlink.LinkAdd(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: "a"}, Mode: netlink.TUNTAP_MODE_TUN}))
 	bad := p
@@ -85,27 +95,28 @@ func TestLastingTable(t *testing.T) {
 	if _, err := Open(Config{Interface: "a", Table: "test-a"}, func(State) Plan { return bad }); err == nil {
 		t.Fatal("a bad table is accepted")
 	}
-	expectHost(t, "after a crash and a failed start", "00", "lasting")
+	expectHost(t, "after a crash and a failed start", "", "lasting")
 	must(t, Clean(Config{Shared: "test-"}, func(State) Plan { return p }, func() error { return nil }))
-	expectHost(t, "after Clean", "00", "")
+	expectHost(t, "after Clean", "", "")
 }
 
 // A setting stays for as long as an owner needs it, whichever owner has changed it.
 func TestOwnersShareChanges(t *testing.T) {
 	inNamespace(t)
-	four := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1"}}
+	onlyIPv4 := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1"}}
 	both := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1", ForwardingKey("ipv6"): "1"}}
-	a, b := openOwner(t, "a", both), openOwner(t, "b", four)
+	a := openOwner(t, "a", both)
+	b := openOwner(t, "b", onlyIPv4)
 	b.Check()
-	expectHost(t, "with both", "11", "test-a test-b")
+	expectHost(t, "with both", "ipv4 ipv6", "test-a test-b")
 	a.close()
-	expectHost(t, "before the second has noticed", "11", "test-b") // no gap
+	expectHost(t, "before the second has noticed", "ipv4 ipv6", "test-b") // no gap
 	b.Check()
-	expectHost(t, "after the first has left", "10", "test-b")
+	expectHost(t, "after the first has left", "ipv4", "test-b")
 	openOwner(t, "c", both).close() // before b has seen its table
-	expectHost(t, "after a third has left", "10", "test-b")
+	expectHost(t, "after a third has left", "ipv4", "test-b")
 	b.close()
-	expectHost(t, "after the last has left", "00", "")
+	expectHost(t, "after the last has left", "", "")
 }
 
 // An owner in a container may inherit a change that it neither needs nor can undo.
@@ -122,13 +133,18 @@ func TestReadOnlySettings(t *testing.T) {
 	for range failureLimit {
 		b.Check()
 	}
-	expectHost(t, "while read-only", "01", "test-b")
-	if r := b.Result(); r.Fault != nil || !HasKey(r.Changes, ForwardingKey("ipv6")) {
-		t.Errorf("fault %v, changes %v", r.Fault, r.Changes)
+	expectHost(t, "while read-only", "ipv6", "test-b")
+	r := b.Result()
+	if r.Fault != nil {
+		t.Errorf("while read-only, Result().Fault = %v, want nil", r.Fault)
 	}
+	if !HasKey(r.Changes, ForwardingKey("ipv6")) {
+		t.Errorf("while read-only, Result().Changes = %v, want IPv6 forwarding among them", r.Changes)
+	}
+
 	must(t, unix.Unmount(sysctlDir, 0))
 	b.Check()
-	expectHost(t, "when writable again", "00", "test-b")
+	expectHost(t, "when writable again", "", "test-b")
 }
 
 func TestGroupOfTheAdministratorStays(t *testing.T) {
@@ -139,7 +155,7 @@ func TestGroupOfTheAdministratorStays(t *testing.T) {
 	link, err := netlink.LinkByName("a")
 	must(t, err)
 	if got := link.Attrs().Group; got != 7 {
-		t.Errorf("group %d, want 7", got)
+		t.Errorf("after Check, the link group is %d, want 7", got)
 	}
 }
 
@@ -150,14 +166,18 @@ func TestTableInPlaceIsAdopted(t *testing.T) {
 	table.Rules.Add("c", "second", nft.Accept)
 	must(t, table.Install())
 	h := newHost(Config{}, nil)
-	for range 2 {
-		if damaged, err := h.setTable(table, Plan{}); damaged || err != nil || len(h.table.Rules) != len(table.Rules) {
-			t.Errorf("damaged %v, error %v, %d of %d rules are known", damaged, err, len(h.table.Rules), len(table.Rules))
+	for round := range 2 { // the second round has one rule less
+		if damaged, err := h.setTable(table, Plan{}); damaged || err != nil {
+			t.Errorf("round %d: setTable = %v, %v; want false, nil", round, damaged, err)
+		}
+		if got, want := len(h.table.Rules), len(table.Rules); got != want {
+			t.Errorf("round %d: the Host knows %d rules, want %d", round, got, want)
 		}
 		table.Rules = table.Rules[1:]
 	}
 }
 
+// Of a large routing table, the state has only default and watched routes, and changes of the others cause no check.
 func TestLargeRoutingTable(t *testing.T) {
 	inNamespace(t)
 	must(t, netlink.LinkSetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}))
@@ -180,7 +200,7 @@ func TestLargeRoutingTable(t *testing.T) {
 			}
 		}
 		if text := fmt.Sprint(len(got), got[:min(len(got), 3)], s.Routers); text != want {
-			t.Errorf("routes and routers: %s, want %s", text, want)
+			t.Errorf("the number of routes, the first routes, and the routers are %s, want %s", text, want)
 		}
 	}
 	expect("1 [0.0.0.0/0] [{127.0.0.2 1} {127.0.0.3 1}]")
@@ -196,8 +216,9 @@ func TestLargeRoutingTable(t *testing.T) {
 		{Remote: netip.MustParsePrefix("2001:db8::/32"), Table: unix.RT_TABLE_MAIN}: true,
 	} {
 		o.changed = make(chan struct{}, 1)
-		if o.onEvent(e); (len(o.changed) > 0) != want {
-			t.Errorf("%+v causes a check: %v", e, !want)
+		o.onEvent(e)
+		if got := len(o.changed) > 0; got != want {
+			t.Errorf("onEvent(%+v) causes a check: %v, want %v", e, got, want)
 		}
 	}
 }

@@ -75,11 +75,14 @@ func (n *Network) readRoutes() (routes []netlink.Route, err error) {
 		return netmon.IsRemote(dst, r.Table, r.Type, r.LinkIndex != 0 && r.Gw == nil && r.Via == nil) &&
 			o.covers(dst, r.Table)
 	}
-	known, counts, everything := map[Router]bool{}, map[int]int{}, Omission{true, true, n.Omitted.watched}
+	known := map[Router]bool{}
+	counts := map[int]int{} // of the routes that may be left out, by family
+	everything := Omission{IPv4: true, IPv6: true, watched: n.Omitted.watched}
 	n.Routers = nil
 	addRouter := func(ip net.IP, link int) {
 		if a, ok := netipx.FromStdIP(ip); ok && !known[Router{a, link}] {
-			known[Router{a, link}], n.Routers = true, append(n.Routers, Router{a, link})
+			known[Router{a, link}] = true
+			n.Routers = append(n.Routers, Router{a, link})
 		}
 	}
 	err = netlink.RouteListFilteredIter(netlink.FAMILY_ALL, &netlink.Route{Table: unix.RT_TABLE_UNSPEC},
@@ -89,7 +92,8 @@ func (n *Network) readRoutes() (routes []netlink.Route, err error) {
 				addRouter(hop.Gw, hop.LinkIndex)
 			}
 			if isOmitted(everything, r) {
-				if counts[r.Family]++; counts[r.Family] > maxRemoteRoutes {
+				counts[r.Family]++
+				if counts[r.Family] > maxRemoteRoutes {
 					return true
 				}
 			}

@@ -27,7 +27,8 @@ func (h *Host) reconcile() (repaired []Part, err error) {
 		return nil, err
 	}
 	s, p = h.revertUnneeded(s, p)
-	last, failures := h.result, map[Part]error{}
+	last := h.result
+	failures := map[Part]error{}
 	note := func(part Part, repair bool, failure error) {
 		if failure != nil {
 			failures[part] = failure
@@ -64,8 +65,13 @@ func (h *Host) reconcile() (repaired []Part, err error) {
 		note(PartFirewall, added, failure)
 	}
 	h.result = Result{
-		State: s, Plan: p, Changes: h.record.Changes, Table: h.table, Withdrawn: withdrawn, Errors: failures,
-		Fault: last.Fault,
+		State:     s,
+		Plan:      p,
+		Changes:   h.record.Changes,
+		Table:     h.table,
+		Withdrawn: withdrawn,
+		Errors:    failures,
+		Fault:     last.Fault,
 	}
 	if err == nil && s.HasIPv6() && !last.State.HasIPv6() {
 		repaired = nil // IPv6 was just enabled, so this is not a repair
@@ -96,8 +102,10 @@ func (h *Host) setLink(s State, p Plan) (changed bool, err error) {
 	if i < 0 {
 		return false, fmt.Errorf("find interface %s: %w", s.Interface, unix.ENODEV)
 	}
-	link, was := s.Links[i], s.Links[i].Attrs()
-	mtu, group := cmp.Or(p.MTU, was.MTU), cmp.Or(p.Group, was.Group)
+	link := s.Links[i]
+	was := link.Attrs()
+	mtu := cmp.Or(p.MTU, was.MTU)
+	group := cmp.Or(p.Group, was.Group)
 	if was.MTU == mtu && was.Group == group && was.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
@@ -155,14 +163,16 @@ func (h *Host) revertUnneeded(s State, p Plan) (State, Plan) {
 // settings are written only after the record and the table.
 func (h *Host) setGuarded(s State, p Plan, note func(Part, bool, error)) {
 	sysctls := s.planSysctls(p)
-	h.record.Changes, h.record.Firewall = sysctls.hold, h.record.Firewall || p.Firewall != nil
+	h.record.Changes = sysctls.hold
+	h.record.Firewall = h.record.Firewall || p.Firewall != nil
 	warned := h.written == nil
 	if err := h.writeRecord(); err != nil && !warned { // a full disk must not lock devices out
 		h.c.Log.Warn("cannot record the changes to the host: if this process is killed, they may stay", "error", err)
 	}
 	damaged, err := h.setTable(withSaved(p.Table, h.c.Table, sysctls.hold), p)
 	if p.Guarded && damaged && (err != nil || h.result.Fault != nil) {
-		s.changes, s.shared = sysctls.hold, nil
+		s.changes = sysctls.hold
+		s.shared = nil
 		if failure := revertChanges(s.planSysctls(Plan{Lasting: p.Lasting}).revert); err == nil {
 			err = failure
 		}
@@ -198,7 +208,8 @@ func (h *Host) setTable(t nft.Table, p Plan) (damaged bool, err error) {
 			}
 		}
 	}
-	h.table, h.obsolete = t, nil
+	h.table = t
+	h.obsolete = nil
 	return damaged, nil
 }
 
@@ -318,11 +329,13 @@ func (r *repairs) add(now time.Time, changed []Part, err error) (pause time.Dura
 		if now.Sub(p.last) > streakGap && r.fault == nil {
 			p.streak = 0
 		}
-		if p.streak++; p.streak >= streakLimit {
+		p.streak++
+		if p.streak >= streakLimit {
 			contention = fmt.Errorf("another program keeps changing the %s", name)
 		}
 		if now.Sub(p.logged) >= time.Minute {
-			p.logged, shouldLog = now, true
+			p.logged = now
+			shouldLog = true
 		}
 		p.last = now
 		r.parts[name] = p

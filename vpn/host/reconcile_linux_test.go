@@ -6,6 +6,7 @@ import (
 	"time"
 )
 
+// Repairs count as a fault only if they follow each other closely or keep failing, and a fault slows the checks down.
 func TestRepairs(t *testing.T) {
 	table := []Part{PartTable}
 	for _, test := range []struct {
@@ -13,29 +14,37 @@ func TestRepairs(t *testing.T) {
 		every   time.Duration
 		changed []Part
 		err     error
-		fault   int // at which look it begins; 0: never
+		fault   int // the check at which a fault begins; 0: never
 	}{
-		{"reloads now and then", 2 * time.Second, table, nil, 0},
-		{"a fight", settleTime, table, nil, streakLimit},
-		{"a refusal", settleTime, nil, errors.New("refused"), failureLimit},
+		{name: "a reload now and then", every: 2 * time.Second, changed: table},
+		{name: "another program keeps undoing the repair", every: settleTime, changed: table, fault: streakLimit},
+		{name: "the kernel refuses the repair", every: settleTime, err: errors.New("refused"), fault: failureLimit},
 	} {
-		var r repairs
-		now, looks, lines := time.Now(), 0, 0
-		for end := now.Add(time.Minute); now.Before(end); {
-			pause, shouldLog := r.add(now, test.changed, test.err)
-			if looks++; (r.fault != nil) != (test.fault > 0 && looks >= test.fault) {
-				t.Fatalf("%s: fault at look %d: %v", test.name, looks, r.fault)
+		t.Run(test.name, func(t *testing.T) {
+			var r repairs
+			var checks, lines int
+			now := time.Now()
+			for end := now.Add(time.Minute); now.Before(end); {
+				pause, shouldLog := r.add(now, test.changed, test.err)
+				checks++
+				if want := test.fault > 0 && checks >= test.fault; (r.fault != nil) != want {
+					t.Fatalf("at check %d the fault is %v, want a fault: %t", checks, r.fault, want)
+				}
+				if shouldLog {
+					lines++
+				}
+				now = now.Add(max(pause, test.every))
 			}
-			if shouldLog {
-				lines++
+			if checks > 40 {
+				t.Errorf("%d checks in a minute, want at most 40", checks)
 			}
-			now = now.Add(max(pause, test.every))
-		}
-		if looks > 40 || lines != len(test.changed) {
-			t.Errorf("%s: %d looks and %d log lines in a minute", test.name, looks, lines)
-		}
-		if r.add(now, nil, nil); r.fault != nil {
-			t.Errorf("%s: the fault outlasts its cause", test.name)
-		}
+			if lines != len(test.changed) {
+				t.Errorf("%d log lines in a minute, want %d", lines, len(test.changed))
+			}
+			r.add(now, nil, nil)
+			if r.fault != nil {
+				t.Errorf("after a check without a repair, the fault is %v, want nil", r.fault)
+			}
+		})
 	}
 }

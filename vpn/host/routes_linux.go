@@ -131,7 +131,11 @@ func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyR
 	all := slices.DeleteFunc(slices.Clone(p.Rules), func(r PolicyRule) bool { return r.Suppress == 0 })
 	for _, h := range have {
 		r := PolicyRule{
-			Family: h.Family, Priority: h.Priority, Table: h.Table, NotMark: h.Mark, Suppress: h.SuppressPrefixlen,
+			Family:   h.Family,
+			Priority: h.Priority,
+			Table:    h.Table,
+			NotMark:  h.Mark,
+			Suppress: h.SuppressPrefixlen,
 		}
 		sameTable := func(o PolicyRule) bool { return o.Table == r.Table }
 		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) &&
@@ -145,10 +149,15 @@ func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyR
 // set adds or deletes the rule, unless that has been done.
 func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 	rule := netlink.NewRule()
-	rule.Family, rule.Priority, rule.Table, rule.IifName = r.Family, r.Priority, r.Table, r.In
-	rule.Mark, rule.Invert = r.NotMark, r.NotMark != 0
+	rule.Family = r.Family
+	rule.Priority = r.Priority
+	rule.Table = r.Table
+	rule.IifName = r.In
+	rule.Mark = r.NotMark
+	rule.Invert = r.NotMark != 0
 	if r.UDPSource != 0 {
-		rule.IPProto, rule.Sport = unix.IPPROTO_UDP, netlink.NewRulePortRange(r.UDPSource, r.UDPSource)
+		rule.IPProto = unix.IPPROTO_UDP
+		rule.Sport = netlink.NewRulePortRange(r.UDPSource, r.UDPSource)
 	}
 	exists := slices.ContainsFunc(have, func(h netlink.Rule) bool {
 		return h.Family == r.Family && h.Priority == r.Priority && h.Table == r.Table &&
@@ -158,7 +167,8 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 	case wanted && !exists && r.Suppress > 0:
 		err = r.addSuppressing()
 	case wanted && !exists:
-		rule.OifName, rule.Protocol = r.Out, ownProtocol
+		rule.OifName = r.Out
+		rule.Protocol = ownProtocol
 		err = netlink.RuleAdd(rule)
 	case exists && !wanted:
 		err = netlink.RuleDel(rule) // whatever its outgoing interface, which may have had another name before a crash
@@ -217,7 +227,9 @@ func (p Plan) routesIn(table int) map[routeKey]Route {
 // those of other programs. Missing routes come longest first, and stale routes shortest first. In that order, every
 // packet follows either the old or the new table during the update.
 func diffRoutes(table int, p, last Plan, s State) (missing []Route, stale []netlink.Route) {
-	shared, want, was := isHostsTable(table), p.routesIn(table), last.routesIn(table)
+	shared := isHostsTable(table)
+	want := p.routesIn(table)
+	was := last.routesIn(table)
 	absent := maps.Clone(want)
 	for _, r := range s.Routes {
 		if r.Table != table || (shared && r.LinkIndex != s.Index) {

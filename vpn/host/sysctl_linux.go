@@ -121,7 +121,8 @@ func (s State) planSysctls(p Plan) (plan sysctlPlan) {
 			continue
 		}
 		undo = slices.DeleteFunc(undo, func(c Change) bool { return slices.Contains(p.Unrecorded, c.Key) })
-		plan.set, plan.hold = append(plan.set, set...), mergeChanges(plan.hold, undo)
+		plan.set = append(plan.set, set...)
+		plan.hold = mergeChanges(plan.hold, undo)
 	}
 	return plan
 }
@@ -144,7 +145,8 @@ func (s State) planForwarding(family string) (set, undo []Change) {
 		if f != family || link == s.Interface || link == lockName || (name == "forwarding" && HasKey(s.foreign, key)) {
 			continue
 		}
-		value, forwarding := s.Sysctls[key], LinkKey(f, link, "forwarding")
+		value := s.Sysctls[key]
+		forwarding := LinkKey(f, link, "forwarding")
 		routes := (off && s.Sysctls[forwarding] != "0") || HasKey(s.changes, forwarding) // the host's own choice
 		switch {
 		case off && (name == "forwarding" || name == "force_forwarding") && link != "all" && value != "0":

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -15,55 +16,102 @@ func enable(family string, current map[string]string) sysctlPlan {
 }
 
 func TestPlanSysctls(t *testing.T) {
-	expand := strings.NewReplacer("4/", "net/ipv4/conf/", "6/", "net/ipv6/conf/", "forward4", ForwardingKey("ipv4"))
-	values := func(text string) map[string]string {
-		all := map[string]string{}
-		for f := range strings.FieldsSeq(expand.Replace(text)) {
-			key, value, _ := strings.Cut(f, "=")
-			all[key] = value
-		}
-		return all
-	}
-	changes := func(text string) (all []Change) {
-		for f := range strings.FieldsSeq(expand.Replace(text)) {
-			all = append(all, parseSaved([]string{bootID() + " " + f})[0])
-		}
-		return all
-	}
-	const on6 = "6/all/forwarding=0,1"
-	for _, c := range []struct{ name, current, held, shared, want, lasting, revert, set, hold string }{
-		{name: "one link", current: "4/lan/forwarding=0", want: "4/lan/forwarding=1", set: "4/lan/forwarding=0,1", hold: "4/lan/forwarding=0,1"},
-		{name: "again", current: "4/lan/forwarding=1", held: "4/lan/forwarding=0,1", want: "4/lan/forwarding=1", hold: "4/lan/forwarding=0,1"},
-		{name: "no longer", current: "4/lan/forwarding=1", held: "4/lan/forwarding=0,1", revert: "4/lan/forwarding=0,1"},
-		{name: "a router by now", current: "forward4=1 4/lan/forwarding=1", held: "4/lan/forwarding=0,1", want: "4/lan/forwarding=1"},
-		{name: "an IPv6 router", current: "6/all/forwarding=1 6/wan/forwarding=1 6/wan/accept_ra=1", want: "6/all/forwarding=1"},
-		{name: "no IPv6", want: "6/all/forwarding=1"},
+	const (
+		global4 = "net/ipv4/ip_forward"
+		global6 = "net/ipv6/conf/all/forwarding"
+		lan4    = "net/ipv4/conf/lan/forwarding"
+		lan6    = "net/ipv6/conf/lan/forwarding"
+		newRA   = "net/ipv6/conf/new/accept_ra"
+	)
+	type values = map[string]string
+	enabled := func(key string) Change { return Change{Key: key, Old: "0", New: "1"} }
+	keptRA := Change{Key: newRA, Old: "1", New: "2"}
+	routedBefore := Change{Key: lan6, Old: "1", New: "0"}
+	for _, c := range []struct {
+		name             string
+		current, planned values
+		held, shared     []Change
+		lasting          []string
+		want             sysctlPlan
+	}{
 		{
-			name: "new link", current: "6/all/forwarding=1 6/new/forwarding=1 6/new/accept_ra=1", held: on6, want: "6/all/forwarding=1",
-			set: "6/new/accept_ra=1,2", hold: on6 + " 6/new/accept_ra=1,2",
+			name:    "one link",
+			current: values{lan4: "0"},
+			planned: values{lan4: "1"},
+			want:    sysctlPlan{set: []Change{enabled(lan4)}, hold: []Change{enabled(lan4)}},
 		},
 		{
-			name: "a link that routed before", current: "6/all/forwarding=1 6/lan/forwarding=1 6/lan/accept_ra=1",
-			held: on6 + " 6/lan/forwarding=1,0", want: "6/all/forwarding=1", hold: on6 + " 6/lan/forwarding=1,0",
+			name:    "the same plan again",
+			current: values{lan4: "1"},
+			held:    []Change{enabled(lan4)},
+			planned: values{lan4: "1"},
+			want:    sysctlPlan{hold: []Change{enabled(lan4)}},
 		},
-		{name: "of another owner", current: "6/all/forwarding=1", held: on6, shared: on6, hold: on6},
-		{name: "lasting", current: "forward4=1 6/all/forwarding=1", held: "forward4=0,1 " + on6, lasting: "ipv6", revert: "forward4=0,1", hold: on6},
+		{
+			name:    "no longer needed",
+			current: values{lan4: "1"},
+			held:    []Change{enabled(lan4)},
+			want:    sysctlPlan{revert: []Change{enabled(lan4)}},
+		},
+		{
+			name:    "a router by now",
+			current: values{global4: "1", lan4: "1"},
+			held:    []Change{enabled(lan4)},
+			planned: values{lan4: "1"},
+		},
+		{
+			name:    "an IPv6 router",
+			current: values{global6: "1", "net/ipv6/conf/wan/forwarding": "1", "net/ipv6/conf/wan/accept_ra": "1"},
+			planned: values{global6: "1"},
+		},
+		{name: "no IPv6", planned: values{global6: "1"}},
+		{
+			name:    "new link",
+			current: values{global6: "1", "net/ipv6/conf/new/forwarding": "1", newRA: "1"},
+			held:    []Change{enabled(global6)},
+			planned: values{global6: "1"},
+			want:    sysctlPlan{set: []Change{keptRA}, hold: []Change{enabled(global6), keptRA}},
+		},
+		{
+			name:    "a link that routed before",
+			current: values{global6: "1", lan6: "1", "net/ipv6/conf/lan/accept_ra": "1"},
+			held:    []Change{enabled(global6), routedBefore},
+			planned: values{global6: "1"},
+			want:    sysctlPlan{hold: []Change{enabled(global6), routedBefore}},
+		},
+		{
+			name:    "shared with another process",
+			current: values{global6: "1"},
+			held:    []Change{enabled(global6)},
+			shared:  []Change{enabled(global6)},
+			want:    sysctlPlan{hold: []Change{enabled(global6)}},
+		},
+		{
+			name:    "lasting",
+			current: values{global4: "1", global6: "1"},
+			held:    []Change{enabled(global4), enabled(global6)},
+			lasting: []string{"ipv6"},
+			want:    sysctlPlan{revert: []Change{enabled(global4)}, hold: []Change{enabled(global6)}},
+		},
 	} {
-		s := State{Sysctls: values(c.current), changes: changes(c.held), shared: changes(c.shared)}
-		got := s.planSysctls(Plan{Sysctls: values(c.want), Lasting: Lasting{Forwarding: strings.Fields(c.lasting)}})
-		if diff := cmp.Diff(sysctlPlan{changes(c.revert), changes(c.set), changes(c.hold)}, got, cmp.AllowUnexported(got)); diff != "" {
-			t.Errorf("%s: %s", c.name, diff)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			s := State{Sysctls: c.current, changes: c.held, shared: c.shared}
+			got := s.planSysctls(Plan{Sysctls: c.planned, Lasting: Lasting{Forwarding: c.lasting}})
+			if diff := cmp.Diff(c.want, got, cmp.AllowUnexported(got)); diff != "" {
+				t.Errorf("planSysctls (-want +got):\n%s", diff)
+			}
+		})
 	}
 }
 
+// parseSaved keeps only well-formed changes of IP settings from this boot.
 func TestParseSaved(t *testing.T) {
 	comments := []string{"", bootID(), "boot-earlier net/ipv4/ip_forward=0,1", bootID() + " net/ipv6/conf/all/forwarding=0,1 0a1b2c3d"}
 	for bad := range strings.FieldsSeq("../../x=0,1 net/ipv4/../x=0,1 net/ipv4/x=0 net/ipv4/x=,1 net/ipv4/x=0,a kernel/panic=0,1") {
 		comments = append(comments, bootID()+" "+bad)
 	}
 	if diff := cmp.Diff([]Change{{ForwardingKey("ipv6"), "0", "1"}}, parseSaved(comments)); diff != "" {
-		t.Error(diff)
+		t.Errorf("parseSaved (-want +got):\n%s", diff)
 	}
 }
 
@@ -88,7 +136,7 @@ func TestForwardingPlan(t *testing.T) {
 			},
 		}
 		if diff := cmp.Diff(want, got, cmp.AllowUnexported(sysctlPlan{})); diff != "" {
-			t.Error(diff)
+			t.Errorf("the plan that enables forwarding (-want +got):\n%s", diff)
 		}
 	})
 	t.Run("IPv6", func(t *testing.T) {
@@ -125,7 +173,7 @@ func TestForwardingPlan(t *testing.T) {
 			}, changed...),
 		}
 		if diff := cmp.Diff(want, got, cmp.AllowUnexported(sysctlPlan{})); diff != "" {
-			t.Error(diff)
+			t.Errorf("the plan that enables forwarding (-want +got):\n%s", diff)
 		}
 	})
 }
@@ -135,10 +183,10 @@ func TestMergeChanges(t *testing.T) {
 	b := []Change{{"net/ipv4/b", "7", "8"}, {"net/ipv4/c", "0", "1"}, {"net/ipv4/c", "2", "3"}}
 	want := []Change{{"net/ipv4/a", "0", "1"}, {"net/ipv4/b", "0", "1"}, {"net/ipv4/c", "0", "1"}}
 	if diff := cmp.Diff(want, mergeChanges(a, b)); diff != "" {
-		t.Error(diff)
+		t.Errorf("mergeChanges (-want +got):\n%s", diff)
 	}
 	if got := mergeChanges(nil, nil); len(got) != 0 {
-		t.Errorf("merge of nothing: %v", got)
+		t.Errorf("mergeChanges(nil, nil) = %v, want none", got)
 	}
 }
 
@@ -146,7 +194,7 @@ func TestRecord(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "record")
 	if r, err := readRecord(path); r.Interface != "" || err != nil {
-		t.Fatalf("read from an empty directory: %v, %v", r, err)
+		t.Fatalf("readRecord without a file = %v, %v; want the zero record", r, err)
 	}
 	rules := []PolicyRule{{Table: 0x676d63}, {Table: 0x676dca6c}, {Table: 254, UDPSource: 51820}}
 	want := record{Namespace: "b-1", Rules: rules, Interface: "gatemesh0", Changes: []Change{{"net/ipv4/ip_forward", "0", "1"}}}
@@ -160,7 +208,7 @@ func TestRecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Error(diff)
+		t.Errorf("readRecord (-written +read):\n%s", diff)
 	}
 	for range 2 {
 		if err := removeRecord(path); err != nil {
@@ -168,7 +216,7 @@ func TestRecord(t *testing.T) {
 		}
 	}
 	if files, _ := os.ReadDir(dir); len(files) != 0 {
-		t.Errorf("left behind: %v", files)
+		t.Errorf("after removeRecord, the directory has %v, want nothing", files)
 	}
 
 	if err := os.WriteFile(path, []byte("{"), 0o600); err != nil {
@@ -181,20 +229,20 @@ func TestRecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := readRecord(path); err == nil || !strings.Contains(err.Error(), "larger") {
-		t.Errorf("a record beyond all measure: %v", err)
+		t.Errorf("readRecord of an oversized file = %v, want an error about its size", err)
 	}
 	if err := want.write(filepath.Join(dir, "absent", "record")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("write to an absent directory: %v", err)
+		t.Errorf("write to an absent directory = %v, want ErrNotExist", err)
 	}
 	if err := want.write(""); err != nil {
-		t.Error("write to nowhere:", err)
+		t.Errorf("write without a path = %v, want nil", err)
 	}
 }
 
 func TestRecordCannotNameRulesOfTheHost(t *testing.T) {
 	for _, rule := range []string{`"priority":32766,"table":254`, `"table":255`, `"table":51820`} {
 		if _, err := decodeRecord([]byte(`{"interface":"a","rules":[{"family":2,` + rule + `}]}`)); err == nil {
-			t.Errorf("%s is accepted", rule)
+			t.Errorf("decodeRecord accepts the rule %s, want an error", rule)
 		}
 	}
 }
@@ -211,17 +259,17 @@ func FuzzRecord(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if strings.ContainsAny(r.Interface, "/%\" \n") || r.Interface == "" || r.Interface == ".." {
-			t.Errorf("interface %q", r.Interface)
+		if strings.ContainsAny(r.Interface, "/%\" \n") || slices.Contains([]string{"", ".."}, r.Interface) {
+			t.Errorf("decodeRecord accepts the unsafe interface name %q", r.Interface)
 		}
 		for _, c := range r.Changes {
 			if !strings.HasPrefix(c.Key, "net/ipv") || (strings.Contains(c.Key, "..") && filepath.Clean(c.Key) != c.Key) {
-				t.Errorf("key %q", c.Key)
+				t.Errorf("decodeRecord accepts the key %q, which is no IP setting", c.Key)
 			}
 			text, _ := c.MarshalText()
 			var again Change
 			if err := again.UnmarshalText(text); err != nil || again != c {
-				t.Errorf("%q read again: %v, %v", text, again, err)
+				t.Errorf("UnmarshalText(%q) = %v, %v; want %v", text, again, err, c)
 			}
 		}
 	})

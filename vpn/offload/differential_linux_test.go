@@ -22,11 +22,13 @@ type trial struct {
 // TestDifferential sends the same random packets through the kernel alone, and through a host whose flows are offloaded. The same
 // bytes must come out at the same places, ICMP errors included.
 func TestDifferential(t *testing.T) {
-	seed, n := rand.Uint64(), testenv.Size(1000, 10000)
+	seed := rand.Uint64()
+	n := testenv.Size(1000, 10000)
 	var trials [2][]trial
 	for i, name := range []string{"kernel", "offload"} {
 		t.Run(name, func(t *testing.T) {
-			r, random := newRig(t), rand.New(rand.NewPCG(seed, 0))
+			r := newRig(t)
+			random := rand.New(rand.NewPCG(seed, 0))
 			r.begin(testFlows...)
 			for j := range n {
 				if j%500 == 0 { // before the leases end
@@ -43,12 +45,14 @@ func TestDifferential(t *testing.T) {
 	ways := map[string]int{}
 	for j, want := range trials[0] {
 		got := trials[1][j]
-		if ways[got.way()]++; !slices.Equal(got.lines, want.lines) {
+		ways[got.way()]++
+		if !slices.Equal(got.lines, want.lines) {
 			t.Fatalf("seed %d, trial %d, %s:\nkernel:  %.300q\noffload: %.300q", seed, j, want.what, want.lines, got.lines)
 		}
 	}
-	if t.Log(ways); min(ways[offloaded], ways[inKernel], ways[dropped]) < n/20 {
-		t.Error("one of the ways is hardly taken")
+	t.Log(ways)
+	if min(ways[offloaded], ways[inKernel], ways[dropped]) < n/20 {
+		t.Errorf("the trials took the ways %v, want each of the three at least %d times", ways, n/20)
 	}
 }
 
@@ -75,10 +79,13 @@ func randomShape(random *rand.Rand, id uint16) shape {
 
 // try sends one random packet, a run of packets, or the fragments of a packet.
 func (r *rig) try(random *rand.Rand, id uint16) (t trial) {
-	f, s, inbound := pick(random, testFlows...), randomShape(random, id), random.IntN(2) == 0
+	f := pick(random, testFlows...)
+	s := randomShape(random, id)
+	inbound := random.IntN(2) == 0
 	build := f.inbound
 	if !inbound {
-		if build = f.outbound; random.IntN(16) == 0 {
+		build = f.outbound
+		if random.IntN(16) == 0 {
 			s.payload = 1400 + random.IntN(400) // around the MTU of the card
 		}
 	}
@@ -87,16 +94,20 @@ func (r *rig) try(random *rand.Rand, id uint16) (t trial) {
 		s.payload++
 		return trial{t.what, r.send(f, s.message())}
 	}
-	packets, merged := [][]byte{build(s)}, false
+	packets := [][]byte{build(s)}
+	merged := false
 	switch kind := random.IntN(8); {
 	case kind == 0 && s.flags == 0 && s.payload > 0:
-		merged, t.what = true, t.what+", merged"
+		merged = true
+		t.what += ", merged"
 		for range 1 + random.IntN(6) {
-			s.seq, s.id = s.seq+uint32(s.payload), s.id+1
+			s.seq += uint32(s.payload)
+			s.id++
 			packets = append(packets, build(s))
 		}
 	case kind == 1 && s.payload > 64:
-		packets, t.what = fragments(packets[0], id), t.what+", fragments"
+		packets = fragments(packets[0], id)
+		t.what += ", fragments"
 	case kind <= 3:
 		t.what += ", " + damage(random, &packets[0])
 	}
@@ -108,7 +119,8 @@ func (r *rig) try(random *rand.Rand, id uint16) (t trial) {
 	default:
 		for _, p := range packets {
 			card, frame, how := misdirect(random, framed(p), len(packets) == 1)
-			t.what, t.outcome = t.what+how, r.arrive(card, frame)
+			t.what += how
+			t.outcome = r.arrive(card, frame)
 		}
 	}
 	return t
@@ -150,7 +162,7 @@ func damage(random *rand.Rand, packetOf *[]byte) string {
 	if p[0]>>4 == 6 {
 		ip, protocol = 40, p[6]
 	}
-	field := ip + 6
+	field := ip + 6 // the offset of the transport checksum
 	if protocol == packet.ProtocolTCP {
 		field = ip + 16
 	}
@@ -213,7 +225,8 @@ func FuzzFrame(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var in frame
-		if b = slices.Clone(b); !in.parse(b) || in.foreign || byte(in.class) < 2 {
+		b = slices.Clone(b)
+		if !in.parse(b) || in.foreign || byte(in.class) < 2 {
 			return
 		}
 		unverified := b[vnetFlags] == 0
@@ -227,10 +240,20 @@ func FuzzFrame(f *testing.F) {
 			return
 		}
 		for s.Size() > 0 {
-			p, out := make([]byte, s.Size()), header{}
+			p := make([]byte, s.Size())
 			s.Next(p)
-			if !out.parse(p) || out.tuple != to || out.class != in.class-1 || !out.intact(p, !unverified && in.segment == 0) {
-				t.Fatalf("%x", p)
+			var out header
+			if !out.parse(p) {
+				t.Fatalf("parse refuses the translated packet %x", p)
+			}
+			if out.tuple != to {
+				t.Fatalf("the translated packet %x has the tuple %v, want %v", p, out.tuple, to)
+			}
+			if out.class != in.class-1 {
+				t.Fatalf("the translated packet %x has the class %#x, want %#x", p, out.class, in.class-1)
+			}
+			if !out.intact(p, !unverified && in.segment == 0) {
+				t.Fatalf("the translated packet %x has a wrong checksum", p)
 			}
 		}
 	})

@@ -20,7 +20,8 @@ const (
 	tcpHeader      = 20 // without options
 
 	// Only segments with ACK and without SYN, FIN, RST and URG are offloaded.
-	tcpACK, tcpDecisive = 0x10, 0x37
+	tcpACK      = 0x10
+	tcpDecisive = 0x37 // all five flags
 
 	dscpBits = 0xfc // of the traffic class; the rest is ECN
 
@@ -29,7 +30,12 @@ const (
 
 // Offsets in the vnet header; see package packet.
 const (
-	vnetFlags, vnetGSOType, vnetHeaders, vnetGSOSize, vnetChecksumStart, vnetChecksumOffset = 0, 1, 2, 4, 6, 8
+	vnetFlags          = 0
+	vnetGSOType        = 1
+	vnetHeaders        = 2
+	vnetGSOSize        = 4
+	vnetChecksumStart  = 6
+	vnetChecksumOffset = 8
 
 	frameHeaders = packet.VnetSize + ethernetHeader // what precedes the IP packet at a packet socket
 )
@@ -44,7 +50,8 @@ type tuple struct {
 func tupleOf(c conntrack.Tuple) tuple {
 	t := tuple{protocol: uint16(c.Protocol), version: 6, src: c.Src.Addr().As16(), dst: c.Dst.Addr().As16()}
 	if c.Src.Addr().Is4() {
-		t.version, t.src, t.dst = 4, [16]byte{}, [16]byte{}
+		t.version = 4
+		t.src, t.dst = [16]byte{}, [16]byte{}
 		*(*[4]byte)(t.src[:]), *(*[4]byte)(t.dst[:]) = c.Src.Addr().As4(), c.Dst.Addr().As4()
 	}
 	be.PutUint16(t.ports[:], c.Src.Port())
@@ -65,17 +72,22 @@ func (t *tuple) tracked() conntrack.Tuple {
 }
 
 func (t tuple) reversed() tuple {
-	t.src, t.dst, t.ports = t.dst, t.src, [4]byte{t.ports[2], t.ports[3], t.ports[0], t.ports[1]}
+	t.src, t.dst = t.dst, t.src
+	t.ports = [4]byte{t.ports[2], t.ports[3], t.ports[0], t.ports[1]}
 	return t
 }
 
 // put writes the addresses and ports to an IP packet without options.
 func (t *tuple) put(p []byte) {
 	if t.version == 4 {
-		*(*[4]byte)(p[12:]), *(*[4]byte)(p[16:]), *(*[4]byte)(p[20:]) = [4]byte(t.src[:]), [4]byte(t.dst[:]), t.ports
+		*(*[4]byte)(p[12:]) = [4]byte(t.src[:])
+		*(*[4]byte)(p[16:]) = [4]byte(t.dst[:])
+		*(*[4]byte)(p[20:]) = t.ports
 		return
 	}
-	*(*[16]byte)(p[8:]), *(*[16]byte)(p[24:]), *(*[4]byte)(p[40:]) = t.src, t.dst, t.ports
+	*(*[16]byte)(p[8:]) = t.src
+	*(*[16]byte)(p[24:]) = t.dst
+	*(*[4]byte)(p[40:]) = t.ports
 }
 
 // addressSum returns the checksum of both addresses.
@@ -117,7 +129,9 @@ func (h *header) parse(p []byte) bool {
 	case len(p) >= packet.IPv4Header && p[0] == 0x45 && be.Uint16(p[6:])&0x3fff == 0:
 		h.tuple = tuple{protocol: uint16(p[9]), version: 4}
 		*(*[4]byte)(h.src[:]), *(*[4]byte)(h.dst[:]) = [4]byte(p[12:]), [4]byte(p[16:])
-		h.ip, h.length, h.class = packet.IPv4Header, int(be.Uint16(p[2:])), class(p[1]&dscpBits)<<8|class(p[8])
+		h.ip = packet.IPv4Header
+		h.length = int(be.Uint16(p[2:]))
+		h.class = class(p[1]&dscpBits)<<8 | class(p[8])
 	case len(p) >= packet.IPv6Header && p[0]>>4 == 6:
 		h.tuple = tuple{protocol: uint16(p[6]), version: 6, src: [16]byte(p[8:]), dst: [16]byte(p[24:])}
 		h.ip = packet.IPv6Header
@@ -172,7 +186,9 @@ type translation struct {
 
 func newTranslation(from, to tuple) translation {
 	return translation{
-		to, add(^from.addressSum(), to.addressSum()), add(^packet.Sum(from.ports[:], 0), packet.Sum(to.ports[:], 0)),
+		to:        to,
+		addresses: add(^from.addressSum(), to.addressSum()),
+		ports:     add(^packet.Sum(from.ports[:], 0), packet.Sum(to.ports[:], 0)),
 	}
 }
 
@@ -184,7 +200,8 @@ func (t *translation) apply(p []byte, h *header, partial bool) {
 		be.PutUint16(p[10:], ^add(^be.Uint16(p[10:]), t.addresses))
 	}
 	packet.DecrementTTL(p)
-	field, isUDP := p[h.ip+h.checksumOffset():], h.protocol == packet.ProtocolUDP
+	field := p[h.ip+h.checksumOffset():]
+	isUDP := h.protocol == packet.ProtocolUDP
 	switch old := be.Uint16(field); {
 	case partial:
 		be.PutUint16(field, add(old, t.addresses))
@@ -212,7 +229,9 @@ func (f *frame) parse(b []byte) bool {
 	if len(b) < frameHeaders || !f.header.parse(b[frameHeaders:]) || f.length > len(b)-frameHeaders {
 		return false
 	}
-	f.packet, f.segment, f.partial = b[frameHeaders:][:f.length], 0, b[vnetFlags]&unix.VIRTIO_NET_HDR_F_NEEDS_CSUM != 0
+	f.packet = b[frameHeaders:][:f.length]
+	f.segment = 0
+	f.partial = b[vnetFlags]&unix.VIRTIO_NET_HDR_F_NEEDS_CSUM != 0
 	trusted := f.partial || b[vnetFlags]&unix.VIRTIO_NET_HDR_F_DATA_VALID != 0
 	f.foreign = f.partial &&
 		(int(le.Uint16(b[vnetChecksumStart:])) != ethernetHeader+f.ip ||
@@ -263,9 +282,12 @@ func newEnvelope(t tuple, start [4]byte, c class) envelope {
 	e := envelope{ip: packet.IPv6Header, pseudo: add(t.addressSum(), packet.ProtocolUDP)}
 	copy(e.headers[:], start[:])
 	if t.version == 4 {
-		e.ip, e.headers[8], e.headers[9] = packet.IPv4Header, byte(c), packet.ProtocolUDP
+		e.ip = packet.IPv4Header
+		e.headers[8] = byte(c) // TTL
+		e.headers[9] = packet.ProtocolUDP
 	} else {
-		e.headers[6], e.headers[7] = packet.ProtocolUDP, byte(c)
+		e.headers[6] = packet.ProtocolUDP
+		e.headers[7] = byte(c) // hop limit
 	}
 	t.put(e.headers[:])
 	return e

@@ -131,7 +131,8 @@ func (h *host) changes(tunnel *string, now time.Duration) (c change) {
 	h.followNeighbours(&c)
 	if now >= h.nextLook {
 		was := h.unreported
-		h.unreported, h.nextLook = unreportedRules(), now+lookInterval
+		h.unreported = unreportedRules()
+		h.nextLook = now + lookInterval
 		c.all = c.all || h.unreported != was
 	}
 	return c
@@ -148,7 +149,8 @@ func (h *host) followNeighbours(c *change) {
 		if was, known := h.neighbours[n]; known && was != e.MAC {
 			c.macs = append(c.macs, was)
 		}
-		if h.neighbours[n] = e.MAC; e.MAC == (mac{}) || !n.addr.IsValid() {
+		h.neighbours[n] = e.MAC
+		if e.MAC == (mac{}) || !n.addr.IsValid() {
 			delete(h.neighbours, n)
 		}
 	})
@@ -170,7 +172,10 @@ func (h *host) followNeighbours(c *change) {
 
 // survey reads the interfaces and attaches the programs to them. If there is an obstacle, it detaches all programs.
 func (h *host) survey(tunnel *string, now time.Duration) {
-	h.tunnelName, h.cards, h.cardNames, h.retry = tunnel, nil, nil, 0
+	h.tunnelName = tunnel
+	h.cards = nil
+	h.cardNames = nil
+	h.retry = 0
 	if h.obstacle = h.readInterfaces(); h.obstacle == nil {
 		hooks := map[hook]*ebpf.Program{{int(h.tunnel), ebpf.AttachTCXEgress}: h.programs.witness}
 		for index := range h.cards {
@@ -180,7 +185,8 @@ func (h *host) survey(tunnel *string, now time.Duration) {
 		h.obstacle = h.attach(hooks)
 	}
 	if h.obstacle != nil {
-		h.cards, h.retry = nil, now+Lease
+		h.cards = nil
+		h.retry = now + Lease
 		_ = h.attach(nil) // closing a link does not fail
 	}
 	for _, c := range h.cards {
@@ -215,12 +221,13 @@ func (h *host) readInterfaces() error {
 	for _, a := range addresses {
 		addressed[a.LinkIndex] = addressed[a.LinkIndex] || a.IP.IsGlobalUnicast()
 	}
-	h.tunnel, h.cards = uint32(links[i].Attrs().Index), map[uint32]card{}
+	h.tunnel = uint32(links[i].Attrs().Index)
+	h.cards = map[uint32]card{}
 	for _, l := range links {
 		a := l.Attrs()
-		if addressed[a.Index] && a.Flags&net.FlagUp != 0 && a.MasterIndex == 0 &&
-			a.EncapType == "ether" && len(a.HardwareAddr) == len(mac{}) &&
-			slices.Contains(cardTypes, l.Type()) {
+		inUse := addressed[a.Index] && a.Flags&net.FlagUp != 0 && a.MasterIndex == 0
+		isEthernet := a.EncapType == "ether" && len(a.HardwareAddr) == len(mac{})
+		if inUse && isEthernet && slices.Contains(cardTypes, l.Type()) {
 			h.cards[uint32(a.Index)] = card{a.Name, mac(a.HardwareAddr)}
 		}
 	}

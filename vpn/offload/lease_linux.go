@@ -125,7 +125,8 @@ func (l *leases) onEntry(e conntrack.Event) {
 	for _, t := range e.Tuples {
 		for _, outer := range [...]bool{false, true} {
 			if f := l.table.find(&flowID{tupleOf(t), outer}); f != nil {
-				f.lease.reported, f.lease.changed = true, f.lease.changed || !e.Own
+				f.lease.reported = true
+				f.lease.changed = f.lease.changed || !e.Own
 			}
 		}
 	}
@@ -165,7 +166,8 @@ func (l *leases) addWaiting() {
 			continue
 		}
 		l.flows = append(l.flows, l.table.byID.add(l.table.hash(&id.tuple), func(f *flow) {
-			f.id, f.lease.checked = id, now()
+			f.id = id
+			f.lease.checked = now()
 			f.noticed.Store(true)
 			f.lastID.Store(rand.Uint32())
 		}))
@@ -175,7 +177,8 @@ func (l *leases) addWaiting() {
 // checkAll checks the flows whose packets have gone through the kernel, and retires the idle flows. It returns the
 // number of flows with a lease.
 func (l *leases) checkAll() (leased int) {
-	now, checks := now(), 0
+	now := now()
+	checks := 0
 	l.retireIf(func(f *flow) bool {
 		s := &f.lease
 		if s.endsBetween(s.checked, now) {
@@ -196,7 +199,9 @@ func (l *leases) checkAll() (leased int) {
 			}
 		case now >= s.checked+s.pause && checks < maxChecks:
 			f.noticed.Store(false)
-			checks, s.checked, s.pause = checks+1, now, min(max(2*s.pause, tick/2), maxPause)
+			checks++
+			s.checked = now
+			s.pause = min(max(2*s.pause, tick/2), maxPause)
 			if !l.check(f) {
 				return true
 			}
@@ -225,7 +230,8 @@ func (l *leases) check(f *flow) bool {
 		l.watch(f)
 		return f.inbound != nil || f.lease.pause < maxPause
 	}
-	s, length := &f.lease, Lease
+	s := &f.lease
+	length := Lease
 	if l.host.unreported != "" || !s.reported || s.brief {
 		length = ShortLease
 	}
@@ -257,7 +263,8 @@ func (l *leases) watch(f *flow) {
 		l.removeEntries(f.id, wire)
 		return
 	}
-	f.lease.watched, f.lease.brief = now(), entry.Timeout < minTimeout
+	f.lease.watched = now()
+	f.lease.brief = entry.Timeout < minTimeout
 	f.inbound = l.table.byWire.add(l.table.hash(&wire), func(in *inbound) {
 		*in = inbound{wire: wire, outer: f.id.outer, translation: newTranslation(wire, f.id.reversed()), flow: f}
 	})
@@ -271,7 +278,8 @@ func isGlobal(t conntrack.Tuple) bool {
 // back into the tunnel. The gate comes first, so that the gate has seen the sender of each packet that the witness
 // records.
 func (l *leases) addEntries(id flowID, wire tuple) bool {
-	gates, sightings := l.programs.gates, l.programs.sightings
+	gates := l.programs.gates
+	sightings := l.programs.sightings
 	if gates.put(wire, gate{}, ebpf.UpdateNoExist) != nil {
 		return false
 	}
@@ -330,8 +338,9 @@ func (l *leases) leaseOutbound(f *flow, length time.Duration) {
 	}
 	card, isCard := l.host.cards[s.out]
 	class, ok := s.class.before(f)
-	if !ok || !isCard || s.in != l.engineSide(f) || s.mark|s.priority != 0 ||
-		mac(s.ethernet[6:]) != card.mac || be.Uint16(s.ethernet[12:]) != wire.etherType() {
+	fromEngineToCard := isCard && s.in == l.engineSide(f)
+	plainFrame := mac(s.ethernet[6:]) == card.mac && be.Uint16(s.ethernet[12:]) == wire.etherType()
+	if !ok || !fromEngineToCard || !plainFrame || s.mark|s.priority != 0 {
 		f.outbound.Store(nil)
 		f.lease.out = min(f.lease.out, now())
 		return
@@ -339,10 +348,14 @@ func (l *leases) leaseOutbound(f *flow, length time.Duration) {
 	lease := &outbound{until: s.at + length, size: int(s.size), card: int32(s.out), ethernet: s.ethernet, class: class}
 	if !f.id.outer {
 		lease.translation = newTranslation(f.id.tuple, wire)
-	} else if lease.envelope = newEnvelope(wire, s.start, s.class); wire.version == 6 {
-		lease.size = min(lease.size, maxIPv6Datagram)
+	} else {
+		lease.envelope = newEnvelope(wire, s.start, s.class)
+		if wire.version == 6 {
+			lease.size = min(lease.size, maxIPv6Datagram)
+		}
 	}
-	f.lease.out, f.lease.nextHop = lease.until, mac(s.ethernet[:])
+	f.lease.out = lease.until
+	f.lease.nextHop = mac(s.ethernet[:])
 	f.outbound.Store(lease)
 }
 
@@ -356,7 +369,9 @@ func (l *leases) leaseInbound(f *flow, length time.Duration) bool {
 	_, isCard := l.host.cards[s.in]
 	class, ok := s.class.before(f)
 	switch {
-	case !s.counts(f) || s.at+length == f.lease.in || !ok || !isCard || s.out != l.engineSide(f) || g.sender == 0:
+	case !s.counts(f) || s.at+length == f.lease.in: // no new sighting
+		return true
+	case !ok || !isCard || s.out != l.engineSide(f) || g.sender == 0:
 		return true
 	case s.mark != 0: // a filter after the gate might overwrite the gate's mark
 		return true
@@ -364,11 +379,15 @@ func (l *leases) leaseInbound(f *flow, length time.Duration) bool {
 		return now()-f.lease.watched < maxPause
 	}
 	if f.id.outer {
-		if g.outer = 1; f.inbound.from == nil {
+		g.outer = 1
+		if f.inbound.from == nil {
 			l.addEndpoint(f, int(s.in))
 		}
 	}
-	g.until, g.card, g.size, g.class = s.at+length, s.in, s.size, class
+	g.until = s.at + length
+	g.card = s.in
+	g.size = s.size
+	g.class = class
 	f.lease.in = g.until
 	return l.programs.gates.put(f.inbound.wire, g, ebpf.UpdateExist) == nil
 }
@@ -383,7 +402,8 @@ func (l *leases) confirmDelivery(f *flow, diverted bool) {
 	if !diverted {
 		return
 	}
-	if f.lease.doubts++; f.lease.doubts > 1 { // the first time, the packets may still wait in the ring
+	f.lease.doubts++
+	if f.lease.doubts > 1 { // the first time, the packets may still wait in the ring
 		l.closeGate(f)
 	}
 	f.lease.pause = tick / 2
@@ -392,12 +412,15 @@ func (l *leases) confirmDelivery(f *flow, diverted bool) {
 // closeGate ends the inbound lease of a flow, and grants no other.
 func (l *leases) closeGate(f *flow) {
 	_ = l.programs.gates.put(f.inbound.wire, gate{}, ebpf.UpdateExist) // after a failure, the lease ends by itself
-	f.lease.closed, f.lease.in = true, min(f.lease.in, now())
+	f.lease.closed = true
+	f.lease.in = min(f.lease.in, now())
 }
 
 // addEndpoint replaces the inbound entry of an outer flow by one that names the sender as the socket would.
 func (l *leases) addEndpoint(f *flow, card int) {
-	old, id, hash := f.inbound, f.id.tracked(), l.table.hash(&f.inbound.wire)
+	old := f.inbound
+	id := f.id.tracked()
+	hash := l.table.hash(&f.inbound.wire)
 	f.inbound = l.table.byWire.add(hash, func(in *inbound) {
 		*in = *old
 		in.from = udp.NewEndpoint(id.Dst, id.Src.Addr(), card)
@@ -415,7 +438,8 @@ func (l *leases) retireIf(ends func(*flow) bool) {
 		l.table.byID.remove(l.table.hash(&f.id.tuple), f)
 		if f.inbound != nil {
 			l.removeEntries(f.id, f.inbound.wire)
-			f.lease.retired, l.retired = now(), append(l.retired, f)
+			f.lease.retired = now()
+			l.retired = append(l.retired, f)
 		}
 		return true
 	})
@@ -426,7 +450,8 @@ func (l *leases) retireIf(ends func(*flow) bool) {
 func (l *leases) forgetRetired(by time.Duration, n int) {
 	for ; n > 0 && len(l.retired) > 0 && l.retired[0].lease.retired <= by; n-- {
 		f := l.retired[0]
-		l.retired[0], l.retired = nil, l.retired[1:]
+		l.retired[0] = nil
+		l.retired = l.retired[1:]
 		l.table.byWire.remove(l.table.hash(&f.inbound.wire), f.inbound)
 		if s := f.lease; !s.changed && s.wasLeased() && s.isAnswered() {
 			l.prolong(f)

@@ -12,9 +12,11 @@ import (
 )
 
 var (
-	tcp4, udp4, outer4 = testFlows[0], testFlows[1], testFlows[2]
-	innerFlows         = []testFlow{tcp4, udp4, testFlows[3], testFlows[4]}
-	outerFlows         = []testFlow{outer4, testFlows[5]}
+	tcp4       = testFlows[0]
+	udp4       = testFlows[1]
+	outer4     = testFlows[2]
+	innerFlows = []testFlow{tcp4, udp4, testFlows[3], testFlows[4]}
+	outerFlows = []testFlow{outer4, testFlows[5]}
 )
 
 // offloading returns a rig whose flows all have their leases.
@@ -26,6 +28,7 @@ func offloading(t *testing.T) *rig {
 	return r
 }
 
+// rule returns the command that adds an nft rule at a hook. noRule removes that rule.
 func rule(hook, text string) string {
 	return "nft 'table inet extra { chain c { type filter hook " + hook + " priority 0; " + text + "; }; }'"
 }
@@ -38,7 +41,7 @@ func TestLaterRules(t *testing.T) {
 	cases := []struct {
 		hook, text string
 		flows      []testFlow
-		out, in    string
+		out, in    string // the ways of the flows' packets, once the leases have been granted again
 	}{
 		{"forward", "iifname tun0 drop", innerFlows, dropped, offloaded},
 		{"forward", "oifname tun0 drop", innerFlows, offloaded, dropped},
@@ -91,8 +94,11 @@ func TestChangesOfTheHost(t *testing.T) {
 		{change: "ip xfrm policy add src 10.9.0.0/16 dir in action block", undo: "ip xfrm policy flush", ends: testFlows, obstacle: "IPsec"},
 	} {
 		r.shell(c.change)
-		if s := r.step(); (s.Obstacle == nil) != (c.obstacle == "") || (s.Obstacle != nil && !strings.Contains(s.Obstacle.Error(), c.obstacle)) {
-			t.Errorf("%s: the obstacle is %v", c.change, s.Obstacle)
+		switch obstacle := r.step().Obstacle; {
+		case c.obstacle == "" && obstacle != nil:
+			t.Errorf("after %s, the obstacle is %q, want none", c.change, obstacle)
+		case c.obstacle != "" && (obstacle == nil || !strings.Contains(obstacle.Error(), c.obstacle)):
+			t.Errorf("after %s, the obstacle is %v, want %q in it", c.change, obstacle, c.obstacle)
 		}
 		r.expect(c.change, inKernel, inKernel, c.ends...)
 		r.expect(c.change, offloaded, offloaded, c.stays...)
@@ -100,7 +106,7 @@ func TestChangesOfTheHost(t *testing.T) {
 		if c.obstacle != "" {
 			r.expect(c.change+", later", inKernel, inKernel, testFlows...)
 		} else if o := r.out(udp4, usual); o.way() != offloaded || !strings.HasPrefix(o.lines[0], c.shows) {
-			t.Errorf("%s, later: %s %.60q", c.change, o.way(), o.lines)
+			t.Errorf("%s, later: the way is %s and the frames are %.60q, want offloaded and the prefix %q", c.change, o.way(), o.lines, c.shows)
 		}
 		r.shell(c.undo)
 		r.busy(true, testFlows...)
@@ -120,17 +126,21 @@ func TestUnreportedChanges(t *testing.T) {
 			testenv.NeedPrograms(t, c.program)
 			r := newRig(t)
 			if s := r.step(); s.Unreported != "" {
-				t.Errorf("at first: %q", s.Unreported)
+				t.Errorf("at first, Unreported = %q, want none", s.Unreported)
 			}
 			r.shell(c.before)
 			r.begin(testFlows...)
 			r.busy(true, testFlows...)
-			if s := r.step(); s.Unreported != c.unreported || s.Flows != len(testFlows) {
-				t.Errorf("%+v", s)
+			s := r.step()
+			if s.Unreported != c.unreported {
+				t.Errorf("Unreported = %q, want %q", s.Unreported, c.unreported)
+			}
+			if s.Flows != len(testFlows) {
+				t.Errorf("%d flows have a lease, want %d", s.Flows, len(testFlows))
 			}
 			for _, f := range r.leases.flows {
 				if left := max(f.lease.in, f.lease.out) - now(); left > ShortLease {
-					t.Errorf("%v has a lease for %v", f.id.tracked(), left)
+					t.Errorf("%v has a lease for %v, want at most %v", f.id.tracked(), left, ShortLease)
 				}
 			}
 			time.Sleep(ShortLease + 2*settleTime)
@@ -155,10 +165,10 @@ func TestNoRenewalByOffloadedPackets(t *testing.T) {
 func TestSecondSender(t *testing.T) {
 	r := newRig(t)
 	forged := framed(udp4.inbound(usual))
-	forged[frameHeaders-3] = 9
+	forged[frameHeaders-3] = 9 // the last byte of the sender's MAC address
 	for range 2 * minPackets {
 		if o := r.arrive(0, forged); o.way() != dropped {
-			t.Fatalf("the second sender's packet is %s", o.way())
+			t.Fatalf("the second sender's packet takes the way %q, want it dropped", o.way())
 		}
 		r.out(udp4, usual)
 		r.in(udp4, usual)
@@ -174,18 +184,18 @@ func TestTCPReturnsToTheKernel(t *testing.T) {
 	r.out(tcp4, shape{payload: 1300}) // larger than the lease allows; conntrack waits five minutes for the acknowledgement
 	r.step()
 	if entry, _ := r.leases.tracker.Find(r.leases.flows[0].id.tracked()); entry.Timeout < 24*time.Hour {
-		t.Errorf("the entry ends in %v", entry.Timeout)
+		t.Errorf("the conntrack entry ends in %v, want at least 24h", entry.Timeout)
 	}
 	far := shape{payload: 1350, seq: 3 << 30, ack: 3 << 30}
 	if out, in := r.out(tcp4, far).way(), r.in(tcp4, far).way(); out != inKernel || in != inKernel {
-		t.Errorf("after 3 GB: out %s, in %s", out, in)
+		t.Errorf("after 3 GB the ways are out %s, in %s; want both through the kernel", out, in)
 	}
 	r.step()
 	if way := r.in(tcp4, shape{flags: stack.TCPFlagRst, seq: far.seq}); way.way() != inKernel || !strings.HasPrefix(way.lines[0], "engine") {
-		t.Errorf("the reset: %q", way.lines)
+		t.Errorf("the reset takes the way %q to %q, want it through the kernel to the engine", way.way(), way.lines)
 	}
 	if s := r.step(); s.Flows != 0 {
-		t.Errorf("%d flows after the reset", s.Flows)
+		t.Errorf("after the reset, %d flows have a lease, want none", s.Flows)
 	}
 }
 
@@ -203,7 +213,7 @@ func TestDeadConnection(t *testing.T) {
 	var h header
 	h.parse(tcp4.outbound(usual))
 	if entry, ok := r.leases.tracker.Find(h.tracked()); !ok || entry.Timeout > 5*time.Minute {
-		t.Errorf("the entry ends in %v", entry.Timeout)
+		t.Errorf("the conntrack entry is found: %t, and ends in %v; want it found, and at most 5m", ok, entry.Timeout)
 	}
 }
 

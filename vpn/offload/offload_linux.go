@@ -81,7 +81,9 @@ func (o *Offload) openParts(log *slog.Logger, shards int) (err error) {
 	o.closers = append(o.closers, h)
 	o.leases = &leases{table: o.flows, programs: o.programs, tracker: tracker, host: h, log: log}
 	o.bind = &bind{
-		Bind: udp.New(shards).(*udp.Bind), o: o, senders: sync.Pool{New: func() any { return o.newSender() }},
+		Bind:    udp.New(shards).(*udp.Bind),
+		o:       o,
+		senders: sync.Pool{New: func() any { return o.newSender() }},
 	}
 	return nil
 }
@@ -94,13 +96,15 @@ func (o *Offload) openSockets(mark uint32, shards int) error {
 		if err != nil {
 			return err
 		}
-		o.sockets, o.closers = append(o.sockets, s), append(o.closers, s.file)
+		o.sockets = append(o.sockets, s)
+		o.closers = append(o.closers, s.file)
 		for range groups {
 			r, err := openRing(o.flows, slotsFor(shards))
 			if err != nil {
 				return err
 			}
-			o.rings, o.closers = append(o.rings, r), append(o.closers, r)
+			o.rings = append(o.rings, r)
+			o.closers = append(o.closers, r)
 		}
 	}
 	var g errgroup.Group // the kernel waits tens of milliseconds for each ring
@@ -182,7 +186,8 @@ func (o *Offload) Run(ctx context.Context) {
 	for pause := tick; loop.Sleep(ctx, pause) == nil; {
 		status := o.leases.step(o.tunnel.Load())
 		o.status.Store(&status)
-		if pause = tick; len(o.leases.flows) == 0 {
+		pause = tick
+		if len(o.leases.flows) == 0 {
 			pause = idleTick
 		}
 	}
@@ -192,10 +197,12 @@ func (o *Offload) Run(ctx context.Context) {
 func (o *Offload) Status() Status {
 	s := *o.status.Load()
 	for _, r := range o.rings {
-		s.Received, s.Dropped = s.Received+r.received.Load(), s.Dropped+r.drops()
+		s.Received += r.received.Load()
+		s.Dropped += r.drops()
 	}
 	for _, socket := range o.sockets {
-		s.Sent, s.Dropped = s.Sent+socket.sent.Load(), s.Dropped+socket.dropped.Load()
+		s.Sent += socket.sent.Load()
+		s.Dropped += socket.dropped.Load()
 	}
 	return s
 }

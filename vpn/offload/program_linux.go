@@ -84,7 +84,10 @@ func loadPrograms(mark uint32) (*programs, error) {
 // probeTCX checks that a program can be attached. An older kernel would refuse the real programs with an error that
 // hides its age.
 func probeTCX() error {
-	const loopback, next = 1, -1 // TCX_NEXT
+	const (
+		loopback = 1  // the interface's index
+		next     = -1 // TCX_NEXT
+	)
 	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{
 		Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, next), asm.Return()},
 	})
@@ -130,8 +133,12 @@ type kernelMap[V any] struct{ *ebpf.Map }
 
 func newKernelMap[V any](name string, size uint32) (kernelMap[V], error) {
 	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: name, Type: ebpf.Hash, Flags: unix.BPF_F_NO_PREALLOC, MaxEntries: size,
-		KeySize: uint32(unsafe.Sizeof(tuple{})), ValueSize: uint32(unsafe.Sizeof(*new(V))),
+		Name:       name,
+		Type:       ebpf.Hash,
+		Flags:      unix.BPF_F_NO_PREALLOC,
+		MaxEntries: size,
+		KeySize:    uint32(unsafe.Sizeof(tuple{})),
+		ValueSize:  uint32(unsafe.Sizeof(*new(V))),
 	})
 	return kernelMap[V]{m}, err
 }
@@ -150,8 +157,16 @@ func (m kernelMap[V]) remove(t tuple) { _ = m.Delete(unsafe.Pointer(&t)) } // fa
 
 // Offsets in struct __sk_buff and struct bpf_sock (linux/bpf.h).
 const (
-	skbLength, skbType, skbMark, skbProtocol, skbHasVLAN   = 0, 4, 8, 16, 20
-	skbPriority, skbInput, skbInterface, skbSocket, skbGSO = 32, 36, 40, 168, 176
+	skbLength    = 0
+	skbType      = 4
+	skbMark      = 8
+	skbProtocol  = 16
+	skbHasVLAN   = 20
+	skbPriority  = 32
+	skbInput     = 36
+	skbInterface = 40
+	skbSocket    = 168
+	skbGSO       = 176
 
 	socketFamily = 4
 )

@@ -109,8 +109,10 @@ func newRig(t *testing.T) *rig {
 	r.udp = slices.Concat(r.bind.SegmentSockets()...)
 	queues, mergesUDP := device.Queues(1)
 	queues, _ = r.Attach("tun0", queues)
-	r.queue, r.writer = queues[0], tun.NewBatchWriter(queues[0], mergesUDP)
-	r.card, r.far = r.listen("card0", barrierType), [2]int{r.listen("far0", unix.ETH_P_ALL), r.listen("far1", unix.ETH_P_ALL)}
+	r.queue = queues[0]
+	r.writer = tun.NewBatchWriter(queues[0], mergesUDP)
+	r.card = r.listen("card0", barrierType)
+	r.far = [2]int{r.listen("far0", unix.ETH_P_ALL), r.listen("far1", unix.ETH_P_ALL)}
 	return r
 }
 
@@ -137,7 +139,7 @@ func (r *rig) shell(script string) string {
 	r.Helper()
 	out, err := exec.Command("sh", "-ec", script).CombinedOutput()
 	if err != nil {
-		r.Fatalf("%s: %v: %s", script, err, out)
+		r.Fatalf("run %q: %v: %s", script, err, out)
 	}
 	return string(out)
 }
@@ -175,6 +177,7 @@ type testFlow struct {
 func (f testFlow) String() string { return fmt.Sprint(f.protocol, " ", f.local) }
 func (f testFlow) isOuter() bool  { return f.local.Port() == port }
 
+// testFlows has an inner TCP flow, an inner UDP flow and an outer flow, first for IPv4 and then for IPv6.
 var testFlows = func() (all []testFlow) {
 	for _, a := range [][3]string{{"100.64.0.2", "192.0.2.1", "203.0.113.5"}, {"fd00::2", "2001:db8::1", "2001:db8:5::5"}} {
 		at := func(i int, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(a[i]), port) }
@@ -223,7 +226,8 @@ func (s shape) build(protocol uint8, from, to netip.AddrPort) []byte {
 		})
 		return append(ip, b...)
 	}
-	ip, flags := make(stack.IPv4, stack.IPv4MinimumSize), uint8(stack.IPv4FlagDontFragment)
+	ip := make(stack.IPv4, stack.IPv4MinimumSize)
+	flags := uint8(stack.IPv4FlagDontFragment)
 	if s.noDF {
 		flags = 0
 	}
@@ -299,6 +303,8 @@ func (r *rig) out(f testFlow, s shape) outcome {
 
 func (r *rig) in(f testFlow, s shape) outcome { return r.arrive(0, framed(f.inbound(s))) }
 
+// observe calls act, and collects all packets that come out. A barrier frame in each direction follows them, so that
+// observe need not wait to see that a packet was dropped.
 func (r *rig) observe(act func()) (o outcome) {
 	count := func() uint64 {
 		return r.sockets[0].sent.Load() + r.rings[0].received.Load() + r.rings[1].received.Load()
@@ -343,7 +349,8 @@ func (r *rig) readFrames(o *outcome, fd int, where string, flags int) {
 func (r *rig) readEngine(o *outcome) {
 	for {
 		n, err := r.queue.ReadSuper(r.buffer, false)
-		if r.check(err); n == 0 {
+		r.check(err)
+		if n == 0 {
 			break
 		}
 		if b := r.buffer[:n]; b[packet.VnetSize]>>4 == 4 || b[packet.VnetSize+24] != 0xff { // not multicast
@@ -392,7 +399,7 @@ func (r *rig) addPackets(o *outcome, where string, b []byte) {
 		switch {
 		case p[0]>>4 == 4 && (p[9] == packet.ProtocolICMP || bytes.HasPrefix(p[20:], []byte{port >> 8, port & 0xff}) || be.Uint16(p[6:])&0x1fff != 0):
 			if checksum.Checksum(p[:p[0]&15*4], 0) != 0xffff {
-				r.Errorf("wrong header checksum: %x", p)
+				r.Errorf("the packet %x has a wrong header checksum", p)
 			}
 			clear(p[4:6])
 			clear(p[10:12])

@@ -62,7 +62,8 @@ func (g *fanout) join(fd int) error {
 		return err
 	}
 	id, err := unix.GetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_FANOUT)
-	g.exists, g.id = true, uint16(id)
+	g.exists = true
+	g.id = uint16(id)
 	return err
 }
 
@@ -159,7 +160,10 @@ func (r *ring) Receive() (datagrams []udp.Segments, packets [][]byte, err error)
 		_, h := r.slot(i)
 		atomic.StoreUint32(&h.Status, unix.TP_STATUS_KERNEL)
 	}
-	r.first, r.held, r.datagrams, r.packets = (r.first+r.held)&(r.slots-1), 0, r.datagrams[:0], r.packets[:0]
+	r.first = (r.first + r.held) & (r.slots - 1)
+	r.held = 0
+	r.datagrams = r.datagrams[:0]
+	r.packets = r.packets[:0]
 	if r.reader.Wait() != nil {
 		return nil, nil, net.ErrClosed
 	}

@@ -33,7 +33,7 @@ func TestRingsShareFanoutGroupZero(t *testing.T) {
 		g := &fanout{protocol: unix.ETH_P_IP, size: 2}
 		first, second := join(g), join(g)
 		if first != second {
-			t.Fatalf("the rings are in groups %d and %d", first, second)
+			t.Fatalf("the rings are in groups %d and %d, want one group", first, second)
 		}
 		if first == 0 {
 			return

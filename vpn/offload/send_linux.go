@@ -74,7 +74,9 @@ func newSender(socket *sendSocket) *sender {
 	s := &sender{socket: socket}
 	for i := range s.messages {
 		m := &s.messages[i]
-		m.Name, m.Namelen, m.Iov = (*byte)(unsafe.Pointer(&s.names[i])), unix.SizeofSockaddrLinklayer, &s.vectors[i]
+		m.Name = (*byte)(unsafe.Pointer(&s.names[i]))
+		m.Namelen = unix.SizeofSockaddrLinklayer
+		m.Iov = &s.vectors[i]
 	}
 	s.sendmmsg = func(fd uintptr) {
 		n, errno := poll.Call(unix.SYS_SENDMMSG, fd, unsafe.Pointer(&s.messages[s.next]), uintptr(s.n-s.next),
@@ -96,7 +98,8 @@ func (s *sender) fits(size int) bool {
 // header.
 func (s *sender) add(lease *outbound, vnet *[packet.VnetSize]byte, size int) []byte {
 	b := s.buffer[s.used:][:frameHeaders+size]
-	*(*[packet.VnetSize]byte)(b), *(*[ethernetHeader]byte)(b[packet.VnetSize:]) = *vnet, lease.ethernet
+	*(*[packet.VnetSize]byte)(b) = *vnet
+	*(*[ethernetHeader]byte)(b[packet.VnetSize:]) = lease.ethernet
 	if vnet[vnetFlags] != 0 {
 		le.PutUint16(b[vnetChecksumStart:], le.Uint16(vnet[vnetChecksumStart:])+ethernetHeader)
 	}
@@ -109,7 +112,8 @@ func (s *sender) add(lease *outbound, vnet *[packet.VnetSize]byte, size int) []b
 	s.vectors[s.n].Base = &b[0]
 	s.vectors[s.n].SetLen(len(b))
 	s.messages[s.n].SetIovlen(1)
-	s.n, s.used = s.n+1, s.used+len(b)
+	s.n++
+	s.used += len(b)
 	return b[frameHeaders:]
 }
 
@@ -125,7 +129,8 @@ func (s *sender) extend(pieces [][]byte) {
 // flush sends the frames. It drops those that the kernel refuses, as forwarding does when a card's queue is full.
 func (s *sender) flush() {
 	for s.next < s.n {
-		if s.trySend(); s.next < s.n {
+		s.trySend()
+		if s.next < s.n {
 			s.next++
 			s.socket.dropped.Add(1)
 		}
@@ -142,7 +147,10 @@ func (s *sender) trySend() {
 
 // reset forgets the frames, and returns how many were sent.
 func (s *sender) reset() (sent int) {
-	sent, s.next, s.n, s.used = s.next, 0, 0, 0
+	sent = s.next
+	s.next = 0
+	s.n = 0
+	s.used = 0
 	return sent
 }
 
@@ -200,9 +208,10 @@ func (w *writer) write(vnet *[packet.VnetSize]byte, pieces [][]byte) error {
 
 // send sends a packet if the lease covers it. The lease may be nil.
 func (w *writer) send(lease *outbound, h *header, vnet *[packet.VnetSize]byte, pieces [][]byte) bool {
-	first, merged := pieces[0], len(pieces) > 1 // the first piece of a super-packet is its largest packet
-	if lease == nil || w.now >= lease.until || h.class != lease.class || len(first) > lease.size ||
-		(!merged && h.length != len(first)) || !h.intact(first, merged) {
+	first := pieces[0] // the first piece of a super-packet is its largest packet
+	merged := len(pieces) > 1
+	covered := lease != nil && w.now < lease.until && h.class == lease.class && len(first) <= lease.size
+	if !covered || (!merged && h.length != len(first)) || !h.intact(first, merged) {
 		return false
 	}
 	if !w.sender.fits(len(first)) {
@@ -277,7 +286,8 @@ func (b *bind) Send(messages [][]byte, to conn.Endpoint) error {
 		b.collect(s, udp.Datagram{Message: messages[0], To: to}, now())
 		s.trySend()
 		sent := s.reset()
-		if b.senders.Put(s); sent == 1 {
+		b.senders.Put(s)
+		if sent == 1 {
 			return nil
 		}
 	}
@@ -286,7 +296,8 @@ func (b *bind) Send(messages [][]byte, to conn.Endpoint) error {
 
 // SendBatch implements udp.BatchBind.
 func (b *bind) SendBatch(datagrams []udp.Datagram) int {
-	s, now := b.senders.Get().(*sender), now()
+	s := b.senders.Get().(*sender)
+	now := now()
 	defer b.senders.Put(s)
 	plain := 0 // leading datagrams without a lease
 	for _, d := range datagrams {

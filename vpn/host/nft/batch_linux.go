@@ -106,8 +106,10 @@ func (b *batch) addSet(s Set) (id uint32) {
 // addLookup adds the anonymous set of a lookup, and returns the expression that searches the set.
 func (b *batch) addLookup(l *lookup) expr.Any {
 	head := Set{
-		Name: anonymousSet, KeyType: l.keyType, Flags: unix.NFT_SET_ANONYMOUS | unix.NFT_SET_CONSTANT,
-		Size: len(l.elements),
+		Name:    anonymousSet,
+		KeyType: l.keyType,
+		Flags:   unix.NFT_SET_ANONYMOUS | unix.NFT_SET_CONSTANT,
+		Size:    len(l.elements),
 	}
 	if l.intervals {
 		head.Flags |= unix.NFT_SET_INTERVAL
@@ -142,7 +144,8 @@ func (b *batch) addRule(r Rule) {
 			b.err = t.err
 		}
 		if t.family != 0 && (t.family != checked || len(t.exprs) == 0) {
-			exprs, checked = append(exprs, loadMeta(expr.MetaKeyNFPROTO), Is.compare([]byte{t.family})), t.family
+			exprs = append(exprs, loadMeta(expr.MetaKeyNFPROTO), Is.compare([]byte{t.family}))
+			checked = t.family
 		}
 		exprs = append(exprs, t.exprs...)
 		if t.lookup != nil {

@@ -102,12 +102,15 @@ func directions(tunnel Port) []probe {
 // Chains that c jumps to are never changed. Such a chain may also be used for input traffic, or by rules that drop
 // packets on purpose, and an accept rule there would let those packets through too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
-	rules, comment := s.rules(c.Table, c.Name), p.comment()
+	rules := s.rules(c.Table, c.Name)
+	comment := p.comment()
 	// the accept rule covers all pools, so it must come after each pool's own rules
-	end, closedAt := 0, map[int][]probe{}
+	end := 0
+	closedAt := map[int][]probe{} // by the index of the rule that drops the probe
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
-			end, closedAt[at] = max(end, at), append(closedAt[at], p)
+			end = max(end, at)
+			closedAt[at] = append(closedAt[at], p)
 		} else {
 			end = max(end, min(at+1, len(rules)))
 		}
@@ -166,14 +169,16 @@ func (p probe) comment() string {
 // accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of
 // which it is inserted. A handle of 0 appends the rule.
 func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
-	name, comment := p.tunnel.Name, p.comment()
+	name := p.tunnel.Name
+	comment := p.comment()
 	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
 		return err
 	}
-	key, state := expr.MetaKeyIIFNAME, []expr.Any(nil)
+	key := expr.MetaKeyIIFNAME
 	if p.reply {
 		key = expr.MetaKeyOIFNAME
 	}
+	var state []expr.Any
 	if p.reply || p.routed {
 		state = inState(c, p)
 	}
@@ -201,7 +206,8 @@ func inState(c *nftables.Chain, p probe) []expr.Any {
 	}
 	if c.Name == "FORWARD" && c.Table.Family != nftables.TableFamilyINet {
 		var info xt.ConntrackMtinfo3
-		info.MatchFlags, info.StateMask = uint16(xt.ConntrackState), uint16(p.xtState()|related)
+		info.MatchFlags = uint16(xt.ConntrackState)
+		info.StateMask = uint16(p.xtState() | related)
 		return []expr.Any{&expr.Match{Name: "conntrack", Rev: 3, Info: &info}}
 	}
 	return []expr.Any{

@@ -254,12 +254,14 @@ func (p probe) load(b *registers, e expr.Any) bool {
 		b.put(offsetOf(e.Register), value, known)
 	case *expr.Payload:
 		var value, known []byte
-		if h, end := p.header(), e.Offset+e.Len; e.Base == expr.PayloadBaseNetworkHeader && end <= ipv6.HeaderLen {
+		if end := e.Offset + e.Len; e.Base == expr.PayloadBaseNetworkHeader && end <= ipv6.HeaderLen {
+			h := p.header()
 			value, known = h.value[e.Offset:end], h.known[e.Offset:end]
 		}
 		b.put(offsetOf(e.DestRegister), value, known)
 	case *expr.Bitwise: // a shift has no mask, so its result is unknown
-		at, n := offsetOf(e.SourceRegister), min(len(e.Mask), len(e.Xor))
+		at := offsetOf(e.SourceRegister)
+		n := min(len(e.Mask), len(e.Xor))
 		value, known := make([]byte, n), make([]byte, n)
 		for i := range n {
 			known[i] = b.known[at+i] | ^e.Mask[i]
@@ -297,7 +299,7 @@ func (p probe) meta(key expr.MetaKey) []byte {
 
 // header returns the known bits of the probe's IP header.
 func (p probe) header() (h registers) {
-	protocol, address := 9, 12
+	protocol, address := 9, 12 // offsets of the protocol and of the source address
 	if p.devices.Addr().Is6() {
 		protocol, address = 6, 8
 	}
@@ -377,7 +379,7 @@ type trace struct {
 	probe
 	ruleset *ruleset
 	table   *nftables.Table
-	general bool                // skip rules that match only some packets, and openFirewall's rules
+	general bool                // skip rules that match only some packets, and the rules of Opening.Open
 	chains  map[string]outcomes // cached results of visited chains
 }
 
@@ -388,7 +390,7 @@ func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at 
 	if f := c.Table.Family; f != nftables.TableFamilyINet && f != p.family() {
 		return false, -1
 	}
-	t := trace{p, s, c.Table, general, map[string]outcomes{}}
+	t := trace{probe: p, ruleset: s, table: c.Table, general: general, chains: map[string]outcomes{}}
 	o, at := t.follow(c.Name)
 	if c.Policy != nil && *c.Policy == nftables.ChainPolicyDrop {
 		return o&accepted == 0, at
@@ -398,7 +400,8 @@ func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at 
 
 // mayDrop reports whether a rule drops any packets of a probe.
 func (s *ruleset) mayDrop(r *nftables.Rule, p probe) bool {
-	return trace{p, s, r.Table, false, map[string]outcomes{}}.rule(r)&dropped != 0
+	t := trace{probe: p, ruleset: s, table: r.Table, chains: map[string]outcomes{}}
+	return t.rule(r)&dropped != 0
 }
 
 func (t trace) follow(chain string) (all outcomes, last int) {
@@ -456,7 +459,8 @@ func (t trace) condition(b *registers, e expr.Any) match {
 			return b.equals(offsetOf(e.Register), e.Data).invertedIf(e.Op == expr.CmpOpNeq)
 		}
 	case *expr.Lookup:
-		s, m := t.ruleset.set(t.table, e.SetName), never
+		s := t.ruleset.set(t.table, e.SetName)
+		m := never
 		for i := range s.elements {
 			m = max(m, b.hits(offsetOf(e.SourceRegister), s, i))
 		}
@@ -488,7 +492,8 @@ func (t trace) statement(b *registers, e expr.Any) (outcomes, bool) {
 }
 
 func (t trace) verdictMap(b *registers, e *expr.Lookup) outcomes {
-	s, all := t.ruleset.set(t.table, e.SetName), continued
+	s := t.ruleset.set(t.table, e.SetName)
+	all := continued
 	for i, element := range s.elements {
 		m := b.hits(offsetOf(e.SourceRegister), s, i)
 		if m == never || element.verdict == nil {

@@ -446,8 +446,10 @@ func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix
 	}
 	load := f.loadAddress(a)
 	t := Term{
-		text: fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)), family: f.number, exprs: []expr.Any{load},
-		err: err,
+		text:   fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)),
+		family: f.number,
+		exprs:  []expr.Any{load},
+		err:    err,
 	}
 	switch p := prefixes[0].Masked(); {
 	case err != nil:
@@ -504,13 +506,21 @@ type Family struct {
 // The families.
 var (
 	IPv4 = Family{
-		Name: "ipv4", Is: netip.Addr.Is4, AddressType: nftables.TypeIPAddr, number: unix.NFPROTO_IPV4, header: "ip",
+		Name:         "ipv4",
+		Is:           netip.Addr.Is4,
+		AddressType:  nftables.TypeIPAddr,
+		number:       unix.NFPROTO_IPV4,
+		header:       "ip",
 		sourceOffset: 12,
 		ICMPErrors: icmpTypes("icmp type { destination-unreachable, time-exceeded }",
 			unix.NFPROTO_IPV4, unix.IPPROTO_ICMP, nftables.TypeICMPType, 3, 11),
 	}
 	IPv6 = Family{
-		Name: "ipv6", Is: netip.Addr.Is6, AddressType: nftables.TypeIP6Addr, number: unix.NFPROTO_IPV6, header: "ip6",
+		Name:         "ipv6",
+		Is:           netip.Addr.Is6,
+		AddressType:  nftables.TypeIP6Addr,
+		number:       unix.NFPROTO_IPV6,
+		header:       "ip6",
 		sourceOffset: 8,
 		ICMPErrors: icmpTypes("icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
 			unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 1, 2, 3),
