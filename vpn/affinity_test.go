@@ -81,7 +81,7 @@ func (r *exitRig) beginAt(exit PartnerID, packets ...[]byte) {
 
 func (r *exitRig) exitOf(packet []byte) PartnerID {
 	switch h := r.engine.fromDevice(r.device, parse(packet), r.now); h.kind {
-	case toTUN:
+	case toTUN, toDomainExit:
 		return thisExit
 	case toTrunk:
 		return h.trunk.id

@@ -59,6 +59,10 @@ type Config struct {
 	// Undelivered is called with a packet from the TUN for an address without a session. It returns true if it has used
 	// the packet, which then causes no ICMP error. It must neither block nor retain the packet; nil: none.
 	Undelivered func(packet []byte) bool
+	// DomainExit gets the packets for synthetic networks that leave at this gateway, each at offset of its buffer. For
+	// the replies, see [Engine.ReadDomainExit]. Several goroutines of the packet path call it: it must neither block nor
+	// retain the packets. nil: they are dropped.
+	DomainExit func(packets [][]byte, offset int)
 	// Answered is called when another gateway answers a probe; see [Engine.Probe]. It must not block; nil: none.
 	Answered func(PartnerID)
 

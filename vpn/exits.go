@@ -73,6 +73,10 @@ type Network struct {
 	Mode   NetworkMode
 	Name   string // a device keeps one exit for all ranges with the same name; "": each new flow takes the first exit
 
+	// Synthetic says that the addresses stand for names; see Config.DomainExit. Mode must be Masqueraded. Exit.NoNAT does
+	// not apply.
+	Synthetic bool
+
 	// Awaited are gateways that count as ExitAway for this network where they would count as ExitLost.
 	Awaited []PartnerID
 }
@@ -101,6 +105,8 @@ type exitTable struct {
 	elsewhere network // all other addresses
 	gateways  map[filter.Exit]exit
 	byID      map[filter.NetworkID]*network // a range of each network in which devices have affinities
+
+	hasSynthetic bool // some network is synthetic
 }
 
 type network struct {
@@ -108,6 +114,8 @@ type network struct {
 	awaited []PartnerID
 	mode    NetworkMode
 	id      filter.NetworkID // 0: devices have no affinity
+
+	synthetic bool
 }
 
 // The IDs of exitTable.private and exitTable.elsewhere.
@@ -188,11 +196,13 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	}
 	for _, given := range e.Networks {
 		n := &network{
-			exits:   offered(given.Exits...),
-			awaited: slices.Clone(given.Awaited),
-			mode:    given.Mode,
-			id:      networkID(given),
+			exits:     offered(given.Exits...),
+			awaited:   slices.Clone(given.Awaited),
+			mode:      given.Mode,
+			id:        networkID(given),
+			synthetic: given.Synthetic,
 		}
+		t.hasSynthetic = t.hasSynthetic || n.synthetic
 		t.networks.Insert(given.Prefix, n)
 		if n.id != 0 {
 			t.byID[n.id] = n
@@ -268,6 +278,8 @@ func (n *network) needs(e exit, device netip.Addr) bool {
 	switch {
 	case n.mode == Routed:
 		return false
+	case n.synthetic:
+		return true
 	case len(n.exits) == 0:
 		return !e.keepsSource(device)
 	}
@@ -367,7 +379,7 @@ func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Ad
 	e := t.pinned(n, flows.Affinity(n.id, now))
 	switch keeps := n.mayKeep(e); {
 	case keeps && n.needs(e, source):
-	case n.exits[0].keepsSource(source):
+	case n.exits[0].keepsSource(source) && !n.synthetic:
 		return n.exits[0]
 	default:
 		e = t.busiestExit(n, flows, now)

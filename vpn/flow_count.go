@@ -41,7 +41,8 @@ const (
 
 // counted reports whether this gateway counts a packet, and in which direction.
 func (f *policy) counted(from origin, p *filter.Packet, to hopKind) (filter.Direction, bool) {
-	if to != toTUN && to != toPeer && to != toTrunk {
+	leaves := to == toTUN || to == toDomainExit
+	if !leaves && to != toPeer && to != toTrunk {
 		return 0, false
 	}
 	switch {
@@ -50,7 +51,7 @@ func (f *policy) counted(from origin, p *filter.Packet, to hopKind) (filter.Dire
 			return filter.FromDevice, true
 		}
 		return filter.ToDevice, to == toPeer
-	case to == toTUN:
+	case leaves:
 		return filter.FromDevice, true
 	case from == ofDevice:
 		return 0, false

@@ -16,7 +16,7 @@ import (
 //	a device that is served here   its session
 //	a device at another gateway    the trunk to that one
 //	a device without a session     nowhere; the sender gets an ICMP error, but see unrouted.go
-//	anything else                  the exit of its flow: a trunk, or the TUN; see exitHop
+//	anything else                  the exit of its flow: a trunk, the TUN or Config.DomainExit; see exitHop
 //
 // The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both
 // from and to the device. For a port that the host forwards to a device, see port_forward.go.
@@ -39,6 +39,7 @@ const (
 	exitAway // dropped, because the exit of its flow is expected back
 	exitLost // answered with a TCP reset
 	toTUN
+	toDomainExit
 	toResolver
 	toControl
 	toPeer
@@ -140,7 +141,9 @@ func (e *Engine) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop
 	h := e.deviceHop(p.Dst)
 	switch {
 	case h.kind == unreachable && !facts.WithDevice:
-		h = e.exitHop(f, from, p, now)
+		if h = e.exitHop(f, from, p, now); h.kind == toTUN {
+			h = e.routes.exits.Load().localHop(p.Dst)
+		}
 		if facts.ToGateway {
 			e.noteForGateway(from, p, h, now)
 		}
@@ -179,7 +182,7 @@ func (e *Engine) fromGateway(from *trunk, p *filter.Packet, now time.Duration) h
 		if f.IsGateway(p.Dst) {
 			e.forwards.sent.NoteSent(p, now)
 		}
-		return hop{kind: toTUN}
+		return e.routes.exits.Load().localHop(p.Dst)
 	}
 	return h
 }
@@ -314,6 +317,8 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 	switch h.kind {
 	case toTUN:
 		r.out = append(r.out, m[:headerSize+n])
+	case toDomainExit:
+		r.domainOut = append(r.domainOut, m[:headerSize+n])
 	case toPeer, toTrunk:
 		if r.last.packet.SYN { // the host clamps only packets that pass through the TUN
 			packet.ClampMSS(m[headerSize:][:n], r.engine.cfg.MTU)
@@ -432,14 +437,16 @@ func (e *Engine) wantedByHost(pkt []byte) bool {
 	return p.Parse(pkt) > 0 && e.routes.policy.Load().PassesWithoutFlows(&p) && e.wanted(pkt)
 }
 
-// writeUnreachables writes the errors to the TUN.
+// writeUnreachables writes the errors to where the packets came from.
 func (t *transmitter) writeUnreachables() {
 	u, e := &t.unreachables, t.engine
 	if len(u.errors) == 0 {
 		return
 	}
 	e.count.unreachable.Add(uint64(len(u.errors)))
-	if _, err := e.tun().Write(u.errors, headerSize); err != nil {
+	if t.ofDomainExit {
+		e.writeDomainExit(u.errors)
+	} else if _, err := e.tun().Write(u.errors, headerSize); err != nil {
 		e.count.writeErrors.Add(1)
 		e.cfg.Log.Debug("write to TUN", "error", err)
 	}
@@ -517,6 +524,8 @@ func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) hop {
 		if _, err := t.engine.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {
 			t.engine.count.writeErrors.Add(1)
 		}
+	case toDomainExit:
+		t.engine.writeDomainExit([][]byte{b[:headerSize+len(packet)]})
 	case toPeer, toTrunk:
 		t.sendHop(h, [][]byte{b}, []int{len(packet)}, now)
 	case toResolver:

@@ -28,6 +28,8 @@ type receiver struct {
 	out    [][]byte         // packets of this batch for the TUN, at offset headerSize
 	super  *tun.BatchWriter // writes the packets in receiver.out; if nil, the TUN's Write method is used
 
+	domainOut [][]byte // like out, for Config.DomainExit
+
 	injected bool            // messages were passed here by another gateway
 	spare    []byte          // copy of a message to try it under several keys
 	reroute  func(Key) Route // see InjectTransport
@@ -288,6 +290,11 @@ func (r *receiver) flush(now time.Duration) {
 	r.sendPassed()
 	r.proxy = proxying{passed: r.proxy.passed}
 	r.writeOut()
+	if len(r.domainOut) > 0 {
+		r.engine.writeDomainExit(r.domainOut)
+		clear(r.domainOut)
+		r.domainOut = r.domainOut[:0]
+	}
 	r.scratch.reset()
 }
 

@@ -30,6 +30,7 @@ type transmitter struct {
 	team   team
 	fair   fairness
 	unreachables
+	ofDomainExit bool // its packets come from ReadDomainExit, and not from the TUN
 
 	outbox    outbox
 	trunkRuns trunkRuns
@@ -62,10 +63,15 @@ func (e *Engine) startReaders(ctx context.Context, group *errgroup.Group) {
 // transmit encrypts and sends the packets that it reads into buffers of the given size. It returns only if the TUN is
 // closed or fails permanently; an error for one packet does not affect others.
 func (e *Engine) transmit(ctx context.Context, r tun.Reader, size int) error {
-	batch := e.tun().BatchSize()
+	t := e.newTransmitter(nil)
+	return t.transmit(ctx, r, e.tun().BatchSize(), size)
+}
+
+// transmit is like Engine.transmit, and reads up to batch packets at once.
+func (t *transmitter) transmit(ctx context.Context, r tun.Reader, batch, size int) error {
+	e := t.engine
 	buffers := slices.Collect(slices.Chunk(make([]byte, batch*size), size))
 	sizes := make([]int, batch)
-	t := e.newTransmitter(nil)
 	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := r.Read(buffers, sizes, headerSize)
@@ -174,7 +180,7 @@ func (t *transmitter) refuse(h hop, pkt []byte, now time.Duration) {
 		return
 	}
 	wanted := e.wantedByHost(pkt)
-	if e.awaitRoute(pkt, entrance{origin: ofHost, silent: wanted}, now) {
+	if e.awaitRoute(pkt, entrance{origin: ofHost, silent: wanted || t.ofDomainExit}, now) {
 		return
 	}
 	e.countDropped(h)

@@ -80,6 +80,8 @@ type translator struct {
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
 	sockets, flows *Quota
+	// openFlow, if not nil, replaces open, and each flow has a mapping of its own
+	openFlow func(device, peer netip.AddrPort) socket
 	// sent is called after a packet was sent, once in reportInterval for each flow; may be nil
 	sent func(device, peer netip.AddrPort, s socket)
 	// Datagrams of up to mtu bytes, with their IP header, go straight to the device's queue. 0: all go to toDevice.
@@ -89,7 +91,13 @@ type translator struct {
 	wg       sync.WaitGroup // one goroutine for each blockingSocket
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
 	closed   bool
-	mappings map[netip.AddrPort]*mapping
+	mappings map[mappingKey]*mapping
+}
+
+// mappingKey identifies a mapping.
+type mappingKey struct {
+	device netip.AddrPort
+	peer   netip.AddrPort // zero without translator.openFlow
 }
 
 // toDeviceFunc sends an IP payload to a device. It does not block or retain message.
@@ -103,13 +111,13 @@ func newTranslator(
 		toDevice: toDevice,
 		sockets:  sockets,
 		flows:    flows,
-		mappings: map[netip.AddrPort]*mapping{},
+		mappings: map[mappingKey]*mapping{},
 	}
 }
 
 // mapping is a NAT mapping: the host socket for one device port or echo identifier.
 type mapping struct {
-	device  netip.AddrPort
+	mappingKey
 	socket  socket
 	flows   map[netip.AddrPort]*natFlow // by peer; the mapping is deleted with its last flow
 	sweeper *time.Timer
@@ -158,14 +166,18 @@ func (n *translator) forward(device, peer netip.AddrPort, data []byte, fields ip
 func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report bool, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	m = n.mappings[device]
+	key := mappingKey{device: device}
+	if n.openFlow != nil {
+		key.peer = peer
+	}
+	m = n.mappings[key]
 	if m == nil || m.flows[peer] == nil {
 		release := n.flows.Take(device.Addr())
 		if release == nil {
 			return nil, false, errQuota
 		}
 		if m == nil {
-			if m, err = n.addMapping(device, peer); err != nil {
+			if m, err = n.addMapping(key, peer); err != nil {
 				release()
 				return nil, false, err
 			}
@@ -183,25 +195,25 @@ func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report b
 }
 
 // addMapping opens a socket for a device port. n.mu must be held.
-func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) {
+func (n *translator) addMapping(key mappingKey, first netip.AddrPort) (*mapping, error) {
 	if n.closed {
 		return nil, errQuota
 	}
-	release := n.sockets.Take(device.Addr())
+	release := n.sockets.Take(key.device.Addr())
 	if release == nil {
 		return nil, errQuota
 	}
-	s, err := n.open(first)
+	s, err := n.openSocket(key, first)
 	if err != nil {
 		release()
 		return nil, err
 	}
 	m := &mapping{
-		device:  device,
-		socket:  s,
-		flows:   make(map[netip.AddrPort]*natFlow),
-		release: release,
-		lastID:  uint16(rand.Uint32()),
+		mappingKey: key,
+		socket:     s,
+		flows:      make(map[netip.AddrPort]*natFlow),
+		release:    release,
+		lastID:     uint16(rand.Uint32()),
 	}
 	if err := n.listen(m); err != nil {
 		s.close()
@@ -209,8 +221,15 @@ func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) 
 		return nil, err
 	}
 	m.sweeper = time.AfterFunc(sweepInterval, func() { n.sweep(m) })
-	n.mappings[device] = m
+	n.mappings[key] = m
 	return m, nil
+}
+
+func (n *translator) openSocket(key mappingKey, first netip.AddrPort) (socket, error) {
+	if n.openFlow != nil {
+		return n.openFlow(key.device, key.peer), nil
+	}
+	return n.open(first)
 }
 
 // listen begins to pass the messages of a mapping's socket to inbound.
@@ -311,7 +330,7 @@ func (n *translator) sweep(m *mapping) {
 	n.drop(m, func(peer netip.AddrPort, f *natFlow) bool { return f.expired(peer, now) })
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.mappings[m.device] == m {
+	if n.mappings[m.mappingKey] == m {
 		m.sweeper.Reset(sweepInterval)
 	}
 }
@@ -325,9 +344,9 @@ func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) 
 			f.release()
 		}
 	}
-	last := len(m.flows) == 0 && n.mappings[m.device] == m
+	last := len(m.flows) == 0 && n.mappings[m.mappingKey] == m
 	if last {
-		delete(n.mappings, m.device)
+		delete(n.mappings, m.mappingKey)
 		m.sweeper.Stop()
 	}
 	n.mu.Unlock()
@@ -441,6 +460,9 @@ func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) 
 	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
 	if slices.Contains(*u.own.Load(), peer.Addr()) {
 		return false
+	}
+	if u.resolve != nil {
+		return true
 	}
 	view := stack.PayloadSince(p.TransportHeader())
 	defer view.Release()

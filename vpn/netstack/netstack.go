@@ -59,6 +59,10 @@ type Config struct {
 	// reset. If Dial is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
+	// Resolve, if it is set, makes each destination stand for other addresses, which Dial gets in its place. Each UDP
+	// flow then has a socket of its own from Dial, with network "udp", and echo requests are dropped.
+	Resolve ResolveFunc
+
 	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are
 	// cached for up to a second. If nil, all addresses count as routed.
 	Routed func(netip.Addr) bool
@@ -93,13 +97,14 @@ type Config struct {
 //
 // Write never blocks and may be called concurrently. Only one goroutine at a time may call Read; see also Readers.
 type Stack struct {
-	mtu    int
-	own    atomic.Pointer[[]netip.Addr]
-	dial   func(ctx context.Context, network, address string) (net.Conn, error)
-	routed func(netip.Addr) bool
-	routes routeCache
-	guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
-	log    *slog.Logger
+	mtu     int
+	own     atomic.Pointer[[]netip.Addr]
+	dial    func(ctx context.Context, network, address string) (net.Conn, error)
+	resolve ResolveFunc // may be nil
+	routed  func(netip.Addr) bool
+	routes  routeCache
+	guards  func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
+	log     *slog.Logger
 
 	dialTimeout time.Duration
 	conns       *Quota // also counts pending dials
@@ -164,12 +169,13 @@ func New(c Config) (*Stack, error) {
 		return nil, fmt.Errorf("new userspace stack: %w", err)
 	}
 	u := &Stack{
-		mtu:    c.MTU,
-		dial:   c.Dial,
-		routed: c.Routed,
-		guards: c.Guards,
-		log:    c.Log,
-		events: make(chan wgtun.Event, 1),
+		mtu:     c.MTU,
+		dial:    c.Dial,
+		resolve: c.Resolve,
+		routed:  c.Routed,
+		guards:  c.Guards,
+		log:     c.Log,
+		events:  make(chan wgtun.Event, 1),
 	}
 	u.queues.Store(&[]*queue{first})
 	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
@@ -219,7 +225,12 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 	u.udp.sent = u.reportDatagrams
 	u.udp.queueOf = u.queueOf
 	u.udp.mtu = u.mtu
-	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
+	descriptors := descriptorLimit()
+	if u.resolve != nil {
+		u.udp.openFlow = u.openResolved
+		descriptors /= 4 // the process may have an ordinary stack too
+	}
+	fitDescriptors(descriptors, u.conns, u.udp.sockets, u.echo.sockets)
 }
 
 // configure sets up the stack so that it accepts packets for any destination address and can send from any source

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"math/rand/v2"
+	"net"
 	"net/netip"
 	"os"
 	"runtime"
@@ -41,6 +42,24 @@ func awaitReadable(raw syscall.RawConn) (err error) {
 		return failed
 	}
 	return err
+}
+
+// writeDatagram sends on a connected socket, and fails rather than wait for room.
+func writeDatagram(c net.Conn, data []byte) error {
+	socket, ok := c.(syscall.Conn)
+	if !ok {
+		_, err := c.Write(data)
+		return err
+	}
+	raw, err := socket.SyscallConn()
+	if err != nil {
+		return err
+	}
+	failed := raw.Write(func(fd uintptr) bool {
+		_, err = unix.Write(int(fd), data)
+		return true
+	})
+	return errors.Join(failed, err)
 }
 
 // descriptorLimit returns how many files this process may open.

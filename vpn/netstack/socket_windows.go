@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"net/netip"
 	"slices"
 	"sync"
 	"syscall"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/windows"
@@ -53,6 +55,13 @@ func awaitReadable(raw syscall.RawConn) error {
 	if errors.Is(err, windows.ERROR_MORE_DATA) {
 		return nil
 	}
+	return err
+}
+
+// writeDatagram sends on a connected socket, and waits only briefly for room.
+func writeDatagram(c net.Conn, data []byte) error {
+	_ = c.SetWriteDeadline(time.Now().Add(longestSend)) // if the socket is closed, the write fails too
+	_, err := c.Write(data)
 	return err
 }
 

@@ -1,7 +1,6 @@
 package netstack
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -44,7 +43,7 @@ func (u *Stack) serve(r *tcp.ForwarderRequest) {
 	u.dialed.Add(1)
 	ends := endsOf(host.LocalAddr(), host.RemoteAddr())
 	u.sources.Store(ends, source)
-	u.reportConnection(source, destination, host)
+	u.reportSocket(packet.ProtocolTCP, source, destination, host)
 	defer u.sources.CompareAndDelete(ends, source) // a new connection may have the same ends by then
 	up := u.buffers.open(source.Addr(), receiveSizes, newReceiveQueue(device.Endpoint(), host))
 	defer up.close()
@@ -78,9 +77,7 @@ func (u *Stack) DeviceBehind(from, to netip.AddrPort) (device netip.AddrPort, ok
 // connect dials the destination, and then completes the device's handshake or passes the failure on.
 func (u *Stack) connect(r *tcp.ForwarderRequest, entry *tcpEntry) (device *stacklink.Conn, host net.Conn, err error) {
 	source, destination := endsOfDevice(entry.id)
-	ctx, cancel := context.WithTimeout(u.connCtx, u.dialTimeout)
-	host, err = u.dial(ctx, "tcp", destination.String())
-	cancel()
+	host, _, err = u.dialFor(u.connCtx, "tcp", source.Addr(), destination)
 	if err != nil {
 		u.failed.Add(1) // before the device learns of the failure
 		reset, unreachable := answerTo(err, destination.Addr())

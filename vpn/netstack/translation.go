@@ -21,11 +21,12 @@ type TranslationFunc func(protocol uint8, device, remote netip.AddrPort, source 
 // Write.
 func (u *Stack) ReportTranslations(report TranslationFunc) { u.translated = report }
 
-func (u *Stack) reportConnection(device, remote netip.AddrPort, host net.Conn) {
+// reportSocket reports a flow that is sent from a connected socket.
+func (u *Stack) reportSocket(protocol uint8, device, remote netip.AddrPort, host net.Conn) {
 	if u.translated == nil {
 		return
 	}
-	u.translated(packet.ProtocolTCP, device, remote, func() netip.AddrPort {
+	u.translated(protocol, device, remote, func() netip.AddrPort {
 		local, _ := netip.ParseAddrPort(host.LocalAddr().String())
 		return local
 	})

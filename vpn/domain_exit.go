@@ -1,0 +1,39 @@
+package vpn
+
+import (
+	"context"
+	"net/netip"
+
+	"gatemesh/vpn/tun"
+)
+
+// The addresses of a synthetic network stand for names, so no host can route them. Up to its exit, a flow to such an
+// address is like any masqueraded flow. The exit passes it to Config.DomainExit instead of the TUN.
+
+// localHop returns the hop by which a packet for an address behind gateways leaves at this gateway.
+func (t *exitTable) localHop(dst netip.Addr) hop {
+	if t.hasSynthetic && t.networkOf(dst).synthetic {
+		return hop{kind: toDomainExit}
+	}
+	return hop{kind: toTUN}
+}
+
+// writeDomainExit passes packets, each at offset headerSize of its buffer, to Config.DomainExit.
+func (e *Engine) writeDomainExit(packets [][]byte) {
+	if e.cfg.DomainExit == nil {
+		e.count.noSession.Add(uint64(len(packets)))
+		return
+	}
+	e.cfg.DomainExit(packets, headerSize)
+}
+
+// ReadDomainExit treats the packets of r like packets from the TUN. They must fit Config.MTU. It returns nil if r fails
+// after ctx has ended, and an error if r is closed earlier or keeps failing.
+func (e *Engine) ReadDomainExit(ctx context.Context, r tun.Reader) error {
+	t := e.newTransmitter(nil)
+	t.ofDomainExit = true
+	return t.transmit(ctx, r, domainExitBatch, roomFor(e.cfg.MTU))
+}
+
+// domainExitBatch is the number of packets that ReadDomainExit reads at once.
+const domainExitBatch = 128
