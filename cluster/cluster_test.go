@@ -259,7 +259,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			}
 			local := [][]byte{
 				crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
-				crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion,
+				crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion, metaSyntheticPart,
 			}
 			if k[0] == crdt.AtHead || k[0] == crdt.AtEpoch || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue

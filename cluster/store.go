@@ -149,6 +149,7 @@ type Store struct {
 	readOnlyReason atomic.Pointer[fault.Error] // nil: changes are accepted
 	branches       branchIndex
 	ruleIndex      ruleIndex
+	synthetic      syntheticTable
 	departedLimits departedLimits
 
 	mu          sync.Mutex // guards subscribers
@@ -212,6 +213,9 @@ func (s *Store) load() error {
 		if err := s.loadDevices(txn); err != nil {
 			return err
 		}
+		if err := s.synthetic.load(txn); err != nil {
+			return err
+		}
 		return s.idempotency.load(txn)
 	})
 	if err != nil {
@@ -262,6 +266,7 @@ func (s *Store) publish(changes []crdt.ChangedEntity) {
 		changed = append(changed, Ref{kindDevice, model.KeyString(key)})
 	}
 	s.ruleIndex.follow(changes)
+	s.synthetic.follow(changes)
 	if s.noteBranchClaims(s.changedKeys) || s.branches.isAffectedBy(changes) {
 		changed = append(changed, s.publishBranches()...)
 	}

@@ -1,0 +1,266 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"gatemesh/cluster/crdt"
+)
+
+// The table of synthetic addresses says for which name each address of a domain network stands. An entity's ID is the
+// address. Its only field is a set, which normally has one element: "DAY HOLDER NAME".
+//
+//	        AllocateSynthetic            8 days without use             all members have the removal
+//	free ─────────────────────► in use ────────────────────► removed ──────────────────────────────► free
+//	                            ▲    │ a use on a later day     │
+//	                            └────┴──────────────────────────┘ a use that the remover had not seen
+//
+// An address is free only while its entity has no cell at all. So the purge of tombstones keeps it from being reused
+// while any gateway may still answer with it. docs/design/domains.md has the reasons.
+var syntheticKind = declare(kind{
+	name:      "synthetic-address",
+	Kind:      crdt.Kind{IDSize: 4},
+	flags:     unaudited | unreviewed,
+	automatic: true,
+	silent:    true,
+})
+
+const (
+	fieldUses = "uses"
+
+	// syntheticDays is the number of whole days after its last use for which an address keeps its name.
+	syntheticDays = 7
+	// syntheticPerWrite limits the addresses in one transaction of MaintainSynthetic.
+	syntheticPerWrite = 256
+)
+
+// SyntheticUseLasts is how long an address counts as in use after UseSynthetic.
+const SyntheticUseLasts = time.Hour
+
+func syntheticRef(a netip.Addr) ref { return syntheticKind.ref(a.AsSlice()) }
+
+// dayOf returns the number of days from 1970 to t.
+func dayOf(t time.Time) int { return int(t.Unix() / (24 * 60 * 60)) }
+
+// dayOfUse returns the day on which a use ends that begins now.
+func (s *Store) dayOfUse() int { return dayOf(s.LatestNow().Add(SyntheticUseLasts)) }
+
+// syntheticEntry is the state of an address that is not free.
+type syntheticEntry struct {
+	name    string // "": removed, or a merge has left several names
+	holder  string // stands for the device that first asked for the name
+	day     int    // of the last use; see dayOf
+	removed bool
+}
+
+func (e syntheticEntry) element() string { return fmt.Sprintf("%d %s %s", e.day, e.holder, e.name) }
+
+// decodeSynthetic reads the elements of an entity. A malformed element closes the address, like a second name.
+func decodeSynthetic(elements []string) syntheticEntry {
+	entry := syntheticEntry{removed: len(elements) == 0}
+	for i, element := range elements {
+		words := strings.Split(element, " ")
+		day, err := strconv.ParseUint(words[0], 10, 24)
+		if err != nil || len(words) != 3 || !isPlainName(words[2]) {
+			entry.name = ""
+			continue
+		}
+		entry.day = max(entry.day, int(day))
+		if i == 0 {
+			entry.holder = words[1]
+			entry.name = words[2]
+		} else if entry.name != words[2] {
+			entry.name = ""
+		}
+	}
+	return entry
+}
+
+// isPlainName reports whether a name has at most 253 bytes, and only the characters of a host name in lower case.
+func isPlainName(name string) bool {
+	return name != "" && len(name) <= 253 && strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789-_.") == ""
+}
+
+// syntheticTable is the copy of the table in memory.
+type syntheticTable struct {
+	allocating sync.Mutex // held by AllocateSynthetic, so that its checks of the limits see all earlier allocations
+
+	mu        sync.RWMutex // guards the fields below
+	byAddress map[netip.Addr]syntheticEntry
+	byName    map[string][]netip.Addr       // sorted
+	used      map[netip.Addr]syntheticEntry // uses that have not been written yet
+	partOpen  bool                          // see OpenSyntheticPart
+}
+
+func (x *syntheticTable) load(txn snapshot) error {
+	x.byAddress = map[netip.Addr]syntheticEntry{}
+	x.byName = map[string][]netip.Addr{}
+	x.used = map[netip.Addr]syntheticEntry{}
+	open, err := crdt.ReadNumber(txn, metaSyntheticPart)
+	if err != nil {
+		return err
+	}
+	x.partOpen = open != 0
+	return crdt.EachIn(txn, syntheticKind.name, func(id []byte, e *entity) error {
+		x.note(id, e)
+		return nil
+	})
+}
+
+// follow applies the changes of a commit.
+func (x *syntheticTable) follow(changes []crdt.ChangedEntity) {
+	for _, c := range changes {
+		if c.Ref.Kind() == syntheticKind.name {
+			x.note(c.Ref.ID(), c.Entity)
+		}
+	}
+}
+
+func (x *syntheticTable) note(id []byte, e *entity) {
+	a, _ := netip.AddrFromSlice(id)
+	if !a.Is4() {
+		return
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	was := x.byAddress[a].name
+	x.byName[was] = slices.DeleteFunc(x.byName[was], func(b netip.Addr) bool { return a == b })
+	if len(x.byName[was]) == 0 {
+		delete(x.byName, was)
+	}
+	if len(e.Cells) == 0 {
+		delete(x.byAddress, a)
+		return
+	}
+	entry := decodeSynthetic(e.Elements(fieldUses))
+	x.byAddress[a] = entry
+	if entry.name != "" {
+		x.byName[entry.name] = append(x.byName[entry.name], a)
+		slices.SortFunc(x.byName[entry.name], netip.Addr.Compare)
+	}
+}
+
+// addressOf returns the first address of a name in a prefix. The caller holds x.mu.
+func (x *syntheticTable) addressOf(name string, prefix netip.Prefix) (netip.Addr, bool) {
+	if i := slices.IndexFunc(x.byName[name], prefix.Contains); i >= 0 {
+		return x.byName[name][i], true
+	}
+	return netip.Addr{}, false
+}
+
+// SyntheticName returns the name for which a synthetic address stands, in lower case and without a final dot. An address
+// keeps its name when its network is removed. Like SyntheticAddress, it reads only memory, and counts as no use.
+func (s *Store) SyntheticName(a netip.Addr) (name string, ok bool) {
+	s.synthetic.mu.RLock()
+	defer s.synthetic.mu.RUnlock()
+	name = s.synthetic.byAddress[a].name
+	return name, name != ""
+}
+
+// SyntheticAddress returns the address of a name in the prefix of a domain network. The name is in lower case and has no
+// final dot. If a partition has left the name several addresses, all of them work, and the result is the first.
+func (s *Store) SyntheticAddress(name string, prefix netip.Prefix) (netip.Addr, bool) {
+	s.synthetic.mu.RLock()
+	defer s.synthetic.mu.RUnlock()
+	return s.synthetic.addressOf(name, prefix)
+}
+
+// HasSynthetic reports whether any synthetic address is not free.
+func (s *Store) HasSynthetic() bool {
+	s.synthetic.mu.RLock()
+	defer s.synthetic.mu.RUnlock()
+	return len(s.synthetic.byAddress) > 0
+}
+
+// UseSynthetic records in memory that a device has been given an address, or has used it. It reports whether that has
+// given MaintainSynthetic something to write, which happens at most once a day for an address. It does not block.
+func (s *Store) UseSynthetic(a netip.Addr) (due bool) {
+	today := s.dayOfUse()
+	x := &s.synthetic
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	entry := x.byAddress[a]
+	if entry.name == "" || entry.day >= today || x.used[a].day >= today {
+		return false
+	}
+	entry.day = today
+	x.used[a] = entry
+	return true
+}
+
+// MaintainSynthetic writes the uses that UseSynthetic has recorded, and then removes the names that have not been used
+// for seven whole days. It writes nothing if there is neither. After an error, the uses remain to be written.
+func (s *Store) MaintainSynthetic(ctx context.Context) error {
+	x := &s.synthetic
+	x.mu.RLock()
+	used := maps.Clone(x.used)
+	x.mu.RUnlock()
+	err := s.updateSynthetic(ctx, slices.Collect(maps.Keys(used)), func(t *tx, a netip.Addr, is syntheticEntry) error {
+		switch use := used[a]; {
+		case is.name == use.name && is.day >= use.day:
+			return nil
+		case is.name == use.name:
+			return t.PutOnly(syntheticRef(a), fieldUses, use.element())
+		default: // never replace another name
+			return t.Add(syntheticRef(a), fieldUses, use.element())
+		}
+	})
+	if err != nil {
+		return fmt.Errorf("record the use of synthetic addresses: %w", err)
+	}
+	firstKept := dayOf(s.EarliestNow()) - syntheticDays
+	err = s.updateSynthetic(ctx, x.expired(used, firstKept), func(t *tx, a netip.Addr, is syntheticEntry) error {
+		if is.day >= firstKept {
+			return nil
+		}
+		return t.PutElements(syntheticRef(a), fieldUses)
+	})
+	if err != nil {
+		return fmt.Errorf("remove unused synthetic addresses: %w", err)
+	}
+	return nil
+}
+
+// expired forgets the uses that have been written, and returns the addresses whose last use was before the given day.
+func (x *syntheticTable) expired(written map[netip.Addr]syntheticEntry, firstKept int) (all []netip.Addr) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	maps.DeleteFunc(x.used, func(a netip.Addr, use syntheticEntry) bool { return written[a] == use })
+	for a, entry := range x.byAddress {
+		if !entry.removed && max(entry.day, x.used[a].day) < firstKept {
+			all = append(all, a)
+		}
+	}
+	return all
+}
+
+// updateSynthetic calls write for each address with its current state, in as few transactions as possible.
+func (s *Store) updateSynthetic(
+	ctx context.Context, all []netip.Addr, write func(*tx, netip.Addr, syntheticEntry) error,
+) error {
+	for addresses := range slices.Chunk(all, syntheticPerWrite) {
+		err := s.submit(ctx, s.unlessReadOnly(func(t *tx) error {
+			for _, a := range addresses {
+				e, err := t.Entity(syntheticRef(a))
+				if err != nil {
+					return err
+				}
+				if err := write(t, a, decodeSynthetic(e.Elements(fieldUses))); err != nil {
+					return err
+				}
+			}
+			return nil
+		}))
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
