@@ -24,7 +24,7 @@ func ConnectionOf(p *Packet, d Direction) (c Connection, ok bool) {
 
 // Packet returns a packet of the connection from the device.
 func (c Connection) Packet() Packet {
-	p := Packet{Protocol: c.Protocol, kind: following}
+	p := Packet{Protocol: c.Protocol, kind: mayBeReply}
 	p.Src, p.SrcPort = c.Device.Addr(), c.Device.Port()
 	p.Dst, p.DstPort = c.Remote.Addr(), c.Remote.Port()
 	return p
@@ -78,7 +78,7 @@ func tupleOf(p *Packet, d Direction) (u tuple, ok bool) {
 	putAddrPort(u[:], device)
 	putAddrPort(u[addrPortSize:], remote)
 	u[tupleSize-1] = p.Protocol
-	return u, p.kind == following && p.Protocol != ICMP && (p.Protocol != UDP || remote.Port() != dnsPort)
+	return u, p.kind == mayBeReply && p.Protocol != ICMP && (p.Protocol != UDP || remote.Port() != dnsPort)
 }
 
 func putAddrPort(b []byte, a netip.AddrPort) {
@@ -129,16 +129,16 @@ func (t *Flows) addTuple(hash uint64, u tuple, now time.Duration) {
 		return
 	}
 	if s.untilPrune--; s.untilPrune < 0 {
-		s.prune(tab, now)
+		s.pruneLocked(tab, now)
 	}
 	if len(s.byHash) < max(len(tab.slots), ownSlots)/2 {
 		s.byHash[hash] = u
 	}
 }
 
-// prune removes the tuples of connections that have ended. It replaces the map, because maps do not shrink. s.mu is
+// pruneLocked removes the tuples of connections that have ended. It replaces the map, because maps do not shrink. s.mu is
 // held.
-func (s *tupleSet) prune(tab *table, now time.Duration) {
+func (s *tupleSet) pruneLocked(tab *table, now time.Duration) {
 	open := map[uint64]tuple{}
 	for hash, u := range s.byHash {
 		if _, e := tab.find(hash, now); u.isOpen(e) {
@@ -148,12 +148,12 @@ func (s *tupleSet) prune(tab *table, now time.Duration) {
 	s.byHash, s.untilPrune = open, max(len(open)/2, 4)
 }
 
-// tidy is like prune, but takes the lock. s may be nil.
-func (s *tupleSet) tidy(tab *table, now time.Duration) {
+// prune is like prune, but takes the lock. s may be nil.
+func (s *tupleSet) prune(tab *table, now time.Duration) {
 	if s != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.prune(tab, now)
+		s.pruneLocked(tab, now)
 	}
 }
 

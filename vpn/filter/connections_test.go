@@ -36,7 +36,7 @@ func TestConnections(t *testing.T) {
 				t.Fatalf("%d bytes: %v", len(piece), err)
 			}
 		}
-		successor.open(numbered(500), FromDevice, only(FromDevice), start) // under a key of its own
+		successor.open(udpFlow(500), FromDevice, only(FromDevice), start) // under a key of its own
 		successor.Adopt(&copied, start)
 		for _, table := range []*Flows{&flows, &successor} {
 			if got := devicePorts(table, start); !slices.Equal(got, []uint16{1, 4}) {
@@ -64,7 +64,7 @@ func TestTuplesAreBounded(t *testing.T) {
 	sharedSlots.Add(2 * maxSharedSlots)
 	defer sharedSlots.Add(-2 * maxSharedSlots)
 	for i := range 8 * ownSlots {
-		flows.Pin(numbered(i), FromDevice, Pin{Exit: 7}, now)
+		flows.Pin(udpFlow(i), FromDevice, Pin{Exit: 7}, now)
 	}
 	if n := len(flows.tuples.Load().byHash); n > ownSlots/2 {
 		t.Errorf("%d tuples for %d slots", n, ownSlots)
@@ -83,7 +83,7 @@ func BenchmarkConnectionMemory(b *testing.B) {
 	for b.Loop() {
 		before, all := heap(), make([]Flows, devices)
 		for i := range devices * each {
-			p := &Packet{Src: families[0].anna, Dst: families[0].server, SrcPort: uint16(i), DstPort: 443, Protocol: TCP, kind: following}
+			p := &Packet{Src: families[0].anna, Dst: families[0].server, SrcPort: uint16(i), DstPort: 443, Protocol: TCP, kind: mayBeReply}
 			all[i%devices].open(p, FromDevice, only(FromDevice), start)
 			all[i%devices].Pin(p, FromDevice, Pin{Exit: 7}, start)
 		}
@@ -106,7 +106,7 @@ func TestLaterCopyWinsDespiteRounding(t *testing.T) {
 	}
 	owner.Pin(&p, FromDevice, Pin{Exit: 7}, 10950*ms)
 	copyAt(10950 * ms)
-	p.SYN, p.kind = false, following
+	p.SYN, p.kind = false, mayBeReply
 	owner.UsePin(&p, FromDevice, 10960*ms)
 	copyAt(11050 * ms)
 	if got := successor.Connections(12 * time.Second); len(got) != 1 {

@@ -121,7 +121,7 @@ const (
 type port int32
 
 const (
-	noEcho    port = -1 - iota // ICMP other than an echo
+	notEcho   port = -1 - iota // ICMP other than an echo
 	somePort                   // asks whether any port of the protocol is allowed
 	everyPort                  // asks whether all protocols and ports are allowed
 )
@@ -337,11 +337,11 @@ func (f *Filter) PassesWithoutFlows(p *Packet) bool {
 	if f == nil {
 		return true
 	}
-	if p.kind == misleading || p.kind == icmpError {
+	if p.kind == untrusted || p.kind == icmpError {
 		return false
 	}
 	forth, allowed := f.decideBoth(p, ToDevice)
-	if p.Protocol == TCP && p.kind == following { // see Flows.admitUnknown
+	if p.Protocol == TCP && p.kind == mayBeReply { // see Flows.admitUnknown
 		return allowed != 0 && !forth.guarded()
 	}
 	return forth.Allowed
@@ -381,12 +381,12 @@ func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duratio
 	if facts.WithDevice {
 		mark |= withDevice
 	} else if d != FromDevice {
-		_, e := flows.find(p, ToDevice, forAnswers, now)
+		_, e := flows.find(p, ToDevice, forReplies, now)
 		if facts.Inbound = e.initiator()&^byTFTP == only(ToDevice); facts.Inbound {
 			mark |= isInbound
 		}
 	} else if f.IsGateway(p.Dst) {
-		_, e := flows.find(p, FromDevice, forAnswers, now)
+		_, e := flows.find(p, FromDevice, forReplies, now)
 		if facts.ToGateway = e.initiator()&^byTFTP != only(ToDevice); facts.ToGateway {
 			mark |= toGateway
 		}
@@ -398,7 +398,7 @@ func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duratio
 }
 
 func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
-	if p.kind == misleading {
+	if p.kind == untrusted {
 		return false
 	}
 	forth, allowed := f.decideBoth(p, d)
@@ -408,15 +408,15 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	case p.kind == icmpError: // an ICMP error does not keep the flow alive
 		q := p.Quoted()
 		_, allowed = f.decideBoth(&q, d.opposite())
-		_, e := flows.find(&q, d.opposite(), forAnswers, now)
+		_, e := flows.find(&q, d.opposite(), forReplies, now)
 		return f.stillAllows(e, &q, d.opposite(), allowed)
-	case p.kind == following || p.kind == fragment:
+	case p.kind == mayBeReply || p.kind == fragment:
 		if !f.admit(flows, p, d, allowed, now) {
 			return false
 		}
 		if p.flags&firstFragment != 0 && !forth.Allowed {
 			// let later fragments pass only if the flow is recorded
-			if s, _ := flows.find(p, d, forAnswers, now); s != nil {
+			if s, _ := flows.find(p, d, forReplies, now); s != nil {
 				rest := p.laterFragments()
 				flows.open(&rest, d, only(d.opposite()), now)
 			}
@@ -453,7 +453,7 @@ func (f *Filter) Guards(p *Packet) bool {
 	if f == nil {
 		return false
 	}
-	if p.kind == misleading {
+	if p.kind == untrusted {
 		return true
 	}
 	dst := end{f.classOf(p.Dst), &p.Dst}

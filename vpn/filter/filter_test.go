@@ -10,7 +10,7 @@ import (
 
 const start = time.Hour
 
-type family struct{ anna, bob, inner, gateway, server, router, linkLocal, everybody netip.Addr }
+type family struct{ anna, bob, inner, gateway, server, router, linkLocal, broadcast netip.Addr }
 
 var families = []family{
 	{
@@ -22,8 +22,8 @@ var families = []family{
 
 const meshPort = 7946
 
-// office lets anna ping the server, and reach its ports 443 and 5000.
-func office() Policy {
+// officePolicy lets anna ping the server, and reach its ports 443 and 5000.
+func officePolicy() Policy {
 	p := Policy{
 		Devices: prefixes("100.64.0.0/16", "fd00::/64"),
 		Sets:    []Set{{Prefixes: prefixes("100.64.0.2/32", "fd00::2/128")}, {Prefixes: prefixes("10.9.0.5/32", "fd09::5/128")}},
@@ -35,23 +35,23 @@ func office() Policy {
 	return p
 }
 
-// trick is a packet of anna's, and whether it passes in the office, and where all is allowed by default.
-type trick struct {
+// guardCase is a packet of anna's, and whether it passes in the office, and where all is allowed by default.
+type guardCase struct {
 	name         string
 	packet       []byte
 	office, open bool
 }
 
-func (f family) tricks() []trick {
+func (f family) guardCases() []guardCase {
 	web, ssh := tcp(f.anna, f.server, 40000, 443, tcpSYN), tcp(f.anna, f.server, 40000, 22, tcpSYN)
 	mesh := tcp(f.anna, f.gateway, 40000, meshPort, tcpSYN)
-	all := []trick{
+	all := []guardCase{
 		{"allowed port", web, true, true},
 		{"other port", ssh, false, true},
 		{"guarded port", mesh, false, false},
 		{"guarded port, as an answer", tcp(f.anna, f.gateway, 40000, meshPort, tcpACK), false, false},
-		{"guarded port, by broadcast", udp(f.anna, f.everybody, 40000, meshPort), false, false},
-		{"other port, by broadcast", udp(f.anna, f.everybody, 40000, 5353), false, true},
+		{"guarded port, by broadcast", udp(f.anna, f.broadcast, 40000, meshPort), false, false},
+		{"other port, by broadcast", udp(f.anna, f.broadcast, 40000, 5353), false, true},
 		{"link-local, as an answer", tcp(f.anna, f.linkLocal, 40000, 80, tcpACK), false, false},
 		{"first fragment", fragmentOf(web, 0, 24), true, true},
 		{"first fragment, other port", fragmentOf(ssh, 0, 24), false, true},
@@ -66,7 +66,7 @@ func (f family) tricks() []trick {
 		{"SSH inside", tcp(f.anna, f.inner, 40000, 22, tcpSYN), false, true},
 	}
 	if f.anna.Is4() {
-		return append(all, []trick{
+		return append(all, []guardCase{
 			{"loopback", tcp(f.anna, addr("127.0.0.53"), 40000, 80, tcpSYN), false, false},
 			{"options", withOptions(web, 1, 1, 1, 0), true, true},
 			{"options that look like ports", withOptions(ssh, 148, 4, 443>>8, 443&0xff), false, true},
@@ -76,7 +76,7 @@ func (f family) tricks() []trick {
 			{"option without end", withOptions(web, 7, 0, 131, 3), false, false},
 		}...)
 	}
-	return append(all, []trick{
+	return append(all, []guardCase{
 		{"options", extended(extended(web, destinationOptions, 0), hopByHop, 0), true, true},
 		{"options, other port", extended(ssh, destinationOptions, 0), false, true},
 		{"options, guarded", extended(mesh, hopByHop, 0), false, false},
@@ -89,12 +89,12 @@ func (f family) tricks() []trick {
 }
 
 func TestNothingGetsRoundRulesAndGuards(t *testing.T) {
-	p := office()
+	p := officePolicy()
 	strict := Compile(p)
 	p.BetweenDevices, p.WithNetworks = true, true
 	open := Compile(p)
 	for _, f := range families {
-		for _, c := range f.tricks() {
+		for _, c := range f.guardCases() {
 			p := parsed(t, c.packet)
 			inOffice, inOpen := strict.Pass(p, FromDevice, new(Flows), start), open.Pass(p, FromDevice, new(Flows), start)
 			if inOffice != c.office || inOpen != c.open || open.Guards(p) == c.open {
@@ -106,7 +106,7 @@ func TestNothingGetsRoundRulesAndGuards(t *testing.T) {
 
 func TestAnswers(t *testing.T) {
 	for _, f := range families {
-		filter, flows, now := Compile(office()), new(Flows), start
+		filter, flows, now := Compile(officePolicy()), new(Flows), start
 		check := func(what string, b []byte, d Direction, want bool) {
 			t.Helper()
 			if got := filter.Pass(parsed(t, b), d, flows, now); got != want {
@@ -150,7 +150,7 @@ func TestAnswers(t *testing.T) {
 		}
 		filter = Compile(Policy{})
 		answers("without the rule", false)
-		filter, now = Compile(office()), now+shortLife
+		filter, now = Compile(officePolicy()), now+shortLife
 		answers("too late", false)
 	}
 }
@@ -165,13 +165,13 @@ func TestMetadataIsLinkLocal(t *testing.T) {
 }
 
 func TestPassDoesNotAllocate(t *testing.T) {
-	filter, flows, now := Compile(office()), new(Flows), start
+	filter, flows, now := Compile(officePolicy()), new(Flows), start
 	var packets [][]byte
 	for _, f := range families {
 		query := udp(f.anna, f.server, 40000, 5000)
 		packets = append(packets, query, udp(f.server, f.anna, 5000, 40000), tooBig(f.router, f.anna, query))
 		packets = append(packets, udp(families[1].anna, addr("64:ff9b::10.9.0.5"), 40000, 5000))
-		for _, c := range f.tricks() {
+		for _, c := range f.guardCases() {
 			packets = append(packets, c.packet)
 		}
 	}
@@ -192,7 +192,7 @@ func TestPassDoesNotAllocate(t *testing.T) {
 }
 
 func BenchmarkPacket(b *testing.B) {
-	filter, flows := Compile(office()), new(Flows)
+	filter, flows := Compile(officePolicy()), new(Flows)
 	for i, f := range families {
 		packet := udp(f.anna, f.server, 40000, 5000)
 		p := parsed(b, packet)

@@ -29,7 +29,7 @@ type Flows struct {
 type purpose uint8
 
 const (
-	forAnswers purpose = iota
+	forReplies purpose = iota
 	forPin
 	forAffinity
 	forSent
@@ -39,9 +39,9 @@ const (
 // open records the initiator of a packet's flow. Another SYN from the same initiator does not shorten an established
 // connection's lifetime.
 func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Duration) {
-	switch s, e := t.find(p, d, forAnswers, now); {
+	switch s, e := t.find(p, d, forReplies, now); {
 	case s == nil:
-		t.put(p, d, forAnswers, newEntry(now, Exit(initiator), 0))
+		t.put(p, d, forReplies, newEntry(now, Exit(initiator), 0))
 	case e.initiator() == initiator && e&stateBits == established:
 		t.refresh(s, e, newEntry(now, Exit(initiator), established))
 	default:
@@ -52,8 +52,8 @@ func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Dura
 // admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. The argument
 // allowed holds the directions in which the current rules let such a flow start.
 func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now time.Duration) bool {
-	s, e := t.find(p, d, forAnswers, now)
-	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
+	s, e := t.find(p, d, forReplies, now)
+	segment, mayBegin := p.Protocol == TCP && p.kind == mayBeReply, only(d).within(allowed)
 	switch {
 	case f.stillAllows(e, p, d, allowed):
 		state := e & stateBits
@@ -71,7 +71,7 @@ func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now
 		return t.admitUnknown(p, d, allowed, now)
 	case s == nil && f.admitTFTP(t, p, d, now):
 		return true
-	case mayBegin && s == nil && p.kind == following && p.Protocol != ICMP:
+	case mayBegin && s == nil && p.kind == mayBeReply && p.Protocol != ICMP:
 		t.open(p, d, only(d), now)
 	}
 	return mayBegin
@@ -83,7 +83,7 @@ func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now
 // comes from a host that may not connect to the device, no entry is added.
 func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	if allowed != 0 && p.flags&closing == 0 && (only(d).within(allowed) || d == FromDevice) {
-		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), 0))
+		t.put(p, d, forReplies, newEntry(now, Exit(allowed), 0))
 	}
 	return allowed != 0
 }
@@ -190,7 +190,7 @@ func (t *Flows) Tidy(now time.Duration) {
 		return
 	}
 	tab.tidied.Store(int64(now))
-	t.tuples.Load().tidy(tab, now)
+	t.tuples.Load().prune(tab, now)
 	living := 0
 	for range tab.all(now) {
 		living++

@@ -8,15 +8,15 @@ import (
 	"time"
 )
 
-// numbered returns a packet of UDP flow number i.
-func numbered(i int) *Packet {
-	return &Packet{Src: families[0].anna, Dst: netip.AddrFrom4([4]byte{10, 9, 0, byte(i >> 16)}), SrcPort: uint16(i), Protocol: UDP, kind: following}
+// udpFlow returns a packet of UDP flow number i.
+func udpFlow(i int) *Packet {
+	return &Packet{Src: families[0].anna, Dst: netip.AddrFrom4([4]byte{10, 9, 0, byte(i >> 16)}), SrcPort: uint16(i), Protocol: UDP, kind: mayBeReply}
 }
 
-// known counts the open ones of n flows from number first on.
-func known(t *Flows, first, n int, now time.Duration) (count int) {
+// countKnown counts the open ones of n flows from number first on.
+func countKnown(t *Flows, first, n int, now time.Duration) (count int) {
 	for i := range n {
-		if s, _ := t.find(numbered(first+i), FromDevice, forAnswers, now); s != nil {
+		if s, _ := t.find(udpFlow(first+i), FromDevice, forReplies, now); s != nil {
 			count++
 		}
 	}
@@ -84,27 +84,27 @@ func TestFlowsGrowToABoundAndShrink(t *testing.T) {
 	for part := range 4 {
 		wg.Go(func() {
 			for i := part; i < n; i += 4 {
-				flows.open(numbered(i), FromDevice, only(FromDevice), start)
+				flows.open(udpFlow(i), FromDevice, only(FromDevice), start)
 			}
 		})
 	}
 	wg.Wait()
-	if got, others := known(&flows, 0, n, start), known(&flows, n, n, start); got < n-3 || others != 0 { // a window may fill by chance
+	if got, others := countKnown(&flows, 0, n, start), countKnown(&flows, n, n, start); got < n-3 || others != 0 { // a window may fill by chance
 		t.Errorf("%d of %d flows are known, and %d others", got, n, others)
 	}
 	for i := range 2 * maxSlots {
-		flows.open(numbered(n+i), FromDevice, only(FromDevice), start)
+		flows.open(udpFlow(n+i), FromDevice, only(FromDevice), start)
 	}
 	now := start + time.Minute
 	for i := range 100 {
-		flows.open(numbered(1<<20+i), FromDevice, only(FromDevice), now)
+		flows.open(udpFlow(1<<20+i), FromDevice, only(FromDevice), now)
 	}
-	if got, slots := known(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != maxSlots {
+	if got, slots := countKnown(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != maxSlots {
 		t.Errorf("after a flood: %d of 100 new flows are known, %d slots", got, slots)
 	}
 	now = start + shortLife
 	flows.Tidy(now)
-	if got, slots := known(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != 512 {
+	if got, slots := countKnown(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != 512 {
 		t.Errorf("tidied: %d of 100 flows are known, %d slots", got, slots)
 	}
 }
@@ -114,7 +114,7 @@ func TestAllFlowsTogetherAreBounded(t *testing.T) {
 	defer sharedSlots.Add(-2 * maxSharedSlots)
 	var flows Flows
 	for i := range 4 * ownSlots {
-		flows.open(numbered(i), FromDevice, only(FromDevice), start)
+		flows.open(udpFlow(i), FromDevice, only(FromDevice), start)
 	}
 	if slots := len(flows.table.Load().slots); slots != ownSlots {
 		t.Errorf("%d slots", slots)
@@ -138,32 +138,32 @@ func TestCopies(t *testing.T) {
 	segment := parsed(t, tcp(families[0].anna, families[0].server, 1, 443, tcpACK))
 	owner.Pin(segment, FromDevice, Pin{Exit: 7}, start)
 	for i := range 100 {
-		owner.open(numbered(i), FromDevice, only(FromDevice), now)
+		owner.open(udpFlow(i), FromDevice, only(FromDevice), now)
 	}
 	if !owner.Changed() || send(false) != 101 || owner.Changed() || send(false) != 0 || send(true) != 101 {
 		t.Error("not each flow is copied once")
 	}
 	for range 100 {
 		now += time.Second
-		owner.open(numbered(0), FromDevice, only(FromDevice), now)
+		owner.open(udpFlow(0), FromDevice, only(FromDevice), now)
 	}
 	if n := send(false); n != 1 {
 		t.Errorf("%d flows have changed, want the one in use", n)
 	}
-	successor.open(numbered(500), FromDevice, only(FromDevice), now+skew) // under a key of its own
+	successor.open(udpFlow(500), FromDevice, only(FromDevice), now+skew) // under a key of its own
 	successor.Adopt(&copied, now+skew)
-	if n, e := known(&successor, 0, 200, now+skew), exitOf(&successor, segment, now+skew); n != 100 || e != 7 {
+	if n, e := countKnown(&successor, 0, 200, now+skew), exitOf(&successor, segment, now+skew); n != 100 || e != 7 {
 		t.Errorf("%d flows, exit %d", n, e)
 	}
-	if n := known(&successor, 0, 200, now+skew+80*time.Second); n != 1 {
+	if n := countKnown(&successor, 0, 200, now+skew+80*time.Second); n != 1 {
 		t.Errorf("%d flows outlive the silence", n)
 	}
 }
 
 func FuzzMerge(f *testing.F) {
 	var flows Flows
-	flows.open(numbered(1), FromDevice, only(FromDevice), start)
-	flows.Pin(numbered(2), FromDevice, Pin{Exit: 7}, start)
+	flows.open(udpFlow(1), FromDevice, only(FromDevice), start)
+	flows.Pin(udpFlow(2), FromDevice, Pin{Exit: 7}, start)
 	for piece := range flows.Copies(true, 1000, start) {
 		f.Add(slices.Clone(piece))
 	}
@@ -192,7 +192,7 @@ func TestAffinityOutlastsAScan(t *testing.T) {
 	flows.SetAffinity(2, 8, start)
 	now := start + time.Minute
 	for i := range 64 * ownSlots {
-		flows.Pin(numbered(i), FromDevice, Pin{7, true}, now)
+		flows.Pin(udpFlow(i), FromDevice, Pin{7, true}, now)
 	}
 	for piece := range flows.Copies(true, 1000, now) {
 		if err := successor.Merge(piece, now); err != nil {
@@ -200,7 +200,7 @@ func TestAffinityOutlastsAScan(t *testing.T) {
 		}
 	}
 	for _, table := range []*Flows{&flows, &successor} {
-		if pin := table.PinOf(numbered(64*ownSlots-1), FromDevice, now); pin != (Pin{7, true}) || len(table.table.Load().slots) != ownSlots {
+		if pin := table.PinOf(udpFlow(64*ownSlots-1), FromDevice, now); pin != (Pin{7, true}) || len(table.table.Load().slots) != ownSlots {
 			t.Errorf("the last flow has the pin %v, in a table of %d slots", pin, len(table.table.Load().slots))
 		}
 		late := start + 30*time.Minute

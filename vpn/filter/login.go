@@ -38,8 +38,8 @@ func (p Policy) withExemptRules() Policy {
 
 // addLogin compiles l. firstExempt is the index of the first rule that withExemptRules has added.
 func (c *compiler) addLogin(f *Filter, l Login, firstExempt int) {
-	c.say(l.Required, statement{gives: needsLogin})
-	c.say(l.Locked, statement{gives: needsLogin | isLocked})
+	c.addStatement(l.Required, statement{gives: needsLogin})
+	c.addStatement(l.Locked, statement{gives: needsLogin | isLocked})
 	f.pages, f.exempt = map[netip.AddrPort]bool{}, c.noRules()
 	for _, page := range l.Pages {
 		f.pages[page] = true

@@ -9,7 +9,7 @@ const pagePort = 7443
 
 // loginPolicy allows everything by default. Anna needs a login, and may reach port 8443 of the server without it.
 func loginPolicy(locked bool) Policy {
-	p := office()
+	p := officePolicy()
 	p.BetweenDevices, p.WithNetworks, p.Routed = true, true, prefixes("0.0.0.0/0", "::/0")
 	p.Login = Login{Required: p.Sets[0].Prefixes, Exempt: []Destination{{To: 1, Ports: []Ports{{TCP, 8443, 8443}}}}}
 	for _, f := range families {

@@ -4,12 +4,12 @@ import "testing"
 
 func TestNAT64UsesTheEmbeddedAddress(t *testing.T) {
 	anna := families[1].anna
-	guest := office()
+	guest := officePolicy()
 	guest.Sets = append(guest.Sets, Set{Internet: true, Except: prefixes("9.9.9.0/24")})
 	guest.Rules = append(guest.Rules, Rule{From: 0, To: 2})
-	translator := office()
+	translator := officePolicy()
 	translator.Sets[1], translator.Rules[0].Ports = Set{Prefixes: prefixes("64:ff9b::/96")}, nil
-	open := office()
+	open := officePolicy()
 	open.WithNetworks = true
 	filters := []*Filter{Compile(guest), Compile(translator), Compile(open)}
 	for _, c := range []struct {

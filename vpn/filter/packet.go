@@ -24,14 +24,14 @@ type Packet struct {
 type kind uint8
 
 const (
-	opening   kind = iota // a bare SYN or an echo request: never a reply
-	following             // may be a reply
-	notice                // ICMP that is neither a request nor a reply
-	icmpError             // quotes a packet that the error's destination has sent
-	fragment              // any fragment but the first
-	opaque                // the ports cannot be trusted
+	opening    kind = iota // a bare SYN or an echo request: never a reply
+	mayBeReply             // may be a reply
+	otherICMP              // ICMP that is neither a request nor a reply
+	icmpError              // quotes a packet that the error's destination has sent
+	fragment               // any fragment but the first
+	opaque                 // the ports cannot be trusted
 	// the destination cannot be trusted, or the packet is ICMP that changes how a host sends, such as a redirect
-	misleading
+	untrusted
 )
 
 // Flags of a Packet.
@@ -105,7 +105,7 @@ func (p *Packet) parseIPv4(b []byte) []byte {
 	p.Protocol = b[9]
 	n := int(b[0]&0xf) * 4
 	if n != ipv4Header && (n < ipv4Header || n > len(b) || !harmlessOptions(b[ipv4Header:n])) {
-		p.kind = misleading
+		p.kind = untrusted
 		return nil
 	}
 	if field := be.Uint16(b[6:]); field&0x3fff != 0 {
@@ -141,7 +141,7 @@ func (p *Packet) parseIPv6(b []byte) []byte {
 		// What follows a fragment header can be overwritten by another fragment, so the chain must end there.
 		if n > len(b) || next == routingHeader || i == maxExtensions ||
 			p.flags&firstFragment != 0 || p.kind != opening {
-			p.kind = misleading
+			p.kind = untrusted
 			return nil
 		}
 		if next == fragmentHeader {
@@ -174,7 +174,7 @@ func (p *Packet) parseTCP(b []byte) {
 	p.SrcPort, p.DstPort = be.Uint16(b), be.Uint16(b[2:])
 	flags := b[13]
 	if p.SYN = flags&tcpSYN != 0; !p.SYN || flags&(tcpACK|tcpFIN|tcpRST) == tcpACK {
-		p.kind = following
+		p.kind = mayBeReply
 	}
 	if flags&(tcpFIN|tcpRST) != 0 {
 		p.flags |= closing
@@ -185,13 +185,13 @@ func (p *Packet) parseTCP(b []byte) {
 func (p *Packet) parseTransport(b []byte) {
 	switch {
 	case !hasPorts(p.Protocol) && p.Protocol != ICMP:
-		p.kind = following
+		p.kind = mayBeReply
 	case len(b) < minHeader:
 		p.kind = opaque
 	case p.Protocol != ICMP:
-		p.kind, p.SrcPort, p.DstPort = following, be.Uint16(b), be.Uint16(b[2:])
+		p.kind, p.SrcPort, p.DstPort = mayBeReply, be.Uint16(b), be.Uint16(b[2:])
 	default:
-		if p.kind = icmpKind(b[0], p.Src.Is4()); p.kind <= following {
+		if p.kind = icmpKind(b[0], p.Src.Is4()); p.kind <= mayBeReply {
 			p.echo = be.Uint16(b[4:])
 		}
 	}
@@ -205,19 +205,19 @@ func icmpKind(typ uint8, is4 bool) kind {
 	case is4 && typ == 8, !is4 && typ == 128:
 		return opening
 	case is4 && typ == 0, !is4 && typ == 129:
-		return following
+		return mayBeReply
 	case is4 && (typ == 3 || typ == 11 || typ == 12), !is4 && typ < 128:
 		return icmpError
 	case is4 && (typ == 4 || typ == 5), !is4 && typ == 137: // source quench (RFC 6633), redirect
-		return misleading
+		return untrusted
 	}
-	return notice
+	return otherICMP
 }
 
 // parseQuote parses the packet quoted in an ICMP error. The error is classified as misleading unless the quote
 // identifies a flow sent by the error's destination.
 func (p *Packet) parseQuote(b []byte) {
-	p.kind = misleading
+	p.kind = untrusted
 	var q Packet
 	switch {
 	case p.flags&firstFragment != 0: // another fragment could overwrite the quote
@@ -235,7 +235,7 @@ func (p *Packet) parseQuote(b []byte) {
 	if q.kind == opening {
 		q.parseTransport(b)
 	}
-	if q.kind <= following {
+	if q.kind <= mayBeReply {
 		p.kind, p.echo, p.quote = icmpError, q.echo, quote{q.Dst.As16(), q.SrcPort, q.DstPort, q.Protocol, q.kind}
 	}
 }
@@ -275,12 +275,12 @@ func (p *Packet) Quoted() Packet {
 // direction.
 func (p *Packet) ports() (forth, back port) {
 	switch p.kind {
-	case opening, following:
+	case opening, mayBeReply:
 		return port(p.DstPort), port(p.SrcPort)
 	case fragment:
 		return somePort, somePort
-	case notice, icmpError:
-		return noEcho, noEcho
+	case otherICMP, icmpError:
+		return notEcho, notEcho
 	}
 	return everyPort, everyPort
 }

@@ -88,13 +88,13 @@ func TestPacketsOfOneFlowAreEqual(t *testing.T) {
 // nobody may reach a link-local address.
 func FuzzPass(f *testing.F) {
 	for _, a := range families {
-		for _, c := range a.tricks() {
+		for _, c := range a.guardCases() {
 			f.Add(c.packet)
 		}
 		f.Add(tcp(a.bob, a.server, 443, 443, tcpACK))
 		f.Add(tooBig(a.bob, a.server, udp(a.server, a.bob, 5000, 5000)))
 	}
-	policy := office()
+	policy := officePolicy()
 	policy.Inner = nil
 	filter := Compile(policy)
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -98,7 +98,7 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Pin, now time.Duration) 
 // tracking is minimal: it only ensures that SYN scans and closed connections leave no long-lived entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
-	case p.Protocol != TCP || p.kind != following || p.SYN:
+	case p.Protocol != TCP || p.kind != mayBeReply || p.SYN:
 		return 0
 	case p.flags&closing != 0 || state == closed:
 		return closed

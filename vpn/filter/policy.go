@@ -204,22 +204,22 @@ func Compile(p Policy) *Filter {
 	slices.Sort(f.guardedPorts)
 	f.guardedPorts = slices.Compact(f.guardedPorts)
 
-	c.say(prefixes("0.0.0.0/0", "::/0"), statement{})
-	c.say(public, statement{gives: isPublic})
-	c.say(private, statement{takes: isPublic})
-	c.say(anyHost, statement{gives: isAnyHost, takes: isPublic})
-	c.say(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
-	c.say(loopback, statement{gives: isLinkLocal})
-	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
-	c.say(nat64, statement{gives: isNAT64})
-	c.say(p.Unassigned, statement{gives: isUnassigned, takes: isPublic})
-	c.say(p.Devices, statement{gives: isDevice})
-	c.say(p.Branches, statement{gives: isInBranch})
-	c.say(p.Outside, statement{takes: isDevice})
-	c.say(p.Routed, statement{gives: isRouted})
-	c.say(hosts(p.Unrouted), statement{takes: isRouted})
-	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
-	c.say(hosts(guarded), statement{gives: isGuarded})
+	c.addStatement(prefixes("0.0.0.0/0", "::/0"), statement{})
+	c.addStatement(public, statement{gives: isPublic})
+	c.addStatement(private, statement{takes: isPublic})
+	c.addStatement(anyHost, statement{gives: isAnyHost, takes: isPublic})
+	c.addStatement(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
+	c.addStatement(loopback, statement{gives: isLinkLocal})
+	c.addStatement(metadata, statement{gives: isMetadata, takes: isPublic})
+	c.addStatement(nat64, statement{gives: isNAT64})
+	c.addStatement(p.Unassigned, statement{gives: isUnassigned, takes: isPublic})
+	c.addStatement(p.Devices, statement{gives: isDevice})
+	c.addStatement(p.Branches, statement{gives: isInBranch})
+	c.addStatement(p.Outside, statement{takes: isDevice})
+	c.addStatement(p.Routed, statement{gives: isRouted})
+	c.addStatement(hosts(p.Unrouted), statement{takes: isRouted})
+	c.addStatement(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
+	c.addStatement(hosts(guarded), statement{gives: isGuarded})
 	c.addLogin(f, p.Login, firstExempt)
 	f.sets = c.addSets(p)
 	c.classify(f)
@@ -237,8 +237,8 @@ func hosts(addrs []netip.Addr) (all []netip.Prefix) {
 
 func (c *compiler) noRules() ruleSet { return ruleSet{words: make([]uint64, c.words)} }
 
-// say adds a statement to the labels of prefixes.
-func (c *compiler) say(about []netip.Prefix, s statement) {
+// addStatement adds a statement to the labels of prefixes.
+func (c *compiler) addStatement(about []netip.Prefix, s statement) {
 	c.serial++
 	s.serial = c.serial
 	for _, p := range about {
@@ -269,14 +269,14 @@ func (c *compiler) addSets(p Policy) []set {
 	}
 	c.devices = set{c.noRules(), c.noRules()}
 	for i, s := range p.Sets {
-		c.say(s.Prefixes, statement{in: &sets[i]})
+		c.addStatement(s.Prefixes, statement{in: &sets[i]})
 		if s.Devices {
 			c.devices.from.addAll(sets[i].from)
 			c.devices.to.addAll(sets[i].to)
 		}
 		if s.Internet {
 			c.internet = append(c.internet, &sets[i])
-			c.say(s.Except, statement{except: &sets[i]})
+			c.addStatement(s.Except, statement{except: &sets[i]})
 		}
 	}
 	return sets

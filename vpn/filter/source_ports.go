@@ -50,7 +50,7 @@ func (t *Flows) ExitOfPort(p *Packet, now time.Duration) Exit {
 	request := Packet{Src: p.Dst, Dst: p.Src, SrcPort: p.DstPort, DstPort: p.SrcPort, Protocol: p.Protocol}
 	if p.kind == icmpError {
 		request = p.Quoted()
-	} else if p.kind != following {
+	} else if p.kind != mayBeReply {
 		return 0
 	}
 	key := Packet{Src: request.Src, SrcPort: request.SrcPort, Protocol: request.Protocol}
@@ -58,7 +58,7 @@ func (t *Flows) ExitOfPort(p *Packet, now time.Duration) Exit {
 	if s == nil {
 		return 0
 	}
-	if direct, _ := t.find(&request, FromDevice, forAnswers, now); direct != nil {
+	if direct, _ := t.find(&request, FromDevice, forReplies, now); direct != nil {
 		return 0
 	}
 	return e.exit()

@@ -12,25 +12,25 @@ const tftpPort = 69
 const byTFTP directions = 1 << 2
 
 func (p *Packet) isTFTPRequest() bool {
-	return p.DstPort == tftpPort && p.Protocol == UDP && p.kind == following
+	return p.DstPort == tftpPort && p.Protocol == UDP && p.kind == mayBeReply
 }
 
 // tftpRequest returns the request that would precede a transfer with packet p.
 func (p *Packet) tftpRequest(fromClient bool) Packet {
 	if fromClient {
-		return Packet{Src: p.Src, SrcPort: p.SrcPort, Dst: p.Dst, DstPort: tftpPort, Protocol: UDP, kind: following}
+		return Packet{Src: p.Src, SrcPort: p.SrcPort, Dst: p.Dst, DstPort: tftpPort, Protocol: UDP, kind: mayBeReply}
 	}
-	return Packet{Src: p.Dst, SrcPort: p.DstPort, Dst: p.Src, DstPort: tftpPort, Protocol: UDP, kind: following}
+	return Packet{Src: p.Dst, SrcPort: p.DstPort, Dst: p.Src, DstPort: tftpPort, Protocol: UDP, kind: mayBeReply}
 }
 
 // admitTFTP reports whether a packet without a flow begins the transfer of a recent request. It then records the
 // transfer, which gets the pin of the request.
 func (f *Filter) admitTFTP(t *Flows, p *Packet, d Direction, now time.Duration) bool {
-	if p.Protocol != UDP || p.kind != following {
+	if p.Protocol != UDP || p.kind != mayBeReply {
 		return false
 	}
 	request, asked := p.tftpRequest(false), d.opposite()
-	s, e := t.find(&request, asked, forAnswers, now)
+	s, e := t.find(&request, asked, forReplies, now)
 	if e.initiator() != only(asked) || e&stateBits == closed || !f.allows(&request, asked) {
 		return false
 	}

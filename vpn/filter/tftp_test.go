@@ -8,38 +8,38 @@ import (
 var annaReadsByTFTP = Rule{From: 0, To: 1, Ports: []Ports{{UDP, tftpPort, tftpPort}}}
 
 func TestTFTPRequestAdmitsOneTransfer(t *testing.T) {
-	eachSide(t, func(s *side, f family) {
+	atEachGateway(t, func(s *deviceGateway, f family) {
 		request := udp(f.anna, f.bob, 4000, tftpPort)
 		data := func(port uint16) []byte { return udp(f.bob, f.anna, port, 4000) }
 		ack := func(port uint16) []byte { return udp(f.anna, f.bob, 4000, port) }
 		s.filter = between(annaReadsByTFTP)
-		s.expect("without a request", false, data(5000), ack(5000))
-		s.expect("request", true, request)
-		s.expect("the client cannot begin the transfer", false, ack(5000))
-		s.expect("another port of the client", false, udp(f.bob, f.anna, 5000, 4001))
-		s.expect("another protocol", false, tcp(f.bob, f.anna, 5000, 4000, tcpSYN), tcp(f.bob, f.anna, 5000, 4000, tcpACK))
-		s.expect("transfer", true, data(5000), ack(5000), tooBig(f.anna, f.bob, data(5000)), fragmentOf(data(5000), 0, 16), fragmentOf(data(5000), 2, 8))
-		s.expect("an answer from the port of the request", true, data(tftpPort))
-		s.expect("a second transfer", false, data(5001), ack(5001))
-		s.expect("the next request, at once", true, request, data(5001), ack(5001))
+		s.wantPass("without a request", false, data(5000), ack(5000))
+		s.wantPass("request", true, request)
+		s.wantPass("the client cannot begin the transfer", false, ack(5000))
+		s.wantPass("another port of the client", false, udp(f.bob, f.anna, 5000, 4001))
+		s.wantPass("another protocol", false, tcp(f.bob, f.anna, 5000, 4000, tcpSYN), tcp(f.bob, f.anna, 5000, 4000, tcpACK))
+		s.wantPass("transfer", true, data(5000), ack(5000), tooBig(f.anna, f.bob, data(5000)), fragmentOf(data(5000), 0, 16), fragmentOf(data(5000), 2, 8))
+		s.wantPass("an answer from the port of the request", true, data(tftpPort))
+		s.wantPass("a second transfer", false, data(5001), ack(5001))
+		s.wantPass("the next request, at once", true, request, data(5001), ack(5001))
 		for range 10 {
 			s.now += time.Minute
-			s.expect("a long transfer", true, data(5000), ack(5000))
+			s.wantPass("a long transfer", true, data(5000), ack(5000))
 		}
 		s.filter = between()
-		s.expect("without the rule", false, data(5000), ack(5000))
+		s.wantPass("without the rule", false, data(5000), ack(5000))
 
 		s.filter = between(annaReadsByTFTP)
-		s.expect("request", true, request)
+		s.wantPass("request", true, request)
 		s.filter = between()
-		s.expect("the rule ends before the transfer", false, data(5002))
+		s.wantPass("the rule ends before the transfer", false, data(5002))
 		s.filter, s.now = between(annaReadsByTFTP), s.now+shortLife
-		s.expect("too late", false, data(5002))
+		s.wantPass("too late", false, data(5002))
 	})
 }
 
 func TestTFTPTransferHasThePinOfItsRequest(t *testing.T) {
-	f, p := families[0], office()
+	f, p := families[0], officePolicy()
 	p.Rules = []Rule{annaReadsByTFTP, {From: 1, To: 0, Ports: annaReadsByTFTP.Ports}}
 	for _, c := range []struct {
 		request, data []byte
