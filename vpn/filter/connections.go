@@ -35,15 +35,18 @@ const activeFor = 2 * refreshAfter
 
 // Connections returns the open connections, in no particular order.
 func (t *Flows) Connections(now time.Duration) (all []Connection) {
-	s, tab := t.tuples.Load(), t.table.Load()
-	if s == nil {
+	set := t.tuples.Load()
+	if set == nil {
 		return nil
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for hash, u := range s.byHash {
-		if _, e := tab.find(hash, now); u.isOpen(e) && (u.protocol() == TCP || e.age(now) < activeFor) {
-			all = append(all, u.connection(e.pin()))
+	tab := t.table.Load()
+	set.mu.Lock()
+	defer set.mu.Unlock()
+	for hash, tup := range set.byHash {
+		_, e := tab.find(hash, now)
+		active := tup.protocol() == TCP || e.age(now) < activeFor
+		if tup.isOpen(e) && active {
+			all = append(all, tup.connection(e.pin()))
 		}
 	}
 	return all
@@ -122,13 +125,15 @@ func (t *Flows) addTuple(hash uint64, u tuple, now time.Duration) {
 	if t.tuples.Load() == nil {
 		t.tuples.CompareAndSwap(nil, &tupleSet{byHash: map[uint64]tuple{}})
 	}
-	s, tab := t.tuples.Load(), t.table.Load()
+	s := t.tuples.Load()
+	tab := t.table.Load()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if _, known := s.byHash[hash]; known {
 		return
 	}
-	if s.untilPrune--; s.untilPrune < 0 {
+	s.untilPrune--
+	if s.untilPrune < 0 {
 		s.pruneLocked(tab, now)
 	}
 	if len(s.byHash) < max(len(tab.slots), ownSlots)/2 {
@@ -145,10 +150,11 @@ func (s *tupleSet) pruneLocked(tab *table, now time.Duration) {
 			open[hash] = u
 		}
 	}
-	s.byHash, s.untilPrune = open, max(len(open)/2, 4)
+	s.byHash = open
+	s.untilPrune = max(len(open)/2, 4)
 }
 
-// prune is like prune, but takes the lock. s may be nil.
+// prune is like pruneLocked, but takes the lock. s may be nil.
 func (s *tupleSet) prune(tab *table, now time.Duration) {
 	if s != nil {
 		s.mu.Lock()

@@ -16,35 +16,45 @@ func devicePorts(t *Flows, now time.Duration) (ports []uint16) {
 	return ports
 }
 
+// Connections lists only what a user would miss, and a successor lists the same from its copy.
 func TestConnections(t *testing.T) {
+	const (
+		onlySYN = iota // the device's ports
+		open
+		finished
+		reset
+		voice
+		query
+	)
 	for _, f := range families {
 		var flows, copied, successor Flows
 		segment := func(port uint16, flags byte) *Packet { return parsed(t, tcp(f.anna, f.server, port, 443, flags)) }
-		for port := range uint16(4) {
+		for _, port := range []uint16{onlySYN, open, finished, reset} {
 			flows.Pin(segment(port, tcpSYN), FromDevice, Pin{Exit: 7}, start)
 		}
-		for port := range uint16(3) {
-			flows.UsePin(segment(1+port, tcpACK), FromDevice, start)
+		for _, port := range []uint16{open, finished, reset} {
+			flows.UsePin(segment(port, tcpACK), FromDevice, start)
 		}
-		flows.UsePin(segment(2, tcpFIN|tcpACK), FromDevice, start)
-		flows.End(parsed(t, tcp(f.server, f.anna, 443, 3, tcpRST)), ToDevice, start)
-		flows.Pin(parsed(t, udp(f.server, f.anna, 5060, 4)), ToDevice, Pin{Exit: 8}, start)
-		flows.Pin(parsed(t, udp(f.server, f.anna, dnsPort, 5)), ToDevice, Pin{Exit: 8}, start)
+		flows.UsePin(segment(finished, tcpFIN|tcpACK), FromDevice, start)
+		flows.End(parsed(t, tcp(f.server, f.anna, 443, reset, tcpRST)), ToDevice, start)
+		flows.Pin(parsed(t, udp(f.server, f.anna, 5060, voice)), ToDevice, Pin{Exit: 8}, start)
+		flows.Pin(parsed(t, udp(f.server, f.anna, dnsPort, query)), ToDevice, Pin{Exit: 8}, start)
 
 		for piece := range flows.Copies(false, MinCopy, start) {
 			if err := copied.Merge(piece, start); err != nil || len(piece) > MinCopy {
-				t.Fatalf("%d bytes: %v", len(piece), err)
+				t.Fatalf("Merge of %d bytes = %v, want nil and at most %d bytes", len(piece), err, MinCopy)
 			}
 		}
-		successor.open(udpFlow(500), FromDevice, only(FromDevice), start) // under a key of its own
+		successor.open(udpFlow(500), FromDevice, only(FromDevice), start) // gives the successor another hash key
 		successor.Adopt(&copied, start)
-		for _, table := range []*Flows{&flows, &successor} {
-			if got := devicePorts(table, start); !slices.Equal(got, []uint16{1, 4}) {
-				t.Errorf("%v: connections from the ports %v, want the established TCP connection and the UDP flow", f.anna, got)
+
+		for name, table := range map[string]*Flows{"original": &flows, "successor": &successor} {
+			if got, want := devicePorts(table, start), []uint16{open, voice}; !slices.Equal(got, want) {
+				t.Errorf("%v, %s: connections from the ports %v, want %v", f.anna, name, got, want)
 			}
-			want := Connection{netip.AddrPortFrom(f.anna, 1), netip.AddrPortFrom(f.server, 443), TCP, Pin{Exit: 7}}
-			if got := table.Connections(start + time.Hour); len(got) != 1 || got[0] != want {
-				t.Errorf("after an hour of silence: %v, want %v", got, want)
+			want := []Connection{{netip.AddrPortFrom(f.anna, open), netip.AddrPortFrom(f.server, 443), TCP, Pin{Exit: 7}}}
+			if got := table.Connections(start + time.Hour); !slices.Equal(got, want) {
+				t.Errorf("%s: after an hour of silence, Connections = %v, want %v", name, got, want)
 			}
 		}
 	}
@@ -52,22 +62,23 @@ func TestConnections(t *testing.T) {
 
 func TestTuplesAreBounded(t *testing.T) {
 	var flows Flows
-	f, now := families[0], start
+	f := families[0]
+	now := start
 	for port := range uint16(5000) { // one connection at a time
 		now += time.Minute
 		flows.Pin(parsed(t, tcp(f.anna, f.server, port, 443, tcpACK)), FromDevice, Pin{Exit: 7}, now)
 		flows.UsePin(parsed(t, tcp(f.anna, f.server, port, 443, tcpRST)), FromDevice, now)
 	}
 	if n := len(flows.tuples.Load().byHash); n > 8 {
-		t.Errorf("%d tuples of closed connections", n)
+		t.Errorf("%d tuples of closed connections are kept, want at most 8", n)
 	}
-	sharedSlots.Add(2 * maxSharedSlots)
-	defer sharedSlots.Add(-2 * maxSharedSlots)
+
+	exhaustSharedSlots(t)
 	for i := range 8 * ownSlots {
 		flows.Pin(udpFlow(i), FromDevice, Pin{Exit: 7}, now)
 	}
 	if n := len(flows.tuples.Load().byHash); n > ownSlots/2 {
-		t.Errorf("%d tuples for %d slots", n, ownSlots)
+		t.Errorf("a table of %d slots has %d tuples, want at most half as many", ownSlots, n)
 	}
 }
 
@@ -81,7 +92,8 @@ func BenchmarkConnectionMemory(b *testing.B) {
 		return float64(m.HeapAlloc)
 	}
 	for b.Loop() {
-		before, all := heap(), make([]Flows, devices)
+		before := heap()
+		all := make([]Flows, devices)
 		for i := range devices * each {
 			p := &Packet{Src: families[0].anna, Dst: families[0].server, SrcPort: uint16(i), DstPort: 443, Protocol: TCP, kind: mayBeReply}
 			all[i%devices].open(p, FromDevice, only(FromDevice), start)
@@ -104,9 +116,11 @@ func TestLaterCopyWinsDespiteRounding(t *testing.T) {
 			}
 		}
 	}
+	// The SYN and the ACK fall into one second, and the second copy into the next second.
 	owner.Pin(&p, FromDevice, Pin{Exit: 7}, 10950*ms)
 	copyAt(10950 * ms)
-	p.SYN, p.kind = false, mayBeReply
+	p.SYN = false
+	p.kind = mayBeReply
 	owner.UsePin(&p, FromDevice, 10960*ms)
 	copyAt(11050 * ms)
 	if got := successor.Connections(12 * time.Second); len(got) != 1 {

@@ -199,7 +199,8 @@ func (f *Filter) Reaches(src, dst netip.Addr) bool {
 	if f == nil {
 		return true
 	}
-	from, to := f.classOf(src), end{f.classOf(dst), &dst}
+	from := f.classOf(src)
+	to := end{f.classOf(dst), &dst}
 	return slices.ContainsFunc([]uint8{TCP, UDP, ICMP}, func(protocol uint8) bool {
 		return f.decideByRules(from, to, protocol, somePort).Allowed
 	})
@@ -272,8 +273,8 @@ func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to
 	b := dst.As16()
 	embedded := netip.AddrFrom4([4]byte(b[12:]))
 	behind := f.classOf(embedded)
-	// the packet would leave the gateway
-	if d = f.decideByRules(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner {
+	d = f.decideByRules(src, end{behind, &embedded}, protocol, to)
+	if d.Reason == ByInner { // the packet would leave the gateway, and so not reach the gateway's own services
 		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 	}
 	return d, d.guarded() || (wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0))

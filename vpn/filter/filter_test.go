@@ -1,6 +1,7 @@
 package filter
 
 import (
+	"fmt"
 	"net/netip"
 	"testing"
 	"time"
@@ -10,14 +11,35 @@ import (
 
 const start = time.Hour
 
-type family struct{ anna, bob, inner, gateway, server, router, linkLocal, broadcast netip.Addr }
+// family has the addresses of the tests in one IP version. Anna and Bob are devices.
+type family struct {
+	anna, bob               netip.Addr
+	inner                   netip.Addr // the gateways' address inside the tunnel
+	gateway, server, router netip.Addr // in the network behind the gateways
+	linkLocal, broadcast    netip.Addr
+}
 
 var families = []family{
 	{
-		addr("100.64.0.2"), addr("100.64.0.3"), addr("100.64.0.1"), addr("10.9.0.1"),
-		addr("10.9.0.5"), addr("10.9.0.254"), addr("169.254.169.254"), addr("255.255.255.255"),
+		anna:      addr("100.64.0.2"),
+		bob:       addr("100.64.0.3"),
+		inner:     addr("100.64.0.1"),
+		gateway:   addr("10.9.0.1"),
+		server:    addr("10.9.0.5"),
+		router:    addr("10.9.0.254"),
+		linkLocal: addr("169.254.169.254"),
+		broadcast: addr("255.255.255.255"),
 	},
-	{addr("fd00::2"), addr("fd00::3"), addr("fd00::1"), addr("fd09::1"), addr("fd09::5"), addr("fd09::fe"), addr("fe80::1"), addr("ff02::1")},
+	{
+		anna:      addr("fd00::2"),
+		bob:       addr("fd00::3"),
+		inner:     addr("fd00::1"),
+		gateway:   addr("fd09::1"),
+		server:    addr("fd09::5"),
+		router:    addr("fd09::fe"),
+		linkLocal: addr("fe80::1"),
+		broadcast: addr("ff02::1"),
+	},
 }
 
 const meshPort = 7946
@@ -30,20 +52,23 @@ func officePolicy() Policy {
 		Rules:   []Rule{{From: 0, To: 1, Ports: []Ports{{TCP, 443, 443}, {UDP, 5000, 5000}, {Protocol: ICMP}}}},
 	}
 	for _, f := range families {
-		p.Inner, p.Guarded = append(p.Inner, f.inner), append(p.Guarded, netip.AddrPortFrom(f.gateway, meshPort))
+		p.Inner = append(p.Inner, f.inner)
+		p.Guarded = append(p.Guarded, netip.AddrPortFrom(f.gateway, meshPort))
 	}
 	return p
 }
 
-// guardCase is a packet of anna's, and whether it passes in the office, and where all is allowed by default.
+// guardCase is a packet from Anna with the two verdicts that it must get.
 type guardCase struct {
-	name         string
-	packet       []byte
-	office, open bool
+	name   string
+	packet []byte
+	office bool // the packet passes under officePolicy
+	open   bool // the packet passes if the defaults allow everything
 }
 
 func (f family) guardCases() []guardCase {
-	web, ssh := tcp(f.anna, f.server, 40000, 443, tcpSYN), tcp(f.anna, f.server, 40000, 22, tcpSYN)
+	web := tcp(f.anna, f.server, 40000, 443, tcpSYN)
+	ssh := tcp(f.anna, f.server, 40000, 22, tcpSYN)
 	mesh := tcp(f.anna, f.gateway, 40000, meshPort, tcpSYN)
 	all := []guardCase{
 		{"allowed port", web, true, true},
@@ -95,29 +120,40 @@ func TestNothingGetsRoundRulesAndGuards(t *testing.T) {
 	open := Compile(p)
 	for _, f := range families {
 		for _, c := range f.guardCases() {
-			p := parsed(t, c.packet)
-			inOffice, inOpen := strict.Pass(p, FromDevice, new(Flows), start), open.Pass(p, FromDevice, new(Flows), start)
-			if inOffice != c.office || inOpen != c.open || open.Guards(p) == c.open {
-				t.Errorf("%s from %v: passes %v and %v, guarded %v", c.name, f.anna, inOffice, inOpen, open.Guards(p))
-			}
+			t.Run(f.anna.String()+"/"+c.name, func(t *testing.T) {
+				p := parsed(t, c.packet)
+				if got := strict.Pass(p, FromDevice, new(Flows), start); got != c.office {
+					t.Errorf("under the office's rules, Pass = %v, want %v", got, c.office)
+				}
+				if got := open.Pass(p, FromDevice, new(Flows), start); got != c.open {
+					t.Errorf("with open defaults, Pass = %v, want %v", got, c.open)
+				}
+				if got := open.Guards(p); got == c.open {
+					t.Errorf("with open defaults, Guards = %v, want %v", got, !c.open)
+				}
+			})
 		}
 	}
 }
 
+// Replies and ICMP errors pass without a rule of their own, but only for a flow that the rules still allow.
 func TestAnswers(t *testing.T) {
 	for _, f := range families {
-		filter, flows, now := Compile(officePolicy()), new(Flows), start
+		filter := Compile(officePolicy())
+		flows := new(Flows)
+		now := start
 		check := func(what string, b []byte, d Direction, want bool) {
 			t.Helper()
 			if got := filter.Pass(parsed(t, b), d, flows, now); got != want {
-				t.Errorf("%s, at %v: passes %v", what, f.anna, got)
+				t.Errorf("%v, %s: Pass = %v, want %v", f.anna, what, got, want)
 			}
 		}
+		// A TCP segment without a flow passes unless it could open a connection. 0xc8 is CWR, ECE and PSH.
 		for flags, want := range map[byte]bool{
 			tcpSYN | tcpACK: true, tcpACK: true, tcpRST: true, tcpFIN | tcpACK: true,
 			tcpSYN: false, tcpSYN | tcpFIN: false, tcpSYN | 0xc8: false, tcpSYN | tcpACK | tcpRST: false,
 		} {
-			check("TCP", tcp(f.server, f.anna, 443, 22, flags), ToDevice, want)
+			check(fmt.Sprintf("TCP with the flags %#x", flags), tcp(f.server, f.anna, 443, 22, flags), ToDevice, want)
 		}
 		check("TCP from another port", tcp(f.server, f.anna, 444, 22, tcpACK), ToDevice, false)
 		check("SYN", tcp(f.anna, f.server, 1, 443, tcpSYN), FromDevice, true)
@@ -136,7 +172,7 @@ func TestAnswers(t *testing.T) {
 			check("first fragment "+when, fragmentOf(answer, 0, 16), ToDevice, want)
 			check("later fragment "+when, fragmentOf(answer, 2, 8), ToDevice, want)
 		}
-		flows.Pin(parsed(t, answer), ToDevice, Pin{Exit: 1}, now)
+		flows.Pin(parsed(t, answer), ToDevice, Pin{Exit: 1}, now) // a pin must admit nothing
 		answers("unasked", false)
 		check("query", query, FromDevice, true)
 		check("ping", ping, FromDevice, true)
@@ -146,26 +182,33 @@ func TestAnswers(t *testing.T) {
 		check("other echo", vpntest.EchoReply(vpntest.EchoRequest(f.anna, f.server, 8, 1, nil)), ToDevice, false)
 		for range 5 {
 			answers("in time", true)
-			now += 149 * time.Second
+			now += shortLife - refreshAfter - time.Second // the longest silence that a flow is sure to survive
 		}
 		filter = Compile(Policy{})
 		answers("without the rule", false)
-		filter, now = Compile(officePolicy()), now+shortLife
+		filter = Compile(officePolicy())
+		now += shortLife
 		answers("too late", false)
 	}
 }
 
 func TestMetadataIsLinkLocal(t *testing.T) {
-	f, anna := Compile(Policy{Devices: prefixes("100.64.0.0/16"), WithNetworks: true}), families[0].anna
+	f := Compile(Policy{Devices: prefixes("100.64.0.0/16"), WithNetworks: true})
+	anna := families[0].anna
 	for _, a := range []netip.Addr{addr("fd00:ec2::254"), addr("100.100.100.200"), addr("168.63.129.16")} {
-		if f.Explain(anna, a, TCP, 80) != (Decision{Reason: ByLinkLocal}) || !f.Explain(anna, a, UDP, 53).Allowed {
-			t.Errorf("%v is open, or its resolver is not", a)
+		if got := f.Explain(anna, a, TCP, 80); got != (Decision{Reason: ByLinkLocal}) {
+			t.Errorf("Explain(HTTP to %v) = %+v, want a denial as link-local", a, got)
+		}
+		if got := f.Explain(anna, a, UDP, 53); !got.Allowed {
+			t.Errorf("Explain(DNS to %v) = %+v, want allowed", a, got)
 		}
 	}
 }
 
 func TestPassDoesNotAllocate(t *testing.T) {
-	filter, flows, now := Compile(officePolicy()), new(Flows), start
+	filter := Compile(officePolicy())
+	flows := new(Flows)
+	now := start
 	var packets [][]byte
 	for _, f := range families {
 		query := udp(f.anna, f.server, 40000, 5000)
@@ -187,12 +230,13 @@ func TestPassDoesNotAllocate(t *testing.T) {
 			flows.Pin(&p, FromDevice, Pin{Exit: exitOf(flows, &p, now) + 1}, now)
 		}
 	}); n != 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("filtering the packets makes %v allocations, want 0", n)
 	}
 }
 
 func BenchmarkPacket(b *testing.B) {
-	filter, flows := Compile(officePolicy()), new(Flows)
+	filter := Compile(officePolicy())
+	flows := new(Flows)
 	for i, f := range families {
 		packet := udp(f.anna, f.server, 40000, 5000)
 		p := parsed(b, packet)

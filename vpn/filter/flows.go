@@ -29,11 +29,11 @@ type Flows struct {
 type purpose uint8
 
 const (
-	forReplies purpose = iota
-	forPin
-	forAffinity
-	forSent
-	forPort
+	forReplies  purpose = iota // the initiator of a flow, whose replies may pass
+	forPin                     // the exit of a flow
+	forAffinity                // the exit of the device's new flows to a network
+	forSent                    // see Flows.NoteSent
+	forPort                    // see Flows.PinPort
 )
 
 // open records the initiator of a packet's flow. Another SYN from the same initiator does not shorten an established
@@ -53,7 +53,8 @@ func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Dura
 // allowed holds the directions in which the current rules let such a flow start.
 func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forReplies, now)
-	segment, mayBegin := p.Protocol == TCP && p.kind == mayBeReply, only(d).within(allowed)
+	segment := p.Protocol == TCP && p.kind == mayBeReply
+	mayBegin := only(d).within(allowed)
 	switch {
 	case f.stillAllows(e, p, d, allowed):
 		state := e & stateBits
@@ -95,7 +96,8 @@ func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now tim
 // could send such a segment to make the entry expire early. The initiator could then continue the connection as if the
 // other side had initiated it.
 func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
-	state, closes := e&stateBits, p.flags&closing != 0
+	state := e & stateBits
+	closes := p.flags&closing != 0
 	// if both sides are recorded, the device counts as initiator
 	fromInitiator := only(FromDevice).within(e.initiator()) == (d == FromDevice)
 	switch {
@@ -233,7 +235,7 @@ type entry uint64
 const (
 	affinity    entry = 1 << 33 // see Flows.Affinity
 	inbound     entry = 1 << 32 // see Pin.Inbound
-	taken       entry = 1 << 15
+	taken       entry = 1 << 15 // set in every entry, so that no entry is 0
 	uncopied    entry = 1 << 14 // see Copies
 	established entry = 1 << 13
 	closed      entry = 1 << 12
@@ -276,7 +278,8 @@ type slot struct{ hash, entry atomic.Uint64 }
 
 // load returns the hash and the entry, or zeros if the slot is empty or expired.
 func (s *slot) load(now time.Duration) (uint64, entry) {
-	hash, e := s.hash.Load(), entry(s.entry.Load())
+	hash := s.hash.Load()
+	e := entry(s.entry.Load())
 	if e&checkBits != checkOf(hash) || !e.lives(now) {
 		return 0, 0
 	}
@@ -392,9 +395,11 @@ func decodeHashKey(b []byte) (k hashKey) {
 // 64-bit words, folded by one more keyed multiplication. Hashes are never exposed, so an attacker can only guess 64
 // bits.
 func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
-	device, other, ports := &p.Src, &p.Dst, uint64(p.SrcPort)<<16|uint64(p.DstPort)
+	device, other := &p.Src, &p.Dst
+	ports := uint64(p.SrcPort)<<16 | uint64(p.DstPort)
 	if d == ToDevice {
-		device, other, ports = other, device, uint64(p.DstPort)<<16|uint64(p.SrcPort)
+		device, other = other, device
+		ports = uint64(p.DstPort)<<16 | uint64(p.SrcPort)
 	}
 	rest := ports | uint64(p.echo)<<32 | uint64(p.Protocol)<<48
 	if p.kind == fragment {

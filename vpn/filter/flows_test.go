@@ -13,7 +13,7 @@ func udpFlow(i int) *Packet {
 	return &Packet{Src: families[0].anna, Dst: netip.AddrFrom4([4]byte{10, 9, 0, byte(i >> 16)}), SrcPort: uint16(i), Protocol: UDP, kind: mayBeReply}
 }
 
-// countKnown counts the open ones of n flows from number first on.
+// countKnown returns how many of the flows udpFlow(first) to udpFlow(first+n-1) are in t.
 func countKnown(t *Flows, first, n int, now time.Duration) (count int) {
 	for i := range n {
 		if s, _ := t.find(udpFlow(first+i), FromDevice, forReplies, now); s != nil {
@@ -23,10 +23,18 @@ func countKnown(t *Flows, first, n int, now time.Duration) (count int) {
 	return count
 }
 
+// exhaustSharedSlots lets no table grow beyond ownSlots until the test ends.
+func exhaustSharedSlots(t *testing.T) {
+	sharedSlots.Add(2 * maxSharedSlots)
+	t.Cleanup(func() { sharedSlots.Add(-2 * maxSharedSlots) })
+}
+
+// halves reads the inside of a netip.Addr, whose layout a new version of Go may change.
 func TestHalves(t *testing.T) {
 	for _, a := range []netip.Addr{addr("1.2.3.4"), addr("1:2:3:4:5:6:7:8")} {
-		if b := a.As16(); *halves(&a) != [2]uint64{be.Uint64(b[:]), be.Uint64(b[8:])} {
-			t.Errorf("%v: %x", a, *halves(&a))
+		b := a.As16()
+		if got, want := *halves(&a), [2]uint64{be.Uint64(b[:]), be.Uint64(b[8:])}; got != want {
+			t.Errorf("halves(%v) = %x, want %x", a, got, want)
 		}
 	}
 }
@@ -37,6 +45,7 @@ func exitOf(t *Flows, p *Packet, now time.Duration) Exit {
 	return pin.Exit
 }
 
+// A flow keeps its exit, also for its ICMP errors and fragments. Only an established TCP connection does so after a long silence.
 func TestPins(t *testing.T) {
 	for _, f := range families {
 		var flows Flows
@@ -48,6 +57,7 @@ func TestPins(t *testing.T) {
 			}
 		}
 		segment := func(port uint16, flags byte) []byte { return tcp(f.anna, f.server, port, 443, flags) }
+		// The connection from port 0 is never established, from port 1 stays open, and from port 2 is closed.
 		for port := range uint16(3) {
 			flows.Pin(parsed(t, segment(port, tcpSYN)), FromDevice, Pin{Exit: 7}, now)
 		}
@@ -55,6 +65,8 @@ func TestPins(t *testing.T) {
 		for _, flags := range []byte{tcpACK, tcpFIN | tcpACK, tcpACK} {
 			check("closing", segment(2, flags), 7)
 		}
+
+		// The last pin wins, but an ICMP error pins nothing.
 		query, answer := udp(f.server, f.anna, 9, 10), udp(f.anna, f.server, 10, 9)
 		flows.Pin(parsed(t, query), ToDevice, Pin{Exit: 7}, now)
 		flows.Pin(parsed(t, query), ToDevice, Pin{Exit: 8}, now)
@@ -78,6 +90,7 @@ func TestPins(t *testing.T) {
 }
 
 func TestFlowsGrowToABoundAndShrink(t *testing.T) {
+	// The table grows while four goroutines write.
 	var flows Flows
 	const n = 30000
 	var wg sync.WaitGroup
@@ -89,45 +102,59 @@ func TestFlowsGrowToABoundAndShrink(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if got, others := countKnown(&flows, 0, n, start), countKnown(&flows, n, n, start); got < n-3 || others != 0 { // a window may fill by chance
-		t.Errorf("%d of %d flows are known, and %d others", got, n, others)
+	if got := countKnown(&flows, 0, n, start); got < n-3 { // a window may fill by chance
+		t.Errorf("%d flows are known, want at least %d", got, n-3)
 	}
+	if got := countKnown(&flows, n, n, start); got != 0 {
+		t.Errorf("%d flows that were never opened are known, want 0", got)
+	}
+
+	// A flood fills the largest table. Later flows displace the flood's flows.
 	for i := range 2 * maxSlots {
 		flows.open(udpFlow(n+i), FromDevice, only(FromDevice), start)
 	}
+	const firstLate, late = 1 << 20, 100
 	now := start + time.Minute
-	for i := range 100 {
-		flows.open(udpFlow(1<<20+i), FromDevice, only(FromDevice), now)
+	for i := range late {
+		flows.open(udpFlow(firstLate+i), FromDevice, only(FromDevice), now)
 	}
-	if got, slots := countKnown(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != maxSlots {
-		t.Errorf("after a flood: %d of 100 new flows are known, %d slots", got, slots)
+	wantLateFlows := func(when string, wantSlots int) {
+		t.Helper()
+		if got := countKnown(&flows, firstLate, late, now); got != late {
+			t.Errorf("%s, %d of the later flows are known, want %d", when, got, late)
+		}
+		if got := len(flows.table.Load().slots); got != wantSlots {
+			t.Errorf("%s, the table has %d slots, want %d", when, got, wantSlots)
+		}
 	}
+	wantLateFlows("after the flood", maxSlots)
+
+	// The flood's flows expire.
 	now = start + shortLife
 	flows.Tidy(now)
-	if got, slots := countKnown(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != 512 {
-		t.Errorf("tidied: %d of 100 flows are known, %d slots", got, slots)
-	}
+	wantLateFlows("after Tidy", 512)
 }
 
 func TestAllFlowsTogetherAreBounded(t *testing.T) {
-	sharedSlots.Add(2 * maxSharedSlots)
-	defer sharedSlots.Add(-2 * maxSharedSlots)
+	exhaustSharedSlots(t)
 	var flows Flows
 	for i := range 4 * ownSlots {
 		flows.open(udpFlow(i), FromDevice, only(FromDevice), start)
 	}
 	if slots := len(flows.table.Load().slots); slots != ownSlots {
-		t.Errorf("%d slots", slots)
+		t.Errorf("the table has %d slots, want %d", slots, ownSlots)
 	}
 }
 
+// Each flow is copied once, and again when it changes. The copy keeps the flows' ages although the two clocks differ.
 func TestCopies(t *testing.T) {
 	var owner, copied, successor Flows
-	now, skew := start+9*time.Hour, -10*time.Hour
+	const skew = -10 * time.Hour // of the successor's clock
+	now := start + 9*time.Hour
 	send := func(all bool) (flows int) {
 		for piece := range owner.Copies(all, 200, now) {
 			if err := copied.Merge(piece, now+skew); err != nil || len(piece) > 200 {
-				t.Fatalf("%d bytes: %v", len(piece), err)
+				t.Fatalf("Merge of %d bytes = %v, want nil and at most 200 bytes", len(piece), err)
 			}
 			for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
 				flows++
@@ -140,9 +167,23 @@ func TestCopies(t *testing.T) {
 	for i := range 100 {
 		owner.open(udpFlow(i), FromDevice, only(FromDevice), now)
 	}
-	if !owner.Changed() || send(false) != 101 || owner.Changed() || send(false) != 0 || send(true) != 101 {
-		t.Error("not each flow is copied once")
+	if !owner.Changed() {
+		t.Error("after new flows, Changed = false, want true")
 	}
+	if n := send(false); n != 101 {
+		t.Errorf("the first copy has %d flows, want 101", n)
+	}
+	if owner.Changed() {
+		t.Error("after the copy, Changed = true, want false")
+	}
+	if n := send(false); n != 0 {
+		t.Errorf("the second copy has %d flows, want 0", n)
+	}
+	if n := send(true); n != 101 {
+		t.Errorf("a full copy has %d flows, want 101", n)
+	}
+
+	// One flow stays in use for 100 s.
 	for range 100 {
 		now += time.Second
 		owner.open(udpFlow(0), FromDevice, only(FromDevice), now)
@@ -150,13 +191,16 @@ func TestCopies(t *testing.T) {
 	if n := send(false); n != 1 {
 		t.Errorf("%d flows have changed, want the one in use", n)
 	}
-	successor.open(udpFlow(500), FromDevice, only(FromDevice), now+skew) // under a key of its own
+	successor.open(udpFlow(500), FromDevice, only(FromDevice), now+skew) // gives the successor another hash key
 	successor.Adopt(&copied, now+skew)
-	if n, e := countKnown(&successor, 0, 200, now+skew), exitOf(&successor, segment, now+skew); n != 100 || e != 7 {
-		t.Errorf("%d flows, exit %d", n, e)
+	if n := countKnown(&successor, 0, 200, now+skew); n != 100 {
+		t.Errorf("the successor knows %d flows, want 100", n)
 	}
-	if n := countKnown(&successor, 0, 200, now+skew+80*time.Second); n != 1 {
-		t.Errorf("%d flows outlive the silence", n)
+	if exit := exitOf(&successor, segment, now+skew); exit != 7 {
+		t.Errorf("at the successor, the connection has the exit %d, want 7", exit)
+	}
+	if n := countKnown(&successor, 0, 200, now+skew+shortLife-100*time.Second); n != 1 {
+		t.Errorf("%d flows outlive the silence, want the one that was in use", n)
 	}
 }
 
@@ -170,7 +214,7 @@ func FuzzMerge(f *testing.F) {
 	f.Fuzz(func(t *testing.T, piece []byte) {
 		var flows, again Flows
 		if err := flows.Merge(piece, start); err != nil && flows.table.Load() != nil {
-			t.Fatalf("changed in spite of %v", err)
+			t.Fatalf("Merge = %v, but has changed the flows", err)
 		}
 		for b := range flows.Copies(true, max(len(piece), MinCopy), start) {
 			if err := again.Merge(b, start); err != nil {
@@ -178,15 +222,14 @@ func FuzzMerge(f *testing.F) {
 			}
 		}
 		for b := range flows.Copies(true, len(piece), start+longLife) {
-			t.Fatalf("%x lives for ever", b)
+			t.Fatalf("after a day, Copies yields %x, want nothing", b)
 		}
 		flows.Connections(start)
 	})
 }
 
 func TestAffinityOutlastsAScan(t *testing.T) {
-	sharedSlots.Add(2 * maxSharedSlots)
-	defer sharedSlots.Add(-2 * maxSharedSlots)
+	exhaustSharedSlots(t)
 	var flows, successor Flows
 	flows.SetAffinity(1, 7, start)
 	flows.SetAffinity(2, 8, start)
@@ -200,15 +243,18 @@ func TestAffinityOutlastsAScan(t *testing.T) {
 		}
 	}
 	for _, table := range []*Flows{&flows, &successor} {
-		if pin := table.PinOf(udpFlow(64*ownSlots-1), FromDevice, now); pin != (Pin{7, true}) || len(table.table.Load().slots) != ownSlots {
-			t.Errorf("the last flow has the pin %v, in a table of %d slots", pin, len(table.table.Load().slots))
+		if got, want := table.PinOf(udpFlow(64*ownSlots-1), FromDevice, now), (Pin{Exit: 7, Inbound: true}); got != want {
+			t.Errorf("the last flow has the pin %v, want %v", got, want)
+		}
+		if slots := len(table.table.Load().slots); slots != ownSlots {
+			t.Errorf("the table has %d slots, want %d", slots, ownSlots)
 		}
 		late := start + 30*time.Minute
 		if got := [...]Exit{table.Affinity(1, late), table.Affinity(2, late), table.Affinity(3, late)}; got != [...]Exit{7, 8, 0} {
-			t.Errorf("the affinities are %v", got)
+			t.Errorf("the affinities to the networks 1 to 3 are %v, want [7 8 0]", got)
 		}
 		if got := table.Affinity(1, start+AffinityLife); got != 0 {
-			t.Errorf("an idle device keeps its affinity for %d", got)
+			t.Errorf("after AffinityLife, Affinity = %d, want 0", got)
 		}
 	}
 }

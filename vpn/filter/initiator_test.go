@@ -39,15 +39,17 @@ func atEachGateway(t *testing.T, test func(*deviceGateway, family)) {
 	}
 }
 
+// wantPass checks the verdict of each packet, in the direction that follows from its source.
 func (s *deviceGateway) wantPass(what string, want bool, packets ...[]byte) {
 	s.t.Helper()
 	for _, b := range packets {
-		p, d := parsed(s.t, b), ToDevice
+		p := parsed(s.t, b)
+		d := ToDevice
 		if p.Src == s.device {
 			d = FromDevice
 		}
 		if got := s.filter.Pass(p, d, s.flows, s.now); got != want {
-			s.t.Errorf("%s, from %v at the gateway of %v: passes %v", what, p.Src, s.device, got)
+			s.t.Errorf("%s, from %v at the gateway of %v: Pass = %v, want %v", what, p.Src, s.device, got, want)
 		}
 	}
 }
@@ -63,6 +65,7 @@ func TestConnectionEndsWithItsRule(t *testing.T) {
 				bobs := [][]byte{tcp(f.bob, f.anna, 22, 40001, tcpSYN), tcp(f.anna, f.bob, 40001, 22, tcpACK), tcp(f.bob, f.anna, 22, 40001, tcpACK)}
 				s.wantPass("bob's own connection", true, bobs...)
 
+				// The device fails over, and Anna's rule is removed.
 				s.now += time.Hour
 				successor := new(Flows)
 				for piece := range s.flows.Copies(true, 1000, s.now) {
@@ -70,7 +73,8 @@ func TestConnectionEndsWithItsRule(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				s.filter, s.flows = between(bobToAnna), successor
+				s.filter = between(bobToAnna)
+				s.flows = successor
 				s.wantPass("without its rule", false, back, there, fragmentOf(there, 0, 24), tcp(f.anna, f.bob, 40000, 22, tcpFIN|tcpACK))
 				s.wantPass("bob's own connection, later", true, bobs[1:]...)
 				s.now += time.Hour
@@ -87,7 +91,8 @@ func TestUnknownConnectionEndsWithEitherRule(t *testing.T) {
 		there, back := tcp(f.anna, f.bob, 40000, 22, tcpACK), tcp(f.bob, f.anna, 22, 40000, tcpACK)
 		s.filter = between(annaToBob)
 		s.wantPass("with one rule", true, back, there)
-		s.filter, s.flows = between(annaToBob, bobToAnna), new(Flows)
+		s.filter = between(annaToBob, bobToAnna)
+		s.flows = new(Flows)
 		s.wantPass("with both rules", true, back, there)
 		s.filter = between(bobToAnna)
 		s.wantPass("without anna's rule", false, back, there)
@@ -102,7 +107,7 @@ func TestSilentConnectionsSurvive(t *testing.T) {
 		out := func(port uint16, flags byte) []byte { return tcp(f.anna, f.server, port, 443, flags) }
 		s.wantPass("an hour after a restart", true, in(1, tcpACK), fragmentOf(in(1, tcpACK), 0, 24))
 		if s.flows.table.Load() != nil {
-			t.Error("segments from outside add entries")
+			t.Error("segments from outside have added entries, want none")
 		}
 		s.wantPass("a new connection", false, in(22, tcpSYN))
 		s.wantPass("a request", true, out(2, tcpSYN), in(2, tcpSYN|tcpACK), out(2, tcpACK), out(2, tcpFIN|tcpACK))
@@ -130,7 +135,8 @@ func TestInitiatorCannotShedItsEntry(t *testing.T) {
 			s.wantPass("handshake", true, there(tcpSYN), back(tcpSYN|tcpACK), there(tcpACK))
 			s.now += time.Minute
 			s.wantPass(name, true, there(flags))
-			s.filter, s.now = between(bobToAnna), s.now+time.Hour
+			s.filter = between(bobToAnna)
+			s.now += time.Hour
 			s.wantPass("without its rule, after "+name, false, back(tcpACK), there(tcpACK))
 		})
 	}
@@ -160,7 +166,7 @@ func TestOnlyEstablishedConnectionsLast(t *testing.T) {
 				s.wantPass(name, true, b)
 			}
 			if slot, _ := s.flows.find(parsed(t, ack), FromDevice, forReplies, s.now+shortLife); (slot != nil) != c.lasts {
-				t.Errorf("%s, with %d rules: the entry lasts: %v", name, len(rules), slot != nil)
+				t.Errorf("%s, with %d rules: the entry outlasts shortLife: %v, want %v", name, len(rules), slot != nil, c.lasts)
 			}
 		}
 	}
@@ -197,7 +203,10 @@ func TestICMPErrorsNeedAFlow(t *testing.T) {
 		others := udp(f.gateway, f.server, 51820, 51820)
 		redirect := tooBig(f.anna, f.inner, others)
 		_, _, _, message, _ := vpntest.Parse(redirect)
-		message[0] = map[bool]byte{true: 5, false: 137}[f.anna.Is4()]
+		message[0] = 137 // the type of a redirect in ICMPv6
+		if f.anna.Is4() {
+			message[0] = 5
+		}
 		s.wantPass("error about a packet of the host", false, tooBig(f.anna, f.inner, others), tooBig(f.anna, f.gateway, others))
 		s.wantPass("the same in a fragment", false, fragmentOf(tooBig(f.anna, f.inner, others), 0, 8))
 		s.wantPass("redirect", false, redirect)

@@ -29,7 +29,8 @@ func (p Policy) withExemptRules() Policy {
 		return p
 	}
 	nobody := len(p.Sets)
-	p.Sets, p.Rules = append(slices.Clip(p.Sets), Set{}), slices.Clip(p.Rules)
+	p.Sets = append(slices.Clip(p.Sets), Set{})
+	p.Rules = slices.Clip(p.Rules)
 	for _, d := range p.Login.Exempt {
 		p.Rules = append(p.Rules, Rule{From: nobody, To: d.To, Ports: d.Ports})
 	}
@@ -40,7 +41,8 @@ func (p Policy) withExemptRules() Policy {
 func (c *compiler) addLogin(f *Filter, l Login, firstExempt int) {
 	c.addStatement(l.Required, statement{gives: needsLogin})
 	c.addStatement(l.Locked, statement{gives: needsLogin | isLocked})
-	f.pages, f.exempt = map[netip.AddrPort]bool{}, c.noRules()
+	f.pages = map[netip.AddrPort]bool{}
+	f.exempt = c.noRules()
 	for _, page := range l.Pages {
 		f.pages[page] = true
 	}
@@ -70,7 +72,8 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	exempt := d.Reason == ByInner ||
 		firstCommon(f.exempt.used, f.exempt.words, dst.to.words, f.rulesFor(protocol, to), nil) >= 0
 	if !exempt || dst.traits&isLocked != 0 {
-		d.Allowed, d.Locked = false, true
+		d.Allowed = false
+		d.Locked = true
 	}
 	return d
 }

@@ -10,11 +10,13 @@ const pagePort = 7443
 // loginPolicy allows everything by default. Anna needs a login, and may reach port 8443 of the server without it.
 func loginPolicy(locked bool) Policy {
 	p := officePolicy()
-	p.BetweenDevices, p.WithNetworks, p.Routed = true, true, prefixes("0.0.0.0/0", "::/0")
+	p.BetweenDevices, p.WithNetworks = true, true
+	p.Routed = prefixes("0.0.0.0/0", "::/0")
 	p.Login = Login{Required: p.Sets[0].Prefixes, Exempt: []Destination{{To: 1, Ports: []Ports{{TCP, 8443, 8443}}}}}
 	for _, f := range families {
 		page := netip.AddrPortFrom(f.inner, pagePort)
-		p.Guarded, p.Login.Pages = append(p.Guarded, page), append(p.Login.Pages, page)
+		p.Guarded = append(p.Guarded, page)
+		p.Login.Pages = append(p.Login.Pages, page)
 	}
 	if locked {
 		p.Login.Locked = p.Login.Required
@@ -29,7 +31,7 @@ func TestLockedDevice(t *testing.T) {
 			name             string
 			packet           []byte
 			direction        Direction
-			locked, unlocked bool
+			locked, unlocked bool // the verdict while Anna's device is locked, and while it is not
 		}{
 			{"page", tcp(f.anna, f.inner, 40000, pagePort, tcpSYN), FromDevice, true, true},
 			{"page, from a device that needs no login", tcp(f.bob, f.inner, 40000, pagePort, tcpSYN), FromDevice, false, false},
@@ -46,7 +48,7 @@ func TestLockedDevice(t *testing.T) {
 		} {
 			for filter, want := range map[*Filter]bool{locked: c.locked, unlocked: c.unlocked} {
 				if got := filter.Pass(parsed(t, c.packet), c.direction, new(Flows), start); got != want {
-					t.Errorf("%v, %s: locked: %v, passes: %v", f.anna, c.name, filter == locked, got)
+					t.Errorf("%v, %s, locked %v: Pass = %v, want %v", f.anna, c.name, filter == locked, got, want)
 				}
 			}
 		}
@@ -58,13 +60,17 @@ func TestLockEndsOpenFlows(t *testing.T) {
 	for _, f := range families {
 		for to, survives := range map[netip.AddrPort]bool{netip.AddrPortFrom(f.server, 443): false, netip.AddrPortFrom(f.inner, pagePort): true} {
 			var flows Flows
-			out, back := parsed(t, tcp(f.anna, to.Addr(), 40000, to.Port(), tcpACK)), parsed(t, tcp(to.Addr(), f.anna, to.Port(), 40000, tcpACK))
+			out := parsed(t, tcp(f.anna, to.Addr(), 40000, to.Port(), tcpACK))
+			back := parsed(t, tcp(to.Addr(), f.anna, to.Port(), 40000, tcpACK))
 			syn := parsed(t, tcp(f.anna, to.Addr(), 40000, to.Port(), tcpSYN))
 			if !unlocked.Pass(syn, FromDevice, &flows, start) || !unlocked.Pass(back, FromNetwork, &flows, start) {
 				t.Fatalf("%v: the flow does not open", to)
 			}
-			if locked.Pass(out, FromDevice, &flows, start) != survives || locked.Pass(back, FromNetwork, &flows, start) != survives {
-				t.Errorf("%v: want the flow to survive: %v", to, survives)
+			if got := locked.Pass(out, FromDevice, &flows, start); got != survives {
+				t.Errorf("after the lock, Pass(a segment to %v) = %v, want %v", to, got, survives)
+			}
+			if got := locked.Pass(back, FromNetwork, &flows, start); got != survives {
+				t.Errorf("after the lock, Pass(a segment from %v) = %v, want %v", to, got, survives)
 			}
 		}
 	}
@@ -74,6 +80,6 @@ func TestExemptionAllowsNothingByItself(t *testing.T) {
 	p := loginPolicy(true)
 	p.WithNetworks = false
 	if d := Compile(p).Explain(families[0].anna, families[0].server, TCP, 8443); d.Allowed || d.Locked {
-		t.Errorf("%+v", d)
+		t.Errorf("Explain(an exempt port without a rule) = %+v, want a denial that is not due to the lock", d)
 	}
 }

@@ -38,6 +38,7 @@ func classTable(f *Filter) map[netip.Prefix][]any {
 	return table
 }
 
+// After any changes by WithMembers, a filter has the classes that Compile makes from the members' addresses as prefixes.
 func TestMembersEqualPrefixes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		addrs := rapid.Map(rapid.SampledFrom(someFamilies.Draw(t, "family")), addr)
@@ -51,9 +52,11 @@ func TestMembersEqualPrefixes(t *testing.T) {
 		}), 0, 4)
 		p := somePolicy(t, addrs)
 		p.Members = members.Draw(t, "members")
-		filters, policies := []*Filter{Compile(p)}, []Policy{p}
+		filters := []*Filter{Compile(p)}
+		policies := []Policy{p}
 		for i := range 4 {
-			n, added := rapid.IntRange(0, len(p.Members)).Draw(t, "removed"), members.Draw(t, "added")
+			n := rapid.IntRange(0, len(p.Members)).Draw(t, "removed")
+			added := members.Draw(t, "added")
 			filters = append(filters, filters[i].WithMembers(p.Members[:n], added))
 			p.Members = slices.Concat(p.Members[n:], added)
 			policies = append(policies, p)
@@ -61,14 +64,15 @@ func TestMembersEqualPrefixes(t *testing.T) {
 		for i, f := range filters { // at the end, to show that earlier filters have not changed
 			got, want := classTable(f), classTable(Compile(withoutMembers(policies[i])))
 			if !reflect.DeepEqual(got, want) {
-				t.Fatalf("after %d changes:\n%v, want\n%v", i, got, want)
+				t.Fatalf("after %d changes, the classes are\n%v, want\n%v", i, got, want)
 			}
 		}
 	})
 }
 
 func TestRemovedMemberLosesCachedVerdict(t *testing.T) {
-	device, flows := addr("100.64.0.2"), new(Flows)
+	device := addr("100.64.0.2")
+	flows := new(Flows)
 	members := []Member{{Addresses: []netip.Addr{device}, Sets: []int{0}}}
 	f := Compile(Policy{Sets: []Set{{}, {Internet: true}}, Rules: []Rule{{From: 0, To: 1}}, Members: members})
 	var p Packet

@@ -21,7 +21,8 @@ func (f *Filter) Openings() func(src, dst netip.Addr) []Opening {
 		src, dst *class
 		addr     netip.Addr // set if the verdict depends on the destination address, and not only on its class
 	}
-	known, starts := map[pair][]Opening{}, map[uint8][]uint16{ICMP: {0}, TCP: f.spanStarts(TCP), UDP: f.spanStarts(UDP)}
+	known := map[pair][]Opening{}
+	starts := map[uint8][]uint16{ICMP: {0}, TCP: f.spanStarts(TCP), UDP: f.spanStarts(UDP)}
 	hasPage := map[netip.Addr]bool{}
 	for page := range f.pages {
 		hasPage[page.Addr()] = true

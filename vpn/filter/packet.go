@@ -25,7 +25,7 @@ type kind uint8
 
 const (
 	opening    kind = iota // a bare SYN or an echo request: never a reply
-	mayBeReply             // may be a reply
+	mayBeReply             // any other packet with ports or an echo ID, and each packet of a protocol without ports
 	otherICMP              // ICMP that is neither a request nor a reply
 	icmpError              // quotes a packet that the error's destination has sent
 	fragment               // any fragment but the first
@@ -55,10 +55,17 @@ const (
 	// header size of UDP and ICMP; also the number of payload bytes that an ICMP error must quote (RFC 792)
 	minHeader = 8
 
-	tcpFIN, tcpSYN, tcpRST, tcpACK = 0x01, 0x02, 0x04, 0x10
+	tcpFIN = 0x01
+	tcpSYN = 0x02
+	tcpRST = 0x04
+	tcpACK = 0x10
 
 	// Next headers of IPv6 (RFC 8200 §4).
-	hopByHop, routingHeader, fragmentHeader, icmpv6, destinationOptions = 0, 43, 44, 58, 60
+	hopByHop           = 0
+	routingHeader      = 43
+	fragmentHeader     = 44
+	icmpv6             = 58
+	destinationOptions = 60
 
 	maxExtensions = 4 // hop-by-hop options, destination options twice, fragment
 )
@@ -116,7 +123,12 @@ func (p *Packet) parseIPv4(b []byte) []byte {
 
 // harmlessOptions reports whether IPv4 options are well-formed and have no source route (RFC 791 §3.1).
 func harmlessOptions(b []byte) bool {
-	const end, nop, looseRoute, strictRoute = 0, 1, 131, 137
+	const (
+		end         = 0
+		nop         = 1
+		looseRoute  = 131
+		strictRoute = 137
+	)
 	for len(b) > 0 && b[0] != end {
 		switch {
 		case b[0] == nop:
@@ -149,7 +161,8 @@ func (p *Packet) parseIPv6(b []byte) []byte {
 		}
 		next, b = b[0], b[n:]
 	}
-	switch p.Protocol = next; next {
+	p.Protocol = next
+	switch next {
 	case icmpv6:
 		p.Protocol = ICMP
 	case ICMP: // ICMPv4 inside IPv6
@@ -173,7 +186,8 @@ func (p *Packet) setFragment(offset uint16) {
 func (p *Packet) parseTCP(b []byte) {
 	p.SrcPort, p.DstPort = be.Uint16(b), be.Uint16(b[2:])
 	flags := b[13]
-	if p.SYN = flags&tcpSYN != 0; !p.SYN || flags&(tcpACK|tcpFIN|tcpRST) == tcpACK {
+	p.SYN = flags&tcpSYN != 0
+	if !p.SYN || flags&(tcpACK|tcpFIN|tcpRST) == tcpACK {
 		p.kind = mayBeReply
 	}
 	if flags&(tcpFIN|tcpRST) != 0 {
@@ -189,7 +203,8 @@ func (p *Packet) parseTransport(b []byte) {
 	case len(b) < minHeader:
 		p.kind = opaque
 	case p.Protocol != ICMP:
-		p.kind, p.SrcPort, p.DstPort = mayBeReply, be.Uint16(b), be.Uint16(b[2:])
+		p.kind = mayBeReply
+		p.SrcPort, p.DstPort = be.Uint16(b), be.Uint16(b[2:])
 	default:
 		if p.kind = icmpKind(b[0], p.Src.Is4()); p.kind <= mayBeReply {
 			p.echo = be.Uint16(b[4:])
@@ -214,7 +229,7 @@ func icmpKind(typ uint8, is4 bool) kind {
 	return otherICMP
 }
 
-// parseQuote parses the packet quoted in an ICMP error. The error is classified as misleading unless the quote
+// parseQuote parses the packet quoted in an ICMP error. The error is classified as untrusted unless the quote
 // identifies a flow sent by the error's destination.
 func (p *Packet) parseQuote(b []byte) {
 	p.kind = untrusted
@@ -236,7 +251,9 @@ func (p *Packet) parseQuote(b []byte) {
 		q.parseTransport(b)
 	}
 	if q.kind <= mayBeReply {
-		p.kind, p.echo, p.quote = icmpError, q.echo, quote{q.Dst.As16(), q.SrcPort, q.DstPort, q.Protocol, q.kind}
+		p.kind = icmpError
+		p.echo = q.echo
+		p.quote = quote{dst: q.Dst.As16(), srcPort: q.SrcPort, dstPort: q.DstPort, protocol: q.Protocol, kind: q.kind}
 	}
 }
 

@@ -14,7 +14,8 @@ var addr = netip.MustParseAddr
 func tcp(src, dst netip.Addr, from, to uint16, flags byte) []byte {
 	b := make([]byte, 24)
 	be.PutUint32(b, uint32(from)<<16|uint32(to))
-	b[12], b[13] = 5<<4, flags
+	b[12] = 5 << 4 // the header has five words
+	b[13] = flags
 	return vpntest.Packet(src, dst, TCP, b)
 }
 
@@ -62,7 +63,7 @@ func parsed(tb testing.TB, b []byte) *Packet {
 	tb.Helper()
 	p := new(Packet)
 	if n := p.Parse(b); n != len(b) {
-		tb.Fatalf("parsed %d bytes of %x", n, b)
+		tb.Fatalf("Parse(%x) = %d, want %d", b, n, len(b))
 	}
 	return p
 }
@@ -78,7 +79,7 @@ func TestPacketsOfOneFlowAreEqual(t *testing.T) {
 			{vpntest.EchoRequest(f.anna, f.server, 7, 1, nil), vpntest.EchoRequest(f.anna, f.server, 7, 2, a)},
 		} {
 			if p, q := parsed(t, pair[0]), parsed(t, pair[1]); *p != *q {
-				t.Errorf("%+v\n%+v", p, q)
+				t.Errorf("two packets of one flow are parsed as\n%+v and\n%+v, want equal values", p, q)
 			}
 		}
 	}
@@ -101,26 +102,32 @@ func FuzzPass(f *testing.F) {
 		var p Packet
 		n := p.Parse(b)
 		pkt, src, dst, ok := packet.ParseIP(b)
-		if ok != (n > 0) || (ok && (n != len(pkt) || src != p.Src || dst != p.Dst)) {
-			t.Fatalf("%d bytes, %+v; ParseIP: %d, %v", n, p, len(pkt), ok)
+		if ok != (n > 0) {
+			t.Fatalf("Parse = %d, but ParseIP accepts the packet: %v", n, ok)
 		}
 		if !ok {
 			return
 		}
+		if n != len(pkt) {
+			t.Fatalf("Parse = %d, want %d as ParseIP", n, len(pkt))
+		}
+		if p.Src != src || p.Dst != dst {
+			t.Fatalf("Parse finds %v to %v, want %v to %v as ParseIP", p.Src, p.Dst, src, dst)
+		}
 		var flows Flows
-		flows.Pin(&p, ToDevice, Pin{Exit: 1}, start)
+		flows.Pin(&p, ToDevice, Pin{Exit: 1}, start) // a pin must admit nothing
 		flows.UsePin(&p, FromDevice, start)
 		about, isError := p.About()
 		for _, a := range families {
 			if src == a.bob && (!isError || about == src) && filter.Pass(&p, FromDevice, &flows, start) {
-				t.Errorf("from bob: %+v", p)
+				t.Errorf("a packet from Bob passes: %+v", p)
 			}
 			if dst == a.bob && filter.Pass(&p, ToDevice, &flows, start) {
-				t.Errorf("to bob: %+v", p)
+				t.Errorf("a packet to Bob passes: %+v", p)
 			}
 		}
 		if dst.IsLinkLocalUnicast() && (filter.Pass(&p, FromDevice, &flows, start) || !filter.Guards(&p)) {
-			t.Errorf("link-local: %+v", p)
+			t.Errorf("a packet to a link-local address passes, or is not guarded: %+v", p)
 		}
 	})
 }

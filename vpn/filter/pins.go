@@ -129,7 +129,8 @@ func (t *Flows) Affinity(n NetworkID, now time.Duration) Exit {
 
 // SetAffinity sets the result of Affinity, for AffinityLife.
 func (t *Flows) SetAffinity(n NetworkID, to Exit, now time.Duration) {
-	key, e := n.key(), newEntry(now, to, affinity)
+	key := n.key()
+	e := newEntry(now, to, affinity)
 	if s, old := t.find(&key, FromDevice, forAffinity, now); s != nil {
 		t.refresh(s, old, e)
 	} else {

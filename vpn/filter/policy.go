@@ -161,6 +161,7 @@ type label struct {
 	next   *label // the newest label derived from this label
 }
 
+// A statement gives traits to prefixes or takes traits away, and puts the prefixes into a Set or excepts them from one.
 type statement struct {
 	serial       int
 	gives, takes traits
@@ -192,14 +193,21 @@ func Compile(p Policy) *Filter {
 	p = p.withExemptRules()
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
-		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
-		portless: c.noRules(), naming: c.noRules(), resolving: c.noRules(), guarded: map[netip.AddrPort]bool{},
+		memo:           newMemo(),
+		betweenDevices: p.BetweenDevices,
+		withNetworks:   p.WithNetworks,
+		noServices:     p.NoServices,
+		portless:       c.noRules(),
+		naming:         c.noRules(),
+		resolving:      c.noRules(),
+		guarded:        map[netip.AddrPort]bool{},
 	}
 	var guarded []netip.Addr
 	for _, a := range p.Guarded {
 		addr := a.Addr().Unmap().WithZone("")
 		f.guarded[netip.AddrPortFrom(addr, a.Port())] = true
-		guarded, f.guardedPorts = append(guarded, addr), append(f.guardedPorts, a.Port())
+		guarded = append(guarded, addr)
+		f.guardedPorts = append(f.guardedPorts, a.Port())
 	}
 	slices.Sort(f.guardedPorts)
 	f.guardedPorts = slices.Compact(f.guardedPorts)
@@ -300,7 +308,8 @@ func (c *compiler) classify(f *Filter) {
 			o := origin{f.classOf(p.Addr()), c.labels[p]} // longer prefixes are not in the table yet
 			if classes[o] == nil {
 				d := c.derive(drafts[o.around], o.label)
-				classes[o], drafts[d.class] = d.class, d
+				classes[o] = d.class
+				drafts[d.class] = d
 			}
 			k := classes[o]
 			f.classes.Insert(p, k)
@@ -399,7 +408,8 @@ func (r *portRules) divide(ranges []ruleRange, portless ruleSet) {
 		for len(r.span) < int(start) {
 			r.span = append(r.span, uint16(i-1))
 		}
-		r.span, r.spans = append(r.span, uint16(i)), append(r.spans, portless.clone())
+		r.span = append(r.span, uint16(i))
+		r.spans = append(r.spans, portless.clone())
 	}
 	for _, p := range ranges {
 		last := r.span[min(int(p.Last), len(r.span)-1)]

@@ -87,18 +87,22 @@ func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision
 	return d
 }
 
-// pass takes opens for a bare SYN or an echo request.
+// pass returns the verdict for a packet of flow f, and updates the flow's record. opens says that the packet is a bare
+// SYN or an echo request.
 func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) bool {
-	src, dst, from, to := host{f.device.Addr(), true}, r.host(f.other.Addr()), f.device.Port(), f.other.Port()
+	src, dst := host{f.device.Addr(), true}, r.host(f.other.Addr())
+	from, to := f.device.Port(), f.other.Port()
 	if d == ToDevice {
-		src, dst, from, to = dst, src, to, from
+		src, dst = dst, src
+		from, to = to, from
 	}
 	forth, back := r.explain(src, dst, f.protocol, to), r.explain(dst, src, f.protocol, from)
-	var allowed, own [2]bool
-	allowed[d], allowed[d.opposite()], own[d] = forth.Allowed, back.Allowed, true
+	var allowed, own [2]bool // by Direction: a flow may start so; this packet goes so
+	allowed[d], allowed[d.opposite()] = forth.Allowed, back.Allowed
+	own[d] = true
 	was := r.records[f]
 	known := now < was.used+shortLife || (was.established && now < was.used+longLife)
-	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1])
+	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1]) // the recorded flow is still allowed
 	switch {
 	case forth.guarded():
 		return false
@@ -127,8 +131,10 @@ func (f flow) packet(d Direction, opens bool) []byte {
 		src, dst = dst, src
 	}
 	switch {
+	case f.protocol == TCP && opens:
+		return tcp(src.Addr(), dst.Addr(), src.Port(), dst.Port(), tcpSYN)
 	case f.protocol == TCP:
-		return tcp(src.Addr(), dst.Addr(), src.Port(), dst.Port(), map[bool]byte{true: tcpSYN, false: tcpACK}[opens])
+		return tcp(src.Addr(), dst.Addr(), src.Port(), dst.Port(), tcpACK)
 	case f.protocol == UDP:
 		return udp(src.Addr(), dst.Addr(), src.Port(), dst.Port())
 	case f.protocol != ICMP:
@@ -154,9 +160,13 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 		return netip.PrefixFrom(a, a.BitLen()*rapid.SampledFrom([]int{8, 8, 7, 4, 2, 0}).Draw(t, "eighths")/8)
 	}), 0, 3)
 	p := Policy{
-		Devices: prefixes.Draw(t, "devices"), Outside: prefixes.Draw(t, "outside"), Inner: []netip.Addr{addr("100.64.0.1"), addr("fd00::1")},
-		BetweenDevices: rapid.Bool().Draw(t, "between"), WithNetworks: rapid.Bool().Draw(t, "networks"),
-		Routed: prefixes.Draw(t, "routed"), Sets: []Set{{}},
+		Devices:        prefixes.Draw(t, "devices"),
+		Outside:        prefixes.Draw(t, "outside"),
+		Inner:          []netip.Addr{addr("100.64.0.1"), addr("fd00::1")},
+		BetweenDevices: rapid.Bool().Draw(t, "between"),
+		WithNetworks:   rapid.Bool().Draw(t, "networks"),
+		Routed:         prefixes.Draw(t, "routed"),
+		Sets:           []Set{{}},
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "guarded") {
 		p.Guarded = append(p.Guarded, netip.AddrPortFrom(addrs.Draw(t, "gateway"), somePorts.Draw(t, "port")))
@@ -168,7 +178,8 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 		return Ports{someProtocols.Draw(t, "protocol"), somePorts.Draw(t, "first"), somePorts.Draw(t, "last")}
 	}), 0, 3)
 	for range rapid.IntRange(0, 6).Draw(t, "rules") {
-		idle := make([]Rule, rapid.SampledFrom([]int{0, 0, 0, 0, 0, 0, 0, 63, 63, 63, 63, 4100}).Draw(t, "idle")) // push it into other words
+		// Rules that match nothing push the next rule into another word of the bit sets.
+		idle := make([]Rule, rapid.SampledFrom([]int{0, 0, 0, 0, 0, 0, 0, 63, 63, 63, 63, 4100}).Draw(t, "idle"))
 		p.Rules = append(append(p.Rules, idle...), Rule{
 			From:     rapid.IntRange(1, 4).Draw(t, "from"),
 			To:       rapid.IntRange(1, 4).Draw(t, "to"),
@@ -189,13 +200,16 @@ type packetAt struct {
 	now   time.Duration
 }
 
+// The compiled filter gives the same verdicts as the reference, for random policies and packets.
 func TestAgainstReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		family := someFamilies.Draw(t, "family")
-		addrs, devices := rapid.Map(rapid.SampledFrom(family), addr), rapid.Map(rapid.SampledFrom(family[1:]), addr)
+		addrs := rapid.Map(rapid.SampledFrom(family), addr)
+		devices := rapid.Map(rapid.SampledFrom(family[1:]), addr)
 		var some []flow
 		for range 5 {
-			f, ports := flow{protocol: someProtocols.Draw(t, "protocol")}, somePorts
+			f := flow{protocol: someProtocols.Draw(t, "protocol")}
+			ports := somePorts
 			if !hasPorts(f.protocol) {
 				ports = rapid.Just[uint16](0)
 			}
@@ -203,23 +217,31 @@ func TestAgainstReference(t *testing.T) {
 			f.other = netip.AddrPortFrom(addrs.Draw(t, "other"), ports.Draw(t, "port"))
 			some = append(some, f)
 		}
-		r, flows, now := reference{records: map[flow]record{}}, new(Flows), start
+		r := reference{records: map[flow]record{}}
+		flows := new(Flows)
+		now := start
 		for range 2 { // flows outlast a policy
 			r.Policy = somePolicy(t, addrs)
-			filter, passed := Compile(r.Policy), map[packetAt]bool{}
+			filter := Compile(r.Policy)
+			passed := map[packetAt]bool{}
 			for range 30 {
-				f, d := rapid.SampledFrom(some).Draw(t, "flow"), Direction(rapid.IntRange(0, 1).Draw(t, "direction"))
+				f := rapid.SampledFrom(some).Draw(t, "flow")
+				d := Direction(rapid.IntRange(0, 1).Draw(t, "direction"))
 				src, dst := r.host(f.device.Addr()), r.host(f.other.Addr())
 				got, want := filter.Explain(src.Addr, dst.Addr, f.protocol, f.other.Port()), r.explain(src, dst, f.protocol, f.other.Port())
-				if got != want || filter.IsDevice(dst.Addr) != dst.device {
-					t.Fatalf("%v: %+v, want %+v; a device: want %v", f, got, want, dst.device)
+				if got != want {
+					t.Fatalf("Explain(%v) = %+v, want %+v", f, got, want)
 				}
+				if got := filter.IsDevice(dst.Addr); got != dst.device {
+					t.Fatalf("IsDevice(%v) = %v, want %v", dst.Addr, got, dst.device)
+				}
+
 				opens := (f.protocol == TCP || f.protocol == ICMP) && rapid.Bool().Draw(t, "opens")
 				now += rapid.SampledFrom([]time.Duration{0, 0, 0, refreshAfter, 3 * refreshAfter}).Draw(t, "pause")
 				var p Packet
 				p.Parse(f.packet(d, opens))
 				if d == ToDevice && filter.PassesWithoutFlows(&p) != filter.pass(&p, d, new(Flows), now) {
-					t.Fatalf("%+v passes without flows: %v", p, filter.PassesWithoutFlows(&p))
+					t.Fatalf("PassesWithoutFlows(%+v) = %v, want the verdict of pass", p, filter.PassesWithoutFlows(&p))
 				}
 				asked := d
 				if d == ToDevice && rapid.Bool().Draw(t, "from a network") {
@@ -230,7 +252,7 @@ func TestAgainstReference(t *testing.T) {
 				passed[this] = passes
 				for range 2 { // the second time from memory
 					if got, facts := filter.Evaluate(&p, asked, flows, now); got != passes || facts.WithDevice != dst.device {
-						t.Fatalf("%+v in direction %d passes: %v, with a device: %v", p, asked, got, facts.WithDevice)
+						t.Fatalf("Evaluate(%+v, %d) = %v, WithDevice %v; want %v, %v", p, asked, got, facts.WithDevice, passes, dst.device)
 					}
 				}
 			}

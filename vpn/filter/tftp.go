@@ -29,7 +29,8 @@ func (f *Filter) admitTFTP(t *Flows, p *Packet, d Direction, now time.Duration) 
 	if p.Protocol != UDP || p.kind != mayBeReply {
 		return false
 	}
-	request, asked := p.tftpRequest(false), d.opposite()
+	request := p.tftpRequest(false)
+	asked := d.opposite() // the direction of the request
 	s, e := t.find(&request, asked, forReplies, now)
 	if e.initiator() != only(asked) || e&stateBits == closed || !f.allows(&request, asked) {
 		return false

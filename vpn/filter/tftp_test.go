@@ -33,27 +33,36 @@ func TestTFTPRequestAdmitsOneTransfer(t *testing.T) {
 		s.wantPass("request", true, request)
 		s.filter = between()
 		s.wantPass("the rule ends before the transfer", false, data(5002))
-		s.filter, s.now = between(annaReadsByTFTP), s.now+shortLife
+		s.filter = between(annaReadsByTFTP)
+		s.now += shortLife
 		s.wantPass("too late", false, data(5002))
 	})
 }
 
 func TestTFTPTransferHasThePinOfItsRequest(t *testing.T) {
-	f, p := families[0], officePolicy()
+	f := families[0]
+	p := officePolicy()
 	p.Rules = []Rule{annaReadsByTFTP, {From: 1, To: 0, Ports: annaReadsByTFTP.Ports}}
 	for _, c := range []struct {
+		name          string
 		request, data []byte
 		asked         Direction
 	}{
-		{udp(f.anna, f.server, 4000, tftpPort), udp(f.server, f.anna, 5000, 4000), FromDevice},
-		{udp(f.server, f.anna, 4000, tftpPort), udp(f.anna, f.server, 5000, 4000), ToDevice},
+		{"the device asks", udp(f.anna, f.server, 4000, tftpPort), udp(f.server, f.anna, 5000, 4000), FromDevice},
+		{"the server asks", udp(f.server, f.anna, 4000, tftpPort), udp(f.anna, f.server, 5000, 4000), ToDevice},
 	} {
-		filter, flows, want := Compile(p), new(Flows), Pin{7, c.asked == ToDevice}
-		filter.Pass(parsed(t, c.request), c.asked, flows, start)
-		flows.Pin(parsed(t, c.request), c.asked, want, start)
-		passes := filter.Pass(parsed(t, c.data), c.asked.opposite(), flows, start)
-		if got := flows.PinOf(parsed(t, c.data), c.asked.opposite(), start); !passes || got != want {
-			t.Errorf("asked in direction %d: the transfer passes: %v, with the pin %v", c.asked, passes, got)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			filter := Compile(p)
+			flows := new(Flows)
+			want := Pin{Exit: 7, Inbound: c.asked == ToDevice}
+			filter.Pass(parsed(t, c.request), c.asked, flows, start)
+			flows.Pin(parsed(t, c.request), c.asked, want, start)
+			if !filter.Pass(parsed(t, c.data), c.asked.opposite(), flows, start) {
+				t.Error("the first packet of the transfer is dropped")
+			}
+			if got := flows.PinOf(parsed(t, c.data), c.asked.opposite(), start); got != want {
+				t.Errorf("the transfer has the pin %v, want %v", got, want)
+			}
+		})
 	}
 }
