@@ -12,8 +12,11 @@ func checkCopySum(t *testing.T, src []byte, offset int) {
 	got := bytes.Repeat([]byte{0xa5}, offset+len(src)+64)
 	want := bytes.Clone(got)
 	copy(want[offset:], src)
-	if c, plain := fold(copySum(got[offset:], src)), fold(sum(src, 0)); c != plain || !bytes.Equal(got, want) {
-		t.Fatalf("%d bytes to offset %d: sum %04x, want %04x; copied right: %v", len(src), offset, c, plain, bytes.Equal(got, want))
+	if gotSum, wantSum := fold(copySum(got[offset:], src)), fold(sum(src, 0)); gotSum != wantSum {
+		t.Fatalf("copySum of %d bytes to offset %d = %04x, want %04x", len(src), offset, gotSum, wantSum)
+	}
+	if !bytes.Equal(got, want) {
+		t.Fatalf("copySum of %d bytes to offset %d leaves\n%x, want\n%x", len(src), offset, got, want)
 	}
 }
 
@@ -22,7 +25,7 @@ func TestCopySum(t *testing.T) {
 	rand.NewChaCha8([32]byte{}).Read(random)
 	for _, b := range [][]byte{random, make([]byte, 1<<16), bytes.Repeat([]byte{0xff}, 1<<16)} {
 		for n := range 1500 {
-			checkCopySum(t, b[n%37:][:n], n%41)
+			checkCopySum(t, b[n%37:][:n], n%41) // two primes vary the alignments of source and destination
 		}
 		checkCopySum(t, b, 0)
 	}
@@ -33,7 +36,7 @@ func FuzzCopySum(f *testing.F) {
 	f.Fuzz(func(t *testing.T, src []byte, offset uint8) { checkCopySum(t, src, int(offset)) })
 }
 
-// BenchmarkCopySum is the payload of one packet, in one pass and in two.
+// BenchmarkCopySum copies and sums the payload of one packet, in one pass and in two.
 func BenchmarkCopySum(b *testing.B) {
 	dst, src := make([]byte, 1500)[68:], make([]byte, 1500)[62:][:1368]
 	b.Run("passes=1", func(b *testing.B) {

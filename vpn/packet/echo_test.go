@@ -21,19 +21,29 @@ func FuzzEchoResponse(f *testing.F) {
 			tooBig = vpntest.Packet(dst, src, ProtocolICMPv6, append([]byte{2, 0, 6: 5, 7: 0}, request...))
 		}
 		for _, c := range []struct {
+			name   string
 			packet []byte
 			mtu    int
 			ok     bool
-		}{{reply, 0, true}, {tooBig, 1280, true}, {request, 0, false}, {Unreachable(request, 0), 0, false}} {
-			if id, mtu, ok := EchoResponse(c.packet); ok != c.ok || mtu != c.mtu || (ok && id != 0x01020304) {
-				f.Errorf("%x: %#x, %d, %v", c.packet, id, mtu, ok)
+		}{
+			{"a reply", reply, 0, true},
+			{"too big", tooBig, 1280, true},
+			{"the request", request, 0, false},
+			{"unreachable", Unreachable(request, 0), 0, false},
+		} {
+			id, mtu, ok := EchoResponse(c.packet)
+			if ok != c.ok || mtu != c.mtu {
+				f.Errorf("%v: EchoResponse(%s) = MTU %d, %v; want %d, %v", src, c.name, mtu, ok, c.mtu, c.ok)
+			}
+			if ok && id != 0x01020304 {
+				f.Errorf("%v: EchoResponse(%s) has the ID %#x, want that of the request", src, c.name, id)
 			}
 			f.Add(c.packet)
 		}
 	}
 	f.Fuzz(func(t *testing.T, packet []byte) {
 		if _, mtu, _ := EchoResponse(packet); mtu < 0 || mtu > 0xffff {
-			t.Errorf("MTU %d", mtu)
+			t.Errorf("EchoResponse has the MTU %d, want 0 to 65535", mtu)
 		}
 	})
 }

@@ -44,7 +44,8 @@ func TooBig(packet []byte, mtu int) []byte {
 		return nil
 	}
 	icmp := b[ByFamily(src, IPv4Header, IPv6Header):]
-	icmp[0], icmp[1] = ByFamily[byte](src, unreachableType4, packetTooBig), ByFamily[byte](src, fragmentationNeeded, 0)
+	icmp[0] = ByFamily[byte](src, unreachableType4, packetTooBig)
+	icmp[1] = ByFamily[byte](src, fragmentationNeeded, 0)
 	be.PutUint32(icmp[4:], uint32(mtu))
 	SetICMPChecksum(src, dst, icmp)
 	return b
@@ -67,14 +68,16 @@ func unreachable4(packet []byte, offset int) []byte {
 	quoted := packet[:min(len(packet), MaxErrorSize4-quote)]
 	b := make([]byte, offset+quote+len(quoted))
 	ip := b[offset:]
-	ip[0], ip[1] = 0x45, 0xc0 // internetwork control (RFC 1812 §4.3.2.5)
+	ip[0] = 0x45
+	ip[1] = 0xc0 // internetwork control (RFC 1812 §4.3.2.5)
 	be.PutUint16(ip[2:], uint16(len(ip)))
-	ip[8], ip[9] = 64, ProtocolICMP
+	ip[8] = hopLimit
+	ip[9] = ProtocolICMP
 	copy(ip[12:], packet[16:20])
 	copy(ip[16:], packet[12:16])
 	le.PutUint16(ip[10:], ^fold(sum(ip[:IPv4Header], 0)))
 	icmp := ip[IPv4Header:]
-	icmp[0], icmp[1] = 3, 1
+	icmp[0], icmp[1] = unreachableType4, hostUnreachable4
 	copy(icmp[8:], quoted)
 	le.PutUint16(icmp[2:], ^fold(sum(icmp, 0)))
 	return b
@@ -100,7 +103,8 @@ func unreachable6(packet []byte, offset int) []byte {
 	ip := b[offset:]
 	ip[0] = 0x60
 	be.PutUint16(ip[4:], uint16(len(ip)-IPv6Header))
-	ip[6], ip[7] = ProtocolICMPv6, 64
+	ip[6] = ProtocolICMPv6
+	ip[7] = hopLimit
 	copy(ip[8:], packet[24:40])
 	copy(ip[24:], packet[8:24])
 	icmp := ip[IPv6Header:]
@@ -144,6 +148,7 @@ func IsExtension(next byte) bool {
 // ICMP types (RFC 792, RFC 4443).
 const (
 	unreachableType4    = 3
+	hostUnreachable4    = 1 // a code of unreachableType4
 	fragmentationNeeded = 4 // a code of unreachableType4
 	unreachableType6    = 1
 	portUnreachable6    = 4 // a code of unreachableType6

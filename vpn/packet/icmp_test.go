@@ -1,10 +1,10 @@
 package packet
 
 import (
-	"bytes"
 	"net/netip"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
@@ -16,31 +16,52 @@ var (
 	absent4, absent6 = netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("fd00::9")
 )
 
-// checkUnreachable fails unless e is the error about packet by the rules, as gVisor reads it.
+// checkUnreachable fails unless gVisor reads e as the ICMP error "unreachable" about packet.
 func checkUnreachable(tb testing.TB, e, packet []byte) {
 	tb.Helper()
 	packet, src, dst, _ := ParseIP(packet)
 	whole, from, to, ok := ParseIP(e)
-	if !ok || len(whole) != len(e) || from != dst || to != src {
-		tb.Fatalf("from %v to %v: %x", from, to, e)
+	if !ok || len(whole) != len(e) {
+		tb.Fatalf("the error %x is not exactly one IP packet", e)
 	}
+	if from != dst || to != src {
+		tb.Fatalf("the error goes from %v to %v, want from %v to %v", from, to, dst, src)
+	}
+
+	type message struct {
+		Protocol, Type, Code uint8
+		ChecksumsValid       bool
+		Quote                []byte
+	}
+	var got, want message
 	if src.Is4() {
 		ip := header.IPv4(e)
 		icmp := header.ICMPv4(ip.Payload())
-		if !ip.IsChecksumValid() || header.ICMPv4Checksum(icmp, 0) != icmp.Checksum() || ip.TransportProtocol() != header.ICMPv4ProtocolNumber ||
-			icmp.Type() != header.ICMPv4DstUnreachable || icmp.Code() != header.ICMPv4HostUnreachable ||
-			!bytes.Equal(icmp.Payload(), packet[:min(len(packet), 548)]) {
-			tb.Errorf("%x", e)
+		valid := ip.IsChecksumValid() && header.ICMPv4Checksum(icmp, 0) == icmp.Checksum()
+		got = message{ip.Protocol(), uint8(icmp.Type()), uint8(icmp.Code()), valid, icmp.Payload()}
+		want = message{
+			Protocol:       uint8(header.ICMPv4ProtocolNumber),
+			Type:           uint8(header.ICMPv4DstUnreachable),
+			Code:           uint8(header.ICMPv4HostUnreachable),
+			ChecksumsValid: true,
+			Quote:          packet[:min(len(packet), 576-28)],
 		}
-		return
+	} else {
+		ip := header.IPv6(e)
+		icmp := header.ICMPv6(ip.Payload())
+		pseudo := header.PseudoHeaderChecksum(header.ICMPv6ProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), uint16(len(icmp)))
+		valid := checksum.Checksum(icmp, pseudo) == 0xffff
+		got = message{ip.NextHeader(), uint8(icmp.Type()), uint8(icmp.Code()), valid, icmp.Payload()}
+		want = message{
+			Protocol:       uint8(header.ICMPv6ProtocolNumber),
+			Type:           uint8(header.ICMPv6DstUnreachable),
+			Code:           uint8(header.ICMPv6NetworkUnreachable),
+			ChecksumsValid: true,
+			Quote:          packet[:min(len(packet), 1280-48)],
+		}
 	}
-	ip := header.IPv6(e)
-	icmp := header.ICMPv6(ip.Payload())
-	pseudo := header.PseudoHeaderChecksum(header.ICMPv6ProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), uint16(len(icmp)))
-	if checksum.Checksum(icmp, pseudo) != 0xffff || ip.NextHeader() != uint8(header.ICMPv6ProtocolNumber) ||
-		icmp.Type() != header.ICMPv6DstUnreachable || icmp.Code() != header.ICMPv6NetworkUnreachable ||
-		!bytes.Equal(icmp.Payload(), packet[:min(len(packet), 1232)]) {
-		tb.Errorf("%x", e)
+	if diff := cmp.Diff(want, got); diff != "" {
+		tb.Errorf("the ICMP error (-want +got):\n%s", diff)
 	}
 }
 
@@ -51,6 +72,7 @@ func TestUnreachable(t *testing.T) {
 	icmp := func(kind byte) []byte {
 		return vpntest.Packet(sender4, absent4, ProtocolICMP, []byte{kind, 0, 0, 0, 0, 0, 0, 0})
 	}
+	// before is the number of an extension header, followed by that header
 	icmp6 := func(kind byte, before ...byte) []byte {
 		next := byte(ProtocolICMPv6)
 		if len(before) > 0 {
@@ -67,8 +89,8 @@ func TestUnreachable(t *testing.T) {
 	first := []byte{44, ProtocolICMPv6, 0, 0, 1, 0, 0, 0, 0}            // a first fragment
 	auth := []byte{51, ProtocolICMPv6, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0} // 12 bytes
 	for name, test := range map[string]struct {
-		packet []byte
-		told   bool
+		packet    []byte
+		wantError bool
 	}{
 		"UDP":                    {udp("10.255.0.2", "10.0.0.9", 30), true},
 		"long":                   {udp("10.255.0.2", "10.0.0.9", 1400), true},
@@ -106,16 +128,19 @@ func TestUnreachable(t *testing.T) {
 		"source unspecified6":    {udp("::", "fd00::9", 8), false},
 		"no packet":              {[]byte{1, 2, 3}, false},
 	} {
-		e := Unreachable(test.packet, 0)
-		if (e != nil) != test.told {
-			t.Errorf("%s: %x", name, e)
-		}
-		if e != nil {
-			checkUnreachable(t, e, test.packet)
-			if Unreachable(e, 0) != nil {
-				t.Errorf("%s: an error about an error", name)
+		t.Run(name, func(t *testing.T) {
+			e := Unreachable(test.packet, 0)
+			if (e != nil) != test.wantError {
+				t.Errorf("Unreachable = %x, want an error packet: %v", e, test.wantError)
 			}
-		}
+			if e == nil {
+				return
+			}
+			checkUnreachable(t, e, test.packet)
+			if again := Unreachable(e, 0); again != nil {
+				t.Errorf("Unreachable(the error) = %x, want nil", again)
+			}
+		})
 	}
 }
 

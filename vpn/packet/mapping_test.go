@@ -14,7 +14,8 @@ var testMappings = Mappings{
 
 // wholePacket returns a packet whose checksums are computed from scratch.
 func wholePacket(src, dst netip.Addr, protocol byte, data []byte) []byte {
-	payload, addresses := slices.Concat(make([]byte, tcpHeader), data), slices.Concat(src.AsSlice(), dst.AsSlice())
+	payload := slices.Concat(make([]byte, tcpHeader), data)
+	addresses := slices.Concat(src.AsSlice(), dst.AsSlice())
 	at := map[byte]int{ProtocolTCP: tcpChecksum, ProtocolUDP: udpChecksum}[protocol]
 	le.PutUint16(payload[at:], ^fold(sum(payload, pseudoSum(addresses, protocol, len(payload)))))
 	if protocol == ProtocolUDP && le.Uint16(payload[at:]) == 0 {
@@ -32,9 +33,12 @@ func wholePacket(src, dst netip.Addr, protocol byte, data []byte) []byte {
 // fragmentOf returns the fragment of a wholePacket from an offset on, or the first 24 bytes for offset 0.
 func fragmentOf(packet []byte, offset int) []byte {
 	_, payload := upperLayer(packet)
-	header, more := slices.Clone(packet[:len(packet)-len(payload)]), 0
-	if payload = payload[offset:]; offset == 0 {
-		payload, more = payload[:24], 1
+	header := slices.Clone(packet[:len(packet)-len(payload)])
+	payload = payload[offset:]
+	more := 0 // the flag "more fragments"
+	if offset == 0 {
+		payload = payload[:24]
+		more = 1
 	}
 	if len(header) == IPv6Header {
 		header = append(header, header[6], 0, 0, byte(offset|more), 0, 0, 0, 1)
@@ -54,6 +58,7 @@ func FuzzMappings(f *testing.F) {
 	f.Add([]byte("some bytes of odd length, enough for a checksum"), byte(7))
 	f.Add(wholePacket(netip.MustParseAddr("fd00:1::1"), netip.MustParseAddr("fd77:5::1"), ProtocolUDP, nil), byte(255))
 	f.Fuzz(func(t *testing.T, data []byte, host byte) {
+		// Any bytes are translated without a panic.
 		testMappings.FromLAN(slices.Clone(data))
 		testMappings.ToLAN(slices.Clone(data))
 		data = append([]byte("padding!"), data[:min(len(data), 1400)]...)
@@ -72,7 +77,8 @@ func FuzzMappings(f *testing.F) {
 				}
 				compare := func(translate func([]byte), got, want [][]byte) {
 					for i := range got {
-						if translate(got[i]); !bytes.Equal(got[i], want[i]) {
+						translate(got[i])
+						if !bytes.Equal(got[i], want[i]) {
 							t.Errorf("packet %d is\n%x, want\n%x", i, got[i], want[i])
 						}
 					}

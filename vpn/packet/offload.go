@@ -33,7 +33,8 @@ func (s *Splitter) Begin(b []byte) error {
 			}
 			finishChecksum(p[h.checksumStart:], int(h.checksumOff), 0)
 		}
-		s.packet, s.done = p, 0
+		s.packet = p
+		s.done = 0
 		return nil
 	}
 	return s.super(h, p)
@@ -60,32 +61,39 @@ func finishChecksum(b []byte, field int, rest uint64) {
 	le.PutUint16(b[field:], c)
 }
 
+// super starts splitting the super-packet p, after checking that p matches its vnet header.
 func (s *Splitter) super(h vnetHeader, p []byte) error {
 	version := p[0] >> 4
 	t := h.gsoType &^ gsoECN
-	ip, want := int(h.checksumStart), 0
+	ip := int(h.checksumStart)
 	switch {
 	case version == 4 && (t == gsoTCP4 || t == gsoUDP) && ip == int(p[0]&15)*4 && ip >= IPv4Header:
 	case version == 6 && (t == gsoTCP6 || t == gsoUDP) && ip >= IPv6Header && len(p) >= ip:
 	default:
 		return errVnet
 	}
+	var checksumOffset int
 	if t == gsoUDP {
-		s.protocol, s.headers, want = ProtocolUDP, ip+UDPHeader, udpChecksum
+		s.protocol = ProtocolUDP
+		s.headers = ip + UDPHeader
+		checksumOffset = udpChecksum
 	} else {
 		if len(p) < ip+tcpHeader {
 			return errVnet
 		}
 		// Ignore h.headers: for forwarded packets the kernel sets it to the length of the whole first packet.
-		s.protocol, s.headers, want = ProtocolTCP, ip+int(p[ip+12]>>4)*4, tcpChecksum
+		s.headers = ip + int(p[ip+12]>>4)*4
+		s.protocol = ProtocolTCP
+		checksumOffset = tcpChecksum
 		if s.headers < ip+tcpHeader {
 			return errVnet
 		}
 	}
-	if int(h.checksumOff) != want || h.gsoSize == 0 || len(p) <= s.headers || len(p) > 1<<16-1 {
+	if int(h.checksumOff) != checksumOffset || h.gsoSize == 0 || len(p) <= s.headers || len(p) > 1<<16-1 {
 		return errVnet
 	}
-	s.payload, s.left = p[s.headers:], len(p)-s.headers
+	s.payload = p[s.headers:]
+	s.left = len(s.payload)
 	s.start(p[:s.headers], ip, int(h.gsoSize))
 	return nil
 }
@@ -100,7 +108,10 @@ func (s *Splitter) BeginTCP(pieces [][]byte, size int, headers []byte, ip, mss i
 
 // start reads the fields that differ between the packets from the super-packet's headers.
 func (s *Splitter) start(headers []byte, ip, gso int) {
-	s.packet, s.ip, s.gso, s.done = headers, ip, gso, 0
+	s.packet = headers
+	s.ip = ip
+	s.gso = gso
+	s.done = 0
 	s.id = be.Uint16(headers[4:])
 	if s.protocol == ProtocolTCP {
 		s.seq = be.Uint32(headers[ip+4:])
@@ -269,7 +280,7 @@ func (c *Coalescer) Reset() {
 	clear(c.latest[:])
 }
 
-// flowSlot hashes p's flow to an index into coalescer.latest. Collisions only reduce merging.
+// flowSlot hashes p's flow to an index into Coalescer.latest. Collisions only reduce merging.
 func flowSlot(p []byte, ip int) uint64 {
 	h := le.Uint64(p[ip-8:]) ^ uint64(le.Uint32(p[ip:]))<<16
 	if ip == IPv6Header {
@@ -285,14 +296,17 @@ func (s *Super) describe(p []byte) bool {
 	case len(p) < IPv4Header+UDPHeader:
 		return false
 	case p[0] == 0x45 && p[6]&0x3f == 0 && p[7] == 0: // no options, no fragment
-		s.ip, s.protocol, s.id = IPv4Header, p[9], be.Uint16(p[4:])
+		s.ip = IPv4Header
+		s.protocol = p[9]
+		s.id = be.Uint16(p[4:])
 		// Require a clear reserved bit and a valid header checksum: merging would hide a bad checksum.
 		if int(be.Uint16(p[2:])) != len(p) || p[6]&^0x40 != 0 || fold(sum(p[:IPv4Header], 0)) != 1<<16-1 {
 			return false
 		}
 	case p[0]>>4 == 6 && len(p) >= IPv6Header+UDPHeader && (p[6] == ProtocolTCP || p[6] == ProtocolUDP) &&
 		int(be.Uint16(p[4:])) == len(p)-IPv6Header:
-		s.ip, s.protocol = IPv6Header, p[6]
+		s.ip = IPv6Header
+		s.protocol = p[6]
 	default:
 		return false
 	}
@@ -345,6 +359,7 @@ func (s *Super) join(in *Super, p []byte) bool {
 		return false
 	}
 	if s.protocol == ProtocolTCP {
+		// The segments must be consecutive, and differ only in the sequence number, PSH and the checksum.
 		a, b := first[s.ip:s.headers], p[s.ip:s.headers]
 		if in.seq-uint32(in.gso) != s.seq || [5]byte(a[8:]) != [5]byte(b[8:]) || (a[13]^b[13])&^tcpPSH != 0 ||
 			[2]byte(a[14:]) != [2]byte(b[14:]) || string(a[18:]) != string(b[18:]) {
@@ -353,7 +368,10 @@ func (s *Super) join(in *Super, p []byte) bool {
 	}
 	s.pieces = append(s.pieces, p[s.headers:])
 	s.size += in.gso
-	s.seq, s.id, s.fixedID, s.push = in.seq, in.id, fixed, in.push
+	s.seq = in.seq
+	s.id = in.id
+	s.fixedID = fixed
+	s.push = in.push
 	return true
 }
 
@@ -392,8 +410,12 @@ func (s *Super) finish() (h vnetHeader) {
 	}
 	p := s.pieces[0]
 	h = vnetHeader{
-		flags: vnetNeedsChecksum, gsoType: gsoUDP, headers: uint16(s.headers),
-		gsoSize: uint16(s.gso), checksumStart: uint16(s.ip), checksumOff: udpChecksum,
+		flags:         vnetNeedsChecksum,
+		gsoType:       gsoUDP,
+		headers:       uint16(s.headers),
+		gsoSize:       uint16(s.gso),
+		checksumStart: uint16(s.ip),
+		checksumOff:   udpChecksum,
 	}
 	if s.ip == IPv4Header {
 		be.PutUint16(p[2:], uint16(s.size))
@@ -404,7 +426,8 @@ func (s *Super) finish() (h vnetHeader) {
 	}
 	t := p[s.ip:]
 	if s.protocol == ProtocolTCP {
-		h.checksumOff, h.gsoType = tcpChecksum, gsoTCP6
+		h.checksumOff = tcpChecksum
+		h.gsoType = gsoTCP6
 		if s.ip == IPv4Header {
 			h.gsoType = gsoTCP4
 		}

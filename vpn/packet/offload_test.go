@@ -16,7 +16,7 @@ import (
 // testOffset is where packets begin in their buffers.
 const testOffset = 16
 
-// merged is what a Coalescer makes of packets.
+// merged returns the super-packets, each with its vnet header, that a Coalescer makes of packets.
 func merged(packets [][]byte) (supers [][]byte) {
 	c := Coalescer{UDP: true}
 	for _, p := range packets {
@@ -35,24 +35,39 @@ func drawShapes(t *rapid.T) (all []packettest.Shape) {
 	var flows []packettest.Shape
 	for i := range rapid.IntRange(1, 3).Draw(t, "flows") {
 		flows = append(flows, packettest.Shape{
-			IPv6: rapid.Bool().Draw(t, "six"), Protocol: rapid.SampledFrom([]byte{ProtocolTCP, ProtocolUDP}).Draw(t, "protocol"),
-			Flow: byte(i), TTL: 64, Fragment: 0x4000, Flags: tcpACK, Window: 500, Payload: rapid.IntRange(1, 900).Draw(t, "payload"),
-			Seq: rapid.SampledFrom([]uint32{1, 1<<32 - 1000}).Draw(t, "seq"), ID: rapid.SampledFrom([]uint16{7, 1<<16 - 2}).Draw(t, "id"),
+			IPv6:     rapid.Bool().Draw(t, "IPv6"),
+			Protocol: rapid.SampledFrom([]byte{ProtocolTCP, ProtocolUDP}).Draw(t, "protocol"),
+			Flow:     byte(i),
+			TTL:      64,
+			Fragment: 0x4000, // don't fragment
+			Flags:    tcpACK,
+			Window:   500,
+			Payload:  rapid.IntRange(1, 900).Draw(t, "payload"),
+			Seq:      rapid.SampledFrom([]uint32{1, 1<<32 - 1000}).Draw(t, "seq"),
+			ID:       rapid.SampledFrom([]uint16{7, 1<<16 - 2}).Draw(t, "id"),
 		})
 	}
 	ids := rapid.SampledFrom([]uint16{1, 1, 0, 2}).Draw(t, "id step")
 	changes := []func(*packettest.Shape){
 		func(s *packettest.Shape) { s.Flags ^= 1 << rapid.IntRange(0, 7).Draw(t, "flag") },
 		func(s *packettest.Shape) { s.Flags |= tcpPSH },
-		func(s *packettest.Shape) { s.Ack++ }, func(s *packettest.Shape) { s.Seq++ }, func(s *packettest.Shape) { s.Window++ }, func(s *packettest.Shape) { s.Urgent++ },
-		func(s *packettest.Shape) { s.TOS ^= 2 }, func(s *packettest.Shape) { s.TTL-- }, func(s *packettest.Shape) { s.ID += 3 },
+		func(s *packettest.Shape) { s.Ack++ },
+		func(s *packettest.Shape) { s.Seq++ },
+		func(s *packettest.Shape) { s.Window++ },
+		func(s *packettest.Shape) { s.Urgent++ },
+		func(s *packettest.Shape) { s.TOS ^= 2 },
+		func(s *packettest.Shape) { s.TTL-- },
+		func(s *packettest.Shape) { s.ID += 3 },
 		func(s *packettest.Shape) {
 			s.Fragment = rapid.SampledFrom([]uint16{0, 0x2000, 0x8000, 0xc000, 5}).Draw(t, "fragment")
 		},
-		func(s *packettest.Shape) { s.Options ^= 1 }, func(s *packettest.Shape) { s.TCPOptions ^= 5 },
+		func(s *packettest.Shape) { s.Options ^= 1 },
+		func(s *packettest.Shape) { s.TCPOptions ^= 5 },
 		func(s *packettest.Shape) { s.Payload = rapid.IntRange(0, 1000).Draw(t, "other payload") },
-		func(s *packettest.Shape) { s.NoChecksum = true }, func(s *packettest.Shape) { s.WrongIP = true },
-		func(s *packettest.Shape) { s.FlowLabel++ }, func(s *packettest.Shape) { s.AddressOffset++ },
+		func(s *packettest.Shape) { s.NoChecksum = true },
+		func(s *packettest.Shape) { s.WrongIP = true },
+		func(s *packettest.Shape) { s.FlowLabel++ },
+		func(s *packettest.Shape) { s.AddressOffset++ },
 		func(s *packettest.Shape) { s.Protocol ^= ProtocolTCP ^ ProtocolUDP },
 	}
 	for range rapid.IntRange(1, 100).Draw(t, "packets") {
@@ -72,7 +87,7 @@ func drawShapes(t *rapid.T) (all []packettest.Shape) {
 	return all
 }
 
-// What is coalesced, the Splitter takes apart again: every packet, bit by bit, and each flow in its order.
+// The Splitter restores what the Coalescer has merged: every bit of every packet, and the order within each flow.
 func coalescedPacketsComeBack(t *rapid.T) {
 	shapes := drawShapes(t)
 	var packets [][]byte
@@ -94,7 +109,7 @@ func coalescedPacketsComeBack(t *rapid.T) {
 	}
 	for f, want := range sent {
 		if len(got[f]) != len(want) {
-			t.Fatalf("flow %x: %d packets of %d", f, len(got[f]), len(want))
+			t.Fatalf("flow %x has %d packets, want %d", f, len(got[f]), len(want))
 		}
 		for i := range want {
 			if !samePacket([]byte(want[i]), []byte(got[f][i])) {
@@ -104,7 +119,7 @@ func coalescedPacketsComeBack(t *rapid.T) {
 	}
 }
 
-// samePacket allows for the numbering of packets that may not be fragmented (RFC 6864).
+// samePacket reports whether a and b are equal, except for the ID of an IPv4 packet that may not be fragmented (RFC 6864).
 func samePacket(a, b []byte) bool {
 	if len(a) == len(b) && a[0] == 0x45 && a[6]&0x40 != 0 && b[6]&0x40 != 0 && fold(sum(b[:20], 0)) == 1<<16-1 {
 		a, b = slices.Clone(a), slices.Clone(b)
@@ -121,38 +136,38 @@ func TestCoalescedPacketsComeBack(t *testing.T) { rapid.Check(t, coalescedPacket
 
 func FuzzCoalesce(f *testing.F) { f.Fuzz(rapid.MakeFuzz(coalescedPacketsComeBack)) }
 
-// A stream is merged into as few packets as can be: else the property above would be kept by doing nothing.
+// A stream is merged into as few packets as possible. A Coalescer that merges nothing would pass the test above.
 func TestStreamsAreMerged(t *testing.T) {
-	for _, six := range []bool{false, true} {
+	for _, ipv6 := range []bool{false, true} {
 		for _, protocol := range []byte{ProtocolTCP, ProtocolUDP} {
 			for _, step := range []uint16{0, 1} {
 				var packets [][]byte
-				s := packettest.Shape{IPv6: six, Protocol: protocol, TTL: 64, Fragment: 0x4000, Flags: tcpACK, Payload: 1000}
+				s := packettest.Shape{IPv6: ipv6, Protocol: protocol, TTL: 64, Fragment: 0x4000, Flags: tcpACK, Payload: 1000}
 				for range 70 {
 					packets = append(packets, append(make([]byte, testOffset), s.Build()...))
 					s.Seq += uint32(s.Payload)
 					s.ID += step
 				}
 				supers := merged(packets)
-				if len(supers) != 2 { // 64 at most in one
-					t.Errorf("IPv6 %v, protocol %d, numbered by %d: %d super-packets", six, protocol, step, len(supers))
+				if len(supers) != 2 { // MaxSegments is 64
+					t.Errorf("IPv6 %v, protocol %d, ID step %d: 70 packets become %d super-packets, want 2", ipv6, protocol, step, len(supers))
 				}
 				if h := parseVnet(supers[0]); h.gsoSize != 1000 || h.flags != vnetNeedsChecksum {
-					t.Errorf("%+v", h)
+					t.Errorf("the vnet header is %+v, want the size 1000 and vnetNeedsChecksum", h)
 				}
 			}
 		}
 	}
 }
 
-// Without support of the kernel, packets of UDP stay alone.
+// UDP is merged only if Coalescer.UDP says that the kernel supports it.
 func TestUDPIsNotMergedForOldKernels(t *testing.T) {
 	var c Coalescer
 	p := packettest.Shape{Protocol: ProtocolUDP, Payload: 9}.Build()
 	c.Add(p)
 	c.Add(p)
 	if c.n != 2 {
-		t.Error("merged")
+		t.Errorf("two datagrams become %d packets, want 2", c.n)
 	}
 }
 
@@ -171,23 +186,27 @@ func TestSum(t *testing.T) {
 	for n := range 300 {
 		b := make([]byte, n)
 		for i := range b {
-			b[i] = byte(r.Uint32()) | byte(-(n % 3 / 2)) // a third of them all ones: carries
+			b[i] = byte(r.Uint32())
+			if n%3 == 2 { // all ones cause the most carries
+				b[i] = 0xff
+			}
 		}
 		var got [2]byte
 		le.PutUint16(got[:], fold(sum(b, 0)))
 		if want := plain(b); be.Uint16(got[:]) != want {
-			t.Errorf("%d bytes: %04x, want %04x", n, got, want)
+			t.Errorf("the sum of %d bytes is %04x, want %04x", n, got, want)
 		}
 	}
 }
 
 // FuzzSplit feeds the Splitter with anything that could stand for a packet of the TUN.
 func FuzzSplit(f *testing.F) {
-	for _, six := range []bool{false, true} {
+	for _, ipv6 := range []bool{false, true} {
 		for _, protocol := range []byte{ProtocolTCP, ProtocolUDP} {
-			s := packettest.Shape{IPv6: six, Protocol: protocol, TTL: 64, Flags: tcpACK, Payload: 100}
+			s := packettest.Shape{IPv6: ipv6, Protocol: protocol, TTL: 64, Flags: tcpACK, Payload: 100}
 			a := append(make([]byte, testOffset), s.Build()...)
-			s.Seq, s.ID = 100, 1
+			s.Seq = 100
+			s.ID = 1
 			f.Add(merged([][]byte{a, append(make([]byte, testOffset), s.Build()...)})[0])
 		}
 	}
@@ -198,33 +217,32 @@ func FuzzSplit(f *testing.F) {
 			return
 		}
 		if len(packets) == 0 {
-			t.Fatal("no packet and no error")
+			t.Fatal("the Splitter returns neither a packet nor an error")
 		}
 		h := parseVnet(b)
 		if h.gsoType == gsoNone {
 			if len(packets) != 1 || len(packets[0]) != len(b)-VnetSize {
-				t.Fatalf("%d packets of one", len(packets))
+				t.Fatalf("a plain packet becomes %d packets or changes its length, want it whole", len(packets))
 			}
 			return
 		}
-		headers, payload := 0, 0
+		total := 0
 		for i, p := range packets {
-			if i == 0 {
-				headers = len(p) - min(int(h.gsoSize), len(p))
-				if len(packets) == 1 {
-					headers = len(p) - (len(p) - int(h.checksumStart)) // at least
-				}
+			total += len(p)
+			if len(p) > len(b)-VnetSize {
+				t.Fatalf("packet %d has %d bytes, want at most the input's %d", i, len(p), len(b)-VnetSize)
 			}
-			payload += len(p)
-			if len(p) > len(b)-VnetSize || (i < len(packets)-1 && len(p) != len(packets[0])) {
-				t.Fatalf("packet %d of %d has %d bytes", i, len(packets), len(p))
+			if i < len(packets)-1 && len(p) != len(packets[0]) {
+				t.Fatalf("packet %d of %d has %d bytes, want %d like the first", i, len(packets), len(p), len(packets[0]))
 			}
 			if _, _, _, ok := ParseIP(p); !ok && p[0]>>4 == 4 {
-				t.Fatalf("%x is no packet", p)
+				t.Fatalf("ParseIP refuses packet %d: %x", i, p)
 			}
 		}
-		if len(packets) > 1 && payload != len(b)-VnetSize+(len(packets)-1)*headers {
-			t.Fatalf("%d bytes of payload and headers of %d", payload, len(b))
+		// Each further packet repeats the headers.
+		headers := max(0, len(packets[0])-int(h.gsoSize))
+		if want := len(b) - VnetSize + (len(packets)-1)*headers; len(packets) > 1 && total != want {
+			t.Fatalf("the packets have %d bytes in all, want %d", total, want)
 		}
 	})
 }
@@ -252,7 +270,7 @@ func BenchmarkSplit(b *testing.B) {
 	for b.Loop() {
 		copy(in[:100], super)
 		if s.Begin(in) != nil {
-			b.Fatal("refused")
+			b.Fatal("Begin refuses the super-packet")
 		}
 		for n := s.Size(); n > 0; n = s.Size() {
 			s.Next(out[:n])
@@ -287,7 +305,7 @@ func stream(n int) (packets [][]byte) {
 	return packets
 }
 
-// splitAll is what a Splitter makes of a copy of a vnet header and a packet.
+// splitAll returns the packets that a Splitter makes of a vnet header and a packet. It does not modify super.
 func splitAll(super []byte) (packets [][]byte, err error) {
 	var s Splitter
 	if err := s.Begin(append([]byte(nil), super...)); err != nil {

@@ -50,6 +50,7 @@ const (
 	udpChecksum = 6
 
 	tcpFIN = 0x01
+	tcpSYN = 0x02
 	tcpRST = 0x04
 	tcpPSH = 0x08
 	tcpACK = 0x10
@@ -67,13 +68,18 @@ type vnetHeader struct {
 func parseVnet(b []byte) (h vnetHeader) {
 	_ = b[VnetSize-1]
 	return vnetHeader{
-		flags: b[0], gsoType: b[1], headers: le.Uint16(b[2:]),
-		gsoSize: le.Uint16(b[4:]), checksumStart: le.Uint16(b[6:]), checksumOff: le.Uint16(b[8:]),
+		flags:         b[0],
+		gsoType:       b[1],
+		headers:       le.Uint16(b[2:]),
+		gsoSize:       le.Uint16(b[4:]),
+		checksumStart: le.Uint16(b[6:]),
+		checksumOff:   le.Uint16(b[8:]),
 	}
 }
 
 func (h vnetHeader) put(b *[VnetSize]byte) {
-	b[0], b[1] = h.flags, h.gsoType
+	b[0] = h.flags
+	b[1] = h.gsoType
 	le.PutUint16(b[2:], h.headers)
 	le.PutUint16(b[4:], h.gsoSize)
 	le.PutUint16(b[6:], h.checksumStart)
@@ -187,15 +193,19 @@ func DecrementTTL(packet []byte) bool {
 // ClampMSS lowers the maximum segment size of a TCP SYN (RFC 9293 §3.7.1) to fit mtu bytes. packet must be valid for
 // ParseIP. Other packets, and SYNs after IPv6 extension headers, are left unchanged.
 func ClampMSS(packet []byte, mtu int) {
-	start, protocol, most := IPv6Header, packet[6], mtu-IPv6Header-tcpHeader
+	start := IPv6Header
+	protocol := packet[6]
+	most := mtu - IPv6Header - tcpHeader
 	if packet[0]>>4 == 4 {
-		start, protocol, most = int(packet[0]&15)*4, packet[9], mtu-IPv4Header-tcpHeader
+		start = int(packet[0]&15) * 4
+		protocol = packet[9]
+		most = mtu - IPv4Header - tcpHeader
 		if be.Uint16(packet[6:])&0x1fff != 0 { // a later fragment
 			return
 		}
 	}
-	const syn, endOfList, noOperation, segmentSize = 0x02, 0, 1, 2
-	if protocol != ProtocolTCP || len(packet) < start+tcpHeader || packet[start+13]&syn == 0 {
+	const endOfList, noOperation, segmentSize = 0, 1, 2 // kinds of option
+	if protocol != ProtocolTCP || len(packet) < start+tcpHeader || packet[start+13]&tcpSYN == 0 {
 		return
 	}
 	tcp := packet[start:min(len(packet), start+max(tcpHeader, int(packet[start+12]>>4)*4))]
@@ -261,7 +271,8 @@ func (m Mappings) translate(b []byte, fromLAN bool) {
 // rewrite translates the source or destination address of a packet, which may be truncated, and updates the checksums.
 // It returns the packet's protocol and payload, as upperLayer does.
 func (m Mappings) rewrite(packet []byte, source, fromLAN bool) (protocol byte, payload []byte) {
-	is4, at, size := packet[0]>>4 == 4, 8, 16
+	is4 := packet[0]>>4 == 4
+	at, size := 8, 16 // offset and length of the source address
 	if is4 {
 		at, size = 12, 4
 	}

@@ -11,9 +11,11 @@ import (
 
 // synWith returns a SYN with these options, which are a multiple of four bytes. gVisor computes its checksums.
 func synWith(v6 bool, ttl uint8, options ...byte) []byte {
-	src, dst, start := tcpip.AddrFrom4([4]byte{10, 0, 0, 1}), tcpip.AddrFrom4([4]byte{10, 0, 0, 2}), IPv4Header
+	src, dst := tcpip.AddrFrom4([4]byte{10, 0, 0, 1}), tcpip.AddrFrom4([4]byte{10, 0, 0, 2})
+	start := IPv4Header
 	if v6 {
-		src, dst, start = tcpip.AddrFrom16([16]byte{0xfd, 15: 1}), tcpip.AddrFrom16([16]byte{0xfd, 15: 2}), IPv6Header
+		src, dst = tcpip.AddrFrom16([16]byte{0xfd, 15: 1}), tcpip.AddrFrom16([16]byte{0xfd, 15: 2})
+		start = IPv6Header
 	}
 	b := slices.Concat(make([]byte, start+tcpHeader), options)
 	tcp := header.TCP(b[start:])
@@ -35,7 +37,7 @@ func TestClampMSS(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		v6       bool
-		in, want []byte
+		in, want []byte // TCP options; the MSS is 2, 4 and a value of two bytes
 	}{
 		{"1460 becomes 1380", false, []byte{2, 4, 5, 180}, []byte{2, 4, 5, 100}},
 		{"and 1360 for IPv6", true, []byte{2, 4, 5, 180}, []byte{2, 4, 5, 80}},
@@ -44,10 +46,13 @@ func TestClampMSS(t *testing.T) {
 		{"a smaller one stays", false, []byte{2, 4, 2, 24}, []byte{2, 4, 2, 24}},
 		{"nothing after the end of the list", false, []byte{0, 2, 4, 5, 180, 0, 0, 0}, []byte{0, 2, 4, 5, 180, 0, 0, 0}},
 	} {
-		got, want := synWith(c.v6, 64, c.in...), synWith(c.v6, 64, c.want...)
-		if ClampMSS(got, 1420); !bytes.Equal(got, want) {
-			t.Errorf("%s:\ngot  %x\nwant %x", c.name, got, want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			got := synWith(c.v6, 64, c.in...)
+			ClampMSS(got, 1420)
+			if want := synWith(c.v6, 64, c.want...); !bytes.Equal(got, want) {
+				t.Errorf("ClampMSS leaves\n%x, want\n%x", got, want)
+			}
+		})
 	}
 }
 
@@ -55,13 +60,18 @@ func TestDecrementTTL(t *testing.T) {
 	for _, v6 := range []bool{false, true} {
 		for ttl := range 256 {
 			got := synWith(v6, uint8(ttl))
-			if ok := DecrementTTL(got); ok != (ttl > 1) || (ok && !bytes.Equal(got, synWith(v6, uint8(ttl-1)))) {
-				t.Errorf("IPv6 %v, TTL %d: %v, %x", v6, ttl, ok, got)
+			forwarded := DecrementTTL(got)
+			if forwarded != (ttl > 1) {
+				t.Errorf("IPv6 %v: DecrementTTL with TTL %d = %v, want %v", v6, ttl, forwarded, ttl > 1)
+			}
+			if want := synWith(v6, uint8(ttl-1)); forwarded && !bytes.Equal(got, want) {
+				t.Errorf("DecrementTTL leaves\n%x, want\n%x", got, want)
 			}
 		}
 	}
 }
 
+// FuzzRewrite checks that no packet that ParseIP accepts causes a panic.
 func FuzzRewrite(f *testing.F) {
 	f.Add(synWith(false, 64, 2, 4, 5, 180))
 	f.Add(synWith(true, 1, 9, 0, 2, 4))

@@ -29,14 +29,12 @@ func Tickle(src, dst netip.AddrPort, seq uint32) []byte {
 
 // SYN builds the IP packet that opens a TCP connection. src and dst must be of the same family.
 func SYN(src, dst netip.AddrPort, seq uint32) []byte {
-	const syn = 0x02
-	return emptySegment(src, dst, seq, syn, 1024)
+	return emptySegment(src, dst, seq, tcpSYN, 1024)
 }
 
 // Answer parses the answer to an [EchoRequest] or a [SYN], and returns its source and the id or seq of the request. The
 // port is 0 for an echo reply. For any other input, including a refusal, ok is false.
 func Answer(packet []byte) (from netip.AddrPort, id uint32, ok bool) {
-	const syn = 0x02
 	packet, src, _, ok := ParseIP(packet)
 	if !ok {
 		return from, 0, false
@@ -44,7 +42,7 @@ func Answer(packet []byte) (from netip.AddrPort, id uint32, ok bool) {
 	switch protocol, b := upperLayer(packet); {
 	case protocol == ICMPOf(src) && len(b) >= ICMPHeader && b[0] == EchoReplyOf(src):
 		return netip.AddrPortFrom(src, 0), be.Uint32(b[4:]), true
-	case protocol == ProtocolTCP && len(b) >= tcpHeader && b[13]&(syn|tcpACK|tcpRST) == syn|tcpACK && be.Uint16(b) != 0:
+	case protocol == ProtocolTCP && len(b) >= tcpHeader && b[13]&(tcpSYN|tcpACK|tcpRST) == tcpSYN|tcpACK && be.Uint16(b) != 0:
 		return netip.AddrPortFrom(src, be.Uint16(b)), be.Uint32(b[8:]) - 1, true
 	}
 	return from, 0, false
@@ -96,18 +94,24 @@ func emptySegment(src, dst netip.AddrPort, seq uint32, flags byte, window uint16
 	be.PutUint16(tcp, src.Port())
 	be.PutUint16(tcp[2:], dst.Port())
 	be.PutUint32(tcp[4:], seq)
-	tcp[12], tcp[13] = tcpHeader/4<<4, flags
+	tcp[12] = tcpHeader / 4 << 4
+	tcp[13] = flags
 	be.PutUint16(tcp[14:], window)
 	be.PutUint16(tcp[tcpChecksum:], ^MessageSum(src.Addr(), dst.Addr(), ProtocolTCP, tcp))
 	return b
 }
 
+// hopLimit is the TTL or hop limit of the packets that this package builds.
+const hopLimit = 64
+
 // putHeader writes the IP header of a packet that fills b, and returns the payload. It leaves the other fields of the
 // header as they are, and the checksum must be zero. Only IPv4 has flags.
 func putHeader(b []byte, src, dst netip.Addr, protocol, flags byte) (payload []byte) {
-	const hopLimit = 64
 	if src.Is4() {
-		b[0], b[6], b[8], b[9] = 0x45, flags, hopLimit, protocol
+		b[0] = 0x45
+		b[6] = flags
+		b[8] = hopLimit
+		b[9] = protocol
 		be.PutUint16(b[2:], uint16(len(b)))
 		copy(b[12:], src.AsSlice())
 		copy(b[16:], dst.AsSlice())
@@ -115,7 +119,8 @@ func putHeader(b []byte, src, dst netip.Addr, protocol, flags byte) (payload []b
 		return b[IPv4Header:]
 	}
 	b[0] |= 0x60
-	b[6], b[7] = protocol, hopLimit
+	b[6] = protocol
+	b[7] = hopLimit
 	be.PutUint16(b[4:], uint16(len(b)-IPv6Header))
 	copy(b[8:], src.AsSlice())
 	copy(b[24:], dst.AsSlice())

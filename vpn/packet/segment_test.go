@@ -18,27 +18,50 @@ func TestReset(t *testing.T) {
 		}
 		packet, src, dst, ok := ParseIP(Reset(segment(header.TCPFlagAck)))
 		if !ok {
-			t.Fatal("no reset")
+			t.Fatal("Reset(an ACK) returns no packet, want a reset")
 		}
 		_, payload := upperLayer(packet)
 		h := header.TCP(payload)
-		if netip.AddrPortFrom(src, h.SourcePort()) != server || netip.AddrPortFrom(dst, h.DestinationPort()) != device ||
-			h.Flags() != header.TCPFlagRst || h.SequenceNumber() != 4711 || !h.IsChecksumValid(tcpip.AddrFromSlice(src.AsSlice()), tcpip.AddrFromSlice(dst.AsSlice()), 0, 0) {
-			t.Errorf("the reset is %x", packet)
+		from, to := netip.AddrPortFrom(src, h.SourcePort()), netip.AddrPortFrom(dst, h.DestinationPort())
+		if from != server || to != device {
+			t.Errorf("the reset goes from %v to %v, want from %v to %v", from, to, server, device)
 		}
-		if Reset(segment(header.TCPFlagSyn)) != nil || Reset(segment(header.TCPFlagRst|header.TCPFlagAck)) != nil {
-			t.Error("a SYN or a reset is answered")
+		if h.Flags() != header.TCPFlagRst {
+			t.Errorf("the reset has the flags %v, want only RST", h.Flags())
+		}
+		if h.SequenceNumber() != 4711 {
+			t.Errorf("the reset has the sequence number %d, want the acknowledged 4711", h.SequenceNumber())
+		}
+		if !h.IsChecksumValid(tcpip.AddrFromSlice(src.AsSlice()), tcpip.AddrFromSlice(dst.AsSlice()), 0, 0) {
+			t.Errorf("the reset %x has a wrong checksum", packet)
+		}
+		for _, flags := range []header.TCPFlags{header.TCPFlagSyn, header.TCPFlagRst | header.TCPFlagAck} {
+			if answer := Reset(segment(flags)); answer != nil {
+				t.Errorf("Reset(a segment with the flags %v) = %x, want nil", flags, answer)
+			}
 		}
 	}
 }
 
 func FuzzAnswer(f *testing.F) {
 	from, to := netip.MustParseAddrPort("10.0.0.2:1"), netip.MustParseAddrPort("192.0.2.9:2")
-	for flags, want := range map[byte]bool{0x12: true, 0x02: false, 0x10: false, 0x14: false, 0x16: false} {
+	for flags, want := range map[byte]bool{
+		tcpSYN | tcpACK:          true,
+		tcpSYN:                   false,
+		tcpACK:                   false,
+		tcpRST | tcpACK:          false,
+		tcpSYN | tcpRST | tcpACK: false,
+	} {
 		b := SYN(from, to, 3)
-		b[IPv4Header+11], b[IPv4Header+13] = 8, flags
-		if source, id, ok := Answer(b); ok != want || (ok && (source != from || id != 7)) {
-			f.Errorf("flags %#x: %v, %d, %t", flags, source, id, ok)
+		tcp := header.TCP(b[IPv4Header:])
+		tcp.SetAckNumber(8)
+		tcp.SetFlags(flags)
+		source, id, ok := Answer(b)
+		if ok != want {
+			f.Errorf("Answer(a segment with the flags %#x) has ok %v, want %v", flags, ok, want)
+		}
+		if ok && (source != from || id != 7) {
+			f.Errorf("Answer = %v, %d; want %v, 7", source, id, from)
 		}
 		f.Add(b)
 	}
@@ -55,7 +78,7 @@ func FuzzReset(f *testing.F) {
 	f.Add(Tickle(netip.MustParseAddrPort("[fd00::2]:1"), netip.MustParseAddrPort("[fd00::9]:2"), 3))
 	f.Fuzz(func(t *testing.T, packet []byte) {
 		if answer := Reset(packet); len(answer) > len(packet) || Reset(answer) != nil {
-			t.Errorf("%x is answered with %x", packet, answer)
+			t.Errorf("Reset(%x) = %x, want a packet that is no longer and gets no reset itself", packet, answer)
 		}
 	})
 }

@@ -66,8 +66,8 @@ func TestGroupFollowsTheLoad(t *testing.T) {
 		{"too much for one member", []int{30, 0, 0, 30, 0}, []int{3, 0, 0, 2, 0}},
 		{"member 3 is busy", []int{30, 0, 0, 90, 0}, []int{3, 0, 0, 1, 1}},
 		{"one descriptor is not split", []int{0, 0, 0, 90, 0}, []int{3, 0, 0, 1, 1}},
-		{"members 3 and 4 are calm", []int{60, 0, 0, 20, 20}, []int{3, 0, 0, 2, 0}},
-		{"all are calm", []int{20, 0, 0, 20, 0}, []int{5, 0, 0, 0, 0}},
+		{"members 3 and 4 have little work", []int{60, 0, 0, 20, 20}, []int{3, 0, 0, 2, 0}},
+		{"all have little work", []int{20, 0, 0, 20, 0}, []int{5, 0, 0, 0, 0}},
 	} {
 		now += mergePeriod
 		for i, m := range g.members {
@@ -85,7 +85,7 @@ func TestGroupFollowsTheLoad(t *testing.T) {
 func TestBlockedMemberGetsNoDescriptors(t *testing.T) {
 	g := newPipeGroup(t, minGroup)
 	g.members[0].split()
-	g.members[0].awake.Store(1)
+	g.members[0].awake.Store(1) // member 0 has been working since the start, and never waits again
 	for period := range time.Duration(5) {
 		g.members[2].balance(usage{at: period * mergePeriod})
 	}
@@ -141,7 +141,7 @@ func TestGroupKeepsTheOrderOfEachDescriptor(t *testing.T) {
 				workers[i].Store(true)
 				time.Sleep(time.Duration(descriptors-i) * 200 * time.Microsecond)
 				if want := next[m.Current()].Add(1) - 1; g.values[i] != want {
-					t.Errorf("descriptor %d: got %d, want %d", m.Current(), g.values[i], want)
+					t.Errorf("descriptor %d delivers the number %d, want %d", m.Current(), g.values[i], want)
 				}
 				if left.Add(-1) == 0 {
 					g.Close()

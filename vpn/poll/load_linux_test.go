@@ -5,16 +5,29 @@ import (
 	"time"
 )
 
+// The rows are consecutive measurements, because the state depends on the last one.
 func TestLoadIsBusyOnlyWhenShortOfTime(t *testing.T) {
 	var l load
 	var now, used time.Duration
-	for i, step := range []struct {
+	for _, step := range []struct {
+		name                string
 		percent, processors int // percent of one processor
 		busy                bool
-	}{{10, 1, false}, {50, 1, false}, {70, 1, true}, {50, 1, true}, {30, 1, false}, {100, 2, false}, {150, 2, true}, {150, 8, false}} {
-		now, used = now+loadPeriod, used+loadPeriod*time.Duration(step.percent)/100
-		if l.measure(now, used, step.processors); l.isBusy(now) != step.busy {
-			t.Errorf("step %d: %+v is wrong", i, step)
+	}{
+		{"idle", 10, 1, false},
+		{"between the thresholds, rising", 50, 1, false},
+		{"above the upper threshold", 70, 1, true},
+		{"between the thresholds, falling", 50, 1, true},
+		{"below the lower threshold", 30, 1, false},
+		{"half of two processors", 100, 2, false},
+		{"most of two processors", 150, 2, true},
+		{"little of eight processors", 150, 8, false},
+	} {
+		now += loadPeriod
+		used += loadPeriod * time.Duration(step.percent) / 100
+		l.measure(now, used, step.processors)
+		if got := l.isBusy(now); got != step.busy {
+			t.Errorf("%s: isBusy = %v, want %v", step.name, got, step.busy)
 		}
 	}
 }
@@ -25,10 +38,14 @@ func TestReaderNapsOnlyWhenBusy(t *testing.T) {
 	for _, busy := range []bool{false, true} {
 		processLoad.busy.Store(busy)
 		reader, _, w := pipe(t, new(int))
-		reader.pacer, reader.waiting = pacer{spacing: dense, wokeAt: 1 << 62}, true
+		reader.pacer = pacer{spacing: dense, wokeAt: 1 << 62} // in the middle of a dense stream
+		reader.waiting = true
 		w.Write([]byte{0})
-		if err := reader.Wait(); err != nil || reader.pacer.naps() != busy {
-			t.Errorf("busy %v: naps %v, error %v", busy, reader.pacer.naps(), err)
+		if err := reader.Wait(); err != nil {
+			t.Fatal(err)
+		}
+		if got := reader.pacer.naps(); got != busy {
+			t.Errorf("process busy %v: naps = %v, want %v", busy, got, busy)
 		}
 	}
 }

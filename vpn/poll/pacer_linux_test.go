@@ -8,12 +8,12 @@ import (
 
 const (
 	µs      = time.Microsecond
-	slack   = 50 * µs
+	slack   = 50 * µs // the kernel's timer slack
 	packets = 100_000
 )
 
-// stream plays packets of a size that come after the gaps, whatever the reader does. It returns the wake-ups for each
-// packet and the greatest delay.
+// stream simulates packets of the given size that arrive after the given gaps, whatever the reader does. It returns the
+// wake-ups for each packet, and the greatest delay.
 func stream(p *pacer, size int, gap func(i int) time.Duration) (wakes float64, delay time.Duration) {
 	now := p.wokeAt
 	next := now + time.Second
@@ -38,14 +38,18 @@ func TestPacerGathersStreams(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for name, c := range map[string]struct {
 		gap  func(int) time.Duration
-		most float64
+		most float64 // wake-ups for each packet
 	}{
 		"100 Mb/s":     {every(104 * µs), 0.6},
 		"400 Mb/s":     {every(26 * µs), 0.2},
 		"many devices": {func(int) time.Duration { return time.Duration(random.ExpFloat64() * float64(50*µs)) }, 0.4},
 	} {
-		if wakes, delay := stream(new(pacer), 1300, c.gap); wakes > c.most || delay > nap+slack {
-			t.Errorf("%s: %.2f wake-ups for each packet, delay %v", name, wakes, delay)
+		wakes, delay := stream(new(pacer), 1300, c.gap)
+		if wakes > c.most {
+			t.Errorf("%s: %.2f wake-ups for each packet, want at most %v", name, wakes, c.most)
+		}
+		if delay > nap+slack {
+			t.Errorf("%s: a packet is delayed by %v, want at most one nap", name, delay)
 		}
 	}
 }
@@ -66,7 +70,7 @@ func TestPacerDoesNotDelay(t *testing.T) {
 		}},
 	} {
 		if _, delay := stream(new(pacer), c.size, c.gap); delay > 0 {
-			t.Errorf("%s: delay %v", name, delay)
+			t.Errorf("%s: a packet is delayed by %v, want 0", name, delay)
 		}
 	}
 }
@@ -75,10 +79,11 @@ func TestPacerStopsWithTheStream(t *testing.T) {
 	p := new(pacer)
 	stream(p, 1300, every(26*µs))
 	if p.spacing == 0 {
-		t.Fatal("no naps")
+		t.Fatal("the pacer does not nap in a dense stream")
 	}
 	p.woke(p.wokeAt + time.Millisecond)
-	if p.got(1, 100); p.naps() || p.spacing != 0 {
+	p.got(1, 100)
+	if p.naps() || p.spacing != 0 {
 		t.Error("a nap holds up the answer to a single packet")
 	}
 }
@@ -89,20 +94,22 @@ func TestPacerSparesExchanges(t *testing.T) {
 	for _, window := range []int{1, 2, 8} {
 		for _, rtt := range []time.Duration{30 * µs, 100 * µs, 300 * µs} {
 			var p pacer
-			now, naps := time.Second, 0
+			now := time.Second
+			naps := 0
 			for range packets {
 				p.woke(now)
-				if p.got(window, 100*window); p.naps() {
+				p.got(window, 100*window)
+				if p.naps() {
 					now += nap + slack
 					naps++
 				}
 				now += rtt
 			}
 			if naps > packets/200 {
-				t.Errorf("%d at once, round trip %v: %d of %d exchanges are delayed", window, rtt, naps, packets)
+				t.Errorf("%d at once, round trip %v: %d of %d exchanges are delayed, want at most 0.5 %%", window, rtt, naps, packets)
 			}
 			if wakes, _ := stream(&p, 1300, every(26*µs)); wakes > 0.5 {
-				t.Errorf("%d at once, round trip %v: a stream afterwards has %.2f wake-ups for each packet", window, rtt, wakes)
+				t.Errorf("%d at once, round trip %v: a stream afterwards has %.2f wake-ups for each packet, want at most 0.5", window, rtt, wakes)
 			}
 		}
 	}

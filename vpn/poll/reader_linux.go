@@ -24,7 +24,8 @@ type Reader struct {
 // NewReader returns a Reader that calls read.
 func NewReader(raw syscall.RawConn, read ReadFunc) *Reader {
 	r := &Reader{raw: raw, read: read}
-	r.waitFunc, r.tryFunc = r.wait, func(fd uintptr) { r.try(fd) }
+	r.waitFunc = r.wait
+	r.tryFunc = func(fd uintptr) { r.try(fd) }
 	return r
 }
 
@@ -58,7 +59,8 @@ func (r *Reader) wait(fd uintptr) bool {
 			r.pacer = pacer{}
 		}
 	}
-	if r.waiting = !r.try(fd); r.waiting && r.pacer.naps() {
+	r.waiting = !r.try(fd)
+	if r.waiting && r.pacer.naps() {
 		// Go's timers are unsuitable: the poller rounds them up to 1 ms, and wakes for each packet meanwhile.
 		length := syscall.NsecToTimespec(int64(nap))
 		syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&length)), 0, 0) // a signal may cut it short
@@ -104,7 +106,8 @@ func (p *pacer) got(packets, bytes int) {
 func (p *pacer) woke(now time.Duration) {
 	p.wakes++
 	steady := now-p.wokeAt < sparse && p.bytes < bulk
-	p.wokeAt, p.bytes = now, 0
+	p.wokeAt = now
+	p.bytes = 0
 	switch {
 	case !steady:
 		p.spacing = 0
@@ -113,7 +116,8 @@ func (p *pacer) woke(now time.Duration) {
 	default:
 		p.endRound((now - p.began) / time.Duration(max(p.packets, 1)))
 	}
-	p.began, p.wakes, p.packets = now, 0, 0
+	p.began = now
+	p.wakes, p.packets = 0, 0
 }
 
 // endRound evaluates a round whose packets had the given mean spacing.
@@ -129,7 +133,8 @@ func (p *pacer) endRound(spacing time.Duration) {
 		p.patience /= 4
 	default:
 		p.patience = min(max(4*p.patience, 1), maxPatience)
-		p.spacing, p.left = 0, p.patience
+		p.spacing = 0
+		p.left = p.patience
 	}
 }
 

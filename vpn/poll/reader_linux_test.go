@@ -37,29 +37,29 @@ func readerOf(t *testing.T, f *os.File, count *int) *Reader {
 	})
 }
 
-// What comes during a nap must wake the reader, although the poller reports only changes.
+// Data that arrives during a nap must wake the reader, although the poller reports only changes.
 func TestReaderMissesNothing(t *testing.T) {
 	const total = 500
 	count := 0
 	reader, r, w := pipe(t, &count)
 	if err := reader.Try(); err != nil || count != 0 {
-		t.Fatal(count, err)
+		t.Fatalf("Try on an empty pipe = %v and has read %d bytes, want nil and 0", err, count)
 	}
 	r.SetReadDeadline(time.Now().Add(time.Minute))
 	for i := range total {
 		reader.pacer = pacer{spacing: dense, wakes: 1}
 		time.AfterFunc(time.Duration(i)*µs/2, func() { w.Write([]byte{0}) })
 		if err := reader.Wait(); err != nil || count != i+1 {
-			t.Fatal(i, count, err)
+			t.Fatalf("Wait = %v with %d bytes read in all, want nil and %d", err, count, i+1)
 		}
 	}
 	r.Close()
 	if reader.Wait() == nil || reader.Try() == nil {
-		t.Error("no error after Close")
+		t.Error("Wait or Try succeeds after Close, want errors")
 	}
 }
 
-// sleep lets the monitor thread fall asleep. A timer of Go would wake it again.
+// sleep lets the runtime's sysmon thread fall asleep. It uses a timerfd, because a timer of Go would wake that thread.
 func sleep(t *testing.T, d time.Duration) {
 	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK)
 	if err != nil {

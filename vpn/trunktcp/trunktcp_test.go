@@ -39,6 +39,7 @@ func connected(t *testing.T, n int) []*Stack {
 	return stacks
 }
 
+// Data arrives intact over a lossy path, and Accept names the gateway that has dialled.
 func TestConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		stacks := connected(t, 3)

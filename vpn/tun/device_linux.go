@@ -102,7 +102,8 @@ func closeTUN(device wgtun.Device) error {
 func (t *Device) onLink(e netmon.Event) {
 	if e.Lost {
 		link, err := netlink.LinkByIndex(t.index)
-		e.Link, e.Up = t.index, err == nil && link.Attrs().Flags&net.FlagUp != 0
+		e.Link = t.index
+		e.Up = err == nil && link.Attrs().Flags&net.FlagUp != 0
 	}
 	if e.Link == t.index && e.Up {
 		t.sendEvent(wgtun.EventUp)

@@ -21,19 +21,19 @@ import (
 	"gatemesh/vpn/packet/packettest"
 )
 
-// The kernel is in the middle and gives the expected result. What is written to one interface it forwards to another
-// one, which is changed between the runs:
+// These tests compare our TUN with that of wireguard-go and with a plain interface, which has no offloads. The kernel
+// forwards packets from one interface to another. For the plain interface it splits super-packets and computes checksums.
 //
-//	packets ─► our queue       ─► kernel ─► an interface without offloads: the kernel splits, makes checksums
-//	packets ─► the module's    ─► kernel ─► the same
-//	super-packets of a queue ─► kernel ─► our queue, Splitter      ─► packets
-//	                                  └─► the module's Read         ─► packets
-//	                                  └─► one without offloads       ─► packets
+//	writing:  packets ─► our queue ──────┬─► kernel ─► plain interface ─► packets
+//	          packets ─► wireguard-go ───┘
+//	reading:  super-packets ─► kernel ─┬─► our queue, Splitter ─► packets
+//	                                   ├─► wireguard-go ────────► packets
+//	                                   └─► plain interface ─────► packets
 
 // differential is a network namespace of the test's own thread.
 type differential struct {
 	t     *testing.T
-	plain *os.File // interface "plain": each packet for itself, no header before it
+	plain *os.File // the interface "plain", which delivers single packets without a vnet header
 }
 
 func newDifferential(t *testing.T) *differential {
@@ -75,7 +75,7 @@ func (d *differential) up(name string) {
 	d.must(netlink.LinkSetUp(link))
 }
 
-// route sends what comes in out by an interface.
+// route makes the kernel forward the test's packets to the named interface.
 func (d *differential) route(name string) {
 	d.t.Helper()
 	link, err := netlink.LinkByName(name)
@@ -97,12 +97,13 @@ func (d *differential) ours(name string) ([]Queue, bool) {
 	d.device(name, device)
 	opened, udp := t.Queues(2)
 	if len(opened) == 0 {
-		d.t.Fatal("no queues")
+		d.t.Fatal("Queues returns no queue, want at least one")
 	}
 	return opened, udp
 }
 
-func (d *differential) modules(name string) wgtun.Device {
+// wireguardGo opens an interface with wireguard-go's package tun.
+func (d *differential) wireguardGo(name string) wgtun.Device {
 	d.t.Helper()
 	device, err := wgtun.CreateTUN(name, 1500)
 	d.must(err)
@@ -114,7 +115,7 @@ func (d *differential) modules(name string) wgtun.Device {
 func (d *differential) device(name string, device wgtun.Device) {
 	d.t.Helper()
 	ended := make(chan struct{})
-	go func() { // else its goroutines would wait for ever
+	go func() { // unread events would block the device's goroutines
 		defer close(ended)
 		for range device.Events() {
 		}
@@ -131,7 +132,8 @@ func last() packettest.Shape {
 	return packettest.Shape{Protocol: packet.ProtocolUDP, Flow: 99, TTL: 64, Payload: 3}
 }
 
-// collect reads packets until the last one is among them, and then until read has none if it drains.
+// collect returns the test's packets up to the packet that ends the run. With drains, it then reads until nothing is left,
+// because another queue may still hold packets. It waits at most 10 s.
 func (d *differential) collect(drains bool, read func() ([][]byte, error)) (packets [][]byte) {
 	d.t.Helper()
 	mark := last().Build()
@@ -157,7 +159,7 @@ func (d *differential) collect(drains bool, read func() ([][]byte, error)) (pack
 			time.Sleep(time.Millisecond)
 		}
 	}
-	d.t.Fatalf("last packet did not come, after %d", len(packets))
+	d.t.Fatalf("after %d packets, the packet that ends the run has not come", len(packets))
 	return nil
 }
 
@@ -187,13 +189,23 @@ func nonblocking(f *os.File, b []byte) (n int, err error) {
 	return max(n, 0), err
 }
 
-// streams are the cases: each is the packets of one run.
+// streams returns the packets of each run, by name. The runs vary the header fields that decide whether packets merge.
 func streams() map[string][]packettest.Shape {
 	all := make(map[string][]packettest.Shape)
 	stream := func(name string, n int, change func(i int, s *packettest.Shape)) {
-		for _, six := range []bool{false, true} {
+		for family, ipv6 := range map[string]bool{"IPv4": false, "IPv6": true} {
 			for _, protocol := range []byte{packet.ProtocolTCP, packet.ProtocolUDP} {
-				s := packettest.Shape{IPv6: six, Protocol: protocol, TTL: 64, Fragment: 0x4000, Flags: packettest.ACK, Window: 700, Seq: 1<<32 - 3000, ID: 1<<16 - 3, Payload: 1000}
+				s := packettest.Shape{
+					IPv6:     ipv6,
+					Protocol: protocol,
+					TTL:      64,
+					Fragment: 0x4000, // don't fragment
+					Flags:    packettest.ACK,
+					Window:   700,
+					Seq:      1<<32 - 3000, // Seq and ID wrap around in the run
+					ID:       1<<16 - 3,
+					Payload:  1000,
+				}
 				var shapes []packettest.Shape
 				for i := range n {
 					x := s
@@ -204,7 +216,7 @@ func streams() map[string][]packettest.Shape {
 					s.Seq += uint32(x.Payload)
 					s.ID++
 				}
-				all[fmt.Sprintf("%s/%s/%d", name, map[bool]string{false: "IPv4", true: "IPv6"}[six], protocol)] = shapes
+				all[fmt.Sprintf("%s/%s/%d", name, family, protocol)] = shapes
 			}
 		}
 	}
@@ -243,13 +255,13 @@ func streams() map[string][]packettest.Shape {
 	return all
 }
 
-// What we write to the kernel is for it what the module would have written packet by packet. (In one batch it merges
-// across a few of these differences: in the urgent pointer, the flow label, the numbering, the window, and its packets
-// overtake those of their flow that it cannot merge.)
+// The kernel gets the same packets from our batches as from wireguard-go, packet by packet. A batch of wireguard-go is no
+// reference: it merges packets that differ in the urgent pointer, flow label, ID or window, and its merged packets overtake
+// the others of their flow.
 func TestWritesEqualTheModules(t *testing.T) {
 	d := newDifferential(t)
 	queues, udp := d.ours("ours")
-	module := d.modules("module")
+	module := d.wireguardGo("module")
 	d.route("plain")
 	w := NewBatchWriter(queues[1%len(queues)], udp)
 	for name, shapes := range streams() {
@@ -272,11 +284,11 @@ func TestWritesEqualTheModules(t *testing.T) {
 	}
 }
 
-// What the kernel gives us is for a device what the module would have made of it, and the kernel itself.
+// Our Splitter makes the same packets of the kernel's super-packets as wireguard-go, and as the kernel itself.
 func TestReadsEqualTheModules(t *testing.T) {
 	d := newDifferential(t)
 	queues, _ := d.ours("ours")
-	module := d.modules("module")
+	module := d.wireguardGo("module")
 	source, udp := d.ours("source")
 	w := NewBatchWriter(source[0], udp)
 	supers := 0
@@ -301,7 +313,8 @@ func TestReadsEqualTheModules(t *testing.T) {
 		}
 		return packets, nil
 	}
-	buffers, sizes := buffersOf(module.BatchSize()), make([]int, module.BatchSize())
+	buffers := buffersOf(module.BatchSize())
+	sizes := make([]int, module.BatchSize())
 	readModule := func() (packets [][]byte, err error) {
 		n, err := module.Read(buffers, sizes, testOffset) // blocks, but never after the last packet
 		for i := range n {
@@ -321,7 +334,7 @@ func TestReadsEqualTheModules(t *testing.T) {
 		send("ours")
 		got := d.collect(true, read)
 		send("module")
-		d.compare(name+" against the module", got, d.collect(false, readModule))
+		d.compare(name+" against wireguard-go", got, d.collect(false, readModule))
 		send("plain")
 		d.compare(name+" against the kernel", got, d.collect(true, d.fromPlain()))
 	}
@@ -369,7 +382,7 @@ func buffersOf(n int) [][]byte {
 // testOffset is where packets begin in their buffers.
 const testOffset = 16
 
-// splitAll is what a Splitter makes of a copy of a vnet header and a packet.
+// splitAll returns the packets that a Splitter makes of a vnet header and a packet. It does not modify super.
 func splitAll(super []byte) (packets [][]byte, err error) {
 	var s packet.Splitter
 	if err := s.Begin(append([]byte(nil), super...)); err != nil {

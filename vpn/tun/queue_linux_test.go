@@ -17,8 +17,10 @@ func TestInterfaceWithForeignQueueIsDeleted(t *testing.T) {
 		return fd
 	}
 	attach() // as another process would, before takeOwnership
-	err := takeOwnership(attach())
-	if _, missing := netlink.LinkByName("gatemesh0"); err == nil || missing == nil {
-		t.Errorf("an interface with a queue of another process is kept: %v", err)
+	if err := takeOwnership(attach()); err == nil {
+		t.Error("takeOwnership accepts an interface with a queue of another process, want an error")
+	}
+	if _, err := netlink.LinkByName("gatemesh0"); err == nil {
+		t.Error("the interface still exists, want it deleted")
 	}
 }

@@ -33,6 +33,6 @@ func TestUDPBindDoesNotAllocate(t *testing.T) {
 		}
 	})
 	if n > 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("sending and receiving three datagrams makes %v allocations, want 0", n)
 	}
 }

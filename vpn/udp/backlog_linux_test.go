@@ -35,6 +35,6 @@ func TestCongestedUntilTheBufferIsHalfEmpty(t *testing.T) {
 		}
 	}
 	if reads < 50 {
-		t.Errorf("a full buffer was congested for only %d reads", reads)
+		t.Errorf("a full buffer was congested for %d reads, want at least 50", reads)
 	}
 }

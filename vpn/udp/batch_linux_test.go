@@ -17,7 +17,7 @@ func TestSendBatchStopsAtWhatItCannotSend(t *testing.T) {
 	a, _, _ := openBind(t, 2)
 	_, functions1, port1 := openBind(t, 1)
 	_, functions2, port2 := openBind(t, 1)
-	got1, got2 := inbox(t, functions1), inbox(t, functions2)
+	inbox1, inbox2 := inbox(t, functions1), inbox(t, functions2)
 	for name, bad := range map[string]Datagram{
 		"another family":   {[]byte("x"), loopback("::1", port1)},
 		"a foreign source": {[]byte("x"), loopback("127.0.0.1", port1).WithSource(netip.MustParseAddr("192.0.2.77"))},
@@ -25,17 +25,21 @@ func TestSendBatchStopsAtWhatItCannotSend(t *testing.T) {
 		"no endpoint":      {[]byte("x"), nil},
 	} {
 		source := netip.MustParseAddr("127.0.0.9")
-		one, two := Datagram{[]byte(name), loopback("127.0.0.1", port1)}, Datagram{[]byte("two"), loopback("127.0.0.1", port2).WithSource(source)}
+		one := Datagram{[]byte(name), loopback("127.0.0.1", port1)}
+		two := Datagram{[]byte("two"), loopback("127.0.0.1", port2).WithSource(source)}
 		if n := a.SendBatch([]Datagram{one, two, bad, one}); n != 2 {
-			t.Fatalf("%s: %d sent", name, n)
+			t.Fatalf("%s: SendBatch = %d, want the 2 datagrams before the bad one", name, n)
 		}
-		if x, y := next(t, got1), next(t, got2); x.payload != name || y.payload != "two" || y.from.DstIP() != source {
-			t.Errorf("%s: got %q, and %q from %v", name, x.payload, y.payload, y.from.DstIP())
+		if got := next(t, inbox1); got.payload != name {
+			t.Errorf("%s: the first port has received %q, want %q", name, got.payload, name)
+		}
+		if got := next(t, inbox2); got.payload != "two" || got.from.DstIP() != source {
+			t.Errorf(`%s: the second port has received %q from %v, want "two" from %v`, name, got.payload, got.from.DstIP(), source)
 		}
 	}
 	a.Close()
 	if n := a.SendBatch([]Datagram{{[]byte("x"), loopback("127.0.0.1", port1)}}); n != 0 {
-		t.Errorf("a closed bind sent %d", n)
+		t.Errorf("after Close, SendBatch = %d, want 0", n)
 	}
 }
 
@@ -55,7 +59,8 @@ func TestReceiveMakesLongBatches(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	batch, longest := NewBatch(), 0
+	batch := NewBatch()
+	longest := 0
 	for len(want) > 0 {
 		n, err := sockets[0].Receive(batch)
 		if err != nil {
@@ -63,12 +68,13 @@ func TestReceiveMakesLongBatches(t *testing.T) {
 		}
 		for i, s := range batch[:n] {
 			if !bytes.Equal(s.Buffer[:s.N], want[i]) {
-				t.Fatalf("datagram %d has changed; %d bytes", want[i][0], s.N)
+				t.Fatalf("datagram %d has arrived changed, with %d of %d bytes", want[i][0], s.N, len(want[i]))
 			}
 		}
-		want, longest = want[n:], max(longest, n)
+		want = want[n:]
+		longest = max(longest, n)
 	}
 	if longest <= maxBuffers {
-		t.Errorf("the longest batch has %d datagrams", longest)
+		t.Errorf("the longest batch has %d datagrams, want more than %d", longest, maxBuffers)
 	}
 }

@@ -81,7 +81,8 @@ func (r *receiver) Receive(batch []Segments) (int, error) {
 	for last := batch[:n]; len(last) == maxBuffers && n+maxBuffers <= len(batch); n += len(last) {
 		next := batch[n:][:maxBuffers]
 		for i, s := range last {
-			if next[i].Buffer = s.Buffer[s.N:]; len(next[i].Buffer) < bufferSize {
+			next[i].Buffer = s.Buffer[s.N:]
+			if len(next[i].Buffer) < bufferSize {
 				return n, nil
 			}
 		}
@@ -99,7 +100,8 @@ func (r *receiver) read(batch []Segments, wait bool) (int, error) {
 		r.vectors[i].SetLen(len(batch[i].Buffer))
 		m := &r.messages[i]
 		r.names[i].Attach(&m.Msghdr)
-		m.Iov, m.Control = &r.vectors[i], &r.control[i].bytes()[0]
+		m.Iov = &r.vectors[i]
+		m.Control = &r.control[i].bytes()[0]
 		m.SetIovlen(1)
 		m.SetControllen(len(r.control[i].bytes()))
 	}
@@ -177,7 +179,8 @@ func (r *receiver) copyOut() conn.ReceiveFunc {
 	var batch, rest, left []Segments
 	return func(buffers [][]byte, sizes []int, endpoints []conn.Endpoint) (n int, err error) {
 		if batch == nil {
-			batch, rest = NewSegments(), make([]Segments, maxBuffers)
+			batch = NewSegments()
+			rest = make([]Segments, maxBuffers)
 		}
 		if len(left) == 0 {
 			if n, err = r.Receive(batch); err != nil {
@@ -190,7 +193,8 @@ func (r *receiver) copyOut() conn.ReceiveFunc {
 			sizes[n] = copy(buffers[n], s.Buffer[:min(s.Size, s.N)])
 			endpoints[n] = s.From
 			if s.N > s.Size {
-				s.Buffer, s.N = s.Buffer[s.Size:], s.N-s.Size
+				s.Buffer = s.Buffer[s.Size:]
+				s.N -= s.Size
 			} else {
 				left = left[1:]
 			}

@@ -97,7 +97,8 @@ func runLength(messages [][]byte, segment bool) int {
 // equalSizes returns how many leading messages one UDP_SEGMENT call can send: all must have the same size, except that
 // the last may be shorter.
 func equalSizes(messages [][]byte) int {
-	size, total := len(messages[0]), 0
+	size := len(messages[0])
+	total := 0
 	for i, m := range messages {
 		total += len(m)
 		if i == maxSegments || total > maxPayload || len(m) > size {

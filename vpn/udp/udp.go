@@ -1,4 +1,7 @@
 // Package udp has UDP sockets that read and write many datagrams with one system call.
+//
+// Several sockets share one port (SO_REUSEPORT), so that several processors can receive. Each such socket is a shard.
+// The kernel delivers all datagrams of one sender to the same shard.
 package udp
 
 import "golang.zx2c4.com/wireguard/conn"
@@ -52,7 +55,7 @@ type Segments struct {
 	N      int    // bytes used in Buffer
 	Size   int    // size of each datagram except the last, which may be shorter
 	From   conn.Endpoint
-	Shard  int // at which the sender's datagrams arrive; the same for all buffers of one Receive
+	Shard  int // the shard at which the sender's datagrams arrive; the same for all buffers of one Receive
 }
 
 const (
@@ -64,7 +67,10 @@ const (
 
 // NewBatch returns the buffers of NewSegments, followed by Segments without a buffer. While more unmerged datagrams are
 // waiting, Receive reads them into the unused rest of the buffers, and sets Buffer of the following Segments. That
-// makes long batches without a large buffer for each datagram.
+// makes long batches without a large buffer for each datagram:
+//
+//	buffer 0:  datagram 0 │ datagram 8 │ datagram 16 │ … room for one datagram of any size
+//	buffer 1:  datagram 1 │ datagram 9 │ datagram 17 │ …
 func NewBatch() []Segments {
 	return append(NewSegments(), make([]Segments, (maxReads-1)*maxBuffers)...)
 }

@@ -224,7 +224,8 @@ func (b *Bind) SendThrough(messages [][]byte, to conn.Endpoint, index int) error
 	}
 	through := Endpoint{AddrPort: ep.AddrPort, shard: ep.shard}
 	if index != 0 {
-		through.src, through.iface = netip.IPv6Unspecified(), int32(index)
+		through.iface = int32(index)
+		through.src = netip.IPv6Unspecified()
 		if ep.Addr().Is4() {
 			through.src = netip.IPv4Unspecified()
 		}

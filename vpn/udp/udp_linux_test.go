@@ -69,17 +69,20 @@ func hostFamilies() int {
 	return 2
 }
 
-// inbox reads all of a bind's functions until it is closed.
+// arrived is a received datagram.
 type arrived struct {
 	payload string
 	from    conn.Endpoint
 }
 
+// inbox calls all receive functions of a bind until the bind is closed, and delivers their datagrams.
 func inbox(t *testing.T, functions []conn.ReceiveFunc) <-chan arrived {
 	got := make(chan arrived, 1000)
 	for _, f := range functions {
 		go func() {
-			buffers, sizes, endpoints := buffersOf(16), make([]int, 16), make([]conn.Endpoint, 16)
+			buffers := buffersOf(16)
+			sizes := make([]int, 16)
+			endpoints := make([]conn.Endpoint, 16)
 			for {
 				n, err := f(buffers, sizes, endpoints)
 				if err != nil {
@@ -103,7 +106,7 @@ func next(t *testing.T, got <-chan arrived) arrived {
 	case a := <-got:
 		return a
 	case <-time.After(10 * time.Second):
-		t.Fatal("nothing came")
+		t.Fatal("no datagram has arrived within 10 s")
 		return arrived{}
 	}
 }
@@ -166,7 +169,7 @@ func shardOfFirstDatagram(t *testing.T, shards int) int {
 	return batch[0].Shard
 }
 
-// What one bind sends the other one receives, in order, whatever the sizes are that the kernel cuts and merges.
+// Messages arrive whole and in order, however their sizes make the kernel segment and merge them.
 func TestUDPBindCarriesEverySize(t *testing.T) {
 	for _, host := range []string{"127.0.0.1", "::1"} {
 		for _, shards := range []int{1, 3} {
@@ -202,10 +205,12 @@ func TestUDPBindCarriesEverySize(t *testing.T) {
 					t.Fatal(err)
 				}
 				for i, m := range messages {
-					if x := next(t, got); x.payload != string(m) {
-						t.Fatalf("message %d: %d bytes came, want %d", i, len(x.payload), len(m))
-					} else if e := x.from.(*Endpoint); e.Addr() != netip.MustParseAddr(host) || e.SrcIP() != netip.MustParseAddr(host) {
-						t.Fatalf("from %v to %v", e.AddrPort, e.SrcIP())
+					x := next(t, got)
+					if x.payload != string(m) {
+						t.Fatalf("message %d has arrived changed, with %d of %d bytes", i, len(x.payload), len(m))
+					}
+					if e := x.from.(*Endpoint); e.Addr() != netip.MustParseAddr(host) || e.SrcIP() != netip.MustParseAddr(host) {
+						t.Fatalf("message %d came from %v to %v, want %s for both", i, e.Addr(), e.SrcIP(), host)
 					}
 				}
 				b.Close()
@@ -235,8 +240,11 @@ func TestUDPBindAnswersFromTheAddressAsked(t *testing.T) {
 		buffer := make([]byte, 100)
 		c.SetReadDeadline(time.Now().Add(10 * time.Second))
 		n, from, err := c.ReadFromUDPAddrPort(buffer)
-		if err != nil || string(buffer[:n]) != "answer" || from != asked {
-			t.Errorf("%q from %v, want it from %v; %v", buffer[:n], from, asked, err)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if string(buffer[:n]) != "answer" || from != asked {
+			t.Errorf(`received %q from %v, want "answer" from %v`, buffer[:n], from, asked)
 		}
 	}
 }
@@ -244,22 +252,22 @@ func TestUDPBindAnswersFromTheAddressAsked(t *testing.T) {
 // A port belongs to one bind, though its own sockets share it.
 func TestUDPBindHasItsPortAlone(t *testing.T) {
 	b, functions, port := openBind(t, 4)
-	if len(functions) != hostFamilies()*socketsPerFamily(t, 4) {
-		t.Errorf("%d functions", len(functions))
+	if want := hostFamilies() * socketsPerFamily(t, 4); len(functions) != want {
+		t.Errorf("Open returns %d receive functions, want %d", len(functions), want)
 	}
 	for _, other := range []conn.Bind{New(4), New(1), conn.NewStdNetBind()} {
 		if _, _, err := other.Open(port); !errors.Is(err, unix.EADDRINUSE) {
-			t.Errorf("%T: %v, want that the port is in use", other, err)
+			t.Errorf("%T: Open(the bind's port) = %v, want EADDRINUSE", other, err)
 		}
 	}
 	if _, _, err := b.Open(0); !errors.Is(err, conn.ErrBindAlreadyOpen) {
-		t.Error(err)
+		t.Errorf("a second Open = %v, want ErrBindAlreadyOpen", err)
 	}
 	if err := errors.Join(b.Close(), b.Close()); err != nil {
-		t.Error(err)
+		t.Errorf("two calls of Close = %v, want nil", err)
 	}
 	if _, again, err := b.Open(port); err != nil || again != port {
-		t.Errorf("opened again at %d: %v", again, err)
+		t.Errorf("after Close, Open(%d) = %d, %v; want the same port", port, again, err)
 	}
 }
 
@@ -276,24 +284,24 @@ func TestUDPBindCloses(t *testing.T) {
 			ended <- err
 		}()
 	}
-	time.Sleep(10 * time.Millisecond)
+	time.Sleep(10 * time.Millisecond) // lets the functions block; the test also passes if Close comes first
 	b.Close()
 	for range functions {
 		if err := <-ended; !errors.Is(err, net.ErrClosed) {
-			t.Error(err)
+			t.Errorf("a waiting receive function returns %v, want net.ErrClosed", err)
 		}
 	}
 	for _, s := range sockets {
 		if _, err := s.Receive(NewSegments()); !errors.Is(err, net.ErrClosed) {
-			t.Error(err)
+			t.Errorf("after Close, Receive = %v, want net.ErrClosed", err)
 		}
 	}
 	to, _ := b.ParseEndpoint(netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port).String())
 	if err := b.Send([][]byte{{1}}, to); !errors.Is(err, net.ErrClosed) {
-		t.Error(err)
+		t.Errorf("after Close, Send = %v, want net.ErrClosed", err)
 	}
 	if err := b.Send([][]byte{{1}}, &conn.StdNetEndpoint{}); !errors.Is(err, conn.ErrWrongEndpointType) {
-		t.Error(err)
+		t.Errorf("Send to a foreign type of endpoint = %v, want ErrWrongEndpointType", err)
 	}
 }
 
@@ -315,8 +323,11 @@ func TestUDPBindSurvivesRefusals(t *testing.T) {
 			t.Errorf("send to a closed port: %v", err)
 		}
 	}
-	if err := b.Send([][]byte{[]byte("alive")}, at(port)); err != nil || next(t, got).payload != "alive" {
-		t.Error(err)
+	if err := b.Send([][]byte{[]byte("alive")}, at(port)); err != nil {
+		t.Fatalf("Send after the refusals = %v, want nil", err)
+	}
+	if payload := next(t, got).payload; payload != "alive" {
+		t.Errorf(`after the refusals the bind receives %q, want "alive"`, payload)
 	}
 }
 
@@ -334,16 +345,16 @@ func TestUDPSegmentationIsGivenUp(t *testing.T) {
 	}
 	var disabled conn.ErrUDPGSODisabled
 	if err := sendSegmented(&works, send); !errors.As(err, &disabled) || !errors.Is(disabled.RetryErr, unix.ENETUNREACH) {
-		t.Errorf("%v", err)
+		t.Errorf("the first sendSegmented = %v, want ErrUDPGSODisabled with the error of the retry", err)
 	}
 	if err := sendSegmented(&works, send); !errors.Is(err, unix.ENETUNREACH) || errors.As(err, &disabled) {
-		t.Errorf("%v", err)
+		t.Errorf("the second sendSegmented = %v, want only the error of send", err)
 	}
-	if !slices.Equal(tries, []bool{true, false, false}) {
-		t.Error(tries)
+	if want := []bool{true, false, false}; !slices.Equal(tries, want) {
+		t.Errorf("send was called with segment = %v, want %v", tries, want)
 	}
 	if err := sendSegmented(new(atomic.Bool), func(bool) error { return unix.EIO }); !errors.Is(err, unix.EIO) {
-		t.Error(err)
+		t.Errorf("without segmentation, sendSegmented = %v, want the EIO of send", err)
 	}
 }
 
@@ -355,20 +366,21 @@ func TestEqualSizes(t *testing.T) {
 		return messages
 	}
 	for _, test := range []struct {
+		name     string
 		messages [][]byte
 		want     int
 	}{
-		{of(1), 1},
-		{of(9, 9, 9), 3},
-		{of(9, 9, 8, 8), 3},
-		{of(9, 8, 9), 2},
-		{of(8, 9), 1},
-		{of(maxPayload+100, 9), 1}, // refused by the kernel, but alone
-		{of(slices.Repeat([]int{1452}, 70)...), 45},
-		{of(slices.Repeat([]int{32}, 70)...), 64},
+		{"one message", of(1), 1},
+		{"equal sizes", of(9, 9, 9), 3},
+		{"a shorter message ends the run", of(9, 9, 8, 8), 3},
+		{"no message after a shorter one", of(9, 8, 9), 2},
+		{"a longer message is left out", of(8, 9), 1},
+		{"too large, for the kernel to refuse alone", of(maxPayload+100, 9), 1},
+		{"limited by maxPayload", of(slices.Repeat([]int{1452}, 70)...), 45},
+		{"limited by maxSegments", of(slices.Repeat([]int{32}, 70)...), 64},
 	} {
 		if got := equalSizes(test.messages); got != test.want {
-			t.Errorf("%d messages, first of %d bytes: %d, want %d", len(test.messages), len(test.messages[0]), got, test.want)
+			t.Errorf("%s: equalSizes = %d, want %d", test.name, got, test.want)
 		}
 	}
 }

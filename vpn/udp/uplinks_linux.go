@@ -36,7 +36,8 @@ type bindings struct {
 
 // followUplinks reads the host, and again after each change until the method close is called.
 func followUplinks() *uplinks {
-	u, changed := new(uplinks), make(chan struct{}, 1)
+	u := new(uplinks)
+	changed := make(chan struct{}, 1)
 	u.monitor, _ = netmon.Subscribe(netmon.Network) // without netlink, the routes decide
 	u.current.Store(readBindings())
 	if u.monitor == nil {

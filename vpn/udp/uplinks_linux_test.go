@@ -29,10 +29,15 @@ func TestRepliesStayOutOfAFullTunnel(t *testing.T) {
 	}
 	defer tunnel.Fds[0].Close()
 	for _, c := range []struct {
+		name  string
 		dst   string // of the tunnel's route
 		table int
 		want  int32
-	}{{"10.0.0.0/8", unix.RT_TABLE_MAIN, 0}, {"128.0.0.0/1", unix.RT_TABLE_MAIN, uplink}, {"0.0.0.0/0", 51820, uplink}} {
+	}{
+		{"split tunnel", "10.0.0.0/8", unix.RT_TABLE_MAIN, 0},
+		{"half of a default route", "128.0.0.0/1", unix.RT_TABLE_MAIN, uplink},
+		{"default route in another table", "0.0.0.0/0", 51820, uplink},
+	} {
 		route := &netlink.Route{Dst: netipx.PrefixIPNet(netip.MustParsePrefix(c.dst)), Table: c.table, LinkIndex: tunnel.Index}
 		if err := netlink.RouteAdd(route); err != nil {
 			t.Fatal(err)
@@ -40,7 +45,7 @@ func TestRepliesStayOutOfAFullTunnel(t *testing.T) {
 		var u uplinks
 		u.current.Store(readBindings())
 		if got := u.interfaceFor(&Endpoint{src: netip.MustParseAddr("127.0.0.1"), iface: uplink}); got != c.want {
-			t.Errorf("%s in table %d: replies are bound to interface %d, want %d", c.dst, c.table, got, c.want)
+			t.Errorf("%s: replies are bound to interface %d, want %d", c.name, got, c.want)
 		}
 		if err := netlink.RouteDel(route); err != nil {
 			t.Fatal(err)

@@ -49,7 +49,8 @@ func (b *Bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 	if err != nil {
 		return nil, 0, err
 	}
-	b.local, b.closed = local, closed
+	b.local = local
+	b.closed = closed
 	receive := func(bufs [][]byte, sizes []int, eps []conn.Endpoint) (int, error) {
 		return receive(queue, closed, bufs, sizes, eps)
 	}
@@ -61,7 +62,8 @@ func (n *Internet) open(b *Bind, local netip.AddrPort) (netip.AddrPort, error) {
 	defer n.mu.Unlock()
 	if local.Port() == 0 {
 		local = netip.AddrPortFrom(local.Addr(), n.nextPort)
-		if n.nextPort++; n.nextPort == 0 {
+		n.nextPort++
+		if n.nextPort == 0 {
 			n.nextPort = firstPort
 		}
 	}
@@ -152,7 +154,8 @@ func (b *Bind) Send(bufs [][]byte, ep conn.Endpoint) error {
 		return errors.New("more datagrams than the batch size")
 	}
 	b.mu.Lock()
-	local, open := b.local, b.closed != nil
+	local := b.local
+	open := b.closed != nil
 	b.mu.Unlock()
 	if !open {
 		return net.ErrClosed

@@ -18,7 +18,7 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// ClientConfig is what a Client is made of.
+// ClientConfig configures a Client.
 type ClientConfig struct {
 	Bind         conn.Bind
 	Port         uint16 // 0: any

@@ -72,8 +72,12 @@ func (f Flood) Run(ctx context.Context) (stats FloodStats, err error) {
 	}
 	err = group.Wait()
 	return FloodStats{
-		Sent: c.sent.Load(), Failed: c.failed.Load(), Proved: c.proved.Load(),
-		Cookies: c.cookies.Load(), Responses: c.responses.Load(), Took: took,
+		Sent:      c.sent.Load(),
+		Failed:    c.failed.Load(),
+		Proved:    c.proved.Load(),
+		Cookies:   c.cookies.Load(),
+		Responses: c.responses.Load(),
+		Took:      took,
 	}, err
 }
 
@@ -85,7 +89,8 @@ func (f Flood) send(ctx context.Context, sockets []*floodSocket) {
 	if f.Started != nil {
 		f.Started()
 	}
-	begin, n := time.Now(), 0
+	begin := time.Now()
+	n := 0
 	for {
 		select {
 		case <-ctx.Done():

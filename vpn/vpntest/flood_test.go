@@ -10,7 +10,7 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// TestForgedMACs shows the forger's initiations to the stock device's own checker.
+// wireguard-go accepts the MACs of the forger's initiations, so a flood reaches the expensive part of a handshake.
 func TestForgedMACs(t *testing.T) {
 	_, public := NewKey()
 	f := NewForger(public, nil)
@@ -18,8 +18,11 @@ func TestForgedMACs(t *testing.T) {
 	checker.Init(public)
 	source := []byte("source")
 	m := f.Next([16]byte{})
-	if !checker.CheckMAC1(m) || checker.CheckMAC2(m, source) {
-		t.Fatal("mac1 is wrong, or mac2 is right already")
+	if !checker.CheckMAC1(m) {
+		t.Fatal("wireguard-go refuses mac1")
+	}
+	if checker.CheckMAC2(m, source) {
+		t.Fatal("wireguard-go accepts mac2 without a cookie")
 	}
 	reply, err := checker.CreateReply(m, 1, source)
 	if err != nil {
@@ -27,8 +30,11 @@ func TestForgedMACs(t *testing.T) {
 	}
 	b := append([]byte{3, 0, 0, 0, 1, 0, 0, 0}, append(reply.Nonce[:], reply.Cookie[:]...)...)
 	cookie, ok := f.Cookie(b, m)
-	if !ok || !checker.CheckMAC2(f.Next(cookie), source) {
-		t.Error("the cookie does not open, or mac2 is wrong")
+	if !ok {
+		t.Fatal("Cookie cannot open the reply of wireguard-go")
+	}
+	if !checker.CheckMAC2(f.Next(cookie), source) {
+		t.Error("wireguard-go refuses mac2")
 	}
 }
 
@@ -73,7 +79,11 @@ func TestFloodEndsWithItsContext(t *testing.T) {
 		target.SetReadDeadline(time.Now().Add(time.Minute))
 		target.Read(make([]byte, 1))
 	}()
-	if s, err := f.Run(ctx); err != nil || s.Sent == 0 || s.Failed != 0 || s.Cookies != 0 {
-		t.Errorf("%+v, %v", s, err)
+	got, err := f.Run(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if want := (FloodStats{Sent: got.Sent, Took: got.Took}); got.Sent == 0 || got != want {
+		t.Errorf("Run = %+v, want some initiations sent, and no failures or replies", got)
 	}
 }

@@ -82,7 +82,9 @@ func (d IdleDevice) receive(socket *net.UDPConn, until time.Time, answered *atom
 				continue
 			}
 			if s := p.pending.Finish(m[:n]); s != nil {
-				p.session, p.pending, p.endpoint = s, nil, from
+				p.session = s
+				p.pending = nil
+				p.endpoint = from
 				socket.WriteToUDPAddrPort(s.Seal(nil, nil), from)
 				answered.Add(1)
 			}

@@ -9,7 +9,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// TestInitiator shakes hands with the stock device, which must take what is sealed then.
+// wireguard-go answers the Initiator's handshake, and decrypts the session's packets.
 func TestInitiator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		internet := NewInternet(1)
@@ -36,13 +36,14 @@ func TestInitiator(t *testing.T) {
 		}
 		m, h, err := i.Initiate(7, time.Now())
 		if err != nil || len(m) != InitiationSize {
-			t.Fatal(len(m), err)
+			t.Fatalf("Initiate = %d bytes, %v; want %d bytes", len(m), err, InitiationSize)
 		}
 		if err := bind.Send([][]byte{m}, to); err != nil {
 			t.Fatal(err)
 		}
-		buf, sizes, from := [][]byte{make([]byte, 2048)}, make([]int, 1), make([]conn.Endpoint, 1)
-		if _, err := receive[0](buf, sizes, from); err != nil {
+		buf := [][]byte{make([]byte, 2048)}
+		sizes := make([]int, 1)
+		if _, err := receive[0](buf, sizes, make([]conn.Endpoint, 1)); err != nil {
 			t.Fatal(err)
 		}
 		s := h.Finish(buf[0][:sizes[0]])
@@ -53,13 +54,13 @@ func TestInitiator(t *testing.T) {
 		for range 2 {
 			m := s.Seal(nil, packet)
 			if len(m) != SealedSize(len(packet)) {
-				t.Errorf("%d bytes", len(m))
+				t.Errorf("Seal returns %d bytes, want SealedSize, %d", len(m), SealedSize(len(packet)))
 			}
 			if err := bind.Send([][]byte{m}, to); err != nil {
 				t.Fatal(err)
 			}
 			if got := <-packets; string(got) != string(packet) {
-				t.Errorf("got %x", got)
+				t.Errorf("wireguard-go delivers %x, want %x", got, packet)
 			}
 		}
 	})

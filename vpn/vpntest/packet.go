@@ -53,7 +53,9 @@ func Packet(src, dst netip.Addr, protocol byte, payload []byte) []byte {
 
 func packet4(src, dst netip.Addr, protocol byte, payload []byte) []byte {
 	b := make([]byte, 20, 20+len(payload))
-	b[0], b[8], b[9] = 0x45, 64, protocol
+	b[0] = 0x45
+	b[8] = 64 // TTL
+	b[9] = protocol
 	binary.BigEndian.PutUint16(b[2:], uint16(20+len(payload)))
 	copy(b[12:], src.AsSlice())
 	copy(b[16:], dst.AsSlice())
@@ -68,7 +70,9 @@ func packet4(src, dst netip.Addr, protocol byte, payload []byte) []byte {
 
 func packet6(src, dst netip.Addr, protocol byte, payload []byte) []byte {
 	b := make([]byte, 40, 40+len(payload))
-	b[0], b[6], b[7] = 0x60, protocol, 64
+	b[0] = 0x60
+	b[6] = protocol
+	b[7] = 64 // hop limit
 	binary.BigEndian.PutUint16(b[4:], uint16(len(payload)))
 	copy(b[8:], src.AsSlice())
 	copy(b[24:], dst.AsSlice())

@@ -21,7 +21,7 @@ const (
 )
 
 const (
-	mappingTimeout  = 30 * time.Second // as short as routers have it
+	mappingTimeout  = 30 * time.Second // the shortest that is common in routers
 	firstMappedPort = 1024
 )
 
@@ -79,7 +79,8 @@ func (n *Internet) source(local, to netip.AddrPort) netip.AddrPort {
 	if r == nil {
 		return local
 	}
-	f, now := r.flow(local.Port(), to), time.Now()
+	f := r.flow(local.Port(), to)
+	now := time.Now()
 	m := r.mappings[f]
 	switch {
 	case r.kind != Symmetric:

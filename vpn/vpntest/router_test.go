@@ -32,8 +32,11 @@ func TestRouter(t *testing.T) {
 				at := seenBy(first)
 				check("an answer", first, at, true)
 				check("a stranger", second, at, kind == FullCone)
-				if other := seenBy(second); (other != at) != (kind == Symmetric) || seenBy(first) != at {
-					t.Errorf("seen as %v and %v", at, other)
+				if other := seenBy(second); (other != at) != (kind == Symmetric) {
+					t.Errorf("two destinations see the sources %v and %v, want different sources only if symmetric", at, other)
+				}
+				if again := seenBy(first); again != at {
+					t.Errorf("the first destination now sees the source %v, want still %v", again, at)
 				}
 				time.Sleep(29 * time.Second)
 				check("an answer after 29 s", first, at, true)
@@ -47,7 +50,7 @@ func TestRouter(t *testing.T) {
 	}
 }
 
-// A client that is configured for one address is called from another.
+// A client that is configured for one address gets an initiation from another address.
 func TestRoaming(t *testing.T) {
 	for _, roaming := range []Roaming{Follows, FixedEndpoint, ConnectedSocket} {
 		synctest.Test(t, func(t *testing.T) {
@@ -64,11 +67,14 @@ func TestRoaming(t *testing.T) {
 			}).Handshake(t)
 			synctest.Wait()
 			s := c.Peer(t)
-			if heard, moved := s.RxBytes > 0, s.Endpoint.Port() != 1; heard != (roaming != ConnectedSocket) || moved != (roaming == Follows) {
-				t.Errorf("roaming %d: %+v", roaming, s)
+			if heard, want := s.RxBytes > 0, roaming != ConnectedSocket; heard != want {
+				t.Errorf("roaming %d: the client has received the initiation: %v, want %v", roaming, heard, want)
+			}
+			if moved, want := s.Endpoint.Port() != 1, roaming == Follows; moved != want {
+				t.Errorf("roaming %d: the client has changed its endpoint: %v, want %v", roaming, moved, want)
 			}
 			if s := c.PeerOf(t, spare); s.Endpoint.Port() != 3 || s.TxBytes == 0 {
-				t.Errorf("roaming %d: backup peer: %+v", roaming, s)
+				t.Errorf("roaming %d: the backup peer is %+v, want bytes sent to port 3", roaming, s)
 			}
 		})
 	}

@@ -65,7 +65,8 @@ func (q *Queue) take() []byte {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.messages) > 0 {
-		m, now := q.messages[0], time.Now()
+		m := q.messages[0]
+		now := time.Now()
 		q.messages = slices.Delete(q.messages, 0, 1)
 		q.codel.observe(now, now.Sub(m.queued))
 		for at := 0; at < len(m.data) && q.codel.due(now); {

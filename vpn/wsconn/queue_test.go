@@ -20,7 +20,7 @@ func TestQueueIsBounded(t *testing.T) {
 			queued += len(m)
 		}
 		if queued < 500<<10 || queued > 512<<10 {
-			t.Errorf("%d bytes were queued", queued)
+			t.Errorf("%d bytes were queued, want 500 to 512 KiB", queued)
 		}
 	})
 }
@@ -45,22 +45,31 @@ func TestTransferLeavesTheQueueShort(t *testing.T) {
 		const ticks, roundTrip, size = 10_000, 30, 1250 // a tick is 1 ms, in which the line carries one large datagram
 		var (
 			q                = NewQueue()
-			window, inFlight = 10.0, 0
+			window           = 10.0 // the sender's congestion window, in datagrams
+			inFlight         int
 			acked            = map[int][]byte{} // the number of a large datagram, by the tick of its acknowledgement
 			sent, expected   byte
-			free, carried    int // the tick at which the line takes the next message; large datagrams
+			free             int // the tick at which the line takes the next message
+			carried          int // large datagrams
 			smallSent, waits []int
 		)
 		for tick := range ticks {
+			// The sender grows its window with each acknowledgement, shrinks it after a loss, and fills it.
 			for _, number := range acked[tick] {
 				if lost := int(number - expected); lost > 0 {
-					window, inFlight = 0.7*window, inFlight-lost
+					window *= 0.7
+					inFlight -= lost
 				}
-				window, inFlight, expected = window+1/window, inFlight-1, number+1
+				window += 1 / window
+				inFlight--
+				expected = number + 1
 			}
-			for ; inFlight < int(window); inFlight, sent = inFlight+1, sent+1 {
+			for inFlight < int(window) {
 				q.Send([][]byte{slices.Repeat([]byte{sent}, size)})
+				inFlight++
+				sent++
 			}
+			// A small datagram every 20 ms, except in the last second.
 			if tick%20 == 0 && tick < ticks-1000 {
 				q.Send([][]byte{make([]byte, 100)})
 				smallSent = append(smallSent, tick)
@@ -73,16 +82,22 @@ func TestTransferLeavesTheQueueShort(t *testing.T) {
 						waits = append(waits, free-smallSent[len(waits)])
 						continue
 					}
-					free, carried = free+1, carried+1
+					free++
+					carried++
 					acked[free+roundTrip] = append(acked[free+roundTrip], d[0])
 				}
 			}
 			time.Sleep(time.Millisecond)
 		}
 		slices.Sort(waits)
-		if len(waits) != len(smallSent) || waits[len(waits)/2] > 15 || carried < ticks*9/10 {
-			t.Errorf("%d of %d small datagrams arrived, after %d ms; the line was busy for %d of %d ms",
-				len(waits), len(smallSent), waits[len(waits)/2], carried, ticks)
+		if len(waits) != len(smallSent) {
+			t.Fatalf("%d small datagrams have arrived, want all %d", len(waits), len(smallSent))
+		}
+		if median := waits[len(waits)/2]; median > 15 {
+			t.Errorf("the median small datagram has waited %d ms, want at most 15", median)
+		}
+		if carried < ticks*9/10 {
+			t.Errorf("the line was busy for %d of %d ms, want 90 %%", carried, ticks)
 		}
 	})
 }
@@ -103,7 +118,8 @@ func TestQueueDropsOnlyForLastingDelay(t *testing.T) {
 		"stalls":          {minDropped, time.Minute, 0, 3, 2},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			q, dropped := NewQueue(), 0
+			q := NewQueue()
+			dropped := 0
 			for range c.messages {
 				q.Send(slices.Repeat([][]byte{make([]byte, c.size)}, 10))
 				time.Sleep(c.wait)

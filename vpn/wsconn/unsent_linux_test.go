@@ -23,12 +23,14 @@ func TestKernelHoldsLittleUnsentData(t *testing.T) {
 			if c.tcp == nil {
 				t.Fatal("the TCP connection was not found")
 			}
-			q, ended := NewQueue(), make(chan error)
+			q := NewQueue()
+			ended := make(chan error)
 			ctx, cancel := context.WithCancel(t.Context())
 			go func() { ended <- c.Run(ctx, q, func([][]byte) {}) }()
 			defer func() { cancel(); <-ended }()
 			const size = 1400
-			for waited := 0; waited < 50 || unsentBytes(t, c.tcp) < maxUnsent/2; { // pauses for which a datagram has stayed in the queue
+			// Send one datagram at a time, until one stays in the queue for 50 pauses because the kernel has no room.
+			for waited := 0; waited < 50 || unsentBytes(t, c.tcp) < maxUnsent/2; {
 				if q.empty() {
 					q.Send([][]byte{make([]byte, size)})
 					waited = 0
@@ -36,7 +38,7 @@ func TestKernelHoldsLittleUnsentData(t *testing.T) {
 				time.Sleep(100 * time.Microsecond)
 				waited++
 				if unsent := unsentBytes(t, c.tcp); unsent > maxUnsent+size {
-					t.Fatalf("the kernel holds %d unsent bytes", unsent)
+					t.Fatalf("the kernel holds %d unsent bytes, want at most %d", unsent, maxUnsent+size)
 				}
 			}
 		})
@@ -51,7 +53,8 @@ func (q *Queue) empty() bool {
 
 // connectTLS returns both ends of a WebSocket over TLS.
 func connectTLS(t *testing.T) map[string]*Conn {
-	accepted, opened := make(chan net.Conn, 1), make(chan *Conn, 1)
+	accepted := make(chan net.Conn, 1)
+	opened := make(chan *Conn, 1)
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c, _ := Accept(w, r, <-accepted) // the client fails, too
 		opened <- c

@@ -52,7 +52,8 @@ func split(datagrams [][]byte, m []byte) ([][]byte, error) {
 		if end == prefixSize || end > len(m) {
 			return nil, errMalformed
 		}
-		datagrams, m = append(datagrams, m[prefixSize:end:end]), m[end:]
+		datagrams = append(datagrams, m[prefixSize:end:end])
+		m = m[end:]
 	}
 	return datagrams, nil
 }
@@ -93,7 +94,8 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	client := &http.Client{
 		Transport: &http.Transport{
 			DialTLSContext:         func(context.Context, string, string) (net.Conn, error) { return cork, nil },
-			MaxResponseHeaderBytes: maxHeader, DisableCompression: true,
+			MaxResponseHeaderBytes: maxHeader,
+			DisableCompression:     true,
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
@@ -223,7 +225,8 @@ func (c *corkedConn) together(f func() error) error {
 	if err == nil {
 		_, err = c.Conn.Write(c.held)
 	}
-	c.corked, c.held = false, c.held[:0]
+	c.corked = false
+	c.held = c.held[:0]
 	return err
 }
 

@@ -53,13 +53,14 @@ func TestDatagramsKeepBoundsAndOrder(t *testing.T) {
 	defer cancel()
 	err = c.Run(ctx, q, func(datagrams [][]byte) {
 		for _, d := range datagrams {
-			if got = append(got, bytes.Clone(d)); len(got) == len(sent) {
+			got = append(got, bytes.Clone(d))
+			if len(got) == len(sent) {
 				cancel()
 			}
 		}
 	})
 	if !slices.EqualFunc(got, sent, bytes.Equal) {
-		t.Errorf("%d of %d datagrams came back, or others: %v", len(got), len(sent), err)
+		t.Errorf("%d datagrams came back, want the %d that were sent, unchanged; Run = %v", len(got), len(sent), err)
 	}
 }
 
@@ -82,11 +83,11 @@ func TestMalformedMessageEndsTheConnection(t *testing.T) {
 		}
 		_ = socket.Write(t.Context(), c.kind, c.message) // the server may have closed already
 		if _, _, err := socket.Read(t.Context()); err == nil {
-			t.Errorf("%s: answered", name)
+			t.Errorf("%s: the server has answered, want a closed connection", name)
 		}
 		_ = socket.CloseNow()
 		if err := <-ended; !errors.Is(err, errMalformed) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: the server's Run = %v, want errMalformed", name, err)
 		}
 	}
 }
@@ -95,7 +96,7 @@ func TestCaptivePortalIsNamed(t *testing.T) {
 	portal := httptest.NewServer(http.RedirectHandler("/login", http.StatusFound))
 	defer portal.Close()
 	if _, err := upgrade(t, portal.Listener.Addr().String()); err == nil || !strings.HasSuffix(err.Error(), "not a gateway: it answers 302 Found") {
-		t.Error(err)
+		t.Errorf("Upgrade at a portal = %v, want an error that names the redirect", err)
 	}
 }
 
@@ -111,8 +112,9 @@ func FuzzSplit(f *testing.F) {
 			t.Error("a datagram can grow into the next")
 		}
 		q := NewQueue()
-		if q.Send(datagrams); !bytes.Equal(q.take(), m) {
-			t.Error("the datagrams make another message")
+		q.Send(datagrams)
+		if got := q.take(); !bytes.Equal(got, m) {
+			t.Errorf("the datagrams make the message %x, want %x", got, m)
 		}
 	})
 }

@@ -25,7 +25,7 @@ const udpChecksumOffset = 6
 
 var be = binary.BigEndian
 
-// Shape is what a packet is made of.
+// Shape holds the header fields and the payload size of a packet.
 type Shape struct {
 	IPv6          bool
 	Protocol      byte
@@ -62,7 +62,8 @@ func (s Shape) Build() []byte {
 		be.PutUint16(transport[2:], 443)
 		be.PutUint32(transport[4:], s.Seq)
 		be.PutUint32(transport[8:], s.Ack)
-		transport[12], transport[13] = 5<<4, s.Flags
+		transport[12] = 5 << 4
+		transport[13] = s.Flags
 		be.PutUint16(transport[14:], s.Window)
 		be.PutUint16(transport[18:], s.Urgent)
 		if s.TCPOptions != 0 {
@@ -80,7 +81,8 @@ func (s Shape) Build() []byte {
 	if s.IPv6 {
 		ip = make([]byte, header.IPv6MinimumSize)
 		be.PutUint32(ip, 6<<28|uint32(s.TOS)<<20|uint32(s.FlowLabel))
-		ip[6], ip[7] = s.Protocol, s.TTL
+		ip[6] = s.Protocol
+		ip[7] = s.TTL
 		copy(ip[8:], []byte{0xfd, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9})
 		copy(ip[24:], []byte{0xfd, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, s.AddressOffset})
 		addresses = ip[8:40]
@@ -94,7 +96,10 @@ func (s Shape) Build() []byte {
 		for range s.Options {
 			ip = append(ip, 1, 1, 1, 1)
 		}
-		ip[0], ip[1], ip[8], ip[9] = 4<<4|byte(len(ip)/4), s.TOS, s.TTL, s.Protocol
+		ip[0] = 4<<4 | byte(len(ip)/4)
+		ip[1] = s.TOS
+		ip[8] = s.TTL
+		ip[9] = s.Protocol
 		be.PutUint16(ip[2:], uint16(len(ip)+len(transport)))
 		be.PutUint16(ip[4:], s.ID)
 		be.PutUint16(ip[6:], s.Fragment)
@@ -119,15 +124,19 @@ func (s Shape) Build() []byte {
 	return append(ip, transport...)
 }
 
-// FlowOf is what packets have in common that stay in order: protocol, addresses and ports.
+// FlowOf returns a packet's protocol, addresses and ports. Packets with the same result must stay in order.
 func FlowOf(p []byte) string {
-	ip, protocol := int(p[0]&15)*4, p[9]
+	headers := int(p[0]&15) * 4
+	protocol := p[9]
 	addresses := p[12:20]
 	if p[0]>>4 == 6 {
-		ip, protocol, addresses = header.IPv6MinimumSize, p[6], p[8:40]
-		if protocol == 60 {
-			ip, protocol = ip+8, p[ip]
+		headers = header.IPv6MinimumSize
+		protocol = p[6]
+		addresses = p[8:40]
+		if protocol == 60 { // destination options
+			protocol = p[headers]
+			headers += 8
 		}
 	}
-	return fmt.Sprintf("%d %x %x", protocol, addresses, p[ip:ip+4])
+	return fmt.Sprintf("%d %x %x", protocol, addresses, p[headers:headers+4])
 }

@@ -24,8 +24,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 )
 
-// Device is a device's TCP/IP stack, whose packets come and go at a tun.Device
-// as the engine's would.
+// Device is the TCP/IP stack of a VPN device. It writes its packets to a data plane's TUN, and reads the replies from
+// there, as the engine would do for the device.
 type Device struct {
 	tun     wgtun.Device
 	Stack   *stack.Stack
@@ -36,7 +36,8 @@ type Device struct {
 	wg      sync.WaitGroup
 }
 
-// NewDevice starts a device; stop it before its tun.Device, or after: both end it.
+// NewDevice starts a stack with the given addresses on the TUN dev. capture, if not nil, sees each packet. The caller
+// closes dev, and then calls Stop.
 func NewDevice(t testing.TB, dev wgtun.Device, mtu int, capture func(bool, []byte), addresses ...netip.Addr) *Device {
 	d := &Device{
 		tun:     dev,

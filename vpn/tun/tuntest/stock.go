@@ -18,16 +18,16 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// StockDevice is the module's device at an Engine of ours, over real sockets.
+// StockDevice is an unmodified wireguard-go client that is connected to a vpn.Engine over loopback.
 type StockDevice struct {
 	*device.Device
 	client *netstack.Net
 	engine *vpn.Engine
-	done   chan error // Run's
+	done   chan error // gets the result of Engine.Run
 	cancel context.CancelFunc
 }
 
-// NewStockDevice starts an Engine that has dev and knows one device.
+// NewStockDevice starts an Engine on the data plane's TUN dev, and one client with the given tunnel addresses.
 func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *StockDevice {
 	t.Helper()
 	gatewayPrivate, gatewayPublic := vpntest.NewKey()
@@ -68,7 +68,7 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	return d
 }
 
-// Stop ends both, and the Engine's tun.Device.
+// Stop closes the client, the Engine and the Engine's TUN.
 func (d *StockDevice) Stop() error {
 	d.Device.Close()
 	d.cancel()
