@@ -26,6 +26,7 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 		Dir: filepath.Join(n.cfg.Data, datadir.FlowsDir), Engine: engine, Settings: n.flowLogSettings,
 		Spare: func() int64 { return n.spareForHistory() - flowLogMargin },
 		Name:  func() string { return n.membership.Self().Name }, Identify: n.identify,
+		HostName: n.store.SyntheticName,
 		Grant: func(from netip.Addr, to netip.AddrPort, protocol uint8) string {
 			return n.rules.Latest().Grant(from, to, protocol)
 		},

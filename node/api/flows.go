@@ -61,7 +61,8 @@ type Flow struct {
 	// Translated is the source address and port that the destination saw. It is "" if the source was not translated, or
 	// if the translation is unknown.
 	Translated string `json:"translated,omitempty"`
-	Rule       string `json:"rule"` // what allowed the flow when it began; "" if the rules have changed in that second
+	Rule       string `json:"rule"`           // what allowed the flow when it began; "" if the rules have changed in that second
+	Name       string `json:"name,omitempty"` // the host name of the destination, if that is in a domain network
 }
 
 // FlowEnd is one end of a flow. Its names are those at the start of the flow.

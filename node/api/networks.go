@@ -42,6 +42,9 @@ type Network struct {
 	Exits    []Exit     `json:"exits"`    // one for each of Via
 	Routes   []LANRoute `json:"routes"`   // return routes that a routed network's router needs
 	Problems []Check    `json:"problems"` // as in doctor
+
+	Names    int `json:"names,omitempty"`     // the names that have a synthetic address
+	MaxNames int `json:"max_names,omitempty"` // the limit of Names; 0 unless the network has domains
 }
 
 // Health of an [Exit].

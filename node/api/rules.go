@@ -85,7 +85,7 @@ type RulesChanged struct {
 // RuleTest describes flows.
 type RuleTest struct {
 	From string `query:"from" required:"true"` // a device, a tag or an address
-	To   string `query:"to" required:"true"`   // a device, a gateway or an address, with :443 for TCP, :udp/53 or :icmp
+	To   string `query:"to" required:"true"`   // a device, a gateway, an address or a name of a domain network, with :443 for TCP, :udp/53 or :icmp
 }
 
 // RuleVerdict is the answer to a [RuleTest].

@@ -91,8 +91,8 @@ func printFlows(o *output, found api.Flows) error {
 			lasted += ", " + f.State
 		}
 		to := f.To.String() + "/" + f.Protocol
-		if f.To.Device != "" {
-			to += " (" + f.To.Device + ")"
+		if name := cmp.Or(f.Name, f.To.Device); name != "" {
+			to += " (" + name + ")"
 		}
 		from := cmp.Or(f.From.Device, f.From.String())
 		if f.From.Device != "" && f.Translated == "" {

@@ -83,7 +83,8 @@ func ruleCommand() *cli.Command {
 			},
 			{
 				Name: "test", Usage: "show whether a flow is allowed, and why", Action: ruleTest,
-				Description: "--to may also name a gateway. The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.\n" +
+				Description: "--to may also be a gateway, or a name of a domain network.\n" +
+					"The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.\n" +
 					"This tests only the rules. `gatemesh device trace` follows the whole way, and sends a probe.",
 				Flags: append(slices.Clone(flowFlags), jsonFlag),
 			},

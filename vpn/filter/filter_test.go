@@ -205,6 +205,27 @@ func TestMetadataIsLinkLocal(t *testing.T) {
 	}
 }
 
+func TestUnassignedAddressesAreClosed(t *testing.T) {
+	anna := families[0].anna
+	f := Compile(Policy{
+		Devices:      prefixes("100.64.0.0/16"),
+		WithNetworks: true,
+		Unassigned:   prefixes("198.18.4.0/22"),
+		Sets:         []Set{{Devices: true}, {Prefixes: prefixes("0.0.0.0/0", "::/0", "198.18.4.1/32")}},
+		Rules:        []Rule{{From: 0, To: 1, Names: true}},
+	})
+	for to, want := range map[string]bool{
+		"198.18.0.1":          true,
+		"198.18.4.1":          false,
+		"198.18.7.255":        false,
+		"64:ff9b::198.18.4.1": false,
+	} {
+		if got := f.Explain(anna, addr(to), TCP, 443).Allowed; got != want {
+			t.Errorf("a flow to %s is allowed: %v, want %v", to, got, want)
+		}
+	}
+}
+
 func TestPassDoesNotAllocate(t *testing.T) {
 	filter := Compile(officePolicy())
 	flows := new(Flows)

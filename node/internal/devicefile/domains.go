@@ -82,6 +82,24 @@ func (s *State) asksGateways(c Configuration, n model.Network) bool {
 	return !c.splitsDNS() || !slices.ContainsFunc(n.Domains, isLeftOut)
 }
 
+// WhyBypassed says why a device does not use a domain network; "" if it does, as far as its configuration is known. from
+// is an address of the device, or behind it.
+func (s *State) WhyBypassed(d *model.DeviceRecord, from netip.Addr, n model.Network) string {
+	switch inUse := s.InUse(&d.Device, *d.File); {
+	case !s.Names.Answers():
+		return "the name server is off"
+	case !s.rules.Reaches(from, n.DomainPrefix().Addr()):
+		return "no rule lets it reach the network"
+	case inUse.Routes != nil && !covers(inUse.Routes, n.DomainPrefix()):
+		return "its file does not route " + n.DomainPrefix().String()
+	case inUse.Routes == nil && len(d.Networks) == 0:
+		return "the routes of its file are not known"
+	case inUse.KnowsDNS && len(d.Networks) == 0 && !s.asksGateways(inUse, n):
+		return "it does not ask the gateways' resolver"
+	}
+	return ""
+}
+
 // judgeDomains adds to a which domain networks a device uses, and why it does not use the others that it may reach.
 func (s *State) judgeDomains(a *access, d *model.Device, f model.DeviceFile, inUse, renewed Configuration) {
 	if !inUse.KnowsDNS {

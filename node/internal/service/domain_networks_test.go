@@ -199,3 +199,39 @@ func TestKnownToRouteAgreesWithConfigurations(t *testing.T) {
 		}
 	})
 }
+
+func TestRuleTestTakesAName(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		f.addSplitFile("old")
+		f.makeChanges(
+			defaults(api.Deny, api.Deny),
+			addingCRM,
+			allowing("full", "network:crm:tcp/443,icmp"),
+			allowing("old", "network:crm"),
+		)
+		f.tryAll() // lets the name server read the changes
+		for _, c := range []struct {
+			name     string
+			from, to string
+			allowed  bool
+			whyEnds  string
+		}{
+			{"allowed", "full", "App.crm.example.:443", true, "allows it; the name is in the network crm"},
+			{"by tag", "tag:staff", "crm.example:tcp/443", true, "allows it; the name is in the network crm"},
+			{"another port", "full", "app.crm.example:22", false, "is deny; the name is in the network crm"},
+			{"ping", "full", "app.crm.example:icmp", false, "only TCP and UDP; the name is in the network crm"},
+			{"no rule", "phone", "app.crm.example:443", false, "because no rule lets it reach the network"},
+			{"an old file", "old", "app.crm.example:443", true, "because its file does not route " + must(f.Gateways.ShowNetwork(t.Context(), "crm")).SyntheticPrefix},
+		} {
+			v := must(f.Rulebook.TestRules(t.Context(), api.RuleTest{From: c.from, To: c.to}))
+			if v.Allowed != c.allowed {
+				t.Errorf("%s: the verdict is %+v, want allowed = %v", c.name, v, c.allowed)
+			}
+			if why := v.Flows[0].Why; !strings.HasSuffix(why, c.whyEnds) {
+				t.Errorf("%s: the reason is %q, want it to end in %q", c.name, why, c.whyEnds)
+			}
+		}
+		_, err := f.Rulebook.TestRules(t.Context(), api.RuleTest{From: "full", To: "www.example.org:443"})
+		wantRefusal(t, err, "neither a device nor a name of a domain network")
+	})
+}

@@ -65,6 +65,7 @@ type Config struct {
 	Name     func() string // of this gateway
 
 	Identify func(netip.Addr) Identity
+	HostName func(synthetic netip.Addr) (name string, ok bool)
 	Grant    func(from netip.Addr, to netip.AddrPort, protocol uint8) string // what allows a new flow; "": nothing
 	// see conntrack.Table.Translate, and Log.Translated
 	Translate func([]conntrack.Mapping) error
@@ -289,6 +290,7 @@ func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []s
 				Position: Position{now.Add(s.seen.first - clock).UnixMilli(), rand.Uint64()},
 				Protocol: uint8(s.protocol), From: endOf(s.end(from)), To: endOf(s.end(from ^ 1)), Rule: clip(rule),
 			}
+			s.record.Name, _ = l.cfg.HostName(s.record.To.Addr.Addr())
 		}
 		described = append(described, s)
 	}

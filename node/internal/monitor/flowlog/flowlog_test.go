@@ -34,6 +34,7 @@ const fin, syn, ack = 0x01, 0x02, 0x10
 
 // world is a Log whose passes the test makes by hand. The laptop may reach everything, and nothing may reach the laptop.
 type world struct {
+	serverName string // makes the server's address synthetic
 	*Log
 	t        testing.TB
 	clock    time.Duration
@@ -58,6 +59,7 @@ func (w *world) start(dir string) {
 		Dir: dir, Engine: w, Settings: func() Settings { return w.settings }, Spare: func() int64 { return w.spare },
 		Name: func() string { return "gw" }, Now: w.now, EarliestNow: w.now, Log: slog.New(slog.DiscardHandler),
 		Identify: func(a netip.Addr) Identity { return map[netip.Addr]Identity{laptop: {7, "laptop", "anna"}}[a] },
+		HostName: func(a netip.Addr) (string, bool) { return w.serverName, a == server.Addr() && w.serverName != "" },
 		Grant: func(from netip.Addr, _ netip.AddrPort, _ uint8) string {
 			return map[netip.Addr]string{laptop: "default"}[from]
 		},
@@ -145,6 +147,23 @@ func TestConnectionHasOneRecord(t *testing.T) {
 	}
 	if r != want {
 		t.Errorf("got  %+v\nwant %+v", r, want)
+	}
+}
+
+// A synthetic address is later given to another name, so the record itself must have the whole name.
+func TestRecordKeepsTheNameOfASyntheticAddress(t *testing.T) {
+	w := newWorld(t)
+	longest := strings.Repeat("a.", 121) + "crm.example"
+	w.serverName = longest
+	w.connect(5000)
+	w.disconnect(5000)
+	w.after(time.Second)
+	w.serverName = "other.example"
+	w.after(closedIdle)
+	w.start(w.cfg.Dir)
+	r := w.only(Ended)
+	if got := r.Flow("gw").Name; got != longest {
+		t.Errorf("the flow has the name %q, want %q", got, longest)
 	}
 }
 
@@ -437,6 +456,8 @@ func FuzzRecords(f *testing.F) {
 	}
 	f.Add(r.appendTo(nil)[frameHeader:])
 	f.Add(r.appendTo(r.appendTo(nil)))
+	r.Name = "app.crm.example"
+	f.Add(r.appendTo(nil)[frameHeader:])
 	f.Fuzz(func(t *testing.T, b []byte) {
 		frame := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint16(nil, uint16(len(b))), crc32.Checksum(b, castagnoli))
 		for _, frames := range [][]byte{b, append(frame, b...)} {

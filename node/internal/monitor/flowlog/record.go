@@ -26,6 +26,7 @@ type Record struct {
 	From, To   End
 	Translated netip.AddrPort // zero: not translated, or unknown
 	Rule       string
+	Name       string // for which To has a synthetic address; "": none
 }
 
 // Position identifies a record, and orders the records of all gateways.
@@ -89,6 +90,7 @@ func (r *Record) Flow(gateway string) api.Flow {
 		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded, api.FlowEnded}[r.State],
 		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To),
 		Rule: printable.Text(r.Rule),
+		Name: printable.Text(r.Name),
 	}
 	if r.Translated.IsValid() {
 		f.Translated = r.Translated.String()
@@ -102,15 +104,17 @@ var protocolNames = map[uint8]string{filter.TCP: "tcp", filter.UDP: "udp", filte
 // of records.
 //
 //	frame    size of the record 2 │ CRC-32C of the record 4 │ record
-//	record   start │ end │ ID 8 │ state 1 │ protocol 1 │ end │ end │ translated address │ rule
+//	record   start │ end │ ID 8 │ state 1 │ protocol 1 │ end │ end │ translated address │ rule │ name, unless it is empty
 //	end      address │ packets │ bytes │ device ID │ device │ person
 //	address  size 1 │ 0, 4 or 16 bytes │ port
 //	text     size 1 │ at most maxText bytes
+//	name     size 1 │ at most maxName bytes
 //
 // Numbers without a size are unsigned varints.
 const (
 	frameHeader = 6
 	maxText     = 150
+	maxName     = 253
 	lastTime    = 253402300799999 // the end of the year 9999, beyond which JSON has no times
 )
 
@@ -133,6 +137,9 @@ func (r *Record) appendTo(b []byte) []byte {
 		b = appendText(appendText(b, e.Device), e.Person)
 	}
 	b = appendText(appendAddress(b, r.Translated), r.Rule)
+	if name := r.Name[:min(len(r.Name), maxName)]; name != "" {
+		b = append(append(b, byte(len(name))), name...)
+	}
 	record := b[begin+frameHeader:]
 	binary.BigEndian.PutUint16(b[begin:], uint16(len(record)))
 	binary.BigEndian.PutUint32(b[begin+2:], crc32.Checksum(record, castagnoli))
@@ -197,6 +204,10 @@ func (d *decoder) record(r *Record) bool {
 		e.Device, e.Person = d.string(), d.string()
 	}
 	r.Translated, r.Rule = d.address(), d.string()
+	r.Name = ""
+	if d.at < len(d.b) {
+		r.Name = d.name()
+	}
 	return !d.failed && d.at == len(d.b) && r.State <= lost && r.From.Addr.IsValid() && r.To.Addr.IsValid()
 }
 
@@ -238,10 +249,16 @@ func (d *decoder) string() string {
 	return d.text[d.at-n : d.at]
 }
 
+func (d *decoder) name() string {
+	n := len(d.counted())
+	d.failed = d.failed || n == 0 || n > maxName
+	return d.text[d.at-n : d.at]
+}
+
 // clone returns a copy that shares no memory with r.
 func (r *Record) clone() Record {
 	c := *r
-	for _, s := range [...]*string{&c.From.Device, &c.From.Person, &c.To.Device, &c.To.Person, &c.Rule} {
+	for _, s := range [...]*string{&c.From.Device, &c.From.Person, &c.To.Device, &c.To.Person, &c.Rule, &c.Name} {
 		*s = strings.Clone(*s)
 	}
 	return c

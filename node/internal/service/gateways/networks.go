@@ -230,6 +230,9 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 			Exits:      s.cfg.Exits(n),
 			Routes:     lanRoutes(n, gateways, devices),
 		}
+		if p := n.DomainPrefix(); p.IsValid() {
+			d.Names, d.MaxNames = s.store.SyntheticUse(p)
+		}
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
 		}

@@ -188,8 +188,12 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 		return v, err
 	}
 	t.To = s.withGatewayAddress(t.To)
+	destination, host, err := s.withSyntheticAddress(c, t.To)
+	if err != nil {
+		return v, err
+	}
 	ends := s.Ends(c)
-	from, to, err := ends.OfFlow(t.From, t.To)
+	from, to, err := ends.OfFlow(t.From, destination)
 	if err != nil {
 		return v, err
 	}
@@ -217,15 +221,21 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 			return v, fault.Errorf(fault.Invalid, "only flows from or to devices are filtered",
 				"neither %s nor %s is a device's address", o.From, o.To)
 		}
-		v.Allowed = v.Allowed && o.Allowed
-		v.Flows = append(v.Flows, api.FlowVerdict{
+		flow := api.FlowVerdict{
 			From:    o.From.String(),
 			To:      rules.DestinationText(o),
 			Allowed: o.Allowed,
 			Why:     rules.ReasonText(c, o) + remark,
 			Rule:    o.Rule.ID,
 			Alike:   o.Alike,
-		})
+		}
+		if host.name != "" {
+			if err := s.explainName(&flow, o, host); err != nil {
+				return v, err
+			}
+		}
+		v.Allowed = v.Allowed && flow.Allowed
+		v.Flows = append(v.Flows, flow)
 	}
 	return v, nil
 }

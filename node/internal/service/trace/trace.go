@@ -67,11 +67,11 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	if owner, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
 		t.owner = owner
 	}
-	name := t.resolve(ctx)
+	name := t.withDomainNetwork(t.resolve(ctx))
 	rule, outcome := t.ruleStep()
 	exit := t.exitStep(ctx)
 	probe := traceStep(api.Skipped, "", "no probe was sent")
-	if !t.owner.IsZero() && outcome.Allowed && !outcome.Locked {
+	if !t.owner.IsZero() && outcome.Allowed && !outcome.Locked && !t.pingsDomainNetwork() {
 		probe = t.probeStep(ctx)
 	}
 	out := api.Trace{
@@ -313,6 +313,37 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 	return step
 }
 
+// withDomainNetwork completes the step "dns" if the destination's name is in a domain network.
+func (t *tracer) withDomainNetwork(step api.Check) api.Check {
+	n, found := t.rules.Domains.Match(t.host)
+	switch {
+	case !found:
+		return step
+	case n.DomainPrefix().Contains(t.to):
+		step.Text += ", a synthetic address of the network " + n.Name
+		return step
+	}
+	source := &model.DeviceRecord{Device: t.source.stored, File: &t.source.file}
+	name := strings.ToLower(strings.TrimSuffix(t.host, "."))
+	obstacle, err := t.cfg.Files.ObstacleToName(source, t.sourceFor(n.DomainPrefix().Addr()), name, n)
+	step.Text += "; the name is in the network " + n.Name
+	switch {
+	case err != nil:
+		return traceStep(api.Warn, "try another gateway", "%s, which cannot be read: %v", step.Text, err)
+	case obstacle != "":
+		step.Text += ", but " + obstacle
+	case t.to.IsValid() && step.Result == api.OK:
+		return traceStep(api.Warn, "if the address is right, add it with `gatemesh network set "+n.Name+" --resolves-to`",
+			"%s, but its exit has found no address that it may connect to", step.Text)
+	}
+	return step
+}
+
+func (t *tracer) pingsDomainNetwork() bool {
+	_, found := t.rules.Domains.At(t.to)
+	return found && t.port.Protocol == "icmp"
+}
+
 // lookUp resolves the destination's name at the first resolver in the device's file that answers through the tunnel.
 func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check) {
 	e := t.files.InUse(&t.source.stored, t.source.file)
@@ -416,11 +447,16 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 	switch {
 	case t.from == t.to:
 		return traceStep(api.Fail, "choose another destination", "%s is the source itself", t.to), o
+	case t.pingsDomainNetwork():
+		return traceStep(api.Fail, "add a port to the destination, such as :443", "a domain network carries only TCP and UDP"), o
 	case !o.Allowed && t.to.IsLoopback():
 		return traceStep(api.Fail, "choose another destination", "denied %s", rules.OutcomeText(t.rules, o)), o
 	case !o.Allowed:
-		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`",
-			t.source.Name, rules.DestinationText(o))
+		to := rules.DestinationText(o)
+		if n, found := t.rules.Domains.At(t.to); found {
+			to = model.Selector{Kind: model.SelectNetwork, Name: n.Name, Ports: []model.Ports{t.port}}.String()
+		}
+		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`", t.source.Name, to)
 		return traceStep(api.Fail, hint, "denied %s", rules.OutcomeText(t.rules, o)), o
 	}
 	return traceStep(api.OK, "", "allowed %s", rules.OutcomeText(t.rules, o)), o
@@ -589,6 +625,9 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 					out.Why = "a new flow would be allowed now"
 				}
 			}
+		}
+		if name, found := t.store.SyntheticName(d.To.Addr()); found {
+			out.To += " (" + name + ")"
 		}
 		if d.BadSource {
 			out.Why = "the source address does not belong to the device"

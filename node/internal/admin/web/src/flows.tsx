@@ -161,7 +161,11 @@ const FlowTable = ({ rows }: { rows: Flow[] }) => (
           cell: f =>
             lines(f.from.device || f.from.address, f.from.person, f.translated ? "as " + f.translated : addressOf(f.from)),
         },
-        { head: "Destination", class: "prose", cell: f => lines(addressOf(f.to), f.to.device, f.protocol.toUpperCase()) },
+        {
+          head: "Destination",
+          class: "prose",
+          cell: f => lines(addressOf(f.to), f.name || f.to.device, f.protocol.toUpperCase()),
+        },
         { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },
         { head: "Allowed by", class: "md prose", cell: f => lines(f.rule || "–", "at " + f.gateway) },
       ]}

@@ -227,7 +227,7 @@ function TestCard() {
       <Form submit="Test" run={test}>
         <div class="pair">
           <Field label="Source" name="from" required hint="A device, tag:NAME or an address." />
-          <Field label="Destination and port" name="to" required hint="Such as 10.99.0.5:443 or anna:icmp." />
+          <Field label="Destination and port" name="to" required hint="Such as 10.99.0.5:443, crm.example:443 or anna:icmp." />
         </div>
         <div role="status">{verdict && <Checks checks={findings} />}</div>
       </Form>

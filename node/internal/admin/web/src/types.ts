@@ -883,6 +883,7 @@ export interface Flow {
   to: FlowEnd
   translated?: string
   rule: string
+  name?: string
 }
 
 export interface FlowEnd {
@@ -1314,6 +1315,8 @@ export interface Network {
   exits: Array<Exit> | null
   routes: Array<LANRoute> | null
   problems: Array<Check> | null
+  names?: number
+  max_names?: number
 }
 
 export interface NetworkChange {

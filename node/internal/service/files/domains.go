@@ -1,0 +1,22 @@
+package files
+
+import (
+	"net/netip"
+
+	"gatemesh/cluster/model"
+)
+
+// ObstacleToName says why a device gets no synthetic address for a name of the domain network n; "" if nothing is known to
+// prevent that. from is an address of the device or behind it, and the name is in lower case without the final dot.
+func (s *Service) ObstacleToName(d *model.DeviceRecord, from netip.Addr, name string, n model.Network) (string, error) {
+	state, err := s.State()
+	if err != nil {
+		return "", err
+	}
+	why := state.WhyBypassed(d, from, n)
+
+	if why == "" {
+		return "", nil
+	}
+	return d.Name + " resolves it as if the network did not exist, because " + why, nil
+}
