@@ -203,8 +203,11 @@ type delivery struct {
 
 func newTCPBind(udp *uplinkBind, onDisconnect func()) *tcpBind {
 	return &tcpBind{
-		uplinkBind: udp, onDisconnect: onDisconnect, incoming: make(chan delivery),
-		endpoints: map[netip.AddrPort]*tcpEndpoint{}, addresses: map[string]netip.AddrPort{},
+		uplinkBind:   udp,
+		onDisconnect: onDisconnect,
+		incoming:     make(chan delivery),
+		endpoints:    map[netip.AddrPort]*tcpEndpoint{},
+		addresses:    map[string]netip.AddrPort{},
 	}
 }
 
@@ -220,7 +223,8 @@ func (b *tcpBind) address(name string) netip.AddrPort {
 		ip := [16]byte{0xff}
 		binary.BigEndian.PutUint32(ip[12:], uint32(len(b.addresses)))
 		addr = netip.AddrPortFrom(netip.AddrFrom16(ip), 1)
-		b.addresses[name], b.endpoints[addr] = addr, &tcpEndpoint{addr: addr, name: name}
+		b.addresses[name] = addr
+		b.endpoints[addr] = &tcpEndpoint{addr: addr, name: name}
 	}
 	return addr
 }
@@ -263,7 +267,8 @@ func (b *tcpBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 		case d := <-b.incoming:
 			n := min(len(packets), len(d.datagrams))
 			for i, datagram := range d.datagrams[:n] {
-				sizes[i], from[i] = copy(packets[i], datagram), d.from
+				sizes[i] = copy(packets[i], datagram)
+				from[i] = d.from
 			}
 			d.taken <- n
 			return n, nil

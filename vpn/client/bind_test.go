@@ -25,7 +25,7 @@ func TestOversizedDatagramIsDropped(t *testing.T) {
 	for cause, want := range map[error]error{oversized: nil, net.ErrClosed: net.ErrClosed} {
 		receivers, _, _ := (&searchBind{Bind: failingBind{err: cause}}).Open(0)
 		if n, err := receivers[0](nil, nil, nil); n != 0 || !errors.Is(err, want) {
-			t.Errorf("after %v: got %d, %v, want 0, %v", cause, n, err, want)
+			t.Errorf("after the error %v, receive = %d, %v; want 0, %v", cause, n, err, want)
 		}
 	}
 }

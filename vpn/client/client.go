@@ -175,12 +175,22 @@ func New(store *Store, o Options) (*Client, error) {
 		o.Now = time.Now
 	}
 	a := &Client{
-		options: o, log: o.Log, store: store, current: connection{reason: reasonStarting},
-		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(),
-		pathChanged: newSignal(),
-		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
+		options: o,
+		log:     o.Log,
+		store:   store,
+		current: connection{reason: reasonStarting, outage: outage{release: time.Now()}},
+
+		woke:             newSignal(),
+		networkChanged:   newSignal(),
+		checkNow:         newSignal(),
+		outdated:         newSignal(),
+		fetched:          newSignal(),
+		pathChanged:      newSignal(),
+		roundFailed:      newSignal(),
+		applied:          newSignal(),
+		outageChanged:    newSignal(),
+		transportChanged: newSignal(),
 	}
-	a.applied, a.outageChanged, a.current.outage.release = newSignal(), newSignal(), time.Now()
 	a.udp = &uplinkBind{Bind: o.Bind}
 	a.udp.current.Store(a.readUplinks(0)[0])
 	a.tcp = newTCPBind(a.udp, a.checkNow.raise)
@@ -298,11 +308,15 @@ func (a *Client) raiseRoundTrip(d time.Duration) {
 
 // setConnected records an answered ping. clusterKey is the key that was in use when the ping was sent.
 func (a *Client) setConnected(pong control.Pong, clusterKey key) {
-	endpoint, uplink := a.tunnel.clusterPeer().endpoint, a.uplink().Name
+	endpoint := a.tunnel.clusterPeer().endpoint
+	uplink := a.uplink().Name
 	a.mu.Lock()
 	before := a.current
 	a.current.uplink = uplink
-	a.current.reason, a.current.rejection, a.current.pong, a.current.endpoint = "", "", pong, endpoint
+	a.current.reason = ""
+	a.current.rejection = ""
+	a.current.pong = pong
+	a.current.endpoint = endpoint
 	a.mu.Unlock()
 	moved := endpoint != before.endpoint || pong.Gateway != before.pong.Gateway
 	if uplink != before.uplink && uplink != "" {
@@ -318,12 +332,13 @@ func (a *Client) setConnected(pong control.Pong, clusterKey key) {
 		a.outdated.raise() // there are no backup peers on a fallback path
 	}
 	state := a.store.State()
-	if moved || before.reason != "" || clusterKey != state.WorkingKey ||
-		before.saveErr != nil || state.Enrolment.Barred {
+	stateIsStale := clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred
+	if moved || before.reason != "" || stateIsStale {
 		a.save(func(s *State) {
 			s.use(endpoint, pong.Gateway)
 			s.markConnected(a.options.Now())
-			s.WorkingKey, s.Enrolment.Barred = clusterKey, false
+			s.WorkingKey = clusterKey
+			s.Enrolment.Barred = false
 		})
 	}
 	if pong.Version != state.Config.Version {
@@ -414,7 +429,10 @@ type GatewayStatus struct {
 // check of the host succeeds. That may take a second, or several on a slow path or if name servers are silent.
 func (a *Client) Status(ctx context.Context) Status {
 	status := Status{
-		State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy,
+		State:     NotConnected,
+		Reason:    a.connection().reason,
+		Interface: a.options.Interface,
+		Proxy:     a.options.Proxy,
 	}
 	if status.Reason == "" {
 		r := a.newRace(ctx)
@@ -430,7 +448,8 @@ func (a *Client) Status(ctx context.Context) Status {
 			a.checkNow.raise()
 		}
 	}
-	current, state := a.connection(), a.store.State()
+	current := a.connection()
+	state := a.store.State()
 	if status.State == Connected {
 		if status.Reason = a.checkHost(ctx); status.Reason != "" {
 			status.State = Degraded
@@ -445,12 +464,19 @@ func (a *Client) Status(ctx context.Context) Status {
 	config := state.Config
 	status.addLogin(config.Login)
 	status.KillSwitch = a.killSwitch(config)
-	status.Device, status.Preferred, status.MTU = config.Name, state.preferred(), a.mtu(config)
-	status.Addresses, status.Routes, status.DNS = config.Addresses, config.Routes, config.DNS
+	status.Device = config.Name
+	status.Preferred = state.preferred()
+	status.MTU = a.mtu(config)
+	status.Addresses = config.Addresses
+	status.Routes = config.Routes
+	status.DNS = config.DNS
 	for _, g := range config.Gateways {
 		if !g.Down {
 			status.Gateways = append(status.Gateways, GatewayStatus{
-				g.Name, g.Endpoint, g.Endpoint == state.Last, g.Backup,
+				Name:     g.Name,
+				Endpoint: g.Endpoint,
+				Default:  g.Endpoint == state.Last,
+				Backup:   g.Backup,
 			})
 		}
 	}

@@ -80,7 +80,8 @@ func (a *Client) enrol(ctx context.Context) error {
 		} else if time.Since(disputedSince) >= maxDisputed {
 			err = nil
 		}
-		switch rejection, state := rejections[result], a.store.State(); {
+		rejection := rejections[result]
+		switch state := a.store.State(); {
 		case ctx.Err() != nil:
 			return nil
 		case state.configured():
@@ -133,7 +134,8 @@ func (a *Client) resumeNewer() error {
 // a refused device, so only the device port can distinguish a disabled device from a blocked path.
 func (a *Client) explainFailures(ctx context.Context) {
 	for wait := requestBackoff.Min; loop.Wait(ctx, a.roundFailed, nil); {
-		before, rejection := a.store.State(), a.connection().rejection
+		before := a.store.State()
+		rejection := a.connection().rejection
 		answer, err := a.queryDevicePort(ctx)
 		result := answer.State
 		if err != nil {
@@ -172,7 +174,8 @@ func (a *Client) setRejection(reason string) {
 	} else if reason == "" && a.current.rejection != "" {
 		a.current.reason = reasonStarting
 	}
-	a.current.rejection, a.current.reason = reason, cmp.Or(reason, a.current.reason)
+	a.current.rejection = reason
+	a.current.reason = cmp.Or(reason, a.current.reason)
 }
 
 // queryDevicePort sends a device request, and saves and applies the response. On success, the returned state is
@@ -292,11 +295,13 @@ func (a *Client) askGateways(ctx context.Context, addresses []string) (control.D
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var refusal control.DeviceAnswer
-	connections, failures := make(chan portConnection, len(addresses)), make([]error, len(addresses))
+	connections := make(chan portConnection, len(addresses))
+	failures := make([]error, len(addresses))
 	for started, ended := 0, 0; ended < len(addresses); {
 		var next <-chan time.Time
 		if index := started; index < len(addresses) {
-			started, next = started+1, time.After(attemptGap)
+			started++
+			next = time.After(attemptGap)
 			dials.Go(func() error {
 				c := a.openPort(ctx, addresses[index])
 				c.index = index

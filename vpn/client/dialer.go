@@ -62,7 +62,8 @@ func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) 
 			return nil, errors.New("HTTPS_PROXY is not a URL such as http://proxy.example.org:3128")
 		}
 		c, code, err := u.connectThrough(ctx, proxy, address)
-		if gatewayDown.Store(code >= http.StatusInternalServerError); err != nil {
+		gatewayDown.Store(code >= http.StatusInternalServerError)
+		if err != nil {
 			return nil, fmt.Errorf("proxy %s: %s", proxy.Host, stableText(err))
 		}
 		return c, nil
@@ -101,7 +102,8 @@ func (u *uplink) connectThrough(ctx context.Context, proxy *url.URL, address str
 	if err != nil {
 		return nil, 0, err
 	}
-	c, sent = raw, true
+	c = raw
+	sent = true
 	if proxy.Scheme == "https" {
 		c = tls.Client(raw, &tls.Config{ServerName: proxy.Hostname()})
 	}
@@ -218,7 +220,10 @@ func (g *passwordGuard) record(address string, sent bool, code int) error {
 		g.pause()
 		return errPassword
 	case code/100 == 2:
-		g.answered, g.refusals, g.next, g.inconclusive = time.Now(), 0, time.Time{}, nil
+		g.answered = time.Now()
+		g.refusals = 0
+		g.next = time.Time{}
+		g.inconclusive = nil
 		return nil
 	case !sent, code != 0: // this says nothing about the password: Squid refuses a port before it checks one
 		g.next = time.Now()

@@ -9,7 +9,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -76,6 +75,7 @@ func (n *proxyNetwork) connect(address string) error {
 	return err
 }
 
+// A directory locks an account after a few wrong passwords, so the pauses between attempts grow to an hour.
 func TestWrongProxyPasswordIsSentRarely(t *testing.T) {
 	withProxy(t, func(t *testing.T, n *proxyNetwork) {
 		n.answer = func(address string) int {
@@ -90,24 +90,32 @@ func TestWrongProxyPasswordIsSentRarely(t *testing.T) {
 				dials.Go(func() error { return n.connect(address) })
 			}
 			if err := dials.Wait(); err == nil || strings.Contains(err.Error(), "secret") {
-				t.Fatalf("the error is %v", err)
+				t.Fatalf("connect = %v, want an error without the password", err)
 			}
 		}
-		if len(n.refusals) > 6 || len(n.refusals) < 5 || n.refusals[4]-n.refusals[3] < time.Hour {
-			t.Errorf("the password was refused after %v", n.refusals)
+		if got := len(n.refusals); got < 5 || got > 6 {
+			t.Fatalf("in three hours the password was refused at %v, want 5 or 6 times", n.refusals)
+		}
+		if pause := n.refusals[4] - n.refusals[3]; pause < time.Hour {
+			t.Errorf("the fourth pause is %v, want at least 1h", pause)
 		}
 
 		n.answer = func(string) int { return http.StatusOK }
 		time.Sleep(time.Hour)
 		for range 3 {
 			if err := n.connect("192.0.2.1:443"); err != nil {
-				t.Errorf("after the account was repaired: %v", err)
+				t.Errorf("after the account was repaired, connect = %v, want nil", err)
 			}
 		}
-		n.answer, n.refusals = func(string) int { return http.StatusProxyAuthRequired }, nil
+
+		n.answer = func(string) int { return http.StatusProxyAuthRequired }
+		n.refusals = nil
 		for range 3 {
-			if err := n.connect("192.0.2.1:443"); !strings.Contains(fmt.Sprint(err), "password is refused") || len(n.refusals) != 1 {
-				t.Errorf("after the password was changed: %v, and %d refusals", err, len(n.refusals))
+			if err := n.connect("192.0.2.1:443"); !strings.Contains(fmt.Sprint(err), "password is refused") {
+				t.Errorf("after the password was changed, connect = %v, want an error about the password", err)
+			}
+			if len(n.refusals) != 1 {
+				t.Errorf("after the password was changed, the proxy has refused it %d times, want once", len(n.refusals))
 			}
 		}
 	})
@@ -125,12 +133,16 @@ func TestChangedProxyPasswordIsSentOnce(t *testing.T) {
 		for i := range 5 {
 			dials.Go(func() error { return n.connect(fmt.Sprintf("192.0.2.%d:443", i+1)) })
 		}
-		if err := dials.Wait(); err == nil || len(n.refusals) != 1 {
-			t.Errorf("%d refusals, %v", len(n.refusals), err)
+		if dials.Wait() == nil {
+			t.Error("all five dials succeeded with a refused password, want an error")
+		}
+		if len(n.refusals) != 1 {
+			t.Errorf("five parallel dials caused %d refusals, want 1", len(n.refusals))
 		}
 	})
 }
 
+// After a refusal the password is sent only once in each pause. A gateway that never answers must not get every turn.
 func TestDeadGatewayDoesNotUseUpEveryAttempt(t *testing.T) {
 	withProxy(t, func(t *testing.T, n *proxyNetwork) {
 		const dead, alive = "192.0.2.1:443", "192.0.2.2:443"
@@ -138,11 +150,13 @@ func TestDeadGatewayDoesNotUseUpEveryAttempt(t *testing.T) {
 		_ = n.connect(dead)
 		n.answer = func(string) int { return http.StatusServiceUnavailable } // the second gateway restarts
 		time.Sleep(2 * time.Minute)
-		_, _ = n.connect(dead), n.connect(alive)
+		_ = n.connect(dead)
+		_ = n.connect(alive)
 		n.answer = func(address string) int { return map[string]int{alive: http.StatusOK}[address] }
 		for n.connect(dead) != nil && n.connect(alive) != nil {
-			if time.Sleep(5 * time.Second); time.Since(n.start) > 10*time.Minute {
-				t.Fatal("no connection through the proxy")
+			time.Sleep(5 * time.Second)
+			if time.Since(n.start) > 10*time.Minute {
+				t.Fatal("after ten minutes there is no connection through the proxy")
 			}
 		}
 	})
@@ -151,14 +165,16 @@ func TestDeadGatewayDoesNotUseUpEveryAttempt(t *testing.T) {
 func TestProxyPasswordStaysOffOtherUplinks(t *testing.T) {
 	withProxy(t, func(t *testing.T, n *proxyNetwork) {
 		var request strings.Builder
-		n.uplink.Index, n.uplink.Dial = 2, func(context.Context, string, string) (net.Conn, error) {
+		n.uplink.Index = 2
+		n.uplink.Dial = func(context.Context, string, string) (net.Conn, error) {
 			if request.Len() > 0 {
 				return nil, errors.New("connection refused")
 			}
 			return recorder{written: &request}, nil
 		}
-		if _ = n.connect("192.0.2.1:443"); !strings.HasPrefix(request.String(), "CONNECT") || strings.Contains(request.String(), "Authorization") {
-			t.Errorf("the request is %q", &request)
+		_ = n.connect("192.0.2.1:443") // fails, because the recorder does not answer
+		if !strings.HasPrefix(request.String(), "CONNECT") || strings.Contains(request.String(), "Authorization") {
+			t.Errorf("the request is %q, want CONNECT without Authorization", &request)
 		}
 	})
 }
@@ -174,16 +190,28 @@ func (recorder) Read([]byte) (int, error)      { return 0, io.EOF }
 func (recorder) Close() error                  { return nil }
 
 func TestDirectConnectionWhenTheProxyFails(t *testing.T) {
-	const unreachable, hung = -1, 0
-	direct := []int{unreachable, hung, http.StatusForbidden, http.StatusProxyAuthRequired}
-	for _, code := range append(direct, http.StatusServiceUnavailable) {
-		withProxy(t, func(t *testing.T, n *proxyNetwork) {
-			if n.open = true; code != unreachable {
-				n.answer = func(string) int { return code }
-			}
-			if err := n.connect("192.0.2.1:443"); (err == nil) != slices.Contains(direct, code) || time.Since(n.start) > proxyHeadStart {
-				t.Errorf("%d: got %v after %v", code, err, time.Since(n.start))
-			}
+	answers := func(code int) func(string) int { return func(string) int { return code } }
+	for name, c := range map[string]struct {
+		answer     func(string) int // see proxyNetwork.answer
+		wantDirect bool
+	}{
+		"proxy unreachable":                   {nil, true},
+		"proxy hangs":                         {answers(0), true},
+		"port forbidden":                      {answers(http.StatusForbidden), true},
+		"password refused":                    {answers(http.StatusProxyAuthRequired), true},
+		"proxy says that the gateway is down": {answers(http.StatusServiceUnavailable), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withProxy(t, func(t *testing.T, n *proxyNetwork) {
+				n.open = true
+				n.answer = c.answer
+				if err := n.connect("192.0.2.1:443"); (err == nil) != c.wantDirect {
+					t.Errorf("connect = %v, want a connection: %t", err, c.wantDirect)
+				}
+				if took := time.Since(n.start); took > proxyHeadStart {
+					t.Errorf("connect took %v, want at most %v", took, proxyHeadStart)
+				}
+			})
 		})
 	}
 }

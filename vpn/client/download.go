@@ -39,7 +39,8 @@ func (d *downloads) prefix(address string, own []byte) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.prefixes == nil || d.own != len(own) { // another download has succeeded
-		d.own, d.prefixes = len(own), map[string][]byte{}
+		d.own = len(own)
+		d.prefixes = map[string][]byte{}
 	}
 	if prefix, ok := d.prefixes[address]; ok {
 		return prefix
@@ -50,9 +51,11 @@ func (d *downloads) prefix(address string, own []byte) []byte {
 // trim drops the longest downloads until at most limit bytes are left. The caller holds d.mu.
 func (d *downloads) trim(limit int) {
 	for {
-		total, longest := 0, ""
+		total := 0
+		longest := ""
 		for address, prefix := range d.prefixes {
-			if total += len(prefix); len(prefix) > len(d.prefixes[longest]) {
+			total += len(prefix)
+			if len(prefix) > len(d.prefixes[longest]) {
 				longest = address
 			}
 		}

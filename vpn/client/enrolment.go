@@ -116,7 +116,8 @@ type identityError struct{ error }
 // be a second device.
 func (a *Client) deviceRequest(ctx context.Context, conn *tls.Conn) (control.DeviceRequest, error) {
 	s := a.store.State()
-	enrolKey, signer := s.Enrolment.Key, a.signerOf(&s)
+	signer := a.signerOf(&s)
+	enrolKey := s.Enrolment.Key
 	_, enrolKey.WireGuard = s.portPin()
 	if !s.mayEnrol() && a.options.TPM != nil { // the TPM is enough
 		enrolKey.Secret = ""
@@ -144,7 +145,9 @@ func (s *State) accept(answer control.DeviceAnswer, under key) {
 	active := answer.State == control.DeviceActive
 	s.newer = nil
 	if s.Enrolment.exists() {
-		s.Enrolment.Accepted, s.Enrolment.Ephemeral, s.Enrolment.Barred = true, answer.Ephemeral, !active
+		s.Enrolment.Accepted = true
+		s.Enrolment.Ephemeral = answer.Ephemeral
+		s.Enrolment.Barred = !active
 	}
 	s.Config.Name = answer.Name
 	if !active {
@@ -155,7 +158,8 @@ func (s *State) accept(answer control.DeviceAnswer, under key) {
 		return
 	}
 	if endpoints := endpointsOf(answer.Config.Gateways); !s.configured() && len(endpoints) > 0 {
-		s.WorkingKey, s.FileEndpoint = answer.Config.ClusterKey, endpoints[0]
+		s.WorkingKey = answer.Config.ClusterKey
+		s.FileEndpoint = endpoints[0]
 	}
 	s.follow(answer.Config)
 }
@@ -190,19 +194,22 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 		e.Used = saved.used()
 		e.Key = *o.Key
 	}
-	moved, before := e.Machine.differs(o.Machine), previous.Enrolment
+	moved := e.Machine.differs(o.Machine)
+	before := previous.Enrolment
 	back := moved && !before.Machine.differs(o.Machine) && (o.SameDevice || before.Machine.sharesMAC(o.Machine))
 	switch {
 	case e.Copied && before.exists() && (back || (o.SameDevice && !moved)):
 		// Restore only the device's keys: the previous configuration may contain retired cluster keys.
 		state := o.reenrolledState(saved, State{})
 		state.PrivateKey, state.PresharedKey = previous.PrivateKey, previous.PresharedKey
-		state.Enrolment.Accepted, state.Enrolment.Machine = true, before.Machine.updated(e.Machine).updated(o.Machine)
+		state.Enrolment.Accepted = true
+		state.Enrolment.Machine = before.Machine.updated(e.Machine).updated(o.Machine)
 		e.Machine = e.Machine.updated(o.Machine)
 		state.newer = &saved
 		return state, nil
 	case o.SameDevice || !moved:
-		e.Machine, e.Copied = e.Machine.updated(o.Machine), e.Copied && !o.SameDevice
+		e.Machine = e.Machine.updated(o.Machine)
+		e.Copied = e.Copied && !o.SameDevice
 		return saved, nil
 	}
 	state := o.reenrolledState(saved, unanswered)
@@ -228,14 +235,16 @@ var errOtherCluster = errors.New("belongs to a device of another cluster, not th
 // because a gateway may have added that device even though the response was lost.
 func (o OpenOptions) newDeviceState(enrolKey control.EnrolKey, saved, unanswered State) State {
 	s := State{
-		Format: stateFormat, PrivateKey: unanswered.PrivateKey, PresharedKey: unanswered.PresharedKey,
-		Preferred: cmp.Or(saved.Preferred, unanswered.Preferred),
-		Enrolment: enrolment{Key: enrolKey, Machine: o.Machine},
+		Format:       stateFormat,
+		PrivateKey:   unanswered.PrivateKey,
+		PresharedKey: unanswered.PresharedKey,
+		Preferred:    cmp.Or(saved.Preferred, unanswered.Preferred),
+		Enrolment:    enrolment{Key: enrolKey, Machine: o.Machine},
 	}
 	s.Enrolment.Used = saved.used()
 	before := unanswered.Enrolment
-	if !before.exists() || before.Key.Cluster != enrolKey.Cluster || before.Machine.differs(o.Machine) ||
-		s.PrivateKey == saved.PrivateKey {
+	sameEnrolment := before.exists() && before.Key.Cluster == enrolKey.Cluster && !before.Machine.differs(o.Machine)
+	if !sameEnrolment || s.PrivateKey == saved.PrivateKey {
 		_, _ = rand.Read(s.PrivateKey[:]) // never fails
 		_, _ = rand.Read(s.PresharedKey[:])
 	}
@@ -295,7 +304,8 @@ func hashIdentifier(id string) string {
 // machine-id is compared only if neither UUIDs nor MAC addresses can be compared, because a read-only system generates
 // a new machine-id at each boot.
 func (m Machine) differs(now Machine) bool {
-	uuids, macs := m.UUID != "" && now.UUID != "", len(m.MACs) > 0 && len(now.MACs) > 0
+	uuids := m.UUID != "" && now.UUID != ""
+	macs := len(m.MACs) > 0 && len(now.MACs) > 0
 	if !uuids && !macs {
 		return m.ID != "" && now.ID != "" && m.ID != now.ID
 	}

@@ -77,7 +77,8 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 	if !known && !slices.Contains(chain.WireGuardKeys(), c.ClusterKey) {
 		return c, errUnsignedKey
 	}
-	c.Epochs, c.Chain = chain.Encode(), control.ChainID{} // the ID is that of the gateway's chain
+	c.Epochs = chain.Encode()
+	c.Chain = control.ChainID{} // the ID is that of the gateway's chain
 	return c, nil
 }
 
@@ -133,7 +134,8 @@ func isExposed(k key, encoded []byte) bool {
 // safestKeys returns the announced WireGuard keys that were made under all renewals, or else all announced keys. A key
 // that was made concurrently with an eviction may be known to the evicted gateway.
 func safestKeys(chain epoch.Chain) []epoch.Key {
-	announced, renewals := chain.WireGuardKeys(), chain.Renewals()
+	announced := chain.WireGuardKeys()
+	renewals := chain.Renewals()
 	safe := slices.DeleteFunc(slices.Clone(announced), func(k epoch.Key) bool {
 		return !slices.ContainsFunc(chain.All(), func(e *epoch.Epoch) bool {
 			return e.WireGuard == k &&
@@ -177,7 +179,8 @@ func (s *State) followChain(c control.Config) {
 // followChainAtPort is followChain for an answer of a device port. The client may know none of the gateways that have
 // the new key, so it adds the listed endpoints to those that it tries. A handshake shows whether they are genuine.
 func (s *State) followChainAtPort(c control.Config) {
-	if s.followChain(c); isExposed(s.WorkingKey, c.Epochs) {
+	s.followChain(c)
+	if isExposed(s.WorkingKey, c.Epochs) {
 		former := distinct(slices.Concat(endpointsOf(c.Gateways), s.Former))
 		s.Former = former[:min(len(former), maxFormer)]
 	}
@@ -206,9 +209,11 @@ type knownPorts struct {
 func (p *knownPorts) setKey(k key, pin control.Pin) {
 	if p.Key != k && len(p.Addresses) > 0 {
 		earlier := slices.Concat([][]string{p.Addresses}, p.Earlier)
-		p.Addresses, p.Earlier = nil, earlier[:min(len(earlier), maxEarlierKeys)]
+		p.Addresses = nil
+		p.Earlier = earlier[:min(len(earlier), maxEarlierKeys)]
 	}
-	p.Key, p.Pin = k, pin
+	p.Key = k
+	p.Pin = pin
 }
 
 // add records the ports of a configuration.

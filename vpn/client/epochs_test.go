@@ -11,7 +11,9 @@ import (
 )
 
 func TestClientFollowsOnlyTheSignedChain(t *testing.T) {
-	member, thief, offline := epoch.Secret{1}.SigningKey(), epoch.Secret{2}.SigningKey(), epoch.Secret{3}.SigningKey()
+	member := epoch.Secret{1}.SigningKey()
+	thief := epoch.Secret{2}.SigningKey()
+	offline := epoch.Secret{3}.SigningKey()
 	id := func(k ed25519.PrivateKey) []gateway.ID {
 		return []gateway.ID{gateway.IDOf(k.Public().(ed25519.PublicKey))}
 	}
@@ -25,7 +27,9 @@ func TestClientFollowsOnlyTheSignedChain(t *testing.T) {
 		}
 		return c
 	}
-	old, fresh, theirs := epoch.Key{1}, epoch.Key{2}, epoch.Key{3}
+	old := epoch.Key{1}
+	fresh := epoch.Key{2}
+	theirs := epoch.Key{3} // the thief's
 	stolen := secret.SigningKey()
 	first := next(epoch.Chain{}, member, stolen, epoch.Proposal{Renewal: secret.Commitment(), Members: id(member)})
 	locked := next(first, member, stolen, epoch.Proposal{Offline: true, Signers: []epoch.Key{epoch.KeyOf(offline)}})
@@ -50,10 +54,15 @@ func TestClientFollowsOnlyTheSignedChain(t *testing.T) {
 		"the time before the eviction":          {config(fresh, evicted), config(fresh, locked), errOldEpoch},
 		"back to the stolen key":                {config(fresh, evicted), config(old, evicted), errUnsignedKey},
 	} {
-		s := State{Config: c.has}
-		got, err := s.verify(c.gets)
-		if !errors.Is(err, c.want) || (err == nil && len(got.Epochs) < len(c.has.Epochs)) {
-			t.Errorf("%s: %v, want %v", name, err, c.want)
-		}
+		t.Run(name, func(t *testing.T) {
+			s := State{Config: c.has}
+			got, err := s.verify(c.gets)
+			if !errors.Is(err, c.want) {
+				t.Errorf("verify = %v, want %v", err, c.want)
+			}
+			if err == nil && len(got.Epochs) < len(c.has.Epochs) {
+				t.Errorf("verify returns a chain of %d bytes, want at least the client's %d", len(got.Epochs), len(c.has.Epochs))
+			}
+		})
 	}
 }

@@ -15,10 +15,12 @@ import (
 
 // chainsOfATheft returns the chain of a new cluster, that after a rotation to key{2}, and that after a renewal with key{3}.
 func chainsOfATheft(t testing.TB) (first, rotated, renewed []byte) {
-	identity, secret := epoch.Secret{1}.SigningKey(), epoch.Secret{2}
+	identity := epoch.Secret{1}.SigningKey()
+	secret := epoch.Secret{2}
 	var chain epoch.Chain
 	next := func(p epoch.Proposal) []byte {
-		if p.Issuer = epoch.KeyOf(identity); p.Renews() {
+		p.Issuer = epoch.KeyOf(identity)
+		if p.Renews() {
 			p.Members = []gateway.ID{p.IssuerID()}
 		}
 		var err error
@@ -36,8 +38,12 @@ func chainsOfATheft(t testing.TB) (first, rotated, renewed []byte) {
 func configOf(sender byte, k key, chain []byte) control.Config {
 	endpoint := fmt.Sprintf("192.0.2.%d:1", sender)
 	return control.Config{
-		ClusterKey: k, Epochs: chain, Pin: control.Pin{sender}, DNS: []netip.Addr{netip.AddrFrom4([4]byte{10, 0, 0, sender})},
-		Addresses: []netip.Prefix{netip.MustParsePrefix("10.0.0.9/32")}, Gateways: []control.Gateway{{Endpoint: endpoint, TCP: endpoint}},
+		ClusterKey: k,
+		Epochs:     chain,
+		Pin:        control.Pin{sender},
+		DNS:        []netip.Addr{netip.AddrFrom4([4]byte{10, 0, 0, sender})},
+		Addresses:  []netip.Prefix{netip.MustParsePrefix("10.0.0.9/32")},
+		Gateways:   []control.Gateway{{Endpoint: endpoint, TCP: endpoint}},
 	}
 }
 
@@ -82,7 +88,7 @@ func TestVerificationLeavesTheStateUnlocked(t *testing.T) {
 		return a.saveVerified(verify, func(*State) error { return nil })
 	})
 	if !errors.Is(err, errOldEpoch) {
-		t.Errorf("saved against an outdated chain: %v", err)
+		t.Errorf("saveVerified after the chain has changed = %v, want %v", err, errOldEpoch)
 	}
 }
 
@@ -104,19 +110,28 @@ func TestOldKeyDeliversOnlyTheChain(t *testing.T) {
 				t.Fatal(err)
 			}
 			c := s.Config
-			if c.DNS[0] != connected.Config.DNS[0] || c.Pin != (control.Pin{member}) || !slices.Equal(c.Gateways, connected.Config.Gateways) {
-				t.Errorf("%s: follows the thief: %+v", name, c)
+			if c.DNS[0] != connected.Config.DNS[0] {
+				t.Errorf("%s: the resolver is %v, want the member's %v", name, c.DNS[0], connected.Config.DNS[0])
+			}
+			if c.Pin != (control.Pin{member}) {
+				t.Errorf("%s: the pin is that of sender %d, want the member's", name, c.Pin[0])
+			}
+			if !slices.Equal(c.Gateways, connected.Config.Gateways) {
+				t.Errorf("%s: the gateways are %v, want the member's %v", name, c.Gateways, connected.Config.Gateways)
 			}
 			if tried, _ := s.plan(0); tried != (key{3}) {
-				t.Errorf("%s: tries key %d first", name, tried[0])
+				t.Errorf("%s: the search tries key %d first, want the new key 3", name, tried[0])
 			}
-			if err := viaTunnel(t, &s, configOf(2, key{3}, renewed), key{3}); err != nil || s.Config.Pin != (control.Pin{2}) || len(s.Ports.Addresses) != 1 {
-				t.Errorf("%s: under the new key: %+v, %v", name, s, err)
+			if err := viaTunnel(t, &s, configOf(2, key{3}, renewed), key{3}); err != nil || s.Config.Pin != (control.Pin{2}) {
+				t.Errorf("%s: a configuration under the new key gives pin %d, %v; want pin 2", name, s.Config.Pin[0], err)
+			}
+			if len(s.Ports.Addresses) != 1 {
+				t.Errorf("%s: the ports under the new key are %v, want only one", name, s.Ports.Addresses)
 			}
 		}
 		s := connected
 		if err := deliver(&s, configOf(2, key{2}, rotated)); err != nil || s.Config.Pin != (control.Pin{2}) {
-			t.Errorf("%s: after a mere rotation: %+v, %v", name, s.Config, err)
+			t.Errorf("%s: a configuration after a mere rotation gives pin %d, %v; want pin 2", name, s.Config.Pin[0], err)
 		}
 	}
 }
@@ -134,7 +149,7 @@ func TestLateAnswerUnderAnOldPin(t *testing.T) {
 	want := s.Config.DNS[0]
 	err := viaPort(t, &s, configOf(66, key{3}, renewed), asked)
 	if err != nil || s.Config.DNS[0] != want {
-		t.Errorf("follows the thief: %+v, %v", s.Config, err)
+		t.Errorf("the thief's late answer gives the resolver %v, %v; want %v as before", s.Config.DNS, err, want)
 	}
 }
 
@@ -143,8 +158,11 @@ func TestNoConfigurationHidesKnownPorts(t *testing.T) {
 	for sender := range byte(2 * maxKnownPorts) {
 		s.follow(configOf(sender+1, key{1}, nil))
 	}
-	if pin, _ := s.portPin(); pin != (control.Pin{1}) || len(s.Ports.Addresses) != maxKnownPorts || s.Ports.Addresses[0] != "192.0.2.1:1" {
-		t.Errorf("%+v", s.Ports)
+	if pin, _ := s.portPin(); pin != (control.Pin{1}) {
+		t.Errorf("the pin is that of sender %d, want that of the first", pin[0])
+	}
+	if got := s.Ports.Addresses; len(got) != maxKnownPorts || got[0] != "192.0.2.1:1" {
+		t.Errorf("the known ports are %v, want %d, beginning with that of the first sender", got, maxKnownPorts)
 	}
 }
 
@@ -170,7 +188,7 @@ func TestLivePortsAreKnownAfterManyReplacements(t *testing.T) {
 		rounds(port(honest), port(n))
 	}
 	if all := s.Ports.Addresses; !slices.Contains(all, port(honest)) || all[keptPorts-1] != port(keptPorts) {
-		t.Errorf("known ports: %v", all)
+		t.Errorf("the known ports are %v, want the first %d and %s", all, keptPorts, port(honest))
 	}
 }
 
@@ -180,7 +198,7 @@ func TestNewKeyHidesNoKnownPorts(t *testing.T) {
 	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{1}, first))
 	if err := viaTunnel(t, &s, configOf(66, key{2}, rotated), key{1}); err != nil || !slices.Contains(s.Ports.all(), "192.0.2.1:1") {
-		t.Errorf("%+v, %v", s.Ports, err)
+		t.Errorf("after the thief's configuration the known ports are %v, %v; want 192.0.2.1:1 among them", s.Ports.all(), err)
 	}
 }
 
@@ -194,12 +212,15 @@ func TestKeyFromBesideAnEvictionIsExposed(t *testing.T) {
 	chain, err1 := chain.Append(epoch.Issue(chain.Draft(p, epoch.Secret{2}), epoch.Metadata{}, identity))
 	chain, _, err2 := chain.Merge(rotated)
 	if err := errors.Join(err1, err2); err != nil || len(chain.WireGuardKeys()) != 2 {
-		t.Fatal(chain.WireGuardKeys(), err)
+		t.Fatalf("the merged chain announces %v, %v; want two keys", chain.WireGuardKeys(), err)
 	}
 	s := State{PrivateKey: key{9}, WorkingKey: key{2}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{2}, rotated))
-	if err := viaTunnel(t, &s, configOf(66, key{2}, chain.Encode()), key{2}); err != nil || s.Config.ClusterKey != (key{3}) || s.Config.DNS[0].As4()[3] != 1 {
-		t.Errorf("follows the thief: %+v, %v", s.Config, err)
+	if err := viaTunnel(t, &s, configOf(66, key{2}, chain.Encode()), key{2}); err != nil || s.Config.ClusterKey != (key{3}) {
+		t.Fatalf("the thief's configuration gives key %d, %v; want key 3", s.Config.ClusterKey[0], err)
+	}
+	if got := s.Config.DNS[0]; got.As4()[3] != 1 {
+		t.Errorf("the resolver is %v, want that of sender 1 as before", got)
 	}
 }
 
@@ -216,8 +237,8 @@ func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
 	altered := slices.Clone(rotated)
 	altered[len(first)-1] ^= 1
 	for name, c := range map[string]struct {
-		created, answered []byte
-		had, named        key
+		created, answered []byte // the chain when the enrol key was created, and in the server's answer
+		had, named        key    // the cluster key in the enrol key, and in the answer
 		trusted           bool
 	}{
 		"a rotation":                    {first, rotated, key{1}, key{2}, true},
@@ -230,12 +251,14 @@ func TestEnrolKeyLeadsOnlyAlongItsChain(t *testing.T) {
 		"the chain of another cluster":  {first, foreign.Encode(), key{1}, key{7}, false},
 		"no chain, and an unsigned key": {first, nil, key{1}, key{7}, false},
 	} {
-		chain, _ := epoch.Load(c.created)
-		s := State{Enrolment: enrolment{Key: control.EnrolKey{WireGuard: c.had, Epochs: [][32]byte{chain.Heads()[0]}}}}
-		err := viaKeyRequest(t, &s, control.Keys{Epochs: c.answered, ClusterKey: c.named, Pin: control.Pin{66}})
-		if pin, _ := s.portPin(); (pin == control.Pin{66}) != c.trusted {
-			t.Errorf("%s: pin %d, %v", name, pin[0], err)
-		}
+		t.Run(name, func(t *testing.T) {
+			chain, _ := epoch.Load(c.created)
+			s := State{Enrolment: enrolment{Key: control.EnrolKey{WireGuard: c.had, Epochs: [][32]byte{chain.Heads()[0]}}}}
+			err := viaKeyRequest(t, &s, control.Keys{Epochs: c.answered, ClusterKey: c.named, Pin: control.Pin{66}})
+			if pin, _ := s.portPin(); (pin == control.Pin{66}) != c.trusted {
+				t.Errorf("saveKeys = %v and leaves pin %d, want the server's pin 66: %t", err, pin[0], c.trusted)
+			}
+		})
 	}
 }
 
@@ -251,7 +274,7 @@ func FuzzReceiveKeys(f *testing.F) {
 			s.follow(configOf(1, key{1}, first))
 		}
 		if viaKeyRequest(t, &s, control.Keys{Epochs: epochs, ClusterKey: key{7}, Pin: control.Pin{66}}) == nil {
-			t.Error("trusts an unsigned key")
+			t.Error("saveKeys accepts a key that the chain has not signed")
 		}
 	})
 }

@@ -69,7 +69,9 @@ func ParseFile(text []byte) (File, error) {
 			set = f.set
 		case "[peer]":
 			peer := &filePeer{name: peerName}
-			peers, set, peerName = append(peers, peer), peer.set, ""
+			peers = append(peers, peer)
+			set = peer.set
+			peerName = ""
 		default:
 			if err := set(name, value); err != nil {
 				return File{}, fmt.Errorf("line %d: %w", line.Number, err)
@@ -128,7 +130,8 @@ func (p *filePeer) set(name, value string) (err error) {
 	case "allowedips":
 		p.allowedIPs, err = appendPrefixes(p.allowedIPs, value)
 	case "endpoint":
-		p.endpoint, err = value, CheckEndpoint(value)
+		p.endpoint = value
+		err = CheckEndpoint(value)
 	case "persistentkeepalive":
 		if value != "off" {
 			p.keepalive, err = parseNumber(value)
@@ -168,9 +171,12 @@ func (f *File) addPeers(peers []*filePeer) error {
 	if cluster.endpoint == "" { // as in the file of a phone
 		cluster.endpoint = s.Config.Gateways[0].Endpoint
 	}
-	s.PresharedKey, s.Keepalive = cluster.presharedKey, cluster.keepalive
-	s.FileEndpoint, s.Last = cluster.endpoint, cluster.endpoint
-	s.WorkingKey, s.Config.ClusterKey = cluster.publicKey, cluster.publicKey
+	s.PresharedKey = cluster.presharedKey
+	s.Keepalive = cluster.keepalive
+	s.FileEndpoint = cluster.endpoint
+	s.Last = cluster.endpoint
+	s.WorkingKey = cluster.publicKey
+	s.Config.ClusterKey = cluster.publicKey
 	for _, p := range cluster.allowedIPs {
 		s.Config.Routes = append(s.Config.Routes, p.Masked())
 	}

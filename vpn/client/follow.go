@@ -80,7 +80,9 @@ func (a *Client) fetch(ctx context.Context, assigned string) error {
 		return fmt.Errorf("fetch the configuration: %w", err)
 	}
 	var before, after State
-	addr, under, gateway := a.tunnel.clusterPeer().endpoint, a.tunnel.clusterKey(), a.connection().pong.Gateway
+	addr := a.tunnel.clusterPeer().endpoint
+	under := a.tunnel.clusterKey()
+	gateway := a.connection().pong.Gateway
 	err = a.saveConfig(config, func(s *State, verified control.Config) error {
 		before = *s
 		if err := s.receive(verified, under); err != nil {
@@ -154,7 +156,8 @@ func (a *Client) syncBackupPeers(ctx context.Context) error {
 		})
 	}
 	_ = lookups.Wait()
-	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
+	state := a.store.State()
+	current := a.tunnel.clusterPeer().endpoint
 	backupPeers := map[key]netip.AddrPort{}
 	var unresolved error
 	for _, g := range state.Config.Gateways {

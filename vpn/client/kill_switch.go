@@ -38,8 +38,9 @@ func (a *Client) OpenKillSwitch(d time.Duration) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if o, now := &a.current.outage, time.Now(); !o.release.IsZero() {
-		o.release, o.open = now, now.Add(min(d, MaxOpen))
+	if o := &a.current.outage; !o.release.IsZero() { // only during an outage
+		o.release = time.Now()
+		o.open = o.release.Add(min(d, MaxOpen))
 		a.log.Warn("the kill switch is open until a gateway answers", "limit", min(d, MaxOpen))
 		a.outageChanged.raise()
 	}

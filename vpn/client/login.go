@@ -52,7 +52,8 @@ func (a *Client) watchLogin(ctx context.Context) {
 			a.announceLogin(l, known)
 			warned = false
 		}
-		known, due = l, nil
+		known = l
+		due = nil
 		if l.Until == 0 || warned {
 			continue
 		}

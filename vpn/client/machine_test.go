@@ -8,18 +8,27 @@ import (
 	"testing/fstest"
 )
 
+// Only a built-in adapter with a permanent address identifies the machine.
 func TestReadMachine(t *testing.T) {
 	root := fstest.MapFS{"etc/machine-id": {Data: []byte("id\n")}}
-	for name, adapter := range map[string][2]string{"eth0": {"pci", "0"}, "dock0": {"usb", "0"}, "wlan0": {"pci", "3"}, "veth0": {"", "0"}} {
+	const permanent, setByProgram = "0", "3" // values of addr_assign_type
+	for name, adapter := range map[string]struct{ bus, assignType string }{
+		"eth0":  {"pci", permanent},
+		"dock0": {"usb", permanent},
+		"wlan0": {"pci", setByProgram},
+		"veth0": {"", permanent},
+	} {
 		dir := "sys/class/net/" + name
-		root[dir+"/address"], root[dir+"/addr_assign_type"] = &fstest.MapFile{Data: []byte(name + "\n")}, &fstest.MapFile{Data: []byte(adapter[1] + "\n")}
-		if adapter[0] != "" {
-			root["sys/bus/"+adapter[0]] = &fstest.MapFile{Mode: fs.ModeDir}
-			root[dir+"/device/subsystem"] = &fstest.MapFile{Mode: fs.ModeSymlink, Data: []byte("../../../../bus/" + adapter[0])}
+		root[dir+"/address"] = &fstest.MapFile{Data: []byte(name + "\n")}
+		root[dir+"/addr_assign_type"] = &fstest.MapFile{Data: []byte(adapter.assignType + "\n")}
+		if adapter.bus != "" {
+			root["sys/bus/"+adapter.bus] = &fstest.MapFile{Mode: fs.ModeDir}
+			root[dir+"/device/subsystem"] = &fstest.MapFile{Mode: fs.ModeSymlink, Data: []byte("../../../../bus/" + adapter.bus)}
 		}
 	}
-	if got, want := readMachine(root), (Machine{MACs: []string{hashIdentifier("eth0")}, ID: hashIdentifier("id")}); !reflect.DeepEqual(got, want) {
-		t.Errorf("%+v, want %+v", got, want)
+	want := Machine{MACs: []string{hashIdentifier("eth0")}, ID: hashIdentifier("id")}
+	if got := readMachine(root); !reflect.DeepEqual(got, want) {
+		t.Errorf("readMachine = %+v, want %+v", got, want)
 	}
 }
 
@@ -38,12 +47,14 @@ func TestMachineDiffers(t *testing.T) {
 		"boards that share UUIDs": {Machine{"u", []string{"c"}, "i"}, true},
 		"only a machine-id":       {Machine{ID: "j"}, true},
 	} {
-		if got := saved.differs(c.now); got != c.want {
-			t.Errorf("%s: %v", name, got)
-		}
+		t.Run(name, func(t *testing.T) {
+			if got := saved.differs(c.now); got != c.want {
+				t.Errorf("%+v.differs(%+v) = %v, want %v", saved, c.now, got, c.want)
+			}
+		})
 	}
 	if got := saved.updated(Machine{}); !reflect.DeepEqual(got, saved) {
-		t.Errorf("unreadable values were forgotten: %+v", got)
+		t.Errorf("updated with no readable value = %+v, want %+v", got, saved)
 	}
 	if saved.updated(Machine{MACs: []string{"a"}}).differs(Machine{MACs: []string{"b"}}) {
 		t.Error("an adapter that was absent at one start was forgotten")
@@ -52,6 +63,6 @@ func TestMachineDiffers(t *testing.T) {
 		saved = saved.updated(Machine{MACs: []string{"a", strconv.Itoa(i)}})
 	}
 	if len(saved.MACs) != maxMACs || saved.differs(Machine{MACs: []string{"a"}}) {
-		t.Errorf("after many adapters: %v", saved.MACs)
+		t.Errorf("after many adapters the MACs are %v, want %d with the lasting adapter a", saved.MACs, maxMACs)
 	}
 }

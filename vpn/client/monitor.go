@@ -48,9 +48,11 @@ var (
 func (a *Client) monitor(ctx context.Context) error {
 	checked := time.Now()
 	for {
-		due, sent := checked.Add(idlePing), a.tap.sent
+		due := checked.Add(idlePing)
+		sent := a.tap.sent
 		if since, ok := a.tap.unansweredSince(); ok {
-			due, sent = since.Add(answerWait+a.roundTrip()), nil
+			due = since.Add(answerWait + a.roundTrip())
+			sent = nil
 		}
 		if wait := min(time.Until(due), time.Until(checked.Add(idlePing))); wait > 0 {
 			select {
@@ -106,10 +108,15 @@ func (a *Client) check(ctx context.Context) *control.Pong {
 // the current transport. It then pings from a new source port, and through the other uplinks. No step needs a
 // handshake, because every gateway forwards messages to the session's owner.
 func (a *Client) repair(r *race, gap time.Duration) {
-	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
-	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
+	state := a.store.State()
+	current := a.tunnel.clusterPeer().endpoint
+	others := state.alternatives(current)
+	pings := 1
+	lastWait := gap - attemptGap
 	if isTCP(current) {
-		others, pings, lastWait = nil, tcpRepairPings, lastWait+tcpRoundTrips*a.roundTrip()
+		others = nil
+		pings = tcpRepairPings
+		lastWait += tcpRoundTrips * a.roundTrip()
 		for _, endpoint := range state.overTCP(state.repairOrder()) {
 			others = append(others, a.tcp.address(endpoint))
 		}
@@ -130,10 +137,12 @@ func (a *Client) repair(r *race, gap time.Duration) {
 		return
 	}
 	for _, u := range a.otherUplinks() {
-		if u.discoverNAT64(r.ctx, current.Addr()); r.ctx.Err() != nil {
+		u.discoverNAT64(r.ctx, current.Addr())
+		if r.ctx.Err() != nil {
 			return
 		}
-		if a.udp.current.Store(u); !r.pingEvery(gap, 2) {
+		a.udp.current.Store(u)
+		if !r.pingEvery(gap, 2) {
 			return
 		}
 	}
@@ -218,7 +227,8 @@ func (a *Client) findMTU(ctx context.Context, full int) (int, bool) {
 	if full <= minMTU || a.pingSizes(ctx, []int{full})[0] {
 		return full, true
 	}
-	sizes, best := append(probeSizes(full), 0), minMTU
+	sizes := append(probeSizes(full), 0) // the last ping has no padding
+	best := minMTU
 	for range mtuTries {
 		answered := a.pingSizes(ctx, sizes)
 		if !answered[len(sizes)-1] || ctx.Err() != nil {

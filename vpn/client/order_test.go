@@ -29,13 +29,18 @@ func TestOrder(t *testing.T) {
 		{name: "the file's endpoint is no gateway", last: "b", list: "a b", file: "vip", former: "y x", want: "b a vip y x"},
 		{name: "empty list", file: "a", want: "a"},
 	} {
-		s := State{
-			Preferred: c.own, Last: c.last, FileEndpoint: c.file, Former: strings.Fields(c.former),
-			Config: control.Config{Preferred: c.central, Gateways: listOf(c.list)},
-		}
-		if got := strings.Join(s.order(), " "); got != c.want {
-			t.Errorf("%s: %q, want %q", c.name, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			s := State{
+				Preferred:    c.own,
+				Last:         c.last,
+				FileEndpoint: c.file,
+				Former:       strings.Fields(c.former),
+				Config:       control.Config{Preferred: c.central, Gateways: listOf(c.list)},
+			}
+			if got := strings.Join(s.order(), " "); got != c.want {
+				t.Errorf("order() = %q, want %q", got, c.want)
+			}
+		})
 	}
 }
 
@@ -44,10 +49,11 @@ func TestPlanBeginsEverywhereUnderBothKeys(t *testing.T) {
 	var got []string
 	for round := range 8 {
 		k, order := s.plan(round)
-		got = append(got, fmt.Sprint(k[0], order[0]))
+		got = append(got, fmt.Sprintf("key %d at %s", k[0], order[0]))
 	}
-	if want := strings.Fields("1a 2a 1b 2b 1a 2a 1c 2c"); !slices.Equal(got, want) {
-		t.Errorf("%v, want %v", got, want)
+	want := []string{"key 1 at a", "key 2 at a", "key 1 at b", "key 2 at b", "key 1 at a", "key 2 at a", "key 1 at c", "key 2 at c"}
+	if !slices.Equal(got, want) {
+		t.Errorf("the rounds begin with %q, want %q", got, want)
 	}
 }
 
@@ -59,13 +65,14 @@ func TestFormerGatewaysAreBounded(t *testing.T) {
 		s.follow(control.Config{Gateways: listOf("g19")})
 	}
 	if got, want := strings.Join(s.order(), " "), "g19 g0 g18 g17 g16 g15 g14 g13 g12 g11"; got != want {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("order() = %q, want %q", got, want)
 	}
 	if _, kept := s.Resolved["g19"]; !kept || len(s.Resolved) != 1 {
-		t.Errorf("addresses kept for %v", s.Resolved)
+		t.Errorf("Resolved = %v, want only g19", s.Resolved)
 	}
 }
 
+// use finds the gateway by its literal address first, then by its resolved addresses, and last by its name.
 func TestUse(t *testing.T) {
 	first, second := netip.MustParseAddrPort("192.0.2.1:1"), netip.MustParseAddrPort("192.0.2.2:1")
 	s := State{
@@ -73,8 +80,9 @@ func TestUse(t *testing.T) {
 		Resolved: map[string][]netip.AddrPort{"all:1": {first}, "b:1": {second}},
 	}
 	for addr, want := range map[netip.AddrPort]string{first: "192.0.2.1:1", second: "b:1", netip.MustParseAddrPort("192.0.2.9:1"): "all:1"} {
-		if s.use(addr, "name of all:1"); s.Last != want {
-			t.Errorf("%v: %s, want %s", addr, s.Last, want)
+		s.use(addr, "name of all:1")
+		if s.Last != want {
+			t.Errorf("after use(%v), Last = %s, want %s", addr, s.Last, want)
 		}
 	}
 }
@@ -92,8 +100,9 @@ func TestFileKeepsWhatTheClusterDoesNotSet(t *testing.T) {
 			Routes: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}, Keep: control.Keep{Routes: keep, DNS: keep, MTU: keep},
 		})
 		want := map[bool]string{true: "[10.0.0.0/8] [10.0.0.1] [lan] 1300", false: "[0.0.0.0/0] [] [] 0"}[keep]
-		if c := s.Config; fmt.Sprint(c.Routes, c.DNS, c.Domains, c.MTU) != want {
-			t.Errorf("%+v, want %s", c, want)
+		c := s.Config
+		if got := fmt.Sprint(c.Routes, c.DNS, c.Domains, c.MTU); got != want {
+			t.Errorf("with Keep %t, routes, DNS, domains and MTU are %s, want %s", keep, got, want)
 		}
 	}
 }

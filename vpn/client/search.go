@@ -281,7 +281,8 @@ func (r *round) attemptLastAddr() {
 
 func (r *round) sendToEach(addrs []netip.AddrPort) {
 	for _, addr := range addrs {
-		if r.uplink.discoverNAT64(r.ctx, addr.Addr()); r.ctx.Err() != nil {
+		r.uplink.discoverNAT64(r.ctx, addr.Addr())
+		if r.ctx.Err() != nil {
 			return
 		}
 		r.note(r.send(addr))
@@ -416,7 +417,8 @@ func (s *State) order() []string {
 // device. If A were always tried first, A would always accept the initiation, and the other gateways would drop their
 // copies as replays.
 func (s *State) plan(round int) (key, []string) {
-	keys, order := s.clusterKeys(), s.order()
+	keys := s.clusterKeys()
+	order := s.order()
 	if pass := s.pass(round); pass%2 == 1 {
 		order = rotate(order, (pass+1)/2%len(order))
 	}
@@ -469,7 +471,8 @@ func (s *State) follow(c control.Config) {
 	s.Enrolment.Used = s.used()
 	s.Ports.add(c)
 	c.Pin = s.Ports.Pin
-	s.Config, s.Former = s.FileSettings.fill(c), former[:min(len(former), maxFormer)]
+	s.Config = s.FileSettings.fill(c)
+	s.Former = former[:min(len(former), maxFormer)]
 	order := s.order()
 	s.Resolved = maps.Clone(s.Resolved)
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })
@@ -539,7 +542,8 @@ func distinct[T comparable](s []T) []T {
 	var out []T
 	for _, v := range s {
 		if !seen[v] {
-			seen[v], out = true, append(out, v)
+			seen[v] = true
+			out = append(out, v)
 		}
 	}
 	return out

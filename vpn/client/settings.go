@@ -44,7 +44,8 @@ func (a *Client) shortenOutage(refusal control.DeviceState) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if o := &a.current.outage; !o.release.IsZero() {
-		o.release, o.removed = time.Now(), refusal == control.DeviceUnknown
+		o.release = time.Now()
+		o.removed = refusal == control.DeviceUnknown
 		a.outageChanged.raise()
 	}
 }
@@ -65,8 +66,10 @@ func (a *Client) watchOutage(ctx context.Context) (stop func()) {
 	var group errgroup.Group
 	group.Go(func() error {
 		for due := (<-chan time.Time)(nil); loop.Wait(ctx, a.outageChanged, due); {
-			o, now := a.connection().outage, time.Now()
-			if due = nil; o.released(now) {
+			o := a.connection().outage
+			now := time.Now()
+			due = nil
+			if o.released(now) {
 				a.logFailure(a.apply())
 			}
 			if next := cmp.Or(o.open, o.release); next.After(now) {
@@ -84,14 +87,18 @@ func (a *Client) watchOutage(ctx context.Context) (stop func()) {
 // other routes stay, or whoever blocks the tunnel would receive their traffic unencrypted. Under the kill switch the
 // host gets nothing back.
 func (a *Client) hostSettings(c control.Config) host.Settings {
-	s, o := host.Settings{Addresses: c.Addresses, MTU: a.mtu(c)}, a.connection().outage
-	if s.KillSwitch = a.killSwitch(c) == KillSwitchOn; s.KillSwitch {
+	s := host.Settings{Addresses: c.Addresses, MTU: a.mtu(c)}
+	o := a.connection().outage
+	s.KillSwitch = a.killSwitch(c) == KillSwitchOn
+	if s.KillSwitch {
 		o = outage{}
 	}
 	if o.removed {
 		return s
 	}
-	s.Routes, s.Networks, s.Claimed = slices.Concat(c.Routes, c.Internal), c.Networks, c.Claimed
+	s.Routes = slices.Concat(c.Routes, c.Internal)
+	s.Networks = c.Networks
+	s.Claimed = c.Claimed
 	s.Branches = c.Branches
 	s.Allowed = c.Allowed
 	if o.released(time.Now()) {
@@ -111,7 +118,8 @@ const (
 
 // checkHost returns why the host's programs cannot use the tunnel, or "".
 func (a *Client) checkHost(ctx context.Context) string {
-	err, config := a.connection().applyErr, a.store.State().Config
+	err := a.connection().applyErr
+	config := a.store.State().Config
 	switch checker, ok := a.options.Network.(Checker); {
 	case err != nil || config.Login.Locked():
 	case ok:
@@ -134,11 +142,13 @@ func (a *Client) watchHost(ctx context.Context) {
 	backoff := loop.Backoff{Min: 2 * time.Second, Max: time.Minute}
 	for retry := time.Duration(0); ; {
 		a.applied.clear()
-		fault, wait := a.checkHost(ctx), checkPeriod
+		fault := a.checkHost(ctx)
+		wait := checkPeriod
 		if ctx.Err() != nil {
 			return
 		}
-		if a.setFault(fault); fault == "" {
+		a.setFault(fault)
+		if fault == "" {
 			retry = 0
 		} else {
 			retry = backoff.Next(retry)
@@ -162,7 +172,8 @@ func (a *Client) setFault(fault string) {
 	if fault == a.current.fault || a.current.reason != "" {
 		return
 	}
-	if a.current.fault = fault; fault != "" {
+	a.current.fault = fault
+	if fault != "" {
 		a.log.Warn("degraded", "reason", fault)
 	} else {
 		a.log.Info("no longer degraded")

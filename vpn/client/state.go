@@ -117,7 +117,8 @@ func (f fileSettings) fill(c control.Config) control.Config {
 }
 
 func (s *State) validate() error {
-	c, file := &s.Config, &s.FileSettings
+	c := &s.Config
+	file := &s.FileSettings
 	switch {
 	case s.PrivateKey == key{}:
 		return errors.New("it has no private key")
@@ -232,7 +233,8 @@ func (s *Store) open(o OpenOptions) error {
 func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	saved, text, err := s.read(stateFile)
 	unanswered, _, unansweredErr := s.read(enrolmentFile) // if unreadable, the device gets new keys
-	named, missing := o.File != nil || o.Key != nil, errors.Is(err, fs.ErrNotExist)
+	named := o.File != nil || o.Key != nil
+	missing := errors.Is(err, fs.ErrNotExist)
 	switch {
 	case err == nil, named && (missing || errors.Is(err, errDamaged) || o.Replace):
 	case !missing:
@@ -243,7 +245,9 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 		}
 		return State{}, err
 	}
-	if s.written, s.damaged = text, errors.Is(err, errDamaged); s.damaged {
+	s.written = text
+	s.damaged = errors.Is(err, errDamaged)
+	if s.damaged {
 		s.keepAs = damagedFile
 	}
 	switch {
@@ -270,7 +274,9 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 // inherit returns the state from a new file, with those parts of the saved state that a file lacks. Without them,
 // traffic would leave unencrypted until a gateway answers, and a device whose clock has gone back would get no answer.
 func (s State) inherit(saved State) State {
-	s.Preferred, s.ProxyOnly, s.Config.KillSwitch = saved.Preferred, saved.ProxyOnly, saved.Config.KillSwitch
+	s.Preferred = saved.Preferred
+	s.ProxyOnly = saved.ProxyOnly
+	s.Config.KillSwitch = saved.Config.KillSwitch
 	if s.PrivateKey == saved.PrivateKey || slices.Equal(s.Config.Addresses, saved.Config.Addresses) {
 		s.Config.Internal = saved.Config.Internal
 		s.Config.Branches = saved.Config.Branches

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -50,43 +51,68 @@ func mustParse(t *testing.T, text string) *File {
 func TestParseFile(t *testing.T) {
 	f := mustParse(t, sampleFile)
 	c := f.state.Config
-	got, _ := json.Marshal([]any{c.Name, c.Addresses, c.Routes, c.DNS, c.Domains, f.state.order(), c.Gateways[1].Name, c.Gateways[1].Backup, f.Ignored})
-	const want = `["laptop",["100.64.0.2/32","fd00::2/128"],["10.0.0.0/8","::/0"],["100.64.0.1"],["example.org"],` +
-		`["vpn.example.org:51820","[2001:db8::2]:51820"],"b",true,["PostUp"]]`
-	if string(got) != want {
-		t.Errorf("%s\nwant %s", got, want)
+	for _, field := range []struct {
+		name string
+		got  any
+		want string
+	}{
+		{"Name", c.Name, "laptop"},
+		{"Addresses", c.Addresses, "[100.64.0.2/32 fd00::2/128]"},
+		{"Routes", c.Routes, "[10.0.0.0/8 ::/0]"},
+		{"DNS", c.DNS, "[100.64.0.1]"},
+		{"Domains", c.Domains, "[example.org]"},
+		{"order()", f.state.order(), "[vpn.example.org:51820 [2001:db8::2]:51820]"},
+		{"Gateways[1].Name", c.Gateways[1].Name, "b"},
+		{"Gateways[1].Backup", c.Gateways[1].Backup, "true"},
+		{"Ignored", f.Ignored, "[PostUp]"},
+	} {
+		if got := fmt.Sprint(field.got); got != field.want {
+			t.Errorf("after ParseFile, %s = %s, want %s", field.name, got, field.want)
+		}
 	}
 }
 
 // A backup peer may have an unused address, and the file of a phone has no endpoint for the cluster.
 func TestParseFileOfOtherKinds(t *testing.T) {
 	text := strings.NewReplacer("Endpoint = [", "AllowedIPs = 198.19.3.4/32\nEndpoint = [", "Endpoint = vpn.example.org:51820", "").Replace(sampleFile)
-	f, err := ParseFile([]byte(text))
-	if c := f.state.Config; err != nil || len(c.Gateways) != 1 || !c.Gateways[0].Backup || f.state.Last != c.Gateways[0].Endpoint || len(c.Routes) != 2 {
-		t.Errorf("%+v, %v", c, err)
+	s := mustParse(t, text).state
+	gateways := s.Config.Gateways
+	if len(gateways) != 1 || !gateways[0].Backup {
+		t.Fatalf("Gateways = %+v, want one backup gateway", gateways)
+	}
+	if s.Last != gateways[0].Endpoint {
+		t.Errorf("Last = %q, want the backup gateway's %q", s.Last, gateways[0].Endpoint)
+	}
+	if len(s.Config.Routes) != 2 {
+		t.Errorf("Routes = %v, want only the cluster's two", s.Config.Routes)
 	}
 }
 
 func TestParseFileRefuses(t *testing.T) {
-	for _, c := range [][3]string{
-		{"PrivateKey = " + secret, "", "it has no private key"},
-		{"PrivateKey = ", "PrivateKey = x", "line 3: expected a key"},
-		{"PrivateKey = ", "", "line 3: not a setting"},
-		{"[Interface]", "", "line 3: expected [Interface]"},
-		{"Address = 100.64.0.2/32, fd00::2", "", "it has no address"},
-		{"100.64.0.2/32", secret, "line 4: expected IP addresses"},
-		{"example.org #", secret + " #", "line 5: expected IP addresses and domains"},
-		{"PostUp = true", "MTU = 100", "its MTU"},
-		{"vpn.example.org:51820", "vpn.example.org", "line 12: expected HOST:PORT"},
-		{"Endpoint = [2001:db8::2]:51820", "", "lacks its PublicKey or its Endpoint"},
-		{"Endpoint = [", "AllowedIPs = ::/1\nEndpoint = [", "several peers"},
-		{"AllowedIPs = 10.1.2.3/8\nAllowedIPs = ::/0", "", "no [Peer] with AllowedIPs"},
-		{"true", strings.Repeat("x", MaxFileSize), "larger than"},
+	for name, c := range map[string]struct{ old, new, want string }{
+		"no private key":          {"PrivateKey = " + secret, "", "it has no private key"},
+		"malformed key":           {"PrivateKey = ", "PrivateKey = x", "line 3: expected a key"},
+		"key without a name":      {"PrivateKey = ", "", "line 3: not a setting"},
+		"no section":              {"[Interface]", "", "line 3: expected [Interface]"},
+		"no address":              {"Address = 100.64.0.2/32, fd00::2", "", "it has no address"},
+		"key as address":          {"100.64.0.2/32", secret, "line 4: expected IP addresses"},
+		"key as domain":           {"example.org #", secret + " #", "line 5: expected IP addresses and domains"},
+		"MTU too small":           {"PostUp = true", "MTU = 100", "its MTU"},
+		"endpoint without port":   {"vpn.example.org:51820", "vpn.example.org", "line 12: expected HOST:PORT"},
+		"backup without endpoint": {"Endpoint = [2001:db8::2]:51820", "", "lacks its PublicKey or its Endpoint"},
+		"two peers with routes":   {"Endpoint = [", "AllowedIPs = ::/1\nEndpoint = [", "several peers"},
+		"no peer with routes":     {"AllowedIPs = 10.1.2.3/8\nAllowedIPs = ::/0", "", "no [Peer] with AllowedIPs"},
+		"too large":               {"true", strings.Repeat("x", MaxFileSize), "larger than"},
 	} {
-		_, err := ParseFile([]byte(strings.Replace(sampleFile, c[0], c[1], 1)))
-		if err == nil || !strings.Contains(err.Error(), c[2]) || strings.Contains(strings.ToLower(err.Error()), strings.ToLower(secret[:8])) {
-			t.Errorf("without %q: %v, want %q", c[0], err, c[2])
-		}
+		t.Run(name, func(t *testing.T) {
+			_, err := ParseFile([]byte(strings.Replace(sampleFile, c.old, c.new, 1)))
+			if err == nil || !strings.Contains(err.Error(), c.want) {
+				t.Fatalf("ParseFile = %v, want an error with %q", err, c.want)
+			}
+			if strings.Contains(strings.ToLower(err.Error()), strings.ToLower(secret[:8])) {
+				t.Errorf("ParseFile = %v, which quotes the private key", err)
+			}
+		})
 	}
 }
 
@@ -124,16 +150,23 @@ func refused(t *testing.T, dir string, o OpenOptions, want string) {
 	before, _ := os.ReadFile(filepath.Join(dir, stateFile))
 	_, err := OpenStore(dir, o)
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || e.Hint == "" || !strings.Contains(e.Error(), want) || strings.Contains(e.Error(), "\n") || strings.Contains(e.Error(), secret[:8]) {
-		t.Errorf("%v, want %q with a hint", err, want)
+	if !ok || !strings.Contains(e.Error(), want) {
+		t.Fatalf("OpenStore = %v, want a *fault.Error with %q", err, want)
+	}
+	if e.Hint == "" {
+		t.Errorf("OpenStore = %q without a hint, want one", e)
+	}
+	if strings.Contains(e.Error(), "\n") || strings.Contains(e.Error(), secret[:8]) {
+		t.Errorf("OpenStore = %q, want one line without the private key", e)
 	}
 	if after, _ := os.ReadFile(filepath.Join(dir, stateFile)); !bytes.Equal(before, after) {
-		t.Errorf("%s: the state has changed", want)
+		t.Errorf("OpenStore has failed with %q, but has changed the state file", want)
 	}
 }
 
 func TestStoreImport(t *testing.T) {
-	dir, file := filepath.Join(t.TempDir(), "state"), mustParse(t, sampleFile)
+	dir := filepath.Join(t.TempDir(), "state")
+	file := mustParse(t, sampleFile)
 	refused(t, dir, OpenOptions{}, "has no device yet")
 	s, err := OpenStore(dir, OpenOptions{File: file, Preferred: new("lb:1")})
 	if err != nil {
@@ -143,18 +176,26 @@ func TestStoreImport(t *testing.T) {
 	if err := errors.Join(s.Update(func(s *State) { s.Last = "learned:1" }), s.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if info, err := os.Stat(filepath.Join(dir, stateFile)); err != nil || (runtime.GOOS != "windows" && info.Mode().Perm() != 0o600) {
-		t.Errorf("%v, %v", info, err)
+	info, err := os.Stat(filepath.Join(dir, stateFile))
+	if err != nil {
+		t.Fatal(err)
 	}
+	if mode := info.Mode().Perm(); runtime.GOOS != "windows" && mode != 0o600 {
+		t.Errorf("the state file has the mode %o, want 600", mode)
+	}
+
+	// The same file keeps what the client has learned. A renewed file replaces it.
 	for _, o := range []OpenOptions{{}, {File: file}} {
 		if s := reopen(t, dir, o); s.Last != "learned:1" || s.Preferred != "lb:1" {
-			t.Errorf("a later start has lost something: %q, %q", s.Last, s.Preferred)
+			t.Errorf("after a later start, Last = %q and Preferred = %q, want learned:1 and lb:1", s.Last, s.Preferred)
 		}
 	}
 	renewed := mustParse(t, strings.Replace(sampleFile, "vpn.example", "new.example", 1))
 	if s := reopen(t, dir, OpenOptions{File: renewed}); s.Last != "new.example.org:51820" || s.Preferred != "lb:1" {
-		t.Errorf("after a renewed file: %q, %q", s.Last, s.Preferred)
+		t.Errorf("after a renewed file, Last = %q and Preferred = %q, want new.example.org:51820 and lb:1", s.Last, s.Preferred)
 	}
+
+	// The file of another device needs Replace.
 	other := mustParse(t, strings.Replace(sampleFile, secret, "A"+secret[1:], 1))
 	refused(t, dir, OpenOptions{File: other}, "another key")
 	if s := reopen(t, dir, OpenOptions{File: other, Replace: true, Preferred: new("")}); s.PrivateKey != other.state.PrivateKey || s.Preferred != "" {
@@ -163,7 +204,8 @@ func TestStoreImport(t *testing.T) {
 }
 
 func TestStoreDamaged(t *testing.T) {
-	dir, file := t.TempDir(), mustParse(t, sampleFile)
+	dir := t.TempDir()
+	file := mustParse(t, sampleFile)
 	reopen(t, dir, OpenOptions{File: file})
 	path := filepath.Join(dir, stateFile)
 	b, err := os.ReadFile(path)
@@ -223,7 +265,7 @@ func TestOldEnrolKeysAreIgnored(t *testing.T) {
 		for _, old := range []*control.EnrolKey{first, newKey("unused", 1)} {
 			got := start(s, OpenOptions{Key: old})
 			if pin, _ := got.portPin(); pin != (control.Pin{2}) || got.Enrolment.Key.Secret != s.Enrolment.Key.Secret {
-				t.Errorf("after %s the key %q is accepted", name, old.Secret)
+				t.Errorf("after %s the old key %q is accepted, want it ignored", name, old.Secret)
 			}
 		}
 		if got := start(s, OpenOptions{Key: newKey("third", 3)}).Enrolment; got.Key.Secret != "third" {
@@ -245,7 +287,8 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 		return s
 	}
 	original, clone := Machine{ID: "original"}, Machine{ID: "clone"}
-	oldKey, newKey := &control.EnrolKey{Secret: "old", Pin: control.Pin{1}}, &control.EnrolKey{Secret: "new", Pin: control.Pin{2}}
+	oldKey := &control.EnrolKey{Secret: "old", Pin: control.Pin{1}}
+	newKey := &control.EnrolKey{Secret: "new", Pin: control.Pin{2}}
 	image := start(OpenOptions{Key: oldKey, Machine: original}, State{}, State{})
 	image.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: oldKey.Pin}}, key{})
 
@@ -253,8 +296,11 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 	s := installed
 	for i := range 2 {
 		s = start(OpenOptions{Machine: clone}, image, s)
-		if e := s.Enrolment; e.Key.Secret != "new" || s.PrivateKey != installed.PrivateKey {
-			t.Errorf("start %d: %+v", i, e)
+		if got := s.Enrolment.Key.Secret; got != "new" {
+			t.Errorf("start %d uses the %q enrol key, want the new one", i, got)
+		}
+		if s.PrivateKey != installed.PrivateKey {
+			t.Errorf("start %d has another private key than the installation", i)
 		}
 	}
 	if start(OpenOptions{Machine: Machine{ID: "third"}}, image, installed).Enrolment.Key.Secret != "old" {
@@ -267,12 +313,14 @@ func TestCopyKeepsANewEnrolKey(t *testing.T) {
 }
 
 func TestRenewedFileKeepsTheKillSwitch(t *testing.T) {
-	dir, office := t.TempDir(), []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+	dir := t.TempDir()
+	office := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 	file := File{state: State{Format: stateFormat, PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1", Config: configOf(1, key{1}, nil)}}
 	ports := knownPorts{Key: key{1}, Pin: control.Pin{7}}
-	for version := range byte(3) {
+	for version := range byte(3) { // the first file, a renewed file, and a file with a new private key
 		rekeyed := version == 2
-		if file.state.FileHash = (key{1 + version}); rekeyed {
+		file.state.FileHash = key{1 + version}
+		if rekeyed {
 			file.state.PrivateKey = key{8}
 		}
 		s, err := OpenStore(dir, OpenOptions{File: &file, Replace: rekeyed})
@@ -280,12 +328,17 @@ func TestRenewedFileKeepsTheKillSwitch(t *testing.T) {
 			t.Fatal(err)
 		}
 		if c := s.State().Config; version > 0 && (!c.KillSwitch || !slices.Equal(c.Internal, office)) {
-			t.Errorf("%+v", c)
+			t.Errorf("file %d gives KillSwitch = %t and Internal = %v, want true and %v", version, c.KillSwitch, c.Internal, office)
 		}
 		if got := s.State().Ports.Pin; version == 1 && got != ports.Pin {
-			t.Error("the client can no longer reset its clock")
+			t.Error("a renewed file drops the pin, without which the client cannot have its clock reset")
 		}
-		if err := errors.Join(s.Update(func(s *State) { s.Config.KillSwitch, s.Config.Internal, s.Ports = true, office, ports }), s.Close()); err != nil {
+		learn := func(s *State) {
+			s.Config.KillSwitch = true
+			s.Config.Internal = office
+			s.Ports = ports
+		}
+		if err := errors.Join(s.Update(learn), s.Close()); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -45,6 +45,6 @@ func TestPublicStatusTakesNoRequest(t *testing.T) {
 		t.Fatal(err)
 	}
 	if status, err := ReceiveStatus(t.Context(), c); status.State != LoginRequired {
-		t.Errorf("got %+v, %v", status, err)
+		t.Errorf("ReceiveStatus = %+v, %v; want the state %q", status, err, LoginRequired)
 	}
 }

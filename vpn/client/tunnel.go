@@ -47,7 +47,9 @@ type tunnel struct {
 func openTunnel(s State, packets tun.Device, bind conn.Bind, mark uint32, log *slog.Logger) (*tunnel, error) {
 	t := &tunnel{
 		bind:         &searchBind{Bind: bind, received: newSignal()},
-		presharedKey: s.PresharedKey, listenPort: s.ListenPort, keepalive: cmp.Or(s.Keepalive, defaultKeepalive),
+		presharedKey: s.PresharedKey,
+		listenPort:   s.ListenPort,
+		keepalive:    cmp.Or(s.Keepalive, defaultKeepalive),
 	}
 	t.bind.searching.Store(true)
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf}
@@ -313,9 +315,15 @@ const readOffset = device.MessageTransportHeaderSize
 
 func newTap(d tun.Device, receive func([]byte) bool) *tap {
 	t := &tap{
-		Device: d, receive: receive, start: time.Now().Add(-time.Second), sent: newSignal(),
-		own: make(chan []byte, 64), batches: make(chan [][]byte), copied: make(chan struct{}, 1),
-		events: make(chan tun.Event, 1), closed: make(chan struct{}),
+		Device:  d,
+		receive: receive,
+		start:   time.Now().Add(-time.Second),
+		sent:    newSignal(),
+		own:     make(chan []byte, 64),
+		batches: make(chan [][]byte),
+		copied:  make(chan struct{}, 1),
+		events:  make(chan tun.Event, 1),
+		closed:  make(chan struct{}),
 	}
 	t.mtu.Store(defaultMTU)
 	return t
@@ -325,7 +333,8 @@ func newTap(d tun.Device, receive func([]byte) bool) *tap {
 // itself, because it must also wake up for injected packets.
 func (t *tap) readDevice() error {
 	size := t.BatchSize()
-	buffers, sizes, packets := make([][]byte, size), make([]int, size), make([][]byte, size)
+	buffers, sizes := make([][]byte, size), make([]int, size)
+	packets := make([][]byte, size)
 	for i := range buffers {
 		buffers[i] = make([]byte, device.MaxMessageSize)
 	}

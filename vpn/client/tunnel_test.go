@@ -31,11 +31,15 @@ func TestChangeOfPortExcludesOtherChanges(t *testing.T) {
 	defer tunnel.device.Close()
 	var locked atomic.Bool
 	bind.opening = func() {
-		if locked.Store(!tunnel.mu.TryLock()); !locked.Load() {
+		locked.Store(!tunnel.mu.TryLock())
+		if !locked.Load() {
 			tunnel.mu.Unlock()
 		}
 	}
-	if err := tunnel.changePort(); err != nil || !locked.Load() {
-		t.Errorf("changePort() = %v; it held the tunnel's mutex: %t", err, locked.Load())
+	if err := tunnel.changePort(); err != nil {
+		t.Fatalf("changePort() = %v, want nil", err)
+	}
+	if !locked.Load() {
+		t.Error("changePort has opened the socket without the tunnel's mutex")
 	}
 }

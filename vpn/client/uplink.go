@@ -216,7 +216,8 @@ func nat64Prefixes(answers []netip.Addr) (prefixes []netip.Prefix) {
 // embed returns the IPv6 address that stands for an IPv4 address under a masked NAT64 prefix (RFC 6052, section 2.2).
 func embed(prefix netip.Prefix, ipv4 netip.Addr) netip.Addr {
 	const reserved = 8 // this byte stays zero
-	ip, i := prefix.Addr().As16(), prefix.Bits()/8
+	ip := prefix.Addr().As16()
+	i := prefix.Bits() / 8
 	for _, b := range ipv4.As4() {
 		if i == reserved {
 			i++
@@ -297,7 +298,8 @@ func firstOf[T any](
 	defer cancel()
 	var group errgroup.Group
 	var winner atomic.Pointer[T]
-	failures, ended := make([]error, len(attempts)), make(chan struct{}, len(attempts))
+	failures := make([]error, len(attempts))
+	ended := make(chan struct{}, len(attempts))
 	for i, attempt := range attempts {
 		if i > 0 {
 			select {
@@ -311,7 +313,8 @@ func firstOf[T any](
 		group.Go(func() error {
 			defer func() { ended <- struct{}{} }()
 			result, err := attempt(ctx)
-			if failures[i] = err; err == nil && winner.CompareAndSwap(nil, &result) {
+			failures[i] = err
+			if err == nil && winner.CompareAndSwap(nil, &result) {
 				cancel()
 			} else if err == nil && discard != nil {
 				discard(result)

@@ -24,14 +24,14 @@ func TestNAT64Prefixes(t *testing.T) {
 	} {
 		prefix := netip.MustParsePrefix(text)
 		if got := embed(prefix, netip.MustParseAddr("192.0.2.33")); got != netip.MustParseAddr(want) {
-			t.Errorf("%v: got %v, want %s", prefix, got, want)
+			t.Errorf("embed(%v, 192.0.2.33) = %v, want %s", prefix, got, want)
 		}
 		answers := []netip.Addr{
 			nat64Addresses[0], netip.MustParseAddr("::ffff:192.0.0.170"), netip.MustParseAddr("ff00::192.0.0.170"),
 			netip.MustParseAddr("2001:db8::80"), embed(prefix, nat64Addresses[1]), embed(prefix, nat64Addresses[0]),
 		}
 		if got := nat64Prefixes(answers); !slices.Equal(got, []netip.Prefix{prefix}) {
-			t.Errorf("%v: discovered %v", prefix, got)
+			t.Errorf("nat64Prefixes(%v) = %v, want only %v", answers, got, prefix)
 		}
 	}
 }
@@ -46,16 +46,24 @@ func TestFirstOf(t *testing.T) {
 		var discarded []int
 		discard := func(n int) { discarded = append(discarded, n) }
 
+		// The second attempt begins after the gap, the third when the second fails, and the fourth never.
 		start := time.Now()
 		got, failures := firstOf(t.Context(), time.Second, discard, hangs, after(0, 0, first), after(0, 3, nil), after(0, 4, nil))
-		if took := time.Since(start); got != 3 || failures != nil || took != time.Second || discarded != nil {
-			t.Errorf("got %d, %v after %v, and discarded %v", got, failures, took, discarded)
+		if got != 3 || failures != nil {
+			t.Errorf("firstOf = %d, %v; want 3, nil", got, failures)
 		}
+		if took := time.Since(start); took != time.Second {
+			t.Errorf("firstOf took %v, want one gap of 1s", took)
+		}
+		if discarded != nil {
+			t.Errorf("firstOf has discarded %v, want nothing", discarded)
+		}
+
 		if got, _ := firstOf(t.Context(), time.Second, discard, after(time.Minute, 1, nil), after(0, 2, nil)); got != 2 || !slices.Equal(discarded, []int{1}) {
-			t.Errorf("got %d, and discarded %v", got, discarded)
+			t.Errorf("with a slow first attempt, firstOf = %d and discards %v, want 2 and [1]", got, discarded)
 		}
 		if _, failures := firstOf(t.Context(), time.Second, nil, after(time.Minute, 0, first), after(0, 0, second)); !slices.Equal(failures, []error{first, second}) {
-			t.Errorf("the failures are %v", failures)
+			t.Errorf("the failures are %v, want [first second], the order of the attempts", failures)
 		}
 	})
 }

@@ -379,7 +379,9 @@ func (p *peer) writeHandshake(m []byte, now time.Time) {
 	if p.cookie != nil && now.Sub(p.cookieAt) < cookieLife {
 		PutMAC2(m, p.cookie)
 	}
-	p.lastSent, p.lastIndex, p.lastMessage = now, le.Uint32(m[4:]), m
+	p.lastSent = now
+	p.lastIndex = le.Uint32(m[4:])
+	p.lastMessage = m
 	p.write(m, now)
 }
 
@@ -389,7 +391,8 @@ func (p *peer) onCookie(m []byte, now time.Time) {
 		return
 	}
 	if cookie := p.keys.OpenCookie(m, p.lastMessage); cookie != nil {
-		p.cookie, p.cookieAt = cookie, now
+		p.cookie = cookie
+		p.cookieAt = now
 		p.stats.Cookies++
 	}
 }
@@ -406,7 +409,9 @@ func (p *peer) onResponse(m []byte, from netip.AddrPort, now time.Time) {
 	if p.next != nil {
 		p.previous = p.next
 	}
-	p.pending, p.current, p.next = nil, &keypair{s, now, true}, nil
+	p.pending = nil
+	p.current = &keypair{Session: s, created: now, initiator: true}
+	p.next = nil
 	p.heard(from, now)
 	if len(p.staged) == 0 {
 		p.send(nil, now) // confirms the keys
@@ -424,8 +429,12 @@ func (p *peer) onInitiation(c *peerInitiation, from netip.AddrPort, now time.Tim
 	if s == nil {
 		return
 	}
-	p.pending, p.unsent, p.lastAnswered, p.timestamp = nil, nil, now, timestamp
-	p.previous, p.next = nil, &keypair{s, now, false}
+	p.pending = nil
+	p.unsent = nil
+	p.lastAnswered = now
+	p.timestamp = timestamp
+	p.previous = nil
+	p.next = &keypair{Session: s, created: now}
 	p.heard(from, now)
 	p.writeHandshake(m, now)
 }
@@ -456,7 +465,9 @@ func (p *peer) onTransport(m []byte, from netip.AddrPort, now time.Time) []byte 
 		}
 		p.heard(from, now)
 		if k == p.next {
-			p.previous, p.current, p.next = p.current, k, nil
+			p.previous = p.current
+			p.current = k
+			p.next = nil
 			p.completed(now)
 		}
 		if len(packet) > 0 && p.due[acknowledge].IsZero() {

@@ -22,9 +22,18 @@ import (
 )
 
 var (
-	serverAt, deviceAt = netip.MustParseAddrPort("192.0.2.1:51820"), netip.MustParseAddrPort("192.0.2.2:4000")
-	spareAt            = netip.MustParseAddrPort("192.0.2.3:51820")
-	serverIP, deviceIP = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
+	serverAt = netip.MustParseAddrPort("192.0.2.1:51820")
+	deviceAt = netip.MustParseAddrPort("192.0.2.2:4000")
+	spareAt  = netip.MustParseAddrPort("192.0.2.3:51820")
+	serverIP = netip.MustParseAddr("10.0.0.1")
+	deviceIP = netip.MustParseAddr("10.0.0.2")
+)
+
+// Types of WireGuard's messages.
+const (
+	initiation = device.MessageInitiationType
+	response   = device.MessageResponseType
+	transport  = device.MessageTransportType
 )
 
 // socket makes a Bind a loadgen.Conn.
@@ -66,7 +75,9 @@ type sighting struct {
 
 func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair)) {
 	synctest.Test(t, func(t *testing.T) {
-		p, key, preshared := &pair{internet: vpntest.NewInternet(1)}, loadgen.NewKeyPair(), [32]byte{1, 2, 3}
+		p := &pair{internet: vpntest.NewInternet(1)}
+		key := loadgen.NewKeyPair()
+		preshared := [32]byte{1, 2, 3}
 		p.internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 		p.internet.Tap(func(d vpntest.Datagram) {
 			p.mu.Lock()
@@ -83,7 +94,8 @@ func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair
 			})
 		}
 		p.serverBind = p.internet.Bind(serverAt.Addr())
-		p.server, p.spare = stock(p.serverBind, serverAt), stock(p.internet.Bind(spareAt.Addr()), spareAt)
+		p.server = stock(p.serverBind, serverAt)
+		p.spare = stock(p.internet.Bind(spareAt.Addr()), spareAt)
 		defer p.server.Close()
 		defer p.spare.Close()
 		p.serverKey = cfg.Peers[0].Key
@@ -99,8 +111,9 @@ func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair
 		ended := make(chan error)
 		go func() { ended <- p.Run(ctx) }()
 		defer func() {
-			if stop(); <-ended != nil {
-				t.Error("Run has failed")
+			stop()
+			if err := <-ended; err != nil {
+				t.Errorf("Run = %v, want nil", err)
 			}
 		}()
 		test(t, p)
@@ -124,7 +137,7 @@ func (p *pair) sent(from, to netip.AddrPort, kind int) []sighting {
 func TestRekeysWithoutLoss(t *testing.T) {
 	withPair(t, 25*time.Second, func(t *testing.T, p *pair) {
 		if p.ping() || len(p.seen) > 0 {
-			t.Fatal("it sends before Up")
+			t.Fatal("the device sends before Up")
 		}
 		p.Up(nil)
 		for i := range 610 {
@@ -134,14 +147,14 @@ func TestRekeysWithoutLoss(t *testing.T) {
 			time.Sleep(900 * time.Millisecond)
 		}
 		if s := p.Stats(); s != (loadgen.Stats{Handshakes: 6}) {
-			t.Errorf("%+v, want a handshake every 120 s", s)
+			t.Errorf("after 610 s, Stats() = %+v, want only 6 handshakes, one every 120 s", s)
 		}
 		if first, backup := p.handshakes[0].Load(), p.handshakes[1].Load(); first != 6 || backup != 5 {
 			t.Errorf("%d and %d handshakes were reported, want 6 and 5", first, backup)
 		}
 		// The backup peer gets a keepalive every 25 s, and the first after 120 s sets a rekey off.
-		if initiations, keepalives := len(p.sent(deviceAt, spareAt, 1)), len(p.sent(deviceAt, spareAt, 4)); initiations != 5 || keepalives != 25+4 {
-			t.Errorf("%d initiations and %d keepalives to the backup peer", initiations, keepalives)
+		if initiations, keepalives := len(p.sent(deviceAt, spareAt, initiation)), len(p.sent(deviceAt, spareAt, transport)); initiations != 5 || keepalives != 25+4 {
+			t.Errorf("%d initiations and %d keepalives to the backup peer, want 5 and 29", initiations, keepalives)
 		}
 	})
 }
@@ -153,16 +166,19 @@ func TestRetriesEveryFiveSeconds(t *testing.T) {
 		time.Sleep(12 * time.Second)
 		p.internet.Down(serverAt.Addr(), false)
 		time.Sleep(time.Minute)
-		initiations := p.sent(deviceAt, serverAt, 1)
-		if len(initiations) != 4 || p.Stats().Retries != 3 || p.received.Load() != 1 {
-			t.Fatalf("%d initiations, %+v, %d answers", len(initiations), p.Stats(), p.received.Load())
+		initiations := p.sent(deviceAt, serverAt, initiation)
+		if len(initiations) != 4 || p.Stats().Retries != 3 {
+			t.Fatalf("the device has sent %d initiations and counts %d retries, want 4 and 3", len(initiations), p.Stats().Retries)
+		}
+		if n := p.received.Load(); n != 1 {
+			t.Fatalf("the queued ping got %d answers, want 1", n)
 		}
 		for i := range 3 {
 			if gap := initiations[i+1].at.Sub(initiations[i].at); gap < 5*time.Second || gap > 5334*time.Millisecond {
-				t.Errorf("%v between initiations", gap)
+				t.Errorf("%v between initiations, want 5 s plus up to 334 ms", gap)
 			}
 		}
-		if m := p.sent(deviceAt, serverAt, 4); len(m) != 2 || m[1].at.Sub(m[0].at).Round(time.Second) != 10*time.Second {
+		if m := p.sent(deviceAt, serverAt, transport); len(m) != 2 || m[1].at.Sub(m[0].at).Round(time.Second) != 10*time.Second {
 			t.Errorf("%d messages, want the ping, and a keepalive 10 s after its answer", len(m))
 		}
 
@@ -170,7 +186,7 @@ func TestRetriesEveryFiveSeconds(t *testing.T) {
 		p.ping()
 		at := time.Now()
 		time.Sleep(5 * time.Minute)
-		if initiations = p.sent(deviceAt, serverAt, 1)[4:]; len(initiations) != 20 || initiations[0].at.Sub(at).Round(time.Second) != 15*time.Second {
+		if initiations = p.sent(deviceAt, serverAt, initiation)[4:]; len(initiations) != 20 || initiations[0].at.Sub(at).Round(time.Second) != 15*time.Second {
 			t.Errorf("%d initiations, want 20 from 15 s after the ping", len(initiations))
 		}
 	})
@@ -182,7 +198,8 @@ func TestUsesCookie(t *testing.T) {
 		checker.Init(p.serverKey)
 		p.internet.Cut(serverAt.Addr(), deviceAt.Addr(), true)
 		p.Up(vpntest.EchoRequest(deviceIP, serverIP, 1, 1, nil))
-		first, source := p.sent(deviceAt, serverAt, 1)[0].Payload, []byte("source")
+		first := p.sent(deviceAt, serverAt, initiation)[0].Payload
+		source := []byte("source")
 		reply, err := checker.CreateReply(first, binary.LittleEndian.Uint32(first[4:]), source)
 		m, err2 := binary.Append(nil, binary.LittleEndian, reply)
 		if err != nil || err2 != nil {
@@ -190,11 +207,11 @@ func TestUsesCookie(t *testing.T) {
 		}
 		p.internet.Send(spareAt, deviceAt, m)
 		time.Sleep(4 * time.Second)
-		if n := len(p.sent(deviceAt, serverAt, 1)); n != 1 || p.Stats().Cookies != 1 {
-			t.Fatalf("%d initiations within 4 s, %+v", n, p.Stats())
+		if n := len(p.sent(deviceAt, serverAt, initiation)); n != 1 || p.Stats().Cookies != 1 {
+			t.Fatalf("4 s after a cookie reply there are %d initiations and %d cookies, want 1 of each", n, p.Stats().Cookies)
 		}
 		time.Sleep(2 * time.Second)
-		if second := p.sent(deviceAt, serverAt, 1)[1].Payload; checker.CheckMAC2(first, source) || !checker.CheckMAC2(second, source) {
+		if second := p.sent(deviceAt, serverAt, initiation)[1].Payload; checker.CheckMAC2(first, source) || !checker.CheckMAC2(second, source) {
 			t.Error("only the second initiation should have the cookie")
 		}
 	})
@@ -203,33 +220,61 @@ func TestUsesCookie(t *testing.T) {
 func TestAnswersInitiationAndRoams(t *testing.T) {
 	withPair(t, 0, func(t *testing.T, p *pair) {
 		p.Up(nil)
-		moved, attacker := netip.MustParseAddrPort("192.0.2.9:9"), netip.MustParseAddrPort("192.0.2.66:66")
+
+		// The server moves, and initiates from its new address.
+		moved := netip.MustParseAddrPort("192.0.2.9:9")
+		attacker := netip.MustParseAddrPort("192.0.2.66:66")
 		p.serverBind.Move(moved)
 		p.server.SetEndpoint(t, deviceAt)
 		p.server.Ping(deviceIP, time.Second)
-		if p.received.Load() != 1 || !p.ping() || p.Stats().Handshakes != 1 || len(p.sent(deviceAt, moved, 1)) > 0 {
-			t.Fatalf("%d packets, %+v", p.received.Load(), p.Stats())
+		if n := p.received.Load(); n != 1 {
+			t.Fatalf("the device has received %d packets, want the server's ping", n)
 		}
-		for _, s := range append(p.sent(moved, deviceAt, 1), p.sent(moved, deviceAt, 4)...) {
+		if !p.ping() {
+			t.Fatal("the device does not reach the server at its new address")
+		}
+		if n := p.Stats().Handshakes; n != 1 {
+			t.Fatalf("the device counts %d handshakes, want 1", n)
+		}
+		if n := len(p.sent(deviceAt, moved, initiation)); n > 0 {
+			t.Fatalf("the device has sent %d initiations, want none", n)
+		}
+
+		// An attacker replays the server's messages, unchanged and altered.
+		for _, s := range append(p.sent(moved, deviceAt, initiation), p.sent(moved, deviceAt, transport)...) {
 			p.internet.Send(attacker, deviceAt, s.Payload)
 			s.Payload[8]++
 			p.internet.Send(attacker, deviceAt, s.Payload)
 		}
 		time.Sleep(time.Second)
-		if p.received.Load() != 2 || !p.ping() || len(p.sent(deviceAt, attacker, 2)) > 0 {
-			t.Fatal("it takes a replay or a forgery")
+		if n := p.received.Load(); n != 2 {
+			t.Fatalf("after the replays the device has received %d packets, want 2 as before", n)
 		}
+		if !p.ping() {
+			t.Fatal("after the replays the device does not reach the server")
+		}
+		if len(p.sent(deviceAt, attacker, response)) > 0 {
+			t.Fatal("the device has answered the attacker's initiation")
+		}
+
+		// The server moves back, which the device learns only from a packet.
 		p.serverBind.Move(serverAt)
 		if p.ping() {
-			t.Fatal("it is answered at the old address")
+			t.Fatal("the device is answered at the address that the server has left")
 		}
-		if p.server.Ping(deviceIP, time.Second); !p.ping() {
-			t.Error("it does not follow a packet")
+		p.server.Ping(deviceIP, time.Second)
+		if !p.ping() {
+			t.Error("the device does not follow the source of the server's packet")
 		}
+
 		before := p.received.Load()
 		p.spare.SetEndpoint(t, deviceAt)
-		if p.spare.Ping(deviceIP, time.Second); len(p.sent(spareAt, deviceAt, 4)) == 0 || p.received.Load() != before {
-			t.Error("it should answer a backup peer's initiation, and drop its packets")
+		p.spare.Ping(deviceIP, time.Second)
+		if len(p.sent(spareAt, deviceAt, transport)) == 0 {
+			t.Error("the backup peer has sent no packet, so the device has not answered its initiation")
+		}
+		if p.received.Load() != before {
+			t.Error("the device has received the backup peer's packet, want it dropped")
 		}
 		if n := p.Initiations(); n != 3 {
 			t.Errorf("%d initiations were counted, want one of each peer, and the replay", n)
@@ -254,13 +299,15 @@ func FuzzReceive(f *testing.F) {
 			t.Fatal(err)
 		}
 		d.Up([]byte{1})
-		if c.incoming = bytes.Clone(m); len(m) >= 64 {
+		c.incoming = bytes.Clone(m)
+		if len(m) >= 64 {
 			copy(c.incoming[4:], c.sent[0][4:8])
 			copy(c.incoming[8:], c.sent[0][4:8])
 			macs.AddMacs(c.incoming)
 		}
-		if _ = d.Run(t.Context()); len(c.sent) != 1 || d.Stats() != (loadgen.Stats{}) {
-			t.Errorf("%d datagrams sent, %+v", len(c.sent), d.Stats())
+		_ = d.Run(t.Context()) // fails when the scripted socket is closed
+		if len(c.sent) != 1 || d.Stats() != (loadgen.Stats{}) {
+			t.Errorf("the device has sent %d datagrams and has the stats %+v, want only its initiation and zeros", len(c.sent), d.Stats())
 		}
 	})
 }
@@ -275,7 +322,8 @@ func (s *scripted) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, er
 	if s.incoming == nil {
 		return 0, from, net.ErrClosed
 	}
-	n, s.incoming = copy(b, s.incoming), nil
+	n = copy(b, s.incoming)
+	s.incoming = nil
 	return n, from, nil
 }
 

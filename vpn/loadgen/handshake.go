@@ -18,10 +18,15 @@ import (
 
 // Types and sizes of messages (whitepaper §5.4).
 const (
-	typeInitiation, InitiationSize = 1, 148
-	typeResponse, ResponseSize     = 2, 92
-	typeCookie, cookieSize         = 3, 64
-	typeTransport, transportSize   = 4, 32 // with an empty payload
+	typeInitiation = 1
+	typeResponse   = 2
+	typeCookie     = 3
+	typeTransport  = 4
+
+	InitiationSize = 148
+	ResponseSize   = 92
+	cookieSize     = 64
+	transportSize  = 32 // with an empty payload
 
 	headerSize = 16 // header size of a transport message
 	macSize    = 16
@@ -105,7 +110,8 @@ func (i *Initiator) OpenCookie(reply, sent []byte) []byte {
 	if len(reply) != cookieSize {
 		return nil
 	}
-	key, at := labelled("cookie--", i.server), len(sent)-macSize
+	key := labelled("cookie--", i.server)
+	at := len(sent) - macSize
 	cookie, err := must(chacha20poly1305.NewX(key[:])).Open(nil, reply[8:32], reply[32:], sent[at-macSize:at])
 	if err != nil {
 		return nil
@@ -126,7 +132,8 @@ func (h *Handshake) Finish(response []byte) *Session {
 	if len(response) != ResponseSize || le.Uint32(response) != typeResponse || le.Uint32(response[8:]) != h.index {
 		return nil
 	}
-	n, theirs := h.noise, response[12:44] // a copy, so that a forged response cannot corrupt the state
+	n := h.noise // a copy, so that a forged response cannot corrupt the state
+	theirs := response[12:44]
 	n.mixEphemeral(theirs)
 	shared := h.ephemeral.shared(theirs)
 	if shared == nil {
@@ -172,7 +179,8 @@ func (i *Initiator) respond(c *peerInitiation, last []byte, index uint32) (respo
 	if !ok || bytes.Compare(timestamp, last) <= 0 {
 		return nil, nil, nil
 	}
-	ephemeral, remote := NewKeyPair(), le.Uint32(c.message[4:])
+	ephemeral := NewKeyPair()
+	remote := le.Uint32(c.message[4:])
 	m := le.AppendUint32(le.AppendUint32(le.AppendUint32(nil, typeResponse), index), remote)
 	m = append(m, ephemeral.Public[:]...)
 	c.mixEphemeral(ephemeral.Public[:])

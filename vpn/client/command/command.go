@@ -196,7 +196,9 @@ func connect(c *cli.Context, version string) error {
 	if changes.File != nil && isVolatile(dir) {
 		options.Report.FileKey = changes.File.ClusterKey()
 	}
-	options.OpenLink, options.TPM, options.KillSwitch = linkOpener(c), findTPM(c.String("tpm")), c.Bool("kill-switch")
+	options.OpenLink = linkOpener(c)
+	options.TPM = findTPM(c.String("tpm"))
+	options.KillSwitch = c.Bool("kill-switch")
 	if runtime.GOOS == "linux" {
 		options.Machine = identity.Machine{Root: os.DirFS("/")}
 	}
@@ -275,7 +277,8 @@ func readStateChanges(c *cli.Context) (client.OpenOptions, error) {
 func readSource(source string, o *client.OpenOptions) (err error) {
 	const hint = "`gatemesh enrol-key create` [at a gateway] prints an enrol key (gme1-…), " +
 		"and `gatemesh device add NAME` [at a gateway] a device's file"
-	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
+	path := strings.TrimPrefix(source, "file:")
+	text := []byte(source)
 	if !control.IsEnrolKey(source) {
 		text, err = client.ReadFile(path, client.MaxFileSize)
 	}
@@ -333,8 +336,12 @@ func openNetwork(
 	if !wantsProxy(c) {
 		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
 		if err == nil {
-			o.Network, o.Interface, o.Mark, o.Bind = h, h.Name(), h.Mark(), h.Bind()
-			o.Lookup, o.Dialer.Direct = h.Resolver().LookupNetIP, h.DialContext
+			o.Network = h
+			o.Interface = h.Name()
+			o.Mark = h.Mark()
+			o.Bind = h.Bind()
+			o.Lookup = h.Resolver().LookupNetIP
+			o.Dialer.Direct = h.DialContext
 			o.Log.Info("created the network interface", "interface", h.Name())
 			return h.Run, nil
 		}
@@ -416,7 +423,8 @@ func status(c *cli.Context, dir string) error {
 func printStatus(w io.Writer, s client.Status) error {
 	var gateway, roundTrip string
 	if s.Endpoint != "" {
-		gateway, roundTrip = fmt.Sprintf("%s, via %v", s.Gateway, s.Endpoint), fmt.Sprintf("%.1f ms", s.RoundTripMS)
+		gateway = fmt.Sprintf("%s, via %v", s.Gateway, s.Endpoint)
+		roundTrip = fmt.Sprintf("%.1f ms", s.RoundTripMS)
 	}
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	for _, row := range [][2]string{

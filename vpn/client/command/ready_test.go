@@ -31,8 +31,11 @@ func TestAwaitTunnel(t *testing.T) {
 				}
 				return client.Status{State: c.state, Reason: "late"}
 			}, func(reason string) { reasons = append(reasons, reason) })
-			if took := time.Since(start); works != c.works || took != c.took || !slices.Equal(reasons, c.reasons) {
-				t.Errorf("%s: got %t after %v with the reasons %q, want %+v", c.state, works, took, reasons, c)
+			if took := time.Since(start); works != c.works || took != c.took {
+				t.Errorf("%s: awaitTunnel = %t after %v, want %t after %v", c.state, works, took, c.works, c.took)
+			}
+			if !slices.Equal(reasons, c.reasons) {
+				t.Errorf("%s: awaitTunnel reports the reasons %q, want %q", c.state, reasons, c.reasons)
 			}
 		})
 	}

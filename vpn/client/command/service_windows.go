@@ -67,7 +67,8 @@ func withService(connect *cli.Command) *cli.Command {
 // asService runs the client with the service's context and log.
 func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writer) error {
 	return func(ctx context.Context, log io.Writer) error {
-		c.Context, c.App.ErrWriter = ctx, log
+		c.Context = ctx
+		c.App.ErrWriter = log
 		err := run(c)
 		if err != nil {
 			details := []any{"error", err}

@@ -39,14 +39,21 @@ func TestClientGetsOnlyWhatItLacks(t *testing.T) {
 	} {
 		s := newTestServer(t, ClientConfig{Source: sources[0]}, config)
 		got, err := s.Fetch(t.Context(), "", "", c.have)
-		if err != nil || !bytes.Equal(got.Epochs, config.Epochs) || len(s.requests) > c.tunnel/chunkSize+3 {
-			t.Errorf("%s, in the tunnel: %d bytes in %d requests, %v", name, len(got.Epochs), len(s.requests), err)
+		if err != nil || !bytes.Equal(got.Epochs, config.Epochs) {
+			t.Errorf("%s: Fetch returns %d bytes, %v; want the gateway's chain", name, len(got.Epochs), err)
 		}
+		if most := c.tunnel/chunkSize + 3; len(s.requests) > most {
+			t.Errorf("%s: Fetch has sent %d requests, want at most %d", name, len(s.requests), most)
+		}
+
 		body, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainIDOf(c.have))
 		b := body.bytes()
 		answer, err := parseDeviceAnswer(b, c.have)
-		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) || len(b) > c.port+1000 {
-			t.Errorf("%s, at the device port: %d bytes in %d, %v", name, len(answer.Config.Epochs), len(b), err)
+		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) {
+			t.Errorf("%s: parseDeviceAnswer returns %d bytes, %v; want the gateway's chain", name, len(answer.Config.Epochs), err)
+		}
+		if most := c.port + 1000; len(b) > most {
+			t.Errorf("%s: the device port's answer has %d bytes, want at most %d", name, len(b), most)
 		}
 	}
 }
@@ -55,6 +62,7 @@ func TestFetchContinuesALongChain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		config := configWithChain(4 * chainPage)
 		s := newTestServer(t, ClientConfig{Source: sources[0]}, config)
+		// Each Fetch gets answers for less than three of the four pages.
 		s.alter = func([]byte) bool { return len(s.requests) < 3*chainPage/chunkSize }
 		fetch := func() (Config, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -66,7 +74,7 @@ func TestFetchContinuesALongChain(t *testing.T) {
 			t.Fatalf("a chain of %d bytes is taken for the whole", len(got.Epochs))
 		}
 		if got, err := fetch(); err != nil || !bytes.Equal(got.Epochs, config.Epochs) {
-			t.Errorf("the second fetch: %v", err)
+			t.Errorf("the second Fetch returns %d bytes, %v; want the gateway's chain", len(got.Epochs), err)
 		}
 	})
 }
@@ -98,21 +106,21 @@ func TestDevicePortContinuesALongChain(t *testing.T) {
 			continue
 		}
 		if err != nil || !bytes.Equal(answer.Config.Epochs, config.Epochs) {
-			t.Errorf("%d bytes, %v", len(answer.Config.Epochs), err)
+			t.Errorf("AskDevice returns %d bytes, %v; want the gateway's chain", len(answer.Config.Epochs), err)
 		}
 		return
 	}
-	t.Errorf("only %d bytes have arrived", len(have))
+	t.Errorf("after 12 connections, %d bytes have arrived, want %d", len(have), size)
 }
 
 func TestChainMustMatchItsID(t *testing.T) {
 	config := configWithChain(1000)
 	config.Epochs = config.Epochs[:900]
 	if _, err := newTestServer(t, ClientConfig{Source: sources[0]}, config).Fetch(t.Context(), "", "", nil); err == nil {
-		t.Error("taken in the tunnel")
+		t.Error("Fetch accepts a chain that does not match its ID")
 	}
 	b, _ := DeviceAnswer{State: DeviceActive, Config: config}.encode(ChainID{})
 	if _, err := parseDeviceAnswer(b.bytes(), config.Epochs); err == nil {
-		t.Error("taken at the device port")
+		t.Error("parseDeviceAnswer accepts a chain that does not match its ID")
 	}
 }

@@ -150,7 +150,8 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 // fetched again; the result may alias it.
 func (c *Client) Fetch(ctx context.Context, assigned, degraded string, epochs []byte) (Config, error) {
 	report := c.cfg.Report
-	report.Assigned, report.Degraded = assigned, degraded
+	report.Assigned = assigned
+	report.Degraded = degraded
 	config, err := c.fetchConfig(ctx, report, epochs)
 	for errors.Is(err, errChanged) && ctx.Err() == nil {
 		config, err = c.fetchConfig(ctx, report, epochs)

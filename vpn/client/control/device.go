@@ -156,7 +156,8 @@ func (a DeviceAnswer) encode(theirs ChainID) (body portAnswer, err error) {
 		if err != nil {
 			return body, err
 		}
-		w.Encoded, w.Shared = config.data, a.Config.Chain.sharedWith(a.Config.Epochs, theirs)
+		w.Encoded = config.data
+		w.Shared = a.Config.Chain.sharedWith(a.Config.Epochs, theirs)
 		body.suffix = a.Config.Epochs[w.Shared:]
 	}
 	body.message, err = cbor.Marshal(w)
@@ -331,9 +332,12 @@ func ParseEnrolKey(text string) (EnrolKey, error) {
 		return EnrolKey{}, ErrEnrolKey
 	}
 	var k EnrolKey
-	if decoder.Unmarshal(b[:n], &k) != nil || k.Secret == "" || len(k.Secret) > maxSecret ||
-		len(k.Addresses) == 0 || len(k.Epochs) > MaxEnrolEpochs || len(k.Addresses) > MaxEnrolAddresses ||
-		slices.ContainsFunc(k.Addresses, func(a string) bool { return !validEndpoint(a) }) {
+	if decoder.Unmarshal(b[:n], &k) != nil {
+		return EnrolKey{}, ErrEnrolKey
+	}
+	incomplete := k.Secret == "" || len(k.Addresses) == 0
+	tooLarge := len(k.Secret) > maxSecret || len(k.Epochs) > MaxEnrolEpochs || len(k.Addresses) > MaxEnrolAddresses
+	if incomplete || tooLarge || slices.ContainsFunc(k.Addresses, func(a string) bool { return !validEndpoint(a) }) {
 		return EnrolKey{}, ErrEnrolKey
 	}
 	return k, nil

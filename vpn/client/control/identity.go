@@ -44,7 +44,8 @@ func (r DeviceRequest) provesIdentity(binding [32]byte) bool {
 	if r.Enrol == nil || r.Enrol.Identity == nil {
 		return true
 	}
-	i, digest := r.Enrol.Identity, r.IdentityDigest(binding)
+	i := r.Enrol.Identity
+	digest := r.IdentityDigest(binding)
 	key, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), i.PublicKey)
 	return err == nil && (i.Source == IdentityTPM || i.Source == IdentityMachine) &&
 		ecdsa.VerifyASN1(key, digest[:], i.Signature)

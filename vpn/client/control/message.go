@@ -96,7 +96,9 @@ func parseMessage(b []byte) (m message, ok bool) {
 	if len(b) < headerSize || int(be.Uint16(b[18:])) > len(b)-headerSize {
 		return m, false
 	}
-	m.version, m.position, m.body = be.Uint64(b[6:]), be.Uint32(b[14:]), b[headerSize:][:be.Uint16(b[18:])]
+	m.version = be.Uint64(b[6:])
+	m.position = be.Uint32(b[14:])
+	m.body = b[headerSize:][:be.Uint16(b[18:])]
 	return m, true
 }
 
@@ -106,7 +108,8 @@ func (m message) appendPacket(b []byte, src, dst netip.Addr, size int) []byte {
 	size = max(size, headersOf(src)+headerSize+len(m.body))
 	b = append(b, make([]byte, size)...)
 	payload := b[start+headersOf(src):]
-	payload[0], payload[1] = Protocol, byte(m.kind)
+	payload[0] = Protocol
+	payload[1] = byte(m.kind)
 	be.PutUint32(payload[2:], m.id)
 	be.PutUint64(payload[6:], m.version)
 	be.PutUint32(payload[14:], m.position)
@@ -153,11 +156,13 @@ func parsePacket(packet []byte) (m message, size int, ok bool) {
 	header := ipv6Header
 	if packet[0]>>4 == 4 {
 		const fragmentBits = 0x3fff
-		header, size = ipv4Header, int(be.Uint16(packet[2:]))
+		header = ipv4Header
+		size = int(be.Uint16(packet[2:]))
 		ok = packet[0]&0xf == ipv4Header/4 && be.Uint16(packet[6:])&fragmentBits == 0 && packet[8] == hopLimit &&
 			packet[9] == protocolUDP
 	} else {
-		size, ok = ipv6Header+int(be.Uint16(packet[4:])), packet[6] == protocolUDP && packet[7] == hopLimit
+		size = ipv6Header + int(be.Uint16(packet[4:]))
+		ok = packet[6] == protocolUDP && packet[7] == hopLimit
 	}
 	if !ok || size < header+udpHeader || size > min(len(packet), MaxPacket) {
 		return m, 0, false
@@ -177,13 +182,18 @@ func putHeaders(packet []byte, src, dst netip.Addr) {
 	var both []byte // source and destination address
 	if src.Is4() {
 		const dontFragment = 0x40
-		packet[0], packet[6], packet[8], packet[9] = 4<<4|ipv4Header/4, dontFragment, hopLimit, protocolUDP
+		packet[0] = 4<<4 | ipv4Header/4
+		packet[6] = dontFragment
+		packet[8] = hopLimit
+		packet[9] = protocolUDP
 		be.PutUint16(packet[2:], uint16(len(packet)))
 		both = packet[12:ipv4Header]
 		*(*[4]byte)(both), *(*[4]byte)(both[4:]) = src.As4(), dst.As4()
 		be.PutUint16(packet[10:], checksum(sum(packet[:ipv4Header])))
 	} else {
-		packet[0], packet[6], packet[7] = 6<<4, protocolUDP, hopLimit
+		packet[0] = 6 << 4
+		packet[6] = protocolUDP
+		packet[7] = hopLimit
 		be.PutUint16(packet[4:], uint16(len(udp)))
 		both = packet[8:ipv6Header]
 		*(*[16]byte)(both), *(*[16]byte)(both[16:]) = src.As16(), dst.As16()
@@ -234,13 +244,17 @@ func ParseRequest(packet []byte) (Request, bool) {
 	case m.protocol != Protocol:
 		r.kind = kindUnsupported
 	case m.kind == kindPing:
-		r.kind, r.Ping, r.Has = kindPong, true, m.version
+		r.kind = kindPong
+		r.Ping = true
+		r.Has = m.version
 	case m.kind != kindFetch:
 		ok = false
 	case m.position > 0:
-		r.kind, r.offset = kindChunk, m.position
+		r.kind = kindChunk
+		r.offset = m.position
 	default:
-		r.kind, r.Report = kindChunk, new(Report)
+		r.kind = kindChunk
+		r.Report = new(Report)
 		*r.Report, ok = parseReport(m.body)
 	}
 	return r, ok
@@ -249,10 +263,12 @@ func ParseRequest(packet []byte) (Request, bool) {
 // AppendAnswer appends the response to request r to b, as an IP packet. If there is no response, it returns b
 // unchanged. gateway is this gateway's name, and config is the device's configuration.
 func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
-	m, size := message{kind: r.kind, id: r.id, version: config.version}, 0
+	m := message{kind: r.kind, id: r.id, version: config.version}
+	size := 0
 	switch r.kind {
 	case kindPong:
-		m.body, size = []byte(gateway[:min(len(gateway), maxName)]), r.size
+		m.body = []byte(gateway[:min(len(gateway), maxName)])
+		size = r.size
 	case kindChunk:
 		if config.data == nil {
 			return b

@@ -52,9 +52,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if errors.Is(err, command.ErrNotConnected) {
 		return 1
 	}
-	e, status := fault.From(err), 1
+	e := fault.From(err)
+	status := 1
 	if _, usage := errors.AsType[*command.UsageError](err); usage || badFlag {
-		e.Code, e.Hint, status = fault.Invalid, "see `"+programName+" --help`", 2
+		e.Code = fault.Invalid
+		e.Hint = "see `" + programName + " --help`"
+		status = 2
 	}
 	if c.Bool("json") || (badFlag && slices.Contains(args, "--json")) { // parsing ends at a bad flag
 		fmt.Fprintln(stderr, e.JSON())

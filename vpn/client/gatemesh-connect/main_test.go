@@ -32,7 +32,8 @@ func TestCommandLine(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	file, state := filepath.Join(dir, "laptop.conf"), filepath.Join(dir, "state")
+	file := filepath.Join(dir, "laptop.conf")
+	state := filepath.Join(dir, "state")
 	if err := os.WriteFile(file, []byte(deviceFile), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -64,10 +65,11 @@ func TestCommandLine(t *testing.T) {
 	expect(1, "mistyped or incomplete\nhint: ", "file:"+keyFile)
 	for _, mistyped := range []string{key[1:], key[:20] + key[21:]} {
 		if status, output := call(t.Context(), mistyped); status != 1 || strings.Contains(output, key[30:50]) {
-			t.Errorf("a mistyped key: status %d: %s", status, output)
+			t.Errorf("a mistyped key gives status %d and %q, want 1 and no part of the key", status, output)
 		}
 	}
 
+	// A client runs, but its gateway does not answer.
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan int)
 	go func() {
@@ -85,8 +87,9 @@ func TestCommandLine(t *testing.T) {
 	}
 	expect(1, `"state": "not connected"`, "status", "--json", "--state", state)
 	expect(1, "another client is running", "--state", state, "--proxy", "0")
-	if cancel(); <-done != 0 {
-		t.Error("a signal is no error")
+	cancel()
+	if status := <-done; status != 0 {
+		t.Errorf("after a signal the client ends with status %d, want 0", status)
 	}
 	expect(1, "no client is running", "status", "--state", state)
 	t.Setenv("GATEMESH_ENROL_KEY", key)

@@ -77,7 +77,8 @@ func query(ctx context.Context, servers []netip.Addr, name string) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	failure, answer := errors.New("do not answer"), make([]byte, 1500)
+	failure := errors.New("do not answer")
+	answer := make([]byte, 1500)
 	for range queryTries {
 		for _, server := range servers {
 			// an error is the same as no answer

@@ -28,7 +28,10 @@ func (h *Host) Check(ctx context.Context) error {
 		h.checked() // a local resolver that has lost the tunnel's servers would pass the check with the uplink's answer
 	}
 	h.mu.Lock()
-	settings, dns, fault, state := h.settings, h.dns.plan, h.fault, h.host.Result().State
+	settings := h.settings
+	dns := h.dns.plan
+	fault := h.fault
+	state := h.host.Result().State
 	h.mu.Unlock()
 	if settings == nil || fault != nil {
 		return fault

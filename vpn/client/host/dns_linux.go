@@ -65,7 +65,8 @@ func (d *nameService) apply(plan dnsPlan) error {
 		}
 		d.manager = manager
 	}
-	d.plan, d.content = plan, "\x00" // never matches the file, so the next call retries if install fails
+	d.plan = plan
+	d.content = "\x00" // never matches the file, so the next call retries if install fails
 	if err := d.install(manager, plan); err != nil {
 		return fmt.Errorf("set name servers with %s: %w", manager, err)
 	}
@@ -253,7 +254,8 @@ func runResolvconf(plan dnsPlan) error {
 		args = []string{"-d", resolvconfRecord, "-f"}
 	}
 	cmd := exec.CommandContext(ctx, "resolvconf", args...)
-	cmd.Stdin, cmd.WaitDelay = strings.NewReader(plan.directives()), time.Second
+	cmd.Stdin = strings.NewReader(plan.directives())
+	cmd.WaitDelay = time.Second
 	if output, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("resolvconf %s: %w: %.200q", args[0], err, strings.TrimSpace(string(output)))
 	}

@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/testenv"
 )
 
+// checkServers checks the name servers in resolv.conf, and those that the client asks outside the tunnel.
 func (m machine) checkServers(h *Host, inFile, outside string) {
 	m.t.Helper()
 	if content := m.read(resolvConf); !slices.Equal(nameServers(content), addresses(inFile)) {
@@ -37,12 +38,13 @@ func (m machine) checkResolvConf(want string) {
 // checkSecondClient sets and removes name servers as a client in another network namespace would, and closes the first.
 func (m machine) checkSecondClient(first *Host) {
 	m.t.Helper()
-	running, second := m.read(resolvConf), &nameService{log: first.log}
+	running := m.read(resolvConf)
+	second := &nameService{log: first.log}
 	plan := dnsPlan{servers: addresses("100.64.9.9")}
 	must(m.t, second.remove())
 	m.checkResolvConf(running)
 	if err := second.apply(plan); !errors.Is(err, errDNSInUse) {
-		m.t.Errorf("a second client: %v", err)
+		m.t.Errorf("apply of a second client = %v, want errDNSInUse", err)
 	}
 	must(m.t, second.remove())
 	m.checkResolvConf(running)
@@ -70,8 +72,10 @@ func TestKernelResolvConfFile(t *testing.T) {
 		h := m.open(fullTunnel())
 		m.checkServers(h, "100.64.0.1", "192.168.1.1")
 		if content := m.read(resolvConf); !strings.Contains(content, "\nsearch corp home\n") {
-			t.Error(content)
+			t.Errorf("resolv.conf is %q, want the search domains corp and home", content)
 		}
+
+		// Another program replaces the file, and later adds a line. Close keeps both changes.
 		m.write(resolvConf, cafe)
 		m.repair(h)
 		m.checkServers(h, "100.64.0.1", "192.168.1.99")
@@ -193,7 +197,7 @@ func TestKernelFakeResolved(t *testing.T) {
 				got += strings.TrimPrefix(<-calls, fmt.Sprint(h.dns.linkIndex)) + ";"
 			}
 			if got != want {
-				t.Errorf("calls: %q, want %q", got, want)
+				t.Errorf("Apply makes the D-Bus calls %q, want %q", got, want)
 			}
 		}
 		check(fullTunnel(), "") // without the stub, the bus leads to another namespace
@@ -206,7 +210,8 @@ func TestKernelFakeResolved(t *testing.T) {
 		m.checkServers(h, "127.0.0.53", "192.168.1.1")
 		check(fullTunnel(), "")
 		split := fullTunnel()
-		split.Routes, split.Domains = prefixes("100.64.0.0/10"), []string{"corp", "~lab"}
+		split.Routes = prefixes("100.64.0.0/10")
+		split.Domains = []string{"corp", "~lab"}
 		check(split, " [{corp false} {lab true}]; false; [{2 [100 64 0 1]}];")
 		split.Domains = []string{"gatemesh.internal"} // as with inside DNS, which also resolves the company's names
 		check(split, " [{gatemesh.internal false} {. true}]; true; [{2 [100 64 0 1]}];")

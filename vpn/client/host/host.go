@@ -110,10 +110,14 @@ func (s Settings) Normalize() (Settings, error) {
 			addresses = append(addresses, p)
 		}
 	}
-	s.Addresses, s.Routes, s.Networks, s.Claimed = addresses, masked(s.Routes), masked(s.Networks), masked(s.Claimed)
+	s.Addresses = addresses
+	s.Routes = masked(s.Routes)
+	s.Networks = masked(s.Networks)
+	s.Claimed = masked(s.Claimed)
 	s.Branches = masked(s.Branches)
 	s.Allowed = masked(s.Allowed)
-	s.DNS, s.Domains = slices.Clone(s.DNS), slices.Clone(s.Domains)
+	s.DNS = slices.Clone(s.DNS)
+	s.Domains = slices.Clone(s.Domains)
 	return s, nil
 }
 

@@ -52,7 +52,8 @@ type Host struct {
 // Apply. Errors wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler))}
-	h.warnings, h.changed = newWarnings(h.log), make(chan struct{}, 1)
+	h.warnings = newWarnings(h.log)
+	h.changed = make(chan struct{}, 1)
 	if err := h.createLink(); err != nil {
 		return nil, fmt.Errorf("create interface %s: %w", h.name, err)
 	}
@@ -177,7 +178,7 @@ func (h *Host) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// repaired follows a check that a change of the host has caused.
+// repaired is called after each check that a change of the host has caused. It updates the kill switch and DNS.
 func (h *Host) repaired() {
 	h.mu.Lock()
 	if !h.closed && h.settings != nil {
@@ -188,14 +189,15 @@ func (h *Host) repaired() {
 	loop.Wake(h.changed)
 }
 
-// checked follows the last check of the host.
+// checked updates DNS and h.fault from the result of the last check of the host.
 func (h *Host) checked() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed || h.settings == nil {
 		return
 	}
-	r, content := h.host.Result(), h.dns.content
+	r := h.host.Result()
+	content := h.dns.content
 	h.fault = h.follow(r, r.Fault)
 	h.warn(warnNotApplied, h.fault != nil, "error", h.fault)
 	if h.dns.content != content {
@@ -209,7 +211,8 @@ func (h *Host) follow(r host.Result, failure error) error {
 	if r.State.Index == 0 { // the host could not be read
 		return failure
 	}
-	s, n := h.settings.effective(r.State), networkOf(r.State.Network, h.name)
+	s := h.settings.effective(r.State)
+	n := networkOf(r.State.Network, h.name)
 	_, missing := planBranch(s.Networks, s.Claimed, n)
 	h.warn("a network of this branch router is not reachable on any interface; its traffic is dropped",
 		len(missing) > 0, "networks", missing)

@@ -28,14 +28,17 @@ import (
 
 func fullTunnel() Settings {
 	return Settings{
-		Addresses: prefixes("100.64.0.2/32 fd00::2/128"), Routes: prefixes("0.0.0.0/0 ::/0"),
-		DNS: addresses("100.64.0.1"), Domains: []string{"corp"},
+		Addresses: prefixes("100.64.0.2/32 fd00::2/128"),
+		Routes:    prefixes("0.0.0.0/0 ::/0"),
+		DNS:       addresses("100.64.0.1"),
+		Domains:   []string{"corp"},
 	}
 }
 
 func branchRouter() Settings {
 	s := fullTunnel()
-	s.Routes, s.Networks = prefixes("10.0.0.0/8 fd10::/48"), prefixes("10.20.0.0/16 fd20::/48")
+	s.Routes = prefixes("10.0.0.0/8 fd10::/48")
+	s.Networks = prefixes("10.20.0.0/16 fd20::/48")
 	return s
 }
 
@@ -48,18 +51,32 @@ func background(t *testing.T, run func(context.Context) error) {
 
 func TestKernelRoutes(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		before, s := m.state(), fullTunnel()
+		before := m.state()
+		s := fullTunnel()
 		s.Routes = append(s.Routes, prefixes("192.168.1.0/24 192.168.1.7/32 2001:db8::7/128")...)
 		h := m.open(s)
 		mark := fmt.Sprint(" mark ", h.Mark())
-		m.checkRoutes("203.0.113.1", DefaultName, "2001:db8:1::1", DefaultName, "203.0.113.1"+mark, "wan", "2001:db8:1::1"+mark, "wan",
-			"192.168.1.7", DefaultName, "192.168.1.8", DefaultName, "192.168.1.1", DefaultName, "2001:db8::7", DefaultName, "2001:db8::8", "wan", "10.20.0.9", "lan")
+		m.checkRoutes(
+			"203.0.113.1", DefaultName,
+			"2001:db8:1::1", DefaultName,
+			"203.0.113.1"+mark, "wan",
+			"2001:db8:1::1"+mark, "wan",
+			"192.168.1.7", DefaultName,
+			"192.168.1.8", DefaultName,
+			"192.168.1.1", DefaultName,
+			"2001:db8::7", DefaultName,
+			"2001:db8::8", "wan",
+			"10.20.0.9", "lan",
+		)
 
-		s.Addresses, s.Routes, s.MTU = prefixes("100.64.0.3/32 fd00::2/128"), prefixes("10.0.0.0/8 ::/0"), 1200
+		// The address and the routes change, and the MTU becomes too small for IPv6.
+		s.Addresses = prefixes("100.64.0.3/32 fd00::2/128")
+		s.Routes = prefixes("10.0.0.0/8 ::/0")
+		s.MTU = 1200
 		must(t, h.Apply(s))
 		m.checkRoutes("203.0.113.1", "wan", "10.1.1.1", DefaultName, "10.20.0.9", "lan")
 		if got := m.ip("addr show " + DefaultName); !strings.Contains(got, "mtu 1200") || strings.Contains(got, "100.64.0.2") {
-			t.Error(got)
+			t.Errorf("the interface is %q, want MTU 1200 and no former address", got)
 		}
 		if _, err := net.Dial("udp", "[2001:db8:1::1]:9"); err == nil {
 			t.Error("IPv6 goes round a tunnel that cannot carry it")
@@ -68,9 +85,7 @@ func TestKernelRoutes(t *testing.T) {
 		m.checkRoutes("2001:db8:1::1", DefaultName)
 
 		must(t, errors.Join(h.Close(), h.Close()))
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -119,7 +134,8 @@ func (m machine) checkFault(h *Host, text string) {
 
 func TestKernelOtherVPN(t *testing.T) {
 	inNamespace(t, func(m machine) {
-		before, s := m.state(), Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("172.20.0.0/24")}
+		before := m.state()
+		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes("172.20.0.0/24")}
 		h := m.open(s)
 		alone := m.ip("rule")
 		for range 2 {
@@ -130,8 +146,9 @@ func TestKernelOtherVPN(t *testing.T) {
 			m.checkFault(h, "")
 			m.checkRoutes("172.20.0.9", DefaultName, "203.0.113.1", "lan", "192.168.1.9", "wan")
 			m.ip("route flush table 7", "rule del table 7", "rule del table main suppress_prefixlength 0")
-			if m.repair(h); m.ip("rule") != alone {
-				t.Error(m.ip("rule"))
+			m.repair(h)
+			if got := m.ip("rule"); got != alone {
+				t.Errorf("after the other VPN has gone, the rules are:\n%s\nwant:\n%s", got, alone)
 			}
 		}
 		m.ip("rule add pref 9 to 172.20.0.0/24 table main")
@@ -146,9 +163,7 @@ func TestKernelOtherVPN(t *testing.T) {
 		m.crash(h)
 		m.ip("route flush table 7", "rule del table 7")
 		must(t, m.open(Settings{}).Close())
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -161,7 +176,7 @@ func (m machine) checkSent(link tun.Device, want bool, to string) {
 			conn.Close()
 		}
 		if sent := m.next(link, 0) != nil; sent != want {
-			m.t.Errorf("a datagram to %s has left: %t", a, sent)
+			m.t.Errorf("a datagram to %s has left: %t, want %t", a, sent, want)
 		}
 	}
 }
@@ -196,9 +211,7 @@ func TestKernelKillSwitch(t *testing.T) {
 		m.checkSent(m.wan, true, everywhere)
 		m.checkSent(m.wan, false, "172.20.0.9 fd10::1")
 		must(t, m.open(Settings{}).Close())
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -252,9 +265,7 @@ func TestKernelBranchRouter(t *testing.T) {
 		m.checkForwarded(m.wan, m.lan, "2001:db8::9", "fd20::9", 0)
 		must(t, h.Apply(branchRouter()))
 		must(t, h.Close())
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -294,7 +305,7 @@ func TestKernelBranchLinkDown(t *testing.T) {
 		m.checkForwarded(h.Device(), m.wan, "10.1.0.1", "10.20.0.9", 0)
 		m.checkForwarded(m.wan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
 		if !strings.Contains(fmt.Sprint(h.warnings), "10.20.0.0/16") {
-			t.Errorf("warnings: %v", h.warnings)
+			t.Errorf("the warnings are %v, want one about 10.20.0.0/16", h.warnings)
 		}
 	})
 }
@@ -307,9 +318,7 @@ func TestKernelCrashAndFlush(t *testing.T) {
 		h, err := Open(Config{})
 		must(t, err)
 		m.crash(h)
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -342,7 +351,7 @@ func TestKernelWithoutNftables(t *testing.T) {
 		m.checkRoutes("203.0.113.1", DefaultName)
 		m.setSysctls(map[string]string{"ipv4/conf/all/rp_filter": "1"})
 		if err := h.Apply(fullTunnel()); err == nil || !strings.Contains(err.Error(), "rp_filter=2") {
-			t.Errorf("got %v, want an error with a hint", err)
+			t.Errorf("Apply under strict rp_filter = %v, want an error that suggests rp_filter=2", err)
 		}
 		m.checkRoutes("203.0.113.1", "wan")
 		m.checkResolvConf(hostResolvConf)
@@ -358,8 +367,11 @@ func TestKernelCrash(t *testing.T) {
 		h := m.open(s)
 		m.checkServers(h, "10.1.0.53 192.168.1.1", "192.168.1.1")
 		running := m.state()
-		if _, err := Open(Config{Name: "second"}); !errors.Is(err, ErrInUse) || m.state() != running {
-			t.Errorf("a second client: %v", err)
+		if _, err := Open(Config{Name: "second"}); !errors.Is(err, ErrInUse) {
+			t.Errorf("Open of a second client = %v, want ErrInUse", err)
+		}
+		if m.state() != running {
+			t.Error("Open of a second client has changed the host")
 		}
 		m.crash(h)
 		must(t, os.Remove(recordPath())) // the table alone is enough
@@ -369,9 +381,7 @@ func TestKernelCrash(t *testing.T) {
 		h, err := Open(Config{})
 		must(t, err)
 		_ = h.Device().Close() // see crash
-		if after := m.state(); after != before {
-			t.Errorf("before:\n%s\nafter:\n%s", before, after)
-		}
+		m.checkRestored(before)
 	})
 }
 
@@ -400,7 +410,7 @@ func TestKernelResolverGoesRoundTunnel(t *testing.T) {
 		})
 		packet := m.next(m.wan, patience)
 		if packet == nil || packet.DestinationAddress().String() != "203.0.113.53" {
-			t.Fatalf("the query is %v", packet)
+			t.Fatalf("the packet on wan is %v, want a query to 203.0.113.53", packet)
 		}
 		var query, reply dns.Msg
 		must(t, query.Unpack(header.UDP(packet.Payload()).Payload()))
@@ -429,7 +439,7 @@ func TestKernelNoPermission(t *testing.T) {
 		runtime.LockOSThread() // capabilities belong to a thread
 		must(t, unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &new([2]unix.CapUserData)[0]))
 		if _, err := Open(Config{}); !errors.Is(err, ErrNoPermission) {
-			t.Error(err)
+			t.Errorf("Open without capabilities = %v, want ErrNoPermission", err)
 		}
 		if after, err := describeNetwork(""); err != nil || fmt.Sprint(after) != fmt.Sprint(before) {
 			t.Errorf("without privileges: %q, %v; want %q", after, err, before)

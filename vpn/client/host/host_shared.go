@@ -183,7 +183,8 @@ func (h *sharedHost) Changed() <-chan struct{} { return h.changed }
 // the tunnel answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
 func (h *sharedHost) Check(ctx context.Context) error {
 	h.mu.Lock()
-	dns, fault := h.dns, h.fault
+	dns := h.dns
+	fault := h.fault
 	if fault == nil {
 		fault = h.lacking
 	}
@@ -226,7 +227,8 @@ func (h *sharedHost) reconcile() error {
 	if s.Addresses, err = h.applyLink(s, n.addresses[h.system.name]); err != nil {
 		return err
 	}
-	present, others := map[netip.Prefix]bool{}, n
+	present := map[netip.Prefix]bool{}
+	others := n
 	others.routes = nil
 	for _, r := range n.routes {
 		if r.link == h.system.name {
@@ -380,7 +382,8 @@ func planSharedLocal(s Settings, n network) (subnets, local []netip.Prefix) {
 			}
 		}
 		rest, _ := b.IPSet() // the prefixes are valid
-		subnets, local = append(subnets, r.to), append(local, rest.Prefixes()...)
+		subnets = append(subnets, r.to)
+		local = append(local, rest.Prefixes()...)
 	}
 	return subnets, local
 }

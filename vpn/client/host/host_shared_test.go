@@ -41,7 +41,10 @@ func openFake(t *testing.T) (*fakeSystem, *sharedHost) {
 	h := newSharedHost(system{
 		name: "tun", device: f, unlock: func() {}, setAddress: f.setAddress, setRoute: f.setRoute,
 		readNetwork: func() (n network, _ error) {
-			f.edit(func() { n, n.routes = f.network, slices.Clone(f.network.routes) })
+			f.edit(func() {
+				n = f.network
+				n.routes = slices.Clone(f.network.routes)
+			})
 			return n, nil
 		},
 		nameServers: func() []netip.Addr { return addresses("127.0.0.2") },
@@ -64,7 +67,8 @@ func (f *fakeSystem) setAddress(p netip.Prefix, wanted bool) error {
 		return errRefusedByFake
 	}
 	all := slices.DeleteFunc(slices.Clone(f.network.addresses["tun"]), func(a hostAddress) bool { return a.Prefix == p })
-	if f.changes++; wanted {
+	f.changes++
+	if wanted {
 		all = append(all, hostAddress{Prefix: p})
 	}
 	f.network.addresses["tun"] = all
@@ -75,7 +79,8 @@ func (f *fakeSystem) setRoute(to netip.Prefix, wanted bool) (err error) {
 	f.edit(func() {
 		route := hostRoute{to: to, link: "tun"}
 		i := slices.Index(f.network.routes, route)
-		switch f.changes++; {
+		f.changes++
+		switch {
 		case wanted == (i >= 0), f.refuse != nil && f.refuse(to, wanted):
 			err = errRefusedByFake
 		case wanted:
@@ -103,7 +108,7 @@ func (f *fakeSystem) want(inside bool, destinations string) {
 			}
 		}
 		if (best.link == "tun") != inside {
-			f.t.Errorf("%s takes the route %s of %q", a, best.to, best.link)
+			f.t.Errorf("%s takes the route %s of %q, want it in the tunnel: %t", a, best.to, best.link, inside)
 		}
 	}
 }
@@ -169,8 +174,9 @@ func TestSharedTableFollowsTheNetwork(t *testing.T) {
 		}
 		check(t, h.Apply(sharedSettings()))
 		before := f.changes
-		if check(t, h.Apply(sharedSettings())); f.changes != before {
-			t.Errorf("the same settings make %d changes", f.changes-before)
+		check(t, h.Apply(sharedSettings()))
+		if f.changes != before {
+			t.Errorf("the same settings make %d changes, want none", f.changes-before)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() { _ = h.Run(ctx) }()
@@ -178,21 +184,30 @@ func TestSharedTableFollowsTheNetwork(t *testing.T) {
 			f.network.addresses["wan"] = []hostAddress{{Prefix: netip.MustParsePrefix("9.9.0.5/16")}}
 			f.network.routes = []hostRoute{{to: netip.MustParsePrefix("9.9.0.0/16"), link: "wan"}}
 		})
-		time.Sleep(4 * time.Second)
+		time.Sleep(4 * time.Second) // Run checks every 3 s
 		cancel()
 		synctest.Wait()
 		f.want(true, "192.168.1.7 203.0.113.1")
-		if f.want(false, "9.9.9.9"); len(f.dns.servers) > 0 {
+		f.want(false, "9.9.9.9")
+		if len(f.dns.servers) > 0 {
 			t.Error("a name server in the attached subnet is used")
 		}
 
 		check(t, h.Apply(Settings{Addresses: prefixes("100.64.0.3/32"), Routes: prefixes("10.0.0.0/8"), DNS: addresses("10.0.0.53")}))
 		f.want(false, "203.0.113.1")
 		if got := fmt.Sprint(f.network.addresses["tun"], f.dns.servers); got != "[100.64.0.3/32] [10.0.0.53]" {
-			t.Error(got)
+			t.Errorf("the addresses and name servers are %s, want [100.64.0.3/32] [10.0.0.53]", got)
 		}
-		if check(t, h.Close()); !f.closed || len(f.dns.servers) > 0 || !errors.Is(h.Apply(Settings{}), os.ErrClosed) {
-			t.Errorf("after Close: closed %v, name servers %v", f.closed, f.dns.servers)
+
+		check(t, h.Close())
+		if !f.closed {
+			t.Error("after Close, the TUN device is still open")
+		}
+		if len(f.dns.servers) > 0 {
+			t.Errorf("after Close, the name servers are %v, want none", f.dns.servers)
+		}
+		if err := h.Apply(Settings{}); !errors.Is(err, os.ErrClosed) {
+			t.Errorf("Apply after Close = %v, want %v", err, os.ErrClosed)
 		}
 	})
 }
@@ -205,8 +220,9 @@ func TestSharedTableBesideLocalNetwork(t *testing.T) {
 	f.want(true, "192.168.1.200")
 	f.want(false, "192.168.1.7")
 	s.Routes = prefixes("192.168.1.0/24")
-	if check(t, h.Apply(s)); h.Check(t.Context()) == nil {
-		t.Error("a route that the local network hides is no fault")
+	check(t, h.Apply(s))
+	if h.Check(t.Context()) == nil {
+		t.Error("Check = nil although the local network hides a route, want an error")
 	}
 }
 
@@ -218,7 +234,7 @@ func TestSharedTableReportsFailures(t *testing.T) {
 	f, h = openFake(t)
 	f.refuse = func(p netip.Prefix, _ bool) bool { return p.Contains(netip.MustParseAddr("203.0.113.1")) }
 	if err := h.Apply(sharedSettings()); !errors.Is(err, errRefusedByFake) {
-		t.Errorf("a missing route: %v", err)
+		t.Errorf("Apply with a refused route = %v, want %v", err, errRefusedByFake)
 	}
 }
 
@@ -259,8 +275,11 @@ func TestRecentSetIsBounded(t *testing.T) {
 			time.Sleep(time.Millisecond)
 			set.refresh(first)
 		}
-		if n := len(set.prefixes()); n != maxRecent || !set.refresh(first) {
-			t.Errorf("%d addresses, or the address in use is gone", n)
+		if n := len(set.prefixes()); n != maxRecent {
+			t.Errorf("the set has %d addresses, want %d", n, maxRecent)
+		}
+		if !set.refresh(first) {
+			t.Errorf("the set has dropped %v, which is in use", first)
 		}
 	})
 }
@@ -268,19 +287,20 @@ func TestRecentSetIsBounded(t *testing.T) {
 func TestScutil(t *testing.T) {
 	const search, match = "State:/Network/Service/gatemesh-search/DNS", "State:/Network/Service/gatemesh-match/DNS"
 	if got := (dnsPlan{}).scutilScript(); got != "remove "+search+"\nremove "+match+"\n" {
-		t.Error(got)
+		t.Errorf("the script of the empty plan is %q, want it to remove both keys", got)
 	}
 	s := sharedSettings()
-	s.DNS, s.Domains = addresses("10.0.0.53 fd00::53"), []string{"corp", "~lab"}
+	s.DNS = addresses("10.0.0.53 fd00::53")
+	s.Domains = []string{"corp", "~lab"}
 	const start = "d.init;d.add ServerAddresses * 10.0.0.53 fd00::53;d.add SupplementalMatchDomains * "
 	want := start + "corp;d.add SupplementalMatchDomainsNoSearch # 0;set " + search + ";" +
 		start + `lab "";d.add SupplementalMatchDomainsNoSearch # 1;set ` + match + ";"
 	if got := strings.ReplaceAll(planDNS(s, nil).scutilScript(), "\n", ";"); got != want {
-		t.Error(got)
+		t.Errorf("scutilScript() = %q, want %q", got, want)
 	}
 	const shown = "<dictionary> {\n  ServerAddresses : <array> {\n    0 : 192.168.1.1\n    1 : fd00::1\n  }\n  SortList : <array> {\n    0 : 10.0.0.0\n  }\n}\n"
 	if got := scutilServers(shown); !slices.Equal(got, addresses("192.168.1.1 fd00::1")) {
-		t.Error(got)
+		t.Errorf("scutilServers = %v, want [192.168.1.1 fd00::1]", got)
 	}
 }
 
@@ -288,10 +308,11 @@ func TestScutil(t *testing.T) {
 func TestSharedTableHoldsSendersUntilRoutesChange(t *testing.T) {
 	f, h := openFake(t)
 	check(t, h.Apply(sharedSettings()))
-	gateway, early := netip.MustParseAddr("203.0.113.9"), false
+	gateway := netip.MustParseAddr("203.0.113.9")
+	early := false
 	f.refuse = func(netip.Prefix, bool) bool { early = early || h.gateways.refresh(gateway); return false }
 	check(t, f.send(h, gateway.String()))
 	if after := h.gateways.refresh(gateway); early || !after {
-		t.Errorf("a sender may go ahead during the change: %t, after the change: %t", early, after)
+		t.Errorf("a sender may go ahead during the change: %t, after the change: %t; want only after", early, after)
 	}
 }

@@ -54,7 +54,7 @@ func TestNormalize(t *testing.T) {
 		"invalid search domain":                                  {Domains: []string{"a\nb"}},
 	} {
 		if got := fmt.Sprint(s.Normalize()); !strings.Contains(got, want) {
-			t.Errorf("got %s, want %s", got, want)
+			t.Errorf("Normalize of %+v = %s, want %q in it", s, got, want)
 		}
 	}
 }
@@ -73,7 +73,7 @@ func TestResolverTriesNextServer(t *testing.T) {
 	for _, read := range []bool{false, true, true, false} {
 		conn, err := resolver.Dial(t.Context(), "udp", "127.0.0.53:53")
 		if _, ok := conn.(net.PacketConn); !ok {
-			t.Fatalf("got %T, %v", conn, err)
+			t.Fatalf("Dial = %T, %v; want a net.PacketConn", conn, err)
 		}
 		if read {
 			if _, err := conn.Read(make([]byte, 1)); !errors.Is(err, net.ErrClosed) {
@@ -81,7 +81,7 @@ func TestResolverTriesNextServer(t *testing.T) {
 			}
 		}
 	}
-	if got := strings.Join(asked, " "); got != "192.0.2.1:53 192.0.2.1:53 192.0.2.2:53 192.0.2.1:53" {
-		t.Error(got)
+	if got, want := strings.Join(asked, " "), "192.0.2.1:53 192.0.2.1:53 192.0.2.2:53 192.0.2.1:53"; got != want {
+		t.Errorf("the resolver has dialed %s, want %s: the next server after each failed read", got, want)
 	}
 }

@@ -74,7 +74,8 @@ func (h *Host) keepKillSwitch() {
 	} else if tables, _ := nft.Comments(killSwitchTable, ""); len(tables) > 0 { // the kernel may lack nftables
 		err = RemoveKillSwitch()
 	}
-	if h.killSwitchErr = nil; err != nil {
+	h.killSwitchErr = nil
+	if err != nil {
 		h.killSwitchErr = fmt.Errorf("kill switch: %w", err)
 	}
 }

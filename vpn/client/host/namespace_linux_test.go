@@ -57,7 +57,7 @@ func inNamespace(t *testing.T, test func(m machine)) {
 			testenv.Missing(t, "namespaces: %v", err)
 		}
 		if err != nil || !strings.Contains(string(output), "--- PASS") {
-			t.Fatalf("%v\n%s", err, output)
+			t.Fatalf("the test in its own namespaces: %v\n%s", err, output)
 		}
 		return
 	}
@@ -141,7 +141,7 @@ func (m machine) eventually(what string, holds func() bool) {
 	m.t.Helper()
 	for deadline := time.Now().Add(patience); !holds(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			m.t.Fatalf("never true: %s", what)
+			m.t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
@@ -162,12 +162,20 @@ func (m machine) state() string {
 	return fmt.Sprint(err == nil, lines, string(rules6), len(tables), host.ReadSysctls(), m.read(resolvConf))
 }
 
+// checkRestored compares the host with an earlier result of state.
+func (m machine) checkRestored(before string) {
+	m.t.Helper()
+	if after := m.state(); after != before {
+		m.t.Errorf("the host is:\n%s\nwant, as before:\n%s", after, before)
+	}
+}
+
 // checkRoutes takes pairs of the arguments of "ip route get" and the expected interface.
 func (m machine) checkRoutes(pairs ...string) {
 	m.t.Helper()
 	for i := 0; i < len(pairs); i += 2 {
 		if got := m.ip("route get " + pairs[i]); !strings.Contains(got, " dev "+pairs[i+1]+" ") {
-			m.t.Errorf("want %s: %s", pairs[i+1], got)
+			m.t.Errorf("ip route get %s = %q, want the interface %s", pairs[i], got, pairs[i+1])
 		}
 	}
 }
@@ -235,6 +243,6 @@ func (m machine) checkForwarded(in, out tun.Device, from, to string, mss uint16)
 		got = max(1, binary.BigEndian.Uint16(packet.Payload()[len(packet.Payload())-2:]))
 	}
 	if got != mss {
-		m.t.Errorf("from %s to %s: MSS %d, want %d", from, to, got, mss)
+		m.t.Errorf("a SYN from %s to %s leaves with the MSS %d, want %d (0: dropped)", from, to, got, mss)
 	}
 }

@@ -225,7 +225,8 @@ func transitRules(bridges []string, changes []host.Change) (l nft.Rules) {
 // parameter.
 func networkOf(from host.Network, ignore string) network {
 	n := newNetwork()
-	n.links, n.bridges = from.Names(), from.Bridges()
+	n.links = from.Names()
+	n.bridges = from.Bridges()
 	maps.DeleteFunc(n.links, func(_ int, name string) bool { return name == ignore })
 	for _, a := range from.Addresses {
 		if name, ok := n.links[a.LinkIndex]; ok {
@@ -235,7 +236,8 @@ func networkOf(from host.Network, ignore string) network {
 		}
 	}
 	for _, r := range from.Routes {
-		to, hops := host.PrefixOf(r.Dst), r.MultiPath
+		to := host.PrefixOf(r.Dst)
+		hops := r.MultiPath
 		linkLocal := to.Addr().Is6() && to.Addr().IsLinkLocalUnicast()
 		if r.Table != unix.RT_TABLE_MAIN || r.Type != unix.RTN_UNICAST || !to.IsValid() || linkLocal {
 			continue

@@ -141,7 +141,8 @@ func planRivals(routes routePlan, state host.State) (rules []host.PolicyRule) {
 					maps.DeleteFunc(routes, func(p netip.Prefix, _ int) bool { return IsDefault(p) && covers(to, p) })
 				}
 				if rule.Priority <= first.Priority && routes.hasOfficeWithin(to) {
-					first.Priority, first.Suppress = max(1, rule.Priority-1), defaultBits
+					first.Priority = max(1, rule.Priority-1)
+					first.Suppress = defaultBits
 				}
 			}
 		}

@@ -99,9 +99,13 @@ func (a adapter) setMTU(mtu int) error {
 		if err != nil {
 			return err
 		}
-		row.NLMTU, row.UseAutomaticMetric, row.Metric, row.DadTransmits = uint32(mtu), false, 0, 0
+		row.NLMTU = uint32(mtu)
+		row.UseAutomaticMetric = false
+		row.Metric = 0
+		row.DadTransmits = 0
 		row.RouterDiscoveryBehavior = winipcfg.RouterDiscoveryDisabled
-		row.ManagedAddressConfigurationSupported, row.OtherStatefulConfigurationSupported = false, false
+		row.ManagedAddressConfigurationSupported = false
+		row.OtherStatefulConfigurationSupported = false
 		return row.Set()
 	}
 	// IPv6 may be off
@@ -164,7 +168,8 @@ var siteLocal = netip.MustParsePrefix("fec0::/10")
 
 // readNetwork reads the links that are up, with their addresses and routes.
 func readNetwork() (network, error) {
-	n, names := newNetwork(), map[winipcfg.LUID]string{}
+	n := newNetwork()
+	names := map[winipcfg.LUID]string{}
 	links, err := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC,
 		winipcfg.GAAFlagSkipAnycast|winipcfg.GAAFlagSkipMulticast|winipcfg.GAAFlagSkipDNSServer)
 	if err != nil {

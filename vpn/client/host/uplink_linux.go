@@ -40,7 +40,8 @@ func Uplinks(ignore string, mark uint32) []Uplink {
 		if i > 0 { // the configured servers probably belong to the preferred uplink
 			servers = slices.Concat(u.NameServers, configured)
 		}
-		all[i].NameServers, all[i].Dial = nil, dialThrough(u.Name, mark)
+		all[i].NameServers = nil
+		all[i].Dial = dialThrough(u.Name, mark)
 		for _, a := range servers {
 			if len(all[i].NameServers) < maxNameServers && !slices.Contains(all[i].NameServers, a) {
 				all[i].NameServers = append(all[i].NameServers, a)

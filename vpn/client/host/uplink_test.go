@@ -29,7 +29,8 @@ func TestUplinksOfNetwork(t *testing.T) {
 		"attached IPv4 peer": {[]hostRoute{wiredIPv6, route("192.0.2.0/24", "", "eth0", 0)}, "[fe80::1%eth0]"},
 	} {
 		n := newNetwork()
-		n.routes, n.links = c.routes, map[int]string{2: "eth0", 3: "wlan0"}
+		n.routes = c.routes
+		n.links = map[int]string{2: "eth0", 3: "wlan0"}
 		n.addresses["eth0"] = []hostAddress{{Prefix: netip.MustParsePrefix("169.254.7.7/16")}}
 		var got []string
 		for _, u := range n.uplinks() {
@@ -40,7 +41,7 @@ func TestUplinksOfNetwork(t *testing.T) {
 			got = append(got, text)
 		}
 		if got := strings.Join(got, ", "); got != c.want {
-			t.Errorf("%s: got %s, want %s", name, got, c.want)
+			t.Errorf("%s: uplinks() = %s, want %s", name, got, c.want)
 		}
 	}
 }
@@ -57,6 +58,6 @@ server=192.0.2.9#5353
 nameserver fe80::1%eth0
 `
 	if got, want := fmt.Sprint(forwarders(content)), "[192.0.2.1 192.0.2.2 2001:db8::3 fe80::1%eth0]"; got != want {
-		t.Errorf("got %s, want %s", got, want)
+		t.Errorf("forwarders = %s, want %s", got, want)
 	}
 }

@@ -29,13 +29,15 @@ func idOf(t *testing.T, i *control.Identity, err error) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	digest, id := [32]byte{1}, i.ID()
+	digest := [32]byte{1}
+	id := i.ID()
 	if key, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), i.PublicKey); err != nil || !ecdsa.VerifyASN1(key, digest[:], i.Signature) {
 		t.Fatalf("the signature is invalid: %v", err)
 	}
 	return hex.EncodeToString(id[:8])
 }
 
+// files takes pairs of a path and its content.
 func files(pairs ...string) fstest.MapFS {
 	root := fstest.MapFS{}
 	for i := 0; i < len(pairs); i += 2 {
@@ -55,7 +57,7 @@ func adapter(name, mac, uevent string) fstest.MapFS {
 func TestIdentifierPrefersWhatIsStable(t *testing.T) {
 	const uuid = "sys/class/dmi/id/product_uuid"
 	root := fstest.MapFS{}
-	for _, step := range []struct {
+	for i, step := range []struct { // each step adds files to those before
 		add  fstest.MapFS
 		want string
 	}{
@@ -72,7 +74,7 @@ func TestIdentifierPrefersWhatIsStable(t *testing.T) {
 	} {
 		maps.Copy(root, step.add)
 		if got, err := identifier(root); err != nil || strings.ReplaceAll(got, "\x00", " ") != step.want {
-			t.Errorf("%q, %v, want %q", got, err, step.want)
+			t.Errorf("step %d: identifier = %q, %v; want %q", i, got, err, step.want)
 		}
 	}
 	if _, err := (Machine{withoutRoot{root}}).Sign(t.Context(), [8]byte{}, [32]byte{}); err == nil {
@@ -113,7 +115,10 @@ func startTPM(t *testing.T, dir string) (TPM, func()) {
 	if err := swtpm.Start(); err != nil {
 		t.Fatal(err)
 	}
-	cut := func() { _, _ = swtpm.Process.Kill(), swtpm.Wait() }
+	cut := func() {
+		_ = swtpm.Process.Kill()
+		_ = swtpm.Wait()
+	}
 	t.Cleanup(cut)
 	for range 1000 {
 		if conn, err := net.Dial("unix", socket); err == nil {
@@ -140,21 +145,25 @@ func TestTPM(t *testing.T) {
 	}
 	for range 4 { // more power cuts than the TPM allows for a key with a password
 		cut()
-		if tpm, cut = startTPM(t, dir); id(1) != first {
-			t.Fatal("the identity has changed")
+		tpm, cut = startTPM(t, dir)
+		if got := id(1); got != first {
+			t.Fatalf("after a power cut the identity is %s, want %s as before", got, first)
 		}
 	}
+
+	// A TPM that cannot be used gives an error that says why.
 	conn, err := tpm.open(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, err = tpm2.HierarchyChangeAuth{AuthHandle: tpm2.TPMRHOwner, NewAuth: tpm2.TPM2BAuth{Buffer: []byte("owner")}}.Execute(transport.FromReadWriter(conn))
-	if conn.Close(); err != nil {
+	conn.Close()
+	if err != nil {
 		t.Fatal(err)
 	}
 	fails := func(tpm TPM, want string) {
 		if _, err := tpm.Sign(t.Context(), [8]byte{1}, [32]byte{1}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q", err, want)
+			t.Errorf("Sign with %s = %v, want an error with %q", tpm, err, want)
 		}
 	}
 	fails(tpm, "has a password")
@@ -162,7 +171,9 @@ func TestTPM(t *testing.T) {
 	fails(tpm, "does not answer")
 	fails(tpm+"x", "no such file")
 	fails(TPM(dir), "neither a device nor a socket")
-	if tpm, _ = startTPM(t, t.TempDir()); id(1) == first {
+
+	tpm, _ = startTPM(t, t.TempDir())
+	if id(1) == first {
 		t.Error("two TPMs have the same identity")
 	}
 }
@@ -182,17 +193,25 @@ func (b booting) Open(name string) (fs.File, error) {
 
 func TestLateTPMDriver(t *testing.T) {
 	for _, c := range []struct {
-		listed       bool
-		driver, wait time.Duration
-	}{{false, 0, 0}, {false, time.Second, 0}, {true, time.Second, time.Second}, {true, time.Hour, driverWait}} {
+		name   string
+		listed bool          // the firmware lists a TPM
+		driver time.Duration // when the device appears
+		wait   time.Duration
+		want   bool
+	}{
+		{name: "present at once", want: true},
+		{name: "late, and not listed", driver: time.Second},
+		{name: "late, and listed", listed: true, driver: time.Second, wait: time.Second, want: true},
+		{name: "listed, but no driver", listed: true, driver: time.Hour, wait: driverWait},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			start := time.Now()
 			root := booting{fstest.MapFS{}, start.Add(c.driver)}
 			if c.listed {
 				root.files["sys/firmware/acpi/tables/TPM2"] = new(fstest.MapFile)
 			}
-			if found := HasDefaultTPM(root); found != (c.driver == c.wait) || time.Since(start) != c.wait {
-				t.Errorf("%+v: %v after %v", c, found, time.Since(start))
+			if found := HasDefaultTPM(root); found != c.want || time.Since(start) != c.wait {
+				t.Errorf("%s: HasDefaultTPM = %v after %v, want %v after %v", c.name, found, time.Since(start), c.want, c.wait)
 			}
 		})
 	}

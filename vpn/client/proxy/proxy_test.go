@@ -104,6 +104,7 @@ func newWorld(t *testing.T, forwards ...Forward) *world {
 	return w
 }
 
+// pump passes the packets of one stack to another until the first is closed, and records the largest size.
 func pump(to, from *netStack, largest *atomic.Int64) {
 	bufs, sizes := make([][]byte, from.BatchSize()), make([]int, from.BatchSize())
 	for i := range bufs {
@@ -232,7 +233,7 @@ func TestDestinations(t *testing.T) {
 		{"10.0.0.5:8", "connection refused", 502, "connection refused"},
 	} {
 		conn, err := w.socks(c.to)
-		if c.socks == "" {
+		if c.socks == "" { // the destination is reachable
 			must(t, err)
 			checkEcho(t, conn)
 		} else if err == nil || !strings.Contains(err.Error(), c.socks) {
@@ -242,9 +243,13 @@ func TestDestinations(t *testing.T) {
 		conn = w.connect(w.Addr().String())
 		fmt.Fprintf(conn, "CONNECT %s HTTP/1.1\r\nHost: %[1]s\r\n\r\nearly", c.to)
 		answer, err := exchange(conn, "")
-		if (c.status == 0 && answer != "HTTP/1.1 200 Connection established\r\n\r\nearlybye") ||
-			(c.status != 0 && (!strings.HasPrefix(answer, fmt.Sprint("HTTP/1.1 ", c.status)) || !strings.Contains(answer, c.text))) {
-			t.Errorf("CONNECT to %s: %q, %v", c.to, answer, err)
+		switch {
+		case c.status == 0:
+			if want := "HTTP/1.1 200 Connection established\r\n\r\nearlybye"; answer != want {
+				t.Errorf("CONNECT to %s is answered with %q, %v; want %q", c.to, answer, err, want)
+			}
+		case !strings.HasPrefix(answer, fmt.Sprint("HTTP/1.1 ", c.status)) || !strings.Contains(answer, c.text):
+			t.Errorf("CONNECT to %s is answered with %q, %v; want status %d and %q", c.to, answer, err, c.status, c.text)
 		}
 	}
 }
@@ -253,35 +258,35 @@ func TestPlainHTTP(t *testing.T) {
 	w := newWorld(t)
 	transport := &http.Transport{Proxy: http.ProxyURL(&url.URL{Scheme: "http", Host: w.Addr().String(), User: url.UserPassword("a", "b")})}
 	defer transport.CloseIdleConnections()
-	for _, c := range [][2]string{ // all on one connection to the proxy
+	for _, c := range []struct{ url, want string }{ // all on one connection to the proxy
 		{"http://wiki/a?b;c", "200 100.64.0.2 wiki/a?b;c body"},
 		{"http://10.0.1.5/", "403 gatemesh: 10.0.1.5:80: not among the routes"},
 		{"http://10.0.0.5/", "200 100.64.0.2 10.0.0.5/ body"},
 	} {
-		response, err := (&http.Client{Transport: transport}).Post(c[0], "text/plain", strings.NewReader("body"))
+		response, err := (&http.Client{Transport: transport}).Post(c.url, "text/plain", strings.NewReader("body"))
 		must(t, err)
 		body, err := io.ReadAll(response.Body)
 		must(t, errors.Join(err, response.Body.Close()))
-		if got, _, _ := strings.Cut(fmt.Sprint(response.StatusCode, " ", string(body)), " of the tunnel"); got != c[1] {
-			t.Errorf("%s: %q, want %q", c[0], got, c[1])
+		if got, _, _ := strings.Cut(fmt.Sprint(response.StatusCode, " ", string(body)), " of the tunnel"); got != c.want {
+			t.Errorf("POST %s = %q, want %q", c.url, got, c.want)
 		}
 	}
 }
 
 func TestBadRequests(t *testing.T) {
 	w := newWorld(t)
-	for request, want := range map[string]string{
-		"GET / HTTP/1.1\r\nHost: 10.0.0.5\r\n\r\n":                                 "this is a proxy", // what a web page can send
-		"CONNECT wiki HTTP/1.1\r\n\r\n":                                            "400 Bad Request",
-		"GET http://wiki/ HTTP/1.1\r\nA: " + strings.Repeat("a", 2*maxHeaderBytes): "431 Request Header",
-		"\x04\x01\x00\x07\x0a\x00\x00\x05\x00":                                     "\x00\x5b",
-		"\x05\x01\x02":                                                             "\x05\xff",
-		"\x05\x01\x00\x05\x03\x00\x01\x00\x00\x00\x00\x00\x00":                     "\x05\x00\x05\x07",
-		"\x05\x01\x00\x05\x01\x00\x09":                                             "\x05\x00\x05\x08",
-		"\x05\x01\x00\x05\x01\x00\x03\x02a\n\x00\x07":                              "\x05\x00\x05\x01",
+	for _, c := range []struct{ name, request, want string }{
+		{"what a web page can send", "GET / HTTP/1.1\r\nHost: 10.0.0.5\r\n\r\n", "this is a proxy"},
+		{"CONNECT without a port", "CONNECT wiki HTTP/1.1\r\n\r\n", "400 Bad Request"},
+		{"header too large", "GET http://wiki/ HTTP/1.1\r\nA: " + strings.Repeat("a", 2*maxHeaderBytes), "431 Request Header"},
+		{"SOCKS4", "\x04\x01\x00\x07\x0a\x00\x00\x05\x00", "\x00\x5b"},
+		{"SOCKS5 only with a password", "\x05\x01\x02", "\x05\xff"},
+		{"SOCKS5 UDP ASSOCIATE", "\x05\x01\x00\x05\x03\x00\x01\x00\x00\x00\x00\x00\x00", "\x05\x00\x05\x07"},
+		{"SOCKS5 with an unknown address type", "\x05\x01\x00\x05\x01\x00\x09", "\x05\x00\x05\x08"},
+		{"SOCKS5 with a line feed in the name", "\x05\x01\x00\x05\x01\x00\x03\x02a\n\x00\x07", "\x05\x00\x05\x01"},
 	} {
-		if answer, err := exchange(w.connect(w.Addr().String()), request); !strings.Contains(answer, want) {
-			t.Errorf("%.40q: %q, %v; want %q", request, answer, err, want)
+		if answer, err := exchange(w.connect(w.Addr().String()), c.request); !strings.Contains(answer, c.want) {
+			t.Errorf("%s: the proxy answers %q, %v; want %q in it", c.name, answer, err, c.want)
 		}
 	}
 }
@@ -293,7 +298,7 @@ func TestForward(t *testing.T) {
 			checkEcho(t, w.connect(listener.Addr().String()))
 		} else if conn, err := net.Dial("tcp", listener.Addr().String()); err == nil { // the reset may end Dial already
 			if answer, err := exchange(conn.(*net.TCPConn), "x"); answer != "" {
-				t.Errorf("outside the routes: %q, %v", answer, err)
+				t.Errorf("a forward to an address outside the routes answers %q, %v; want nothing", answer, err)
 			}
 			conn.Close()
 		}
@@ -315,9 +320,10 @@ func TestUploadPassesAsSuperPackets(t *testing.T) {
 	must(t, err)
 	_, err = io.ReadFull(server, make([]byte, size))
 	must(t, err)
-	built, got := w.stack.stack.Stats().TCP.SegmentsSent.Value(), w.far.stack.Stats().TCP.ValidSegmentsReceived.Value()
+	built := w.stack.stack.Stats().TCP.SegmentsSent.Value()
+	got := w.far.stack.Stats().TCP.ValidSegmentsReceived.Value()
 	if carried := uint64(size / host.DefaultMTU); built > carried/2 || got > carried/2 {
-		t.Errorf("the stacks have built %d packets and got %d, for %d in the tunnel", built, got, carried)
+		t.Errorf("the stacks have built %d packets and got %d, want each at most half of the %d in the tunnel", built, got, carried)
 	}
 }
 
@@ -327,15 +333,18 @@ func TestApplyKeepsConnections(t *testing.T) {
 	conn6, err6 := w.socks("[fd10::5]:7")
 	must(t, errors.Join(err4, err6))
 	s := settings()
-	s.Addresses, s.Routes, s.MTU = append(s.Addresses, prefixes("100.64.0.3/32")...), prefixes("10.0.1.0/24"), 1280
+	s.Addresses = append(s.Addresses, prefixes("100.64.0.3/32")...)
+	s.Routes = prefixes("10.0.1.0/24")
+	s.MTU = 1280
 	must(t, w.Apply(s))
-	if s.MTU = 1; w.Apply(s) == nil {
+	s.MTU = 1
+	if w.Apply(s) == nil {
 		t.Error("an MTU of 1 is accepted")
 	}
 	checkEcho(t, conn4)
 	checkEcho(t, conn6)
 	if size := w.largest.Load(); size > 1280 {
-		t.Errorf("a packet of %d bytes at an MTU of 1280", size)
+		t.Errorf("the proxy has sent a packet of %d bytes, want at most the new MTU of 1280", size)
 	}
 	if _, err := w.socks("10.0.0.5:7"); err == nil {
 		t.Error("a removed route is still in use")
@@ -370,7 +379,7 @@ func TestResolve(t *testing.T) {
 		must(t, w.Apply(s))
 		asked.Store(false)
 		if _, err := w.resolve(t.Context(), c.name); !errors.Is(err, c.want) || asked.Load() != c.byHost {
-			t.Errorf("%s with %v: %v, host asked: %v", c.name, s, err, asked.Load())
+			t.Errorf("resolve(%s) with %v = %v, and asks the host: %v; want %v and %v", c.name, s, err, asked.Load(), c.want, c.byHost)
 		}
 	}
 }
@@ -402,7 +411,7 @@ func TestRunEndsConnections(t *testing.T) {
 	w.stop()
 	for _, conn := range []net.Conn{silent, open} {
 		if _, err := io.ReadAll(conn); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("got %v, want a reset", err)
+			t.Errorf("after Run has ended, a connection reads %v, want a reset", err)
 		}
 	}
 }
@@ -413,7 +422,7 @@ func TestPlainHTTPDialEndsWithRequest(t *testing.T) {
 		t.Helper()
 		for start := time.Now(); len(w.stack.stack.RegisteredEndpoints()) != want; time.Sleep(time.Millisecond) {
 			if time.Since(start) > dialTimeout/2 { // later, a dial ends by itself
-				t.Fatalf("never %d dials", want)
+				t.Fatalf("%d dials are under way, want %d", len(w.stack.stack.RegisteredEndpoints()), want)
 			}
 		}
 	}
@@ -436,7 +445,7 @@ func TestResetReachesServer(t *testing.T) {
 		must(t, err)
 		must(t, errors.Join(server.SetDeadline(time.Now().Add(patience)), client.SetLinger(0), client.Close()))
 		if _, err := io.ReadAll(server); err == nil || !strings.Contains(err.Error(), "reset") {
-			t.Errorf("%s: got %v, want a reset", address, err)
+			t.Errorf("the server at %s reads %v, want a reset", address, err)
 		}
 		must(t, server.Close())
 	}
@@ -444,7 +453,10 @@ func TestResetReachesServer(t *testing.T) {
 
 // The program resets while the server's window is closed, so that its last data waits in the proxy.
 func TestResetFollowsTheData(t *testing.T) {
-	const address, size = "10.0.0.5:9", 20_000
+	const (
+		address = "10.0.0.5:9"
+		size    = 20_000
+	)
 	w := newWorld(t)
 	w.far.stack.SetTransportProtocolOption(tcp.ProtocolNumber, &tcpip.TCPReceiveBufferSizeRangeOption{Min: 4096, Default: 8192, Max: 8192})
 	listener := listenAt(t, w.far, address)
@@ -466,7 +478,7 @@ func TestNotReadyWithoutRoutes(t *testing.T) {
 	w := newWorld(t)
 	must(t, w.Apply(host.Settings{Addresses: settings().Addresses}))
 	if _, err := w.resolve(t.Context(), "10.0.0.5"); !errors.Is(err, errNotReady) {
-		t.Error(err)
+		t.Errorf("resolve without routes = %v, want %v", err, errNotReady)
 	}
 }
 
@@ -474,7 +486,7 @@ func TestListensOnLoopbackOnly(t *testing.T) {
 	all := netip.MustParseAddrPort("0.0.0.0:0")
 	for _, c := range []Config{{Listen: all}, {Listen: anyPort, Forwards: []Forward{{all, "a:1"}}}} {
 		if _, err := New(c); err == nil || !strings.Contains(err.Error(), "not a loopback address") {
-			t.Errorf("%v: %v", c, err)
+			t.Errorf("New(%+v) = %v, want an error about loopback", c, err)
 		}
 	}
 }
@@ -493,7 +505,7 @@ func TestParseForward(t *testing.T) {
 		"8080:wiki":                "want [ADDRESS:]PORT:HOST:PORT",
 	} {
 		if got := fmt.Sprint(ParseForward(text)); !strings.Contains(got, want) {
-			t.Errorf("%s: %s, want %s", text, got, want)
+			t.Errorf("ParseForward(%q) = %s, want %q in it", text, got, want)
 		}
 	}
 }
@@ -501,7 +513,7 @@ func TestParseForward(t *testing.T) {
 func TestSearchList(t *testing.T) {
 	for name, want := range map[string][]string{"a": {"a.x.", "a.y.", "a."}, "a.b": {"a.b.", "a.b.x.", "a.b.y."}, "a.": {"a."}} {
 		if got := searchList(name, []string{"x", "y."}); !slices.Equal(got, want) {
-			t.Errorf("%s: %v, want %v", name, got, want)
+			t.Errorf("searchList(%q) = %v, want %v", name, got, want)
 		}
 	}
 }
@@ -518,7 +530,7 @@ func FuzzSOCKSRequest(f *testing.F) {
 		}{in, out})
 		read := len(input) - in.Len()
 		if read > 519 || out.Len() > 2 {
-			t.Fatalf("%d bytes read, %d written", read, out.Len())
+			t.Fatalf("readSOCKSRequest has read %d bytes and written %d, want at most 519 and 2", read, out.Len())
 		}
 		if err != nil {
 			return

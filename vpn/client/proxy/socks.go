@@ -77,7 +77,8 @@ func socksReplyFor(err error) socksReply {
 // never reads past the end of the request.
 func readSOCKSRequest(conn io.ReadWriter) (target, error) {
 	r := fieldReader{from: conn}
-	version, methods := r.byte(), r.bytes(int(r.byte()))
+	version := r.byte()
+	methods := r.bytes(int(r.byte()))
 	if r.err != nil {
 		return target{}, r.err
 	}
@@ -88,7 +89,10 @@ func readSOCKSRequest(conn io.ReadWriter) (target, error) {
 	if _, err := conn.Write([]byte{socksVersion, methodNone}); err != nil {
 		return target{}, err
 	}
-	version, command, _, addressType := r.byte(), r.byte(), r.byte(), r.byte()
+	version = r.byte()
+	command := r.byte()
+	r.byte() // reserved
+	addressType := r.byte()
 	var to target
 	switch addressType {
 	case addressIPv4:

@@ -250,9 +250,11 @@ func (p *Proxy) resolve(ctx context.Context, name string) ([]netip.Addr, error) 
 	if a, err := netip.ParseAddr(name); err == nil {
 		return reachable(s, []netip.Addr{a})
 	}
-	resolver, names := p.hostResolver, []string{name}
+	resolver := p.hostResolver
+	names := []string{name}
 	if len(nameServers(s)) > 0 {
-		resolver, names = p.tunnelResolver, searchList(name, host.SearchDomains(s.Domains))
+		resolver = p.tunnelResolver
+		names = searchList(name, host.SearchDomains(s.Domains))
 	}
 	for _, name := range names {
 		addresses, err := resolver.LookupNetIP(ctx, "ip", name)

@@ -36,7 +36,7 @@ func TestDialEndsAtICMPError(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			defer cancel()
 			if _, err := s.dial(ctx, "tcp", netip.MustParseAddrPort(c.to)); err == nil || !strings.Contains(err.Error(), c.want) {
-				t.Errorf("error %v, want %q", err, c.want)
+				t.Errorf("dial %s = %v, want an error with %q", c.to, err, c.want)
 			}
 		})
 	}
