@@ -288,7 +288,7 @@ func (a *Client) stayConnected(ctx context.Context) error {
 	return group.Wait()
 }
 
-// NetworkChanged notifies the agent that the host's addresses or routes have changed. It does not block.
+// NetworkChanged notifies the client that the host's addresses or routes have changed. It does not block.
 func (a *Client) NetworkChanged() { a.networkChanged.raise() }
 
 func (a *Client) connection() connection {

@@ -46,7 +46,7 @@ type Dialer struct {
 // the proxy resolve HOST. If the proxy fails, it connects directly: the device may have left the proxy's network. Its
 // errors never contain the proxy's password.
 func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) {
-	proxy, err := u.agent.options.Dialer.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
+	proxy, err := u.client.options.Dialer.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
 	if err == nil && proxy == nil {
 		return u.dial(ctx, address)
 	}
@@ -87,7 +87,7 @@ func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) 
 // connectThrough also returns the status code of the proxy's answer, or 0 if there is no answer.
 func (u *uplink) connectThrough(ctx context.Context, proxy *url.URL, address string) (c net.Conn, code int, err error) {
 	sent := false
-	if guard := &u.agent.password; proxy.User != nil {
+	if guard := &u.client.password; proxy.User != nil {
 		if err := guard.admit(ctx, address); err != nil {
 			return nil, 0, err
 		}

@@ -34,7 +34,7 @@ func withProxy(t *testing.T, test func(*testing.T, *proxyNetwork)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &proxyNetwork{start: time.Now()}
 		proxy := &url.URL{Scheme: "http", User: url.UserPassword("kiosk", "secret"), Host: "192.0.2.8:3128"}
-		n.uplink = &uplink{agent: &Client{options: Options{Dialer: Dialer{Direct: n.dial, Proxy: http.ProxyURL(proxy)}}}}
+		n.uplink = &uplink{client: &Client{options: Options{Dialer: Dialer{Direct: n.dial, Proxy: http.ProxyURL(proxy)}}}}
 		test(t, n)
 		_ = n.served.Wait()
 	})

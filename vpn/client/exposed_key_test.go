@@ -47,8 +47,8 @@ func configOf(sender byte, k key, chain []byte) control.Config {
 	}
 }
 
-// withAgent calls save with an agent that has the state s, and copies the resulting state back.
-func withAgent(t *testing.T, s *State, save func(*Client) error) error {
+// withClient calls save with a client that has the state s, and copies the resulting state back.
+func withClient(t *testing.T, s *State, save func(*Client) error) error {
 	a := &Client{log: slog.New(slog.DiscardHandler), store: &Store{dir: t.TempDir(), state: *s}}
 	err := save(a)
 	*s = a.store.State()
@@ -56,18 +56,18 @@ func withAgent(t *testing.T, s *State, save func(*Client) error) error {
 }
 
 func viaTunnel(t *testing.T, s *State, c control.Config, under key) error {
-	return withAgent(t, s, func(a *Client) error {
+	return withClient(t, s, func(a *Client) error {
 		return a.saveConfig(c, func(s *State, verified control.Config) error { return s.receive(verified, under) })
 	})
 }
 
 func viaPort(t *testing.T, s *State, c control.Config, under key) error {
 	answer := control.DeviceAnswer{State: control.DeviceActive, Config: c}
-	return withAgent(t, s, func(a *Client) error { return a.saveAnswer(answer, under) })
+	return withClient(t, s, func(a *Client) error { return a.saveAnswer(answer, under) })
 }
 
 func viaKeyRequest(t *testing.T, s *State, keys control.Keys) error {
-	return withAgent(t, s, func(a *Client) error { return a.saveKeys(keys, "192.0.2.66:1") })
+	return withClient(t, s, func(a *Client) error { return a.saveKeys(keys, "192.0.2.66:1") })
 }
 
 // The client learns of a renewal while it verifies the configuration of a thief.
@@ -75,7 +75,7 @@ func TestVerificationLeavesTheStateUnlocked(t *testing.T) {
 	first, rotated, renewed := chainsOfATheft(t)
 	s := State{PrivateKey: key{9}, WorkingKey: key{1}, FileEndpoint: "192.0.2.1:1"}
 	s.follow(configOf(1, key{1}, first))
-	err := withAgent(t, &s, func(a *Client) error {
+	err := withClient(t, &s, func(a *Client) error {
 		verify := func(s *State) error {
 			if !a.store.mu.TryLock() {
 				t.Fatal("the state is locked")

@@ -93,7 +93,7 @@ func (a *Client) tryUplinks(ctx context.Context, number int, reachedByTCP bool) 
 		if i < len(uplinks)-1 {
 			wait = min(wait, retryWait)
 		}
-		r := &round{race: a.newRace(ctx), agent: a, uplink: u}
+		r := &round{race: a.newRace(ctx), client: a, uplink: u}
 		interrupted = r.try(number, reachedByTCP, wait)
 		if r.finish() != nil {
 			return r, false
@@ -111,7 +111,7 @@ func (a *Client) tryUplinks(ctx context.Context, number int, reachedByTCP bool) 
 // round is one search round on one uplink: it sends the same handshake initiation to all endpoints in turn.
 type round struct {
 	*race
-	agent  *Client
+	client *Client
 	uplink *uplink
 	key    key
 	// handshake is the value of the cluster peer's peerState.handshake before the round began.
@@ -134,7 +134,7 @@ type round struct {
 // chance. To cover that case, every other pass through the endpoints (see State.pass) starts with TCP, provided that
 // the previous round reached a gateway over TCP.
 func (r *round) try(number int, reachedByTCP bool, wait time.Duration) (interrupted bool) {
-	a := r.agent
+	a := r.client
 	state := a.store.State()
 	var endpoints []string
 	r.key, endpoints = state.plan(number)
@@ -174,7 +174,7 @@ func (r *round) try(number int, reachedByTCP bool, wait time.Duration) (interrup
 // tryTCP begins an attempt at each TCP endpoint in turn.
 func (r *round) tryTCP(endpoints []string, number int) {
 	for _, endpoint := range endpoints {
-		r.run(func() { r.attemptTCP(r.agent.tcp.address(endpoint), number) })
+		r.run(func() { r.attemptTCP(r.client.tcp.address(endpoint), number) })
 		if !r.wait(attemptGap) {
 			return
 		}
@@ -185,7 +185,7 @@ func (r *round) tryTCP(endpoints []string, number int) {
 // arrives. The search thus gets sooner to a round that tries TCP before UDP (see round.try).
 func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	began := time.Now()
-	err := r.agent.tcp.connect(r.ctx, addr)
+	err := r.client.tcp.connect(r.ctx, addr)
 	if r.ctx.Err() != nil {
 		return
 	}
@@ -207,7 +207,7 @@ func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 
 // await waits for a late response. Outgoing packets from the device shorten the wait to at most retryWait.
 func (r *round) await(wait time.Duration) (interrupted bool) {
-	a := r.agent
+	a := r.client
 	a.tap.unanswered.Store(0)
 	a.tap.sent.clear()
 	start := time.Now()
@@ -235,7 +235,7 @@ func (r *round) pingOnReceive() {
 		select {
 		case <-r.ctx.Done():
 			return
-		case <-r.agent.tunnel.bind.received:
+		case <-r.client.tunnel.bind.received:
 			r.pingEvery(attemptGap, 3)
 		}
 	}
@@ -255,7 +255,7 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 			r.sendToEach(known)
 		}
 	})
-	addrs, err := r.agent.resolve(r.ctx, endpoint)
+	addrs, err := r.client.resolve(r.ctx, endpoint)
 	if err != nil {
 		r.note(err)
 		<-r.ctx.Done()
@@ -270,7 +270,7 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 func (r *round) attemptLastAddr() {
 	// once more after a slow lookup
 	for wait := time.Duration(0); wait <= lookupGrace && r.wait(wait); wait += lookupGrace {
-		state := r.agent.store.State()
+		state := r.client.store.State()
 		leads := func(endpoint string) bool { return slices.Contains(state.addressesOf(endpoint), state.LastAddr) }
 		if state.LastAddr.IsValid() && !slices.ContainsFunc(state.order(), leads) {
 			r.sendToEach([]netip.AddrPort{state.LastAddr})
@@ -294,7 +294,7 @@ func (r *round) sendToEach(addrs []netip.AddrPort) {
 
 // send sends the round's initiation to addr, creating it on the first call.
 func (r *round) send(addr netip.AddrPort) error {
-	t := r.agent.tunnel
+	t := r.client.tunnel
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.answered() {
@@ -314,7 +314,7 @@ func (r *round) send(addr netip.AddrPort) error {
 }
 
 // answered reports whether a handshake was completed during the round.
-func (r *round) answered() bool { return r.agent.tunnel.clusterPeer().handshake != r.handshake }
+func (r *round) answered() bool { return r.client.tunnel.clusterPeer().handshake != r.handshake }
 
 func (r *round) note(err error) {
 	r.mu.Lock()
@@ -567,18 +567,18 @@ func (s signal) clear() {
 // race is a set of concurrent attempts that ends with the first answered ping. Earlier attempts keep running when later
 // ones start, so a slow path can still win.
 type race struct {
-	ctx    context.Context
-	cancel context.CancelFunc
-	client *control.Client
-	group  errgroup.Group
-	winner atomic.Pointer[control.Pong]
+	ctx     context.Context
+	cancel  context.CancelFunc
+	control *control.Client
+	group   errgroup.Group
+	winner  atomic.Pointer[control.Pong]
 	// refusal is why a gateway's response was rejected, such as a different protocol version.
 	refusal atomic.Pointer[error]
 }
 
 // newRace starts a race. The caller must call finish.
 func (a *Client) newRace(ctx context.Context) *race {
-	r := &race{client: a.client.Load()}
+	r := &race{control: a.client.Load()}
 	r.ctx, r.cancel = context.WithCancel(ctx)
 	return r
 }
@@ -594,7 +594,7 @@ func (r *race) run(f func()) {
 // ping sends a ping and waits for the response in the background until the race is over.
 func (r *race) ping() {
 	r.run(func() {
-		if pong, err := r.client.Ping(r.ctx, 0); err == nil {
+		if pong, err := r.control.Ping(r.ctx, 0); err == nil {
 			r.winner.CompareAndSwap(nil, &pong)
 			r.cancel()
 		} else if r.ctx.Err() == nil {

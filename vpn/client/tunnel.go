@@ -363,7 +363,7 @@ func (t *tap) readDevice() error {
 	}
 }
 
-// discardEvents drains the TUN device's events. They are not needed, because the agent itself brings WireGuard up and
+// discardEvents drains the TUN device's events. They are not needed, because the client itself brings WireGuard up and
 // sets its MTU.
 func (t *tap) discardEvents(ctx context.Context) {
 	for events := t.Device.Events(); ; {

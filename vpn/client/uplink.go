@@ -27,7 +27,7 @@ const nameServerGap = 400 * time.Millisecond
 // uplink is an uplink of the host, as one pass of the search uses it. Its methods may be called concurrently.
 type uplink struct {
 	host.Uplink
-	agent *Client
+	client *Client
 	// pass selects the source of names that is asked first, and one of several NAT64 prefixes. An answer may be stale
 	// or forged, so each pass of the search trusts another source.
 	pass int
@@ -39,7 +39,7 @@ type uplink struct {
 // readUplinks returns the host's uplinks for a pass of the search. The first is the uplink at which the routes decide.
 func (a *Client) readUplinks(pass int) (all []*uplink) {
 	for _, u := range a.options.Uplinks() {
-		all = append(all, &uplink{Uplink: u, agent: a, pass: pass, discovering: make(chan struct{}, 1)})
+		all = append(all, &uplink{Uplink: u, client: a, pass: pass, discovering: make(chan struct{}, 1)})
 	}
 	return all
 }
@@ -70,8 +70,8 @@ func (u *uplink) lookup(ctx context.Context, network, name string) ([]netip.Addr
 	add := func(lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)) {
 		sources = append(sources, func(ctx context.Context) ([]netip.Addr, error) { return lookup(ctx, network, name) })
 	}
-	add(u.agent.options.Lookup)
-	inTunnel := u.agent.store.State().Config.DNS // the host's configuration may list them while the tunnel is up
+	add(u.client.options.Lookup)
+	inTunnel := u.client.store.State().Config.DNS // the host's configuration may list them while the tunnel is up
 	for _, server := range u.NameServers {
 		if !slices.Contains(inTunnel, server) {
 			add(u.resolverAt(server).LookupNetIP)
@@ -115,7 +115,7 @@ func (u *uplink) dial(ctx context.Context, address string) (net.Conn, error) {
 		}
 		return u.dialAny(ctx, found, port)
 	}}
-	if state := u.agent.store.State(); state.cachedFor(name) != nil {
+	if state := u.client.store.State(); state.cachedFor(name) != nil {
 		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) {
 			return u.dialAny(ctx, state.cachedFor(name), port)
 		})
@@ -125,7 +125,7 @@ func (u *uplink) dial(ctx context.Context, address string) (net.Conn, error) {
 
 // dialAny connects to the first of the addresses that answers (RFC 8305).
 func (u *uplink) dialAny(ctx context.Context, addrs []netip.Addr, port uint16) (net.Conn, error) {
-	direct := u.agent.options.Dialer.Direct
+	direct := u.client.options.Dialer.Direct
 	if u.Index != 0 {
 		direct = u.Dial
 	}

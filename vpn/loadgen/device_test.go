@@ -24,7 +24,7 @@ import (
 var (
 	serverAt = netip.MustParseAddrPort("192.0.2.1:51820")
 	deviceAt = netip.MustParseAddrPort("192.0.2.2:4000")
-	spareAt  = netip.MustParseAddrPort("192.0.2.3:51820")
+	backupAt = netip.MustParseAddrPort("192.0.2.3:51820")
 	serverIP = netip.MustParseAddr("10.0.0.1")
 	deviceIP = netip.MustParseAddr("10.0.0.2")
 )
@@ -57,12 +57,12 @@ func (s socket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 // pair is a device whose peers are wireguard-go's.
 type pair struct {
 	*loadgen.Device
-	internet      *vpntest.Internet
-	server, spare *vpntest.Client
-	serverBind    *vpntest.Bind
-	serverKey     [32]byte
-	received      atomic.Int32
-	handshakes    [2]atomic.Int32 // by peer
+	internet       *vpntest.Internet
+	server, backup *vpntest.Client
+	serverBind     *vpntest.Bind
+	serverKey      [32]byte
+	received       atomic.Int32
+	handshakes     [2]atomic.Int32 // by peer
 
 	mu   sync.Mutex
 	seen []sighting
@@ -95,9 +95,9 @@ func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair
 		}
 		p.serverBind = p.internet.Bind(serverAt.Addr())
 		p.server = stock(p.serverBind, serverAt)
-		p.spare = stock(p.internet.Bind(spareAt.Addr()), spareAt)
+		p.backup = stock(p.internet.Bind(backupAt.Addr()), backupAt)
 		defer p.server.Close()
-		defer p.spare.Close()
+		defer p.backup.Close()
 		p.serverKey = cfg.Peers[0].Key
 		bind := p.internet.Bind(deviceAt.Addr())
 		receive, _, err := bind.Open(deviceAt.Port())
@@ -153,7 +153,7 @@ func TestRekeysWithoutLoss(t *testing.T) {
 			t.Errorf("%d and %d handshakes were reported, want 6 and 5", first, backup)
 		}
 		// The backup peer gets a keepalive every 25 s, and the first after 120 s sets a rekey off.
-		if initiations, keepalives := len(p.sent(deviceAt, spareAt, initiation)), len(p.sent(deviceAt, spareAt, transport)); initiations != 5 || keepalives != 25+4 {
+		if initiations, keepalives := len(p.sent(deviceAt, backupAt, initiation)), len(p.sent(deviceAt, backupAt, transport)); initiations != 5 || keepalives != 25+4 {
 			t.Errorf("%d initiations and %d keepalives to the backup peer, want 5 and 29", initiations, keepalives)
 		}
 	})
@@ -205,7 +205,7 @@ func TestUsesCookie(t *testing.T) {
 		if err != nil || err2 != nil {
 			t.Fatal(err, err2)
 		}
-		p.internet.Send(spareAt, deviceAt, m)
+		p.internet.Send(backupAt, deviceAt, m)
 		time.Sleep(4 * time.Second)
 		if n := len(p.sent(deviceAt, serverAt, initiation)); n != 1 || p.Stats().Cookies != 1 {
 			t.Fatalf("4 s after a cookie reply there are %d initiations and %d cookies, want 1 of each", n, p.Stats().Cookies)
@@ -268,9 +268,9 @@ func TestAnswersInitiationAndRoams(t *testing.T) {
 		}
 
 		before := p.received.Load()
-		p.spare.SetEndpoint(t, deviceAt)
-		p.spare.Ping(deviceIP, time.Second)
-		if len(p.sent(spareAt, deviceAt, transport)) == 0 {
+		p.backup.SetEndpoint(t, deviceAt)
+		p.backup.Ping(deviceIP, time.Second)
+		if len(p.sent(backupAt, deviceAt, transport)) == 0 {
 			t.Error("the backup peer has sent no packet, so the device has not answered its initiation")
 		}
 		if p.received.Load() != before {

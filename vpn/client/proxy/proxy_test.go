@@ -62,9 +62,9 @@ func settings() host.Settings {
 	}
 }
 
-// world is a running proxy whose tunnel leads to a second stack. That stack has 10.0.0.5, 10.0.1.5 and fd10::5, with an
+// testProxy is a running proxy whose tunnel leads to a second stack. That stack has 10.0.0.5, 10.0.1.5 and fd10::5, with an
 // echo server at port 7, a name server, and a web server.
-type world struct {
+type testProxy struct {
 	*Proxy
 	t       *testing.T
 	far     *netStack
@@ -72,7 +72,7 @@ type world struct {
 	largest atomic.Int64 // packet that the proxy has sent
 }
 
-func newWorld(t *testing.T, forwards ...Forward) *world {
+func newTestProxy(t *testing.T, forwards ...Forward) *testProxy {
 	p, err := New(Config{Listen: anyPort, Forwards: forwards})
 	must(t, err)
 	far, err := newNetStack()
@@ -80,7 +80,7 @@ func newWorld(t *testing.T, forwards ...Forward) *world {
 	must(t, far.configure(prefixes("10.0.0.5/32 10.0.1.5/32 fd10::5/128"), host.DefaultMTU))
 	ctx, cancel := context.WithCancel(context.Background())
 	var running, helpers sync.WaitGroup
-	w := &world{Proxy: p, t: t, far: far, stop: func() { cancel(); running.Wait() }}
+	w := &testProxy{Proxy: p, t: t, far: far, stop: func() { cancel(); running.Wait() }}
 	t.Cleanup(func() {
 		w.stop()
 		must(t, errors.Join(p.Close(), far.Close()))
@@ -175,7 +175,7 @@ func serveNames(socket net.PacketConn) {
 	}
 }
 
-func (w *world) connect(to string) *net.TCPConn {
+func (w *testProxy) connect(to string) *net.TCPConn {
 	conn, err := net.Dial("tcp", to)
 	must(w.t, err)
 	w.t.Cleanup(func() { conn.Close() })
@@ -188,7 +188,7 @@ type givenConn struct{ net.Conn }
 
 func (g givenConn) Dial(_, _ string) (net.Conn, error) { return g.Conn, nil }
 
-func (w *world) socks(to string) (*net.TCPConn, error) {
+func (w *testProxy) socks(to string) (*net.TCPConn, error) {
 	conn := w.connect(w.Addr().String())
 	dialer, err := xproxy.SOCKS5("tcp", w.Addr().String(), nil, givenConn{conn})
 	must(w.t, err)
@@ -215,7 +215,7 @@ func checkEcho(t *testing.T, conn *net.TCPConn) {
 }
 
 func TestDestinations(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	for _, c := range []struct {
 		to, socks string // socks: the error of the client
 		status    int
@@ -255,7 +255,7 @@ func TestDestinations(t *testing.T) {
 }
 
 func TestPlainHTTP(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	transport := &http.Transport{Proxy: http.ProxyURL(&url.URL{Scheme: "http", Host: w.Addr().String(), User: url.UserPassword("a", "b")})}
 	defer transport.CloseIdleConnections()
 	for _, c := range []struct{ url, want string }{ // all on one connection to the proxy
@@ -274,7 +274,7 @@ func TestPlainHTTP(t *testing.T) {
 }
 
 func TestBadRequests(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	for _, c := range []struct{ name, request, want string }{
 		{"what a web page can send", "GET / HTTP/1.1\r\nHost: 10.0.0.5\r\n\r\n", "this is a proxy"},
 		{"CONNECT without a port", "CONNECT wiki HTTP/1.1\r\n\r\n", "400 Bad Request"},
@@ -292,7 +292,7 @@ func TestBadRequests(t *testing.T) {
 }
 
 func TestForward(t *testing.T) {
-	w := newWorld(t, Forward{anyPort, "wiki:7"}, Forward{anyPort, "10.0.1.5:7"})
+	w := newTestProxy(t, Forward{anyPort, "wiki:7"}, Forward{anyPort, "10.0.1.5:7"})
 	for listener, to := range w.forwards {
 		if to.host == "wiki" {
 			checkEcho(t, w.connect(listener.Addr().String()))
@@ -308,7 +308,7 @@ func TestForward(t *testing.T) {
 // The stack's cost is per packet, so it must build and get far fewer packets than the tunnel carries.
 func TestUploadPassesAsSuperPackets(t *testing.T) {
 	const size = 1 << 20
-	w := newWorld(t)
+	w := newTestProxy(t)
 	listener := listenAt(t, w.far, "10.0.0.5:9")
 	conn, err := w.stack.dial(t.Context(), "tcp", netip.MustParseAddrPort("10.0.0.5:9"))
 	must(t, err)
@@ -328,7 +328,7 @@ func TestUploadPassesAsSuperPackets(t *testing.T) {
 }
 
 func TestApplyKeepsConnections(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	conn4, err4 := w.socks("10.0.0.5:7")
 	conn6, err6 := w.socks("[fd10::5]:7")
 	must(t, errors.Join(err4, err6))
@@ -355,7 +355,7 @@ func TestApplyKeepsConnections(t *testing.T) {
 }
 
 func TestResolve(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	var asked atomic.Bool
 	w.hostResolver = &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 		asked.Store(true)
@@ -385,7 +385,7 @@ func TestResolve(t *testing.T) {
 }
 
 func TestConnectionLimit(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	for range maxConns - 1 {
 		w.slots <- struct{}{}
 	}
@@ -404,7 +404,7 @@ func TestConnectionLimit(t *testing.T) {
 }
 
 func TestRunEndsConnections(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	silent := w.connect(w.Addr().String())
 	open, err := w.socks("10.0.0.5:7")
 	must(t, err)
@@ -417,7 +417,7 @@ func TestRunEndsConnections(t *testing.T) {
 }
 
 func TestPlainHTTPDialEndsWithRequest(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	awaitDials := func(want int) {
 		t.Helper()
 		for start := time.Now(); len(w.stack.stack.RegisteredEndpoints()) != want; time.Sleep(time.Millisecond) {
@@ -436,7 +436,7 @@ func TestPlainHTTPDialEndsWithRequest(t *testing.T) {
 }
 
 func TestResetReachesServer(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	for _, address := range []string{"10.0.0.5:9", "[fd10::5]:9"} {
 		listener := listenAt(t, w.far, address)
 		client, err := w.socks(address)
@@ -457,7 +457,7 @@ func TestResetFollowsTheData(t *testing.T) {
 		address = "10.0.0.5:9"
 		size    = 20_000
 	)
-	w := newWorld(t)
+	w := newTestProxy(t)
 	w.far.stack.SetTransportProtocolOption(tcp.ProtocolNumber, &tcpip.TCPReceiveBufferSizeRangeOption{Min: 4096, Default: 8192, Max: 8192})
 	listener := listenAt(t, w.far, address)
 	client, err := w.socks(address)
@@ -475,7 +475,7 @@ func TestResetFollowsTheData(t *testing.T) {
 }
 
 func TestNotReadyWithoutRoutes(t *testing.T) {
-	w := newWorld(t)
+	w := newTestProxy(t)
 	must(t, w.Apply(host.Settings{Addresses: settings().Addresses}))
 	if _, err := w.resolve(t.Context(), "10.0.0.5"); !errors.Is(err, errNotReady) {
 		t.Errorf("resolve without routes = %v, want %v", err, errNotReady)
