@@ -26,16 +26,19 @@ func TestAddressChanges(t *testing.T) {
 			// A new member learns the address from serf, not from a link.
 			d := start(t, n, "new", 50+i)
 			d.mesh.Connect(addrs(a))
-			within(t, 5*time.Second, "a new one knows it", func() bool {
+			within(t, 5*time.Second, "the new member knows the new address", func() bool {
 				return meshed(a, b, c, d) && d.sees(b).Addr.Addr() == to
 			})
 			d.close()
 			time.Sleep(3 * time.Minute)
 			for _, o := range []*testGateway{a, c} {
-				if k := o.count(mesh.Down, b, at); !meshed(a, b, c) || k > 1 || o.count(mesh.Down, nil, at) != k+1 {
-					t.Errorf("%s: %+v", o.cfg.Name, o.told(mesh.Down, nil, at))
+				downs := o.count(mesh.Down, b, at)
+				if downs > 1 {
+					t.Errorf("%s has declared the moved gateway down %d times, want at most once", o.cfg.Name, downs)
 				}
+				o.wantEvents(downs+1, mesh.Down, nil, at) // the new member has stopped
 			}
+			wantMeshed(t, "minutes after the move", a, b, c)
 			a.state.add([]byte("x"))
 			within(t, time.Second, "replicated", func() bool { return b.state.total() == i+1 && c.state.total() == i+1 })
 		}

@@ -16,6 +16,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
+
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
@@ -23,29 +26,29 @@ import (
 
 // adoptee is a test implementation of [mesh.Adoptee].
 type adoptee struct {
-	taken atomic.Int32
+	answered atomic.Int32 // calls of Answered
 
-	mu     sync.Mutex // guards the fields below
-	code   [32]byte
-	tries  []netip.Addr
-	right  int
-	offers []string
-	refuse error  // returned by Code
-	cut    func() // called by Accept
-	no     error  // returned by Accept
+	mu        sync.Mutex // guards the fields below
+	code      [32]byte
+	tries     []netip.Addr // of the calls of Code
+	proven    int          // calls of Proven
+	offers    []string     // of the calls of Accept
+	codeErr   error        // returned by Code
+	onAccept  func()       // called by Accept
+	acceptErr error        // returned by Accept
 }
 
 func (c *adoptee) Code(from netip.Addr) ([32]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.tries = append(c.tries, from)
-	return c.code, c.refuse
+	return c.code, c.codeErr
 }
 
 func (c *adoptee) Proven(netip.Addr) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.right++
+	c.proven++
 	return []byte("about"), nil
 }
 
@@ -56,14 +59,47 @@ func (c *adoptee) Accept(_ context.Context, secret [32]byte, offer []byte) ([]by
 	if secret != c.code {
 		return nil, errors.New("another code")
 	}
-	if c.cut != nil {
-		c.cut()
+	if c.onAccept != nil {
+		c.onAccept()
 	}
-	return []byte("answer"), c.no
+	return []byte("answer"), c.acceptErr
 }
 
-func (c *adoptee) Answered() { c.taken.Add(1) }
+func (c *adoptee) Answered() { c.answered.Add(1) }
 
+// adopteeCalls counts the calls of each method of an adoptee.
+type adopteeCalls struct{ Code, Proven, Accept, Answered int }
+
+func (c *adoptee) wantCalls(t *testing.T, when string, want adopteeCalls) {
+	t.Helper()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	got := adopteeCalls{Code: len(c.tries), Proven: c.proven, Accept: len(c.offers), Answered: int(c.answered.Load())}
+	if got != want {
+		t.Fatalf("%s, the adoptee has had the calls %+v, want %+v", when, got, want)
+	}
+}
+
+// wantRefusal checks that err is a [mesh.RefusedError] with the reason, hint and finality of want.
+func wantRefusal(t *testing.T, call string, err error, want mesh.RefusedError) {
+	t.Helper()
+	got, ok := errors.AsType[*mesh.RefusedError](err)
+	if !ok {
+		t.Errorf("%s = %v, want a *RefusedError", call, err)
+	} else if diff := cmp.Diff(want, *got, cmpopts.IgnoreUnexported(want)); diff != "" {
+		t.Errorf("%s returns another refusal (-want +got):\n%s", call, diff)
+	}
+}
+
+// wantWrongGateway checks that err is a [mesh.WrongGatewayError] that names the gateway which has answered.
+func wantWrongGateway(t *testing.T, call string, err error, answered gateway.ID) {
+	t.Helper()
+	if wrong, ok := errors.AsType[*mesh.WrongGatewayError](err); !ok || wrong.Got != answered {
+		t.Errorf("%s = %v, want a *WrongGatewayError that names %v", call, err, answered)
+	}
+}
+
+// offering returns a decide function for [mesh.Adopt] that offers a text, or makes no offer if the text is empty.
 func offering(text string) func(gateway.ID, []byte) ([]byte, error) {
 	return func(gateway.ID, []byte) ([]byte, error) {
 		if text == "" {
@@ -73,145 +109,157 @@ func offering(text string) func(gateway.ID, []byte) ([]byte, error) {
 	}
 }
 
+// An offer reaches a gateway only if it is the expected gateway and the code is right. Its refusals reach the caller.
 func TestAdopt(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
-		deaf := start(t, n, "b", 2)
+		unadoptable := start(t, n, "b", 2)
 		cfg := mesh.AdoptConfig{Key: key("member"), Secret: c.code, Network: n.Host(meshtest.Addr(3))}
 
-		if got, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("")); err != nil || got != nil || len(c.offers) != 0 ||
-			c.taken.Load() != 0 {
-			t.Errorf("looked: %q, %v, %v", got, err, c.offers)
+		// Without an offer, the member only reads the description.
+		if got, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("")); err != nil || got != nil {
+			t.Errorf("Adopt(no offer) = %q, %v, want nil, nil", got, err)
 		}
-		var seen gateway.ID
+		c.wantCalls(t, "without an offer", adopteeCalls{Code: 1, Proven: 1})
+
+		// A whole adoption.
 		got, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(id gateway.ID, about []byte) ([]byte, error) {
-			seen = id
+			if id != a.id() {
+				t.Errorf("decide gets the ID %v, want %v", id, a.id())
+			}
 			return append(about, " offer"...), nil
 		})
-		time.Sleep(time.Second) // for Answered
-		if err != nil || string(got) != "answer" || seen != a.id() || c.right != 2 || c.taken.Load() != 1 ||
-			c.offers[0] != "about offer" {
-			t.Errorf("%q, %v, %v", got, err, c.offers)
+		if err != nil || string(got) != "answer" {
+			t.Errorf("Adopt() = %q, %v, want %q", got, err, "answer")
 		}
-		if c.tries[0] != meshtest.Addr(3) {
-			t.Errorf("tried from %v", c.tries)
+		time.Sleep(time.Second) // for Answered
+		c.wantCalls(t, "after an adoption", adopteeCalls{Code: 2, Proven: 2, Accept: 1, Answered: 1})
+		if want := "about offer"; c.offers[0] != want {
+			t.Errorf("Accept gets the offer %q, want %q", c.offers[0], want)
+		}
+		if want := meshtest.Addr(3); c.tries[0] != want {
+			t.Errorf("Code gets the address %v, want %v", c.tries[0], want)
 		}
 
+		// The member has a wrong code, or reaches a wrong gateway.
 		wrong := cfg
 		wrong.Secret[9]++
-		if _, err := mesh.Adopt(t.Context(), wrong, a.addr(), offering("x")); !errors.Is(err, mesh.ErrWrongCode) ||
-			c.right != 2 {
-			t.Errorf("wrong code: %v", err)
+		if _, err := mesh.Adopt(t.Context(), wrong, a.addr(), offering("x")); !errors.Is(err, mesh.ErrWrongCode) {
+			t.Errorf("Adopt(a wrong code) = %v, want ErrWrongCode", err)
 		}
 		other := cfg
-		other.Gateway = deaf.id()
-		var who *mesh.WrongGatewayError
-		if _, err := mesh.Adopt(t.Context(), other, a.addr(), offering("x")); !errors.As(err, &who) || who.Got != a.id() ||
-			len(c.tries) != 3 {
-			t.Errorf("another gateway: %v, %d tries", err, len(c.tries))
+		other.Gateway = unadoptable.id()
+		_, err = mesh.Adopt(t.Context(), other, a.addr(), offering("x"))
+		wantWrongGateway(t, "Adopt(expecting another gateway)", err, a.id())
+		c.wantCalls(t, "after a wrong code and a wrong gateway", adopteeCalls{Code: 3, Proven: 2, Accept: 1, Answered: 1})
+		if _, err := mesh.Adopt(t.Context(), cfg, unadoptable.addr(), offering("x")); !errors.Is(err, mesh.ErrNotMember) {
+			t.Errorf("Adopt(a gateway without Config.Adoption) = %v, want ErrNotMember", err)
 		}
-		if _, err := mesh.Adopt(t.Context(), cfg, deaf.addr(), offering("x")); !errors.Is(err, mesh.ErrNotMember) {
-			t.Errorf("cannot be adopted: %v", err)
-		}
-		var no *mesh.RefusedError
-		c.refuse = &mesh.RefusedError{Reason: "too many", Hint: "wait"}
-		if _, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("x")); !errors.As(err, &no) || no.Reason != "too many" ||
-			no.Hint != "wait" {
-			t.Errorf("refused: %v", err)
-		}
-		c.refuse, c.no = nil, &mesh.RefusedError{Reason: "not that"}
-		if _, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("x")); !errors.As(err, &no) || no.Reason != "not that" ||
-			c.taken.Load() != 1 {
-			t.Errorf("offer refused: %v, %d taken", err, c.taken.Load())
-		}
+
+		// The adoptee refuses the attempt, and then the offer.
+		c.codeErr = &mesh.RefusedError{Reason: "too many", Hint: "wait"}
+		_, err = mesh.Adopt(t.Context(), cfg, a.addr(), offering("x"))
+		wantRefusal(t, "Adopt(refused by Code)", err, mesh.RefusedError{Reason: "too many", Hint: "wait"})
+		c.codeErr = nil
+		c.acceptErr = &mesh.RefusedError{Reason: "not that"}
+		_, err = mesh.Adopt(t.Context(), cfg, a.addr(), offering("x"))
+		wantRefusal(t, "Adopt(refused by Accept)", err, mesh.RefusedError{Reason: "not that"})
+		c.wantCalls(t, "after the refusals", adopteeCalls{Code: 5, Proven: 3, Accept: 2, Answered: 1})
+
+		// The member gives up.
 		stop := errors.New("changed my mind")
 		_, err = mesh.Adopt(t.Context(), cfg, a.addr(), func(gateway.ID, []byte) ([]byte, error) { return nil, stop })
 		if !errors.Is(err, stop) {
-			t.Error(err)
+			t.Errorf("Adopt() = %v, want the error of decide", err)
 		}
-		closeAll(a, deaf)
+		closeAll(a, unadoptable)
 	})
 }
 
-// If the connection breaks after an offer was accepted, the adopting side gets an error, while the
-// adopted one keeps its word.
+// If the connection breaks after an offer was accepted, the adopting member gets an error, but the adopted gateway
+// completes its side.
 func TestAdoptIsCutOff(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
 		cfg := mesh.AdoptConfig{Key: key("member"), Secret: c.code, Network: n.Host(meshtest.Addr(3))}
-		c.cut = func() { n.Vanish(a.host) }
-		var no *mesh.RefusedError
-		if _, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("offer")); err == nil || errors.As(err, &no) {
-			t.Errorf("cut off: %v", err)
+		c.onAccept = func() { n.Vanish(a.host) }
+		var refused *mesh.RefusedError
+		if _, err := mesh.Adopt(t.Context(), cfg, a.addr(), offering("offer")); err == nil || errors.As(err, &refused) {
+			t.Errorf("Adopt(cut off during Accept) = %v, want a network error", err)
 		}
-		time.Sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute) // beyond all timeouts of an adoption
 		n.Return(a.host)
-		if len(c.offers) != 1 || c.taken.Load() != 1 {
-			t.Errorf("%d offers, %d taken", len(c.offers), c.taken.Load())
-		}
-		// If it breaks before the offer, nothing happens.
+		c.wantCalls(t, "after a cut during Accept", adopteeCalls{Code: 1, Proven: 1, Accept: 1, Answered: 1})
+
+		// If the connection breaks before the offer, nothing is accepted.
 		_, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(gateway.ID, []byte) ([]byte, error) {
 			n.Vanish(a.host)
 			return []byte("offer"), nil
 		})
 		if err == nil {
-			t.Error("an answer from beyond")
+			t.Error("Adopt(cut off before the offer) = nil, want an error")
 		}
 		time.Sleep(2 * time.Minute)
 		n.Return(a.host)
-		if len(c.offers) != 1 || c.taken.Load() != 1 {
-			t.Errorf("%d offers, %d taken", len(c.offers), c.taken.Load())
-		}
+		c.wantCalls(t, "after a cut before the offer", adopteeCalls{Code: 2, Proven: 2, Accept: 1, Answered: 1})
 		closeAll(a)
 	})
 }
 
+// A newcomer sends the password only to the expected member, and gets that member's grant or refusal.
 func TestLogin(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		var came mesh.Newcomer
-		var said string
-		var refuse error
+		var newcomer mesh.Newcomer
+		var credentials string
+		var refusal error
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) {
 			cfg.Login = func(_ context.Context, c mesh.Newcomer, user, password, _ string) ([]byte, error) {
-				came, said = c, user+"/"+password
-				return []byte("grant"), refuse
+				newcomer = c
+				credentials = user + "/" + password
+				return []byte("grant"), refusal
 			}
 		})
-		deaf := start(t, n, "b", 2)
+		noLogin := start(t, n, "b", 2)
 		cfg := mesh.LoginConfig{
-			Key: key("n"), Member: a.id(), Name: "n", Version: "v", User: "anna", Password: "geheim",
-			Network: n.Host(meshtest.Addr(3)),
+			Key:      key("n"),
+			Member:   a.id(),
+			Name:     "n",
+			Version:  "v",
+			User:     "anna",
+			Password: "hunter2",
+			Network:  n.Host(meshtest.Addr(3)),
 		}
-		got, err := mesh.Login(t.Context(), cfg, a.addr())
-		if err != nil || string(got) != "grant" || said != "anna/geheim" || came.Name != "n" ||
-			came.Addr.Addr() != meshtest.Addr(3) ||
-			!came.Key.Equal(key("n").Public()) {
-			t.Errorf("%q, %v, %q, %+v", got, err, said, came)
+		if got, err := mesh.Login(t.Context(), cfg, a.addr()); err != nil || string(got) != "grant" {
+			t.Errorf("Login() = %q, %v, want %q", got, err, "grant")
 		}
+		if want := "anna/hunter2"; credentials != want {
+			t.Errorf("Config.Login gets the credentials %q, want %q", credentials, want)
+		}
+		wantNewcomer(t, newcomer, "n", meshtest.Addr(3))
 		if id, err := mesh.Identify(t.Context(), key("n"), cfg.Network, a.addr()); err != nil || id != a.id() {
-			t.Errorf("met %v, %v", id, err)
+			t.Errorf("Identify() = %v, %v, want %v", id, err, a.id())
 		}
-		refuse = &mesh.RefusedError{Reason: "locked", Hint: "wait"}
-		var no *mesh.RefusedError
-		if _, err := mesh.Login(t.Context(), cfg, a.addr()); !errors.As(err, &no) || no.Reason != "locked" ||
-			no.Hint != "wait" {
-			t.Errorf("refused: %v", err)
+
+		refusal = &mesh.RefusedError{Reason: "locked", Hint: "wait"}
+		_, err := mesh.Login(t.Context(), cfg, a.addr())
+		wantRefusal(t, "Login(a locked account)", err, mesh.RefusedError{Reason: "locked", Hint: "wait"})
+
+		credentials = ""
+		cfg.Member = noLogin.id()
+		_, err = mesh.Login(t.Context(), cfg, a.addr())
+		wantWrongGateway(t, "Login(expecting another gateway)", err, a.id())
+		if credentials != "" {
+			t.Errorf("an unexpected gateway has got the credentials %q", credentials)
 		}
-		said = ""
-		cfg.Member = deaf.id()
-		var who *mesh.WrongGatewayError
-		if _, err := mesh.Login(t.Context(), cfg, a.addr()); !errors.As(err, &who) || who.Got != a.id() || said != "" {
-			t.Errorf("another gateway: %v, said %q", err, said)
+		if _, err := mesh.Login(t.Context(), cfg, noLogin.addr()); !errors.Is(err, mesh.ErrNotMember) {
+			t.Errorf("Login(a gateway without Config.Login) = %v, want ErrNotMember", err)
 		}
-		if _, err := mesh.Login(t.Context(), cfg, deaf.addr()); !errors.Is(err, mesh.ErrNotMember) {
-			t.Errorf("no login there: %v", err)
-		}
-		closeAll(a, deaf)
+		closeAll(a, noLogin)
 	})
 }
 
@@ -300,23 +348,22 @@ func TestAdoptWithManInTheMiddle(t *testing.T) {
 		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-adopt/1")
 		cfg := mesh.AdoptConfig{Key: key("member"), Secret: c.code, Network: n.Host(meshtest.Addr(3))}
 		if _, err := mesh.Adopt(t.Context(), cfg, r.addr, offering("offer")); !errors.Is(err, mesh.ErrWrongCode) {
-			t.Errorf("relayed: %v", err)
+			t.Errorf("Adopt(through a man in the middle) = %v, want ErrWrongCode", err)
 		}
-		if c.right != 0 || len(c.offers) != 0 || len(c.tries) != 1 {
-			t.Errorf("%+v", c)
+		c.wantCalls(t, "after a forwarded proof", adopteeCalls{Code: 1})
+		seen := r.text()
+		if seen == "" {
+			t.Error("the man in the middle has seen nothing, so the test shows nothing")
 		}
-		if len(r.text()) == 0 || bytes.Contains([]byte(r.text()), []byte("offer")) {
-			t.Errorf("passed on: %q", r.text())
+		if bytes.Contains([]byte(seen), []byte("offer")) {
+			t.Errorf("the man in the middle has seen the offer in %q", seen)
 		}
 
 		// A recorded proof is worthless on another connection.
-		seen := r.text()
 		if len(replay(t, n.Host(meshtest.Addr(5)), a.addr(), []byte(seen))) == 0 {
 			t.Error("no answer to the replayed proof")
 		}
-		if c.right != 0 || len(c.tries) != 2 {
-			t.Errorf("replayed: %+v", c)
-		}
+		c.wantCalls(t, "after a replayed proof", adopteeCalls{Code: 2})
 		closeAll(a)
 	})
 }
@@ -358,20 +405,32 @@ func TestLoginWithManInTheMiddle(t *testing.T) {
 		})
 		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-login/1")
 		cfg := mesh.LoginConfig{
-			Key: key("n"), Member: a.id(), User: "anna", Password: "geheim",
-			Network: n.Host(meshtest.Addr(3)),
+			Key:      key("n"),
+			Member:   a.id(),
+			User:     "anna",
+			Password: "hunter2",
+			Network:  n.Host(meshtest.Addr(3)),
 		}
-		var who *mesh.WrongGatewayError
-		if _, err := mesh.Login(t.Context(), cfg, r.addr); !errors.As(err, &who) || who.Got != gatewayID(key("mallory")) {
-			t.Errorf("relayed: %v", err)
+		hasLeaked := func() bool { return bytes.Contains([]byte(r.text()), []byte(cfg.Password)) }
+		_, err := mesh.Login(t.Context(), cfg, r.addr)
+		wantWrongGateway(t, "Login(through a man in the middle)", err, gatewayID(key("mallory")))
+		if asked != 0 {
+			t.Errorf("Config.Login was called %d times, want 0", asked)
 		}
-		if asked != 0 || bytes.Contains([]byte(r.text()), []byte("geheim")) {
-			t.Errorf("asked %d times, passed on %q", asked, r.text())
+		if hasLeaked() {
+			t.Errorf("the man in the middle has seen the password in %q", r.text())
 		}
-		cfg.Member = gatewayID(key("mallory")) // if the administrator confirms the wrong fingerprint, the password leaks
-		if _, err := mesh.Login(t.Context(), cfg, r.addr); err != nil || asked != 1 ||
-			!bytes.Contains([]byte(r.text()), []byte("geheim")) {
-			t.Errorf("the relay does not work: %v", err)
+
+		// If the administrator confirms the wrong fingerprint, the password leaks. So the attack itself works.
+		cfg.Member = gatewayID(key("mallory"))
+		if _, err := mesh.Login(t.Context(), cfg, r.addr); err != nil {
+			t.Errorf("Login(trusting the man in the middle) = %v, want nil", err)
+		}
+		if asked != 1 {
+			t.Errorf("Config.Login was called %d times, want once", asked)
+		}
+		if !hasLeaked() {
+			t.Error("a trusted man in the middle has not seen the password, so the test shows nothing")
 		}
 		closeAll(a)
 	})

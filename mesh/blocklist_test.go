@@ -42,7 +42,7 @@ func TestBlock(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		known := &roll{evicted: map[gateway.ID]bool{}}
 		list := startCluster(t, net, 3, func(c *mesh.Config) {
-			if c.Name != "g3" { // the evicted one does not know it
+			if c.Name != "g3" { // g3 will be evicted, and does not learn of that
 				c.Admit = known.admit
 			} else {
 				c.Admit = func(ed25519.PublicKey, []byte) error { return nil }
@@ -53,39 +53,39 @@ func TestBlock(t *testing.T) {
 		began := time.Now()
 		known.evict(c.id())
 		a.state.add([]byte("after"))
-		within(t, time.Second, "the others have it", func() bool { return b.state.total() == 1 })
+		within(t, time.Second, "the remaining member has the change", func() bool { return b.state.total() == 1 })
 		time.Sleep(time.Second) // the links are still up, but must not carry new data to the evicted member
 		a.mesh.Block(c.id())
 		b.mesh.Block(c.id())
-		within(t, time.Second, "both told that it left", func() bool {
+		within(t, time.Second, "both members report the blocked gateway as left", func() bool {
 			return a.count(mesh.Left, c, began) == 1 && b.count(mesh.Left, c, began) == 1
 		})
-		within(t, time.Second, "it is told why", func() bool {
+		within(t, time.Second, "the blocked gateway learns that both members refuse it", func() bool {
 			return c.count(mesh.RefusedByPeer, a, began) > 0 && c.count(mesh.RefusedByPeer, b, began) > 0
 		})
-		unseen := func(d time.Duration) {
+		wantUnlistedFor := func(d time.Duration) {
 			t.Helper()
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
 				for _, g := range []*testGateway{a, b} {
 					if m := g.sees(c); m.ID == c.id() {
-						t.Fatalf("%s sees it: %+v", g.cfg.Name, m)
+						t.Fatalf("%s still lists the blocked gateway: %+v", g.cfg.Name, m)
 					}
 				}
 			}
 		}
-		unseen(time.Minute)
-		if c.state.total() != 0 {
-			t.Error("it was sent what was written after")
+		wantUnlistedFor(time.Minute)
+		if n := c.state.total(); n != 0 {
+			t.Errorf("the blocked gateway has got %d entries from after its eviction, want 0", n)
 		}
+
+		// A restart does not help it.
 		c.kill()
 		c = start(t, net, "g3", 3, func(cfg *mesh.Config) { cfg.Admit = c.cfg.Admit })
 		c.mesh.Connect(addrs(a, b))
-		unseen(time.Minute)
-		if c.count(mesh.Up, nil, began) != 0 {
-			t.Error("it is linked")
-		}
+		wantUnlistedFor(time.Minute)
+		c.wantEvents(0, mesh.Up, nil, began)
 		if n := c.state.total(); n != 0 {
-			t.Errorf("it was sent %d entries", n)
+			t.Errorf("after its restart the blocked gateway has got %d entries, want 0", n)
 		}
 		closeAll(a, b, c)
 	})
@@ -105,13 +105,13 @@ func TestEvictedIsNotAnswered(t *testing.T) {
 		b.mesh.Connect(addrs(a))
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(a, b) })
 		if _, err := b.mesh.Call(t.Context(), a.id(), "ask", nil); err != nil {
-			t.Error(err)
+			t.Errorf("before the eviction, Call() = %v, want nil", err)
 		}
 		known.evict(b.id())
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if answer, err := b.mesh.Call(ctx, a.id(), "ask", nil); err == nil {
-			t.Errorf("told %q", answer)
+			t.Errorf("after the eviction, Call() = %q, want an error", answer)
 		}
 		closeAll(a, b)
 	})
@@ -130,9 +130,7 @@ func TestRefusalByNonMemberIsIgnored(t *testing.T) {
 		began := time.Now()
 		g.mesh.Connect(addrs(liar))
 		time.Sleep(time.Minute)
-		if n := g.count(mesh.RefusedByPeer, nil, began); n != 0 {
-			t.Errorf("believed %d times", n)
-		}
+		g.wantEvents(0, mesh.RefusedByPeer, nil, began)
 		closeAll(liar, g)
 	})
 }
@@ -168,11 +166,15 @@ func TestLongVoucher(t *testing.T) {
 	for _, how := range []string{"dials", "is dialed", "is refused"} {
 		t.Run(how, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
-				net, began := meshtest.NewNetwork(1), time.Now()
+				net := meshtest.NewNetwork(1)
+				began := time.Now()
 				away := start(t, net, "away", 1, needsVoucher, func(c *mesh.Config) {
 					c.OnHelloData = func(_ gateway.ID, _ []byte, ask mesh.Ask) {
-						if answer, err := ask([]byte("more")); how == "is refused" || (err == nil && string(answer) != "more") {
-							t.Errorf("hello data, and the answer %q", answer)
+						if how == "is refused" {
+							t.Error("OnHelloData is called for a refusal")
+						}
+						if answer, err := ask([]byte("more")); err == nil && string(answer) != "more" {
+							t.Errorf("ask(%q) = %q, want the question echoed", "more", answer)
 						}
 					}
 				})
@@ -220,16 +222,12 @@ func TestGossipKeys(t *testing.T) {
 		set(b)
 		time.Sleep(time.Minute)
 		for _, g := range list {
-			if n := g.count(mesh.Down, nil, began); n != 0 {
-				t.Errorf("%s took %d for dead", g.cfg.Name, n)
-			}
+			g.wantEvents(0, mesh.Down, nil, began)
 		}
-		if !meshed(list...) {
-			t.Error("not one cluster any more")
-		}
+		wantMeshed(t, "after the keys were replaced", list...)
 		late := start(t, net, "late", 9, func(c *mesh.Config) { c.GossipKey = b })
 		late.mesh.Connect(addrs(list[0]))
-		within(t, 10*time.Second, "one that has the new key", func() bool { return meshed(append(list, late)...) })
+		within(t, 10*time.Second, "meshed with a gateway that has only the new key", func() bool { return meshed(append(list, late)...) })
 		closeAll(append(list, late)...)
 	})
 }

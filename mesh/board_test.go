@@ -27,7 +27,8 @@ func copyBoard[T any](t interface{ Fatal(...any) }, from, to *Board[T]) {
 func TestBoardsConverge(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rapid.SyncTest(t, func(t *rapid.T) {
-			boards, last := make([]*Board[int], 3), make([]int, 3)
+			boards := make([]*Board[int], 3)
+			last := make([]int, 3) // the last value that each gateway has set
 			written := 0
 			set := func(i int) {
 				written++
@@ -51,15 +52,19 @@ func TestBoardsConverge(t *testing.T) {
 			}
 			for _, b := range boards {
 				for i, want := range last {
-					if got, known := b.Of(gateway.ID{byte(i)}); got != want || !known || !bytes.Equal(b.Digest(), boards[0].Digest()) {
-						t.Fatalf("%v has %d (%v) of gateway %d, want %d", b.self, got, known, i, want)
+					if got, known := b.Of(gateway.ID{byte(i)}); !known || got != want {
+						t.Fatalf("at %v, Of(gateway %d) = %d, %t, want %d", b.self, i, got, known, want)
 					}
+				}
+				if !bytes.Equal(b.Digest(), boards[0].Digest()) {
+					t.Fatalf("the digest of %v is %x, want %x", b.self, b.Digest(), boards[0].Digest())
 				}
 			}
 		})
 	})
 }
 
+// A gateway replaces a forged value even if that has the highest version, and forged gateways cannot inflate a digest.
 func TestBoardSurvivesForgery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b := NewBoard[int](gateway.ID{1}), NewBoard[int](gateway.ID{2})
@@ -68,22 +73,25 @@ func TestBoardSurvivesForgery(t *testing.T) {
 			_, _ = b.Merge(append(appendBoardHeader(nil, a.self, boardVersion{count, math.MaxUint32}), "no number"...))
 		}
 		if _, known := b.Of(a.self); known {
-			t.Error("an invalid value is known")
+			t.Error("Of() returns a value that cannot be decoded")
 		}
 		copyBoard(t, b, a)
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // the limit of versions grows with time
 		copyBoard(t, a, b)
 		if got, _ := b.Of(a.self); got != 7 {
-			t.Errorf("the forged value stays: %d", got)
+			t.Errorf("after the repair, Of() = %d, want the genuine 7", got)
 		}
+
 		for i := range 2 * maxPostings {
 			_, _ = b.Merge(appendBoardHeader(nil, gateway.ID{9, byte(i), byte(i >> 8)}, boardVersion{count: 1}))
 		}
-		if _ = b.Set(1); len(b.Digest()) > maxDigest {
-			t.Errorf("a digest of %d bytes", len(b.Digest()))
+		_ = b.Set(1)
+		if n := len(b.Digest()); n > maxDigest {
+			t.Errorf("the digest has %d bytes, want at most %d", n, maxDigest)
 		}
-		if b.Prune(func(gateway.ID) bool { return true }); len(b.Digest()) != boardHeader {
-			t.Errorf("%d bytes are left", len(b.Digest()))
+		b.Prune(func(gateway.ID) bool { return true })
+		if n := len(b.Digest()); n != boardHeader {
+			t.Errorf("after Prune the digest has %d bytes, want the %d of its own header", n, boardHeader)
 		}
 	})
 }

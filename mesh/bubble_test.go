@@ -42,6 +42,7 @@ type timed struct {
 	mesh.Event
 }
 
+// key returns the private key of the gateway with the given name.
 func key(seed string) ed25519.PrivateKey {
 	s := sha256.Sum256([]byte(seed))
 	return ed25519.NewKeyFromSeed(s[:])
@@ -58,12 +59,23 @@ func testLog(name string) *slog.Logger {
 // build creates the gateway called name on host i of n. change may modify its Config.
 func build(t *testing.T, n *meshtest.Network, name string, i int, change ...func(*mesh.Config)) *testGateway {
 	t.Helper()
-	g := &testGateway{t: t, net: n, host: meshtest.Addr(i), key: key(name), state: newHistory(name), ended: make(chan error, 1)}
+	g := &testGateway{
+		t:     t,
+		net:   n,
+		host:  meshtest.Addr(i),
+		key:   key(name),
+		state: newHistory(name),
+		ended: make(chan error, 1),
+	}
 	g.cfg = mesh.Config{
-		Key: g.key, Name: name, Version: "test", Cluster: [16]byte{1}, GossipKey: [32]byte{2},
-		Secrets: keys([32]byte{3}),
-		Network: n.Host(g.host),
-		States:  map[string]mesh.State{"config": g.state},
+		Key:       g.key,
+		Name:      name,
+		Version:   "test",
+		Cluster:   [16]byte{1},
+		GossipKey: [32]byte{2},
+		Secrets:   keys([32]byte{3}),
+		Network:   n.Host(g.host),
+		States:    map[string]mesh.State{"config": g.state},
 		Events: func(e mesh.Event) {
 			g.mu.Lock()
 			defer g.mu.Unlock()
@@ -143,13 +155,13 @@ func gatewayID(key ed25519.PrivateKey) gateway.ID {
 func (g *testGateway) close() {
 	g.t.Helper()
 	if err := g.mesh.Close(); err != nil {
-		g.t.Errorf("close: %v", err)
+		g.t.Errorf("Close() = %v, want nil", err)
 	}
 	if err := <-g.ended; err != nil {
-		g.t.Errorf("run: %v", err)
+		g.t.Errorf("Run() = %v, want nil", err)
 	}
 	if err := g.mesh.Close(); err != nil {
-		g.t.Errorf("second close: %v", err)
+		g.t.Errorf("the second Close() = %v, want nil", err)
 	}
 }
 
@@ -169,7 +181,7 @@ func closeAll(list ...*testGateway) {
 	wg.Wait()
 }
 
-// sees returns how g sees other.
+// sees returns what g knows of other; the zero Member if g does not list it.
 func (g *testGateway) sees(other *testGateway) mesh.Member {
 	for _, m := range g.mesh.Members() {
 		if m.ID == other.id() {
@@ -179,11 +191,32 @@ func (g *testGateway) sees(other *testGateway) mesh.Member {
 	return mesh.Member{}
 }
 
-// count returns the number of events of a kind about other since a time.
+// count returns the number of events that told returns.
 func (g *testGateway) count(kind mesh.EventKind, other *testGateway, since time.Time) int {
 	return len(g.told(kind, other, since))
 }
 
+// wantEvents checks the result of count.
+func (g *testGateway) wantEvents(want int, kind mesh.EventKind, other *testGateway, since time.Time) {
+	g.t.Helper()
+	about := "any gateway"
+	if other != nil {
+		about = other.cfg.Name
+	}
+	if got := g.count(kind, other, since); got != want {
+		g.t.Errorf("%s has got %d %q events about %s, want %d", g.cfg.Name, got, kind, about, want)
+	}
+}
+
+// wantMeshed checks that all gateways see each other linked, alive and synced.
+func wantMeshed(t *testing.T, when string, list ...*testGateway) {
+	t.Helper()
+	if !meshed(list...) {
+		t.Errorf("%s, not all gateways are linked and synced; %s sees %+v", when, list[0].cfg.Name, list[0].mesh.Members())
+	}
+}
+
+// told returns the events of a kind that g has got since a time. If other is not nil, it returns only those about other.
 func (g *testGateway) told(kind mesh.EventKind, other *testGateway, since time.Time) []timed {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -246,7 +279,7 @@ func TestThreeFindEachOther(t *testing.T) {
 		d := within(t, time.Second, "pushed", func() bool { return g[0].state.total() == 1 && g[2].state.total() == 1 })
 		t.Log("pushed after", d)
 		if d > 10*time.Millisecond {
-			t.Errorf("a push took %v", d)
+			t.Errorf("a change has reached the peers after %v, want at most 10 ms", d)
 		}
 		closeAll(g...)
 	})

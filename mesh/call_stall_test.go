@@ -33,14 +33,17 @@ func TestCallAfterStall(t *testing.T) {
 		a.mesh.Connect(addrs(b))
 		within(t, 5*time.Second, "linked", func() bool { return meshed(a, b) })
 		stalled.Store(true)
-		time.Sleep(2 * time.Second)
+		time.Sleep(2 * time.Second) // beyond StallGap, and both heartbeat loops still sleep
 		stalled.Store(false)
-		if _, err := a.mesh.Call(t.Context(), b.id(), "count", nil); err == nil || handled.Load() != 0 {
-			t.Errorf("handled %d times: %v", handled.Load(), err)
+		if _, err := a.mesh.Call(t.Context(), b.id(), "count", nil); err == nil {
+			t.Error("Call() during the stall = nil, want an error")
+		}
+		if n := handled.Load(); n != 0 {
+			t.Errorf("the call during the stall was handled %d times, want 0", n)
 		}
 		time.Sleep(10 * time.Second)
 		if _, err := a.mesh.Call(t.Context(), b.id(), "count", nil); err != nil {
-			t.Errorf("afterwards: %v", err)
+			t.Errorf("Call() after the stall = %v, want nil", err)
 		}
 	})
 }
@@ -78,7 +81,7 @@ func withStallingCluster(t *testing.T, test func(t *testing.T, c *stallingCluste
 		c.peers = startCluster(t, c.net, 4)
 		c.late.mesh.Connect(addrs(c.peers...))
 		within(t, 10*time.Second, "all links", func() bool { return meshed(append(c.peers, c.late)...) })
-		for range 20 {
+		for range 20 { // builds up the slack
 			c.pauses <- 300 * time.Millisecond
 		}
 		test(t, c)
@@ -107,12 +110,8 @@ func TestGapBeyondTheSlackReplacesTheLinks(t *testing.T) {
 		at := time.Now()
 		c.pauses <- mesh.StallGap + mesh.MaxSlack + time.Millisecond
 		time.Sleep(10 * time.Second)
-		if n := c.late.count(mesh.Stalled, nil, at); n != 1 {
-			t.Errorf("%d stalls, want 1", n)
-		}
-		if n := c.late.count(mesh.Confirmed, nil, at); n != 0 {
-			t.Errorf("%d links were kept", n)
-		}
+		c.late.wantEvents(1, mesh.Stalled, nil, at)
+		c.late.wantEvents(0, mesh.Confirmed, nil, at)
 	})
 }
 
@@ -135,7 +134,7 @@ func TestFramesFromDuringTheGapAreNotTrusted(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if _, err := peer.mesh.Call(t.Context(), c.late.id(), "count", nil); err != nil {
-			t.Errorf("a later call: %v", err)
+			t.Errorf("Call() after the gap = %v, want nil", err)
 		}
 	})
 }

@@ -25,46 +25,52 @@ func (g *connLimiter) acquires(a netip.Addr) (*unauthenticatedConn, bool) {
 
 func TestConnLimiterIsBounded(t *testing.T) {
 	var g connLimiter
-	one, six := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")
+	one := netip.MustParseAddr("192.0.2.1")
+	six := netip.MustParseAddr("2001:db8::1")
 	var first *unauthenticatedConn
 	for i := range maxUnauthenticatedPerIP {
 		s, ok := g.acquires(one)
 		if !ok {
-			t.Fatalf("%d are too many", i)
+			t.Fatalf("connection %d of one host is refused, want %d admitted", i+1, maxUnauthenticatedPerIP)
 		}
 		first = s
 	}
 	if _, ok := g.acquires(netip.MustParseAddr("::ffff:192.0.2.1")); ok {
-		t.Error("the same host in another form has more places")
+		t.Error("a host at its limit is admitted under its IPv4-mapped address")
 	}
 	for range maxUnauthenticatedPerIP {
 		g.acquires(six)
 		six = six.Next()
 	}
 	if _, ok := g.acquires(six); ok {
-		t.Error("an IPv6 host has as many places as addresses")
+		t.Error("an IPv6 host at its limit is admitted under another address of its /64")
 	}
 	first.release()
 	first.release()
 	if _, ok := g.acquires(one); !ok {
-		t.Error("no place is given back")
+		t.Error("a host is still refused after one of its connections was released")
 	}
 	if _, ok := g.acquires(one); ok {
-		t.Error("a place is given back twice")
+		t.Error("releasing one connection twice has freed two slots")
 	}
+
 	// New connections replace others, so a flood cannot lock them out.
 	other := netip.MustParseAddr("198.51.100.1")
 	for range 10 * maxUnauthenticated {
 		if _, ok := g.acquires(other); !ok {
-			t.Fatal("kept out")
+			t.Fatalf("the first connection of %v is refused during a flood", other)
 		}
-		if other = other.Next(); len(g.conns) > maxUnauthenticated || len(g.perSource) > maxUnauthenticated {
-			t.Fatalf("%d connections from %d sources", len(g.conns), len(g.perSource))
+		other = other.Next()
+		if n := len(g.conns); n > maxUnauthenticated {
+			t.Fatalf("%d connections are tracked, want at most %d", n, maxUnauthenticated)
+		}
+		if n := len(g.perSource); n > maxUnauthenticated {
+			t.Fatalf("%d sources are tracked, want at most %d", n, maxUnauthenticated)
 		}
 	}
 }
 
-// Connections from addresses of members have places of their own.
+// Connections from addresses of members have slots of their own.
 func TestConnLimiterKeepsPlacesForPeers(t *testing.T) {
 	peer := netip.MustParseAddr("192.0.2.9")
 	g := connLimiter{isPeer: func(a netip.Addr) bool { return a == peer }}
@@ -74,14 +80,17 @@ func TestConnLimiterKeepsPlacesForPeers(t *testing.T) {
 		g.acquires(other)
 		other = other.Next()
 	}
-	if !ok || !s.fromPeer || g.perSource[sourcePrefix(peer, true)] != 1 {
-		t.Error("a member lost its place to others")
+	if !ok || !s.fromPeer {
+		t.Errorf("a member's connection is admitted: %t, and counted as a member's: %t, want both", ok, s.fromPeer)
+	}
+	if n := g.perSource[sourcePrefix(peer, true)]; n != 1 {
+		t.Errorf("after a flood from elsewhere the member has %d slots, want 1", n)
 	}
 	for range maxUnauthenticatedPerIP - 1 {
 		g.acquires(peer)
 	}
 	if _, ok := g.acquires(peer); ok {
-		t.Error("a peer's host has any number of places")
+		t.Error("a member's host is admitted beyond the limit of one source")
 	}
 }
 
@@ -106,7 +115,7 @@ func TestConnLimiterOfALAN(t *testing.T) {
 	}
 	enter(member)
 	if n := len(g.conns); n != maxUnauthenticatedPerIP {
-		t.Errorf("a hostile host has %d places", n)
+		t.Errorf("the hostile host has %d slots, want %d", n, maxUnauthenticatedPerIP)
 	}
 	for _, text := range []string{"fe80::1", "fd00::1"} {
 		a := netip.MustParseAddr(text)
@@ -118,7 +127,7 @@ func TestConnLimiterOfALAN(t *testing.T) {
 			g.acquires(a)
 		}
 		if _, ok := g.acquires(a); ok {
-			t.Errorf("%s has any number of places", a)
+			t.Errorf("%s is admitted beyond the limit of one source", a)
 		}
 	}
 	m.knownAddrs = nil // must not matter for connections that exist already
@@ -126,36 +135,42 @@ func TestConnLimiterOfALAN(t *testing.T) {
 		s.release()
 	}
 	if n := len(g.perSource); n != 3 {
-		t.Errorf("%d sources are counted: %v", n, g.perSource)
+		t.Errorf("%d sources are still counted, want the 3 that have flooded: %v", n, g.perSource)
 	}
 }
 
 func TestConnLimiterPacesHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		const floods, perFlood = 3, 2000
 		var g connLimiter
-		let := 0
-		var began [3]time.Time
-		for second := range 3 {
-			began[second] = time.Now()
+		admitted := 0
+		began := time.Now()
+		for range floods {
 			done := make(chan bool)
-			for range 2000 {
+			for range perFlood {
 				go func() {
 					done <- g.waitForHandshake(context.Background(), connFrom(&g, netip.MustParseAddr("192.0.2.1")))
 				}()
 			}
-			for range 2000 {
+			for range perFlood {
 				if <-done {
-					let++
+					admitted++
 				}
 			}
 		}
-		most := handshakeBurst + handshakeRate*int(1+time.Since(began[0])/time.Second)
-		if let > most || let < handshakeBurst+2*handshakeRate {
-			t.Errorf("%d handshakes in %v", let, time.Since(began[0]))
+		took := time.Since(began)
+		least := handshakeBurst + 2*handshakeRate
+		most := handshakeBurst + handshakeRate*int(1+took/time.Second)
+		if admitted < least || admitted > most {
+			t.Errorf("%d handshakes were admitted in %v, want %d to %d", admitted, took, least, most)
 		}
+
 		at := time.Now()
-		if !g.waitForHandshake(context.Background(), &unauthenticatedConn{fromPeer: true, limiter: &g}) || time.Since(at) > 0 {
-			t.Error("a peer waits")
+		if !g.waitForHandshake(context.Background(), &unauthenticatedConn{fromPeer: true, limiter: &g}) {
+			t.Error("a member's handshake is refused after a flood")
+		}
+		if waited := time.Since(at); waited > 0 {
+			t.Errorf("a member's handshake has waited %v, want 0", waited)
 		}
 	})
 }
@@ -180,38 +195,43 @@ func TestUnauthenticatedGossipIsBounded(t *testing.T) {
 		s.Conn = zeros{}
 		s.first = streamHeader(encryptedMessage, gossipStreamLimit, encryptionVersion)
 		s.limitGossip()
-		stream, n := &gossipStream{Conn: s}, 0
+		stream := &gossipStream{Conn: s}
+		n := 0
 		for {
 			k, err := stream.Read(buf)
-			if n += k; err != nil {
+			n += k
+			if err != nil {
 				break
 			}
 		}
 		if n > gossipStreamLimit+len(buf) {
-			t.Fatalf("%d bytes of one stream", n)
+			t.Fatalf("%d bytes were read from one stream, want at most about %d", n, gossipStreamLimit)
 		}
 		total += n
 		all = append(all, s)
 	}
 	if total < gossipBytes || total > gossipBytes+gossipStreamLimit {
-		t.Errorf("%d bytes of all streams", total)
+		t.Errorf("%d bytes were read from all streams, want %d to %d", total, gossipBytes, gossipBytes+gossipStreamLimit)
 	}
 	for _, s := range all {
 		s.Close()
 		s.Close()
 	}
 	if n := g.strangerBytes.Load(); n != 0 {
-		t.Errorf("%d bytes are held for ever", n)
+		t.Errorf("%d bytes of closed streams still count, want 0", n)
 	}
+
+	// A TLS connection has a limit of its own.
 	s := &unauthenticatedConn{Conn: zeros{}, limiter: &g}
 	s.limit(helloBytes)
 	for n := 0; ; {
 		k, err := s.Read(buf)
-		if n += k; err != nil {
+		n += k
+		if err != nil {
 			break
 		}
 		if n > helloBytes+len(buf) {
-			t.Fatalf("%d bytes without a hello", n)
+			t.Fatalf("%d bytes were read before a hello, want at most about %d", n, helloBytes)
 		}
 	}
 }

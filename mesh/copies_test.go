@@ -14,6 +14,16 @@ import (
 
 func admitAll(c *mesh.Config) { c.Admit = func(ed25519.PublicKey, []byte) error { return nil } }
 
+// wantNoCopies checks that the members have refused no process as a copy.
+func wantNoCopies(t *testing.T, members ...*testGateway) {
+	t.Helper()
+	for _, g := range members {
+		if got := g.mesh.Copies(); len(got) > 0 {
+			t.Errorf("at %s, Copies() = %v, want none", g.cfg.Name, got)
+		}
+	}
+}
+
 // A clone with memory has the original's boot number and keys. It is refused, and the original is told once to replace its keys.
 func TestCloneWithMemoryIsRefused(t *testing.T) {
 	bubble(t, func(t *testing.T) {
@@ -21,7 +31,9 @@ func TestCloneWithMemoryIsRefused(t *testing.T) {
 		g := startCluster(t, net, 3, admitAll)
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })
 		time.Sleep(2 * time.Second)
-		began, original, clone := time.Now(), g[2], build(t, net, "g3", 9, admitAll)
+		began := time.Now()
+		original := g[2]
+		clone := build(t, net, "g3", 9, admitAll)
 		if err := clone.mesh.CloneOf(original.mesh); err != nil {
 			t.Fatal(err)
 		}
@@ -30,16 +42,17 @@ func TestCloneWithMemoryIsRefused(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		for _, member := range g[:2] {
 			want := []mesh.Copy{{ID: original.id(), Addr: clone.addr(), Original: original.addr()}}
-			if got := member.mesh.Copies(); !slices.Equal(got, want) || member.count(mesh.Down, original, began) > 0 {
-				t.Errorf("copies %v; the original was down %d times", got, member.count(mesh.Down, original, began))
+			if got := member.mesh.Copies(); !slices.Equal(got, want) {
+				t.Errorf("at %s, Copies() = %v, want %v", member.cfg.Name, got, want)
 			}
+			member.wantEvents(0, mesh.Down, original, began)
 		}
-		if n := original.count(mesh.Restored, nil, began); n != 1 || original.count(mesh.Copied, nil, began) > 0 {
-			t.Errorf("the original got %d Restored events, or is a copy", n)
+		original.wantEvents(1, mesh.Restored, nil, began)
+		original.wantEvents(0, mesh.Copied, nil, began)
+		if events := clone.told(mesh.Copied, nil, began); len(events) != 1 || events[0].Original != original.addr() {
+			t.Errorf("the clone has got the Copied events %+v, want one that names %v", events, original.addr())
 		}
-		if told := clone.told(mesh.Copied, nil, began); len(told) != 1 || told[0].Original != original.addr() || clone.count(mesh.Up, nil, began) > 0 {
-			t.Errorf("the clone got %+v, or was linked", told)
-		}
+		clone.wantEvents(0, mesh.Up, nil, began)
 		closeAll(append(g, clone)...)
 	})
 }
@@ -65,9 +78,9 @@ func TestChangeOfAddressIsNoCopy(t *testing.T) {
 		g[2].mesh.ForgetHeartbeats(10)
 		g[2].mesh.Relink()
 		time.Sleep(5 * time.Second)
-		if !meshed(g...) || len(g[0].mesh.Copies())+len(g[1].mesh.Copies())+g[2].count(mesh.Copied, nil, began) > 0 {
-			t.Errorf("members %+v, copies %v", g[0].mesh.Members(), g[0].mesh.Copies())
-		}
+		wantMeshed(t, "after the moves and the restore", g...)
+		wantNoCopies(t, g[0], g[1])
+		g[2].wantEvents(0, mesh.Copied, nil, began)
 		closeAll(g...)
 	})
 }
@@ -80,12 +93,13 @@ func TestRestartBehindOpenLinksIsNoCopy(t *testing.T) {
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })
 		time.Sleep(time.Second)
 		net.Vanish(g[1].host)
-		began, next := time.Now(), start(t, net, "g2", 9, admitAll)
+		began := time.Now()
+		next := start(t, net, "g2", 9, admitAll)
 		next.mesh.Connect(addrs(g[0]))
 		time.Sleep(5 * time.Second)
-		if !meshed(g[0], next) || len(g[0].mesh.Copies())+next.count(mesh.Copied, nil, began) > 0 {
-			t.Errorf("members %+v, copies %v", g[0].mesh.Members(), g[0].mesh.Copies())
-		}
+		wantMeshed(t, "after the restart", g[0], next)
+		wantNoCopies(t, g[0])
+		next.wantEvents(0, mesh.Copied, nil, began)
 		closeAll(append(g, next)...)
 	})
 }

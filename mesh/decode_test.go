@@ -14,6 +14,22 @@ import (
 // body returns the frame without its header.
 func body(frame []byte) []byte { return frame[frameHeader:] }
 
+// wantLength checks the length of a field that a decoder has accepted.
+func wantLength(t *testing.T, field string, value []byte, want int) {
+	t.Helper()
+	if len(value) != want {
+		t.Fatalf("%s was accepted with %d bytes, want %d", field, len(value), want)
+	}
+}
+
+// wantMaxLength checks that a field that a decoder has accepted is within its limit.
+func wantMaxLength[T string | []byte](t *testing.T, field string, value T, limit int) {
+	t.Helper()
+	if len(value) > limit {
+		t.Fatalf("%s was accepted with %d bytes, want at most %d", field, len(value), limit)
+	}
+}
+
 func FuzzReadFrame(f *testing.F) {
 	f.Add(encode(kindHello, hello{Cluster: make([]byte, 16)}))
 	f.Add(encode(kindClosing, nil))
@@ -25,14 +41,13 @@ func FuzzReadFrame(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(got) > helloLimit || len(b) < frameHeader+len(got) {
-			t.Fatalf("%d bytes out of %d", len(got), len(b))
-		}
+		wantMaxLength(t, "the body", got, min(helloLimit, len(b)-frameHeader))
 		again := make([]byte, frameHeader, frameHeader+len(got))
 		binary.BigEndian.PutUint32(again, uint32(1+len(got)))
 		again[4] = byte(k)
-		if again = append(again, got...); !bytes.Equal(again, b[:len(again)]) {
-			t.Fatal("not what was sent")
+		again = append(again, got...)
+		if sent := b[:len(again)]; !bytes.Equal(again, sent) {
+			t.Fatalf("readFrame() returns the frame %x, want %x", again, sent)
 		}
 	})
 }
@@ -45,12 +60,12 @@ func TestFrameTakesMemoryAsItComes(t *testing.T) {
 	runtime.ReadMemStats(&before)
 	for range runs {
 		if _, _, err := readFrame(bytes.NewReader(head), controlLimit); err == nil {
-			t.Fatal("read what did not come")
+			t.Fatal("readFrame(a header without a body) = nil, want an error")
 		}
 	}
 	runtime.ReadMemStats(&after)
 	if n := (after.TotalAlloc - before.TotalAlloc) / runs; n > 2*wireChunk {
-		t.Errorf("%d bytes for a mebibyte that is only promised", n)
+		t.Errorf("readFrame() allocates %d bytes for a body that never arrives, want at most %d", n, 2*wireChunk)
 	}
 }
 
@@ -83,33 +98,46 @@ func FuzzUnauthenticatedFrames(f *testing.F) {
 	f.Add(bytes.Repeat([]byte{0x81}, 100))                                          // nested
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if h, err := parseHello(b); err == nil {
-			if len(h.Cluster) != 16 || len(h.Link) != 16 || len(h.Name) > maxNameLen || len(h.Voucher) > maxVoucher ||
-				h.Addr.Addr().Zone() != "" || h.Addr.Addr().Is4In6() {
-				t.Fatalf("%+v", h)
+			wantLength(t, "hello.Cluster", h.Cluster, 16)
+			wantLength(t, "hello.Link", h.Link, 16)
+			wantMaxLength(t, "hello.Name", h.Name, maxNameLen)
+			wantMaxLength(t, "hello.Voucher", h.Voucher, maxVoucher)
+			if a := h.Addr.Addr(); a != a.Unmap().WithZone("") {
+				t.Fatalf("parseHello(%x).Addr = %v, want an address without a zone or a mapping", b, a)
 			}
 			if a := h.Outside.Addr(); a != a.Unmap().WithZone("") {
 				t.Fatalf("parseHello(%x).Outside = %v, want an address without a zone or a mapping", b, a)
 			}
-			if again, err := parseHello(body(encode(kindHello, h))); err != nil || again.Boot != h.Boot || again.Addr != h.Addr {
-				t.Fatalf("%+v is not %+v: %v", again, h, err)
+			again, err := parseHello(body(encode(kindHello, h)))
+			if err != nil {
+				t.Fatalf("parseHello(encode(%+v)) = %v, want nil", h, err)
+			}
+			if again.Boot != h.Boot || again.Addr != h.Addr {
+				t.Fatalf("parseHello(encode()) has boot %d at %v, want %d at %v", again.Boot, again.Addr, h.Boot, h.Addr)
 			}
 		}
-		if q, err := parseQuestion(b, 8); err == nil && len(q) > 8 {
-			t.Fatalf("%x", q)
+		if q, err := parseQuestion(b, 8); err == nil {
+			wantMaxLength(t, "question.Data", q, 8)
 		}
-		var no *RefusedError
-		if err := parseRefusal(b); err == nil || (errors.As(err, &no) && len(no.Reason)+len(no.Hint) > 2*maxReason+100) {
-			t.Fatalf("refusal %v", err)
+		err := parseRefusal(b)
+		if err == nil {
+			t.Fatal("parseRefusal() = nil, want an error in any case")
 		}
-		if h, err := parseJoinHello(b); err == nil && (len(h.Proof) != 32 || len(h.Name) > maxNameLen ||
-			len(h.Kind) > maxNameLen || len(h.ID) > maxCredential) {
-			t.Fatalf("%+v", h)
+		if refused, ok := errors.AsType[*RefusedError](err); ok {
+			const textOfCode = 100 // bytes that the text of the refusal's code may add
+			wantMaxLength(t, "a refusal's reason and hint", refused.Reason+refused.Hint, 2*maxReason+textOfCode)
 		}
-		if p, err := parseJoinProof(b); err == nil && len(p.Proof) != 32 {
-			t.Fatalf("%+v", p)
+		if h, err := parseJoinHello(b); err == nil {
+			wantLength(t, "joinHello.Proof", h.Proof, 32)
+			wantMaxLength(t, "joinHello.Name", h.Name, maxNameLen)
+			wantMaxLength(t, "joinHello.Kind", h.Kind, maxNameLen)
+			wantMaxLength(t, "joinHello.ID", h.ID, maxCredential)
 		}
-		if w, err := parseAcceptBody(b); err == nil && len(w.Data) > maxAccept {
-			t.Fatalf("%d bytes", len(w.Data))
+		if p, err := parseJoinProof(b); err == nil {
+			wantLength(t, "joinProof.Proof", p.Proof, 32)
+		}
+		if w, err := parseAcceptBody(b); err == nil {
+			wantMaxLength(t, "acceptBody.Data", w.Data, maxAccept)
 		}
 	})
 }
@@ -140,17 +168,20 @@ func FuzzMembersFrames(f *testing.F) {
 		_ = x.onDigest(b)
 		_ = x.onReceipt(b)
 		_ = x.onReport(b)
-		if q, err := parseMessage(b); err == nil && (len(q.Kind) > maxNameLen || len(q.Payload) > MaxMessage) {
-			t.Fatalf("%+v", q)
+		if q, err := parseMessage(b); err == nil {
+			wantMaxLength(t, "message.Kind", q.Kind, maxNameLen)
+			wantMaxLength(t, "message.Payload", q.Payload, MaxMessage)
 		}
-		if d, err := parseDigest(b); err == nil && (len(d.Name) > maxNameLen || len(d.Have) > maxDigest) {
-			t.Fatalf("%+v", d)
+		if d, err := parseDigest(b); err == nil {
+			wantMaxLength(t, "digest.Name", d.Name, maxNameLen)
+			wantMaxLength(t, "digest.Have", d.Have, maxDigest)
 		}
-		if p, err := parsePart(b); err == nil && (len(p.Name) > maxNameLen || len(p.Data) > maxPart) {
-			t.Fatalf("%+v", p)
+		if p, err := parsePart(b); err == nil {
+			wantMaxLength(t, "part.Name", p.Name, maxNameLen)
+			wantMaxLength(t, "part.Data", p.Data, maxPart)
 		}
-		if e, err := parseEnd(b); err == nil && len(e.Name) > maxNameLen {
-			t.Fatalf("%+v", e)
+		if e, err := parseEnd(b); err == nil {
+			wantMaxLength(t, "end.Name", e.Name, maxNameLen)
 		}
 	})
 }
@@ -160,7 +191,7 @@ func FuzzParseNodeName(f *testing.F) {
 	f.Add("g1")
 	f.Fuzz(func(t *testing.T, s string) {
 		if id, boot, ok := parseNodeName(s); ok && nodeName(id, boot) != s {
-			t.Fatalf("%q has two forms", s)
+			t.Fatalf("parseNodeName accepts %q, want only the canonical %q", s, nodeName(id, boot))
 		}
 	})
 }
@@ -168,9 +199,16 @@ func FuzzParseNodeName(f *testing.F) {
 // Whoever repeats a beacon on the LAN is dialed, and doctor prints what it answers.
 func TestRefusalIsOnePrintableLine(t *testing.T) {
 	const text = "no\x1b[2J\nhint: é"
-	var no *RefusedError
+	const want = "no?[2J hint: é"
 	err := parseRefusal(body(encode(kindRefuse, refusal{Code: refusedPolicy, Text: text, Hint: text})))
-	if want := "no?[2J hint: é"; !errors.As(err, &no) || no.Reason != want || no.Hint != want {
-		t.Errorf("got %q, want %q", err, want)
+	refused, ok := errors.AsType[*RefusedError](err)
+	if !ok {
+		t.Fatalf("parseRefusal() = %v, want a *RefusedError", err)
+	}
+	if refused.Reason != want {
+		t.Errorf("Reason = %q, want %q", refused.Reason, want)
+	}
+	if refused.Hint != want {
+		t.Errorf("Hint = %q, want %q", refused.Hint, want)
 	}
 }

@@ -21,14 +21,16 @@ func TestDistance(t *testing.T) {
 		{"one fast round trip", append(steady(200, 5), 1, 200, 200, 200), 1},
 		{"gateway that has moved away", slices.Concat(steady(1, 5), steady(90, 60)), 90},
 	} {
-		var d distance
-		now := time.Unix(1e9, 0)
-		for _, ms := range tt.samples {
-			d.add(time.Duration(ms)*time.Millisecond, now)
-			now = now.Add(time.Minute)
-		}
-		if got := d.estimate.Milliseconds(); got != tt.want {
-			t.Errorf("%s: %d ms, want %d", tt.name, got, tt.want)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			var d distance
+			now := time.Unix(1e9, 0)
+			for _, ms := range tt.samples {
+				d.add(time.Duration(ms)*time.Millisecond, now)
+				now = now.Add(time.Minute)
+			}
+			if got := d.estimate.Milliseconds(); got != tt.want {
+				t.Errorf("the estimate is %d ms, want %d", got, tt.want)
+			}
+		})
 	}
 }

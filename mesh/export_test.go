@@ -13,6 +13,7 @@ func (m *Mesh) ForgetHeartbeats(n uint64) { m.heartbeatSeq.Add(-n) }
 
 // CloneOf makes m, which does not run yet, what a clone of the original's memory is after it has taken its own address.
 func (m *Mesh) CloneOf(original *Mesh) error {
-	m.boot, m.started = original.boot, original.cfg.Started.UnixMicro()
+	m.boot = original.boot
+	m.started = original.cfg.Started.UnixMicro()
 	return m.changeAddr(m.addr)
 }

@@ -34,16 +34,32 @@ func TestEvaluatePeer(t *testing.T) {
 		"one heard it a while ago": {evidence{silence: 1100 * ms, witnesses: 2, asked: true, waited: 500 * ms, heardBy: 1}, peerSuspected, witnessTimeout},
 		"our link is the dead one": {evidence{silence: 2 * time.Second, linked: true, witnesses: 1, asked: true, heardBy: 1}, peerLinkBroken, witnessRetry},
 	} {
-		if got, wait := evaluatePeer(c.e); got != c.want || wait != c.wait {
-			t.Errorf("%s: finding %d, again in %v; want %d, %v", name, got, wait, c.want, c.wait)
-		}
+		t.Run(name, func(t *testing.T) {
+			if got, wait := evaluatePeer(c.e); got != c.want || wait != c.wait {
+				t.Errorf("evaluatePeer(%+v) = %d, %v, want %d, %v", c.e, got, wait, c.want, c.wait)
+			}
+		})
 	}
 }
 
+// Of two links on the same route, the one whose dialer has the lower ID wins. With the same dialer, the newer link wins.
 func TestReplacesLink(t *testing.T) {
-	replacesLink := func(a, b gateway.ID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
-	if low, high := (gateway.ID{1}), (gateway.ID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
-		t.Error("the lower dialer is to win, and the newer of two")
+	low, high := gateway.ID{1}, gateway.ID{2}
+	for _, c := range []struct {
+		name                 string
+		oldDialer, newDialer gateway.ID
+		want                 bool
+	}{
+		{"the lower ID dials", high, low, true},
+		{"the higher ID dials", low, high, false},
+		{"the same gateway dials again", low, low, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			old := &link{dialer: c.oldDialer, control: &wire{}}
+			if got := old.yieldsTo(&wire{}, c.newDialer); got != c.want {
+				t.Errorf("yieldsTo() = %t, want %t", got, c.want)
+			}
+		})
 	}
 }
 

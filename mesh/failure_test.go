@@ -20,8 +20,8 @@ func three(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, 
 	return g[0], g[1], g[2]
 }
 
-// noticed waits until all watchers report an event of victim, and returns how long the last one
-// took.
+// noticed waits until each watcher has got an event about the victim, and returns how long the last watcher took. The
+// test fails after the limit.
 func noticed(t *testing.T, kind mesh.EventKind, victim *testGateway, since time.Time, limit time.Duration, watchers ...*testGateway) time.Duration {
 	t.Helper()
 	within(t, limit, kind.String(), func() bool {
@@ -47,12 +47,11 @@ func TestKilledIsDownAtOnce(t *testing.T) {
 		b.kill()
 		t.Log("down after", noticed(t, mesh.Down, b, at, 100*time.Millisecond, a, c))
 		if s := a.sees(b).Status; s != mesh.Failed {
-			t.Errorf("status %v", s)
+			t.Errorf("the killed gateway's status is %v, want failed", s)
 		}
 		time.Sleep(time.Minute)
-		if a.count(mesh.Down, b, at) != 1 || a.count(mesh.Up, b, at) != 0 {
-			t.Error("the dead one was told more than once")
-		}
+		a.wantEvents(1, mesh.Down, b, at)
+		a.wantEvents(0, mesh.Up, b, at)
 		closeAll(a, c)
 	})
 }
@@ -63,7 +62,7 @@ func TestStoppedIsDownAtOnce(t *testing.T) {
 		at := time.Now()
 		b.close()
 		if d := time.Since(at); d > 300*time.Millisecond {
-			t.Errorf("closing took %v", d)
+			t.Errorf("Close() took %v, want at most 300 ms", d)
 		}
 		t.Log("down after", noticed(t, mesh.Down, b, at, 20*time.Millisecond, a, c))
 		closeAll(a, c)
@@ -81,46 +80,37 @@ func TestLeavingIsLeft(t *testing.T) {
 		b.close()
 		time.Sleep(time.Minute)
 		if s := a.sees(b).Status; s != mesh.Left {
-			t.Errorf("status %v", s)
+			t.Errorf("after Leave the status is %v, want left", s)
 		}
-		if a.count(mesh.Down, b, at)+a.count(mesh.Up, b, at) != 0 {
-			t.Error("up or down was told after it left")
-		}
+		a.wantEvents(0, mesh.Down, b, at)
+		a.wantEvents(0, mesh.Up, b, at)
 		closeAll(a, c)
 	})
 }
 
 func TestVanishedIsDownWithinASecond(t *testing.T) {
-	for _, alone := range []bool{false, true} {
-		bubble(t, func(t *testing.T) {
-			n := meshtest.NewNetwork(1)
-			var a, b, c *testGateway
-			if alone {
-				g := startCluster(t, n, 2)
-				a, b, c = g[0], g[1], g[0]
-				within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b) })
+	for name, size := range map[string]int{"with a witness": 3, "without a witness": 2} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				n := meshtest.NewNetwork(1)
+				all := startCluster(t, n, size)
+				within(t, 5*time.Second, "meshed", func() bool { return meshed(all...) })
 				time.Sleep(5 * time.Second)
-			} else {
-				a, b, c = three(t, n)
-			}
-			at := time.Now()
-			n.Vanish(b.host)
-			t.Log("down after", noticed(t, mesh.Down, b, at, time.Second, a, c))
-			if !alone && a.count(mesh.Down, c, at) != 0 {
-				t.Error("a bystander was given up")
-			}
-			time.Sleep(10 * time.Second)
+				first, victim, bystanders := all[0], all[1], all[2:]
 
-			// It does not know that it was gone, but its links are dead.
-			back := time.Now()
-			n.Return(b.host)
-			within(t, time.Second, "meshed again", func() bool { return meshed(a, b, c) })
-			t.Log("meshed again after", time.Since(back))
-			if alone {
-				closeAll(a, b)
-			} else {
-				closeAll(a, b, c)
-			}
+				at := time.Now()
+				n.Vanish(victim.host)
+				t.Log("down after", noticed(t, mesh.Down, victim, at, time.Second, append([]*testGateway{first}, bystanders...)...))
+				for _, g := range bystanders {
+					first.wantEvents(0, mesh.Down, g, at)
+				}
+				time.Sleep(10 * time.Second)
+
+				// The victim does not know that it was gone, but its links are dead.
+				n.Return(victim.host)
+				t.Log("meshed again after", within(t, time.Second, "meshed again", func() bool { return meshed(all...) }))
+				closeAll(all...)
+			})
 		})
 	}
 }
@@ -128,39 +118,38 @@ func TestVanishedIsDownWithinASecond(t *testing.T) {
 // If A and B cannot reach each other in one direction or both, but C hears them, neither is
 // reported as down.
 func TestAsymmetricCutDoesNotFlap(t *testing.T) {
-	for _, both := range []bool{false, true} {
-		bubble(t, func(t *testing.T) {
-			n := meshtest.NewNetwork(1)
-			a, b, c := three(t, n)
-			at := time.Now()
-			if both {
-				n.Cut(hosts(a), hosts(b))
-			} else {
-				n.CutOneWay(hosts(a), hosts(b))
-			}
-			for range 120 {
-				time.Sleep(500 * time.Millisecond)
-				if s := a.sees(b).Status; s != mesh.Alive {
-					t.Fatalf("a sees b %v after %v", s, time.Since(at))
+	for name, cut := range map[string]func(n *meshtest.Network, a, b []netip.Addr){
+		"one way":   (*meshtest.Network).CutOneWay,
+		"both ways": (*meshtest.Network).Cut,
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				n := meshtest.NewNetwork(1)
+				a, b, c := three(t, n)
+				at := time.Now()
+				cut(n, hosts(a), hosts(b))
+				for range 120 {
+					time.Sleep(500 * time.Millisecond)
+					if s := a.sees(b).Status; s != mesh.Alive {
+						t.Fatalf("after %v, a sees b %v, want alive", time.Since(at), s)
+					}
+					if s := b.sees(a).Status; s != mesh.Alive {
+						t.Fatalf("after %v, b sees a %v, want alive", time.Since(at), s)
+					}
 				}
-				if s := b.sees(a).Status; s != mesh.Alive {
-					t.Fatalf("b sees a %v after %v", s, time.Since(at))
+				if got := a.sees(b).Relay; got != c.id() {
+					t.Errorf("a minute after the cut, the relay from a to b is %v, want c, %v", got, c.id())
 				}
-			}
-			if a.sees(b).Relay != c.id() {
-				t.Error("a dead link is kept for a minute")
-			}
-			a.state.add([]byte("round by c"))
-			within(t, time.Second, "replicated through the third", func() bool { return b.state.total() == 1 })
+				a.state.add([]byte("round by c"))
+				within(t, time.Second, "replicated through the third", func() bool { return b.state.total() == 1 })
 
-			n.Heal(hosts(a), hosts(b))
-			within(t, 10*time.Second, "linked again", func() bool { return meshed(a, b, c) })
-			for _, g := range []*testGateway{a, b, c} {
-				if k := g.count(mesh.Down, nil, at); k != 0 {
-					t.Errorf("%d times down", k)
+				n.Heal(hosts(a), hosts(b))
+				within(t, 10*time.Second, "linked again", func() bool { return meshed(a, b, c) })
+				for _, g := range []*testGateway{a, b, c} {
+					g.wantEvents(0, mesh.Down, nil, at)
 				}
-			}
-			closeAll(a, b, c)
+				closeAll(a, b, c)
+			})
 		})
 	}
 }
@@ -173,9 +162,8 @@ func TestBrokenLinkIsReplaced(t *testing.T) {
 		at := time.Now()
 		n.Break(a.host, b.host)
 		within(t, 2*time.Second, "linked again", func() bool { return meshed(a, b, c) && time.Since(at) > 20*time.Millisecond })
-		if a.count(mesh.Down, nil, at)+b.count(mesh.Down, nil, at) != 0 {
-			t.Error("down was told")
-		}
+		a.wantEvents(0, mesh.Down, nil, at)
+		b.wantEvents(0, mesh.Down, nil, at)
 		if a.count(mesh.Synced, b, at) == 0 {
 			t.Error("the new link was not synced")
 		}
@@ -200,15 +188,15 @@ func TestRestartAtAnotherAddress(t *testing.T) {
 			within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b, c) })
 			t.Log("meshed after", time.Since(at))
 			if got := a.sees(b).Addr; got != b.addr() {
-				t.Errorf("a has %v, not %v", got, b.addr())
+				t.Errorf("after restart %d, the peer has the address %v, want %v", i, got, b.addr())
 			}
-			if a.count(mesh.Down, b, at) != 1 || a.count(mesh.Up, b, at) != 1 {
-				t.Errorf("%d times down, %d times up", a.count(mesh.Down, b, at), a.count(mesh.Up, b, at))
-			}
+			a.wantEvents(1, mesh.Down, b, at)
+			a.wantEvents(1, mesh.Up, b, at)
 		}
 		time.Sleep(10 * time.Minute)
-		if !meshed(a, b, c) || len(a.mesh.Members()) != 2 {
-			t.Errorf("after ten minutes: %+v", a.mesh.Members())
+		wantMeshed(t, "after ten minutes", a, b, c)
+		if members := a.mesh.Members(); len(members) != 2 {
+			t.Errorf("after ten minutes, Members() = %+v, want 2", members)
 		}
 		closeAll(a, b, c)
 	})
@@ -226,9 +214,8 @@ func TestRestartAtTheSameAddress(t *testing.T) {
 		})
 		within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b, c) })
 		for _, g := range []*testGateway{a, c} {
-			if d, u := g.count(mesh.Down, b, at), g.count(mesh.Up, b, at); d != 1 || u != 1 {
-				t.Errorf("%d times down, %d times up", d, u)
-			}
+			g.wantEvents(1, mesh.Down, b, at)
+			g.wantEvents(1, mesh.Up, b, at)
 		}
 		closeAll(a, b, c)
 	})
@@ -258,9 +245,9 @@ func TestSplitAndHeal(t *testing.T) {
 			time.Sleep(time.Second)
 			g[i%6].state.add([]byte{byte(i)})
 		}
-		if !meshed(left...) || !meshed(right...) {
-			t.Error("a half is not meshed")
-		}
+		wantMeshed(t, "in the left half", left...)
+		wantMeshed(t, "in the right half", right...)
+
 		at = time.Now()
 		n.Heal(hosts(left...), hosts(right...))
 		within(t, time.Second, "meshed again", func() bool { return meshed(g...) })
@@ -298,13 +285,13 @@ func TestManyWithLossAndLatency(t *testing.T) {
 		}))
 		time.Sleep(20 * time.Second)
 		for _, x := range g {
-			if k := x.count(mesh.Down, nil, at); k != 0 {
-				t.Errorf("%d times down", k)
-			}
+			x.wantEvents(0, mesh.Down, nil, at)
 		}
 		if rtt := g[3].sees(g[7]).RTT; rtt < 25*time.Millisecond || rtt > 60*time.Millisecond {
-			t.Errorf("round trip of 30 ms measured as %v", rtt)
+			t.Errorf("a round trip of 30 ms and jitter is measured as %v, want 25 to 60 ms", rtt)
 		}
+
+		// Real failures are still detected in time.
 		at = time.Now()
 		g[5].kill()
 		others := append(append([]*testGateway(nil), g[:5]...), g[6:]...)
@@ -324,7 +311,7 @@ func TestResync(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := a.mesh.Resync(ctx); err != nil {
-			t.Errorf("resync: %v", err)
+			t.Errorf("Resync() = %v, want nil", err)
 		}
 		closeAll(a, b, c)
 	})

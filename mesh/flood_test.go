@@ -60,7 +60,7 @@ func TestUnauthenticatedConnsAreBounded(t *testing.T) {
 			last = max(last, <-done)
 		}
 		if last > 20*time.Second {
-			t.Errorf("a silent connection is kept for %v", last)
+			t.Errorf("a silent connection is kept for %v, want at most 20 s", last)
 		}
 		for _, c := range open {
 			c.Close()
@@ -87,8 +87,8 @@ func TestFloodFromOneHostKeepsOutNobody(t *testing.T) {
 		at := time.Now()
 		b.mesh.Connect(addrs(a))
 		within(t, time.Second, "meshed", func() bool { return meshed(a, b) })
-		if time.Since(at) > time.Second {
-			t.Error("late")
+		if took := time.Since(at); took > time.Second {
+			t.Errorf("linking took %v during the flood, want at most a second", took)
 		}
 		for _, c := range open {
 			c.Close()

@@ -104,7 +104,7 @@ func TestValidGossipPayloadIsExact(t *testing.T) {
 	for first := range 256 {
 		for size := range int64(100) {
 			if got, want := validGossipPayload(byte(first), size), first == 1 && size >= 30; got != want {
-				t.Fatalf("validGossipPayload(%d, %d) = %v", first, size, got)
+				t.Fatalf("validGossipPayload(%d, %d) = %t, want %t", first, size, got, want)
 			}
 		}
 	}
@@ -113,6 +113,6 @@ func TestValidGossipPayloadIsExact(t *testing.T) {
 func TestGossipStreamOfAnotherClusterIsRefused(t *testing.T) {
 	stream := append([]byte("else"), streamHeader(encryptedMessage, 50, encryptionVersion)...)
 	if _, err := openGossipMessage(bytes.NewReader(stream), []byte("ours")); !errors.Is(err, errGossipHeader) {
-		t.Errorf("got %v", err)
+		t.Errorf("openGossipMessage(another label) = %v, want errGossipHeader", err)
 	}
 }

@@ -29,9 +29,15 @@ func newGossiper(tb testing.TB) *gossiper {
 	}
 	log := slog.New(slog.DiscardHandler)
 	m := &Mesh{
-		log: log, limitedLog: NewLimitedLog(log),
-		self: identity{id: gateway.ID{1}}, gossipBoot: 2, addr: netip.MustParseAddrPort("192.0.2.1:7946"), keyring: keyring,
-		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{}, idAt: map[netip.AddrPort]gateway.ID{},
+		log:         log,
+		limitedLog:  NewLimitedLog(log),
+		self:        identity{id: gateway.ID{1}},
+		gossipBoot:  2,
+		addr:        netip.MustParseAddrPort("192.0.2.1:7946"),
+		keyring:     keyring,
+		peers:       map[gateway.ID]*peer{},
+		gossipNodes: map[string]gossipNode{},
+		idAt:        map[netip.AddrPort]gateway.ID{},
 	}
 	g := &gossiper{t: newTransport(&port{network: System, udp: noPackets{}}, m.addr, label(m.cfg.Cluster), func(netip.AddrPort) {})}
 	m.transport = g.t
@@ -99,10 +105,10 @@ func FuzzUnauthenticatedGossip(f *testing.F) {
 		g.t.takeDatagram(b, &net.UDPAddr{IP: net.IPv4(198, 51, 100, 1)})
 		runtime.ReadMemStats(&after)
 		if n := after.TotalAlloc - before.TotalAlloc; n > 1<<20+16*uint64(len(b)) {
-			t.Errorf("%d bytes for %d", n, len(b))
+			t.Errorf("%d bytes were allocated for an input of %d, want at most 1 MiB and 16 times the input", n, len(b))
 		}
 		if n := g.list.NumMembers(); n != 1 {
-			t.Errorf("%d members", n)
+			t.Errorf("memberlist has %d members, want only itself", n)
 		}
 	})
 }

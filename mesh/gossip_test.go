@@ -43,29 +43,33 @@ func TestGossipTakesNoMemberDown(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b, c := three(t, meshtest.NewNetwork(1))
 		began := time.Now()
-		for _, said := range []serf.EventType{serf.EventMemberFailed, serf.EventMemberLeave} {
-			mesh.HearGossip(a.mesh, said, b.mesh)
+		for _, event := range []serf.EventType{serf.EventMemberFailed, serf.EventMemberLeave} {
+			mesh.HearGossip(a.mesh, event, b.mesh)
 			time.Sleep(2 * time.Second)
-			if !a.sees(b).Linked || a.count(mesh.Down, b, began)+a.count(mesh.Left, b, began) > 0 {
-				t.Errorf("after the event %v the member is %v", said, a.sees(b).Status)
+			if !a.sees(b).Linked {
+				t.Errorf("after the gossip event %v the member is %v and has no link", event, a.sees(b).Status)
 			}
+			a.wantEvents(0, mesh.Down, b, began)
+			a.wantEvents(0, mesh.Left, b, began)
 		}
 		closeAll(a, b, c)
 	})
 }
 
+// Tags that change fast are sent about once a second, and the newest arrive. They belong to one process.
 func TestTags(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b, c := three(t, n)
-		seen, began := map[string]bool{}, time.Now()
+		seen := map[string]bool{}
+		began := time.Now()
 		for i := range 300 {
 			a.mesh.SetTags(map[string]string{"n": fmt.Sprint(i), "name": "another"})
 			seen[b.sees(a).Tags["n"]] = true
 			time.Sleep(10 * time.Millisecond)
 		}
 		if len(seen) > 5 {
-			t.Errorf("%d values were sent in %v", len(seen)-1, time.Since(began))
+			t.Errorf("%d values were sent in %v, want at most 4", len(seen)-1, time.Since(began))
 		}
 		within(t, time.Minute, "the newest tags arrive", func() bool { return b.sees(a).Tags["n"] == "299" && c.sees(a).Tags["n"] == "299" })
 		if name := b.sees(a).Tags["name"]; name != a.cfg.Name {
@@ -76,13 +80,18 @@ func TestTags(t *testing.T) {
 		a.mesh.SetTags(map[string]string{"n": "last"})
 		time.Sleep(10 * time.Millisecond)
 		began = time.Now()
-		if a.close(); time.Since(began) > 100*time.Millisecond {
-			t.Errorf("the stop waited %v for gossip", time.Since(began))
+		a.close()
+		if took := time.Since(began); took > 100*time.Millisecond {
+			t.Errorf("Close() right after SetTags took %v, want at most 100 ms", took)
 		}
 		a = start(t, n, a.cfg.Name, 1)
 		a.mesh.Connect(addrs(b))
 		within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b, c) })
-		if got := b.sees(a); got.Status != mesh.Alive || got.Tags["n"] != "" {
+		got := b.sees(a)
+		if got.Status != mesh.Alive {
+			t.Errorf("the new process is %v, want alive", got.Status)
+		}
+		if got.Tags["n"] != "" {
 			t.Errorf("the new process has the tags of the old process: %v", got.Tags)
 		}
 		closeAll(a, b, c)

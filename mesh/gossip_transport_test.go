@@ -68,7 +68,8 @@ func TestGossipFitsTheSmallestIPv6Path(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		var tooLong atomic.Int64
 		g := startCluster(t, meshtest.NewNetwork(1), 8, filtered(func(size int, _ netip.Addr) error {
-			if 40+8+size > 1280 {
+			const ipv6Header, udpHeader, minMTU = 40, 8, 1280
+			if ipv6Header+udpHeader+size > minMTU {
 				tooLong.Store(int64(size))
 			}
 			return nil
@@ -76,7 +77,7 @@ func TestGossipFitsTheSmallestIPv6Path(t *testing.T) {
 		within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
 		closeAll(g...)
 		if size := tooLong.Load(); size != 0 {
-			t.Errorf("a datagram of %d bytes", size)
+			t.Errorf("gossip has sent a datagram of %d bytes, which does not fit the smallest IPv6 MTU", size)
 		}
 	})
 }

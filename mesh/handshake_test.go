@@ -13,8 +13,8 @@ import (
 	"gatemesh/mesh/meshtest"
 )
 
-// duringHandshake calls change at each step of the making of a link between g and other, for both as
-// the dialer. Each call gets new gateways and comes just before g checks its address.
+// duringHandshake calls change at each step of establishing a link between g and other, once with g as the dialer and
+// once as the acceptor. Each call gets new gateways, and comes just before g checks its address.
 func duringHandshake(t *testing.T, configure func(*mesh.Config), change func(t *testing.T, g, other *testGateway)) {
 	const latency = 10 * time.Millisecond
 	for _, role := range []string{"dials", "accepts"} {
@@ -94,9 +94,12 @@ func TestFormerMemberLosesItsLink(t *testing.T) {
 		left.Store(true)
 		a.mesh.Recheck()
 		a.state.add([]byte("a new key"))
-		time.Sleep(15 * time.Second)
-		if b.state.total() != 0 || a.sees(b).Linked {
-			t.Errorf("it has got %d records; linked: %v", b.state.total(), a.sees(b).Linked)
+		time.Sleep(15 * time.Second) // beyond leaveGrace
+		if n := b.state.total(); n != 0 {
+			t.Errorf("the former member has got %d records, want 0", n)
+		}
+		if a.sees(b).Linked {
+			t.Error("the former member is still linked")
 		}
 		closeAll(a, b)
 	})

@@ -36,12 +36,12 @@ func TestOverloadDelaysVerdictsWithinABound(t *testing.T) {
 	for _, c := range []struct {
 		name             string
 		delays           int32
-		calm             time.Duration
+		calm             time.Duration // between the last delay and the peer's failure
 		earliest, latest time.Duration
 	}{
-		{"late once", 1, 0, 0, usual},
-		{"overloaded", 50, 0, 3 * time.Second, usual + mesh.MaxSlack},
-		{"calm again", 50, 17 * time.Second, 0, usual},
+		{name: "late once", delays: 1, latest: usual},
+		{name: "overloaded", delays: 50, earliest: 3 * time.Second, latest: usual + mesh.MaxSlack},
+		{name: "calm again", delays: 50, calm: 17 * time.Second, latest: usual},
 	} {
 		withLateGateway(t, c.delays, func(t *testing.T, n *meshtest.Network, late, peer *testGateway) {
 			time.Sleep(c.calm)
@@ -68,7 +68,7 @@ func TestOverloadedPeerGetsItsSlack(t *testing.T) {
 		n.Vanish(late.host)
 		limit := mesh.MinSuspectAfter + mesh.MaxSlack + 10*time.Millisecond
 		if took := noticed(t, mesh.Down, late, at, limit, peer); took < 3*time.Second {
-			t.Errorf("the overloaded gateway is down after only %v", took)
+			t.Errorf("the overloaded gateway is down after %v, want at least 3 s", took)
 		}
 	})
 }

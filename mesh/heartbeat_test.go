@@ -32,28 +32,22 @@ func TestStalled(t *testing.T) {
 			frozen.Store(true)
 			time.Sleep(freeze + 500*time.Millisecond)
 			within(t, 10*time.Second, "meshed again", func() bool { return meshed(g...) })
-			stalls := b.told(mesh.Stalled, nil, at)
-			if freeze < time.Second {
-				if len(stalls) != 0 || a.count(mesh.Down, nil, at)+c.count(mesh.Down, nil, at) != 0 {
-					t.Errorf("a hiccup is taken for a stall")
-				}
+			if freeze < mesh.StallGap {
+				b.wantEvents(0, mesh.Stalled, nil, at)
+				a.wantEvents(0, mesh.Down, nil, at)
+				c.wantEvents(0, mesh.Down, nil, at)
 				closeAll(g...)
 				return
 			}
-			if len(stalls) != 1 || stalls[0].Gap < freeze || stalls[0].Gap > freeze+HeartbeatInterval {
-				t.Fatalf("stalled %+v", stalls)
-			}
-			// Here only the heartbeats stop, and the gateway accepts new links, so its peers may
-			// give it up several times.
-			if a.count(mesh.Down, b, at) == 0 || c.count(mesh.Down, b, at) == 0 {
-				t.Error("its peers did not give it up")
-			}
+			stalledAt := wantOneStall(t, b, at, freeze)
 			for _, o := range []*testGateway{a, c} {
-				if b.count(mesh.Down, o, at) != 0 {
-					t.Error("it gave up a peer because it was suspended itself")
+				// Here only the heartbeats stop, and the gateway accepts new links, so its peers may declare it down several times.
+				if o.count(mesh.Down, b, at) == 0 {
+					t.Errorf("%s has not declared a gateway down that was frozen for %v", o.cfg.Name, freeze)
 				}
-				if s := b.told(mesh.Synced, o, at); len(s) == 0 || s[len(s)-1].at.Before(stalls[0].at) {
-					t.Error("not synced again after the stall")
+				b.wantEvents(0, mesh.Down, o, at)
+				if s := b.told(mesh.Synced, o, at); len(s) == 0 || s[len(s)-1].at.Before(stalledAt) {
+					t.Errorf("after a freeze of %v, the gateway has not synced with %s again", freeze, o.cfg.Name)
 				}
 			}
 			closeAll(g...)
@@ -62,6 +56,19 @@ func TestStalled(t *testing.T) {
 }
 
 const HeartbeatInterval = 200 * time.Millisecond
+
+// wantOneStall checks that g has reported exactly one stall, about as long as its freeze, and returns when it did so.
+func wantOneStall(t *testing.T, g *testGateway, since time.Time, freeze time.Duration) time.Time {
+	t.Helper()
+	stalls := g.told(mesh.Stalled, nil, since)
+	if len(stalls) != 1 {
+		t.Fatalf("a freeze of %v has caused the Stalled events %+v, want one", freeze, stalls)
+	}
+	if gap := stalls[0].Gap; gap < freeze || gap > freeze+HeartbeatInterval {
+		t.Fatalf("the Stalled event has the gap %v, want %v to %v", gap, freeze, freeze+HeartbeatInterval)
+	}
+	return stalls[0].at
+}
 
 func TestHeartbeatsCarryPayload(t *testing.T) {
 	bubble(t, func(t *testing.T) {
@@ -83,15 +90,15 @@ func TestHeartbeatsCarryPayload(t *testing.T) {
 				return a.sees(b).Heartbeat[0] == byte(load.Load()) && b.sees(a).Heartbeat[0] == byte(load.Load())
 			})
 			if age := a.sees(b).HeartbeatAge; age > HeartbeatInterval {
-				t.Errorf("age %v", age)
+				t.Errorf("HeartbeatAge = %v, want at most %v", age, HeartbeatInterval)
 			}
 		}
 		if rtt := a.sees(b).RTT; rtt < 39*time.Millisecond || rtt > 41*time.Millisecond {
-			t.Errorf("round trip %v", rtt)
+			t.Errorf("RTT = %v, want 40 ms", rtt)
 		}
 		a.mu.Lock()
 		if k := a.beats - before; k < 45 || k > 60 {
-			t.Errorf("%d heartbeats were told", k)
+			t.Errorf("50 changes of the payload came with %d Heartbeat events, want 45 to 60", k)
 		}
 		a.mu.Unlock()
 		closeAll(a, b)
@@ -153,26 +160,29 @@ func TestOrderOfEvents(t *testing.T) {
 			switch e.Kind {
 			case mesh.Up:
 				if up {
-					t.Error("up twice")
+					t.Error("two Up events without a Down between them")
 				}
 				up = true
 				ups++
 			case mesh.Down:
 				if !up {
-					t.Error("down twice")
+					t.Error("a Down event for a gateway that is not up")
 				}
 				up = false
 			case mesh.Synced:
 				if !up {
-					t.Error("synced while down")
+					t.Error("a Synced event for a gateway that is not up")
 				}
 			}
 			if e.Member.Key == nil || e.Member.Name != "g2" {
-				t.Errorf("%v of %+v", e.Kind, e.Member)
+				t.Errorf("the %v event has the key %x and the name %q, want a key and %q", e.Kind, e.Member.Key, e.Member.Name, "g2")
 			}
 		}
-		if up || ups != 6 {
-			t.Errorf("%d times up; up %v", ups, up)
+		if up {
+			t.Error("the killed gateway is still up after the last event")
+		}
+		if ups != 6 {
+			t.Errorf("%d Up events, want 6: the first link, and five returns", ups)
 		}
 	})
 }
@@ -181,19 +191,19 @@ func TestOrderOfEvents(t *testing.T) {
 func TestRestored(t *testing.T) {
 	for forgotten, want := range map[uint64]int{0: 0, 15: 1} {
 		bubble(t, func(t *testing.T) {
-			g := startCluster(t, meshtest.NewNetwork(1), 3, func(*mesh.Config) {})
+			g := startCluster(t, meshtest.NewNetwork(1), 3)
 			within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
 			time.Sleep(5 * time.Second)
 			at := time.Now()
 			g[1].mesh.ForgetHeartbeats(forgotten)
 			g[1].mesh.Relink()
 			time.Sleep(5 * time.Second)
-			if got := g[1].count(mesh.Restored, nil, at); got != want || g[0].count(mesh.Restored, nil, at) != 0 {
-				t.Errorf("%d heartbeats were forgotten: %d events, want %d", forgotten, got, want)
+			if got := g[1].count(mesh.Restored, nil, at); got != want {
+				t.Errorf("%d heartbeats were forgotten: %d Restored events, want %d", forgotten, got, want)
 			}
-			if down, synced := g[0].count(mesh.Down, nil, at), g[1].count(mesh.Synced, nil, at); down != 0 || synced != 2 {
-				t.Errorf("%d Down events at a peer, and %d Synced events", down, synced)
-			}
+			g[0].wantEvents(0, mesh.Restored, nil, at)
+			g[0].wantEvents(0, mesh.Down, nil, at)
+			g[1].wantEvents(2, mesh.Synced, nil, at)
 			closeAll(g...)
 		})
 	}

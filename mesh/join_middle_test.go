@@ -89,11 +89,7 @@ func TestProofsOfTwoConnectionsDiffer(t *testing.T) {
 		a, b := net.Pipe()
 		defer a.Close()
 		defer b.Close()
-		ours, err := newIdentity(newcomer)
-		theirs, err2 := newIdentity(member)
-		if err != nil || err2 != nil {
-			t.Fatal(err, err2)
-		}
+		ours, theirs := must(newIdentity(newcomer)), must(newIdentity(member))
 		go func() { _, _ = theirs.handshake(t.Context(), b, false, protoJoin) }()
 		w, err := ours.handshake(t.Context(), a, true, protoJoin)
 		if err != nil {
@@ -135,17 +131,26 @@ func TestManInTheMiddleOfAJoin(t *testing.T) {
 	token := Credential{Kind: CredentialToken, ID: []byte("claims"), Secret: [32]byte{3}}
 	for _, c := range []Credential{{Secret: [32]byte{3}}, token} {
 		if err := join(at, c); !errors.Is(err, ErrWrongKey) {
-			t.Errorf("%s: %v", c.Kind, err)
+			t.Errorf("Join(kind %q, through a man in the middle) = %v, want ErrWrongKey", c.Kind, err)
 		}
 	}
-	if seen.Load() == 0 || welcomed.Load() != 0 {
-		t.Errorf("saw %d frames, %d were let in", seen.Load(), welcomed.Load())
+	if seen.Load() == 0 {
+		t.Error("the man in the middle has seen no frame, so the test shows nothing")
 	}
+	if n := welcomed.Load(); n != 0 {
+		t.Errorf("%d newcomers were admitted through a man in the middle, want 0", n)
+	}
+
+	// The newcomer knows the member's fingerprint.
 	seen.Store(0)
 	token.Fingerprint = pin[:16]
-	if err := join(at, token); !errors.Is(err, ErrWrongMember) || seen.Load() != 0 {
-		t.Errorf("%v; %d frames seen", err, seen.Load())
+	if err := join(at, token); !errors.Is(err, ErrWrongMember) {
+		t.Errorf("Join(with a fingerprint, through a man in the middle) = %v, want ErrWrongMember", err)
 	}
+	if n := seen.Load(); n != 0 {
+		t.Errorf("despite the fingerprint the man in the middle has seen %d frames, want 0", n)
+	}
+
 	// The man in the middle has the token and answers the newcomer himself.
 	own, err := New(Config{
 		Key: seeded("middle"), Listen: "127.0.0.1:0", Cluster: [16]byte{1}, Secrets: m.cfg.Secrets, Accept: m.cfg.Accept,
@@ -156,10 +161,17 @@ func TestManInTheMiddleOfAJoin(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- own.Run(ctx) }()
 	t.Cleanup(func() { stop(); <-ended; own.Close() })
-	if err := join(own.Addr(), token); !errors.Is(err, ErrWrongMember) || welcomed.Load() != 0 {
-		t.Errorf("%v; %d let in", err, welcomed.Load())
+	if err := join(own.Addr(), token); !errors.Is(err, ErrWrongMember) {
+		t.Errorf("Join(at an impostor with the token) = %v, want ErrWrongMember", err)
 	}
-	if err := join(m.Addr(), token); err != nil || welcomed.Load() != 1 {
-		t.Errorf("without anybody between: %v; %d let in", err, welcomed.Load())
+	if n := welcomed.Load(); n != 0 {
+		t.Errorf("the impostor has admitted %d newcomers, want 0", n)
+	}
+
+	if err := join(m.Addr(), token); err != nil {
+		t.Errorf("Join(at the member itself) = %v, want nil", err)
+	}
+	if n := welcomed.Load(); n != 1 {
+		t.Errorf("the member has admitted %d newcomers, want 1", n)
 	}
 }

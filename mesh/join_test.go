@@ -17,6 +17,7 @@ import (
 	"gatemesh/mesh/meshtest"
 )
 
+// A gateway that the members do not admit gets no link and no data, although it knows the gossip key.
 func TestKeyThatIsNotAdmitted(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
@@ -37,27 +38,29 @@ func TestKeyThatIsNotAdmitted(t *testing.T) {
 		b.mesh.Connect(addrs(a))
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(a, b) })
 
-		// It knows the gossip key and admits the others.
+		// The stranger c has no voucher, and admits the others.
 		a.state.add([]byte("secret"))
 		c := start(t, n, "c", 3, func(cfg *mesh.Config) { cfg.Voucher = nil })
 		c.mesh.Connect(addrs(a, b))
 		time.Sleep(time.Minute)
 		for _, g := range []*testGateway{a, b} {
-			if g.sees(c).Linked || g.count(mesh.Up, c, time.Time{}) != 0 {
-				t.Error("linked to one that is not admitted")
+			if g.sees(c).Linked {
+				t.Errorf("%s has a link to the stranger", g.cfg.Name)
 			}
-			if c.sees(g).Linked || c.count(mesh.Synced, nil, time.Time{}) != 0 {
-				t.Error("one that is not admitted has a link")
+			if c.sees(g).Linked {
+				t.Errorf("the stranger has a link to %s", g.cfg.Name)
 			}
+			g.wantEvents(0, mesh.Up, c, time.Time{})
 		}
-		if c.state.total() != 0 {
-			t.Error("the state leaked")
+		c.wantEvents(0, mesh.Synced, nil, time.Time{})
+		if n := c.state.total(); n != 0 {
+			t.Errorf("the stranger has got %d entries, want 0", n)
 		}
 		if err := c.mesh.Send(a.id(), "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
-			t.Errorf("send: %v", err)
+			t.Errorf("the stranger's Send() = %v, want ErrNotLinked", err)
 		}
 		if vouchers.Load() == 0 {
-			t.Error("no voucher was looked at")
+			t.Error("Admit has never got a member's voucher")
 		}
 		closeAll(a, b, c)
 	})
@@ -86,7 +89,7 @@ func TestAdmittedLate(t *testing.T) {
 		for range 20 {
 			time.Sleep(time.Second)
 			if meshed(a, c) {
-				t.Fatal("linked to one that is not admitted")
+				t.Fatal("a member has linked to the newcomer before it has learned of the admission")
 			}
 		}
 		heard.Store(true)
@@ -107,9 +110,8 @@ func TestAdmissionIsMutual(t *testing.T) {
 		b.mesh.Connect(addrs(a))
 		a.mesh.Connect(addrs(b))
 		time.Sleep(30 * time.Second)
-		if a.count(mesh.Up, b, time.Time{})+b.count(mesh.Up, a, time.Time{}) != 0 {
-			t.Error("up was told")
-		}
+		a.wantEvents(0, mesh.Up, b, time.Time{})
+		b.wantEvents(0, mesh.Up, a, time.Time{})
 		closeAll(a, b)
 	})
 }
@@ -123,13 +125,13 @@ func TestOtherClustersDoNotMix(t *testing.T) {
 		b.mesh.Connect(addrs(a))
 		c.mesh.Connect(addrs(a))
 		time.Sleep(time.Minute)
-		if len(a.mesh.Members()) > 1 || len(b.mesh.Members()) > 1 || a.count(mesh.Up, b, time.Time{}) != 0 {
-			t.Error("clusters mix")
+		for _, g := range []*testGateway{a, b} {
+			if members := g.mesh.Members(); len(members) > 1 {
+				t.Errorf("at %s, Members() = %+v, want at most one", g.cfg.Name, members)
+			}
 		}
-		// Members with different gossip keys are still linked.
-		if !meshed(a, c) {
-			t.Error("links depend on the gossip key")
-		}
+		a.wantEvents(0, mesh.Up, b, time.Time{})
+		wantMeshed(t, "with different gossip keys in one cluster", a, c)
 		closeAll(a, b, c)
 	})
 }
@@ -138,9 +140,40 @@ func TestOtherClustersDoNotMix(t *testing.T) {
 func joining(n *meshtest.Network, name string, i int) (mesh.JoinConfig, *history) {
 	s := newHistory(name)
 	return mesh.JoinConfig{
-		Key: key(name), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: name, Version: "v7", Format: 3,
-		Network: n.Host(meshtest.Addr(i)), State: s, Log: testLog(name),
+		Key:        key(name),
+		Credential: mesh.Credential{Secret: [32]byte{3}},
+		Name:       name,
+		Version:    "v7",
+		Format:     3,
+		Network:    n.Host(meshtest.Addr(i)),
+		State:      s,
+		Log:        testLog(name),
 	}, s
+}
+
+// wantNewcomer checks that a member has seen the name, the key and the host of the gateway called name.
+func wantNewcomer(t *testing.T, got mesh.Newcomer, name string, host netip.Addr) {
+	t.Helper()
+	if got.Name != name {
+		t.Errorf("Newcomer.Name = %q, want %q", got.Name, name)
+	}
+	if want := key(name).Public(); !got.Key.Equal(want) {
+		t.Errorf("Newcomer.Key = %x, want %x", got.Key, want)
+	}
+	if got.Addr.Addr() != host {
+		t.Errorf("Newcomer.Addr = %v, want the host %v", got.Addr, host)
+	}
+}
+
+// wantPortError checks that the error of [mesh.New] names the port that is taken.
+func wantPortError(t *testing.T, err error, network, addr string) {
+	t.Helper()
+	got, ok := errors.AsType[*mesh.PortError](err)
+	if !ok {
+		t.Errorf("New(a taken port) = %v, want a *PortError", err)
+	} else if got.Network != network || got.Addr != addr {
+		t.Errorf("New() fails for %s %s, want %s %s", got.Network, got.Addr, network, addr)
+	}
 }
 
 func TestJoin(t *testing.T) {
@@ -158,15 +191,21 @@ func TestJoin(t *testing.T) {
 		}
 		cfg, state := joining(n, "b", 2)
 		data, local, err := mesh.Join(t.Context(), cfg, a.addr())
-		if err != nil || string(data) != "welcome" || local != meshtest.Addr(2) {
-			t.Fatalf("join: %q, %v, %v", data, local, err)
+		if err != nil || string(data) != "welcome" {
+			t.Fatalf("Join() = %q, %v, want %q", data, err, "welcome")
+		}
+		if want := meshtest.Addr(2); local != want {
+			t.Errorf("Join() returns the local address %v, want %v", local, want)
 		}
 		if !equal(state, a.state) {
-			t.Error("the state is not whole")
+			t.Errorf("the newcomer has %d entries, want the member's %d", state.total(), a.state.total())
 		}
-		if came.Name != "b" || came.Version != "v7" || came.Format != 3 || came.Addr.Addr() != meshtest.Addr(2) ||
-			!came.Key.Equal(key("b").Public()) {
-			t.Errorf("newcomer %+v", came)
+		wantNewcomer(t, came, "b", meshtest.Addr(2))
+		if came.Version != cfg.Version {
+			t.Errorf("Newcomer.Version = %q, want %q", came.Version, cfg.Version)
+		}
+		if came.Format != cfg.Format {
+			t.Errorf("Newcomer.Format = %d, want %d", came.Format, cfg.Format)
 		}
 		closeAll(a)
 	})
@@ -191,34 +230,35 @@ func TestJoinRefused(t *testing.T) {
 		cfg, state := joining(n, "e", 5)
 		cfg.Credential.Secret = [32]byte{4}
 		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.Is(err, mesh.ErrWrongKey) {
-			t.Errorf("wrong key: %v", err)
+			t.Errorf("Join(a wrong key) = %v, want ErrWrongKey", err)
 		}
-		if welcomes != 0 || state.total() != 0 {
-			t.Error("a wrong key is accepted")
+		if welcomes != 0 {
+			t.Errorf("Accept was called %d times for a wrong key, want 0", welcomes)
 		}
+
 		cfg.Credential.Secret = [32]byte{3}
 		var no *mesh.RefusedError
 		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.As(err, &no) || !strings.Contains(no.Reason, "3 of 3") {
-			t.Errorf("policy: %v", err)
+			t.Errorf("Join(refused by Accept) = %v, want a *RefusedError with the text of Accept's error", err)
 		}
 		for _, g := range []*testGateway{b, c, d} {
 			if _, _, err := mesh.Join(t.Context(), cfg, g.addr()); !errors.Is(err, mesh.ErrNotMember) {
-				t.Errorf("nobody to admit: %v", err)
+				t.Errorf("Join(at %s, which admits nobody) = %v, want ErrNotMember", g.cfg.Name, err)
 			}
 		}
 		nobody := netip.AddrPortFrom(meshtest.Addr(4), 1)
 		if _, _, err := mesh.Join(t.Context(), cfg, nobody); !errors.Is(err, syscall.ECONNREFUSED) {
-			t.Errorf("nobody listens: %v", err)
+			t.Errorf("Join(at a closed port) = %v, want ECONNREFUSED", err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		n.Vanish(a.host)
 		if _, _, err := mesh.Join(ctx, cfg, a.addr()); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("no answer: %v", err)
+			t.Errorf("Join(at a silent host) = %v, want the context's deadline", err)
 		}
 		n.Return(a.host)
-		if state.total() != 0 {
-			t.Error("the state leaked")
+		if got := state.total(); got != 0 {
+			t.Errorf("the refused newcomer has got %d entries, want 0", got)
 		}
 		closeAll(a, b, c, d)
 	})
@@ -234,7 +274,7 @@ func TestJoinAtAnImpostor(t *testing.T) {
 		})
 		cfg, _ := joining(n, "b", 2)
 		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.Is(err, mesh.ErrWrongKey) {
-			t.Errorf("impostor: %v", err)
+			t.Errorf("Join(at an impostor) = %v, want ErrWrongKey", err)
 		}
 		closeAll(a)
 	})
@@ -248,30 +288,28 @@ func TestNewRejectsInvalidConfig(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var taken *mesh.PortError
-	if _, err := mesh.New(good); !errors.As(err, &taken) || taken.Network != "tcp" || taken.Addr != ":7946" {
-		t.Errorf("port taken: %v", err)
-	}
+	_, err = mesh.New(good)
+	wantPortError(t, err, "tcp", ":7946")
 	if _, err := mesh.New(mesh.Config{Key: good.Key[:5], Network: h}); err == nil {
-		t.Error("a short key is taken")
+		t.Error("New(a short key) = nil, want an error")
 	}
 	if err := m.Close(); err != nil {
-		t.Error(err)
+		t.Errorf("Close() = %v, want nil", err)
 	}
 	if err := m.Close(); err != nil {
-		t.Error(err)
+		t.Errorf("the second Close() = %v, want nil", err)
 	}
 	if err := m.Run(t.Context()); err == nil {
-		t.Error("runs after Close")
+		t.Error("Run() after Close = nil, want an error")
 	}
+
 	// The port was released. A taken UDP port is an error, too.
 	udp, err := h.ListenPacket(":7946")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := mesh.New(good); !errors.As(err, &taken) || taken.Network != "udp" {
-		t.Errorf("UDP port taken: %v", err)
-	}
+	_, err = mesh.New(good)
+	wantPortError(t, err, "udp", ":7946")
 	udp.Close()
 	if m, err = mesh.New(good); err != nil {
 		t.Fatal(err)

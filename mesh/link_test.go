@@ -26,7 +26,7 @@ func TestEchoOvertakesNoQueuedFrame(t *testing.T) {
 	l.out <- encode(kindCall, message{Kind: "transfer"})
 	l.onHeartbeat(heartbeat{Seq: 7}, time.Now())
 	if echo := nextEcho(); echo != 0 {
-		t.Errorf("echo %d ahead of a queued call", echo)
+		t.Errorf("echo %d ahead of a queued call, want none", echo)
 	}
 	<-l.out
 	if echo := nextEcho(); echo != 7 {

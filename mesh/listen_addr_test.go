@@ -58,9 +58,7 @@ func TestCrashIsNoticedAfterLinkFromSecondAddr(t *testing.T) {
 					return nil
 				}))
 				time.Sleep(time.Second + 2*blockedFor)
-				if k := a.count(mesh.Synced, b, time.Time{}); k != 1 {
-					t.Errorf("linked %d times", k)
-				}
+				a.wantEvents(1, mesh.Synced, b, time.Time{})
 
 				at := time.Now()
 				n.Kill(secondAddr)
@@ -88,7 +86,7 @@ func TestRefusalOfAnotherHostIsNoExit(t *testing.T) {
 		dials.Store(0)
 		time.Sleep(10 * time.Minute)
 		if k := dials.Load(); k > 50 { // each minute, both addresses are dialed once, and serf dials twice
-			t.Errorf("%d dials in ten idle minutes", k)
+			t.Errorf("%d dials in ten idle minutes, want at most 50", k)
 		}
 
 		n.Break(a.host, secondAddr)

@@ -27,11 +27,11 @@ func TestLimitedLog(t *testing.T) {
 			`msg="wrong key" from=d`,
 		}
 		if len(got) != len(want) {
-			t.Fatalf("%q", got)
+			t.Fatalf("the log has the lines %q, want %d lines", got, len(want))
 		}
 		for i := range want {
 			if !strings.HasSuffix(got[i], want[i]) {
-				t.Errorf("line %d: %s", i, got[i])
+				t.Errorf("line %d is %q, want the ending %q", i, got[i], want[i])
 			}
 		}
 	})

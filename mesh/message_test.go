@@ -47,7 +47,7 @@ func TestSendKeepsItsOrder(t *testing.T) {
 			}
 		}
 		if err := a.mesh.Send(b.id(), "unheard of", nil); err != nil {
-			t.Error(err)
+			t.Errorf("Send(an unknown kind) = %v, want nil", err)
 		}
 		time.Sleep(10 * time.Millisecond)
 		mu.Lock()
@@ -56,8 +56,8 @@ func TestSendKeepsItsOrder(t *testing.T) {
 			t.Fatalf("%d of 200 arrived", len(got))
 		}
 		for i, s := range got {
-			if s != fmt.Sprint(a.id(), " ", i) {
-				t.Fatalf("%d: %s", i, s)
+			if want := fmt.Sprint(a.id(), " ", i); s != want {
+				t.Fatalf("message %d is %q, want %q", i, s, want)
 			}
 		}
 		closeAll(a, b)
@@ -74,10 +74,10 @@ func TestSendNeverBlocks(t *testing.T) {
 			})
 		})
 		if err := a.mesh.Send(b.id(), "note", make([]byte, mesh.MaxMessage+1)); !errors.Is(err, mesh.ErrTooLong) {
-			t.Errorf("too long: %v", err)
+			t.Errorf("Send(too long a message) = %v, want ErrTooLong", err)
 		}
 		if err := a.mesh.Send(gateway.ID{9}, "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
-			t.Errorf("nobody: %v", err)
+			t.Errorf("Send(to an unknown gateway) = %v, want ErrNotLinked", err)
 		}
 		n.CutOneWay(hosts(a), hosts(b)) // b no longer receives anything
 		at := time.Now()
@@ -87,8 +87,11 @@ func TestSendNeverBlocks(t *testing.T) {
 				busy++
 			}
 		}
-		if busy == 0 || time.Since(at) != 0 {
-			t.Errorf("busy %d times, after %v", busy, time.Since(at))
+		if busy == 0 {
+			t.Error("Send() on a cut link never returns ErrBusy")
+		}
+		if took := time.Since(at); took != 0 {
+			t.Errorf("Send() on a cut link has blocked for %v", took)
 		}
 		n.Heal(hosts(a), hosts(b))
 		time.Sleep(time.Minute)
@@ -118,30 +121,31 @@ func TestCall(t *testing.T) {
 		})
 		ctx := t.Context()
 		if p, err := a.mesh.Call(ctx, b.id(), "echo", []byte("x")); err != nil || !bytes.Equal(p, []byte("x")) {
-			t.Errorf("echo: %q, %v", p, err)
+			t.Errorf("Call(echo) = %q, %v, want %q", p, err, "x")
 		}
 		if p, err := b.mesh.Call(ctx, a.id(), "large", nil); err != nil || len(p) != mesh.MaxAnswer {
-			t.Errorf("large: %d bytes, %v", len(p), err)
+			t.Errorf("Call(large) = %d bytes, %v, want %d bytes", len(p), err, mesh.MaxAnswer)
 		}
 		var remote *mesh.RemoteError
 		if _, err := a.mesh.Call(ctx, b.id(), "larger", nil); !errors.As(err, &remote) {
-			t.Errorf("larger: %v", err)
+			t.Errorf("Call(larger) = %v, want a *RemoteError", err)
 		}
 		if _, err := a.mesh.Call(ctx, b.id(), "fail", nil); !errors.As(err, &remote) || remote.Text != "no such device" {
-			t.Errorf("fail: %v", err)
+			t.Errorf("Call(fail) = %v, want a *RemoteError with the handler's text", err)
 		}
 		if _, err := a.mesh.Call(ctx, b.id(), "nonsense", nil); !errors.Is(err, mesh.ErrUnknownKind) {
-			t.Errorf("unknown: %v", err)
+			t.Errorf("Call(an unknown kind) = %v, want ErrUnknownKind", err)
 		}
 		if _, err := a.mesh.Call(ctx, gateway.ID{9}, "echo", nil); !errors.Is(err, mesh.ErrNotLinked) {
-			t.Errorf("nobody: %v", err)
+			t.Errorf("Call(to an unknown gateway) = %v, want ErrNotLinked", err)
 		}
 		short, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		if _, err := a.mesh.Call(short, b.id(), "hang", nil); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("hang: %v", err)
+			t.Errorf("Call(hang) = %v, want the context's deadline", err)
 		}
-		// Calls that hang take all places but one.
+
+		// The handler of that call still runs. So 63 more reach the limit of 64 calls at once.
 		errs := make(chan error, 63)
 		for range 63 {
 			go func() {
@@ -151,12 +155,12 @@ func TestCall(t *testing.T) {
 		}
 		time.Sleep(10 * time.Millisecond)
 		if _, err := a.mesh.Call(ctx, b.id(), "echo", nil); !errors.Is(err, mesh.ErrBusy) {
-			t.Errorf("the 65th at once: %v", err)
+			t.Errorf("the 65th Call() at once = %v, want ErrBusy", err)
 		}
 		b.kill()
 		for range 63 {
 			if err := <-errs; !errors.Is(err, mesh.ErrNotLinked) {
-				t.Errorf("after the kill: %v", err)
+				t.Errorf("a Call() whose callee is killed = %v, want ErrNotLinked", err)
 			}
 		}
 		closeAll(a)
@@ -177,9 +181,7 @@ func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		if k := b.count(mesh.Down, a, at) + a.count(mesh.Down, b, at); k != 0 {
-			t.Errorf("%d times down", k)
-		}
+		neverDown(t, a, b)
 		closeAll(a, b)
 	})
 }
@@ -227,7 +229,7 @@ func callWhileLinksBreak(t *testing.T, viaRelay bool) {
 	}
 	for i := range handled {
 		if k := handled[i].Load(); k > 1 {
-			t.Errorf("call %d was handled %d times", i, k)
+			t.Errorf("call %d was handled %d times, want at most once", i, k)
 		}
 	}
 	if unanswered == 0 {

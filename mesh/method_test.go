@@ -18,7 +18,8 @@ type loopback struct {
 func (l *loopback) Handle(kind string, fn Handler) { l.handlers[kind] = fn }
 
 func (l *loopback) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
-	l.sent, l.received = payload, bytes.Clone(payload)
+	l.sent = payload
+	l.received = bytes.Clone(payload)
 	return l.handlers[kind](ctx, to, l.received)
 }
 
@@ -26,19 +27,20 @@ type secretRequest struct{ Secret []byte }
 
 func (r *secretRequest) Valid() bool { return len(r.Secret) > 0 }
 
+// A Method wipes the encoded request on both sides, and passes only valid requests to its handler.
 func TestMethod(t *testing.T) {
 	const reveal Method[secretRequest, []byte] = "reveal"
 	l := &loopback{handlers: map[string]Handler{}}
 	reveal.Handle(l, func(_ context.Context, _ gateway.ID, r secretRequest) ([]byte, error) { return r.Secret, nil })
 	secret := []byte("s3cr3t")
 	if got, err := reveal.Call(t.Context(), l, gateway.ID{}, secretRequest{secret}); err != nil || !bytes.Equal(got, secret) {
-		t.Errorf("got %q, %v", got, err)
+		t.Errorf("Call() = %q, %v, want %q", got, err, secret)
 	}
 	if bytes.Contains(l.sent, secret) || bytes.Contains(l.received, secret) {
 		t.Errorf("the secret stays in memory: sent %q, received %q", l.sent, l.received)
 	}
 	if _, err := reveal.Call(t.Context(), l, gateway.ID{}, secretRequest{}); !errors.Is(err, ErrMalformed) {
-		t.Errorf("an invalid request: %v", err)
+		t.Errorf("Call(an invalid request) = %v, want ErrMalformed", err)
 	}
 }
 
@@ -51,7 +53,7 @@ func TestDecodeLimits(t *testing.T) {
 		"indefinite length": {0x9f, 0xff},
 	} {
 		if _, err := Decode[any](payload); !errors.Is(err, ErrMalformed) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("Decode(%s) = %v, want ErrMalformed", name, err)
 		}
 	}
 }

@@ -9,7 +9,8 @@ import (
 )
 
 func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
-	m, now := &Mesh{peers: map[gateway.ID]*peer{}}, time.Now()
+	m := &Mesh{peers: map[gateway.ID]*peer{}}
+	now := time.Now()
 	add := func(id byte) {
 		m.peers[gateway.ID{id}] = &peer{link: &link{mesh: m}, lastHeard: now}
 	}

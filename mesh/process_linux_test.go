@@ -104,7 +104,7 @@ func TestProcessFrozenAndKilled(t *testing.T) {
 					return
 				}
 			case <-timeout:
-				t.Fatalf("never %v", kind)
+				t.Fatalf("no %v event about the child process within 30 s", kind)
 			}
 		}
 	}
@@ -119,10 +119,10 @@ func TestProcessFrozenAndKilled(t *testing.T) {
 	select {
 	case s := <-lines:
 		if s != "stalled" {
-			t.Errorf("it said %q", s)
+			t.Errorf("after SIGCONT a child process prints %q, want %q", s, "stalled")
 		}
 	case <-time.After(30 * time.Second):
-		t.Error("it did not notice that it was suspended")
+		t.Error("the child process did not notice that it was suspended")
 	}
 	await(t, "meshed again", synced)
 	t.Log("thawed: meshed after", time.Since(at).Round(time.Millisecond))

@@ -13,10 +13,11 @@ import (
 // Strangers that flush the list of refusals do not keep the long voucher from a peer that has refused this gateway.
 func TestStrangersHideNoRefusal(t *testing.T) {
 	key := make(ed25519.PublicKey, ed25519.PublicKeySize)
-	id, addr := gateway.IDOf(key), netip.MustParseAddrPort("192.0.2.1:7946")
+	id := gateway.IDOf(key)
+	addr := netip.MustParseAddrPort("192.0.2.1:7946")
 	m := &Mesh{peers: map[gateway.ID]*peer{id: {id: id}}}
 	if m.isUnknownTo(id) {
-		t.Error("unknown before the refusal")
+		t.Error("before the refusal, isUnknownTo() = true, want false")
 	}
 	no := &RefusedError{code: refusedAdmission}
 	m.recordRefusal(addr, id, m.onRefusal(key, no), false)
@@ -24,13 +25,15 @@ func TestStrangersHideNoRefusal(t *testing.T) {
 		m.recordRefusal(addr, gateway.ID{byte(i)}, no, true)
 	}
 	if !m.isUnknownTo(id) {
-		t.Error("the refusal is forgotten")
+		t.Error("after the refusals of strangers, isUnknownTo() = false, want true")
 	}
 }
 
 // A former member has one entry, which strangers cannot flush, and which says for how long it has been dialing.
 func TestRefusalsOfAFormerMember(t *testing.T) {
-	m, id, began := &Mesh{}, gateway.ID{0xff}, time.Now()
+	m := &Mesh{}
+	id := gateway.ID{0xff}
+	began := time.Now()
 	refuse := func(host byte, after time.Duration) {
 		addr := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, host}), 7946)
 		m.addRefusal(Refusal{Addr: addr, ID: id, ByUs: true, At: began.Add(after), code: refusedEvicted})
@@ -39,7 +42,7 @@ func TestRefusalsOfAFormerMember(t *testing.T) {
 		t.Helper()
 		own := slices.DeleteFunc(m.Refusals(), func(r Refusal) bool { return r.ID != id })
 		if len(own) != 1 || own[0].Since.Sub(began) != want {
-			t.Errorf("got %+v, want one series from %v", own, want)
+			t.Errorf("the former member's refusals are %+v, want one series that begins %v after the start", own, want)
 		}
 	}
 	refuse(1, 0)

@@ -34,6 +34,7 @@ func firewalled(rule func(from, to netip.Addr) error) func(*mesh.Config) {
 	return func(c *mesh.Config) { c.Network = firewall{c.Network, rule} }
 }
 
+// relayed reports whether a and b are linked and synced, with via as their relay.
 func relayed(a, b, via *testGateway) bool {
 	return meshed(a, b) && a.sees(b).Relay == via.id() && b.sees(a).Relay == via.id()
 }
@@ -46,11 +47,11 @@ func apart(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, 
 	return a, b, relay
 }
 
+// neverDown checks that neither gateway has ever declared the other down.
 func neverDown(t *testing.T, a, b *testGateway) {
 	t.Helper()
-	if k := a.count(mesh.Down, b, time.Time{}) + b.count(mesh.Down, a, time.Time{}); k != 0 {
-		t.Errorf("%d times down", k)
-	}
+	a.wantEvents(0, mesh.Down, b, time.Time{})
+	b.wantEvents(0, mesh.Down, a, time.Time{})
 }
 
 // No gossip passes, and connections can be made one way only, as through a NAT.
@@ -78,12 +79,14 @@ func TestRelayBehindNAT(t *testing.T) {
 			}
 			t.Log(name, "behind NAT: relayed after", within(t, 3*time.Second, "relayed", func() bool { return relayed(a, b, c) }))
 			time.Sleep(time.Minute)
-			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || gateway.ID(got) != a.id() {
-				t.Errorf("an answer of %d bytes: %v", len(got), err)
+			got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil)
+			if len(got) != mesh.MaxAnswer {
+				t.Fatalf("%s behind NAT: Call() = %d bytes, %v, want %d bytes", name, len(got), err, mesh.MaxAnswer)
 			}
-			if k := a.count(mesh.Synced, b, time.Time{}); k != 1 {
-				t.Errorf("linked %d times", k)
+			if from := gateway.ID(got); from != a.id() {
+				t.Errorf("%s behind NAT: the handler sees the caller %v, want %v", name, from, a.id())
 			}
+			a.wantEvents(1, mesh.Synced, b, time.Time{})
 			neverDown(t, a, b)
 			closeAll(a, b, c)
 		})
@@ -126,7 +129,7 @@ func TestRelayComesAndGoes(t *testing.T) {
 	}
 }
 
-// deaths are the ways in which a gateway ends, with the time in which directly linked ones notice.
+// deaths are the ways in which a gateway ends, with the time within which a directly linked peer notices that.
 var deaths = []struct {
 	name  string
 	limit time.Duration
@@ -148,8 +151,9 @@ func TestDeathBehindRelay(t *testing.T) {
 				at := time.Now()
 				death.do(b)
 				took := noticed(t, mesh.Down, b, at, time.Second, a, c)
-				if t.Log(death.name, "down after", took); took > death.limit {
-					t.Errorf("that is more than %v", death.limit)
+				t.Log(death.name, "down after", took)
+				if took > death.limit {
+					t.Errorf("a %s gateway is down after %v, want at most %v", death.name, took, death.limit)
 				}
 				neverDown(t, a, c)
 				closeAll(a, c)
@@ -197,8 +201,9 @@ func TestRelayKeepsEvictedOut(t *testing.T) {
 			a.mesh.Recheck()
 			c.mesh.Recheck()
 			for range 40 {
-				if time.Sleep(500 * time.Millisecond); a.sees(b).Linked || a.count(mesh.Up, b, at) > 0 {
-					t.Fatalf("linked %v after %s has evicted it", time.Since(at), knows)
+				time.Sleep(500 * time.Millisecond)
+				if a.sees(b).Linked || a.count(mesh.Up, b, at) > 0 {
+					t.Fatalf("g3 is linked %v after %s has learned of its eviction", time.Since(at), knows)
 				}
 			}
 			closeAll(a, b, c)
@@ -209,6 +214,7 @@ func TestRelayKeepsEvictedOut(t *testing.T) {
 func TestRelayIsBounded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b, c := three(t, meshtest.NewNetwork(1))
+		// kept opens a relay connection through c, and reports whether c keeps it open.
 		kept := func(to gateway.ID) bool {
 			conn, err := a.mesh.OpenRelayConn(t.Context(), c.id(), to)
 			if err != nil {
@@ -226,9 +232,10 @@ func TestRelayIsBounded(t *testing.T) {
 			relayConns++
 		}
 		if relayConns != mesh.MaxRelayConns {
-			t.Errorf("%d relay connections are kept", relayConns)
+			t.Errorf("%d relay connections are kept, want %d", relayConns, mesh.MaxRelayConns)
 		}
-		if time.Sleep(10 * time.Second); !kept(b.id()) {
+		time.Sleep(10 * time.Second) // beyond the timeout of their handshakes
+		if !kept(b.id()) {
 			t.Error("idle relay connections keep their slots")
 		}
 		neverDown(t, a, c)

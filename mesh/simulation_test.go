@@ -33,7 +33,11 @@ func TestSimultaneousStarts(t *testing.T) {
 	for _, c := range []struct {
 		n    int
 		loss float64
-	}{{testenv.Size(6, 16), 0}, {testenv.Size(6, 16), .05}, {testenv.Size(10, 48), .05}} {
+	}{
+		{n: testenv.Size(6, 16)},
+		{n: testenv.Size(6, 16), loss: .05},
+		{n: testenv.Size(10, 48), loss: .05},
+	} {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
@@ -42,9 +46,7 @@ func TestSimultaneousStarts(t *testing.T) {
 			at := time.Now()
 			time.Sleep(10 * time.Second)
 			for _, x := range g {
-				if k := x.count(mesh.Down, nil, at); k != 0 {
-					t.Errorf("%d gateways: %s saw one down %d times", c.n, x.cfg.Name, k)
-				}
+				x.wantEvents(0, mesh.Down, nil, at)
 			}
 			t.Logf("%d gateways, %.0f %% lost: one mesh %v after the last start", c.n, 100*c.loss, took)
 			closeAll(g...)
@@ -55,19 +57,21 @@ func TestSimultaneousStarts(t *testing.T) {
 // After a network partition two halves are linked again quickly, without excessive dialing.
 func TestHalvesHeal(t *testing.T) {
 	for _, c := range []struct {
-		n    int
-		long time.Duration
-	}{{testenv.Size(8, 48), 20 * time.Second}, {testenv.Size(4, 16), testenv.Size(2*time.Minute, 10*time.Minute)}} {
+		n     int
+		split time.Duration
+	}{
+		{n: testenv.Size(8, 48), split: 20 * time.Second},
+		{n: testenv.Size(4, 16), split: testenv.Size(2*time.Minute, 10*time.Minute)},
+	} {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
 			g, _ := startBurst(t, net, c.n)
 			left, right := g[:c.n/2], g[c.n/2:]
 			net.Cut(hosts(left...), hosts(right...))
-			time.Sleep(c.long)
-			if !meshed(left...) || !meshed(right...) {
-				t.Error("a half is not meshed")
-			}
+			time.Sleep(c.split)
+			wantMeshed(t, "in the left half", left...)
+			wantMeshed(t, "in the right half", right...)
 			left[0].state.add([]byte("left"))
 			right[0].state.add([]byte("right"))
 			before := net.Dials()
@@ -85,9 +89,9 @@ func TestHalvesHeal(t *testing.T) {
 			dials := net.Dials() - before
 			// control and bulk of each link, simultaneous dials of both sides, and those of serf
 			if dials > 8*links {
-				t.Errorf("%d dials for %d links", dials, links)
+				t.Errorf("%d dials for %d links, want at most 8 for each link", dials, links)
 			}
-			t.Logf("%d gateways apart for %v: all %d links %v after healing, %d dials", c.n, c.long, links, linked, dials)
+			t.Logf("%d gateways apart for %v: all %d links %v after healing, %d dials", c.n, c.split, links, linked, dials)
 			closeAll(g...)
 		})
 	}
@@ -137,11 +141,11 @@ func TestCrashesAndReturnsElsewhere(t *testing.T) {
 			for _, x := range g {
 				for _, e := range x.told(mesh.Down, nil, at) {
 					if e.Member.ID != victim.id() {
-						t.Errorf("round %d: %s gave up %s, which lives", round, x.cfg.Name, e.Member.Name)
+						t.Errorf("round %d: %s has declared %s down, which runs", round, x.cfg.Name, e.Member.Name)
 					}
 				}
 				if x != g[i] && x.sees(g[i]).Addr != g[i].addr() {
-					t.Errorf("round %d: %s has it at %v", round, x.cfg.Name, x.sees(g[i]).Addr)
+					t.Errorf("round %d: %s has the restarted gateway at %v, want %v", round, x.cfg.Name, x.sees(g[i]).Addr, g[i].addr())
 				}
 			}
 			t.Logf("round %d: one mesh %v after the start at %v", round, took, g[i].addr())

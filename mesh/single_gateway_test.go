@@ -14,9 +14,10 @@ import (
 // Config.Heartbeat is called with the mode ended.
 func TestSingleGatewayMode(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		n, began := meshtest.NewNetwork(1), time.Now()
+		n := meshtest.NewNetwork(1)
+		began := time.Now()
 		var a *testGateway
-		var singleBeats, singleEnded atomic.Int64
+		var singleBeats, singleEnded atomic.Int64 // heartbeats in single-gateway mode, and after it
 		a = build(t, n, "a", 1, func(c *mesh.Config) {
 			c.SingleGateway = true
 			c.Heartbeat = func() []byte {
@@ -36,8 +37,11 @@ func TestSingleGatewayMode(t *testing.T) {
 		})
 		a.launch()
 		time.Sleep(time.Hour + loop.Period/2)
-		if got, want := singleBeats.Load(), int64(time.Hour/loop.Period); got < want || got > want+2 || singleEnded.Load() > 0 {
-			t.Errorf("%d heartbeats in an hour of single-gateway mode, want %d; %d others", got, want, singleEnded.Load())
+		if got, want := singleBeats.Load(), int64(time.Hour/loop.Period); got < want || got > want+2 {
+			t.Errorf("%d heartbeats in an hour of single-gateway mode, want %d to %d", got, want, want+2)
+		}
+		if singleEnded.Load() > 0 {
+			t.Error("single-gateway mode has ended without a peer")
 		}
 
 		b := start(t, n, "b", 2)
@@ -46,11 +50,11 @@ func TestSingleGatewayMode(t *testing.T) {
 		was := singleEnded.Load()
 		time.Sleep(10 * time.Second)
 		if got := singleEnded.Load() - was; got < 49 || got > 51 {
-			t.Errorf("%d heartbeats in 10 s with a peer", got)
+			t.Errorf("%d heartbeats in 10 s with a peer, want 49 to 51", got)
 		}
-		if a.count(mesh.Stalled, nil, began)+a.count(mesh.Down, nil, began)+b.count(mesh.Down, nil, began) > 0 {
-			t.Error("single-gateway mode was taken for a fault")
-		}
+		a.wantEvents(0, mesh.Stalled, nil, began)
+		a.wantEvents(0, mesh.Down, nil, began)
+		b.wantEvents(0, mesh.Down, nil, began)
 		closeAll(a, b)
 	})
 }
@@ -72,9 +76,7 @@ func TestStalledInSingleGatewayMode(t *testing.T) {
 		time.Sleep(time.Minute)
 		frozen.Store(true)
 		time.Sleep(time.Minute)
-		if s := a.told(mesh.Stalled, nil, began); len(s) != 1 || s[0].Gap < freeze || s[0].Gap > freeze+HeartbeatInterval {
-			t.Errorf("stalled %+v", s)
-		}
+		wantOneStall(t, a, began, freeze)
 		a.close()
 	})
 }

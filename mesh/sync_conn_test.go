@@ -28,10 +28,10 @@ func TestFailedWriteStopsEveryDelta(t *testing.T) {
 			{replica: newReplica("sessions", fixedState{}), digestDue: digestDue{ask: true}},
 		}}
 		if err := x.write(); err == nil {
-			t.Error("no error from a closed connection")
+			t.Error("write() on a closed connection = nil, want an error")
 		}
 		if !x.states[0].sending {
-			t.Error("no delta has begun")
+			t.Error("no delta has begun, so the test shows nothing")
 		}
 	})
 }

@@ -2,95 +2,185 @@ package mesh
 
 import (
 	"cmp"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
 )
 
 func TestNextStep(t *testing.T) {
-	now := time.Unix(1, 0)
-	a, b := []byte("a"), []byte("b")
+	a, b := []byte("a"), []byte("b") // digests
 	for name, c := range map[string]struct {
-		r     stateSync
-		ours  []byte
-		want  step
-		check func(*stateSync) bool
+		before      stateSync
+		ours        []byte
+		want        step // its field "from" counts only with a delta
+		wantChanged bool // the local change is still to be sent
 	}{
-		"first":   {stateSync{digestDue: digestDue{ask: true}}, a, step{digest: true, want: true}, nil},
-		"nothing": {stateSync{known: true, theirs: a}, a, step{}, nil},
-		"push": {
-			stateSync{known: true, theirs: a, changed: true},
-			b,
-			step{delta: true, from: a},
-			func(r *stateSync) bool { return r.sending && !r.changed && string(r.deltaBase) == "a" },
+		"the first exchange": {
+			before: stateSync{digestDue: digestDue{ask: true}},
+			ours:   a,
+			want:   step{digest: true, want: true},
 		},
-		"push to one that has it": {stateSync{known: true, theirs: b, changed: true}, b, step{from: b}, nil},
-		"push before their digest": {
-			stateSync{changed: true},
-			b,
-			step{},
-			func(r *stateSync) bool { return r.changed },
+		"nothing to do": {
+			before: stateSync{known: true, theirs: a},
+			ours:   a,
 		},
-		"push while one is in flight": {
-			stateSync{known: true, theirs: a, changed: true, inFlight: now},
-			b,
-			step{},
-			func(r *stateSync) bool { return r.changed },
+		"a local change": {
+			before: stateSync{known: true, theirs: a, changed: true},
+			ours:   b,
+			want:   step{delta: true, from: a},
 		},
-		"they want an answer and lack nothing": {stateSync{known: true, theirs: a, digestCame: true, owesEnd: true}, a, step{from: a, end: true}, nil},
-		"they want an answer":                  {stateSync{known: true, theirs: a, digestCame: true, owesEnd: true, sent: b}, b, step{delta: true, from: a, end: true}, nil},
-		"theirs differs, ours they never saw":  {stateSync{known: true, theirs: a, digestCame: true}, b, step{delta: true, from: a}, nil},
-		"theirs differs, they ask":             {stateSync{known: true, theirs: a, digestCame: true, digestDue: digestDue{digestAsked: true}, sent: b}, b, step{digest: true, delta: true, from: a}, nil},
-		"theirs is the same, they ask":         {stateSync{known: true, theirs: b, digestCame: true, digestDue: digestDue{digestAsked: true}}, b, step{digest: true, from: b}, nil},
-		"stuck":                                {stateSync{known: true, theirs: a, digestCame: true, stuck: true, sent: b}, b, step{from: a}, nil},
-		"stuck, but we have changed":           {stateSync{known: true, theirs: a, changed: true, stuck: true}, b, step{delta: true, from: a}, nil},
-		"offer":                                {stateSync{known: true, theirs: a, digestDue: digestDue{offer: true}}, b, step{digest: true, ask: true, from: a}, nil},
-		"offer to one that has it":             {stateSync{known: true, theirs: b, digestDue: digestDue{offer: true}}, b, step{from: b}, nil},
-		"time for a digest":                    {stateSync{known: true, theirs: b, digestDue: digestDue{compare: true}, synced: true}, b, step{digest: true, ask: true, from: b}, nil},
-		"time for a digest, not synced":        {stateSync{known: true, theirs: b, digestDue: digestDue{compare: true}}, b, step{digest: true, want: true, ask: true, from: b}, nil},
-		"acknowledge":                          {stateSync{known: true, theirs: a, digestDue: digestDue{ack: true}}, a, step{digest: true, ack: true, from: a}, nil},
+		"a local change that the peer has": {
+			before: stateSync{known: true, theirs: b, changed: true},
+			ours:   b,
+		},
+		"a local change before the peer's first digest": {
+			before:      stateSync{changed: true},
+			ours:        b,
+			wantChanged: true,
+		},
+		"a local change while a delta is in flight": {
+			before:      stateSync{known: true, theirs: a, changed: true, inFlight: time.Unix(1, 0)},
+			ours:        b,
+			wantChanged: true,
+		},
+		"the peer wants an answer and lacks nothing": {
+			before: stateSync{known: true, theirs: a, digestCame: true, owesEnd: true},
+			ours:   a,
+			want:   step{end: true},
+		},
+		"the peer wants an answer": {
+			before: stateSync{known: true, theirs: a, digestCame: true, owesEnd: true, sent: b},
+			ours:   b,
+			want:   step{delta: true, from: a, end: true},
+		},
+		"the peer differs, and has never seen our digest": {
+			before: stateSync{known: true, theirs: a, digestCame: true},
+			ours:   b,
+			want:   step{delta: true, from: a},
+		},
+		"the peer differs, and asks for our digest": {
+			before: stateSync{known: true, theirs: a, digestCame: true, digestDue: digestDue{digestAsked: true}, sent: b},
+			ours:   b,
+			want:   step{digest: true, delta: true, from: a},
+		},
+		"the peer is equal, and asks for our digest": {
+			before: stateSync{known: true, theirs: b, digestCame: true, digestDue: digestDue{digestAsked: true}},
+			ours:   b,
+			want:   step{digest: true},
+		},
+		"the peer is stuck": {
+			before: stateSync{known: true, theirs: a, digestCame: true, stuck: true, sent: b},
+			ours:   b,
+		},
+		"the peer is stuck, but we have changed": {
+			before: stateSync{known: true, theirs: a, changed: true, stuck: true},
+			ours:   b,
+			want:   step{delta: true, from: a},
+		},
+		"an offer": {
+			before: stateSync{known: true, theirs: a, digestDue: digestDue{offer: true}},
+			ours:   b,
+			want:   step{digest: true, ask: true},
+		},
+		"an offer to an equal peer": {
+			before: stateSync{known: true, theirs: b, digestDue: digestDue{offer: true}},
+			ours:   b,
+		},
+		"a periodic comparison": {
+			before: stateSync{known: true, theirs: b, digestDue: digestDue{compare: true}, synced: true},
+			ours:   b,
+			want:   step{digest: true, ask: true},
+		},
+		"a periodic comparison before the first sync": {
+			before: stateSync{known: true, theirs: b, digestDue: digestDue{compare: true}},
+			ours:   b,
+			want:   step{digest: true, want: true, ask: true},
+		},
+		"an acknowledgement": {
+			before: stateSync{known: true, theirs: a, digestDue: digestDue{ack: true}},
+			ours:   a,
+			want:   step{digest: true, ack: true},
+		},
 	} {
-		r := c.r
-		got := r.nextStep(c.ours)
-		if got.digest != c.want.digest || got.want != c.want.want || got.ack != c.want.ack || got.ask != c.want.ask ||
-			got.delta != c.want.delta || got.end != c.want.end || (got.delta && string(got.from) != string(c.want.from)) {
-			t.Errorf("%s: %+v", name, got)
-		}
-		if c.check != nil && !c.check(&r) {
-			t.Errorf("%s: left %+v", name, r)
-		}
-		if got.digest && string(r.sent) != string(c.ours) {
-			t.Errorf("%s: sent is not noted", name)
-		}
+		t.Run(name, func(t *testing.T) {
+			r := c.before
+			got := r.nextStep(c.ours)
+			got.whole = false // see TestComparisonBeginsWithAHash
+			if !got.delta {
+				got.from = nil
+			}
+			if !reflect.DeepEqual(got, c.want) {
+				t.Errorf("nextStep() = %+v, want %+v", got, c.want)
+			}
+			if r.changed != c.wantChanged {
+				t.Errorf("afterwards, changed = %t, want %t", r.changed, c.wantChanged)
+			}
+			if r.sending != c.want.delta {
+				t.Errorf("afterwards, sending = %t, want %t", r.sending, c.want.delta)
+			}
+			if string(r.deltaBase) != string(c.want.from) {
+				t.Errorf("afterwards, deltaBase = %q, want %q", r.deltaBase, c.want.from)
+			}
+			if got.digest && string(r.sent) != string(c.ours) {
+				t.Errorf("afterwards, sent = %q, want our digest %q", r.sent, c.ours)
+			}
+		})
 	}
 }
 
 func TestOnDigest(t *testing.T) {
 	now := time.Unix(100, 0)
-	r := stateSync{replica: &replica{}, deltaBase: []byte("a"), sending: true}
-	r.onDigest(digest{Have: []byte("x"), Want: true}, nil, now)
-	if r.known || !r.owesEnd {
-		t.Error("a digest that crossed our delta counts, or its wish does not")
+	awaitingAck := func() stateSync {
+		return stateSync{replica: &replica{}, deltaBase: []byte("a"), inFlight: now.Add(-time.Second)}
 	}
-	r = stateSync{replica: &replica{}, deltaBase: []byte("a"), inFlight: now.Add(-time.Second)}
-	r.onDigest(digest{Have: []byte("b"), Ack: true}, nil, now)
-	if !r.inFlight.IsZero() || r.stuck || string(r.theirs) != "b" || !r.digestCame {
-		t.Errorf("acknowledged: %+v", r)
-	}
-	r = stateSync{replica: &replica{}, deltaBase: []byte("a"), inFlight: now.Add(-time.Second)}
-	r.onDigest(digest{Have: []byte("a"), Ack: true}, nil, now)
-	if !r.stuck {
-		t.Error("acknowledged without progress")
-	}
-	r.onDigest(digest{Have: []byte("a")}, nil, now)
-	if r.stuck {
-		t.Error("stuck for ever")
-	}
-	r = stateSync{inFlight: now.Add(-ackTimeout)}
-	r.onDigest(digest{Have: []byte("a")}, nil, now)
-	if !r.known || !r.inFlight.IsZero() {
-		t.Error("an acknowledgement that never comes blocks for ever")
-	}
+	t.Run("a digest crosses our delta", func(t *testing.T) {
+		r := stateSync{replica: &replica{}, deltaBase: []byte("a"), sending: true}
+		r.onDigest(digest{Have: []byte("x"), Want: true}, nil, now)
+		if r.known {
+			t.Error("the digest is recorded, although our delta is about to outdate it")
+		}
+		if !r.owesEnd {
+			t.Error("the digest's request for an answer is forgotten")
+		}
+	})
+	t.Run("an acknowledgement", func(t *testing.T) {
+		r := awaitingAck()
+		r.onDigest(digest{Have: []byte("b"), Ack: true}, nil, now)
+		if !r.inFlight.IsZero() {
+			t.Error("the delta is still in flight")
+		}
+		if r.stuck {
+			t.Error("the peer counts as stuck, although its digest has changed")
+		}
+		if string(r.theirs) != "b" {
+			t.Errorf("the peer's digest is recorded as %q, want %q", r.theirs, "b")
+		}
+		if !r.digestCame {
+			t.Error("digestCame = false, want true")
+		}
+	})
+	t.Run("an acknowledgement without progress", func(t *testing.T) {
+		r := awaitingAck()
+		r.onDigest(digest{Have: []byte("a"), Ack: true}, nil, now)
+		if !r.stuck {
+			t.Error("the peer does not count as stuck")
+		}
+		r.onDigest(digest{Have: []byte("a")}, nil, now)
+		if r.stuck {
+			t.Error("the peer still counts as stuck after its next digest")
+		}
+	})
+	t.Run("the acknowledgement never comes", func(t *testing.T) {
+		r := stateSync{inFlight: now.Add(-ackTimeout)}
+		r.onDigest(digest{Have: []byte("a")}, nil, now)
+		if !r.known {
+			t.Error("a digest after ackTimeout is ignored")
+		}
+		if !r.inFlight.IsZero() {
+			t.Error("the delta is still in flight after ackTimeout")
+		}
+	})
 }
 
 // A comparison takes two hashes if the replicas are equal. Otherwise each side sends its digest once.
@@ -133,7 +223,7 @@ func TestReportDoesNotOverruleThePeer(t *testing.T) {
 		c.r.synced = true
 		c.r.onReportedSaved(ours, time.Now())
 		if got := c.r.peerHas(ours); got != c.counts {
-			t.Errorf("%s: the report counts: %v", name, got)
+			t.Errorf("%s: after the report, peerHas() = %t, want %t", name, got, c.counts)
 		}
 	}
 }

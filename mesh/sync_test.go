@@ -25,12 +25,12 @@ func TestLargeStateInManyParts(t *testing.T) {
 		at := time.Now()
 		within(t, 30*time.Second, "synced", func() bool { return b.sees(a).Synced })
 		if b.state.total() != 4096 {
-			t.Errorf("synced was told with %d of 4096 entries", b.state.total())
+			t.Errorf("the peer counts as synced with %d entries, want all 4096", b.state.total())
 		}
 		t.Log("synced after", time.Since(at))
 		time.Sleep(time.Minute)
 		if b.state.merges > 256 {
-			t.Errorf("%d parts merged, of 256", b.state.merges)
+			t.Errorf("%d parts were merged, want each of the 256 once", b.state.merges)
 		}
 		closeAll(a, b)
 	})
@@ -59,7 +59,7 @@ func TestCutInTheMiddleOfADelta(t *testing.T) {
 		within(t, 2*time.Minute, "all there", func() bool { return b.state.total() == 4096 })
 		within(t, 10*time.Second, "synced", func() bool { return meshed(a, b) })
 		if merges.Load() < 256 {
-			t.Errorf("%d merges", merges.Load())
+			t.Errorf("%d parts were merged, want at least all 256", merges.Load())
 		}
 		closeAll(a, b)
 	})
@@ -75,17 +75,15 @@ func TestSlowPeerBlocksNobody(t *testing.T) {
 		b.state.mu.Unlock()
 		for i := range 100 {
 			a.state.add(bytes.Repeat([]byte{byte(i)}, 1000))
-			within(t, 50*time.Millisecond, "at the quick one", func() bool { return c.state.total() == i+1 })
+			within(t, 50*time.Millisecond, "the change is at the fast peer", func() bool { return c.state.total() == i+1 })
 			time.Sleep(100 * time.Millisecond)
 		}
-		within(t, 10*time.Minute, "at the slow one", func() bool { return b.state.total() == 100 })
+		within(t, 10*time.Minute, "all changes are at the slow peer", func() bool { return b.state.total() == 100 })
 		if b.state.merges > 40 {
-			t.Errorf("%d parts for a peer that takes one at a time", b.state.merges)
+			t.Errorf("the slow peer has got 100 changes in %d parts, want at most 40", b.state.merges)
 		}
 		for _, g := range []*testGateway{a, b, c} {
-			if k := g.count(mesh.Down, nil, at); k != 0 {
-				t.Errorf("%d times down", k)
-			}
+			g.wantEvents(0, mesh.Down, nil, at)
 		}
 		b.state.mu.Lock()
 		b.state.onMerge = nil
@@ -116,7 +114,7 @@ func TestPeerThatCannotMergeIsNotFlooded(t *testing.T) {
 		b.mesh.Connect(addrs(a))
 		time.Sleep(10 * time.Minute)
 		if k := s.merges.Load(); k < 50 || k > 400 {
-			t.Errorf("tried %d times in ten minutes", k)
+			t.Errorf("the delta was sent %d times in ten minutes, want 50 to 400", k)
 		}
 		closeAll(a, b)
 	})
@@ -159,7 +157,7 @@ func TestSmallStateOvertakesALargeOne(t *testing.T) {
 		small["a"].add([]byte("x"))
 		within(t, 2*time.Second, "overtaken", func() bool { return small["b"].total() == 1 })
 		if b.state.total() == 4096 {
-			t.Error("the large one was quicker")
+			t.Error("the large state was complete before the small state's change arrived")
 		}
 		within(t, time.Minute, "complete", func() bool { return equal(a.state, b.state) })
 		closeAll(a, b)

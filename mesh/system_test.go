@@ -20,7 +20,7 @@ func await(t *testing.T, what string, f func() bool) {
 	t.Helper()
 	for end := time.Now().Add(30 * time.Second); !f(); {
 		if time.Now().After(end) {
-			t.Fatalf("never: %s", what)
+			t.Fatalf("not within 30 s: %s", what)
 		}
 		time.Sleep(5 * time.Millisecond)
 	}
@@ -46,12 +46,12 @@ func onLoopback(t *testing.T, name string) (*mesh.Mesh, *history) {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		if err := m.Run(t.Context()); err != nil {
-			t.Errorf("run: %v", err)
+			t.Errorf("Run() = %v, want nil", err)
 		}
 	})
 	t.Cleanup(func() {
 		if err := m.Close(); err != nil {
-			t.Errorf("close: %v", err)
+			t.Errorf("Close() = %v, want nil", err)
 		}
 		wg.Wait()
 	})
@@ -86,22 +86,28 @@ func TestSystemNetwork(t *testing.T) {
 	hb.add([]byte("y"))
 	await(t, "replicated", func() bool { return hc.total() == 2 && equal(ha, hb, hc) })
 	if p, err := a.Call(t.Context(), c.ID(), "echo", []byte("z")); err != nil || string(p) != "z" {
-		t.Errorf("call: %q, %v", p, err)
+		t.Errorf("Call(echo) = %q, %v, want %q", p, err, "z")
 	}
 
 	d := newHistory("d")
 	data, local, err := mesh.Join(t.Context(), mesh.JoinConfig{
 		Key: key("d"), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: "d", State: d, Log: testLog("d"),
 	}, b.Addr())
-	if err != nil || string(data) != "hi" || !equal(d, ha) || local != netip.MustParseAddr("127.0.0.1") {
-		t.Errorf("join: %q, %v, %v", data, local, err)
+	if err != nil || string(data) != "hi" {
+		t.Errorf("Join() = %q, %v, want %q", data, err, "hi")
+	}
+	if want := netip.MustParseAddr("127.0.0.1"); local != want {
+		t.Errorf("Join() returns the local address %v, want %v", local, want)
+	}
+	if !equal(d, ha) {
+		t.Errorf("the newcomer has %d entries, want the members' %d", d.total(), ha.total())
 	}
 	_, _, err = mesh.Join(t.Context(), mesh.JoinConfig{
 		Key: key("d"), Credential: mesh.Credential{Secret: [32]byte{4}},
 		State: d,
 	}, b.Addr())
 	if !errors.Is(err, mesh.ErrWrongKey) {
-		t.Errorf("wrong key: %v", err)
+		t.Errorf("Join(a wrong key) = %v, want ErrWrongKey", err)
 	}
 
 	if err := b.Close(); err != nil {
@@ -121,20 +127,17 @@ func TestSystemNetwork(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer taken.Close()
-	var pe *mesh.PortError
 	_, err = mesh.New(mesh.Config{Key: key("e"), Listen: taken.Addr().String()})
-	if !errors.As(err, &pe) || pe.Network != "tcp" || pe.Addr != taken.Addr().String() {
-		t.Errorf("port taken: %v", err)
-	}
+	wantPortError(t, err, "tcp", taken.Addr().String())
 }
 
 func TestSystemSource(t *testing.T) {
 	if s := mesh.System.Source(netip.MustParseAddr("127.0.0.1")); s != netip.MustParseAddr("127.0.0.1") {
-		t.Errorf("towards loopback: %v", s)
+		t.Errorf("Source(127.0.0.1) = %v, want 127.0.0.1", s)
 	}
 	for _, p := range mesh.System.Addrs() {
 		if a := p.Addr(); !mesh.System.Local(a) || a.IsLoopback() {
-			t.Errorf("others are to reach this host at %v", a)
+			t.Errorf("Addrs() lists %v, want only addresses of this host other than loopback", a)
 		}
 	}
 }

@@ -46,7 +46,7 @@ func TestOnlyTheHybridKeyExchangeIsAccepted(t *testing.T) {
 			for _, dials := range []bool{true, false} {
 				err := handshakeWith(t, newTestIdentity(t), dials, offered)
 				if (err == nil) != (offered == tls.X25519MLKEM768) {
-					t.Errorf("%v, dials %v: error %v", offered, dials, err)
+					t.Errorf("handshake(the peer offers %v, we dial: %t) = %v, want success only with X25519MLKEM768", offered, dials, err)
 				}
 			}
 		}
@@ -91,7 +91,7 @@ func TestLateResetIsNoRefusal(t *testing.T) {
 		{os.ErrDeadlineExceeded, time.Second, false},
 	} {
 		if got := isConnRefused(c.err, c.took); got != c.want {
-			t.Errorf("%v after %v: refused is %v, want %v", c.err, c.took, got, c.want)
+			t.Errorf("isConnRefused(%v, %v) = %t, want %t", c.err, c.took, got, c.want)
 		}
 	}
 }

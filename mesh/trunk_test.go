@@ -182,14 +182,14 @@ func TestRelayThroughTrunks(t *testing.T) {
 	})
 }
 
-// The trunk of a dead gateway neither delays the verdict nor causes much work.
+// The trunk of a dead gateway neither delays declaring it down, nor causes much work.
 func TestTrunkOfDeadGateway(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := newTrunked(t, 2)
 		a, b := c.pair()
 		c.ports.Vanish(b.host)
 		c.trunks.Vanish(b.host)
-		within(t, mesh.MinSuspectAfter+time.Millisecond, "the verdict", func() bool { return a.sees(b).Status == mesh.Failed })
+		within(t, mesh.MinSuspectAfter+time.Millisecond, "the peer is declared down", func() bool { return a.sees(b).Status == mesh.Failed })
 		b.kill()
 		time.Sleep(time.Minute)
 		before := trunksOf(a).renewals.Load()
@@ -203,7 +203,7 @@ func TestTrunkOfDeadGateway(t *testing.T) {
 	})
 }
 
-// A gateway whose trunk answers gets its verdict if no working link follows.
+// A gateway whose trunk answers is declared down all the same if no working link follows.
 func TestAnswersAloneDoNotPreventVerdict(t *testing.T) {
 	t.Run("no connection", func(t *testing.T) {
 		bubble(t, func(t *testing.T) {
@@ -212,7 +212,7 @@ func TestAnswersAloneDoNotPreventVerdict(t *testing.T) {
 			trunksOf(a).broken.Store(true)
 			trunksOf(b).broken.Store(true)
 			c.ports.Cut(hosts(a), hosts(b))
-			within(t, 2*time.Second, "the verdict", func() bool { return a.sees(b).Status == mesh.Failed })
+			within(t, 2*time.Second, "the peer is declared down", func() bool { return a.sees(b).Status == mesh.Failed })
 		})
 	})
 	t.Run("no heartbeats", func(t *testing.T) {
@@ -230,7 +230,7 @@ func TestAnswersAloneDoNotPreventVerdict(t *testing.T) {
 			})
 			time.Sleep(3 * time.Second)
 			hangs.Store(true)
-			within(t, 2*time.Second, "the verdict", func() bool { return a.count(mesh.Down, b, time.Time{}) > 0 })
+			within(t, 2*time.Second, "the peer is declared down", func() bool { return a.count(mesh.Down, b, time.Time{}) > 0 })
 		})
 	})
 }

@@ -11,23 +11,32 @@ import (
 
 func TestCommonVersion(t *testing.T) {
 	for _, x := range []struct {
-		oldest, newest, version uint
-		ok                      bool
-		text                    string
+		name           string
+		oldest, newest uint
+		want           uint // 0: there is no common version
+		text           string
 	}{
-		{protoMin, protoMax, protoMax, true, ""},
-		{protoMin, protoMax + 3, protoMax, true, ""},
-		{0, protoMin, protoMin, true, ""},
-		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 8 to 9, the other side 7"},
-		{6, 6, 0, false, "too old: you support protocol version 6, the other side 7"},
+		{name: "the same versions", oldest: protoMin, newest: protoMax, want: protoMax},
+		{name: "also newer versions", oldest: protoMin, newest: protoMax + 3, want: protoMax},
+		{name: "also older versions", oldest: 0, newest: protoMin, want: protoMin},
+		{name: "too new", oldest: protoMax + 1, newest: protoMax + 2, text: "too new: you support protocol version 8 to 9, the other side 7"},
+		{name: "too old", oldest: 6, newest: 6, text: "too old: you support protocol version 6, the other side 7"},
 	} {
-		version, ok := commonVersion(x.oldest, x.newest)
-		if ok != x.ok || (ok && version != x.version) {
-			t.Errorf("%d to %d: %d, %v", x.oldest, x.newest, version, ok)
-		}
-		if text := versionMismatch(x.oldest, x.newest); !ok && protoMax == protoMin && !strings.Contains(text, x.text) {
-			t.Errorf("%d to %d: %s", x.oldest, x.newest, text)
-		}
+		t.Run(x.name, func(t *testing.T) {
+			got, ok := commonVersion(x.oldest, x.newest)
+			if wantOK := x.want != 0; ok != wantOK {
+				t.Fatalf("commonVersion(%d, %d) finds a version: %t, want %t", x.oldest, x.newest, ok, wantOK)
+			}
+			if ok && got != x.want {
+				t.Errorf("commonVersion(%d, %d) = %d, want %d", x.oldest, x.newest, got, x.want)
+			}
+			if ok || protoMax != protoMin { // the texts are not those of a build with the tag nextversion
+				return
+			}
+			if text := versionMismatch(x.oldest, x.newest); !strings.Contains(text, x.text) {
+				t.Errorf("versionMismatch(%d, %d) = %q, want %q in it", x.oldest, x.newest, text, x.text)
+			}
+		})
 	}
 }
 
@@ -70,20 +79,27 @@ func TestForeignVersion(t *testing.T) {
 		}
 		k, body, err := w.read(helloLimit, handshakeTimeout)
 		if err != nil || k != kindRefuse {
-			t.Fatalf("%s: kind %d, %v", proto, k, err)
+			t.Fatalf("%s: the answer is of kind %d, %v, want a refusal", proto, k, err)
 		}
 		w.close()
-		var no *RefusedError
-		if err := parseRefusal(body); !errors.As(err, &no) || !no.VersionMismatch() ||
-			!strings.Contains(no.Reason, "too new: you support protocol version 70 to 80") {
-			t.Errorf("%s: %v", proto, err)
+		err = parseRefusal(body)
+		if refused, ok := errors.AsType[*RefusedError](err); !ok || !refused.VersionMismatch() {
+			t.Errorf("%s: the refusal is %v, want a version mismatch", proto, err)
+		} else if want := "too new: you support protocol version 70 to 80"; !strings.Contains(refused.Reason, want) {
+			t.Errorf("%s: the reason is %q, want %q in it", proto, refused.Reason, want)
 		}
 	}
 	for len(m.Refusals()) == 0 {
 		time.Sleep(time.Millisecond)
 	}
-	if r := m.Refusals()[0]; !r.ByUs || r.ID != self.id || !strings.Contains(r.Reason,
-		"the peer supports protocol version 70 to 80") {
-		t.Errorf("%+v", r)
+	r := m.Refusals()[0]
+	if !r.ByUs {
+		t.Error("Refusal.ByUs = false, want true")
+	}
+	if r.ID != self.id {
+		t.Errorf("Refusal.ID = %v, want %v", r.ID, self.id)
+	}
+	if want := "the peer supports protocol version 70 to 80"; !strings.Contains(r.Reason, want) {
+		t.Errorf("Refusal.Reason = %q, want %q in it", r.Reason, want)
 	}
 }

@@ -32,7 +32,14 @@ type ring struct {
 // withRing runs a test on a ring of n gateways.
 func withRing(t *testing.T, n int, latency time.Duration, test func(*ring)) {
 	bubble(t, func(t *testing.T) {
-		r := &ring{t: t, latency: latency, net: meshtest.NewNetwork(1), rounds: map[string]time.Time{}, frozen: map[string]bool{}, payload: map[string]byte{}}
+		r := &ring{
+			t:       t,
+			latency: latency,
+			net:     meshtest.NewNetwork(1),
+			rounds:  map[string]time.Time{},
+			frozen:  map[string]bool{},
+			payload: map[string]byte{},
+		}
 		r.net.Latency(latency, 0)
 		r.all = startCluster(t, r.net, n, func(c *mesh.Config) {
 			if n <= 16 { // a large cluster starts at once, because each later start makes all gateways watch each other
@@ -104,7 +111,8 @@ func (r *ring) idleTraffic() (sum int) {
 // down within limit, but not within 600 ms of its last heartbeat round, which the fence relies on.
 func (r *ring) silence(n int, limit time.Duration) {
 	r.t.Helper()
-	victims, at := r.all[:n], time.Now()
+	at := time.Now()
+	victims := r.all[:n]
 	r.all = r.all[n:]
 	r.mu.Lock()
 	for _, v := range victims {
@@ -124,7 +132,7 @@ func (r *ring) silence(n int, limit time.Duration) {
 		r.mu.Unlock()
 		for _, g := range r.all {
 			if d := g.told(mesh.Down, v, at)[0].at.Sub(round); d < 600*time.Millisecond {
-				r.t.Errorf("%s is down at %s only %v after its last round", v.cfg.Name, g.cfg.Name, d)
+				r.t.Errorf("%s is down at %s %v after its last round, want at least 600 ms", v.cfg.Name, g.cfg.Name, d)
 			}
 		}
 		v.kill()
@@ -143,14 +151,17 @@ func (r *ring) wantDown(n int, since time.Time) {
 	}
 }
 
+// Although each of 16 gateways watches only three peers, news and failures reach all gateways in time. Idle traffic
+// stays near that of three gateways.
 func TestSixteenGateways(t *testing.T) {
 	const latency = 500 * time.Microsecond
 	var amongThree int
 	withRing(t, 3, latency, func(r *ring) { amongThree = r.idleTraffic() })
 	withRing(t, 16, latency, func(r *ring) {
 		got := r.idleTraffic()
-		if r.t.Logf("idle: %d B/s, among three %d B/s", got, amongThree); got > 2*amongThree {
-			r.t.Error("more than twice the traffic among three")
+		r.t.Logf("idle: %d B/s, among three %d B/s", got, amongThree)
+		if got > 2*amongThree {
+			r.t.Errorf("an idle gateway sends %d B/s, want at most twice the %d B/s among three", got, amongThree)
 		}
 		r.checkNews()
 
@@ -177,10 +188,11 @@ func TestLargeCluster(t *testing.T) {
 	withRing(t, 3, latency, func(r *ring) { amongThree = r.idleTraffic() })
 	withRing(t, 128, latency, func(r *ring) {
 		r.t.Logf("formed with %d connections and %d kB from one gateway", r.net.Dials(), r.net.Sent(r.all[0].host)/1000)
-		got, keepalives := r.idleTraffic(), r.net.Keepalives(r.all[0].host)
+		got := r.idleTraffic()
+		keepalives := r.net.Keepalives(r.all[0].host)
 		r.t.Logf("idle: %d B/s and at most %d B/s of TCP keepalives, among three %d B/s", got, keepalives, amongThree)
 		if got+keepalives > 4*amongThree {
-			r.t.Error("more than four times the traffic among three")
+			r.t.Errorf("an idle gateway sends %d B/s, want at most four times the %d B/s among three", got+keepalives, amongThree)
 		}
 		r.silence(1, 610*time.Millisecond)
 	})
@@ -212,10 +224,10 @@ func TestOnlyRingNeighborsAreLate(t *testing.T) {
 				r.t.Errorf("with jitter from gateway %d, a third gateway watches all", sender)
 			}
 			if watched > 12 {
-				r.t.Errorf("jitter from gateway %d keeps other gateways watching: %d", sender, watched)
+				r.t.Errorf("with jitter from gateway %d, another gateway watches it in %d of 30 rounds, want at most 12", sender, watched)
 			}
 			if reported := watched > 2; reported != (sender <= 3) {
-				r.t.Errorf("jitter from gateway %d is reported: %v", sender, reported)
+				r.t.Errorf("jitter from gateway %d is reported: %t, want %t", sender, reported, !reported)
 			}
 		}
 	})
@@ -226,7 +238,8 @@ func (r *ring) checkNews() {
 	from := r.all[0]
 	for _, step := range []mesh.Member{{Heartbeat: []byte{1}}, {Heartbeat: []byte{1}, Counter: 7}} {
 		r.mu.Lock()
-		r.payload[from.cfg.Name], r.counter = step.Heartbeat[0], step.Counter
+		r.payload[from.cfg.Name] = step.Heartbeat[0]
+		r.counter = step.Counter
 		r.mu.Unlock()
 		if step.Counter == 0 {
 			from.mesh.SendToAll()
@@ -244,14 +257,15 @@ func (r *ring) checkNews() {
 // still detected in time over the relayed link.
 func TestUnwatchedLinkBreaks(t *testing.T) {
 	withRing(t, 8, time.Millisecond, func(r *ring) {
-		a, b, at := r.all[4], r.all[0], time.Now()
+		a, b := r.all[4], r.all[0]
+		at := time.Now()
 		r.net.CutOneWay(hosts(a), hosts(b))
 		if err := a.mesh.Send(b.id(), "any", nil); err != nil {
 			r.t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second)
 		if m := a.sees(b); m.Relay == (gateway.ID{}) {
-			r.t.Errorf("no relay: %+v", m)
+			r.t.Errorf("after the cut the peer is %+v, want a link through a relay", m)
 		}
 		r.settle()
 		r.wantDown(0, at)
@@ -264,7 +278,8 @@ func TestCutOffFromPeerAndItsWatchers(t *testing.T) {
 	testenv.SkipUnlessLong(t, "needs clusters of its own")
 	for _, cut := range []func(n *meshtest.Network, a, b []netip.Addr){(*meshtest.Network).Cut, (*meshtest.Network).CutOneWay} {
 		withRing(t, 11, time.Millisecond, func(r *ring) {
-			a, b, at := r.all[0], r.all[7], time.Now()
+			a, b := r.all[0], r.all[7]
+			at := time.Now()
 			cut(r.net, hosts(a), hosts(r.all[4:8]...)) // neither end of these links watches the other end
 			if err := a.mesh.Send(b.id(), "any", nil); err != nil {
 				r.t.Fatal(err)
@@ -272,7 +287,7 @@ func TestCutOffFromPeerAndItsWatchers(t *testing.T) {
 			time.Sleep(15 * time.Second)
 			r.wantDown(0, at)
 			if m := a.sees(b); m.Relay == (gateway.ID{}) {
-				r.t.Errorf("no relay: %+v", m)
+				r.t.Errorf("after the cut the peer is %+v, want a link through a relay", m)
 			}
 		})
 	}
@@ -309,8 +324,10 @@ func TestPartitionAroundGateway(t *testing.T) {
 				}
 				for j, other := range r.all {
 					m := g.sees(other)
-					if heard := m.Linked && m.HeartbeatAge < heardWithin; i != j && heard != (i < 7 == (j < 7)) {
-						r.t.Fatalf("after %v, gateway %d hears gateway %d: %v", time.Since(at), i, j, heard)
+					heard := m.Linked && m.HeartbeatAge < heardWithin
+					sameSide := (i < 7) == (j < 7)
+					if i != j && heard != sameSide {
+						r.t.Fatalf("after %v, gateway %d hears gateway %d: %t, want %t", time.Since(at), i, j, heard, sameSide)
 					}
 				}
 			}
