@@ -87,7 +87,8 @@ func (m *Mesh) Recheck() {
 	}
 	for _, p := range m.peers {
 		if !p.refusedAt.IsZero() {
-			p.refusedAt, p.nextDial = time.Time{}, time.Now() // Admit may accept the peer now, so redial at once
+			p.refusedAt = time.Time{}
+			p.nextDial = time.Now() // Admit may accept the peer now, so redial at once
 		}
 	}
 	m.mu.Unlock()
@@ -211,9 +212,12 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
 		member := Member{ID: gateway.IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
-			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended,
+			Kind:    RefusedByPeer,
+			Member:  member,
+			Evicted: no.code != refusedSuspended,
 			Removed: no.code == refusedRemoved || no.code == refusedLeft,
-			Left:    no.code == refusedLeft, Cause: no.cause,
+			Left:    no.code == refusedLeft,
+			Cause:   no.cause,
 		})
 		loop.Wake(m.eventsReady)
 	}
@@ -278,8 +282,11 @@ func (m *Mesh) markUnknownTo(key ed25519.PublicKey) {
 // recordRefusal remembers err if it is a refusal worth showing.
 func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bool) {
 	var no *RefusedError
-	if !errors.As(err, &no) || no.code == refusedDuplicate || no.code == refusedSelf || no.code == refusedLeaving ||
-		no.code == refusedLink || no.code == refusedCopy || !a.IsValid() {
+	if !errors.As(err, &no) || !a.IsValid() {
+		return
+	}
+	switch no.code {
+	case refusedDuplicate, refusedSelf, refusedLeaving, refusedLink, refusedCopy:
 		return
 	}
 	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now(), code: no.code})

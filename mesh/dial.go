@@ -40,7 +40,8 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	m.mu.Unlock()
 	id, err := m.dialControl(ctx, a, timeout)
 	m.mu.Lock()
-	if m.dialing[a]--; m.dialing[a] == 0 {
+	m.dialing[a]--
+	if m.dialing[a] == 0 {
 		delete(m.dialing, a)
 	}
 	if id != (gateway.ID{}) {
@@ -153,16 +154,24 @@ func (m *Mesh) unlockDial(id gateway.ID) {
 // ownHello returns the hello of this gateway for a connection.
 func (m *Mesh) ownHello(w *wire, c class, nonce [16]byte) hello {
 	m.mu.Lock()
-	addr, gossip, started := m.addr, m.gossipBoot, m.started
-	outside := m.own.Outside
-	m.mu.Unlock()
 	h := hello{
-		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
-		Version: m.cfg.Version, Name: m.cfg.Name, Started: started, Copy: m.isCopy.Load(),
-		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
-		Outside: outside,
-		Apart:   m.isApart(w),
+		Cluster:  m.cfg.Cluster[:],
+		ProtoMin: protoMin,
+		ProtoMax: protoMax,
+		Version:  m.cfg.Version,
+		Name:     m.cfg.Name,
+		Started:  m.started,
+		Copy:     m.isCopy.Load(),
+		Class:    c,
+		Addr:     m.addr,
+		Boot:     m.boot,
+		Link:     nonce[:],
+		States:   m.stateNames,
+		Gossip:   m.gossipBoot,
+		Outside:  m.own.Outside,
 	}
+	m.mu.Unlock()
+	h.Apart = m.isApart(w)
 	if c == classControl && m.cfg.HelloData != nil {
 		h.HelloData = m.cfg.HelloData()
 	}
@@ -360,7 +369,8 @@ func (m *Mesh) SeenAt(id gateway.ID, a netip.AddrPort) {
 // redial keeps trying to link all members. It redials known peers with backoff, and periodically dials one random known
 // address that belongs to no linked peer.
 func (m *Mesh) redial(ctx context.Context) error {
-	rejoin, first := time.Now(), true
+	rejoin := time.Now() // when to dial the next known address
+	first := true
 	dialed := map[netip.AddrPort]int{} // dials so far, by address
 	var seeds []netip.AddrPort
 	timer := time.NewTimer(0)
@@ -386,7 +396,8 @@ func (m *Mesh) redial(ctx context.Context) error {
 			m.dialAddr(ctx, a)
 			continue
 		case <-singleEnded:
-			singleEnded, rejoin = nil, time.Now().Add(rejoinMin)
+			singleEnded = nil
+			rejoin = time.Now().Add(rejoinMin)
 		case <-m.dialDue:
 		case <-timer.C:
 		case <-ctx.Done():
@@ -411,7 +422,7 @@ func (m *Mesh) redial(ctx context.Context) error {
 }
 
 // dialPeers dials the peers that are due, the earliest first, and returns when the next peer is due. Peers that have just
-// lost their links have a limit of their own, because verdicts and the fence wait for those dials.
+// lost their links have a limit of their own, because the failure detector and the fence wait for those dials.
 func (m *Mesh) dialPeers(ctx context.Context, now time.Time) (next time.Time) {
 	var due []*peer
 	free := map[bool]int{true: maxDials, false: m.health.concurrency()} // by peer.hasLostLink
@@ -419,7 +430,8 @@ func (m *Mesh) dialPeers(ctx context.Context, now time.Time) (next time.Time) {
 	defer m.mu.Unlock()
 	for _, p := range m.peers {
 		free[p.hasLostLink()] -= p.dials
-		if m.leaving || !p.wantsLink() || (p.dials > 0 && (!p.redialNow || p.dials > 1)) {
+		mayDial := p.dials == 0 || (p.dials == 1 && p.redialNow)
+		if m.leaving || !p.wantsLink() || !mayDial {
 			continue
 		}
 		if p.nextDial.IsZero() {
@@ -475,8 +487,12 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	now := time.Now()
 	m.mu.Lock()
-	addrs, listens, probe, checks := slices.Clone(p.addrs), p.listenAddr, p.hasLostLink(), m.rechecks
-	timeout, pause := dialTimeout, time.Duration(0)
+	addrs := slices.Clone(p.addrs)
+	listens := p.listenAddr
+	probe := p.hasLostLink()
+	checks := m.rechecks
+	timeout := dialTimeout
+	var pause time.Duration
 	switch {
 	case probe:
 		timeout = probeTimeout
@@ -494,7 +510,8 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 		if errors.As(r.err, &no) { // the peer is alive and will probably refuse again
 			m.mu.Lock()
 			if checks == m.rechecks {
-				pause, p.refusedAt = dialBackoff.Max, time.Now()
+				pause = dialBackoff.Max
+				p.refusedAt = time.Now()
 			}
 			m.mu.Unlock()
 		}
@@ -565,7 +582,9 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 		now.Sub(p.refusedAt) < dialBackoff.Max {
 		return
 	}
-	p.redialNow, p.redialNowAt, p.nextDial = true, now, now.Add(mrand.N(redialSpread))
+	p.redialNow = true
+	p.redialNowAt = now
+	p.nextDial = now.Add(mrand.N(redialSpread))
 	if m.self.id.Compare(p.id) > 0 {
 		p.nextDial = p.nextDial.Add(redialSpread)
 	}
@@ -588,7 +607,8 @@ func (m *Mesh) readKnownAddrs() []netip.AddrPort {
 	if m.cfg.KnownAddrs == nil {
 		return nil
 	}
-	list, hosts := m.cfg.KnownAddrs(), map[netip.Addr]bool{}
+	list := m.cfg.KnownAddrs()
+	hosts := map[netip.Addr]bool{}
 	for _, a := range list {
 		hosts[a.Addr().Unmap().WithZone("")] = true
 	}

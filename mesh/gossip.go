@@ -48,7 +48,8 @@ func (m *Mesh) ownTags() map[string]string {
 	defer m.mu.Unlock()
 	tags := map[string]string{}
 	maps.Copy(tags, m.tags)
-	tags[tagName], tags[tagAddr] = m.cfg.Name, m.addr.String()
+	tags[tagName] = m.cfg.Name
+	tags[tagAddr] = m.addr.String()
 	return tags
 }
 
@@ -159,8 +160,8 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 	o.m.mu.Lock()
 	defer o.m.mu.Unlock()
 	p := o.m.peers[id]
-	if id == o.m.self.id ||
-		(p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot) {
+	superseded := p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot
+	if id == o.m.self.id || superseded {
 		return time.Minute
 	}
 	return timeout
@@ -218,13 +219,15 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 // callSerf makes all calls of serf, until ctx ends or the address of this gateway changes. Its goroutine must not be
 // the one that reads serf's events: Join holds a lock while it dials, and SetTags sends an event.
 func (m *Mesh) callSerf(ctx context.Context, s *serf.Serf) {
-	tagsChanged, tagsPause := m.tagsChanged, (<-chan time.Time)(nil)
+	tagsChanged := m.tagsChanged // nil during the pause after a change
+	var tagsPause <-chan time.Time
 	for {
 		select {
 		case a := <-m.gossipJoins:
 			m.joinSerf(s, a)
 		case <-tagsChanged:
-			tagsChanged, tagsPause = nil, time.After(tagInterval+m.health.slack())
+			tagsChanged = nil
+			tagsPause = time.After(tagInterval + m.health.slack())
 			_ = s.SetTags(m.ownTags()) // reports the BroadcastTimeout, and has set the tags all the same
 		case <-tagsPause:
 			tagsChanged = m.tagsChanged
@@ -335,7 +338,8 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) {
 	known := false
 	for _, other := range m.gossipNodes {
 		if other.id == n.id {
-			known, p.gossip = true, max(p.gossip, other.status)
+			known = true
+			p.gossip = max(p.gossip, other.status)
 		}
 	}
 	if n.status == gossipAlive {
@@ -357,7 +361,8 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) {
 // recordTags records the tags of a member's process, unless another of its processes is linked. The caller holds m.mu.
 func (m *Mesh) recordTags(id gateway.ID, boot uint64, tags map[string]string) {
 	if p := m.peers[id]; p != nil && (p.link == nil || p.gossipBoot == boot) {
-		p.tags, p.tagsBoot = tags, boot
+		p.tags = tags
+		p.tagsBoot = boot
 		m.observe(Changed, p)
 	}
 }

@@ -57,11 +57,13 @@ func validGossipPayload(first byte, size int64) bool {
 
 func newTransport(p *port, advertise netip.AddrPort, label string, heard func(netip.AddrPort)) *transport {
 	t := &transport{
-		port: p, advertise: advertise, onDatagram: heard,
-		locate:  func(_, advertised string) string { return advertised },
-		label:   append([]byte{hasLabel, byte(len(label))}, label...),
-		packets: make(chan *memberlist.Packet, 256),
-		streams: make(chan net.Conn, 64),
+		port:       p,
+		advertise:  advertise,
+		onDatagram: heard,
+		locate:     func(_, advertised string) string { return advertised },
+		label:      append([]byte{hasLabel, byte(len(label))}, label...),
+		packets:    make(chan *memberlist.Packet, 256),
+		streams:    make(chan net.Conn, 64),
 	}
 	t.ctx, t.stop = context.WithCancel(context.Background())
 	return t

@@ -204,11 +204,18 @@ func parseRefusal(body []byte) error {
 		r.Original.Addr().Zone() != "" || len(r.Voucher) > maxVoucher {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
-	// they may be unauthenticated, and may be printed to a terminal
-	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint)
-	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
-	e.voucher = r.Voucher
-	e.text = r.Text
+	// The texts may be unauthenticated, and may be printed to a terminal.
+	r.Text = printable.Text(r.Text)
+	r.Hint = printable.Text(r.Hint)
+	e := &RefusedError{
+		Reason:   r.Code.String(),
+		Hint:     r.Hint,
+		code:     r.Code,
+		text:     r.Text,
+		cause:    r.Cause,
+		original: r.Original,
+		voucher:  r.Voucher,
+	}
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text
@@ -475,7 +482,8 @@ func (w *wire) refuseFor(err error) {
 	case errors.Is(err, ErrIDTaken):
 		r = refusal{Code: refusedIDTaken}
 	}
-	r.Text, r.Hint = clipText(r.Text, maxReason), clipText(r.Hint, maxReason)
+	r.Text = clipText(r.Text, maxReason)
+	r.Hint = clipText(r.Hint, maxReason)
 	w.refuseWith(r)
 }
 

@@ -7,14 +7,14 @@ import (
 )
 
 // A gateway whose heartbeat loop is late again and again is short of CPU time, and so reads its peers' heartbeats late,
-// too. False verdicts, new links and repairs would add to its load. So the gateway adds a slack to its timeouts, and
+// too. Needless failovers, new links and repairs would add to its load. So the gateway adds a slack to its timeouts, and
 // dials fewer peers at once. This is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018,
 // section IV). Heartbeats carry the slack, and the peers wait as much longer for this gateway.
 //
 // The slack does not apply to the fence, so a gateway stops sending as early as without the slack. After a gap within
 // the slack, the gateway confirms its links instead of replacing them; see confirmLinks.
 const (
-	// MaxSlack is the most by which overload, here or at a silent peer, delays the verdict on that peer.
+	// MaxSlack is the most by which overload, here or at a silent peer, delays declaring that peer down.
 	MaxSlack = 4 * time.Second
 
 	strainGain = 8 // strain for each unit of lateness

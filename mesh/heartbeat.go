@@ -240,7 +240,8 @@ func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, p := range m.peers {
-		if p.lastHeard = p.lastHeard.Add(late); p.lastHeard.After(now) {
+		p.lastHeard = p.lastHeard.Add(late)
+		if p.lastHeard.After(now) {
 			p.lastHeard = now
 		}
 		m.observe(Changed, p) // before Config.Heartbeat runs
@@ -354,7 +355,7 @@ func (p *peer) mayStillHear(suspect *peer, now time.Time) bool {
 	return p.link.neighbors.has(suspect.id) && p.rtt < witnessTimeout && (p.unwatched || p.isFresh(now))
 }
 
-// witnessRank is the lower the more likely p is to hear a suspected peer, and to say so in time.
+// witnessRank orders witnesses. The more likely p is to hear a suspected peer and to say so in time, the lower its rank.
 func (p *peer) witnessRank(suspect *peer, now time.Time) int {
 	switch {
 	case suspect.replies[p.id]:
@@ -363,7 +364,7 @@ func (p *peer) witnessRank(suspect *peer, now time.Time) int {
 		return math.MaxInt
 	case p.isFresh(now):
 		return 2 * p.link.theirs.missing
-	case p.unwatched: // unknown, which is better than to miss a peer
+	case p.unwatched: // its count is unknown, so it ranks between those that miss no peer and those that miss one
 		return 1
 	}
 	return math.MaxInt
@@ -463,7 +464,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	defer m.mu.Unlock()
 	p := m.peers[l.id]
 	if p == nil || p.link != l {
-		return nil // after a verdict, the link must echo no further heartbeat; see confirmLinks
+		return nil // once the peer is declared down, the link must echo no further heartbeat; see confirmLinks
 	}
 	rtt, measured := l.onHeartbeat(b, now)
 	p.lastHeard = now

@@ -244,8 +244,15 @@ func (cfg JoinConfig) authenticate(w *wire, self identity) error {
 		return err
 	}
 	ours := joinHello{
-		ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version), Proof: proof,
-		ID: c.ID, Time: cfg.Now().UnixMilli(), Format: cfg.Format, Ephemeral: cfg.Ephemeral,
+		ProtoMin:     protoMin,
+		ProtoMax:     protoMax,
+		Name:         clip(cfg.Name),
+		Version:      clip(cfg.Version),
+		Proof:        proof,
+		ID:           c.ID,
+		Time:         cfg.Now().UnixMilli(),
+		Format:       cfg.Format,
+		Ephemeral:    cfg.Ephemeral,
 		MayChangeKey: cfg.MayChangeKey,
 		Removed:      cfg.Removed,
 	}
@@ -429,8 +436,15 @@ func (m *Mesh) answerJoin(
 	}
 	authenticated()
 	n := Newcomer{
-		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
-		Format: theirs.Format, Ephemeral: theirs.Ephemeral,
+		Key:          w.key,
+		Name:         theirs.Name,
+		Version:      theirs.Version,
+		Addr:         from,
+		Kind:         c.Kind,
+		ID:           c.ID,
+		Secret:       c.Secret,
+		Format:       theirs.Format,
+		Ephemeral:    theirs.Ephemeral,
 		MayChangeKey: theirs.MayChangeKey,
 		Removed:      theirs.Removed,
 	}
@@ -442,7 +456,8 @@ func (m *Mesh) answerJoin(
 
 // acceptNewcomer admits a newcomer that has proven its credential, and sends it the state.
 func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
-	data, err := []byte(nil), ErrNotMember
+	var data []byte
+	err := ErrNotMember
 	if m.cfg.Accept != nil {
 		ctx, cancel := context.WithTimeout(ctx, acceptTimeout)
 		data, err = m.cfg.Accept(ctx, n)

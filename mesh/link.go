@@ -101,11 +101,22 @@ type sentHeartbeat struct {
 func newLink(m *Mesh, w *wire, theirs hello, dialer gateway.ID, addr netip.AddrPort) *link {
 	proto, _ := commonVersion(theirs.ProtoMin, theirs.ProtoMax)
 	return &link{
-		proto: proto, began: time.Now(),
-		mesh: m, id: gateway.IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
-		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
-		inbox: make(chan *message, inboxLen), done: make(chan struct{}),
-		calls: map[uint64]chan answer{}, calledBack: make(chan *relayConn),
+		mesh:       m,
+		id:         gateway.IDOf(w.key),
+		key:        w.key,
+		hello:      theirs,
+		proto:      proto,
+		dialer:     dialer,
+		addr:       addr,
+		control:    w,
+		began:      time.Now(),
+		out:        make(chan []byte, queueLen),
+		heartbeats: make(chan heartbeat, 1),
+		final:      make(chan []byte, 1),
+		inbox:      make(chan *message, inboxLen),
+		done:       make(chan struct{}),
+		calledBack: make(chan *relayConn),
+		calls:      map[uint64]chan answer{},
 	}
 }
 
@@ -141,7 +152,8 @@ func (l *link) close(cause error) {
 		l.mu.Unlock()
 		return
 	}
-	l.closed, l.cause = true, cause
+	l.closed = true
+	l.cause = cause
 	x := l.sync
 	l.mu.Unlock()
 	l.control.close()
@@ -248,10 +260,12 @@ func (l *link) stampHeartbeat(b heartbeat) []byte {
 	now := time.Now()
 	l.mu.Lock()
 	if l.peerSeq != 0 && len(l.out) == 0 { // an echo must not overtake a call; see confirmLinks
-		b.Echo, b.Held = l.peerSeq, now.Sub(l.peerSeqAt).Microseconds()
+		b.Echo = l.peerSeq
+		b.Held = now.Sub(l.peerSeqAt).Microseconds()
 		l.peerSeq = 0
 	}
-	b.Earlier, l.earlierSeq = l.earlierSeq, 0
+	b.Earlier = l.earlierSeq
+	l.earlierSeq = 0
 	l.sent[b.Seq%uint64(len(l.sent))] = sentHeartbeat{b.Seq, now}
 	l.mu.Unlock()
 	return encode(kindHeartbeat, b)
@@ -262,7 +276,8 @@ func (l *link) stampHeartbeat(b heartbeat) []byte {
 func (l *link) onHeartbeat(b heartbeat, now time.Time) (time.Duration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.peerSeq, l.peerSeqAt = b.Seq, now
+	l.peerSeq = b.Seq
+	l.peerSeqAt = now
 	held := time.Duration(b.Held) * time.Microsecond
 	s := l.sent[b.Echo%uint64(len(l.sent))]
 	if b.Echo == 0 || s.seq != b.Echo || b.Held < 0 || b.Held > time.Minute.Microseconds() {

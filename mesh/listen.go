@@ -264,8 +264,12 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 // that link is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 	l := m.linkTo(gateway.IDOf(w.key))
-	if l == nil || l.dialer != l.id || l.control.via != w.via || l.control.inTrunk != w.inTrunk ||
-		string(l.hello.Link) != string(theirs.Link) || l.hello.Boot != theirs.Boot {
+	if l == nil || l.dialer != l.id {
+		return nil
+	}
+	sameRoute := l.control.via == w.via && l.control.inTrunk == w.inTrunk
+	sameLink := string(l.hello.Link) == string(theirs.Link) && l.hello.Boot == theirs.Boot
+	if !sameRoute || !sameLink {
 		return nil
 	}
 	return l
@@ -344,7 +348,8 @@ func (s *unauthenticatedConn) Read(b []byte) (int, error) {
 	}
 	n, err := s.Conn.Read(b)
 	if s.quota > 0 {
-		if s.quota -= int64(n); s.quota <= 0 {
+		s.quota -= int64(n)
+		if s.quota <= 0 {
 			s.quota = -1
 		}
 	}
@@ -432,7 +437,8 @@ func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthentic
 		return false, nil
 	}
 	if l.perSource == nil {
-		l.perSource, l.conns = map[netip.Prefix]int{}, map[*unauthenticatedConn]bool{}
+		l.perSource = map[netip.Prefix]int{}
+		l.conns = map[*unauthenticatedConn]bool{}
 	}
 	l.perSource[s.source]++
 	if s.fromPeer {
@@ -452,7 +458,8 @@ func (l *connLimiter) release(s *unauthenticatedConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.conns, s)
-	if l.perSource[s.source]--; l.perSource[s.source] <= 0 {
+	l.perSource[s.source]--
+	if l.perSource[s.source] <= 0 {
 		delete(l.perSource, s.source)
 	}
 }

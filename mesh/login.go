@@ -88,8 +88,13 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 			return &WrongGatewayError{Want: cfg.Member, Got: gateway.IDOf(w.key)}
 		}
 		err := w.write(joinFrameTimeout, encode(kindLogin, loginBody{
-			ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version),
-			User: cfg.User, Password: cfg.Password, Code: cfg.Code,
+			ProtoMin: protoMin,
+			ProtoMax: protoMax,
+			Name:     clip(cfg.Name),
+			Version:  clip(cfg.Version),
+			User:     cfg.User,
+			Password: cfg.Password,
+			Code:     cfg.Code,
 		}))
 		if err != nil {
 			return fmt.Errorf("send login: %w", err)
@@ -128,8 +133,8 @@ func (m *Mesh) serveLogin(ctx context.Context, s *unauthenticatedConn, w *wire) 
 	}
 	limited, cancel := context.WithTimeout(ctx, loginTimeout)
 	defer cancel()
-	grant, err := m.cfg.Login(limited, Newcomer{Key: w.key, Name: l.Name, Version: l.Version, Addr: s.from}, l.User,
-		l.Password, l.Code)
+	newcomer := Newcomer{Key: w.key, Name: l.Name, Version: l.Version, Addr: s.from}
+	grant, err := m.cfg.Login(limited, newcomer, l.User, l.Password, l.Code)
 	if err != nil {
 		w.refuseFor(err)
 		return fmt.Errorf("check login: %w", err)

@@ -47,7 +47,7 @@
 // others when a heartbeat is late, and then all gateways watch the late gateway. See watch.go. A gateway that is short
 // of CPU time extends its timeouts; see health.go.
 //
-// A silent peer whose trunk answers is linked through the trunk before the verdict.
+// A silent peer whose trunk answers is linked through the trunk before it would be declared down.
 //
 // [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A
 // member that is down is redialed forever.
@@ -226,7 +226,8 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Log == nil {
 		c.Log = slog.Default()
 	}
-	c.Name, c.Version = clip(c.Name), clip(c.Version)
+	c.Name = clip(c.Name)
+	c.Version = clip(c.Version)
 	if c.Voucher == nil {
 		c.Voucher = func(gateway.ID, bool) []byte { return nil }
 	}
@@ -343,22 +344,41 @@ func New(cfg Config) (*Mesh, error) {
 		return nil, err
 	}
 	m := &Mesh{
-		cfg: cfg, self: self, boot: boot, gossipBoot: boot, port: p, log: cfg.Log, limitedLog: NewLimitedLog(cfg.Log),
-		stateNames: slices.Sorted(maps.Keys(cfg.States)), handlers: map[string]Handler{},
-		replicas: map[string]*replica{}, leaveRequests: make(chan chan error),
-		pruneNames: make(chan string, 64), observed: map[gateway.ID]bool{}, blocked: map[gateway.ID]struct{}{},
-		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
-		gossipJoins: make(chan netip.AddrPort, 64), eventsReady: make(chan struct{}, 1),
-		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
-		beatNow: make(chan struct{}, 1), tagsChanged: make(chan struct{}, 1),
-		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
-		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{},
-		singleMode:   newSingleMode(cfg.SingleGateway),
-		sent:         sent,
+		cfg:           cfg,
+		self:          self,
+		boot:          boot,
+		port:          p,
+		sent:          sent,
+		log:           cfg.Log,
+		limitedLog:    NewLimitedLog(cfg.Log),
+		stateNames:    slices.Sorted(maps.Keys(cfg.States)),
+		handlers:      map[string]Handler{},
+		replicas:      map[string]*replica{},
+		leaveRequests: make(chan chan error),
+		pruneNames:    make(chan string, 64),
+		singleMode:    newSingleMode(cfg.SingleGateway),
+
+		connects:     make(chan []netip.AddrPort, 16),
+		sightings:    make(chan netip.AddrPort, maxDials),
+		dialDue:      make(chan struct{}, 1),
+		gossipJoins:  make(chan netip.AddrPort, 64),
+		eventsReady:  make(chan struct{}, 1),
+		witnessed:    make(chan struct{}, 1),
+		beatNow:      make(chan struct{}, 1),
+		tagsChanged:  make(chan struct{}, 1),
+		addrChanged:  make(chan struct{}, 1),
 		privateJoins: make(chan privateJoin),
-		trunks:       map[gateway.ID]*trunkDial{},
-		offers:       map[gateway.ID]int{},
+		done:         make(chan struct{}),
+
+		gossipBoot:  boot,
+		peers:       map[gateway.ID]*peer{},
+		gossipNodes: map[string]gossipNode{},
+		idAt:        map[netip.AddrPort]gateway.ID{},
+		dialing:     map[netip.AddrPort]int{},
+		blocked:     map[gateway.ID]struct{}{},
+		trunks:      map[gateway.ID]*trunkDial{},
+		offers:      map[gateway.ID]int{},
+		observed:    map[gateway.ID]bool{},
 	}
 	m.watch.early = rate.NewLimiter(rate.Every(earlyReportEvery), earlyReports)
 	m.started = cfg.Started.UnixMicro()
@@ -401,7 +421,8 @@ func (m *Mesh) Run(ctx context.Context) error {
 		m.mu.Unlock()
 		return errors.New("mesh was already started or is closed")
 	}
-	m.state, m.stop = running, stop
+	m.state = running
+	m.stop = stop
 	m.mu.Unlock()
 	defer close(m.done)
 
@@ -444,7 +465,8 @@ func (m *Mesh) shutDown(ctx context.Context) error {
 // Close stops Run, waits for it and closes the port. It may be called more than once.
 func (m *Mesh) Close() error {
 	m.mu.Lock()
-	was, stop := m.state, m.stop
+	was := m.state
+	stop := m.stop
 	if was == built {
 		m.state = closed
 		close(m.done)
@@ -527,7 +549,8 @@ type singleMode struct {
 
 func newSingleMode(single bool) *singleMode {
 	r := &singleMode{singleEnded: make(chan struct{}), firstHeartbeat: make(chan struct{})}
-	r.end, r.beat = sync.OnceFunc(func() { close(r.singleEnded) }), sync.OnceFunc(func() { close(r.firstHeartbeat) })
+	r.end = sync.OnceFunc(func() { close(r.singleEnded) })
+	r.beat = sync.OnceFunc(func() { close(r.firstHeartbeat) })
 	if !single {
 		r.end()
 		r.beat()
@@ -578,7 +601,8 @@ func NewLimitedLog(log *slog.Logger) *LimitedLog {
 // Warn logs msg, which must be a constant.
 func (l *LimitedLog) Warn(msg string, args ...any) {
 	l.mu.Lock()
-	line, now := l.lines[msg], time.Now()
+	now := time.Now()
+	line := l.lines[msg]
 	due := now.Sub(line.at) >= limitedInterval
 	if due {
 		l.lines[msg] = limitedLine{at: now}

@@ -152,7 +152,8 @@ func (f *hostFollower) check(joined netip.Addr) (own Addrs, changed bool) {
 		f.next = next
 		f.checks = 0
 	}
-	if f.checks++; f.checks >= addrChecks || joined.IsValid() || !facts.Current.Mesh.IsGlobalUnicast() {
+	f.checks++
+	if f.checks >= addrChecks || joined.IsValid() || !facts.Current.Mesh.IsGlobalUnicast() {
 		facts.Former = facts.Remember(f.next)
 		facts.Current = f.next
 	}
@@ -206,7 +207,8 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 		defer host.Close()
 	}
 	chosen := m.Addrs()
-	for wait, quiet := addrCheckInterval, 0; ; quiet++ {
+	wait := addrCheckInterval
+	for quiet := 0; ; quiet++ { // counts the rounds since the last change
 		var join privateJoin
 		select {
 		case join = <-m.privateJoins:

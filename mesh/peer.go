@@ -311,15 +311,26 @@ func (p *peer) status() Status {
 // updateStatus updates lastStatus and since if the status has changed.
 func (p *peer) updateStatus(now time.Time) {
 	if s := p.status(); s != p.lastStatus {
-		p.lastStatus, p.since = s, now
+		p.lastStatus = s
+		p.since = now
 	}
 }
 
 func (p *peer) member(now time.Time) Member {
 	p.updateStatus(now)
 	m := Member{
-		ID: p.id, Key: p.key, Name: p.name, Version: p.version, Addr: p.addr,
-		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat,
+		ID:         p.id,
+		Key:        p.key,
+		Name:       p.name,
+		Version:    p.version,
+		Addr:       p.addr,
+		Status:     p.lastStatus,
+		Linked:     p.link != nil,
+		Synced:     p.synced,
+		RTT:        p.rtt,
+		Heartbeat:  p.heartbeat,
+		Counter:    p.counter,
+		Unwatched:  p.unwatched,
 		Distance:   p.distance.estimate,
 		Overloaded: p.slack > 0,
 		Since:      p.since,
@@ -327,20 +338,22 @@ func (p *peer) member(now time.Time) Member {
 	m.Exited = p.down && (p.exited || p.hostRefused)
 	m.Stopped = p.down && p.exited && p.stopped
 	if p.link != nil {
-		m.Protocol, m.Relay = p.link.proto, p.via
+		m.Protocol = p.link.proto
+		m.Relay = p.via
 		m.InTrunk = p.inTrunk
 		m.Unconfirmed = p.link.awaitedEcho != 0
 	}
 	if p.link == nil || p.tagsBoot == p.gossipBoot {
 		m.Tags = p.tags
 	}
-	m.Counter, m.Unwatched = p.counter, p.unwatched
 	switch {
 	case p.unwatched:
 	case p.presumed:
-		m.Heard, m.HeartbeatAge = p.lastHeard, now.Sub(p.lastHeard)
+		m.Heard = p.lastHeard
+		m.HeartbeatAge = now.Sub(p.lastHeard)
 	case !p.heartbeatAt.IsZero():
-		m.Heard, m.HeartbeatAge = p.heartbeatAt, now.Sub(p.heartbeatAt)
+		m.Heard = p.heartbeatAt
+		m.HeartbeatAge = now.Sub(p.heartbeatAt)
 	}
 	return m
 }
@@ -422,25 +435,13 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if p.boot != l.hello.Boot {
 		p.heartbeatSeq = 0
 	}
-	l.earlierSeq = p.heartbeatSeq // the link does not run yet
-	p.key, p.name, p.version, p.boot = l.key, l.hello.Name, l.hello.Version, l.hello.Boot
-	p.gossipBoot = l.hello.gossip()
-	if p.addr != l.hello.Addr { // the peer may have moved
-		p.distance = distance{}
-	}
-	p.addr = l.hello.Addr
-	p.setListenAddr(l.listenAddr())
-	p.addAddr(l.hello.Addr, false)
-	p.addAddr(l.remoteMeshAddr(), false)
+	l.earlierSeq = p.heartbeatSeq               // the link does not run yet
 	if l.isDirect() && len(m.idAt) < maxAddrs { // prevents another dial to this address, which could replace this link
 		m.idAt[l.remoteMeshAddr()] = p.id
 	}
-	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
-	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}
-	p.peerWatch = peerWatch{inRing: p.inRing}
 	rerouted := p.via != l.relayID() || p.inTrunk != l.control.inTrunk
-	p.inTrunk = l.control.inTrunk
-	p.rtt, p.via, p.hostRefused, p.relayAt, p.relayBackoff = l.rtt, l.relayID(), false, time.Time{}, 0
+	p.takeHello(l)
+	p.setLink(l, now)
 	p.updateStatus(now)
 	if !p.up {
 		p.up = true
@@ -458,6 +459,45 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	loop.Wake(m.dialDue)
 	loop.Wake(m.witnessed)
 	return true
+}
+
+// takeHello records the process and the addresses that a new link shows.
+func (p *peer) takeHello(l *link) {
+	p.key = l.key
+	p.name = l.hello.Name
+	p.version = l.hello.Version
+	p.boot = l.hello.Boot
+	p.gossipBoot = l.hello.gossip()
+	if p.addr != l.hello.Addr { // the peer may have moved
+		p.distance = distance{}
+	}
+	p.addr = l.hello.Addr
+	p.setListenAddr(l.listenAddr())
+	p.addAddr(l.hello.Addr, false)
+	p.addAddr(l.remoteMeshAddr(), false)
+}
+
+// setLink makes l the link of p, and resets failure detection and dialing.
+func (p *peer) setLink(l *link, now time.Time) {
+	p.link = l
+	p.via = l.relayID()
+	p.inTrunk = l.control.inTrunk
+	p.rtt = l.rtt
+	p.synced = false
+
+	p.left = false
+	p.down = false
+	p.exited = false
+	p.hostRefused = false
+	p.lastHeard = now
+	p.askedAt = time.Time{}
+	p.peerWatch = peerWatch{inRing: p.inRing}
+
+	p.redialNow = false
+	p.backoff = 0
+	p.nextDial = time.Time{}
+	p.relayAt = time.Time{}
+	p.relayBackoff = 0
 }
 
 // endIfOutdated closes a new link if the peer's membership or this gateway's address changed during the handshake.
@@ -491,7 +531,8 @@ func (m *Mesh) onLinkClosed(l *link) {
 	if p == nil || p.link != l {
 		return
 	}
-	p.link, p.synced = nil, false
+	p.link = nil
+	p.synced = false
 	m.repairStreams()
 	p.startWatching(time.Now())
 	p.updateStatus(time.Now())
@@ -513,11 +554,17 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	if l != nil && !p.overdue { // otherwise the repair has begun
 		m.repairStreams()
 	}
-	p.up, p.link, p.synced, p.askedAt = false, nil, false, time.Time{}
-	p.down, p.left, p.wasDown = k == Down, k == Left, true
+	p.up = false
+	p.link = nil
+	p.synced = false
+	p.askedAt = time.Time{}
+	p.down = k == Down
+	p.left = k == Left
+	p.wasDown = true
 	now := time.Now()
 	p.startWatching(now)
-	p.downSince, p.nextDial = now, now.Add(HeartbeatInterval)
+	p.downSince = now
+	p.nextDial = now.Add(HeartbeatInterval)
 	p.updateStatus(now)
 	m.queueEvent(k, p)
 	loop.Wake(m.dialDue)
@@ -531,7 +578,8 @@ func (m *Mesh) markGone(id gateway.ID, l *link, k EventKind, why string) {
 	p := m.peers[id]
 	gone := p != nil && p.up && p.link == l
 	if gone {
-		p.exited, p.stopped = true, l != nil
+		p.exited = true
+		p.stopped = l != nil
 		m.setGone(p, k)
 	}
 	m.mu.Unlock()

@@ -54,7 +54,8 @@ func (m *Mesh) takeHelloData(w *wire, data []byte) {
 	}
 	began := time.Now()
 	m.cfg.OnHelloData(gateway.IDOf(w.key), data, func(q []byte) (answer []byte, err error) {
-		if err = errTooManyQuestions; time.Since(began) < questionTime {
+		err = errTooManyQuestions
+		if time.Since(began) < questionTime {
 			answer, err = w.ask(q)
 		}
 		if err != nil {
@@ -90,7 +91,8 @@ func (w *wire) ask(q []byte) ([]byte, error) {
 // time until the first frame of any kind.
 func (m *Mesh) readDecision(w *wire, sent time.Time) (k kind, body []byte, rtt time.Duration, err error) {
 	k, body, err = w.read(helloLimit, handshakeTimeout)
-	for rtt = time.Since(sent); err == nil && k == kindQuestion && m.cfg.AnswerHello != nil; {
+	rtt = time.Since(sent)
+	for err == nil && k == kindQuestion && m.cfg.AnswerHello != nil {
 		if time.Since(sent) > questionTime {
 			return 0, nil, 0, errTooManyQuestions
 		}

@@ -75,7 +75,7 @@ func (p *peer) listing(now time.Time) listing {
 	switch {
 	case p.isAdjacent() && p.canWitness(now):
 		return listedHeard
-	case p.hostRefused && p.down: // before the verdict, another member may still be linked to p
+	case p.hostRefused && p.down: // until p is declared down, another member may still be linked to p
 		return listedRefused
 	}
 	return unlisted
@@ -102,7 +102,8 @@ func (n neighborList) frameAfter(earlier neighborList) []byte {
 // send n frames to n peers. The caller holds m.mu.
 func (m *Mesh) updateNeighbors(now time.Time) {
 	list := &m.neighbors
-	kept, grown, newlyRefused := 0, false, false
+	kept := 0
+	var grown, newlyRefused bool
 	for _, p := range m.peers {
 		switch is := p.listing(now); {
 		case is == unlisted:
@@ -122,15 +123,18 @@ func (m *Mesh) updateNeighbors(now time.Time) {
 	}
 	var heard, refused []gateway.ID
 	for id, p := range m.peers {
-		if p.listed = p.listing(now); p.listed == listedHeard {
+		p.listed = p.listing(now)
+		switch p.listed {
+		case listedHeard:
 			heard = append(heard, id)
-		} else if p.listed == listedRefused {
+		case listedRefused:
 			refused = append(refused, id)
 		}
 	}
 	slices.SortFunc(heard, gateway.ID.Compare)
 	slices.SortFunc(refused, gateway.ID.Compare)
-	list.heard, list.refused = heard, refused
+	list.heard = heard
+	list.refused = refused
 	list.version++
 }
 
@@ -253,14 +257,15 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 			m.relayWhenDue(ctx, p, directPeers, now)
 			continue
 		}
-		p.relayAt, p.relayBackoff = time.Time{}, 0
+		p.relayAt = time.Time{}
+		p.relayBackoff = 0
 		if p.up && p.hostRefused {
 			gone = append(gone, id)
 		}
 		names := func(c *peer) bool { return c.link.neighbors.has(id) }
-		if p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked && !p.needsVoucher() &&
-			!slices.ContainsFunc(directPeers, names) {
-			delete(m.peers, id) // the peer was known only from a relay's neighbor list
+		knownOnlyFromRelays := p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown
+		if knownOnlyFromRelays && !p.dialLocked && !p.needsVoucher() && !slices.ContainsFunc(directPeers, names) {
+			delete(m.peers, id)
 		}
 	}
 	m.mu.Unlock()
@@ -304,7 +309,8 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 		via = relays[mrand.N(len(relays))].link
 	}
 	p.relayBackoff = loop.Backoff{Min: HeartbeatInterval, Max: dialBackoff.Max}.Next(p.relayBackoff)
-	p.relayDialing, p.relayAt = true, now.Add(p.relayBackoff)
+	p.relayDialing = true
+	p.relayAt = now.Add(p.relayBackoff)
 	m.spawn(func() {
 		w, err := via.dialThrough(ctx, p.id)
 		if err == nil {
@@ -556,7 +562,8 @@ func splice(a, b *relayConn) {
 		_, _ = io.Copy(to, from) // the far ends detect the close
 		to.wire.closeWrite()
 		end := time.Now().Add(goodbyeTimeout)
-		_, _ = to.SetReadDeadline(end), from.SetWriteDeadline(end)
+		_ = to.SetReadDeadline(end)
+		_ = from.SetWriteDeadline(end)
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { pass(a, b) })

@@ -251,7 +251,7 @@ func (m *Mesh) repairPeers(ctx context.Context, s *replica) error {
 		}
 		for more := true; more; more = m.repairSome(s) {
 			pause := repairDelay + mrand.N(repairDelay/2)
-			if s.lossRounds.Load() > 0 { // on a LAN, these rounds end before the verdict
+			if s.lossRounds.Load() > 0 { // on a LAN, these rounds end before the member is declared down
 				pause = pause/4 + m.roundTrip()
 			}
 			if !collect(ctx, s.repairDue, pause+m.health.slack()) {

@@ -290,7 +290,8 @@ func (m *Mesh) startOffer(to gateway.ID, offer func()) bool {
 		offer()
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		if m.offers[to]--; m.offers[to] == 0 {
+		m.offers[to]--
+		if m.offers[to] == 0 {
 			delete(m.offers, to)
 		}
 	})

@@ -66,7 +66,11 @@ func (m *Mesh) Progress(state string) (all []Progress) {
 		x.mu.Lock()
 		if r := x.find(state); r != nil {
 			all = append(all, Progress{
-				Peer: x.link.id, Digest: r.theirs, DigestAt: r.theirsAt, Unsaved: r.unsaved, FailedDeltas: r.failures,
+				Peer:         x.link.id,
+				Digest:       r.theirs,
+				DigestAt:     r.theirsAt,
+				Unsaved:      r.unsaved,
+				FailedDeltas: r.failures,
 			})
 		}
 		x.mu.Unlock()
@@ -103,7 +107,8 @@ func (m *Mesh) Resync(ctx context.Context) error {
 		x.update("", func(r *stateSync) {
 			c := make(chan struct{})
 			answers = append(answers, c)
-			r.ask, r.waiters = true, append(r.waiters, c)
+			r.ask = true
+			r.waiters = append(r.waiters, c)
 		})
 		for _, c := range answers {
 			select {

@@ -281,13 +281,15 @@ func (x *syncConn) onEnd(body []byte) error {
 		}
 		whole := !r.behind && !r.failed
 		r.ask = r.ask || r.behind
-		r.behind, r.failed = false, false
+		r.behind = false
+		r.failed = false
 		if e.Answer && whole {
 			for _, c := range r.waiters {
 				close(c)
 			}
 			r.waiters = nil
-			synced, r.synced = !r.synced, true
+			synced = !r.synced // for the first time
+			r.synced = true
 		}
 	})
 	if synced && x.allSynced() {

@@ -17,8 +17,8 @@ import (
 // Trunks is a second way to the other members, which does not use the mesh port. Only members can use it, and it tells
 // them apart. The mesh authenticates its connections all the same.
 //
-//	silent for trunkAfter ─► Renew ─┬─ no answer ─► nothing changes: the verdict comes on time
-//	                                └─ answer ────► no verdict yet ─► still silent ─► Dial ─► TLS, hellos: a link
+//	silent for trunkAfter ─► Renew ─┬─ no answer ─► nothing changes: Down comes on time
+//	                                └─ answer ────► not Down yet ─► still silent ─► Dial ─► TLS, hellos: a link
 //
 // The mesh port is dialed meanwhile and afterwards, and a direct link replaces the link through the trunk.
 type Trunks interface {
@@ -61,7 +61,7 @@ func (m *Mesh) SetTrunks(members []gateway.ID) {
 }
 
 // checkTrunks begins the attempts that are due, and returns when to run it again. Attempts for members that are up have
-// no limit, because each may prevent a verdict.
+// no limit, because each may keep a member from being declared down.
 func (m *Mesh) checkTrunks(ctx context.Context, now time.Time) time.Duration {
 	wait := HeartbeatInterval
 	m.mu.Lock()
@@ -104,7 +104,7 @@ func (m *Mesh) trunkSilence(id gateway.ID, d *trunkDial, now time.Time) (silence
 		return now.Sub(d.since) - 2*m.health.slack(), true
 	case !p.up:
 		return now.Sub(p.lastHeard) - 2*m.health.slack(), true
-	// Otherwise a member that accepts links but sends no heartbeats would get new links for ever, and no verdict.
+	// Otherwise a member that accepts links but sends no heartbeats would get new links for ever, and never be down.
 	case p.link != nil && !p.link.heard:
 		return 0, false
 	}
@@ -182,7 +182,7 @@ func (m *Mesh) onTrunkRenewed(id gateway.ID, took time.Duration) (wait time.Dura
 }
 
 // postponeVerdict counts an answer through the trunk as a sign of life, but only early in a silence: a member that
-// answers and never links must get its verdict. The caller holds m.mu.
+// answers and never links must be declared down. The caller holds m.mu.
 func (m *Mesh) postponeVerdict(p *peer, now time.Time) {
 	if now.Sub(p.lastHeard) < 2*suspectAfter(p.rtt)+m.slackFor(p) {
 		p.trunkAnswered = now

@@ -224,7 +224,8 @@ func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 func (m *Mesh) findLate(now time.Time) (late []byte, urgent bool, again time.Duration) {
 	w := &m.watch
 	wasMissing := w.missing
-	w.late, w.missing = 0, 0
+	w.late = 0
+	w.missing = 0
 	again = HeartbeatInterval
 	var reported []gateway.ID
 	for _, p := range m.peers {
@@ -302,9 +303,11 @@ func (p *peer) startWatching(now time.Time) {
 	if !p.unwatched {
 		return
 	}
-	p.unwatched, p.spared = false, now.Add(suspectAfter(p.rtt))
+	p.unwatched = false
+	p.spared = now.Add(suspectAfter(p.rtt))
 	if previous := now.Add(min(p.rtt-HeartbeatInterval, 0)); previous.After(p.lastHeard) {
-		p.lastHeard, p.presumed = previous, true
+		p.lastHeard = previous
+		p.presumed = true
 	}
 }
 
