@@ -26,7 +26,7 @@ type simulation struct {
 	paths     func() []gateway.ID            // that a new device holds open; nil: every gateway reaches it
 	unreached int                            // devices sent to a gateway without a path
 	policy    string
-	groups    func(entry int) []Group // of a Wish; nil: none
+	groups    func(entry int) []Group // for Criteria.Groups; nil: none
 }
 
 type simGateway struct {
@@ -69,8 +69,12 @@ func simulate(seed uint64, capacities ...int) *simulation {
 	}
 	for i, c := range capacities {
 		s.gateways = append(s.gateways, &simGateway{
-			node: testNode(i), placer: NewPlacer(testNode(i)), capacity: c,
-			counted: make([]uint64, len(capacities)), peerLoads: make([]PeerLoad, len(capacities)), sent: make([]time.Duration, len(capacities)),
+			node:      testNode(i),
+			placer:    NewPlacer(testNode(i)),
+			capacity:  c,
+			counted:   make([]uint64, len(capacities)),
+			peerLoads: make([]PeerLoad, len(capacities)),
+			sent:      make([]time.Duration, len(capacities)),
 		})
 	}
 	return s
@@ -86,6 +90,7 @@ func (s *simulation) at(d time.Duration, do func()) {
 // wall returns a time for PeerLoad, which must not be zero.
 func (s *simulation) wall() time.Time { return wallStart.Add(s.now) }
 
+// report schedules the load reports of all gateways, up to the given time.
 func (s *simulation) report(until time.Duration) {
 	for i := range s.gateways {
 		for at := time.Duration(s.rnd.Int64N(int64(200 * time.Millisecond))); at < until; at += 200 * time.Millisecond {
@@ -94,6 +99,7 @@ func (s *simulation) report(until time.Duration) {
 	}
 }
 
+// send sends a load report of gateway i to all its peers.
 func (s *simulation) send(i int) {
 	if s.delay == nil {
 		return
@@ -103,7 +109,10 @@ func (s *simulation) send(i int) {
 		if i == j {
 			continue
 		}
-		made, sessions, counted, load := s.wall(), g.sessions, g.counted[j], g.sessions+g.answering
+		made := s.wall()
+		sessions := g.sessions
+		counted := g.counted[j]
+		load := g.sessions + g.answering
 		// A stream delivers in order.
 		g.sent[j] = max(g.sent[j], s.now+s.delay(s.rnd))
 		s.at(g.sent[j], func() {
@@ -183,44 +192,96 @@ func (s *simulation) imbalance() (ratio, redirects float64) {
 // TestPlacement holds the placement rule to the figures by which it was chosen.
 func TestPlacement(t *testing.T) {
 	const second = time.Second
-	uniform := func(s *simulation, n int, span time.Duration, entries int) {
-		for i := range n {
-			s.arrive(second+span*time.Duration(i)/time.Duration(n), s.rnd.IntN(entries))
-		}
-	}
 	for _, sc := range []struct {
-		name              string
-		capacities        []int
-		setup             func(*simulation)
-		ratio, redirected float64 // limits for the mean of all seeds
+		name       string
+		capacities []int
+		setup      func(*simulation) // may be nil
+		devices    int
+		span       time.Duration // in which the devices arrive, evenly spaced
+		entries    int           // number of gateways to which they send, at random; 0: the first, without a draw
+
+		// Limits for the mean of all seeds; see simulation.imbalance.
+		maxRatio, maxRedirects float64
 	}{
-		{"9 devices one by one at one gateway", equalGateways(3, 1024), func(s *simulation) {
-			for i := range 9 {
-				s.arrive(second+time.Duration(i)*2*second, 0)
-			}
-		}, 1.05, 1},
-		{"60 devices in 10 s at one gateway", equalGateways(3, 1024), func(s *simulation) { uniform(s, 60, 10*second, 1) }, 1.05, 1},
-		{"60 devices in 1 s at one gateway", equalGateways(3, 1024), func(s *simulation) { uniform(s, 60, second, 1) }, 1.05, 1},
-		{"1,000 devices in 1 s at three entries", equalGateways(3, 1024), func(s *simulation) { uniform(s, 1000, second, 3) }, 1.05, 1},
-		{"1,000 devices in 1 s at one gateway", equalGateways(3, 1024), func(s *simulation) { uniform(s, 1000, second, 1) }, 1.05, 1},
-		{"a power cut: 10,000 in 2 s at three entries", equalGateways(3, 8192), func(s *simulation) {
-			s.delay = func(*rand.Rand) time.Duration { return 5 * time.Millisecond }
-			uniform(s, 10_000, 2*second, 3)
-		}, 1.03, 0.3},
-		{"16 gateways, 10 s, everywhere", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, 10*second, 16) }, 1.05, 0.45},
-		{"16 gateways, 10 s, one gateway", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, 10*second, 1) }, 1.10, 1},
-		{"a 16th gateway that is empty", equalGateways(16, 4096), func(s *simulation) {
-			for _, g := range s.gateways[:15] {
-				g.sessions = 600
-			}
-			uniform(s, 10_000, 10*second, 16)
-		}, 1.05, 0.45},
-		{"4 of 16 with four times the capacity", append(equalGateways(12, 1024), equalGateways(4, 4096)...), func(s *simulation) { uniform(s, 10_000, 10*second, 16) }, 1.08, 0.7},
-		{"16 gateways, a reconnect burst of 1 s at 4 entries", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, second, 4) }, 1.20, 1},
-		{"16 gateways, no report ever comes", equalGateways(16, 1024), func(s *simulation) {
-			s.delay = nil
-			uniform(s, 10_000, 10*second, 16)
-		}, 1.12, 0},
+		{
+			name:       "9 devices one by one at one gateway",
+			capacities: equalGateways(3, 1024),
+			devices:    9, span: 18 * second,
+			maxRatio: 1.05, maxRedirects: 1,
+		},
+		{
+			name:       "60 devices in 10 s at one gateway",
+			capacities: equalGateways(3, 1024),
+			devices:    60, span: 10 * second, entries: 1,
+			maxRatio: 1.05, maxRedirects: 1,
+		},
+		{
+			name:       "60 devices in 1 s at one gateway",
+			capacities: equalGateways(3, 1024),
+			devices:    60, span: second, entries: 1,
+			maxRatio: 1.05, maxRedirects: 1,
+		},
+		{
+			name:       "1,000 devices in 1 s at three entries",
+			capacities: equalGateways(3, 1024),
+			devices:    1000, span: second, entries: 3,
+			maxRatio: 1.05, maxRedirects: 1,
+		},
+		{
+			name:       "1,000 devices in 1 s at one gateway",
+			capacities: equalGateways(3, 1024),
+			devices:    1000, span: second, entries: 1,
+			maxRatio: 1.05, maxRedirects: 1,
+		},
+		{
+			name:       "a power cut: 10,000 in 2 s at three entries",
+			capacities: equalGateways(3, 8192),
+			setup:      func(s *simulation) { s.delay = func(*rand.Rand) time.Duration { return 5 * time.Millisecond } },
+			devices:    10_000, span: 2 * second, entries: 3,
+			maxRatio: 1.03, maxRedirects: 0.3,
+		},
+		{
+			name:       "16 gateways, 10 s, everywhere",
+			capacities: equalGateways(16, 1024),
+			devices:    10_000, span: 10 * second, entries: 16,
+			maxRatio: 1.05, maxRedirects: 0.45,
+		},
+		{
+			name:       "16 gateways, 10 s, one gateway",
+			capacities: equalGateways(16, 1024),
+			devices:    10_000, span: 10 * second, entries: 1,
+			maxRatio: 1.10, maxRedirects: 1,
+		},
+		{
+			name:       "a 16th gateway that is empty",
+			capacities: equalGateways(16, 4096),
+			setup: func(s *simulation) {
+				for _, g := range s.gateways[:15] {
+					g.sessions = 600
+				}
+			},
+			devices: 10_000, span: 10 * second, entries: 16,
+			maxRatio: 1.05, maxRedirects: 0.45,
+		},
+		{
+			name:       "4 of 16 with four times the capacity",
+			capacities: append(equalGateways(12, 1024), equalGateways(4, 4096)...),
+			devices:    10_000, span: 10 * second, entries: 16,
+			maxRatio: 1.08, maxRedirects: 0.7,
+		},
+		{
+			name:       "16 gateways, a reconnect burst of 1 s at 4 entries",
+			capacities: equalGateways(16, 1024),
+			devices:    10_000, span: second, entries: 4,
+			maxRatio: 1.20, maxRedirects: 1,
+		},
+		{
+			name:       "16 gateways, no report ever comes",
+			capacities: equalGateways(16, 1024),
+			setup:      func(s *simulation) { s.delay = nil },
+			devices:    10_000, span: 10 * second, entries: 16,
+			maxRatio: 1.12, maxRedirects: 0,
+		},
 	} {
 		t.Run(sc.name, func(t *testing.T) {
 			if len(sc.capacities) > 3 {
@@ -231,14 +292,28 @@ func TestPlacement(t *testing.T) {
 			for seed := range uint64(seeds) {
 				s := simulate(seed, sc.capacities...)
 				s.report(30 * second)
-				sc.setup(s)
+				if sc.setup != nil {
+					sc.setup(s)
+				}
+				for i := range sc.devices {
+					entry := 0
+					if sc.entries > 0 {
+						entry = s.rnd.IntN(sc.entries)
+					}
+					s.arrive(second+sc.span*time.Duration(i)/time.Duration(sc.devices), entry)
+				}
 				s.run()
 				r, x := s.imbalance()
-				ratio, redirects, worst = ratio+r/seeds, redirects+x/seeds, max(worst, r)
+				ratio += r / seeds
+				redirects += x / seeds
+				worst = max(worst, r)
 			}
 			t.Logf("max/mean %.3f (worst %.3f), %.3f redirects per device", ratio, worst, redirects)
-			if ratio > sc.ratio || redirects > sc.redirected {
-				t.Errorf("want at most %.2f and %.2f", sc.ratio, sc.redirected)
+			if ratio > sc.maxRatio {
+				t.Errorf("the greatest load is %.3f times the mean, want at most %.2f", ratio, sc.maxRatio)
+			}
+			if redirects > sc.maxRedirects {
+				t.Errorf("%.3f redirects per device, want at most %.2f", redirects, sc.maxRedirects)
 			}
 		})
 	}
@@ -259,57 +334,60 @@ func TestNineDevices(t *testing.T) {
 		}
 		for _, l := range loads {
 			if l.Sessions != 3 {
-				t.Fatalf("seed %d: %v", seed, loads)
+				t.Fatalf("seed %d: the loads are %+v, want 3 sessions each", seed, loads)
 			}
 		}
 	}
 }
 
+// Each row says whether Choose keeps a device at this gateway, or sends it to the only peer.
 func TestPlaceRules(t *testing.T) {
-	own := Load{Node: testNode(0), Sessions: 100, Capacity: 1000}
-	peer := func(change func(*Load)) Load {
-		l := Load{Node: testNode(1), Capacity: 1000}
-		change(&l)
-		return l
-	}
+	own := Load{Sessions: 100, Capacity: 1000}
+	full := Load{Sessions: 10, Capacity: 10}
 	for name, c := range map[string]struct {
 		own  Load
-		peer Load
+		peer Load // testNode(1), unless it names a node
 		here bool
 	}{
-		"less loaded":         {own, peer(func(l *Load) {}), false},
-		"nearly as loaded":    {own, peer(func(l *Load) { l.Sessions = 97 }), true},
-		"a little less":       {own, peer(func(l *Load) { l.Sessions = 96 }), false},
-		"what was sent":       {own, peer(func(l *Load) { l.Pending = 100 }), true},
-		"what is arriving":    {own, peer(func(l *Load) { l.Arriving = 100 }), true},
-		"arriving here":       {Load{Node: own.Node, Arriving: 100, Capacity: 1000}, peer(func(l *Load) { l.Sessions = 50 }), false},
-		"a queue fills none":  {Load{Node: own.Node, Arriving: 5000, Capacity: 1000}, peer(func(l *Load) { l.Standby = true }), true},
-		"growing":             {own, peer(func(l *Load) { l.Sessions, l.Growth, l.Age = 50, 50, time.Second }), true},
-		"growth has an end":   {own, peer(func(l *Load) { l.Growth, l.Age = 40, 2900*time.Millisecond }), false},
-		"shrinking":           {own, peer(func(l *Load) { l.Sessions, l.Growth, l.Age = 110, -100, time.Second }), true},
-		"old report":          {own, peer(func(l *Load) { l.Age = MaxLoadAge }), true},
-		"draining":            {own, peer(func(l *Load) { l.Draining = true }), true},
-		"full":                {own, peer(func(l *Load) { l.Sessions, l.Capacity = 10, 10 }), true},
-		"none":                {own, peer(func(l *Load) { l.Capacity = 0 }), true},
-		"ourselves":           {own, peer(func(l *Load) { l.Node = own.Node }), true},
-		"larger peer":         {own, peer(func(l *Load) { l.Sessions, l.Capacity = 300, 4000 }), false},
-		"smaller peer":        {own, peer(func(l *Load) { l.Sessions, l.Capacity = 50, 100 }), true},
-		"we are full":         {Load{Node: own.Node, Sessions: 10, Capacity: 10}, peer(func(l *Load) { l.Sessions = 999 }), false},
-		"we are full, all is": {Load{Node: own.Node, Sessions: 10, Capacity: 10}, peer(func(l *Load) { l.Sessions = 1000 }), true},
-		"we are draining":     {Load{Node: own.Node, Capacity: 10, Draining: true}, peer(func(l *Load) { l.Sessions = 9 }), false},
-		"we have none":        {Load{Node: own.Node}, peer(func(l *Load) { l.Sessions = 9 }), false},
+		"the peer is empty":                {own, Load{Capacity: 1000}, false},
+		"the peer has less than 1/32 less": {own, Load{Sessions: 97, Capacity: 1000}, true},
+		"the peer has more than 1/32 less": {own, Load{Sessions: 96, Capacity: 1000}, false},
+		"devices sent to the peer count":   {own, Load{Pending: 100, Capacity: 1000}, true},
+		"the peer's handshakes count":      {own, Load{Arriving: 100, Capacity: 1000}, true},
+		"our handshakes count":             {Load{Arriving: 100, Capacity: 1000}, Load{Sessions: 50, Capacity: 1000}, false},
+		"handshakes do not make us full":   {Load{Arriving: 5000, Capacity: 1000}, Load{Standby: true, Capacity: 1000}, true},
+		"the peer's growth counts":         {own, Load{Sessions: 50, Growth: 50, Age: time.Second, Capacity: 1000}, true},
+		"growth counts up to the horizon":  {own, Load{Growth: 40, Age: 2900 * time.Millisecond, Capacity: 1000}, false},
+		"shrinking does not count":         {own, Load{Sessions: 110, Growth: -100, Age: time.Second, Capacity: 1000}, true},
+		"the peer's report is old":         {own, Load{Age: MaxLoadAge, Capacity: 1000}, true},
+		"the peer is draining":             {own, Load{Draining: true, Capacity: 1000}, true},
+		"the peer is full":                 {own, full, true},
+		"the peer has no capacity":         {own, Load{}, true},
+		"the peer is this gateway":         {own, Load{Node: testNode(0), Capacity: 1000}, true},
+		"the peer is larger":               {own, Load{Sessions: 300, Capacity: 4000}, false},
+		"the peer is smaller":              {own, Load{Sessions: 50, Capacity: 100}, true},
+		"we are full":                      {full, Load{Sessions: 999, Capacity: 1000}, false},
+		"both are full":                    {full, Load{Sessions: 1000, Capacity: 1000}, true},
+		"we are draining":                  {Load{Capacity: 10, Draining: true}, Load{Sessions: 9, Capacity: 1000}, false},
+		"we have no capacity":              {Load{}, Load{Sessions: 9, Capacity: 1000}, false},
 	} {
-		target, here := Choose(c.own, []Load{c.peer}, rand.New(rand.NewPCG(1, 1)))
-		want := c.peer.Node
-		if c.here {
-			want = own.Node
-		}
-		if here != c.here || target != want {
-			t.Errorf("%s: here is %v, target %v", name, here, target)
-		}
+		t.Run(name, func(t *testing.T) {
+			c.own.Node = testNode(0)
+			if c.peer.Node.IsZero() {
+				c.peer.Node = testNode(1)
+			}
+			want := c.peer.Node
+			if c.here {
+				want = c.own.Node
+			}
+			if got, here := Choose(c.own, []Load{c.peer}, rand.New(rand.NewPCG(1, 1))); got != want || here != c.here {
+				t.Errorf("Choose() = %v, %t, want %v, %t", got, here, want, c.here)
+			}
+		})
 	}
-	if target, here := Choose(own, nil, rand.New(rand.NewPCG(1, 1))); !here || target != own.Node {
-		t.Error("alone, but not here")
+	own.Node = testNode(0)
+	if got, here := Choose(own, nil, rand.New(rand.NewPCG(1, 1))); got != own.Node || !here {
+		t.Errorf("Choose(no peers) = %v, %t, want %v, true", got, here, own.Node)
 	}
 }
 
@@ -319,36 +397,49 @@ func TestPeerLoad(t *testing.T) {
 	at := wallStart
 	load := func() Load { return o.Load(testNode(1), 10, false, at) }
 	if load().hasRoom() {
-		t.Error("open without a report")
+		t.Error("a peer that has sent no report counts as having room")
 	}
+	wantPending := func(when string, want int) {
+		t.Helper()
+		if got := load().Pending; got != want {
+			t.Errorf("%s, Pending = %d, want %d", when, got, want)
+		}
+	}
+
 	o.Report(at, 5, 40) // the peer counted for an earlier run of ours
 	for range 3 {
 		o.Sent(at)
 	}
-	if l := load(); l.Pending != 3 || l.Sessions != 5 {
-		t.Errorf("%+v", l)
+	wantPending("after three devices were sent", 3)
+	if got := load().Sessions; got != 5 {
+		t.Errorf("Sessions = %d, want the reported 5", got)
 	}
+
 	at = at.Add(time.Second)
 	o.Report(at, 7, 42)
-	if l := load(); l.Pending != 1 || l.Growth != 0 {
-		t.Errorf("%+v", l)
+	wantPending("after the peer has confirmed two", 1)
+	if got := load().Growth; got != 0 {
+		t.Errorf("with only our own devices, Growth = %v, want 0", got)
 	}
+
 	at = at.Add(time.Second)
 	o.Report(at, 17, 42)
-	if l := load(); l.Growth != 10 {
-		t.Errorf("%+v", l)
+	if got := load().Growth; got != 10 {
+		t.Errorf("after ten devices from elsewhere in a second, Growth = %v, want 10", got)
 	}
+
 	at = at.Add(2 * MaxLoadAge)
-	if l := load(); l.Pending != 0 || l.hasRoom() {
-		t.Errorf("%+v", l)
+	wantPending("long after the third device was sent", 0)
+	if load().hasRoom() {
+		t.Error("a peer whose report is old counts as having room")
 	}
+
 	o.Report(at, 0, 0) // the peer restarted
 	o.Sent(at)
-	if l := load(); l.Pending != 1 {
-		t.Errorf("%+v", l)
-	}
+	wantPending("after the peer's restart and one more device", 1)
 }
 
+// Successors take over devices in proportion to their capacities, and their order depends only on who is alive.
 func TestSuccessors(t *testing.T) {
 	var alive []Candidate
 	for i, capacity := range []int{100, 100, 200, 0, 100} {
@@ -359,18 +450,21 @@ func TestSuccessors(t *testing.T) {
 	for i := range n {
 		k := model.Key{byte(i), byte(i >> 8), byte(i >> 16)}
 		successors := Successors(k, testNode(4), alive)
-		if len(successors) != 3 || slices.Contains(successors, testNode(4)) || slices.Contains(successors, testNode(3)) {
-			t.Fatal(successors)
+		// Node 3 has no capacity, and node 4 is the dead gateway.
+		want := []gateway.ID{testNode(0), testNode(1), testNode(2)}
+		if !slices.Equal(slices.SortedFunc(slices.Values(successors), gateway.ID.Compare), want) {
+			t.Fatalf("Successors() = %v, want %v in any order", successors, want)
 		}
 		count[successors[0]]++
 		mixed := slices.Clone(alive)
 		slices.Reverse(mixed)
-		if !slices.Equal(Successors(k, testNode(4), mixed), successors) {
-			t.Fatal("the order of the gateways matters")
+		if got := Successors(k, testNode(4), mixed); !slices.Equal(got, successors) {
+			t.Fatalf("Successors(the candidates reversed) = %v, want %v", got, successors)
 		}
 		// If the next gateway dies, too, the order of the others stays.
-		if rest := Successors(k, testNode(4), slices.DeleteFunc(mixed, func(w Candidate) bool { return w.Node == successors[0] })); !slices.Equal(rest, successors[1:]) {
-			t.Fatal("a death moved another's devices")
+		survivors := slices.DeleteFunc(mixed, func(w Candidate) bool { return w.Node == successors[0] })
+		if got := Successors(k, testNode(4), survivors); !slices.Equal(got, successors[1:]) {
+			t.Fatalf("Successors(without the first successor) = %v, want %v", got, successors[1:])
 		}
 	}
 	for i, want := range map[int]float64{0: 0.25, 1: 0.25, 2: 0.5} {

@@ -36,7 +36,8 @@ func BenchmarkSessionsPut(b *testing.B) {
 	s := session(0, 1)
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
-		s.Device, s.Term = testKey(i%10_000), uint64(i)+1
+		s.Device = testKey(i % 10_000)
+		s.Term = uint64(i) + 1
 		t.Put(s)
 	}
 }
@@ -52,7 +53,8 @@ func BenchmarkSessionsPush(b *testing.B) {
 	pull(b, peer, t)
 	s := session(0, 2)
 	for i := 0; b.Loop(); i++ {
-		s.Device, s.Term = testKey(i%10_000), uint64(i)+2
+		s.Device = testKey(i % 10_000)
+		s.Term = uint64(i) + 2
 		t.Put(s)
 		pull(b, peer, t)
 	}

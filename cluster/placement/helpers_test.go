@@ -43,14 +43,14 @@ func parts(t testing.TB, from *Table, digest []byte) (all [][]byte) {
 	for p, err := range from.Delta(digest) {
 		check(t, err)
 		if len(p) > 256<<10 {
-			t.Fatalf("part of %d bytes", len(p))
+			t.Fatalf("Delta() yields a part of %d bytes, want at most 256 KiB", len(p))
 		}
 		all = append(all, p)
 	}
 	return all
 }
 
-// pull sends to what it lacks and from has.
+// pull merges one delta of the table "from" into the table "to". It reports whether Merge has found rows missing.
 func pull(t testing.TB, to, from *Table) (behind bool) {
 	t.Helper()
 	for _, p := range parts(t, from, to.Digest()) {

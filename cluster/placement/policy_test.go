@@ -17,6 +17,7 @@ func groupOf(gateways ...int) Group {
 	}
 }
 
+// A device returns to its previous gateway, unless that gateway is unfit or far above its share.
 func TestReturnToLastGateway(t *testing.T) {
 	last := testNode(1)
 	for name, c := range map[string]struct {
@@ -37,21 +38,31 @@ func TestReturnToLastGateway(t *testing.T) {
 		"at another site":      {wish: Criteria{Groups: []Group{groupOf(0, 2)}}},
 		"no path":              {wish: Criteria{Reaches: groupOf(0, 2)}},
 	} {
-		c.load.Node, c.load.Capacity, c.wish.Last = last, 1000, last
-		own, other := Load{Node: testNode(0), Sessions: c.others, Capacity: 1000}, Load{Node: testNode(2), Sessions: c.others, Capacity: 1000}
-		if got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1))); (got == last) != c.want {
-			t.Errorf("%s: placed at %v", name, got)
-		}
-		if got, _ := NewPlacer(own.Node).Initiator(c.wish, []Load{own, c.load, other}); (got == last) != c.want && c.wish.Reaches == nil {
-			t.Errorf("%s: called by %v", name, got)
-		}
+		t.Run(name, func(t *testing.T) {
+			c.load.Node = last
+			c.load.Capacity = 1000
+			c.wish.Last = last
+			own := Load{Node: testNode(0), Sessions: c.others, Capacity: 1000}
+			other := Load{Node: testNode(2), Sessions: c.others, Capacity: 1000}
+			got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1)))
+			if (got == last) != c.want {
+				t.Errorf("Place() = %v, want the previous gateway %v: %t", got, last, c.want)
+			}
+			if c.wish.Reaches != nil { // Initiator does not consider paths
+				return
+			}
+			if got, _ := NewPlacer(own.Node).Initiator(c.wish, []Load{own, c.load, other}); (got == last) != c.want {
+				t.Errorf("Initiator() = %v, want the previous gateway %v: %t", got, last, c.want)
+			}
+		})
 	}
 }
 
 // TestPolicyShares: 3,000 devices come to some entries. Each gateway gets its share of them within 3 % of all.
 func TestPolicyShares(t *testing.T) {
 	const devices = 3000
-	mixed, sites := []int{2000, 2000, 4000, 8000}, []Group{groupOf(0, 1), groupOf(0, 1), groupOf(2, 3), groupOf(2, 3)}
+	mixed := []int{2000, 2000, 4000, 8000}
+	sites := []Group{groupOf(0, 1), groupOf(0, 1), groupOf(2, 3), groupOf(2, 3)}
 	twoPaths := func(s *simulation) {
 		s.paths = func() []gateway.ID {
 			return []gateway.ID{testNode(0), testNode(1 + s.rnd.IntN(3)), testNode(1 + s.rnd.IntN(3))}
@@ -68,21 +79,46 @@ func TestPolicyShares(t *testing.T) {
 		setup        func(*simulation)
 		want         []int // new devices
 	}{
-		{"one entry", model.RoundRobin, mixed, 1, nil, []int{750, 750, 750, 750}},
-		{"three entries, whatever the load", model.RoundRobin, mixed, 3, busy, []int{750, 750, 750, 750}},
-		{"files name three of four", model.RoundRobin, mixed, 1, twoPaths, []int{750, 750, 750, 750}},
-		{"one becomes full", model.RoundRobin, []int{2000, 2000, 2000, 300}, 3, nil, []int{900, 900, 900, 300}},
-		{"sites", model.RoundRobin, mixed, 3, atSites, []int{1000, 1000, 500, 500}},
-		{"one entry", model.Weighted, mixed, 1, nil, []int{375, 375, 750, 1500}},
-		{"three entries, whatever the load", model.Weighted, mixed, 3, busy, []int{375, 375, 750, 1500}},
-		{"sites", model.Weighted, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
-		{"three entries, by load", model.LeastLoaded, mixed, 3, busy, []int{570, 570, 0, 1860}}, // an entry that draws the busy one keeps the device
-		{"sites", model.LeastLoaded, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
-		{"a site becomes full", model.LeastLoaded, []int{500, 500, 4000, 4000}, 2, atSites, []int{500, 500, 1000, 1000}},
+		{policy: model.RoundRobin, name: "one entry", capacities: mixed, entries: 1, want: []int{750, 750, 750, 750}},
+		{
+			policy: model.RoundRobin, name: "three entries, whatever the load",
+			capacities: mixed, entries: 3, setup: busy,
+			want: []int{750, 750, 750, 750},
+		},
+		{
+			policy: model.RoundRobin, name: "files name three of four",
+			capacities: mixed, entries: 1, setup: twoPaths,
+			want: []int{750, 750, 750, 750},
+		},
+		{
+			policy: model.RoundRobin, name: "one becomes full",
+			capacities: []int{2000, 2000, 2000, 300}, entries: 3,
+			want: []int{900, 900, 900, 300},
+		},
+		{policy: model.RoundRobin, name: "sites", capacities: mixed, entries: 3, setup: atSites, want: []int{1000, 1000, 500, 500}},
+		{policy: model.Weighted, name: "one entry", capacities: mixed, entries: 1, want: []int{375, 375, 750, 1500}},
+		{
+			policy: model.Weighted, name: "three entries, whatever the load",
+			capacities: mixed, entries: 3, setup: busy,
+			want: []int{375, 375, 750, 1500},
+		},
+		{policy: model.Weighted, name: "sites", capacities: mixed, entries: 3, setup: atSites, want: []int{1000, 1000, 333, 667}},
+		{
+			policy: model.LeastLoaded, name: "three entries, by load",
+			capacities: mixed, entries: 3, setup: busy,
+			want: []int{570, 570, 0, 1860}, // an entry that draws the busy gateway keeps the device
+		},
+		{policy: model.LeastLoaded, name: "sites", capacities: mixed, entries: 3, setup: atSites, want: []int{1000, 1000, 333, 667}},
+		{
+			policy: model.LeastLoaded, name: "a site becomes full",
+			capacities: []int{500, 500, 4000, 4000}, entries: 2, setup: atSites,
+			want: []int{500, 500, 1000, 1000},
+		},
 	} {
 		t.Run(c.policy+", "+c.name, func(t *testing.T) {
 			s := simulate(1, c.capacities...)
-			if s.policy = c.policy; c.setup != nil {
+			s.policy = c.policy
+			if c.setup != nil {
 				c.setup(s)
 			}
 			got := make([]int, len(s.gateways))
@@ -99,14 +135,14 @@ func TestPolicyShares(t *testing.T) {
 			}
 			t.Log(got)
 			if !slices.EqualFunc(got, c.want, func(a, b int) bool { return math.Abs(float64(a-b)) <= 0.03*devices }) {
-				t.Errorf("got %v, want about %v", got, c.want)
+				t.Errorf("the gateways get %v new devices, want about %v", got, c.want)
 			}
 		})
 	}
 }
 
-// TestNoPolicyChoosesTheUnfit: whatever the wish, a device goes to an active gateway with room if there is one, and there
-// to the first group that has one; else to a standby with room; else it stays.
+// TestNoPolicyChoosesTheUnfit: whatever the criteria, a device goes to an active gateway with room, in the first group
+// that has such a gateway. Otherwise it goes to a standby with room. If there is none, it stays.
 func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(1, 2))
 	placer := NewPlacer(testNode(0))
@@ -137,14 +173,23 @@ func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 		isFit := func(n gateway.ID) bool {
 			return slices.ContainsFunc(fit, func(l Load) bool { return l.Node == n })
 		}
-		if here != (target == testNode(0)) || (len(fit) == 0 && !here) || (len(fit) > 0 && (!isFit(target) || !isFit(caller))) {
-			t.Fatalf("%s chose %s and the caller %s of %+v", w.Policy, target, caller, loads)
+		switch {
+		case here != (target == testNode(0)):
+			t.Fatalf("%s: Place() = %v, %t, want true exactly for this gateway", w.Policy, target, here)
+		case len(fit) == 0 && !here:
+			t.Fatalf("%s: Place(%+v) = %v, want this gateway, since none has room", w.Policy, loads, target)
+		case len(fit) > 0 && !isFit(target):
+			t.Fatalf("%s: Place(%+v) = %v, want one of %+v", w.Policy, loads, target, fit)
+		case len(fit) > 0 && !isFit(caller):
+			t.Fatalf("%s: Initiator(%+v) = %v, want one of %+v", w.Policy, loads, caller, fit)
 		}
 	}
 }
 
+// Under round-robin, a gateway that was draining gets its usual share afterwards, and no burst for its missed turns.
 func TestTurnsAfterAnAbsence(t *testing.T) {
-	placer, got := NewPlacer(testNode(0)), map[gateway.ID]int{}
+	placer := NewPlacer(testNode(0))
+	got := map[gateway.ID]int{}
 	for i := range 106 {
 		peers := []Load{{Node: testNode(1), Capacity: 9}, {Node: testNode(2), Capacity: 9, Draining: i < 100}}
 		if target, _ := placer.Place(Criteria{Policy: model.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {

@@ -25,8 +25,11 @@ func TestPlacementAlongNATMappings(t *testing.T) {
 		return s
 	}
 	for name, s := range map[string]*simulation{"60 at once": run(3, 2, 60, 0), "8 gateways": run(8, 7, 2000, 10*time.Second)} {
-		if ratio, _ := s.imbalance(); ratio > 1.15 || s.unreached > 0 {
-			t.Errorf("%s: max/mean %.3f, %d sent to a gateway without a path", name, ratio, s.unreached)
+		if ratio, _ := s.imbalance(); ratio > 1.15 {
+			t.Errorf("%s: the greatest load is %.3f times the mean, want at most 1.15", name, ratio)
+		}
+		if s.unreached > 0 {
+			t.Errorf("%s: %d devices were sent to a gateway without a path, want 0", name, s.unreached)
 		}
 	}
 	if s := run(3, 1, 500, 10*time.Second); s.unreached < 70 || s.unreached > 100 {
@@ -53,7 +56,7 @@ func TestLeastLoaded(t *testing.T) {
 	for i := range worstFirst {
 		worstFirst[i].Node = testNode(i)
 		if got, _ := LeastLoaded(worstFirst[:i+1]); got != testNode(i) {
-			t.Errorf("%+v is not preferred", worstFirst[i])
+			t.Errorf("LeastLoaded(%+v) = %v, want the last", worstFirst[:i+1], got)
 		}
 	}
 }

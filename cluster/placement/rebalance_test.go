@@ -71,13 +71,16 @@ func TestOwed(t *testing.T) {
 		{name: "a standby", loads: []Load{{Sessions: 50}, {Standby: true}}},
 		{name: "an outdated load", loads: []Load{{Sessions: 50}, {Age: MaxLoadAge}}},
 	} {
-		for i := range c.loads {
-			c.loads[i].Node, c.loads[i].Capacity = testNode(i), max(c.loads[i].Capacity, 1000)
-		}
-		b := Balance{Self: testNode(0), Loads: c.loads, Policy: c.policy, Exact: c.exact}
-		if got := b.Owed()[testNode(len(c.loads)-1)]; got != c.want {
-			t.Errorf("%s: %d, want %d", c.name, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			for i := range c.loads {
+				c.loads[i].Node = testNode(i)
+				c.loads[i].Capacity = max(c.loads[i].Capacity, 1000)
+			}
+			b := Balance{Self: testNode(0), Loads: c.loads, Policy: c.policy, Exact: c.exact}
+			if got := b.Owed()[testNode(len(c.loads)-1)]; got != c.want {
+				t.Errorf("Owed() has %d sessions for the target, want %d", got, c.want)
+			}
+		})
 	}
 }
 
@@ -93,12 +96,13 @@ func TestPlanOrder(t *testing.T) {
 		{FlowsThere: 9, Route: Proxied},
 	}
 	for i := range want {
-		want[i].Device, want[i].To = testKey(i), testNode(1)
+		want[i].Device = testKey(i)
+		want[i].To = testNode(1)
 	}
 	possible := slices.Clone(want)
 	slices.Reverse(possible)
 	if got := (Balance{Self: testNode(0), Loads: loadsOf(16, 0)}).Plan(possible, nobody); !slices.Equal(got, want) {
-		t.Errorf("got %+v, want %+v", got, want)
+		t.Errorf("Plan() = %+v, want %+v", got, want)
 	}
 }
 
@@ -114,7 +118,7 @@ func TestPlan(t *testing.T) {
 		{"the third gateway is awaited", plan(loadsOf(12, 0, 0), transfersTo(12, 1), third), []int{0, 4, 0}},
 	} {
 		if !slices.Equal(c.got, c.want) {
-			t.Errorf("%s: %v, want %v", c.name, c.got, c.want)
+			t.Errorf("%s: Plan() moves %v devices to the gateways, want %v", c.name, c.got, c.want)
 		}
 	}
 }
@@ -123,10 +127,11 @@ func plan(loads []Load, possible []Transfer, awaited Group) []int {
 	return countByTarget(len(loads), Balance{Self: testNode(0), Loads: loads}.Plan(possible, awaited))
 }
 
+// Devices return to the less loaded target, and all gateways together fill a target's room exactly.
 func TestPlanReturn(t *testing.T) {
 	got := countByTarget(3, Balance{Self: testNode(0), Loads: loadsOf(6, 50, 52)}.PlanReturn(transfersTo(6, 1, 2)))
 	if want := []int{0, 4, 2}; !slices.Equal(got, want) {
-		t.Errorf("%v, want %v", got, want)
+		t.Errorf("PlanReturn() moves %v devices to the gateways, want %v", got, want)
 	}
 	rapid.Check(t, func(t *rapid.T) {
 		room := rapid.IntRange(-2, minBatch).Draw(t, "room")
@@ -159,11 +164,16 @@ func TestRebalancingConverges(t *testing.T) {
 				}
 				targets := slices.DeleteFunc([]int{0, 1, 2, 3, 4, 5, 6}[:len(loads)], func(i int) bool { return i == from })
 				for to, n := range countByTarget(len(loads), b.Plan(transfersTo(l.Sessions, targets...), nobody)) {
-					loads[from].Sessions, loads[to].Sessions, moved = loads[from].Sessions-n, loads[to].Sessions+n, moved+n
+					loads[from].Sessions -= n
+					loads[to].Sessions += n
+					moved += n
 				}
 			}
 			for i, l := range loads {
-				if was, is := before[i].Sessions, l.Sessions; (is > was && float64(is) >= fair[i]+1) || (is < was && float64(is) <= fair[i]-1) {
+				was, is := before[i].Sessions, l.Sessions
+				overfilled := is > was && float64(is) >= fair[i]+1
+				overdrained := is < was && float64(is) <= fair[i]-1
+				if overfilled || overdrained {
 					t.Fatalf("gateway %d went from %d to %d, and its share is %.2f", i, was, is, fair[i])
 				}
 			}
@@ -189,24 +199,30 @@ func TestRebalancingConverges(t *testing.T) {
 // All gateways plan at the same time, round after round. Each device has an exit, and each gateway is the exit of its share.
 func TestPlanToExitsSettles(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		n, share := rapid.IntRange(2, 6).Draw(t, "gateways"), rapid.IntRange(1, 40).Draw(t, "share")
+		n := rapid.IntRange(2, 6).Draw(t, "gateways")
+		share := rapid.IntRange(1, 40).Draw(t, "share")
 		exits := make([]int, n*share)
 		for i := range exits {
 			exits[i] = i % n
 		}
 		owners := rapid.Permutation(exits).Draw(t, "owners")
 		for turn := 0; !slices.Equal(owners, exits); turn++ {
-			sessions, possible := make([]int, n), make([][]Transfer, n)
+			sessions := make([]int, n)
+			possible := make([][]Transfer, n)
 			for i, at := range owners {
-				if sessions[at]++; at != exits[i] {
+				sessions[at]++
+				if at != exits[i] {
 					possible[at] = append(possible[at], Transfer{Device: testKey(i), To: testNode(exits[i]), FlowsThere: 1})
 				}
 			}
 			moved := map[model.Key]bool{}
 			for self := range n {
 				b := Balance{Self: testNode(self), Loads: loadsOf(sessions...)}
-				if len(b.Owed()) > 0 || turn > 20*share {
-					t.Fatalf("turn %d has the loads %v, and the owners %v", turn, sessions, owners)
+				if owed := b.Owed(); len(owed) > 0 {
+					t.Fatalf("in turn %d the loads %v cause a rebalancing, %v, want none", turn, sessions, owed)
+				}
+				if turn > 20*share {
+					t.Fatalf("after %d turns the devices are at %v, want them at their exits %v", turn, owners, exits)
 				}
 				for _, move := range b.PlanToExits(possible[self], turn) {
 					moved[move.Device] = true
@@ -224,8 +240,9 @@ func TestPlanToExitsSettles(t *testing.T) {
 func TestPlanToExitsMovesOnlyForGain(t *testing.T) {
 	b := Balance{Self: testNode(0), Loads: loadsOf(100, 100)}
 	for _, move := range []Transfer{{}, {FlowsThere: 9, FlowsHere: 1}, {FlowsThere: 1, Route: Untried}, {FlowsThere: 1, Route: Proxied}} {
-		if move.To = testNode(1); len(b.PlanToExits([]Transfer{move}, 0)) > 0 {
-			t.Errorf("%+v is planned", move)
+		move.To = testNode(1)
+		if len(b.PlanToExits([]Transfer{move}, 0)) > 0 {
+			t.Errorf("PlanToExits() plans %+v, want no move", move)
 		}
 	}
 }

@@ -5,28 +5,38 @@ import (
 	"testing"
 )
 
+// What is learned about a device's router holds only at that address. That its client does not roam holds everywhere.
 func TestRoamingIsLearnedAndUnlearned(t *testing.T) {
 	s := Session{Endpoint: netip.MustParseAddrPort("192.0.2.7:7")}
+	elsewhere := netip.MustParseAddrPort("198.51.100.1:1")
 	for _, step := range []struct {
-		followed, backupPeer bool
-		here, elsewhere      Roaming
+		name                 string
+		followed, hasMapping bool
+		want                 Roaming
 	}{
-		{true, true, RoamingUnknown, RoamingUnknown},
-		{true, false, Follows, RoamingUnknown},
-		{false, false, Filtered, RoamingUnknown},
-		{true, true, Filtered, RoamingUnknown},
-		{false, true, Missed, RoamingUnknown},
-		{false, true, Missed, RoamingUnknown},
-		{true, true, RoamingUnknown, RoamingUnknown},
+		{"follows through a NAT mapping", true, true, RoamingUnknown},
+		{"follows without a mapping", true, false, Follows},
+		{"does not follow without a mapping", false, false, Filtered},
+		{"then follows through a mapping", true, true, Filtered},
+		{"does not follow despite a mapping", false, true, Missed},
+		{"does not follow a second time", false, true, Missed},
+		{"follows after all", true, true, RoamingUnknown},
 	} {
-		s.Roaming = s.Roaming.After(step.followed, step.backupPeer)
-		if s.RoamingAt(s.Endpoint) != step.here || s.RoamingAt(netip.MustParseAddrPort("198.51.100.1:1")) != step.elsewhere {
-			t.Fatalf("%+v: %d", step, s.Roaming)
+		s.Roaming = s.Roaming.After(step.followed, step.hasMapping)
+		if got := s.RoamingAt(s.Endpoint); got != step.want {
+			t.Fatalf("%s: RoamingAt(the endpoint) = %d, want %d", step.name, got, step.want)
+		}
+		if got := s.RoamingAt(elsewhere); got != RoamingUnknown {
+			t.Fatalf("%s: RoamingAt(another address) = %d, want RoamingUnknown", step.name, got)
 		}
 	}
+
 	s.Roaming = Fixed.After(false, false).After(false, true)
-	if s.RoamingAt(netip.MustParseAddrPort("198.51.100.1:1")) != Fixed || Fixed.After(true, true) != RoamingUnknown {
-		t.Error("a client is not fixed everywhere, or stays so after it has followed")
+	if got := s.RoamingAt(elsewhere); got != Fixed {
+		t.Errorf("for a fixed client, RoamingAt(another address) = %d, want Fixed", got)
+	}
+	if got := Fixed.After(true, true); got != RoamingUnknown {
+		t.Errorf("Fixed.After(followed) = %d, want RoamingUnknown", got)
 	}
 }
 
@@ -40,8 +50,8 @@ func TestWorthProxying(t *testing.T) {
 		{Capacity: 100, Draining: true}: true,
 		{Capacity: 100, Standby: true}:  true,
 	} {
-		if WorthProxying(own, target) != want {
-			t.Errorf("%+v: want %v", own, want)
+		if got := WorthProxying(own, target); got != want {
+			t.Errorf("WorthProxying(%+v) = %t, want %t", own, got, want)
 		}
 	}
 }

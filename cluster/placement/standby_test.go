@@ -17,7 +17,8 @@ func TestPlaceStandby(t *testing.T) {
 		return Load{Node: n, Sessions: sessions, Capacity: 10, Standby: standby}
 	}
 	draining, old := load(b, 0, false), load(b, 0, false)
-	draining.Draining, old.Age = true, MaxLoadAge
+	draining.Draining = true
+	old.Age = MaxLoadAge
 	for name, x := range map[string]struct {
 		own   Load
 		peers []Load
@@ -37,15 +38,17 @@ func TestPlaceStandby(t *testing.T) {
 		"two standbys, none active":       {load(self, 5, true), []Load{load(s, 0, true)}, s},
 		"two standbys, one active":        {load(self, 5, true), []Load{load(s, 0, true), load(c, 9, false)}, c},
 	} {
-		for seed := range uint64(20) {
-			got, here := Choose(x.own, x.peers, rand.New(rand.NewPCG(seed, 0)))
-			if got != x.want || here != (got == self) {
-				t.Errorf("%s: %v, here %v", name, got, here)
+		t.Run(name, func(t *testing.T) {
+			for seed := range uint64(20) {
+				got, here := Choose(x.own, x.peers, rand.New(rand.NewPCG(seed, 0)))
+				if wantHere := x.want == self; got != x.want || here != wantHere {
+					t.Errorf("seed %d: Choose() = %v, %t, want %v, %t", seed, got, here, x.want, wantHere)
+				}
 			}
-		}
-		if got, want := ActiveHasRoom(x.own, x.peers), roomSomewhere(x.own, x.peers); got != want {
-			t.Errorf("%s: spare %v", name, got)
-		}
+			if got, want := ActiveHasRoom(x.own, x.peers), roomSomewhere(x.own, x.peers); got != want {
+				t.Errorf("ActiveHasRoom() = %t, want %t", got, want)
+			}
+		})
 	}
 }
 
@@ -61,8 +64,10 @@ func roomSomewhere(own Load, peers []Load) bool {
 func drawWeighted(t *rapid.T) (all []Candidate) {
 	for i := range rapid.IntRange(0, 8).Draw(t, "gateways") {
 		all = append(all, Candidate{
-			Node: testNode(i), Capacity: rapid.IntRange(0, 3).Draw(t, "capacity"),
-			Standby: rapid.Bool().Draw(t, "standby"), Full: rapid.Bool().Draw(t, "full"),
+			Node:     testNode(i),
+			Capacity: rapid.IntRange(0, 3).Draw(t, "capacity"),
+			Standby:  rapid.Bool().Draw(t, "standby"),
+			Full:     rapid.Bool().Draw(t, "full"),
 		})
 	}
 	return all
@@ -73,19 +78,21 @@ func drawWeighted(t *rapid.T) (all []Candidate) {
 func TestSuccessorsLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all := drawWeighted(t)
-		device, dead := testKey(rapid.IntRange(0, 99).Draw(t, "device")), testNode(rapid.IntRange(0, 8).Draw(t, "dead"))
+		device := testKey(rapid.IntRange(0, 99).Draw(t, "device"))
+		dead := testNode(rapid.IntRange(0, 8).Draw(t, "dead"))
 		rank := Successors(device, dead, all)
 		at := func(n gateway.ID) Candidate {
 			return all[slices.IndexFunc(all, func(w Candidate) bool { return w.Node == n })]
 		}
 		usable := filter(all, func(w Candidate) bool { return w.Node != dead && w.Capacity > 0 })
 		if len(rank) != len(usable) {
-			t.Fatalf("%d successors of %d", len(rank), len(usable))
+			t.Fatalf("Successors() returns %d gateways, want all %d that are alive and have capacity", len(rank), len(usable))
 		}
 		spare := slices.ContainsFunc(usable, func(w Candidate) bool { return w.Standby && !w.Full })
 		last := 0
 		for _, n := range rank {
-			w, class := at(n), 0
+			w := at(n)
+			class := 0
 			switch {
 			case w.Standby && w.Full:
 				class = 3
@@ -101,7 +108,7 @@ func TestSuccessorsLaws(t *testing.T) {
 		}
 		shuffled := rapid.Permutation(all).Draw(t, "order")
 		if other := Successors(device, dead, shuffled); !slices.Equal(rank, other) {
-			t.Fatalf("%v in one order, %v in another", rank, other)
+			t.Fatalf("Successors(the candidates shuffled) = %v, want %v", other, rank)
 		}
 		if len(rank) == 0 || slices.ContainsFunc(all, func(w Candidate) bool { return w.Standby || w.Full }) {
 			return
@@ -110,7 +117,7 @@ func TestSuccessorsLaws(t *testing.T) {
 		less := filter(all, func(w Candidate) bool { return w.Node != gone })
 		want := filter(rank, func(n gateway.ID) bool { return n != gone })
 		if got := Successors(device, dead, less); !slices.Equal(got, want) {
-			t.Fatalf("without %v: %v, want %v", gone, got, want)
+			t.Fatalf("Successors(without %v) = %v, want %v", gone, got, want)
 		}
 	})
 }

@@ -18,42 +18,49 @@ func TestClaim(t *testing.T) {
 	rows := b.OwnedBy(testNode(0))
 	b.Claim(rows, 500)
 	meet(t, a, b)
-	if a.Count(testNode(1)) != 2000 || a.Count(testNode(0)) != 0 {
-		t.Fatalf("claimed %d, left %d", a.Count(testNode(1)), a.Count(testNode(0)))
-	}
-	for i, want := range map[int]uint64{0: 500, 400: 501, 1900: 2001} {
-		if s, ok := a.Owner(testKey(i)); !ok || !s.Claimed || s.Term != want {
-			t.Errorf("device %d: %+v, want term %d", i, s, want)
+	wantCount(t, a, 1, 2000)
+	wantCount(t, a, 0, 0)
+	for i, term := range map[int]uint64{0: 500, 400: 501, 1900: 2001} {
+		if s := wantOwner(t, a, testKey(i), testNode(1), term); !s.Claimed {
+			t.Errorf("the row of device %d is not marked as claimed", i)
 		}
 	}
+
 	s, _ := a.Owner(testKey(0))
 	a.Confirm(s, 3)
-	if s, _ := a.Owner(testKey(0)); s.Claimed || s.Owner != testNode(0) || s.Term != 501 {
-		t.Errorf("a confirmation after a claim: %+v", s)
+	if s := wantOwner(t, a, testKey(0), testNode(0), 501); s.Claimed {
+		t.Error("the row is still marked as claimed after Confirm")
 	}
+
 	s, _ = a.Own(testKey(0))
 	s.Released = true
 	a.Put(s)
-	if g, ok := a.Latest(testKey(0)); !ok || !g.Released {
-		t.Errorf("greatest %+v, %v", g, ok)
+	if got, ok := a.Latest(testKey(0)); !ok || !got.Released {
+		t.Errorf("Latest() = %+v, %t, want the released row", got, ok)
 	}
 	consistent(t, a)
 	consistent(t, b)
 }
 
+// ByIndex finds a device by the receiver index of its current or previous keys, for as long as the device has an owner.
 func TestByIndex(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	row := func(device int, index, previous uint32) Session {
 		s := session(device, 10)
-		s.Index, s.Previous = index, previous
+		s.Index = index
+		s.Previous = previous
 		return s
 	}
+	const none = -1
 	find := func(index uint32, device int) {
 		t.Helper()
 		meet(t, a, b)
 		for _, x := range []*Table{a, b} {
-			if s, ok := x.ByIndex(index); ok != (device >= 0) || (ok && s.Device != testKey(device)) {
-				t.Errorf("index %d is of %+v, %v, want device %d", index, s, ok, device)
+			switch s, ok := x.ByIndex(index); {
+			case device == none && ok:
+				t.Errorf("ByIndex(%d) = %+v, want none", index, s)
+			case device != none && (!ok || s.Device != testKey(device)):
+				t.Errorf("ByIndex(%d) = %+v, %t, want device %d", index, s, ok, device)
 			}
 			consistent(t, x)
 		}
@@ -64,8 +71,8 @@ func TestByIndex(t *testing.T) {
 	find(8, 0)
 	find(7, 0)
 	a.Put(row(0, 9, 8))
-	find(7, -1)
-	find(0, -1)
+	find(7, none)
+	find(0, none)
 	// After a takeover the new owner is found by the old one's indices.
 	s, _ := b.Owner(testKey(0))
 	b.Claim([]Session{s}, 0)
@@ -78,14 +85,15 @@ func TestByIndex(t *testing.T) {
 	find(9, 1)
 	a.Put(row(1, 10, 0))
 	if s, ok := a.ByIndex(9); ok && s.Device != testKey(0) {
-		t.Errorf("index 9 leads to %+v", s)
+		t.Errorf("ByIndex(9) = %+v, want device 0 or none", s)
 	}
 	b.Put(row(0, 11, 0))
 	find(11, 0)
 	s = row(0, 11, 0)
-	s.Released, s.Term = true, 99
+	s.Released = true
+	s.Term = 99
 	b.Put(s)
-	find(11, -1)
+	find(11, none)
 }
 
 func TestContactsHaveRisenTimestamps(t *testing.T) {
@@ -96,7 +104,7 @@ func TestContactsHaveRisenTimestamps(t *testing.T) {
 	meet(t, a, b)
 	for _, x := range []*Table{a, b} {
 		if got := x.TakeContacts(nil); len(got) != 1 || got[testKey(0)].Received.Timestamp != tai(3) {
-			t.Errorf("renewed %v", got)
+			t.Errorf("TakeContacts() = %v, want only the device with its new timestamp", got)
 		}
 	}
 	a.Put(s)
@@ -104,17 +112,18 @@ func TestContactsHaveRisenTimestamps(t *testing.T) {
 	b.Put(s)
 	meet(t, a, b)
 	if got := b.TakeContacts(nil); len(got) != 0 {
-		t.Errorf("renewed again: %v", got)
+		t.Errorf("after an equal and an older timestamp, TakeContacts() = %v, want none", got)
 	}
 }
 
+// A batched row reaches the peer only after Publish, or together with a row that must be sent.
 func TestBatchedRows(t *testing.T) {
 	ours, theirs := NewTable(gateway.ID{1}, 1, nil), NewTable(gateway.ID{2}, 1, nil)
 	row := func(index uint32) Session { return Session{Device: model.Key{7}, Index: index, Handshake: time.Now()} }
 	expect := func(when string, pushed bool, index uint32) {
 		t.Helper()
 		if got := len(ours.Changed()) > 0; got != pushed {
-			t.Fatalf("%s: pushed: %v", when, got)
+			t.Fatalf("%s: Changed() has fired: %t, want %t", when, got, pushed)
 		}
 		for part := range ours.Delta(theirs.Digest()) {
 			if _, err := theirs.Merge(part); err != nil {

@@ -18,6 +18,7 @@ import (
 	"gatemesh/internal/testenv"
 )
 
+// tai returns a TAI64N timestamp that grows with n.
 func tai(n byte) (b [12]byte) {
 	b[11] = n
 	return b
@@ -28,15 +29,46 @@ func table(i int, incarnation uint64) *Table {
 	return NewTable(testNode(i), incarnation, quiet)
 }
 
+// session returns a row in which most fields are set.
 func session(device int, term uint64) Session {
 	return Session{
-		Device: testKey(device), Term: term, Since: wallStart, Handshake: wallStart,
-		Endpoint: netip.MustParseAddrPort("192.0.2.7:1234"), Claimed: term%3 == 0,
-		Index: uint32(term % 7), Previous: uint32(term % 5), // few, so that some are equal
-		Proxy: testNode(9), Home: testNode(8), Local: netip.MustParseAddr("192.0.2.100"), Roaming: Roaming(term % 4),
+		Device:    testKey(device),
+		Term:      term,
+		Since:     wallStart,
+		Handshake: wallStart,
+		Endpoint:  netip.MustParseAddrPort("192.0.2.7:1234"),
+		Claimed:   term%3 == 0,
+		Index:     uint32(term % 7), // few indices, so that some are equal
+		Previous:  uint32(term % 5),
+		Proxy:     testNode(9),
+		Home:      testNode(8),
+		Local:     netip.MustParseAddr("192.0.2.100"),
+		Roaming:   Roaming(term % 4),
 	}
 }
 
+// wantOwner checks which gateway owns a device and in which term, and returns the owning row.
+func wantOwner(t *testing.T, in *Table, device model.Key, owner gateway.ID, term uint64) Session {
+	t.Helper()
+	s, ok := in.Owner(device)
+	if !ok {
+		t.Fatalf("Owner() finds no row, want gateway %v in term %d", owner, term)
+	}
+	if s.Owner != owner || s.Term != term {
+		t.Errorf("Owner() is gateway %v in term %d, want %v in term %d", s.Owner, s.Term, owner, term)
+	}
+	return s
+}
+
+// wantCount checks how many devices the i-th gateway owns.
+func wantCount(t *testing.T, in *Table, i, want int) {
+	t.Helper()
+	if got := in.Count(testNode(i)); got != want {
+		t.Errorf("Count(gateway %d) = %d, want %d", i, got, want)
+	}
+}
+
+// meet lets the tables pull from each other, and fails unless their digests are then equal.
 func meet(t testing.TB, all ...*Table) {
 	t.Helper()
 	for range 3 {
@@ -99,63 +131,71 @@ func consistent(t testing.TB, s *Table) {
 		n := 0
 		for r := c.first; r != nil; r = r.next {
 			if r.seq <= last || c.rows[r.Device] != r {
-				t.Fatalf("column %v is not in order", at)
+				t.Fatalf("the list of the rows of writer %v is not in order, or has a row that its map lacks", at)
 			}
 			last = r.seq
 			n++
 		}
-		if n != len(c.rows) || (c.last != nil && c.last.seq != last) {
-			t.Fatalf("column %v: %d linked, %d rows", at, n, len(c.rows))
+		if n != len(c.rows) {
+			t.Fatalf("the list of writer %v has %d rows, want the %d of its map", at, n, len(c.rows))
+		}
+		if c.last != nil && c.last.seq != last {
+			t.Fatalf("the last row of writer %v has seq %d, want the %d at the end of its list", at, c.last.seq, last)
 		}
 	}
 }
 
+// A row reaches the peer and its subscribers, and the row with the greatest term owns the device until it is released.
 func TestSessions(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	var told []Session
 	b.Subscribe(func(s Session) { told = append(told, s) })
 	s := session(0, 5)
-	s.Received, s.Sent = tai(3), tai(4)
+	s.Received = tai(3)
+	s.Sent = tai(4)
 	a.Put(s)
 	select {
 	case <-a.Changed():
 	default:
-		t.Error("not to be pushed")
+		t.Error("Changed() has not fired after Put")
 	}
 	pull(t, b, a)
 	want := s
 	want.Owner = testNode(0)
 	if got, ok := b.Owner(testKey(0)); !ok || got != want {
-		t.Errorf("got %+v, want %+v", got, want)
+		t.Errorf("at the peer, Owner() = %+v, want %+v", got, want)
 	}
 	if !slices.Equal(told, []Session{want}) {
-		t.Errorf("told %v", told)
+		t.Errorf("the subscriber has got %+v, want only %+v", told, want)
 	}
-	// A greater term takes over; with equal ones, the greater node.
+
+	// With equal terms, the greater ID owns the device. A greater term takes over.
 	b.Put(session(0, 5))
-	if o, _ := b.Owner(testKey(0)); o.Owner != testNode(1) {
-		t.Error("the larger node does not own")
-	}
+	wantOwner(t, b, testKey(0), testNode(1), 5)
 	meet(t, a, b)
 	s.Term = 6
 	a.Put(s)
 	meet(t, a, b)
-	if o, _ := b.Owner(testKey(0)); o.Owner != testNode(0) || b.Count(testNode(0)) != 1 || b.Count(testNode(1)) != 0 {
-		t.Errorf("owner %v", o)
-	}
+	wantOwner(t, b, testKey(0), testNode(0), 6)
+	wantCount(t, b, 0, 1)
+	wantCount(t, b, 1, 0)
+
 	// After its owner released it, no gateway owns the device, not even the previous owner.
 	told = nil
 	s.Released = true
 	a.Put(s)
 	meet(t, a, b)
-	if _, ok := b.Owner(testKey(0)); ok || b.Count(testNode(0)) != 0 {
-		t.Error("still owned")
+	if got, ok := b.Owner(testKey(0)); ok {
+		t.Errorf("after the release, Owner() = %+v, want none", got)
 	}
-	if len(told) != 1 || !told[0].Released || told[0].Owner != testNode(0) {
-		t.Errorf("told %v", told)
+	wantCount(t, b, 0, 0)
+	want = s
+	want.Owner = testNode(0)
+	if !slices.Equal(told, []Session{want}) {
+		t.Errorf("after the release, the subscriber has got %+v, want only %+v", told, want)
 	}
-	if r, x := b.Timestamps(testKey(0)); r.Timestamp != tai(3) || x != tai(4) {
-		t.Error(r, x)
+	if received, sent := b.Timestamps(testKey(0)); received.Timestamp != tai(3) || sent != tai(4) {
+		t.Errorf("Timestamps() = %x, %x, want %x, %x", received.Timestamp, sent, tai(3), tai(4))
 	}
 	consistent(t, a)
 	consistent(t, b)
@@ -181,18 +221,16 @@ func TestRestartedOwner(t *testing.T) {
 			t.Errorf("table %d: %d sessions of a process that is gone", i, n)
 		}
 		if r, _ := s.Timestamps(testKey(4)); r.Timestamp != tai(5) {
-			t.Errorf("table %d: clock %v", i, r)
+			t.Errorf("table %d: the received timestamp is %x, want %x", i, r.Timestamp, tai(5))
 		}
 		consistent(t, s)
 	}
 	if len(told) != 5 || !told[0].Released {
-		t.Errorf("told %v", told)
+		t.Errorf("the subscriber has got %+v, want 5 released rows", told)
 	}
 	a.Put(session(0, 1)) // lower than in the earlier run, which does not count
 	meet(t, a, b, late)
-	if o, ok := b.Owner(testKey(0)); !ok || o.Term != 1 {
-		t.Error(o, ok)
-	}
+	wantOwner(t, b, testKey(0), testNode(0), 1)
 }
 
 // TestEarlierRunAhead: a gateway that finds a later run of its own raises its incarnation above it.
@@ -223,7 +261,10 @@ func TestRenewAfterRestore(t *testing.T) {
 	restored.Renew(0)
 	restored.Confirm(session(7, 0), 20)
 	meet(t, restored, peer)
-	if _, owned := peer.Owner(session(7, 0).Device); !owned || answers(peer, 8, 3) != answers(restored, 8, 3) {
+	if _, owned := peer.Owner(session(7, 0).Device); !owned {
+		t.Error("the peer has ignored the restored gateway's new row")
+	}
+	if answers(peer, 8, 3) != answers(restored, 8, 3) {
 		t.Errorf("the peer has\n%s\nand the restored gateway has\n%s", answers(peer, 8, 3), answers(restored, 8, 3))
 	}
 }
@@ -238,9 +279,9 @@ func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
 	meet(t, owner, peer, third)
 	owner.Renew(0)
 	for part, err := range owner.Delta(peer.Digest()) {
-		if _, merr := peer.Merge(part); err != nil || merr != nil {
-			t.Fatal(err, merr)
-		}
+		check(t, err)
+		_, err = peer.Merge(part)
+		check(t, err)
 		pull(t, peer, third)
 		pull(t, third, peer)
 		for _, s := range []*Table{peer, third} {
@@ -321,14 +362,14 @@ func TestExpired(t *testing.T) {
 		pull(t, c, b)
 	}
 	if n := len(b.devices); n != 2 {
-		t.Errorf("%d devices came back or went", n)
+		t.Errorf("after Expire and further pulls, the table has %d devices, want the 2 newer ones", n)
 	}
 	b.Expire(cut.Add(time.Hour))
 	for range 3 {
 		pull(t, b, c)
 	}
-	if len(b.devices) != 0 {
-		t.Error("came back")
+	if n := len(b.devices); n != 0 {
+		t.Errorf("%d expired devices have come back from a peer", n)
 	}
 	for _, s := range []*Table{c, a2} {
 		s.Expire(cut.Add(time.Hour))
@@ -338,7 +379,7 @@ func TestExpired(t *testing.T) {
 	}
 	meet(t, a2, b, c)
 	if n := len(b.writers); n != 3 {
-		t.Errorf("%d columns, want the newest three", n)
+		t.Errorf("the table keeps %d writers, want the latest run of each of the 3 gateways", n)
 	}
 	// New gateways do not get expired rows, and one that was away too long does not bring any back.
 	late := table(3, 1)
@@ -409,7 +450,7 @@ func TestSessionLaws(t *testing.T) {
 			for _, at := range slices.SortedFunc(maps.Keys(writers), writer.compare) {
 				for p := range writers[at].Delta(s.Digest()) {
 					if behind, err := s.Merge(p); err != nil || behind {
-						t.Fatal(behind, err)
+						t.Fatalf("Merge(a delta for this table) = %t, %v, want false, nil", behind, err)
 					}
 				}
 			}
@@ -423,10 +464,10 @@ func TestSessionLaws(t *testing.T) {
 		} {
 			got := merge(parts)
 			if answers(got, devices, nodes) != answers(want, devices, nodes) {
-				t.Fatalf("got\n%s\nwant\n%s", answers(got, devices, nodes), answers(want, devices, nodes))
+				t.Fatalf("with the parts reordered, repeated or missing at first, the table has\n%s\nwant\n%s", answers(got, devices, nodes), answers(want, devices, nodes))
 			}
 			if !bytes.Equal(got.Digest(), want.Digest()) {
-				t.Fatal("digests differ")
+				t.Fatalf("with the parts reordered, repeated or missing at first, Digest() = %x, want %x", got.Digest(), want.Digest())
 			}
 		}
 	})
@@ -442,7 +483,8 @@ func TestSessionHistories(t *testing.T) {
 		for i := range all {
 			all[i] = table(i, 1)
 		}
-		now, term := wallStart, uint64(1)
+		now := wallStart
+		term := uint64(1)
 		for range 200 {
 			i := rnd.IntN(nodes)
 			switch rnd.IntN(12) {
@@ -454,7 +496,8 @@ func TestSessionHistories(t *testing.T) {
 				now = now.Add(time.Second)
 				term++
 				s := session(rnd.IntN(devices), term-uint64(rnd.IntN(2)))
-				s.Handshake, s.Released = now, rnd.IntN(4) == 0
+				s.Handshake = now
+				s.Released = rnd.IntN(4) == 0
 				all[i].Put(s)
 			default:
 				j := rnd.IntN(nodes)
@@ -475,7 +518,7 @@ func TestSessionHistories(t *testing.T) {
 		}
 		for i, s := range all {
 			if answers(s, devices, nodes) != answers(all[0], devices, nodes) {
-				t.Fatalf("seed %d: table %d differs", seed, i)
+				t.Fatalf("seed %d: table %d has\n%s\nwant\n%s", seed, i, answers(s, devices, nodes), answers(all[0], devices, nodes))
 			}
 		}
 	}
@@ -491,7 +534,7 @@ func TestManySessions(t *testing.T) {
 	}
 	ps := parts(t, a, nil)
 	if len(ps) < 5 {
-		t.Fatalf("%d parts", len(ps))
+		t.Fatalf("the delta has %d parts, want at least 5", len(ps))
 	}
 	b := table(1, 1)
 	behind := false
@@ -504,17 +547,15 @@ func TestManySessions(t *testing.T) {
 		behind = behind || x
 	}
 	if !behind {
-		t.Error("not behind")
+		t.Error("a part is lost, but no Merge reports missing rows")
 	}
 	if pull(t, b, a) {
-		t.Error("behind after a pull")
+		t.Error("Merge(a delta for this table) reports missing rows")
 	}
-	if b.Count(testNode(0)) != 5000 {
-		t.Errorf("%d sessions", b.Count(testNode(0)))
-	}
+	wantCount(t, b, 0, 5000)
 	pull(t, a, b)
-	for range parts(t, a, b.Digest()) {
-		t.Error("something to send where nothing is missing")
+	if n := len(parts(t, a, b.Digest())); n > 0 {
+		t.Errorf("the delta for an equal table has %d parts, want none", n)
 	}
 }
 
@@ -533,7 +574,7 @@ func FuzzSessionMerge(f *testing.F) {
 		s.Put(session(1, 1))
 		if _, err := s.Merge(b); err != nil {
 			if !errors.Is(err, ErrInvalidPart) {
-				t.Fatal(err)
+				t.Fatalf("Merge() = %v, want nil or ErrInvalidPart", err)
 			}
 			return
 		}
@@ -552,7 +593,7 @@ func FuzzSessionDigest(f *testing.F) {
 		for p, err := range a.Delta(b) {
 			if err != nil {
 				if !errors.Is(err, ErrInvalidPart) {
-					t.Fatal(err)
+					t.Fatalf("Delta() yields the error %v, want nil or ErrInvalidPart", err)
 				}
 				continue
 			}
@@ -579,17 +620,15 @@ func TestConfirmOvertakes(t *testing.T) {
 		}
 	}
 	if _, ok := a.Own(k); ok {
-		t.Fatal("another's row is our own")
+		t.Fatal("Own() returns another gateway's row")
 	}
 	a.Confirm(Session{Device: k, Handshake: at}, 5)
-	if s, ok := a.Owner(k); !ok || s.Owner != (gateway.ID{1}) || s.Term != 1<<40+1 {
-		t.Fatalf("owner %+v, %v", s, ok)
-	}
+	wantOwner(t, a, k, gateway.ID{1}, 1<<40+1)
 	if s, ok := a.Own(k); !ok || s.Term != 1<<40+1 {
-		t.Fatalf("own row %+v, %v", s, ok)
+		t.Fatalf("Own() = %+v, %t, want a term just above the other gateway's", s, ok)
 	}
+
+	// A stamp that is great enough is the term.
 	a.Confirm(Session{Device: k, Handshake: at}, 1<<41)
-	if s, _ := a.Owner(k); s.Term != 1<<41 {
-		t.Fatalf("term %d, want the stamp", s.Term)
-	}
+	wantOwner(t, a, k, gateway.ID{1}, 1<<41)
 }

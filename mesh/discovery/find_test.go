@@ -33,8 +33,11 @@ type starter struct {
 
 func (s starter) find(n *meshtest.Network, clusterKey byte) discovery.Config {
 	return discovery.Config{
-		Key: seededKey(fmt.Sprint("s", s.i)), ClusterKey: [32]byte{clusterKey}, Port: s.port,
-		LAN: n.LAN(meshtest.Addr(s.i)), Log: lanLog(),
+		Key:        seededKey(fmt.Sprint("s", s.i)),
+		ClusterKey: [32]byte{clusterKey},
+		Port:       s.port,
+		LAN:        n.LAN(meshtest.Addr(s.i)),
+		Log:        lanLog(),
 	}
 }
 
@@ -54,21 +57,21 @@ func begin(t *testing.T, n *meshtest.Network, starters ...starter) (begun []int,
 			cfg := s.find(n, 1)
 			members, err := discovery.Find(ctx, cfg)
 			if err != nil {
-				t.Errorf("find: %v", err)
+				t.Errorf("Find() = %v, want nil", err)
 				return
 			}
 			mu.Lock()
 			if len(members) == 0 {
 				begun = append(begun, s.i)
 				if d := time.Since(at) - s.after; d < 2*time.Second {
-					t.Errorf("began after %v", d)
+					t.Errorf("a starter creates a cluster after %v, want it to listen for 2 s first", d)
 				}
 			}
 			mu.Unlock()
 			time.Sleep(s.work)
 			announcers.Go(func() {
 				if err := discovery.Announce(ctx, cfg); err != nil {
-					t.Errorf("announce: %v", err)
+					t.Errorf("Announce() = %v, want nil", err)
 				}
 			})
 		})
@@ -83,8 +86,11 @@ func begin(t *testing.T, n *meshtest.Network, starters ...starter) (begun []int,
 func TestOneStarterBegins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begun, d := begin(t, meshtest.NewNetwork(1), starter{i: 1, port: 7946})
-		if len(begun) != 1 || d > 2500*time.Millisecond {
-			t.Errorf("%v began, after %v", begun, d)
+		if len(begun) != 1 {
+			t.Errorf("the starters %v have created a cluster, want one", begun)
+		}
+		if d > 2500*time.Millisecond {
+			t.Errorf("the starter is a member after %v, want at most 2.5 s", d)
 		}
 	})
 }
@@ -106,7 +112,7 @@ func TestSimultaneousStartersBeginOneCluster(t *testing.T) {
 				}
 				begun, d := begin(t, n, list...)
 				if len(begun) != 1 {
-					t.Errorf("round %d, loss %v: %v began: %+v", round, loss, begun, list)
+					t.Errorf("round %d, loss %v: the starters %v have created a cluster, want one of %+v", round, loss, begun, list)
 				}
 				worst = max(worst, d)
 			})
@@ -130,8 +136,11 @@ func TestLowestStarterVanishes(t *testing.T) {
 		defer cancel()
 		go func() { _, _ = discovery.Find(ctx, list[0].find(n, 1)) }()
 		begun, d := begin(t, n, list[1:]...)
-		if !slices.Equal(begun, []int{list[1].i}) || d > 7*time.Second {
-			t.Errorf("%v began, after %v", begun, d)
+		if want := []int{list[1].i}; !slices.Equal(begun, want) {
+			t.Errorf("the starters %v have created a cluster, want %v, which has the next lowest ID", begun, want)
+		}
+		if d > 7*time.Second {
+			t.Errorf("all starters are members after %v, want at most 7 s", d)
 		}
 	})
 }
@@ -167,20 +176,23 @@ func TestFindsMembersOfItsClusterOnly(t *testing.T) {
 		n.Host(meshtest.Addr(9))
 		at := time.Now()
 		found, err := discovery.Find(ctx, starter{i: 9, port: 7946}.find(n, 1))
-		if err != nil || time.Since(at) > time.Second {
-			t.Errorf("after %v: %v", time.Since(at), err)
+		if err != nil {
+			t.Errorf("Find() = %v, want nil", err)
+		}
+		if took := time.Since(at); took > time.Second {
+			t.Errorf("Find() took %v, want at most a second", took)
 		}
 		slices.SortFunc(found, netip.AddrPort.Compare)
 		want := []netip.AddrPort{
 			netip.AddrPortFrom(meshtest.Addr(2), 7002), netip.AddrPortFrom(meshtest.Addr(4), 7004),
 		}
 		if !slices.Equal(found, want) {
-			t.Errorf("found %v", found)
+			t.Errorf("Find() = %v, want %v", found, want)
 		}
 		cancel()
 		wg.Wait()
 		if _, err := discovery.Find(ctx, starter{i: 9}.find(n, 1)); !errors.Is(err, context.Canceled) {
-			t.Errorf("cancelled: %v", err)
+			t.Errorf("Find(a cancelled context) = %v, want context.Canceled", err)
 		}
 	})
 }
@@ -217,8 +229,11 @@ func TestReplayedBeaconDelaysButDoesNotStop(t *testing.T) {
 			}
 		})
 		begun, d := begin(t, n, higher)
-		if len(begun) != 1 || d > 6*time.Second {
-			t.Errorf("%v began after %v", begun, d)
+		if len(begun) != 1 {
+			t.Errorf("the starters %v have created a cluster, want one", begun)
+		}
+		if d > 6*time.Second {
+			t.Errorf("the starter is a member after %v, want at most 6 s", d)
 		}
 		stop()
 		wg.Wait()

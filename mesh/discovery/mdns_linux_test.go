@@ -76,7 +76,8 @@ func ask(addresses []string) (answered []string) {
 	for _, a := range addresses {
 		tries := 2
 		if plain, wait := strings.CutSuffix(a, "!"); wait {
-			a, tries = plain, 400
+			a = plain
+			tries = 400
 		}
 		host := netip.AddrPortFrom(netip.MustParseAddr(a), 5353)
 		route, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(host))
@@ -92,7 +93,8 @@ func ask(addresses []string) (answered []string) {
 		if os.Getenv("MESH_ASK_DIRECTLY") != "" {
 			to = host
 		}
-		answer, found := make([]byte, 1500), ""
+		answer := make([]byte, 1500)
+		found := ""
 		for ; tries > 0 && found == ""; tries-- {
 			_, _ = c.WriteToUDPAddrPort(query, to)
 			_ = c.SetReadDeadline(time.Now().Add(50 * time.Millisecond))
@@ -154,8 +156,11 @@ func respondDirectly() {
 func lanConfig() discovery.Config {
 	port, _ := strconv.ParseUint(os.Getenv("MESH_PORT"), 10, 16)
 	return discovery.Config{
-		Key: seededKey(os.Getenv("MESH_KEY")), ClusterKey: [32]byte{3}, Port: uint16(port),
-		Log: lanLog(), LAN: discovery.MDNS{Host: os.Getenv("MESH_HOST")},
+		Key:        seededKey(os.Getenv("MESH_KEY")),
+		ClusterKey: [32]byte{3},
+		Port:       uint16(port),
+		Log:        lanLog(),
+		LAN:        discovery.MDNS{Host: os.Getenv("MESH_HOST")},
 	}
 }
 
@@ -254,6 +259,7 @@ func (l lanLab) dropped(t *testing.T, i int) map[int]int {
 	return ports
 }
 
+// line waits for the result of lanLab.run.
 func line(t *testing.T, c <-chan string) string {
 	t.Helper()
 	select {
@@ -291,19 +297,20 @@ func TestMDNS(t *testing.T) {
 			if s == "found [] <nil>" {
 				begun++
 			} else if !strings.HasPrefix(s, "found [192.0.2.") && !strings.HasPrefix(s, "found [[fe80") {
-				t.Errorf("host %d: %s", i+1, s)
+				t.Errorf("host %d prints %q, want no member or members on the LAN", i+1, s)
 			}
 		}
 		if begun != 1 {
-			t.Errorf("%d began", begun)
+			t.Errorf("%d hosts create a cluster, want 1", begun)
 		}
 		began = time.Now()
 		s := line(t, l.run(t, 4, "find", "s4"))
 		t.Logf("later: %s, after %v", s, time.Since(began).Round(time.Millisecond))
 		for i := 1; i <= 3; i++ {
-			if a := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(i)}), uint16(7000+i)); !strings.Contains(s, a.String()) &&
-				!strings.Contains(s, fmt.Sprint("]:", 7000+i)) {
-				t.Errorf("%v was not found: %s", a, s)
+			overIPv4 := fmt.Sprintf("192.0.2.%d:%d", i, 7000+i)
+			overIPv6 := fmt.Sprint("]:", 7000+i)
+			if !strings.Contains(s, overIPv4) && !strings.Contains(s, overIPv6) {
+				t.Errorf("the later host prints %q, want host %d among the members", s, i)
 			}
 		}
 	})
@@ -319,7 +326,7 @@ func TestMDNS(t *testing.T) {
 			at 0 addr add 192.0.2.254/24 dev br0; at 1 addr add 10.3.0.1/32 dev eth0; ip netns exec $0-0 sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'
 			at 2 route add 10.3.0.1 via 10.2.0.1; at 0 route add 10.3.0.1 via 192.0.2.1; at 1 route add 10.2.0.0/24 via 192.0.2.254 src 10.3.0.1`
 		if out, err := exec.Command("sh", "-ec", script, l.name).CombinedOutput(); err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("set up the links: %v: %s", err, out)
 		}
 		for _, test := range []struct{ host, ask, want string }{
 			{"", "192.0.2.1! 10.1.0.1! 11.0.0.1", "[192.0.2.1 10.1.0.1]"},
@@ -377,7 +384,7 @@ func TestMDNS(t *testing.T) {
 		l := newLANLab(t, 3, true)
 		l.run(t, 1, "announce", "s1")
 		if got := line(t, l.run(t, 2, "scan", "")); got != "heard <nil>" {
-			t.Fatal(got)
+			t.Fatalf("a scan prints %q, want a beacon", got)
 		}
 		if got := line(t, l.run(t, 3, "ask", "", "MESH_ASK=192.0.2.1! 192.0.2.2")); got != "[192.0.2.1]" {
 			t.Errorf("answers from %s, want only the member", got)
@@ -387,7 +394,7 @@ func TestMDNS(t *testing.T) {
 		t.Parallel()
 		l := newLANLab(t, 2, true)
 		if got := line(t, l.run(t, 1, "announce once", "")); got != "announced <nil>" {
-			t.Fatal(got)
+			t.Fatalf("the gateway prints %q, want an announcement without an error", got)
 		}
 		l.ip(t, "-n", l.name+"-1", "link", "add", "new", "index", "11", "type", "veth", "peer", "name", "new", "index", "21", "netns", l.name+"-2")
 		for _, host := range []string{"2", "1"} {
@@ -395,7 +402,7 @@ func TestMDNS(t *testing.T) {
 			l.ip(t, "-n", l.name+"-"+host, "link", "set", "new", "up")
 		}
 		if got := line(t, l.run(t, 2, "scan", "", "MESH_HOST=10.1.0.2")); got != "heard <nil>" {
-			t.Error(got)
+			t.Errorf("a scan of the new interface prints %q, want a beacon", got)
 		}
 	})
 	t.Run("loopback", func(t *testing.T) {
@@ -405,7 +412,7 @@ func TestMDNS(t *testing.T) {
 		for host := 1; host <= 2; host++ {
 			line(t, l.run(t, host, "announce once", "", "MESH_HOST=127.0.0.1"))
 			if got := line(t, l.run(t, host, "scan", "", "MESH_HOST=127.0.0.1")); got != "heard <nil>" {
-				t.Errorf("host %d: %s", host, got)
+				t.Errorf("a scan on host %d prints %q, want a beacon", host, got)
 			}
 		}
 	})
@@ -414,8 +421,11 @@ func TestMDNS(t *testing.T) {
 		l := newLANLab(t, 2, false)
 		first := line(t, l.run(t, 1, "start", "s1"))
 		second := line(t, l.run(t, 2, "find", "s2"))
-		if first != "found [] <nil>" || !strings.HasPrefix(second, "found [[fe80") || !strings.Contains(second, "%eth0") {
-			t.Errorf("first: %s; second: %s", first, second)
+		if first != "found [] <nil>" {
+			t.Errorf("the first host prints %q, want no member", first)
+		}
+		if !strings.HasPrefix(second, "found [[fe80") || !strings.Contains(second, "%eth0") {
+			t.Errorf("the second host prints %q, want a link-local address in the zone eth0", second)
 		}
 	})
 }

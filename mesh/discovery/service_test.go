@@ -1,10 +1,10 @@
 package discovery
 
 import (
-	"bytes"
 	"fmt"
 	"net"
 	"net/netip"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -49,22 +49,36 @@ func TestRespond(t *testing.T) {
 		{"_ipp._tcp.local.", dns.TypePTR, ""},
 	} {
 		for _, unicast := range []bool{false, true} {
-			query := new(dns.Msg).SetQuestion(test.name, test.kind)
-			query.Id, query.Question = 7, slices.Repeat(query.Question, 2) // a record is sent only once
-			response := testService.respond(pack(t, query), testAddr, unicast)
-			if response == nil && test.want == "" {
-				continue
-			}
-			var m dns.Msg
-			if err := m.Unpack(response); err != nil || fmt.Sprint(types(m.Answer), types(m.Extra)) != test.want {
-				t.Fatalf("%v: %v\n%v", test, err, &m)
-			}
-			if (m.Id == 7) != unicast || (len(m.Question) == 1) != unicast || (m.Extra[0].Header().Class == dns.ClassINET) != unicast {
-				t.Errorf("%v, unicast %v: wrong ID, question or cache-flush bit:\n%v", test, unicast, &m)
-			}
-			if testService.respond(response, testAddr, unicast) != nil {
-				t.Errorf("%v: the response is answered", test)
-			}
+			t.Run(fmt.Sprintf("%s %s unicast=%t", test.name, dns.TypeToString[test.kind], unicast), func(t *testing.T) {
+				query := new(dns.Msg).SetQuestion(test.name, test.kind)
+				query.Id = 7
+				query.Question = slices.Repeat(query.Question, 2) // a record is sent only once
+				response := testService.respond(pack(t, query), testAddr, unicast)
+				if response == nil && test.want == "" {
+					return
+				}
+				var m dns.Msg
+				if err := m.Unpack(response); err != nil {
+					t.Fatalf("unpack the response: %v", err)
+				}
+				if got := fmt.Sprint(types(m.Answer), types(m.Extra)); got != test.want {
+					t.Fatalf("the response has the records %s, want %q:\n%v", got, test.want, &m)
+				}
+
+				// Only a unicast response has the form of conventional DNS.
+				if got := m.Id == query.Id; got != unicast {
+					t.Errorf("the response has the query's ID: %t, want %t", got, unicast)
+				}
+				if got := len(m.Question) == 1; got != unicast {
+					t.Errorf("the response repeats the question: %t, want %t", got, unicast)
+				}
+				if got := m.Extra[0].Header().Class == dns.ClassINET; got != unicast {
+					t.Errorf("the response lacks the cache-flush bit: %t, want %t", got, unicast)
+				}
+				if testService.respond(response, testAddr, unicast) != nil {
+					t.Error("respond() answers a response")
+				}
+			})
 		}
 	}
 }
@@ -73,10 +87,10 @@ func TestAnnouncementRoundTrip(t *testing.T) {
 	s := testService
 	s.beacon = beacon{roleMember, gateway.ID{1}, 2, 3, [8]byte{4}, 5}.seal(beaconKey([32]byte{3}), s.port)
 	for _, text := range []string{"192.0.2.1:7946", "169.254.0.1:7946", "[fd00::1]:7946", "[fe80::1%eth0]:7946"} {
-		want := netip.MustParseAddrPort(text)
-		got := parseAnnouncements(s.respond(browseQuery(), want.Addr().WithZone(""), false), "eth0")
-		if len(got) != 1 || got[0].from != want || !bytes.Equal(got[0].beacon, s.beacon) {
-			t.Errorf("%v: got %v", want, got)
+		at := netip.MustParseAddrPort(text)
+		got := parseAnnouncements(s.respond(browseQuery(), at.Addr().WithZone(""), false), "eth0")
+		if want := []announcement{{s.beacon, at}}; !reflect.DeepEqual(got, want) {
+			t.Errorf("parseAnnouncements(respond()) = %v, want %v", got, want)
 		}
 	}
 }
@@ -104,42 +118,54 @@ too-long._gatemesh._tcp TXT "h=`+strings.Repeat("A", 88)+`"
 	for r, ok := zone.Next(); ok; r, ok = zone.Next() {
 		m.Answer = append(m.Answer, r)
 	}
-	if got := parseAnnouncements(pack(t, &m), ""); got != nil || zone.Err() != nil {
-		t.Fatalf("the known answers of a query: %v, %v", got, zone.Err())
+	if err := zone.Err(); err != nil {
+		t.Fatal(err)
+	}
+	if got := parseAnnouncements(pack(t, &m), ""); got != nil {
+		t.Fatalf("parseAnnouncements(a query with known answers) = %v, want none", got)
 	}
 	m.Response = true
 	var got []string
 	for _, a := range parseAnnouncements(pack(t, &m), "") {
 		got = append(got, fmt.Sprintf("%s at %v", a.beacon, a.from))
 	}
-	if slices.Sort(got); !slices.Equal(got, []string{"a at 192.0.2.1:1", "b at 192.0.2.2:2"}) {
-		t.Errorf("got %q", got)
+	slices.Sort(got)
+	if want := []string{"a at 192.0.2.1:1", "b at 192.0.2.2:2"}; !slices.Equal(got, want) {
+		t.Errorf("parseAnnouncements() = %q, want %q", got, want)
 	}
 }
 
 // Outside Linux there is no socket filter, and handle alone keeps other interfaces out.
 func TestAnnouncementsCountOnlyInScope(t *testing.T) {
 	responder, querier := &socket{}, &socket{}
-	for i, test := range []struct {
+	for _, test := range []struct {
+		name  string
 		at    *socket
 		index int
 		from  string
 		want  int
 	}{
-		{responder, 2, "10.0.0.9:5353", 1},
-		{querier, 2, "10.0.0.9:5353", 1},
-		{responder, 3, "11.0.0.9:5353", 0},
-		{querier, 3, "11.0.0.9:5353", 0},
-		{querier, 1, "[fe80::1%lo]:5353", 1},
-		{querier, 3, "[fe80::1%eth1]:5353", 0},
+		{name: "responder, our interface", at: responder, index: 2, from: "10.0.0.9:5353", want: 1},
+		{name: "querier, our interface", at: querier, index: 2, from: "10.0.0.9:5353", want: 1},
+		{name: "responder, another interface", at: responder, index: 3, from: "11.0.0.9:5353"},
+		{name: "querier, another interface", at: querier, index: 3, from: "11.0.0.9:5353"},
+		{name: "querier, this host", at: querier, index: 1, from: "[fe80::1%lo]:5353", want: 1},
+		{name: "querier, this host's address in another zone", at: querier, index: 3, from: "[fe80::1%eth1]:5353"},
 	} {
-		c := mdnsConn{seen: make(chan announcement, 1)}
-		c.browsing, c.queriers = true, []*socket{querier}
-		c.scope = scope{links: []link{{Interface: net.Interface{Index: 2, Name: "eth0"}}}, local: []netip.Addr{netip.MustParseAddr("fe80::1%lo")}}
-		c.handle(test.at, datagram{message: testService.respond(browseQuery(), testAddr, true), from: netip.MustParseAddrPort(test.from), index: test.index})
-		if len(c.seen) != test.want {
-			t.Errorf("case %d: %d announcements from %s, want %d", i, len(c.seen), test.from, test.want)
-		}
+		t.Run(test.name, func(t *testing.T) {
+			c := mdnsConn{seen: make(chan announcement, 1)}
+			c.browsing = true
+			c.queriers = []*socket{querier}
+			c.scope = scope{
+				links: []link{{Interface: net.Interface{Index: 2, Name: "eth0"}}},
+				local: []netip.Addr{netip.MustParseAddr("fe80::1%lo")},
+			}
+			response := testService.respond(browseQuery(), testAddr, true)
+			c.handle(test.at, datagram{message: response, from: netip.MustParseAddrPort(test.from), index: test.index})
+			if len(c.seen) != test.want {
+				t.Errorf("handle() passes on %d announcements from %s, want %d", len(c.seen), test.from, test.want)
+			}
+		})
 	}
 }
 
@@ -149,11 +175,14 @@ func FuzzMDNSMessage(f *testing.F) {
 	f.Add(s.respond(browseQuery(), testAddr, true))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if response := s.respond(b, testAddr, true); len(response) > 1200 {
-			t.Errorf("a response of %d bytes", len(response))
+			t.Errorf("respond() returns %d bytes, want at most 1200", len(response))
 		}
 		for _, a := range parseAnnouncements(b, "eth0") {
-			if len(a.beacon) == 0 || len(a.beacon) > 64 || !a.from.IsValid() {
-				t.Errorf("got %v", a)
+			if n := len(a.beacon); n == 0 || n > 64 {
+				t.Errorf("parseAnnouncements() returns a beacon of %d bytes, want 1 to 64", n)
+			}
+			if !a.from.IsValid() {
+				t.Errorf("parseAnnouncements() returns %v, want a valid address", a)
 			}
 		}
 	})
