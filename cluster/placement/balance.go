@@ -107,7 +107,8 @@ func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / fl
 // draw returns the index of a random peer with room, weighted by capacity, or -1 if there is none. It considers only
 // peers whose Standby field equals standby. It never picks this gateway or the peer at the excluded index.
 func draw(peers []Load, self gateway.ID, but int, standby bool, rnd *rand.Rand) int {
-	chosen, total := -1, 0
+	chosen := -1
+	total := 0
 	for i := range peers {
 		p := &peers[i]
 		if i == but || p.Node == self || p.Standby != standby || !p.hasRoom() {
@@ -152,16 +153,23 @@ func (o *PeerLoad) Sent(at time.Time) {
 // load in the same way, so the two are comparable. If each gateway counted handshakes in its own load but not in the
 // load of its peers, every gateway would consider itself the most loaded during a reconnect burst, and would steer its
 // devices to the others.
-func (o *PeerLoad) SetTotal(at time.Time, load int) { o.total, o.totalAt = load, at }
+func (o *PeerLoad) SetTotal(at time.Time, load int) {
+	o.total = load
+	o.totalAt = at
+}
 
 // moveWindow starts a new window when the current one is over.
 func (o *PeerLoad) moveWindow(at time.Time) {
-	switch age := at.Sub(o.windowStart); {
-	case age >= 2*MaxLoadAge:
-		o.before, o.recent, o.windowStart = 0, 0, at
-	case age >= MaxLoadAge:
-		o.before, o.recent, o.windowStart = o.recent, 0, at
+	age := at.Sub(o.windowStart)
+	if age < MaxLoadAge {
+		return
 	}
+	o.before = o.recent
+	if age >= 2*MaxLoadAge {
+		o.before = 0
+	}
+	o.recent = 0
+	o.windowStart = at
 }
 
 // Report updates the estimate from a load report. The parameter "at" is when the report was made, by this gateway's
@@ -283,7 +291,8 @@ func (w Criteria) returnsToLast(loads []Load) bool {
 		if l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge {
 			continue
 		}
-		sessions, capacity = sessions+l.share()*float64(l.Capacity), capacity+float64(l.Capacity)
+		sessions += l.share() * float64(l.Capacity)
+		capacity += float64(l.Capacity)
 		if l.Node == w.Last {
 			last = l
 		}
@@ -343,7 +352,8 @@ func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (targ
 // Initiator chooses the gateway that initiates a handshake with a device. It is like LeastLoaded, but also applies the
 // criteria w. It modifies loads.
 func (p *Placer) Initiator(w Criteria, loads []Load) (gateway.ID, bool) {
-	if loads = w.narrow(loads); w.returnsToLast(loads) {
+	loads = w.narrow(loads)
+	if w.returnsToLast(loads) {
 		return w.Last, true
 	}
 	if n, ok := p.turn(w.Policy, loads, loads); ok {

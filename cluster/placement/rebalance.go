@@ -98,13 +98,16 @@ func shares(loads []Load, policy string) []float64 {
 	var sessions, weights float64
 	order := make([]int, len(loads))
 	for i, l := range loads {
-		sessions, weights, order[i] = sessions+float64(l.Sessions), weights+weight(l), i
+		sessions += float64(l.Sessions)
+		weights += weight(l)
+		order[i] = i
 	}
 	slices.SortStableFunc(order, func(i, j int) int { return cmp.Compare(loads[i].Capacity, loads[j].Capacity) })
 	out := make([]float64, len(loads))
 	for _, i := range order { // what a small gateway cannot take is shared among the larger gateways
 		out[i] = min(sessions*weight(loads[i])/weights, float64(loads[i].Capacity))
-		sessions, weights = sessions-out[i], weights-weight(loads[i])
+		sessions -= out[i]
+		weights -= weight(loads[i])
 	}
 	return out
 }
@@ -120,7 +123,8 @@ func surpluses(loads []Load, shares []float64) []int {
 		whole := math.Floor(shares[i] + epsilon)
 		surplus[i] = l.Sessions - int(whole)
 		if fraction := shares[i] - whole; fraction > epsilon {
-			fractional, remainder = append(fractional, i), remainder+fraction
+			fractional = append(fractional, i)
+			remainder += fraction
 		}
 	}
 	slices.SortStableFunc(fractional, func(i, j int) int { return cmp.Compare(surplus[j], surplus[i]) })
@@ -147,12 +151,14 @@ func isTolerable(loads []Load, shares []float64) bool {
 // their shares. The map has no zero values. Each gateway with a surplus fills a part of each shortfall, in proportion
 // to its surplus.
 func (b Balance) Owed() map[gateway.ID]int {
-	loads, owed := b.active(), map[gateway.ID]int{}
+	owed := map[gateway.ID]int{}
+	loads := b.active()
 	fair := shares(loads, b.Policy)
 	if !b.Exact && isTolerable(loads, fair) {
 		return owed
 	}
-	surplus, total := surpluses(loads, fair), int64(0)
+	surplus := surpluses(loads, fair)
+	var total int64
 	for _, n := range surplus {
 		total += int64(max(n, 0))
 	}
@@ -168,7 +174,8 @@ func (b Balance) Owed() map[gateway.ID]int {
 			}
 			sum += int64(surplus[from])
 			part := shortfall*sum/total - filled
-			filled, surplus[from] = filled+part, surplus[from]-int(part)
+			filled += part
+			surplus[from] -= int(part)
 			if l.Node == b.Self && part > 0 {
 				owed[loads[to].Node] = int(part)
 			}
@@ -201,7 +208,8 @@ func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
 // PlanReturn is like Plan, for devices that belong at their targets whatever the loads. This gateway uses only its part
 // of each target's room, because all other gateways may return devices to the same target at the same time.
 func (b Balance) PlanReturn(possible []Transfer) []Transfer {
-	loads, room := b.active(), map[gateway.ID]int{}
+	loads := b.active()
+	room := map[gateway.ID]int{}
 	for _, to := range loads {
 		others := slices.DeleteFunc(slices.Clone(loads), func(l Load) bool { return l.Node == to.Node })
 		if rank := slices.IndexFunc(others, func(l Load) bool { return l.Node == b.Self }); rank >= 0 {
@@ -225,7 +233,8 @@ func (b Balance) PlanToExits(possible []Transfer, turn int) []Transfer {
 		return nil
 	}
 	const epsilon = 1e-6 // floating-point error in a share
-	room, others := map[gateway.ID]int{}, len(loads)-1
+	room := map[gateway.ID]int{}
+	others := len(loads) - 1
 	for i, to := range loads {
 		if i != self {
 			most := min(int(fair[i]+intolerable(fair[i])-epsilon), to.Capacity)
@@ -267,7 +276,8 @@ func (b Balance) choose(possible []Transfer, quota map[gateway.ID]int) (chosen [
 				best = m
 			}
 		}
-		chosen, moved[best.Device] = append(chosen, best), true
+		chosen = append(chosen, best)
+		moved[best.Device] = true
 		quota[best.To]--
 		loads[best.To].Sessions++
 	}

@@ -211,7 +211,8 @@ func (t *Table) LastHeard(k model.Key) (Session, bool) {
 
 // put writes a row of this gateway. t.mu is held.
 func (t *Table) put(s Session) {
-	s.Since, s.Handshake = toMillisecond(s.Since), toMillisecond(s.Handshake)
+	s.Since = toMillisecond(s.Since)
+	s.Handshake = toMillisecond(s.Handshake)
 	c := t.writers[t.self]
 	s.Owner = c.node
 	c.head++
@@ -347,7 +348,8 @@ func (t *Table) Timestamps(k model.Key) (received model.Received, sent [12]byte)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range t.devices[k] {
-		received, sent = received.Max(r.received()), laterTimestamp(sent, r.Sent)
+		received = received.Max(r.received())
+		sent = laterTimestamp(sent, r.Sent)
 	}
 	return received, sent
 }
@@ -478,9 +480,11 @@ func (c *writerRows) link(r *row) {
 	}
 	r.previous = at
 	if at == nil {
-		r.next, c.first = c.first, r
+		r.next = c.first
+		c.first = r
 	} else {
-		r.next, at.next = at.next, r
+		r.next = at.next
+		at.next = r
 	}
 	if r.next == nil {
 		c.last = r
@@ -526,7 +530,9 @@ func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
 		s := r.Session
-		s.Claimed, s.Released, s.Term = false, true, 0
+		s.Claimed = false
+		s.Released = true
+		s.Term = 0
 		t.put(s)
 	}
 	t.publish()
@@ -629,7 +635,8 @@ func (t *Table) TakeContacts(saveRoaming func() bool) map[model.Key]model.Contac
 	for k := range t.unsaved {
 		out[k] = t.contact(k)
 	}
-	t.unsaved, t.urgent = map[model.Key]struct{}{}, false // clear would not free the memory after a reconnect burst
+	t.urgent = false
+	t.unsaved = map[model.Key]struct{}{} // clear would not free the memory after a reconnect burst
 	return out
 }
 
@@ -680,7 +687,8 @@ func (t *Table) noteMove(k model.Key) {
 	if t.moved == nil {
 		return
 	}
-	if t.moves = append(t.moves, k); len(t.moves) == 1 {
+	t.moves = append(t.moves, k)
+	if len(t.moves) == 1 {
 		loop.Wake(t.moved)
 	}
 }

@@ -237,12 +237,15 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 		for len(c.Rows) > room {
 			cut := c
 			cut.Rows, c.Rows = c.Rows[:room], c.Rows[room:]
-			cut.To, cut.More = c.Rows[0].Seq-1, true
+			cut.To = c.Rows[0].Seq - 1
+			cut.More = true
 			c.From = cut.To
 			parts = append(parts, append(part, cut))
-			part, room = nil, maxRows
+			part = nil
+			room = maxRows
 		}
-		part, room = append(part, c), room-len(c.Rows)
+		part = append(part, c)
+		room -= len(c.Rows)
 	}
 	if len(part) > 0 {
 		parts = append(parts, part)
@@ -252,10 +255,19 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 
 func wireOf(r *row) wireRow {
 	w := wireRow{
-		Seq: r.seq, Device: r.Device[:], Term: r.Term, Released: r.Released,
-		Since: millis(r.Since), Handshake: millis(r.Handshake), Silent: millis(r.Silent),
-		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous, Reset: r.Reset,
-		Local: r.Local.AsSlice(), Roaming: r.Roaming,
+		Seq:       r.seq,
+		Device:    r.Device[:],
+		Term:      r.Term,
+		Released:  r.Released,
+		Since:     millis(r.Since),
+		Handshake: millis(r.Handshake),
+		Silent:    millis(r.Silent),
+		Claimed:   r.Claimed,
+		Index:     r.Index,
+		Previous:  r.Previous,
+		Reset:     r.Reset,
+		Local:     r.Local.AsSlice(),
+		Roaming:   r.Roaming,
 	}
 	if !r.Proxy.IsZero() {
 		w.Proxy = slices.Clone(r.Proxy[:])
@@ -293,15 +305,24 @@ func fromMillis(ms int64) time.Time {
 // session decodes a row.
 func (w wireRow) session(owner gateway.ID) (Session, error) {
 	s := Session{
-		Owner: owner, Term: w.Term, Released: w.Released,
-		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake), Silent: fromMillis(w.Silent),
-		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset, Roaming: w.Roaming,
+		Owner:     owner,
+		Term:      w.Term,
+		Released:  w.Released,
+		Since:     fromMillis(w.Since),
+		Handshake: fromMillis(w.Handshake),
+		Silent:    fromMillis(w.Silent),
+		Claimed:   w.Claimed,
+		Index:     w.Index,
+		Previous:  w.Previous,
+		Reset:     w.Reset,
+		Roaming:   w.Roaming,
 	}
 	s.Local, _ = netip.AddrFromSlice(w.Local)
-	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Term, w.Reset) >= maxNumber ||
-		(len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy)) || (len(w.Local) != 0 && !s.Local.IsValid()) ||
-		(len(w.Received) != 0 && len(w.Received) != 12) || (len(w.Sent) != 0 && len(w.Sent) != 12) ||
-		(len(w.Home) != 0 && len(w.Home) != len(s.Home)) {
+	emptyOrOfSize := func(b []byte, size int) bool { return len(b) == 0 || len(b) == size }
+	validIDs := len(w.Device) == len(s.Device) && emptyOrOfSize(w.Proxy, len(s.Proxy)) && emptyOrOfSize(w.Home, len(s.Home))
+	validAddrs := len(w.Endpoint) <= 64 && (len(w.Local) == 0 || s.Local.IsValid())
+	validTimestamps := emptyOrOfSize(w.Received, len(s.Received)) && emptyOrOfSize(w.Sent, len(s.Sent))
+	if !validIDs || !validAddrs || !validTimestamps || max(w.Seq, w.Term, w.Reset) >= maxNumber {
 		return Session{}, fmt.Errorf("%w: session out of bounds", ErrInvalidPart)
 	}
 	s.Device = model.Key(w.Device)
@@ -356,7 +377,8 @@ func decodeSessionPart(b []byte) ([]sessionRows, error) {
 				return nil, fmt.Errorf("%w: rows out of order", ErrInvalidPart)
 			}
 			last = r.Seq
-			p.seqs, p.sessions = append(p.seqs, r.Seq), append(p.sessions, s)
+			p.seqs = append(p.seqs, r.Seq)
+			p.sessions = append(p.sessions, s)
 		}
 		parts[i] = p
 	}
@@ -386,7 +408,8 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 		}
 		behind = t.mergeRows(p, &watch) || behind
 	}
-	changes, subscribers := watch.changes(), t.subscribers
+	changes := watch.changes()
+	subscribers := t.subscribers
 	t.mu.Unlock()
 	if renamed {
 		loop.Wake(t.changed)
@@ -411,8 +434,8 @@ func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 		t.promote(c, w.note)
 	}
 	for i, s := range p.sessions {
-		old, seen := c.rows[s.Device], c.head
-		if old != nil {
+		seen := c.head
+		if old := c.rows[s.Device]; old != nil {
 			seen = old.seq
 		}
 		if p.seqs[i] <= seen || s.Handshake.Before(t.oldest) {
@@ -442,7 +465,8 @@ func (t *Table) Renew(incarnation uint64) {
 // t.mu is held.
 func (t *Table) raiseIncarnation(incarnation uint64) {
 	old := t.writers[t.self]
-	t.self.incarnation, t.unpublished = incarnation, 0
+	t.self.incarnation = incarnation
+	t.unpublished = 0
 	c := t.writerOf(t.self)
 	t.promote(c, func(model.Key) {})
 	for r := old.first; r != nil; r = r.next {

@@ -162,10 +162,16 @@ func (cfg Config) open() (*finder, error) {
 		return nil, fmt.Errorf("open multicast: %w", err)
 	}
 	return &finder{
-		conn: conn, key: beaconKey(cfg.ClusterKey), port: cfg.Port,
-		id: self, boot: binary.BigEndian.Uint64(boot[:]), log: cfg.Log,
-		passive: cfg.Passive, nextQuery: time.Now().Add(unicastWait),
-		cluster: cfg.Cluster, created: cfg.Created,
+		conn:      conn,
+		key:       beaconKey(cfg.ClusterKey),
+		port:      cfg.Port,
+		id:        self,
+		boot:      binary.BigEndian.Uint64(boot[:]),
+		log:       cfg.Log,
+		passive:   cfg.Passive,
+		nextQuery: time.Now().Add(unicastWait),
+		cluster:   cfg.Cluster,
+		created:   cfg.Created,
 	}, nil
 }
 
@@ -177,7 +183,8 @@ func (f *finder) announce(r role) error {
 	f.count++
 	h := beacon{role: r, id: f.id, boot: f.boot, count: f.count}
 	if r == roleMember {
-		h.cluster, h.created = [8]byte(f.cluster[:8]), uint32(min(max(f.created.Unix(), 0), math.MaxUint32))
+		h.cluster = [8]byte(f.cluster[:8])
+		h.created = uint32(min(max(f.created.Unix(), 0), math.MaxUint32))
 	}
 	if err := f.conn.Announce(h.seal(f.key, f.port)); err != nil {
 		return fmt.Errorf("announce on the LAN: %w", err)
@@ -313,9 +320,12 @@ func Listen(ctx context.Context, cfg Config, long time.Duration) ([]Gateway, err
 		}
 		s := Gateway{Addr: from}
 		if h, err := openBeacon(f.key, b, from.Port()); err == nil {
-			s.Ours, s.ID, s.Member = true, h.id, h.role == roleMember
+			s.Ours = true
+			s.ID = h.id
+			s.Member = h.role == roleMember
 			if s.Member {
-				s.Cluster, s.Created = h.cluster, time.Unix(int64(h.created), 0)
+				s.Cluster = h.cluster
+				s.Created = time.Unix(int64(h.created), 0)
 			}
 		} else if errors.Is(err, errForeignBeacon) {
 			s.ID = beaconID(b)
@@ -410,9 +420,12 @@ func openBeacon(key, b []byte, port uint16) (beacon, error) {
 		return beacon{}, errForeignBeacon
 	}
 	return beacon{
-		role: role(b[1]), id: beaconID(b),
-		boot: binary.BigEndian.Uint64(b[18:]), count: binary.BigEndian.Uint32(b[26:]),
-		cluster: [8]byte(b[30:38]), created: binary.BigEndian.Uint32(b[38:]),
+		role:    role(b[1]),
+		id:      beaconID(b),
+		boot:    binary.BigEndian.Uint64(b[18:]),
+		count:   binary.BigEndian.Uint32(b[26:]),
+		cluster: [8]byte(b[30:38]),
+		created: binary.BigEndian.Uint32(b[38:]),
 	}, nil
 }
 
@@ -452,13 +465,14 @@ func (e *election) observe(h beacon, now time.Duration) {
 		}
 		e.others[h.id] = &candidate{h, now}
 	case s.beacon.boot != h.boot, h.count > s.beacon.count:
-		s.beacon, s.at = h, now
+		s.beacon = h
+		s.at = now
 	}
 }
 
 // decide returns the role of this gateway now, and whether it creates the cluster.
 func (e *election) decide(now time.Duration) (as role, begin bool) {
-	lower, founder := false, false
+	var lower, founder bool // there is a lower ID; there is a founder to which this gateway yields
 	for id, s := range e.others {
 		timeout := candidateGone
 		if s.beacon.role == roleFounder {

@@ -122,7 +122,8 @@ func (m MDNS) scope() (s scope, err error) {
 		addrs, _ := i.Addrs() // an interface that has vanished has no addresses
 		for _, a := range addrs {
 			if p, err := netip.ParsePrefix(a.String()); err == nil {
-				l.addrs, l.subnets = append(l.addrs, p.Addr()), append(l.subnets, p)
+				l.addrs = append(l.addrs, p.Addr())
+				l.subnets = append(l.subnets, p)
 				s.local = append(s.local, inZone(p.Addr(), i.Name))
 			}
 		}

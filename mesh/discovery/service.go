@@ -73,9 +73,11 @@ func (s service) respond(message []byte, addr netip.Addr, unicast bool) []byte {
 	if err != nil || header.Response || header.OpCode != 0 {
 		return nil
 	}
-	m, class := dns.Message{Header: dns.Header{Response: true, Authoritative: true}}, dns.ClassINET|cacheFlush
+	m := dns.Message{Header: dns.Header{Response: true, Authoritative: true}}
+	class := dns.ClassINET | cacheFlush
 	if unicast {
-		m.ID, class = header.ID, dns.ClassINET
+		m.ID = header.ID
+		class = dns.ClassINET
 	}
 	pointers, own := s.records(addr, class)
 	for q, err := p.Question(); err == nil; q, err = p.Question() {
@@ -87,7 +89,8 @@ func (s service) respond(message []byte, addr netip.Addr, unicast bool) []byte {
 			return asked
 		}
 		before := len(m.Answers)
-		pointers, own = slices.DeleteFunc(pointers, moveToAnswers), slices.DeleteFunc(own, moveToAnswers)
+		pointers = slices.DeleteFunc(pointers, moveToAnswers)
+		own = slices.DeleteFunc(own, moveToAnswers)
 		if unicast && len(m.Answers) > before {
 			m.Questions = append(m.Questions, q)
 		}

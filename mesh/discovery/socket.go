@@ -56,11 +56,13 @@ func openSocket(group netip.Addr, port uint16, links []link) (*socket, error) {
 	if group.Is4() {
 		p := ipv4.NewPacketConn(conn)
 		_ = p.SetControlMessage(ipv4.FlagInterface|ipv4.FlagDst, true) // not on all systems, see datagram
-		s.options, err = p, p.SetTTL(1)
+		s.options = p
+		err = p.SetTTL(1)
 	} else {
 		p := ipv6.NewPacketConn(conn)
 		_ = p.SetControlMessage(ipv6.FlagInterface|ipv6.FlagDst, true)
-		s.options, err = p, p.SetHopLimit(1)
+		s.options = p
+		err = p.SetHopLimit(1)
 	}
 	if err == nil {
 		err = restrictTo(s.options, links)
@@ -84,7 +86,8 @@ func networkOf(group netip.Addr) string {
 
 // join joins the multicast group. It fails only if that works on none of the links.
 func (s *socket) join() error {
-	joined, last := false, errNoInterface
+	joined := false
+	last := errNoInterface
 	for _, l := range s.links {
 		if s.worksOn(l) {
 			last = s.options.JoinGroup(&l.Interface, &net.UDPAddr{IP: s.group.AsSlice()})
@@ -119,16 +122,19 @@ func (s *socket) read(buf []byte) (d datagram, err error) {
 	case *ipv4.PacketConn:
 		var m *ipv4.ControlMessage
 		if n, m, source, err = p.ReadFrom(buf); m != nil {
-			d.index, d.direct = m.IfIndex, !m.Dst.IsMulticast()
+			d.index = m.IfIndex
+			d.direct = !m.Dst.IsMulticast()
 		}
 	case *ipv6.PacketConn:
 		var m *ipv6.ControlMessage
 		if n, m, source, err = p.ReadFrom(buf); m != nil {
-			d.index, d.direct = m.IfIndex, !m.Dst.IsMulticast()
+			d.index = m.IfIndex
+			d.direct = !m.Dst.IsMulticast()
 		}
 	}
 	if a, ok := source.(*net.UDPAddr); ok && err == nil {
-		d.message, d.from = buf[:n], netip.AddrPortFrom(a.AddrPort().Addr().Unmap(), uint16(a.Port))
+		d.message = buf[:n]
+		d.from = netip.AddrPortFrom(a.AddrPort().Addr().Unmap(), uint16(a.Port))
 	}
 	return d, err
 }

@@ -102,7 +102,8 @@ func (h *Host) bind(addr string, taken func(uint16) bool) (uint16, error) {
 
 // next returns the next free port number to try. The caller holds h.net.mu.
 func (h *Host) next() uint16 {
-	if h.port++; h.port < 40000 {
+	h.port++
+	if h.port < 40000 {
 		h.port = 40000
 	}
 	return h.port
@@ -114,7 +115,8 @@ func (h *Host) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	fail := func(err error) (net.Conn, error) {
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: net.TCPAddrFromAddrPort(to), Err: err}
 	}
-	n, own := h.net, h.Addr()
+	n := h.net
+	own := h.Addr()
 	n.mu.Lock()
 	refused := n.rejects[to.Addr()]
 	n.mu.Unlock()
@@ -165,7 +167,8 @@ func (h *Host) listener(port uint16) *listener {
 func (n *Network) travel(ctx context.Context, from, to netip.Addr) error {
 	for {
 		n.mu.Lock()
-		d, ok := n.latency, n.passes(from, to)
+		d := n.latency
+		ok := n.passes(from, to)
 		n.mu.Unlock()
 		if !ok {
 			d = 200 * time.Millisecond

@@ -35,10 +35,16 @@ type direction struct{ from, to netip.Addr }
 // loss and jitter.
 func NewNetwork(seed uint64) *Network {
 	return &Network{
-		sent: map[netip.Addr]int{}, queues: map[netip.Addr]time.Duration{},
-		rng: rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
-		hosts: map[netip.Addr]*Host{}, cuts: map[direction]bool{}, gone: map[netip.Addr]bool{},
-		pipes: map[*pipe]bool{}, rejects: map[netip.Addr]bool{}, lan: newLANState(),
+		rng:     rand.New(rand.NewPCG(seed, 0)),
+		latency: 500 * time.Microsecond,
+		queues:  map[netip.Addr]time.Duration{},
+		hosts:   map[netip.Addr]*Host{},
+		cuts:    map[direction]bool{},
+		gone:    map[netip.Addr]bool{},
+		rejects: map[netip.Addr]bool{},
+		pipes:   map[*pipe]bool{},
+		lan:     newLANState(),
+		sent:    map[netip.Addr]int{},
 	}
 }
 
@@ -175,7 +181,8 @@ func (n *Network) Move(from, to netip.Addr) {
 		panic(fmt.Sprintf("move %v to %v", from, to))
 	}
 	delete(n.hosts, from)
-	n.hosts[to], h.addr = h, to
+	n.hosts[to] = h
+	h.addr = to
 	for p := range n.pipes {
 		p.stale = p.stale || p.from == h || p.to == h
 	}

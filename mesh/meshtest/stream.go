@@ -77,7 +77,8 @@ func (p *pipe) reset(h *Host) {
 	}
 	if p.to == h {
 		p.reader = net.ErrClosed
-		p.segments, p.size = nil, 0
+		p.segments = nil
+		p.size = 0
 		if p.writer == nil {
 			p.writer = &net.OpError{Op: "write", Net: "tcp", Err: os.NewSyscallError("write", syscall.EPIPE)}
 		}
@@ -217,7 +218,8 @@ func (c *conn) Close() error {
 	if c.in.writer == nil {
 		c.in.writer = &net.OpError{Op: "write", Net: "tcp", Err: os.NewSyscallError("write", syscall.EPIPE)}
 	}
-	c.in.segments, c.in.size = nil, 0
+	c.in.segments = nil
+	c.in.size = 0
 	c.in.wake()
 	c.in.forget()
 	return nil
