@@ -2,6 +2,7 @@ package mesh_test
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -11,9 +12,9 @@ import (
 // When the address of a running gateway changes, all others soon have the new one, in serf too, and
 // the cluster stays whole.
 func TestAddressChanges(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		for i := range 2 {
 			from, to := b.host, meshtest.Addr(40+i)
 			at := time.Now()

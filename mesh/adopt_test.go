@@ -14,6 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -111,7 +112,7 @@ func offering(text string) func(gateway.ID, []byte) ([]byte, error) {
 
 // An offer reaches a gateway only if it is the expected gateway and the code is right. Its refusals reach the caller.
 func TestAdopt(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
@@ -181,7 +182,7 @@ func TestAdopt(t *testing.T) {
 // If the connection breaks after an offer was accepted, the adopting member gets an error, but the adopted gateway
 // completes its side.
 func TestAdoptIsCutOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
@@ -212,7 +213,7 @@ func TestAdoptIsCutOff(t *testing.T) {
 
 // A newcomer sends the password only to the expected member, and gets that member's grant or refusal.
 func TestLogin(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var newcomer mesh.Newcomer
 		var credentials string
@@ -341,7 +342,7 @@ func (r *relay) pass(h mesh.Network, in net.Conn, to netip.AddrPort, cfg *tls.Co
 // A man in the middle of an adoption cannot use the proofs, because each connection has its own
 // exporter. It learns neither the code nor the offer.
 func TestAdoptWithManInTheMiddle(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
@@ -397,7 +398,7 @@ func replay(t *testing.T, h mesh.Network, to netip.AddrPort, b []byte) []byte {
 
 // A man in the middle has another fingerprint, so the newcomer does not send the password.
 func TestLoginWithManInTheMiddle(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		asked := 0
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) {

@@ -190,21 +190,21 @@ func (m *Mesh) checkAdmitted(l *link) error {
 // refusal says that this gateway is excluded or a copy, onRefusal also queues a RefusedByPeer or Copied event. It does
 // so only if the peer is a member, because anybody else could make that claim falsely.
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
-	var no *RefusedError
-	if !errors.As(err, &no) {
+	var refused *RefusedError
+	if !errors.As(err, &refused) {
 		return err
 	}
-	if no.code == refusedAdmission || no.code == refusedSuspended {
+	if refused.code == refusedAdmission || refused.code == refusedSuspended {
 		m.markUnknownTo(peer)
 	}
-	if !no.code.excludes() && no.code != refusedCopy {
+	if !refused.code.excludes() && refused.code != refusedCopy {
 		return err
 	}
-	if m.cfg.Admit == nil || m.cfg.Admit(peer, no.voucher) != nil {
+	if m.cfg.Admit == nil || m.cfg.Admit(peer, refused.voucher) != nil {
 		return err
 	}
-	if no.code == refusedCopy {
-		m.becomeCopy(no.original)
+	if refused.code == refusedCopy {
+		m.becomeCopy(refused.original)
 		return err
 	}
 	m.mu.Lock()
@@ -214,10 +214,10 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 		m.events = append(m.events, Event{
 			Kind:    RefusedByPeer,
 			Member:  member,
-			Evicted: no.code != refusedSuspended,
-			Removed: no.code == refusedRemoved || no.code == refusedLeft,
-			Left:    no.code == refusedLeft,
-			Cause:   no.cause,
+			Evicted: refused.code != refusedSuspended,
+			Removed: refused.code == refusedRemoved || refused.code == refusedLeft,
+			Left:    refused.code == refusedLeft,
+			Cause:   refused.cause,
 		})
 		loop.Wake(m.eventsReady)
 	}
@@ -281,15 +281,15 @@ func (m *Mesh) markUnknownTo(key ed25519.PublicKey) {
 
 // recordRefusal remembers err if it is a refusal worth showing.
 func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bool) {
-	var no *RefusedError
-	if !errors.As(err, &no) || !a.IsValid() {
+	var refused *RefusedError
+	if !errors.As(err, &refused) || !a.IsValid() {
 		return
 	}
-	switch no.code {
+	switch refused.code {
 	case refusedDuplicate, refusedSelf, refusedLeaving, refusedLink, refusedCopy:
 		return
 	}
-	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now(), code: no.code})
+	m.addRefusal(Refusal{Addr: a, ID: id, Reason: refused.Reason, ByUs: byUs || refused.byUs, At: time.Now(), code: refused.code})
 }
 
 // ofFormerMember reports whether this gateway has refused a gateway that has left, or was removed or evicted.

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -14,13 +15,13 @@ import (
 	"gatemesh/mesh/meshtest"
 )
 
-// roll is the list of evicted members that the gateways of a test share.
-type roll struct {
+// evictionList is the list of evicted members that the gateways of a test share.
+type evictionList struct {
 	mu      sync.Mutex
 	evicted map[gateway.ID]bool
 }
 
-func (r *roll) admit(k ed25519.PublicKey, _ []byte) error {
+func (r *evictionList) admit(k ed25519.PublicKey, _ []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.evicted[gateway.IDOf(k)] {
@@ -29,7 +30,7 @@ func (r *roll) admit(k ed25519.PublicKey, _ []byte) error {
 	return nil
 }
 
-func (r *roll) evict(id gateway.ID) {
+func (r *evictionList) evict(id gateway.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.evicted[id] = true
@@ -38,9 +39,9 @@ func (r *roll) evict(id gateway.ID) {
 // A blocked member is gone at once and is told why. It does not come back, although it knows the
 // gossip key and restarts, and it gets nothing that was written after the eviction.
 func TestBlock(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[gateway.ID]bool{}}
+		known := &evictionList{evicted: map[gateway.ID]bool{}}
 		list := startCluster(t, net, 3, func(c *mesh.Config) {
 			if c.Name != "g3" { // g3 will be evicted, and does not learn of that
 				c.Admit = known.admit
@@ -93,9 +94,9 @@ func TestBlock(t *testing.T) {
 
 // An evicted member gets no answer to a call, although its link is still up.
 func TestEvictedIsNotAnswered(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[gateway.ID]bool{}}
+		known := &evictionList{evicted: map[gateway.ID]bool{}}
 		admit := func(c *mesh.Config) { c.Admit = known.admit }
 		a, b := build(t, net, "a", 1, admit), build(t, net, "b", 2)
 		for _, g := range []*testGateway{a, b} {
@@ -119,7 +120,7 @@ func TestEvictedIsNotAnswered(t *testing.T) {
 
 // Only members are believed when they say that this gateway was evicted.
 func TestRefusalByNonMemberIsIgnored(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		liar := start(t, net, "g1", 1, func(c *mesh.Config) {
 			c.Admit = func(ed25519.PublicKey, []byte) error { return mesh.ErrEvicted }
@@ -165,7 +166,7 @@ func needsVoucher(c *mesh.Config) {
 func TestLongVoucher(t *testing.T) {
 	for _, how := range []string{"dials", "is dialed", "is refused"} {
 		t.Run(how, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				net := meshtest.NewNetwork(1)
 				began := time.Now()
 				away := start(t, net, "away", 1, needsVoucher, func(c *mesh.Config) {
@@ -200,7 +201,7 @@ func TestLongVoucher(t *testing.T) {
 
 // Gossip keys can be replaced while the members use them.
 func TestGossipKeys(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		list := startCluster(t, net, 3)
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(list...) })

@@ -191,9 +191,9 @@ func (g *testGateway) sees(other *testGateway) mesh.Member {
 	return mesh.Member{}
 }
 
-// count returns the number of events that told returns.
+// count returns the number of events that eventsOf returns.
 func (g *testGateway) count(kind mesh.EventKind, other *testGateway, since time.Time) int {
-	return len(g.told(kind, other, since))
+	return len(g.eventsOf(kind, other, since))
 }
 
 // wantEvents checks the result of count.
@@ -216,8 +216,8 @@ func wantMeshed(t *testing.T, when string, list ...*testGateway) {
 	}
 }
 
-// told returns the events of a kind that g has got since a time. If other is not nil, it returns only those about other.
-func (g *testGateway) told(kind mesh.EventKind, other *testGateway, since time.Time) []timed {
+// eventsOf returns the events of a kind that g has got since a time. If other is not nil, it returns only those about other.
+func (g *testGateway) eventsOf(kind mesh.EventKind, other *testGateway, since time.Time) []timed {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	var list []timed
@@ -266,13 +266,8 @@ func hosts(list ...*testGateway) []netip.Addr {
 	return slices.Clip(a)
 }
 
-func bubble(t *testing.T, f func(t *testing.T)) {
-	t.Helper()
-	synctest.Test(t, f)
-}
-
 func TestThreeFindEachOther(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		g := startCluster(t, meshtest.NewNetwork(1), 3)
 		t.Log("meshed after", within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) }))
 		g[1].state.add([]byte("x"))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -14,7 +15,7 @@ import (
 
 // A process that thaws may read a call before its heartbeat loop has noticed the gap. The caller has given up by then.
 func TestCallAfterStall(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var stalled atomic.Bool
 		var handled atomic.Int32
 		stall := func(c *mesh.Config) {
@@ -58,7 +59,7 @@ type stallingCluster struct {
 }
 
 func withStallingCluster(t *testing.T, test func(t *testing.T, c *stallingCluster)) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := &stallingCluster{
 			net:    meshtest.NewNetwork(1),
 			pauses: make(chan time.Duration),

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -26,7 +27,7 @@ func wantNoCopies(t *testing.T, members ...*testGateway) {
 
 // A clone with memory has the original's boot number and keys. It is refused, and the original is told once to replace its keys.
 func TestCloneWithMemoryIsRefused(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		g := startCluster(t, net, 3, admitAll)
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })
@@ -49,7 +50,7 @@ func TestCloneWithMemoryIsRefused(t *testing.T) {
 		}
 		original.wantEvents(1, mesh.Restored, nil, began)
 		original.wantEvents(0, mesh.Copied, nil, began)
-		if events := clone.told(mesh.Copied, nil, began); len(events) != 1 || events[0].Original != original.addr() {
+		if events := clone.eventsOf(mesh.Copied, nil, began); len(events) != 1 || events[0].Original != original.addr() {
 			t.Errorf("the clone has got the Copied events %+v, want one that names %v", events, original.addr())
 		}
 		clone.wantEvents(0, mesh.Up, nil, began)
@@ -59,7 +60,7 @@ func TestCloneWithMemoryIsRefused(t *testing.T) {
 
 // A process is no copy of itself after a change of its address, or after the restore of a snapshot.
 func TestChangeOfAddressIsNoCopy(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		var advertised atomic.Value
 		advertised.Store(netip.AddrPort{})
@@ -87,7 +88,7 @@ func TestChangeOfAddressIsNoCopy(t *testing.T) {
 
 // A gateway starts on another host while the links to its vanished process are still open.
 func TestRestartBehindOpenLinksIsNoCopy(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		g := startCluster(t, net, 2, admitAll)
 		within(t, 3*time.Second, "meshed", func() bool { return meshed(g...) })

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -21,7 +22,7 @@ func tokenSecret(key byte, id []byte) [32]byte {
 // A newcomer joins only with a secret that the member has for that kind and ID of credential. With a fingerprint, it
 // shows its credential to no other member.
 func TestCredentials(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var came mesh.Newcomer
 		asked := 0

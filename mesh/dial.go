@@ -88,8 +88,8 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (gateway
 	ours := m.ownHello(w, classControl, nonce)
 	ours.Silent = silent
 	theirs, rtt, err := m.exchangeHellos(w, ours)
-	var no *RefusedError
-	if errors.As(err, &no) && no.code == refusedDuplicate {
+	var refused *RefusedError
+	if errors.As(err, &refused) && refused.code == refusedDuplicate {
 		w.close()
 		return id, nil
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/testenv"
@@ -11,8 +12,8 @@ import (
 	"gatemesh/mesh/meshtest"
 )
 
-// three returns three gateways that have been meshed for a while.
-func three(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, c *testGateway) {
+// startThree returns three gateways that have been meshed for a while.
+func startThree(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, c *testGateway) {
 	t.Helper()
 	g := startCluster(t, n, 3, change...)
 	within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
@@ -34,15 +35,15 @@ func noticed(t *testing.T, kind mesh.EventKind, victim *testGateway, since time.
 	})
 	var last time.Duration
 	for _, w := range watchers {
-		last = max(last, w.told(kind, victim, since)[0].at.Sub(since))
+		last = max(last, w.eventsOf(kind, victim, since)[0].at.Sub(since))
 	}
 	return last
 }
 
 func TestKilledIsDownAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		at := time.Now()
 		b.kill()
 		t.Log("down after", noticed(t, mesh.Down, b, at, 100*time.Millisecond, a, c))
@@ -57,8 +58,8 @@ func TestKilledIsDownAtOnce(t *testing.T) {
 }
 
 func TestStoppedIsDownAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		at := time.Now()
 		b.close()
 		if d := time.Since(at); d > 300*time.Millisecond {
@@ -70,8 +71,8 @@ func TestStoppedIsDownAtOnce(t *testing.T) {
 }
 
 func TestLeavingIsLeft(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		at := time.Now()
 		if err := b.mesh.Leave(t.Context()); err != nil {
 			t.Fatal(err)
@@ -91,7 +92,7 @@ func TestLeavingIsLeft(t *testing.T) {
 func TestVanishedIsDownWithinASecond(t *testing.T) {
 	for name, size := range map[string]int{"with a witness": 3, "without a witness": 2} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(1)
 				all := startCluster(t, n, size)
 				within(t, 5*time.Second, "meshed", func() bool { return meshed(all...) })
@@ -123,9 +124,9 @@ func TestAsymmetricCutDoesNotFlap(t *testing.T) {
 		"both ways": (*meshtest.Network).Cut,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(1)
-				a, b, c := three(t, n)
+				a, b, c := startThree(t, n)
 				at := time.Now()
 				cut(n, hosts(a), hosts(b))
 				for range 120 {
@@ -156,9 +157,9 @@ func TestAsymmetricCutDoesNotFlap(t *testing.T) {
 
 // If a link breaks while both processes live, it is replaced and nobody is reported as down.
 func TestBrokenLinkIsReplaced(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		at := time.Now()
 		n.Break(a.host, b.host)
 		within(t, 2*time.Second, "linked again", func() bool { return meshed(a, b, c) && time.Since(at) > 20*time.Millisecond })
@@ -172,9 +173,9 @@ func TestBrokenLinkIsReplaced(t *testing.T) {
 }
 
 func TestRestartAtAnotherAddress(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		for i, kill := range []bool{true, false, true} {
 			at := time.Now()
 			if kill {
@@ -204,9 +205,9 @@ func TestRestartAtAnotherAddress(t *testing.T) {
 
 // A restart that is too fast for the others to notice the old process's end.
 func TestRestartAtTheSameAddress(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		at := time.Now()
 		b.kill()
 		b = start(t, n, "g2", 2, func(cfg *mesh.Config) {
@@ -222,7 +223,7 @@ func TestRestartAtTheSameAddress(t *testing.T) {
 }
 
 func TestSplitAndHeal(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		g := startCluster(t, n, 6)
 		within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) })
@@ -265,7 +266,7 @@ func TestSplitAndHeal(t *testing.T) {
 }
 
 func TestManyWithLossAndLatency(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		n.Latency(15*time.Millisecond, 10*time.Millisecond)
 		n.Loss(0.05)
@@ -306,8 +307,8 @@ func TestManyWithLossAndLatency(t *testing.T) {
 }
 
 func TestResync(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := a.mesh.Resync(ctx); err != nil {

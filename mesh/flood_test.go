@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh/meshtest"
@@ -12,7 +13,7 @@ import (
 
 // Half-open connections and garbage on TCP and UDP do not keep members from linking.
 func TestUnauthenticatedConnsAreBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		rng := rand.New(rand.NewPCG(1, 2))
@@ -74,7 +75,7 @@ func TestUnauthenticatedConnsAreBounded(t *testing.T) {
 
 // A flood of connections from one host does not lock out others.
 func TestFloodFromOneHostKeepsOutNobody(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := start(t, n, "a", 1), start(t, n, "b", 2)
 		h := n.Host(meshtest.Addr(100))

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/serf/serf"
@@ -15,7 +16,7 @@ import (
 // Each gateway is told only the address of the previous one, and has no stored addresses. The ends of the chain have no common
 // neighbour, so no relay can introduce them.
 func TestGossipIntroducesMembers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		for _, i := range []int{1, 2} {
 			n.Cut([]netip.Addr{meshtest.Addr(i)}, []netip.Addr{meshtest.Addr(i + 2)})
@@ -40,8 +41,8 @@ func TestGossipIntroducesMembers(t *testing.T) {
 }
 
 func TestGossipTakesNoMemberDown(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		began := time.Now()
 		for _, event := range []serf.EventType{serf.EventMemberFailed, serf.EventMemberLeave} {
 			mesh.HearGossip(a.mesh, event, b.mesh)
@@ -58,9 +59,9 @@ func TestGossipTakesNoMemberDown(t *testing.T) {
 
 // Tags that change fast are sent about once a second, and the newest arrive. They belong to one process.
 func TestTags(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		seen := map[string]bool{}
 		began := time.Now()
 		for i := range 300 {

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -41,7 +42,7 @@ func filtered(filter func(size int, to netip.Addr) error) func(*mesh.Config) {
 
 // A gateway that starts later knows of a dead member only what gossip says.
 func TestGossipGivesUpAMemberWithoutARoute(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var gone atomic.Bool
 		noRoute := filtered(func(_ int, to netip.Addr) error {
@@ -50,7 +51,7 @@ func TestGossipGivesUpAMemberWithoutARoute(t *testing.T) {
 			}
 			return nil
 		})
-		a, b, c := three(t, n, noRoute)
+		a, b, c := startThree(t, n, noRoute)
 		gone.Store(true)
 		b.kill()
 		time.Sleep(30 * time.Second)
@@ -65,7 +66,7 @@ func TestGossipGivesUpAMemberWithoutARoute(t *testing.T) {
 }
 
 func TestGossipFitsTheSmallestIPv6Path(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var tooLong atomic.Int64
 		g := startCluster(t, meshtest.NewNetwork(1), 8, filtered(func(size int, _ netip.Addr) error {
 			const ipv6Header, udpHeader, minMTU = 40, 8, 1280

@@ -472,11 +472,11 @@ func (w *wire) refuse(code reason, text string) {
 // AliveError, and refusedFailed otherwise.
 func (w *wire) refuseFor(err error) {
 	r := refusal{Code: refusedFailed, Text: err.Error()}
-	var no *RefusedError
+	var refused *RefusedError
 	var alive *AliveError
 	switch {
-	case errors.As(err, &no):
-		r = refusal{Code: refusedPolicy, Text: no.Reason, Hint: no.Hint}
+	case errors.As(err, &refused):
+		r = refusal{Code: refusedPolicy, Text: refused.Reason, Hint: refused.Hint}
 	case errors.As(err, &alive):
 		r = refusal{Code: refusedAlive, Text: alive.Name}
 	case errors.Is(err, ErrIDTaken):

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -20,7 +21,7 @@ func duringHandshake(t *testing.T, configure func(*mesh.Config), change func(t *
 	for _, role := range []string{"dials", "accepts"} {
 		for elapsed := latency / 2; elapsed < 10*latency; elapsed += latency {
 			t.Run(fmt.Sprint(role, "/", elapsed), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
 					n := meshtest.NewNetwork(1)
 					n.Latency(latency, 0)
 					g, other := start(t, n, "g", 1, configure), start(t, n, "other", 2)
@@ -76,7 +77,7 @@ func TestSuspensionDuringHandshake(t *testing.T) {
 
 // A peer that is no longer admitted, for whatever reason, gets no more data, and cannot keep its link.
 func TestFormerMemberLosesItsLink(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var left atomic.Bool
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1, func(c *mesh.Config) {

@@ -3,6 +3,7 @@ package mesh_test
 import (
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -11,7 +12,7 @@ import (
 
 // withLateGateway runs a test on two gateways, after the heartbeat loop of the first has been late that many times.
 func withLateGateway(t *testing.T, times int32, test func(t *testing.T, n *meshtest.Network, late, peer *testGateway)) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var delays atomic.Int32
 		n := meshtest.NewNetwork(1)
 		late := start(t, n, "late", 1, func(c *mesh.Config) {
@@ -31,7 +32,7 @@ func withLateGateway(t *testing.T, times int32, test func(t *testing.T, n *mesht
 	})
 }
 
-func TestOverloadDelaysVerdictsWithinABound(t *testing.T) {
+func TestOverloadDelaysDownWithinABound(t *testing.T) {
 	const usual = mesh.MinSuspectAfter + 10*time.Millisecond
 	for _, c := range []struct {
 		name             string

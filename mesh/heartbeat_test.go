@@ -3,6 +3,7 @@ package mesh_test
 import (
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -13,7 +14,7 @@ import (
 // it continues.
 func TestStalled(t *testing.T) {
 	for _, freeze := range []time.Duration{300 * time.Millisecond, 3 * time.Second, 40 * time.Second} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			n := meshtest.NewNetwork(1)
 			var frozen atomic.Bool
 			g := startCluster(t, n, 3, func(c *mesh.Config) {
@@ -46,7 +47,7 @@ func TestStalled(t *testing.T) {
 					t.Errorf("%s has not declared a gateway down that was frozen for %v", o.cfg.Name, freeze)
 				}
 				b.wantEvents(0, mesh.Down, o, at)
-				if s := b.told(mesh.Synced, o, at); len(s) == 0 || s[len(s)-1].at.Before(stalledAt) {
+				if s := b.eventsOf(mesh.Synced, o, at); len(s) == 0 || s[len(s)-1].at.Before(stalledAt) {
 					t.Errorf("after a freeze of %v, the gateway has not synced with %s again", freeze, o.cfg.Name)
 				}
 			}
@@ -60,7 +61,7 @@ const HeartbeatInterval = 200 * time.Millisecond
 // wantOneStall checks that g has reported exactly one stall, about as long as its freeze, and returns when it did so.
 func wantOneStall(t *testing.T, g *testGateway, since time.Time, freeze time.Duration) time.Time {
 	t.Helper()
-	stalls := g.told(mesh.Stalled, nil, since)
+	stalls := g.eventsOf(mesh.Stalled, nil, since)
 	if len(stalls) != 1 {
 		t.Fatalf("a freeze of %v has caused the Stalled events %+v, want one", freeze, stalls)
 	}
@@ -71,7 +72,7 @@ func wantOneStall(t *testing.T, g *testGateway, since time.Time, freeze time.Dur
 }
 
 func TestHeartbeatsCarryPayload(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		n.Latency(20*time.Millisecond, 0)
 		var load atomic.Int32
@@ -107,7 +108,7 @@ func TestHeartbeatsCarryPayload(t *testing.T) {
 
 // Config.Observe stays up to date while the events wait for their handler.
 func TestObserveDoesNotWaitForEvents(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var last atomic.Pointer[mesh.Event]
 		release := make(chan struct{})
 		g := startCluster(t, meshtest.NewNetwork(1), 2, func(c *mesh.Config) {
@@ -137,9 +138,9 @@ func TestObserveDoesNotWaitForEvents(t *testing.T) {
 
 // Up comes first and alternates with Down. There are no events of unlinked peers.
 func TestOrderOfEvents(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b, c := three(t, n)
+		a, b, c := startThree(t, n)
 		for range 5 {
 			n.Vanish(b.host)
 			time.Sleep(3 * time.Second)
@@ -190,7 +191,7 @@ func TestOrderOfEvents(t *testing.T) {
 // A gateway learns from its peers that it has sent more heartbeats than it remembers. A new link alone is no sign of that.
 func TestRestored(t *testing.T) {
 	for forgotten, want := range map[uint64]int{0: 0, 15: 1} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			g := startCluster(t, meshtest.NewNetwork(1), 3)
 			within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
 			time.Sleep(5 * time.Second)

@@ -45,12 +45,12 @@ func (e *AliveError) Error() string { return "gateway " + e.Name + " is alive" }
 // trustRefusal converts a refusal into ErrIDTaken or an *AliveError, and returns other errors unchanged. A newcomer
 // acts on these two errors, so the refusing gateway must have been authenticated.
 func trustRefusal(err error) error {
-	no, ok := errors.AsType[*RefusedError](err)
+	refused, ok := errors.AsType[*RefusedError](err)
 	switch {
-	case ok && no.code == refusedIDTaken:
+	case ok && refused.code == refusedIDTaken:
 		return ErrIDTaken
-	case ok && no.code == refusedAlive:
-		return &AliveError{Name: no.text}
+	case ok && refused.code == refusedAlive:
+		return &AliveError{Name: refused.text}
 	}
 	return err
 }
@@ -196,9 +196,9 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 	}
 	authenticated := cfg.Credential.Fingerprint != nil
 	defer func() {
-		var no *RefusedError
-		if errors.As(err, &no) {
-			no.Final = authenticated && no.code == refusedPolicy
+		var refused *RefusedError
+		if errors.As(err, &refused) {
+			refused.Final = authenticated && refused.code == refusedPolicy
 		}
 	}()
 	if err := cfg.authenticate(w, self); err != nil {
@@ -286,11 +286,11 @@ func (w *wire) expect(k kind, limit int) ([]byte, error) {
 			return body, nil
 		case got == kindRefuse:
 			err := parseRefusal(body)
-			var no *RefusedError
-			if errors.As(err, &no) && no.code == refusedProof {
+			var refused *RefusedError
+			if errors.As(err, &refused) && refused.code == refusedProof {
 				return nil, ErrWrongKey
 			}
-			if errors.As(err, &no) && no.code == refusedNobody {
+			if errors.As(err, &refused) && refused.code == refusedNobody {
 				return nil, ErrNotMember
 			}
 			return nil, err

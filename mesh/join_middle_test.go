@@ -16,9 +16,9 @@ func seeded(s string) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(sum[:])
 }
 
-// between is a man in the middle of a join: it acts as a member to newcomers and as a newcomer to
+// startManInTheMiddle is a man in the middle of a join: it acts as a member to newcomers and as a newcomer to
 // the member, and passes frames on. seen counts the frames from newcomers.
-func between(t *testing.T, key ed25519.PrivateKey, member netip.AddrPort) (at netip.AddrPort, seen *atomic.Int32) {
+func startManInTheMiddle(t *testing.T, key ed25519.PrivateKey, member netip.AddrPort) (at netip.AddrPort, seen *atomic.Int32) {
 	t.Helper()
 	self, err := newIdentity(key)
 	if err != nil {
@@ -122,7 +122,7 @@ func TestManInTheMiddleOfAJoin(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- m.Run(ctx) }()
 	t.Cleanup(func() { stop(); <-done; m.Close() })
-	at, seen := between(t, seeded("middle"), m.Addr())
+	at, seen := startManInTheMiddle(t, seeded("middle"), m.Addr())
 	pin := sha256.Sum256(seeded("member").Public().(ed25519.PublicKey))
 	join := func(addr netip.AddrPort, c Credential) error {
 		_, _, err := Join(t.Context(), JoinConfig{Key: seeded("newcomer"), Credential: c}, addr)

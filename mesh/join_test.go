@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -19,7 +20,7 @@ import (
 
 // A gateway that the members do not admit gets no link and no data, although it knows the gossip key.
 func TestKeyThatIsNotAdmitted(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var vouchers atomic.Int32
 		admit := func(c *mesh.Config) {
@@ -69,7 +70,7 @@ func TestKeyThatIsNotAdmitted(t *testing.T) {
 // A newcomer may arrive before a member has learned of its admission. Recheck links them without
 // delay.
 func TestAdmittedLate(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var heard atomic.Bool
 		newcomer := gatewayID(key("c"))
@@ -101,7 +102,7 @@ func TestAdmittedLate(t *testing.T) {
 
 // If only one side admits the other, neither reports a link.
 func TestAdmissionIsMutual(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		b := start(t, n, "b", 2, func(c *mesh.Config) {
@@ -117,7 +118,7 @@ func TestAdmissionIsMutual(t *testing.T) {
 }
 
 func TestOtherClustersDoNotMix(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		b := start(t, n, "b", 2, func(c *mesh.Config) { c.Cluster = [16]byte{9} })
@@ -177,7 +178,7 @@ func wantPortError(t *testing.T, err error, network, addr string) {
 }
 
 func TestJoin(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var came mesh.Newcomer
 		a := start(t, n, "a", 1, func(c *mesh.Config) {
@@ -212,7 +213,7 @@ func TestJoin(t *testing.T) {
 }
 
 func TestJoinRefused(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		welcomes := 0
 		welcome := func(context.Context, mesh.Newcomer) ([]byte, error) {
@@ -237,8 +238,8 @@ func TestJoinRefused(t *testing.T) {
 		}
 
 		cfg.Credential.Secret = [32]byte{3}
-		var no *mesh.RefusedError
-		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.As(err, &no) || !strings.Contains(no.Reason, "3 of 3") {
+		var refused *mesh.RefusedError
+		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.As(err, &refused) || !strings.Contains(refused.Reason, "3 of 3") {
 			t.Errorf("Join(refused by Accept) = %v, want a *RefusedError with the text of Accept's error", err)
 		}
 		for _, g := range []*testGateway{b, c, d} {
@@ -266,7 +267,7 @@ func TestJoinRefused(t *testing.T) {
 
 // A gateway without the cluster key cannot pretend to be a member.
 func TestJoinAtAnImpostor(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1, func(c *mesh.Config) {
 			c.Secrets = keys([32]byte{9})

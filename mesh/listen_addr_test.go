@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/mesh"
@@ -48,7 +49,7 @@ func TestCrashIsNoticedAfterLinkFromSecondAddr(t *testing.T) {
 		"reachable later":   5 * time.Minute,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(1)
 				opens := time.Now().Add(blockedFor)
 				a, b := dialsFromSecondAddr(t, n, firewalled(func(_, _ netip.Addr) error {
@@ -75,7 +76,7 @@ func TestCrashIsNoticedAfterLinkFromSecondAddr(t *testing.T) {
 
 // Behind a NAT, neither the advertised address nor the source of the link is the gateway's host.
 func TestRefusalOfAnotherHostIsNoExit(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var dials atomic.Int64
 		a, b := dialsFromSecondAddr(t, n, firewalled(func(_, _ netip.Addr) error {
@@ -106,7 +107,7 @@ func TestRefusalOfAnotherHostIsNoExit(t *testing.T) {
 
 // Behind one NAT, the forwarded port can belong to another gateway. That gateway's crash says nothing about the dialer.
 func TestCrashOfGatewayAtSecondAddrIsNoExit(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		other := start(t, n, "other", 3)
 		a, b := dialsFromSecondAddr(t, n, func(c *mesh.Config) { c.Network = forwards{c.Network, other.host} })
@@ -139,7 +140,7 @@ func (f forwards) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 
 // A gateway that changes its address often must still be dialed first at the latest address.
 func TestCrashIsNoticedAfterAddressChanges(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		for i := range 10 {
@@ -159,7 +160,7 @@ func TestCrashIsNoticedAfterAddressChanges(t *testing.T) {
 }
 
 func TestExitBehindRelayIsNoticedAfterSilence(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b, relay := apart(t, n)
 		at := time.Now()
@@ -183,7 +184,7 @@ func TestRejectedRelayReportsNoExit(t *testing.T) {
 		"after silence": 3 * time.Second,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(1)
 				n.Cut([]netip.Addr{meshtest.Addr(2)}, []netip.Addr{meshtest.Addr(3), meshtest.Addr(4)})
 				var reject atomic.Bool

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -30,7 +31,7 @@ func pair(t *testing.T, n *meshtest.Network, set func(*testGateway)) (a, b *test
 }
 
 func TestSendKeepsItsOrder(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var got []string
 		a, b := pair(t, meshtest.NewNetwork(1), func(g *testGateway) {
@@ -65,7 +66,7 @@ func TestSendKeepsItsOrder(t *testing.T) {
 }
 
 func TestSendNeverBlocks(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := pair(t, n, func(g *testGateway) {
 			g.mesh.Handle("note", func(context.Context, gateway.ID, []byte) ([]byte, error) {
@@ -101,7 +102,7 @@ func TestSendNeverBlocks(t *testing.T) {
 }
 
 func TestCall(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := pair(t, n, func(g *testGateway) {
 			g.mesh.Handle("echo", func(_ context.Context, _ gateway.ID, p []byte) ([]byte, error) { return p, nil })
@@ -169,7 +170,7 @@ func TestCall(t *testing.T) {
 
 // Many large messages do not delay heartbeats so much that a peer looks dead.
 func TestHeartbeatsGoBeforeMessages(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		a, b := pair(t, meshtest.NewNetwork(1), func(g *testGateway) {
 			g.cfg.Heartbeat = nil
 			g.mesh.Handle("note", func(context.Context, gateway.ID, []byte) ([]byte, error) { return nil, nil })
@@ -188,8 +189,8 @@ func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 
 // The safety of the sessions' counters rests on this property; see docs/design/failover.md.
 func TestCallIsHandledAtMostOnce(t *testing.T) {
-	t.Run("direct", func(t *testing.T) { bubble(t, func(t *testing.T) { callWhileLinksBreak(t, false) }) })
-	t.Run("relayed", func(t *testing.T) { bubble(t, func(t *testing.T) { callWhileLinksBreak(t, true) }) })
+	t.Run("direct", func(t *testing.T) { synctest.Test(t, func(t *testing.T) { callWhileLinksBreak(t, false) }) })
+	t.Run("relayed", func(t *testing.T) { synctest.Test(t, func(t *testing.T) { callWhileLinksBreak(t, true) }) })
 }
 
 // callWhileLinksBreak resets the connections of the callee at each stage of a call: while the request travels, while it

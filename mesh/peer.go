@@ -292,7 +292,7 @@ type peer struct {
 	listed       listing // in Mesh.neighbors
 
 	inTrunk       bool      // the last link ran through the trunk
-	trunkAnswered time.Time // see postponeVerdict
+	trunkAnswered time.Time // see postponeDown
 }
 
 // status returns the Status to report for p.

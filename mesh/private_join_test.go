@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/hostaddr"
@@ -44,7 +45,7 @@ func TestWhoMovesTheMesh(t *testing.T) {
 		{"a newcomer", mesh.Credential{Secret: [32]byte{3}}, nil, meshtest.Addr(1)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				n := meshtest.NewNetwork(1)
 				a := start(t, n, "a", 1, func(cfg *mesh.Config) {
 					cfg.Network = withUplink{cfg.Network, public}

@@ -198,8 +198,8 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 		if r.err == nil && r.id == p.id {
 			break
 		}
-		var no *RefusedError
-		if errors.As(r.err, &no) { // the peer is alive and will probably refuse again
+		var refused *RefusedError
+		if errors.As(r.err, &refused) { // the peer is alive and will probably refuse again
 			m.mu.Lock()
 			if checks == m.rechecks {
 				pause = dialBackoff.Max

@@ -19,10 +19,10 @@ func TestStrangersHideNoRefusal(t *testing.T) {
 	if m.isUnknownTo(id) {
 		t.Error("before the refusal, isUnknownTo() = true, want false")
 	}
-	no := &RefusedError{code: refusedAdmission}
-	m.recordRefusal(addr, id, m.onRefusal(key, no), false)
+	refused := &RefusedError{code: refusedAdmission}
+	m.recordRefusal(addr, id, m.onRefusal(key, refused), false)
 	for i := range maxRefusals {
-		m.recordRefusal(addr, gateway.ID{byte(i)}, no, true)
+		m.recordRefusal(addr, gateway.ID{byte(i)}, refused, true)
 	}
 	if !m.isUnknownTo(id) {
 		t.Error("after the refusals of strangers, isUnknownTo() = false, want true")

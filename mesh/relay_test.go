@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -43,7 +44,7 @@ func relayed(a, b, via *testGateway) bool {
 func apart(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, relay *testGateway) {
 	t.Helper()
 	n.Cut([]netip.Addr{meshtest.Addr(2)}, []netip.Addr{meshtest.Addr(3)})
-	relay, a, b = three(t, n, change...)
+	relay, a, b = startThree(t, n, change...)
 	return a, b, relay
 }
 
@@ -60,7 +61,7 @@ func TestRelayBehindNAT(t *testing.T) {
 		"the ends":  func(_, to netip.Addr) bool { return to == meshtest.Addr(3) },
 		"the relay": func(from, _ netip.Addr) bool { return from == meshtest.Addr(3) },
 	} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			n := meshtest.NewNetwork(1)
 			n.Loss(1)
 			nat := firewalled(func(from, to netip.Addr) error {
@@ -95,10 +96,10 @@ func TestRelayBehindNAT(t *testing.T) {
 
 func TestRelayComesAndGoes(t *testing.T) {
 	for _, how := range []string{"both ways", "one way", "the other way", "rejected"} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			n := meshtest.NewNetwork(1)
 			var reject atomic.Bool
-			a, b, c := three(t, n, firewalled(func(from, to netip.Addr) error {
+			a, b, c := startThree(t, n, firewalled(func(from, to netip.Addr) error {
 				if reject.Load() && from != meshtest.Addr(3) && to != meshtest.Addr(3) {
 					return syscall.ECONNREFUSED
 				}
@@ -143,7 +144,7 @@ var deaths = []struct {
 func TestDeathBehindRelay(t *testing.T) {
 	for _, death := range deaths {
 		for _, swap := range []bool{false, true} {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				a, b, c := apart(t, meshtest.NewNetwork(1))
 				if swap {
 					a, b = b, a
@@ -164,7 +165,7 @@ func TestDeathBehindRelay(t *testing.T) {
 
 func TestDeathOfRelay(t *testing.T) {
 	for _, death := range deaths {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			n := meshtest.NewNetwork(1)
 			a, b, c := apart(t, n)
 			d := start(t, n, "g4", 4)
@@ -186,7 +187,7 @@ func TestDeathOfRelay(t *testing.T) {
 // It is enough that the relay or the far end knows of an eviction.
 func TestRelayKeepsEvictedOut(t *testing.T) {
 	for _, knows := range []string{"g1", "g2"} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			var evicted atomic.Bool
 			a, b, c := apart(t, meshtest.NewNetwork(1), func(cfg *mesh.Config) {
 				cfg.Admit = func(peer ed25519.PublicKey, _ []byte) error {
@@ -212,8 +213,8 @@ func TestRelayKeepsEvictedOut(t *testing.T) {
 }
 
 func TestRelayIsBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		// kept opens a relay connection through c, and reports whether c keeps it open.
 		kept := func(to gateway.ID) bool {
 			conn, err := a.mesh.OpenRelayConn(t.Context(), c.id(), to)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
@@ -42,7 +43,7 @@ func (h *history) mergeCount() int {
 func withReplicas(t *testing.T, n int, latency time.Duration, test func(r *ring, streamed bool)) {
 	for name, streamed := range map[string]bool{"state": false, "stream": true} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				r := &ring{t: t, net: meshtest.NewNetwork(1)}
 				r.net.Latency(latency, 0)
 				r.all = startCluster(t, r.net, n, func(c *mesh.Config) {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -94,7 +95,7 @@ func wantNoConnection(t *testing.T, pool *mesh.ReversePool, from *testGateway) {
 
 // One dial suffices: the member replaces each connection that has been used or has expired.
 func TestReverseListener(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		office := startOffice(t, n, "office", 1)
 		pool := listenReverse(t, n, office)
@@ -110,7 +111,7 @@ func TestReverseListener(t *testing.T) {
 }
 
 func TestReverseListenerKeepsStrangersOut(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		office := startOffice(t, n, "office", 1)
 		stranger := startOffice(t, n, "stranger", 2)
@@ -141,7 +142,7 @@ func TestReverseListenerKeepsStrangersOut(t *testing.T) {
 }
 
 func TestReverseConnectionAdmitsNoNewcomer(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		office := startOffice(t, n, "office", 1)
 		pool := listenReverse(t, n, office)
@@ -153,7 +154,7 @@ func TestReverseConnectionAdmitsNoNewcomer(t *testing.T) {
 }
 
 func TestNoReverseConnectionToAnEvictedGateway(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		var evicted atomic.Bool
 		office := startOffice(t, n, "office", 1, func(c *mesh.Config) {
@@ -178,7 +179,7 @@ func TestNoReverseConnectionToAnEvictedGateway(t *testing.T) {
 }
 
 func TestExpectReverse(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		public := start(t, n, "public", 1)
 		office := startOffice(t, n, "office", 2)
@@ -198,7 +199,7 @@ func TestExpectReverse(t *testing.T) {
 
 // A gateway that waits for a copy serves nobody, so its silence is no sign of a split.
 func TestReverseListenerCountsAsExited(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		waiting := start(t, n, "waiting", 9)
 		member := start(t, n, "member", 1)
@@ -218,7 +219,7 @@ func TestReverseListenerCountsAsExited(t *testing.T) {
 
 // A gateway that keeps every connection does not get further connections without end.
 func TestReverseConnectionsAreBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		const listeners, allowed = 7, 4
 		n := meshtest.NewNetwork(1)
 		office := startOffice(t, n, "office", 1)

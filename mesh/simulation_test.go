@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/testenv"
@@ -38,7 +39,7 @@ func TestSimultaneousStarts(t *testing.T) {
 		{n: testenv.Size(6, 16), loss: .05},
 		{n: testenv.Size(10, 48), loss: .05},
 	} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
 			net.Loss(c.loss)
@@ -63,7 +64,7 @@ func TestHalvesHeal(t *testing.T) {
 		{n: testenv.Size(8, 48), split: 20 * time.Second},
 		{n: testenv.Size(4, 16), split: testenv.Size(2*time.Minute, 10*time.Minute)},
 	} {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
 			g, _ := startBurst(t, net, c.n)
@@ -100,7 +101,7 @@ func TestHalvesHeal(t *testing.T) {
 // serf alone forgets members after a day. A small run waits only for the slower redial after an hour.
 func TestHealAfterDays(t *testing.T) {
 	for _, n := range testenv.Size([]int{2}, []int{2, 4}) {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			g := startCluster(t, net, n)
 			within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) })
@@ -123,7 +124,7 @@ func TestHealAfterDays(t *testing.T) {
 // Gateways crash and restart at new addresses while packets get lost. No living one is reported as
 // down.
 func TestCrashesAndReturnsElsewhere(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		net.Latency(5*time.Millisecond, 5*time.Millisecond)
 		net.Loss(.05)
@@ -139,7 +140,7 @@ func TestCrashesAndReturnsElsewhere(t *testing.T) {
 			})
 			took := within(t, 5*time.Second, "one mesh", func() bool { return meshed(g...) })
 			for _, x := range g {
-				for _, e := range x.told(mesh.Down, nil, at) {
+				for _, e := range x.eventsOf(mesh.Down, nil, at) {
 					if e.Member.ID != victim.id() {
 						t.Errorf("round %d: %s has declared %s down, which runs", round, x.cfg.Name, e.Member.Name)
 					}

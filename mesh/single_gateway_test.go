@@ -3,6 +3,7 @@ package mesh_test
 import (
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/loop"
@@ -13,7 +14,7 @@ import (
 // In single-gateway mode heartbeats are rare, and the gaps do not count as stalls. Before the first peer is up,
 // Config.Heartbeat is called with the mode ended.
 func TestSingleGatewayMode(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		began := time.Now()
 		var a *testGateway
@@ -60,7 +61,7 @@ func TestSingleGatewayMode(t *testing.T) {
 }
 
 func TestStalledInSingleGatewayMode(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		const freeze = 20 * time.Second
 		var frozen atomic.Bool
 		began := time.Now()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -13,7 +14,7 @@ import (
 )
 
 func TestLargeStateInManyParts(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		n.Latency(10*time.Millisecond, 0)
 		a := start(t, n, "a", 1)
@@ -37,7 +38,7 @@ func TestLargeStateInManyParts(t *testing.T) {
 }
 
 func TestCutInTheMiddleOfADelta(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		for range 4096 {
@@ -67,8 +68,8 @@ func TestCutInTheMiddleOfADelta(t *testing.T) {
 
 // A peer with a slow disk delays no other one and is not taken for dead.
 func TestSlowPeerBlocksNobody(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		a, b, c := three(t, meshtest.NewNetwork(1))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := startThree(t, meshtest.NewNetwork(1))
 		at := time.Now()
 		b.state.mu.Lock()
 		b.state.onMerge = func() { time.Sleep(20 * time.Second) }
@@ -93,23 +94,23 @@ func TestSlowPeerBlocksNobody(t *testing.T) {
 	})
 }
 
-// stubborn is a state whose Merge always fails.
-type stubborn struct {
+// failingState is a state whose Merge always fails.
+type failingState struct {
 	*history
 	merges atomic.Int32
 }
 
-func (s *stubborn) Merge([]byte) (bool, error) {
+func (s *failingState) Merge([]byte) (bool, error) {
 	s.merges.Add(1)
 	return true, errors.New("disk full")
 }
 
 func TestPeerThatCannotMergeIsNotFlooded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a := start(t, n, "a", 1)
 		a.state.add([]byte("x"))
-		s := &stubborn{history: newHistory("b")}
+		s := &failingState{history: newHistory("b")}
 		b := start(t, n, "b", 2, func(c *mesh.Config) { c.States = map[string]mesh.State{"config": s} })
 		b.mesh.Connect(addrs(a))
 		time.Sleep(10 * time.Minute)
@@ -122,7 +123,7 @@ func TestPeerThatCannotMergeIsNotFlooded(t *testing.T) {
 
 // States that only one side has are ignored; the others are synchronized.
 func TestStatesOfAnotherVersion(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		extra := func(c *mesh.Config) {
 			c.States = map[string]mesh.State{"config": c.States["config"], "new": newHistory("new")}
@@ -139,7 +140,7 @@ func TestStatesOfAnotherVersion(t *testing.T) {
 
 // A small state does not wait until a large one is transferred.
 func TestSmallStateOvertakesALargeOne(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		small := map[string]*history{}
 		with := func(c *mesh.Config) {
@@ -166,7 +167,7 @@ func TestSmallStateOvertakesALargeOne(t *testing.T) {
 
 // A stream shares its connection with a state whose merges wait for a disk, and does not wait.
 func TestHangingMergeHoldsUpNoStream(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		boards := map[string]*mesh.Board[int]{}
 		author := gateway.ID{1}

@@ -172,7 +172,7 @@ func (m *Mesh) onTrunkRenewed(id gateway.ID, took time.Duration) (wait time.Dura
 	defer m.mu.Unlock()
 	p := m.peers[id]
 	if p != nil && p.up {
-		m.postponeVerdict(p, now)
+		m.postponeDown(p, now)
 		return wait + max(0, suspectAfter(p.rtt)+m.slackFor(p)-now.Sub(p.lastHeard))
 	}
 	if p != nil {
@@ -181,9 +181,9 @@ func (m *Mesh) onTrunkRenewed(id gateway.ID, took time.Duration) (wait time.Dura
 	return wait + directHeadStart + 3*took + m.health.slack() // a direct link takes three round trips
 }
 
-// postponeVerdict counts an answer through the trunk as a sign of life, but only early in a silence: a member that
+// postponeDown counts an answer through the trunk as a sign of life, but only early in a silence: a member that
 // answers and never links must be declared down. The caller holds m.mu.
-func (m *Mesh) postponeVerdict(p *peer, now time.Time) {
+func (m *Mesh) postponeDown(p *peer, now time.Time) {
 	if now.Sub(p.lastHeard) < 2*suspectAfter(p.rtt)+m.slackFor(p) {
 		p.trunkAnswered = now
 	}
@@ -215,7 +215,7 @@ func (m *Mesh) connectTrunk(ctx context.Context, id gateway.ID, timeout time.Dur
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[id]; p != nil {
-		m.postponeVerdict(p, time.Now())
+		m.postponeDown(p, time.Now())
 	}
 	return countingConn{raw, m.sent}, nil
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -139,7 +140,7 @@ func TestLinkThroughTrunk(t *testing.T) {
 	} {
 		for _, latency := range []time.Duration{time.Millisecond, 100 * time.Millisecond} {
 			t.Run(fmt.Sprint(name, " ", latency), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
 					c := newTrunked(t, 2)
 					c.ports.Latency(latency, 0)
 					c.trunks.Latency(latency, 0)
@@ -170,7 +171,7 @@ func TestLinkThroughTrunk(t *testing.T) {
 
 // Two gateways that have never met link through their trunks to a third, which relays between them.
 func TestRelayThroughTrunks(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := newTrunked(t, 3)
 		second, third := []netip.Addr{meshtest.Addr(2)}, []netip.Addr{meshtest.Addr(3)}
 		c.ports.Cut([]netip.Addr{meshtest.Addr(1)}, append(second, third...))
@@ -184,7 +185,7 @@ func TestRelayThroughTrunks(t *testing.T) {
 
 // The trunk of a dead gateway neither delays declaring it down, nor causes much work.
 func TestTrunkOfDeadGateway(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := newTrunked(t, 2)
 		a, b := c.pair()
 		c.ports.Vanish(b.host)
@@ -204,9 +205,9 @@ func TestTrunkOfDeadGateway(t *testing.T) {
 }
 
 // A gateway whose trunk answers is declared down all the same if no working link follows.
-func TestAnswersAloneDoNotPreventVerdict(t *testing.T) {
+func TestAnswersAloneDoNotPreventDown(t *testing.T) {
 	t.Run("no connection", func(t *testing.T) {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			c := newTrunked(t, 2)
 			a, b := c.pair()
 			trunksOf(a).broken.Store(true)
@@ -216,7 +217,7 @@ func TestAnswersAloneDoNotPreventVerdict(t *testing.T) {
 		})
 	})
 	t.Run("no heartbeats", func(t *testing.T) {
-		bubble(t, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
 			c := newTrunked(t, 2)
 			var hangs atomic.Bool
 			a := c.start(1)
@@ -243,7 +244,7 @@ func TestLateHeartbeatOpensNoLink(t *testing.T) {
 		c.ports.Heal(hosts(a), hosts(b))
 		time.Sleep(time.Second)
 	}
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := newTrunked(t, 2)
 		a, b := c.pair()
 		late(c, a, b, 350*time.Millisecond)
@@ -264,7 +265,7 @@ func TestLateHeartbeatOpensNoLink(t *testing.T) {
 }
 
 func TestRefusalThroughTrunk(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := newTrunked(t, 2)
 		c.ports.Cut([]netip.Addr{meshtest.Addr(1)}, []netip.Addr{meshtest.Addr(2)})
 		a := c.start(1, func(cfg *mesh.Config) {
@@ -285,7 +286,7 @@ func TestRefusalThroughTrunk(t *testing.T) {
 }
 
 func TestTrunkAdmitsOnlyItsMember(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		c := newTrunked(t, 3)
 		a, b := c.pair()
 		dial := func() net.Conn {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -31,7 +32,7 @@ type ring struct {
 
 // withRing runs a test on a ring of n gateways.
 func withRing(t *testing.T, n int, latency time.Duration, test func(*ring)) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		r := &ring{
 			t:       t,
 			latency: latency,
@@ -131,7 +132,7 @@ func (r *ring) silence(n int, limit time.Duration) {
 		round := r.rounds[v.cfg.Name]
 		r.mu.Unlock()
 		for _, g := range r.all {
-			if d := g.told(mesh.Down, v, at)[0].at.Sub(round); d < 600*time.Millisecond {
+			if d := g.eventsOf(mesh.Down, v, at)[0].at.Sub(round); d < 600*time.Millisecond {
 				r.t.Errorf("%s is down at %s %v after its last round, want at least 600 ms", v.cfg.Name, g.cfg.Name, d)
 			}
 		}

@@ -139,11 +139,11 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 			open := s.paths()
 			reaches = func(n gateway.ID) bool { return slices.Contains(open, n) }
 		}
-		wish := Criteria{Policy: s.policy, Reaches: reaches}
+		criteria := Criteria{Policy: s.policy, Reaches: reaches}
 		if s.groups != nil {
-			wish.Groups = s.groups(entry)
+			criteria.Groups = s.groups(entry)
 		}
-		target, here := g.placer.Place(wish, own, peers, s.rnd)
+		target, here := g.placer.Place(criteria, own, peers, s.rnd)
 		if here {
 			g.sessions++
 			return

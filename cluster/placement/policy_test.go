@@ -21,37 +21,37 @@ func groupOf(gateways ...int) Group {
 func TestReturnToLastGateway(t *testing.T) {
 	last := testNode(1)
 	for name, c := range map[string]struct {
-		others int // sessions of each of the two other gateways
-		load   Load
-		wish   Criteria
-		want   bool
+		others   int // sessions of each of the two other gateways
+		load     Load
+		criteria Criteria
+		want     bool
 	}{
 		"a little ahead":       {load: Load{Sessions: 3}, want: true},
 		"too far ahead":        {load: Load{Sessions: 6}},
 		"busy, a little ahead": {others: 500, load: Load{Sessions: 530}, want: true},
 		"busy, too far ahead":  {others: 500, load: Load{Sessions: 540}},
-		"round-robin":          {wish: Criteria{Policy: model.RoundRobin}, want: true},
+		"round-robin":          {criteria: Criteria{Policy: model.RoundRobin}, want: true},
 		"draining":             {load: Load{Draining: true}},
 		"standby":              {load: Load{Standby: true}},
 		"silent":               {load: Load{Age: MaxLoadAge}},
 		"full":                 {others: 999, load: Load{Sessions: 1000}},
-		"at another site":      {wish: Criteria{Groups: []Group{groupOf(0, 2)}}},
-		"no path":              {wish: Criteria{Reaches: groupOf(0, 2)}},
+		"at another site":      {criteria: Criteria{Groups: []Group{groupOf(0, 2)}}},
+		"no path":              {criteria: Criteria{Reaches: groupOf(0, 2)}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c.load.Node = last
 			c.load.Capacity = 1000
-			c.wish.Last = last
+			c.criteria.Last = last
 			own := Load{Node: testNode(0), Sessions: c.others, Capacity: 1000}
 			other := Load{Node: testNode(2), Sessions: c.others, Capacity: 1000}
-			got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1)))
+			got, _ := NewPlacer(own.Node).Place(c.criteria, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1)))
 			if (got == last) != c.want {
 				t.Errorf("Place() = %v, want the previous gateway %v: %t", got, last, c.want)
 			}
-			if c.wish.Reaches != nil { // Initiator does not consider paths
+			if c.criteria.Reaches != nil { // Initiator does not consider paths
 				return
 			}
-			if got, _ := NewPlacer(own.Node).Initiator(c.wish, []Load{own, c.load, other}); (got == last) != c.want {
+			if got, _ := NewPlacer(own.Node).Initiator(c.criteria, []Load{own, c.load, other}); (got == last) != c.want {
 				t.Errorf("Initiator() = %v, want the previous gateway %v: %t", got, last, c.want)
 			}
 		})

@@ -14,10 +14,10 @@ func TestClaim(t *testing.T) {
 	for i := range 2000 {
 		a.Put(session(i, uint64(100+i)))
 	}
-	meet(t, a, b)
+	converge(t, a, b)
 	rows := b.OwnedBy(testNode(0))
 	b.Claim(rows, 500)
-	meet(t, a, b)
+	converge(t, a, b)
 	wantCount(t, a, 1, 2000)
 	wantCount(t, a, 0, 0)
 	for i, term := range map[int]uint64{0: 500, 400: 501, 1900: 2001} {
@@ -38,8 +38,8 @@ func TestClaim(t *testing.T) {
 	if got, ok := a.Latest(testKey(0)); !ok || !got.Released {
 		t.Errorf("Latest() = %+v, %t, want the released row", got, ok)
 	}
-	consistent(t, a)
-	consistent(t, b)
+	checkIndexes(t, a)
+	checkIndexes(t, b)
 }
 
 // ByIndex finds a device by the receiver index of its current or previous keys, for as long as the device has an owner.
@@ -54,7 +54,7 @@ func TestByIndex(t *testing.T) {
 	const none = -1
 	find := func(index uint32, device int) {
 		t.Helper()
-		meet(t, a, b)
+		converge(t, a, b)
 		for _, x := range []*Table{a, b} {
 			switch s, ok := x.ByIndex(index); {
 			case device == none && ok:
@@ -62,7 +62,7 @@ func TestByIndex(t *testing.T) {
 			case device != none && (!ok || s.Device != testKey(device)):
 				t.Errorf("ByIndex(%d) = %+v, %t, want device %d", index, s, ok, device)
 			}
-			consistent(t, x)
+			checkIndexes(t, x)
 		}
 	}
 	a.Put(row(0, 7, 0))
@@ -101,7 +101,7 @@ func TestContactsHaveRisenTimestamps(t *testing.T) {
 	s := session(0, 5)
 	s.Received = tai(3)
 	a.Put(s)
-	meet(t, a, b)
+	converge(t, a, b)
 	for _, x := range []*Table{a, b} {
 		if got := x.TakeContacts(nil); len(got) != 1 || got[testKey(0)].Received.Timestamp != tai(3) {
 			t.Errorf("TakeContacts() = %v, want only the device with its new timestamp", got)
@@ -110,7 +110,7 @@ func TestContactsHaveRisenTimestamps(t *testing.T) {
 	a.Put(s)
 	s.Received = tai(2)
 	b.Put(s)
-	meet(t, a, b)
+	converge(t, a, b)
 	if got := b.TakeContacts(nil); len(got) != 0 {
 		t.Errorf("after an equal and an older timestamp, TakeContacts() = %v, want none", got)
 	}

@@ -68,8 +68,8 @@ func wantCount(t *testing.T, in *Table, i, want int) {
 	}
 }
 
-// meet lets the tables pull from each other, and fails unless their digests are then equal.
-func meet(t testing.TB, all ...*Table) {
+// converge lets the tables pull from each other, and fails unless their digests are then equal.
+func converge(t testing.TB, all ...*Table) {
 	t.Helper()
 	for range 3 {
 		for _, a := range all {
@@ -102,8 +102,8 @@ func answers(s *Table, devices, nodes int) string {
 	return b.String()
 }
 
-// consistent fails unless the counters and lists match Owner.
-func consistent(t testing.TB, s *Table) {
+// checkIndexes fails unless the counters and lists match Owner.
+func checkIndexes(t testing.TB, s *Table) {
 	t.Helper()
 	want := map[gateway.ID]int{}
 	for k := range s.devices {
@@ -172,10 +172,10 @@ func TestSessions(t *testing.T) {
 	// With equal terms, the greater ID owns the device. A greater term takes over.
 	b.Put(session(0, 5))
 	wantOwner(t, b, testKey(0), testNode(1), 5)
-	meet(t, a, b)
+	converge(t, a, b)
 	s.Term = 6
 	a.Put(s)
-	meet(t, a, b)
+	converge(t, a, b)
 	wantOwner(t, b, testKey(0), testNode(0), 6)
 	wantCount(t, b, 0, 1)
 	wantCount(t, b, 1, 0)
@@ -184,7 +184,7 @@ func TestSessions(t *testing.T) {
 	told = nil
 	s.Released = true
 	a.Put(s)
-	meet(t, a, b)
+	converge(t, a, b)
 	if got, ok := b.Owner(testKey(0)); ok {
 		t.Errorf("after the release, Owner() = %+v, want none", got)
 	}
@@ -197,8 +197,8 @@ func TestSessions(t *testing.T) {
 	if received, sent := b.Timestamps(testKey(0)); received.Timestamp != tai(3) || sent != tai(4) {
 		t.Errorf("Timestamps() = %x, %x, want %x, %x", received.Timestamp, sent, tai(3), tai(4))
 	}
-	consistent(t, a)
-	consistent(t, b)
+	checkIndexes(t, a)
+	checkIndexes(t, b)
 }
 
 // TestRestartedOwner: after a restart a gateway owns nothing of its earlier run, on all gateways, even before it has
@@ -210,12 +210,12 @@ func TestRestartedOwner(t *testing.T) {
 		s.Received = tai(byte(i + 1))
 		a.Put(s)
 	}
-	meet(t, a, b)
+	converge(t, a, b)
 	var told []Session
 	b.Subscribe(func(s Session) { told = append(told, s) })
 	a = table(0, 2)
 	late := table(2, 1)
-	meet(t, a, b, late)
+	converge(t, a, b, late)
 	for i, s := range []*Table{a, b, late} {
 		if n := s.Count(testNode(0)); n != 0 {
 			t.Errorf("table %d: %d sessions of a process that is gone", i, n)
@@ -223,13 +223,13 @@ func TestRestartedOwner(t *testing.T) {
 		if r, _ := s.Timestamps(testKey(4)); r.Timestamp != tai(5) {
 			t.Errorf("table %d: the received timestamp is %x, want %x", i, r.Timestamp, tai(5))
 		}
-		consistent(t, s)
+		checkIndexes(t, s)
 	}
 	if len(told) != 5 || !told[0].Released {
 		t.Errorf("the subscriber has got %+v, want 5 released rows", told)
 	}
 	a.Put(session(0, 1)) // lower than in the earlier run, which does not count
-	meet(t, a, b, late)
+	converge(t, a, b, late)
 	wantOwner(t, b, testKey(0), testNode(0), 1)
 }
 
@@ -237,18 +237,18 @@ func TestRestartedOwner(t *testing.T) {
 func TestEarlierRunAhead(t *testing.T) {
 	old, peer := table(0, 100), table(1, 1)
 	old.Put(session(0, 5))
-	meet(t, old, peer)
+	converge(t, old, peer)
 	now := table(0, 50)
 	now.Put(session(1, 6))
-	meet(t, now, peer)
+	converge(t, now, peer)
 	if o, ok := peer.Owner(testKey(1)); !ok || o.Owner != testNode(0) {
 		t.Error("the running process does not own its session")
 	}
 	if _, ok := peer.Owner(testKey(0)); ok {
 		t.Error("the process that is gone owns a session")
 	}
-	consistent(t, now)
-	consistent(t, peer)
+	checkIndexes(t, now)
+	checkIndexes(t, peer)
 }
 
 // A gateway that was restored from a snapshot numbers its rows as it has done before.
@@ -257,10 +257,10 @@ func TestRenewAfterRestore(t *testing.T) {
 	for device := range 3 {
 		lost.Confirm(session(device, 0), 10)
 	}
-	meet(t, lost, peer)
+	converge(t, lost, peer)
 	restored.Renew(0)
 	restored.Confirm(session(7, 0), 20)
-	meet(t, restored, peer)
+	converge(t, restored, peer)
 	if _, owned := peer.Owner(session(7, 0).Device); !owned {
 		t.Error("the peer has ignored the restored gateway's new row")
 	}
@@ -276,7 +276,7 @@ func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
 	for device := range devices {
 		owner.Confirm(session(device, 0), 10)
 	}
-	meet(t, owner, peer, third)
+	converge(t, owner, peer, third)
 	owner.Renew(0)
 	for part, err := range owner.Delta(peer.Digest()) {
 		check(t, err)
@@ -288,11 +288,11 @@ func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
 			if n := len(s.OwnedBy(testNode(1))); n != devices {
 				t.Fatalf("the gateway owns %d devices, want %d", n, devices)
 			}
-			consistent(t, s)
+			checkIndexes(t, s)
 		}
 	}
 	owner.Confirm(session(devices, 0), 20)
-	meet(t, owner, peer, third)
+	converge(t, owner, peer, third)
 	if n := third.Count(testNode(1)); n != devices+1 {
 		t.Errorf("in the end the gateway owns %d devices, want %d", n, devices+1)
 	}
@@ -302,8 +302,8 @@ func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
 func TestUnfinishedRunConverges(t *testing.T) {
 	earlier, owner, peer, third := table(1, 5), table(1, 6), table(2, 1), table(3, 1)
 	earlier.Confirm(session(0, 0), 10)
-	meet(t, earlier, peer, third)
-	meet(t, owner, third)
+	converge(t, earlier, peer, third)
+	converge(t, owner, third)
 	for device := range maxRows + 1 {
 		owner.Confirm(session(device+1, 0), 20)
 	}
@@ -313,7 +313,7 @@ func TestUnfinishedRunConverges(t *testing.T) {
 		}
 		break
 	}
-	meet(t, peer, third)
+	converge(t, peer, third)
 	if a, b := answers(peer, 4, 4), answers(third, 4, 4); a != b {
 		t.Errorf("one peer has\n%s\nand the other has\n%s", a, b)
 	}
@@ -334,7 +334,7 @@ func TestMoreWritersThanADigestHolds(t *testing.T) {
 		}
 	}
 	steady.Put(session(1, 5))
-	meet(t, steady, peer)
+	converge(t, steady, peer)
 	for device := range 2 {
 		want, _ := steady.Owner(session(device, 0).Device)
 		if got, ok := peer.Owner(want.Device); !ok || got != want {
@@ -352,9 +352,9 @@ func TestExpired(t *testing.T) {
 		s.Released = i == 1
 		a.Put(s)
 	}
-	meet(t, a, b, c)
+	converge(t, a, b, c)
 	a2 := table(0, 2)
-	meet(t, a2, b, c)
+	converge(t, a2, b, c)
 	cut := wallStart.Add(2 * time.Minute)
 	b.Expire(cut)
 	for range 3 {
@@ -377,7 +377,7 @@ func TestExpired(t *testing.T) {
 	for _, s := range []*Table{a2, b, c} {
 		s.Expire(cut.Add(time.Hour))
 	}
-	meet(t, a2, b, c)
+	converge(t, a2, b, c)
 	if n := len(b.writers); n != 3 {
 		t.Errorf("the table keeps %d writers, want the latest run of each of the 3 gateways", n)
 	}
@@ -391,7 +391,7 @@ func TestExpired(t *testing.T) {
 	if len(b.devices) != 0 {
 		t.Error("a table that was away brought back what is forgotten")
 	}
-	consistent(t, b)
+	checkIndexes(t, b)
 }
 
 // A cutoff in the future, from a wrong date, ends with the next call of Expire.
@@ -508,13 +508,13 @@ func TestSessionHistories(t *testing.T) {
 					}
 				}
 			}
-			consistent(t, all[i])
+			checkIndexes(t, all[i])
 		}
 		for range 2 {
 			for _, s := range all {
 				s.Expire(now.Add(-time.Minute))
 			}
-			meet(t, all...)
+			converge(t, all...)
 		}
 		for i, s := range all {
 			if answers(s, devices, nodes) != answers(all[0], devices, nodes) {
@@ -578,7 +578,7 @@ func FuzzSessionMerge(f *testing.F) {
 			}
 			return
 		}
-		consistent(t, s)
+		checkIndexes(t, s)
 		other := table(2, 1)
 		pull(t, other, s)
 	})

@@ -41,9 +41,9 @@ func (s starter) find(n *meshtest.Network, clusterKey byte) discovery.Config {
 	}
 }
 
-// begin runs the starters and returns those that created a cluster, and when the last one was a
+// runStarters runs the starters and returns those that created a cluster, and when the last one was a
 // member.
-func begin(t *testing.T, n *meshtest.Network, starters ...starter) (begun []int, last time.Duration) {
+func runStarters(t *testing.T, n *meshtest.Network, starters ...starter) (founders []int, last time.Duration) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -62,7 +62,7 @@ func begin(t *testing.T, n *meshtest.Network, starters ...starter) (begun []int,
 			}
 			mu.Lock()
 			if len(members) == 0 {
-				begun = append(begun, s.i)
+				founders = append(founders, s.i)
 				if d := time.Since(at) - s.after; d < 2*time.Second {
 					t.Errorf("a starter creates a cluster after %v, want it to listen for 2 s first", d)
 				}
@@ -80,14 +80,14 @@ func begin(t *testing.T, n *meshtest.Network, starters ...starter) (begun []int,
 	last = time.Since(at)
 	cancel()
 	announcers.Wait()
-	return begun, last
+	return founders, last
 }
 
 func TestOneStarterBegins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		begun, d := begin(t, meshtest.NewNetwork(1), starter{i: 1, port: 7946})
-		if len(begun) != 1 {
-			t.Errorf("the starters %v have created a cluster, want one", begun)
+		founders, d := runStarters(t, meshtest.NewNetwork(1), starter{i: 1, port: 7946})
+		if len(founders) != 1 {
+			t.Errorf("the starters %v have created a cluster, want one", founders)
 		}
 		if d > 2500*time.Millisecond {
 			t.Errorf("the starter is a member after %v, want at most 2.5 s", d)
@@ -110,9 +110,9 @@ func TestSimultaneousStartersBeginOneCluster(t *testing.T) {
 						after: rand.N(time.Second), work: time.Duration(rng.Int64N(int64(2 * time.Second))),
 					})
 				}
-				begun, d := begin(t, n, list...)
-				if len(begun) != 1 {
-					t.Errorf("round %d, loss %v: the starters %v have created a cluster, want one of %+v", round, loss, begun, list)
+				founders, d := runStarters(t, n, list...)
+				if len(founders) != 1 {
+					t.Errorf("round %d, loss %v: the starters %v have created a cluster, want one of %+v", round, loss, founders, list)
 				}
 				worst = max(worst, d)
 			})
@@ -135,9 +135,9 @@ func TestLowestStarterVanishes(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 		defer cancel()
 		go func() { _, _ = discovery.Find(ctx, list[0].find(n, 1)) }()
-		begun, d := begin(t, n, list[1:]...)
-		if want := []int{list[1].i}; !slices.Equal(begun, want) {
-			t.Errorf("the starters %v have created a cluster, want %v, which has the next lowest ID", begun, want)
+		founders, d := runStarters(t, n, list[1:]...)
+		if want := []int{list[1].i}; !slices.Equal(founders, want) {
+			t.Errorf("the starters %v have created a cluster, want %v, which has the next lowest ID", founders, want)
 		}
 		if d > 7*time.Second {
 			t.Errorf("all starters are members after %v, want at most 7 s", d)
@@ -228,9 +228,9 @@ func TestReplayedBeaconDelaysButDoesNotStop(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 			}
 		})
-		begun, d := begin(t, n, higher)
-		if len(begun) != 1 {
-			t.Errorf("the starters %v have created a cluster, want one", begun)
+		founders, d := runStarters(t, n, higher)
+		if len(founders) != 1 {
+			t.Errorf("the starters %v have created a cluster, want one", founders)
 		}
 		if d > 6*time.Second {
 			t.Errorf("the starter is a member after %v, want at most 6 s", d)

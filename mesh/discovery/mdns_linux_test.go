@@ -290,18 +290,18 @@ func TestMDNS(t *testing.T) {
 		for i := 1; i <= 3; i++ {
 			starts = append(starts, l.run(t, i, "start", fmt.Sprint("s", i)))
 		}
-		begun := 0
+		founders := 0
 		for i, c := range starts {
 			s := line(t, c)
 			t.Logf("host %d: %s, after %v", i+1, s, time.Since(began).Round(time.Millisecond))
 			if s == "found [] <nil>" {
-				begun++
+				founders++
 			} else if !strings.HasPrefix(s, "found [192.0.2.") && !strings.HasPrefix(s, "found [[fe80") {
 				t.Errorf("host %d prints %q, want no member or members on the LAN", i+1, s)
 			}
 		}
-		if begun != 1 {
-			t.Errorf("%d hosts create a cluster, want 1", begun)
+		if founders != 1 {
+			t.Errorf("%d hosts create a cluster, want 1", founders)
 		}
 		began = time.Now()
 		s := line(t, l.run(t, 4, "find", "s4"))

@@ -15,8 +15,8 @@ import (
 	"golang.org/x/net/nettest"
 )
 
-// two returns both ends of a connection over n.
-func two(n *Network) (dialer, acceptor net.Conn, err error) {
+// connectedPair returns both ends of a connection over n.
+func connectedPair(n *Network) (dialer, acceptor net.Conn, err error) {
 	a, b := n.Host(Addr(1)), n.Host(Addr(2))
 	l, err := b.Listen(":7946")
 	if err != nil {
@@ -36,7 +36,7 @@ func TestConnConforms(t *testing.T) {
 	nettest.TestConn(t, func() (net.Conn, net.Conn, func(), error) {
 		n := NewNetwork(1)
 		n.Latency(0, 0)
-		c, d, err := two(n)
+		c, d, err := connectedPair(n)
 		return c, d, func() { c.Close(); d.Close() }, err
 	})
 }
@@ -46,7 +46,7 @@ func TestStreamKeepsItsBytesThroughACut(t *testing.T) {
 		n := NewNetwork(1)
 		n.Latency(10*time.Millisecond, 0)
 		at := time.Now()
-		c, d, err := two(n)
+		c, d, err := connectedPair(n)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -85,7 +85,7 @@ func TestStreamKeepsItsBytesThroughACut(t *testing.T) {
 func TestKillAndVanish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := NewNetwork(1)
-		c, d, err := two(n)
+		c, d, err := connectedPair(n)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -99,7 +99,7 @@ func TestKillAndVanish(t *testing.T) {
 		}
 		c.Close()
 
-		if c, d, err = two(n); err != nil {
+		if c, d, err = connectedPair(n); err != nil {
 			t.Fatal(err)
 		}
 		h := n.hosts[Addr(1)]
