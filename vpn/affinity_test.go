@@ -11,9 +11,19 @@ import (
 )
 
 // The gateways of an exitRig. The last two values stand for packets that are dropped or reset.
-var thisExit, firstExit, secondExit, waits, isReset = PartnerID{1}, PartnerID{2}, PartnerID{3}, PartnerID{8}, PartnerID{9}
+var (
+	thisExit   = PartnerID{1}
+	firstExit  = PartnerID{2}
+	secondExit = PartnerID{3}
+	waits      = PartnerID{8}
+	isReset    = PartnerID{9}
+)
 
-const rigDevice, rigServer, rigOtherServer = "10.0.0.2", "192.0.2.9", "192.0.2.10"
+const (
+	rigDevice      = "10.0.0.2"
+	rigServer      = "192.0.2.9"
+	rigOtherServer = "192.0.2.10"
+)
 
 // exitRig is a gateway with a device, and a clock that the test advances.
 type exitRig struct {
@@ -130,7 +140,8 @@ var rigQueries = [][]byte{pingOf(rigDevice, rigServer), udpPacket(rigDevice, rig
 
 func TestAffinityFollowsTheStateOfItsExit(t *testing.T) {
 	for name, c := range map[string]struct {
-		state                   ExitState
+		state ExitState
+		// the exit of new flows and of queries in that state, and of new flows once the exit is up again
 		flows, queries, upAgain PartnerID
 	}{
 		"up":         {ExitUp, firstExit, firstExit, firstExit},
@@ -156,7 +167,7 @@ func TestAffinityLastsWhileInUse(t *testing.T) {
 	datagram, answer := udpPacket(rigDevice, rigServer, 1, 7, 0), udpPacket(rigServer, rigDevice, 7, 1, 0)
 	for name, c := range map[string]struct {
 		minutes int
-		each    func(*exitRig)
+		each    func(*exitRig) // called once a minute
 		want    PartnerID
 	}{
 		"idle":             {30, func(*exitRig) {}, firstExit},

@@ -32,7 +32,7 @@ type testBackupPeer struct {
 	secret   noise.Secret
 	pending  *outgoing
 	keys     *keypair
-	received []byte // from the gateway, last
+	received []byte // the last datagram from the gateway
 }
 
 func newSparePeer(tb testing.TB) *testBackupPeer {
@@ -43,7 +43,8 @@ func newSparePeer(tb testing.TB) *testBackupPeer {
 	private, public = vpntest.NewKey()
 	s.engine.backupPeers, _ = newBackupPeerTable(private)
 	s.to, s.secret, _ = newRemote(s.id, public)
-	s.Bind, s.engine.cfg.Bind = s.engine.cfg.Bind, s
+	s.Bind = s.engine.cfg.Bind
+	s.engine.cfg.Bind = s
 	s.engine.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
 	return s
 }
@@ -104,6 +105,7 @@ func (s *testBackupPeer) transport(size int) []byte {
 	return m
 }
 
+// open opens the NAT mapping with a handshake, whose timestamp is atSecond(second), and a keepalive.
 func (s *testBackupPeer) open(second int64) {
 	s.tb.Helper()
 	s.handshake(s.initiation(second))
@@ -111,6 +113,7 @@ func (s *testBackupPeer) open(second int64) {
 	s.leads("after a handshake", router)
 }
 
+// leads checks the address at which the gateway believes the NAT mapping to be open.
 func (s *testBackupPeer) leads(when string, want netip.AddrPort) {
 	s.tb.Helper()
 	if got, open := s.engine.BackupPeer(s.device.Key); got != want || open != want.IsValid() {
@@ -118,23 +121,30 @@ func (s *testBackupPeer) leads(when string, want netip.AddrPort) {
 	}
 }
 
+// reported checks that the gateway has queued exactly one event about the backup peer.
 func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
 	s.tb.Helper()
-	if got := s.engine.backupPeers.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].NewKeys != newKeys {
-		s.tb.Fatalf("events are %v, want one at %v with NewKeys %v", got, at, newKeys)
+	events := s.engine.backupPeers.takeEvents()
+	if len(events) != 1 || events[0].Device != s.device.Key {
+		s.tb.Fatalf("the events are %v, want one about the device", events)
+	}
+	if e := events[0]; e.Endpoint != at || e.NewKeys != newKeys {
+		s.tb.Fatalf("the event has the endpoint %v and NewKeys %v, want %v and %v", e.Endpoint, e.NewKeys, at, newKeys)
 	}
 }
 
 func TestBackupPeerLife(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSparePeer(t)
-		s.engine.SetSendDeadline(time.Time{})
+		s.engine.SetSendDeadline(time.Time{}) // a backup peer is answered even while the gateway is fenced
 		s.handshake(s.initiation(0))
 		s.leads("before the first keepalive", nowhere)
 		s.deliver(s.transport(0), router)
 		s.reported(router, true)
 		s.wait(50 * time.Second)
 		s.leads("after one lost keepalive", router)
+
+		// Only a keepalive under the current keys moves the mapping.
 		s.deliver(s.transport(0), rebooted)
 		s.reported(rebooted, false)
 		s.deliver(s.transport(64), router)
@@ -144,6 +154,8 @@ func TestBackupPeerLife(t *testing.T) {
 		s.reported(router, true)
 		s.deliver(old, rebooted)
 		s.leads("after a keepalive under former keys", router)
+
+		// In silence the mapping closes, then the keys expire, and then the peer is erased.
 		s.wait(backupPeerTimeout)
 		s.reported(nowhere, false)
 		s.wait(RejectAfterTime - backupPeerTimeout)
@@ -151,7 +163,7 @@ func TestBackupPeerLife(t *testing.T) {
 		s.leads("after a keepalive under expired keys", nowhere)
 		s.wait(eraseAfter)
 		if n := len(s.engine.backupPeers.byDevice) + len(s.engine.backupPeers.byIndex) + len(s.engine.allPeers()); n != 0 {
-			t.Errorf("%d entries are left", n)
+			t.Errorf("after eraseAfter, %d entries are left, want 0", n)
 		}
 	})
 }
@@ -159,7 +171,7 @@ func TestBackupPeerLife(t *testing.T) {
 func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for name, c := range map[string]struct {
-			age, silence time.Duration
+			age, silence time.Duration // before and after the last keepalive under the first keys
 			from         netip.AddrPort
 			rekey        bool
 		}{
@@ -176,13 +188,18 @@ func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 			s.deliver(s.transport(0), c.from)
 			s.wait(c.silence)
 			s.open(200)
-			if e := s.engine.backupPeers.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
-				t.Errorf("%s: %+v", name, e)
+			e := s.engine.backupPeers.takeEvents()[0]
+			if e.Rekey != c.rekey {
+				t.Errorf("%s: the event has Rekey %v, want %v", name, e.Rekey, c.rekey)
+			}
+			if want := TimeOf(atSecond(200)); stamp(e.Initiated) != atSecond(200) {
+				t.Errorf("%s: the event has Initiated %v, want %v", name, e.Initiated, want)
 			}
 		}
 	})
 }
 
+// CloseBackupPeer closes the mapping only if it is still at the given address.
 func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
 	s := newSparePeer(t)
 	s.open(0)
@@ -227,11 +244,12 @@ func TestBackupPeerTimestamps(t *testing.T) {
 	}
 	s.engine.backupPeers.started = TimeOf(atSecond(1000))
 	if s.deliver(s.initiation(999), elsewhere) != nil {
-		t.Error("it answers one from just before its start")
+		t.Error("the gateway answers an initiation from just before its start")
 	}
 	s.open(1000) // at the same moment as to the cluster
 
-	s.device.Received, s.device.ClockReset = Timestamp{}, 1
+	s.device.Received = Timestamp{}
+	s.device.ClockReset = 1
 	s.deliver(s.initiation(1000), elsewhere) // looks new after the reset, and must not lock the device out
 	s.open(5)
 }
@@ -244,7 +262,7 @@ func TestBackupPeerOfRemovedDevice(t *testing.T) {
 	s.reported(nowhere, false)
 	s.deliver(s.transport(0), router)
 	if s.deliver(s.initiation(1), router) != nil {
-		t.Error("it was answered")
+		t.Error("the initiation of a removed device was answered")
 	}
 	s.leads("in the end", nowhere)
 }
@@ -280,17 +298,35 @@ func FuzzBackupPeer(f *testing.F) {
 	f.Fuzz(func(t *testing.T, m []byte) {
 		s := newSparePeer(t)
 		s.open(0)
-		switch m = bytes.Clone(m); messageType(m) {
+		m = bytes.Clone(m)
+		switch messageType(m) {
 		case typeTransport:
 			le.PutUint32(m[4:], s.keys.sealer.remote)
 		case typeInitiation:
 			s.to.PutMAC1(m)
 		}
 		if s.deliver(m, elsewhere) != nil {
-			t.Error("it was answered")
+			t.Error("the eavesdropper's datagram was answered")
 		}
-		s.leads("after it", router)
+		s.leads("after the eavesdropper's datagram", router)
 		s.deliver(s.transport(0), rebooted)
 		s.leads("after the device's next keepalive", rebooted)
 	})
+}
+
+// A device sends a keepalive every 25 s and rekeys every 125 s. Its NAT mapping must count as open all the time.
+func TestBackupPeerStaysOpenWithKeepalives(t *testing.T) {
+	s := newSparePeer(t)
+	s.open(0)
+	s.reported(router, true)
+	for elapsed := time.Duration(0); elapsed < vpntest.IdleRekey; elapsed += vpntest.IdleKeepalive {
+		s.wait(vpntest.IdleKeepalive)
+		s.leads("before a keepalive", router)
+		s.deliver(s.transport(0), router)
+	}
+	for _, e := range s.engine.backupPeers.takeEvents() {
+		if e.Endpoint != router {
+			t.Errorf("the gateway reports the mapping at %v, want only %v", e.Endpoint, router)
+		}
+	}
 }

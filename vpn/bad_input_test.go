@@ -12,17 +12,17 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// victim is a gateway with a device that is connected, one that is enrolled and one whose response is awaited. Its
-// the test calls its functions.
+// victim is a gateway with a device that is connected, one that is enrolled and one whose response is awaited. The
+// engine does not run: the test calls its functions.
 type victim struct {
 	*Engine
 	t              *testing.T
-	p              *peer    // connected
-	far            *keypair // its end
-	scriptedDevice          // enrolled
-	waiting        *peer    // its response is awaited
-	mine           [initiationSize]byte
-	asked          *scriptedDevice // the device that waiting belongs to
+	p              *peer                // the connected device
+	far            *keypair             // the connected device's keys
+	scriptedDevice                      // enrolled
+	waiting        *peer                // its response is awaited
+	mine           [initiationSize]byte // the gateway's initiation to waiting
+	asked          *scriptedDevice      // the device that waiting belongs to
 	out            *recorder
 }
 
@@ -40,7 +40,8 @@ func newVictim(t *testing.T) *victim {
 		return Device{Key: k}, i >= 0
 	}
 	v.p, v.far = live(t, v.Engine, innerOfVictim)
-	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Engine), newScriptedDevice(t, v.Engine)
+	v.scriptedDevice = *newScriptedDevice(t, v.Engine)
+	v.asked = newScriptedDevice(t, v.Engine)
 	enrolled = []Device{{Key: v.scriptedDevice.Identity.Public}, {Key: v.asked.Identity.Public}}
 	waiting, err := v.newPeer(Device{Key: v.asked.Identity.Public}, v.identities.current())
 	if err != nil {
@@ -66,10 +67,10 @@ func (v *victim) hear(m []byte) {
 	}
 }
 
-// initiation is a good one of the enrolled device.
+// initiation returns a valid initiation of the enrolled device.
 func (v *victim) initiation() []byte { return v.scriptedDevice.initiation(v.t).message() }
 
-// response is a good one of the device that it is awaited of.
+// response returns the valid response that the gateway waits for.
 func (v *victim) response() []byte {
 	in, err := v.asked.OpenInitiation(v.mine[:])
 	if err != nil {
@@ -86,18 +87,20 @@ func (v *victim) response() []byte {
 	return m[:]
 }
 
-// macked completes a handshake message whose other bytes were tampered with.
+// macked gives a changed handshake message a valid mac1.
 func (v *victim) macked(m []byte) []byte {
 	noise.NewRemote(v.Engine.identities.current().Public).PutMAC1(m)
 	return m
 }
 
+// message returns n bytes that are zero except for the type.
 func message(kind uint32, n int) []byte {
 	m := make([]byte, n)
 	le.PutUint32(m, kind)
 	return m
 }
 
+// flip returns a copy of m with one bit of the given byte changed.
 func flip(m []byte, at int) []byte {
 	m = slices.Clone(m)
 	m[at] ^= 1
@@ -107,7 +110,7 @@ func flip(m []byte, at int) []byte {
 // progress are the counters that rise for good messages.
 var progress = []string{"RxPackets", "RxBytes", "InitiationsReceived", "InitiationsInjected", "Unreachable", "UnderLoad"}
 
-// raised names the counters of trouble that rose, once for each time.
+// raised returns the names of the other counters that have risen, once for each increment.
 func raised(before, after Stats) (names []string) {
 	b, a := reflect.ValueOf(before), reflect.ValueOf(after)
 	for i := range b.NumField() {
@@ -178,51 +181,64 @@ func TestBadInput(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				v := newVictim(t)
-				at, before := v.p.endpoint.Load(), v.Stats()
+				at := v.p.endpoint.Load()
+				before := v.Stats()
 				test.offer(v)
 				if got := raised(before, v.Stats()); !slices.Equal(got, []string{test.counter}) {
 					t.Errorf("raised %v, want %s", got, test.counter)
 				}
-				if len(v.out.sent) != 0 || len(v.tun().(*vpntest.TUN).Packets()) != 0 {
-					t.Error("something came of it")
+				if n := len(v.out.sent); n != 0 {
+					t.Errorf("the gateway has sent %d datagrams, want 0", n)
+				}
+				if n := len(v.tun().(*vpntest.TUN).Packets()); n != 0 {
+					t.Errorf("the gateway has written %d packets to the TUN, want 0", n)
 				}
 				authentic := slices.Contains([]string{"Replayed", "BadPacket", "BadSource"}, test.counter)
 				if !authentic && v.p.endpoint.Load() != at {
-					t.Error("the connected device was led away")
+					t.Error("the endpoint of the connected device has changed")
 				}
-				if len(v.allPeers()) != 2 || v.waiting.pending == nil || !v.waiting.hasNoKeys() {
-					t.Error("a device's state changed")
+				v.WantPeers(t, "afterwards", 2)
+				if v.waiting.pending == nil || !v.waiting.hasNoKeys() {
+					t.Error("the gateway's own handshake has ended, want it still pending")
 				}
 			})
 		})
 	}
 }
 
-// Good messages, once more: what is new the first time is refused the second, and nothing is answered twice.
+// A valid initiation and a valid response are accepted only once.
 func TestReplaysAreRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newVictim(t)
 		initiation, response := v.initiation(), v.response()
 		v.hear(initiation)
 		v.hear(response)
-		if s := v.Stats(); s.ResponsesSent != 1 || s.ResponsesReceived != 1 || v.waiting.current.Load() == nil {
-			t.Fatalf("good messages are refused: %+v", s)
+		v.WantCounters(t, "after the valid messages", Counters{"ResponsesSent": 1, "ResponsesReceived": 1})
+		keys := v.waiting.current.Load()
+		if keys == nil {
+			t.Fatal("the valid response has made no session")
 		}
-		sent, before, keys := len(v.out.sent), v.Stats(), v.waiting.current.Load()
-		time.Sleep(time.Second)
+
+		sent := len(v.out.sent)
+		before := v.Stats()
+		time.Sleep(time.Second) // longer than initiationInterval
 		v.hear(initiation)
 		v.hear(response)
-		if got := raised(before, v.Stats()); !slices.Equal(got, []string{"BadHandshake", "StaleTimestamp"}) {
-			t.Errorf("raised %v", got)
+		if got, want := raised(before, v.Stats()), []string{"BadHandshake", "StaleTimestamp"}; !slices.Equal(got, want) {
+			t.Errorf("the replays have raised %v, want %v", got, want)
 		}
-		if len(v.out.sent) != sent || v.waiting.current.Load() != keys {
+		if len(v.out.sent) != sent {
 			t.Error("a replay was answered")
 		}
+		if v.waiting.current.Load() != keys {
+			t.Error("the replayed response has replaced the keys")
+		}
+
 		before = v.Stats()
 		v.hear(v.initiation())
 		v.hear(v.initiation())
 		if got := raised(before, v.Stats()); !slices.Contains(got, "TooFrequent") {
-			t.Errorf("raised %v", got)
+			t.Errorf("two new initiations at once have raised %v, want TooFrequent", got)
 		}
 	})
 }

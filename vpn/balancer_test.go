@@ -13,12 +13,14 @@ import (
 func TestUnknownIndexLimitBehindBalancer(t *testing.T) {
 	for behind, want := range map[bool]int{false: sourceBurst, true: addressBurst} {
 		for _, first := range []string{"192.0.2.1", "2001:db8::1"} {
-			limiter, addr, allowed := newUnknownIndexLimiter(), netip.MustParseAddr(first), 0
+			limiter := newUnknownIndexLimiter()
+			addr := netip.MustParseAddr(first)
+			allowed := 0
 			for port := range uint16(unknownRate) {
 				if limiter.allow(netip.AddrPortFrom(addr, port+1), behind, time.Hour) {
 					allowed++
 				}
-				if addr.Is6() {
+				if addr.Is6() { // the addresses of one /64 count as one source
 					addr = addr.Next()
 				}
 			}
@@ -38,10 +40,10 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 	}
 	e.put(second, nil, 0)
 	if n := len(e.take(first, 0)); n != maxEarlyMessages-1 {
-		t.Errorf("%d messages waited", n)
+		t.Errorf("%d messages of the first channel have waited, want %d", n, maxEarlyMessages-1)
 	}
 	if n := len(e.take(second, earlyLifetime)); n != 0 || len(e.waiting) != 0 {
-		t.Errorf("%d expired messages were passed on, and %d are left", n, len(e.waiting))
+		t.Errorf("%d expired messages were passed on, and %d are left; want 0 and 0", n, len(e.waiting))
 	}
 }
 
@@ -66,7 +68,7 @@ func TestMoveDuringRenewal(t *testing.T) {
 			}
 			called := slices.ContainsFunc(*sent, func(m sentMessage) bool { return m.kind == typeInitiation && m.to == elsewhere })
 			if called == usedNewKeys {
-				t.Errorf("the device has used the new keys: %t; it is called at its new address: %t", usedNewKeys, called)
+				t.Errorf("the device has used the new keys: %t; it gets an initiation at its new address: %t, want %t", usedNewKeys, called, !called)
 			}
 		})
 	}
@@ -82,7 +84,8 @@ func TestReplaysDoNotStarveRenewal(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			e, _, far, sent := takenOver(t)
 			var got []time.Duration
-			for i, begin := 0, time.Now(); i < 100; i++ {
+			begin := time.Now()
+			for i := range 100 {
 				*sent = nil
 				e.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), uint16(1+i%ports)))
 				if q, ok := e.initiations.take(); ok {

@@ -13,7 +13,7 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// discardBind and discardTUN are edges that cost nothing.
+// discardBind and discardTUN drop all that the engine writes, so that a benchmark measures only the engine.
 type discardBind struct{ conn.Bind }
 
 func (discardBind) Send([][]byte, conn.Endpoint) error { return nil }
@@ -29,7 +29,7 @@ func discardEdges(e *Engine) {
 	e.dev.Store(&dev)
 }
 
-// BenchmarkReceive is the way of one packet from a UDP batch to a TUN batch. Sealing it at the device is part of it.
+// BenchmarkReceive measures one packet from a UDP batch to a TUN batch, including its encryption at the device.
 func BenchmarkReceive(b *testing.B) {
 	for _, size := range []int{64, 1420} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
@@ -57,7 +57,7 @@ func BenchmarkReceive(b *testing.B) {
 	}
 }
 
-// BenchmarkTransmit is the way of one packet from a TUN batch to a UDP batch.
+// BenchmarkTransmit measures one packet from a TUN batch to a UDP batch.
 func BenchmarkTransmit(b *testing.B) {
 	for _, size := range []int{64, 1420} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
@@ -68,7 +68,8 @@ func BenchmarkTransmit(b *testing.B) {
 			const batch = conn.IdealBatchSize
 			t := &transmitter{engine: e, out: make([][]byte, 0, batch)}
 			packet := vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, make([]byte, size-20))
-			buffers, sizes := makeBuffers(batch), make([]int, batch)
+			buffers := makeBuffers(batch)
+			sizes := make([]int, batch)
 			b.ReportAllocs()
 			b.SetBytes(int64(size))
 			for i := 0; b.Loop(); i++ {
@@ -99,7 +100,7 @@ func BenchmarkIdleSession(b *testing.B) {
 	}
 }
 
-// BenchmarkSweep is one look at one of 20,000 busy devices.
+// BenchmarkSweep measures the timers of one device among 20,000.
 func BenchmarkSweep(b *testing.B) {
 	e := idle(b)
 	const n = 20000

@@ -20,7 +20,7 @@ var (
 
 const testNumber = 0xabcdef
 
-// idleProxy is an idle engine with testChannel in use. It is its own bind, and keeps what would leave.
+// idleProxy is an idle engine with testChannel in use. It is also the engine's bind, and records the sent datagrams.
 type idleProxy struct {
 	conn.Bind
 	engine *Engine
@@ -51,7 +51,7 @@ func (p *idleProxy) Send(messages [][]byte, to conn.Endpoint) error {
 	return nil
 }
 
-// hear returns what leaves because of a datagram.
+// hear passes a datagram to the engine, and returns the datagrams that the engine then sends.
 func (p *idleProxy) hear(m []byte, from conn.Endpoint) []vpntest.Datagram {
 	p.sent = nil
 	r := &receiver{engine: p.engine}
@@ -77,8 +77,11 @@ func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 	if !p.passes(flip(own, 20)) {
 		t.Error("a message was lost because the proxy has its receiver index, too")
 	}
-	if !p.passes(message(typeCookie, cookieSize)) || p.passes(message(typeInitiation, initiationSize)) {
-		t.Error("cookie replies are for the owner, initiations are not")
+	if !p.passes(message(typeCookie, cookieSize)) {
+		t.Error("a cookie reply does not reach the owner")
+	}
+	if p.passes(message(typeInitiation, initiationSize)) {
+		t.Error("an initiation is passed to the owner, want it steered")
 	}
 	if !p.engine.hasPriority(proxiedAddr.AddrPort, p.engine.now()) {
 		t.Error("under load a rekey of the device would need a cookie")
@@ -91,14 +94,15 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 	p.engine.Probe(PartnerID{3}, netip.MustParseAddrPort("192.0.2.3:51820"), netip.Addr{})
 	p.open(t, Channel{Device: Key{8}, Addr: proxiedAddr.AddrPort, Partner: PartnerID{3}, AtProxy: true}, 0)
 	if !p.passes(message(typeTransport, 64)) {
-		t.Errorf("sent: %v", p.sent)
+		t.Errorf("the proxy has sent %v, want the message at the first owner", p.sent)
 	}
 	p.engine.ReviewChannels(func(Channel) bool { return true }, Key{8})
 	if !p.passes(message(typeTransport, 64)) {
-		t.Errorf("sent once the other device's session has moved there: %v", p.sent)
+		t.Errorf("with the other device's channel in use, the proxy has sent %v, want the message at the first owner", p.sent)
 	}
 }
 
+// A device's message changes its route only if it arrives through a channel that was opened for that device.
 func TestChannelCarriesOneDevice(t *testing.T) {
 	p := newIdleProxy(t)
 	device, far := live(t, p.engine, innerOfVictim)
@@ -109,13 +113,14 @@ func TestChannelCarriesOneDevice(t *testing.T) {
 		le.PutUint32(m, number<<8|toOwner|typeTransport)
 		p.hear(m, partnerAddr)
 		if moved := device.endpoint.Load().via != nil; moved != (k == device.Key) {
-			t.Errorf("channel %d moved the device: %v", number, moved)
+			t.Errorf("channel %d has changed the device's route: %v, want %v", number, moved, !moved)
 		}
 	}
 }
 
 func TestChannelBounds(t *testing.T) {
-	p, c := newIdleProxy(t), testChannel
+	p := newIdleProxy(t)
+	c := testChannel
 	for port := range uint16(channelsPerDevice - 1) {
 		c.Addr = netip.AddrPortFrom(c.Addr.Addr(), 100+port)
 		p.open(t, c, 0)
@@ -123,30 +128,34 @@ func TestChannelBounds(t *testing.T) {
 	c.Addr = intruder.AddrPort
 	for number, want := range map[uint32]error{0: errChannels, testNumber: errChannelNumber, 1 << 24: errChannelNumber} {
 		if _, err := p.engine.OpenChannel(c, number); !errors.Is(err, want) {
-			t.Errorf("number %#x: %v, want %v", number, err, want)
+			t.Errorf("OpenChannel with the number %#x = %v, want %v", number, err, want)
 		}
 	}
 	if number, err := p.engine.OpenChannel(testChannel, 0); number != testNumber {
-		t.Errorf("opened again: %#x, %v", number, err)
+		t.Errorf("OpenChannel of an open channel = %#x, %v; want its number %#x", number, err, testNumber)
 	}
 }
 
 func TestProxyDoesNotAllocate(t *testing.T) {
 	e := newIdleProxy(t).engine
 	discardEdges(e)
-	r, up, down := &receiver{engine: e}, message(typeTransport, 1000), make([]byte, 1000)
+	r := &receiver{engine: e}
+	up, down := message(typeTransport, 1000), make([]byte, 1000)
 	n := testing.AllocsPerRun(100, func() {
 		le.PutUint32(down, testNumber<<8|toProxy|typeTransport)
 		r.datagram(up, len(up), proxiedAddr, e.now())
 		r.datagram(down, len(down), partnerAddr, e.now())
 		r.flush(e.now())
 	})
-	if s := e.Stats(); n != 0 || s.PassedToOwners < 100 || s.PassedToDevices < 100 {
-		t.Errorf("%v allocations, %+v", n, s)
+	if n != 0 {
+		t.Errorf("passing two messages makes %v allocations, want 0", n)
+	}
+	if s := e.Stats(); s.PassedToOwners < 100 || s.PassedToDevices < 100 {
+		t.Errorf("%d messages were passed to the owner and %d to the device, want at least 100 each", s.PassedToOwners, s.PassedToDevices)
 	}
 }
 
-// FuzzProxy checks that a proxy is no reflector: a stranger makes it send nothing, and nobody more than it got.
+// FuzzProxy checks that a proxy is no reflector: it sends nothing for a stranger, and never more than it has received.
 func FuzzProxy(f *testing.F) {
 	p := newIdleProxy(f)
 	p.hear(message(typeProbe, keepaliveSize), partnerAddr) // the first one is also returned
@@ -155,13 +164,16 @@ func FuzzProxy(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, m []byte) {
 		if sent := p.hear(m, intruder); len(sent) > 0 {
-			t.Errorf("for a stranger: %v", sent)
+			t.Errorf("for a stranger's datagram the proxy has sent %v, want nothing", sent)
 		}
 		for _, from := range []conn.Endpoint{partnerAddr, proxiedAddr} {
 			for i, d := range p.hear(m, from) {
 				down := d.To == proxiedAddr.AddrPort && from == partnerAddr && le.Uint32(m)>>8 == testNumber && messageType(d.Payload) != 0
-				if i > 0 || len(d.Payload) != len(m) || (!down && d.To != partnerAddr.AddrPort) {
-					t.Errorf("for %v: %v", from, d)
+				if i > 0 || len(d.Payload) != len(m) {
+					t.Errorf("for %d bytes from %v, datagram %d has %d bytes; want one datagram of the same size", len(m), from, i, len(d.Payload))
+				}
+				if !down && d.To != partnerAddr.AddrPort {
+					t.Errorf("a datagram from %v is sent to %v, want only to the partner", from, d.To)
 				}
 			}
 		}

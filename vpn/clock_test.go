@@ -13,17 +13,20 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// What the monotonic clock has not seen makes keys as old as what it has, and closes the fence.
+// The monotonic clock stops while a host is suspended. AdvanceClock makes up for that: keys age, and the fence closes.
 func TestSleepAgesKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := idle(t)
 		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		kp := p.current.Load()
-		e.AdvanceClock(-time.Hour)
+		e.AdvanceClock(-time.Hour) // ignored
 		e.AdvanceClock(0)
 		e.AdvanceClock(RejectAfterTime - 1)
-		if kp.expired(e.now()) || e.fenced() {
-			t.Fatal("too early")
+		if kp.expired(e.now()) {
+			t.Fatal("the keys have expired before RejectAfterTime")
+		}
+		if e.fenced() {
+			t.Fatal("the fence has closed before its deadline")
 		}
 		e.AdvanceClock(time.Second)
 		if !kp.expired(e.now()) {
@@ -32,9 +35,8 @@ func TestSleepAgesKeys(t *testing.T) {
 		r := &receiver{engine: e}
 		m := sealed(t, far, "late")
 		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, e.now())
-		if e.Stats().Expired != 1 {
-			t.Errorf("%+v", e.Stats())
-		}
+		e.WantCounters(t, "after a message under the old keys", Counters{"Expired": 1})
+
 		e.SetSendDeadline(time.Now().Add(time.Second)) // deadlines are made from the monotonic clock all the same
 		if e.fenced() {
 			t.Error("the fence does not open again")
@@ -51,7 +53,7 @@ func TestSleepAgesKeys(t *testing.T) {
 	})
 }
 
-// The sweeper, which waits by the monotonic clock, finds out at once.
+// The timers wait on the monotonic clock, but must fire at once after a suspension.
 func TestAdvanceClockFiresTimers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := idle(t)
@@ -60,13 +62,13 @@ func TestAdvanceClockFiresTimers(t *testing.T) {
 		e.AdvanceClock(3*RejectAfterTime + time.Second)
 		synctest.Wait()
 		if n := len(e.allPeers()); n != 0 || e.Count() != 0 {
-			t.Errorf("%d devices", n)
+			t.Errorf("the engine has %d peers and %d sessions, want the idle session erased", n, e.Count())
 		}
 		stop()
 	})
 }
 
-// sourceBind refuses messages that are to leave from an address which the host has not.
+// sourceBind is the bind of a host that can lose its address. It then refuses messages that name a source address.
 type sourceBind struct {
 	recorder
 	err  error
@@ -86,7 +88,8 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 	for _, refusal := range []error{syscall.EINVAL, syscall.ENODEV, syscall.EADDRNOTAVAIL, syscall.ENETUNREACH} {
 		e := idle(t)
 		bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: refusal}
-		e.cfg.Bind, e.batch = bind, 8
+		e.cfg.Bind = bind
+		e.batch = 8
 		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
 		from := sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}}
 		r := &receiver{engine: e}
@@ -104,24 +107,27 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 			e.send(batch(), p.endpoint.Load())
 		}
 		if len(bind.sent) != 4 || e.count.sendErrors.Load() != 0 {
-			t.Fatalf("%v: %d messages left, %d errors", refusal, len(bind.sent), e.count.sendErrors.Load())
+			t.Fatalf("%v: %d messages were sent, with %d errors; want 4 and 0", refusal, len(bind.sent), e.count.sendErrors.Load())
 		}
 		bind.lost = false
-		if e.send(batch(), p.endpoint.Load()); bind.last != from.SrcIP() {
+		e.send(batch(), p.endpoint.Load())
+		if bind.last != from.SrcIP() {
 			t.Errorf("%v: our address is back, but messages leave from %v", refusal, bind.last)
 		}
-		hear() // it talks to that address again
+		hear() // the device sends to that address again
 		if ep := p.endpoint.Load(); ep.bare.Load() != nil || ep.SrcIP() != from.SrcIP() {
 			t.Errorf("%v: our address is forgotten", refusal)
 		}
 	}
-	e := idle(t) // an error of another kind is none of the source's
+
+	// Another error does not mean that the source is lost.
+	e := idle(t)
 	bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENOBUFS, lost: true}
 	e.cfg.Bind = bind
 	to := newEndpoint(sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}})
 	e.send([][]byte{{1}}, to)
 	if to.bare.Load() != nil || e.count.sendErrors.Load() != 1 {
-		t.Error("the source was taken for the cause")
+		t.Error("after ENOBUFS the engine has given up the source, or has not counted the error")
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// rotation is two gateways that have the world's key as the old one.
+// rotation is two gateways in the middle of a key rotation. The world's key is the old key.
 type rotation struct {
 	*world
 	a, b       *gateway
@@ -43,7 +43,9 @@ func (r *rotation) changeFile(to netip.AddrPort) *client {
 	c.ping(r.t)
 	c.Close()
 	time.Sleep(time.Second)
-	file.Bind, file.PeerKey, file.Endpoint = r.net.Bind(c.addr.Addr()), r.newPublic, to
+	file.Bind = r.net.Bind(c.addr.Addr())
+	file.PeerKey = r.newPublic
+	file.Endpoint = to
 	c.Client = vpntest.NewClient(r.t, file)
 	return c
 }
@@ -54,18 +56,21 @@ func TestClusterKeysSideBySide(t *testing.T) {
 		for key, c := range map[vpn.Key]*client{r.public: r.client(1, r.a.addr), r.newPublic: r.client(2, r.a.addr, r.newFile)} {
 			c.ping(t)
 			if size := len(r.a.export(t, c, r.b, false)); key == r.public && size != 101+94 {
-				t.Errorf("an export under the first key has %d bytes", size)
+				t.Errorf("an export under the first key has %d bytes, want a header of 101 and one keypair of 94, without the key's name", size)
 			}
 			r.a.give(t, c, r.b)
 			r.a.Drop(c.key)
 			r.b.take(t, c)
-			lost, confirmed := c.pings(4), r.b.happened(vpn.Confirmed)
-			if e := confirmed[len(confirmed)-1]; lost > 0 || e.Imported || e.ClusterKey != key {
-				t.Errorf("%d pings lost; last confirmed: %+v", lost, e)
+			if lost := c.pings(4); lost > 0 {
+				t.Errorf("%d pings were lost after the takeover, want 0", lost)
+			}
+			confirmed := r.b.happened(vpn.Confirmed)
+			if e := confirmed[len(confirmed)-1]; e.Imported || e.ClusterKey != key {
+				t.Errorf("the last confirmed session is %+v, want a new session under the key %x", e, key)
 			}
 		}
 		if n := r.count(r.b.addr.Addr(), 1); n != 2 {
-			t.Errorf("%d initiations for two devices", n)
+			t.Errorf("%d initiations for two devices, want 2", n)
 		}
 		r.b.nothingRefused(t)
 	})
@@ -87,19 +92,26 @@ func TestInitiateTriesAllClusterKeys(t *testing.T) {
 
 func TestClusterKeysRetire(t *testing.T) {
 	rotating(t, func(t *testing.T, r *rotation) {
-		changed, stays := r.changeFile(r.a.addr), r.client(2, r.a.addr)
+		changed := r.changeFile(r.a.addr)
+		stays := r.client(2, r.a.addr) // keeps the old key
 		for _, c := range []*client{changed, stays} {
 			c.ping(t)
 			r.a.give(t, c, r.b)
 		}
 		late := r.a.export(t, stays, r.b, false)
 		r.setKeys(r.fresh)
-		if _, err := r.b.Import(late); err == nil || r.b.Activity(stays.key).HasImport || !r.b.Activity(changed.key).HasImport {
-			t.Errorf("late import: %v; copies: %x", err, r.b.ImportedDevices())
+		if _, err := r.b.Import(late); err == nil {
+			t.Error("Import accepts a session under the retired key")
+		}
+		if r.b.Activity(stays.key).HasImport {
+			t.Error("the copy of the session under the retired key is kept")
+		}
+		if !r.b.Activity(changed.key).HasImport {
+			t.Error("the copy of the session under the new key is erased")
 		}
 		changed.ping(t)
 		if lost := stays.pings(25); lost != 25 || r.a.Count() != 1 {
-			t.Errorf("%d replies under the retired key, %d sessions", 25-lost, r.a.Count())
+			t.Errorf("%d replies under the retired key, and %d sessions; want 0 and 1", 25-lost, r.a.Count())
 		}
 		r.setKeys()
 		if changed.Ping(inner4, time.Second) {
@@ -120,9 +132,7 @@ func TestClusterKeysTimestampUnderOldKey(t *testing.T) {
 			c.ping(t)
 			time.Sleep(time.Second)
 		}
-		if s := r.a.Stats(); s.ResponsesSent != 2 || s.StaleTimestamp != 1 {
-			t.Errorf("%d responses, %d replays", s.ResponsesSent, s.StaleTimestamp)
-		}
+		r.a.WantCounters(t, "after the forged initiation, the device's, and a replay", vpn.Counters{"ResponsesSent": 2, "StaleTimestamp": 1})
 
 		honest := r.client(2, r.a.addr)
 		honest.ping(t)

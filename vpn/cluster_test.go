@@ -12,6 +12,7 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// A stock client follows a gateway that initiates with the cluster's key, and stays there through its rekeys.
 func TestTakeover(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
@@ -27,10 +28,10 @@ func TestTakeover(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		c.ping(t)
 		if s := c.Peer(t); s.Endpoint != b.addr {
-			t.Errorf("device sends to %v", s.Endpoint)
+			t.Errorf("the device sends to %v, want %v", s.Endpoint, b.addr)
 		}
 		if lost := c.pings(600); lost != 0 {
-			t.Errorf("%d pings lost", lost)
+			t.Errorf("%d of 600 pings were lost, want 0", lost)
 		}
 		if n := w.count(a.addr.Addr(), 1) + w.count(a.addr.Addr(), 4); n != 0 {
 			t.Errorf("the dead gateway sent %d messages", n)
@@ -54,7 +55,7 @@ func TestInitiateIsNotDelayedByEarlierAttempts(t *testing.T) {
 			to.takeover(c)
 			c.ping(t)
 			if s := c.Peer(t); s.Endpoint != to.addr {
-				t.Fatalf("%d: device sends to %v", i, s.Endpoint)
+				t.Fatalf("after takeover %d the device sends to %v, want %v", i, s.Endpoint, to.addr)
 			}
 			time.Sleep(time.Second)
 		}
@@ -115,25 +116,31 @@ func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		g.Initiate(c.key, vpn.Route{Addr: c.addr}) // changes nothing
 		time.Sleep(2 * time.Minute)
-		if n := w.count(g.addr.Addr(), 1); n != 19 { // one and 18 retransmissions
-			t.Errorf("%d initiations", n)
+		if n := w.count(g.addr.Addr(), 1); n != 19 {
+			t.Errorf("%d initiations were sent, want one and 18 retransmissions", n)
 		}
 		sent := g.happened(vpn.Initiating)
 		for i := 1; i < len(sent); i++ {
 			if d := sent[i].At.Sub(sent[i-1].At); d < vpn.RekeyTimeout || d > vpn.RekeyTimeout+334*time.Millisecond {
-				t.Errorf("retransmitted after %v", d)
+				t.Errorf("an initiation was repeated after %v, want RekeyTimeout and its jitter", d)
 			}
 			if slices.Compare(sent[i].Sent[:], sent[i-1].Sent[:]) <= 0 {
 				t.Errorf("timestamp %x is not after %x", sent[i].Sent, sent[i-1].Sent)
 			}
 		}
 		gone := g.happened(vpn.Ended)
-		if len(gone) != 1 || gone[0].Dropped || !gone[0].Initiator || gone[0].At.Sub(begin) < vpn.RekeyAttemptTime || len(g.Sessions()) != 0 {
-			t.Errorf("gone: %+v", gone)
+		if len(gone) != 1 {
+			t.Fatalf("the Ended events are %+v, want one", gone)
 		}
-		if s := g.Stats(); s.GivenUp != 1 || s.Confirmed != 0 {
-			t.Errorf("%+v", s)
+		if gone[0].Dropped || !gone[0].Initiator {
+			t.Errorf("the event is %+v, want Initiator without Dropped", gone[0])
 		}
+		if took := gone[0].At.Sub(begin); took < vpn.RekeyAttemptTime {
+			t.Errorf("the gateway has given up after %v, want at least RekeyAttemptTime", took)
+		}
+		g.WantPeers(t, "after giving up", 0)
+		g.WantCounters(t, "after giving up", vpn.Counters{"GivenUp": 1, "Confirmed": 0})
+
 		w.net.Down(c.addr.Addr(), false)
 		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		c.ping(t)
@@ -149,12 +156,12 @@ func TestInitiateToUnknownDevice(t *testing.T) {
 		g.Initiate(vpn.Key{}, vpn.Route{Addr: netip.MustParseAddrPort("203.0.113.1:1")})
 		g.Initiate(unknown, vpn.Route{})
 		time.Sleep(10 * time.Millisecond)
-		if s := g.Stats(); s.UnknownDevice != 1 || s.InitiationsSent != 0 || s.RequestsDropped != 1 || len(g.Sessions()) != 0 {
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "after three useless requests", vpn.Counters{"UnknownDevice": 1, "RequestsDropped": 1, "InitiationsSent": 0})
+		g.WantPeers(t, "after three useless requests", 0)
 	})
 }
 
+// A gateway whose clock is behind its predecessor's initiates at once, if Device.Sent tells it the last timestamp.
 func TestClockBehindDelaysNothing(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		fast := func(cfg *vpn.Config) { cfg.Now = func() time.Time { return time.Now().Add(30 * time.Second) } }
@@ -179,7 +186,7 @@ func TestClockBehindDelaysNothing(t *testing.T) {
 		b.takeover(c)
 		c.ping(t)
 		if got := b.happened(vpn.Confirmed)[0].Sent; slices.Compare(got[:], sent[:]) <= 0 {
-			t.Errorf("sent %x after %x", got, sent)
+			t.Errorf("the second gateway has sent the timestamp %x, want one after %x", got, sent)
 		}
 	})
 }
@@ -204,23 +211,26 @@ func TestSteering(t *testing.T) {
 		c := w.client(1, a.addr)
 		c.ping(t)
 		if s := c.Peer(t); s.Endpoint != b.addr {
-			t.Errorf("device sends to %v", s.Endpoint)
+			t.Errorf("the device sends to %v, want %v", s.Endpoint, b.addr)
 		}
 		host := a.addr.Addr()
 		if n := len(w.messages(host, 1)) + len(w.messages(host, 2)) + w.dataFrom(host); n != 0 {
 			t.Errorf("the steering gateway sent %d messages", n)
 		}
-		if len(a.Sessions()) != 0 || a.Count() != 0 || len(a.happened(vpn.Answered)) != 0 {
-			t.Errorf("the steering gateway has a session")
+		a.wantNoSession(t, "the steering gateway")
+		if e := a.happened(vpn.Answered); len(e) != 0 {
+			t.Errorf("the steering gateway reports %+v, want no Answered event", e)
 		}
-		if len(asked) != 1 || <-asked != c.addr {
-			t.Errorf("asked %d times more", len(asked))
+		if len(asked) != 1 {
+			t.Fatalf("Steer was called %d times, want once", len(asked))
 		}
-		if s := a.Stats(); s.InitiationsSteered != 1 || s.RxPackets != 0 {
-			t.Errorf("%+v", s)
+		if from := <-asked; from != c.addr {
+			t.Errorf("Steer got the source %v, want %v", from, c.addr)
 		}
-		if e := b.happened(vpn.Confirmed); len(e) != 1 || e[0].Endpoint != c.addr || b.Stats().InitiationsInjected != 1 {
-			t.Errorf("confirmed: %+v", e)
+		a.WantCounters(t, "the steering gateway", vpn.Counters{"InitiationsSteered": 1, "RxPackets": 0})
+		b.WantCounters(t, "the responding gateway", vpn.Counters{"InitiationsInjected": 1})
+		if e := b.happened(vpn.Confirmed); len(e) != 1 || e[0].Endpoint != c.addr {
+			t.Errorf("the Confirmed events are %+v, want one at %v", e, c.addr)
 		}
 		b.nothingRefused(t)
 	})
@@ -240,9 +250,11 @@ func TestUnknownDevicesAreNotSteered(t *testing.T) {
 		if c.Ping(inner4, 20*time.Second) {
 			t.Error("an unknown device is served")
 		}
-		if s := g.Stats(); s.UnknownDevice == 0 || len(g.Sessions()) != 0 || s.ResponsesSent != 0 {
-			t.Errorf("%+v", s)
+		if g.Stats().UnknownDevice == 0 {
+			t.Error("Stats.UnknownDevice = 0, want the device's initiations counted")
 		}
+		g.WantCounters(t, "for an unknown device", vpn.Counters{"ResponsesSent": 0})
+		g.wantNoSession(t, "for an unknown device")
 	})
 }
 
@@ -258,22 +270,22 @@ func TestReplayedInitiationIsRefused(t *testing.T) {
 			time.Sleep(time.Second)
 			w.net.Send(attacker, g.addr, initiation)
 		}
-		// After the session is gone, what the cluster remembers counts.
+		// Without a session, the timestamp in Device.Received refuses the replay.
 		d, _ := w.lookup(c.key)
 		d.Received = g.happened(vpn.Confirmed)[0].Received
 		w.enrol(d)
 		g.Drop(c.key)
 		w.net.Send(attacker, g.addr, initiation)
 		time.Sleep(10 * time.Millisecond)
-		if s := g.Stats(); s.StaleTimestamp != 4 || len(g.Sessions()) != 0 {
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "after four replays", vpn.Counters{"StaleTimestamp": 4})
+		g.wantNoSession(t, "after the replays")
 		if n := w.count(g.addr.Addr(), 2); n != responses {
 			t.Errorf("%d responses to replays", n-responses)
 		}
 	})
 }
 
+// A gateway may answer a replayed initiation that it has never seen. The device's traffic must stay at the device.
 func TestUnconfirmedAddressIsOnlyACandidate(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
@@ -295,21 +307,24 @@ func TestUnconfirmedAddressIsOnlyACandidate(t *testing.T) {
 		w.net.Send(attacker, b.addr, initiation)
 		time.Sleep(10 * time.Millisecond)
 		if e := b.happened(vpn.Answered); len(e) != 1 || e[0].Endpoint != attacker {
-			t.Fatalf("answered: %+v", e)
+			t.Fatalf("the Answered events are %+v, want one at the attacker's address", e)
 		}
 		for range 100 { // the device only listens
 			b.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 100)))
 			time.Sleep(100 * time.Millisecond)
 		}
 		if n := c.Received() - before; n != 100 || diverted.Load() != 0 {
-			t.Errorf("%d of 100 packets came, %d were diverted", n, diverted.Load())
+			t.Errorf("%d of 100 packets came, %d were diverted; want 100 and 0", n, diverted.Load())
 		}
-		if s, _ := b.session(c.key); s.Endpoint != c.addr || len(b.happened(vpn.Roamed)) != 0 {
-			t.Errorf("session: %+v", s)
+		if s, _ := b.session(c.key); s.Endpoint != c.addr {
+			t.Errorf("the session's endpoint is %v, want %v", s.Endpoint, c.addr)
+		}
+		if e := b.happened(vpn.Roamed); len(e) != 0 {
+			t.Errorf("the Roamed events are %+v, want none", e)
 		}
 		c.ping(t)
 		if n := len(b.happened(vpn.Confirmed)); n != 1 {
-			t.Errorf("%d confirmations", n)
+			t.Errorf("%d Confirmed events, want only that of the takeover", n)
 		}
 	})
 }
@@ -323,20 +338,28 @@ func TestCandidateWithoutSessionLeavesNothing(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		b.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 1, 1, nil))
 		time.Sleep(10 * time.Millisecond)
-		if s, ok := b.session(c.key); !ok || s.Confirmed || s.Endpoint.IsValid() || b.Count() != 0 {
-			t.Errorf("session: %+v", s)
+		s, ok := b.session(c.key)
+		if !ok {
+			t.Fatal("the answered initiation has made no session")
 		}
-		if s := b.Stats(); s.NoSession != 1 || s.InitiationsSent != 0 {
-			t.Errorf("%+v", s)
+		if s.Confirmed || s.Endpoint.IsValid() {
+			t.Errorf("the session is %+v, want it unconfirmed and without an endpoint", s)
 		}
+		if n := b.Count(); n != 0 {
+			t.Errorf("Count = %d, want 0", n)
+		}
+		b.WantCounters(t, "after a packet for the device", vpn.Counters{"NoSession": 1, "InitiationsSent": 0})
+
 		time.Sleep(vpn.RejectAfterTime + time.Second)
-		if len(b.Sessions()) != 0 || len(b.happened(vpn.Ended)) != 0 || len(b.happened(vpn.Confirmed)) != 0 {
-			t.Errorf("sessions %v, events %+v", b.Sessions(), b.happened(vpn.Ended))
+		b.wantNoSession(t, "after the keys have expired")
+		if e := slices.Concat(b.happened(vpn.Confirmed), b.happened(vpn.Ended)); len(e) != 0 {
+			t.Errorf("the gateway reports %+v, want neither Confirmed nor Ended", e)
 		}
 		c.ping(t)
 	})
 }
 
+// After the send deadline nothing leaves the gateway. Initiations wait, and are sent once the deadline is extended.
 func TestFence(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
@@ -349,9 +372,11 @@ func TestFence(t *testing.T) {
 		if c.Ping(inner4, 7*time.Second) || left() != 0 {
 			t.Fatalf("%d messages left before the fence was opened", left())
 		}
-		if s := g.Stats(); s.Fenced == 0 || s.StaleTimestamp != 0 || len(g.Sessions()) != 0 {
-			t.Errorf("%+v", s)
+		if g.Stats().Fenced == 0 {
+			t.Error("Stats.Fenced = 0, want the unanswered initiations counted")
 		}
+		g.WantCounters(t, "behind the fence", vpn.Counters{"StaleTimestamp": 0})
+		g.wantNoSession(t, "behind the fence")
 		g.Initiate(i.key, vpn.Route{Addr: i.addr})
 		time.Sleep(2 * time.Second)
 		if left() != 0 {
@@ -368,18 +393,23 @@ func TestFence(t *testing.T) {
 
 		time.Sleep(10 * time.Second) // the deadline has passed
 		before := left()
-		if c.Ping(inner4, time.Second) || g.reach(i, time.Second) || left() != before {
+		if c.Ping(inner4, time.Second) || g.reach(i, time.Second) {
+			t.Error("a ping passes after the deadline")
+		}
+		if left() != before {
 			t.Errorf("%d messages left after the deadline", left()-before)
 		}
 		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(2 * time.Minute)
-		if left() != before || g.Stats().GivenUp != 0 {
+		if left() != before {
 			t.Errorf("%d messages left after the deadline", left()-before)
 		}
+		g.WantCounters(t, "while an initiation waits for the fence", vpn.Counters{"GivenUp": 0})
+
 		g.SetSendDeadline(time.Now().Add(time.Hour))
 		time.Sleep(time.Second)
-		if n := w.count(host, 1); n != 2 { // one for each device
-			t.Errorf("%d initiations", n)
+		if n := w.count(host, 1); n != 2 {
+			t.Errorf("%d initiations were sent in all, want one for each device", n)
 		}
 		c.ping(t)
 		i.ping(t)
@@ -394,16 +424,19 @@ func TestSendDeadlineBetweenResponseAndFirstPacket(t *testing.T) {
 		c := w.client(1, netip.AddrPort{})
 		w.net.SetFaults(vpntest.Faults{Latency: 50 * time.Millisecond})
 		g.Initiate(c.key, vpn.Route{Addr: c.addr})
-		time.Sleep(75 * time.Millisecond)
+		time.Sleep(75 * time.Millisecond) // the response is on its way
 		g.SetSendDeadline(time.Time{})
 		time.Sleep(3 * time.Second)
-		if s, _ := g.session(c.key); !s.Confirmed || w.dataFrom(g.addr.Addr()) != 0 {
-			t.Fatalf("session: %+v", s)
+		if s, _ := g.session(c.key); !s.Confirmed {
+			t.Fatal("the response has confirmed no session")
+		}
+		if n := w.dataFrom(g.addr.Addr()); n != 0 {
+			t.Fatalf("%d transport messages left behind the fence, want 0", n)
 		}
 		g.SetSendDeadline(time.Now().Add(time.Hour))
 		time.Sleep(time.Second)
 		if n := w.dataFrom(g.addr.Addr()); n != 1 {
-			t.Errorf("%d messages left", n)
+			t.Errorf("%d transport messages left after the fence had opened, want one keepalive", n)
 		}
 		c.ping(t)
 	})
@@ -417,20 +450,31 @@ func TestDrop(t *testing.T) {
 		g.Drop(c.key)
 		g.Drop(c.key)
 		gone := g.happened(vpn.Ended)
-		if len(gone) != 1 || !gone[0].Dropped || gone[0].Endpoint != c.addr || gone[0].Received == (vpn.Timestamp{}) || len(g.Sessions()) != 0 || g.Count() != 0 {
-			t.Errorf("gone: %+v", gone)
+		if len(gone) != 1 {
+			t.Fatalf("after two calls of Drop, the Ended events are %+v, want one", gone)
 		}
+		if !gone[0].Dropped || gone[0].Endpoint != c.addr {
+			t.Errorf("the event is %+v, want Dropped at %v", gone[0], c.addr)
+		}
+		if gone[0].Received == (vpn.Timestamp{}) {
+			t.Error("the event lacks the device's last timestamp")
+		}
+		g.wantNoSession(t, "after Drop")
+
+		// No packet passes in either direction, until the device starts a new handshake.
 		var came atomic.Bool
 		handle := g.tun.Handle(func([]byte) { came.Store(true) })
 		before := w.dataFrom(g.addr.Addr())
-		if c.Ping(inner4, time.Second) || came.Load() || g.Stats().UnknownIndex != 1 {
-			t.Errorf("a late packet was accepted: %+v", g.Stats())
+		if c.Ping(inner4, time.Second) || came.Load() {
+			t.Error("a packet under the dropped keys was accepted")
 		}
+		g.WantCounters(t, "after the device's late packet", vpn.Counters{"UnknownIndex": 1})
 		g.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 1, 1, nil))
 		time.Sleep(14 * time.Second)
-		if n := w.dataFrom(g.addr.Addr()); n != before || g.Stats().NoSession != 1 {
-			t.Errorf("%d messages left", n-before)
+		if n := w.dataFrom(g.addr.Addr()); n != before {
+			t.Errorf("%d transport messages left after Drop, want 0", n-before)
 		}
+		g.WantCounters(t, "after Drop", vpn.Counters{"NoSession": 1})
 		g.tun.Handle(handle)
 		time.Sleep(6 * time.Second) // the device has not been answered for 15 s
 		c.ping(t)
@@ -449,19 +493,21 @@ func TestRefresh(t *testing.T) {
 		d.Addresses = []netip.Prefix{netip.MustParsePrefix("fd00::1:1/128"), netip.MustParsePrefix("10.9.0.0/16")}
 		w.enrol(d)
 		g.Refresh(c.key)
-		if c.Ping(inner4, time.Second) || !c.Ping(inner6, time.Second) {
-			t.Error("old address is served or new one is not")
+		if c.Ping(inner4, time.Second) {
+			t.Error("the device is served at the IPv4 address that it has lost")
 		}
-		if s := g.Stats(); s.BadSource != 1 {
-			t.Errorf("%+v", s)
+		if !c.Ping(inner6, time.Second) {
+			t.Error("the device is not served at the IPv6 address that it has kept")
 		}
+		g.WantCounters(t, "after the change", vpn.Counters{"BadSource": 1})
 		before := c.Received()
 		g.tun.Inject(vpntest.Packet(inner4, netip.MustParseAddr("10.9.8.7"), 17, make([]byte, 8)))
 		g.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 8)))
 		time.Sleep(time.Second)
-		if n := c.Received() - before; n != 1 || g.Stats().NoSession != 1 {
-			t.Errorf("%d packets came", n)
+		if n := c.Received() - before; n != 1 {
+			t.Errorf("the device has received %d packets, want only the packet to its new prefix", n)
 		}
+		g.WantCounters(t, "after a packet to the old address", vpn.Counters{"NoSession": 1})
 
 		// A changed preshared key counts at the next handshake.
 		d.PresharedKey, _ = vpntest.NewKey()
@@ -481,14 +527,16 @@ func TestRefresh(t *testing.T) {
 		if other.Ping(inner4, 20*time.Second) {
 			t.Error("a removed device is served")
 		}
-		if gone := g.happened(vpn.Ended); len(gone) != 1 || gone[0].Device != other.key || !gone[0].Dropped {
-			t.Errorf("gone: %+v", gone)
+		gone := g.happened(vpn.Ended)
+		if len(gone) != 1 {
+			t.Fatalf("the Ended events are %+v, want one", gone)
+		}
+		if gone[0].Device != other.key || !gone[0].Dropped {
+			t.Errorf("the event is %+v, want the removed device dropped", gone[0])
 		}
 		w.remove(c.key)
 		g.Refresh()
-		if len(g.Sessions()) != 0 {
-			t.Errorf("sessions: %+v", g.Sessions())
-		}
+		g.wantNoSession(t, "after both devices were removed")
 	})
 }
 
@@ -506,9 +554,7 @@ func TestSpoofedInnerSource(t *testing.T) {
 			c.TUN.Inject(vpntest.EchoRequest(src, dst, 1, 1, nil))
 		}
 		time.Sleep(time.Second)
-		if s := g.Stats(); s.BadSource != 4 || s.BadPacket != 1 {
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "after four foreign sources and a mapped one", vpn.Counters{"BadSource": 4, "BadPacket": 1})
 	})
 }
 
@@ -558,7 +604,7 @@ func TestRestartedGatewayIsFoundAgain(t *testing.T) {
 		time.Sleep(20 * time.Second) // nothing heard for 15 s: the device begins again
 		c.ping(t)
 		if g.Stats().UnknownIndex == 0 {
-			t.Errorf("%+v", g.Stats())
+			t.Error("Stats.UnknownIndex = 0, want the packets under the old keys counted")
 		}
 	})
 }
@@ -575,7 +621,7 @@ func TestRestartedClientIsAnswered(t *testing.T) {
 		c.Client = vpntest.NewClient(t, cfg)
 		c.ping(t)
 		if n := len(g.happened(vpn.Confirmed)); n != 2 {
-			t.Errorf("%d confirmations", n)
+			t.Errorf("%d Confirmed events, want one before and one after the restart", n)
 		}
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
 )
 
 // A client believes whatever comes from a control address, so no policy may let anybody else send from one.
@@ -19,7 +20,8 @@ func TestOnlyTheGatewaySendsFromControlAddresses(t *testing.T) {
 		for _, hairpin := range []bool{false, true} {
 			e.SetFilter(nil, hairpin) // all passes
 			for _, reserved := range []bool{false, true} {
-				if e.cfg.ControlAddrs = [2]netip.Addr{}; reserved {
+				e.cfg.ControlAddrs = [2]netip.Addr{}
+				if reserved {
 					e.cfg.ControlAddrs = [2]netip.Addr{netip.MustParseAddr("169.254.255.1"), netip.MustParseAddr("fe80::1")}
 				}
 				for from, h := range map[string]hop{
@@ -28,7 +30,7 @@ func TestOnlyTheGatewaySendsFromControlAddresses(t *testing.T) {
 					"the host": e.fromHost(&p, e.now()),
 				} {
 					if passes := h.kind == toPeer || h.kind == toTUN; passes == reserved {
-						t.Errorf("%s sends from %s, reserved: %v, hairpin: %v: %+v", from, control, reserved, hairpin, h)
+						t.Errorf("%s sends from %s, reserved: %v, hairpin: %v: passes %v, want %v", from, control, reserved, hairpin, passes, !passes)
 					}
 				}
 			}
@@ -45,7 +47,33 @@ func TestControlAddressesCloseWithTheServices(t *testing.T) {
 	for closed, want := range map[bool]hopKind{false: toControl, true: denied} {
 		e.SetFilter(filter.Compile(filter.Policy{NoServices: closed}), false)
 		if h := e.fromDevice(device, &p, e.now()); h.kind != want {
-			t.Errorf("closed: %v: %+v", closed, h)
+			t.Errorf("with NoServices %v, the packet takes hop %d, want %d", closed, h.kind, want)
 		}
 	}
+}
+
+// The receiver reuses the last verdict for the packets of one flow. The other packets of a batch need their own verdicts.
+func TestEachPacketOfABatchIsChecked(t *testing.T) {
+	const device, server = "10.0.0.2", "192.0.2.9"
+	e := idle(t)
+	_, far := live(t, e, netip.MustParseAddr(device))
+	e.SetFilter(filter.Compile(filter.Policy{
+		Devices: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
+		Sets:    []filter.Set{{Devices: true}, {Prefixes: only(netip.MustParseAddr(server))}},
+		Rules:   []filter.Rule{{From: 0, To: 1, Ports: []filter.Ports{{Protocol: filter.UDP, First: 7, Last: 7}}}},
+	}), false)
+	allowed := udpPacket(device, server, 1, 7, 0)
+	otherPort := udpPacket(device, server, 1, 8, 0)
+	otherSource := udpPacket("10.0.0.3", server, 1, 7, 0)
+
+	r := &receiver{engine: e}
+	for _, packet := range [][]byte{allowed, otherPort, allowed, otherSource} {
+		m := sealed(t, far, string(packet))
+		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: deviceAddr}, e.now())
+	}
+	r.flush(e.now())
+	if n := len(e.tun().(*vpntest.TUN).Packets()); n != 2 {
+		t.Errorf("%d packets have reached the TUN, want the 2 allowed packets", n)
+	}
+	e.WantCounters(t, "after the batch", Counters{"Denied": 1, "BadSource": 1})
 }

@@ -19,35 +19,46 @@ func TestTokenBucket(t *testing.T) {
 		return n
 	}
 	for _, c := range []struct {
+		name string
 		at   time.Duration
 		want int
-	}{{time.Hour, 10}, {time.Hour, 0}, {time.Hour + 50*time.Millisecond, 5}, {2 * time.Hour, 10}, {time.Hour, 0}} {
+	}{
+		{"a full bucket", time.Hour, 10},
+		{"no time has passed", time.Hour, 0},
+		{"100 a second", time.Hour + 50*time.Millisecond, 5},
+		{"never more than the burst", 2 * time.Hour, 10},
+		{"the clock goes back", time.Hour, 0},
+	} {
 		if got := count(c.at); got != c.want {
-			t.Errorf("%d at %v, want %d", got, c.at, c.want)
+			t.Errorf("%s: take succeeds %d times, want %d", c.name, got, c.want)
 		}
 	}
 }
 
-// TestDevicesAreAuthenticatedBeforeSteering shows that an initiation which only names a device gets to nobody and costs
-// one X25519 less from the second time on.
+// An initiation that only names a device is not steered. The static shared secret is cached, so that a flood of such
+// initiations costs one X25519 less for each.
 func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	_, public := vpntest.NewKey()
 	e := idle(t, Device{Key: public})
 	e.cfg.Steer = func(Key, Route, []byte) bool {
-		t.Error("asked who answers what nobody has proven")
+		t.Error("Steer is called for a forged initiation")
 		return true
 	}
 	forger := vpntest.NewForger(e.identities.current().Public, [][32]byte{public})
 	for range 3 {
 		e.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 	}
-	if s := e.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(e.allPeers()) != 0 {
-		t.Errorf("%+v", s)
+	e.WantCounters(t, "after three forged initiations", Counters{"BadHandshake": 3, "UnknownDevice": 0})
+	e.WantPeers(t, "after three forged initiations", 0)
+
+	marker := someSecret(t) // a newly computed secret would differ
+	e.staticSecrets.young[public].secret = marker
+	p, err := e.newPeer(Device{Key: public}, e.identities.current())
+	if err != nil {
+		t.Fatal(err)
 	}
-	e.staticSecrets.young[public].secret = someSecret(t) // a newly computed secret would differ
-	d, ok := e.staticSecrets.get(public)
-	if p, err := e.newPeer(Device{Key: public}, e.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret.IsZero() {
-		t.Error("what was derived was not kept")
+	if p.secret != marker {
+		t.Error("a new peer does not take the cached secret")
 	}
 }
 
@@ -57,29 +68,36 @@ func TestReplaysAreNotSteered(t *testing.T) {
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	k := newScriptedDevice(t, e)
-	device, asked := Device{Key: k.Public}, 0
+	device := Device{Key: k.Public}
+	asked := 0
 	e.cfg.Lookup = func(Key) (Device, bool) { return device, true }
 	e.cfg.Steer = func(Key, Route, []byte) bool { asked++; return true }
 	d := k.initiation(t)
-	e.handleHandshake(d)
-	if len(out.sent) != 1 || asked != 1 || len(e.allPeers()) != 1 {
-		t.Fatalf("%d answers, asked %d times, %d sessions", len(out.sent), asked, len(e.allPeers()))
+	wantOneAnswer := func(when string) {
+		t.Helper()
+		if len(out.sent) != 1 || asked != 1 {
+			t.Fatalf("%s: %d responses and %d calls of Steer in all, want 1 and 1", when, len(out.sent), asked)
+		}
 	}
+	e.handleHandshake(d)
+	wantOneAnswer("after the initiation")
+	e.WantPeers(t, "after the initiation", 1)
+
 	device.Received = e.allPeers()[0].received
 	e.Drop(k.Public)
 	e.handleHandshake(newHandshakeMessage(d.message(), intruder))
 	e.Inject(k.Public, e.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
 	e.handleHandshake(e.takeHandshake())
-	if s := e.Stats(); s.StaleTimestamp != 2 || len(out.sent) != 1 || asked != 1 || len(e.allPeers()) != 0 {
-		t.Errorf("%d answers, asked %d times, %d sessions: %+v", len(out.sent), asked, len(e.allPeers()), s)
-	}
-	if n := e.indices.made<<entryBits - uint32(len(e.indices.free)); n != 0 {
-		t.Errorf("%d indices in use", n)
+	wantOneAnswer("after two replays")
+	e.WantCounters(t, "after two replays", Counters{"StaleTimestamp": 2})
+	e.WantPeers(t, "after two replays", 0)
+	if n := indicesInUse(e); n != 0 {
+		t.Errorf("%d indices are in use, want 0", n)
 	}
 	device.Received = Timestamp{} // to show that nothing else refuses it
 	e.handleHandshake(d)
 	if len(out.sent) != 2 {
-		t.Error("not answered without the memory")
+		t.Error("without Device.Received the initiation is not answered either, so the test shows nothing")
 	}
 }
 
@@ -97,8 +115,14 @@ func TestSteeredReplaysAreAFlood(t *testing.T) {
 				e.handleHandshake(e.takeHandshake())
 			}
 		}
-		if s := e.Stats(); s.InitiationsSteered == 0 || e.handshakes.loadedUntil == 0 || e.Waiting() != 0 {
-			t.Errorf("%d count as devices: %+v", e.Waiting(), s)
+		if e.Stats().InitiationsSteered == 0 {
+			t.Error("no replay was steered, so the test shows nothing")
+		}
+		if e.handshakes.loadedUntil == 0 {
+			t.Error("the gateway does not require cookies")
+		}
+		if n := e.Waiting(); n != 0 {
+			t.Errorf("Waiting = %d, want the replays not to count as devices", n)
 		}
 	})
 }
@@ -111,15 +135,15 @@ func TestSecretCacheIsBounded(t *testing.T) {
 		le.PutUint32(k[:], i)
 		r.put(&peer{Remote: &noise.Remote{Key: k}, secret: secret})
 		if _, ok := r.get(Key{}); !ok { // in use all the time
-			t.Fatal("what is used is forgotten")
+			t.Fatal("the cache has dropped the secret that is in constant use")
 		}
 	}
 	if n := len(r.young) + len(r.old); n > 2*maxCachedSecrets {
-		t.Errorf("%d are kept", n)
+		t.Errorf("the cache has %d secrets, want at most %d", n, 2*maxCachedSecrets)
 	}
 }
 
-// TestFloodInTheNameOfADevice comes from the address and port of a connected one, which has precedence.
+// A flood from the address and port of a connected device gets only one place in the priority queue.
 func TestFloodInTheNameOfADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := idle(t)
@@ -129,10 +153,10 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
 		if n := e.handshakes.priority.size; n != 1 || !e.handshakes.underLoad(e.now()) {
-			t.Errorf("%d wait before others, under load: %v", n, e.handshakes.underLoad(e.now()))
+			t.Errorf("%d initiations have priority, under load: %v; want 1 and true", n, e.handshakes.underLoad(e.now()))
 		}
 		if n := e.handshakes.regular.size; n != loadThreshold {
-			t.Errorf("%d wait without a cookie", n)
+			t.Errorf("%d initiations wait without a cookie, want %d", n, loadThreshold)
 		}
 		replaced := e.count.replaced.Load()
 		time.Sleep(time.Second)
@@ -140,7 +164,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
 		if n := e.count.replaced.Load() - replaced; e.handshakes.priority.size != 1 || n < priorityRate {
-			t.Errorf("%d wait before others, %d were replaced", e.handshakes.priority.size, n)
+			t.Errorf("a second later, %d initiations have priority and %d were replaced; want 1 and at least %d", e.handshakes.priority.size, n, priorityRate)
 		}
 	})
 }
@@ -148,9 +172,11 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 // Config.Now stands still after the host's clock was set back.
 func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e, stopped := idle(t), time.Now()
+		e := idle(t)
+		stopped := time.Now()
 		out := &recorder{Bind: e.cfg.Bind}
-		e.cfg.Bind, e.cfg.Now = out, func() time.Time { return stopped }
+		e.cfg.Bind = out
+		e.cfg.Now = func() time.Time { return stopped }
 		device := newScriptedDevice(t, e)
 		d := device.initiation(t)
 		newCookie := func() noise.MAC {
@@ -167,4 +193,12 @@ func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 			t.Errorf("after %v the gateway sends the same cookie, want a new one", cookieLifetime)
 		}
 	})
+}
+
+// A removal may erase a device's cached secret between put and noteUnanswered.
+func TestUnansweredInitiationOfARemovedDevice(t *testing.T) {
+	var r staticSecretCache
+	if r.noteUnanswered(Key{1}, time.Hour) {
+		t.Error("noteUnanswered(a device without an entry) = true, want false")
+	}
 }

@@ -16,9 +16,9 @@ import (
 // holding is a range of one key's counters that a gateway uses.
 type holding struct {
 	gateway  int
-	receiver uint32 // of the key, at the device
-	lo       uint64 // of the range
-	parent   *holding
+	receiver uint32   // of the key, at the device
+	lo       uint64   // the first counter of the range
+	parent   *holding // the exporter's range; nil for the gateway that made the key
 	before   *holding // earlier range of the key at this incarnation of the gateway; nil: none
 	min, max uint64   // counters used
 	used     bool
@@ -29,9 +29,9 @@ type tree struct {
 	t        *rapid.T
 	gateways [4]*Engine
 	device   Device
-	at       [4]map[uint32]*holding // by receiver index
-	held     [4]*parcel
-	flying   []*parcel
+	at       [4]map[uint32]*holding // each gateway's latest ranges, by receiver index
+	held     [4]*parcel             // each gateway's last import
+	flying   []*parcel              // exports that have not arrived, or may arrive again
 	all      []*holding
 	used     map[[2]uint64]bool // receiver and counter
 	given    map[[2]uint64]bool // receiver and first counter of a range
@@ -63,6 +63,7 @@ func (b tapBind) Send(messages [][]byte, _ conn.Endpoint) error {
 	return nil
 }
 
+// start replaces gateway i by a new incarnation.
 func (x *tree) start(t *testing.T, i int) {
 	e := idle(t)
 	e.start = e.start.Add(-x.clock)
@@ -70,9 +71,12 @@ func (x *tree) start(t *testing.T, i int) {
 	e.cfg.Bind = tapBind{e.cfg.Bind, func(receiver uint32, counter uint64) { x.sealed(i, receiver, counter) }}
 	e.cfg.Lookup = func(k Key) (Device, bool) { return x.device, k == x.device.Key }
 	e.cfg.Forward = func(Key, []byte) {}
-	x.gateways[i], x.at[i], x.held[i] = e, make(map[uint32]*holding), nil
+	x.gateways[i] = e
+	x.at[i] = make(map[uint32]*holding)
+	x.held[i] = nil
 }
 
+// sealed records that gateway i has sent a message, and fails the test if its counter was used before.
 func (x *tree) sealed(i int, receiver uint32, counter uint64) {
 	n := [2]uint64{uint64(receiver), counter}
 	if x.used[n] {
@@ -84,7 +88,8 @@ func (x *tree) sealed(i int, receiver uint32, counter uint64) {
 		x.t.Fatalf("gateway %d seals under key %d, which it does not hold", i, receiver)
 	}
 	if !h.used {
-		h.used, h.min, h.max = true, counter, counter
+		h.used = true
+		h.min, h.max = counter, counter
 	}
 	h.min, h.max = min(h.min, counter), max(h.max, counter)
 }
@@ -124,11 +129,11 @@ func (x *tree) export(i, j int, final bool) {
 	}
 	sent := &parcel{export: m, to: s.to, target: j, made: x.clock, parent: make(map[uint32]*holding)}
 	for _, q := range s.pairs[:s.n] {
-		if n := [2]uint64{uint64(q.remote), q.counters.first}; x.given[n] {
-			x.t.Fatalf("gateway %d gave part %x of key %d away again", i, q.counters.first, q.remote)
-		} else {
-			x.given[n] = true
+		n := [2]uint64{uint64(q.remote), q.counters.first}
+		if x.given[n] {
+			x.t.Fatalf("gateway %d gave range %x of key %d away again", i, q.counters.first, q.remote)
 		}
+		x.given[n] = true
 		sent.parent[q.remote] = x.at[i][q.remote]
 	}
 	x.flying = append(x.flying, sent)
@@ -141,7 +146,7 @@ func (x *tree) arrive(n int, again bool) {
 		x.flying = append(x.flying[:n:n], x.flying[n+1:]...)
 	}
 	if x.clock-e.made > 20*time.Second {
-		return // by its carrier's duty
+		return // the caller of Import must drop an export that was under way for so long
 	}
 	_, err := x.gateways[e.target].Import(e.export)
 	if err != nil {
@@ -154,16 +159,9 @@ func (x *tree) arrive(n int, again bool) {
 }
 
 func (x *tree) takeOver(i int) {
-	sent, e := x.held[i], x.gateways[i]
+	e := x.gateways[i]
+	sent := x.held[i]
 	x.held[i] = nil
-	before := make(map[uint32]CounterRange)
-	if p := e.peer(x.device.Key); p != nil {
-		for _, kp := range [...]*keypair{p.current.Load(), p.previous} {
-			if kp != nil {
-				before[kp.sealer.remote] = kp.sealer.counters
-			}
-		}
-	}
 	// Record the ranges first, because the announcements leave at once.
 	old := x.at[i]
 	x.at[i] = make(map[uint32]*holding)
@@ -206,9 +204,11 @@ func (x *tree) age(d time.Duration) {
 	}
 }
 
+// step makes one random change, and then lets each gateway try to send.
 func (x *tree) step(t *testing.T) {
 	i, j := rapid.IntRange(0, 3).Draw(x.t, "i"), rapid.IntRange(0, 3).Draw(x.t, "j")
-	e, k := x.gateways[i], x.device.Key
+	e := x.gateways[i]
+	k := x.device.Key
 	switch rapid.IntRange(0, 18).Draw(x.t, "step") {
 	case 0, 1, 2:
 		x.export(i, j, false)
@@ -282,7 +282,7 @@ func (h *holding) String() string {
 // TestNoHistoryUsesACounterTwice drives real gateways through random trees of exports, retries, duplicates, losses,
 // takeovers, returns, restarts and time.
 func TestNoHistoryUsesACounterTwice(t *testing.T) {
-	taken, deep := 0, 0
+	var taken, deep int // takeovers, and the longest chain of them
 	rapid.Check(t, func(rt *rapid.T) {
 		x := &tree{t: rt, used: make(map[[2]uint64]bool), given: make(map[[2]uint64]bool)}
 		for i := range x.gateways {

@@ -10,6 +10,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// A device with a small MTU has its SYNs clamped in both directions. A larger packet still reaches the device, but a
+// sender that forbids fragmentation is told the MTU.
 func TestDeviceMTU(t *testing.T) {
 	e := idle(t)
 	annaAddr, benAddr := netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
@@ -35,29 +37,37 @@ func TestDeviceMTU(t *testing.T) {
 		r.datagram(m[:cap(m)], len(m), from, e.now())
 		r.flush(e.now())
 	}
+
+	// A TCP header with SYN and the MSS 1460.
 	syn := []byte{0, 1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 6 << 4, 2, 0, 0, 0, 0, 0, 0, 2, 4, 0x05, 0xb4}
 	send(anna, vpntest.Packet(annaAddr, benAddr, filter.TCP, syn))
 	if p := got[ben]; len(p) < 44 || be.Uint16(p[42:]) != 1260 {
-		t.Errorf("the SYN from the device: %x", p)
+		t.Errorf("the SYN from the device arrives as %x, want the MSS 1260", p)
 	}
 	send(ben, vpntest.Packet(benAddr, annaAddr, filter.TCP, syn))
 	if p := got[anna]; len(p) < 44 || be.Uint16(p[42:]) != 1260 {
-		t.Errorf("the SYN to the device: %x", p)
+		t.Errorf("the SYN to the device arrives as %x, want the MSS 1260", p)
 	}
 	for _, c := range []struct {
+		name  string
 		size  int
-		flags byte
-		told  bool
-	}{{1300, 0x40, false}, {1301, 0x40, true}, {1301, 0, false}, {1420, 0x40, true}} {
+		flags byte // 0x40: don't fragment
+		told  bool // the sender gets "fragmentation needed"
+	}{
+		{"fits", 1300, 0x40, false},
+		{"one byte too large", 1301, 0x40, true},
+		{"may be fragmented", 1301, 0, false},
+		{"the gateway's MTU", 1420, 0x40, true},
+	} {
 		packet := udpPacket("10.0.0.3", "10.0.0.2", 1, 7, c.size-28)
 		packet[6] = c.flags
 		send(ben, packet)
 		p := got[ben]
 		if told := len(p) > 28 && p[20] == 3 && p[21] == 4 && be.Uint16(p[26:]) == 1300; told != c.told {
-			t.Errorf("%+v: the sender got %.28x", c, p)
+			t.Errorf("%s: the sender got %.28x, want an ICMP error with the MTU: %v", c.name, p, c.told)
 		}
 		if n := len(got[anna]); n != c.size {
-			t.Errorf("%+v: the device got %d bytes with padding", c, n)
+			t.Errorf("%s: the device got %d bytes with padding, want %d", c.name, n, c.size)
 		}
 	}
 }
@@ -77,7 +87,9 @@ func TestTooBigIsLimitedForEachDevice(t *testing.T) {
 			}
 		}
 	}}
-	from, r, now := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, &receiver{engine: e}, e.now()
+	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
+	r := &receiver{engine: e}
+	now := e.now()
 	for _, address := range []string{"fd00::3", "fd00::4"} {
 		narrow, _ := live(t, e, netip.MustParseAddr(address))
 		narrow.mtu.Store(1280)

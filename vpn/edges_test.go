@@ -103,7 +103,7 @@ func (q *mergingQueue) ReadSuper(b []byte, wait bool) (int, error) {
 	return n, nil
 }
 
-// merged is what a tun.BatchWriter makes of packets at offset headerSize.
+// merged returns the super-packets that a tun.BatchWriter makes of packets at offset headerSize.
 func merged(packets [][]byte) (supers [][]byte) {
 	tun.NewBatchWriter(sink{&supers}, true).Write(packets, headerSize)
 	return supers
@@ -141,7 +141,7 @@ func (q *mergingQueue) Writer() func(*[packet.VnetSize]byte, [][]byte) error {
 	}
 }
 
-// splitAll is what a packet.Splitter makes of a copy of a vnet header and a packet.
+// splitAll returns the packets that a packet.Splitter makes of a vnet header and a packet. It does not modify super.
 func splitAll(super []byte) (packets [][]byte, err error) {
 	var s packet.Splitter
 	if err := s.Begin(append([]byte(nil), super...)); err != nil {

@@ -16,7 +16,7 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// idle is an engine that is not running; its the test calls its functions.
+// idle returns an engine that knows the given devices and does not run: the test calls its functions.
 func idle(tb testing.TB, devices ...Device) *Engine {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
@@ -66,6 +66,8 @@ func live(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
 	return p, far
 }
 
+func indicesInUse(e *Engine) int { return int(e.indices.made<<entryBits) - len(e.indices.free) }
+
 func TestIndicesAreUniqueAndFound(t *testing.T) {
 	var table indexTable
 	used := make(map[uint32]*keypair)
@@ -84,8 +86,11 @@ func TestIndicesAreUniqueAndFound(t *testing.T) {
 			continue
 		}
 		index, err := table.reserve()
-		if err != nil || index == 0 || used[index] != nil {
-			t.Fatalf("%08x, %v", index, err)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if index == 0 || used[index] != nil {
+			t.Fatalf("reserve = %08x, want an index that is neither 0 nor in use", index)
 		}
 		if table.get(index) != nil {
 			t.Fatal("found before it was published")
@@ -118,7 +123,7 @@ func TestIndicesRunOut(t *testing.T) {
 	last := uint32(1<<pageBits - 1)
 	table.release(table.pages[last].Load().reserved[5])
 	if index, err := table.reserve(); err != nil || index&slotMask != last<<entryBits|5 {
-		t.Errorf("%08x, %v", index, err)
+		t.Errorf("after a release, reserve = %08x, %v; want the released slot", index, err)
 	}
 }
 
@@ -152,7 +157,7 @@ func TestScheduleIsOrdered(t *testing.T) {
 			case first == 0 && (p != nil || next != 0),
 				first > now && (p != nil || next != first),
 				first != 0 && first <= now && (p == nil || model[p] != first):
-				t.Fatalf("at %d: %p %d, first is %d", now, p, next, first)
+				t.Fatalf("pop(%d) = %p, %d; the earliest time is %d, want its peer if that is due, or else that time", now, p, next, first)
 			}
 			delete(model, p)
 		}
@@ -171,7 +176,7 @@ func TestAllowedIPs(t *testing.T) {
 	check := func(addr string, want *peer) {
 		t.Helper()
 		if got := a.lookup(netip.MustParseAddr(addr)); got != want {
-			t.Errorf("%s: wrong device", addr)
+			t.Errorf("lookup(%s) = %p, want %p", addr, got, want)
 		}
 	}
 	check("10.0.0.1", nil)
@@ -182,13 +187,15 @@ func TestAllowedIPs(t *testing.T) {
 	check("fd00::1", q)
 	check("fd00::2", p)
 	check("192.0.2.1", nil)
+
+	// q takes a prefix from p, and keeps it when p is removed.
 	a.insert(q, prefixes("10.0.0.0/8"))
 	a.remove(p, prefixes("10.0.0.0/8", "fd00::/64"))
 	check("10.0.0.1", q)
 	check("fd00::2", nil)
 	got := canonical([]netip.Prefix{netip.MustParsePrefix("10.1.2.3/8"), {}, netip.MustParsePrefix("::ffff:10.9.0.0/112")})
-	if !slices.Equal(got, prefixes("10.0.0.0/8", "10.9.0.0/16")) {
-		t.Errorf("canonical: %v", got)
+	if want := prefixes("10.0.0.0/8", "10.9.0.0/16"); !slices.Equal(got, want) {
+		t.Errorf("canonical = %v, want %v", got, want)
 	}
 }
 
@@ -197,12 +204,14 @@ func TestRequestsAreBounded(t *testing.T) {
 	endpoints := []*endpoint{{}, {}}
 	for _, e := range endpoints {
 		if !r.put(initiationRequest{key: Key{1}, target: e}) {
-			t.Fatal("no room")
+			t.Fatal("put refuses a request in an empty queue")
 		}
 	}
 	q, ok := r.take()
-	if !ok || q.key != (Key{1}) || q.target != endpoints[1] {
-		t.Errorf("%+v", q)
+	if want := (initiationRequest{key: Key{1}, target: endpoints[1]}); !ok || q.key != want.key {
+		t.Errorf("take = %+v, %v; want the device's request", q, ok)
+	} else if q.target != want.target {
+		t.Error("the request has the first address, want the later one")
 	}
 	if _, ok := r.take(); ok {
 		t.Error("the takeover of one device waits twice")
@@ -216,7 +225,7 @@ func TestRequestsAreBounded(t *testing.T) {
 		t.Error("more requests than allowed")
 	}
 	if len(r.calls) != maxRequests {
-		t.Errorf("%d addresses for %d requests", len(r.calls), maxRequests)
+		t.Errorf("the queue keeps %d addresses, want %d", len(r.calls), maxRequests)
 	}
 }
 
@@ -227,18 +236,33 @@ func TestEndedSessionLeavesNoSecrets(t *testing.T) {
 	send, receive := aeadKey(kp.sealer.aead), aeadKey(kp.opener.aead)
 	e.staged.Add(1)
 	p.staged = [][]byte{make([]byte, 32)}
-	if p.secret.IsZero() || *send == (Key{}) || *receive == (Key{}) {
-		t.Fatal("no secrets to begin with")
+	erased := func() map[string]bool {
+		return map[string]bool{"static secret": p.secret.IsZero(), "sending key": *send == Key{}, "receiving key": *receive == Key{}}
 	}
+	for name, isErased := range erased() {
+		if isErased {
+			t.Fatalf("the %s is zero before Drop", name)
+		}
+	}
+
 	e.Drop(p.Key)
-	if !p.secret.IsZero() || p.psk != (Key{}) || *send != (Key{}) || *receive != (Key{}) {
-		t.Error("secrets are left")
+	for name, isErased := range erased() {
+		if !isErased {
+			t.Errorf("Drop leaves the %s", name)
+		}
 	}
-	if e.indices.get(kp.local) != nil || e.peer(p.Key) != nil || e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil {
-		t.Error("the device is still found")
-	}
-	if len(e.schedule.heap) != 0 || e.staged.Load() != 0 || e.confirmed.Load() != 0 {
-		t.Error("something is left")
+	for name, left := range map[string]bool{
+		"preshared key":           p.psk != Key{},
+		"receiver index":          e.indices.get(kp.local) != nil,
+		"peer":                    e.peer(p.Key) != nil,
+		"allowed IP":              e.allowed.lookup(netip.MustParseAddr("10.0.0.9")) != nil,
+		"timer":                   len(e.schedule.heap) != 0,
+		"count of staged packets": e.staged.Load() != 0,
+		"count of sessions":       e.confirmed.Load() != 0,
+	} {
+		if left {
+			t.Errorf("Drop leaves the %s", name)
+		}
 	}
 }
 
@@ -251,12 +275,15 @@ func TestExpiredKeysAreErased(t *testing.T) {
 		time.Sleep(RejectAfterTime - time.Nanosecond)
 		e.fireTimers(p, e.now())
 		if *send == (Key{}) || p.current.Load() != kp {
-			t.Error("erased too early")
+			t.Error("the keys are erased before RejectAfterTime")
 		}
 		time.Sleep(time.Nanosecond)
 		e.fireTimers(p, e.now())
-		if *send != (Key{}) || p.current.Load() != nil || e.indices.get(kp.local) != nil {
-			t.Error("expired keys are left")
+		if *send != (Key{}) {
+			t.Error("the expired key is not overwritten")
+		}
+		if p.current.Load() != nil || e.indices.get(kp.local) != nil {
+			t.Error("the expired keypair is still found")
 		}
 	})
 }
@@ -275,7 +302,7 @@ func TestCloseErasesKeys(t *testing.T) {
 		t.Error("keys are left")
 	}
 	if err := e.Run(t.Context()); err != ErrClosed {
-		t.Errorf("Run after Close: %v", err)
+		t.Errorf("Run after Close = %v, want ErrClosed", err)
 	}
 }
 
@@ -290,12 +317,12 @@ func TestStagingIsBounded(t *testing.T) {
 			e.stage(p, packet, e.now())
 		}
 		if len(p.staged) > stagedPerPeer {
-			t.Fatalf("%d packets wait", len(p.staged))
+			t.Fatalf("%d packets wait for one device, want at most %d", len(p.staged), stagedPerPeer)
 		}
 		peers = append(peers, p)
 	}
 	if n := e.staged.Load(); n != stagedTotal {
-		t.Errorf("%d packets wait", n)
+		t.Errorf("%d packets wait in all, want %d", n, stagedTotal)
 	}
 	for _, p := range peers {
 		e.endSession(p, true)
@@ -305,10 +332,9 @@ func TestStagingIsBounded(t *testing.T) {
 	}
 }
 
+// A device under load, here wireguard-go's checker, sends a cookie reply. The gateway uses the cookie until it expires.
 func TestCookie(t *testing.T) {
-	// The stock device's own checker shows what a device under load does.
-	private, public := vpntest.NewKey()
-	_ = private
+	_, public := vpntest.NewKey()
 	e := idle(t, Device{Key: public})
 	p, err := e.newPeer(Device{Key: public}, e.identities.current())
 	if err != nil {
@@ -325,7 +351,7 @@ func TestCookie(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !checker.CheckMAC1(m[:]) || checker.CheckMAC2(m[:], source) {
-		t.Fatal("mac1 is wrong or mac2 is right already")
+		t.Fatal("the first initiation must have a valid mac1 and no valid mac2")
 	}
 	reply, err := checker.CreateReply(m[:], le.Uint32(m[4:]), source)
 	if err != nil {
@@ -341,15 +367,14 @@ func TestCookie(t *testing.T) {
 	e.handleCookie(bad)
 	le.PutUint32(bad[4:], ^reply.Receiver)
 	e.handleCookie(bad)
-	if s := e.Stats(); s.BadHandshake != 2 || s.CookiesReceived != 0 {
-		t.Errorf("%+v", s)
-	}
+	e.WantCounters(t, "after a forged reply and one for another index", Counters{"BadHandshake": 2, "CookiesReceived": 0})
+
 	e.handleCookie(b)
 	if m, _, err = e.makeInitiation(p, to); err != nil {
 		t.Fatal(err)
 	}
 	if !checker.CheckMAC1(m[:]) || !checker.CheckMAC2(m[:], source) {
-		t.Error("mac2 is wrong")
+		t.Error("after the cookie reply, the initiation lacks a valid mac1 or mac2")
 	}
 	e.start = e.start.Add(-cookieLifetime)
 	if m, _, err = e.makeInitiation(p, to); err != nil {
@@ -362,7 +387,8 @@ func TestCookie(t *testing.T) {
 
 func TestInitiationTime(t *testing.T) {
 	_, public := vpntest.NewKey()
-	e, date := idle(t, Device{Key: public}), time.Now().Add(time.Hour)
+	e := idle(t, Device{Key: public})
+	date := time.Now().Add(time.Hour)
 	e.cfg.InitiationTime = func() time.Time { return date }
 	p, err := e.newPeer(Device{Key: public}, e.identities.current())
 	if err != nil {
@@ -400,20 +426,18 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 		for range 5 {
 			initiation()
 		}
-		if s := e.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 1 {
-			t.Errorf("%+v", s)
-		}
+		e.WantCounters(t, "after five initiations at once", Counters{"TooFrequent": 4, "ResponsesSent": 1})
 		for range 5 {
 			time.Sleep(initiationInterval + 1)
 			initiation()
 		}
-		if s := e.Stats(); s.TooFrequent != 4 || s.ResponsesSent != 6 {
-			t.Errorf("%+v", s)
+		e.WantCounters(t, "after five more, spaced", Counters{"TooFrequent": 4, "ResponsesSent": 6})
+
+		// Unconfirmed handshakes replace each other.
+		if n := indicesInUse(e); n != 1 {
+			t.Errorf("%d indices are in use, want 1", n)
 		}
-		// Unconfirmed ones replace each other: one index, one session.
-		if e.indices.made<<entryBits-uint32(len(e.indices.free)) != 1 || len(e.Sessions()) != 1 {
-			t.Errorf("%d indices in use", e.indices.made<<entryBits-uint32(len(e.indices.free)))
-		}
+		e.WantPeers(t, "after six responses", 1)
 	})
 }
 
@@ -444,7 +468,7 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 			})
 			to := netip.MustParseAddr("10.255.0.1")
 			c.Ping(to, time.Second)
-			time.Sleep(30 * time.Second)
+			time.Sleep(30 * time.Second) // longer than RekeyTimeout, and shorter than RekeyAfterTime
 			e.peer(public).current.Load().sealer.next.Store(next)
 			for range 10 {
 				if !c.Ping(to, time.Second) {
@@ -452,9 +476,7 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 				}
 			}
 			time.Sleep(time.Second)
-			if s := e.Stats(); s.InitiationsSent != 1 || s.ResponsesReceived != 1 || s.Overflow != 0 {
-				t.Errorf("%+v", s)
-			}
+			e.WantCounters(t, fmt.Sprintf("from counter %d", next), Counters{"InitiationsSent": 1, "ResponsesReceived": 1, "Overflow": 0})
 		})
 	}
 }
@@ -467,7 +489,8 @@ func TestNoDatagramAllocates(t *testing.T) {
 	tx := &transmitter{engine: e, out: make([][]byte, 0, 8)}
 	packet := vpntest.Packet(inner, netip.MustParseAddr("10.0.0.1"), 17, make([]byte, 1000))
 	reply := vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, make([]byte, 1000))
-	buffers, sizes := makeBuffers(8), make([]int, 8)
+	buffers := makeBuffers(8)
+	sizes := make([]int, 8)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	discardEdges(e)
 	if n := testing.AllocsPerRun(1000, func() {
@@ -483,9 +506,8 @@ func TestNoDatagramAllocates(t *testing.T) {
 		}
 		tx.sendBatch(buffers, sizes, now)
 	}); n != 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("a batch in each direction makes %v allocations, want 0", n)
 	}
-	if s := e.Stats(); s.RxPackets != 8*1001 || s.TxPackets != 8*1001 || s.BadSource+s.BadPacket+s.NoSession != 0 {
-		t.Errorf("%+v", s)
-	}
+	const packets = 8 * 1001 // AllocsPerRun makes one run more
+	e.WantCounters(t, "afterwards", Counters{"RxPackets": packets, "TxPackets": packets, "BadSource": 0, "BadPacket": 0, "NoSession": 0})
 }

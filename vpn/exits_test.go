@@ -33,8 +33,8 @@ func TestPinnedFlows(t *testing.T) {
 		state    ExitState
 		networks []Network
 		noNAT    []PartnerID // the gateways that do not masquerade the device
-		tcp, udp hopKind
-		counted  int
+		tcp, udp hopKind     // the next hop of the open TCP connection, and of the UDP flow
+		counted  int         // the result of ConnectionsAt
 	}{
 		"up":                    {state: ExitUp, tcp: there, udp: there, counted: 2},
 		"away":                  {state: ExitAway, tcp: away, udp: away, counted: 2},
@@ -56,8 +56,10 @@ func TestPinnedFlows(t *testing.T) {
 		e.SetFilter(filter.Compile(openPolicy()), false)
 		anna, _ := live(t, e, netip.MustParseAddr(device))
 		next := func(packet []byte) hopKind { return e.fromDevice(anna, parse(packet), e.now()).kind }
-		segment, datagram := tcpPacket(device, server, 1, 22, flagACK), udpPacket(device, server, 1, 7, 0)
-		query, ping := udpPacket(device, server, 1, dnsPort, 0), vpntest.EchoRequest(netip.MustParseAddr(device), netip.MustParseAddr(server), 1, 1, nil)
+		segment := tcpPacket(device, server, 1, 22, flagACK)
+		datagram := udpPacket(device, server, 1, 7, 0)
+		query := udpPacket(device, server, 1, dnsPort, 0)
+		ping := pingOf(device, server)
 		e.SetExits(Exits{Self: self, Networks: named(Masqueraded, exit)})
 		for _, packet := range [][]byte{tcpPacket(device, server, 1, 22, flagSYN), segment, datagram, query, ping} {
 			next(packet)
@@ -77,6 +79,8 @@ func TestPinnedFlows(t *testing.T) {
 		if c.state == ExitRestarting { // see TestAffinityFollowsTheStateOfItsExit
 			continue
 		}
+
+		// Packets that depend on no earlier packet ignore the pins.
 		fresh := next(udpPacket(device, server, 2, 7, 0))
 		syn := tcpPacket(device, server, 1, 22, flagSYN)
 		for _, packet := range [][]byte{query, ping, syn} {
@@ -91,13 +95,18 @@ func TestPinnedFlows(t *testing.T) {
 }
 
 func TestSharedNATFollowsTheHolder(t *testing.T) {
-	e, self, other := idle(t), PartnerID{1}, PartnerID{2}
+	e := idle(t)
+	self, other := PartnerID{1}, PartnerID{2}
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
 	for _, step := range []struct {
 		exits []PartnerID
 		want  hopKind
-	}{{[]PartnerID{other, self}, toTrunk}, {[]PartnerID{self, other}, toTUN}, {[]PartnerID{other}, toTrunk}} {
+	}{ // the first exit holds the NAT address
+		{[]PartnerID{other, self}, toTrunk},
+		{[]PartnerID{self, other}, toTUN},
+		{[]PartnerID{other}, toTrunk},
+	} {
 		e.SetExits(Exits{Self: self, Networks: []Network{{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: step.exits, Mode: SharedNAT}}})
 		if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.kind != step.want {
 			t.Errorf("with the exits %v: hop %d, want %d", step.exits, got.kind, step.want)
@@ -120,7 +129,7 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 			anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
 			arrive(e, anna)
 			if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.trunk != e.trunkTo(former) {
-				t.Errorf("%s, with %d networks: the connection continues by hop %d", name, len(networks), got.kind)
+				t.Errorf("%s, with %d networks: the connection continues by hop %d, want the trunk to the former gateway", name, len(networks), got.kind)
 			}
 		}
 	}
@@ -159,7 +168,8 @@ func TestConnectionOpenedAtANewExitDuringATransfer(t *testing.T) {
 
 // The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
-	e, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}
+	e := idle(t)
+	self, exit, former := PartnerID{1}, PartnerID{2}, PartnerID{3}
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	e.SetExits(Exits{Self: self, Gateways: map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: ExitUp}, former: {State: ExitUp}}})
 	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
@@ -167,7 +177,11 @@ func TestRelayedPacketKeepsThePin(t *testing.T) {
 		from  PartnerID
 		flags byte
 		want  PartnerID
-	}{{exit, flagACK, exit}, {former, flagACK, exit}, {former, flagSYN, former}} {
+	}{
+		{exit, flagACK, exit},
+		{former, flagACK, exit},   // a relayed segment
+		{former, flagSYN, former}, // a new connection
+	} {
 		e.fromGateway(e.trunkTo(step.from), parse(tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, step.flags)), e.now())
 		if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.trunk != e.trunkTo(step.want) {
 			t.Errorf("after flags %#x from gateway %d, the device's segment does not go to gateway %d", step.flags, step.from[0], step.want[0])
@@ -175,8 +189,10 @@ func TestRelayedPacketKeepsThePin(t *testing.T) {
 	}
 }
 
+// A pin has only two bytes of a gateway's ID. If two gateways share those, the choice must not depend on a map's order.
 func TestExitsWithTheSameName(t *testing.T) {
-	e, first, second := idle(t), PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
+	e := idle(t)
+	first, second := PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
 	for range 50 {
 		table := newExitTable(Exits{Gateways: map[PartnerID]Exit{first: {State: ExitUp}, second: {State: ExitUp}}}, e.trunkTo)
 		if got := table.pinned(&table.elsewhere, filter.ExitOf(first)).id; got != second {

@@ -22,26 +22,31 @@ func from(addr netip.AddrPort, number uint32) *handshakeMessage {
 
 func number(d *handshakeMessage) uint32 { return le.Uint32(d.bytes[4:]) }
 
-// TestFairQueue compares it with lists that follow its words.
+// TestFairQueue compares the queue with a model: a list for each source address, served in turn. When the queue is full,
+// a longest list loses its oldest message.
 func TestFairQueue(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const limit = 12
 		q := newFairQueue(limit)
-		lists, turns, size := map[netip.Addr][]*handshakeMessage{}, []netip.Addr{}, 0
+		lists := map[netip.Addr][]*handshakeMessage{}
+		var turns []netip.Addr
+		size := 0
 		for n := range uint32(rapid.IntRange(1, 200).Draw(t, "steps")) {
 			if rapid.IntRange(0, 2).Draw(t, "pop") == 0 {
 				d := q.pop()
 				if len(turns) == 0 {
 					if d != nil {
-						t.Fatal("something out of nothing")
+						t.Fatal("pop returns a message from an empty queue")
 					}
 					continue
 				}
 				s := turns[0]
 				if d != lists[s][0] {
-					t.Fatalf("%v came, it is the turn of %v", d.addr, s)
+					t.Fatalf("pop returns a message from %v, want the oldest from %v", d.addr, s)
 				}
-				turns, lists[s], size = turns[1:], lists[s][1:], size-1
+				turns = turns[1:]
+				lists[s] = lists[s][1:]
+				size--
 				if len(lists[s]) > 0 {
 					turns = append(turns, s)
 				}
@@ -56,7 +61,7 @@ func TestFairQueue(t *testing.T) {
 				longest = max(longest, len(l))
 			}
 			if q.push(d) == full {
-				t.Fatalf("push with %d waiting", size)
+				t.Fatalf("with %d of %d waiting, push = %v", size, limit, full)
 			}
 			if full && longest == 1 && len(lists[s]) == 0 {
 				continue // refused
@@ -69,22 +74,29 @@ func TestFairQueue(t *testing.T) {
 			if !full {
 				continue
 			}
-			// One of those with most has lost its oldest.
+			// One of the longest lists has lost its oldest message.
 			size--
 			longest = max(longest, len(lists[s]))
 			lost := slices.IndexFunc(turns, func(a netip.Addr) bool { return len(q.sources[a].waiting) < len(lists[a]) })
-			if a := turns[lost]; len(lists[a]) != longest || q.sources[a].waiting[0] != lists[a][1] {
-				t.Fatalf("%v with %d of at most %d has lost one", a, len(lists[a]), longest)
-			} else {
-				lists[a] = lists[a][1:]
+			a := turns[lost]
+			if len(lists[a]) != longest {
+				t.Fatalf("%v with %d messages has lost one, want a source with %d", a, len(lists[a]), longest)
 			}
+			if q.sources[a].waiting[0] != lists[a][1] {
+				t.Fatalf("%v has lost another message than its oldest", a)
+			}
+			lists[a] = lists[a][1:]
 		}
-		if q.size != size || len(q.newest) > size || len(q.sources) != len(turns) || len(q.longest) != len(turns) {
-			t.Fatalf("%d waiting, %d senders, %d sources, %d in the heap, want %d of %d", q.size, len(q.newest), len(q.sources), len(q.longest), size, len(turns))
+		if q.size != size || len(q.newest) > size {
+			t.Fatalf("the queue has %d messages of %d senders, want %d messages", q.size, len(q.newest), size)
+		}
+		if len(q.sources) != len(turns) || len(q.longest) != len(turns) {
+			t.Fatalf("the queue has %d sources, %d of them in the heap; want %d", len(q.sources), len(q.longest), len(turns))
 		}
 	})
 }
 
+// A source is an IPv4 address or an IPv6 /64.
 func TestSources(t *testing.T) {
 	for _, c := range []struct {
 		a, b string
@@ -97,12 +109,12 @@ func TestSources(t *testing.T) {
 		{"fe80::1%a", "fe80::2%b", true},
 	} {
 		if same := sourceOf(netip.MustParseAddr(c.a)) == sourceOf(netip.MustParseAddr(c.b)); same != c.same {
-			t.Errorf("%s and %s are one source: %v", c.a, c.b, same)
+			t.Errorf("%s and %s are one source: %v, want %v", c.a, c.b, same, c.same)
 		}
 	}
 }
 
-// TestSenderHasOnePlaceUnderLoad is for an attacker and a device behind one NAT.
+// Under load, a sender's newer initiation replaces its older one. So an attacker cannot crowd out a device behind the same NAT.
 func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 	q := newHandshakeQueue()
 	nat := netip.MustParseAddr("203.0.113.1")
@@ -113,9 +125,13 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 		}
 		q.put(&q.regular, from(attacker, i), 1)
 	}
-	if !q.underLoad(1) || !q.underLoad(loadLatch) || q.underLoad(1+loadLatch) {
-		t.Fatal("not under load for a second")
+	wantLoadUntil := func(end time.Duration) {
+		t.Helper()
+		if !q.underLoad(end-1) || q.underLoad(end) {
+			t.Fatalf("the queue is under load until %v, want %v", q.loadedUntil, end)
+		}
 	}
+	wantLoadUntil(1 + loadLatch)
 	for taken(q) != nil {
 	}
 	q.put(&q.regular, from(attacker, 1), 2)
@@ -125,21 +141,28 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 			t.Fatal("the newer one did not take the older one's place")
 		}
 	}
-	if a, b, c := taken(q), taken(q), taken(q); number(a) != 1002 || number(b) != 2 || c != nil {
-		t.Errorf("got %v, %v, %v", a, b, c)
+	var numbers []uint32
+	for d := taken(q); d != nil; d = taken(q) {
+		numbers = append(numbers, number(d))
+	}
+	if want := []uint32{1002, 2}; !slices.Equal(numbers, want) {
+		t.Errorf("the initiations %v are left, want %v: the attacker's last, and the device's", numbers, want)
 	}
 	if got := q.timeLoaded(loadLatch / 2); got != loadLatch/2-1 {
-		t.Errorf("%v under load", got)
+		t.Errorf("timeLoaded = %v, want %v", got, loadLatch/2-1)
 	}
-	for range loadThreshold { // as many as that hold it
+
+	// Initiations without a cookie prolong the load.
+	for range loadThreshold {
 		q.put(&q.needCookie, from(attacker, 1), loadLatch/2)
 	}
-	if !q.underLoad(loadLatch*3/2-1) || q.underLoad(loadLatch*3/2) || q.timeLoaded(time.Hour) != loadLatch*3/2-1 {
-		t.Errorf("under load until %v, all in all %v", q.loadedUntil, q.loadedTime)
+	wantLoadUntil(loadLatch * 3 / 2)
+	if got, want := q.timeLoaded(time.Hour), loadLatch*3/2-1; got != want {
+		t.Errorf("in the end, timeLoaded = %v, want %v", got, want)
 	}
 }
 
-// TestNoQueueStarves fills all of them.
+// While all queues are full, each gets its share of the turns.
 func TestNoQueueStarves(t *testing.T) {
 	q := newHandshakeQueue()
 	for i, queue := range []*fairQueue{&q.priority, &q.regular, &q.steered, &q.backup} {
@@ -153,7 +176,7 @@ func TestNoQueueStarves(t *testing.T) {
 		got[d.addr.Addr().As4()[1]]++
 	}
 	if want := map[byte]int{0: 600, 1: 100, 2: 100, 3: 50}; !maps.Equal(got, want) {
-		t.Errorf("%v, want %v", got, want)
+		t.Errorf("the priority, regular, steered and backup queues got the turns %v, want %v", got, want)
 	}
 }
 
@@ -191,11 +214,11 @@ func TestReconnectBurstIsNoFlood(t *testing.T) {
 				q.authentic()
 			}
 			if n == 3*loadThreshold && q.underLoad(1) != c.loaded {
-				t.Errorf("%d of ten are forged: under load early: %v", c.forged, !c.loaded)
+				t.Errorf("%d of ten are forged: early on, underLoad = %v, want %v", c.forged, !c.loaded, c.loaded)
 			}
 		}
 		if q.underLoad(1) != c.loaded {
-			t.Errorf("%d of ten are forged: under load: %v", c.forged, !c.loaded)
+			t.Errorf("%d of ten are forged: in the end, underLoad = %v, want %v", c.forged, !c.loaded, c.loaded)
 		}
 	}
 }
@@ -228,16 +251,49 @@ func TestAuthenticFloodNeedsCookies(t *testing.T) {
 		t.Error("not under load with a full queue")
 	}
 
-	q = newHandshakeQueue() // of a slow machine
+	// On a slow machine, initiations expire before the queue is full.
+	q = newHandshakeQueue()
 	for n := range loadThreshold {
 		q.put(&q.regular, initiationFrom(n), 1)
 	}
-	fresh, late := initiationFrom(loadThreshold), 2+maxWait
+	fresh := initiationFrom(loadThreshold)
+	late := 2 + maxWait
 	q.put(&q.regular, fresh, 2)
 	if d, expired := q.take(late); d != fresh || expired != loadThreshold {
-		t.Errorf("%d have expired", expired)
+		t.Errorf("take skips %d expired initiations, want %d and then the fresh one", expired, loadThreshold)
 	}
-	if q.put(&q.regular, initiationFrom(0), late); !q.underLoad(late) {
+	q.put(&q.regular, initiationFrom(0), late)
+	if !q.underLoad(late) {
 		t.Error("not under load although initiations expire")
+	}
+}
+
+// Without priority messages, devices that other gateways have steered here get 10 of 17 turns, and devices that come
+// directly get the rest.
+func TestSteeredAndRegularInitiationsShareTheTurns(t *testing.T) {
+	q := newHandshakeQueue()
+	for n := range 500 {
+		q.put(&q.regular, initiationFrom(n), 1)
+		q.put(&q.steered, initiationFrom(n), 1)
+	}
+	for range 340 {
+		taken(q)
+	}
+	if steered := 500 - q.steered.size; steered != 200 {
+		t.Errorf("%d of 340 turns went to steered initiations, want 200", steered)
+	}
+}
+
+// Another gateway has authenticated a steered initiation, so a second one from the same sender is no sign of a flood.
+func TestRepeatedSteeredInitiationsAreNoFlood(t *testing.T) {
+	q := newHandshakeQueue()
+	for range 2 * floodSuspects {
+		q.put(&q.steered, initiationFrom(1), 1)
+	}
+	for n := range 2 * loadThreshold { // a reconnect burst
+		q.put(&q.regular, initiationFrom(n), 1)
+	}
+	if q.underLoad(1) {
+		t.Error("a reconnect burst needs cookies because steered initiations were repeated")
 	}
 }

@@ -74,12 +74,14 @@ func (b *kernelBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 func TestRefusedBatchIsNotRepeated(t *testing.T) {
 	e := idle(t)
 	bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENETUNREACH}
-	e.cfg.Bind, e.batch = bind, 8
+	e.cfg.Bind = bind
+	e.batch = 8
 	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.send([][]byte{{1}, {2}}, p.endpoint.Load())
-	if bind.calls != 1 || e.count.sendErrors.Load() != 1 {
-		t.Errorf("%d calls", bind.calls)
+	if bind.calls != 1 {
+		t.Errorf("Send was called %d times, want once", bind.calls)
 	}
+	e.WantCounters(t, "after the refused batch", Counters{"SendErrors": 1})
 }
 
 // troubledTUN fails the next reads.
@@ -112,19 +114,19 @@ func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 		var failing tun.Device = dev
 		e.dev.Store(&failing)
 		live(t, e, inner)
-		begin := time.Now()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- e.transmit(ctx, e.tun(), bufferSize) }()
 		dev.Inject(vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, nil))
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // longer than the pauses after 30 errors
 		synctest.Wait()
-		if n := e.Stats().ReadErrors; n != 30 || len(out.sent) != 1 {
-			t.Errorf("%d errors, %d messages after %v", n, len(out.sent), time.Since(begin))
+		e.WantCounters(t, "after the errors", Counters{"ReadErrors": 30})
+		if len(out.sent) != 1 {
+			t.Errorf("%d messages were sent after the errors, want 1", len(out.sent))
 		}
 		dev.Close()
 		if err := <-done; !errors.Is(err, os.ErrClosed) {
-			t.Error(err)
+			t.Errorf("after the TUN has closed, transmit = %v, want os.ErrClosed", err)
 		}
 		cancel()
 	})
@@ -140,17 +142,17 @@ func TestBackoffGrowsToASecond(t *testing.T) {
 		}
 		for want := time.Millisecond; want < time.Second; want *= 2 {
 			if d := took(); d != want {
-				t.Errorf("%v instead of %v", d, want)
+				t.Errorf("failed waits %v, want %v", d, want)
 			}
 		}
 		for range 3 {
 			if d := took(); d != time.Second {
-				t.Errorf("%v instead of a second", d)
+				t.Errorf("failed waits %v, want at most a second", d)
 			}
 		}
 		b.succeeded()
-		if took() != time.Millisecond {
-			t.Error("not from the beginning")
+		if d := took(); d != time.Millisecond {
+			t.Errorf("after a success, failed waits %v, want 1ms", d)
 		}
 	})
 }
@@ -173,7 +175,7 @@ func TestAddressComesBack(t *testing.T) {
 	check := func(when string, want *peer) {
 		t.Helper()
 		if e.allowed.lookup(shared) != want {
-			t.Errorf("%s: the address is not where it belongs", when)
+			t.Errorf("%s: the shared address is routed to the wrong device, or to none", when)
 		}
 	}
 	for _, keys := range [][]Key{{p.Key, q.Key}, {q.Key, p.Key}, nil} {
@@ -188,7 +190,7 @@ func TestAddressComesBack(t *testing.T) {
 			t.Error("the other address is lost")
 		}
 	}
-	// Neither is named by Refresh again: the next handshake of its owner does.
+	// Without a further Refresh, the first device's next handshake takes the address back.
 	set(q, other, shared)
 	e.Refresh(q.Key)
 	check("lent", q)
@@ -215,20 +217,26 @@ func TestDeviceDisabledWhileItIsAnswered(t *testing.T) {
 		}
 		return Device{Key: k.Public}, true
 	}
-	e.handleHandshake(k.initiation(t))
-	if len(e.allPeers()) != 0 || len(out.sent) != 0 || e.indices.made<<entryBits != uint32(len(e.indices.free)) {
-		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
+	wantSessions := func(when string, want int) {
+		t.Helper()
+		e.WantPeers(t, when, want)
+		if len(out.sent) != want {
+			t.Errorf("%s: %d messages were sent, want %d", when, len(out.sent), want)
+		}
 	}
+	e.handleHandshake(k.initiation(t))
+	wantSessions("disabled during its initiation", 0)
+	if n := indicesInUse(e); n != 0 {
+		t.Errorf("%d indices are in use, want 0", n)
+	}
+
 	enabled, interfere = true, true
 	e.initiate(initiationRequest{key: k.Public, target: newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})})
-	if len(e.allPeers()) != 0 || len(out.sent) != 0 {
-		t.Errorf("a disabled device has %d sessions and got %d messages", len(e.allPeers()), len(out.sent))
-	}
-	enabled = true // and it is answered when it may be
+	wantSessions("disabled during our initiation", 0)
+
+	enabled = true
 	e.handleHandshake(k.initiation(t))
-	if len(e.allPeers()) != 1 || len(out.sent) != 1 {
-		t.Errorf("%d sessions, %d messages", len(e.allPeers()), len(out.sent))
-	}
+	wantSessions("enabled again", 1)
 }
 
 func TestDropCancelsInitiate(t *testing.T) {
@@ -253,14 +261,22 @@ func TestDropCancelsInitiate(t *testing.T) {
 			e.initiate(q)
 		}
 	}
+	wantInitiations := func(when string, want int) {
+		t.Helper()
+		if len(out.sent) != want {
+			t.Errorf("%s: %d initiations were sent, want %d", when, len(out.sent), want)
+		}
+		e.WantPeers(t, when, want)
+		if n := len(e.initiations.calls); n != 0 {
+			t.Errorf("%s: %d requests are left, want 0", when, n)
+		}
+	}
 	nothing := func(when string) {
 		t.Helper()
 		for p, _ := e.schedule.pop(e.now()); p != nil; p, _ = e.schedule.pop(e.now()) {
 			e.fireTimers(p, e.now())
 		}
-		if len(out.sent) != 0 || len(e.allPeers()) != 0 || len(e.initiations.calls) != 0 {
-			t.Errorf("dropped %s: %d messages, %d sessions, %d calls", when, len(out.sent), len(e.allPeers()), len(e.initiations.calls))
-		}
+		wantInitiations("dropped "+when, 0)
 	}
 	e.Initiate(k.Public, Route{Addr: at})
 	e.Drop(k.Public)
@@ -270,7 +286,8 @@ func TestDropCancelsInitiate(t *testing.T) {
 	for i, when := range []string{"in Lookup, before it began", "in Notify, before it left"} {
 		calls := 0
 		during = func() {
-			if calls++; calls == i+1 {
+			calls++
+			if calls == i+1 {
 				e.Drop(k.Public)
 			}
 		}
@@ -279,14 +296,12 @@ func TestDropCancelsInitiate(t *testing.T) {
 		nothing(when)
 	}
 
-	during = func() {} // called again with another address
+	during = func() {}
 	e.Initiate(k.Public, Route{Addr: at})
 	e.Drop(k.Public)
 	e.Initiate(k.Public, Route{Addr: at})
 	work()
-	if len(out.sent) != 1 || len(e.allPeers()) != 1 || len(e.initiations.calls) != 0 {
-		t.Errorf("%d messages, %d sessions", len(out.sent), len(e.allPeers()))
-	}
+	wantInitiations("requested again after Drop", 1)
 }
 
 // TestInitiateCalledTwice has a newer address come in while a worker is about to begin with the older one.
@@ -297,11 +312,17 @@ func TestInitiateCalledTwice(t *testing.T) {
 	first, _ := r.take()
 	r.put(initiationRequest{key: Key{1}, target: endpoints[1]})
 	if !r.begin(first) || first.target != endpoints[0] {
-		t.Error("the first one was not cancelled")
+		t.Error("the first request cannot begin with its address")
 	}
 	second, ok := r.take()
-	if !ok || second.target != endpoints[1] || !r.begin(second) || len(r.calls) != 0 {
-		t.Errorf("%+v", second)
+	if !ok || second.target != endpoints[1] {
+		t.Fatalf("take = %+v, %v; want the request with the newer address", second, ok)
+	}
+	if !r.begin(second) {
+		t.Error("the second request cannot begin")
+	}
+	if n := len(r.calls); n != 0 {
+		t.Errorf("%d requests are left, want 0", n)
 	}
 }
 
@@ -315,8 +336,10 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			p.mu.Lock() // so that k holds its private key
-			p.Remote, p.secret = far.Remote, far.secret
+			// Make k the connected device, so that the test can answer for it.
+			p.mu.Lock()
+			p.Remote = far.Remote
+			p.secret = far.secret
 			p.mu.Unlock()
 			m, _, err := e.makeInitiation(p, p.endpoint.Load())
 			if err != nil {
@@ -344,9 +367,15 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 			before := p.current.Load()
 			e.fireTimers(p, e.now())
 			e.handleResponse(response[:], attacker)
-			late := after > RekeyTimeout+rekeyTimeoutJitter
-			if completed := p.current.Load() != before; completed == late || p.pending != nil || (p.endpoint.Load() == attacker) == late {
-				t.Errorf("after %v: completed %v", after, completed)
+			inTime := after <= RekeyTimeout+rekeyTimeoutJitter
+			if completed := p.current.Load() != before; completed != inTime {
+				t.Errorf("a response after %v completes the handshake: %v, want %v", after, completed, inTime)
+			}
+			if moved := p.endpoint.Load() == attacker; moved != inTime {
+				t.Errorf("a response after %v moves the endpoint: %v, want %v", after, moved, inTime)
+			}
+			if p.pending != nil {
+				t.Errorf("after %v the initiation is still pending", after)
 			}
 		})
 	}
@@ -358,13 +387,16 @@ func TestGoneIsToldBeforeTheNextSession(t *testing.T) {
 	e.events.take()
 	e.cfg.Now = func() time.Time { // is called while Ended is made
 		if p.dead.Load() {
-			t.Error("the next session could begin before Gone is told")
+			t.Error("the next session could begin before Ended is queued")
 		}
 		return time.Now()
 	}
 	e.Drop(p.Key)
-	if told := e.events.take(); len(told) != 1 || told[0].Kind != Ended || !p.dead.Load() {
-		t.Errorf("%+v", told)
+	if told := e.events.take(); len(told) != 1 || told[0].Kind != Ended {
+		t.Errorf("after Drop the events are %+v, want one Ended", told)
+	}
+	if !p.dead.Load() {
+		t.Error("after Drop the peer is not dead")
 	}
 }
 
@@ -377,32 +409,38 @@ func TestRoamingIsReportedOnce(t *testing.T) {
 		e.roam(p, newEndpoint(&vpntest.Endpoint{AddrPort: a}))
 		return a
 	}
-	told := func() (events []Event) {
-		for _, n := range e.events.take() {
-			events = append(events, n.current())
+	type report struct {
+		kind EventKind
+		at   netip.AddrPort
+	}
+	wantReports := func(when string, want ...report) {
+		t.Helper()
+		var got []report
+		for _, queued := range e.events.take() {
+			event := queued.current()
+			got = append(got, report{event.Kind, event.Endpoint})
 		}
-		return events
+		if !slices.Equal(got, want) {
+			t.Errorf("%s, the events are %v, want %v", when, got, want)
+		}
 	}
 	var last netip.AddrPort
 	for port := range uint16(1000) {
 		last = roam(port + 1000)
 	}
-	if events := told(); len(events) != 1 || events[0].Kind != Roamed || events[0].Endpoint != last {
-		t.Errorf("%+v", events)
-	}
-	roam(1) // later changes are reported after the new keys
+	wantReports("after 1,000 changes", report{Roamed, last})
+
+	// Changes after new keys are not merged with the change before.
+	first := roam(1)
 	p.mu.Lock()
 	e.markConfirmed(p, p.endpoint.Load())
 	p.mu.Unlock()
 	roam(2)
 	last = roam(3)
-	events := told()
-	if kinds := []EventKind{Roamed, Confirmed, Roamed}; len(events) != 3 || !slices.Equal(kinds, []EventKind{events[0].Kind, events[1].Kind, events[2].Kind}) || events[0].Endpoint.Port() != 1 || events[1].Endpoint.Port() != 1 || events[2].Endpoint != last {
-		t.Errorf("%+v", events)
-	}
-	if roam(4); len(told()) != 1 {
-		t.Error("not told any more")
-	}
+	wantReports("around a handshake", report{Roamed, first}, report{Confirmed, first}, report{Roamed, last})
+
+	last = roam(4)
+	wantReports("after a further change", report{Roamed, last})
 }
 
 // TestNoHandshakeIsLeftWithoutATimer asks for initiations right after a response was sent, which is too soon.
@@ -430,7 +468,7 @@ func TestNoHandshakeIsLeftWithoutATimer(t *testing.T) {
 			}
 			run()
 			if len(out.sent) != 0 {
-				t.Fatal("too soon")
+				t.Fatal("an initiation is sent right after the response")
 			}
 			time.Sleep(RekeyTimeout + rekeyTimeoutJitter)
 			for next, _ := e.schedule.pop(e.now()); next != nil; next, _ = e.schedule.pop(e.now()) {
@@ -438,7 +476,7 @@ func TestNoHandshakeIsLeftWithoutATimer(t *testing.T) {
 			}
 			run()
 			if len(out.sent) != 1 || messageType(out.sent[0]) != typeInitiation {
-				t.Errorf("%s: %d messages", what, len(out.sent))
+				t.Errorf("%s: after RekeyTimeout, %d messages were sent, want one initiation", what, len(out.sent))
 			}
 		})
 	}
@@ -457,12 +495,58 @@ func TestSilenceClearsTheSource(t *testing.T) {
 		p.timers.dataSent(e.now())
 		e.fireTimers(p, e.now())
 		if !p.endpoint.Load().src.IsValid() {
-			t.Error("cleared too early")
+			t.Error("the source address is cleared before the silence")
 		}
 		time.Sleep(newHandshakeAfter + rekeyTimeoutJitter)
 		e.fireTimers(p, e.now())
 		if p.endpoint.Load().src.IsValid() || !p.queued.Load() {
-			t.Error("the initiation goes where nobody hears")
+			t.Error("after the silence, want the source address cleared and an initiation queued")
 		}
 	})
+}
+
+// refusingBind refuses its first calls, whatever their source address.
+type refusingBind struct {
+	conn.Bind
+	calls int
+}
+
+func (b *refusingBind) Send([][]byte, conn.Endpoint) error {
+	b.calls++
+	if b.calls > 10 { // ends the test if the engine never gives up
+		return nil
+	}
+	return syscall.ENETUNREACH
+}
+
+// ENETUNREACH may mean that our source address is lost, but also that there is no route at all.
+func TestSendIsRepeatedOnceWithoutTheSource(t *testing.T) {
+	e := idle(t)
+	bind := &refusingBind{Bind: e.cfg.Bind}
+	e.cfg.Bind = bind
+	e.send([][]byte{{1}}, newEndpoint(sourced{&vpntest.Endpoint{AddrPort: deviceAddr}}))
+	if bind.calls != 2 {
+		t.Errorf("Send was called %d times, want once with and once without the source", bind.calls)
+	}
+	e.WantCounters(t, "without a route", Counters{"SendErrors": 1})
+}
+
+// A packet or a call of Reroute may still be under way when a session ends.
+func TestEndedSessionDoesNotMove(t *testing.T) {
+	e := idle(t)
+	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e.Drop(p.Key)
+	e.events.take()
+	before := p.endpoint.Load()
+
+	e.Reroute(p.Key, Route{Addr: intruder.AddrPort})
+	p.mu.Lock()
+	e.moveEndpoint(p, newEndpoint(intruder))
+	p.mu.Unlock()
+	if p.endpoint.Load() != before {
+		t.Error("the endpoint of an ended session has moved")
+	}
+	if events := e.events.take(); len(events) != 0 {
+		t.Errorf("the events after the end are %+v, want none", events)
+	}
 }

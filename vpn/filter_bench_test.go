@@ -71,7 +71,8 @@ func benchFlows(b *testing.B, e *Engine, n, size int) (flows []benchFlow) {
 	packet := func(src, dst netip.Addr, protocol byte, from, to int) []byte {
 		payload := make([]byte, size-20-20*(src.BitLen()/128))
 		binary.BigEndian.PutUint32(payload, uint32(from<<16|to))
-		payload[12], payload[13] = 5<<4, 0x10 // as TCP, an ACK
+		payload[12] = 5 << 4 // as a TCP header: five words, and an ACK
+		payload[13] = flagACK
 		return vpntest.Packet(src, dst, protocol, payload)
 	}
 	for i, device := range rand.Perm(benchDevices)[:(n+3)/4] {
@@ -79,7 +80,8 @@ func benchFlows(b *testing.B, e *Engine, n, size int) (flows []benchFlow) {
 		_, far := live(b, e, addr)
 		for j, protocol := range []byte{filter.UDP, filter.TCP, filter.UDP, filter.TCP} {
 			rule := device%benchTags + j*benchTags
-			server, port := benchAddr(99, rule, addr.Is6()), 32768+rand.N(28000)
+			server := benchAddr(99, rule, addr.Is6())
+			port := 32768 + rand.N(28000)
 			flows = append(flows, benchFlow{far, packet(addr, server, protocol, port, 1000+rule), packet(server, addr, protocol, 1000+rule, port)})
 		}
 	}
@@ -115,8 +117,10 @@ func BenchmarkFilter(b *testing.B) {
 // other processes disturb that least.
 func benchPaths(e *Engine, flows []benchFlow) (receive, transmit func() time.Duration) {
 	const batch = conn.IdealBatchSize
-	r, t := &receiver{engine: e, out: make([][]byte, 0, batch)}, &transmitter{engine: e, out: make([][]byte, 0, batch)}
-	buffers, sizes := makeBuffers(batch), make([]int, batch)
+	r := &receiver{engine: e, out: make([][]byte, 0, batch)}
+	t := &transmitter{engine: e, out: make([][]byte, 0, batch)}
+	buffers := makeBuffers(batch)
+	sizes := make([]int, batch)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	round := func(fill func(f benchFlow, buffer []byte) int, pass func(now time.Duration)) time.Duration {
 		var took []time.Duration
@@ -158,7 +162,8 @@ func compareRounds(b *testing.B, e *Engine, rules *filter.Filter, round func() t
 			round() // fills the processor's caches
 			took[filtered] = float64(round()) / conn.IdealBatchSize
 		}
-		ratios, added = append(ratios, 100*took[false]/took[true]), append(added, took[true]-took[false])
+		ratios = append(ratios, 100*took[false]/took[true])
+		added = append(added, took[true]-took[false])
 		rates = append(rates, 1e9/took[true])
 	}
 	n := len(ratios)

@@ -56,8 +56,8 @@ func TestFloodOnLoopback(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name    string
-		known   bool
-		prove   bool
+		known   bool // the initiations name enrolled devices
+		prove   bool // the attacker answers cookie replies
 		sources int
 	}{
 		{"unknown keys, one address", false, false, 1},
@@ -85,10 +85,12 @@ func floodOnLoopback(t *testing.T, kind string, f vpntest.Flood, known bool) {
 	var privates []vpn.Key
 	for range 2 * *floodDevices {
 		private, public := vpntest.NewKey()
-		privates, r.Devices = append(privates, private), append(r.Devices, public)
+		privates = append(privates, private)
+		r.Devices = append(r.Devices, public)
 	}
 	gateway := play(t, r)
-	f.Target, f.Gateway = netip.MustParseAddrPort(gateway.line()), r.Public
+	f.Target = netip.MustParseAddrPort(gateway.line())
+	f.Gateway = r.Public
 	if known {
 		f.Keys = r.Devices
 	}
@@ -139,7 +141,7 @@ func floodOnLoopback(t *testing.T, kind string, f vpntest.Flood, known bool) {
 	t.Logf("  attacker %s; gateway %s", flood, stats)
 }
 
-// process is one that plays a role.
+// process is a child process that plays a role.
 type process struct {
 	t     *testing.T
 	cmd   *exec.Cmd
@@ -164,7 +166,8 @@ func play(t *testing.T, r role) *process {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.stdin, p.lines = stdin, bufio.NewScanner(stdout)
+	p.stdin = stdin
+	p.lines = bufio.NewScanner(stdout)
 	if err := p.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -183,7 +186,7 @@ func (p *process) line() string {
 	return p.lines.Text()
 }
 
-// end returns its last words and the processor time that it took.
+// end stops the process, and returns its last line and its CPU time.
 func (p *process) end() string {
 	p.t.Helper()
 	p.stdin.Close()

@@ -46,8 +46,15 @@ type attacker struct {
 // attack begins a flood, which ends with stop or the test. Datagrams to its sources are read from the wire.
 func (w *world) attack(to netip.AddrPort, named []vpn.Key, prove bool, sources ...netip.AddrPort) *attacker {
 	a := &attacker{
-		w: w, to: to, forger: vpntest.NewForger(w.public, named), sources: sources, prove: prove,
-		sent: map[netip.AddrPort][]byte{}, cookies: map[netip.AddrPort][16]byte{}, stop: make(chan struct{}), done: make(chan struct{}),
+		w:       w,
+		to:      to,
+		forger:  vpntest.NewForger(w.public, named),
+		sources: sources,
+		prove:   prove,
+		sent:    map[netip.AddrPort][]byte{},
+		cookies: map[netip.AddrPort][16]byte{},
+		stop:    make(chan struct{}),
+		done:    make(chan struct{}),
 	}
 	w.net.Tap(a.hear)
 	go a.run()
@@ -114,8 +121,8 @@ func TestFlood(t *testing.T) {
 	far, nat := netip.MustParseAddr("198.51.0.0"), netip.MustParseAddr("203.0.0.200")
 	floods := []struct {
 		name    string
-		known   bool
-		prove   bool
+		known   bool // the initiations name enrolled devices
+		prove   bool // the attacker answers cookie replies
 		sources []netip.AddrPort
 		natted  bool // the newcomers are behind the attacker's address
 	}{
@@ -182,7 +189,7 @@ func TestFlood(t *testing.T) {
 					t.Errorf("%d responses for %d devices", n, connected+newcomers)
 				}
 				if s.CookiesSent == 0 || s.UnderLoad < 10*time.Second {
-					t.Errorf("%d cookies in %v under load", s.CookiesSent, s.UnderLoad)
+					t.Errorf("%d cookies in %v under load, want some in at least 10 s", s.CookiesSent, s.UnderLoad)
 				}
 				t.Logf("%v", flooded(s))
 			})

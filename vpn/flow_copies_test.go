@@ -67,10 +67,14 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 		}
 		p := &peer{Remote: o.device.Remote}
 		to.importedFlows.giveTo(p, false, to.now())
-		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.Incarnation()) {
-			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.Incarnation()))
+		if got := o.answered(&p.flows, 200); got != want {
+			t.Errorf("the successor knows %d flows, want %d", got, want)
+		}
+		if o.FlowsDue(to.Incarnation()) {
+			t.Error("after ExportFlows, flows are still due")
 		}
 	}
+	// Flows go only to the gateway that has got the session's keys last.
 	o.ping(0, 50)
 	copyTo(a, 0)
 	for _, to := range []*Engine{a, b} {
@@ -79,14 +83,17 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 		}
 		copyTo(to, 50)
 	}
-	if o.ping(0, 50); o.FlowsDue(b.Incarnation()) {
+	o.ping(0, 50)
+	if o.FlowsDue(b.Incarnation()) {
 		t.Error("flows are due that have not changed")
 	}
 	o.ping(50, 50)
 	copyTo(a, 50)
+
+	// Flows whose copy was lost are sent again.
 	lost := errors.New("lost")
 	if err := o.ExportFlows(b.Incarnation(), 300, func([]byte) error { return lost }); !errors.Is(err, lost) {
-		t.Errorf("%v", err)
+		t.Errorf("ExportFlows = %v, want the error of its send function", err)
 	}
 	copyTo(b, 100)
 	if next := b.importedFlows.expire(b.now() + flowCopyLifetime + time.Second); next != 0 {
@@ -95,11 +102,15 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 }
 
 func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
-	o, successor := newFlowOwner(t), idle(t)
+	o := newFlowOwner(t)
+	successor := idle(t)
 	o.ping(0, 1)
 	o.device.current.Load().created -= RejectAfterTime
-	if _, err := o.Export(o.device.Key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) || !o.FlowsDue(successor.Incarnation()) {
-		t.Errorf("export: %v; the flows are due: %t", err, o.FlowsDue(successor.Incarnation()))
+	if _, err := o.Export(o.device.Key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) {
+		t.Errorf("Export of expired keys = %v, want ErrNoSession", err)
+	}
+	if !o.FlowsDue(successor.Incarnation()) {
+		t.Error("after the failed Export, no flows are due")
 	}
 }
 
@@ -109,9 +120,7 @@ func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
 	for i, about := range []netip.Addr{flowDevice, flowDevice.Next()} {
 		quote := vpntest.Packet(flowServer, about, filter.TCP, make([]byte, 8))
 		o.receive(vpntest.Packet(flowDevice, flowServer, filter.ICMP, append([]byte{3, 4, 0, 0, 0, 0, 2, 64}, quote...)))
-		if s := o.Stats(); s.BadSource != uint64(i) || s.Denied != 0 {
-			t.Errorf("about %v: %+v", about, s)
-		}
+		o.WantCounters(t, "after an error about "+about.String(), Counters{"BadSource": uint64(i), "Denied": 0})
 	}
 }
 

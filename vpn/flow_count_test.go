@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 
 	"gatemesh/vpn/filter"
@@ -39,14 +40,15 @@ func TestEachPacketIsCountedOnce(t *testing.T) {
 				if d, ok := f.counted(s.from, &filter.Packet{Src: src, Dst: dst}, s.to); ok && d == want {
 					gateways = append(gateways, s.gateway)
 				} else if ok {
-					t.Errorf("%s: %+v counts in direction %d", name, s, d)
+					t.Errorf("%s: %+v counts in direction %d, want %d", name, s, d, want)
 				}
 			}
 			return gateways
 		}
-		there, back := countedAt(way.there, low, way.other, filter.FromDevice), countedAt(way.back, way.other, low, filter.ToDevice)
-		if len(there) != 1 || len(back) != 1 || there[0] != back[0] {
-			t.Errorf("%s: the request is counted at %v, the reply at %v", name, there, back)
+		there := countedAt(way.there, low, way.other, filter.FromDevice)
+		back := countedAt(way.back, way.other, low, filter.ToDevice)
+		if len(there) != 1 || !slices.Equal(there, back) {
+			t.Errorf("%s: the request is counted at the gateways %v and the reply at %v, want one and the same", name, there, back)
 		}
 	}
 	if _, ok := f.counted(ofDevice, &filter.Packet{Src: low, Dst: high}, denied); ok {

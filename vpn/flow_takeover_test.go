@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/vpntest"
 )
@@ -29,10 +30,11 @@ func TestFlowsSurviveAHandshakeAtTheSuccessor(t *testing.T) {
 		}
 		a.kill()
 		b.takeover(c)
-		for _, id := range []uint16{7, 8} {
+		for _, id := range []uint16{7, 8} { // the device has not sent ping 8, so its reply must be dropped
 			b.tun.Inject(vpntest.EchoReply(vpntest.EchoRequest(c.ip4, inner4, id, 0, nil)))
-			if time.Sleep(time.Second); c.Received() != 1 {
-				t.Errorf("%d replies have arrived after that to ping %d", c.Received(), id)
+			time.Sleep(time.Second)
+			if c.Received() != 1 {
+				t.Errorf("after the reply to ping %d, the device has received %d packets, want 1", id, c.Received())
 			}
 		}
 	})
@@ -54,7 +56,7 @@ func TestCurrentFlowsWinOverStaleFlows(t *testing.T) {
 				b.takeover(c)
 				time.Sleep(time.Second)
 				c.TUN.Inject(ping(currentFlow))
-				time.Sleep(6 * time.Second)
+				time.Sleep(vpn.RekeyTimeout + time.Second) // so that the next handshake is not too soon
 
 				from, owner := a, b
 				if returns {
@@ -66,7 +68,8 @@ func TestCurrentFlowsWinOverStaleFlows(t *testing.T) {
 				owner.takeover(c)
 				time.Sleep(time.Second)
 				owner.tun.Inject(vpntest.EchoReply(ping(currentFlow)))
-				if time.Sleep(time.Second); c.Received() != 1 {
+				time.Sleep(time.Second)
+				if c.Received() != 1 {
 					t.Errorf("%d replies of the current flow have arrived, want 1", c.Received())
 				}
 			})

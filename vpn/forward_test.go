@@ -38,6 +38,7 @@ func TestNextHop(t *testing.T) {
 		e.SetExits(Exits{Self: self, Networks: []Network{{Prefix: prefix("10.99.0.0/24"), Exits: ids}}})
 	}
 	by := func(id PartnerID) hop { return hop{kind: toTrunk, trunk: e.trunkTo(id)} }
+	// from is a *peer for a packet from a device, a PartnerID for one from a trunk, and nil for one from the host.
 	check := func(what string, from any, src, dst string, port byte, want hop) {
 		t.Helper()
 		var p filter.Packet
@@ -52,7 +53,7 @@ func TestNextHop(t *testing.T) {
 			got = e.fromHost(&p, e.now())
 		}
 		if got != want {
-			t.Errorf("%s: %+v, want %+v", what, got, want)
+			t.Errorf("%s: the next hop is %+v, want %+v", what, got, want)
 		}
 	}
 	check("a session here goes before a route", anna, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})
@@ -62,12 +63,12 @@ func TestNextHop(t *testing.T) {
 	check("anything else", anna, "10.0.0.2", "192.0.2.9", 1, hop{kind: toTUN})
 	check("from the LAN", nil, "192.0.2.9", "10.0.0.4", 1, by(far))
 	check("from a routed LAN", nil, "192.0.2.9", "10.0.0.2", 2, hop{kind: toPeer, peer: anna})
-	check("from a neighbour", nil, "198.51.100.9", "10.0.0.2", 2, hop{})
-	check("from a neighbour of another gateway", far, "198.51.100.9", "10.0.0.2", 2, hop{})
+	check("from a neighbour", nil, "198.51.100.9", "10.0.0.2", 2, hop{kind: denied})
+	check("from a neighbour of another gateway", far, "198.51.100.9", "10.0.0.2", 2, hop{kind: denied})
 	check("a LAN host that poses as a device", nil, "10.0.0.4", "10.0.0.2", 1, hop{kind: badSource})
 	check("a device that has moved on", near, "192.0.2.9", "10.0.0.4", 1, by(far))
 	check("never back", far, "192.0.2.9", "10.0.0.4", 1, hop{kind: unreachable})
-	check("metadata by a trunk", far, "10.0.0.4", "169.254.169.254", 1, hop{})
+	check("metadata by a trunk", far, "10.0.0.4", "169.254.169.254", 1, hop{kind: denied})
 
 	exits(far)
 	check("the only exit", anna, "10.0.0.2", "10.99.0.5", 1, by(far))
@@ -87,12 +88,13 @@ func TestNextHop(t *testing.T) {
 	check("and back from the host", nil, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})
 	policy.BetweenDevices = false
 	e.SetFilter(filter.Compile(policy), false)
-	check("denied at the source", anna, "10.0.0.2", "10.0.0.4", 1, hop{})
-	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
+	check("denied at the source", anna, "10.0.0.2", "10.0.0.4", 1, hop{kind: denied})
+	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{kind: denied})
 }
 
 func TestOnlyAllowedPacketsAskForAHandshake(t *testing.T) {
-	e, asked := idle(t), false
+	e := idle(t)
+	asked := false
 	discardEdges(e)
 	e.cfg.Wanted = func(netip.Addr) bool { asked = true; return true }
 	for _, hairpin := range []bool{false, true} {
@@ -102,7 +104,7 @@ func TestOnlyAllowedPacketsAskForAHandshake(t *testing.T) {
 			pkt := udpPacket(source, "10.0.0.5", 1, 7, 0)
 			(&transmitter{engine: e}).sendBatch([][]byte{withRoom(pkt)}, []int{len(pkt)}, e.now())
 			if asked != allowed {
-				t.Errorf("hairpin %t: a packet from %s asks for a handshake: %t", hairpin, source, asked)
+				t.Errorf("hairpin %t: a packet from %s asks for a handshake: %t, want %t", hairpin, source, asked, allowed)
 			}
 		}
 	}
@@ -163,7 +165,8 @@ func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
 	_, anna := live(t, e, netip.MustParseAddr("10.0.0.2"))
 	_, ben := live(t, e, netip.MustParseAddr("10.0.0.3"))
 	e.SetFilter(filter.Compile(openPolicy()), false)
-	packet, arrived := udpPacket("10.0.0.2", "10.0.0.3", 1, 7, 101), 0
+	packet := udpPacket("10.0.0.2", "10.0.0.3", 1, 7, 101)
+	arrived := 0
 	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
 			if plain, result := ben.opener.open(m); result == opened && bytes.Equal(plain, packet) {
@@ -172,7 +175,8 @@ func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
 		}
 	}}
 	size := headerSize + len(packet) + tagSize
-	r, merged := &receiver{engine: e}, make([]byte, 8*size)
+	r := &receiver{engine: e}
+	merged := make([]byte, 8*size)
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	allocations := testing.AllocsPerRun(99, func() {
 		for i := range 8 {
@@ -184,7 +188,10 @@ func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
 		}
 		r.flush(e.now())
 	})
-	if allocations != 0 || arrived != 800 {
-		t.Errorf("%v allocations, %d of 800 packets arrived", allocations, arrived)
+	if allocations != 0 {
+		t.Errorf("forwarding a batch makes %v allocations, want 0", allocations)
+	}
+	if arrived != 800 {
+		t.Errorf("%d packets have arrived, want 800", arrived)
 	}
 }

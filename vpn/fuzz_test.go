@@ -14,7 +14,7 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// recorder is a bind that keeps what would leave.
+// recorder is a bind that records datagrams instead of sending them.
 type recorder struct {
 	conn.Bind
 	sent  [][]byte
@@ -29,9 +29,8 @@ func (r *recorder) Send(bufs [][]byte, _ conn.Endpoint) error {
 	return nil
 }
 
-// FuzzDatagram feeds a gateway that has a confirmed session, an awaited response and an enrolled device with whatever
-// comes, once as it is and once with a right mac1. What was not made by one of the three's keys must change nothing and
-// must not be answered.
+// FuzzDatagram sends any datagram to a gateway that has a confirmed session, an awaited response and an enrolled device:
+// as it is, with a valid mac1, and under load. The datagram must change nothing, and get no answer except a cookie reply.
 func FuzzDatagram(f *testing.F) {
 	private, public := vpntest.NewKey()
 	d := Device{Key: public}
@@ -63,7 +62,7 @@ func FuzzDatagram(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(flip(initiation[:], 100)) // the timestamp is forged
-	f.Add(flip(initiation[:], 50))  // the static key is
+	f.Add(flip(initiation[:], 50))  // the static key is forged
 	f.Add(initiation[:147])
 	response := make([]byte, responseSize)
 	le.PutUint32(response, typeResponse)
@@ -112,13 +111,21 @@ func FuzzDatagram(f *testing.F) {
 			}
 		}
 		e.handshakes.loadedUntil = 0
-		if len(out.sent) != 0 || len(network.Packets()) != 0 || p.endpoint.Load() != at || len(e.allPeers()) != 1 || e.initiations.queue != nil {
-			t.Errorf("%x changed something", b)
+		for change, happened := range map[string]bool{
+			"was answered":                len(out.sent) != 0,
+			"has reached the TUN":         len(network.Packets()) != 0,
+			"has moved the device":        p.endpoint.Load() != at,
+			"has added or removed a peer": len(e.allPeers()) != 1,
+			"has queued an initiation":    e.initiations.queue != nil,
+		} {
+			if happened {
+				t.Errorf("the datagram %x %s", b, change)
+			}
 		}
 	})
 }
 
-// FuzzInner feeds the gateway with authentic messages of a device that holds anything inside.
+// FuzzInner sends any payload in an authentic message. Exactly the IP packets from the device's address reach the TUN.
 func FuzzInner(f *testing.F) {
 	e := idle(f)
 	inner := netip.MustParseAddr("10.0.0.9")
@@ -146,8 +153,12 @@ func FuzzInner(f *testing.F) {
 		r.flush(now)
 		select {
 		case pkt := <-network.Packets():
-			if got, src, _, ok := packet.ParseIP(pkt); !ok || src != inner || !bytes.Equal(got, pkt) {
-				t.Errorf("%x came through", pkt)
+			got, src, _, ok := packet.ParseIP(pkt)
+			if !ok || !bytes.Equal(got, pkt) {
+				t.Errorf("%x has reached the TUN, and is not exactly one IP packet", pkt)
+			}
+			if src != inner {
+				t.Errorf("a packet from %v has reached the TUN, want only packets from %v", src, inner)
 			}
 		default:
 			if _, src, _, ok := packet.ParseIP(b); ok && src == inner {
@@ -183,8 +194,12 @@ func FuzzTUN(f *testing.F) {
 			tt.Fatalf("%d messages for %x", len(out.sent), b)
 		}
 		for _, m := range out.sent {
-			if plain, v := far.opener.open(m); v != opened || !bytes.HasPrefix(plain, pkt) || (len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(pkt) <= defaultMTU) {
-				tt.Errorf("%v: %x", v, plain)
+			plain, result := far.opener.open(m)
+			if result != opened || !bytes.HasPrefix(plain, pkt) {
+				tt.Errorf("the device opens %x with the result %v, want the packet %x", plain, result, pkt)
+			}
+			if len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(pkt) <= defaultMTU {
+				tt.Errorf("%d bytes are padded to %d, want a multiple of 16 or the MTU", len(pkt), len(plain))
 			}
 		}
 	})

@@ -35,7 +35,9 @@ func newInitiations(b *testing.B, gateway Key) *initiations {
 		if err != nil {
 			b.Fatal(err)
 		}
-		k.far, k.to, k.keys = append(k.far, id), append(k.to, r), append(k.keys, secret)
+		k.far = append(k.far, id)
+		k.to = append(k.to, r)
+		k.keys = append(k.keys, secret)
 	}
 	return k
 }
@@ -205,7 +207,7 @@ func BenchmarkRefuse(b *testing.B) {
 			e.handleHandshake(e.takeHandshake())
 		}
 		if e.Stats().BadHandshake == 0 {
-			b.Errorf("%+v", e.Stats())
+			b.Error("Stats.BadHandshake = 0, want the forged initiations counted")
 		}
 	})
 }

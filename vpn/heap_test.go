@@ -43,11 +43,11 @@ func TestPriorityQueue(t *testing.T) {
 		slices.Sort(want)
 		for _, rank := range want {
 			if got := q.pop().rank; got != rank {
-				t.Fatalf("%d, want %d", got, rank)
+				t.Fatalf("pop returns the rank %d, want %d", got, rank)
 			}
 		}
 		if len(q) != 0 {
-			t.Fatalf("%d left", len(q))
+			t.Fatalf("%d items are left, want 0", len(q))
 		}
 	}
 }

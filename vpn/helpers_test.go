@@ -60,7 +60,9 @@ func numbered(src, dst string, n, size int) []byte {
 
 // fillBuffer seals a buffer's worth of packets, numbered from n.
 func fillBuffer(s *udp.Segments, far *keypair, n int, from conn.Endpoint) {
-	s.Size, s.N, s.From = headerSize+heavySize+tagSize, 0, from
+	s.Size = headerSize + heavySize + tagSize
+	s.N = 0
+	s.From = from
 	for i := range perPart {
 		b := s.Buffer[s.N:][:s.Size]
 		sealPacket(far, b, copy(b[headerSize:], numbered("10.0.0.9", "192.168.0.1", n+i, heavySize)), defaultMTU)
@@ -93,8 +95,11 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 		story = append(story, fmt.Sprint(n, bytes.Equal(packet, numbered("10.0.0.9", "192.168.0.1", n, heavySize))))
 	}}
 	e.dev.Store(&dev)
-	r, team, batch := &receiver{engine: e}, helpedTeam(t, e, helpers), udp.NewSegments()
-	random, port := rand.New(rand.NewPCG(1, 2)), uint16(9)
+	r := &receiver{engine: e}
+	team := helpedTeam(t, e, helpers)
+	batch := udp.NewSegments()
+	random := rand.New(rand.NewPCG(1, 2))
+	port := uint16(9)
 	from := func(port uint16) conn.Endpoint {
 		return &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), port)}
 	}
@@ -110,18 +115,19 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 			s := &batch[i]
 			fillBuffer(s, far, (round*len(batch)+i)*perPart, from(port))
 			switch at := random.IntN(perPart) * s.Size; random.IntN(10) {
-			case 0: // it must not move the replay window
+			case 0: // a forged counter, which must not move the replay window
 				le.PutUint64(s.Buffer[at+8:], 1<<40)
-			case 1:
+			case 1: // a replay
 				copy(s.Buffer[at:][:s.Size], s.Buffer)
-			case 2: // it must not move the device
-				s.N, s.From = copy(s.Buffer, batch[max(i, 1)-1].Buffer[:s.N]), from(666)
-			case 3:
+			case 2: // replays from another port, which must not move the device
+				s.N = copy(s.Buffer, batch[max(i, 1)-1].Buffer[:s.N])
+				s.From = from(666)
+			case 3: // the device roams
 				port++
 				s.From = from(port)
-			case 4:
+			case 4: // an unknown message type
 				s.Buffer[at] = 9
-			case 5:
+			case 5: // a truncated message
 				s.N -= s.Size - 5
 			}
 		}
@@ -139,12 +145,18 @@ func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
 func TestHelpersChangeNothingInAnUpload(t *testing.T) {
 	want, alone := roughUpload(t, 0)
 	got, helped := roughUpload(t, 3)
-	if alone.Helped != 0 || helped.Helped == 0 || alone.Forged == 0 || alone.Replayed == 0 || alone.Malformed == 0 || len(want) < 10000 {
-		t.Fatalf("%d packets; alone %+v; helped %d", len(want), alone, helped.Helped)
+	if alone.Helped != 0 || helped.Helped == 0 {
+		t.Fatalf("Stats.Helped is %d without helpers and %d with helpers, want 0 and more", alone.Helped, helped.Helped)
+	}
+	if min(alone.Forged, alone.Replayed, alone.Malformed) == 0 || len(want) < 10000 {
+		t.Fatalf("the upload has %d packets and the counters %+v, want 10,000 and each kind of fault", len(want), alone)
 	}
 	helped.Helped = 0
-	if diff := cmp.Diff(alone, helped); diff != "" || !slices.Equal(got, want) {
-		t.Error(diff, cmp.Diff(want, got))
+	if diff := cmp.Diff(alone, helped); diff != "" {
+		t.Errorf("the counters differ (-alone +helped):\n%s", diff)
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("the packets and endpoints differ (-alone +helped):\n%s", cmp.Diff(want, got))
 	}
 }
 
@@ -152,17 +164,20 @@ func TestHelpersChangeNothingInAnUpload(t *testing.T) {
 func TestErasedKeysAcceptNothing(t *testing.T) {
 	e := idle(t)
 	p, far := live(t, e, heavyAddr)
-	written, key := 0, aeadKey(p.current.Load().opener.aead)
+	written := 0
+	key := aeadKey(p.current.Load().opener.aead)
 	var dev wgtun.Device = writeFuncTUN{e.tun(), func([]byte) { written++; e.endSession(p, true) }}
 	e.dev.Store(&dev)
-	team, batch := helpedTeam(t, e, 3), udp.NewSegments()
+	team := helpedTeam(t, e, 3)
+	batch := udp.NewSegments()
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, p.endpoint.Load())
 	}
 	(&receiver{engine: e}).receiveBatch(&team, batch, e.now())
-	if s := e.Stats(); written != perPart || s.Expired != uint64((len(batch)-1)*perPart) {
-		t.Errorf("%d packets written; %+v", written, s)
+	if written != perPart {
+		t.Errorf("%d packets were written, want only the first part's %d", written, perPart)
 	}
+	e.WantCounters(t, "after the session has ended in the first part", Counters{"Expired": uint64((len(batch) - 1) * perPart)})
 	if *key != (Key{}) {
 		t.Error("the borrowed cipher has kept its key")
 	}
@@ -171,7 +186,8 @@ func TestErasedKeysAcceptNothing(t *testing.T) {
 func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	p := newIdleProxy(t)
 	_, far := live(t, p.engine, heavyAddr)
-	team, batch := helpedTeam(t, p.engine, 3), udp.NewSegments()
+	team := helpedTeam(t, p.engine, 3)
+	batch := udp.NewSegments()
 	far.sealer.aead = noise.NewAEAD(&Key{1}) // the owner has drawn the same index
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, proxiedAddr)
@@ -179,7 +195,7 @@ func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	p.sent = nil
 	(&receiver{engine: p.engine}).receiveBatch(&team, batch, p.engine.now())
 	if len(p.sent) != len(batch)*perPart {
-		t.Errorf("%d messages were passed on", len(p.sent))
+		t.Errorf("%d messages were passed on, want %d", len(p.sent), len(batch)*perPart)
 	}
 }
 
@@ -199,7 +215,8 @@ func newDownload(t *testing.T) *download {
 	p, far := live(t, e, heavyAddr)
 	d := &download{transmitter: transmitter{engine: e, team: helpedTeam(t, e, 3)}, peer: p, onSend: runtime.Gosched}
 	for range maxParts * perPart {
-		d.buffers, d.sizes = append(d.buffers, make([]byte, headerSize+heavySize+tagSize)), append(d.sizes, 0)
+		d.buffers = append(d.buffers, make([]byte, headerSize+heavySize+tagSize))
+		d.sizes = append(d.sizes, 0)
 	}
 	e.cfg.Bind = sendFuncBind{discardBind{e.cfg.Bind}, func(messages [][]byte) {
 		for _, m := range messages {
@@ -221,6 +238,7 @@ func newDownload(t *testing.T) *download {
 	return d
 }
 
+// packet returns packet number n. Every 47th packet is shorter than the others.
 func (d *download) packet(n int) []byte {
 	return numbered("192.168.0.1", "10.0.0.9", n, heavySize-n%47/46*(n%1000))
 }
@@ -236,8 +254,12 @@ func (d *download) batch() {
 // check requires that the device has got the first n packets, in order.
 func (d *download) check(t *testing.T, n int) {
 	t.Helper()
-	if len(d.got) != n || !slices.IsSorted(d.got) || (n > 0 && d.got[n-1] != n-1) {
-		t.Errorf("%d packets of %d; sorted: %v", len(d.got), n, slices.IsSorted(d.got))
+	want := make([]int, n)
+	for i := range want {
+		want[i] = i
+	}
+	if !slices.Equal(d.got, want) {
+		t.Errorf("the device has %d packets, sorted: %v; want the first %d in order", len(d.got), slices.IsSorted(d.got), n)
 	}
 }
 
@@ -249,7 +271,8 @@ func TestHelpersKeepADownloadInOrder(t *testing.T) {
 		d.batch()
 	}
 	keepalives.Wait()
-	if d.check(t, d.sent); d.engine.Stats().Helped == 0 {
+	d.check(t, d.sent)
+	if d.engine.Stats().Helped == 0 {
 		t.Error("no helper has sealed")
 	}
 }
@@ -266,8 +289,9 @@ func TestHelpersKeepToTheCounters(t *testing.T) {
 	s.setStopped(false)
 	s.next.Store(s.limit.Load() - left)
 	d.batch()
-	if d.check(t, left); s.next.Load() != s.limit.Load() {
-		t.Errorf("counter %d, limit %d", s.next.Load(), s.limit.Load())
+	d.check(t, left)
+	if s.next.Load() != s.limit.Load() {
+		t.Errorf("the next counter is %d, want the limit, %d", s.next.Load(), s.limit.Load())
 	}
 }
 
@@ -279,7 +303,8 @@ func TestEraseDuringASharedDownload(t *testing.T) {
 	key := aeadKey(kp.sealer.aead)
 	d.onSend = kp.erase
 	d.batch()
-	if d.check(t, d.sent); *key != (Key{}) {
+	d.check(t, d.sent)
+	if *key != (Key{}) {
 		t.Error("the borrowed cipher has kept its key")
 	}
 }
@@ -312,9 +337,8 @@ func TestLockWaitsAreCounted(t *testing.T) {
 		mu.Unlock()
 		user.Wait()
 	}
-	if e.sendKeepalive(p); e.Stats().LockWaits != 2 {
-		t.Errorf("%d waits", e.Stats().LockWaits)
-	}
+	e.sendKeepalive(p)
+	e.WantCounters(t, "after two uses that waited and one that did not", Counters{"LockWaits": 2})
 }
 
 // heavyUpload returns a function that receives a full batch of one device. It opens the same messages each time.
@@ -322,10 +346,14 @@ func heavyUpload(tb testing.TB, helpers int) (*Engine, func()) {
 	e := idle(tb)
 	p, far := live(tb, e, heavyAddr)
 	discardEdges(e)
-	r, team, batch, sealed := &receiver{engine: e}, helpedTeam(tb, e, helpers), udp.NewSegments(), udp.NewSegments()
+	r := &receiver{engine: e}
+	team := helpedTeam(tb, e, helpers)
+	batch, sealed := udp.NewSegments(), udp.NewSegments()
 	for i := range sealed {
 		fillBuffer(&sealed[i], far, 0, p.endpoint.Load())
-		batch[i].N, batch[i].Size, batch[i].From = sealed[i].N, sealed[i].Size, sealed[i].From
+		batch[i].N = sealed[i].N
+		batch[i].Size = sealed[i].Size
+		batch[i].From = sealed[i].From
 	}
 	return e, func() {
 		for i := range batch {
@@ -340,9 +368,10 @@ func heavyUpload(tb testing.TB, helpers int) (*Engine, func()) {
 
 func TestSharingDoesNotAllocate(t *testing.T) {
 	e, receive := heavyUpload(t, 1)
-	if n := testing.AllocsPerRun(20, receive); n != 0 || e.Stats().RxPackets != 21*maxParts*perPart {
-		t.Errorf("%v allocations; %+v", n, e.Stats())
+	if n := testing.AllocsPerRun(20, receive); n != 0 {
+		t.Errorf("a shared batch makes %v allocations, want 0", n)
 	}
+	e.WantCounters(t, "after 21 batches", Counters{"RxPackets": 21 * maxParts * perPart})
 }
 
 // BenchmarkHeavyUpload is a full batch of one device between edges that cost one copy. A helper needs an idle core.

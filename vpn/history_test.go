@@ -71,7 +71,8 @@ func (cl *cluster) notify(i int, e vpn.Event) {
 		if e.Kind == vpn.Roamed && cl.at[e.Device] != i {
 			return
 		}
-		cl.owner[e.Device], cl.at[e.Device] = e, i
+		cl.owner[e.Device] = e
+		cl.at[e.Device] = i
 		for j, g := range cl.gateways {
 			if j != i && g != nil {
 				go g.Drop(e.Device)
@@ -117,8 +118,11 @@ func TestHistories(t *testing.T) {
 
 func history(t *testing.T, w *world, seed uint64) {
 	cl := &cluster{
-		w: w, random: rand.New(rand.NewPCG(seed, 1)), chance: rand.New(rand.NewPCG(seed, 2)),
-		owner: make(map[vpn.Key]vpn.Event), at: make(map[vpn.Key]int),
+		w:      w,
+		random: rand.New(rand.NewPCG(seed, 1)),
+		chance: rand.New(rand.NewPCG(seed, 2)),
+		owner:  make(map[vpn.Key]vpn.Event),
+		at:     make(map[vpn.Key]int),
 	}
 	for i := range cl.gateways {
 		cl.start(i)
@@ -149,7 +153,8 @@ func history(t *testing.T, w *world, seed uint64) {
 		time.Sleep(time.Duration(cl.random.IntN(12000)) * time.Millisecond)
 		cl.step(clients)
 	}
-	// Make it whole again.
+
+	// End all faults, and wait until each key from that time has expired.
 	w.net.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 	for i := range cl.gateways {
 		if !cl.alive[i] {
@@ -162,7 +167,7 @@ func history(t *testing.T, w *world, seed uint64) {
 	time.Sleep(time.Second)
 	for i, c := range clients {
 		if lost := c.pings(20); lost != 0 {
-			t.Errorf("device %d: %d pings lost", i, lost)
+			t.Errorf("device %d: %d pings lost after the faults, want 0", i, lost)
 		}
 		owners := 0
 		for _, g := range cl.gateways {
@@ -171,7 +176,7 @@ func history(t *testing.T, w *world, seed uint64) {
 			}
 		}
 		if owners != 1 {
-			t.Errorf("device %d has %d gateways", i, owners)
+			t.Errorf("device %d has a session at %d gateways, want 1", i, owners)
 		}
 	}
 }

@@ -26,7 +26,8 @@ func TestUnreachableDevicesAreReported(t *testing.T) {
 		e.cfg.Bind = out
 		dev := e.tun().(*vpntest.TUN)
 		tr := &transmitter{engine: e}
-		buffers, sizes := makeBuffers(4), make([]int, 4)
+		buffers := makeBuffers(4)
+		sizes := make([]int, 4)
 		lost := vpntest.Packet(sender4, absent4, 17, make([]byte, 20))
 		lost6 := vpntest.Packet(sender6, absent6, 17, make([]byte, 20))
 		batch := func() {
@@ -40,22 +41,21 @@ func TestUnreachableDevicesAreReported(t *testing.T) {
 			select {
 			case got := <-dev.Packets():
 				if told := packet.Unreachable(want, 0); !bytes.Equal(got, told) {
-					t.Errorf("%x, want %x", got, told)
+					t.Errorf("the ICMP error is %x, want %x", got, told)
 				}
 			default:
-				t.Fatalf("%d errors", i)
+				t.Fatalf("the TUN has got %d ICMP errors, want 3", i)
 			}
 		}
 		for range 1000 {
 			batch()
 		}
-		if s := e.Stats(); s.Unreachable != unreachablePerSecond || s.NoSession != 3*1001 || len(out.sent) != 1001 {
-			t.Errorf("%+v", s)
+		e.WantCounters(t, "after 1,001 batches at once", Counters{"Unreachable": unreachablePerSecond, "NoSession": 3 * 1001})
+		if len(out.sent) != 1001 {
+			t.Errorf("the present device has got %d packets, want 1001", len(out.sent))
 		}
 		time.Sleep(time.Second)
 		batch()
-		if s := e.Stats(); s.Unreachable != unreachablePerSecond+3 {
-			t.Errorf("%d errors", s.Unreachable)
-		}
+		e.WantCounters(t, "a second later", Counters{"Unreachable": unreachablePerSecond + 3})
 	})
 }

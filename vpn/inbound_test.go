@@ -48,7 +48,8 @@ func (r *exitRig) move(exit PartnerID, n int, err error) {
 }
 
 func TestRepliesLeaveWhereTheFlowCameIn(t *testing.T) {
-	ping, noExit := pingOf(rigServer, rigDevice), PartnerID{4}
+	ping := pingOf(rigServer, rigDevice)
+	noExit := PartnerID{4} // a gateway that is no exit of the network
 	for _, hairpin := range []bool{false, true} {
 		for _, entry := range []PartnerID{thisExit, secondExit, noExit} {
 			eachNetwork(t, func(r *exitRig) {
@@ -153,6 +154,6 @@ func TestMovesAreBounded(t *testing.T) {
 		m.request(nil, filter.Connection{Remote: netip.AddrPortFrom(netip.IPv6Loopback(), port)}, 7)
 	}
 	if got := len(m.take()[7]); got != maxMoves {
-		t.Errorf("%d moves wait", got)
+		t.Errorf("%d moves wait, want %d", got, maxMoves)
 	}
 }

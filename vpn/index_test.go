@@ -28,15 +28,21 @@ func TestImportedKeysAreFoundLast(t *testing.T) {
 			kp = q.current.Load()
 		}
 	}
-	time.Sleep(5 * time.Millisecond) // as long as it likes to do what it must not
+	time.Sleep(5 * time.Millisecond) // time for the takeover to publish the keys too early
 	if b.indices.get(kp.local) != nil {
-		t.Error("messages find keys of which floors are not known yet")
+		t.Error("the keys can be found by index before their minimum counters are known")
 	}
-	if n := kp.opener.minForSuccessor(); n != 3 || !kp.imported.Load() || kp.confirmed.Load() {
-		t.Errorf("accepts counters from %d, imported: %v, confirmed: %v", n, kp.imported.Load(), kp.confirmed.Load())
+	if n := kp.opener.minForSuccessor(); n != 3 {
+		t.Errorf("the keys accept counters from %d, want 3", n)
+	}
+	if !kp.imported.Load() || kp.confirmed.Load() {
+		t.Errorf("the keys are imported: %v, confirmed: %v; want true, false", kp.imported.Load(), kp.confirmed.Load())
 	}
 	b.imports.mu.Unlock()
-	if err := <-done; err != nil || b.indices.get(kp.local) != kp {
-		t.Error("not found at all", err)
+	if err := <-done; err != nil {
+		t.Fatal(err)
+	}
+	if b.indices.get(kp.local) != kp {
+		t.Error("after TakeOver the keys cannot be found by index")
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/cipher"
 	"encoding/hex"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -36,23 +37,26 @@ func sealed(tb testing.TB, kp *keypair, payload string) []byte {
 	return m
 }
 
+// wantOpen checks the result of opening m with kp. It does not modify m.
+func wantOpen(tb testing.TB, what string, kp *keypair, m []byte, want openResult) {
+	tb.Helper()
+	if _, got := kp.opener.open(slices.Clone(m)); got != want {
+		tb.Errorf("open(%s) has the result %v, want %v", what, got, want)
+	}
+}
+
 func TestSealAndOpen(t *testing.T) {
 	d, g := twoEnds(t)
-	for i := range 3 {
+	for counter := range uint64(3) {
 		m := sealed(t, d, "packet")
-		if messageType(m) != typeTransport || le.Uint32(m[4:]) != 2 || le.Uint64(m[8:]) != uint64(i) {
-			t.Errorf("header %x", m[:headerSize])
+		if want := le.AppendUint64([]byte{typeTransport, 0, 0, 0, 2, 0, 0, 0}, counter); !bytes.HasPrefix(m, want) {
+			t.Errorf("the header is %x, want %x", m[:headerSize], want)
 		}
-		if plain, v := g.opener.open(slices.Clone(m)); v != opened || string(plain) != "packet" {
-			t.Errorf("%q, %v", plain, v)
+		if plain, result := g.opener.open(slices.Clone(m)); result != opened || string(plain) != "packet" {
+			t.Errorf(`open = %q, %v; want "packet"`, plain, result)
 		}
-		if _, v := g.opener.open(slices.Clone(m)); v != replayed {
-			t.Errorf("second time: %v", v)
-		}
-		m[headerSize] ^= 1
-		if _, v := g.opener.open(m); v != forged {
-			t.Errorf("changed: %v", v)
-		}
+		wantOpen(t, "the same message again", g, m, replayed)
+		wantOpen(t, "a changed message", g, flip(m, headerSize), forged)
 	}
 }
 
@@ -61,22 +65,25 @@ func TestForgedCountersDoNotMoveTheWindow(t *testing.T) {
 	first := sealed(t, d, "first")
 	bad := sealed(t, d, "second")
 	le.PutUint64(bad[8:], RejectAfterMessages-1)
-	if _, v := g.opener.open(bad); v != forged {
-		t.Fatal(v)
-	}
-	if _, v := g.opener.open(first); v != opened {
-		t.Error(v)
-	}
+	wantOpen(t, "a message with a forged counter", g, bad, forged)
+	wantOpen(t, "an earlier message", g, first, opened)
 }
 
 func TestLimitsOfACounter(t *testing.T) {
 	d, g := twoEnds(t)
-	if d.stale(RekeyAfterTime) || !d.stale(RekeyAfterTime+1) || g.stale(RejectAfterTime) {
-		t.Error("only an initiator asks for new keys after 120 s")
+	if d.stale(RekeyAfterTime) || !d.stale(RekeyAfterTime+1) {
+		t.Error("the initiator's keys do not become stale right after RekeyAfterTime")
 	}
-	if !d.usable(RejectAfterTime-1) || d.usable(RejectAfterTime) || (*keypair)(nil).usable(0) {
-		t.Error("keys are usable for 180 s")
+	if g.stale(RejectAfterTime) {
+		t.Error("the responder's keys become stale by their age")
 	}
+	if !d.usable(RejectAfterTime-1) || d.usable(RejectAfterTime) {
+		t.Error("the keys do not become unusable exactly at RejectAfterTime")
+	}
+	if (*keypair)(nil).usable(0) {
+		t.Error("a nil keypair is usable")
+	}
+
 	// A fresh key's counters are 2^60, of which its owner sends 2^55 itself: it asks for new keys before their end.
 	last := uint64(RekeyAfterMessages/32 - 1)
 	g.sealer.next.Store(last + 1 - counterMargin)
@@ -89,9 +96,7 @@ func TestLimitsOfACounter(t *testing.T) {
 	}
 	g.sealer.next.Store(last)
 	m := sealed(t, g, "last")
-	if _, v := d.opener.open(m); v != opened {
-		t.Errorf("last counter: %v", v)
-	}
+	wantOpen(t, "the message with the last counter", d, m, opened)
 	if g.usable(0) {
 		t.Error("usable after the last counter")
 	}
@@ -100,16 +105,15 @@ func TestLimitsOfACounter(t *testing.T) {
 			t.Fatal("sealed beyond the last counter")
 		}
 	}
-	// A peer that does not care for 2^60 is accepted, one that does not care for the end of all counters is refused.
+
+	// A peer may send beyond 2^60, but not beyond RejectAfterMessages.
 	aead := noise.NewAEAD(&g.sealer.key)
 	for counter, want := range map[uint64]openResult{RejectAfterMessages - 1: opened, RejectAfterMessages: replayed} {
 		m := make([]byte, headerSize, keepaliveSize)
 		le.PutUint32(m, typeTransport)
 		le.PutUint64(m[8:], counter)
 		nonce := append(make([]byte, 4), m[8:16]...)
-		if _, v := d.opener.open(aead.Seal(m, nonce, nil, nil)); v != want {
-			t.Errorf("counter %x: %v", counter, v)
-		}
+		wantOpen(t, fmt.Sprintf("counter %#x", counter), d, aead.Seal(m, nonce, nil, nil), want)
 	}
 }
 
@@ -129,12 +133,12 @@ func TestNoCounterIsUsedTwice(t *testing.T) {
 	all := slices.Concat(messages...)
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	for _, m := range all {
-		if _, v := g.opener.open(m); v != opened {
-			t.Fatalf("counter %d: %v", le.Uint64(m[8:]), v)
+		if _, result := g.opener.open(m); result != opened {
+			t.Fatalf("open(counter %d) has the result %v, want opened", le.Uint64(m[8:]), result)
 		}
 	}
 	if n := d.sealer.next.Load(); n != writers*each {
-		t.Errorf("next counter is %d", n)
+		t.Errorf("the next counter is %d, want %d", n, writers*each)
 	}
 }
 
@@ -142,23 +146,27 @@ func TestEraseOverwritesKeys(t *testing.T) {
 	d, g := twoEnds(t)
 	m := sealed(t, g, "late")
 	send, receive := aeadKey(d.sealer.aead), aeadKey(d.opener.aead)
-	if send == nil || receive == nil || *send == (Key{}) || *receive == (Key{}) {
+	if send == nil || receive == nil {
 		t.Fatal("the cipher of x/crypto is laid out otherwise: keys are not overwritten any more")
 	}
-	if *send != *aeadKey(g.opener.aead) {
-		t.Fatal("that is not the key")
+	if *send == (Key{}) || *send != d.sealer.key {
+		t.Fatal("aeadKey does not return the sending key")
+	}
+	if *receive == (Key{}) || *receive != d.opener.key {
+		t.Fatal("aeadKey does not return the receiving key")
 	}
 	d.erase()
 	d.erase()
-	if *send != (Key{}) || *receive != (Key{}) || d.sealer.key != (Key{}) || d.opener.key != (Key{}) {
-		t.Error("keys are still there")
+	if *send != (Key{}) || *receive != (Key{}) {
+		t.Error("erase leaves a key inside a cipher")
+	}
+	if d.sealer.key != (Key{}) || d.opener.key != (Key{}) {
+		t.Error("erase leaves a key in the keypair")
 	}
 	if _, ok := d.sealer.seal(make([]byte, 64), 16); ok {
 		t.Error("sealed under an erased key")
 	}
-	if _, v := d.opener.open(m); v != erased {
-		t.Errorf("opened under an erased key: %v", v)
-	}
+	wantOpen(t, "a message under an erased key", d, m, erased)
 }
 
 // opaqueAEAD is a cipher in which aeadKey finds no key.
@@ -173,17 +181,17 @@ func TestKeysAreExportedWhateverTheCiphersLayout(t *testing.T) {
 		t.Fatal("not exported")
 	}
 	successor := newKeypair(nil, nil, &noise.Keys{Send: send, Receive: receive}, 0, false)
-	if _, v := d.opener.open(sealed(t, successor, "down")); v != opened {
-		t.Errorf("from the successor: %v", v)
-	}
-	if _, v := successor.opener.open(sealed(t, d, "up")); v != opened {
-		t.Errorf("to the successor: %v", v)
-	}
+	wantOpen(t, "a message from the successor", d, sealed(t, successor, "down"), opened)
+	wantOpen(t, "a message to the successor", successor, sealed(t, d, "up"), opened)
+
 	g.erase()
 	_, _, sendOK = g.sealer.exportKey(false)
 	_, receiveOK = g.opener.exportKey()
-	if sendOK || receiveOK || g.sealer.key != (Key{}) || g.opener.key != (Key{}) {
-		t.Error("keys are still there")
+	if sendOK || receiveOK {
+		t.Error("exportKey succeeds after erase")
+	}
+	if g.sealer.key != (Key{}) || g.opener.key != (Key{}) {
+		t.Error("erase leaves a key in the keypair")
 	}
 }
 
@@ -211,9 +219,14 @@ func TestEraseWhileSealing(t *testing.T) {
 }
 
 func TestPadding(t *testing.T) {
-	for _, c := range [][3]int{{0, 1420, 0}, {1, 1420, 16}, {16, 1420, 16}, {17, 1420, 32}, {1408, 1420, 1408}, {1409, 1420, 1420}, {1420, 1420, 1420}, {1421, 1420, 1421}, {2840, 1420, 2840}} {
-		if got := padded(c[0], c[1]); got != c[2] {
-			t.Errorf("%d bytes at MTU %d are padded to %d, not %d", c[0], c[1], got, c[2])
+	const mtu = 1420
+	for size, want := range map[int]int{
+		0: 0, 1: 16, 16: 16, 17: 32, 1408: 1408, // to a multiple of 16
+		1409: mtu, mtu: mtu, // at most to the MTU
+		1421: 1421, 2840: 2840, // not at all beyond the MTU
+	} {
+		if got := padded(size, mtu); got != want {
+			t.Errorf("padded(%d, %d) = %d, want %d", size, mtu, got, want)
 		}
 	}
 }
@@ -249,7 +262,7 @@ func TestMessageTypes(t *testing.T) {
 		{1, 4, 0},
 	} {
 		if got := messageType(message(c.kind, c.size)); got != c.want {
-			t.Errorf("type %#x of %d bytes: %d", c.kind, c.size, got)
+			t.Errorf("messageType(type %#x, %d bytes) = %d, want %d", c.kind, c.size, got, c.want)
 		}
 	}
 }
@@ -260,10 +273,10 @@ func TestPacketPathDoesNotAllocate(t *testing.T) {
 	if n := testing.AllocsPerRun(1000, func() {
 		m, _ := d.sealer.seal(b, 1440)
 		if _, v := g.opener.open(m); v != opened {
-			t.Fatal(v)
+			t.Fatalf("open has the result %v, want opened", v)
 		}
 	}); n != 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("seal and open make %v allocations, want 0", n)
 	}
 }
 
@@ -281,14 +294,14 @@ func TestIPPackets(t *testing.T) {
 	for name, b := range map[string][]byte{"IPv4": v4, "IPv6": v6} {
 		pkt, src, dst, ok := packet.ParseIP(append(slices.Clone(b), 0, 0, 0))
 		if !ok || !bytes.Equal(pkt, b) {
-			t.Errorf("%s: %x, %v", name, pkt, ok)
+			t.Errorf("%s: ParseIP with trailing bytes = %x, %v; want %x", name, pkt, ok, b)
 		}
 		if got := src.String() + " " + dst.String(); got != "1.2.3.4 5.6.7.8" && got != "fd00::1 fd00::2" {
-			t.Errorf("%s: %s", name, got)
+			t.Errorf("%s: ParseIP finds the addresses %s, want those of the packet", name, got)
 		}
 		for n := range b {
 			if _, _, _, ok := packet.ParseIP(b[:n]); ok {
-				t.Errorf("%s: cut to %d bytes", name, n)
+				t.Errorf("%s: ParseIP accepts the first %d bytes", name, n)
 			}
 		}
 	}
@@ -300,7 +313,7 @@ func TestIPPackets(t *testing.T) {
 	copy(mapped[8:], decode("00000000000000000000ffff01020304"))
 	for name, b := range map[string][]byte{"length": long, "header": short, "IPv4-mapped": mapped, "version": decode("55000015000000004011000001020304050607080a")} {
 		if _, _, _, ok := packet.ParseIP(b); ok {
-			t.Errorf("wrong %s", name)
+			t.Errorf("ParseIP accepts a packet with a wrong %s", name)
 		}
 	}
 }
@@ -310,8 +323,14 @@ func FuzzIPPacket(f *testing.F) {
 	f.Add(append([]byte{0x60, 0, 0, 0, 0xff, 0xff}, make([]byte, 40)...))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		pkt, src, dst, ok := packet.ParseIP(b)
-		if ok && (len(pkt) < 20 || len(pkt) > len(b) || !src.IsValid() || src.Is4() != dst.Is4()) {
-			t.Errorf("%x: %x %v %v", b, pkt, src, dst)
+		if !ok {
+			return
+		}
+		if len(pkt) < 20 || len(pkt) > len(b) {
+			t.Errorf("ParseIP(%x) returns %d bytes, want a header and a part of the input", b, len(pkt))
+		}
+		if !src.IsValid() || src.Is4() != dst.Is4() {
+			t.Errorf("ParseIP(%x) finds %v and %v, want two addresses of one version", b, src, dst)
 		}
 	})
 }
@@ -326,7 +345,7 @@ func FuzzTransport(f *testing.F) {
 			return
 		}
 		if plain, v := g.opener.open(b); v == opened && string(plain) != "packet" {
-			t.Errorf("forged: %x", b)
+			t.Errorf("the forged message %x opens", b)
 		}
 	})
 }
@@ -352,7 +371,7 @@ func BenchmarkOpen(b *testing.B) {
 		copy(m, original)
 		g.opener.window = window{}
 		if _, v := g.opener.open(m); v != opened {
-			b.Fatal(v)
+			b.Fatalf("open has the result %v, want opened", v)
 		}
 	}
 }

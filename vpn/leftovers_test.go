@@ -17,7 +17,7 @@ func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 		a.receiveOne(sealed(t, far, ""), deviceAddr)
 		due := a.imports.expire(a.now())
 		if len(a.imports.unreported) != 1 {
-			t.Fatal("no floor to be told")
+			t.Fatal("no minimum counter waits to be reported")
 		}
 		a.Drop(p.Key)
 		for due != 0 {
@@ -25,12 +25,12 @@ func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 			due = a.imports.expire(a.now())
 		}
 		if len(a.imports.unreported) != 0 || len(a.imports.records) != 0 {
-			t.Error("kept for ever")
+			t.Error("the minimum counters are kept after the last deadline")
 		}
 	})
 }
 
-// TestRemovedDeviceLeavesNoSecret removes devices of which only what was derived is kept.
+// A device without a session has only its cached secret. Refresh erases it, whether or not it names the device.
 func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	for _, named := range []bool{true, false} {
 		_, public := vpntest.NewKey()
@@ -40,7 +40,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 		e.handleHandshake(d)
 		kept := e.staticSecrets.young[public]
 		if kept == nil || kept.secret.IsZero() {
-			t.Fatal("nothing is kept")
+			t.Fatal("the initiation has left no cached secret")
 		}
 		there := e.cfg.Lookup
 		e.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
@@ -52,9 +52,11 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 		if len(e.staticSecrets.young) != 0 || !kept.secret.IsZero() {
 			t.Error("the secret of a removed device is kept")
 		}
-		// It is removed while a worker goes by what the store said before.
+
+		// The device is removed while a worker still has the store's earlier answer.
 		e.cfg.Lookup = func(k Key) (Device, bool) {
-			if e.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }; named {
+			e.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
+			if named {
 				e.Refresh(k)
 			} else {
 				e.Refresh()
@@ -63,7 +65,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 		}
 		e.handleHandshake(d)
 		if len(e.staticSecrets.young) != 0 {
-			t.Error("kept by a worker that was late")
+			t.Error("a late worker has cached the secret of a removed device")
 		}
 	}
 }
@@ -72,7 +74,8 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 func TestEndedSessionLeavesItsSecret(t *testing.T) {
 	e := idle(t)
 	e.cfg.Bind = &recorder{Bind: e.cfg.Bind}
-	k, enrolled := newScriptedDevice(t, e), true
+	k := newScriptedDevice(t, e)
+	enrolled := true
 	e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, enrolled }
 	e.handleHandshake(k.initiation(t))
 	e.Drop(k.Public)
@@ -109,9 +112,10 @@ func TestClosingErasesSecrets(t *testing.T) {
 		return n
 	}
 	if n := wiped(); n != maxCachedSecrets {
-		t.Errorf("%d of those that made room were overwritten", n)
+		t.Errorf("%d displaced secrets were overwritten, want %d", n, maxCachedSecrets)
 	}
-	if r.erase(); wiped() != len(all) {
-		t.Errorf("%d were overwritten", wiped())
+	r.erase()
+	if n := wiped(); n != len(all) {
+		t.Errorf("after erase, %d secrets are overwritten, want all %d", n, len(all))
 	}
 }

@@ -27,8 +27,11 @@ func TestPortInUse(t *testing.T) {
 		tun := vpntest.NewTUN(0)
 		_, err := vpn.New(vpn.Config{PrivateKey: w.private, Port: 51820, Bind: w.net.Bind(netip.MustParseAddr("192.0.2.1")), TUN: tun, Lookup: w.lookup})
 		var port *vpn.PortError
-		if !errors.As(err, &port) || port.Port != 51820 || !errors.Is(err, syscall.EADDRINUSE) {
-			t.Error(err)
+		if !errors.As(err, &port) || port.Port != 51820 {
+			t.Errorf("New = %v, want a PortError for 51820", err)
+		}
+		if !errors.Is(err, syscall.EADDRINUSE) {
+			t.Errorf("New = %v, want EADDRINUSE", err)
 		}
 		if tun.Inject(nil) {
 			t.Error("the TUN was not closed")
@@ -47,7 +50,7 @@ func TestConfigIsChecked(t *testing.T) {
 	} {
 		cfg.Bind = vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1"))
 		if e, err := vpn.New(cfg); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: New succeeds, want an error", name)
 			e.Close()
 		}
 	}
@@ -62,7 +65,7 @@ func TestLifeOfAnEngine(t *testing.T) {
 				t.Fatal(err)
 			}
 			if e.Port() == 0 {
-				t.Error("no port")
+				t.Error("Port = 0, want the port that the bind has chosen")
 			}
 			return e
 		}
@@ -76,7 +79,7 @@ func TestLifeOfAnEngine(t *testing.T) {
 		done := run(func() error { return e.Run(ctx) })
 		synctest.Wait()
 		if err := e.Run(ctx); err == nil || errors.Is(err, vpn.ErrClosed) {
-			t.Errorf("second Run: %v", err)
+			t.Errorf("a second Run = %v, want an error other than ErrClosed", err)
 		}
 		cancel()
 		if err := <-done; err != nil {
@@ -141,16 +144,16 @@ func TestErrorsOfTheSocketAreSurvived(t *testing.T) {
 			flaky.fault = err
 			flaky.receive.Store(15)
 			if lost := c.pings(30); lost != 15 {
-				t.Errorf("%v: %d pings lost", err, lost)
+				t.Errorf("%v: %d pings were lost, want the 15 whose reads failed", err, lost)
 			}
 		}
-		if s := g.Stats(); s.Malformed != 15 || s.ReceiveErrors != 30 {
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "after the failed reads", vpn.Counters{"Malformed": 15, "ReceiveErrors": 30})
+
 		flaky.send.Store(3)
-		if c.Ping(inner4, time.Second) || g.Stats().SendErrors != 1 {
-			t.Errorf("%+v", g.Stats())
+		if c.Ping(inner4, time.Second) {
+			t.Error("a reply arrives although Send fails")
 		}
+		g.WantCounters(t, "after the failed send", vpn.Counters{"SendErrors": 1})
 		flaky.send.Store(0)
 		c.ping(t)
 	})
@@ -209,15 +212,15 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 			g.Inject(c.key, opened, vpn.Route{Addr: c.addr})
 		}
 		if lost := c.pings(20); lost != 0 {
-			t.Errorf("%d pings lost", lost)
+			t.Errorf("%d pings were lost while Steer blocks, want 0", lost)
 		}
 		if g.Stats().QueueFull == 0 {
-			t.Errorf("%+v", g.Stats())
+			t.Error("Stats.QueueFull = 0, want the queue overfilled")
 		}
 		close(release)
 		time.Sleep(30 * time.Second)
 		if g.Count() != 21 {
-			t.Errorf("%d confirmed", g.Count())
+			t.Errorf("after Steer has returned, Count = %d, want all 21 devices", g.Count())
 		}
 	})
 }
@@ -238,9 +241,10 @@ func TestNotifyMayCallTheEngine(t *testing.T) {
 		})
 		c := w.client(1, g.addr)
 		c.Ping(inner4, time.Second)
-		if len(g.happened(vpn.Confirmed)) != 1 || len(g.happened(vpn.Ended)) != 1 || len(g.Sessions()) != 0 {
-			t.Errorf("%+v", g.events)
+		if confirmed, ended := len(g.happened(vpn.Confirmed)), len(g.happened(vpn.Ended)); confirmed != 1 || ended != 1 {
+			t.Errorf("%d Confirmed and %d Ended events, want one each", confirmed, ended)
 		}
+		g.wantNoSession(t, "after Drop from inside Notify")
 	})
 }
 
@@ -261,10 +265,12 @@ func TestMalformedDatagrams(t *testing.T) {
 		g.Inject(c.key, make([]byte, 148), vpn.Route{Addr: c.addr})
 		g.Inject(c.key, append([]byte{1}, make([]byte, 147)...), vpn.Route{Addr: netip.AddrPort{}})
 		time.Sleep(10 * time.Millisecond)
-		s := g.Stats()
-		if s.Malformed != uint64(len(datagrams)-1+2) || s.BadMAC != 1 || s.BadHandshake != 2 || s.UnknownIndex != 1 { // an empty datagram is not passed on
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "afterwards", vpn.Counters{
+			"Malformed":    uint64(len(datagrams) - 1 + 2), // without the empty datagram, and with the two injections
+			"BadMAC":       1,
+			"BadHandshake": 2,
+			"UnknownIndex": 1,
+		})
 		c.ping(t)
 	})
 }
@@ -298,7 +304,7 @@ func TestRealSockets(t *testing.T) {
 		}
 		sessions := e.Sessions()
 		if len(sessions) != 1 || sessions[0].Endpoint.Addr() != host {
-			t.Errorf("%+v", sessions)
+			t.Errorf("Sessions = %+v, want one at %v", sessions, host)
 		}
 		// A takeover on real addresses: the device has no other way to learn of the gateway.
 		e.Drop(key)

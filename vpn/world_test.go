@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net/netip"
-	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -21,7 +20,7 @@ type world struct {
 	t               *testing.T
 	net             *vpntest.Internet
 	private, public vpn.Key
-	fast            bool // gateways have edges of the fast path
+	fast            bool // the gateways' bind and TUN offer the batches and super-packets of Linux; see FastEdges
 
 	mu      sync.Mutex // guards the fields below
 	devices map[vpn.Key]vpn.Device
@@ -64,8 +63,11 @@ func bubbleOn(t *testing.T, paths []string, test func(t *testing.T, w *world)) {
 
 func newWorld(t *testing.T) *world {
 	w := &world{
-		t: t, net: vpntest.NewInternet(1),
-		devices: make(map[vpn.Key]vpn.Device), sent: make(map[nonce]bool), data: make(map[netip.Addr]int),
+		t:       t,
+		net:     vpntest.NewInternet(1),
+		devices: make(map[vpn.Key]vpn.Device),
+		sent:    make(map[nonce]bool),
+		data:    make(map[netip.Addr]int),
 	}
 	w.private, w.public = vpntest.NewKey()
 	w.net.Tap(w.tap)
@@ -74,6 +76,7 @@ func newWorld(t *testing.T) *world {
 	return w
 }
 
+// tap records each datagram, and fails the test if a counter is used twice under one key.
 func (w *world) tap(d vpntest.Datagram) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -156,7 +159,7 @@ type gateway struct {
 	events []vpn.Event
 }
 
-// gateway starts one on a host at port 51820, with its fence open for ever.
+// gateway starts a gateway on a host at port 51820, with its fence open for ever.
 func (w *world) gateway(host string, options ...func(*vpn.Config)) *gateway {
 	w.t.Helper()
 	addr := netip.AddrPortFrom(netip.MustParseAddr(host), 51820)
@@ -304,9 +307,20 @@ func (g *gateway) reach(c *client, timeout time.Duration) bool {
 // nothingRefused checks that no message came in that a healthy gateway refuses.
 func (g *gateway) nothingRefused(t *testing.T) {
 	t.Helper()
-	s := g.Stats()
-	bad := []uint64{s.Forged, s.Replayed, s.BadMAC, s.BadHandshake, s.BadSource, s.BadPacket, s.Malformed, s.UnknownDevice, s.UnknownIndex, s.Expired, s.SendErrors, s.Overflow}
-	if i := slices.IndexFunc(bad, func(n uint64) bool { return n != 0 }); i >= 0 {
-		t.Errorf("counter %d is %d: %+v", i, bad[i], s)
+	want := vpn.Counters{}
+	for _, name := range []string{
+		"Forged", "Replayed", "BadMAC", "BadHandshake", "BadSource", "BadPacket", "Malformed", "UnknownDevice",
+		"UnknownIndex", "Expired", "SendErrors", "Overflow",
+	} {
+		want[name] = 0
+	}
+	g.WantCounters(t, "in a healthy run", want)
+}
+
+// wantNoSession checks that the gateway has neither a confirmed nor an unconfirmed session.
+func (g *gateway) wantNoSession(t *testing.T, when string) {
+	t.Helper()
+	if sessions := g.Sessions(); len(sessions) != 0 || g.Count() != 0 {
+		t.Errorf("%s: Sessions = %+v and Count = %d, want none", when, sessions, g.Count())
 	}
 }
