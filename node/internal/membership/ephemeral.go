@@ -218,8 +218,3 @@ func (w *ephemeralWatch) apply(ctx context.Context, g model.Gateway, f fate) {
 		w.log.Info("ephemeral gateway removed", "gateway", g.Name, "id", g.Node)
 	}
 }
-
-// PresumedDead reports whether a gateway is marked as presumed dead, and has not returned.
-func (m *Manager) PresumedDead(id gateway.ID) bool {
-	return id != m.self && m.store.PresumedDead(id) && !m.cfg.Peers.Of(id).Alive()
-}

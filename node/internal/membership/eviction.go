@@ -350,3 +350,16 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	}
 	return fault.Hintf(hint, "%s", text)
 }
+
+// blockEvicted disconnects the members that were evicted, removed or forgotten.
+func (m *Manager) blockEvicted() {
+	evictions := m.store.Evictions()
+	ids := make([]gateway.ID, len(evictions))
+	for i, v := range evictions {
+		ids[i] = v.Node
+	}
+	for n := range m.store.Removals() {
+		ids = append(ids, n)
+	}
+	m.mesh.Block(append(ids, m.store.Forgotten()...)...)
+}

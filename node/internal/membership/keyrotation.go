@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -22,93 +21,6 @@ import (
 // keyCheckInterval is how often the keys are checked when nothing has changed. The periodic check helps, for example,
 // when the member responsible for the next step does not perform it.
 const keyCheckInterval = 10 * time.Second
-
-// errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
-var errNoKey = fault.Errorf(fault.Unavailable,
-	"try again in a minute, or create a key with `gatemesh key rotate cluster`",
-	"no cluster key is valid")
-
-// clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as
-// errNoKey.
-func (m *Manager) clusterKeys() ([][32]byte, error) {
-	r := m.store.Keyring()
-	keys := secretsOf(r.ClusterKeys())
-	if len(keys) == 0 {
-		return nil, errNoKey
-	}
-	return keys, nil
-}
-
-// ClusterKey returns the newest valid cluster key.
-func (m *Manager) ClusterKey() (ClusterKey, error) {
-	keys, err := m.clusterKeys()
-	if err != nil {
-		return ClusterKey{}, err
-	}
-	return keys[0], nil
-}
-
-func secretsOf(keys []cluster.SharedKey) [][32]byte {
-	out := make([][32]byte, len(keys))
-	for i, k := range keys {
-		out[i] = k.Secret
-	}
-	return out
-}
-
-// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning. So does
-// any key if there are other members, because they may have made that key while this gateway was away.
-func (m *Manager) checkKeyFlag() error {
-	if m.cfg.Key == nil {
-		return nil
-	}
-	r := m.store.Keyring()
-	id := cluster.KeyIDOf(cluster.JoinKey, *m.cfg.Key)
-	if slices.ContainsFunc(r.Keys, func(k cluster.SharedKey) bool { return k.ID == id }) {
-		return nil
-	}
-	_, was := r.Former[id]
-	if !was && r.MayHavePruned(cluster.JoinKey) {
-		m.log.Warn("--key is ignored: it is older than the keys that this cluster remembers, or belongs to another cluster",
-			"hint", "`gatemesh key show` prints the current one")
-		return nil
-	}
-	if was {
-		m.log.Warn("--key is an old key of this cluster; gateways cannot join with it",
-			"hint", "`gatemesh key show` prints the current one")
-		return nil
-	}
-	if len(m.store.Admissions()) > 1 {
-		m.log.Warn("--key is ignored: it is newer than this gateway's data, or belongs to another cluster",
-			"hint", "to move this gateway to another cluster, run `gatemesh gateway reset` first")
-		return nil
-	}
-	return fault.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",
-		"this gateway is in a cluster with another key")
-}
-
-// GossipKeys returns the gossip keys. The first key encrypts outgoing gossip.
-func (m *Manager) GossipKeys() ([][32]byte, error) {
-	r := m.store.Keyring()
-	keys := r.Of(cluster.GossipKey)
-	if len(keys) == 0 {
-		return nil, errors.New("this cluster has no gossip key")
-	}
-	// Do not encrypt with the newest key: other members may not have it yet.
-	return inUseFirst(keys, r.Status[m.self][cluster.GossipKey].Uses), nil
-}
-
-// inUseFirst returns the secrets of keys, newest first, except that the key with the given ID is moved to the front. If
-// there is no such key, the oldest key is moved to the front instead. The list of keys must not be empty.
-func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
-	out := secretsOf(keys)
-	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return k.ID == id })
-	if i < 0 {
-		i = len(keys) - 1
-	}
-	use := out[i]
-	return slices.Insert(slices.Delete(out, i, i+1), 0, use)
-}
 
 // rotateKeys takes the steps of key rotations that are due for this member.
 func (m *Manager) rotateKeys(ctx context.Context) error {
@@ -225,17 +137,4 @@ func (m *Manager) absent(members []gateway.ID, alive func(gateway.ID) bool) (abs
 
 func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster.KeyID) {
 	m.cfg.Publish(api.Event{Kind: api.EventRotated, GatewayID: m.self.String(), Text: fmt.Sprintf(format, kind, id)})
-}
-
-// blockEvicted disconnects the members that were evicted, removed or forgotten.
-func (m *Manager) blockEvicted() {
-	evictions := m.store.Evictions()
-	ids := make([]gateway.ID, len(evictions))
-	for i, v := range evictions {
-		ids[i] = v.Node
-	}
-	for n := range m.store.Removals() {
-		ids = append(ids, n)
-	}
-	m.mesh.Block(append(ids, m.store.Forgotten()...)...)
 }

@@ -20,15 +20,12 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
-	"crypto/sha256"
-	"encoding/base32"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -287,6 +284,11 @@ func (m *Manager) Members() []gateway.ID {
 	return out
 }
 
+// PresumedDead reports whether a gateway is marked as presumed dead, and has not returned.
+func (m *Manager) PresumedDead(id gateway.ID) bool {
+	return id != m.self && m.store.PresumedDead(id) && !m.cfg.Peers.Of(id).Alive()
+}
+
 // othersAlive returns the number of other gateways that are alive.
 func (m *Manager) othersAlive() int { return len(m.cfg.Peers.View().Where(peers.Gateway.Alive)) }
 
@@ -407,69 +409,4 @@ func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err
 	read(model.SettingPool, prefix(&c.Pool))
 	read(settingULA, prefix(&c.ULA))
 	return c, ok && err == nil, err
-}
-
-// ClusterKey is the 256-bit secret of a cluster. Any gateway that knows it can join.
-type ClusterKey [32]byte
-
-// ErrKey is returned for a text that is not a cluster key.
-var ErrKey = errors.New("not a cluster key")
-
-// A key has two text forms, which differ only in the prefix. A running cluster shows its key with keyPrefix, so a
-// gateway that is given that form knows that the cluster exists.
-const (
-	keyPrefix       = "gmk1-"
-	unusedKeyPrefix = "gmn1-"
-)
-
-// textEncoding is the base32 encoding of keys, tokens and codes.
-var textEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
-
-// NewClusterKey returns a random key.
-func NewClusterKey() (k ClusterKey) {
-	rand.Read(k[:])
-	return k
-}
-
-// String returns the text form of the key: gmk1-, then base32 of the key and a four-byte checksum.
-func (k ClusterKey) String() string {
-	sum := clusterKeyChecksum(k)
-	return keyPrefix + textEncoding.EncodeToString(append(k[:], sum[:]...))
-}
-
-// Unused returns the text form of a key whose cluster has yet to be created: gmn1-, and then the same as in String.
-func (k ClusterKey) Unused() string { return unusedKeyPrefix + k.String()[len(keyPrefix):] }
-
-// IsUnusedKey reports whether s has the prefix of [ClusterKey.Unused]. It ignores letter case and leading white space.
-func IsUnusedKey(s string) bool {
-	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(s)), unusedKeyPrefix)
-}
-
-// ParseClusterKey parses the output of [ClusterKey.String] or [ClusterKey.Unused]. It ignores letter case and
-// surrounding white space.
-func ParseClusterKey(s string) (k ClusterKey, err error) {
-	s = strings.ToLower(strings.TrimSpace(s))
-	text, ok := strings.CutPrefix(s, keyPrefix)
-	if !ok {
-		text, ok = strings.CutPrefix(s, unusedKeyPrefix)
-	}
-	if !ok || len(text) != textEncoding.EncodedLen(len(k)+4) {
-		return k, ErrKey
-	}
-	b, err := textEncoding.DecodeString(text)
-	if err != nil || textEncoding.EncodeToString(b) != text {
-		return k, ErrKey
-	}
-	copy(k[:], b)
-	if sum := clusterKeyChecksum(k); string(sum[:]) != string(b[len(k):]) {
-		return ClusterKey{}, ErrKey
-	}
-	return k, nil
-}
-
-// clusterKeyChecksum detects typing errors. It is not a security measure.
-func clusterKeyChecksum(k ClusterKey) (sum [4]byte) {
-	h := sha256.Sum256(append([]byte("gatemesh cluster key 1"), k[:]...))
-	copy(sum[:], h[:])
-	return sum
 }
