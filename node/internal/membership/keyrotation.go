@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 )
 
 // The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. There is
@@ -22,22 +24,43 @@ import (
 // when the member responsible for the next step does not perform it.
 const keyCheckInterval = 10 * time.Second
 
-// rotateKeys takes the steps of key rotations that are due for this member.
-func (m *Manager) rotateKeys(ctx context.Context) error {
+// A keyRotator takes the steps of key rotations that are due for this member. Only one goroutine uses it.
+type keyRotator struct {
+	self  gateway.ID
+	store *cluster.Store
+	peers *peers.Tracker
+	mesh  gossipMesh
+	log   *slog.Logger
+
+	wake        <-chan struct{}     // receives when keys, members or links have changed
+	members     func() []gateway.ID // the members for which a rotation waits
+	silenced    func() bool         // see [Manager.Silenced]
+	keysChanged func()              // called when the valid keys may have changed
+	publish     func(api.Event)
+}
+
+// gossipMesh is what a keyRotator needs of [mesh.Mesh].
+type gossipMesh interface {
+	IsSingleGateway() bool
+	SetGossipKeys(keys [][32]byte) error
+}
+
+// run takes steps until ctx ends, and then returns nil. A step that fails is logged, and tried again.
+func (r *keyRotator) run(ctx context.Context) error {
 	tick := time.NewTicker(keyCheckInterval)
 	defer tick.Stop()
 	for late := false; ; {
 		due := tick.C
-		if m.mesh.IsSingleGateway() { // use the aligned timer only when alone: members would all act at once
+		if r.mesh.IsSingleGateway() { // use the aligned timer only when alone: members would all act at once
 			due = loop.After(keyCheckInterval.Truncate(loop.Period))
 		}
-		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
-			m.log.Warn("key rotation failed", "err", err)
+		if err := r.step(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			r.log.Warn("key rotation failed", "err", err)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-m.keysChanged:
+		case <-r.wake:
 			late = false
 		case <-due:
 			late = true
@@ -45,88 +68,88 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	}
 }
 
-// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member
-// that began the rotation, or the member with the lowest ID. The parameter late is true if the assigned member has
-// already had time to act. In that case any member may perform the step.
-func (m *Manager) rotateStep(ctx context.Context, late bool) error {
-	members := slices.DeleteFunc(m.Members(), m.PresumedDead) // links need none of these keys, so nobody is locked out
-	if !slices.Contains(members, m.self) {
+// step performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that
+// began the rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already
+// had time to act. In that case any member may perform the step.
+func (r *keyRotator) step(ctx context.Context, late bool) error {
+	members := r.members()
+	if !slices.Contains(members, r.self) {
 		return nil
 	}
-	view := m.cfg.Peers.View()
-	alive := func(id gateway.ID) bool { return id == m.self || view.Of(id).Alive() }
-	if err := m.store.FinishEpoch(ctx, func(issuer gateway.ID) bool { return late && !alive(issuer) }); err != nil {
+	view := r.peers.View()
+	alive := func(id gateway.ID) bool { return id == r.self || view.Of(id).Alive() }
+	if err := r.store.FinishEpoch(ctx, func(issuer gateway.ID) bool { return late && !alive(issuer) }); err != nil {
 		return fmt.Errorf("undo changes since the theft: %w", err)
 	}
-	r := m.store.Keyring()
-	if r.Awaiting {
+	ring := r.store.Keyring()
+	if ring.Awaiting {
 		return nil // the keys are those of the old epoch, or half of the new one's
 	}
 	lowest := !slices.ContainsFunc(members, func(id gateway.ID) bool {
-		return alive(id) && id.Compare(m.self) < 0
+		return alive(id) && id.Compare(r.self) < 0
 	})
-	kinds := r.KindsToReplace()
-	if len(kinds) > 0 && (lowest || late) && !m.Silenced() {
-		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
+	kinds := ring.KindsToReplace()
+	if len(kinds) > 0 && (lowest || late) && !r.silenced() {
+		if _, err := r.store.ReplaceUnsafeKeys(ctx); err != nil {
 			return fmt.Errorf("generate new keys: %w", err)
 		}
-		m.log.Warn("replacing keys that an evicted gateway may know",
-			"kinds", kinds, "without", m.absent(members, alive))
-		r = m.store.Keyring()
+		r.log.Warn("replacing keys that an evicted gateway may know",
+			"kinds", kinds, "without", r.absent(members, alive))
+		ring = r.store.Keyring()
 	}
-	if !r.Rotated() {
+	if !ring.Rotated() {
 		return nil
 	}
 	status := map[cluster.KeyKind]cluster.KeyStatus{}
 	var switched []cluster.KeyKind
 	var remove []cluster.SharedKey
 	if lowest || late {
-		remove = append(remove, r.Undeleted...)
+		remove = append(remove, ring.Undeleted...)
 	}
 	for _, kind := range cluster.KeyKinds {
-		step := cluster.NextRotationStep(&r, kind, m.self, members, alive)
+		step := cluster.NextRotationStep(&ring, kind, r.self, members, alive)
 		if len(step.Accept) == 0 {
 			continue
 		}
 		if kind == cluster.GossipKey {
-			if err := m.mesh.SetGossipKeys(inUseFirst(step.Accept, step.Use)); err != nil {
+			if err := r.mesh.SetGossipKeys(inUseFirst(step.Accept, step.Use)); err != nil {
 				return err
 			}
 		}
 		s := cluster.KeyStatus{Uses: step.Use}
 		for _, k := range step.Accept {
 			s.Accepts = append(s.Accepts, k.ID)
-			mine := step.Accept[0].By == m.self || !alive(step.Accept[0].By)
+			mine := step.Accept[0].By == r.self || !alive(step.Accept[0].By)
 			if slices.Contains(step.Remove, k.ID) && (mine || late) {
 				remove = append(remove, k)
 			}
 		}
 		status[kind] = s
-		if r.Status[m.self][kind].Uses != s.Uses && s.Uses != step.Accept[len(step.Accept)-1].ID {
+		if ring.Status[r.self][kind].Uses != s.Uses && s.Uses != step.Accept[len(step.Accept)-1].ID {
 			switched = append(switched, kind)
 		}
 	}
-	loop.Wake(m.announceChanged)
-	if err := m.store.ReportKeys(ctx, status); err != nil {
+	r.keysChanged()
+	if err := r.store.ReportKeys(ctx, status); err != nil {
 		return fmt.Errorf("record which keys are in use: %w", err)
 	}
 	for _, kind := range switched {
-		m.log.Info("key in use", "kind", kind, "key", status[kind].Uses)
-		m.publishRotated("uses %s key %s", kind, status[kind].Uses)
+		r.log.Info("key in use", "kind", kind, "key", status[kind].Uses)
+		r.publishRotated("uses %s key %s", kind, status[kind].Uses)
 	}
-	if err := m.store.RemoveKeys(ctx, remove...); err != nil {
+	if err := r.store.RemoveKeys(ctx, remove...); err != nil {
 		return fmt.Errorf("remove keys: %w", err)
 	}
 	for _, k := range remove {
-		m.log.Info("key removed", "kind", k.Kind, "key", k.ID)
-		m.publishRotated("removed %s key %s", k.Kind, k.ID)
+		r.log.Info("key removed", "kind", k.Kind, "key", k.ID)
+		r.publishRotated("removed %s key %s", k.Kind, k.ID)
 	}
 	return nil
 }
 
 // absent returns the names of the members that are not alive.
-func (m *Manager) absent(members []gateway.ID, alive func(gateway.ID) bool) (absent []string) {
-	names := m.store.GatewayNames()
+func (r *keyRotator) absent(members []gateway.ID, alive func(gateway.ID) bool) (absent []string) {
+	names := r.store.GatewayNames()
 	for _, n := range members {
 		if !alive(n) {
 			absent = append(absent, cmp.Or(names[n], n.String()))
@@ -135,6 +158,6 @@ func (m *Manager) absent(members []gateway.ID, alive func(gateway.ID) bool) (abs
 	return absent
 }
 
-func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster.KeyID) {
-	m.cfg.Publish(api.Event{Kind: api.EventRotated, GatewayID: m.self.String(), Text: fmt.Sprintf(format, kind, id)})
+func (r *keyRotator) publishRotated(format string, kind cluster.KeyKind, id cluster.KeyID) {
+	r.publish(api.Event{Kind: api.EventRotated, GatewayID: r.self.String(), Text: fmt.Sprintf(format, kind, id)})
 }

@@ -166,7 +166,7 @@ type Manager struct {
 	resetMu sync.Mutex // held while a reset is scheduled
 
 	// Wake-up channels of capacity 1.
-	keysChanged     chan struct{} // for rotateKeys
+	keysChanged     chan struct{} // for the keyRotator
 	announceChanged chan struct{} // for announce
 	entryChanged    chan struct{} // for watchOwnEntry
 	addressChanged  chan struct{} // for watchOwnAddress
@@ -244,12 +244,28 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
 		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
-		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
-		m.recheckProvisional, m.keepRoster, m.watchStore,
+		m.watchMeshPublic, m.newKeyRotator().run, m.watchEviction, m.publishWhenWritable, m.watchEphemeral,
+		m.redialMembers, m.recheckProvisional, m.keepRoster, m.watchStore,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}
 	return g.Wait()
+}
+
+func (m *Manager) newKeyRotator() *keyRotator {
+	return &keyRotator{
+		self:  m.self,
+		store: m.store,
+		peers: m.cfg.Peers,
+		mesh:  m.mesh,
+		log:   m.log,
+		wake:  m.keysChanged,
+		// Links need none of the rotated keys, so a member that is presumed dead is not locked out.
+		members:     func() []gateway.ID { return slices.DeleteFunc(m.Members(), m.PresumedDead) },
+		silenced:    m.Silenced,
+		keysChanged: func() { loop.Wake(m.announceChanged) },
+		publish:     m.cfg.Publish,
+	}
 }
 
 // OnChange handles changes in the store. It does not block.
