@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"gatemesh/cluster"
@@ -136,15 +137,20 @@ func (h *memberHistory) state(now time.Time) memberState {
 
 // An ephemeralWatch marks and removes absent ephemeral gateways. Only one goroutine uses it.
 type ephemeralWatch struct {
-	*Manager
-	running   time.Time // since when
+	self     gateway.ID
+	store    *cluster.Store
+	peers    *peers.Tracker
+	log      *slog.Logger
+	silenced func() bool // see [Manager.Silenced]
+
+	started   time.Time // when run began
 	histories map[gateway.ID]*memberHistory
 }
 
-// watchEphemeral looks after the ephemeral gateways that have left or are absent, until ctx ends.
-func (m *Manager) watchEphemeral(ctx context.Context) error {
+// run looks after the ephemeral gateways that have left or are absent, until ctx ends. It returns nil.
+func (w *ephemeralWatch) run(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
-	w := &ephemeralWatch{Manager: m, running: time.Now()}
+	w.started = time.Now()
 	for {
 		w.check(ctx)
 		if loop.Sleep(ctx, loop.Until(ephemeralCheck)) != nil {
@@ -154,9 +160,9 @@ func (m *Manager) watchEphemeral(ctx context.Context) error {
 }
 
 func (w *ephemeralWatch) check(ctx context.Context) {
-	gateways, view := w.store.CurrentGateways(), w.cfg.Peers.View()
+	gateways, view := w.store.CurrentGateways(), w.peers.View()
 	members := w.observe(gateways, view, time.Now())
-	if w.Silenced() || w.store.Refusal() != nil {
+	if w.silenced() || w.store.Refusal() != nil {
 		return
 	}
 	for i, g := range gateways {
@@ -178,7 +184,7 @@ func (w *ephemeralWatch) observe(gateways []model.Gateway, view peers.View, now 
 			h = &memberHistory{}
 		}
 		if g.Node == w.self {
-			p.Presence, p.Since = peers.Up, w.running
+			p.Presence, p.Since = peers.Up, w.started
 		}
 		a, valid := w.store.Admitted(g.Node)
 		h.observe(p, !a.PresumedDead.IsZero(), now)

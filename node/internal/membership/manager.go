@@ -244,7 +244,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
 		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
-		m.watchMeshPublic, m.newKeyRotator().run, m.watchEviction, m.publishWhenWritable, m.watchEphemeral,
+		m.watchMeshPublic, m.newKeyRotator().run, m.watchEviction, m.publishWhenWritable, m.newEphemeralWatch().run,
 		m.redialMembers, m.recheckProvisional, m.keepRoster, m.watchStore,
 	} {
 		g.Go(func() error { return work(ctx) })
@@ -265,6 +265,16 @@ func (m *Manager) newKeyRotator() *keyRotator {
 		silenced:    m.Silenced,
 		keysChanged: func() { loop.Wake(m.announceChanged) },
 		publish:     m.cfg.Publish,
+	}
+}
+
+func (m *Manager) newEphemeralWatch() *ephemeralWatch {
+	return &ephemeralWatch{
+		self:     m.self,
+		store:    m.store,
+		peers:    m.cfg.Peers,
+		log:      m.log,
+		silenced: m.Silenced,
 	}
 }
 
