@@ -44,18 +44,29 @@ func answerQuery(c net.Conn, answer string) {
 	_, _ = c.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(b))), b...))
 }
 
+// A name server may answer anything. Only a limited number of unicast addresses is used.
 func TestResolveNonsense(t *testing.T) {
 	many := ""
 	for i := range 200 {
 		many += fmt.Sprintf("192.0.2.%d ", i+1)
 	}
-	for answer, want := range map[string]int{
-		"": 0, "garbage": 0, "0.0.0.0 224.0.0.1 255.255.255.255": 0, "0.0.0.0 192.0.2.1": 1, many: 8,
+	for _, c := range []struct {
+		name   string
+		answer string
+		want   int // addresses; 0 wants an error
+	}{
+		{"no address", "", 0},
+		{"no DNS message", "garbage", 0},
+		{"no unicast address", "0.0.0.0 224.0.0.1 255.255.255.255", 0},
+		{"one unicast address", "0.0.0.0 192.0.2.1", 1},
+		{"200 addresses", many, 8},
 	} {
-		resolveTo(t, answer)
-		if got, err := resolve(t.Context(), "vpn.example.org."); len(got) != want || (err != nil) != (want == 0) {
-			t.Errorf("%.40q: %d addresses, %v; want %d", answer, len(got), err, want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			resolveTo(t, c.answer)
+			if got, err := resolve(t.Context(), "vpn.example.org."); len(got) != c.want || (err != nil) != (c.want == 0) {
+				t.Errorf("resolve = %v, %v; want %d addresses, and an error only for none", got, err, c.want)
+			}
+		})
 	}
 }
 
@@ -63,19 +74,22 @@ func TestMeshPublicFollowsItsName(t *testing.T) {
 	m := &Manager{cfg: Config{MeshPublic: "vpn.example.org.:17001"}}
 	m.meshPublic.Store(&lookup{})
 	for _, step := range []struct {
-		answer, want string
-		failed       bool
+		name   string
+		answer string
+		want   string
+		failed bool
 	}{
-		{"192.0.2.5", "192.0.2.5", false},
-		{"127.0.1.1", "192.0.2.5", true},
-		{"garbage", "192.0.2.5", true},
-		{"192.0.2.4 192.0.2.5", "192.0.2.5", false},
-		{"192.0.2.6", "192.0.2.6", false},
+		{"first answer", "192.0.2.5", "192.0.2.5", false},
+		{"loopback address", "127.0.1.1", "192.0.2.5", true},
+		{"malformed answer", "garbage", "192.0.2.5", true},
+		{"a second address", "192.0.2.4 192.0.2.5", "192.0.2.5", false},
+		{"new address", "192.0.2.6", "192.0.2.6", false},
 	} {
 		resolveTo(t, step.answer)
 		m.resolveMeshPublic(t.Context())
-		if got := m.meshPublic.Load(); got.addr.String() != step.want+":17001" || got.failed != step.failed {
-			t.Errorf("%+v: %v, failed: %v", step, got.addr, got.failed)
+		want := lookup{addr: netip.MustParseAddrPort(step.want + ":17001"), failed: step.failed}
+		if got := *m.meshPublic.Load(); got != want {
+			t.Errorf("%s: address %v, failed: %v; want %v, %v", step.name, got.addr, got.failed, want.addr, want.failed)
 		}
 	}
 }

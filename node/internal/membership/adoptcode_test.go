@@ -19,19 +19,24 @@ func TestAdoptionCodeText(t *testing.T) {
 	seen := map[AdoptionCode]bool{}
 	for range 200 {
 		c := NewAdoptionCode()
-		if seen[c] || !form.MatchString(c.String()) {
-			t.Fatalf("%q", c)
+		if seen[c] {
+			t.Fatalf("NewAdoptionCode returned %q twice", c)
 		}
 		seen[c] = true
-		bare := adoptionCodePrefix + strings.ReplaceAll(c.String()[5:], "-", "")
-		for _, s := range []string{c.String(), " " + strings.ToUpper(c.String()) + "\n", bare} {
+		if !form.MatchString(c.String()) {
+			t.Fatalf("NewAdoptionCode() = %q, want a match for %s", c, form)
+		}
+		withoutDashes := adoptionCodePrefix + strings.ReplaceAll(c.String()[5:], "-", "")
+		for _, s := range []string{c.String(), " " + strings.ToUpper(c.String()) + "\n", withoutDashes} {
 			if got, err := ParseAdoptionCode(s); err != nil || got != c {
-				t.Fatalf("%q: %q, %v", s, got, err)
+				t.Fatalf("ParseAdoptionCode(%q) = %q, %v; want %q", s, got, err, c)
 			}
 		}
 	}
+}
+
+func TestMistypedAdoptionCode(t *testing.T) {
 	c := NewAdoptionCode().String()
-	missed := 0
 	for i := range c {
 		b := []byte(c)
 		if b[i] == 'a' {
@@ -40,40 +45,47 @@ func TestAdoptionCodeText(t *testing.T) {
 			b[i] = 'a'
 		}
 		if _, err := ParseAdoptionCode(string(b)); err == nil {
-			missed++
+			t.Errorf("ParseAdoptionCode(%q) succeeded, although letter %d is wrong", b, i)
 		}
 	}
-	if missed > 0 {
-		t.Errorf("%d wrong letters pass", missed)
-	}
 	for _, s := range []string{
-		"", "gmc1-", "geheim", "gmc1-aaaa-aaaa-aaaa-aaaa-aaaa-aaaa", c[:len(c)-1], c + "a",
+		"", "gmc1-", "secret", "gmc1-aaaa-aaaa-aaaa-aaaa-aaaa-aaaa", c[:len(c)-1], c + "a",
 		strings.Repeat("a", 1000),
 	} {
 		if _, err := ParseAdoptionCode(s); !errors.Is(err, ErrAdoptionCode) {
-			t.Errorf("%q: %v", s, err)
+			t.Errorf("ParseAdoptionCode(%q) = %v, want ErrAdoptionCode", s, err)
 		}
 	}
 }
 
 func TestAdoptionCodeFile(t *testing.T) {
 	dir := t.TempDir()
+	path := filepath.Join(dir, datadir.AdoptionFile)
 	if c, err := readAdoptionCode(dir); c != "" || err != nil {
-		t.Errorf("none: %q, %v", c, err)
+		t.Errorf("readAdoptionCode of an empty directory = %q, %v; want neither a code nor an error", c, err)
 	}
-	a, err := renewAdoptionCode(dir)
-	if got, err2 := readAdoptionCode(dir); err != nil || err2 != nil || got != a {
-		t.Errorf("%q, %q, %v, %v", a, got, err, err2)
-	}
-	if st, err := os.Stat(filepath.Join(dir, datadir.AdoptionFile)); err != nil || st.Mode().Perm() != 0o600 {
-		t.Errorf("%v, %v", st.Mode(), err)
-	}
-	if err := os.WriteFile(filepath.Join(dir, datadir.AdoptionFile), []byte("my own code\n"), 0o600); err != nil {
+
+	want, err := renewAdoptionCode(dir)
+	if err != nil {
 		t.Fatal(err)
 	}
-	var hint *fault.Error
-	if c, err := readAdoptionCode(dir); c != "" || !errors.As(err, &hint) {
-		t.Errorf("of one's own choice: %q, %v", c, err)
+	if got, err := readAdoptionCode(dir); err != nil || got != want {
+		t.Errorf("readAdoptionCode = %q, %v; want %q", got, err, want)
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := info.Mode().Perm(); got != 0o600 {
+		t.Errorf("the file has mode %o, want 600", got)
+	}
+
+	// A code that a person has chosen could be guessed.
+	if err := os.WriteFile(path, []byte("my own code\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if c, err := readAdoptionCode(dir); c != "" || !errors.As(err, new(*fault.Error)) {
+		t.Errorf("readAdoptionCode of a hand-written file = %q, %v; want only an error with a hint", c, err)
 	}
 }
 
@@ -83,13 +95,13 @@ func FuzzParseAdoptionCode(f *testing.F) {
 	f.Fuzz(func(t *testing.T, s string) {
 		if c, err := ParseAdoptionCode(s); err == nil {
 			if again, err := ParseAdoptionCode(c.String()); err != nil || again != c {
-				t.Fatalf("%q: %q is not %q, %v", s, again, c, err)
+				t.Fatalf("ParseAdoptionCode(%q) = %q, %v; want the same code", c, again, err)
 			}
 		}
 	})
 }
 
-// What the two sides of an adoption send to each other.
+// What the two sides of an adoption send to each other is within bounds if it is accepted.
 func FuzzAdoptionMessages(f *testing.F) {
 	add := func(v any) {
 		b, err := cbor.Marshal(v)
@@ -104,12 +116,24 @@ func FuzzAdoptionMessages(f *testing.F) {
 	})
 	add(adoptionOffer{Token: "gmt1-", Devices: 1, Force: true, By: "n"})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if c, err := parseAdoptionInfo(b); err == nil && (len(c.Cluster) != 16 || len(c.Key) != 32 || len(c.Name) > 64 ||
-			c.Devices < 0) {
-			t.Fatalf("%+v", c)
+		if c, err := parseAdoptionInfo(b); err == nil {
+			if len(c.Cluster) != 16 || len(c.Key) != 32 {
+				t.Errorf("parseAdoptionInfo accepted a cluster ID of %d bytes and a key of %d, want 16 and 32", len(c.Cluster), len(c.Key))
+			}
+			if len(c.Name) > 64 {
+				t.Errorf("parseAdoptionInfo accepted a name of %d bytes, want at most 64", len(c.Name))
+			}
+			if c.Devices < 0 {
+				t.Errorf("parseAdoptionInfo accepted %d devices", c.Devices)
+			}
 		}
-		if o, err := parseAdoptionOffer(b); err == nil && (len(o.Token) > maxOfferText || o.Devices < 0) {
-			t.Fatalf("%+v", o)
+		if o, err := parseAdoptionOffer(b); err == nil {
+			if len(o.Token) > maxOfferText {
+				t.Errorf("parseAdoptionOffer accepted a token of %d bytes, want at most %d", len(o.Token), maxOfferText)
+			}
+			if o.Devices < 0 {
+				t.Errorf("parseAdoptionOffer accepted %d devices", o.Devices)
+			}
 		}
 	})
 }

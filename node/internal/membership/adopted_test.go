@@ -22,16 +22,17 @@ func TestCodeRenewedMeanwhile(t *testing.T) {
 	if _, err := renewAdoptionCode(dir); err != nil {
 		t.Fatal(err)
 	}
-	var no *mesh.RefusedError
-	if _, err := h.checkOffer(t.Context(), old.secret(), adoptionOffer{}); !errors.As(err, &no) ||
-		!strings.Contains(no.Reason, "renewed meanwhile") {
-		t.Errorf("%v", err)
+	wantRefused := func(when string, proven AdoptionCode) {
+		t.Helper()
+		_, err := h.checkOffer(t.Context(), proven.secret(), adoptionOffer{})
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); !ok || !strings.Contains(refused.Reason, "renewed meanwhile") {
+			t.Errorf("checkOffer %s = %v, want the refusal that the code was renewed meanwhile", when, err)
+		}
 	}
+	wantRefused("with the old code", old)
+
 	if err := os.Remove(filepath.Join(dir, datadir.AdoptionFile)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := h.checkOffer(t.Context(), AdoptionCode("").secret(), adoptionOffer{}); !errors.As(err, &no) ||
-		!strings.Contains(no.Reason, "renewed meanwhile") {
-		t.Errorf("none: %v", err)
-	}
+	wantRefused("with the empty code, when there is no code", "")
 }

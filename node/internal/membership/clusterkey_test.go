@@ -21,7 +21,7 @@ func TestClusterKeyRoundTrip(t *testing.T) {
 	})
 }
 
-// One wrong letter is always noticed: nobody waits for a join that cannot be.
+// One wrong letter is always noticed, so that no gateway searches for a cluster with a mistyped key.
 func TestClusterKeyChecksum(t *testing.T) {
 	s := NewClusterKey().String()
 	for i := len(keyPrefix); i < len(s); i++ {
@@ -30,7 +30,7 @@ func TestClusterKeyChecksum(t *testing.T) {
 			c = 'b'
 		}
 		if _, err := ParseClusterKey(s[:i] + string(c) + s[i+1:]); err == nil {
-			t.Errorf("letter %d changed and nobody noticed", i)
+			t.Errorf("ParseClusterKey accepted %q with letter %d changed to %c", s, i, c)
 		}
 	}
 	for _, bad := range []string{"", "gmk1-", "gmt1-" + s[5:], s[:len(s)-1], s + "a"} {
@@ -46,7 +46,7 @@ func FuzzParseClusterKey(f *testing.F) {
 	f.Fuzz(func(t *testing.T, s string) {
 		k, err := ParseClusterKey(s)
 		if err == nil && !slices.Contains([]string{k.String(), k.Unused()}, strings.ToLower(strings.TrimSpace(s))) {
-			t.Fatalf("%q was read as %q", s, k)
+			t.Fatalf("ParseClusterKey(%q) = %q, want a key that has this text", s, k)
 		}
 	})
 }

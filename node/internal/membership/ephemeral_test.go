@@ -10,6 +10,7 @@ import (
 func TestFateOfEphemeralGateway(t *testing.T) {
 	const minute, hour = time.Minute, time.Hour
 	type members = []memberState
+	fateNames := map[fate]string{keep: "keep", mark: "mark", unmark: "unmark", remove: "remove"}
 	alive := func(since time.Duration) memberState {
 		return memberState{ephemeral: true, alive: true, since: since, markSeen: since}
 	}
@@ -17,14 +18,18 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 		return memberState{ephemeral: true, since: since, lost: true, settled: true, wasLinked: true, markSeen: 90 * day}
 	}
 	marked := func(m memberState, since time.Duration) memberState {
-		m.marked, m.markSeen, m.markedFor = true, since, since
+		m.marked = true
+		m.markSeen = since
+		m.markedFor = since
 		return m
 	}
 	with := func(m memberState, change func(*memberState)) memberState { change(&m); return m }
-	old, silent, dead := alive(90*day), lost(hour), marked(lost(2*day), day)
-	neverLinked := with(silent, func(m *memberState) { m.lost, m.settled, m.wasLinked = false, false, false })
+	old := alive(90 * day)
+	silent := lost(hour)
+	dead := marked(lost(2*day), day)
+	neverLinked := memberState{ephemeral: true, since: hour, markSeen: 90 * day}
 	for name, c := range map[string]struct {
-		members members // the first is decided on, and the last is this gateway
+		members members // fateOf is asked about the first; the last is this gateway
 		want    fate
 	}{
 		"alive":       {members{old, old}, keep},
@@ -45,9 +50,9 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 		"mark was cleared a moment ago":  {members{with(silent, func(m *memberState) { m.markSeen = minute }), old}, keep},
 		"smaller side with replacements": {members{dead, dead, alive(day), alive(day), alive(day), old}, keep},
 
-		"earlier deaths do not vote":        {members{silent, dead, dead, old, old}, remove},
-		"marked since the failure, it does": {members{silent, marked(silent, 50*minute), old, old}, mark},
-		"after a brief link, they do": {
+		"earlier deaths do not vote":              {members{silent, dead, dead, old, old}, remove},
+		"a member marked since the failure votes": {members{silent, marked(silent, 50*minute), old, old}, mark},
+		"earlier deaths vote after a brief link": {
 			members{with(silent, func(m *memberState) { m.settled = false }), dead, dead, old, old}, mark,
 		},
 
@@ -72,39 +77,72 @@ func TestFateOfEphemeralGateway(t *testing.T) {
 			members{with(marked(lost(50*day), 40*day), func(m *memberState) { m.markedFor = -day }), old}, keep,
 		},
 	} {
-		if got := fateOf(c.members[0], c.members); got != c.want {
-			t.Errorf("%s: got %d, want %d", name, got, c.want)
-		}
+		t.Run(name, func(t *testing.T) {
+			if got := fateOf(c.members[0], c.members); got != c.want {
+				t.Errorf("fateOf = %s, want %s", fateNames[got], fateNames[c.want])
+			}
+		})
 	}
 }
 
+// One history observes a member through all steps, in order.
 func TestMemberHistory(t *testing.T) {
+	const minute = time.Minute
 	start := time.Now()
-	at := func(minutes int) time.Time { return start.Add(time.Duration(minutes) * time.Minute) }
 	var h memberHistory
-	for _, c := range []struct {
-		what       string
-		now, since int // minutes
-		presence   peers.Presence
-		marked     bool
-		want       memberState // durations in minutes
+	for _, step := range []struct {
+		name     string
+		now      time.Duration // after start
+		presence peers.Presence
+		changed  time.Duration // when the presence changed, after start
+		marked   bool
+		want     memberState // without known and wasLinked
 	}{
-		{"never linked", 0, 0, peers.Absent, false, memberState{}},
-		{"gossip proves nothing", 5, 4, peers.Discovered, false, memberState{since: 5, markSeen: 5}},
-		{"linked", 7, 6, peers.Up, true, memberState{alive: true, since: 1, marked: true}},
-		{"lost early", 9, 8, peers.Silent, true, memberState{since: 1, lost: true, marked: true, markSeen: 2}},
-		{"linked for long", 30, 10, peers.Up, false, memberState{alive: true, since: 20}},
-		{"lost", 32, 31, peers.Silent, false, memberState{since: 1, lost: true, settled: true, markSeen: 2}},
-		{"forgotten by the mesh", 40, 0, peers.Absent, false, memberState{since: 9, lost: true, settled: true, markSeen: 10}},
-		{"linked between two checks", 50, 49, peers.Silent, false, memberState{since: 1, markSeen: 20}},
-		{"linked, but not in sync", 70, 55, peers.Syncing, false, memberState{alive: true, since: 15, markSeen: 40}},
-		{"lost before a sync", 71, 70, peers.Silent, false, memberState{since: 1, markSeen: 41}},
+		{name: "never linked", presence: peers.Absent},
+		{
+			name: "gossip proves nothing", now: 5 * minute, presence: peers.Discovered, changed: 4 * minute,
+			want: memberState{since: 5 * minute, markSeen: 5 * minute},
+		},
+		{
+			name: "linked", now: 7 * minute, presence: peers.Up, changed: 6 * minute, marked: true,
+			want: memberState{alive: true, since: minute, marked: true},
+		},
+		{
+			name: "lost early", now: 9 * minute, presence: peers.Silent, changed: 8 * minute, marked: true,
+			want: memberState{since: minute, lost: true, marked: true, markSeen: 2 * minute},
+		},
+		{
+			name: "linked for long", now: 30 * minute, presence: peers.Up, changed: 10 * minute,
+			want: memberState{alive: true, since: 20 * minute},
+		},
+		{
+			name: "lost", now: 32 * minute, presence: peers.Silent, changed: 31 * minute,
+			want: memberState{since: minute, lost: true, settled: true, markSeen: 2 * minute},
+		},
+		{
+			name: "forgotten by the mesh", now: 40 * minute, presence: peers.Absent,
+			want: memberState{since: 9 * minute, lost: true, settled: true, markSeen: 10 * minute},
+		},
+		{
+			name: "linked between two checks", now: 50 * minute, presence: peers.Silent, changed: 49 * minute,
+			want: memberState{since: minute, markSeen: 20 * minute},
+		},
+		{
+			name: "linked, but not in sync", now: 70 * minute, presence: peers.Syncing, changed: 55 * minute,
+			want: memberState{alive: true, since: 15 * minute, markSeen: 40 * minute},
+		},
+		{
+			name: "lost before a sync", now: 71 * minute, presence: peers.Silent, changed: 70 * minute,
+			want: memberState{since: minute, markSeen: 41 * minute},
+		},
 	} {
-		h.observe(peers.Contact{Presence: c.presence, Since: at(c.since)}, c.marked, at(c.now))
-		c.want.since, c.want.markSeen = c.want.since*time.Minute, c.want.markSeen*time.Minute
-		c.want.known, c.want.wasLinked = at(c.now).Sub(start), c.now > 5
-		if got := h.state(at(c.now)); got != c.want {
-			t.Errorf("%s: got %+v, want %+v", c.what, got, c.want)
+		now := start.Add(step.now)
+		h.observe(peers.Contact{Presence: step.presence, Since: start.Add(step.changed)}, step.marked, now)
+		want := step.want
+		want.known = step.now
+		want.wasLinked = step.now > 5*minute // from the step "linked" on
+		if got := h.state(now); got != want {
+			t.Errorf("%s: state = %+v, want %+v", step.name, got, want)
 		}
 	}
 }

@@ -20,7 +20,9 @@ import (
 
 func TestEvaluateRefusals(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	by := func(evicted bool, ago time.Duration) refusal { return refusal{evicted: evicted, at: now.Add(-ago)} }
+	eviction := refusal{evicted: true, at: now}
+	suspension := refusal{at: now}
+	expired := refusal{evicted: true, at: now.Add(-refusalExpiry)}
 	withCause := func(r refusal) refusal { r.cause = []byte{1}; return r }
 	credible := func(cause []byte) bool { return cause != nil }
 	for _, c := range []struct {
@@ -29,25 +31,28 @@ func TestEvaluateRefusals(t *testing.T) {
 		connected         int
 		silenced, evicted bool
 	}{
-		{"nobody refuses", nil, 0, false, false},
-		{"alone with one that refuses", []refusal{by(true, 0)}, 0, true, true},
-		{"one without a cause", []refusal{by(true, 0)}, 1, false, false},
-		{"one with a cause", []refusal{withCause(by(true, 0))}, 3, true, true},
-		{"only the suspension has a cause", []refusal{withCause(by(false, 0)), by(true, 0)}, 3, true, false},
-		{"a cause long ago", []refusal{withCause(by(true, refusalExpiry))}, 1, false, false},
-		{"two refuse, one was evicted, too", []refusal{by(true, 0), by(true, 0)}, 1, true, true},
-		{"suspended", []refusal{by(false, 0), by(false, 0)}, 1, true, false},
-		{"one knows more", []refusal{by(false, 0), by(true, 0)}, 0, true, true},
-		{"long ago", []refusal{by(true, refusalExpiry)}, 0, false, false},
-		{"one long ago", []refusal{by(true, refusalExpiry), by(false, 0)}, 0, true, false},
+		{name: "nobody refuses"},
+		{name: "the only member refuses", refusals: []refusal{eviction}, silenced: true, evicted: true},
+		{name: "one refusal without a cause", refusals: []refusal{eviction}, connected: 1},
+		{name: "one refusal with a cause", refusals: []refusal{withCause(eviction)}, connected: 3, silenced: true, evicted: true},
+		{name: "only the suspension has a cause", refusals: []refusal{withCause(suspension), eviction}, connected: 3, silenced: true},
+		{name: "an expired refusal with a cause", refusals: []refusal{withCause(expired)}, connected: 1},
+		{name: "evictions outnumber the links", refusals: []refusal{eviction, eviction}, connected: 1, silenced: true, evicted: true},
+		{name: "suspensions outnumber the links", refusals: []refusal{suspension, suspension}, connected: 1, silenced: true},
+		{name: "a suspension and an eviction", refusals: []refusal{suspension, eviction}, silenced: true, evicted: true},
+		{name: "an expired refusal", refusals: []refusal{expired}},
+		{name: "an expired eviction and a suspension", refusals: []refusal{expired, suspension}, silenced: true},
 	} {
-		refusals := map[gateway.ID]refusal{}
-		for i, r := range c.refusals {
-			refusals[gateway.ID{byte(i)}] = r
-		}
-		if silenced, evicted := evaluateRefusals(refusals, c.connected, credible, now); silenced != c.silenced || evicted != c.evicted {
-			t.Errorf("%s: silenced %v, evicted %v", c.name, silenced, evicted)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			refusals := map[gateway.ID]refusal{}
+			for i, r := range c.refusals {
+				refusals[gateway.ID{byte(i)}] = r
+			}
+			silenced, evicted := evaluateRefusals(refusals, c.connected, credible, now)
+			if silenced != c.silenced || evicted != c.evicted {
+				t.Errorf("evaluateRefusals = silenced %v, evicted %v; want %v, %v", silenced, evicted, c.silenced, c.evicted)
+			}
+		})
 	}
 }
 
@@ -73,37 +78,57 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 		ids = append(ids, gateway.IDOf(key.Public().(ed25519.PublicKey)))
 		_, key = datadir.NewSeed()
 	}
-	refusals := map[gateway.ID]refusal{ids[1]: {evicted: true}, ids[2]: {evicted: true}}
-	if m.dropUnfounded(refusals); len(refusals) != 2 {
-		t.Fatalf("%d members refuse", len(refusals))
+	member := ids[1] // ids[0] is this gateway
+	evicted := ids[2]
+
+	// Before the eviction, both other gateways are believed.
+	refusals := map[gateway.ID]refusal{member: {evicted: true}, evicted: {evicted: true}}
+	m.dropUnfounded(refusals)
+	if len(refusals) != 2 {
+		t.Fatalf("dropUnfounded has left %d refusals of two members, want both", len(refusals))
 	}
-	removal, renewal := cause{by: ids[1]}, cause{by: ids[1], epoch: shortID{1}}
-	if !m.isCredible(removal.encode()) || !m.isCredible(renewal.encode()) {
-		t.Error("a removal or an epoch of a member is not believed")
+	removal := cause{by: member}
+	renewal := cause{by: member, epoch: shortID{1}}
+	if !m.isCredible(removal.encode()) {
+		t.Error("a removal by a member is not believed")
 	}
-	if err := errors.Join(store.CreateCluster(ctx, nil), store.BeginEpoch(ctx, cluster.EpochRequest{Evict: ids[2]})); err != nil {
+	if !m.isCredible(renewal.encode()) {
+		t.Error("an epoch of a member is not believed")
+	}
+
+	// After it, only a member that knows of the eviction is believed.
+	if err := errors.Join(store.CreateCluster(ctx, nil), store.BeginEpoch(ctx, cluster.EpochRequest{Evict: evicted})); err != nil {
 		t.Fatal(err)
 	}
-	current := decodeCause(m.ExclusionCause(ids[2]))
+	current := decodeCause(m.ExclusionCause(evicted))
 	for name, c := range map[string][]byte{
-		"by an evicted gateway": cause{by: ids[2], epoch: shortID{1}}.encode(), "by a stranger": cause{epoch: shortID{1}}.encode(),
-		"that the store has": current.encode(), "that is cut short": renewal.encode()[1:],
+		"by an evicted gateway":                    cause{by: evicted, epoch: shortID{1}}.encode(),
+		"by a stranger":                            cause{epoch: shortID{1}}.encode(),
+		"that the store has":                       current.encode(),
+		"that is cut short":                        renewal.encode()[1:],
 		"by a member that has missed the eviction": removal.encode(),
 	} {
 		if m.isCredible(c) {
 			t.Errorf("an exclusion %s is believed", name)
 		}
 	}
-	refusals[ids[1]] = refusal{evicted: true, cause: current.encode()}
-	if m.dropUnfounded(refusals); len(refusals) != 1 || !refusals[ids[1]].evicted {
-		t.Errorf("%v", refusals)
+	refusals[member] = refusal{evicted: true, cause: current.encode()}
+	m.dropUnfounded(refusals)
+	if len(refusals) != 1 || !refusals[member].evicted {
+		t.Errorf("dropUnfounded has left %v, want only the refusal of %s", refusals, member)
 	}
-	refusals[ids[1]] = refusal{evicted: true, cause: removal.encode()}
-	if m.dropUnfounded(refusals); len(refusals) != 0 {
-		t.Errorf("the refusal of a member that has missed the eviction counts")
+	refusals[member] = refusal{evicted: true, cause: removal.encode()}
+	m.dropUnfounded(refusals)
+	if len(refusals) != 0 {
+		t.Error("the refusal of a member that has missed the eviction counts")
 	}
-	if err := store.BeginEpoch(ctx, cluster.EpochRequest{Offline: []epoch.Key{{1}}}); err != nil || m.isCredible(renewal.encode()) {
-		t.Errorf("an epoch under the replaced signing key is believed: %v", err)
+
+	// An offline key replaces the signing key.
+	if err := store.BeginEpoch(ctx, cluster.EpochRequest{Offline: []epoch.Key{{1}}}); err != nil {
+		t.Fatal(err)
+	}
+	if m.isCredible(renewal.encode()) {
+		t.Error("an epoch under the replaced signing key is believed")
 	}
 }
 
@@ -112,7 +137,7 @@ func TestUnreadableEviction(t *testing.T) {
 	dir := t.TempDir()
 	m, closeStore := open(t, dir, nil)
 	if err := m.checkEvicted(); err != nil {
-		t.Errorf("without an eviction: %v", err)
+		t.Errorf("checkEvicted without an eviction = %v, want nil", err)
 	}
 	closeStore()
 	if err := os.Mkdir(filepath.Join(dir, "state.json"), 0o700); err != nil {
@@ -120,7 +145,7 @@ func TestUnreadableEviction(t *testing.T) {
 	}
 	var path *fs.PathError
 	if _, err := datadir.Open(dir); !errors.As(err, &path) {
-		t.Errorf("%v", err)
+		t.Errorf("Open with a directory as state.json = %v, want a PathError", err)
 	}
 }
 
@@ -128,7 +153,7 @@ func FuzzDecodeCause(f *testing.F) {
 	f.Add(cause{by: gateway.ID{1}, epoch: shortID{2}, follows: []shortID{{3}}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if got := decodeCause(b).encode(); !bytes.HasPrefix(b, got) && !bytes.Equal(got, cause{}.encode()) {
-			t.Errorf("%x is read as %x", b, got)
+			t.Errorf("decodeCause(%x) encodes as %x, want a prefix of the input or the zero cause", b, got)
 		}
 	})
 }

@@ -16,7 +16,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// open returns the manager of a data directory, and what closes its store.
+// open returns the manager of a data directory, and a function that closes its store. The store is in memory, and does
+// not run. change edits the configuration, and may be nil.
 func open(t *testing.T, dir string, change func(*Config)) (*Manager, func()) {
 	t.Helper()
 	key, err := datadir.Identity(dir)
@@ -47,9 +48,13 @@ func open(t *testing.T, dir string, change func(*Config)) (*Manager, func()) {
 
 // A gateway that was stopped while it joined continues the join without flags.
 func TestUnfinishedJoin(t *testing.T) {
+	const address = "192.0.2.1:7946"
 	dir := t.TempDir()
-	key, other := NewClusterKey(), NewClusterKey()
-	m, closeStore := open(t, dir, func(c *Config) { c.Key, c.Join = &key, "192.0.2.1:7946" })
+	key := NewClusterKey()
+	m, closeStore := open(t, dir, func(c *Config) {
+		c.Key = &key
+		c.Join = address
+	})
 	if err := m.recordJoin(""); err != nil {
 		t.Fatal(err)
 	}
@@ -57,25 +62,34 @@ func TestUnfinishedJoin(t *testing.T) {
 
 	m, closeStore = open(t, dir, nil)
 	defer closeStore()
-	if err := m.resumeJoin(); err != nil || m.cfg.Key == nil || *m.cfg.Key != key || m.cfg.Join != "192.0.2.1:7946" {
-		t.Fatalf("resumed with key %v at %q, %v", m.cfg.Key, m.cfg.Join, err)
+	if err := m.resumeJoin(); err != nil {
+		t.Fatalf("resumeJoin without flags: %v", err)
 	}
-	// Nothing of that cluster has come yet, so another may be joined.
-	m.cfg.Key, m.cfg.Join = &other, ""
+	if m.cfg.Key == nil || *m.cfg.Key != key {
+		t.Fatalf("the join is resumed with key %v, want %v", m.cfg.Key, key)
+	}
+	if m.cfg.Join != address {
+		t.Fatalf("the join is resumed at %q, want %q", m.cfg.Join, address)
+	}
+
+	// No data of that cluster has arrived yet, so another cluster may be joined.
+	m.cfg.Key = new(NewClusterKey())
+	m.cfg.Join = ""
 	if err := m.resumeJoin(); err != nil || m.cfg.Join != "" {
-		t.Fatalf("another cluster over an empty store: %q, %v", m.cfg.Join, err)
+		t.Fatalf("resumeJoin with another key = %v, and sets the address %q; want neither", err, m.cfg.Join)
 	}
+
 	if err := m.finishJoin(); err != nil {
 		t.Fatal(err)
 	}
-	m.cfg.Key, m.cfg.Join = nil, ""
+	m.cfg.Key = nil
 	if err := m.resumeJoin(); err != nil || m.cfg.Key != nil {
-		t.Fatalf("a finished join is resumed: %v, %v", m.cfg.Key, err)
+		t.Fatalf("resumeJoin after a finished join = %v, and sets the key %v; want neither", err, m.cfg.Key)
 	}
+
 	m.cfg.Join = "192.0.2.1"
-	var hint *fault.Error
-	if err := m.resumeJoin(); !errors.As(err, &hint) {
-		t.Fatalf("a join without a key: %v", err)
+	if err := m.resumeJoin(); !errors.As(err, new(*fault.Error)) {
+		t.Fatalf("resumeJoin with an address but no key = %v, want an error with a hint", err)
 	}
 }
 
@@ -88,13 +102,20 @@ func TestJoinStopsAfterTheChain(t *testing.T) {
 		t.Fatal(err)
 	}
 	for part, err := range member.store.Delta(nil) {
-		if _, merged := m.store.Merge(part); errors.Join(err, merged, m.recordJoin("01")) != nil {
-			t.Fatal(err, merged)
+		_, mergeErr := m.store.Merge(part)
+		if err := errors.Join(err, mergeErr, m.recordJoin("01")); err != nil {
+			t.Fatal(err)
 		}
 		break
 	}
-	if all := m.store.Admissions(); len(all) > 0 || m.storeIsEmpty() || m.partialCluster() != "01" {
-		t.Errorf("%d admissions; empty: %v; cluster %q", len(all), m.storeIsEmpty(), m.partialCluster())
+	if all := m.store.Admissions(); len(all) > 0 {
+		t.Errorf("the first part has brought %d admissions, want none", len(all))
+	}
+	if m.storeIsEmpty() {
+		t.Error("a store that has the chain counts as empty")
+	}
+	if got := m.partialCluster(); got != "01" {
+		t.Errorf("partialCluster() = %q, want 01", got)
 	}
 }
 
@@ -126,7 +147,7 @@ func TestKeyIsReplacedDuringAJoin(t *testing.T) {
 	}
 	current, _ := m.ClusterKey()
 	if refusal := join(current); err != nil || !errors.Is(refusal, cluster.ErrEpochChanged) {
-		t.Errorf("a renewal just before the admission: %v, %v", err, refusal)
+		t.Errorf("join with a renewal just before the admission = %v, want ErrEpochChanged (error of the renewal: %v)", refusal, err)
 	}
 }
 
@@ -139,9 +160,9 @@ func running(t *testing.T) (*Manager, context.Context) {
 	return m, t.Context()
 }
 
-// Over parts of one cluster neither another is joined nor a new one created.
+// A gateway whose store has a part of one cluster neither joins another cluster nor creates one.
 func TestPartialJoin(t *testing.T) {
-	key, other := NewClusterKey(), NewClusterKey()
+	key := NewClusterKey()
 	m, closeStore := open(t, t.TempDir(), func(c *Config) { c.Key = &key })
 	ctx := t.Context()
 	done := make(chan error, 1)
@@ -153,28 +174,33 @@ func TestPartialJoin(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := m.createCluster(ctx); !errors.Is(err, errPartialJoin) {
-		t.Errorf("a cluster was created over parts of another: %v", err)
+		t.Errorf("createCluster = %v, want errPartialJoin", err)
 	}
-	m.cfg.Key = &other
+	m.cfg.Key = new(NewClusterKey())
 	if err := m.resumeJoin(); !errors.Is(err, errPartialJoin) {
-		t.Errorf("another cluster is joined over parts of the first: %v", err)
+		t.Errorf("resumeJoin with another key = %v, want errPartialJoin", err)
 	}
-	// A token names its cluster; the note does once something has come.
+
+	// A token names its cluster. So does the record of the join, once data has arrived.
 	m.cfg.Key = &key
-	one, two := slices.Repeat([]byte{1}, 16), slices.Repeat([]byte{2}, 16)
-	if err := m.recordJoin(clusterIDText(one)); err != nil {
+	recorded := slices.Repeat([]byte{1}, 16)
+	if err := m.recordJoin(clusterIDText(recorded)); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
+		name string
 		id   []byte
 		want error
-	}{{one, nil}, {two, errPartialJoin}} {
+	}{
+		{"the same cluster", recorded, nil},
+		{"another cluster", slices.Repeat([]byte{2}, 16), errPartialJoin},
+	} {
 		m.cfg.Token = &JoinToken{tokenPayload: tokenPayload{Cluster: c.id}}
 		if err := m.resumeJoin(); !errors.Is(err, c.want) {
-			t.Errorf("a token of cluster %x: %v", c.id, err)
+			t.Errorf("resumeJoin with a token of %s = %v, want %v", c.name, err, c.want)
 		}
 		if err := checkSameCluster(m.partialCluster(), c.id); !errors.Is(err, c.want) {
-			t.Errorf("accepted by cluster %x: %v", c.id, err)
+			t.Errorf("checkSameCluster for a member of %s = %v, want %v", c.name, err, c.want)
 		}
 	}
 	closeStore()

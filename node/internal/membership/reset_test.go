@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -25,30 +27,37 @@ func TestResetsExcludeEachOther(t *testing.T) {
 		t.Fatal(err)
 	}
 	saved, err := m.scheduleReset(datadir.Reset{Seed: "first"}, nil)
-	if err != nil || saved != filepath.Join(dir, "before-20010909T014640-2") {
-		t.Errorf("%s, %v", saved, err)
+	if want := filepath.Join(dir, "before-20010909T014640-2"); err != nil || saved != want {
+		t.Errorf("scheduleReset = %q, %v; want %q", saved, err, want)
 	}
 	if m.store.Refusal() == nil {
-		t.Error("changes are still accepted")
+		t.Error("changes are accepted, although a reset is scheduled")
 	}
-	var busy *fault.Error
-	if _, err := m.scheduleReset(datadir.Reset{Seed: "second"}, nil); !errors.As(err, &busy) ||
-		busy.Code != fault.Unavailable {
-		t.Errorf("a second reset: %v", err)
+
+	_, err = m.scheduleReset(datadir.Reset{Seed: "second"}, nil)
+	if busy, ok := errors.AsType[*fault.Error](err); !ok || busy.Code != fault.Unavailable {
+		t.Errorf("a second scheduleReset = %v, want the code %s", err, fault.Unavailable)
 	}
 	d, err := datadir.Open(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r := d.State().Reset; r == nil || r.Seed != "first" || r.Saved != "before-20010909T014640-2" {
-		t.Errorf("%+v", r)
+	first := datadir.Reset{Seed: "first", Saved: "before-20010909T014640-2"}
+	if diff := cmp.Diff(&first, d.State().Reset); diff != "" {
+		t.Errorf("the recorded reset (-want +got):\n%s", diff)
 	}
+
 	// A reset that another process has scheduled is not overwritten either, and then changes are accepted.
 	other := &Manager{cfg: Config{Data: dir, Dir: d, Now: m.cfg.Now}, store: m.store}
 	m.store.ClearReadOnly(errLeaving)
-	if _, err := other.scheduleReset(datadir.Reset{Seed: "third"}, nil); err == nil || d.State().Reset.Seed != "first" ||
-		m.store.Refusal() != nil {
-		t.Errorf("over a scheduled reset: %v, %v", err, m.store.Refusal())
+	if _, err := other.scheduleReset(datadir.Reset{Seed: "third"}, nil); err == nil {
+		t.Error("scheduleReset in another process succeeded, want an error")
+	}
+	if got := d.State().Reset.Seed; got != "first" {
+		t.Errorf("the recorded reset has the seed %q, want first", got)
+	}
+	if err := m.store.Refusal(); err != nil {
+		t.Errorf("after the refused reset, changes are refused: %v", err)
 	}
 }
 
@@ -57,21 +66,35 @@ func TestResetFails(t *testing.T) {
 	dir := t.TempDir()
 	m, closeStore := open(t, dir, nil)
 	defer closeStore()
+	wantNoReset := func(when string) {
+		t.Helper()
+		if err := m.store.Refusal(); err != nil {
+			t.Errorf("%s, changes are refused: %v", when, err)
+		}
+		if got := m.Outcome(); got != nil {
+			t.Errorf("%s, Outcome() = %v, want nil", when, got)
+		}
+	}
+
 	refused := errors.New("refused")
-	if _, err := m.scheduleReset(datadir.Reset{Seed: "x"}, func() error {
+	_, err := m.scheduleReset(datadir.Reset{Seed: "x"}, func() error {
 		if m.store.Refusal() == nil {
 			t.Error("changes are accepted while the reset is checked")
 		}
 		return refused
-	}); !errors.Is(err, refused) || m.store.Refusal() != nil || m.Outcome() != nil {
-		t.Errorf("%v, %v, %v", err, m.store.Refusal(), m.Outcome())
+	})
+	if !errors.Is(err, refused) {
+		t.Errorf("scheduleReset = %v, want the error of its check", err)
 	}
+	wantNoReset("after a failed check")
+
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := m.scheduleReset(datadir.Reset{Seed: "x"}, nil); err == nil || m.store.Refusal() != nil || m.Outcome() != nil {
-		t.Errorf("without a directory: %v, %v, %v", err, m.store.Refusal(), m.Outcome())
+	if _, err := m.scheduleReset(datadir.Reset{Seed: "x"}, nil); err == nil {
+		t.Error("scheduleReset without a data directory succeeded, want an error")
 	}
+	wantNoReset("after a failed write")
 }
 
 // While other members say that this gateway was evicted, and then that it was not, a store whose reset is scheduled
@@ -102,7 +125,7 @@ func TestResetWhileEvicted(t *testing.T) {
 		}
 		store.ClearReadOnly(errEvicted)
 		if err := store.Refusal(); err != error(errLeaving) {
-			t.Fatalf("a scheduled reset has changes refused with %v", err)
+			t.Fatalf("with a scheduled reset, Refusal() = %v, want errLeaving", err)
 		}
 		store.ClearReadOnly(errLeaving)
 	}

@@ -4,43 +4,52 @@ import "testing"
 
 // An administrator's change wins unless a flag differs from the last start.
 func TestMergeThreeWay(t *testing.T) {
-	asked := func(capacity int) Advertised { return Advertised{Capacity: capacity} }
-	own := func(o Advertised, public string) Advertised { o.Name, o.Public = "host", public; return o }
-	// first start
-	is, mem := mergeThreeWay(asked(10), own(asked(10), "192.0.2.1:1"), Advertised{}, lastApplied{})
-	want := Advertised{Name: "host", Public: "192.0.2.1:1", Capacity: 10}
-	if is != want {
-		t.Fatalf("first start: %+v", is)
+	var stored Advertised
+	var last lastApplied
+	// start merges as a gateway does whose name defaults to "host", and whose public address to the given one.
+	start := func(flags Advertised, public string) {
+		own := flags
+		own.Name = "host"
+		own.Public = public
+		stored, last = mergeThreeWay(flags, own, stored, last)
 	}
-	// at another address
-	if is, mem = mergeThreeWay(asked(10), own(asked(10), "192.0.2.2:1"), is, mem); is.Public != "192.0.2.2:1" {
-		t.Fatalf("another address: %+v", is)
+
+	start(Advertised{Capacity: 10}, "192.0.2.1:1")
+	if want := (Advertised{Name: "host", Public: "192.0.2.1:1", Capacity: 10}); stored != want {
+		t.Fatalf("the first start stores %+v, want %+v", stored, want)
 	}
-	// an administrator changes all; three restarts, at another address
-	admin := Advertised{Name: "berlin", Public: "vpn.example.org:1", Capacity: 5, Standby: true}
-	is = admin
+	start(Advertised{Capacity: 10}, "192.0.2.2:1")
+	if want := "192.0.2.2:1"; stored.Public != want {
+		t.Fatalf("a start at another address stores %q, want %q", stored.Public, want)
+	}
+
+	// An administrator's changes outlast restarts, even at another address.
+	want := Advertised{Name: "berlin", Public: "vpn.example.org:1", Capacity: 5, Standby: true}
+	stored = want
 	for range 3 {
-		if is, mem = mergeThreeWay(asked(10), own(asked(10), "192.0.2.3:1"), is, mem); is != admin {
-			t.Fatalf("the administrator's word is lost: %+v", is)
+		start(Advertised{Capacity: 10}, "192.0.2.3:1")
+		if stored != want {
+			t.Fatalf("a restart stores %+v, want the administrator's %+v", stored, want)
 		}
 	}
-	// told another capacity, then the same again, then the first one
+
+	// A changed flag wins, but only for its own setting.
 	for _, capacity := range []int{20, 20, 10} {
-		is, mem = mergeThreeWay(asked(capacity), own(asked(capacity), "192.0.2.3:1"), is, mem)
-		if is.Capacity != capacity || is.Name != "berlin" || !is.Standby {
-			t.Fatalf("told %d: %+v", capacity, is)
+		want.Capacity = capacity
+		start(Advertised{Capacity: capacity}, "192.0.2.3:1")
+		if stored != want {
+			t.Fatalf("a start with --capacity %d stores %+v, want %+v", capacity, stored, want)
 		}
 	}
-	// told a public address, which the administrator replaces, and then takes back what was told
-	flag := Advertised{Public: "flag:1", Capacity: 10}
-	is, mem = mergeThreeWay(flag, own(flag, "flag:1"), is, mem)
-	is.Public = "admin:1"
-	is, mem = mergeThreeWay(flag, own(flag, "flag:1"), is, mem)
-	if is.Public != "admin:1" {
-		t.Fatalf("%+v", is)
-	}
-	is.Public = "flag:1"
-	if is, _ = mergeThreeWay(flag, own(flag, "flag:1"), is, mem); is.Public != "flag:1" {
-		t.Fatalf("%+v", is)
+
+	// An administrator overrides --public, and later sets the flag's value again.
+	flags := Advertised{Public: "flag:1", Capacity: 10}
+	start(flags, flags.Public)
+	for _, public := range []string{"admin:1", "flag:1"} {
+		stored.Public = public
+		start(flags, flags.Public)
+		if stored.Public != public {
+			t.Fatalf("a restart with the same --public stores %q, want the administrator's %q", stored.Public, public)
+		}
 	}
 }

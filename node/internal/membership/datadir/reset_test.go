@@ -12,8 +12,8 @@ import (
 	"gatemesh/internal/atomicfile"
 )
 
-// lay makes the files of a data directory.
-func lay(t *testing.T, dir string, files map[string]string) {
+// writeFiles writes files, given by path and content, into dir.
+func writeFiles(t *testing.T, dir string, files map[string]string) {
 	t.Helper()
 	for name, text := range files {
 		path := filepath.Join(dir, name)
@@ -26,7 +26,8 @@ func lay(t *testing.T, dir string, files map[string]string) {
 	}
 }
 
-func holds(t *testing.T, dir string, files map[string]string) {
+// wantFiles checks the contents of files in dir. The content "" wants the file to be missing.
+func wantFiles(t *testing.T, dir string, files map[string]string) {
 	t.Helper()
 	for name, want := range files {
 		b, err := os.ReadFile(filepath.Join(dir, name))
@@ -37,30 +38,29 @@ func holds(t *testing.T, dir string, files map[string]string) {
 }
 
 var (
-	away = Reset{Saved: "before", Seed: strings.Repeat("ab", 32), Target: Target{Token: "gmt1-x"}}
-	back = Reset{Saved: "before", Revert: true}
+	resetToJoin = Reset{Saved: "before", Seed: strings.Repeat("ab", 32), Target: Target{Token: "gmt1-x"}}
+	revertReset = Reset{Saved: "before", Revert: true}
 )
 
-// finish notes a reset and carries it out.
-func finish(t *testing.T, dir string, r Reset) {
+// performReset records a reset and carries it out.
+func performReset(t *testing.T, dir string, r Reset) {
 	t.Helper()
 	apply(t, open(t, dir), BeginReset(r))
-	finishAll(t, dir)
+	finishReset(t, dir)
 }
 
-// A gateway that is reset keeps what it was, however often that was cut short before; and what it was comes back.
+// A reset saves the gateway's old data, whatever an interrupted attempt has left behind. A revert restores that data.
 func TestResetIsCutShort(t *testing.T) {
 	seed := strings.Repeat("ab", 32)
 	old := map[string]string{
 		"node.key": "old", "store/1": "a", "flags.json": "{}", "adoption-code": "code",
 	}
 	restored := State{Restored: "2026-01-02T03:04:05Z"}
-	is := map[string]string{
+	afterReset := map[string]string{
 		"node.key": seed, "store/1": "", "flags.json": "{}", "adoption-code": "",
 		"before/node.key": "old", "before/store/1": "a", "before/flags.json": "{}", "before/adoption-code": "code",
 	}
-	// What a crash may have left, each with what lies there beside or in place of the old files; "" is a file that is
-	// gone.
+	// Each row lists how a crash has changed the old files. "" is a file that is gone.
 	for what, change := range map[string]map[string]string{
 		"nothing":              {},
 		"the key saved":        {"before/node.key": "old"},
@@ -70,15 +70,15 @@ func TestResetIsCutShort(t *testing.T) {
 			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/adoption-code": "code",
 			"adoption-code": "",
 		},
-		"all but the note": {
+		"all but state.json": {
 			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/adoption-code": "code", "adoption-code": "",
 			"before/flags.json": "{}", "node.key": seed,
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			dir := t.TempDir()
-			lay(t, dir, old)
-			lay(t, dir, change)
+			writeFiles(t, dir, old)
+			writeFiles(t, dir, change)
 			for name, text := range change {
 				if text == "" {
 					if err := os.Remove(filepath.Join(dir, name)); err != nil {
@@ -86,47 +86,52 @@ func TestResetIsCutShort(t *testing.T) {
 					}
 				}
 			}
-			apply(t, open(t, dir), BeginRestore(then))
-			finish(t, dir, away)
-			holds(t, dir, is)
-			same(t, open(t, dir).State(), State{Join: &Join{Target: away.Target, Revert: "before"}, Adopted: "before"})
-			same(t, open(t, filepath.Join(dir, "before")).State(), restored)
+			apply(t, open(t, dir), BeginRestore(someTime))
+			performReset(t, dir, resetToJoin)
+			wantFiles(t, dir, afterReset)
+			wantState(t, open(t, dir).State(), State{Join: &Join{Target: resetToJoin.Target, Revert: "before"}, Adopted: "before"})
+			wantState(t, open(t, filepath.Join(dir, "before")).State(), restored)
 			if _, err := os.Stat(filepath.Join(dir, "store/2")); !errors.Is(err, fs.ErrNotExist) {
-				t.Error("a store that came in between is kept")
+				t.Error("the store that was opened after the crash is still in use")
 			}
-			if st, err := os.Stat(filepath.Join(dir, "before")); err != nil || st.Mode().Perm() != 0o700 {
-				t.Errorf("%v, %v", st.Mode(), err)
+			info, err := os.Stat(filepath.Join(dir, "before"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := info.Mode().Perm(); got != 0o700 {
+				t.Errorf("the directory with the old data has mode %o, want 700", got)
 			}
 
 			for range 2 { // the second time as after a crash
-				lay(t, dir, map[string]string{"store/3": "of a join that came to nothing"})
-				finish(t, dir, back)
+				writeFiles(t, dir, map[string]string{"store/3": "of a failed join"})
+				performReset(t, dir, revertReset)
 				want := map[string]string{"before/node.key": ""}
 				for name, text := range old {
 					want[name] = text
 				}
-				holds(t, dir, want)
-				same(t, open(t, dir).State(), restored)
+				wantFiles(t, dir, want)
+				wantState(t, open(t, dir).State(), restored)
 			}
 		})
 	}
 }
 
-// The directory for the old data is started as a gateway before the reset has filled it.
+// No store is lost if the directory for the old data is started as a gateway before the reset has filled it.
 func TestResetDeletesNoStore(t *testing.T) {
-	dir, files := t.TempDir(), map[string]string{"node.key": "old", "store/1": "real", "before/node.key": "other", "before/store/1": "stray"}
-	lay(t, dir, files)
-	apply(t, open(t, dir), BeginReset(away))
+	dir := t.TempDir()
+	files := map[string]string{"node.key": "old", "store/1": "real", "before/node.key": "other", "before/store/1": "stray"}
+	writeFiles(t, dir, files)
+	apply(t, open(t, dir), BeginReset(resetToJoin))
 	if err := open(t, dir).FinishReset(); err == nil || !strings.Contains(err.Error(), "belongs to another gateway") {
-		t.Errorf("with another identity: %v", err)
+		t.Errorf("FinishReset = %v, want an error that the directory belongs to another gateway", err)
 	}
-	holds(t, dir, files)
+	wantFiles(t, dir, files)
 
-	lay(t, dir, map[string]string{"before/node.key": "old"})
-	finishAll(t, dir)
-	holds(t, dir, map[string]string{"before/store-2/1": "real"})
-	finish(t, dir, back)
-	holds(t, dir, map[string]string{"before-done/store-2/1": "real"})
+	writeFiles(t, dir, map[string]string{"before/node.key": "old"})
+	finishReset(t, dir)
+	wantFiles(t, dir, map[string]string{"before/store-2/1": "real"})
+	performReset(t, dir, revertReset)
+	wantFiles(t, dir, map[string]string{"before-done/store-2/1": "real"})
 }
 
 // A crash after any step of a reset, or of its way back, loses nothing; the next start finishes it.
@@ -134,7 +139,8 @@ func TestResetCrashes(t *testing.T) {
 	sync := atomicfile.SyncDir
 	defer func() { atomicfile.SyncDir = sync }()
 	type crash struct{}
-	// run calls f and stops it after the given number of steps. It returns whether f ended before.
+	// run calls f, and crashes it once it has synced a directory the given number of times. It reports whether f ended
+	// without a crash.
 	run := func(steps int, f func()) (ended bool) {
 		atomicfile.SyncDir = func(string) error {
 			if steps--; steps < 0 {
@@ -159,28 +165,28 @@ func TestResetCrashes(t *testing.T) {
 	next := State{Join: &Join{Target: Target{Token: "gmt1-x"}, Revert: "before"}, Adopted: "before"}
 	for steps := 0; ; steps++ {
 		dir := t.TempDir()
-		lay(t, dir, old)
-		apply(t, open(t, dir), BeginRestore(then), BeginReset(Reset{Saved: "before", Seed: seed, Target: Target{Token: "gmt1-x"}}))
-		done := run(steps, func() { finishAll(t, dir) })
-		finishAll(t, dir)
-		holds(t, dir, map[string]string{"node.key": seed, "store/1": "", "adoption-code": ""})
-		holds(t, dir, saved)
-		same(t, open(t, dir).State(), next)
+		writeFiles(t, dir, old)
+		apply(t, open(t, dir), BeginRestore(someTime), BeginReset(Reset{Saved: "before", Seed: seed, Target: Target{Token: "gmt1-x"}}))
+		done := run(steps, func() { finishReset(t, dir) })
+		finishReset(t, dir)
+		wantFiles(t, dir, map[string]string{"node.key": seed, "store/1": "", "adoption-code": ""})
+		wantFiles(t, dir, saved)
+		wantState(t, open(t, dir).State(), next)
 		if t.Failed() {
-			t.Fatalf("after %d steps", steps)
+			t.Fatalf("the reset is wrong after a crash at step %d", steps)
 		}
-		same(t, open(t, filepath.Join(dir, "before")).State(), State{Restored: "2026-01-02T03:04:05Z"})
+		wantState(t, open(t, filepath.Join(dir, "before")).State(), State{Restored: "2026-01-02T03:04:05Z"})
 
 		apply(t, open(t, dir), BeginReset(Reset{Saved: "before", Revert: true}))
-		undone := run(steps, func() { finishAll(t, dir) })
-		finishAll(t, dir)
-		holds(t, dir, old)
-		same(t, open(t, dir).State(), State{Restored: "2026-01-02T03:04:05Z"})
+		undone := run(steps, func() { finishReset(t, dir) })
+		finishReset(t, dir)
+		wantFiles(t, dir, old)
+		wantState(t, open(t, dir).State(), State{Restored: "2026-01-02T03:04:05Z"})
 		if left, err := filepath.Glob(filepath.Join(dir, "before*")); len(left) > 0 || err != nil {
-			t.Errorf("left over: %q, %v", left, err)
+			t.Errorf("after the revert, the saved directories are %q, %v; want none", left, err)
 		}
 		if t.Failed() {
-			t.Fatalf("back after %d steps", steps)
+			t.Fatalf("the revert is wrong after a crash at step %d", steps)
 		}
 		if done && undone {
 			t.Logf("%d steps", steps)
@@ -189,7 +195,7 @@ func TestResetCrashes(t *testing.T) {
 	}
 }
 
-func finishAll(t *testing.T, dir string) {
+func finishReset(t *testing.T, dir string) {
 	t.Helper()
 	if err := open(t, dir).FinishReset(); err != nil {
 		t.Fatal(err)
@@ -198,15 +204,18 @@ func finishAll(t *testing.T, dir string) {
 
 func TestResetNeedsKey(t *testing.T) {
 	dir := t.TempDir()
-	lay(t, dir, map[string]string{"node.key": "old"})
+	writeFiles(t, dir, map[string]string{"node.key": "old"})
 	apply(t, open(t, dir), BeginReset(Reset{Saved: "before", Seed: "short"}))
 	if err := open(t, dir).FinishReset(); err == nil {
-		t.Error("without a key")
+		t.Error("FinishReset with a malformed seed succeeded, want an error")
 	}
-	holds(t, dir, map[string]string{"node.key": "old"})
+	wantFiles(t, dir, map[string]string{"node.key": "old"})
+}
+
+func TestNewSeed(t *testing.T) {
 	seed, key := NewSeed()
 	if b, err := hex.DecodeString(seed); err != nil || string(b) != string(key.Seed()) {
-		t.Errorf("%x, %v", b, err)
+		t.Errorf("the seed decodes to %x, %v; want the key's seed, %x", b, err, key.Seed())
 	}
 }
 
@@ -214,9 +223,9 @@ func TestResetNeedsKey(t *testing.T) {
 func TestSavedName(t *testing.T) {
 	dir := t.TempDir()
 	d := open(t, dir)
-	name := d.SavedName(then)
-	lay(t, dir, map[string]string{name + "/store/1": "of a reset in the same second"})
-	if again := d.SavedName(then); again != name+"-2" {
-		t.Errorf("%s after %s", again, name)
+	name := d.SavedName(someTime)
+	writeFiles(t, dir, map[string]string{name + "/store/1": "of a reset in the same second"})
+	if again := d.SavedName(someTime); again != name+"-2" {
+		t.Errorf("the second SavedName = %q, want %q", again, name+"-2")
 	}
 }

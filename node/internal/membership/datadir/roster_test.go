@@ -33,13 +33,13 @@ func TestRoster(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, ok := ReadRoster(path); !ok || !reflect.DeepEqual(got, want) {
-		t.Error("the roster has changed")
+		t.Errorf("ReadRoster = %+v, %v; want the roster that was written", got, ok)
 	}
 	if err := d.WriteRoster(Roster{Self: gateway.ID{3}}); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok := ReadRoster(path); ok {
-		t.Error("the roster of another key counts")
+		t.Error("ReadRoster accepted the roster of another key")
 	}
 
 	want = Roster{Self: self, Format: 6, Members: []gateway.ID{{1}}, Renewals: []epoch.ID{{2}}}
@@ -48,7 +48,7 @@ func TestRoster(t *testing.T) {
 		flipped := bytes.Clone(b)
 		flipped[bit/8] ^= 1 << (bit % 8)
 		if got, ok := parseRoster(flipped); ok && !reflect.DeepEqual(got, want) {
-			t.Fatalf("%s is accepted", flipped)
+			t.Fatalf("with bit %d flipped, parseRoster = %+v, want a refusal or %+v", bit, got, want)
 		}
 	}
 }
@@ -62,25 +62,29 @@ func FuzzRoster(f *testing.F) {
 // After a crash at any step of a replacement, the store is the old one or the whole copy, and the old one is kept.
 func TestReplaceStore(t *testing.T) {
 	d := &Dir{path: t.TempDir()}
-	mark := func(dir, name string) error {
+	// A store is a directory with one file, whose name tells the stores apart.
+	makeStore := func(dir, name string) error {
 		return errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
-	want := func(when string, err error, file string) {
+	// wantAfterRestart finishes the replacement as a start does, and wants the file to exist. err is from the steps before.
+	wantAfterRestart := func(when string, err error, file string) {
 		t.Helper()
 		if err := errors.Join(err, FinishReplacement(d.path)); err != nil {
-			t.Fatalf("%s: %v", when, err)
+			t.Fatalf("restart %s: %v", when, err)
 		}
 		if !exists(filepath.Join(d.path, file)) {
-			t.Errorf("%s: %s is missing", when, file)
+			t.Errorf("after a restart %s, %s is missing", when, file)
 		}
 	}
 	store := filepath.Join(d.path, StoreDir)
-	want("while copying", errors.Join(mark(store, "old"), mark(d.CopyDir(), "new")), "store/old")
+	wantAfterRestart("while copying", errors.Join(makeStore(store, "old"), makeStore(d.CopyDir(), "new")), "store/old")
 	if d.ReplaceStore("kept") == nil {
 		t.Error("an unverified copy has replaced the store")
 	}
-	want("with a verified copy", d.AcceptCopy(), "store/old")
-	want("between the renames", os.Rename(store, filepath.Join(d.path, "first")), "store/new")
-	want("a second time", errors.Join(mark(d.CopyDir(), "newer"), d.AcceptCopy(), d.ReplaceStore("kept")), "store/newer")
-	want("afterwards", nil, "kept/new")
+	wantAfterRestart("with a verified copy", d.AcceptCopy(), "store/old")
+	wantAfterRestart("between the renames", os.Rename(store, filepath.Join(d.path, "first")), "store/new")
+
+	err := errors.Join(makeStore(d.CopyDir(), "newer"), d.AcceptCopy(), d.ReplaceStore("kept"))
+	wantAfterRestart("after a second replacement", err, "store/newer")
+	wantAfterRestart("with nothing to finish", nil, "kept/new")
 }

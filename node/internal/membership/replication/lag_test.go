@@ -9,9 +9,16 @@ import (
 	"gatemesh/mesh"
 )
 
+// The digests of this gateway, and of a peer that lacks some of its changes.
+var (
+	ours = []byte("ours")
+	old  = []byte("old")
+)
+
+func isBehind(digest []byte) bool { return string(digest) == "old" }
+
 func TestRepairedPushIsReportedForAWhile(t *testing.T) {
-	ours, old, now := []byte("ours"), []byte("old"), time.Unix(1000, 0)
-	isBehind := func(d []byte) bool { return string(d) == "old" }
+	now := time.Unix(1000, 0)
 	var l lag
 	for _, step := range []struct {
 		what     string
@@ -38,49 +45,61 @@ func TestRepairedPushIsReportedForAWhile(t *testing.T) {
 			got = append(got, f.Kind)
 		}
 		if !slices.Equal(got, step.want) {
-			t.Errorf("%s: %v, want %v", step.what, got, step.want)
+			t.Errorf("%s: findings = %v, want %v", step.what, got, step.want)
 		}
 	}
 }
 
 func TestLag(t *testing.T) {
-	ours, old := []byte("ours"), []byte("old")
 	now := time.Unix(1000, 0)
-	isBehind := func(d []byte) bool { return string(d) == "old" }
 	var l lag
 	l.update(mesh.Progress{}, false, ours, isBehind, now)
-	if l.behindTooLong(now.Add(time.Hour)) || l.keepsFailing() {
-		t.Error("one that was never seen is behind")
+	if l.behindTooLong(now.Add(time.Hour)) {
+		t.Error("a peer that was never seen is reported as behind")
 	}
+	if l.keepsFailing() {
+		t.Error("a peer that was never seen is reported as failing")
+	}
+
 	l.update(mesh.Progress{Digest: old, DigestAt: now, FailedDeltas: 1}, true, ours, isBehind, now)
-	if l.behindTooLong(now.Add(lagLimit)) || !l.behindTooLong(now.Add(lagLimit+1)) {
-		t.Error("not behind at the limit")
+	if l.behindTooLong(now.Add(lagLimit)) {
+		t.Error("a peer is reported as behind before lagLimit has passed")
+	}
+	if !l.behindTooLong(now.Add(lagLimit + 1)) {
+		t.Error("a peer is not reported as behind after lagLimit")
 	}
 	l.update(mesh.Progress{}, false, ours, isBehind, now.Add(time.Second))
 	if !l.behindTooLong(now.Add(lagLimit + 1)) {
-		t.Error("not behind once it is gone")
+		t.Error("a peer is no longer reported as behind once its link is gone")
 	}
+
 	l.update(mesh.Progress{Digest: old, DigestAt: now, FailedDeltas: failureLimit}, true, ours, isBehind, now)
 	if !l.keepsFailing() {
-		t.Error("failures do not count")
+		t.Errorf("a peer is not reported as failing after %d failures", failureLimit)
 	}
+
+	// The peer catches up, and falls behind again.
 	l.update(mesh.Progress{Digest: ours, DigestAt: now, FailedDeltas: failureLimit}, true, ours, isBehind, now)
 	l.update(mesh.Progress{Digest: old, DigestAt: now, FailedDeltas: failureLimit}, true, ours, isBehind, now)
-	if l.keepsFailing() || l.behindTooLong(now.Add(lagLimit)) {
-		t.Error("what was before it was in sync counts")
+	if l.keepsFailing() {
+		t.Error("failures from before the peer was in sync still count")
+	}
+	if l.behindTooLong(now.Add(lagLimit)) {
+		t.Error("the lag from before the peer was in sync still counts")
 	}
 }
 
-// What a gateway had in memory only does not count once it is gone.
+// A peer that has disconnected may have lost the changes that it had only in memory.
 func TestLagOfUnsavedChanges(t *testing.T) {
-	ours, now := []byte("ours"), time.Unix(1000, 0)
-	isBehind := func(d []byte) bool { return string(d) != "ours" }
+	now := time.Unix(1000, 0)
 	var l lag
-	l.update(mesh.Progress{Digest: []byte("old"), DigestAt: now}, true, ours, isBehind, now)
-	if l.update(mesh.Progress{Digest: ours, DigestAt: now, Unsaved: true}, true, ours, isBehind, now); l.behind {
-		t.Error("behind while it is linked")
+	l.update(mesh.Progress{Digest: old, DigestAt: now}, true, ours, isBehind, now)
+	l.update(mesh.Progress{Digest: ours, DigestAt: now, Unsaved: true}, true, ours, isBehind, now)
+	if l.behind {
+		t.Error("a linked peer that has our changes in memory is behind")
 	}
-	if l.update(mesh.Progress{}, false, ours, isBehind, now); !l.behind {
-		t.Error("not behind when it is gone")
+	l.update(mesh.Progress{}, false, ours, isBehind, now)
+	if !l.behind {
+		t.Error("a disconnected peer that had our changes only in memory is not behind")
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
+// Devices can reach the public gateway but not the office's. A gateway that has stepped back serves no devices.
 func TestRelief(t *testing.T) {
 	public := gateway.ID{1}
 	office := gateway.ID{2}
@@ -20,28 +21,34 @@ func TestRelief(t *testing.T) {
 		writers, want []gateway.ID
 	}{
 		{"an office cannot take the devices", unsaved, []gateway.ID{office}, nil},
-		{"a public gateway can", unsaved, []gateway.ID{office, public}, []gateway.ID{public}},
+		{"a public gateway can take the devices", unsaved, []gateway.ID{office, public}, []gateway.ID{public}},
 		{"an office may have revoked a device", outdated, []gateway.ID{office}, []gateway.ID{office}},
 		{"a gateway that has stepped back cannot take the devices", unsaved, []gateway.ID{steppedBack}, nil},
-		{"but it may have revoked a device", outdated, []gateway.ID{steppedBack}, []gateway.ID{steppedBack}},
+		{"a gateway that has stepped back may have revoked a device", outdated, []gateway.ID{steppedBack}, []gateway.ID{steppedBack}},
 	} {
-		var writers []peers.Gateway
-		for _, id := range c.writers {
-			writers = append(writers, peers.Gateway{
-				Contact: peers.Contact{ID: id},
-				Report:  peers.Report{Serving: id != steppedBack},
-			})
-		}
-		got := relief(c.state, writers, func(id gateway.ID) bool { return id != office })
-		if !slices.Equal(got, c.want) {
-			t.Errorf("%s: relief = %v, want %v", c.name, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			var writers []peers.Gateway
+			for _, id := range c.writers {
+				writers = append(writers, peers.Gateway{
+					Contact: peers.Contact{ID: id},
+					Report:  peers.Report{Serving: id != steppedBack},
+				})
+			}
+			got := relief(c.state, writers, func(id gateway.ID) bool { return id != office })
+			if !slices.Equal(got, c.want) {
+				t.Errorf("relief = %v, want %v", got, c.want)
+			}
+		})
 	}
 }
 
 func TestNextStanding(t *testing.T) {
-	// The other members: none serves, they only claim to commit, or they commit.
-	const none, claim, commit = 0, 1, 2
+	// The states of the other members.
+	const (
+		none   = iota // no member can take over
+		claim         // members report working disks, but fail to commit
+		commit        // members commit
+	)
 	unsaved := storeState{faulty: true, unsaved: true}
 	overflowed := storeState{faulty: true, unsaved: true, outdated: true}
 	damaged := storeState{damaged: true, outdated: true}
@@ -72,9 +79,11 @@ func TestNextStanding(t *testing.T) {
 		{"the disk has saved the changes", Unsaved, storeState{}, commit, Current},
 		{"the gateway has caught up", Outdated, storeState{}, commit, Current},
 	} {
-		got := nextStanding(c.was, c.state, c.others != none, func() bool { return c.others == commit })
-		if got != c.want {
-			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			got := nextStanding(c.was, c.state, c.others != none, func() bool { return c.others == commit })
+			if got != c.want {
+				t.Errorf("nextStanding = %d, want %d", got, c.want)
+			}
+		})
 	}
 }
