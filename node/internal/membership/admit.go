@@ -182,7 +182,8 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 
 // admit records that a gateway is a member. It fills in the sponsor and the time.
 func (m *Manager) admit(ctx context.Context, a cluster.Admission) error {
-	a.Sponsor, a.At = m.self, m.cfg.Now()
+	a.Sponsor = m.self
+	a.At = m.cfg.Now()
 	return m.store.Admit(ctx, a)
 }
 
@@ -273,7 +274,8 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	if m.isStarting() {
 		return errStarting
 	}
-	view, running := m.cfg.Peers.View(), 0
+	view := m.cfg.Peers.View()
+	running := 0
 	var joined time.Time
 	if i := slices.IndexFunc(all, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == m.self }); i >= 0 {
 		joined = all[i].At
@@ -400,9 +402,9 @@ func (w *pendingAdmissions) add(a cluster.Admission) {
 func (m *Manager) Pending() []cluster.Admission {
 	all := m.store.Suspended()
 	m.pending.mu.Lock()
-	called := slices.Clone(m.pending.all)
+	presented := slices.Clone(m.pending.all)
 	m.pending.mu.Unlock()
-	for _, a := range called {
+	for _, a := range presented {
 		known, _ := m.store.Admitted(gateway.IDOf(a.Key))
 		if known.Key == nil {
 			all = append(all, a)
@@ -586,23 +588,23 @@ func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gate
 
 // redeemRefusal turns an error of the store into a refusal for the newcomer.
 func redeemRefusal(err error) error {
-	no := &mesh.RefusedError{Hint: newTokenHint}
+	refused := &mesh.RefusedError{Hint: newTokenHint}
 	switch {
 	case errors.Is(err, model.ErrNotFound):
-		no.Reason = "the join token is unknown to the gateway that issued it"
+		refused.Reason = "the join token is unknown to the gateway that issued it"
 	case errors.Is(err, cluster.ErrSpent):
-		no.Reason = "the join token is used up"
+		refused.Reason = "the join token is used up"
 	case errors.Is(err, cluster.ErrRevoked):
-		no.Reason = "the join token was revoked"
+		refused.Reason = "the join token was revoked"
 	case errors.Is(err, cluster.ErrExpired):
-		no.Reason = "the join token has expired"
+		refused.Reason = "the join token has expired"
 	case errors.Is(err, cluster.ErrNoRights):
-		no.Reason = "the join token is void: the gateway that issued it was later restored from an older state"
+		refused.Reason = "the join token is void: the gateway that issued it was later restored from an older state"
 	case errors.Is(err, cluster.ErrUnconfirmed):
-		no.Reason = "the gateway that issued the join token has not connected to another gateway since it started"
-		no.Hint = "start another gateway of the cluster, or join with --key"
+		refused.Reason = "the gateway that issued the join token has not connected to another gateway since it started"
+		refused.Hint = "start another gateway of the cluster, or join with --key"
 	default:
 		return err
 	}
-	return no
+	return refused
 }

@@ -42,9 +42,13 @@ const (
 func (m *Manager) InspectGateway(ctx context.Context, a api.AdoptionTarget) (out api.AdoptionCandidate, err error) {
 	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id gateway.ID, info adoptionInfo) ([]byte, error) {
 		out = api.AdoptionCandidate{
-			Fingerprint: id.String(), Name: info.Name, Version: info.Version,
-			Cluster: ClusterName([16]byte(info.Cluster)),
-			Devices: info.Devices, Gateways: info.Gateways, Connected: info.Connected,
+			Fingerprint: id.String(),
+			Name:        info.Name,
+			Version:     info.Version,
+			Cluster:     ClusterName([16]byte(info.Cluster)),
+			Devices:     info.Devices,
+			Gateways:    info.Gateways,
+			Connected:   info.Connected,
 		}
 		return nil, m.checkOtherCluster(info)
 	})
@@ -62,12 +66,13 @@ func (m *Manager) AddGateway(
 	}
 	var id gateway.ID // the gateway's ID after the adoption
 	var token IssuedToken
-	var taken bool
+	var taken bool // the ID collides with a member's, so the gateway was asked to draw another key
 	offer := func(at netip.AddrPort, _ gateway.ID, info adoptionInfo) (_ []byte, err error) {
 		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(ctx, at)); err != nil {
 			return nil, err
 		}
-		out.Name, id = info.Name, gateway.IDOf(info.Key)
+		out.Name = info.Name
+		id = gateway.IDOf(info.Key)
 		if taken = IsIDTaken(m.store, id); taken {
 			return cbor.Marshal(adoptionOffer{IDTaken: true})
 		}
@@ -99,7 +104,8 @@ func (m *Manager) AddGateway(
 	if err := strictDecoding.Unmarshal(answer, &reply); err != nil || len(reply.Saved) > maxOfferText {
 		return out, errors.New("the gateway was adopted, but its answer is malformed")
 	}
-	out.ID, out.Saved = id.String(), reply.Saved
+	out.ID = id.String()
+	out.Saved = reply.Saved
 	m.log.Info("gateway adopted", "gateway", out.Name, "id", out.ID, "saved", out.Saved)
 	out.Joined = m.waitAdmitted(ctx, id)
 	return out, nil
@@ -272,8 +278,12 @@ type adoptionReply struct {
 // strictDecoding is for CBOR from outside the cluster.
 var strictDecoding = func() cbor.DecMode {
 	mode, err := cbor.DecOptions{
-		DupMapKey: cbor.DupMapKeyEnforcedAPF, IndefLength: cbor.IndefLengthForbidden, TagsMd: cbor.TagsForbidden,
-		MaxNestedLevels: 4, MaxArrayElements: 16, MaxMapPairs: 64,
+		DupMapKey:        cbor.DupMapKeyEnforcedAPF,
+		IndefLength:      cbor.IndefLengthForbidden,
+		TagsMd:           cbor.TagsForbidden,
+		MaxNestedLevels:  4,
+		MaxArrayElements: 16,
+		MaxMapPairs:      64,
 	}.DecMode()
 	if err != nil {
 		panic(err) // the options are constants
@@ -285,8 +295,10 @@ func parseAdoptionInfo(b []byte) (c adoptionInfo, err error) {
 	if err := strictDecoding.Unmarshal(b, &c); err != nil {
 		return adoptionInfo{}, fmt.Errorf("description of the gateway: %w", err)
 	}
-	if len(c.Cluster) != 16 || len(c.Key) != ed25519.PublicKeySize || len(c.Name) > 64 || len(c.Version) > 64 ||
-		c.Devices < 0 || c.Gateways < 0 || c.Connected < 0 {
+	wrongSize := len(c.Cluster) != 16 || len(c.Key) != ed25519.PublicKeySize
+	tooLong := max(len(c.Name), len(c.Version)) > 64
+	negative := min(c.Devices, c.Gateways, c.Connected) < 0
+	if wrongSize || tooLong || negative {
 		return adoptionInfo{}, errors.New("malformed description of the gateway")
 	}
 	return c, nil
@@ -351,8 +363,13 @@ func (h *adoptionHandler) info() adoptionInfo {
 	m := h.m
 	admitted := m.store.Admissions()
 	return adoptionInfo{
-		Name: m.Self().Name, Version: m.cfg.Version, Cluster: m.cluster.ID[:], Devices: m.store.CountDevices(),
-		Gateways: len(admitted), Connected: m.othersAlive(), Key: h.next.Load().identity.Public().(ed25519.PublicKey),
+		Name:      m.Self().Name,
+		Version:   m.cfg.Version,
+		Cluster:   m.cluster.ID[:],
+		Devices:   m.store.CountDevices(),
+		Gateways:  len(admitted),
+		Connected: m.othersAlive(),
+		Key:       h.next.Load().identity.Public().(ed25519.PublicKey),
 	}
 }
 
@@ -444,8 +461,8 @@ func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err
 	return code, false, err
 }
 
-// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` [at the other gateway] shows it. It has
-// 100 random bits and cannot be chosen.
+// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` shows the code.
+// It has 100 random bits and cannot be chosen.
 type AdoptionCode string // adoptionCodeLen base32 characters
 
 // ErrAdoptionCode is returned for a text that is not an adoption code.

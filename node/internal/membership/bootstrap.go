@@ -62,8 +62,8 @@ func (c *candidacy) win(candidates []gateway.ID) bool {
 	return c.won
 }
 
-// elect is the election of a candidate: it returns nil if this gateway creates the cluster after round r, and otherwise
-// the reason against that.
+// elect implements entry.election for a candidate. It returns nil if this gateway creates the cluster after round r,
+// and otherwise why it does not.
 func (c *candidacy) elect(r round) error {
 	var candidates []gateway.ID   // includes this gateway if an address leads to it
 	var otherKey []netip.AddrPort // addresses of gateways with another cluster key
@@ -74,7 +74,8 @@ func (c *candidacy) elect(r round) error {
 		} else if errors.Is(err, mesh.ErrWrongKey) {
 			otherKey = append(otherKey, r.targets[i].addr)
 		} else {
-			rest.targets, rest.results = append(rest.targets, r.targets[i]), append(rest.results, err)
+			rest.targets = append(rest.targets, r.targets[i])
+			rest.results = append(rest.results, err)
 		}
 	}
 	slices.SortFunc(candidates, gateway.ID.Compare)
@@ -100,13 +101,19 @@ func (c *candidacy) elect(r round) error {
 // bootstrap is [Manager.enter] for a candidate, which answers the other candidates meanwhile. The mesh port is free
 // again when bootstrap returns.
 func (m *Manager) bootstrap(ctx context.Context, e entry) (joinTarget, error) {
-	c, key := &candidacy{self: m.self, expect: m.cfg.BootstrapExpect}, *m.cfg.Key
+	c := &candidacy{self: m.self, expect: m.cfg.BootstrapExpect}
+	key := *m.cfg.Key
 	e.election = c.elect
 	cfg := mesh.Config{
-		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network,
+		Key:           m.cfg.Identity,
+		Name:          m.name,
+		Version:       m.cfg.Version,
+		Listen:        m.cfg.Listen,
+		Network:       m.cfg.Network,
 		SingleGateway: true,
-		Accept:        c.answer, Log: m.log.With("component", "mesh"),
-		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is not in a cluster yet") },
+		Accept:        c.answer,
+		Log:           m.log.With("component", "mesh"),
+		Admit:         func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is not in a cluster yet") },
 		Secrets: func(kind string, _ []byte) ([][32]byte, error) {
 			if kind != mesh.CredentialKey {
 				return nil, errors.New("the gateway is not in a cluster yet")

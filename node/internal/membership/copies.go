@@ -36,7 +36,8 @@ func (m *Manager) CheckCopies() (all []api.Check) {
 		return []api.Check{describeCopies(m.self.String(), m.Self().Name, original, []string{m.mesh.Addr().String()})}
 	}
 	for copies := m.mesh.Copies(); len(copies) > 0; {
-		first, addrs := copies[0], []string{}
+		first := copies[0]
+		addrs := []string{}
 		for ; len(copies) > 0 && copies[0].ID == first.ID; copies = copies[1:] {
 			addrs = append(addrs, copies[0].Addr.String())
 		}

@@ -50,10 +50,10 @@ func (m *Manager) announce(ctx context.Context) error {
 		if err != nil {
 			m.log.Warn("cannot announce this gateway on the LAN", "err", err)
 		}
-		under, stop := context.WithCancel(ctx)
+		announcing, stop := context.WithCancel(ctx)
 		var g errgroup.Group
 		for _, k := range keys {
-			g.Go(func() error { m.announceUnder(under, k); return nil })
+			g.Go(func() error { m.announceUnder(announcing, k); return nil })
 		}
 		for same := true; ctx.Err() == nil && same; {
 			loop.Wait(ctx, m.announceChanged, nil)
@@ -242,7 +242,7 @@ func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.
 	if t.all == nil {
 		t.all = map[[8]byte]duplicateCluster{}
 	}
-	t.all[g.Cluster] = duplicateCluster{g.Cluster, g.Created, g, now}
+	t.all[g.Cluster] = duplicateCluster{id: g.Cluster, created: g.Created, member: g, lastSeen: now}
 	return !known
 }
 
@@ -273,11 +273,12 @@ func (t *duplicateClusters) list(now time.Time) []duplicateCluster {
 	return all
 }
 
-// createdAt returns when a cluster was created, which is when its first gateway admitted itself.
+// createdAt returns when a cluster was created, which is when its first gateway admitted itself. If no member has
+// admitted itself, the oldest admission counts.
 func createdAt(admissions []cluster.Admission) (at time.Time) {
-	for _, own := range []bool{true, false} {
+	for _, onlySelfAdmitted := range []bool{true, false} {
 		for _, a := range admissions {
-			if own && a.Sponsor != gateway.IDOf(a.Key) {
+			if onlySelfAdmitted && a.Sponsor != gateway.IDOf(a.Key) {
 				continue
 			}
 			if at.IsZero() || a.At.Before(at) {

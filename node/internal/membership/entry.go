@@ -50,7 +50,7 @@ type entry struct {
 	// ask sends the requests, and returns the result of [Manager.askMembers], or why no request was sent.
 	ask func(context.Context, []joinTarget) ([]error, error)
 	// election is called after a round in which no member has admitted the gateway. It returns nil if the gateway goes
-	// on without a member, and otherwise the reason against that. If election is nil, the gateway needs a member.
+	// on without a member, and otherwise why it does not. If election is nil, the gateway needs a member.
 	election func(round) error
 
 	token    *JoinToken    // the token that ask proves; nil for the cluster key
@@ -62,7 +62,8 @@ type entry struct {
 // enter asks members in rounds until one admits the gateway, and returns that member. It returns the zero joinTarget if
 // the gateway has won e.election.
 func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
-	backoff, logged := loop.Backoff{Min: joinRetryPause, Max: max(joinRetryPause, e.maxPause)}, map[string]bool{}
+	backoff := loop.Backoff{Min: joinRetryPause, Max: max(joinRetryPause, e.maxPause)}
+	logged := map[string]bool{}
 	for pause := backoff.Min; ; pause = backoff.Next(pause) {
 		r := e.try(ctx)
 		if i := slices.Index(r.results, nil); i >= 0 && !slices.ContainsFunc(r.results, isAliveError) {
@@ -219,10 +220,15 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 		timeout := time.AfterFunc(limit, cancel)
 		defer timeout.Stop()
 		cfg := mesh.JoinConfig{
-			Key: req.identity, Credential: req.secret.credential(targets[i]), Name: m.Self().Name,
-			Version: m.cfg.Version,
-			Now:     m.cfg.Now, Format: cluster.Format, Ephemeral: m.cfg.Ephemeral,
-			Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
+			Key:          req.identity,
+			Credential:   req.secret.credential(targets[i]),
+			Name:         m.Self().Name,
+			Version:      m.cfg.Version,
+			Now:          m.cfg.Now,
+			Format:       cluster.Format,
+			Ephemeral:    m.cfg.Ephemeral,
+			Network:      m.cfg.Network,
+			Log:          m.log.With("component", "mesh"),
 			MayChangeKey: req.mayChangeKey,
 			Removed:      req.removed,
 			Asking:       req.asking,

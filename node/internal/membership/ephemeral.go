@@ -27,15 +27,18 @@ const (
 
 // A memberState is what this gateway has seen of a member or a suspended gateway, which may be this gateway itself.
 type memberState struct {
-	ephemeral, suspended bool
+	ephemeral bool
+	suspended bool
 
 	alive bool
-	since time.Duration // for how long it has been alive, or absent, without interruption
-	known time.Duration // for how long this gateway has known it as a member
-	// lost is set if it is absent and was in sync with this process until then, so that both gateways knew the same
-	// members. settled is set if that link had lasted for ephemeralTimeout, so that both also knew the same marks.
-	lost, settled bool
-	wasLinked     bool // to this process, at any time
+	since time.Duration // for how long the member has been alive, or absent, without interruption
+	known time.Duration // for how long this gateway has known the member
+	// lost is set if the member is absent, and was in sync with this process until then. So both gateways knew the same
+	// members.
+	lost bool
+	// settled is set if, in addition, that link had lasted for ephemeralTimeout. So both also knew the same marks.
+	settled   bool
+	wasLinked bool // to this process, at any time
 
 	marked      bool          // as presumed dead
 	markSeen    time.Duration // for how long this gateway has seen the present value of marked
@@ -80,7 +83,7 @@ func hasMajority(n memberState, members []memberState) bool {
 	for _, m := range members {
 		longDead := n.settled && m.marked && m.markSeen >= n.since+voterLead
 		switch {
-		case m.suspended:
+		case m.suspended: // has no vote
 		case m.alive && m.since >= n.since+voterLead:
 			stayed++
 		case m.alive && m.known >= n.since+voterLead, !m.alive && !longDead:
@@ -92,12 +95,14 @@ func hasMajority(n memberState, members []memberState) bool {
 
 // A memberHistory is what the periodic checks remember of one gateway. Its times are on the monotonic clock.
 type memberHistory struct {
-	alive, wasLinked bool
-	first, since     time.Time
-	syncedAt         time.Time // the last check at which it was in sync
-	settledAt        time.Time // the last check at which it had been alive for ephemeralTimeout
-	marked           bool
-	markSince        time.Time
+	alive     bool
+	wasLinked bool
+	first     time.Time // the first check
+	since     time.Time // when alive last changed
+	syncedAt  time.Time // the last check at which the gateway was in sync
+	settledAt time.Time // the last check at which it was in sync, and had been alive for ephemeralTimeout
+	marked    bool      // as presumed dead
+	markSince time.Time // when marked last changed
 }
 
 // observe updates the history from the view of the gateway. The zero history begins at now.
@@ -108,9 +113,12 @@ func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
 	}
 	switch {
 	case p.Alive() || p.Down():
-		h.alive, h.wasLinked, h.since = p.Alive(), true, p.Since
+		h.alive = p.Alive()
+		h.wasLinked = true
+		h.since = p.Since
 	case first || h.alive: // never linked, or forgotten by the mesh
-		h.alive, h.since = false, now
+		h.alive = false
+		h.since = now
 	}
 	if p.Presence == peers.Up {
 		h.syncedAt = now
@@ -119,19 +127,26 @@ func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
 		h.settledAt = now
 	}
 	if first || marked != h.marked {
-		h.marked, h.markSince = marked, now
+		h.marked = marked
+		h.markSince = now
 	}
 }
 
 // state returns the fields of a memberState that follow from the history.
 func (h *memberHistory) state(now time.Time) memberState {
+	// endedAfter reports whether the link was lost between the given check and the next, which may be a little late.
 	endedAfter := func(check time.Time) bool {
 		return !h.alive && h.since.Sub(check) <= ephemeralCheck+ephemeralCheck/4
 	}
 	return memberState{
-		alive: h.alive, since: now.Sub(h.since), known: now.Sub(h.first),
-		lost: endedAfter(h.syncedAt), settled: endedAfter(h.settledAt), wasLinked: h.wasLinked,
-		marked: h.marked, markSeen: now.Sub(h.markSince),
+		alive:     h.alive,
+		since:     now.Sub(h.since),
+		known:     now.Sub(h.first),
+		lost:      endedAfter(h.syncedAt),
+		settled:   endedAfter(h.settledAt),
+		wasLinked: h.wasLinked,
+		marked:    h.marked,
+		markSeen:  now.Sub(h.markSince),
 	}
 }
 
@@ -160,7 +175,8 @@ func (w *ephemeralWatch) run(ctx context.Context) error {
 }
 
 func (w *ephemeralWatch) check(ctx context.Context) {
-	gateways, view := w.store.CurrentGateways(), w.peers.View()
+	gateways := w.store.CurrentGateways()
+	view := w.peers.View()
 	members := w.observe(gateways, view, time.Now())
 	if w.silenced() || w.store.Refusal() != nil {
 		return
@@ -179,22 +195,26 @@ func (w *ephemeralWatch) check(ctx context.Context) {
 func (w *ephemeralWatch) observe(gateways []model.Gateway, view peers.View, now time.Time) []memberState {
 	members, histories := make([]memberState, len(gateways)), map[gateway.ID]*memberHistory{}
 	for i, g := range gateways {
-		h, p := w.histories[g.Node], view.Of(g.Node).Contact
+		h := w.histories[g.Node]
+		p := view.Of(g.Node).Contact
 		if h == nil {
 			h = &memberHistory{}
 		}
 		if g.Node == w.self {
-			p.Presence, p.Since = peers.Up, w.started
+			p.Presence = peers.Up
+			p.Since = w.started
 		}
 		a, valid := w.store.Admitted(g.Node)
 		h.observe(p, !a.PresumedDead.IsZero(), now)
 		s := h.state(now)
-		s.ephemeral, s.suspended = g.Ephemeral, !valid
+		s.ephemeral = g.Ephemeral
+		s.suspended = !valid
 		if s.marked {
 			s.markedFor = w.store.EarliestNow().Sub(a.PresumedDead)
 			s.markedLater = a.PresumedDead.Sub(w.store.LatestNow()) > cluster.DefaultMaxAbsence
 		}
-		members[i], histories[g.Node] = s, h
+		members[i] = s
+		histories[g.Node] = h
 	}
 	w.histories = histories
 	return members
@@ -216,7 +236,8 @@ func (w *ephemeralWatch) apply(ctx context.Context, g model.Gateway, f fate) {
 		w.log.Warn("cannot record the state of an ephemeral gateway", "gateway", g.Name, "err", err)
 	case f == mark:
 		h := w.histories[g.Node]
-		h.marked, h.markSince = true, time.Now() // the mark may be cleared before the next check sees it
+		h.marked = true
+		h.markSince = time.Now() // the mark may be cleared before the next check sees it
 		w.log.Warn("ephemeral gateway presumed dead", "gateway", g.Name, "id", g.Node)
 	case f == unmark:
 		w.log.Info("gateway no longer presumed dead", "gateway", g.Name, "id", g.Node)

@@ -80,7 +80,8 @@ func evaluateRefusals(refusals map[gateway.ID]refusal, connected int, credible f
 	}
 	for _, r := range recent {
 		if len(recent) > connected || credible(r.cause) {
-			silenced, evicted = true, evicted || r.evicted
+			silenced = true
+			evicted = evicted || r.evicted
 		}
 	}
 	return silenced, evicted
@@ -99,7 +100,7 @@ type shortID [8]byte
 // maxFollows keeps a cause within the limit of [mesh.Config.ExclusionCause].
 const maxFollows = 28
 
-func short(e *epoch.Epoch) shortID { return shortID(e.ID[:]) }
+func shortIDOf(e *epoch.Epoch) shortID { return shortID(e.ID[:]) }
 
 func (c cause) encode() []byte {
 	b := slices.Concat(c.by[:], c.epoch[:])
@@ -114,7 +115,8 @@ func decodeCause(b []byte) (c cause) {
 	if len(b) < len(c.by)+len(c.epoch) || len(b)%len(c.epoch) != 0 {
 		return c
 	}
-	c.by, c.epoch = gateway.ID(b), shortID(b[len(c.by):])
+	c.by = gateway.ID(b)
+	c.epoch = shortID(b[len(c.by):])
 	for id := range slices.Chunk(b[len(c.by)+len(c.epoch):], len(c.epoch)) {
 		c.follows = append(c.follows, shortID(id))
 	}
@@ -124,7 +126,7 @@ func decodeCause(b []byte) (c cause) {
 // misses reports whether the refusing member lacks one of the given epochs.
 func (c cause) misses(all []*epoch.Epoch) bool {
 	return slices.ContainsFunc(all, func(e *epoch.Epoch) bool {
-		return len(e.Parents) > 0 && !slices.Contains(c.follows, short(e))
+		return len(e.Parents) > 0 && !slices.Contains(c.follows, shortIDOf(e))
 	})
 }
 
@@ -136,10 +138,10 @@ func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
 	var offline, entered []shortID
 	for _, e := range slices.Backward(st.Chain.All()) {
 		if e.Offline && len(offline) < maxFollows/2 {
-			offline = append(offline, short(e))
+			offline = append(offline, shortIDOf(e))
 		} else if e.Renews() && len(entered) < maxFollows &&
 			slices.ContainsFunc(st.Entered, func(in *epoch.Epoch) bool { return st.Chain.Follows(in, e) }) {
-			entered = append(entered, short(e))
+			entered = append(entered, shortIDOf(e))
 		}
 	}
 	c.follows = append(offline, entered...)
@@ -162,7 +164,7 @@ func (m *Manager) isCredible(b []byte) bool {
 	}
 	offline := slices.DeleteFunc(st.Chain.SigningEpochs(), func(e *epoch.Epoch) bool { return !e.Offline })
 	return !c.misses(offline) &&
-		!slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
+		!slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return shortIDOf(e) == c.epoch })
 }
 
 // isMember reports whether a gateway is admitted, or has proven its membership in another way.
@@ -188,7 +190,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 		}
 		m.eviction.left = m.eviction.left || e.Left
 		r, known := m.eviction.refusals[id]
-		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now(), e.Cause}
+		m.eviction.refusals[id] = refusal{evicted: r.evicted || e.Evicted, at: time.Now(), cause: e.Cause}
 		m.eviction.removed = m.eviction.removed || e.Removed
 		if !known {
 			m.log.Warn("a member refuses this gateway", "member", id, "evicted", e.Evicted)
@@ -232,10 +234,13 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	silenced = silenced || isCopy
 	if e, known := m.storedEviction(); known {
 		m.eviction.removed = e.Removed
-		silenced, evicted = true, true
+		silenced = true
+		evicted = true
 	} else if m.store.Departed(m.self) && m.Phase() != datadir.Resetting { // a copy has left
-		m.eviction.removed, m.eviction.left = true, true
-		silenced, evicted = true, true
+		m.eviction.removed = true
+		m.eviction.left = true
+		silenced = true
+		evicted = true
 	}
 	if silenced && evicted {
 		m.store.SetReadOnly(errEvicted)
@@ -295,7 +300,8 @@ func (m *Manager) stopEvicted() error {
 	e := datadir.Eviction{At: m.cfg.Now().UTC().Truncate(time.Second)}
 	names := m.store.GatewayNames()
 	m.eviction.mu.Lock()
-	e.Removed, e.Left = m.eviction.removed, m.eviction.left
+	e.Removed = m.eviction.removed
+	e.Left = m.eviction.left
 	for id := range m.eviction.refusals {
 		e.By = append(e.By, cmp.Or(api.OneLine(names[id]), id.String()))
 	}

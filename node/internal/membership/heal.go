@@ -299,7 +299,8 @@ func (m *Manager) FinishHealing() error {
 
 // CheckStore reports a damaged store. It does not block.
 func (m *Manager) CheckStore() []api.Check {
-	damage, roster := m.cfg.Damage, m.cfg.Roster
+	damage := m.cfg.Damage
+	roster := m.cfg.Roster
 	effect := "the gateway waits for a copy"
 	if found, ok := errors.AsType[*cluster.DamagedError](m.store.Damage()); ok {
 		damage = found.Damage

@@ -90,7 +90,7 @@ func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 	e := entry{members: m.joinTargets, ask: m.askForCluster, token: m.cfg.Token, giveUp: mismatch, hint: portHint}
 	mayCreate := m.cfg.Dir.State().Member.IsZero()
 	switch {
-	case m.cfg.Token != nil:
+	case m.cfg.Token != nil: // ask the members that the token names
 	case m.cfg.Key == nil && mayCreate:
 		return joinTarget{}, nil
 	case m.cfg.Key == nil:
@@ -98,12 +98,17 @@ func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 	case m.cfg.BootstrapExpect > 0 && mayCreate:
 		return m.bootstrap(ctx, e)
 	case m.cfg.Join == "" && m.cfg.KeyInUse:
-		e.members, e.giveUp, e.hint = m.membersOnLAN, final, unusedKeyHint
+		e.members = m.membersOnLAN
+		e.giveUp = final
+		e.hint = unusedKeyHint
 	case m.cfg.Join == "":
-		e.members, e.election, e.giveUp = m.membersOnLAN, winsIfAlone, final // anybody can replay an announcement
+		e.members = m.membersOnLAN
+		e.election = winsIfAlone
+		e.giveUp = final // not at a mismatch: anybody can replay an announcement
 	}
 	if !mayCreate {
-		e.election, e.hint = nil, "this gateway has lost its store, and creates no cluster: "+LostStoreHint
+		e.election = nil
+		e.hint = "this gateway has lost its store, and creates no cluster: " + LostStoreHint
 	}
 	ctx, stop := m.limitRevertibleJoin(ctx)
 	defer stop()
@@ -139,8 +144,8 @@ func (m *Manager) joinTargets(ctx context.Context) ([]joinTarget, error) {
 // flagSecret returns the secret from the flags, or from the join that is being resumed.
 func (m *Manager) flagSecret() joinSecret { return joinSecret{key: m.cfg.Key, token: m.cfg.Token} }
 
-// membersOnLAN returns the members that announce themselves under the cluster key. If there are only other newcomers
-// with an unused key, it returns neither a member nor an error at exactly one of them.
+// membersOnLAN returns the members that announce themselves under the cluster key. If only newcomers with an unused key
+// are on the LAN, then at exactly one newcomer it returns neither a member nor an error. That one creates the cluster.
 func (m *Manager) membersOnLAN(ctx context.Context) ([]joinTarget, error) {
 	if _, off := m.cfg.LAN.(discovery.Empty); off && m.cfg.KeyInUse {
 		return nil, fault.Hintf(joinHint, "multicast DNS is off, so the cluster with this key cannot be found")
@@ -168,7 +173,9 @@ func (m *Manager) askForCluster(ctx context.Context, targets []joinTarget) ([]er
 		return nil, err
 	}
 	return m.askMembers(ctx, joinRequest{
-		identity: m.cfg.Identity, secret: m.flagSecret(), store: m.store,
+		identity:     m.cfg.Identity,
+		secret:       m.flagSecret(),
+		store:        m.store,
 		mayChangeKey: m.mayChangeKey(),
 		check:        func(id []byte) error { return checkSameCluster(partial, id) },
 		chosen:       func(id []byte) error { return m.recordJoin(cmp.Or(clusterIDText(id), partial)) },
@@ -220,7 +227,8 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 	if !m.storeIsEmpty() {
 		return Cluster{}, errPartialJoin
 	}
-	key, pool := NewClusterKey(), m.firstPool()
+	key := NewClusterKey()
+	pool := m.firstPool()
 	if m.cfg.Key != nil {
 		key = *m.cfg.Key
 	}
@@ -246,7 +254,7 @@ func (m *Manager) firstPool() netip.Prefix {
 	}
 	second := netip.MustParsePrefix(secondPool)
 	switch err := m.cfg.CheckPool(sharedAddresses); {
-	case err == nil:
+	case err == nil: // the default pool is free
 	case m.cfg.CheckPool(second) == nil:
 		m.log.Info("this host uses 100.64.0.0/10, so a different range was chosen for the pool",
 			"pool", secondPool, "reason", err)
@@ -311,7 +319,8 @@ func (m *Manager) resumeJoin() error {
 		return m.checkNothingReceived()
 	}
 	if m.cfg.Key == nil {
-		m.cfg.Key, m.cfg.KeyInUse = &key, true // the join was recorded when a member was found
+		m.cfg.Key = &key
+		m.cfg.KeyInUse = true // the join was recorded when a member was found
 		m.log.Info("resuming an interrupted join", "join", j.Address)
 	}
 	if *m.cfg.Key != key {
@@ -330,7 +339,7 @@ func (m *Manager) resumeTokenJoin(text string) error {
 		return fmt.Errorf("read unfinished join: %w", err)
 	}
 	switch {
-	case m.cfg.Token != nil && string(m.cfg.Token.Cluster) == string(t.Cluster):
+	case m.cfg.Token != nil && string(m.cfg.Token.Cluster) == string(t.Cluster): // the flag's token replaces t
 	case m.cfg.Token != nil || m.cfg.Key != nil:
 		return m.checkNothingReceived()
 	default:

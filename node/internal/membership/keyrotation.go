@@ -83,7 +83,7 @@ func (r *keyRotator) step(ctx context.Context, late bool) error {
 	}
 	ring := r.store.Keyring()
 	if ring.Awaiting {
-		return nil // the keys are those of the old epoch, or half of the new one's
+		return nil // the store has the keys of the old epoch, or only some keys of the new epoch
 	}
 	lowest := !slices.ContainsFunc(members, func(id gateway.ID) bool {
 		return alive(id) && id.Compare(r.self) < 0

@@ -39,7 +39,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		return nil, err
 	}
 	if err != nil {
-		// the name may be a password
+		// The user's name is not logged, because it may be a password that was typed at the wrong prompt.
 		m.unauthenticated.Warn("login of a new gateway refused", "from", c.Addr, "gateway", c.Name, "err", err)
 		return nil, loginRefusal(err, code)
 	}
@@ -143,8 +143,14 @@ func (m *Manager) login(
 	ctx context.Context, identity ed25519.PrivateKey, member joinTarget, c api.Credentials,
 ) (*JoinToken, error) {
 	text, err := mesh.Login(ctx, mesh.LoginConfig{
-		Key: identity, Member: member.id, Name: m.Self().Name, Version: m.cfg.Version, Network: m.cfg.Network,
-		User: c.Name, Password: c.Password, Code: c.Code,
+		Key:      identity,
+		Member:   member.id,
+		Name:     m.Self().Name,
+		Version:  m.cfg.Version,
+		Network:  m.cfg.Network,
+		User:     c.Name,
+		Password: c.Password,
+		Code:     c.Code,
 	}, member.addr)
 	if err != nil {
 		return nil, explainRefusal(member.addr, err, nil)

@@ -13,7 +13,8 @@
 // Only the uses of a join token are counted in one place, at the gateway that issued the token.
 //
 // entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an
-// adoption. heal.go replaces a damaged store, and sources.go finds the members that may supply the copy.
+// adoption. heal.go replaces a damaged store, and sources.go finds the members that may supply the copy. Key rotation
+// (keyrotation.go) and the removal of ephemeral gateways (ephemeral.go) are types of their own, which the Manager runs.
 package membership
 
 import (
@@ -49,7 +50,7 @@ type Config struct {
 	Dir      *datadir.Dir       // the opened data directory
 	Identity ed25519.PrivateKey // the gateway's own key
 	Store    *cluster.Store     // the caller must run and close the store
-	Peers    *peers.Tracker     // how the other gateways are
+	Peers    *peers.Tracker     // the state of the other gateways
 	Listen   string             // [host]:port of the mesh
 	Version  string             // of this program
 	Network  mesh.Network       // nil: the host's network
@@ -179,17 +180,28 @@ type Manager struct {
 // New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
 func New(cfg Config) *Manager {
 	if joinIsRevertible(cfg.Dir) { // the flags refer to the old cluster
-		cfg.Key, cfg.Join, cfg.Token, cfg.Login, cfg.Pool = nil, "", nil, nil, netip.Prefix{}
+		cfg.Key = nil
+		cfg.Join = ""
+		cfg.Token = nil
+		cfg.Login = nil
+		cfg.Pool = netip.Prefix{}
 	}
 	m := &Manager{
-		cfg: cfg, store: cfg.Store, log: cfg.Log, self: gateway.IDOf(cfg.Identity.Public().(ed25519.PublicKey)),
+		cfg:             cfg,
+		store:           cfg.Store,
+		log:             cfg.Log,
+		self:            gateway.IDOf(cfg.Identity.Public().(ed25519.PublicKey)),
 		started:         cfg.Now(),
-		unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
-		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1),
-		entryChanged:   make(chan struct{}, 1),
-		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
-		provisional:   make(chan struct{}, 1),
-		rosterChanged: make(chan struct{}, 1),
+		unauthenticated: mesh.NewLimitedLog(cfg.Log),
+		eviction:        newEvictionWatch(),
+		keysChanged:     make(chan struct{}, 1),
+		announceChanged: make(chan struct{}, 1),
+		entryChanged:    make(chan struct{}, 1),
+		addressChanged:  make(chan struct{}, 1),
+		scanDue:         make(chan struct{}, 1),
+		linksChanged:    make(chan struct{}, 1),
+		provisional:     make(chan struct{}, 1),
+		rosterChanged:   make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
 	m.staysOut.Store(cfg.Dir.State().Alive.Removed)
@@ -219,7 +231,8 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 // Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and
 // before OnChange. devicePort is the UDP port at which devices reach the gateway.
 func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) error {
-	m.mesh, m.devicePort = to, devicePort
+	m.mesh = to
+	m.devicePort = devicePort
 	keys, err := m.GossipKeys()
 	if err != nil {
 		return err
@@ -232,7 +245,8 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 	to.Connect(m.seeds)
 	m.published = m.addresses()
 	err = m.publishSelf(ctx)
-	if m.publishLater = errors.Is(err, cluster.ErrReadOnly); m.publishLater {
+	if errors.Is(err, cluster.ErrReadOnly) {
+		m.publishLater = true
 		return nil
 	}
 	return err
@@ -243,9 +257,21 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
-		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
-		m.watchMeshPublic, m.newKeyRotator().run, m.watchEviction, m.publishWhenWritable, m.newEphemeralWatch().run,
-		m.redialMembers, m.recheckProvisional, m.keepRoster, m.watchStore,
+		m.takePlace,
+		m.deleteOldTokens,
+		m.announce,
+		m.watchOwnAddress,
+		m.watchOwnEntry,
+		m.watchLAN,
+		m.watchMeshPublic,
+		m.newKeyRotator().run,
+		m.watchEviction,
+		m.publishWhenWritable,
+		m.newEphemeralWatch().run,
+		m.redialMembers,
+		m.recheckProvisional,
+		m.keepRoster,
+		m.watchStore,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}
@@ -337,7 +363,7 @@ func (m *Manager) KnownAddresses() []netip.AddrPort {
 }
 
 // Cluster holds the identity of a cluster. It is fixed when the cluster is created, replicated like any setting, and
-// known only to members. Keys that can be rotated are not part of it, see keyrotation.go.
+// known only to members. Keys that can be rotated are not part of it, see keys.go.
 type Cluster struct {
 	ID [16]byte
 	// the pool for new devices at this start; the only field that can change, see [cluster.Store.Pool]
@@ -372,7 +398,8 @@ func newCluster(pool netip.Prefix) Cluster {
 
 // settings returns the first settings of a new cluster, with a random gossip key and WireGuard key.
 func (c *Cluster) settings(key ClusterKey) map[string][]byte {
-	gossip, wireGuard := make([]byte, 32), make([]byte, 32)
+	gossip := make([]byte, 32)
+	wireGuard := make([]byte, 32)
 	rand.Read(wireGuard)
 	rand.Read(gossip)
 	return map[string][]byte{
@@ -405,6 +432,7 @@ func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err
 		return c, false, nil
 	}
 	ok = true
+	// read parses a setting. It does nothing after a setting was missing, which clears ok, or malformed, which sets err.
 	read := func(name string, parse func([]byte) error) {
 		if err != nil || !ok {
 			return

@@ -50,7 +50,9 @@ func (next *nextGateway) withFreeID(try func() error) error {
 // rejoinEntry returns the entry by which members admit next. After a success the caller must stop the gateway.
 func (m *Manager) rejoinEntry(next *nextGateway, members func(context.Context) ([]joinTarget, error)) entry {
 	return entry{
-		members: members, token: next.secret.token, giveUp: temporary,
+		members: members,
+		token:   next.secret.token,
+		giveUp:  temporary,
 		ask: func(ctx context.Context, targets []joinTarget) (results []error, err error) {
 			err = next.withFreeID(func() (err error) {
 				results, err = m.askForNext(ctx, next, targets)
@@ -75,7 +77,8 @@ func (m *Manager) askForNext(ctx context.Context, next *nextGateway, targets []j
 	}
 	token := next.secret.token
 	reset := datadir.Reset{
-		Seed: next.seed, Target: next.secret.stored(strings.Join(addrs, ",")),
+		Seed:    next.seed,
+		Target:  next.secret.stored(strings.Join(addrs, ",")),
 		Standby: next.standby || (token != nil && token.Standby),
 	}
 	saved, err := m.scheduleReset(reset, func() error { return m.checkNothingToLose(ctx) })
@@ -263,15 +266,19 @@ func (m *Manager) otherClusterOnLAN(ctx context.Context, key ClusterKey) (joinTa
 // may refer to its former cluster.
 func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
-	if (token == nil && key == nil) || (token != nil && string(token.Cluster) == string(c.ID[:])) ||
-		m.Phase() != datadir.Stable || m.cfg.Dir.State().Adopted != "" || m.checkNothingToLose(ctx) != nil {
+	hasSecret := token != nil || key != nil
+	ownToken := token != nil && string(token.Cluster) == string(c.ID[:])
+	if !hasSecret || ownToken {
+		return nil
+	}
+	if m.Phase() != datadir.Stable || m.cfg.Dir.State().Adopted != "" || m.checkNothingToLose(ctx) != nil {
 		return nil
 	}
 	keyErr := m.checkKeyFlag()
 	if _, otherKey := errors.AsType[*fault.Error](keyErr); keyErr != nil && !otherKey {
 		return keyErr
 	}
-	foreign := token != nil || keyErr != nil
+	foreign := token != nil || keyErr != nil // the secret is that of another cluster
 	names := m.store.GatewayNames()
 	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard,
 		model.SettingPool, settingULA, model.SettingVirtualAddresses)
@@ -302,7 +309,8 @@ func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) er
 		defer stop()
 		ctx = limited
 	case m.cfg.BootstrapExpect == 0:
-		e.giveUp, e.hint = mismatch, "to keep this gateway in its own cluster, start it without --join"
+		e.giveUp = mismatch
+		e.hint = "to keep this gateway in its own cluster, start it without --join"
 	}
 	_, err := m.enter(ctx, e)
 	switch {

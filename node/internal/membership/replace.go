@@ -51,9 +51,11 @@ var (
 func inherit(own *model.Gateway, old model.Gateway) {
 	if own.Applied == "" { // the new gateway has never started
 		usual := Advertised{Capacity: DefaultCapacity}
-		own.Applied, own.Format = lastApplied{Flags: usual, Wrote: usual}.String(), cluster.Format
+		own.Applied = lastApplied{Flags: usual, Wrote: usual}.String()
+		own.Format = cluster.Format
 	}
-	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
+	flags := lastAppliedBy(*own).Flags
+	was := lastAppliedBy(old)
 	if flags.Name == "" {
 		own.Name = old.Name
 	}
@@ -152,8 +154,8 @@ func (m *Manager) takePlace(ctx context.Context) error {
 	return nil
 }
 
-// replaceUnadmitted carries out the recorded replacement at a restored gateway that has asked for its admission in vain
-// for the given time. There is nothing to wait for if this gateway listens at the old gateway's address.
+// replaceUnadmitted carries out the recorded replacement at a restored gateway that no member has admitted for
+// replaceWait. asked is for how long the gateway has tried. It does not wait if it listens at the old gateway's address.
 func (m *Manager) replaceUnadmitted(ctx context.Context, asked time.Duration) {
 	id := m.cfg.Dir.State().Replace
 	if id.IsZero() || m.cfg.Peers.Of(id).Linked() {
@@ -175,7 +177,7 @@ func (m *Manager) replace(ctx context.Context, old gateway.ID, objection error) 
 	switch {
 	case errors.Is(objection, errAlive):
 		err = errors.Join(objection, m.standAside(ctx, name))
-	case objection != nil:
+	case objection != nil: // logged below
 	case m.store.Departed(old):
 		err = errDeparted
 	default:
@@ -286,7 +288,7 @@ func (m *Manager) suggestReplace(ctx context.Context) {
 // gateway, this gateway goes on like a gateway that was restored from a backup in order to replace it.
 func (m *Manager) replaceLostKey(ctx context.Context) error {
 	s := m.cfg.Dir.State()
-	filling := s.Join != nil || (s.Restored != "" && s.Member.IsZero())
+	filling := s.Join != nil || (s.Restored != "" && s.Member.IsZero()) // a join or a restore has not completed the store
 	if m.cfg.Replace == "" || filling || s.Member == m.self || m.storeIsEmpty() {
 		return nil
 	}
@@ -326,8 +328,8 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	return m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self), datadir.BeginReplace(old.Node))
 }
 
-// forgetRoutes deletes the devices' last routes, which a backup lacks too. The store may be a copy of that of a running
-// gateway, whose devices this gateway would otherwise call.
+// forgetRoutes deletes the devices' last routes, which a backup lacks too. The store may have been copied from a running
+// gateway, and this gateway would otherwise start handshakes with that gateway's devices.
 func forgetRoutes(ctx context.Context, store *cluster.Store) error {
 	routes, err := store.LastRoutes()
 	if err != nil {

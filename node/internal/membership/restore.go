@@ -42,7 +42,8 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) (alone bool, err erro
 		return false, nil
 	}
 	// read now: gateways that join here later are unknown to the old cluster
-	addrs, ids := m.KnownAddresses(), m.unlinkedMembers()
+	addrs := m.KnownAddresses()
+	ids := m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
 	isMember := func(n gateway.ID) bool { return !m.store.Departed(n) }
 	began := time.Now()
@@ -117,7 +118,7 @@ func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) (
 	}
 	removed := slices.Collect(maps.Keys(m.store.Removals()))
 	mayBeAdmitted := m.cfg.Dir.State().MayBeAdmitted
-	var unrefused atomic.Int32 // requests
+	var unrefused atomic.Int32 // the number of requests that were sent, and not refused
 	var admitted atomic.Bool
 	req := joinRequest{
 		identity: m.cfg.Identity,

@@ -91,7 +91,7 @@ func (m *Manager) Self() Advertised {
 }
 
 func advertisedBy(g model.Gateway) Advertised {
-	return Advertised{g.Name, g.Public, g.Capacity, g.Standby, g.Site}
+	return Advertised{Name: g.Name, Public: g.Public, Capacity: g.Capacity, Standby: g.Standby, Site: g.Site}
 }
 
 func lastAppliedBy(g model.Gateway) (t lastApplied) {
@@ -149,7 +149,8 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		own := own
 		addrs := m.meshAddresses()
 		stored, last := mergeBase(*g, m.kept(m.name))
-		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
+		networkIsDown := addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing
+		if networkIsDown && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
 			// Until the network is up, the addresses of the last start are the best guess.
 			addrs = g.Mesh
 			own.Public = cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
@@ -238,7 +239,7 @@ func (m *Manager) JoinedAt() netip.Addr {
 func (m *Manager) publishWhenWritable(ctx context.Context) error {
 	for m.publishLater && loop.Sleep(ctx, roomCheckInterval) == nil {
 		switch err := m.publishSelf(ctx); {
-		case errors.Is(err, cluster.ErrReadOnly):
+		case errors.Is(err, cluster.ErrReadOnly): // still full; try again
 		case ctx.Err() != nil:
 			return nil
 		default:
@@ -411,7 +412,7 @@ type addresses struct {
 }
 
 func (m *Manager) addresses() addresses {
-	return addresses{m.mesh.Addr(), m.mesh.Addrs().Outside, m.publicAddress()}
+	return addresses{mesh: m.mesh.Addr(), outside: m.mesh.Addrs().Outside, public: m.publicAddress()}
 }
 
 // publishAddresses rewrites this gateway's store entry if the addresses have changed since the last write.
@@ -507,7 +508,7 @@ func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	}
 	addrs, err := resolve(ctx, m.cfg.MeshPublic)
 	addrs = slices.DeleteFunc(addrs, func(a netip.AddrPort) bool { return !a.Addr().IsGlobalUnicast() })
-	now := lookup{m.MeshPublic(), err != nil || len(addrs) == 0}
+	now := lookup{addr: m.MeshPublic(), failed: err != nil || len(addrs) == 0}
 	if !now.failed && !slices.Contains(addrs, now.addr) {
 		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // prefer IPv4, which port forwards use
 	}

@@ -82,22 +82,42 @@ func parseTokenPayload(b []byte) (c tokenPayload, err error) {
 	if len(b) > maxTokenPayload || strictDecoding.Unmarshal(b, &c) != nil {
 		return tokenPayload{}, errTokenPayload
 	}
-	ok := len(c.Cluster) == 16 && len(c.ID) == len(cluster.TokenID{}) && len(c.Key) == keyNameSize &&
-		c.Expires > 0 && c.Expires < 1<<38 && c.Uses >= 1 && c.Uses <= cluster.MaxUses &&
-		len(c.Members) >= 1 && len(c.Members) <= maxTokenMembers
-	if _, e := c.host(); e != nil || (len(c.For) != 0 && len(c.For) != len(gateway.ID{})) {
-		ok = false
-	}
-	for _, p := range c.Members {
-		host, port, e := hostport.Split(p.Addr)
-		ok = ok && len(p.Node) == len(gateway.ID{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" &&
-			port != 0 &&
-			!strings.ContainsFunc(p.Addr, func(r rune) bool { return r <= ' ' || r > '~' })
-	}
-	if !ok {
+	if !c.valid() {
 		return tokenPayload{}, errTokenPayload
 	}
 	return c, nil
+}
+
+// valid reports whether every field is within its bounds.
+func (c *tokenPayload) valid() bool {
+	_, hostErr := c.host()
+	switch {
+	case len(c.Cluster) != 16, len(c.ID) != len(cluster.TokenID{}), len(c.Key) != keyNameSize:
+		return false
+	case c.Expires <= 0 || c.Expires >= 1<<38:
+		return false
+	case c.Uses < 1 || c.Uses > cluster.MaxUses:
+		return false
+	case hostErr != nil:
+		return false
+	case len(c.For) != 0 && len(c.For) != len(gateway.ID{}):
+		return false
+	case len(c.Members) < 1 || len(c.Members) > maxTokenMembers:
+		return false
+	}
+	return !slices.ContainsFunc(c.Members, func(m tokenMember) bool { return !m.valid() })
+}
+
+// valid reports whether the member has an ID, and an address HOST:PORT in printable ASCII without spaces.
+func (m tokenMember) valid() bool {
+	if len(m.Node) != len(gateway.ID{}) || len(m.Addr) > maxMemberAddr {
+		return false
+	}
+	if strings.ContainsFunc(m.Addr, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return false
+	}
+	host, port, err := hostport.Split(m.Addr)
+	return err == nil && host != "" && port != 0
 }
 
 // host returns the prefix from which the token may be used, or zero for any address.
@@ -121,7 +141,7 @@ func newJoinToken(key ClusterKey, c tokenPayload) (JoinToken, error) {
 	if err != nil {
 		return JoinToken{}, fmt.Errorf("create join token: %w", err)
 	}
-	return JoinToken{c, b, tokenSecret(key, b)}, nil
+	return JoinToken{tokenPayload: c, encoded: b, secret: tokenSecret(key, b)}, nil
 }
 
 // tokenSecret returns the MAC of a payload.
@@ -245,14 +265,14 @@ func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 	}
 	t.key = words[1]
 	for i, w := range words[2:] {
-		switch {
+		switch previous := words[1+i]; {
 		case w == "standby":
 			t.standby = true
-		case words[1+i] == "from":
+		case previous == "from":
 			t.host = w
-		case words[1+i] == "by":
+		case previous == "by":
 			t.parent.Person = w
-		case words[1+i] == "with":
+		case previous == "with":
 			t.parent.Token, _ = cluster.ParseGrantID(w)
 		}
 	}
@@ -284,7 +304,7 @@ func (m *Manager) IssueToken(
 	if err != nil {
 		return out, err
 	}
-	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host, parent}
+	terms := tokenTerms{key: fmt.Sprintf("%x", keyName(key)), standby: want.Standby, host: want.Host, parent: parent}
 	expires := m.cfg.Now().Add(time.Duration(want.TTL) * time.Second).Truncate(time.Second)
 	out.Token, err = m.store.MintToken(ctx, terms.String(), want.Label, want.Uses, expires, [32]byte{})
 	if err != nil {

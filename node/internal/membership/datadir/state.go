@@ -162,7 +162,8 @@ func BeginJoin(j Join) Transition {
 // FinishJoin forgets the join, if there is one: the gateway is a member with the given ID.
 func FinishJoin(member gateway.ID) Transition {
 	return func(s *State) error {
-		s.Join, s.Member = nil, member
+		s.Join = nil
+		s.Member = member
 		return nil
 	}
 }
@@ -272,18 +273,26 @@ func SetTUNName(name string) Transition {
 func (s State) afterReset() State {
 	next := State{Kept: s.Reset.Kept, Merge: s.Merge, TUNName: s.TUNName}
 	if r := s.Reset; r.Target != (Target{}) {
-		next.Join, next.Adopted, next.Standby = &Join{Target: r.Target, Revert: r.Saved}, r.Saved, r.Standby
+		next.Join = &Join{Target: r.Target, Revert: r.Saved}
+		next.Adopted = r.Saved
+		next.Standby = r.Standby
 	}
 	return next
 }
 
 // beforeReset returns the state that a reset saves with the gateway's data.
 func (s State) beforeReset() State {
-	saved := State{Member: s.Member, Kept: s.Kept, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
-	saved.Replace = s.Replace
-	saved.Alive = s.Alive
-	saved.TUNName = s.TUNName
-	saved.MayBeAdmitted = s.MayBeAdmitted
+	saved := State{
+		Member:        s.Member,
+		Kept:          s.Kept,
+		Eviction:      s.Eviction,
+		Restored:      s.Restored,
+		MayBeAdmitted: s.MayBeAdmitted,
+		Adopted:       s.Adopted,
+		Replace:       s.Replace,
+		Alive:         s.Alive,
+		TUNName:       s.TUNName,
+	}
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}
@@ -409,9 +418,12 @@ func (d *Dir) revert(r Reset, saved string) error {
 		}
 	}
 	next := d.state
-	next.Reset, next.Standby, next.Reverted = nil, false, r.Reverted
+	next.Reset = nil
+	next.Standby = false
+	next.Reverted = r.Reverted
 	if next.Join != nil && next.Join.Revert == r.Saved { // there was nothing to restore
-		next.Join, next.Adopted = nil, ""
+		next.Join = nil
+		next.Adopted = ""
 	}
 	return d.set(next)
 }
@@ -438,7 +450,8 @@ func (d *Dir) restoreSaved(saved string) error {
 	if err != nil {
 		return err
 	}
-	next.Reset, next.Merge = d.state.Reset, d.state.Merge
+	next.Reset = d.state.Reset
+	next.Merge = d.state.Merge
 	return d.set(next)
 }
 

@@ -57,7 +57,7 @@ func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) (err er
 		p := &peers[i]
 		if p.Linked && p.Ahead > 0 {
 			g.Go(func() error {
-				// else Has stays nil
+				// Has stays nil if the peer does not answer.
 				if d, err := kindDifferences.Call(ctx, m.cfg.Mesh, id, m.cfg.Store.Digest()); err == nil {
 					p.Has = d.describe(names)
 				}
@@ -79,8 +79,13 @@ func (d differences) describe(names map[gateway.ID]string) *api.SyncObjects {
 	out := &api.SyncObjects{Objects: []api.SyncObject{}, Total: d.Total}
 	for _, x := range d.First {
 		out.Objects = append(out.Objects, api.SyncObject{
-			Kind: x.Kind, Name: x.Name, Change: x.Change, Fields: x.Fields, Revokes: x.Revokes,
-			Gateway: cmp.Or(names[x.By], x.By.String()), At: second(x.At),
+			Kind:    x.Kind,
+			Name:    x.Name,
+			Change:  x.Change,
+			Fields:  x.Fields,
+			Revokes: x.Revokes,
+			Gateway: cmp.Or(names[x.By], x.By.String()),
+			At:      second(x.At),
 		})
 	}
 	return out

@@ -59,7 +59,9 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	wasInSync, wasBehind := l.inSync, l.behind
 	l.linked = linked
 	if linked && !p.DigestAt.IsZero() {
-		l.digest, l.lastSeen, l.failures = p.Digest, p.DigestAt, p.FailedDeltas
+		l.digest = p.Digest
+		l.lastSeen = p.DigestAt
+		l.failures = p.FailedDeltas
 		if !p.Unsaved {
 			l.saved = p.Digest
 		}
@@ -84,7 +86,8 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	case l.keepsFailing():
 		l.broken = true
 	case l.broken && l.inSync:
-		l.broken, l.repaired = false, now
+		l.broken = false
+		l.repaired = now
 	}
 }
 
@@ -104,7 +107,8 @@ func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now 
 	case lacks == 0:
 		l.expected = nil
 	case l.expected == nil || missing(l.expected) == 0:
-		l.expected, l.expectedAt = ours, now
+		l.expected = ours
+		l.expectedAt = now
 	case l.lastSeen.Sub(l.expectedAt) > revocationGrace, now.Sub(l.expectedAt) > revocationLimit,
 		!l.linked && now.Sub(l.expectedAt) > revocationGrace:
 		l.revocations = lacks
@@ -141,7 +145,8 @@ func (t *lagTable) update(
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	peers, out := map[gateway.ID]*lag{}, map[gateway.ID]lag{}
+	peers := map[gateway.ID]*lag{}
+	out := map[gateway.ID]lag{}
 	for _, n := range members {
 		l := t.peers[n]
 		if l == nil {
@@ -150,7 +155,8 @@ func (t *lagTable) update(
 		p, ok := linked[n]
 		l.update(p, ok, ours, isBehind, now)
 		l.updateRevocations(func(upTo []byte) int { return revocations(n, l.digest, upTo) }, ours, now)
-		peers[n], out[n] = l, *l
+		peers[n] = l
+		out[n] = *l
 	}
 	t.peers = peers
 	return out

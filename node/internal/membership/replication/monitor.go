@@ -79,7 +79,7 @@ func (m *Monitor) watch(ctx context.Context) {
 	for pause := lagInterval; loop.Sleep(ctx, pause) == nil; {
 		began := time.Now()
 		found := m.find()
-		pause = max(lagInterval, loop.CacheTTL(time.Since(began))) // it reads what each peer lacks
+		pause = max(lagInterval, loop.CacheTTL(time.Since(began))) // find is slow if the peers lack much
 		m.findings.Store(&found)
 		for _, f := range found {
 			if f.Kind != Divergence || time.Since(repaired[f.Peer]) <= repairPause {
@@ -96,7 +96,7 @@ func (m *Monitor) watch(ctx context.Context) {
 // find measures the lag of the other members, and returns the findings, sorted by peer.
 func (m *Monitor) find() (all []Finding) {
 	for peer, l := range m.measure() {
-		if l.linked || !m.cfg.Store.PresumedDead(peer) { // one problem names all that are presumed dead
+		if l.linked || !m.cfg.Store.PresumedDead(peer) { // another problem lists the gateways that are presumed dead
 			all = append(all, l.findings(peer, time.Now())...)
 		}
 	}
@@ -181,7 +181,11 @@ func (m *Monitor) Peers(names map[gateway.ID]string) (all []api.SyncPeer, err er
 	all = []api.SyncPeer{}
 	for node, l := range m.measure() {
 		p := api.SyncPeer{
-			Name: names[node], ID: node.String(), Linked: l.linked, InSync: l.inSync, Failed: l.failures,
+			Name:        names[node],
+			ID:          node.String(),
+			Linked:      l.linked,
+			InSync:      l.inSync,
+			Failed:      l.failures,
 			Since:       second(l.since),
 			Revocations: l.revocations,
 		}

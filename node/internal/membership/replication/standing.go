@@ -67,8 +67,10 @@ func nextStanding(was Standing, s storeState, hasRelief bool, commits func() boo
 	return Unsaved
 }
 
-// relief returns the members for which this gateway would step back. The writers have reported no problem with their
-// disks. A writer counts only if it can serve this gateway's devices, unless the store is outdated: any writer may have
+// relief returns the members that could take over if this gateway steps back. writers are the members that report no
+// problem with their disks.
+//
+// A writer counts only if it can serve this gateway's devices, unless the store is outdated: any writer may have
 // made a revocation that is missing here.
 func relief(s storeState, writers []peers.Gateway, reachable func(gateway.ID) bool) (members []gateway.ID) {
 	for _, g := range writers {
@@ -81,12 +83,14 @@ func relief(s storeState, writers []peers.Gateway, reachable func(gateway.ID) bo
 
 // followStanding calls Config.StandingChanged when the standing changes.
 func (m *Monitor) followStanding(ctx context.Context) {
-	store, health := m.cfg.Store, m.cfg.Store.DiskHealth()
+	store := m.cfg.Store
+	health := m.cfg.Store.DiskHealth()
 	for standing := Current; ; {
 		faulty := health.Faulty()
 		var again <-chan time.Time
 		if standing != Current || store.Outdated() || health.Fault() != nil {
-			faulty, again = nil, time.After(standingInterval)
+			faulty = nil
+			again = time.After(standingInterval)
 		}
 		select {
 		case <-ctx.Done():
