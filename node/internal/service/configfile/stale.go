@@ -16,99 +16,144 @@ import (
 // so that a person who gets a new file holds up no revocation.
 //
 // Whoever adds or renews a device can give it any free public key. So having a stale entry's key, now or formerly,
-// does not prove that the entry is meant for the device.
+// does not prove that the entry is meant for the device. For example, a file lists "server" with the key K. The server
+// gets a new key, and a user then adds her laptop with K. The entry must stay with the server, and give the laptop nothing.
+//
+// matchEntries finds the device for each stale entry. completeStale then limits what the entry may do to the device.
 
 // entryMatch says how an entry relates to the existing devices. It is zero for an ordinary entry.
 type entryMatch struct {
-	device *model.Device // the device for which the entry is stale; nil: none
-	proven bool          // more than a former key says that the entry is meant for that device
+	device *model.Device // the device that has another key now, and for which the entry stands; nil: none
+	proven bool          // more than a former key says that the entry is meant for device
 
 	taker      *model.Device // the device that has got the entry's key after its removal or replacement; nil: none
-	superseded bool          // another entry stands for the taker
+	superseded bool          // another entry stands for the taker, so this entry is ignored
 }
 
-// matchEntries returns the match of each desired device. No device is found for two entries.
+// matcher pairs the stale entries of a document with existing devices.
+type matcher struct {
+	known   knownDevices
+	entries []cluster.DesiredDevice
+	matches []entryMatch       // one for each entry
+	stale   []int              // the indexes of the stale entries
+	claimed map[model.Key]bool // the present keys of the devices for which an entry stands
+}
+
+// matchEntries returns the match of each entry. No device is found for two entries. allDevices says that the document
+// also lists self-added devices.
 func (k knownDevices) matchEntries(
-	want []cluster.DesiredDevice, have []model.Device, allDevices bool,
+	entries []cluster.DesiredDevice, have []model.Device, allDevices bool,
 ) ([]entryMatch, error) {
-	matches := make([]entryMatch, len(want))
-	listed := map[model.Key]bool{}
-	var stale []int
-	for i, w := range want {
-		taker, err := k.takerOf(w)
-		if err != nil {
-			return nil, err
-		}
-		matches[i].taker = taker
-		listed[w.Key] = taker == nil || taker.Name == w.Name
-		if w.Blocked || taker != nil {
-			stale = append(stale, i)
-		}
+	m := matcher{
+		known:   k,
+		entries: entries,
+		matches: make([]entryMatch, len(entries)),
+		claimed: map[model.Key]bool{},
 	}
-	if stale == nil {
-		return matches, nil
+	if err := m.findStale(); err != nil {
+		return nil, err
+	}
+	if m.stale == nil {
+		return m.matches, nil
 	}
 	former, err := k.former()
 	if err != nil {
 		return nil, err
 	}
-	for _, e := range []evidence{sameName, assignedKey, onlyHolder} {
-		for _, i := range stale {
-			matches[i].choose(k.holderBy(e, want[i], former.Holders(want[i].Key)), e, listed)
+	// The strongest evidence comes first, because each step claims devices.
+	m.matchFormerHolders(former, sameName)
+	m.matchFormerHolders(former, assignedKey)
+	m.matchFormerHolders(former, onlyHolder)
+	m.matchTakers()
+	m.matchByName(have, allDevices)
+	return m.matches, nil
+}
+
+// findStale notes the stale entries and their takers. An entry claims the device with its key, unless that device is a
+// taker with another name.
+func (m *matcher) findStale() error {
+	for i, entry := range m.entries {
+		taker, err := m.known.takerOf(entry)
+		if err != nil {
+			return err
+		}
+		m.matches[i].taker = taker
+		m.claimed[entry.Key] = taker == nil || taker.Name == entry.Name
+		if entry.Blocked || taker != nil {
+			m.stale = append(m.stale, i)
 		}
 	}
-	for _, i := range stale {
-		if m := &matches[i]; m.device == nil && m.taker != nil {
-			m.superseded = listed[m.taker.Key] && m.taker.Name != want[i].Name
-			listed[m.taker.Key] = true
-		}
-	}
-	matchByName(matches, want, slices.DeleteFunc(slices.Clone(have), func(d model.Device) bool {
-		return listed[d.Key] || (d.IsSelfAdded() && !allDevices)
-	}))
-	return matches, nil
+	return nil
 }
 
 // evidence is a reason to let an entry stand for a device that has had the entry's key.
 type evidence int
 
 const (
-	sameName    evidence = iota
-	assignedKey          // see [cluster.FormerHolder.Assigned]
-	onlyHolder           // no other device is known to have had the key
+	sameName    evidence = iota // the device has the entry's name
+	assignedKey                 // see [cluster.FormerHolder.Assigned]
+	onlyHolder                  // no other device is known to have had the key
 )
 
-// choose lets the entry stand for d, which may be nil, unless the entry or d is spoken for. Only the same name outweighs
-// the taker's present key.
-func (m *entryMatch) choose(d *model.Device, e evidence, listed map[model.Key]bool) {
-	if d == nil || listed[d.Key] || m.device != nil || (m.taker != nil && e != sameName) {
-		return
+// matchFormerHolders gives each unmatched stale entry the former holder of its key for which there is the evidence.
+func (m *matcher) matchFormerHolders(former *cluster.FormerKeys, e evidence) {
+	for _, i := range m.stale {
+		entry := m.entries[i]
+		match := &m.matches[i]
+		if match.device != nil {
+			continue
+		}
+		if match.taker != nil && e != sameName {
+			continue // only the same name outweighs the taker's present key
+		}
+		d := m.known.holderBy(e, entry, former.Holders(entry.Key))
+		if d == nil || m.claimed[d.Key] {
+			continue
+		}
+		match.device = d
+		match.proven = e != onlyHolder
+		m.claimed[d.Key] = true
 	}
-	m.device = d
-	m.proven = e != onlyHolder
-	listed[d.Key] = true
 }
 
-// holderBy returns the existing device among the former holders of w's key for which there is the evidence, or nil.
-func (k knownDevices) holderBy(e evidence, w cluster.DesiredDevice, holders []cluster.FormerHolder) *model.Device {
+// holderBy returns the existing device among the former holders of an entry's key for which there is the evidence, or nil.
+func (k knownDevices) holderBy(e evidence, entry cluster.DesiredDevice, holders []cluster.FormerHolder) *model.Device {
 	for _, h := range holders {
-		switch d := k.byKey[h.Key]; {
-		case d == nil:
-		case e == sameName && d.Name == w.Name,
+		d := k.byKey[h.Key]
+		if d == nil {
+			continue // removed
+		}
+		switch {
+		case e == sameName && d.Name == entry.Name,
 			e == assignedKey && h.Assigned,
-			e == onlyHolder && len(holders) == 1 && w.Former == nil:
+			e == onlyHolder && len(holders) == 1 && entry.Former == nil:
 			return d
 		}
 	}
 	return nil
 }
 
-// matchByName gives each remaining entry with a replaced or revoked key the unlisted device with the entry's name.
-func matchByName(matches []entryMatch, want []cluster.DesiredDevice, unlisted []model.Device) {
-	for i, d := range cluster.MatchDevices(unlisted, want) {
-		if m := &matches[i]; want[i].Blocked && m.device == nil {
-			m.device = d
-			m.proven = true
+// matchTakers lets each unmatched stale entry stand for its taker, unless another entry has claimed the taker.
+func (m *matcher) matchTakers() {
+	for _, i := range m.stale {
+		match := &m.matches[i]
+		if match.device != nil || match.taker == nil {
+			continue
+		}
+		match.superseded = m.claimed[match.taker.Key] && match.taker.Name != m.entries[i].Name
+		m.claimed[match.taker.Key] = true
+	}
+}
+
+// matchByName gives each unmatched entry with a replaced or revoked key the unclaimed device with the entry's name.
+func (m *matcher) matchByName(have []model.Device, allDevices bool) {
+	unclaimed := slices.DeleteFunc(slices.Clone(have), func(d model.Device) bool {
+		return m.claimed[d.Key] || (d.IsSelfAdded() && !allDevices)
+	})
+	for i, d := range cluster.MatchDevices(unclaimed, m.entries) {
+		if match := &m.matches[i]; m.entries[i].Blocked && match.device == nil {
+			match.device = d
+			match.proven = true
 		}
 	}
 }
@@ -131,7 +176,8 @@ func (k knownDevices) takerOf(w cluster.DesiredDevice) (*model.Device, error) {
 	return nil, nil
 }
 
-// completeStale returns the desired devices as their matches leave them, and records the differences. It reuses want.
+// completeStale returns the entries to apply, in the memory of want. A stale entry gets the present key of its device, and is
+// reported as unresolved. Unless the match is proven and the device's name confirmed, the entry can only restrict the device.
 func (a *configRequest) completeStale(
 	want []cluster.DesiredDevice, matches []entryMatch, c *rules.Compiled,
 ) []cluster.DesiredDevice {
@@ -141,14 +187,15 @@ func (a *configRequest) completeStale(
 	for i, w := range want {
 		m := matches[i]
 		d := cmp.Or(m.device, m.taker)
-		if d == nil {
+		if d == nil { // an ordinary entry, or a device that returns
 			a.listed = append(a.listed, w.Key)
 			remaining = append(remaining, w)
 			continue
 		}
-		confirmed := trust.Check(*d) == nil
+		confirmed := trust.Check(*d) == nil // an administrator has chosen or confirmed the device's name
 		trusted := confirmed && m.proven
-		if !confirmed || (!m.proven && d.Name != w.Name) {
+		wouldRename := d.Name != w.Name
+		if !confirmed || (wouldRename && !m.proven) {
 			distrusted = append(distrusted, w.Name)
 		}
 		a.unresolved = append(a.unresolved, unresolved("device "+w.Name, m.reason(w, trusted)))
@@ -213,10 +260,12 @@ func (a *configRequest) grantNothing(w *cluster.DesiredDevice, d *model.Device) 
 	w.Networks = slices.DeleteFunc(w.Networks, func(n model.BranchNetwork) bool { return !slices.Contains(d.Networks, n) })
 	has := d.AllTexts()
 	w.Details[model.DetailOwner] = has[model.DetailOwner]
-	// normal times sort as text
-	if is, was := w.Details[model.DetailExpires], has[model.DetailExpires]; is == "" || (was != "" && was < is) {
-		w.Details[model.DetailExpires] = was
+	// The earlier expiry stays. Normalized times sort as text.
+	wanted, present := w.Details[model.DetailExpires], has[model.DetailExpires]
+	if wanted == "" || (present != "" && present < wanted) {
+		w.Details[model.DetailExpires] = present
 	}
+	// The entry adds no tag, and removes no tag that is a protection.
 	if text, listed := w.Details[model.DetailTags]; listed {
 		tags := slices.DeleteFunc(d.Tags.List(), func(tag string) bool {
 			return !model.Tags(text).Has(tag) && !a.protections.needTags([]string{tag})
