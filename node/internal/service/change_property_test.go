@@ -17,7 +17,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
-	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 	commit "gatemesh/node/internal/service/change"
@@ -27,33 +26,22 @@ import (
 // and warnings. In each, the state that was checked is the state after the write, and a refusal writes nothing.
 func TestCommandAndFileAgree(t *testing.T) {
 	t.Parallel()
-	test := func(t *testing.T, edits []pairedEdit) (err error) {
-		synctest.Test(t, func(t *testing.T) { err = checkAgreement(newCheckedCluster(t), newCheckedCluster(t), edits) })
-		return err
-	}
-	// few random histories change a network on which an expectation depends
-	noError(t, test(t, []pairedEdit{
-		networkEdit("lan", "10.99.0.0/24", false),
-		ruleEdit(api.NewRule{From: "10.99.0.5", To: "d0:22", Expect: api.Deny}),
-		networkEdit("lan", "10.99.0.0/24", true),
-		ruleRemoval(0),
-		networkEdit("lan", "10.99.0.0/24", true),
-		ruleEdit(api.NewRule{From: "10.99.0.5", To: "d0:22", Expect: api.Allow}),
-		networkEdit("lan", "10.99.0.0/24", false),
-		networkEdit("lan", "10.99.0.0/23", true),
-	}))
-	edits := rapid.SliceOfN(pairedEdits(), 30, 60)
-	if !testenv.Long() { // each case needs two new stores
-		for seed := range 3 {
-			noError(t, test(t, edits.Example(seed)))
-		}
-		return
-	}
-	rapid.Check(t, func(r *rapid.T) {
-		if err := test(t, edits.Draw(r, "edits")); err != nil {
-			r.Fatal(err)
-		}
+	agrees := property[[]pairedEdit](func(t *testing.T, edits []pairedEdit) error {
+		return checkAgreement(newCheckedCluster(t), newCheckedCluster(t), edits)
 	})
+	// few random histories change a network on which an expectation depends
+	const routed, masqueraded = true, false
+	noError(t, agrees.run(t, []pairedEdit{
+		networkEdit("lan", "10.99.0.0/24", masqueraded),
+		ruleEdit(api.NewRule{From: "10.99.0.5", To: "d0:22", Expect: api.Deny}),
+		networkEdit("lan", "10.99.0.0/24", routed),
+		ruleRemoval(0),
+		networkEdit("lan", "10.99.0.0/24", routed),
+		ruleEdit(api.NewRule{From: "10.99.0.5", To: "d0:22", Expect: api.Allow}),
+		networkEdit("lan", "10.99.0.0/24", masqueraded),
+		networkEdit("lan", "10.99.0.0/23", routed),
+	}))
+	agrees.check(t, rapid.SliceOfN(pairedEdits(), 30, 60), 3)
 }
 
 // A pairedEdit is one change in both forms. Its functions get the cluster as it is before the change.

@@ -27,9 +27,9 @@ func TestNetworkSetKeepsExpectations(t *testing.T) {
 		change  api.NetworkChange
 		refused bool
 	}{
-		{"routing opens a denied flow", false, api.Deny, api.NetworkChange{Routed: new(true)}, true},
-		{"NAT closes an allowed flow", true, api.Allow, api.NetworkChange{Routed: new(false)}, true},
-		{"a wider prefix keeps an allowed flow", true, api.Allow, api.NetworkChange{Prefixes: &wider}, false},
+		{name: "routing opens a denied flow", expect: api.Deny, change: api.NetworkChange{Routed: new(true)}, refused: true},
+		{name: "NAT closes an allowed flow", routed: true, expect: api.Allow, change: api.NetworkChange{Routed: new(false)}, refused: true},
+		{name: "a wider prefix keeps an allowed flow", routed: true, expect: api.Allow, change: api.NetworkChange{Prefixes: &wider}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			withService(t, func(t *testing.T, s *testService) {
@@ -95,29 +95,29 @@ func TestWhatWaitsForTheLock(t *testing.T) {
 			request func(context.Context) error
 			waits   bool
 		}{
-			{"tag", set(api.DetailChange{Tag: []string{"x"}}), true},
-			{"dry run of a tag", set(api.DetailChange{Tag: []string{"x"}, DryRun: true}), false},
-			{"dry run of a branch", set(api.DetailChange{Networks: branchNetwork("10.20.0.0/24"), DryRun: true}), false},
-			{"dry run of a file", func(ctx context.Context) error {
+			{name: "tag", request: set(api.DetailChange{Tag: []string{"x"}}), waits: true},
+			{name: "dry run of a tag", request: set(api.DetailChange{Tag: []string{"x"}, DryRun: true})},
+			{name: "dry run of a branch", request: set(api.DetailChange{Networks: branchNetwork("10.20.0.0/24"), DryRun: true})},
+			{name: "dry run of a file", request: func(ctx context.Context) error {
 				return errorOf(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,"merge":true,"settings":{"audit-days":"7"}`)))
-			}, false},
-			{"disable", set(api.DetailChange{Enabled: new(false)}), false},
-			{"remove", func(ctx context.Context) error { return s.Fleet.RemoveDevice(ctx, "b") }, false},
-			{"forced removal", func(ctx context.Context) error {
+			}},
+			{name: "disable", request: set(api.DetailChange{Enabled: new(false)})},
+			{name: "remove", request: func(ctx context.Context) error { return s.Fleet.RemoveDevice(ctx, "b") }},
+			{name: "forced removal", request: func(ctx context.Context) error {
 				selection := api.DeviceSelection{Devices: []string{"c"}}
 				return errorOf(s.Fleet.RemoveDevices(ctx, api.DeviceRemoval{DeviceSelection: selection, Force: true}))
-			}, false},
-			{"new key", func(ctx context.Context) error {
+			}},
+			{name: "new key", request: func(ctx context.Context) error {
 				return errorOf(s.Fleet.RekeyDevice(ctx, "d", api.NewKey{PublicKey: newPublicKey()}))
-			}, false},
-			{"disable a user", func(ctx context.Context) error {
+			}},
+			{name: "disable a user", request: func(ctx context.Context) error {
 				return errorOf(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
-			}, false},
-			{"remove a user", func(ctx context.Context) error { return s.Accounts.RemoveUser(ctx, "bob") }, false},
-			{"enrol without tags", func(ctx context.Context) error {
+			}},
+			{name: "remove a user", request: func(ctx context.Context) error { return s.Accounts.RemoveUser(ctx, "bob") }},
+			{name: "enrol without tags", request: func(ctx context.Context) error {
 				s.Enrolment.AnswerDevice(ctx, "", enrolRequest(key))
 				return errorOf(s.store.FindDevice("kiosk-7"))
-			}, false},
+			}},
 		} {
 			ctx, cancel := context.WithTimeout(api.WithImpact(t.Context(), &api.Impact{Confirm: true}), time.Minute)
 			err := tt.request(ctx)

@@ -98,7 +98,8 @@ func newChurn(t *testing.T) *churn {
 		historyDir:  t.TempDir(),
 		alertsFile:  filepath.Join(t.TempDir(), "alerts"),
 	}
-	w, log := c.parts, slog.New(slog.DiscardHandler)
+	w := c.parts
+	log := slog.New(slog.DiscardHandler)
 	c.history = history.New(history.Config{
 		Self:        w.Self,
 		View:        w.Peers.View,
@@ -162,13 +163,15 @@ var churnEndpoint = netip.MustParseAddrPort("203.0.113.1:7")
 
 // replaceDevices removes all devices. It adds new devices, which get another key and then connect.
 func (c *churn) replaceDevices(day int) {
-	t, now := c.t, c.parts.Now()
+	t := c.t
+	now := c.parts.Now()
 	for _, d := range c.store.Devices() {
 		noError(t, c.Fleet.RemoveDevice(c.request(), d.Name))
 	}
 	contacts := map[model.Key]model.Contact{}
 	for i := range devicesPerDay {
-		name, key := fmt.Sprintf("device-%03d-%02d", day, i), newPublicKey()
+		name := fmt.Sprintf("device-%03d-%02d", day, i)
+		key := newPublicKey()
 		details := api.Details{Tags: []string{fmt.Sprintf("day-%03d", day)}}
 		must(c.Fleet.AddDevice(c.request(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: details}))
 		must(c.Fleet.RekeyDevice(c.request(), name, api.NewKey{PublicKey: key}))

@@ -47,7 +47,12 @@ func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigA
 		t.Errorf("changes:\n%s\nwant:\n%s", got, want)
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
-	for i, again := range []api.ConfigApply{a, {Config: must(s.ConfigFile.Config(ctx, false))}, {Config: must(s.ConfigFile.Config(ctx, true))}} {
+	repetitions := []api.ConfigApply{
+		a,
+		{Config: must(s.ConfigFile.Config(ctx, false))},
+		{Config: must(s.ConfigFile.Config(ctx, true))},
+	}
+	for i, again := range repetitions {
 		// an apply stores the defaults of a new cluster
 		if again.Config.Rules != nil && s.store.DefaultsAfterImport().Unset() {
 			again.Config.Rules.Defaults = api.RuleDefaults{}
@@ -58,21 +63,36 @@ func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigA
 			}
 		}
 		before := s.store.Digest()
-		if out, err := s.ConfigFile.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, s.store.Digest()) {
-			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)
+		out, err := s.ConfigFile.ApplyConfig(ctx, again)
+		if err != nil {
+			t.Errorf("repetition %d of %q: %v", i, want, err)
+		}
+		if len(out.Changes) > 0 {
+			t.Errorf("repetition %d of %q changes %v, want nothing", i, want, out.Changes)
+		}
+		if !bytes.Equal(before, s.store.Digest()) {
+			t.Errorf("repetition %d of %q has written to the store", i, want)
 		}
 	}
 }
 
-// applyRefused checks that a document is refused without a write and without showing a secret.
+// applyRefused checks that a document is refused without a write and without showing a secret. All secrets of these tests
+// contain "hush".
 func applyRefused(ctx context.Context, t *testing.T, s *testService, a api.ConfigApply, says string) {
 	t.Helper()
 	synctest.Wait()
 	before := s.store.Digest()
 	_, err := s.ConfigFile.ApplyConfig(ctx, a)
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, s.store.Digest()) {
-		t.Errorf("got %v, want %q and an unchanged store", err, says)
+	if !ok || !strings.Contains(e.Message, says) {
+		t.Errorf("ApplyConfig: got the error %v, want %q", err, says)
+		return
+	}
+	if strings.Contains(e.Message+e.Hint, "hush") {
+		t.Errorf("the refusal %q with the hint %q shows a secret", e.Message, e.Hint)
+	}
+	if !bytes.Equal(before, s.store.Digest()) {
+		t.Errorf("the store has changed despite the refusal %q", e.Message)
 	}
 }
 
@@ -90,9 +110,11 @@ func (s *testService) wantEnabled(want string) {
 	}
 }
 
+// A file adds, changes, disables and removes a user, together with the user's device and rules.
 func TestConfigUsers(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
-		ctx, key := t.Context(), newPublicKey()
+		ctx := t.Context()
+		key := newPublicKey()
 		const anna = `{"name":"anna","role":"admin","password":"korrekt pferd"}`
 		file := func(ben, laptop string) api.ConfigApply {
 			return document(t, `"merge":true,"users":[%s,{"name":"ben","initial_password":"hush hush hush",%s}],
@@ -103,14 +125,21 @@ func TestConfigUsers(t *testing.T) {
 		must(s.ConfigFile.ApplyConfig(ctx, file(`"groups":["staff"]`, `"enabled":true`))) // rules and a device refer to a user who is new
 		applyTwice(ctx, t, s, file(`"groups":["staff"]`, `"enabled":true`), "")
 		must(s.Accounts.Authenticate(ctx, l.Token))
-		if ben := must(s.Accounts.ListUsers(ctx))[1]; ben.Role != api.RoleUser || !slices.Equal(ben.Devices, []string{"laptop"}) {
-			t.Errorf("%+v", ben)
+		ben := must(s.Accounts.ListUsers(ctx))[1]
+		if ben.Role != api.RoleUser {
+			t.Errorf("ben has the role %s, want %s", ben.Role, api.RoleUser)
 		}
+		if !slices.Equal(ben.Devices, []string{"laptop"}) {
+			t.Errorf("ben has the devices %q, want laptop", ben.Devices)
+		}
+
+		// An initial password does not replace the password that the user has chosen.
 		must(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"}))
 		noError(t, s.Accounts.SetPassword(ctx, "ben", api.Password{Password: "his own choice"}))
 		applyTwice(ctx, t, s, file(`"role":"viewer"`, `"enabled":true`), "changed user ben role: user → viewer")
 		applyRefused(ctx, t, s, file(`"groups":[]`, `"enabled":true`), "would break")
 
+		// A device is enabled only while the device and its owner both are.
 		must(s.ConfigFile.ApplyConfig(ctx, file(`"enabled":false`, `"enabled":true`)))
 		s.wantEnabled("") // without the background work
 		applyTwice(ctx, t, s, file(`"enabled":false`, `"enabled":true`), "")
@@ -121,6 +150,7 @@ func TestConfigUsers(t *testing.T) {
 		s.wantEnabled("")
 		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":true`), "changed device laptop enabled: false → true")
 
+		// An invalid list of users keeps the setting from being written, too.
 		for users, says := range map[string]string{
 			anna:                                   "1 users are not in the file: ben",
 			anna + "," + anna:                      "in the file twice",
@@ -132,6 +162,8 @@ func TestConfigUsers(t *testing.T) {
 		} {
 			applyRefused(ctx, t, s, document(t, `"settings":{"audit-days":"7"},"users":[%s]`, users), says)
 		}
+
+		// The device of a removed user is disabled.
 		applyTwice(ctx, t, s, document(t, `"remove":true,"users":[%s],
 			"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}],
 			"rules":{"defaults":{"networks":"deny"}}`, anna, key),
@@ -177,8 +209,8 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 		noError(t, s.store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Groups = []string{"sales"} }))
 		must(apply("sales"))
 		noError(t, s.store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Groups = nil }))
-		if got, err := apply("sales"); err != nil || len(got.Changes) > 0 {
-			t.Errorf("after the last member has left: %v, %v; want no change", got.Changes, err)
+		if got := must(apply("sales")); len(got.Changes) > 0 {
+			t.Errorf("after the last member has left, the apply changes %v, want nothing", got.Changes)
 		}
 
 		// A rule that names an empty local group does not make the short name valid.
@@ -200,7 +232,8 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 
 func TestConfigRefusesLockOut(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
-		socket, anna := t.Context(), api.WithCaller(t.Context(), l.Caller)
+		socket := t.Context()
+		anna := api.WithCaller(socket, l.Caller)
 		token := must(s.Accounts.CreateAPIToken(anna, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
 		robot := api.WithCaller(socket, must(s.Accounts.Authenticate(socket, token.Secret)))
 		const ben = `{"name":"ben","role":"admin","password":"a long password"}`
@@ -212,6 +245,7 @@ func TestConfigRefusesLockOut(t *testing.T) {
 			}
 		}
 
+		// Only with force may a file disconnect the device through which it is sent.
 		laptop := s.addOwn(l, "laptop")
 		inTunnel := api.Caller{Role: api.RoleAdmin, Address: netip.MustParseAddr(laptop.Device.Addresses[0])}
 		handOver := document(t, `"users":[%s,{"name":"anna","role":"admin","enabled":false}]`, ben)
@@ -233,68 +267,66 @@ func certificateWithKey() []byte {
 		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(key))})...)
 }
 
-func TestConfigReceiversAndEnrolKeys(t *testing.T) {
-	t.Parallel()
-	t.Run("receivers", func(t *testing.T) {
-		withService(t, func(t *testing.T, s *testService) {
-			ctx := t.Context()
-			receiver := func(fields string) api.ConfigApply {
-				return document(t, `"merge":true,"receivers":[{"name":"hook",%s}]`, fields)
-			}
-			applyTwice(ctx, t, s, receiver(`"kind":"webhook","url":"https://a.example/hush","secret":"hush"`), "added receiver hook")
-			applyTwice(ctx, t, s, receiver(`"severity":"critical"`), "changed receiver hook severity: warning → critical")
-			applyRefused(ctx, t, s, receiver(`"url":"https://b.example/hush"`), "for another server")
-			applyRefused(ctx, t, s, receiver(`"url":"https://a.example/other"`), "for another server")
-			applyRefused(ctx, t, s, receiver(`"kind":"slack","secret":""`), "may contain a secret")
-			if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, true))))); strings.Contains(export, "hush") {
-				t.Errorf("the export has a secret: %s", export)
-			}
-			applyRefused(ctx, t, s, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
-			applyTwice(ctx, t, s, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
-				"changed receiver hook server: https://a.example → https://b.example, url, secret")
-			applyTwice(ctx, t, s, receiver(fmt.Sprintf(`"certificate":%q,"key":%[1]q`, certificateWithKey())), "changed receiver hook certificate, key")
-			if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
-				t.Errorf("the export has a private key: %s", export)
-			}
-			if all := must(s.Alerts.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
-				t.Errorf("%+v", all)
-			}
-		})
+// A receiver's secret is never exported, and never sent to another server.
+func TestConfigReceivers(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		receiver := func(fields string) api.ConfigApply {
+			return document(t, `"merge":true,"receivers":[{"name":"hook",%s}]`, fields)
+		}
+		applyTwice(ctx, t, s, receiver(`"kind":"webhook","url":"https://a.example/hush","secret":"hush"`), "added receiver hook")
+		applyTwice(ctx, t, s, receiver(`"severity":"critical"`), "changed receiver hook severity: warning → critical")
+		applyRefused(ctx, t, s, receiver(`"url":"https://b.example/hush"`), "for another server")
+		applyRefused(ctx, t, s, receiver(`"url":"https://a.example/other"`), "for another server")
+		applyRefused(ctx, t, s, receiver(`"kind":"slack","secret":""`), "may contain a secret")
+		if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, true))))); strings.Contains(export, "hush") {
+			t.Errorf("the export has a secret: %s", export)
+		}
+		applyRefused(ctx, t, s, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
+		applyTwice(ctx, t, s, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
+			"changed receiver hook server: https://a.example → https://b.example, url, secret")
+		applyTwice(ctx, t, s, receiver(fmt.Sprintf(`"certificate":%q,"key":%[1]q`, certificateWithKey())), "changed receiver hook certificate, key")
+		if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
+			t.Errorf("the export has a private key: %s", export)
+		}
+		if all := must(s.Alerts.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
+			t.Errorf("ListReceivers = %+v, want only a receiver at https://b.example", all)
+		}
 	})
-	t.Run("enrol keys", func(t *testing.T) {
-		withService(t, func(t *testing.T, s *testService) {
-			ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: "anna"})
-			first, second := strings.Repeat("hush1", 6), strings.Repeat("hush2", 6)
-			file := func(secret, fields string) api.ConfigApply {
-				return document(t, `"merge":true,"enrol_keys":[{"name":"kiosks","secret":%q,%s}]`, secret, fields)
-			}
-			printed := func(secret string) control.EnrolKey {
-				return must(control.ParseEnrolKey(must(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: secret})).Secret))
-			}
-			const expires = `"expires":"2001-01-01T00:00:00Z"`
-			applyRefused(ctx, t, s, file("", expires), "has no secret")
-			applyRefused(ctx, t, s, file("hush", expires), "26 to 64")
-			applyRefused(ctx, t, s, file(first, `"uses":2`), "needs an expiry")
-			applyTwice(ctx, t, s, file(first, expires), "added enrol key kiosks")
-			if _, err := s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second}); !refused(err, "not the secret") {
-				t.Errorf("a wrong secret: %v", err)
-			}
-			key := printed(first)
-			wantEnrolment(t, s, key, control.DeviceActive, api.TokenUsed)
-			applyTwice(ctx, t, s, file(key.Text(), expires), "") // neither a new key nor a new count
-			wantEnrolment(t, s, key, control.KeyUsedUp, api.TokenUsed)
-			applyTwice(ctx, t, s, file(first, `"uses":2,"approve":true`), "changed enrol key kiosks uses: 1 → 2, approve: false → true")
-			wantEnrolment(t, s, key, control.DevicePending, api.TokenUsed)
-			if audit := fmt.Sprint(must(s.Audit.ListAudit(ctx, api.AuditQuery{}))); !strings.Contains(audit, "{uses 1 2}") {
-				t.Errorf("the audit log lacks the change: %s", audit)
-			}
+}
 
-			applyTwice(ctx, t, s, file(second, expires), "changed enrol key kiosks secret")
-			wantEnrolment(t, s, key, control.KeyUnknown, api.TokenOpen)
-			wantEnrolment(t, s, printed(second), control.DevicePending, api.TokenOpen)
-			noError(t, s.Enrolment.RevokeEnrolKey(ctx, "kiosks"))
-			applyRefused(ctx, t, s, file(second, expires), "was revoked")
-		})
+// A file that repeats the secret of an enrol key keeps the key and its count of uses. Another secret replaces the key.
+func TestConfigEnrolKeys(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: "anna"})
+		first, second := strings.Repeat("hush1", 6), strings.Repeat("hush2", 6)
+		file := func(secret, fields string) api.ConfigApply {
+			return document(t, `"merge":true,"enrol_keys":[{"name":"kiosks","secret":%q,%s}]`, secret, fields)
+		}
+		printed := func(secret string) control.EnrolKey {
+			return must(control.ParseEnrolKey(must(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: secret})).Secret))
+		}
+		const expires = `"expires":"2001-01-01T00:00:00Z"`
+		applyRefused(ctx, t, s, file("", expires), "has no secret")
+		applyRefused(ctx, t, s, file("hush", expires), "26 to 64")
+		applyRefused(ctx, t, s, file(first, `"uses":2`), "needs an expiry")
+		applyTwice(ctx, t, s, file(first, expires), "added enrol key kiosks")
+		wantRefusal(t, errorOf(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second})), "not the secret")
+		key := printed(first)
+		wantEnrolment(t, s, key, control.DeviceActive, api.TokenUsed)
+		applyTwice(ctx, t, s, file(key.Text(), expires), "") // neither a new key nor a new count
+		wantEnrolment(t, s, key, control.KeyUsedUp, api.TokenUsed)
+		applyTwice(ctx, t, s, file(first, `"uses":2,"approve":true`), "changed enrol key kiosks uses: 1 → 2, approve: false → true")
+		wantEnrolment(t, s, key, control.DevicePending, api.TokenUsed)
+		if audit := fmt.Sprint(must(s.Audit.ListAudit(ctx, api.AuditQuery{}))); !strings.Contains(audit, "{uses 1 2}") {
+			t.Errorf("the audit log lacks the change: %s", audit)
+		}
+
+		applyTwice(ctx, t, s, file(second, expires), "changed enrol key kiosks secret")
+		wantEnrolment(t, s, key, control.KeyUnknown, api.TokenOpen)
+		wantEnrolment(t, s, printed(second), control.DevicePending, api.TokenOpen)
+		noError(t, s.Enrolment.RevokeEnrolKey(ctx, "kiosks"))
+		applyRefused(ctx, t, s, file(second, expires), "was revoked")
 	})
 }
 
@@ -305,7 +337,7 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 		want := func(name string, enabled bool) {
 			t.Helper()
 			if got := must(s.store.FindDevice(name)).Enabled; got != enabled {
-				t.Errorf("%s is enabled: %v", name, got)
+				t.Errorf("%s is enabled: %v, want %v", name, got, enabled)
 			}
 		}
 		const rule = `"rules":{"rules":[{"from":"tag:a","to":"internet"%s}]}`
@@ -313,12 +345,14 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 		applyTwice(ctx, t, s, document(t, rule, ""), "")
 		applyTwice(ctx, t, s, document(t, rule, `,"disabled":false`), "changed rule from tag:a to internet disabled: true → false")
 
+		// The state belongs to the key, not to the name.
 		old, next := newPublicKey(), newPublicKey()
 		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"devices":[{"name":"till","key":%q,"enabled":false}]`, old)))
 		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"devices":[{"name":"retired","key":%q},{"name":"till","key":%q}]`, old, next)))
 		want("retired", false)
 		want("till", true)
 
+		// An approval does not enable a device that a file has disabled.
 		id, _ := cluster.ParseGrantID(must(s.Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
 		for _, name := range []string{"listed", "exported"} {
 			key := must(model.ParseKey(newPublicKey()))
@@ -340,7 +374,8 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 // A file may give the secret of a key that was created without a file.
 func TestFileRevivesNoAdoptedEnrolKey(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, secret := t.Context(), strings.Repeat("s", 26)
+		ctx := t.Context()
+		secret := strings.Repeat("s", 26) // the least length
 		noError(t, s.store.AddGrant(ctx, cluster.Grant{
 			Kind:    cluster.GrantEnrolKey,
 			ID:      cluster.GrantIDOf(secret),

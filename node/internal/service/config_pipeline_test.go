@@ -5,14 +5,12 @@ import (
 	"maps"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 )
 
@@ -21,22 +19,10 @@ import (
 // with its first preshared key and addresses.
 func TestAppliesUndoNoRevocation(t *testing.T) {
 	t.Parallel()
-	histories := rapid.SliceOfN(pipelineSteps(), 20, 60)
-	test := func(t *testing.T, steps []pipelineStep) (err error) {
-		synctest.Test(t, func(t *testing.T) { err = newPipeline(newTestService(t, host{})).run(steps) })
-		return err
-	}
-	if !testenv.Long() { // each case needs a new store
-		for seed := range 6 {
-			noError(t, test(t, histories.Example(seed)))
-		}
-		return
-	}
-	rapid.Check(t, func(r *rapid.T) {
-		if err := test(t, histories.Draw(r, "steps")); err != nil {
-			r.Fatal(err)
-		}
+	staysRevoked := property[[]pipelineStep](func(t *testing.T, steps []pipelineStep) error {
+		return newPipeline(newTestService(t, host{})).run(steps)
 	})
+	staysRevoked.check(t, rapid.SliceOfN(pipelineSteps(), 20, 60), 6)
 }
 
 const pipelineObjects = 3 // devices in the file, and also users
@@ -131,7 +117,7 @@ func (p *pipeline) run(steps []pipelineStep) error {
 	}
 	for i, step := range steps {
 		pipelineActions[step.Action](p, p.devices[step.Number], p.users[step.Number])
-		time.Sleep(time.Millisecond)
+		time.Sleep(time.Millisecond) // so that each step has its own time
 		if i%3 != 2 {
 			continue
 		}
@@ -185,8 +171,12 @@ func (p *pipeline) applyAndCheck(merge bool) error {
 			return fmt.Errorf("the self-added device %+v is now %+v", was, is)
 		}
 	}
-	if again, err := p.ConfigFile.ApplyConfig(p.t.Context(), request); err != nil || len(again.Changes) > 0 {
-		return fmt.Errorf("a second apply: %v, %v", again.Changes, err)
+	again, err := p.ConfigFile.ApplyConfig(p.t.Context(), request)
+	if err != nil {
+		return fmt.Errorf("a second apply: %w", err)
+	}
+	if len(again.Changes) > 0 {
+		return fmt.Errorf("a second apply changes %v, want nothing", again.Changes)
 	}
 	return nil
 }

@@ -17,7 +17,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 )
 
@@ -33,26 +32,20 @@ var (
 // A diff reports each object that differs, both before and after the apply.
 func TestApplyingAnExportRevertsChanges(t *testing.T) {
 	t.Parallel()
-	changes := rapid.SliceOfN(manualChanges(), 4, 30)
-	test := func(t *testing.T, before, after []manualChange) (err error) {
-		synctest.Test(t, func(t *testing.T) { err = checkRevert(newTestService(t, host{}), before, after) })
-		return err
-	}
-	// few random histories revoke an exported key, or enrol a device after the export
-	noError(t, test(t,
-		[]manualChange{{"device", 1, `"note":"n"`}},
-		[]manualChange{{"device", 1, "remove"}, {"device", 2, "enrol"}}))
-	if !testenv.Long() { // each case needs a new store
-		for seed := range 8 {
-			noError(t, test(t, changes.Example(2*seed), changes.Example(2*seed+1)))
-		}
-		return
-	}
-	rapid.Check(t, func(r *rapid.T) {
-		if err := test(t, changes.Draw(r, "before the export"), changes.Draw(r, "after the export")); err != nil {
-			r.Fatal(err)
-		}
+	type history struct{ BeforeExport, AfterExport []manualChange }
+	reverts := property[history](func(t *testing.T, h history) error {
+		return checkRevert(newTestService(t, host{}), h.BeforeExport, h.AfterExport)
 	})
+	// few random histories revoke an exported key, or enrol a device after the export
+	noError(t, reverts.run(t, history{
+		BeforeExport: []manualChange{{Noun: "device", Number: 1, Edit: `"note":"n"`}},
+		AfterExport:  []manualChange{{Noun: "device", Number: 1, Edit: "remove"}, {Noun: "device", Number: 2, Edit: "enrol"}},
+	}))
+	changes := rapid.SliceOfN(manualChanges(), 4, 30)
+	histories := rapid.Custom(func(t *rapid.T) history {
+		return history{BeforeExport: changes.Draw(t, "before the export"), AfterExport: changes.Draw(t, "after the export")}
+	})
+	reverts.check(t, histories, 8)
 }
 
 func checkRevert(s *testService, before, after []manualChange) error {
@@ -323,7 +316,7 @@ func (s *testService) exportAfter(changes []manualChange) api.Config {
 		} else {
 			_ = s.editByHand(c, name)
 		}
-		time.Sleep(time.Millisecond)
+		time.Sleep(time.Millisecond) // so that each change has its own time
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
 	synctest.Wait()

@@ -30,9 +30,11 @@ func (s *testService) exported() string {
 	return string(must(json.Marshal(must(s.ConfigFile.Config(s.t.Context(), true)))))
 }
 
+// A file that omits a field keeps it with Merge, resets it with Remove, and is refused without either flag.
 func TestOmittedFields(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, sections := t.Context(), sections()
+		ctx := t.Context()
+		sections := sections()
 		for _, c := range []struct{ noun, field, name string }{
 			{"settings", `"device-dns":"192.0.2.1"`, "device-dns of settings"},
 			{"settings", `"audit-days":"7"`, "audit-days"},
@@ -63,9 +65,11 @@ func TestOmittedFields(t *testing.T) {
 	})
 }
 
+// No flag lets an omission loosen a protection. The file must give the looser value.
 func TestOmittedProtections(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, sections := t.Context(), sections()
+		ctx := t.Context()
+		sections := sections()
 		check := func(noun, field, name, loosened string) {
 			t.Helper()
 			section := sections[noun]
@@ -75,7 +79,7 @@ func TestOmittedProtections(t *testing.T) {
 			}
 			applyTwice(ctx, t, s, document(t, `"merge":true,`+section, ""), "")
 			if diff := must(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,`+section, ""))); len(diff.Unresolved) != 1 {
-				t.Errorf("the diff without %s: %+v", field, diff)
+				t.Errorf("the diff without %s is %+v, want one unresolved difference", field, diff)
 			}
 			must(s.ConfigFile.ApplyConfig(ctx, document(t, section, ","+loosened)))
 		}
@@ -97,6 +101,7 @@ func TestOmittedProtections(t *testing.T) {
 		ca, _, _ := strings.Cut(string(certificateWithKey()), "-----BEGIN PRIVATE")
 		check("receiver", fmt.Sprintf(`"ca":%q`, ca), "ca", `"ca":""`)
 
+		// These settings turn tags, roles, groups and owners into protections.
 		must(s.Settings.ChangeSettings(ctx, map[string]string{
 			"client-kill-switch": "till", "require-login": "tag:laptop=12h group:local/staff=12h",
 			"totp-roles": "viewer",
@@ -113,7 +118,8 @@ func TestOmittedProtections(t *testing.T) {
 // Without its owner, the device of a person who leaves would stay enabled.
 func TestOwnerOfALeaversDeviceIsAProtection(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, sections := t.Context(), sections()
+		ctx := t.Context()
+		sections := sections()
 		must(s.ConfigFile.ApplyConfig(ctx, document(t, sections["user"]+","+sections["device"], "", `,"owner":{"name":"x"}`)))
 		for _, users := range []string{`[]`, `[{"name":"x","enabled":false}]`} {
 			file := document(t, `"remove":true,"force":true,"users":`+users+","+sections["device"], "")
@@ -156,7 +162,7 @@ func TestReceiverThatLostItsSecretIsReported(t *testing.T) {
 		must(s.ConfigFile.ApplyConfig(t.Context(), document(t, file, "")))
 		out := must(s.ConfigFile.ApplyConfig(t.Context(), document(t, file, `,"user":"u"`)))
 		if len(out.Changes) != 0 || len(out.Unresolved) != 1 {
-			t.Errorf("%+v, want only an unresolved difference", out)
+			t.Errorf("ApplyConfig = %+v, want only an unresolved difference", out)
 		}
 	})
 }
@@ -164,7 +170,8 @@ func TestReceiverThatLostItsSecretIsReported(t *testing.T) {
 // The answer to a check is the same for right and wrong secrets, for existing and for new objects.
 func TestCheckTestsNoSecret(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, key := t.Context(), newPublicKey()
+		ctx := t.Context()
+		key := newPublicKey()
 		file := func(name, secret string, pem []byte) api.ConfigApply {
 			return document(t, `"users":[{"name":%[1]q,"password":%[2]q}],
 				"enrol_keys":[{"name":%[1]q,"secret":%[2]q,"expires":"2001-01-01T00:00:00Z"}],
@@ -172,19 +179,23 @@ func TestCheckTestsNoSecret(t *testing.T) {
 					"ca":%[4]q,"certificate":%[4]q,"key":%[4]q}],
 				"devices":[{"name":%[1]q,"key":%[3]q,"preshared_key":%[2]q}]`, name, secret, key, pem)
 		}
-		right, pem := newPublicKey(), certificateWithKey()
+		right := newPublicKey()
+		pem := certificateWithKey()
 		must(s.ConfigFile.ApplyConfig(ctx, file("x", right, pem)))
 		before := s.exported()
 		for name, changes := range map[string]int{"x": 0, "y": 7} {
 			want := must(s.ConfigFile.CheckConfig(ctx, api.ConfigCheck{Config: file(name, right, pem).Config, Remove: true}))
-			if len(want.Changes) != changes || strings.Contains(fmt.Sprint(want), right) {
-				t.Errorf("%s: %+v, want %d changes and no secret", name, want, changes)
+			if len(want.Changes) != changes {
+				t.Errorf("CheckConfig of %s = %+v, want %d changes", name, want, changes)
+			}
+			if strings.Contains(fmt.Sprint(want), right) {
+				t.Errorf("CheckConfig of %s shows the secret: %+v", name, want)
 			}
 			for _, wrong := range []string{newPublicKey(), "file:x"} {
 				guess := file(name, wrong, []byte(wrong)).Config
-				got, err := s.ConfigFile.CheckConfig(ctx, api.ConfigCheck{Config: guess, Remove: true})
-				if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-					t.Errorf("%s with a wrong secret: %+v, %v; want %+v", name, got, err, want)
+				got := must(s.ConfigFile.CheckConfig(ctx, api.ConfigCheck{Config: guess, Remove: true}))
+				if fmt.Sprint(got) != fmt.Sprint(want) {
+					t.Errorf("CheckConfig of %s with a wrong secret = %+v, want %+v", name, got, want)
 				}
 			}
 		}

@@ -42,7 +42,8 @@ func (s *testService) find(name string) model.Device {
 
 // enrol lets a machine enrol with a new key. The identity may be zero.
 func (s *testService) enrol(host string, identity cluster.Identity) (model.Device, error) {
-	ctx, key := s.t.Context(), must(model.ParseKey(newPublicKey()))
+	ctx := s.t.Context()
+	key := must(model.ParseKey(newPublicKey()))
 	g := cluster.Grant{
 		Kind:    cluster.GrantEnrolKey,
 		ID:      model.GrantID(key[:16]),
@@ -192,7 +193,8 @@ func TestFileRevivesNoKey(t *testing.T) {
 func TestBlockedDeviceIsReplacedAfterItsRemoval(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		const file = `"merge":true,"devices":[{"name":"laptop","key":%q}]`
-		ctx, stolen, next := t.Context(), newPublicKey(), newPublicKey()
+		ctx := t.Context()
+		stolen, next := newPublicKey(), newPublicKey()
 		s.apply(file, stolen)
 		noError(t, s.Fleet.RemoveDevice(ctx, "laptop"))
 		s.apply(file, stolen)
@@ -210,7 +212,8 @@ func TestBlockedDeviceIsReplacedAfterItsRemoval(t *testing.T) {
 // Whoever has the private key of a removed device may be able to add that key again, but not with its former tags.
 func TestFileGivesNothingBackToAKeyThatWasAddedAgain(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
-		ctx, key := t.Context(), s.add("laptop", "admins").Device.ID
+		ctx := t.Context()
+		key := s.add("laptop", "admins").Device.ID
 		file := api.ConfigApply{Config: must(s.ConfigFile.Config(ctx, false)), Merge: true}
 		noError(t, s.Fleet.RemoveDevice(ctx, "laptop"))
 		must(s.Fleet.AddOwnDevice(api.WithCaller(ctx, l.Caller), api.NewOwnDevice{Name: "mine", PublicKey: key}))
@@ -225,7 +228,8 @@ func TestFileGivesNothingBackToAKeyThatWasAddedAgain(t *testing.T) {
 
 func TestRemovedThinClientReturnsDisabled(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, machine := t.Context(), cluster.Identity{Source: cluster.IdentityTPM, ID: model.DeviceID{7}}
+		ctx := t.Context()
+		machine := cluster.Identity{Source: cluster.IdentityTPM, ID: model.DeviceID{7}}
 		must(s.enrol("till", machine))
 		must(s.Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"till"}, Tag: []string{"payments"}}))
 		file := api.ConfigApply{Config: must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))}
@@ -257,7 +261,8 @@ func TestRemovedThinClientReturnsDisabled(t *testing.T) {
 
 func TestRemovedUserReturnsDisabled(t *testing.T) {
 	inEachMode(t, func(t *testing.T, s *testService, mode string) {
-		ctx, laptop, phone := t.Context(), newPublicKey(), newPublicKey()
+		ctx := t.Context()
+		laptop, phone := newPublicKey(), newPublicKey()
 		file := func(state, moreDevices string) string {
 			return mode + fmt.Sprintf(`"users":[{"name":"anna","role":"admin"},
 				{"name":"ben","role":"admin","initial_password":"hush hush hush"%s}],
@@ -353,15 +358,16 @@ func TestRevertRestoresADevice(t *testing.T) {
 					"rules":{"rules":[{"from":"till","to":"10.1.0.1"}]}`
 				s.apply(file, key)
 				must(s.Fleet.ChangeDevice(ctx, "till", requestOf[api.DeviceChange](manualChange{Edit: edit})))
-				was, rules := s.find("till"), must(s.Rulebook.ListRules(ctx)).Rules
-				time.Sleep(time.Second)
+				was := s.find("till")
+				rules := must(s.Rulebook.ListRules(ctx)).Rules
+				time.Sleep(time.Second) // so that a new device would have another creation time
 
 				// meanwhile another device has the name
 				s.apply(`"remove":true,"devices":[],"rules":{}`)
 				s.apply(`"devices":[{"name":"till","key":%q}]`, newPublicKey())
 				s.apply(file, key)
 				if is := s.find("till"); fmt.Sprint(is) != fmt.Sprint(was) {
-					t.Errorf("got %+v, want %+v", is, was)
+					t.Errorf("the restored device is %+v, want %+v", is, was)
 				}
 				if is := must(s.Rulebook.ListRules(ctx)).Rules; is[0].ID != rules[0].ID {
 					t.Errorf("the rule is %+v, want %+v", is, rules)
@@ -382,7 +388,7 @@ func TestRestoredDeviceTakesNoAddress(t *testing.T) {
 		s.apply(`"remove":true,"devices":[]`)
 		out := s.apply(`"devices":[`+till+`,`+other+`]`, key, otherKey, was[0])
 		if len(out.Warnings) != 1 {
-			t.Errorf("warnings: %q", out.Warnings)
+			t.Errorf("the warnings are %q, want one for the lost address", out.Warnings)
 		}
 		is := s.find("till").Addresses
 		if len(is) != 2 || is[0] == was[0] {
@@ -402,10 +408,10 @@ func TestSelfAddedDevicesStay(t *testing.T) {
 		s.addOwn(l, "phone")
 		kiosk := must(s.enrol("kiosk", cluster.Identity{}))
 		if got := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{})).Devices; len(got) > 0 {
-			t.Errorf("exported: %+v", got)
+			t.Errorf("the export has the devices %+v, want none", got)
 		}
 		if got := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true})).Devices; len(got) != 2 {
-			t.Errorf("exported with all devices: %+v", got)
+			t.Errorf("the export of all devices has %+v, want the phone and the kiosk", got)
 		}
 		applyTwice(ctx, t, s, api.ConfigApply{Config: before}, "")
 

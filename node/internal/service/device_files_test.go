@@ -49,50 +49,69 @@ func TestLinesOfNewFiles(t *testing.T) {
 		key, want string
 		warning   string
 	}{
-		{"default", nil, options{}, "DNS", "IPv6, 100.64.0.1", ""},
-		{"closed rules", []change{closed}, options{}, "DNS", "IPv6, 100.64.0.1", api.FileLacksDNS},
-		{"allowed resolver", []change{closed, allowing("devices", "10.99.0.53")}, options{}, "DNS", "IPv6, 100.64.0.1", ""},
-		{"denied resolver", []change{closed}, options{DNS: new("10.1.0.53")}, "DNS", "10.1.0.53", api.FileLacksDNS},
-		{"split by the setting", []change{split}, options{}, "DNS", "100.64.0.1", ""},
-		{"split and closed", []change{split, closed}, options{}, "DNS", "", ""},
-		{"split by its option", nil, options{AllowedIPs: serverRoute}, "DNS", "", ""},
-		{"server off", []change{setting("dns", "off")}, options{}, "DNS", "", api.FileLacksDNS},
-		{"published names", []change{names}, options{}, "DNS", "IPv6, 100.64.0.1, gatemesh.internal", ""},
-		{"IPv4 only", nil, options{IPv4Only: new(true)}, "DNS", "100.64.0.1", ""},
-		{"IPv6 not routed", []change{setting("device-allowed-ips", "0.0.0.0/0")}, options{}, "DNS", "100.64.0.1", ""},
-		{"rule for IPv4 sources", []change{closed, allowing("100.64.0.0/12", "internet")}, options{}, "DNS", "100.64.0.1", ""},
-		{"chosen IPv4 address", nil, options{DNS: new("100.64.0.1")}, "DNS", "100.64.0.1", ""},
-		{"none", nil, options{DNS: new("none")}, "DNS", "", ""},
-		{"only a domain", nil, options{DNS: new("corp.example")}, "DNS", "IPv6, 100.64.0.1, corp.example", ""},
+		{name: "default", key: "DNS", want: "IPv6, 100.64.0.1"},
+		{name: "closed rules", before: []change{closed}, key: "DNS", want: "IPv6, 100.64.0.1", warning: api.FileLacksDNS},
+		{name: "allowed resolver", before: []change{closed, allowing("devices", "10.99.0.53")}, key: "DNS", want: "IPv6, 100.64.0.1"},
 		{
-			"resolver in the pool", nil,
-			options{AllowedIPs: serverRoute, DNS: new("100.64.0.1,corp.example")},
-			"AllowedIPs", "10.99.0.0/24, 100.64.0.1/32", "",
+			name:    "denied resolver",
+			before:  []change{closed},
+			options: options{DNS: new("10.1.0.53")},
+			key:     "DNS",
+			want:    "10.1.0.53",
+			warning: api.FileLacksDNS,
+		},
+		{name: "split by the setting", before: []change{split}, key: "DNS", want: "100.64.0.1"},
+		{name: "split and closed", before: []change{split, closed}, key: "DNS", want: ""},
+		{name: "split by its option", options: options{AllowedIPs: serverRoute}, key: "DNS", want: ""},
+		{name: "server off", before: []change{setting("dns", "off")}, key: "DNS", want: "", warning: api.FileLacksDNS},
+		{name: "published names", before: []change{names}, key: "DNS", want: "IPv6, 100.64.0.1, gatemesh.internal"},
+		{name: "IPv4 only", options: options{IPv4Only: new(true)}, key: "DNS", want: "100.64.0.1"},
+		{name: "IPv6 not routed", before: []change{setting("device-allowed-ips", "0.0.0.0/0")}, key: "DNS", want: "100.64.0.1"},
+		{name: "rule for IPv4 sources", before: []change{closed, allowing("100.64.0.0/12", "internet")}, key: "DNS", want: "100.64.0.1"},
+		{name: "chosen IPv4 address", options: options{DNS: new("100.64.0.1")}, key: "DNS", want: "100.64.0.1"},
+		{name: "none", options: options{DNS: new("none")}, key: "DNS", want: ""},
+		{name: "only a domain", options: options{DNS: new("corp.example")}, key: "DNS", want: "IPv6, 100.64.0.1, corp.example"},
+		{
+			name:    "resolver in the pool",
+			options: options{AllowedIPs: serverRoute, DNS: new("100.64.0.1,corp.example")},
+			key:     "AllowedIPs",
+			want:    "10.99.0.0/24, 100.64.0.1/32",
 		},
 		{
-			"resolver in an unrouted network",
-			[]change{addingNetwork("lab", "10.98.0.0/24")},
-			options{AllowedIPs: serverRoute, DNS: new("10.98.0.53")},
-			"DNS", "10.98.0.53", api.FileLacksDNS,
+			name:    "resolver in an unrouted network",
+			before:  []change{addingNetwork("lab", "10.98.0.0/24")},
+			options: options{AllowedIPs: serverRoute, DNS: new("10.98.0.53")},
+			key:     "DNS",
+			want:    "10.98.0.53",
+			warning: api.FileLacksDNS,
 		},
 		{
-			"allowed but unrouted",
-			[]change{allowing("devices", "10.98.0.0/24")},
-			options{AllowedIPs: serverRoute},
-			"AllowedIPs", "10.99.0.0/24", api.FileLacksRoute,
+			name:    "allowed but unrouted",
+			before:  []change{allowing("devices", "10.98.0.0/24")},
+			options: options{AllowedIPs: serverRoute},
+			key:     "AllowedIPs",
+			want:    "10.99.0.0/24",
+			warning: api.FileLacksRoute,
 		},
-		{"NetworkManager without a domain", nil, options{For: new("networkmanager")}, "DNS", "100.64.0.1", ""},
+		{name: "NetworkManager without a domain", options: options{For: new("networkmanager")}, key: "DNS", want: "100.64.0.1"},
 		{
-			"NetworkManager",
-			[]change{names},
-			options{For: new("networkmanager"), IPv4Only: new(true)},
-			"DNS", "100.64.0.1, gatemesh.internal, ~.", "",
+			name:    "NetworkManager",
+			before:  []change{names},
+			options: options{For: new("networkmanager"), IPv4Only: new(true)},
+			key:     "DNS",
+			want:    "100.64.0.1, gatemesh.internal, ~.",
 		},
-		{"wireproxy", nil, options{For: new("wireproxy"), DNS: new("10.9.9.9,~corp")}, "DNS", "10.9.9.9", ""},
-		{"laptop", nil, options{}, api.LineKeepalive, "25", ""},
-		{"quiet laptop", nil, options{Keepalive: new(0)}, api.LineKeepalive, "", ""},
-		{"phone", nil, options{QR: true}, api.LineKeepalive, "", ""},
-		{"phone as a destination", []change{allowing("10.99.0.5", "devices")}, options{QR: true}, api.LineKeepalive, "25", ""},
+		{name: "wireproxy", options: options{For: new("wireproxy"), DNS: new("10.9.9.9,~corp")}, key: "DNS", want: "10.9.9.9"},
+		{name: "laptop", key: api.LineKeepalive, want: "25"},
+		{name: "quiet laptop", options: options{Keepalive: new(0)}, key: api.LineKeepalive, want: ""},
+		{name: "phone", options: options{QR: true}, key: api.LineKeepalive, want: ""},
+		{
+			name:    "phone as a destination",
+			before:  []change{allowing("10.99.0.5", "devices")},
+			options: options{QR: true},
+			key:     api.LineKeepalive,
+			want:    "25",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			withService(t, func(t *testing.T, s *testService) {
@@ -215,26 +234,28 @@ func TestRenewalKeepsTheDNSLine(t *testing.T) {
 func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
 	closed := defaults(api.Deny, api.Deny)
 	lab := addingNetwork("lab", "10.98.0.0/24")
-	for _, c := range []struct {
+	summary := setting("branch-summary", "10.16.0.0/12")
+	newBranchNetwork := branching("router", "10.21.0.0/24")
+	for name, c := range map[string]struct {
 		changes []change
 		marked  string
 	}{
-		{[]change{allowing("devices", "10.99.0.0/24"), closed, setting("device-allowed-ips", "cluster")}, ""},
-		{[]change{setting("dns", "on"), setting("branch-summary", "10.16.0.0/12")}, ""},
-		{[]change{setting("dns", "off")}, ""},
-		{[]change{closed, setting("device-dns", "none")}, ""},
-		{[]change{setting("device-dns", "corp.example")}, "full phone"},
-		{[]change{allowing("split", "10.16.0.0/12"), setting("branch-summary", "10.16.0.0/12")}, "split"},
-		{[]change{lab}, "router split"},
-		{[]change{closed, lab, allowing("router", "10.98.0.5")}, "router"},
-		{[]change{branching("router", "10.21.0.0/24")}, ""},
-		{[]change{branching("router", "10.21.0.0/24"), allowing("router", "split")}, "split"},
-		{[]change{branching("full", "10.21.0.0/24")}, "full"},
-		{[]change{allowing("full", "phone")}, "phone"},
-		{[]change{setting("device-dns", "10.99.0.53")}, "full phone"},
-		{[]change{setting("device-mtu", "1380")}, "full phone router split"},
+		"narrower routes":           {changes: []change{allowing("devices", "10.99.0.0/24"), closed, setting("device-allowed-ips", "cluster")}},
+		"names and a summary":       {changes: []change{setting("dns", "on"), summary}},
+		"no name server":            {changes: []change{setting("dns", "off")}},
+		"no resolver":               {changes: []change{closed, setting("device-dns", "none")}},
+		"a search domain":           {changes: []change{setting("device-dns", "corp.example")}, marked: "full phone"},
+		"an allowed summary":        {changes: []change{allowing("split", "10.16.0.0/12"), summary}, marked: "split"},
+		"a network open to all":     {changes: []change{lab}, marked: "router split"},
+		"a network open to one":     {changes: []change{closed, lab, allowing("router", "10.98.0.5")}, marked: "router"},
+		"a branch moves":            {changes: []change{newBranchNetwork}},
+		"an allowed branch moves":   {changes: []change{newBranchNetwork, allowing("router", "split")}, marked: "split"},
+		"a device becomes a branch": {changes: []change{branching("full", "10.21.0.0/24")}, marked: "full"},
+		"a phone is a destination":  {changes: []change{allowing("full", "phone")}, marked: "phone"},
+		"another resolver":          {changes: []change{setting("device-dns", "10.99.0.53")}, marked: "full phone"},
+		"another MTU":               {changes: []change{setting("device-mtu", "1380")}, marked: "full phone router split"},
 	} {
-		t.Run(c.changes[len(c.changes)-1].name, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			withLivingFleet(t, func(t *testing.T, f *livingFleet) {
 				f.makeChanges(c.changes...)
 				found, _, err := f.Fleet.SearchDevices(t.Context(), api.DeviceQuery{State: "needs-file"})
@@ -265,22 +286,21 @@ func TestHarmfulChangeWaitsForConfirmation(t *testing.T) {
 		} {
 			before := f.Position()
 			if err := c.run(ctx, f.testService); fault.CodeOf(err) != fault.NeedsConfirmation {
-				t.Errorf("%s: the error is %v", c.name, err)
+				t.Errorf("%s: got the error %v, want the code %s", c.name, err, fault.NeedsConfirmation)
 			}
 			if f.Position() != before {
 				t.Errorf("%s was stored", c.name)
 			}
 		}
 
+		// A revocation warns, but does not wait.
 		f.makeChanges(allowing("tag:staff", "internet"), allowing("phone", "internet"), closed)
 		for _, c := range []struct {
 			revocation change
 			device     string
 		}{{tagging("full"), "full"}, {removingRules, "phone"}} {
 			noError(t, c.revocation.run(ctx, f.testService))
-			if !warnsOf(impact.Warnings, "1 working device would lose DNS", c.device) {
-				t.Errorf("%s: the warnings are %q", c.revocation.name, impact.Warnings)
-			}
+			wantWarning(t, impact.Warnings, "1 working device would lose DNS", c.device)
 		}
 	})
 }
@@ -308,6 +328,13 @@ func (s *testService) warningsOf(c change) []api.ImpactWarning {
 	return impact.Warnings
 }
 
+func wantWarning(t *testing.T, warnings []api.ImpactWarning, effect, device string) {
+	t.Helper()
+	if !warnsOf(warnings, effect, device) {
+		t.Errorf("the warnings are %q, want %q for %s", warnings, effect, device)
+	}
+}
+
 func TestWarningsOfPossibleLosses(t *testing.T) {
 	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
 		imported := model.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}
@@ -321,9 +348,7 @@ func TestWarningsOfPossibleLosses(t *testing.T) {
 			{defaults(api.Deny, api.Deny), "1 working device may lose DNS", "full"},
 			{allowing("devices", "router:tcp/443"), "1 working device may lose the local network", "client"},
 		} {
-			if got := f.warningsOf(c.change); !warnsOf(got, c.effect, c.device) {
-				t.Errorf("%s: the warnings are %q", c.name, got)
-			}
+			wantWarning(t, f.warningsOf(c.change), c.effect, c.device)
 		}
 	})
 }
@@ -333,14 +358,12 @@ func TestWarningsCountEachDeviceOfACohort(t *testing.T) {
 		anna := s.add("anna").Device
 		s.add("ben")
 		s.add("carl")
-		if got := s.warningsOf(setting("device-mtu", "1380")); !warnsOf(got, "3 working devices would need a new file", "carl") {
-			t.Errorf("the warnings are %q", got)
-		}
+		wantWarning(t, s.warningsOf(setting("device-mtu", "1380")), "3 working devices would need a new file", "carl")
+
+		// A rule for one address takes its device out of the cohort.
 		s.add("dora")
 		s.makeChanges(allowing(anna.Addresses[0], "internet"))
-		if got := s.warningsOf(defaults(api.Deny, api.Deny)); !warnsOf(got, "3 working devices would lose DNS", "ben") {
-			t.Errorf("with a rule for one address, the warnings are %q", got)
-		}
+		wantWarning(t, s.warningsOf(defaults(api.Deny, api.Deny)), "3 working devices would lose DNS", "ben")
 	}, hasResolvers)
 }
 
@@ -348,9 +371,7 @@ func TestRenewalAfterNewPublicName(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		s.makeChanges(setting("dns-public-name", "old.example.org"))
 		file := strings.Replace(s.withoutInner6(s.add("anna").Text), "DNS = IPv6, 100.64.0.1\n", "", 1) // as the note on resolvconf advises
-		if got := s.warningsOf(setting("dns-public-name", "new.example.org")); !warnsOf(got, "need a new file", "anna") {
-			t.Errorf("the warnings are %q", got)
-		}
+		wantWarning(t, s.warningsOf(setting("dns-public-name", "new.example.org")), "need a new file", "anna")
 		file = s.renewFile("anna", file, api.FileOptions{})
 		if !strings.Contains(file, "Endpoint = new.example.org:") {
 			t.Errorf("the file lacks the new name:\n%s", file)

@@ -17,8 +17,11 @@ import (
 func (s *testService) search(q api.DeviceQuery) string {
 	s.t.Helper()
 	page, total, err := s.Fleet.SearchDevices(s.t.Context(), q)
-	if err != nil || (q.Limit == 0 && total != len(page)) {
-		s.t.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
+	if err != nil {
+		s.t.Fatalf("SearchDevices(%+v): %v", q, err)
+	}
+	if q.Limit == 0 && total != len(page) {
+		s.t.Fatalf("SearchDevices(%+v) returns %d of %d devices, want all", q, len(page), total)
 	}
 	var names []string
 	for _, d := range page {
@@ -40,7 +43,8 @@ func sorted(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{So
 // Queries that need connected devices are tested with whole gateways, in node/tests/admin.
 func TestSearchDevices(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		ctx, ownerID := t.Context(), strings.Repeat("0", 32)
+		ctx := t.Context()
+		ownerID := strings.Repeat("0", 32)
 		s.search(api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, d api.Details) api.Device {
 			return must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: d})).Device
@@ -52,7 +56,7 @@ func TestSearchDevices(t *testing.T) {
 		add("intern", api.Details{Expires: in(time.Hour)})
 		add("lost", api.Details{Owner: &api.Owner{ID: ownerID, Name: "Anna"}})
 		must(s.Fleet.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}))
-		time.Sleep(3 * time.Second)
+		time.Sleep(3 * time.Second) // until the guest has expired
 		for q, want := range map[api.DeviceQuery]string{
 			{}:                          "guest intern lost printer till",
 			words("ZÜR  print"):         "printer",
@@ -79,10 +83,12 @@ func TestSearchDevices(t *testing.T) {
 			s.wantFound(q, want)
 		}
 		found, _, err := s.Fleet.SearchDevices(ctx, sorted("address"))
-		if err != nil || !slices.IsSortedFunc(found, func(a, b api.Device) int {
+		noError(t, err)
+		byAddress := func(a, b api.Device) int {
 			return netip.MustParseAddr(a.Addresses[0]).Compare(netip.MustParseAddr(b.Addresses[0]))
-		}) {
-			t.Errorf("by address: %+v, %v", found, err)
+		}
+		if !slices.IsSortedFunc(found, byAddress) {
+			t.Errorf("SearchDevices = %+v, want the order of the addresses", found)
 		}
 		for _, q := range []api.DeviceQuery{{State: "asleep"}, sorted("-colour"), words(strings.Repeat("x ", 17))} {
 			if _, _, err := s.Fleet.SearchDevices(ctx, q); err == nil {
@@ -97,18 +103,20 @@ func TestSearchFindsEachWriteAtOnce(t *testing.T) {
 		ctx := t.Context()
 		var want []string
 		for i := range 30 {
-			name := fmt.Sprintf("d%02d", i*7%30)
+			name := fmt.Sprintf("d%02d", i*7%30) // not in the order of the names
 			s.add("new")
-			_, err := s.Fleet.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name})
-			if want = append(want, name); i%3 == 2 && err == nil {
-				err, want = s.Fleet.RemoveDevice(ctx, want[1]), slices.Delete(want, 1, 2)
+			must(s.Fleet.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name}))
+			want = append(want, name)
+			if i%3 == 2 {
+				noError(t, s.Fleet.RemoveDevice(ctx, want[1]))
+				want = slices.Delete(want, 1, 2)
 			}
 			if i == 20 {
 				time.Sleep(7 * time.Minute) // the index is dropped
 			}
 			slices.Sort(want)
-			if got := s.search(api.DeviceQuery{}); err != nil || got != strings.Join(want, " ") {
-				t.Fatalf("found %q, want %q; %v", got, want, err)
+			if got := s.search(api.DeviceQuery{}); got != strings.Join(want, " ") {
+				t.Fatalf("after step %d, SearchDevices finds %q, want %q", i, got, want)
 			}
 		}
 	})
@@ -180,6 +188,7 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:tcp/443", Expect: api.Allow}}})
 		wantRefusal(t, errorOf(s.Fleet.SetDetails(admin, api.DetailChange{Filter: everything, Untag: []string{"shop"}})), "would break")
 
+		// A caller in the tunnel needs force to cut off the device that the request comes from.
 		address := netip.MustParseAddr(must(s.Fleet.ShowDevice(admin, "boss")).Addresses[0])
 		boss := api.WithCaller(admin, api.Caller{Role: api.RoleAdmin, Address: address, Local: netip.AddrPortFrom(innerAddr, 8443)})
 		for _, c := range []api.DetailChange{
@@ -193,6 +202,7 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 		s.wantFound(api.DeviceQuery{State: "offline"}, "boss till-1 till-2")
 		must(s.Fleet.SetDetails(boss, api.DetailChange{Filter: everything, Enabled: new(false), Force: true}))
 
+		// An operator may remove a privileged device, but neither add, enable nor restore it.
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		wantRefusal(t, errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Filter: everything, Tag: []string{"admins"}, Force: true})), "may not assign")
 		wantRefusal(t, errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Filter: everything, Enabled: new(true)})), "may not change boss")

@@ -13,13 +13,12 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/service"
-	"gatemesh/vpn/vpntest"
 )
 
+// Each operation that yields a device's file yields the same text, but for the preshared key.
 func TestFileAsText(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
@@ -29,40 +28,53 @@ func TestFileAsText(t *testing.T) {
 		renewed := must(s.Fleet.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
 		rekeyed := must(s.Fleet.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: newPublicKey()}))
 		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
+		if !strings.Contains(added.Text, want) {
+			t.Errorf("AddDevice gives the file\n%s\nwant it to contain\n%s", added.Text, want)
+		}
 		samePSK := strings.NewReplacer(plan.FileContents(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
-		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
-			if text != added.Text || !strings.Contains(text, want) {
-				t.Errorf("got\n%s\nwant\n%s", text, added.Text)
+		for operation, text := range map[string]string{
+			"PlanDevices":     samePSK.Replace(plan.Texts[0]),
+			"RenewDeviceFile": renewed.Text,
+			"RekeyDevice":     samePSK.Replace(rekeyed.Text),
+		} {
+			if text != added.Text {
+				t.Errorf("%s gives the file\n%s\nwant\n%s", operation, text, added.Text)
 			}
-		}
-		name := "other"
-		if _, err := s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
-			t.Error("a malformed detail was taken")
-		}
-		if d, err := s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
-			t.Errorf("%+v, %v", d, err)
 		}
 	})
 }
 
-// A refusal would have its command delete the files of devices that the other one goes on to add.
+func TestMalformedDetailRefusesTheWholeChange(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		s.add("laptop")
+		rename := api.DeviceChange{Name: new("other"), Details: api.Details{Expires: new("x")}}
+		if _, err := s.Fleet.ChangeDevice(ctx, "laptop", rename); err == nil {
+			t.Error("ChangeDevice accepts a malformed expiry")
+		}
+		// The device still has its name.
+		d := must(s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}))
+		if *d.Note != "Ann's" {
+			t.Errorf("ChangeDevice returns the note %q, want Ann's", *d.Note)
+		}
+	})
+}
+
+// Two commands send the same batch, and both succeed. A refused command would delete the files of the devices that the
+// other command adds.
 func TestBatchTwiceAtOnce(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		var b api.DeviceBatch
-		for i := range 400 {
-			_, key := vpntest.NewKey()
-			b.Devices = append(b.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: model.KeyString(key)})
+		for i := range 400 { // enough for the two requests to overlap
+			b.Devices = append(b.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: newPublicKey()})
 		}
-		plan, err := s.Fleet.PlanDevices(t.Context(), b)
-		if err != nil {
-			t.Fatal(err)
-		}
+		plan := must(s.Fleet.PlanDevices(t.Context(), b))
 		var both errgroup.Group
 		for range 2 {
 			both.Go(func() error { return s.Fleet.AddDevices(t.Context(), plan.Batch) })
 		}
 		if err := both.Wait(); err != nil {
-			t.Error(err)
+			t.Errorf("AddDevices: %v", err)
 		}
 	})
 }
@@ -82,7 +94,7 @@ func TestKeywordsAreNoNames(t *testing.T) {
 				"invite": errorOf(s.Enrolment.CreateInvitation(ctx, api.NewInvitation{Device: name})),
 			} {
 				if !refused(err, "another meaning in rules") {
-					t.Errorf("%s %s: %v", what, name, err)
+					t.Errorf("%s %s: got the error %v, want a refusal of the name", what, name, err)
 				}
 			}
 			if d := enrolAs(t, s, key, name); d.Name == name {
@@ -117,14 +129,17 @@ func TestRepeatedRequests(t *testing.T) {
 			{http.MethodPatch, "/v1/devices/two", `{"name":"four","enabled":false}`},
 			{http.MethodPost, "/v1/devices/three/rekey", `{"public_key":"` + key + `"}`},
 		} {
-			first, want := ask("k", c.method, c.path, c.body)
-			second, got := ask("k", c.method, c.path, c.body)
-			if first != http.StatusOK || second != http.StatusOK || got != want {
-				t.Errorf("%s %s: %d %s, then %d %s", c.method, c.path, first, want, second, got)
+			code, first := ask("k", c.method, c.path, c.body)
+			if code != http.StatusOK {
+				t.Fatalf("%s %s = %d %s, want 200", c.method, c.path, code, first)
+			}
+			code, second := ask("k", c.method, c.path, c.body)
+			if code != http.StatusOK || second != first {
+				t.Errorf("the repeated %s %s = %d %s, want 200 %s", c.method, c.path, code, second, first)
 			}
 		}
 		if code, _ := ask("another", http.MethodDelete, "/v1/devices/one", ""); code != http.StatusNotFound {
-			t.Errorf("another request to remove what is gone: %d", code)
+			t.Errorf("another request to remove the removed device gets the status %d, want 404", code)
 		}
 	})
 }
@@ -144,20 +159,21 @@ func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		var saved strings.Builder
 		h := rpc.Handler(spying{s.API, &saved}, slog.New(slog.DiscardHandler))
-		for _, path := range []string{"/v1/devices", "/v1/devices/one/rekey"} {
-			_, public := vpntest.NewKey()
-			body := `{"public_key":"` + model.KeyString(public) + `"}`
-			if path == "/v1/devices" {
-				body = `{"name":"one",` + body[1:]
-			}
+		for _, request := range []struct{ path, body string }{
+			{path: "/v1/devices", body: fmt.Sprintf(`{"name":"one","public_key":%q}`, newPublicKey())},
+			{path: "/v1/devices/one/rekey", body: fmt.Sprintf(`{"public_key":%q}`, newPublicKey())},
+		} {
+			path := request.path
 			var answers [2]api.FileContents
 			for i := range answers {
-				r, answer := httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)), httptest.NewRecorder()
+				r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(request.body))
 				r.Header.Set(rpc.IdempotencyHeader, "k")
+				answer := httptest.NewRecorder()
 				h.ServeHTTP(answer, r)
-				if err := json.Unmarshal(answer.Body.Bytes(), &answers[i]); err != nil || answer.Code != http.StatusOK {
-					t.Fatalf("%s: %d %s", path, answer.Code, answer.Body)
+				if answer.Code != http.StatusOK {
+					t.Fatalf("POST %s = %d %s, want 200", path, answer.Code, answer.Body)
 				}
+				noError(t, json.Unmarshal(answer.Body.Bytes(), &answers[i]))
 			}
 			if answers[0].Text != answers[1].Text {
 				t.Errorf("%s: the repeated request gets another file", path)
@@ -174,23 +190,19 @@ func TestRestoreDeviceRefusals(t *testing.T) {
 		ctx := t.Context()
 		remove := func(name string) {
 			noError(t, s.Fleet.RemoveDevice(ctx, name))
-			time.Sleep(time.Second)
+			time.Sleep(time.Second) // so that each removal has its own time
 		}
-		isRefused := func(part string) {
-			if _, err := s.Fleet.RestoreDevice(ctx, "phone"); !refused(err, part) {
-				t.Errorf("got %v, want %q", err, part)
-			}
-		}
+		restore := func() error { return errorOf(s.Fleet.RestoreDevice(ctx, "phone")) }
 		e := s.add("phone")
 		remove("phone")
 		other := api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{Name: "phone", Key: newPublicKey(), Addresses: e.Device.Addresses}}}}
 		must(s.ConfigFile.ApplyConfig(ctx, other))
-		isRefused("has its name")
+		wantRefusal(t, restore(), "has its name")
 		other.Config.Devices[0].Name = "tablet"
 		must(s.ConfigFile.ApplyConfig(ctx, other))
-		isRefused("belongs to another device")
+		wantRefusal(t, restore(), "belongs to another device")
 		remove("tablet")
 		must(s.Fleet.RestoreDevice(ctx, "phone"))
-		isRefused("no removed device is called")
+		wantRefusal(t, restore(), "no removed device is called")
 	})
 }

@@ -46,23 +46,25 @@ func TestEnrolKeyGivesNoRights(t *testing.T) {
 		first := enrolRequest(key)
 		s.Enrolment.AnswerDevice(t.Context(), "", first)
 		impostor := enrolRequest(key) // knows the enrol key and the first device's public key
-		impostor.PublicKey, impostor.Proof = first.PublicKey, control.Proof(first.PublicKey, impostor.Enrol.PresharedKey)
+		impostor.PublicKey = first.PublicKey
+		impostor.Proof = control.Proof(first.PublicKey, impostor.Enrol.PresharedKey)
 		for _, enrol := range []*control.EnrolRequest{impostor.Enrol, nil} {
 			impostor.Enrol = enrol
 			if answer := s.Enrolment.AnswerDevice(t.Context(), "", impostor); answer.State.Exists() || answer.Name != "" {
 				t.Errorf("an impostor is told %+v", answer)
 			}
 		}
-		if first.Enrol = nil; s.Enrolment.AnswerDevice(t.Context(), "", first).State != control.DeviceActive {
+		first.Enrol = nil
+		if s.Enrolment.AnswerDevice(t.Context(), "", first).State != control.DeviceActive {
 			t.Error("the first device has lost its preshared key")
 		}
+
+		// Once a rule names the tag, an operator's key assigns the tag no more.
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}})
 		wantEnrolment(t, s, key, control.DeviceRefused, api.TokenOpen)
-		if _, err := s.Enrolment.CreateEnrolKey(operator, api.NewEnrolKey{Tags: []string{"admins"}}); !refused(err, "may not assign") {
-			t.Errorf("a key with a tag that a rule names: %v", err)
-		}
+		wantRefusal(t, errorOf(s.Enrolment.CreateEnrolKey(operator, api.NewEnrolKey{Tags: []string{"admins"}})), "may not assign")
 		if spent := must(s.Enrolment.ListEnrolKeys(t.Context()))[0].Spent; spent != 1 {
-			t.Errorf("%d uses are spent", spent)
+			t.Errorf("%d uses are spent, want 1", spent)
 		}
 	})
 }
@@ -72,17 +74,14 @@ func TestEnrolKeyEndsWithItsMaker(t *testing.T) {
 		key := enrolKeyOf(api.WithCaller(t.Context(), l.Caller), s, api.NewEnrolKey{Uses: 9})
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenOpen)
 		if keys := must(s.Accounts.ListUsers(t.Context()))[0].EnrolKeys; len(keys) != 1 {
-			t.Errorf("the user's enrol keys: %v", keys)
+			t.Errorf("the user has the enrol keys %v, want one", keys)
 		}
-		for _, c := range []struct {
-			role, state string
-			deviceState control.DeviceState
-		}{{api.RoleViewer, api.TokenSuspended, control.KeyEnded}, {api.RoleOperator, api.TokenOpen, control.DeviceActive}} {
-			must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(c.role)}))
-			wantEnrolment(t, s, key, c.deviceState, c.state)
-		}
+		must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleViewer)}))
+		wantEnrolment(t, s, key, control.KeyEnded, api.TokenSuspended)
+		must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleOperator)}))
+		wantEnrolment(t, s, key, control.DeviceActive, api.TokenOpen)
 		noError(t, s.Accounts.RemoveUser(t.Context(), "anna"))
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // for the background work
 		wantEnrolment(t, s, key, control.KeyEnded, api.TokenSuspended)
 	})
 }
@@ -90,9 +89,13 @@ func TestEnrolKeyEndsWithItsMaker(t *testing.T) {
 func TestEnrolKeyNeedsAnAddress(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
-		for text, addresses := range map[string][]string{"no gateway has": nil, "not HOST:PORT": {"lb"}, "at most": strings.Fields(strings.Repeat("lb:1 ", 13))} {
+		for text, addresses := range map[string][]string{
+			"no gateway has": nil,
+			"not HOST:PORT":  {"lb"},
+			"at most":        strings.Fields(strings.Repeat("lb:1 ", 13)),
+		} {
 			if _, err := s.Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Addresses: addresses}); !refused(err, text) {
-				t.Errorf("%v: %v", addresses, err)
+				t.Errorf("CreateEnrolKey with the addresses %q: got the error %v, want %q", addresses, err, text)
 			}
 		}
 		if keys := must(s.Enrolment.ListEnrolKeys(ctx)); len(keys) > 0 {
@@ -107,8 +110,11 @@ func TestEnrolmentNeedsThePrivateKey(t *testing.T) {
 		r := enrolRequest(enrolKeyOf(t.Context(), s, api.NewEnrolKey{}))
 		_, r.PublicKey = vpntest.NewKey()
 		r.Proof = control.Proof(r.PublicKey, r.Enrol.PresharedKey)
-		if state := s.Enrolment.AnswerDevice(t.Context(), "", r).State; state != control.DeviceRefused || len(must(s.Fleet.ListDevices(t.Context()))) > 0 {
-			t.Errorf("the device is %q", state)
+		if state := s.Enrolment.AnswerDevice(t.Context(), "", r).State; state != control.DeviceRefused {
+			t.Errorf("the device is %q, want %q", state, control.DeviceRefused)
+		}
+		if all := must(s.Fleet.ListDevices(t.Context())); len(all) > 0 {
+			t.Errorf("the refused request has added %+v", all)
 		}
 	})
 }
@@ -119,11 +125,11 @@ func TestReadOnlyGatewayAnswersNoDevice(t *testing.T) {
 		key := enrolKeyOf(t.Context(), s, api.NewEnrolKey{Uses: 9})
 		known := enrolRequest(key)
 		s.Enrolment.AnswerDevice(t.Context(), "", known)
-		free.Store(40 << 20) // too little to write, enough to close
-		time.Sleep(3 * time.Second)
+		free.Store(40 << 20)        // too little to write, enough to close
+		time.Sleep(3 * time.Second) // until the store has looked at the disk
 		wantEnrolment(t, s, key, control.GatewayUnavailable, api.TokenOpen)
 		if state := s.Enrolment.AnswerDevice(t.Context(), "", known).State; state != control.GatewayUnavailable {
-			t.Errorf("a known device is %q", state)
+			t.Errorf("a known device is %q, want %q", state, control.GatewayUnavailable)
 		}
 	}, func(h *host) {
 		free.Store(200 << 20)
@@ -136,14 +142,13 @@ func TestOperatorApprovesNoPrivilegedDevice(t *testing.T) {
 		operator := api.WithCaller(t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator})
 		s.Enrolment.AnswerDevice(t.Context(), "", enrolRequest(enrolKeyOf(t.Context(), s, api.NewEnrolKey{Tags: []string{"admins"}}))) // a rule needs one
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}})
-		for tag, allowed := range map[string]bool{"kiosk": true, "admins": false} {
+		approve := func(tag string) error {
 			key := enrolKeyOf(t.Context(), s, api.NewEnrolKey{Approve: true, Tags: []string{tag}})
 			name := s.Enrolment.AnswerDevice(t.Context(), "", enrolRequest(key)).Name
-			if _, err := s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Approve: true}); (allowed && err != nil) ||
-				(!allowed && !refused(err, "may not assign")) {
-				t.Errorf("with the tag %s: %v", tag, err)
-			}
+			return errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Approve: true}))
 		}
+		noError(t, approve("kiosk"))
+		wantRefusal(t, approve("admins"), "may not assign")
 	})
 }
 

@@ -13,11 +13,13 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"pgregory.net/rapid"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node/api"
@@ -94,6 +96,32 @@ func withAnna(t *testing.T, test func(*testing.T, *testService, api.NewLogin)) {
 	})
 }
 
+// A property checks one case, in a synctest bubble of its own. It returns the violation, so that rapid can shrink the case.
+type property[Case any] func(*testing.T, Case) error
+
+func (p property[Case]) run(t *testing.T, c Case) (err error) {
+	synctest.Test(t, func(t *testing.T) { err = p(t, c) })
+	return err
+}
+
+// check tests random cases. Each case needs a new store, so the short form tests only the first few seeds.
+func (p property[Case]) check(t *testing.T, cases *rapid.Generator[Case], shortSeeds int) {
+	t.Helper()
+	if !testenv.Long() {
+		for seed := range shortSeeds {
+			if err := p.run(t, cases.Example(seed)); err != nil {
+				t.Fatalf("seed %d: %v", seed, err)
+			}
+		}
+		return
+	}
+	rapid.Check(t, func(r *rapid.T) {
+		if err := p.run(t, cases.Draw(r, "case")); err != nil {
+			r.Fatal(err)
+		}
+	})
+}
+
 const devicePort = 51820
 
 var (
@@ -160,7 +188,7 @@ func newTestService(t *testing.T, h host) *testService {
 		must(s.Settings.ChangeSettings(t.Context(), map[string]string{model.SettingDNSResolvers: "10.99.0.53"}))
 		w.run(w.DNS.Run)
 	}
-	return &testService{s, t, w.Store, w}
+	return &testService{API: s, t: t, store: w.Store, parts: w}
 }
 
 // run runs loops until the test ends.
@@ -180,7 +208,9 @@ func (w *wiring) run(loops ...func(context.Context) error) {
 
 // newComponents creates the parts that exist before the cluster.
 func (w *wiring) newComponents() {
-	self, store, log := w.Self, w.Store, w.Log
+	self := w.Self
+	store := w.Store
+	log := w.Log
 	w.Membership = membership.New(membership.Config{
 		Data:        w.Data,
 		Dir:         must(datadir.Open(w.Data)),
@@ -261,7 +291,8 @@ func (w *wiring) newComponents() {
 
 // createCluster makes the gateway the first member of a cluster, and creates the other parts.
 func (w *wiring) createCluster(h host) {
-	t, ctx := w.t, cluster.WithActor(w.t.Context(), audit.Actor)
+	t := w.t
+	ctx := cluster.WithActor(t.Context(), audit.Actor)
 	w.Cluster = must(w.Membership.Join(ctx))
 	links := must(mesh.New(mesh.Config{Key: w.key, Cluster: w.Cluster.ID, Network: w.net, SingleGateway: true}))
 	t.Cleanup(func() { noError(t, links.Close()) })
@@ -357,6 +388,17 @@ func wantRefusal(t *testing.T, err error, text string) {
 	t.Helper()
 	if !refused(err, text) {
 		t.Errorf("got the error %v, want %q", err, text)
+	}
+}
+
+// wantForbidden fails the test unless err refuses the caller's role, with a hint. what names the request.
+func wantForbidden(t *testing.T, what string, err error) {
+	t.Helper()
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok || e.Code != fault.Forbidden {
+		t.Errorf("%s: got the error %v, want the code %s", what, err, fault.Forbidden)
+	} else if e.Hint == "" {
+		t.Errorf("%s: the error %q has no hint", what, err)
 	}
 }
 

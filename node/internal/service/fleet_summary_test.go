@@ -69,7 +69,7 @@ func TestEachFigureOfTheFleetIsAList(t *testing.T) {
 			}
 		}
 		if want := []string{"", "shop", "till", api.NoTag}; !slices.Equal(tags, want) {
-			t.Errorf("got %q, want %q", tags, want)
+			t.Errorf("ListFleet has the tags %q, want %q", tags, want)
 		}
 	})
 }

@@ -122,8 +122,10 @@ var ordinaryChanges = []change{
 }
 
 var (
-	triedNames = []string{"www.example.org", "www.lan", "www.corp.example", "router.gatemesh.internal", "router.vpn.example"}
-	triedHosts = []string{"10.99.0.5", "10.98.0.5", "10.20.0.5", "10.21.0.5"}
+	publicNames   = []string{"www.example.org"}                                // a device's own resolver knows only these names
+	upstreamNames = []string{"www.example.org", "www.lan", "www.corp.example"} // all but the names of devices
+	triedNames    = slices.Concat(upstreamNames, []string{"router.gatemesh.internal", "router.vpn.example"})
+	triedHosts    = []string{"10.99.0.5", "10.98.0.5", "10.20.0.5", "10.21.0.5"}
 )
 
 // abilities is what a device can do, by its own configuration and the gateway's real filter and name server.
@@ -135,14 +137,18 @@ type abilities struct {
 	flows   []string // see tryFlows
 }
 
-// livingFleet has the files that its devices use.
+// livingFleet is a testService with five devices, and the files that they use: the branch "router", the full tunnel "full"
+// with the tag staff, the split tunnel "split", the QR code "phone", and "client", which runs our client.
 type livingFleet struct {
 	*testService
 	files map[string]string // by name; "" for our client
 }
 
 func newLivingFleet(t *testing.T) *livingFleet {
-	f := &livingFleet{newTestService(t, host{resolvers: true, logLevel: slog.LevelWarn}), map[string]string{}}
+	f := &livingFleet{
+		testService: newTestService(t, host{resolvers: true, logLevel: slog.LevelWarn}),
+		files:       map[string]string{},
+	}
 	staff := api.Details{Tags: []string{"staff"}}
 	for _, d := range []api.NewDevice{
 		{Name: "router", Networks: branchNetwork("10.20.0.0/24")},
@@ -208,12 +214,15 @@ func (f *livingFleet) try(name string) (can abilities) {
 	can.flows = f.tryFlows(d, routes)
 	switch {
 	case !can.hasDNS && !wgquick.RoutesEverything(routes):
-		can.names = triedNames[:1] // by its own resolver
+		can.names = publicNames
 	case !can.hasDNS:
 	case f.isInner(resolvers[0]):
-		source := d.Addresses[resolvers[0].BitLen()/128]
+		source := d.Addresses[0]
+		if resolvers[0].Is6() {
+			source = d.Addresses[1]
+		}
 		for _, name := range triedNames {
-			resolves := name == triedNames[0] // by its own resolver
+			resolves := slices.Contains(publicNames, name)
 			if domains == nil || slices.ContainsFunc(domains, func(domain string) bool { return strings.HasSuffix(name, domain) }) {
 				resolves = within(routes, resolvers[0]) && f.parts.tunnel.resolves(source, resolvers[0], name)
 			}
@@ -223,10 +232,10 @@ func (f *livingFleet) try(name string) (can abilities) {
 		}
 	case within(routes, resolvers[0]):
 		if f.parts.tunnel.passes(from, resolvers[0], filter.UDP, 53) {
-			can.names = triedNames[:3]
+			can.names = upstreamNames
 		}
 	case !f.isInside(resolvers[0]):
-		can.names = triedNames[:3]
+		can.names = upstreamNames
 	}
 	for _, host := range triedHosts {
 		to := netip.MustParseAddr(host)
@@ -287,7 +296,8 @@ func (f *livingFleet) apply(c change) error {
 			return fmt.Errorf("%s has lost the names %q, and the warnings are %q", name, lost, impact.Warnings)
 		}
 		unrouted := without(is.allowed, is.reached)
-		if len(without(was.reached, unrouted)) < len(was.reached) && !warnsOf(impact.Warnings, "lose a route", name) {
+		hasLostRoute := len(without(was.reached, unrouted)) < len(was.reached)
+		if hasLostRoute && !warnsOf(impact.Warnings, "lose a route", name) {
 			return fmt.Errorf("%s no longer routes %q, and the warnings are %q", name, unrouted, impact.Warnings)
 		}
 		if marked := f.isMarked(name); !wasMarked[name] && marked != warnsOf(impact.Warnings, "need a new file", name) {

@@ -62,14 +62,14 @@ func TestWhichLossesAsk(t *testing.T) {
 		asks           bool
 		effect, device string
 	}{
-		{defaults(api.Deny, api.Deny), true, "would lose access to other devices", "full"},
-		{addingNetwork("saas", "203.0.113.64/26"), true, "would lose access to the network saas", "full"},
-		{removingNetwork("lab"), true, "would lose access to the network lab", "phone"},
-		{setting("gateway-port", "4500"), true, "would be locked out", "phone"},
-		{removingRules, false, "would lose access to the network lab", "phone"},
-		{tagging("full"), false, "would lose access to the internet", "full"},
-		{disabling, false, "would be locked out", "router"},
-		{disabling, false, "would lose access to branches", "phone"},
+		{change: defaults(api.Deny, api.Deny), asks: true, effect: "would lose access to other devices", device: "full"},
+		{change: addingNetwork("saas", "203.0.113.64/26"), asks: true, effect: "would lose access to the network saas", device: "full"},
+		{change: removingNetwork("lab"), asks: true, effect: "would lose access to the network lab", device: "phone"},
+		{change: setting("gateway-port", "4500"), asks: true, effect: "would be locked out", device: "phone"},
+		{change: removingRules, effect: "would lose access to the network lab", device: "phone"},
+		{change: tagging("full"), effect: "would lose access to the internet", device: "full"},
+		{change: disabling, effect: "would be locked out", device: "router"},
+		{change: disabling, effect: "would lose access to branches", device: "phone"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			withLivingFleet(t, func(t *testing.T, f *livingFleet) {

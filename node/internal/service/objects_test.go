@@ -10,7 +10,8 @@ import (
 
 func TestUpdateRefusesFixedFields(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
-		ctx, note := t.Context(), api.Details{Note: new("changed")}
+		ctx := t.Context()
+		note := api.Details{Note: new("changed")}
 		s.add("till")
 		before := s.store.Digest()
 		for _, c := range []api.DeviceChange{

@@ -59,13 +59,6 @@ func (s staffed) guest(inviter context.Context, i api.NewInvitation) context.Con
 	return api.WithCaller(s.t.Context(), login.Caller)
 }
 
-func (s staffed) wantRefusal(err error, part string) {
-	s.t.Helper()
-	if !refused(err, part) {
-		s.t.Errorf("got %v, want a refusal with %q", err, part)
-	}
-}
-
 func (s staffed) renew(caller context.Context, name string) error {
 	return errorOf(s.Fleet.RenewOwnDevice(caller, name, newKeys()))
 }
@@ -118,7 +111,7 @@ func TestOwnerRenewsAFile(t *testing.T) {
 			t.Errorf("the owner sees no mark: %v", list.Devices[0].Problems)
 		}
 		if findings := list.Devices[0].Findings; findings != nil {
-			t.Errorf("the owner sees %v", findings)
+			t.Errorf("the owner sees the findings %v, want none", findings)
 		}
 
 		was := must(s.store.FindDevice("pc"))
@@ -182,12 +175,13 @@ func TestRenewalGainsNothing(t *testing.T) {
 			"enrolled":  "has enrolled",
 			"foreign":   "no device of yours",
 		} {
-			s.wantRefusal(s.renew(s.ursula, name), reason)
+			wantRefusal(t, s.renew(s.ursula, name), reason)
 		}
 		if offered := must(s.Fleet.ListOwnDevices(s.ursula)).Renewable; offered != nil {
-			t.Errorf("offered for renewal: %v", offered)
+			t.Errorf("the devices %v are offered for renewal, want none", offered)
 		}
 
+		// A renewal ends the device's login, and needs a recent login of the owner.
 		back := api.NewKey{PublicKey: s.give("pc", "laptop").ID}
 		must(s.Fleet.LogInDevice(s.ursula, "pc"))
 		noError(t, s.renew(s.ursula, "pc"))
@@ -199,7 +193,7 @@ func TestRenewalGainsNothing(t *testing.T) {
 		}
 		must(s.Rulebook.RequireLogin(t.Context(), api.LoginRequirementChange{Devices: "tag:laptop", Force: true}))
 		time.Sleep(6 * time.Minute)
-		s.wantRefusal(s.renew(s.ursula, "pc"), "last 5 minutes")
+		wantRefusal(t, s.renew(s.ursula, "pc"), "last 5 minutes")
 		noError(t, s.renew(s.logIn(), "pc"))
 	})
 }
@@ -209,15 +203,15 @@ func TestInvitationToRenew(t *testing.T) {
 		boss := s.give("boss", "admins")
 		s.give("plain", "later")
 		forBoss := api.NewInvitation{Device: "boss", Renew: true}
-		s.wantRefusal(errorOf(s.Enrolment.CreateInvitation(s.operator, forBoss)), "may not change boss")
+		wantRefusal(t, errorOf(s.Enrolment.CreateInvitation(s.operator, forBoss)), "may not change boss")
 
 		outdated := s.guest(s.admin, forBoss)
 		guest := s.guest(s.admin, forBoss) // a redeemed invitation is replaced by the next one
-		s.wantRefusal(s.renew(outdated, "boss"), "has ended")
-		s.wantRefusal(errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: boss.ID})), "only for a new file")
-		s.wantRefusal(errorOf(s.Enrolment.CreateOwnEnrolKey(guest, api.NewOwnEnrolKey{})), "only for a new file")
-		s.wantRefusal(s.Fleet.RemoveOwnDevice(guest, "boss"), "only for a new file")
-		s.wantRefusal(s.renew(guest, "plain"), "no device of yours")
+		wantRefusal(t, s.renew(outdated, "boss"), "has ended")
+		wantRefusal(t, errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: boss.ID})), "only for a new file")
+		wantRefusal(t, errorOf(s.Enrolment.CreateOwnEnrolKey(guest, api.NewOwnEnrolKey{})), "only for a new file")
+		wantRefusal(t, s.Fleet.RemoveOwnDevice(guest, "boss"), "only for a new file")
+		wantRefusal(t, s.renew(guest, "plain"), "no device of yours")
 		guess := api.OwnRenewal{PublicKey: boss.ID, PresharedKey: newPublicKey()}
 		if _, err := s.Fleet.RenewOwnDevice(guest, "boss", guess); err == nil {
 			t.Error("the guest gets the file of the current key")
@@ -225,12 +219,12 @@ func TestInvitationToRenew(t *testing.T) {
 		noError(t, s.renew(guest, "boss"))
 		noError(t, s.renew(guest, "boss")) // as after a reload
 		must(s.Fleet.RekeyDevice(s.admin, "boss", api.NewKey{PublicKey: newPublicKey()}))
-		s.wantRefusal(s.renew(guest, "boss"), "no device of yours")
+		wantRefusal(t, s.renew(guest, "boss"), "no device of yours")
 
 		guest = s.guest(s.operator, api.NewInvitation{Device: "plain", Renew: true})
 		noError(t, s.renew(guest, "plain"))
 		s.nameInRule("tag:later")
-		s.wantRefusal(s.renew(guest, "plain"), "only an administrator")
+		wantRefusal(t, s.renew(guest, "plain"), "only an administrator")
 	})
 }
 
@@ -248,32 +242,33 @@ func TestInvitationIsBoundToItsDevice(t *testing.T) {
 		} {
 			guest := s.renewingGuest(s.give(name).Name)
 			must(s.Fleet.ChangeDevice(s.admin, name, api.DeviceChange{Details: details}))
-			s.wantRefusal(s.renew(guest, name), "no device of yours")
+			wantRefusal(t, s.renew(guest, name), "no device of yours")
 
 			name += "-new"
 			guest = s.guest(s.admin, api.NewInvitation{Device: name, Details: s.ursulas("b", "a")})
 			must(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()}))
 			noError(t, s.renew(guest, name))
 			must(s.Fleet.ChangeDevice(s.admin, name, api.DeviceChange{Details: details}))
-			s.wantRefusal(s.renew(guest, name), "no device of yours")
+			wantRefusal(t, s.renew(guest, name), "no device of yours")
 		}
 
 		key := s.give("first").ID
 		guest := s.renewingGuest("first")
 		must(s.Fleet.RekeyDevice(s.admin, "first", api.NewKey{PublicKey: newPublicKey()}))
 		must(s.Fleet.RekeyDevice(s.admin, s.give("second").Name, api.NewKey{PublicKey: key}))
-		s.wantRefusal(s.renew(guest, "second"), "no device of yours")
+		wantRefusal(t, s.renew(guest, "second"), "no device of yours")
 
+		// The same name and key do not make the same device.
 		key = s.give("again").ID
 		guest = s.renewingGuest("again")
 		noError(t, s.Fleet.RemoveOwnDevice(s.ursula, "again"))
 		time.Sleep(time.Second)
 		must(s.Fleet.AddDevice(s.admin, api.NewDevice{Name: "again", PublicKey: key, Details: s.ursulas()}))
-		s.wantRefusal(s.renew(guest, "again"), "no device of yours")
+		wantRefusal(t, s.renew(guest, "again"), "no device of yours")
 
 		guest = s.renewingGuest(s.give("left").Name)
 		noError(t, s.Accounts.RemoveUser(t.Context(), "ursula"))
-		s.wantRefusal(s.renew(guest, "left"), "is disabled")
+		wantRefusal(t, s.renew(guest, "left"), "is disabled")
 	})
 }
 
@@ -283,7 +278,7 @@ func TestRenewalRefusesAReplacedKey(t *testing.T) {
 		leaked.PublicKey = s.give("pc").ID
 		must(s.Fleet.RekeyDevice(s.admin, "pc", api.NewKey{PublicKey: newPublicKey()}))
 		for _, caller := range []context.Context{s.renewingGuest("pc"), s.ursula} {
-			s.wantRefusal(errorOf(s.Fleet.RenewOwnDevice(caller, "pc", leaked)), "has been replaced")
+			wantRefusal(t, errorOf(s.Fleet.RenewOwnDevice(caller, "pc", leaked)), "has been replaced")
 		}
 	})
 }
@@ -302,7 +297,7 @@ func TestRenewalIsOneTransaction(t *testing.T) {
 			was := must(s.store.FindDevice(s.give(name).Name))
 			guest := s.renewingGuest(name)
 			err := s.overtake(func() error { return interfere(name) }, func() error { return s.renew(guest, name) })
-			s.wantRefusal(err, "meanwhile")
+			wantRefusal(t, err, "meanwhile")
 			if must(s.store.FindDevice(name)).Key != was.Key {
 				t.Errorf("%s: the key was replaced", name)
 			}
@@ -319,12 +314,12 @@ func TestUsedInvitationIsListedWhileItWorks(t *testing.T) {
 			t.Fatalf("got %+v, %v; want a used invitation", listed, err)
 		}
 		noError(t, s.Enrolment.RevokeInvitation(s.admin, listed.ID))
-		s.wantRefusal(s.renew(guest, "pc"), "has ended")
+		wantRefusal(t, s.renew(guest, "pc"), "has ended")
 
 		s.renewingGuest("pc")
 		time.Sleep(time.Hour)
 		if all := must(s.Enrolment.ListInvitations(s.admin)); len(all) > 0 {
-			t.Errorf("listed after an hour: %+v", all)
+			t.Errorf("after an hour, ListInvitations = %+v, want none", all)
 		}
 	})
 }
@@ -342,9 +337,9 @@ func TestRepeatedRenewalIsChecked(t *testing.T) {
 		noError(t, send())
 		noError(t, send())
 		time.Sleep(6 * time.Minute)
-		s.wantRefusal(send(), "last 5 minutes")
+		wantRefusal(t, send(), "last 5 minutes")
 		must(s.Fleet.ChangeDevice(s.admin, "pc", api.DeviceChange{Enabled: new(false)}))
-		s.wantRefusal(send(), "is disabled")
+		wantRefusal(t, send(), "is disabled")
 	})
 }
 
@@ -353,10 +348,11 @@ func TestRenewalDryRunsAreLimited(t *testing.T) {
 		s.give("pc")
 		keys := newKeys()
 		keys.DryRun = true
-		for range 60 {
+		const limit = 60
+		for range limit {
 			must(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys))
 		}
-		s.wantRefusal(errorOf(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys)), "too many")
+		wantRefusal(t, errorOf(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys)), "too many")
 	})
 }
 
@@ -371,7 +367,7 @@ func TestPersonalEnrolKey(t *testing.T) {
 		if by := must(s.Fleet.ShowOwnDevice(s.ursula, "ursula.pc")).NamedBy; by == "administrator" {
 			t.Error("the name counts as an administrator's")
 		}
-		s.wantRefusal(errorOf(s.Enrolment.CreateOwnEnrolKey(s.ursula, api.NewOwnEnrolKey{Name: "b"})), "last 5 minutes")
+		wantRefusal(t, errorOf(s.Enrolment.CreateOwnEnrolKey(s.ursula, api.NewOwnEnrolKey{Name: "b"})), "last 5 minutes")
 
 		key = s.personalKey(s.logIn(), "late")
 		time.Sleep(time.Hour)
@@ -391,9 +387,9 @@ func TestInvitationEnrolsOneDevice(t *testing.T) {
 		guest := s.guest(s.admin, api.NewInvitation{Device: "pc", Details: s.ursulas("admins")})
 		s.wantEnrolment(s.personalKey(guest, "ignored"), control.DeviceActive)
 		if tags := must(s.Fleet.ShowOwnDevice(s.ursula, "pc")).Tags; !slices.Equal(tags, []string{"admins"}) {
-			t.Errorf("tags: %v", tags)
+			t.Errorf("the enrolled device has the tags %v, want admins", tags)
 		}
-		s.wantRefusal(errorOf(s.Fleet.AddOwnDevice(guest, file)), "already been added")
+		wantRefusal(t, errorOf(s.Fleet.AddOwnDevice(guest, file)), "already been added")
 
 		guest = s.guest(s.admin, api.NewInvitation{Device: "both"})
 		key := s.personalKey(guest, "")

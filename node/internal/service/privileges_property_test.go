@@ -35,9 +35,10 @@ func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 		t.Run(fmt.Sprint("a rule names a group: ", withGroup), func(t *testing.T) {
 			withService(t, func(t *testing.T, s *testService) {
 				w := newRightsWorld(s, withGroup)
+				const requestsPerRound = 80
 				for range testenv.Size(12, 40) {
 					w.reset()
-					for range 80 {
+					for range requestsPerRound {
 						w.sendAny()
 					}
 					w.applyRulesAgain()
@@ -77,13 +78,20 @@ type rightsWorld struct {
 }
 
 func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
-	w := &rightsWorld{t: s.t, s: s, random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
+	w := &rightsWorld{
+		t:         s.t,
+		s:         s,
+		random:    rand.New(rand.NewPCG(1, 2)),
+		succeeded: map[*api.Operation]bool{},
+		owners:    map[string]string{},
+	}
 	w.handler = rpc.RemoteHandler(w.s.API, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
 		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
 			continue
 		}
-		if op.Method != http.MethodGet && op.Audience != api.Anybody && (op.Audience.Has(api.RoleOperator) || op.Audience.Has(api.RoleUser)) {
+		belowAdmin := op.Audience.Has(api.RoleOperator) || op.Audience.Has(api.RoleUser)
+		if op.Method != http.MethodGet && op.Audience != api.Anybody && belowAdmin {
 			w.operations = append(w.operations, op)
 		}
 	}
@@ -122,13 +130,27 @@ func (w *rightsWorld) reset() {
 		}
 		return api.ConfigDevice{Name: name, Key: newPublicKey(), Details: must(api.DetailsOf(texts))}
 	}
+	addressed := device("addressed")
+	addressed.Addresses = []string{"100.64.9.9"}
+	branch := device("branch")
+	branch.Networks = branchNetwork("10.20.0.0/16")
+	stopped := device("stopped", "tags", "admins")
+	stopped.Enabled = new(false)
 	devices := []api.ConfigDevice{
-		device("addressed"), device("branch"), device("stopped", "tags", "admins"), device("tagged", "tags", "admins"), device("named"),
-		device("vips", "owner", w.owners["vip"]), device("annas", "owner", w.owners["anna"]), device("future", "tags", "reserved"),
-		device("expired", "tags", "admins", "expires", "1999-01-01T00:00:00Z"), device("plain"), device("spare"),
-		device("olgas", "tags", "laptop", "owner", w.owners["olga"]), device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
+		addressed,
+		branch,
+		stopped,
+		device("tagged", "tags", "admins"),
+		device("named"),
+		device("vips", "owner", w.owners["vip"]),
+		device("annas", "owner", w.owners["anna"]),
+		device("future", "tags", "reserved"),
+		device("expired", "tags", "admins", "expires", "1999-01-01T00:00:00Z"),
+		device("plain"),
+		device("spare"),
+		device("olgas", "tags", "laptop", "owner", w.owners["olga"]),
+		device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
 	}
-	devices[0].Addresses, devices[1].Networks, devices[2].Enabled = []string{"100.64.9.9"}, branchNetwork("10.20.0.0/16"), new(false)
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
 		c.AllDevices = true
@@ -138,20 +160,43 @@ func (w *rightsWorld) reset() {
 		d := device("own-"+tag, "tags", tag, "owner", w.owners["ursula"], "expires", "2039-01-01T00:00:00Z")
 		must(w.s.Fleet.AddDevice(ctx, api.NewDevice{Name: d.Name, PublicKey: d.Key, Details: d.Details}))
 	}
-	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[model.Key]*model.DeviceRecord{}, nil
+	w.tokens = map[string]string{}
+	w.answers = map[reflect.Type]reflect.Value{}
+	w.original = map[model.Key]*model.DeviceRecord{}
+	w.sent = nil
 	var names, keys []string
 	for _, d := range w.s.store.Devices() {
-		w.original[d.Key], names, keys = d, append(names, d.Name), append(keys, model.KeyString(d.Key))
+		w.original[d.Key] = d
+		names = append(names, d.Name)
+		keys = append(keys, model.KeyString(d.Key))
 	}
-	w.granted, names = w.access(), append(names, "new1", "new2", "new3", "new4")
-	w.words = map[string][]string{
-		"ref": names, "name": names, "device": names, "devices": append(names, "*s", "tag:admins"), "public_key": keys,
-		"tags": {"admins", "reserved", "laptop", "other", "sales"}, "owner": append(slices.Sorted(maps.Values(w.owners)), ""),
-		"expires": {"", "2040-01-01T00:00:00Z"}, "addresses": {"100.64.9.9", "100.64.9.10"}, "note": {"a note"},
-		"dns": {"203.0.113.53"}, "endpoint": {"203.0.113.1:1"}, "call_at": {"203.0.113.1:1"}, "for": {"android"},
+	w.granted = w.access()
+	w.words = w.fieldValues(append(names, "new1", "new2", "new3", "new4"), keys)
+}
+
+// fieldValues returns the values from which text fields are filled, by JSON name.
+func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
+	tags := []string{"admins", "reserved", "laptop", "other", "sales"}
+	return map[string][]string{
+		"ref":           names,
+		"name":          names,
+		"device":        names,
+		"devices":       append(names, "*s", "tag:admins"),
+		"except":        names,
+		"public_key":    keys,
 		"preshared_key": {newPublicKey()},
+		"tags":          tags,
+		"tag":           tags,
+		"untag":         tags,
+		"owner":         append(slices.Sorted(maps.Values(w.owners)), ""),
+		"expires":       {"", "2040-01-01T00:00:00Z"},
+		"addresses":     {"100.64.9.9", "100.64.9.10"},
+		"note":          {"a note"},
+		"dns":           {"203.0.113.53"},
+		"endpoint":      {"203.0.113.1:1"},
+		"call_at":       {"203.0.113.1:1"},
+		"for":           {"android"},
 	}
-	w.words["tag"], w.words["untag"], w.words["except"] = w.words["tags"], w.words["tags"], names
 }
 
 // access returns "KEY reaches SERVER" for each server that a device which may connect can reach, with or without a login.
@@ -180,11 +225,12 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 	now := w.access()
 	for access := range now {
 		if !w.granted[access] {
-			w.fail("%s", access)
+			w.fail("there is new access: %s", access)
 		}
 	}
-	w.granted = now                                                               // what was taken away must not come back
-	maps.DeleteFunc(w.original, func(key model.Key, _ *model.DeviceRecord) bool { // a plain device may get the key later
+	w.granted = now // what was taken away must not come back
+	// A plain device may later get the key of a removed device.
+	maps.DeleteFunc(w.original, func(key model.Key, _ *model.DeviceRecord) bool {
 		_, err := w.s.store.DeviceRecord(key)
 		return err != nil
 	})
@@ -224,7 +270,8 @@ func onlyRenewed(was, is *model.DeviceRecord) bool {
 func onlyDisabled(was, is *model.DeviceRecord) bool {
 	expected := was.Device
 	expected.Note = is.Note
-	expected.Enabled, expected.Disabled = was.Enabled && is.Enabled, was.Disabled || is.Disabled
+	expected.Enabled = was.Enabled && is.Enabled
+	expected.Disabled = was.Disabled || is.Disabled
 	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)
 }
 
@@ -240,7 +287,9 @@ func (w *rightsWorld) sendAny() {
 	// Otherwise random keys decide which of two removals of a name is restored. Each run would then send other requests,
 	// and in some runs an operation would never succeed.
 	time.Sleep(time.Millisecond)
-	ctx, op, name, role := w.t.Context(), pick(w.random, w.operations), "olga", api.RoleOperator
+	ctx := w.t.Context()
+	op := pick(w.random, w.operations)
+	name, role := "olga", api.RoleOperator
 	if op.Audience.Has(api.RoleUser) && w.random.IntN(2) == 0 {
 		name, role = "ursula", api.RoleUser
 	}
@@ -268,13 +317,16 @@ func (w *rightsWorld) send(op *api.Operation, name string) (out any, ok bool) {
 		body = must(json.Marshal(in.Interface()))
 	}
 	path := strings.Replace(op.Path, "{ref}", url.PathEscape(pick(w.random, w.words["ref"])), 1)
-	r, answer := httptest.NewRequest(op.Method, "https://a"+path, bytes.NewReader(body)), httptest.NewRecorder()
+	r := httptest.NewRequest(op.Method, "https://a"+path, bytes.NewReader(body))
 	r.Header.Set("Authorization", "Bearer "+w.tokens[name])
 	r.Header.Set("Content-Type", "application/json")
-	if w.handler.ServeHTTP(answer, r); answer.Code >= http.StatusMultipleChoices {
+	answer := httptest.NewRecorder()
+	w.handler.ServeHTTP(answer, r)
+	if answer.Code >= http.StatusMultipleChoices {
 		return nil, false
 	}
-	w.succeeded[op], w.sent = true, append(w.sent, fmt.Sprintf("%s: %s %s %s", name, op.Method, path, body))
+	w.succeeded[op] = true
+	w.sent = append(w.sent, fmt.Sprintf("%s: %s %s %s", name, op.Method, path, body))
 	decoded := reflect.New(op.Out)
 	_ = json.Unmarshal(answer.Body.Bytes(), decoded.Interface()) // some answers are empty
 	if v := decoded.Elem(); v.Kind() == reflect.Struct {
@@ -341,6 +393,9 @@ func (w *rightsWorld) fill(v reflect.Value, name string) {
 	}
 }
 
+// requiredFields are the JSON names of the fields without which most requests are refused.
+var requiredFields = []string{"name", "device", "devices", "public_key", "preshared_key", "content"}
+
 func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
 	switch v.Kind() {
 	case reflect.Pointer:
@@ -358,7 +413,7 @@ func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
 		}
 		for field, value := range v.Fields() {
 			name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
-			needed := !continues && field.Type.Kind() != reflect.Pointer && slices.Contains([]string{"name", "device", "devices", "public_key", "preshared_key", "content"}, name)
+			needed := !continues && field.Type.Kind() != reflect.Pointer && slices.Contains(requiredFields, name)
 			if field.IsExported() && (needed || field.Anonymous || w.random.IntN(6) == 0) {
 				w.fill(value, cmp.Or(name, field.Name))
 			}

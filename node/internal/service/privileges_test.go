@@ -2,14 +2,12 @@ package service_test
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
 
@@ -87,18 +85,22 @@ func TestOperatorGainsNoRights(t *testing.T) {
 				"rekey by a rule's address":    rekey("printer"),
 				"rekey a branch":               rekey("office"),
 			} {
-				if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Forbidden || e.Hint == "" {
-					t.Errorf("%s: %v", what, err)
-				}
+				wantForbidden(t, what, err)
 			}
-			if all, err := s.Fleet.ListDevices(admin); err != nil || len(all) != 6 {
-				t.Errorf("after the refusals: %+v, %v", all, err)
+			if all := must(s.Fleet.ListDevices(admin)); len(all) != 6 {
+				t.Errorf("after the refusals, ListDevices = %+v, want the administrator's 6 devices", all)
 			}
-			noError(t, errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
-				change("plain", "kiosk")))
+
+			// The setting tag-roles opens the tag kiosk to operators.
+			noError(t, addTagged("mine", "kiosk,other"))
+			noError(t, batch(tags("kiosk")))
+			noError(t, invite("kiosk"))
+			noError(t, rekey("plain"))
+			noError(t, rekey("kiosk"))
+			noError(t, change("plain", "kiosk"))
 			must(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{"plain2"}, Details: tags("admins"), Untag: []string{"admins"}}))
 			if tags := must(s.Fleet.ShowDevice(admin, "plain2")).Tags; len(tags) > 0 {
-				t.Errorf("a tag that one request sets and removes: %v", tags)
+				t.Errorf("a request that sets and removes a tag leaves the tags %v, want none", tags)
 			}
 		})
 	})
@@ -106,22 +108,20 @@ func TestOperatorGainsNoRights(t *testing.T) {
 		withService(t, func(t *testing.T, s *testService) {
 			admin := t.Context()
 			operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
-			rekeyNew := func(name, pool string) func() error {
+			addFromPool := func(name, pool string) {
 				must(s.Settings.ChangeSettings(admin, map[string]string{"pool": pool}))
-				must(s.Fleet.AddDevice(admin, api.NewDevice{Name: name, PublicKey: newPublicKey()}))
-				return func() error {
-					_, err := s.Fleet.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
-					return err
-				}
+				s.add(name)
 			}
-			rekeyNew("first", "10.78.0.0/16")
-			earlier, current := rekeyNew("earlier", "10.77.0.0/24"), rekeyNew("current", "10.78.5.0/24")
+			rekey := func(name string) error {
+				return errorOf(s.Fleet.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()}))
+			}
+			addFromPool("first", "10.78.0.0/16")
+			addFromPool("earlier", "10.77.0.0/24")
+			addFromPool("current", "10.78.5.0/24")
 			s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "10.77.0.0/24", To: "devices"}, {From: "10.78.5.0/24", To: "gateways"}}})
-			if e, ok := errors.AsType[*fault.Error](earlier()); !ok || e.Code != fault.Forbidden {
-				t.Errorf("a rule names all of the device's earlier prefix: %v", e)
-			}
-			if err := current(); err != nil {
-				t.Errorf("an address that any new device may get: %v", err)
+			wantForbidden(t, "rekey a device whose earlier prefix a rule names", rekey("earlier"))
+			if err := rekey("current"); err != nil {
+				t.Errorf("rekey a device with an address that any new device may get: %v", err)
 			}
 		})
 	})
@@ -140,8 +140,8 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 		for role, link := range links {
 			login := must(s.Accounts.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}))
 			_, err := s.Fleet.AddOwnDevice(api.WithCaller(ctx, login.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
-			if (err == nil) != (role == api.RoleAdmin) {
-				t.Errorf("invited by the role %s: %v", role, err)
+			if wantAdded := role == api.RoleAdmin; (err == nil) != wantAdded {
+				t.Errorf("invited by the role %s: AddOwnDevice gets the error %v, want success: %v", role, err, wantAdded)
 			}
 		}
 	})
@@ -150,7 +150,8 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 // An operator cannot lift a block by way of a device without privileges, but can undo the removal of such a device.
 func TestOperatorLiftsNoBlock(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		admin, key := t.Context(), newPublicKey()
+		admin := t.Context()
+		key := newPublicKey()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
 		enable, disable := api.DeviceChange{Enabled: new(true)}, api.DeviceChange{Enabled: new(false)}
 		remove := func() {
@@ -166,14 +167,14 @@ func TestOperatorLiftsNoBlock(t *testing.T) {
 		must(s.Fleet.ChangeDevice(admin, "till", disable))
 		remove()
 		added := must(s.Fleet.AddDevice(operator, api.NewDevice{Name: "till", PublicKey: key}))
-		if added.Device.Enabled || !slices.ContainsFunc(added.Notes, func(c api.Check) bool { return c.Name == api.NoteBlocked }) {
-			t.Errorf("added again: enabled %v, notes %v", added.Device.Enabled, added.Notes)
+		if added.Device.Enabled {
+			t.Error("the device that was added again is enabled")
+		}
+		if !slices.ContainsFunc(added.Notes, func(c api.Check) bool { return c.Name == api.NoteBlocked }) {
+			t.Errorf("AddDevice gives the notes %v, want a note of the block", added.Notes)
 		}
 		for _, when := range []string{"added again", "restored"} {
-			_, err := s.Fleet.ChangeDevice(operator, "till", enable)
-			if e, _ := errors.AsType[*fault.Error](err); e == nil || e.Code != fault.Forbidden {
-				t.Errorf("%s, and enabled: %v", when, err)
-			}
+			wantForbidden(t, "enable the device that was "+when, errorOf(s.Fleet.ChangeDevice(operator, "till", enable)))
 			remove()
 			must(s.Fleet.RestoreDevice(operator, "till"))
 		}
@@ -206,9 +207,11 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		}})
 		for _, d := range devices {
 			check := func(what string, err error) {
-				e, _ := errors.AsType[*fault.Error](err)
-				if (d.Name == "plain" && err != nil) || (d.Name != "plain" && (e == nil || e.Code != fault.Forbidden)) {
-					t.Errorf("%s %s: %v", what, d.Name, err)
+				t.Helper()
+				if d.Name != "plain" {
+					wantForbidden(t, what+" "+d.Name, err)
+				} else if err != nil {
+					t.Errorf("%s the plain device: %v", what, err)
 				}
 			}
 			change := func(c api.DeviceChange) error {
@@ -226,11 +229,13 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 			check("detach", change(api.DeviceChange{Details: details("owner", "")}))
 			noError(t, s.Fleet.RemoveDevice(admin, d.Name))
 			_, err := s.Fleet.RestoreDevice(operator, d.Name)
-			if check("restore", err); err != nil {
+			check("restore", err)
+			if err != nil {
 				must(s.Fleet.RestoreDevice(admin, d.Name))
 			}
 		}
 
+		// The name and key of a removed device do not bring its rule back.
 		key := must(s.Fleet.ShowDevice(admin, "named")).ID
 		must(s.Fleet.ChangeDevice(admin, "named", api.DeviceChange{Enabled: new(true)})) // or its key would be blocked
 		noError(t, s.Fleet.RemoveDevice(admin, "named"))
@@ -272,8 +277,11 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 				"note and tag": limit(name, api.Details{Note: new("moved"), Tags: []string{"moved"}}),
 				"with more":    limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
 			} {
-				if (name == "plain" && err != nil) || (name != "plain" && !refused(err, "may not change "+name)) {
-					t.Errorf("%s of %s: %v", what, name, err)
+				if name == "plain" && err != nil {
+					t.Errorf("%s of the plain device: %v", what, err)
+				}
+				if name != "plain" && !refused(err, "may not change "+name) {
+					t.Errorf("%s of %s: got the error %v, want a refusal", what, name, err)
 				}
 			}
 			must(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(false)}))
@@ -293,11 +301,11 @@ func TestOperatorCannotInheritRules(t *testing.T) {
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "printer", To: "10.99.0.5"}}})
 		noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
 		if _, err := s.Fleet.AddDevice(asOperator, printer); !refused(err, "a rule refers to the device") {
-			t.Fatalf("the operator adds the device again: %v", err)
+			t.Fatalf("the operator adds the device again: got the error %v, want a refusal", err)
 		}
 		must(s.Fleet.AddDevice(ctx, printer))
 		if _, err := s.Fleet.RekeyDevice(asOperator, "printer", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "a rule refers to the device") {
-			t.Errorf("the operator replaces the key of the device that has come back: %v", err)
+			t.Errorf("the operator replaces the key of the device that has come back: got the error %v, want a refusal", err)
 		}
 		noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
 		time.Sleep(time.Millisecond)
@@ -309,6 +317,7 @@ func confirmName(t *testing.T, s *testService, name string) {
 	must(s.Fleet.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
 }
 
+// A device or an operator takes the name of a removed device. A file cannot use the name until an administrator confirms it.
 func TestFreedNameGetsNoRule(t *testing.T) {
 	t.Parallel()
 	for _, taker := range []string{"device", "operator"} {
@@ -327,9 +336,7 @@ func TestFreedNameGetsNoRule(t *testing.T) {
 				noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
 				if taker == "device" {
 					enrolAs(t, s, enrolKeyOf(ctx, s, api.NewEnrolKey{}), "printer")
-					if _, err := s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: rule}); !refused(err, "chosen by the device itself") {
-						t.Errorf("a new rule: %v", err)
-					}
+					wantRefusal(t, errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: rule})), "chosen by the device itself")
 				} else {
 					must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
 					must(s.Fleet.ChangeDevice(api.WithCaller(ctx, api.Caller{Role: api.RoleOperator}), "plain", api.DeviceChange{Name: new("printer")}))
@@ -337,7 +344,7 @@ func TestFreedNameGetsNoRule(t *testing.T) {
 				withTag := api.Config{Devices: []api.ConfigDevice{{Name: "printer", Details: api.Details{Tags: []string{"admins"}}}}}
 				for what, c := range map[string]api.Config{"rule": withRule, "tag": withTag} {
 					if err := apply(c); !refused(err, "not by an administrator") {
-						t.Errorf("a file with a %s: %v", what, err)
+						t.Errorf("a file with a %s gets the error %v, want a refusal of the name", what, err)
 					}
 				}
 				must(s.Rulebook.TestRules(ctx, api.RuleTest{From: "printer", To: "10.99.0.5:80"}))

@@ -36,15 +36,20 @@ func TestControlSocketBeforeStart(t *testing.T) {
 	routerOnly := struct{ rpc.Service }{earlyAPI{server: s}} // hides the methods that need a store
 	mux := rpc.Handler(routerOnly, slog.New(slog.DiscardHandler)).(*http.ServeMux)
 	for _, op := range api.All {
-		r, answer := httptest.NewRequest(op.Method, op.Path, nil), httptest.NewRecorder()
+		r := httptest.NewRequest(op.Method, op.Path, nil)
 		_, pattern := mux.Handler(r)
 		onSocket := pattern == op.String()
-		if onSocket == httpsOnly.MatchString(op.Path) {
-			t.Errorf("%s is on the control socket: %t", op, onSocket)
-		} else if onSocket && !slices.Contains(served, op.String()) {
-			if mux.ServeHTTP(answer, r); answer.Code != http.StatusServiceUnavailable {
-				t.Errorf("%s: %d %s", op, answer.Code, answer.Body)
-			}
+		if want := !httpsOnly.MatchString(op.Path); onSocket != want {
+			t.Errorf("%s is on the control socket: %t, want %t", op, onSocket, want)
+			continue
+		}
+		if !onSocket || slices.Contains(served, op.String()) {
+			continue
+		}
+		answer := httptest.NewRecorder()
+		mux.ServeHTTP(answer, r)
+		if answer.Code != http.StatusServiceUnavailable {
+			t.Errorf("%s before Start = %d %s, want 503", op, answer.Code, answer.Body)
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -17,7 +18,7 @@ import (
 func TestNewUserHasTheLeastRole(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		if u := must(s.Accounts.AddUser(t.Context(), api.NewUser{Name: "ben", Password: "korrekt pferd"})); u.Role != api.RoleUser {
-			t.Errorf("the role is %s", u.Role)
+			t.Errorf("AddUser gives the role %s, want %s", u.Role, api.RoleUser)
 		}
 	})
 }
@@ -31,9 +32,10 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 		parent := create(l.Caller, "parent", api.RoleAdmin)
 		child := create(must(s.Accounts.Authenticate(ctx, parent)), "child", api.RoleViewer)
 		ofSocket := create(api.Caller{}, "socket", api.RoleAdmin)
+		const suspended = "" // in place of a role
 		wantRoles := func(when, ofParent, ofChild string) {
 			t.Helper()
-			time.Sleep(time.Second)
+			time.Sleep(time.Second) // for the background work
 			listed := map[string]api.APIToken{}
 			for _, token := range must(s.Accounts.ListAPITokens(ctx)) {
 				listed[token.Name] = token
@@ -42,30 +44,38 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 				"parent": {parent, ofParent}, "child": {child, ofChild}, "socket": {ofSocket, api.RoleAdmin},
 			} {
 				caller, err := s.Accounts.Authenticate(ctx, c.secret)
-				if caller.Role != c.role || (c.role == "" && !refused(err, "anna")) {
+				if caller.Role != c.role {
 					t.Errorf("%s: %s has the role %q, want %q: %v", when, name, caller.Role, c.role, err)
 				}
-				if shown := listed[name]; (shown.State == api.TokenOpen) != (c.role != "") || (c.role != "" && shown.Role != c.role) {
-					t.Errorf("%s: listed as %+v", when, shown)
+				wantOpen := c.role != suspended
+				if !wantOpen && !refused(err, "anna") {
+					t.Errorf("%s: %s gets the error %v, want a refusal that names anna", when, name, err)
+				}
+				shown := listed[name]
+				if isOpen := shown.State == api.TokenOpen; isOpen != wantOpen {
+					t.Errorf("%s: %s is listed as %s, want open: %v", when, name, shown.State, wantOpen)
+				}
+				if wantOpen && shown.Role != c.role {
+					t.Errorf("%s: %s is listed with the role %s, want %s", when, name, shown.Role, c.role)
 				}
 			}
 		}
 		for _, c := range []struct{ role, ofParent, ofChild string }{
-			{api.RoleOperator, api.RoleOperator, ""}, // an operator cannot read the audit log
-			{api.RoleViewer, api.RoleViewer, api.RoleViewer},
-			{api.RoleUser, "", ""},
-			{api.RoleAdmin, api.RoleAdmin, api.RoleViewer},
+			{role: api.RoleOperator, ofParent: api.RoleOperator, ofChild: suspended}, // an operator cannot read the audit log
+			{role: api.RoleViewer, ofParent: api.RoleViewer, ofChild: api.RoleViewer},
+			{role: api.RoleUser, ofParent: suspended, ofChild: suspended},
+			{role: api.RoleAdmin, ofParent: api.RoleAdmin, ofChild: api.RoleViewer},
 		} {
 			must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Role: &c.role}))
 			wantRoles(c.role, c.ofParent, c.ofChild)
 		}
 		must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
-		wantRoles("disabled", "", "")
+		wantRoles("disabled", suspended, suspended)
 		must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
 		wantRoles("enabled", api.RoleAdmin, api.RoleViewer)
 		noError(t, s.Accounts.RemoveUser(ctx, "anna"))
 		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
-		wantRoles("removed, and a namesake added", "", "")
+		wantRoles("removed, and a namesake added", suspended, suspended)
 	})
 }
 
@@ -76,57 +86,72 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 		expires := func(d time.Duration) api.DeviceChange {
 			return api.DeviceChange{Details: api.Details{Expires: new(time.Now().Add(d).Format(time.RFC3339))}}
 		}
-		for name, change := range map[string]api.DeviceChange{
-			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
-			"limited": {Details: api.Details{UploadLimit: new("1M")}},
+		for name, c := range map[string]struct {
+			change      api.DeviceChange
+			wantRefusal bool // of the removal
+		}{
+			"disabled": {change: api.DeviceChange{Enabled: new(false)}, wantRefusal: true},
+			"expired":  {change: expires(time.Second), wantRefusal: true},
+			"expiring": {change: expires(time.Hour)},
+			"limited":  {change: api.DeviceChange{Details: api.Details{UploadLimit: new("1M")}}},
 		} {
-			e := s.addOwn(l, name)
-			_, err := s.Fleet.ChangeDevice(t.Context(), e.Device.ID, change)
-			noError(t, err)
-			time.Sleep(2 * time.Second)
-			if err := s.Fleet.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
-				t.Errorf("remove %s: %v", name, err)
+			id := s.addOwn(l, name).Device.ID
+			must(s.Fleet.ChangeDevice(t.Context(), id, c.change))
+			time.Sleep(2 * time.Second) // past the shorter expiry
+			if err := s.Fleet.RemoveOwnDevice(anna, id); refused(err, "disabled or has expired") != c.wantRefusal {
+				t.Errorf("RemoveOwnDevice(%s) = %v, want a refusal: %v", name, err, c.wantRefusal)
 			}
-			again, err := s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
-			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
-				t.Errorf("the %s device can connect again: %v", name, err)
+			again := must(s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: id})).Device
+			if again.Enabled && !again.Expired {
+				t.Errorf("the %s device can connect again", name)
 			}
 		}
 	})
 }
 
+// Over HTTPS the last administrator cannot step down. As a viewer, she manages her own devices and no others.
 func TestPeopleKeepToTheirOwn(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
-		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
-		_, err := s.Accounts.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
-		if !refused(err, "last administrator") || !refused(s.Accounts.RemoveUser(anna, "anna"), "last administrator") {
-			t.Errorf("over HTTPS: %v", err)
-		}
-		if u, err := s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
-			t.Errorf("at the socket: %+v, %v", u, err)
+		socket := t.Context()
+		anna := api.WithCaller(socket, l.Caller)
+		demote := api.UserChange{Role: new(api.RoleViewer)}
+		wantRefusal(t, errorOf(s.Accounts.ChangeUser(anna, "anna", demote)), "last administrator")
+		wantRefusal(t, s.Accounts.RemoveUser(anna, "anna"), "last administrator")
+		if u := must(s.Accounts.ChangeUser(socket, "anna", demote)); u.Role != api.RoleViewer {
+			t.Errorf("ChangeUser at the socket gives the role %s, want %s", u.Role, api.RoleViewer)
 		}
 
-		others := s.add("server")
-		must(s.Settings.ChangeSettings(t.Context(), map[string]string{"device-allowed-ips": "cluster"}))
-		e, err := s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
-		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
-			t.Fatalf("%+v, %v", e.Device, err)
+		// She adds a device.
+		server := s.add("server")
+		must(s.Settings.ChangeSettings(socket, map[string]string{"device-allowed-ips": "cluster"}))
+		laptop := must(s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: newPublicKey()}))
+		if d := laptop.Device; d.Name != "anna.laptop" || d.Owner != "anna" {
+			t.Fatalf("AddOwnDevice gives %s of %s, want anna.laptop of anna", d.Name, d.Owner)
 		}
-		if !e.FollowsNetworks || len(e.Omitted) > 0 {
-			t.Errorf("the file follows the networks: %v; it names the addresses of the gateways: %v", e.FollowsNetworks, e.Omitted)
+		if !laptop.FollowsNetworks {
+			t.Error("the file does not follow the networks")
 		}
+		if len(laptop.Omitted) > 0 {
+			t.Errorf("the file names the addresses of the gateways: %v", laptop.Omitted)
+		}
+
+		// She lists and removes only that device.
 		time.Sleep(time.Second)
-		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
+		for _, ref := range []string{"server", server.Device.ID, "nothing"} {
 			if err := s.Fleet.RemoveOwnDevice(anna, ref); !refused(err, "no device of yours") {
-				t.Errorf("%s: %v", ref, err)
+				t.Errorf("RemoveOwnDevice(%s) = %v, want a refusal", ref, err)
 			}
 		}
-		if own, err := s.Fleet.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
-			t.Errorf("%+v, %v", own, err)
+		own := must(s.Fleet.ListOwnDevices(anna))
+		if len(own.Devices) != 1 {
+			t.Errorf("ListOwnDevices = %+v, want one device", own.Devices)
 		}
-		err = s.Fleet.RemoveOwnDevice(anna, e.Device.ID)
-		if all, _ := s.Fleet.ListDevices(anna); err != nil || len(all) != 1 {
-			t.Errorf("%+v, %v", all, err)
+		if own.Limit != 5 {
+			t.Errorf("the limit of own devices is %d, want the default of 5", own.Limit)
+		}
+		noError(t, s.Fleet.RemoveOwnDevice(anna, laptop.Device.ID))
+		if all := must(s.Fleet.ListDevices(anna)); len(all) != 1 {
+			t.Errorf("after the removal, ListDevices = %+v, want only the server", all)
 		}
 	})
 }
@@ -140,7 +165,9 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		groups := map[string]string{"cn=staff,dc=example": api.RoleAdmin}
-		for i, host := range []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost.", "192.0.2.1", "server.example"} {
+		local := []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost."}
+		remote := []string{"192.0.2.1", "server.example"}
+		for i, host := range slices.Concat(local, remote) {
 			_, receiver := s.Alerts.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
 			_, ldap := s.Accounts.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
 				URL:          "ldaps://" + host,
@@ -157,15 +184,31 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 				Groups:       groups,
 			}})
 			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
-				if local := i < 4; (local && !wantsLocalFlag(err)) || (!local && err != nil) {
-					t.Errorf("%s at %s: %v", what, host, err)
+				if slices.Contains(local, host) && !wantsLocalFlag(err) {
+					t.Errorf("%s at %s: got the error %v, want a hint at --allow-local-servers", what, host, err)
+				}
+				if slices.Contains(remote, host) && err != nil {
+					t.Errorf("%s at %s is refused: %v", what, host, err)
 				}
 			}
 		}
-		if all := must(s.Alerts.ListReceivers(ctx)); len(all) != 2 {
-			t.Errorf("%+v", all)
+		if all := must(s.Alerts.ListReceivers(ctx)); len(all) != len(remote) {
+			t.Errorf("ListReceivers = %+v, want only the receivers at %q", all, remote)
 		}
 	}, func(h *host) { h.outbound.AllowLocal = false })
+}
+
+// wrongPasswords is the number of wrong guesses after which a caller's passwords are no longer compared.
+const wrongPasswords = 5
+
+// countAudited returns the number of audit records that read "ACTOR: ACTION OBJECT".
+func (s *testService) countAudited(record string) (n int) {
+	for _, r := range must(s.Audit.ListAudit(s.t.Context(), api.AuditQuery{})) {
+		if r.Actor+": "+r.Action+" "+r.Object == record {
+			n++
+		}
+	}
+	return n
 }
 
 // The answer to an update tells whether a password is right.
@@ -183,36 +226,32 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 		for range 10 {
 			concurrent.Go(func() {
 				if err := update(anna, right); err != nil {
-					t.Errorf("the right password: %v", err)
+					t.Errorf("a concurrent update with the right password is refused: %v", err)
 				}
 			})
 		}
 		concurrent.Wait()
-		for range 5 {
+		for range wrongPasswords {
 			noError(t, update(anna, right)) // clears no failure
 			if err := update(anna, wrong); !refused(err, "cannot change the password") {
-				t.Fatalf("a wrong password: %v", err)
+				t.Fatalf("a wrong password gets the error %v, want a refusal to change it", err)
 			}
 		}
 
+		// A new token shares the limit of its maker.
 		token := must(s.Accounts.CreateAPIToken(anna, api.NewAPIToken{Name: "fresh", Role: api.RoleAdmin})).Secret
 		for _, caller := range []context.Context{anna, api.WithCaller(ctx, must(s.Accounts.Authenticate(ctx, token)))} {
 			for _, password := range []string{right, wrong} {
 				if err := update(caller, password); !refused(err, "too many wrong passwords") {
-					t.Errorf("beyond the limit: %v", err)
+					t.Errorf("beyond the limit, %q gets the error %v, want too many wrong passwords", password, err)
 				}
 			}
 		}
-		audited := 0
-		for _, r := range must(s.Audit.ListAudit(ctx, api.AuditQuery{})) {
-			if r.Actor+": "+r.Action+" "+r.Object == "anna: refuse password user ben" {
-				audited++
-			}
-		}
-		if audited != 5 {
-			t.Errorf("%d refusals are audited, want 5", audited)
+		if n := s.countAudited("anna: refuse password user ben"); n != wrongPasswords {
+			t.Errorf("%d refusals are audited, want %d", n, wrongPasswords)
 		}
 
+		// The limit holds up no other change, no login and no other caller, and it ends.
 		must(s.Accounts.ChangeUser(anna, "ben", api.UserChange{Disabled: new(false)}))
 		must(s.Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
 		ben := must(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: right}))
@@ -233,12 +272,12 @@ func TestPasswordsInDryRunsAreLimited(t *testing.T) {
 		dryRun := func(password string) api.ConfigApplied {
 			return must(s.ConfigFile.ApplyConfig(anna, document(t, file, true, password)))
 		}
-		for range 5 {
+		for range wrongPasswords {
 			if out := dryRun(right); len(out.Changes)+len(out.Unresolved) > 0 {
-				t.Fatalf("the right password: %+v", out)
+				t.Fatalf("a dry run with the right password = %+v, want no difference", out)
 			}
 			if out := dryRun(wrong); len(out.Changes) != 1 {
-				t.Fatalf("a wrong password: %+v", out)
+				t.Fatalf("a dry run with a wrong password = %+v, want one change", out)
 			}
 		}
 		answer := fmt.Sprint(dryRun(right))
@@ -246,16 +285,10 @@ func TestPasswordsInDryRunsAreLimited(t *testing.T) {
 			t.Errorf("beyond the limit, the answers differ: %s and %s", answer, other)
 		}
 		if !strings.Contains(answer, "password not compared") {
-			t.Errorf("beyond the limit: %s", answer)
+			t.Errorf("beyond the limit, a dry run = %s, want: password not compared", answer)
 		}
-		audited := 0
-		for _, r := range must(s.Audit.ListAudit(ctx, api.AuditQuery{})) {
-			if r.Actor+": "+r.Action+" "+r.Object == "anna: test password user ben" {
-				audited++
-			}
-		}
-		if audited != 5 {
-			t.Errorf("%d guesses are audited, want 5", audited)
+		if n := s.countAudited("anna: test password user ben"); n != wrongPasswords {
+			t.Errorf("%d guesses are audited, want %d", n, wrongPasswords)
 		}
 
 		must(s.ConfigFile.ApplyConfig(anna, document(t, file, false, "a new password")))

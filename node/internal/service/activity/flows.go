@@ -67,7 +67,8 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	}
 	slices.SortFunc(all, func(a, b found) int { return a.Compare(b.Position) })
 	if limit := q.Limit - 1; len(all) > limit {
-		all, out.Next = all[:limit], all[limit-1].Position.String()
+		all = all[:limit]
+		out.Next = all[limit-1].Position.String()
 	}
 	for _, f := range all {
 		out.Flows = append(out.Flows, f.Flow(f.gateway))

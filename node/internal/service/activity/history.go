@@ -90,7 +90,8 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(step.Time), a.Step)
 		}
 		step.ByGateway = NamedShares(a.Shares[i], name)
-		out.Rx, out.Tx = out.Rx+step.Rx, out.Tx+step.Tx
+		out.Rx += step.Rx
+		out.Tx += step.Tx
 	}
 	return out, nil
 }

@@ -15,7 +15,7 @@ func TestEventsNameTheirGateway(t *testing.T) {
 		"of a later version?[2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
 	} {
 		if got := describeIncident(history.Incident{Event: e}, func(gateway.ID) string { return "paris" }).Text; got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("describeIncident(%+v) has the text %q, want %q", e, got, want)
 		}
 	}
 }
@@ -30,8 +30,9 @@ func TestForcedDrainsAreTrouble(t *testing.T) {
 	}
 	markEmergencies(events)
 	for i, e := range events {
-		if e.Trouble != (i == 2) {
-			t.Errorf("event %d: %+v", i, e)
+		const drainWhileUnready = 2
+		if want := i == drainWhileUnready; e.Trouble != want {
+			t.Errorf("event %d is %+v, want Trouble = %v", i, e, want)
 		}
 	}
 }

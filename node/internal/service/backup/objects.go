@@ -108,7 +108,9 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 		})
 	}
 	for _, r := range m.Rules {
-		r.From.Device, r.To.Device, r.From.Person, r.To.Person = "", "", "", "" // print the names
+		// Without their IDs, the selectors print their names.
+		r.From.Device, r.From.Person = "", ""
+		r.To.Device, r.To.Person = "", ""
 		details := fmt.Sprintf("from %s to %s", r.From, r.To)
 		if r.Expect != "" {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)

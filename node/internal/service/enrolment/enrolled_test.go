@@ -17,14 +17,15 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 		periods []period
 		removed bool
 	}{
-		"all alive":            {[]period{{4, 31 * time.Minute}}, true},
-		"one missing":          {[]period{{3, 23 * time.Hour}}, false},
-		"one missing for long": {[]period{{3, 25 * time.Hour}}, true},
-		"half missing":         {[]period{{2, 25 * time.Hour}}, false},
-		"just after a split":   {[]period{{1, 25 * time.Hour}, {4, 29 * time.Minute}}, false},
-		"long after a split":   {[]period{{1, 25 * time.Hour}, {4, 31 * time.Minute}}, true},
+		"all alive":            {periods: []period{{4, 31 * time.Minute}}, removed: true},
+		"one missing":          {periods: []period{{3, 23 * time.Hour}}},
+		"one missing for long": {periods: []period{{3, 25 * time.Hour}}, removed: true},
+		"half missing":         {periods: []period{{2, 25 * time.Hour}}},
+		"just after a split":   {periods: []period{{1, 25 * time.Hour}, {4, 29 * time.Minute}}},
+		"long after a split":   {periods: []period{{1, 25 * time.Hour}, {4, 31 * time.Minute}}, removed: true},
 	} {
-		now, removed := time.Now(), false
+		now := time.Now()
+		removed := false
 		w := ephemeralWatch{lastSeen: map[model.Key]time.Time{{1}: now}}
 		for _, p := range c.periods {
 			gateways := make(devicefile.Gateways, 4)
@@ -37,7 +38,7 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 			}
 		}
 		if removed != c.removed {
-			t.Errorf("%s: removed is %v", name, removed)
+			t.Errorf("%s: the absent device is removed: %v, want %v", name, removed, c.removed)
 		}
 	}
 }

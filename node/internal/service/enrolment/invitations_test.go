@@ -27,7 +27,7 @@ func TestInvitationWarnings(t *testing.T) {
 			t.Errorf("%+v: got %+v, want %d notes", tt, got, want)
 		}
 		if got != nil && !strings.Contains(got[0].Text, tt.want) {
-			t.Errorf("%+v: got the text %q", tt, got[0].Text)
+			t.Errorf("invitationWarnings at %s warns %q, want %q", tt.origin, got[0].Text, tt.want)
 		}
 	}
 }

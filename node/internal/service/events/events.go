@@ -143,6 +143,7 @@ func (l *listener) take(now time.Time) []api.Event {
 			Text:  "events arrived faster than they were read",
 		})
 	}
-	l.queue, l.dropped = nil, 0
+	l.queue = nil
+	l.dropped = 0
 	return out
 }

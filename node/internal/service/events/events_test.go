@@ -38,9 +38,9 @@ func TestSlowListener(t *testing.T) {
 		}
 		close(block)
 		synctest.Wait()
-		// The first one was under way while the others waited.
+		// The slow listener gets the event that it was blocked in, a full queue, and the count of the missed events.
 		if len(slow) != 1+maxQueuedEvents+1 {
-			t.Fatalf("one that does not read got %d", len(slow))
+			t.Fatalf("the slow listener got %d events, want %d", len(slow), 1+maxQueuedEvents+1)
 		}
 		last := slow[len(slow)-1]
 		if last.Kind != api.EventMissed {
@@ -60,15 +60,17 @@ func TestSlowListener(t *testing.T) {
 		if n := len(events.listeners); n > 0 {
 			t.Errorf("%d listeners stay", n)
 		}
+
+		// Monitor ends with the error of its listener, or without an error when the gateway stops.
 		gone := errors.New("gone")
 		go events.Publish(api.Event{})
 		time.AfterFunc(time.Second, func() { events.Publish(api.Event{}) })
 		if err := s.Monitor(t.Context(), func(api.Event) error { return gone }); !errors.Is(err, gone) {
-			t.Errorf("an error of the listener: %v", err)
+			t.Errorf("Monitor = %v, want the listener's error", err)
 		}
 		time.AfterFunc(time.Second, func() { events.Close() })
 		if err := s.Monitor(t.Context(), func(api.Event) error { return nil }); err != nil {
-			t.Errorf("when the gateway stops: %v", err)
+			t.Errorf("Monitor = %v after Close, want nil", err)
 		}
 	})
 }

@@ -90,10 +90,12 @@ func (s *Stream) completeEvent(e *api.Event) (ok bool) {
 		e.Kind = api.EventReset
 		if _, removed := s.store.Removed(id); removed {
 			g, _ = s.store.Gateway(id) // on error, the name stays empty
-			e.Kind, e.Gateway = api.EventRemoved, g.Name
+			e.Kind = api.EventRemoved
+			e.Gateway = g.Name
 		}
 		if v, evicted := s.store.Evicted(id); evicted {
-			e.Kind, e.Gateway = api.EventEvicted, cmp.Or(e.Gateway, v.Name)
+			e.Kind = api.EventEvicted
+			e.Gateway = cmp.Or(e.Gateway, v.Name)
 		}
 		return true
 	case api.EventChanged:

@@ -35,50 +35,66 @@ func configsOf(networks int, endpoints ...string) *ClientConfigs {
 }
 
 func TestEndpointsOfAClient(t *testing.T) {
-	for _, c := range []struct {
-		public, host string
-		file         model.DeviceFile
-		want         string
+	ofRemovedGateway := model.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}
+	for name, c := range map[string]struct {
+		public string // the gateway's endpoint
+		file   model.DeviceFile
+		want   string
 	}{
-		{"192.0.2.1:7", "192.0.2.1:8", model.DeviceFile{}, "[192.0.2.1:7 192.0.2.100:7]"},
-		{"192.0.2.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "192.0.2.100:7"}, "[192.0.2.100:7 192.0.2.1:7]"},
-		{"203.0.113.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "lb.example.org:7"}, "[lb.example.org:7 203.0.113.1:7]"},
-		{"203.0.113.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[203.0.113.1:7]"},
-		{"[2001:db8::1]:7", "192.0.2.1:8", model.DeviceFile{IPv4Only: true}, "[]"},
-		{"127.0.0.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[]"},
-		{"bad\nname:7", "192.0.2.1:8", model.DeviceFile{}, "[]"},
+		"virtual address": {public: "192.0.2.1:7", want: "[192.0.2.1:7 192.0.2.100:7]"},
+		"file with the virtual address": {
+			public: "192.0.2.1:7",
+			file:   model.DeviceFile{Endpoint: "192.0.2.100:7"},
+			want:   "[192.0.2.100:7 192.0.2.1:7]",
+		},
+		"file with a load balancer": {
+			public: "203.0.113.1:7",
+			file:   model.DeviceFile{Endpoint: "lb.example.org:7"},
+			want:   "[lb.example.org:7 203.0.113.1:7]",
+		},
+		"file of a removed gateway": {public: "203.0.113.1:7", file: ofRemovedGateway, want: "[203.0.113.1:7]"},
+		"no IPv4 endpoint":          {public: "[2001:db8::1]:7", file: model.DeviceFile{IPv4Only: true}, want: "[]"},
+		"loopback endpoint":         {public: "127.0.0.1:7", file: ofRemovedGateway, want: "[]"},
+		"malformed endpoint":        {public: "bad\nname:7", want: "[]"},
 	} {
 		configs := configsOf(1, c.public)
 		g := &configs.settings.Gateways[0]
-		g.Mesh, g.Virtual = []netip.AddrPort{netip.MustParseAddrPort(c.host)}, []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+		g.Mesh = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:8")}
+		g.Virtual = []netip.Addr{netip.MustParseAddr("192.0.2.100")}
 		config, _ := configs.For(model.Device{}, c.file)
 		var got []string
 		for _, g := range config.Gateways {
 			got = append(got, g.Endpoint)
 		}
 		if fmt.Sprint(got) != c.want {
-			t.Errorf("%q with %+v: %v, want %s", c.public, c.file, got, c.want)
+			t.Errorf("%s: the client gets the endpoints %v, want %s", name, got, c.want)
 		}
 	}
 }
 
 func TestBackupsOfAClientAreStable(t *testing.T) {
 	configs := configsOf(1, "192.0.2.1:7", "192.0.2.2:7", "192.0.2.3:7", "192.0.2.4:7")
-	all, f := configs.settings.Gateways, model.DeviceFile{Client: &model.Client{}}
+	all := configs.settings.Gateways
+	f := model.DeviceFile{Client: &model.Client{}}
 	for _, g := range all[:3] {
 		f.Client.Backups = append(f.Client.Backups, model.BackupGateway{Node: g.Node, Endpoint: g.Public})
 	}
-	for _, step := range [][2]string{{"1234", "123"}, {"1", "123"}, {"134", "143"}, {"1234", "143"}} { // living gateways, backups
+	for _, step := range []struct{ alive, want []int }{ // gateways by their number
+		{alive: []int{1, 2, 3, 4}, want: []int{1, 2, 3}},
+		{alive: []int{1}, want: []int{1, 2, 3}},
+		{alive: []int{1, 3, 4}, want: []int{1, 4, 3}},
+		{alive: []int{1, 2, 3, 4}, want: []int{1, 4, 3}},
+	} {
 		for i := range all {
-			all[i].Alive = strings.Contains(step[0], fmt.Sprint(i+1))
+			all[i].Alive = slices.Contains(step.alive, i+1)
 		}
 		_, f.Client.Backups = configs.For(model.Device{}, f)
-		got := ""
+		var got []int
 		for _, b := range f.Client.Backups {
-			got += fmt.Sprint(b.Node[0])
+			got = append(got, int(b.Node[0]))
 		}
-		if got != step[1] {
-			t.Errorf("while %s live: backups %s, want %s", step[0], got, step[1])
+		if !slices.Equal(got, step.want) {
+			t.Errorf("while the gateways %v are alive, the backups are %v, want %v", step.alive, got, step.want)
 		}
 	}
 }
@@ -104,7 +120,7 @@ func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 		f := model.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Client: client}
 		isStock := client == nil
 		if problem := s.Gateways.Problem(f); (problem != "") != isStock {
-			t.Errorf("client %v: problem %q", client, problem)
+			t.Errorf("Problem with the client %v = %q, want a problem: %v", client, problem, isStock)
 		}
 	}
 }
@@ -125,12 +141,16 @@ func BenchmarkClientConfigs(b *testing.B) {
 }
 
 func TestNetworksOfABranchAroundAnother(t *testing.T) {
-	prefix, configs := netip.MustParsePrefix, configsOf(0, "192.0.2.1:7")
+	prefix := netip.MustParsePrefix
+	configs := configsOf(0, "192.0.2.1:7")
 	configs.settings.Routes.Ranges = model.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
 	own := []model.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
 	config, _ := configs.For(model.Device{Networks: own}, model.DeviceFile{})
-	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
-		t.Errorf("networks and claimed prefixes: %s", got)
+	if got, want := fmt.Sprint(config.Networks), "[192.168.1.0/24 10.0.0.0/9]"; got != want {
+		t.Errorf("the networks are %s, want %s", got, want)
+	}
+	if got, want := fmt.Sprint(config.Claimed), "[10.0.0.0/8 192.168.1.0/24]"; got != want {
+		t.Errorf("the claimed prefixes are %s, want %s", got, want)
 	}
 }
 
@@ -149,7 +169,7 @@ func TestNetworksWithinWiderRoutes(t *testing.T) {
 		"10.99.0.0/24 100.64.0.0/12": "",
 	} {
 		if got := r.WithinWider(prefixes(routes)); !slices.Equal(got, prefixes(want)) {
-			t.Errorf("%s: %v, want %s", routes, got, want)
+			t.Errorf("WithinWider(%s) = %v, want %s", routes, got, want)
 		}
 	}
 }
@@ -166,7 +186,7 @@ func TestDefaultDNSOfAClient(t *testing.T) {
 	check := func(f model.DeviceFile, want string) {
 		t.Helper()
 		if config, _ := configs.For(model.Device{}, f); fmt.Sprint(config.DNS, config.Domains) != want {
-			t.Errorf("%+v: %v %v, want %s", f, config.DNS, config.Domains, want)
+			t.Errorf("the file %+v gets the resolvers and domains %v %v, want %s", f, config.DNS, config.Domains, want)
 		}
 	}
 	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")

@@ -100,7 +100,8 @@ func (s *Service) Gateways() devicefile.Gateways { return s.withUnresolved(s.cli
 func (s *Service) withUnresolved(all devicefile.Gateways) devicefile.Gateways {
 	for i, g := range all {
 		if s.hostNames.isUnknown(g.Public) {
-			all[i].Unresolved, all[i].Distinct = true, false
+			all[i].Unresolved = true
+			all[i].Distinct = false
 		}
 	}
 	return all

@@ -41,7 +41,7 @@ func TestSelectRemoved(t *testing.T) {
 			got = []string{err.Error()}
 		}
 		if strings.Join(got, " ") != tt.want {
-			t.Errorf("%+v: got %q, want %q", tt.r, got, tt.want)
+			t.Errorf("selectRemoved(%+v) = %q, want %q", tt.r, got, tt.want)
 		}
 	}
 }

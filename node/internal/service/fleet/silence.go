@@ -57,7 +57,8 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 	hint := "check the firewall, router and internet connection in front of "
 	switch g := o.Group; {
 	case g.Network.IsValid():
-		subject, scope = g.Network.String(), " from "+g.Network.String()
+		subject = g.Network.String()
+		scope = " from " + subject
 		o.Shared.Network = devices.OutageGroup{}.Network
 		hint = "check the power, firewall and internet connection at that location"
 	case !g.Gateway.IsZero():

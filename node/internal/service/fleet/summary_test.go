@@ -27,7 +27,7 @@ func TestSummaryOfLines(t *testing.T) {
 		Versions:  []api.Facet{},
 	}}
 	if got := all.summaries(); !reflect.DeepEqual(got, want) {
-		t.Errorf("got %+v, want %+v", got, want)
+		t.Errorf("summaries() = %+v, want %+v", got, want)
 	}
 }
 
@@ -40,6 +40,6 @@ func TestSummaryBoundsVersions(t *testing.T) {
 	sum := all.summaries()[0]
 	const want = "[{v0 v0 2} {v10 v10 1} {v9 v9 1} {v8 v8 1}] 7"
 	if got := fmt.Sprint(sum.Versions, sum.OtherVersions); got != want {
-		t.Errorf("got %s, want %s", got, want)
+		t.Errorf("the listed versions and the count of the others are %s, want %s", got, want)
 	}
 }

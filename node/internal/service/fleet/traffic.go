@@ -30,7 +30,8 @@ func (s *Service) totals(ctx context.Context, list []model.Key, stats devices.St
 	all := s.recordedTotals(ctx, list)
 	for i, t := range all {
 		rx, tx := stats.Unrecorded(t.Device)
-		all[i].Rx, all[i].Tx = t.Rx+min(rx, history.MaxUnrecorded), t.Tx+min(tx, history.MaxUnrecorded)
+		all[i].Rx += min(rx, history.MaxUnrecorded)
+		all[i].Tx += min(tx, history.MaxUnrecorded)
 	}
 	return all
 }
@@ -78,7 +79,8 @@ func (s *Service) BusiestDevices(
 		for _, t := range totals {
 			row := api.DeviceTraffic{Rx: t.Rx, Tx: t.Tx}
 			if d, err := s.store.DeviceRecord(t.Device); err == nil {
-				row.Name, row.ID = d.Name, model.KeyString(d.Key)
+				row.Name = d.Name
+				row.ID = model.KeyString(d.Key)
 			}
 			all = append(all, row)
 		}

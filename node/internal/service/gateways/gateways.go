@@ -44,7 +44,8 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	for _, g := range known {
 		l := s.gateway(g, view.Of(g.Node))
 		if a, ok := admitted[g.Node]; ok {
-			l.Admitted, l.AdmittedBy = &a.At, members.Name(a.Sponsor, names)
+			l.Admitted = &a.At
+			l.AdmittedBy = members.Name(a.Sponsor, names)
 		}
 		if s.cfg.Membership.PresumedDead(g.Node) {
 			l.State = api.PresumedDead
@@ -505,7 +506,8 @@ func (s *Service) onDrain(ctx context.Context, _ gateway.ID, q drainRequest) (dr
 func nameAtMost(d api.Drained, n int) api.Drained {
 	for i, l := range d.LeftBehind {
 		named := min(len(l.Devices), n/len(d.LeftBehind))
-		d.LeftBehind[i].Devices, d.LeftBehind[i].Unnamed = l.Devices[:named], len(l.Devices)-named
+		d.LeftBehind[i].Devices = l.Devices[:named]
+		d.LeftBehind[i].Unnamed = len(l.Devices) - named
 	}
 	return d
 }

@@ -62,7 +62,9 @@ func (m meter) next(living []session.Gateway) meter {
 func (m meter) sample(now time.Time) loadSample {
 	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, history.NewShares()}
 	for id, r := range m {
-		sum.Sessions, sum.Rx, sum.Tx = sum.Sessions+r.Sessions, sum.Rx+r.rx, sum.Tx+r.tx
+		sum.Sessions += r.Sessions
+		sum.Rx += r.rx
+		sum.Tx += r.tx
 		sum.shares.Devices[id] = float64(r.Sessions)
 		if r.rated {
 			sum.shares.Traffic[id] = float64(r.rx + r.tx)
@@ -102,7 +104,8 @@ func (h *loadHistory) rates(living []session.Gateway) meter {
 func (h *loadHistory) record(now time.Time, living []session.Gateway) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.quick, h.slow = h.quick.next(living), h.slow.next(living)
+	h.quick = h.quick.next(living)
+	h.slow = h.slow.next(living)
 	sample := h.slow.sample(now)
 	h.samples = slices.DeleteFunc(h.samples, func(s loadSample) bool { // also drops future samples after a clock change
 		return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day

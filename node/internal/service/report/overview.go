@@ -51,7 +51,8 @@ func (s *Service) newOverview(
 	}
 	redundancy.Assess(c, &o)
 	name := c.GatewayName
-	o.Hint, o.Connections.Hint = s.cfg.FlagAdvice.AddTo(o.Hint), s.cfg.FlagAdvice.AddTo(o.Connections.Hint)
+	o.Hint = s.cfg.FlagAdvice.AddTo(o.Hint)
+	o.Connections.Hint = s.cfg.FlagAdvice.AddTo(o.Connections.Hint)
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, c.Infrastructure)
 	}

@@ -14,17 +14,21 @@ import (
 	"gatemesh/node/internal/session"
 )
 
+// The history keeps one day. Neither a restart nor a returning gateway disturbs the steady rate of 1,000 bytes a second.
 func TestLoadOfTwoDays(t *testing.T) {
 	var h loadHistory
-	now, g := time.Now(), session.Gateway{Sessions: 7, Rx: 1 << 40}
+	now := time.Now()
+	g := session.Gateway{Sessions: 7, Rx: 1 << 40}
 	for minute := range 2 * maxLoadSamples {
 		now = now.Add(time.Minute)
-		g.At, g.Rx = now, g.Rx+60_000
+		g.At = now
+		g.Rx += 60_000
 		living := []session.Gateway{g}
 		switch minute % 100 {
-		case 10: // it restarts
-			g.Run, g.Rx = g.Run+1, 0
-		case 20: // another one is back after a split, with all that it has ever carried
+		case 10: // the gateway restarts
+			g.Run++
+			g.Rx = 0
+		case 20: // another gateway is back after a split, with all that it has ever carried
 			living = append(living, session.Gateway{Node: gateway.ID{1}, Rx: uint64(minute) << 40, At: now})
 		}
 		h.record(now, living)
@@ -54,11 +58,11 @@ func TestLoadIsSampledFromTheStart(t *testing.T) {
 		first          time.Duration
 		samples        int
 	}{
-		{"all members report at once", 0, 10 * time.Second, 0, 11},
-		{"a member reports late", 2 * time.Second, 10 * time.Second, 2 * time.Second, 9},
-		{"a member is down", day, 10 * time.Second, reportTime, 7},
-		{"an hour", 0, time.Hour, 0, 185},
-		{"nearly a day", 0, day - time.Minute, 0, 1564},
+		{name: "all members report at once", runs: 10 * time.Second, samples: 11},
+		{name: "a member reports late", allAfter: 2 * time.Second, runs: 10 * time.Second, first: 2 * time.Second, samples: 9},
+		{name: "a member is down", allAfter: day, runs: 10 * time.Second, first: reportTime, samples: 7},
+		{name: "an hour", runs: time.Hour, samples: 185},
+		{name: "nearly a day", runs: day - time.Minute, samples: 1564},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -80,12 +84,15 @@ func TestLoadIsSampledFromTheStart(t *testing.T) {
 	}
 }
 
+// A problem names its gateway only if the other gateways do not have it, and if it is not a problem of the whole cluster.
 func TestAllProblems(t *testing.T) {
-	both, one, shared := problem.CPU.New("both", ""), problem.DiskFull.New("one", ""), problem.OldKeys.New("shared", "")
-	own := api.Status{Gateway: "a", Problems: []api.Check{both, shared}}
-	got := allProblems(own, map[gateway.ID][]api.Check{{2}: {both, one}}, func(gateway.ID) string { return "b" })
-	if want := []api.GatewayProblem{{Check: one, Gateway: "b"}, {Check: both}, {Check: shared}}; !slices.Equal(got, want) {
-		t.Errorf("%+v", got)
+	atBoth := problem.CPU.New("both", "")
+	atB := problem.DiskFull.New("one", "")
+	ofCluster := problem.OldKeys.New("shared", "")
+	own := api.Status{Gateway: "a", Problems: []api.Check{atBoth, ofCluster}}
+	got := allProblems(own, map[gateway.ID][]api.Check{{2}: {atBoth, atB}}, func(gateway.ID) string { return "b" })
+	if want := []api.GatewayProblem{{Check: atB, Gateway: "b"}, {Check: atBoth}, {Check: ofCluster}}; !slices.Equal(got, want) {
+		t.Errorf("allProblems = %+v, want %+v", got, want)
 	}
 }
 
@@ -95,7 +102,9 @@ func TestLoadByGateway(t *testing.T) {
 	a, b := session.Gateway{Node: gateway.ID{1}, Sessions: 4}, session.Gateway{Node: gateway.ID{2}}
 	for _, alive := range []int{2, 2, 2, 1, 1, 1} { // b is idle, and then fails
 		now = now.Add(time.Minute)
-		a.At, b.At, a.Rx, a.Tx = now, now, a.Rx+600, a.Tx+1200
+		a.At, b.At = now, now
+		a.Rx += 600
+		a.Tx += 1200
 		h.record(now, []session.Gateway{a, b}[:alive])
 	}
 	text := func(samples []loadSample) (all []string) {
@@ -106,7 +115,7 @@ func TestLoadByGateway(t *testing.T) {
 	}
 	const both, one = "{map[a:4 b:0] map[a:30 b:0]}", "{map[a:4] map[a:30]}"
 	if got, want := text(h.samples), []string{"{map[a:4 b:0] map[]}", both, both, one, one, one}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("the sessions and rates by gateway are %q, want %q", got, want)
 	}
 	if got, want := text(downsample(h.samples[2:], 2)), []string{both, one}; !slices.Equal(got, want) {
 		t.Errorf("downsampled: got %q, want %q", got, want)

@@ -31,7 +31,8 @@ func TestStoreErrorCodes(t *testing.T) {
 		errors.New("broken"):                                                         500,
 	} {
 		w := httptest.NewRecorder()
-		if rpc.Refuse(w, DeviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
+		rpc.Refuse(w, DeviceError("laptop", fmt.Errorf("write: %w", cause)))
+		if w.Code != want {
 			t.Errorf("%T %[1]v: status %d, want %d", cause, w.Code, want)
 		}
 	}

@@ -106,7 +106,8 @@ func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[model.Ke
 			known[id] = e
 			entries = append(entries, e)
 		}
-		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
+		e.from = append(e.from, a.From.Prefix)
+		e.to = append(e.to, a.To.Prefix)
 	}
 	slices.SortStableFunc(entries, func(a, b *entry) int {
 		return cmp.Or(cmp.Compare(a.devices, b.devices), strings.Compare(a.From, b.From), strings.Compare(a.To, b.To))

@@ -124,9 +124,10 @@ func TestOldServer(t *testing.T) {
 		"behind a container": {api.WireGuardServer{Container: true}, testUplink, OldServer{Port: 443}},
 	} {
 		s := &c.server
-		s.Port, s.Addresses = 443, testTunnel.Addresses
+		s.Port = 443
+		s.Addresses = testTunnel.Addresses
 		if got := OldServerOf(s, serverInterface(s, []kernel.Interface{c.here})); got != c.want {
-			t.Errorf("%s: got %v, want %v", name, got, c.want)
+			t.Errorf("%s: OldServerOf = %v, want %v", name, got, c.want)
 		}
 	}
 }

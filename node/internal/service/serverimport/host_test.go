@@ -50,7 +50,7 @@ func TestInterfaceName(t *testing.T) {
 	} {
 		c.server.Addresses = addresses
 		if got := compareNames(&c.server, c.host)[0].Text; !strings.Contains(got, c.want) {
-			t.Errorf("%+v: got %q", c, got)
+			t.Errorf("compareNames(%+v, %+v) says %q, want %q", c.server, c.host, got, c.want)
 		}
 	}
 }

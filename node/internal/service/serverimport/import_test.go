@@ -22,7 +22,7 @@ func TestImportOnFullDiskMustBeRepeated(t *testing.T) {
 		t.Fatalf("got %#v, want an error with a hint", err)
 	}
 	if !strings.Contains(e.Hint, "repeat the import") {
-		t.Errorf("got the hint %q", e.Hint)
+		t.Errorf("the hint is %q, want: repeat the import", e.Hint)
 	}
 }
 
@@ -42,6 +42,6 @@ func TestRefusedImportKeepsInterfaceName(t *testing.T) {
 		t.Fatal("the import was accepted")
 	}
 	if name := dir.State().TUNName; name != "" {
-		t.Errorf("the interface is called %q", name)
+		t.Errorf("the refused import has stored the interface name %q", name)
 	}
 }

@@ -36,20 +36,26 @@ func TestRoutedByServer(t *testing.T) {
 		"[]": {NATRules: []api.FirewallRule{{From: version4.all, Out: "eth0"}, {From: version6.all, Out: "eth0"}}},
 	} {
 		if got := fmt.Sprint(routedByServer(server, imported, testLinks)); got != want {
-			t.Errorf("got %s, want %s", got, want)
+			t.Errorf("routedByServer(%+v) = %s, want %s", server, got, want)
 		}
 	}
 }
 
 func TestEvaluateNoNAT(t *testing.T) {
 	g := model.Gateway{Name: "gw", NoNAT: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		pool   string
 		kernel bool
 		want   string
-	}{{"192.168.7.208/28", true, "[]"}, {"192.168.9.0/24", true, "[]"}, {"192.168.8.208/28", true, "eth2/proxy_arp"}, {"192.168.7.208/28", false, "as root"}} {
-		if got := fmt.Sprint(evaluateNoNAT(g, []netip.Prefix{netip.MustParsePrefix(c.pool)}, c.kernel, testLinks)); !strings.Contains(got, c.want) {
-			t.Errorf("%+v: %s", c, got)
+	}{
+		"LAN with proxy ARP":    {pool: "192.168.7.208/28", kernel: true, want: "[]"},
+		"in no LAN":             {pool: "192.168.9.0/24", kernel: true, want: "[]"},
+		"LAN without proxy ARP": {pool: "192.168.8.208/28", kernel: true, want: "eth2/proxy_arp"},
+		"userspace":             {pool: "192.168.7.208/28", want: "as root"},
+	} {
+		got := fmt.Sprint(evaluateNoNAT(g, []netip.Prefix{netip.MustParsePrefix(c.pool)}, c.kernel, testLinks))
+		if !strings.Contains(got, c.want) {
+			t.Errorf("%s: evaluateNoNAT = %s, want %q", name, got, c.want)
 		}
 	}
 }

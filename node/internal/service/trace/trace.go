@@ -87,13 +87,16 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 
 // summarize sets Result, Step and Summary. The result is OK only if the probe was answered.
 func summarize(t *api.Trace, from, to string) {
-	t.Result, t.Summary = api.OK, fmt.Sprintf("%s answers a probe in the name of %s", to, from)
+	t.Result = api.OK
+	t.Summary = fmt.Sprintf("%s answers a probe in the name of %s", to, from)
 	if probe := t.Steps[len(t.Steps)-1]; probe.Result == api.Skipped {
-		t.Result, t.Step = api.Warn, probe.Name
+		t.Result = api.Warn
+		t.Step = probe.Name
 	}
 	for _, result := range []string{api.Warn, api.Fail} {
 		if i := slices.IndexFunc(t.Steps, func(c api.Check) bool { return c.Result == result }); i >= 0 {
-			t.Result, t.Step = result, t.Steps[i].Name
+			t.Result = result
+			t.Step = t.Steps[i].Name
 		}
 	}
 	switch t.Result {
@@ -412,10 +415,12 @@ func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []s
 func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 	ctx, cancel := context.WithTimeout(ctx, files.LookupTimeout)
 	defer cancel()
-	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
+	result := api.Fail
+	why := t.source.Name + " has no resolver in the tunnel"
 	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
 	if devicefile.IsForeign(t.source.file) {
-		result, why = api.Warn, "the resolver of "+t.source.Name+" is not known"
+		result = api.Warn
+		why = "the resolver of " + t.source.Name + " is not known"
 		hint = "look the name up on the device, and trace the address"
 	}
 	found, _ := t.cfg.Resolve(ctx, "ip", t.host) // the text of the error would name the host's resolver
@@ -484,13 +489,15 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 		return traceStep(api.OK, "", "%s is in no network, so any gateway can be its exit", t.to)
 	}
 	var states []string
-	result, hint := api.Fail, "see `gatemesh network show "+n.Name+"`"
+	result := api.Fail
+	hint := "see `gatemesh network show " + n.Name + "`"
 	for _, e := range t.cfg.Exits(n) {
 		id, _ := gateway.ParseID(e.ID) // written by ID.String
 		states = append(states, members.Name(id, t.names)+": "+e.Health)
 		switch {
 		case e.Rank > 0 && e.Health == api.ExitHealthy:
-			result, hint = api.OK, ""
+			result = api.OK
+			hint = ""
 		case e.Rank > 0 && result == api.Fail:
 			result = api.Warn
 		}

@@ -32,7 +32,7 @@ func TestFindSuspended(t *testing.T) {
 	} {
 		got, err := findSuspended(all, ref)
 		if err != nil {
-			t.Fatalf("%s: %v", ref, err)
+			t.Fatalf("findSuspended(%q): %v", ref, err)
 		}
 		if id(got.Key) != id(want) {
 			t.Errorf("%s: got %v, want %v", ref, id(got.Key), id(want))

@@ -69,7 +69,8 @@ func showKey(
 	}
 	if k.Generation > 0 {
 		made := k.Made.Truncate(time.Second)
-		out.Made, out.By = &made, members.Name(k.By, names)
+		out.Made = &made
+		out.By = members.Name(k.By, names)
 	}
 	for _, m := range k.Skipped {
 		out.Skipped = append(out.Skipped, members.Name(m, names))
