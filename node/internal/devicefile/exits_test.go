@@ -23,11 +23,15 @@ func withNetworks(all Gateways, words string) Gateways {
 	return all
 }
 
+// New files and our client get an exit of each network among their backups, as far as there is room. Old files stay valid.
 func TestBackupsNameAnExit(t *testing.T) {
 	twoSites := func(words string) Gateways {
 		all := gatewaysOf(words)
 		for i, g := range all {
-			all[i].Site = map[bool]string{true: "berlin", false: "paris"}[g.Node[0] < 'e']
+			all[i].Site = "berlin"
+			if g.Node[0] >= 'e' {
+				all[i].Site = "paris"
+			}
 		}
 		return all
 	}

@@ -36,44 +36,46 @@ var fileAtA = model.DeviceFile{Endpoint: "a:1", Gateway: gateway.ID{'a'}}
 
 func TestBackupGateways(t *testing.T) {
 	virtual := model.DeviceFile{Endpoint: "192.0.2.100:1"}
-	for _, c := range []struct {
+	const ipv6 = "c=[2001:db8::1]:1"
+	for name, c := range map[string]struct {
 		gateways string
 		file     model.DeviceFile
-		want     string // sorted
+		want     string // see namesOf
 	}{
-		{"a", fileAtA, ""},
-		{"a", virtual, ""},
-		{"a b", fileAtA, "ab"},
-		{"a b", virtual, "ab"},
-		{"a b", model.DeviceFile{NoBackups: true}, ""},
-		{"a b-keyless", fileAtA, ""},
-		{"a b-dead", fileAtA, "ab"},
-		{"a b-dead c d", fileAtA, "acd"},
-		{"a-standby b-standby c d", fileAtA, "acd"},
-		{"a b=a:1 c=a:1", fileAtA, ""},
-		{"a b-dead c=b:1", fileAtA, "ac"},
-		{"a b c=127.0.0.1:1 d= e=0.0.0.0:1 f=f:0 g=[fe80::1%eth0]:1 h=[h]:1", fileAtA, "ab"},
-		{"a b c=c\nPostUp=reboot#:1", fileAtA, "ab"},
-		{"a b c=[2001:db8::1]:1", fileAtA, "abc"},
-		{"a b c=[2001:db8::1]:1", model.DeviceFile{IPv4Only: true}, "ab"},
-		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", fileAtA, "ab"},
-		{"a b c=[2001:db8::1]:1", virtual, "ab"},
-		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", model.DeviceFile{Endpoint: "[2001:db8::100]:1"}, "ac"},
+		"one gateway":                   {gateways: "a", file: fileAtA},
+		"one gateway, virtual address":  {gateways: "a", file: virtual},
+		"two gateways":                  {gateways: "a b", file: fileAtA, want: "ab"},
+		"two gateways, virtual address": {gateways: "a b", file: virtual, want: "ab"},
+		"switched off":                  {gateways: "a b", file: model.DeviceFile{NoBackups: true}},
+		"no key":                        {gateways: "a b-keyless", file: fileAtA},
+		"dead, without an alternative":  {gateways: "a b-dead", file: fileAtA, want: "ab"},
+		"dead, with alternatives":       {gateways: "a b-dead c d", file: fileAtA, want: "acd"},
+		"standby":                       {gateways: "a-standby b-standby c d", file: fileAtA, want: "acd"},
+		"one endpoint for all":          {gateways: "a b=a:1 c=a:1", file: fileAtA},
+		"endpoint of a dead gateway":    {gateways: "a b-dead c=b:1", file: fileAtA, want: "ac"},
+		"unusable endpoints": {
+			gateways: "a b c=127.0.0.1:1 d= e=0.0.0.0:1 f=f:0 g=[fe80::1%eth0]:1 h=[h]:1",
+			file:     fileAtA,
+			want:     "ab",
+		},
+		"endpoint with a line break": {gateways: "a b c=c\nPostUp=reboot#:1", file: fileAtA, want: "ab"},
+		"IPv6 beside names":          {gateways: "a b " + ipv6, file: fileAtA, want: "abc"},
+		"IPv6 for an IPv4-only file": {gateways: "a b " + ipv6, file: model.DeviceFile{IPv4Only: true}, want: "ab"},
+		"IPv6 beside IPv4":           {gateways: "a b=192.0.2.2:1 " + ipv6, file: fileAtA, want: "ab"},
+		"IPv6 for a file at IPv4":    {gateways: "a b " + ipv6, file: virtual, want: "ab"},
+		"IPv4 for a file at IPv6":    {gateways: "a b=192.0.2.2:1 " + ipv6, file: model.DeviceFile{Endpoint: "[2001:db8::100]:1"}, want: "ac"},
 	} {
-		for device := range byte(20) {
-			var got []byte
-			for _, b := range gatewaysOf(c.gateways).Backups(model.Key{device}, c.file) {
-				got = append(got, b.Node[0])
-			}
-			if slices.Sort(got); string(got) != c.want {
-				t.Fatalf("%q, endpoint %q: backups %q, want %q", c.gateways, c.file.Endpoint, got, c.want)
+		for device := range byte(20) { // the choice depends on the device's key
+			if got := namesOf(gatewaysOf(c.gateways).Backups(model.Key{device}, c.file)); got != c.want {
+				t.Fatalf("%s: Backups among %q = %q, want %q", name, c.gateways, got, c.want)
 			}
 		}
 	}
 }
 
 func TestBackupsByCapacity(t *testing.T) {
-	all, first := gatewaysOf("a b c d e-triple"), map[byte]int{}
+	all := gatewaysOf("a b c d e-triple")
+	first := map[byte]int{} // how often each gateway comes first after the file's own gateway
 	for i := range 6000 {
 		first[all.Backups(model.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
 	}
@@ -87,20 +89,21 @@ func TestBackupsByCapacity(t *testing.T) {
 // A file is written at gateway a, then the cluster changes. The next file, written at b, never has a problem.
 func TestFileProblem(t *testing.T) {
 	for _, c := range []struct{ then, now, problem, endpoint string }{
-		{"a", "a", "", "a:1"},
-		{"a", "a b-keyless", "", "a:1"},
-		{"a", "a b", api.FileLacksBackups, "a:1"},
-		{"a", "b", api.FileNamesFormer, "b:1"},
-		{"a", "b=a:1", "", "a:1"},
-		{"a", "a=x:1", api.FileOldEndpoint, "x:1"},
-		{"a b", "a b c", "", "a:1"},
-		{"a b", "a-dead b", "", "b:1"},
-		{"a b", "a-dead b c", api.FileLacksBackups, "b:1"},
-		{"a b c", "a b c-dead d", "", "a:1"},
-		{"a b c", "a b c=x:1", api.FileOldEndpoint, "a:1"},
-		{"a b c", "a=x:1 b", api.FileNamesFormer, "x:1"},
+		{then: "a", now: "a", endpoint: "a:1"},
+		{then: "a", now: "a b-keyless", endpoint: "a:1"},
+		{then: "a", now: "a b", problem: api.FileLacksBackups, endpoint: "a:1"},
+		{then: "a", now: "b", problem: api.FileNamesFormer, endpoint: "b:1"},
+		{then: "a", now: "b=a:1", endpoint: "a:1"},
+		{then: "a", now: "a=x:1", problem: api.FileOldEndpoint, endpoint: "x:1"},
+		{then: "a b", now: "a b c", endpoint: "a:1"},
+		{then: "a b", now: "a-dead b", endpoint: "b:1"},
+		{then: "a b", now: "a-dead b c", problem: api.FileLacksBackups, endpoint: "b:1"},
+		{then: "a b c", now: "a b c-dead d", endpoint: "a:1"},
+		{then: "a b c", now: "a b c=x:1", problem: api.FileOldEndpoint, endpoint: "a:1"},
+		{then: "a b c", now: "a=x:1 b", problem: api.FileNamesFormer, endpoint: "x:1"},
 	} {
-		f, now := fileAtA, gatewaysOf(c.now)
+		f := fileAtA
+		now := gatewaysOf(c.now)
 		f.Backups = gatewaysOf(c.then).Backups(model.Key{}, f)
 		if got := now.Problem(f); got != c.problem {
 			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
@@ -110,12 +113,15 @@ func TestFileProblem(t *testing.T) {
 			f.Endpoint, f.Gateway = b.Public, b.Node
 		}
 		f.Backups = now.Backups(model.Key{}, f)
-		if got := now.Problem(f); got != "" || f.Endpoint != c.endpoint {
-			t.Errorf("%q, then %q: the next file has endpoint %s and problem %q", c.then, c.now, f.Endpoint, got)
+		if got := now.Problem(f); got != "" {
+			t.Errorf("%q, then %q: the next file has the problem %q", c.then, c.now, got)
+		}
+		if f.Endpoint != c.endpoint {
+			t.Errorf("%q, then %q: the next file has the endpoint %s, want %s", c.then, c.now, f.Endpoint, c.endpoint)
 		}
 	}
 	if got := gatewaysOf("a b").Problem(model.DeviceFile{}); got != api.FileLacksBackups {
-		t.Errorf("no recorded file: problem %q", got)
+		t.Errorf("Problem without a recorded file = %q, want %q", got, api.FileLacksBackups)
 	}
 }
 
@@ -127,11 +133,19 @@ func TestBackupGatewaysOutliveASite(t *testing.T) {
 	for device := range byte(50) {
 		f := fileAtA
 		f.Backups = all.Backups(model.Key{device}, f)
-		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.Problem(f) != "" {
-			t.Fatalf("backups %v, problem %q", b, all.Problem(f))
+		var order string
+		for _, b := range f.Backups {
+			order += string(b.Node[:1])
 		}
-		if f.Backups = f.Backups[:2]; all.Problem(f) != api.FileLacksBackups {
-			t.Fatalf("a file that names one site has the problem %q", all.Problem(f))
+		if ok, _ := path.Match("a[a-d][ef]", order); !ok {
+			t.Fatalf("Backups = %q, want a, a gateway in berlin, and a gateway elsewhere", order)
+		}
+		if got := all.Problem(f); got != "" {
+			t.Fatalf("the new file has the problem %q", got)
+		}
+		f.Backups = f.Backups[:2]
+		if got := all.Problem(f); got != api.FileLacksBackups {
+			t.Fatalf("a file that names one site has the problem %q, want %q", got, api.FileLacksBackups)
 		}
 	}
 }
@@ -149,6 +163,7 @@ func withOffices(words string) Gateways {
 	return all
 }
 
+// namesOf returns the letters of the gateways in alphabetical order, such as "acd".
 func namesOf(backups []model.BackupGateway) string {
 	var names []byte
 	for _, b := range backups {
@@ -158,19 +173,20 @@ func namesOf(backups []model.BackupGateway) string {
 	return string(names)
 }
 
+// Gateways with private addresses only fill places that are left. A phone gets them only if its endpoint is private too.
 func TestPrivateBackups(t *testing.T) {
 	for _, tt := range []struct {
 		gateways, endpoint, kind string
 		want                     string // a pattern for the sorted names
 	}{
-		{"a b x y z", "a:1", "", "ab[xyz]"},
-		{"a b-dead x y z", "a:1", "", "ab[xyz]"},
-		{"a b c x y z", "a:1", "", "abc"},
-		{"a b x y z", "a:1", "android", "ab"},
-		{"a x", "a:1", "ios", ""},
-		{"a x", "x:1", "ios", "ax"},
-		{"x y z", "x:1", "android", "xyz"},
-		{"x y z", "cluster:1", "android", "xyz"},
+		{gateways: "a b x y z", endpoint: "a:1", want: "ab[xyz]"},
+		{gateways: "a b-dead x y z", endpoint: "a:1", want: "ab[xyz]"},
+		{gateways: "a b c x y z", endpoint: "a:1", want: "abc"},
+		{gateways: "a b x y z", endpoint: "a:1", kind: "android", want: "ab"},
+		{gateways: "a x", endpoint: "a:1", kind: "ios", want: ""},
+		{gateways: "a x", endpoint: "x:1", kind: "ios", want: "ax"},
+		{gateways: "x y z", endpoint: "x:1", kind: "android", want: "xyz"},
+		{gateways: "x y z", endpoint: "cluster:1", kind: "android", want: "xyz"},
 	} {
 		all := withOffices(tt.gateways)
 		f := model.DeviceFile{Endpoint: tt.endpoint, Gateway: all.ByEndpoint(tt.endpoint).Node, Kind: tt.kind}
@@ -178,7 +194,7 @@ func TestPrivateBackups(t *testing.T) {
 		for device := range byte(20) {
 			f.Backups = all.Backups(model.Key{device}, f)
 			if ok, _ := path.Match(tt.want, namesOf(f.Backups)); !ok {
-				t.Fatalf("%+v: backups %q", tt, namesOf(f.Backups))
+				t.Fatalf("%+v: Backups = %q, want %q", tt, namesOf(f.Backups), tt.want)
 			}
 			if problem := all.Problem(f); problem != "" {
 				t.Fatalf("%+v: the new file has the problem %q", tt, problem)

@@ -448,16 +448,16 @@ func TestDeviceThatReachesNothing(t *testing.T) {
 		rule     string
 		want     bool
 	}{
-		{"a rule for others", denyAll, "tag:printers internet", true},
-		{"only DNS", denyAll, "devices gateways:udp/53,tcp/53", true},
-		{"only as a destination", denyAll, "tag:printers tag:staff", true},
-		{"only itself", denyAll, "tag:staff tag:staff", true},
-		{"a removed network", denyAll, "tag:staff network:lab", true},
-		{"another device", denyAll, "tag:staff tag:printers", false},
-		{"a port of the gateways", denyAll, "devices gateways:udp/53,123", false},
-		{"its address", denyAll, "100.64.0.2 internet", false},
-		{"the default for networks", model.FirstDefaults, "tag:printers internet", false},
-		{"the default between devices", model.Defaults{Devices: model.Allow, Networks: model.Deny}, "tag:printers internet", false},
+		{name: "a rule for others", defaults: denyAll, rule: "tag:printers internet", want: true},
+		{name: "only DNS", defaults: denyAll, rule: "devices gateways:udp/53,tcp/53", want: true},
+		{name: "only as a destination", defaults: denyAll, rule: "tag:printers tag:staff", want: true},
+		{name: "only itself", defaults: denyAll, rule: "tag:staff tag:staff", want: true},
+		{name: "a removed network", defaults: denyAll, rule: "tag:staff network:lab", want: true},
+		{name: "another device", defaults: denyAll, rule: "tag:staff tag:printers"},
+		{name: "a port of the gateways", defaults: denyAll, rule: "devices gateways:udp/53,123"},
+		{name: "its address", defaults: denyAll, rule: "100.64.0.2 internet"},
+		{name: "the default for networks", defaults: model.FirstDefaults, rule: "tag:printers internet"},
+		{name: "the default between devices", defaults: model.Defaults{Devices: model.Allow, Networks: model.Deny}, rule: "tag:printers internet"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := company{

@@ -26,7 +26,9 @@ func HasOptions(f model.DeviceFile, o api.FileOptions) bool {
 	if err != nil || !slices.Equal(want.AllowedIPs, f.AllowedIPs) {
 		return false
 	}
-	want.AllowedIPs, want.Gateway, want.Endpoint = f.AllowedIPs, f.Gateway, cmp.Or(want.Endpoint, f.Endpoint)
+	want.AllowedIPs = f.AllowedIPs
+	want.Gateway = f.Gateway
+	want.Endpoint = cmp.Or(want.Endpoint, f.Endpoint)
 	return reflect.DeepEqual(want, f)
 }
 

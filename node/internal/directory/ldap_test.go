@@ -32,7 +32,7 @@ func login(t *testing.T, l LDAP, name string) Person {
 	t.Helper()
 	p, err := l.Login(t.Context(), name, password, always)
 	if err != nil {
-		t.Fatalf("%q: %v", name, err)
+		t.Fatalf("Login(%q): %v", name, err)
 	}
 	return p
 }
@@ -41,15 +41,25 @@ func login(t *testing.T, l LDAP, name string) Person {
 func wantSent(t *testing.T, err error, code fault.Code, text string) {
 	t.Helper()
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || e.Code != code || !strings.Contains(e.Message, text) || strings.Contains(e.Message+e.Hint, "127.") {
-		t.Errorf("got %v, sent as %+v; want %s, %q and no address", err, e, code, text)
+	if !ok {
+		t.Errorf("got the error %v, want a *fault.Error with %q", err, text)
+		return
+	}
+	if e.Code != code {
+		t.Errorf("the error %q has the code %s, want %s", err, e.Code, code)
+	}
+	if !strings.Contains(e.Message, text) {
+		t.Errorf("the error %q is sent as %q, want %q", err, e.Message, text)
+	}
+	if strings.Contains(e.Message+e.Hint, "127.") {
+		t.Errorf("the message %q or its hint %q shows the server's address", e.Message, e.Hint)
 	}
 }
 
 func wantWrong(t *testing.T, l LDAP, name, password string) {
 	t.Helper()
 	if _, err := l.Login(t.Context(), name, password, always); !errors.Is(err, ErrWrongPassword) {
-		t.Errorf("%q with %q: %v", name, password, err)
+		t.Errorf("Login(%q, %q) = %v, want %v", name, password, err, ErrWrongPassword)
 	}
 }
 
@@ -71,10 +81,30 @@ func wantCheck(t *testing.T, checks []api.Check, result, text string) {
 func wantRecheck(t *testing.T, l LDAP, p Person, want error) Person {
 	t.Helper()
 	now, err := l.Recheck(t.Context(), p.Handle)
-	if !errors.Is(err, want) || (err == nil && now.ID != p.ID) {
-		t.Errorf("recheck of %+v: %+v, %v; want %v", p, now, err, want)
+	if !errors.Is(err, want) {
+		t.Errorf("Recheck(%s) gets the error %v, want %v", p.Name, err, want)
+	}
+	if err == nil && now.ID != p.ID {
+		t.Errorf("Recheck(%s) returns the ID %q, want %q", p.Name, now.ID, p.ID)
 	}
 	return now
+}
+
+// wantRole checks the role that a person has by the roles of groups.
+func wantRole(t *testing.T, roles map[string]string, p Person, want string) {
+	t.Helper()
+	if got := Role(roles, p.Groups); got != want {
+		t.Errorf("%s, in the groups %q, has the role %q, want %q", p.Name, p.Groups, got, want)
+	}
+}
+
+func wantAllOK(t *testing.T, checks []api.Check) {
+	t.Helper()
+	for _, c := range checks {
+		if c.Result != api.OK {
+			t.Errorf("Test reports %+v, want only %s", c, api.OK)
+		}
+	}
 }
 
 func must(t *testing.T, err error) {
@@ -84,7 +114,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// testServer is what holds for both kinds.
+// testServer tests what holds for both OpenLDAP and Active Directory. The subtests change the directory, so their order matters.
 func testServer(t *testing.T, s *directorytest.LDAPServer) {
 	l := localLDAP(s.Settings)
 	must(t, Validate(api.Directory{LDAP: &s.Settings}))
@@ -92,17 +122,17 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 	defer admin.Close()
 	t.Run("roles", func(t *testing.T) {
 		for name, want := range map[string]string{"alice": "admin", "oscar": "operator", "vera": "viewer", "ursula": "user"} {
-			if p := login(t, l, name); Role(l.Groups, p.Groups) != want || p.Name != name {
-				t.Errorf("%s is %+v", name, p)
+			p := login(t, l, name)
+			wantRole(t, l.Groups, p, want)
+			if p.Name != name {
+				t.Errorf("Login(%q) returns the name %q", name, p.Name)
 			}
 		}
 		wantRefused(t, l, "nora", `"nora" is in no group`)
 		open := l
 		open.Groups = map[string]string{api.EveryGroup: api.RoleUser, "CN=VPN-Admins, CN=Users, DC=lab, DC=test": api.RoleAdmin}
-		a, n := login(t, open, "alice"), login(t, open, "nora")
-		if Role(open.Groups, a.Groups) != "admin" || Role(open.Groups, n.Groups) != "user" {
-			t.Errorf("%+v, %+v", a, n)
-		}
+		wantRole(t, open.Groups, login(t, open, "alice"), api.RoleAdmin)
+		wantRole(t, open.Groups, login(t, open, "nora"), api.RoleUser)
 	})
 	t.Run("StartTLS", func(t *testing.T) {
 		plain := l
@@ -120,10 +150,10 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		id := login(t, l, "alice").ID
 		for _, name := range []string{"ALICE", " alice ", `LAB\alice`} {
 			if p := login(t, l, name); p.ID != id || p.Name != "alice" {
-				t.Errorf("%q is %+v", name, p)
+				t.Errorf("Login(%q) = %+v, want alice with the ID %q", name, p, id)
 			}
 			if _, err := l.Login(t.Context(), name, password, func(asked string) bool { return asked != id }); !errors.Is(err, ErrWrongPassword) {
-				t.Errorf("%q beyond the limit: %v", name, err)
+				t.Errorf("beyond alice's limit, Login(%q) = %v, want %v", name, err, ErrWrongPassword)
 			}
 		}
 	})
@@ -139,9 +169,7 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		p := login(t, l, "rita")
 		s.Set(t, dn("vpn-operators"), "member", dn("oscar"), dn("rita"))
 		must(t, admin.ModifyDN(ldap.NewModifyDNRequest(dn("rita"), "cn=rita2", true, "")))
-		if now := wantRecheck(t, l, p, nil); Role(l.Groups, now.Groups) != api.RoleOperator {
-			t.Errorf("after a promotion: %+v", now)
-		}
+		wantRole(t, l.Groups, wantRecheck(t, l, p, nil), api.RoleOperator)
 		narrow := l
 		narrow.Filter = "(&(cn={name})(sn=Staff))"
 		wantRecheck(t, narrow, p, ErrGone)
@@ -149,15 +177,22 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		wantRecheck(t, l, p, ErrGone)
 	})
 	t.Run("settings that explain a refusal", func(t *testing.T) {
-		blind, misspelt := l, l
-		blind.Filter, misspelt.Groups = "(&(cn={name})(sn=Nobody))", map[string]string{dn("vpn-usres"): api.RoleUser}
-		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
-		wantSent(t, blind.VerifyRefusal(t.Context(), false), fault.Unavailable, "returns no user entries")
-		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), fault.Unavailable, "one of the configured groups")
+		const forGroups, forEntry = true, false // why a person was refused
+		must(t, l.VerifyRefusal(t.Context(), forGroups))
+
+		blind := l
+		blind.Filter = "(&(cn={name})(sn=Nobody))"
+		wantSent(t, blind.VerifyRefusal(t.Context(), forEntry), fault.Unavailable, "returns no user entries")
+
+		misspelt := l
+		misspelt.Groups = map[string]string{dn("vpn-usres"): api.RoleUser}
+		must(t, misspelt.VerifyRefusal(t.Context(), forEntry))
+		wantSent(t, misspelt.VerifyRefusal(t.Context(), forGroups), fault.Unavailable, "one of the configured groups")
+
 		groupless := l
 		groupless.Filter = "(&(cn={name})(!(memberOf=*)))"
-		must(t, groupless.VerifyRefusal(t.Context(), false))
-		wantSent(t, groupless.VerifyRefusal(t.Context(), true), fault.Unavailable, "returns no user entries")
+		must(t, groupless.VerifyRefusal(t.Context(), forEntry))
+		wantSent(t, groupless.VerifyRefusal(t.Context(), forGroups), fault.Unavailable, "returns no user entries")
 	})
 	t.Run("a successor inherits nothing", func(t *testing.T) {
 		s.AddPerson(t, "sam", password)
@@ -176,9 +211,7 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 	t.Run("test", func(t *testing.T) {
 		checks := l.Test(t.Context(), "oscar")
 		wantCheck(t, checks, api.OK, "has the role operator")
-		if slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result != api.OK }) {
-			t.Errorf("%+v", checks)
-		}
+		wantAllOK(t, checks)
 		wantCheck(t, l.Test(t.Context(), "nora"), api.Warn, "canteen")
 		wrong := l
 		wrong.Groups = map[string]string{dn("typo"): api.RoleAdmin}
@@ -190,7 +223,8 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		other, _ := directorytest.Certificate(t, "127.0.0.1")
 		for _, url := range []string{l.URL, s.StartTLS} {
 			wrong := l
-			wrong.URL, wrong.CA = url, string(other)
+			wrong.URL = url
+			wrong.CA = string(other)
 			_, err := wrong.Login(t.Context(), "alice", password, always)
 			wantSent(t, err, fault.Unavailable, "the certificate of the LDAP server is not trusted")
 			wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "which this gateway does not know")
@@ -225,7 +259,7 @@ func TestOpenLDAP(t *testing.T) {
 	t.Run("more people than one search returns", func(t *testing.T) {
 		admin := s.Admin(t)
 		defer admin.Close()
-		for i := range 510 {
+		for i := range 510 { // OpenLDAP's default size limit is 500
 			name := "crowd" + strconv.Itoa(i)
 			must(t, admin.Add(&ldap.AddRequest{DN: dn(name), Attributes: []ldap.Attribute{
 				{Type: "objectClass", Vals: []string{"inetOrgPerson"}}, {Type: "sn", Vals: []string{"Lab"}},
@@ -271,7 +305,7 @@ func TestActiveDirectory(t *testing.T) {
 	testServer(t, s)
 	t.Run("principal name", func(t *testing.T) {
 		if a, b := login(t, l, "alice"), login(t, l, "alice@lab.test"); a.ID != b.ID {
-			t.Errorf("%+v, %+v", a, b)
+			t.Errorf("alice@lab.test has the ID %q, want alice's ID %q", b.ID, a.ID)
 		}
 	})
 	t.Run("nested and primary groups", func(t *testing.T) {
@@ -280,8 +314,9 @@ func TestActiveDirectory(t *testing.T) {
 		wide.Groups = map[string]string{
 			dn("staff"): api.RoleViewer, dn("Domain Users"): api.RoleUser, dn("Domain Admins"): api.RoleAdmin, dn("gone"): api.RoleAdmin,
 		}
-		if p := login(t, wide, "nora"); !slices.Equal(p.Groups, []string{dn("Domain Users"), dn("staff")}) {
-			t.Errorf("%+v", p)
+		want := []string{dn("Domain Users"), dn("staff")}
+		if got := login(t, wide, "nora").Groups; !slices.Equal(got, want) {
+			t.Errorf("nora is in the groups %q, want %q", got, want)
 		}
 		wide.Groups = map[string]string{api.EveryGroup: api.RoleUser}
 		all := login(t, wide, "nora").AllGroups
@@ -311,7 +346,7 @@ func TestActiveDirectory(t *testing.T) {
 		wantWrong(t, l, "alice", "wrong")
 		_, err := l.Login(t.Context(), "alice", password, always)
 		if !errors.Is(err, ErrWrongPassword) || !strings.Contains(err.Error(), "locked") {
-			t.Error(err)
+			t.Errorf("Login of a locked account = %v, want %v with the lock as its cause", err, ErrWrongPassword)
 		}
 		wantRecheck(t, l, p, nil)
 	})
@@ -345,8 +380,9 @@ func TestLDAPWithoutTLSGetsNoPassword(t *testing.T) {
 	})
 	_, err := l.Login(t.Context(), "alice", password, always)
 	wantSent(t, err, fault.Unavailable, "offers no encryption")
-	if wait(); !bytes.Equal(heard, []byte(startTLSRequest)) {
-		t.Errorf("the server has heard %q", heard)
+	wait()
+	if !bytes.Equal(heard, []byte(startTLSRequest)) {
+		t.Errorf("the server has received %q, want only the StartTLS request", heard)
 	}
 }
 
@@ -394,8 +430,12 @@ func FuzzName(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, name string) {
 		for _, filter := range []string{localLDAP(api.LDAP{Filter: "(uid={name})"}).byName(name), handleFilter(name)} {
-			if p, err := ldap.CompileFilter(filter); err != nil || p.Tag != ldap.FilterEqualityMatch {
-				t.Errorf("%q: %v", filter, err)
+			p, err := ldap.CompileFilter(filter)
+			if err != nil {
+				t.Fatalf("CompileFilter(%q): %v", filter, err)
+			}
+			if p.Tag != ldap.FilterEqualityMatch {
+				t.Errorf("the filter %q has the tag %d, want an equality match", filter, p.Tag)
 			}
 		}
 	})
@@ -408,6 +448,6 @@ func TestLDAPAnswerDepthIsBounded(t *testing.T) {
 	}
 	server := bufio.NewReadWriter(bufio.NewReader(bytes.NewReader(answer)), bufio.NewWriter(io.Discard))
 	if err := startTLS(server); err == nil || !strings.Contains(err.Error(), "depth") {
-		t.Errorf("got %v", err)
+		t.Errorf("startTLS = %v, want an error about the depth", err)
 	}
 }

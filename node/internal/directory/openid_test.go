@@ -40,8 +40,13 @@ func TestOpenIDProvider(t *testing.T) {
 		return person
 	}
 	t.Run("groups from the user info, and a refresh token", func(t *testing.T) {
-		if got := login(t, "oscar"); got.Name != "oscar" || Role(o.Groups, got.Groups) != api.RoleOperator || got.Handle == "" {
-			t.Errorf("%+v", got)
+		got := login(t, "oscar")
+		wantRole(t, o.Groups, got, api.RoleOperator)
+		if got.Name != "oscar" {
+			t.Errorf("Finish returns the name %q, want oscar", got.Name)
+		}
+		if got.Handle == "" {
+			t.Error("Finish returns no refresh token")
 		}
 	})
 	t.Run("refused", func(t *testing.T) {
@@ -51,7 +56,8 @@ func TestOpenIDProvider(t *testing.T) {
 		wantSent(t, err, fault.Forbidden, "Lab has denied you access")
 	})
 	t.Run("a code is good once, in the browser that has asked", func(t *testing.T) {
-		back, other := p.Visit(t, begin(t), "alice"), begin(t).Secret
+		back := p.Visit(t, begin(t), "alice")
+		other := begin(t).Secret
 		for _, forged := range []api.OpenIDCallback{
 			{Code: back.Code, State: back.State, Secret: other},
 			{Code: back.Code, State: o.derive("state", "")},
@@ -70,15 +76,20 @@ func TestOpenIDProvider(t *testing.T) {
 		first := login(t, "vera")
 		p.SetGroups(t, "vera", "vpn-admins", "vpn-viewers", "no role", "not\nprintable")
 		second, err := o.Recheck(t.Context(), first.Handle)
-		if got := strings.Join(second.AllGroups, ","); got != "no role,vpn-admins,vpn-viewers" {
-			t.Errorf("all groups: %q", got)
+		must(t, err)
+		wantRole(t, o.Groups, second, api.RoleAdmin)
+		if got, want := strings.Join(second.AllGroups, ","), "no role,vpn-admins,vpn-viewers"; got != want {
+			t.Errorf("Recheck returns the groups %q, want %q", got, want)
 		}
-		if err != nil || second.ID != first.ID || second.Handle == first.Handle || Role(o.Groups, second.Groups) != api.RoleAdmin {
-			t.Errorf("%+v, %v", second, err)
+		if second.ID != first.ID {
+			t.Errorf("Recheck returns the ID %q, want %q", second.ID, first.ID)
+		}
+		if second.Handle == first.Handle {
+			t.Error("Recheck returns the used refresh token, want a new token")
 		}
 		p.SetGroups(t, "vera")
 		if _, err := o.Recheck(t.Context(), second.Handle); !errors.Is(err, ErrGone) {
-			t.Errorf("after removal: %v", err)
+			t.Errorf("Recheck of a person without groups = %v, want %v", err, ErrGone)
 		}
 	})
 	t.Run("test", func(t *testing.T) {
@@ -117,9 +128,13 @@ func TestOpenIDAnswers(t *testing.T) {
 	}))
 	defer server.Close()
 	o := localOpenID(api.OIDC{
-		Name: "Lab", Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret", GroupsClaim: "realm.roles",
-		CA:     string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})),
-		Groups: map[string]string{"vpn": api.RoleAdmin},
+		Name:         "Lab",
+		Issuer:       server.URL,
+		ClientID:     "gatemesh",
+		ClientSecret: "secret",
+		GroupsClaim:  "realm.roles",
+		CA:           string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})),
+		Groups:       map[string]string{"vpn": api.RoleAdmin},
 	})
 	back := api.OpenIDCallback{Code: "code", State: o.derive("state", "s"), Secret: "s"}
 	for _, c := range []struct { // in this order: the key is withdrawn after it has been used
@@ -155,23 +170,36 @@ func TestOpenIDAnswers(t *testing.T) {
 			"/token": claims{"access_token": "a", "id_token": oidctest.SignIDToken(key, "1", oidc.RS256, string(id))},
 			"/me":    with(claims{"sub": "1", "preferred_username": "al\x1b\nice", "realm": claims{"roles": []any{1, "vpn"}}}, c.info),
 		}
-		if keys = (&oidctest.Server{PublicKeys: published}); c.withdrawn {
+		keys = &oidctest.Server{PublicKeys: published}
+		if c.withdrawn {
 			keys.PublicKeys = nil
 		}
 		p, err := o.Finish(t.Context(), origin, back)
-		if (c.want == "" && (err != nil || p.Name != "al ice")) || (c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want))) {
-			t.Errorf("%s: %+v, %v", c.name, p, err)
+		switch {
+		case c.want != "":
+			if err == nil || !strings.Contains(err.Error(), c.want) {
+				t.Errorf("%s: Finish gets the error %v, want %q", c.name, err, c.want)
+			}
+		case err != nil:
+			t.Errorf("%s: Finish: %v", c.name, err)
+		case p.Name != "al ice":
+			t.Errorf("%s: Finish returns the name %q, want %q", c.name, p.Name, "al ice")
 		}
 	}
-	answers["/.well-known/openid-configuration"].(claims)["token_endpoint"] = server.URL + "/token"
-	answers["/.well-known/openid-configuration"].(claims)["scopes_supported"] = []string{"openid", "profile", "phone"}
+
+	// Without configured scopes, the client asks only for scopes that the provider offers.
+	discovery := answers["/.well-known/openid-configuration"].(claims)
+	discovery["token_endpoint"] = server.URL + "/token"
+	discovery["scopes_supported"] = []string{"openid", "profile", "phone"}
 	for want, scopes := range map[string][]string{
 		"scope=openid+profile&":               nil,
 		"scope=openid+groups+offline_access&": {"groups", "openid", "offline_access"},
 	} {
 		o.Scopes = scopes
-		if start, err := o.Begin(t.Context(), origin); err != nil || !strings.Contains(start.URL, want) {
-			t.Errorf("with the scopes %q: %s, %v", scopes, start.URL, err)
+		start, err := o.Begin(t.Context(), origin)
+		must(t, err)
+		if !strings.Contains(start.URL, want) {
+			t.Errorf("with the scopes %q, Begin = %s, want %s", scopes, start.URL, want)
 		}
 	}
 	o.CA = ""
@@ -179,7 +207,8 @@ func TestOpenIDAnswers(t *testing.T) {
 	wantSent(t, err, fault.Unavailable, "the certificate of the OpenID provider is not trusted")
 }
 
-// TestRefreshTokenRefusals has a provider answer for one refresh token and for all others.
+// A refusal of a person's refresh token counts against the person only if the provider works. The provider here has one answer
+// for the known token, and another answer for all other tokens.
 func TestRefreshTokenRefusals(t *testing.T) {
 	t.Parallel()
 	type answer struct {
@@ -189,7 +218,8 @@ func TestRefreshTokenRefusals(t *testing.T) {
 	var known, unknown answer
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		self, a := "http://"+r.Host, unknown
+		self := "http://" + r.Host
+		a := unknown
 		if r.FormValue("refresh_token") == "known" {
 			a = known
 		}
@@ -211,29 +241,34 @@ func TestRefreshTokenRefusals(t *testing.T) {
 		}
 	}))
 	defer server.Close()
-	o, refusal := localOpenID(api.OIDC{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"}), answer{400, "invalid_request"}
-	for _, c := range []struct {
+	o := localOpenID(api.OIDC{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"})
+	refusal := answer{400, "invalid_request"}
+	for name, c := range map[string]struct {
 		known, unknown answer
 		want           error // nil: a Fault
 	}{
-		{answer{400, "invalid_grant"}, refusal, ErrGone},
-		{refusal, refusal, ErrGone},
-		{answer{403, "access_denied"}, refusal, ErrGone},
-		{answer{500, "invalid_request"}, refusal, ErrUnconfirmed},
-		{answer{401, ""}, refusal, ErrUnconfirmed},
-		{answer{200, ""}, refusal, ErrUnconfirmed}, // the user info is refused
-		{answer{500, "server_error"}, answer{500, "server_error"}, nil},
-		{answer{401, "invalid_client"}, answer{401, "invalid_client"}, nil},
-		{answer{401, "access_denied"}, answer{401, "access_denied"}, nil},
-		{answer{200, "no groups"}, refusal, ErrGone},
-		{answer{403, ""}, answer{403, ""}, nil},
-		{answer{429, "too_many_requests"}, refusal, nil},
-		{answer{503, ""}, refusal, nil},
+		"invalid grant":         {known: answer{400, "invalid_grant"}, unknown: refusal, want: ErrGone},
+		"invalid request":       {known: refusal, unknown: refusal, want: ErrGone},
+		"access denied":         {known: answer{403, "access_denied"}, unknown: refusal, want: ErrGone},
+		"no groups":             {known: answer{200, "no groups"}, unknown: refusal, want: ErrGone},
+		"server error for one":  {known: answer{500, "invalid_request"}, unknown: refusal, want: ErrUnconfirmed},
+		"no error code for one": {known: answer{401, ""}, unknown: refusal, want: ErrUnconfirmed},
+		"user info refused":     {known: answer{200, ""}, unknown: refusal, want: ErrUnconfirmed},
+		"server error for all":  {known: answer{500, "server_error"}, unknown: answer{500, "server_error"}},
+		"invalid client":        {known: answer{401, "invalid_client"}, unknown: answer{401, "invalid_client"}},
+		"client denied":         {known: answer{401, "access_denied"}, unknown: answer{401, "access_denied"}},
+		"no error code for all": {known: answer{403, ""}, unknown: answer{403, ""}},
+		"rate limit":            {known: answer{429, "too_many_requests"}, unknown: refusal},
+		"unavailable":           {known: answer{503, ""}, unknown: refusal},
 	} {
 		known, unknown = c.known, c.unknown
 		_, err := o.Recheck(t.Context(), "known")
-		if _, fault := errors.AsType[*Fault](err); fault != (c.want == nil) || (!fault && !errors.Is(err, c.want)) {
-			t.Errorf("%v, others %v: %v, want %v", c.known, c.unknown, err, c.want)
+		_, isFault := errors.AsType[*Fault](err)
+		if wantFault := c.want == nil; isFault != wantFault {
+			t.Errorf("%s: Recheck = %v, want a Fault: %v", name, err, wantFault)
+		}
+		if c.want != nil && !errors.Is(err, c.want) {
+			t.Errorf("%s: Recheck = %v, want %v", name, err, c.want)
 		}
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -110,19 +109,18 @@ func TestProviderRecipes(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := c.provider.start(t, key)
-			o.GroupsClaim, o.Groups = c.claim, map[string]string{c.group: api.RoleViewer}
-			checks := o.Test(t.Context(), origin)
-			if slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result != api.OK }) {
-				t.Errorf("checks: %+v", checks)
-			}
+			o.GroupsClaim = c.claim
+			o.Groups = map[string]string{c.group: api.RoleViewer}
+			wantAllOK(t, o.Test(t.Context(), origin))
 			start, err := o.Begin(t.Context(), origin)
 			must(t, err)
 			request, err := url.Parse(start.URL)
 			must(t, err)
 			q := request.Query()
-			if q.Get("scope") != c.provider.scopes || q.Get("prompt") != c.prompt ||
-				q.Get("access_type") != c.accessType {
-				t.Errorf("request: %v", q)
+			for name, want := range map[string]string{"scope": c.provider.scopes, "prompt": c.prompt, "access_type": c.accessType} {
+				if got := q.Get(name); got != want {
+					t.Errorf("the request has %s=%q, want %q", name, got, want)
+				}
 			}
 			back := api.OpenIDCallback{Code: q.Get("nonce"), State: q.Get("state"), Secret: start.Secret}
 			person, err := o.Finish(t.Context(), origin, back)
@@ -132,8 +130,10 @@ func TestProviderRecipes(t *testing.T) {
 			}
 			must(t, err)
 			person, err = o.Recheck(t.Context(), person.Handle)
-			if err != nil || person.Handle != "r" || Role(o.Groups, person.Groups) != api.RoleViewer {
-				t.Errorf("recheck: %+v, %v", person, err)
+			must(t, err)
+			wantRole(t, o.Groups, person, api.RoleViewer)
+			if person.Handle != "r" {
+				t.Errorf("Recheck returns the refresh token %q, want the first token, r", person.Handle)
 			}
 		})
 	}
@@ -141,8 +141,12 @@ func TestProviderRecipes(t *testing.T) {
 
 func TestGoogleNeedsADomain(t *testing.T) {
 	s := api.OIDC{
-		Name: "Google", Issuer: "https://accounts.google.com", ClientID: "gatemesh", ClientSecret: "secret",
-		GroupsClaim: "hd", Groups: map[string]string{"example.com": api.RoleViewer},
+		Name:         "Google",
+		Issuer:       "https://accounts.google.com",
+		ClientID:     "gatemesh",
+		ClientSecret: "secret",
+		GroupsClaim:  "hd",
+		Groups:       map[string]string{"example.com": api.RoleViewer},
 	}
 	must(t, Validate(api.Directory{OIDC: &s}))
 	s.Groups[api.EveryGroup] = api.RoleViewer

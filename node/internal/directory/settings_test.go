@@ -17,49 +17,56 @@ func goodSettings() api.Directory {
 
 func TestValidate(t *testing.T) {
 	must(t, Validate(goodSettings()))
-	for i, c := range []struct {
-		spoil func(*api.LDAP, *api.OIDC)
-		want  string
+	for name, c := range map[string]struct {
+		edit func(api.Directory)
+		want string
 	}{
-		{func(l *api.LDAP, _ *api.OIDC) { l.URL = "dc:636" }, "URL"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.URL = "ldaps://a:hush@dc" }, "URL"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.BindPassword = "" }, "password is missing"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.BindPassword = strings.Repeat("hush", 300) }, "longer"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.BaseDN = "example.com" }, "base DN"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.Filter = "(uid=alice)" }, "filter"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.Filter = "(uid={name}" }, "filter"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.Filter = "(uid:caseExactMatch:={name})" }, "filter"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.CA = "ca.pem" }, "PEM"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.Groups["admins"] = "admin" }, "not a valid DN"},
-		{func(_ *api.LDAP, o *api.OIDC) { o.Groups["a"] = "root" }, "role"},
-		{func(_ *api.LDAP, o *api.OIDC) { o.Groups = nil }, "must have a role"},
-		{func(_ *api.LDAP, o *api.OIDC) { o.Issuer = "http://127.0.0.1.example.com" }, "URL"},
-		{func(_ *api.LDAP, o *api.OIDC) { o.Name = "a\nb" }, "name"},
+		"no scheme":              {func(d api.Directory) { d.LDAP.URL = "dc:636" }, "URL"},
+		"password in the URL":    {func(d api.Directory) { d.LDAP.URL = "ldaps://a:hush@dc" }, "URL"},
+		"no password":            {func(d api.Directory) { d.LDAP.BindPassword = "" }, "password is missing"},
+		"long password":          {func(d api.Directory) { d.LDAP.BindPassword = strings.Repeat("hush", 300) }, "longer"},
+		"domain as base DN":      {func(d api.Directory) { d.LDAP.BaseDN = "example.com" }, "base DN"},
+		"filter without {name}":  {func(d api.Directory) { d.LDAP.Filter = "(uid=alice)" }, "filter"},
+		"unclosed filter":        {func(d api.Directory) { d.LDAP.Filter = "(uid={name}" }, "filter"},
+		"extensible match":       {func(d api.Directory) { d.LDAP.Filter = "(uid:caseExactMatch:={name})" }, "filter"},
+		"file name as CA":        {func(d api.Directory) { d.LDAP.CA = "ca.pem" }, "PEM"},
+		"group without a DN":     {func(d api.Directory) { d.LDAP.Groups["admins"] = "admin" }, "not a valid DN"},
+		"unknown role":           {func(d api.Directory) { d.OIDC.Groups["a"] = "root" }, "role"},
+		"no groups":              {func(d api.Directory) { d.OIDC.Groups = nil }, "must have a role"},
+		"issuer without TLS":     {func(d api.Directory) { d.OIDC.Issuer = "http://127.0.0.1.example.com" }, "URL"},
+		"line break in the name": {func(d api.Directory) { d.OIDC.Name = "a\nb" }, "name"},
 	} {
 		d := goodSettings()
-		c.spoil(d.LDAP, d.OIDC)
-		if err := Validate(d); err == nil || !strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "hush") {
-			t.Errorf("%d: got %v, want %q", i, err, c.want)
+		c.edit(d)
+		err := Validate(d)
+		if err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: Validate = %v, want %q", name, err, c.want)
+		} else if strings.Contains(err.Error(), "hush") {
+			t.Errorf("%s: the error %q shows a secret", name, err)
 		}
 	}
 }
 
 func TestSecretsStayWithTheirServer(t *testing.T) {
 	stored := goodSettings()
-	for i, c := range []struct {
+	for name, c := range map[string]struct {
 		change func(*api.LDAP, *api.OIDC)
 		want   string
 	}{
-		{func(l *api.LDAP, o *api.OIDC) { l.BaseDN, o.Name = "dc=c", "x" }, "hush"},
-		{func(l *api.LDAP, o *api.OIDC) { l.BindPassword, o.ClientSecret = "new", "new" }, "new"},
-		{func(l *api.LDAP, o *api.OIDC) { l.URL, o.Issuer = "x", "x" }, ""},
-		{func(l *api.LDAP, o *api.OIDC) { l.CA, o.CA = "x", "x" }, ""},
-		{func(l *api.LDAP, o *api.OIDC) { l.BindDN, o.ClientID = "x", "x" }, ""},
+		"unrelated field": {func(l *api.LDAP, o *api.OIDC) { l.BaseDN, o.Name = "dc=c", "x" }, "hush"},
+		"new secret":      {func(l *api.LDAP, o *api.OIDC) { l.BindPassword, o.ClientSecret = "new", "new" }, "new"},
+		"another server":  {func(l *api.LDAP, o *api.OIDC) { l.URL, o.Issuer = "x", "x" }, ""},
+		"another CA":      {func(l *api.LDAP, o *api.OIDC) { l.CA, o.CA = "x", "x" }, ""},
+		"another account": {func(l *api.LDAP, o *api.OIDC) { l.BindDN, o.ClientID = "x", "x" }, ""},
 	} {
 		d := WithoutSecrets(stored)
 		c.change(d.LDAP, d.OIDC)
-		if d = KeepSecrets(d, stored); d.LDAP.BindPassword != c.want || d.OIDC.ClientSecret != c.want {
-			t.Errorf("%d: %q and %q, want %q", i, d.LDAP.BindPassword, d.OIDC.ClientSecret, c.want)
+		d = KeepSecrets(d, stored)
+		if d.LDAP.BindPassword != c.want {
+			t.Errorf("%s: KeepSecrets leaves the bind password %q, want %q", name, d.LDAP.BindPassword, c.want)
+		}
+		if d.OIDC.ClientSecret != c.want {
+			t.Errorf("%s: KeepSecrets leaves the client secret %q, want %q", name, d.OIDC.ClientSecret, c.want)
 		}
 	}
 }
@@ -74,9 +81,12 @@ func localOpenID(s api.OIDC) OpenID {
 func TestLocalServersAreRefused(t *testing.T) {
 	ldap := LDAP{LDAP: api.LDAP{URL: "ldaps://localhost:1"}}.Test(t.Context(), "")
 	openID := OpenID{OIDC: api.OIDC{Issuer: "https://localhost:1"}}.Test(t.Context(), "https://gateway")
-	for _, checks := range [][]api.Check{ldap, openID} {
-		if len(checks) == 0 || checks[0].Result != api.Fail || !strings.Contains(checks[0].Hint, "--allow-local-servers") {
-			t.Errorf("%+v", checks)
+	for name, checks := range map[string][]api.Check{"LDAP": ldap, "OpenID": openID} {
+		if len(checks) == 0 {
+			t.Fatalf("%s.Test returns no check", name)
+		}
+		if first := checks[0]; first.Result != api.Fail || !strings.Contains(first.Hint, "--allow-local-servers") {
+			t.Errorf("%s.Test begins with %+v, want a failure with a hint at --allow-local-servers", name, first)
 		}
 	}
 }

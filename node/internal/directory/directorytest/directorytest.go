@@ -110,7 +110,8 @@ func (p *process) start(t testing.TB, command ...string) {
 	check(t, err)
 	defer log.Close()
 	cmd := exec.Command(command[0], command[1:]...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = p.dir, log, log
+	cmd.Dir = p.dir
+	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Env = append(os.Environ(), "PATH="+os.Getenv("PATH")+":/usr/sbin")
 	_, err = cmd.StdinPipe() // Samba ends when its input does
 	check(t, err)

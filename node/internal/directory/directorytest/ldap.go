@@ -70,7 +70,8 @@ func (s *LDAPServer) UseOwnCertificate(t testing.TB) {
 
 func (s *LDAPServer) prepare(t testing.TB, ip, port string) {
 	t.Helper()
-	s.dir, s.addr = t.TempDir(), ip+":"+port
+	s.dir = t.TempDir()
+	s.addr = ip + ":" + port
 	unpack(t, s.dir, "ldap.sh", "ad.sh")
 	certificate, key := Certificate(t, ip)
 	check(t, os.WriteFile(filepath.Join(s.dir, "cert.pem"), certificate, 0o600))

@@ -36,7 +36,8 @@ func OpenID(t testing.TB, origins ...string) *Provider {
 	for _, origin := range origins {
 		p.command = append(p.command, origin+api.OpenIDCallbackPath)
 	}
-	p.dir, p.addr = t.TempDir(), "127.0.0.1:"+port
+	p.dir = t.TempDir()
+	p.addr = "127.0.0.1:" + port
 	p.Settings = api.OIDC{
 		Name: "Lab", Issuer: "http://" + p.addr, ClientID: "gatemesh", ClientSecret: "Cl1ent.secret",
 		Groups: map[string]string{},
