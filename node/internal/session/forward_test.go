@@ -8,32 +8,42 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Packets for a device wait until its successor has answered, keep their order, and are bounded.
+// Packets for a device wait until its successor has answered, and keep their order.
 func TestForwarder(t *testing.T) {
-	k, f := model.Key{1}, new(forwarder)
-	var sent []byte
+	var f forwarder
+	device := model.Key{1}
+	successor := gateway.ID{2}
+	var sent []byte // the first byte of each packet
 	send := func(to gateway.ID, _ model.Key, packet []byte) {
-		if to != (gateway.ID{2}) {
-			t.Errorf("sent to %v", to)
+		if to != successor {
+			t.Errorf("a packet was sent to %v, want %v", to, successor)
 		}
 		sent = append(sent, packet[0])
 	}
-	f.forward(k, []byte{9}, send) // not transferred
-	f.hold(k)
-	p := []byte{1}
-	f.forward(k, p, send)
-	p[0] = 8 // its caller's again
-	f.forward(k, []byte{2}, send)
-	f.start(k, gateway.ID{2}, send)
-	f.forward(k, []byte{3}, send)
-	if !slices.Equal(sent, []byte{1, 2, 3}) || len(f.stop(k)) != 0 {
-		t.Errorf("sent %v", sent)
+	f.forward(device, []byte{9}, send) // dropped, because no transfer has begun
+	f.hold(device)
+	buffer := []byte{1}
+	f.forward(device, buffer, send)
+	buffer[0] = 8 // the caller reuses its buffer
+	f.forward(device, []byte{2}, send)
+	f.start(device, successor, send)
+	f.forward(device, []byte{3}, send)
+	if want := []byte{1, 2, 3}; !slices.Equal(sent, want) {
+		t.Errorf("the packets %v were sent, want %v", sent, want)
 	}
-	f.hold(k)
+	if held := f.stop(device); len(held) != 0 {
+		t.Errorf("stop returns %d held packets, want none", len(held))
+	}
+
+	// The number of waiting packets is bounded.
+	f.hold(device)
 	for range 2 * maxHeldPackets {
-		f.forward(k, make([]byte, 1000), send)
+		f.forward(device, make([]byte, 1000), send)
 	}
-	if n := len(f.stop(k)); n != maxHeldPackets || f.bytes != 0 {
-		t.Errorf("%d packets waited, %d bytes are left", n, f.bytes)
+	if held := f.stop(device); len(held) != maxHeldPackets {
+		t.Errorf("stop returns %d held packets, want %d", len(held), maxHeldPackets)
+	}
+	if f.bytes != 0 {
+		t.Errorf("after stop, %d bytes count as held, want 0", f.bytes)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
+// A report goes to all peers at once if the state has changed, and at most once a second if only the traffic has.
 func TestWhichReportsGoToAll(t *testing.T) {
 	var s sentReport
 	now := time.Unix(5000, 0)
@@ -25,12 +26,14 @@ func TestWhichReportsGoToAll(t *testing.T) {
 		{"traffic has ended", time.Second, peers.Report{Load: peers.Load{Sessions: 2}, Draining: true, Rx: 2e6}, true},
 		{"idle", time.Second, peers.Report{Load: peers.Load{Sessions: 2}, Draining: true, Rx: 2e6}, false},
 	} {
-		if now = now.Add(step.after); s.isOutdatedBy(step.report, now, 0) != step.want {
-			t.Errorf("%s: want %v", step.name, step.want)
+		now = now.Add(step.after)
+		if got := s.isOutdatedBy(step.report, now, 0); got != step.want {
+			t.Errorf("%s: isOutdatedBy = %v, want %v", step.name, got, step.want)
 		}
 	}
 }
 
+// While heartbeats have a slack, a report that changes only the counts of sessions waits for the end of the slack.
 func TestCountsWaitForTheSlack(t *testing.T) {
 	var s sentReport
 	now := time.Now()
@@ -48,40 +51,56 @@ func TestCountsWaitForTheSlack(t *testing.T) {
 	} {
 		now = now.Add(step.after)
 		if got := s.isOutdatedBy(peers.Report{Load: step.load}, now, 3*time.Second); got != step.want {
-			t.Errorf("%s: %v, want %v", step.name, got, step.want)
+			t.Errorf("%s: isOutdatedBy = %v, want %v", step.name, got, step.want)
 		}
 	}
 }
 
+// A full gateway stays full until its sessions are clearly below its capacity, so that its state does not flap.
 func TestIsFull(t *testing.T) {
-	full := false
-	for _, x := range []struct {
+	for _, c := range []struct {
+		name     string
+		was      bool
 		sessions int
+		capacity int
 		want     bool
-	}{{99, false}, {100, true}, {99, true}, {96, true}, {95, false}, {99, false}, {120, true}} {
-		if full = isFull(full, x.sessions, 100); full != x.want {
-			t.Errorf("%d of 100: %v", x.sessions, full)
+	}{
+		{name: "below the capacity", sessions: 99, capacity: 100},
+		{name: "at the capacity", sessions: 100, capacity: 100, want: true},
+		{name: "above the capacity", sessions: 120, capacity: 100, want: true},
+		{name: "1 % has left", was: true, sessions: 99, capacity: 100, want: true},
+		{name: "4 % have left", was: true, sessions: 96, capacity: 100, want: true},
+		{name: "5 % have left", was: true, sessions: 95, capacity: 100},
+		{name: "the only place is taken", sessions: 1, capacity: 1, want: true},
+		{name: "the only place is free again", was: true, sessions: 0, capacity: 1},
+	} {
+		if got := isFull(c.was, c.sessions, c.capacity); got != c.want {
+			t.Errorf("%s: isFull(%v, %d, %d) = %v, want %v", c.name, c.was, c.sessions, c.capacity, got, c.want)
 		}
-	}
-	if isFull(true, 0, 1) || !isFull(false, 1, 1) {
-		t.Error("a capacity of 1")
 	}
 }
 
+// The host has slept if the wall clock has advanced much further than the monotonic clock.
 func TestSlept(t *testing.T) {
-	for _, test := range []struct{ monotonic, wall, want time.Duration }{
-		{100 * time.Millisecond, 100 * time.Millisecond, 0},
-		{100 * time.Millisecond, time.Second, 0},
-		{100 * time.Millisecond, 3 * time.Minute, 3*time.Minute - 100*time.Millisecond},
-		{time.Hour, time.Hour, 0}, // stopped, not asleep: the engine's clock went on
-		{time.Second, -time.Hour, 0},
-		{0, 0, 0},
+	const interval = 100 * time.Millisecond
+	for _, c := range []struct {
+		name      string
+		monotonic time.Duration
+		wall      time.Duration
+		want      time.Duration
+	}{
+		{name: "the clocks agree", monotonic: interval, wall: interval},
+		{name: "a small step of the wall clock", monotonic: interval, wall: time.Second},
+		{name: "suspended", monotonic: interval, wall: 3 * time.Minute, want: 3*time.Minute - interval},
+		{name: "the process was stopped", monotonic: time.Hour, wall: time.Hour},
+		{name: "the wall clock was set back", monotonic: time.Second, wall: -time.Hour},
+		{name: "no time has passed"},
 	} {
-		if got := slept(test.monotonic, test.wall); got != test.want {
-			t.Errorf("slept(%v, %v) = %v, want %v", test.monotonic, test.wall, got, test.want)
+		if got := slept(c.monotonic, c.wall); got != c.want {
+			t.Errorf("%s: slept(%v, %v) = %v, want %v", c.name, c.monotonic, c.wall, got, c.want)
 		}
 	}
-	if m, w := monotonicAndWall(time.Time{}, time.Now()); m != 0 || w != 0 {
-		t.Errorf("before the first heartbeat: %v, %v", m, w)
+	if monotonic, wall := monotonicAndWall(time.Time{}, time.Now()); monotonic != 0 || wall != 0 {
+		t.Errorf("monotonicAndWall before the first heartbeat = %v, %v; want 0, 0", monotonic, wall)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -51,11 +52,15 @@ func newTestStore(tb testing.TB, keys ...model.Key) *cluster.Store {
 
 // newTestManager returns a Manager with an engine that does not run, in a mesh without members.
 func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
-	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
+	self := gateway.ID{1}
+	log := slog.New(slog.DiscardHandler)
 	private, _ := vpntest.NewKey()
 	e, err := vpn.New(vpn.Config{
-		PrivateKey: private, Bind: vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")), TUN: vpntest.NewTUN(0),
-		Lookup: func(k vpn.Key) (vpn.Device, bool) { return vpn.Device{Key: k}, true }, Log: log,
+		PrivateKey: private,
+		Bind:       vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")),
+		TUN:        vpntest.NewTUN(0),
+		Lookup:     func(k vpn.Key) (vpn.Device, bool) { return vpn.Device{Key: k}, true },
+		Log:        log,
 	})
 	if err != nil {
 		tb.Fatal(err)
@@ -63,7 +68,12 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 	tb.Cleanup(func() { e.Close() })
 	e.SetSendDeadline(time.Now().Add(time.Hour))
 	m := New(Config{
-		Self: self, Store: store, Peers: new(peers.Tracker), Virtual: vip.New(vip.Config{Self: self}), Now: time.Now, Log: log,
+		Self:         self,
+		Store:        store,
+		Peers:        new(peers.Tracker),
+		Virtual:      vip.New(vip.Config{Self: self}),
+		Now:          time.Now,
+		Log:          log,
 		Offer:        func() (int, bool) { return 10_000, false },
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },
@@ -72,7 +82,8 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 		Report:       func(core.Report) {},
 		Probes:       func(bool) peers.Probes { return peers.Probes{} },
 	})
-	m.engine, m.mesh = e, new(mesh.Mesh)
+	m.engine = e
+	m.mesh = new(mesh.Mesh)
 	return m
 }
 
@@ -93,13 +104,24 @@ func newAttachedManager(t *testing.T) *Manager {
 func TestRestoredGatewayWaitsForItsPeers(t *testing.T) {
 	m := newAttachedManager(t)
 	m.peers.Observe(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true}})
-	keys, rows, fencedBefore := m.engine.Incarnation(), m.table.Digest(), m.renewLease()
-	m.OnPeer(mesh.Event{Kind: mesh.Restored})
-	if fenced := m.gate.lease.IsZero() && m.renewLease(); fencedBefore || !fenced {
-		t.Errorf("fenced before: %t, afterwards: %t", fencedBefore, fenced)
+	incarnation := m.engine.Incarnation()
+	digest := m.table.Digest()
+	if fenced := m.renewLease(); fenced {
+		t.Error("the gateway is fenced before it has learnt of the restore")
 	}
-	if m.engine.Incarnation() == keys || bytes.Equal(m.table.Digest(), rows) {
-		t.Error("the engine or the session table has kept its incarnation")
+
+	m.OnPeer(mesh.Event{Kind: mesh.Restored})
+	if !m.gate.lease.IsZero() {
+		t.Error("the restored gateway has kept its lease")
+	}
+	if fenced := m.renewLease(); !fenced {
+		t.Error("the restored gateway has renewed its lease without waiting for its peer")
+	}
+	if m.engine.Incarnation() == incarnation {
+		t.Error("the engine has kept its incarnation")
+	}
+	if bytes.Equal(m.table.Digest(), digest) {
+		t.Error("the session table has kept its incarnation")
 	}
 }
 
@@ -108,24 +130,25 @@ func TestConfirmedLinkOpensTheFence(t *testing.T) {
 	peer := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true, Synced: true}
 	alive := []gateway.ID{peer.ID}
 	at := time.Now()
-	isOpenAfter := func(d time.Duration) bool {
+	heartbeatAfter := func(d time.Duration) (open bool) {
 		at = at.Add(d)
 		return !m.gate.fence.Heartbeat(at, alive).IsZero()
 	}
-	isOpenAfter(0)
-	isOpenAfter(2 * time.Second)
+	heartbeatAfter(0)
+	heartbeatAfter(2 * time.Second) // a gap that closes the fence
+
 	peer.Unconfirmed = true
 	m.peers.Observe(mesh.Event{Kind: mesh.Changed, Member: peer})
 	for _, earlier := range []mesh.EventKind{mesh.Synced, mesh.Confirmed} {
 		m.OnPeer(mesh.Event{Kind: earlier, Member: peer})
-		if isOpenAfter(mesh.HeartbeatInterval) {
+		if open := heartbeatAfter(mesh.HeartbeatInterval); open {
 			t.Errorf("the event %q from before the gap has opened the fence", earlier)
 		}
 	}
 	peer.Unconfirmed = false
 	m.peers.Observe(mesh.Event{Kind: mesh.Confirmed, Member: peer})
 	m.OnPeer(mesh.Event{Kind: mesh.Confirmed, Member: peer})
-	if !isOpenAfter(mesh.HeartbeatInterval) {
+	if open := heartbeatAfter(mesh.HeartbeatInterval); !open {
 		t.Error("the fence stays closed although the peer has confirmed its link")
 	}
 }
@@ -142,7 +165,8 @@ func BenchmarkTakeOver(b *testing.B) {
 	store := newTestStore(b, keys[:]...)
 	for b.Loop() {
 		b.StopTimer()
-		m, theirs := newTestManager(b, store), placement.NewTable(dead.ID, 1, nil)
+		m := newTestManager(b, store)
+		theirs := placement.NewTable(dead.ID, 1, nil)
 		for i, k := range keys {
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}), 4000)
 			theirs.Confirm(placement.Session{Device: k, Endpoint: at, Handshake: time.Now(), Index: uint32(i + 1)}, 1)
@@ -155,7 +179,8 @@ func BenchmarkTakeOver(b *testing.B) {
 				b.Fatal(err)
 			}
 		}
-		before, down := m.table.Digest(), mesh.Event{Kind: mesh.Down, Member: dead}
+		before := m.table.Digest()
+		down := mesh.Event{Kind: mesh.Down, Member: dead}
 		b.StartTimer()
 		m.peers.Observe(down)
 		m.OnPeer(down)
@@ -169,7 +194,7 @@ func BenchmarkTakeOver(b *testing.B) {
 		}
 		b.StopTimer()
 		if got := m.engine.Count(); got != devices {
-			b.Fatalf("%d sessions were continued", got)
+			b.Fatalf("%d sessions were continued, want %d", got, devices)
 		}
 		m.engine.Close()
 		b.StartTimer()
@@ -216,13 +241,19 @@ func TestPacketPathDoesNotWaitForTheCore(t *testing.T) {
 	m.OnWanted(netip.IPv6Loopback())
 	m.Fitness()
 	m.SteeredBy(gateway.ID{2})
-	if m.renewLease() || m.arriving() != 0 || len(m.misrouted) != misroutedQueueSize {
-		t.Errorf("the fence is closed, or %d messages wait", len(m.misrouted))
+	if fenced := m.renewLease(); fenced {
+		t.Error("the fence is closed")
+	}
+	if n := m.arriving(); n != 0 {
+		t.Errorf("arriving() = %d, want 0", n)
+	}
+	if n := len(m.misrouted); n != misroutedQueueSize {
+		t.Errorf("%d misrouted messages wait, want a full queue of %d", n, misroutedQueueSize)
 	}
 }
 
 func TestPingWaitsForHeartbeatsAndTheCore(t *testing.T) {
-	for _, stuck := range []string{"", "heartbeats", "core"} {
+	for _, stuck := range []string{"nothing", "heartbeats", "core"} {
 		synctest.Test(t, func(t *testing.T) {
 			m := &Manager{changed: make(chan struct{}, 1)}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -236,8 +267,9 @@ func TestPingWaitsForHeartbeatsAndTheCore(t *testing.T) {
 					}
 				}()
 			}
-			if m.Ping(ctx); (ctx.Err() != nil) != (stuck != "") {
-				t.Errorf("with %q stuck: %v", stuck, ctx.Err())
+			m.Ping(ctx)
+			if got, want := ctx.Err() != nil, stuck != "nothing"; got != want {
+				t.Errorf("with %s stuck, Ping has waited for the timeout: %v, want %v", stuck, got, want)
 			}
 		})
 	}
@@ -252,8 +284,11 @@ func TestUnsentInitiationIsNotReportedAsPassedOn(t *testing.T) {
 	var outcomes []core.SteeringOutcome
 	m.cfg.Report = func(r core.Report) { outcomes = append(outcomes, r.(core.Steered).Outcome) }
 	from := vpn.Route{Addr: netip.MustParseAddrPort("192.0.2.9:4000")}
-	here := m.step(core.Initiation{Device: model.Key{7}, From: from}) != nil // the Manager is Starting, and the mesh has no link
-	if !here || len(outcomes) != 1 || outcomes[0] != core.NotPassedOn {
-		t.Errorf("answered here: %t, outcomes: %v", here, outcomes)
+	// The Manager is Starting, so it would pass the initiation on. But the mesh has no link.
+	if m.step(core.Initiation{Device: model.Key{7}, From: from}) == nil {
+		t.Error("the initiation is not answered here")
+	}
+	if want := []core.SteeringOutcome{core.NotPassedOn}; !slices.Equal(outcomes, want) {
+		t.Errorf("the reported outcomes are %v, want %v", outcomes, want)
 	}
 }

@@ -27,14 +27,23 @@ func FuzzDecodeSteeredInitiation(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		i, err := mesh.Decode[steeredInitiation](b)
-		if err == nil && (len(i.Initiation) != vpn.OpenedInitiationSize || !i.From.IsValid() || i.Load < 0) {
-			t.Fatalf("%d bytes from %v, load %d", len(i.Initiation), i.From, i.Load)
+		if err != nil {
+			return
+		}
+		if len(i.Initiation) != vpn.OpenedInitiationSize {
+			t.Errorf("Decode accepts an initiation of %d bytes, want %d", len(i.Initiation), vpn.OpenedInitiationSize)
+		}
+		if !i.From.IsValid() {
+			t.Error("Decode accepts an initiation without a sender")
+		}
+		if i.Load < 0 {
+			t.Errorf("Decode accepts the load %d", i.Load)
 		}
 	})
 }
 
 func FuzzDecodeDatagram(f *testing.F) {
-	m := make([]byte, 32)
+	m := make([]byte, 32) // a WireGuard keepalive
 	m[0] = 4
 	b, err := cbor.Marshal(datagram{From: netip.MustParseAddrPort("192.0.2.1:9"), Message: m})
 	if err != nil {
@@ -43,8 +52,14 @@ func FuzzDecodeDatagram(f *testing.F) {
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		d, err := mesh.Decode[datagram](b)
-		if err == nil && (len(d.Message) < 32 || !d.From.IsValid()) {
-			t.Fatalf("%+v", d)
+		if err != nil {
+			return
+		}
+		if len(d.Message) < 32 {
+			t.Errorf("Decode accepts a message of %d bytes, want at least 32", len(d.Message))
+		}
+		if !d.From.IsValid() {
+			t.Error("Decode accepts a datagram without a sender")
 		}
 	})
 }
@@ -59,9 +74,15 @@ func FuzzDecodeChannelRequests(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		requests, _ := mesh.Decode[channelBatch](b)
-		for i, r := range requests {
-			if i >= maxChannelRequests || r.Number == 0 || !r.Addr.IsValid() || r.Addr.Addr().Zone() != "" {
-				t.Fatalf("request %d: %+v", i, r)
+		if len(requests) > maxChannelRequests {
+			t.Errorf("Decode accepts %d requests, want at most %d", len(requests), maxChannelRequests)
+		}
+		for _, r := range requests {
+			if r.Number == 0 {
+				t.Error("Decode accepts the channel number 0")
+			}
+			if !r.Addr.IsValid() || r.Addr.Addr().Zone() != "" {
+				t.Errorf("Decode accepts the address %v, want a valid address without a zone", r.Addr)
 			}
 		}
 	})
@@ -77,18 +98,25 @@ func FuzzDecodeTransfer(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := mesh.Decode[transferRequest](b)
 		if err == nil && (len(h.Exports) == 0 || len(h.Exports) > maxTransferSessions) {
-			t.Fatalf("%d exports", len(h.Exports))
+			t.Errorf("Decode accepts %d exports, want 1 to %d", len(h.Exports), maxTransferSessions)
 		}
 	})
 }
 
+// The largest report of paths, and the largest answer, fit the limits of the mesh.
 func TestPathReportsFit(t *testing.T) {
 	longest := core.Path{Endpoint: netip.MustParseAddrPort("[2001:db8::1]:65535")}
 	answer, _ := cbor.Marshal(pathReport{Paths: slices.Repeat([]core.Path{longest}, maxFormerPaths)})
 	longest.Boot = math.MaxInt64
 	call, _ := cbor.Marshal(pathReport{Paths: slices.Repeat([]core.Path{longest}, reportSize)})
-	if _, err := mesh.Decode[pathReport](answer); err != nil || len(call) > mesh.MaxMessage || len(answer) > mesh.MaxAnswer {
-		t.Errorf("a call has %d bytes, an answer %d: %v", len(call), len(answer), err)
+	if len(call) > mesh.MaxMessage {
+		t.Errorf("the largest call has %d bytes, want at most %d", len(call), mesh.MaxMessage)
+	}
+	if len(answer) > mesh.MaxAnswer {
+		t.Errorf("the largest answer has %d bytes, want at most %d", len(answer), mesh.MaxAnswer)
+	}
+	if _, err := mesh.Decode[pathReport](answer); err != nil {
+		t.Errorf("decode the largest answer: %v", err)
 	}
 }
 
@@ -109,11 +137,21 @@ func FuzzPathReport(f *testing.F) {
 		for _, p := range r.Paths {
 			open[p.Device] = p.Endpoint.IsValid()
 		}
-		maps.DeleteFunc(open, func(_ model.Key, is bool) bool { return !is })
-		former, err := m.onPathReport(t.Context(), gateway.ID{2}, pathReport{First: true, Restarted: true})
-		left, _ := m.onPathReport(t.Context(), gateway.ID{2}, pathReport{First: true, Restarted: true})
-		if err != nil || !former.Valid() || len(former.Paths) != len(open) || len(left.Paths) > 0 {
-			t.Errorf("of %d paths %d came back and %d are left: %v", len(open), len(former.Paths), len(left.Paths), err)
+		maps.DeleteFunc(open, func(_ model.Key, isOpen bool) bool { return !isOpen })
+
+		restart := pathReport{First: true, Restarted: true}
+		former, err := m.onPathReport(t.Context(), gateway.ID{2}, restart)
+		if err != nil {
+			t.Errorf("onPathReport after a restart: %v", err)
+		}
+		if !former.Valid() {
+			t.Errorf("a restart is answered with the invalid report %+v", former)
+		}
+		if len(former.Paths) != len(open) {
+			t.Errorf("a restart is answered with %d paths, want %d", len(former.Paths), len(open))
+		}
+		if left, _ := m.onPathReport(t.Context(), gateway.ID{2}, restart); len(left.Paths) > 0 {
+			t.Errorf("a second restart is answered with %d paths, want none", len(left.Paths))
 		}
 	})
 }

@@ -12,15 +12,19 @@ import (
 func TestFindBalancers(t *testing.T) {
 	const shared = "192.0.2.100:51820"
 	a, b := gateway.ID{1}, gateway.ID{2}
-	own, other := []netip.Addr{netip.MustParseAddr("192.0.2.100")}, []netip.Addr{netip.MustParseAddr("10.0.0.1")}
-	unchecked, checked := core.Balancer{Address: shared}, core.Balancer{Address: shared, Checked: true}
+	own := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+	other := []netip.Addr{netip.MustParseAddr("10.0.0.1")}
+	unchecked := core.Balancer{Address: shared}
+	checked := core.Balancer{Address: shared, Checked: true}
 	for _, c := range []struct {
-		name, public, setting string // public is that of b
-		dataplane             string // of b
-		virtual               []netip.Addr
-		want                  core.Balancer
+		name      string
+		public    string // of b; that of a is shared
+		dataplane string // of b
+		setting   string
+		virtual   []netip.Addr
+		want      core.Balancer
 	}{
-		{name: "not told", public: shared},
+		{name: "no setting", public: shared},
 		{name: "no health check", public: shared, setting: model.BalancerUnchecked, want: unchecked},
 		{name: "health check", public: shared, setting: model.BalancerHealthChecked, want: checked},
 		{name: "announced", public: shared, setting: model.BalancerAnnounced, want: core.Balancer{Address: shared, Checked: true, Announced: own[0]}},
@@ -30,11 +34,16 @@ func TestFindBalancers(t *testing.T) {
 		{name: "virtual address", public: shared, virtual: own, setting: model.BalancerHealthChecked},
 		{name: "virtual address on the LAN", public: shared, virtual: other, setting: model.BalancerHealthChecked, want: checked},
 	} {
-		members := []model.Gateway{{Node: a, Public: shared, Virtual: c.virtual}, {Node: b, Public: c.public, Virtual: c.virtual, Dataplane: c.dataplane}}
-		found := findBalancers(members, c.setting)
-		if found[a] != c.want || found[b] != c.want {
-			t.Errorf("%s: %v, want %v", c.name, found, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			members := []model.Gateway{
+				{Node: a, Public: shared, Virtual: c.virtual},
+				{Node: b, Public: c.public, Virtual: c.virtual, Dataplane: c.dataplane},
+			}
+			found := findBalancers(members, c.setting)
+			if found[a] != c.want || found[b] != c.want {
+				t.Errorf("findBalancers = %+v, want %+v for both gateways", found, c.want)
+			}
+		})
 	}
 }
 

@@ -1,8 +1,9 @@
 package session
 
 import (
-	"slices"
 	"testing"
+
+	"github.com/google/go-cmp/cmp"
 
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/core"
@@ -15,53 +16,74 @@ func TestState(t *testing.T) {
 		Offer:    func() (int, bool) { return 1, standby },
 		Publish:  func(api.Event) {},
 	}}
-	is := func(want State, ready bool) {
+	const ready, unready = true, false
+	wantState := func(want State, wantReady bool) {
 		t.Helper()
 		got, reason := m.State()
-		if got != want || m.Ready() != ready || (reason == "") != (want == StateActive || want == StateStandby) {
-			t.Errorf("state %s because %q, ready %v; want %s, %v", got, reason, m.Ready(), want, ready)
+		if got != want {
+			t.Errorf("State() = %s, want %s", got, want)
+		}
+		if needsReason := want != StateActive && want != StateStandby; (reason != "") != needsReason {
+			t.Errorf("state %s has the reason %q, want a reason: %v", got, reason, needsReason)
+		}
+		if m.Ready() != wantReady {
+			t.Errorf("in state %s, Ready() = %v, want %v", got, m.Ready(), wantReady)
 		}
 	}
-	is(StateActive, true)
+	wantState(StateActive, ready)
 	standby = true
-	is(StateStandby, true)
-	if !m.Set(Draining, true) || m.Set(Draining, true) || len(m.changed) != 1 {
-		t.Error("the core is not woken once")
+	wantState(StateStandby, ready)
+
+	// Each further condition takes precedence over the earlier conditions.
+	if !m.Set(Draining, true) {
+		t.Error("Set of a new condition reports no change")
 	}
-	is(StateDraining, true)
+	if m.Set(Draining, true) {
+		t.Error("Set of a condition that is set reports a change")
+	}
+	if len(m.changed) != 1 {
+		t.Error("Set has not woken the core")
+	}
+	wantState(StateDraining, ready)
 	m.Set(DataplaneDown, true)
 	m.Set(DataplaneLost, true)
-	is(StateUnavailable, false)
+	wantState(StateUnavailable, unready)
 	m.Set(Starting, true)
-	is(StateStarting, false)
+	wantState(StateStarting, unready)
 	silenced = true
-	is(StateSilenced, false)
+	wantState(StateSilenced, unready)
 	m.Set(Stopping, true)
-	is(StateStopping, false)
+	wantState(StateStopping, unready)
 
-	// Each condition ends by itself.
+	// Clearing a condition leaves the others set.
 	m.Set(Starting|Stopping, false)
 	silenced = false
-	is(StateUnavailable, false)
-	if !m.Set(DataplaneDown|DataplaneLost, false) || m.Set(DataplaneDown, false) {
-		t.Error("a change is not reported once")
+	wantState(StateUnavailable, unready)
+	if !m.Set(DataplaneDown|DataplaneLost, false) {
+		t.Error("clearing two conditions reports no change")
 	}
-	is(StateDraining, true)
+	if m.Set(DataplaneDown, false) {
+		t.Error("clearing a condition again reports a change")
+	}
+	wantState(StateDraining, ready)
 }
 
+// An event is published whenever the gateway becomes ready or unready, or has another reason to be unready.
 func TestAnnouncements(t *testing.T) {
 	var silenced bool
-	var told []string
+	var events []string
 	m := &Manager{cfg: Config{
 		Silenced: func() bool { return silenced },
 		Publish: func(e api.Event) {
-			if told = append(told, e.Kind+": "+e.Text); e.Isolation {
-				told = append(told, "by isolation")
+			events = append(events, e.Kind+": "+e.Text)
+			if e.Isolation {
+				events = append(events, "by isolation")
 			}
 		},
 	}}
 	m.conditions.set(Starting, true)
-	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
+	m.announcements.why = map[Condition]string{}
+	m.announcements.last = whileStarting
 
 	m.Set(Starting, false)
 	m.SetFault(UplinkDown, "no answer")
@@ -77,7 +99,10 @@ func TestAnnouncements(t *testing.T) {
 	silenced = true
 	m.SilencedChanged()
 	want := []string{
-		"ready: it has started", "unready: no answer", "unready: no table", "unready: no answer",
+		"ready: it has started",
+		"unready: no answer",
+		"unready: no table",
+		"unready: no answer",
 		"ready: it takes devices again (before: its probe of the network behind it has failed)",
 		"unready: it cannot reach other gateways and receives nothing from devices", "by isolation",
 		"ready: it takes devices again (before: drained)",
@@ -85,8 +110,8 @@ func TestAnnouncements(t *testing.T) {
 		"ready: it takes devices again (before: it cannot reach other gateways and receives nothing from devices)", "by isolation",
 		"unready: " + silencedReason,
 	}
-	if !slices.Equal(told, want) {
-		t.Errorf("events %q, want %q", told, want)
+	if diff := cmp.Diff(want, events); diff != "" {
+		t.Errorf("events (-want +got):\n%s", diff)
 	}
 }
 
@@ -109,7 +134,7 @@ func TestConditionsAsTheCoreSeesThem(t *testing.T) {
 		Stopping | DataplaneLost:      {Duty: core.Evacuating, Lifecycle: core.Stopping},
 	} {
 		if got := c.own(); got != want {
-			t.Errorf("%011b: %+v, want %+v", c, got, want)
+			t.Errorf("Condition(%011b).own() = %+v, want %+v", c, got, want)
 		}
 	}
 }

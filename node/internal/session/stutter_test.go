@@ -8,6 +8,7 @@ import (
 	"gatemesh/mesh"
 )
 
+// A gateway stutters if it pauses for long, or repeatedly, while it announces a slack.
 func TestStutter(t *testing.T) {
 	// A gap is the time until a heartbeat, and whether that heartbeat announces a slack.
 	type gap struct {
@@ -15,17 +16,17 @@ func TestStutter(t *testing.T) {
 		slack  bool
 	}
 	calm := func(d time.Duration) []gap {
-		return slices.Repeat([]gap{{mesh.HeartbeatInterval, false}}, int(d/mesh.HeartbeatInterval))
+		return slices.Repeat([]gap{{length: mesh.HeartbeatInterval}}, int(d/mesh.HeartbeatInterval))
 	}
-	late := gap{400 * time.Millisecond, true}
-	short := gap{1500 * time.Millisecond, true}
-	long := gap{3 * time.Second, true}
+	late := gap{length: 400 * time.Millisecond, slack: true}
+	short := gap{length: 1500 * time.Millisecond, slack: true}
+	long := gap{length: 3 * time.Second, slack: true}
 	for _, c := range []struct {
 		name string
 		gaps []gap
 		want bool
 	}{
-		{"frozen once", []gap{{time.Minute, false}}, false},
+		{"frozen once", []gap{{length: time.Minute}}, false},
 		{"the slack begins only with the pause", []gap{long}, false},
 		{"late, but the fence stays open", slices.Repeat([]gap{late}, 100), false},
 		{"a long pause with a slack", []gap{late, long}, true},
@@ -36,7 +37,7 @@ func TestStutter(t *testing.T) {
 		{"calm again", slices.Concat([]gap{late, long}, calm(stutterCalm)), false},
 		{
 			"the pauses go on without a slack",
-			slices.Concat([]gap{late, long}, calm(stutterCalm-time.Second), []gap{{time.Second, false}}, calm(time.Second)),
+			slices.Concat([]gap{late, long}, calm(stutterCalm-time.Second), []gap{{length: time.Second}}, calm(time.Second)),
 			true,
 		},
 	} {
@@ -52,6 +53,7 @@ func TestStutter(t *testing.T) {
 	}
 }
 
+// A stuttering gateway steps back only if enough healthy peers can take its devices. It returns if no peer is left.
 func TestStepsBack(t *testing.T) {
 	for _, c := range []struct {
 		name  string
@@ -59,15 +61,15 @@ func TestStepsBack(t *testing.T) {
 		peers relief
 		want  bool
 	}{
-		{"alone", false, relief{}, false},
-		{"a healthy peer", false, relief{healthy: 1}, true},
-		{"two of three gateways are overloaded", false, relief{healthy: 1, overloaded: 1}, true},
-		{"all are overloaded", false, relief{overloaded: 29}, false},
-		{"one of thirty has recovered", false, relief{healthy: 1, overloaded: 28}, false},
-		{"the peer is full", false, relief{others: 1}, false},
-		{"the devices overload the peer", true, relief{overloaded: 1}, true},
-		{"the devices fill the peer", true, relief{others: 1}, true},
-		{"the peer has died", true, relief{}, false},
+		{name: "alone"},
+		{name: "a healthy peer", peers: relief{healthy: 1}, want: true},
+		{name: "two of three gateways are overloaded", peers: relief{healthy: 1, overloaded: 1}, want: true},
+		{name: "all are overloaded", peers: relief{overloaded: 29}},
+		{name: "one of thirty has recovered", peers: relief{healthy: 1, overloaded: 28}},
+		{name: "the peer is full", peers: relief{others: 1}},
+		{name: "the devices overload the peer", was: true, peers: relief{overloaded: 1}, want: true},
+		{name: "the devices fill the peer", was: true, peers: relief{others: 1}, want: true},
+		{name: "the peer has died", was: true},
 	} {
 		if got := stepsBack(c.was, c.peers); got != c.want {
 			t.Errorf("%s: stepsBack(%t, %+v) = %t, want %t", c.name, c.was, c.peers, got, c.want)

@@ -27,16 +27,17 @@ func TestExportIsSentOnce(t *testing.T) {
 	failures := []error{mesh.ErrNotLinked, mesh.ErrBusy, context.DeadlineExceeded, &mesh.RemoteError{}}
 	synctest.Test(t, func(t *testing.T) {
 		for _, failure := range failures {
-			c, export := &failingCaller{err: failure}, []byte{1, 2, 3}
+			c := &failingCaller{err: failure}
+			export := []byte{1, 2, 3}
 			request := transferRequest{Exports: [][]byte{export}}
 			if _, err := requestTransfer(t.Context(), c, gateway.ID{2}, request); err == nil {
-				t.Errorf("%v: no error", failure)
+				t.Errorf("after %q, requestTransfer returns no error", failure)
 			}
 			if c.calls != 1 {
-				t.Errorf("%v: %d calls", failure, c.calls)
+				t.Errorf("after %q, requestTransfer has made %d calls, want 1", failure, c.calls)
 			}
 			if !bytes.Equal(export, make([]byte, len(export))) {
-				t.Errorf("%v: the export could be sent again", failure)
+				t.Errorf("after %q, the export is not erased, and could be sent again", failure)
 			}
 		}
 	})

@@ -2,11 +2,11 @@ package core
 
 import (
 	"net/netip"
-	"strings"
 	"testing"
 	"time"
 )
 
+// A gateway that hears a device's backup peer decides whether to start a handshake with the device.
 func TestPresenceDecision(t *testing.T) {
 	for name, c := range map[string]struct {
 		presenceFacts
@@ -28,31 +28,43 @@ func TestPresenceDecision(t *testing.T) {
 		"this gateway may not act for long": {presenceFacts{held: true, age: time.Minute}, ignorePresence},
 	} {
 		if got := c.decide(); got != c.want {
-			t.Errorf("%s: action %d, want %d", name, got, c.want)
+			t.Errorf("%s: decide() = %d, want %d", name, got, c.want)
 		}
 	}
 }
 
-func addresses(text string) (all []netip.Addr) {
-	for s := range strings.FieldsSeq(text) {
-		all = append(all, netip.MustParseAddr(s))
-	}
-	return all
-}
-
+// A new address of a backup peer shows that the device has moved to another network, and has left its session behind.
 func TestHasMoved(t *testing.T) {
-	for wasIsSession, want := range map[string]bool{
-		"10.2.0.7 198.51.100.7 10.2.0.7":     true,
-		"10.2.0.7 198.51.100.7 198.51.100.7": false, // the session has followed
-		"10.2.0.7 10.2.0.7 10.0.0.40":        false, // a new port, behind a balancer
-		"10.2.0.7 198.51.100.7 2001:db8::7":  false,
+	addr := netip.MustParseAddr
+	was := addr("10.2.0.7") // the backup peer's previous address
+	elsewhere := addr("198.51.100.7")
+	for _, c := range []struct {
+		name    string
+		is      netip.Addr // the backup peer's address
+		session netip.Addr
+		want    bool
+	}{
+		{name: "the session stays behind", is: elsewhere, session: was, want: true},
+		{name: "the session has followed", is: elsewhere, session: elsewhere},
+		{name: "a new port behind a balancer", is: was, session: addr("10.0.0.40")},
+		{name: "the session uses IPv6", is: elsewhere, session: addr("2001:db8::7")},
 	} {
-		a := addresses(wasIsSession)
-		if hasMoved(a[0], a[1], a[2], false) != want || hasMoved(a[0], a[1], a[2], true) != want {
-			t.Errorf("%s: want %t", wasIsSession, want)
-		}
-		if hasMoved(netip.Addr{}, a[1], a[2], false) || (a[0] != a[1] && hasMoved(netip.Addr{}, a[1], a[2], true) != want) {
-			t.Errorf("%s, after the path has closed: want %t if the session is silent, otherwise false", wasIsSession, want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			check := func(was netip.Addr, silent, want bool) {
+				t.Helper()
+				if got := hasMoved(was, c.is, c.session, silent); got != want {
+					t.Errorf("hasMoved(%v, %v, %v, silent %t) = %t, want %t", was, c.is, c.session, silent, got, want)
+				}
+			}
+			const heard, silent = false, true
+			check(was, heard, c.want)
+			check(was, silent, c.want)
+
+			// After the path has closed, the previous address is unknown. Then only a silent session has moved.
+			check(netip.Addr{}, heard, false)
+			if c.is != was {
+				check(netip.Addr{}, silent, c.want)
+			}
+		})
 	}
 }

@@ -16,12 +16,14 @@ func TestBacklogsPostponeNothingForever(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var b burst
 		var free time.Duration // since anything has last waited
-		now, lastTurn := term, term
+		now := term
+		lastTurn := term // when nothing had last waited for the time of a retry
 		pauses := rapid.SliceOfN(rapid.IntRange(1, 60), 1, 4).Draw(t, "seconds between backlogs")
 		for _, pause := range slices.Repeat(pauses, 150) {
 			b.noteBacklog(now)
 			for range pause {
-				now, free = now.Add(time.Second), free+time.Second
+				now = now.Add(time.Second)
+				free += time.Second
 				if b.defers(now) || b.within(stableAfter, now) {
 					free = 0
 				}
@@ -29,13 +31,14 @@ func TestBacklogsPostponeNothingForever(t *testing.T) {
 					lastTurn = now
 				}
 				if now.Sub(lastTurn) > maxBurst+dialRetry {
-					t.Fatalf("no turn for %v", now.Sub(lastTurn))
+					t.Fatalf("work was postponed for %v, want at most %v", now.Sub(lastTurn), maxBurst+dialRetry)
 				}
 			}
 		}
 	})
 }
 
+// Handshakes of backup peers wait during a backlog and a little longer, but not for ever, and not if a gateway is down.
 func TestDeferralOfBackupPeers(t *testing.T) {
 	for name, c := range map[string]struct {
 		backlog, want time.Duration

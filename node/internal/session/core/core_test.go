@@ -62,7 +62,7 @@ func TestSimulator(t *testing.T) {
 // apart. The second fault comes at once, after each of the next -core.depth steps in which a core acts, and when the cluster has
 // reacted to the first fault.
 func TestSimulatorExhaustively(t *testing.T) {
-	setups := [][2]string{
+	setups := []struct{ addressing, device string }{
 		{"own", "nat=symmetric backups=a,b,c"},
 		{"own", "nat=cone prefer=b"},
 		{"own", "nat=cone kind=android backups=a,b,c"},
@@ -81,17 +81,23 @@ func TestSimulatorExhaustively(t *testing.T) {
 	for n := range *depth + 1 {
 		gaps = append(gaps, fmt.Sprint("steps ", n))
 	}
-	all, stride := len(setups)*len(gaps)*len(faults)*len(faults), testenv.Size(151, 1)
+	all := len(setups) * len(gaps) * len(faults) * len(faults)
+	stride := testenv.Size(151, 1) // a prime, so that the sample varies every choice
 	if *depth > 0 {
 		stride = 1
 	}
 	t.Logf("%d of %d histories", all/stride, all)
 	simulate(t, all/stride, func(i int) []string {
 		i *= stride
-		next := func(n int) (digit int) { digit, i = i%n, i/n; return digit }
+		// next takes the next digit of i, in base n.
+		next := func(n int) int {
+			digit := i % n
+			i /= n
+			return digit
+		}
 		setup := setups[next(len(setups))]
 		return []string{
-			"cluster gateways=3 addressing=" + setup[0], "device " + setup[1], "start", "wait 6s",
+			"cluster gateways=3 addressing=" + setup.addressing, "device " + setup.device, "start", "wait 6s",
 			faults[next(len(faults))], gaps[next(len(gaps))], faults[next(len(faults))], "wait 8s", "converge",
 		}
 	})
@@ -115,10 +121,16 @@ func TestSimulatorRacesInASplit(t *testing.T) {
 	}
 }
 
+// The simulator is deterministic, so that a seed reproduces a failure.
 func TestSeedGivesTheSameTrace(t *testing.T) {
 	for seed := range testenv.Size(15, 300) {
-		if a, b := runScript(randomScript(seed), true), runScript(randomScript(seed), true); !slices.Equal(a.trace, b.trace) || a.order != b.order {
+		first := runScript(randomScript(seed), withTrace)
+		second := runScript(randomScript(seed), withTrace)
+		if !slices.Equal(first.trace, second.trace) {
 			t.Fatalf("seed %d gives two different traces", seed)
+		}
+		if first.order != second.order {
+			t.Fatalf("seed %d schedules %d events, and then %d", seed, first.order, second.order)
 		}
 	}
 }
@@ -133,6 +145,12 @@ func TestCoreHasNoClockOrGoroutine(t *testing.T) {
 	}
 }
 
+// The second argument of runScript.
+const (
+	withTrace    = true
+	withoutTrace = false
+)
+
 // simulate runs n scripts on all cores. For a failure it prints the script, shortened as far as it still fails, and the end of the
 // trace.
 func simulate(t *testing.T, n int, script func(i int) []string) {
@@ -140,14 +158,19 @@ func simulate(t *testing.T, n int, script func(i int) []string) {
 	var g errgroup.Group
 	for range runtime.GOMAXPROCS(0) {
 		g.Go(func() error {
-			for i := int(next.Add(1)) - 1; i < n && int(failures.Load()) < *maxFailures; i = int(next.Add(1)) - 1 {
-				if s := runScript(script(i), false); s.failure != "" && int(failures.Add(1)) <= *maxFailures {
-					short := shorten(script(i))
-					s = runScript(short, true)
-					t.Errorf("%s\n\nscript:\n%s\n\ntrace:\n%s", s.failure, strings.Join(short, "\n"), strings.Join(s.trace[max(len(s.trace)-*traceLines, 0):], "\n"))
+			for {
+				i := int(next.Add(1)) - 1
+				if i >= n || int(failures.Load()) >= *maxFailures {
+					return nil
 				}
+				if runScript(script(i), withoutTrace).failure == "" || int(failures.Add(1)) > *maxFailures {
+					continue
+				}
+				short := shorten(script(i))
+				s := runScript(short, withTrace)
+				tail := s.trace[max(len(s.trace)-*traceLines, 0):]
+				t.Errorf("%s\n\nscript:\n%s\n\ntrace:\n%s", s.failure, strings.Join(short, "\n"), strings.Join(tail, "\n"))
 			}
-			return nil
 		})
 	}
 	_ = g.Wait() // no error is returned
@@ -157,8 +180,11 @@ var digits = regexp.MustCompile(`[0-9.]+`)
 
 // shorten removes the faults from a script that its failure does not need.
 func shorten(script []string) []string {
-	failureOf := func(script []string) string { return digits.ReplaceAllString(runScript(script, false).failure, "") }
-	want, start := failureOf(script), slices.IndexFunc(script, func(line string) bool { return strings.HasPrefix(line, "start") })
+	failureOf := func(script []string) string {
+		return digits.ReplaceAllString(runScript(script, withoutTrace).failure, "")
+	}
+	want := failureOf(script)
+	start := slices.IndexFunc(script, func(line string) bool { return strings.HasPrefix(line, "start") })
 	if strings.Contains(want, "want") { // an expectation depends on all lines before it
 		return script
 	}
@@ -183,7 +209,8 @@ func randomScript(seed int) []string {
 		r.addSiteFaults(seed)
 		return r.lines
 	}
-	r.gateways, r.addressing = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
+	r.gateways = 2 + r.IntN(4)
+	r.addressing = r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
 	r.add("cluster seed=%d gateways=%d addressing=%s delay=%s %s", seed, r.gateways, r.addressing, r.pick("1ms", "5ms", "20ms"),
 		r.pick("", "", "", "places=0,80,30", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
 	for range r.IntN(3) {
@@ -201,6 +228,7 @@ func randomScript(seed int) []string {
 	return r.lines
 }
 
+// A scriptWriter draws the lines of a random script.
 type scriptWriter struct {
 	*rand.Rand
 	lines      []string
@@ -278,13 +306,20 @@ func (w *scriptWriter) device() string { return fmt.Sprint("d", 1+w.IntN(w.devic
 
 func (w *scriptWriter) addDevice() {
 	w.devices++
-	kind, nat := clientkind.All[w.IntN(len(clientkind.All))], w.pick("none", "cone", "cone", "symmetric")
-	name, backups, extra := w.pick(kind.Name, kind.Name, "android", "", "client"), "", w.pick("", "", "", "", "idle", "prefer="+w.gateway())
-	if kind = clientkind.Of(name); !kind.OnePeer && (w.addressing == "own" || w.addressing == "virtual") && w.IntN(3) > 0 {
+	drawn := clientkind.All[w.IntN(len(clientkind.All))]
+	nat := w.pick("none", "cone", "cone", "symmetric")
+	name := w.pick(drawn.Name, drawn.Name, "android", "", "client")
+	extra := w.pick("", "", "", "", "idle", "prefer="+w.gateway())
+	kind := clientkind.Of(name)
+	backups := ""
+	mayHaveBackups := !kind.OnePeer && (w.addressing == "own" || w.addressing == "virtual")
+	if mayHaveBackups && w.IntN(3) > 0 {
 		backups = "backups=" + strings.Join(w.publicGateways(), ",")
 	}
-	if backups == "" && w.addressing == "own" && kind.Roaming == clientkind.Roams && name != "client" && w.IntN(4) == 0 {
-		nat, extra = "none", "listens="+w.pick("address", "name")
+	mayListen := backups == "" && w.addressing == "own" && kind.Roaming == clientkind.Roams && name != "client"
+	if mayListen && w.IntN(4) == 0 {
+		nat = "none"
+		extra = "listens=" + w.pick("address", "name")
 	}
 	w.add("device kind=%s nat=%s endpoint=%s %s %s", cmp.Or(name, "default"), nat, w.pick(w.publicGateways()...), backups, extra)
 	if w.addressing != "own" || (!kind.KeepsEndpoint(backups != "") && (backups != "" || nat == "none")) {
@@ -316,7 +351,8 @@ func (w *scriptWriter) addOverlappingFaults() {
 
 // addLastingFaults writes a whole script. Its devices can reach every gateway, or the virtual address.
 func (w *scriptWriter) addLastingFaults(seed int) {
-	w.gateways, w.addressing = 3+w.IntN(3), w.pick("own", "own", "virtual")
+	w.gateways = 3 + w.IntN(3)
+	w.addressing = w.pick("own", "own", "virtual")
 	w.add("cluster seed=%d gateways=%d addressing=%s", seed, w.gateways, w.addressing)
 	faults := []string{"off", "off", "sever", "block"}
 	if w.addressing == "virtual" {
@@ -335,10 +371,16 @@ func (w *scriptWriter) addLastingFaults(seed int) {
 	limit := "2800ms"
 	for range 1 + w.IntN(3) {
 		w.add("%s", w.pick("wait 30ms", "wait 800ms", "wait 1200ms", "wait 2s", "wait 4s", "wait 7s"))
-		if fault, g := w.pick(faults...), w.gateway(); len(cut) > 0 && w.IntN(3) == 0 {
+		fault := w.pick(faults...)
+		g := w.gateway()
+		if len(cut) > 0 && w.IntN(3) == 0 {
 			w.add("heal %s", cut[0])
-		} else if w.add("%s %s", fault, g); fault != "off" {
-			if cut = append(cut, g); slices.Contains(w.lines, "heal "+cut[0]) {
+			continue
+		}
+		w.add("%s %s", fault, g)
+		if fault != "off" {
+			cut = append(cut, g)
+			if slices.Contains(w.lines, "heal "+cut[0]) {
 				limit = "5s" // a gateway that is rejoining waits for one that replies
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"gatemesh/node/internal/vip"
 )
 
+// A gateway initiates three times in quick succession, and later only if the device has a persistent keepalive.
 func TestDialSchedule(t *testing.T) {
 	for _, test := range []struct {
 		name                      string
@@ -29,17 +30,18 @@ func TestDialSchedule(t *testing.T) {
 			}
 		}
 		if !slices.Equal(got, test.want) {
-			t.Errorf("%s: calls at %v, want %v", test.name, got, test.want)
+			t.Errorf("%s: initiations at the seconds %v, want %v", test.name, got, test.want)
 		}
 	}
 }
 
+// The configured gateway is preferred, then the holder of a virtual address, and then the oldest gateway.
 func TestChooseInitiator(t *testing.T) {
 	oldest, holder, configured := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
 	all := []gateway.ID{oldest, holder, configured}
 	for n, want := range []gateway.ID{{}, oldest, holder, configured} {
 		if got := chooseInitiator(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
-			t.Errorf("of %d gateways %v calls, want %v", n, got, want)
+			t.Errorf("chooseInitiator(%v) = %v, want %v", all[:n], got, want)
 		}
 	}
 }

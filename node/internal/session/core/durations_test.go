@@ -8,6 +8,7 @@ import (
 	"gatemesh/vpn"
 )
 
+// The protocol relies on the order of these durations. Each row says what breaks if the order does.
 func TestDurations(t *testing.T) {
 	for _, c := range []struct {
 		why             string

@@ -8,58 +8,63 @@ import (
 )
 
 func TestFence(t *testing.T) {
-	t0 := time.Unix(1000, 0)
+	const ms = time.Millisecond
+	const frozen = 30 * time.Second
+	now := time.Unix(1000, 0)
 	var f Fence
 	b, c := gateway.ID{2}, gateway.ID{3}
-	now := 0 // milliseconds
-	// after lets ms pass without a heartbeat, then one.
-	after := func(ms int, alive ...gateway.ID) bool {
-		now += ms
-		at := t0.Add(time.Duration(now) * time.Millisecond)
-		until := f.Heartbeat(at, alive)
-		if !until.IsZero() && until != at.Add(FenceLease) {
-			t.Fatalf("the lease ends %v after the heartbeat", until.Sub(at))
+	// heartbeatAfter lets a gap pass, and then sends a heartbeat.
+	heartbeatAfter := func(gap time.Duration, alive ...gateway.ID) (open bool) {
+		now = now.Add(gap)
+		until := f.Heartbeat(now, alive)
+		if !until.IsZero() && until != now.Add(FenceLease) {
+			t.Fatalf("the lease ends %v after the heartbeat, want %v", until.Sub(now), FenceLease)
 		}
 		return !until.IsZero()
 	}
 
-	if !after(0, b, c) || !after(200, b, c) || !after(500, b, c) {
-		t.Fatal("closed although the heartbeats are in time")
-	}
-	// Late by more than the lease: others may have taken its devices, and
-	// what they wrote of it is read first.
-	if after(600, b, c) {
-		t.Fatal("open at once after the lease ran out")
-	}
-	if !after(200, b, c) {
-		t.Fatal("closed one heartbeat later")
-	}
-	// Frozen for 30 s: closed until both peers have synced.
-	if after(30000, b, c) {
-		t.Fatal("open at once after the host was frozen")
-	}
-	f.PeerSynced(b)
-	if after(200, b, c) {
-		t.Fatal("open before the second peer has synced")
-	}
-	f.PeerSynced(c)
-	if !after(200, b, c) {
-		t.Fatal("closed although all peers have synced")
-	}
-	// Frozen again, and a peer does not come.
-	if after(30000, b) {
-		t.Fatal("open at once after the host was frozen")
-	}
-	for range 14 {
-		if after(200, b) {
-			t.Fatal("open before the peer has synced")
+	for _, gap := range []time.Duration{0, 200 * ms, 500 * ms} {
+		if !heartbeatAfter(gap, b, c) {
+			t.Fatalf("the fence is closed after a gap of only %v", gap)
 		}
 	}
-	if !after(200, b) {
-		t.Fatal("it waits for ever for a peer that does not sync")
+
+	// The lease has run out. Other gateways may have taken the devices, so their claims are read first.
+	if heartbeatAfter(600*ms, b, c) {
+		t.Fatal("the fence is open at once after the lease ran out")
 	}
-	// Alone there is nobody who could have taken anything.
-	if !after(30000) {
-		t.Fatal("closed after a gap although there are no peers")
+	if !heartbeatAfter(200*ms, b, c) {
+		t.Fatal("the fence is still closed one heartbeat later")
+	}
+
+	// After a freeze, the fence is closed until both peers have synced.
+	if heartbeatAfter(frozen, b, c) {
+		t.Fatal("the fence is open at once after the host was frozen")
+	}
+	f.PeerSynced(b)
+	if heartbeatAfter(200*ms, b, c) {
+		t.Fatal("the fence is open before the second peer has synced")
+	}
+	f.PeerSynced(c)
+	if !heartbeatAfter(200*ms, b, c) {
+		t.Fatal("the fence is closed although all peers have synced")
+	}
+
+	// A peer that does not sync delays the fence for 3 s, which is 15 heartbeats.
+	if heartbeatAfter(frozen, b) {
+		t.Fatal("the fence is open at once after the host was frozen")
+	}
+	for range 14 {
+		if heartbeatAfter(200*ms, b) {
+			t.Fatal("the fence is open before the peer has synced")
+		}
+	}
+	if !heartbeatAfter(200*ms, b) {
+		t.Fatal("the fence still waits after 3 s for a peer that does not sync")
+	}
+
+	// Without peers, nobody can have taken the devices.
+	if !heartbeatAfter(frozen) {
+		t.Fatal("the fence is closed after a gap although there are no peers")
 	}
 }

@@ -5,25 +5,28 @@ import (
 	"time"
 )
 
-// Hours after the failure an owner still answers a trial with a busy device, and leaves an idle device alone.
+// Hours after the failure an owner still takes a busy device back from a peer test, and leaves an idle device alone.
 func TestLatePeerTestIsTakenBack(t *testing.T) {
-	p := partition{sides: sides{anyUnreachable: true}, changed: term.Add(0), failed: term.Add(0)}
+	p := partition{sides: sides{anyUnreachable: true}, changed: term, failed: term}
 	busy, idle := new(device), new(device)
 	var r rehandshakes
-	calls := map[*device]int{}
+	sent := map[*device]int{} // re-handshakes
 	for age := time.Duration(0); age < 5*time.Minute; age += rehandshakeInterval {
 		silences := func(yield func(*device, time.Duration) bool) {
 			_ = yield(busy, age) && yield(idle, time.Minute+age)
 		}
 		for _, k := range r.due(&p, silences, term.Add(2*rehandshakeEnd+age)) {
-			calls[k]++
+			sent[k]++
 		}
-		if age == peerTestStay && calls[busy] == 0 {
+		if age == peerTestStay && sent[busy] == 0 {
 			t.Error("the busy device got no re-handshake in time")
 		}
 	}
-	if calls[busy] > quickRehandshakes || calls[idle] > 0 {
-		t.Errorf("%d re-handshakes of the busy device, %d of the idle device", calls[busy], calls[idle])
+	if sent[busy] > quickRehandshakes {
+		t.Errorf("the busy device got %d re-handshakes, want at most %d", sent[busy], quickRehandshakes)
+	}
+	if sent[idle] > 0 {
+		t.Errorf("the idle device got %d re-handshakes, want none", sent[idle])
 	}
 }
 
@@ -35,10 +38,11 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 		devices int
 		end     time.Duration
 	}{
-		{"the lost gateway is back", sides{}, 10_000, 15 * time.Second},
-		{"it stays lost", sides{anyUnreachable: true}, 1, time.Hour},
+		{name: "the unreachable gateway is back", devices: 10_000, end: 15 * time.Second},
+		{name: "the gateway stays unreachable", sides: sides{anyUnreachable: true}, devices: 1, end: time.Hour},
 	} {
-		begin, initiated := time.Now(), map[*device]bool{}
+		begin := time.Now()
+		initiated := map[*device]bool{}
 		p := partition{sides: c.sides, changed: begin}
 		devices := make([]device, c.devices)
 		idle := func(yield func(*device, time.Duration) bool) {
@@ -52,11 +56,15 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 		var last time.Duration
 		for age := time.Duration(0); age < 2*c.end; age += rehandshakeInterval {
 			for _, k := range r.due(&p, idle, begin.Add(age)) {
-				initiated[k], last = true, age
+				initiated[k] = true
+				last = age
 			}
 		}
-		if len(initiated) != c.devices || last > c.end {
-			t.Errorf("%s: %d devices got re-handshakes until %v, want %d within %v", c.name, len(initiated), last, c.devices, c.end)
+		if len(initiated) != c.devices {
+			t.Errorf("%s: %d devices got a re-handshake, want %d", c.name, len(initiated), c.devices)
+		}
+		if last > c.end {
+			t.Errorf("%s: the last re-handshake came after %v, want at most %v", c.name, last, c.end)
 		}
 	}
 }

@@ -9,7 +9,8 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// A gateway whose test handshakes are all undone by re-handshakes tries again at least every 16 minutes, also if devices wake it in between.
+// A gateway whose peer tests are all undone by re-handshakes tests again at least every 16 minutes, also if it hears
+// devices in between.
 func TestBackOffEnds(t *testing.T) {
 	for _, presence := range []time.Duration{0, 5 * time.Minute} {
 		var i isolation
@@ -19,33 +20,49 @@ func TestBackOffEnds(t *testing.T) {
 			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, outranked: true}, moreUnreachable: age == 0, network: now}
 			s.device = presence > 0 && age%presence == 0
 			if i.state == testingPeers {
-				s.peerTest, last = peerTestTakenBack, age
+				s.peerTest = peerTestTakenBack
+				last = age
 			}
-			if i.observe(s, now); age-last > 17*time.Minute {
-				t.Fatalf("a device every %v: no trial from %v to %v", presence, last, age)
+			i.observe(s, now)
+			if age-last > 17*time.Minute {
+				t.Fatalf("with a device heard every %v, there is no peer test from %v to %v", presence, last, age)
 			}
 		}
 	}
 }
 
-// A gateway that a quiet device has woken once does not mute itself again, however the peer tests fail. One datagram, which anybody can send, is no
-// reason to claim devices, or to repeat the trial sooner.
+// A gateway that has heard a quiet device once does not mute itself again, however the peer tests fail. One datagram,
+// which anybody can send, is no reason to claim devices, or to repeat the peer test sooner.
 func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
-	const woken = 10 * time.Second
-	for _, result := range []peerTestResult{peerTestUnanswered, peerTestTakenBack} {
-		var i isolation
-		trials := 0
-		for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
-			now, alone := term.Add(age), sides{anyUnreachable: true, outnumbered: true, outranked: true}
-			s := observation{sides: alone, moreUnreachable: age == 0, device: age == woken, network: now}
-			if i.state == testingPeers {
-				s.peerTest, trials = result, trials+1
+	const heardAt = 10 * time.Second
+	const maxPeerTests = 5
+	alone := sides{anyUnreachable: true, outnumbered: true, outranked: true}
+	for name, result := range map[string]peerTestResult{"unanswered": peerTestUnanswered, "taken back": peerTestTakenBack} {
+		t.Run(name, func(t *testing.T) {
+			var i isolation
+			peerTests := 0
+			for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
+				now := term.Add(age)
+				s := observation{sides: alone, moreUnreachable: age == 0, device: age == heardAt, network: now}
+				if i.state == testingPeers {
+					s.peerTest = result
+					peerTests++
+				}
+				i.observe(s, now)
+				if age < time.Second { // the gateway has not decided yet
+					continue
+				}
+				if want := age < heardAt; i.muted != want {
+					t.Fatalf("after %v, muted = %v, want %v", age, i.muted, want)
+				}
+				if i.mayClaim() {
+					t.Fatalf("after %v, the gateway may claim devices in state %d", age, i.state)
+				}
+				if peerTests > maxPeerTests {
+					t.Fatalf("%d peer tests in %v, want at most %d", peerTests, age, maxPeerTests)
+				}
 			}
-			if i.observe(s, now); age >= time.Second && (i.muted != (age < woken) || i.mayClaim() || trials > 5) {
-				t.Errorf("result %d, after %v and %d trials: muted is %v, state is %d", result, age, trials, i.muted, i.state)
-				break
-			}
-		}
+		})
 	}
 }
 
@@ -56,7 +73,8 @@ func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	begin := time.Now()
 	for age := time.Duration(0); age < 3*rehandshakeEnd; age += time.Second {
 		now := begin.Add(age)
-		if i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, network: now}, now); i.mayClaim() {
+		i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, network: now}, now)
+		if i.mayClaim() {
 			last = age
 		}
 	}
@@ -77,17 +95,20 @@ func TestUnreachable(t *testing.T) {
 	}{
 		{"linked", mesh.Member{Status: mesh.Alive, Linked: true}, false},
 		{"silent", mesh.Member{Status: mesh.Failed}, true},
-		{"back, but it has not told yet what it did", mesh.Member{Status: mesh.Alive, Linked: true}, true},
+		{"linked again, but not synced", mesh.Member{Status: mesh.Alive, Linked: true}, true},
 		{"synced", mesh.Member{Status: mesh.Alive, Linked: true, Synced: true}, false},
 		{"stopped", mesh.Member{Status: mesh.Failed, Exited: true, Stopped: true}, false},
 		{"silent again", mesh.Member{Status: mesh.Failed}, true},
 		{"its host refuses", mesh.Member{Status: mesh.Failed, Exited: true}, false},
 		{"left", mesh.Member{Status: mesh.Left}, false},
 	} {
-		step.member.ID, step.member.Key = gateway.ID{2}, []byte{1}
+		step.member.ID = gateway.ID{2}
+		step.member.Key = []byte{1}
 		view = view.After(now, peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: step.member}})
-		if p.observe(membership{self: gateway.ID{1}, view: view}, false, false, now); p.anyUnreachable != step.want {
-			t.Errorf("%s: unreachable: %v", step.name, p.anyUnreachable)
+		const deviceHeard, initiated = false, false
+		p.observe(membership{self: gateway.ID{1}, view: view}, deviceHeard, initiated, now)
+		if p.anyUnreachable != step.want {
+			t.Errorf("%s: anyUnreachable = %v, want %v", step.name, p.anyUnreachable, step.want)
 		}
 	}
 }

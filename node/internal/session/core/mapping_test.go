@@ -12,10 +12,10 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 	self, owner, other := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
 	at := netip.MustParseAddrPort
 	for name, c := range map[string]struct {
-		hasMapping string
-		by         gateway.ID
-		seen       string // after the owner saw 192.0.2.1:1
-		closes     bool
+		mapping string     // the device's address as this gateway sees it
+		by      gateway.ID // reports the session's address
+		seen    string     // after the owner saw 192.0.2.1:1
+		closes  bool
 	}{
 		"it stays":                        {"192.0.2.1:1", owner, "192.0.2.1:1", false},
 		"another network":                 {"192.0.2.1:2", owner, "198.51.100.1:1", true},
@@ -25,10 +25,13 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 		"another owner sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
 	} {
 		var p paths
-		p.set(self, at(c.hasMapping), time.Time{})
+		p.set(self, at(c.mapping), time.Time{})
 		p.session = newPath(owner, at("192.0.2.1:1"))
-		if left := p.follow(c.by, at(c.seen), self); left != c.closes || left != (len(p.open) == 0) {
-			t.Errorf("%s: closed %v, paths %v", name, left, p.gateways())
+		if got := p.follow(c.by, at(c.seen), self); got != c.closes {
+			t.Errorf("%s: follow = %v, want %v", name, got, c.closes)
+		}
+		if closed := len(p.open) == 0; closed != c.closes {
+			t.Errorf("%s: the paths to %v are open, want this gateway's path closed: %v", name, p.gateways(), c.closes)
 		}
 	}
 }

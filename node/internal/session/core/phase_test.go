@@ -11,6 +11,7 @@ import (
 	"gatemesh/vpn"
 )
 
+// Each event of the engine updates the device's row in the session table.
 func TestRowAfter(t *testing.T) {
 	self := gateway.ID{1}
 	at := time.UnixMilli(1_000_000)
@@ -19,27 +20,56 @@ func TestRowAfter(t *testing.T) {
 	event := func(k vpn.EventKind) vpn.Event {
 		return vpn.Event{Kind: k, Device: model.Key{7}, Endpoint: addr, Received: ts, At: at}
 	}
-	own := placement.Session{Device: model.Key{7}, Owner: self, Endpoint: netip.MustParseAddrPort("192.0.2.8:1"), Since: at.Add(-time.Hour), Handshake: at.Add(-time.Minute)}
+	own := placement.Session{
+		Device:    model.Key{7},
+		Owner:     self,
+		Endpoint:  netip.MustParseAddrPort("192.0.2.8:1"),
+		Since:     at.Add(-time.Hour),
+		Handshake: at.Add(-time.Minute),
+	}
+	const owned, notOwned = true, false
 
-	// An initiation is no claim: another gateway's device stays with it.
+	// An initiation is no claim: another gateway's device stays there.
 	for _, k := range []vpn.EventKind{vpn.Answered, vpn.Initiating} {
-		if s := rowAfter(self, placement.Session{}, false, event(k)); !s.Released || s.Received != ts || s.Handshake.IsZero() {
-			t.Errorf("%v of another's device: %+v", k, s)
+		s := rowAfter(self, placement.Session{}, notOwned, event(k))
+		if !s.Released {
+			t.Errorf("%v claims another gateway's device", k)
 		}
-		if s := rowAfter(self, own, true, event(k)); s.Released || s.Endpoint != own.Endpoint {
-			t.Errorf("%v of our own device: %+v", k, s)
+		if s.Received != ts || s.Handshake.IsZero() {
+			t.Errorf("after %v, the row is %+v, want the timestamp and the time of the handshake", k, s)
+		}
+		s = rowAfter(self, own, owned, event(k))
+		if s.Released {
+			t.Errorf("%v releases this gateway's device", k)
+		}
+		if s.Endpoint != own.Endpoint {
+			t.Errorf("%v moves the endpoint to %v, want %v", k, s.Endpoint, own.Endpoint)
 		}
 	}
-	if s := rowAfter(self, own, false, event(vpn.Confirmed)); s.Released || s.Endpoint != addr || s.Since != at || s.Handshake != at {
-		t.Errorf("a device that came back: %+v", s)
+
+	s := rowAfter(self, own, notOwned, event(vpn.Confirmed))
+	if s.Released {
+		t.Error("the row of a device that came back is released")
 	}
-	if s := rowAfter(self, own, true, event(vpn.Confirmed)); s.Since != own.Since || s.Handshake != at {
-		t.Errorf("a rekey: %+v", s)
+	if s.Endpoint != addr {
+		t.Errorf("a device that came back has the endpoint %v, want %v", s.Endpoint, addr)
 	}
-	if s := rowAfter(self, own, true, event(vpn.Roamed)); s.Endpoint != addr || s.Handshake != own.Handshake {
-		t.Errorf("roamed: %+v", s)
+	wantTimes := func(when string, s placement.Session, since, handshake time.Time) {
+		t.Helper()
+		if s.Since != since || s.Handshake != handshake {
+			t.Errorf("%s, Since and Handshake = %v, %v; want %v, %v", when, s.Since, s.Handshake, since, handshake)
+		}
 	}
-	if s := rowAfter(self, own, true, event(vpn.Ended)); !s.Released {
-		t.Errorf("gone: %+v", s)
+	wantTimes("after the device came back", s, at, at)
+	wantTimes("after a rekey", rowAfter(self, own, owned, event(vpn.Confirmed)), own.Since, at)
+
+	s = rowAfter(self, own, owned, event(vpn.Roamed))
+	if s.Endpoint != addr {
+		t.Errorf("a device that has roamed has the endpoint %v, want %v", s.Endpoint, addr)
+	}
+	wantTimes("after roaming", s, own.Since, own.Handshake)
+
+	if s := rowAfter(self, own, owned, event(vpn.Ended)); !s.Released {
+		t.Error("the row of an ended session is not released")
 	}
 }

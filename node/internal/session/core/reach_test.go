@@ -8,8 +8,14 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
+// Whether a device can use a gateway's address depends on the kind of that address, and on where the device is.
 func TestAllowsDirect(t *testing.T) {
-	positions := [...]position{{}, {privateSource: true}, {privateSource: true, hasMapping: true}, {privateEndpoint: true, privateSource: true}}
+	positions := [...]position{ // the columns of the table
+		{},
+		{privateSource: true},
+		{privateSource: true, hasMapping: true},
+		{privateEndpoint: true, privateSource: true},
+	}
 	for kind, want := range map[peers.AddressKind][len(positions)]bool{
 		0:                                  {true, true, true, true},
 		PrivateAddress:                     {false, false, false, true},
@@ -18,16 +24,22 @@ func TestAllowsDirect(t *testing.T) {
 		TranslatedAddress | OneToOneNAT:    {true, false, true, true},
 	} {
 		for i, p := range positions {
-			if addressWorks(kind, p) != want[i] {
-				t.Errorf("kind %03b, %+v: want %t", kind, p, want[i])
+			if got := addressWorks(kind, p); got != want[i] {
+				t.Errorf("addressWorks(%03b, %+v) = %t, want %t", kind, p, got, want[i])
 			}
 		}
 	}
 }
 
+// A device's file tells whether the device sends to a load balancer.
 func TestSendsTo(t *testing.T) {
-	const own, shared, name = "192.0.2.1:51820", "192.0.2.100:51820", "vpn.example.org:51820"
-	client, first := new(model.Client), gateway.ID{1}
+	const (
+		own    = "192.0.2.1:51820"   // of one gateway
+		shared = "192.0.2.100:51820" // of the balancer
+		name   = "vpn.example.org:51820"
+	)
+	client := new(model.Client)
+	first := gateway.ID{1}
 	for what, c := range map[string]struct {
 		file      model.DeviceFile
 		preferred string
@@ -43,7 +55,7 @@ func TestSendsTo(t *testing.T) {
 		"client with another balancer": {model.DeviceFile{Client: client}, own, false},
 	} {
 		if got := sendsTo(Balancer{Address: shared}, &c.file, c.preferred, "vpn.example.org"); got != c.want {
-			t.Errorf("%s: %v", what, got)
+			t.Errorf("%s: sendsTo = %v, want %v", what, got, c.want)
 		}
 	}
 }

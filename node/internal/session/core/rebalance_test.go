@@ -6,12 +6,14 @@ import (
 	"gatemesh/cluster/placement"
 )
 
+// How a device is moved, if at all, depends on how it can reach the target, and on whether the target is a newcomer.
 func TestRouteOfAMove(t *testing.T) {
 	const stays = placement.Route(255)
 	for _, c := range []struct {
-		name                   string
-		reach                  targetReach
-		returned, newcomer, no placement.Route // "no": a newcomer for which no proxy is possible
+		name  string
+		reach targetReach
+		// The wanted routes if the target has returned, is a newcomer, or is a newcomer for which no proxy is possible.
+		returned, newcomer, withoutProxy placement.Route
 	}{
 		{"sends to the target", targetReach{isEntry: true, nonRoaming: true}, placement.Direct, placement.Direct, placement.Direct},
 		{"has a NAT mapping", targetReach{allowed: true, hasMapping: true}, placement.Direct, placement.Direct, placement.Direct},
@@ -28,14 +30,22 @@ func TestRouteOfAMove(t *testing.T) {
 		{"does not roam", targetReach{allowed: true, hasMapping: true, nonRoaming: true}, stays, placement.Proxied, stays},
 		{"sends to a load balancer", targetReach{balanced: true, nonRoaming: true}, placement.Proxied, placement.Proxied, stays},
 	} {
-		for i, want := range []placement.Route{c.returned, c.newcomer, c.no} {
-			c.reach.newcomer, c.reach.proxied = i > 0, i < 2
+		for _, target := range []struct {
+			newcomer, proxied bool
+			want              placement.Route
+		}{
+			{proxied: true, want: c.returned},
+			{newcomer: true, proxied: true, want: c.newcomer},
+			{newcomer: true, want: c.withoutProxy},
+		} {
+			c.reach.newcomer = target.newcomer
+			c.reach.proxied = target.proxied
 			got, ok := c.reach.route()
 			if !ok {
 				got = stays
 			}
-			if got != want {
-				t.Errorf("a device that %s, %+v: route %d, want %d", c.name, c.reach, got, want)
+			if got != target.want {
+				t.Errorf("a device that %s: %+v.route() = %d, want %d", c.name, c.reach, got, target.want)
 			}
 		}
 	}

@@ -20,7 +20,7 @@ import (
 type loneCore struct {
 	*Core
 	clock    time.Time
-	around   World
+	around   World // what the next step is told
 	activity vpn.Activity
 	backlog  bool
 	effects  []Effect // of all steps
@@ -32,9 +32,11 @@ var (
 )
 
 func newLoneCore() *loneCore {
-	self, log := gateway.ID{1}, slog.New(slog.DiscardHandler)
+	self := gateway.ID{1}
+	log := slog.New(slog.DiscardHandler)
 	l := &loneCore{
-		clock: time.UnixMilli(1e12), around: World{Own: Own{Capacity: 10}, Settings: new(Settings)},
+		clock:    time.UnixMilli(1e12),
+		around:   World{Own: Own{Capacity: 10}, Settings: new(Settings)},
 		activity: vpn.Activity{Silence: vpn.Never, KeyAge: vpn.Never},
 	}
 	l.Core = New(Config{Self: self, Table: placement.NewTable(self, 1, log), Log: log, Read: Readers{
@@ -65,7 +67,8 @@ func (l *loneCore) pass(d time.Duration) {
 }
 
 func (l *loneCore) meshEvent(kind mesh.EventKind, m mesh.Member) {
-	m.Key, m.Since = []byte{1}, l.clock
+	m.Key = []byte{1}
+	m.Since = l.clock
 	l.around.Peers = l.around.Peers.After(l.clock, peers.Observed{Event: mesh.Event{Kind: kind, Member: m}, Wall: l.clock})
 	l.input(PeerEvent{Kind: kind, ID: m.ID})
 }
@@ -107,7 +110,8 @@ func emitted[E Effect](l *loneCore) (all []E) {
 
 // A gateway without devices of its own can test its receiving only with the devices that it has just claimed.
 func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
-	l, owner := newLoneCore(), gateway.ID{2}
+	l := newLoneCore()
+	owner := gateway.ID{2}
 	l.servedBy(t, owner)
 	l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed})
 	l.pass(300 * time.Millisecond)
@@ -115,8 +119,11 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 	l.pass(100 * time.Millisecond)
 	claim := slices.IndexFunc(l.effects, func(e Effect) bool { _, is := e.(TakeOver); return is })
 	test := slices.IndexFunc(l.effects, func(e Effect) bool { h, _ := e.(Handshake); return h.Mode == Rehandshake })
-	if l.partition.state != trying || claim < 0 || test < claim {
-		t.Errorf("state %d, the takeover is effect %d and the handshake is effect %d", l.partition.state, claim, test)
+	if l.partition.state != trying {
+		t.Errorf("the partition state is %d, want trying", l.partition.state)
+	}
+	if claim < 0 || test < claim {
+		t.Errorf("the takeover is effect %d and the handshake is effect %d, want both, in this order", claim, test)
 	}
 }
 
@@ -129,7 +136,8 @@ func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 		"the device leaves meanwhile":  {foreignKeys: true, dropped: true},
 		"the copied keys were current": {},
 	} {
-		l, owner, third := newLoneCore(), gateway.ID{2}, gateway.ID{3}
+		l := newLoneCore()
+		owner, third := gateway.ID{2}, gateway.ID{3}
 		l.activity.Silence = 0
 		l.servedBy(t, owner)
 		l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed, Exited: c.exited})
@@ -180,14 +188,15 @@ func TestSecondHandshakeFollowsUnusedCopiedKeys(t *testing.T) {
 		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Initiator: true})
 		l.pass(150 * time.Millisecond)
 		if got := emitted[Handshake](l); (len(got) == 0) != used {
-			t.Errorf("copied keys used: %t; handshakes after the first: %+v", used, got)
+			t.Errorf("copied keys used: %t; the handshakes after the first are %+v, want some only for unused keys", used, got)
 		}
 	}
 }
 
 func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 	for _, late := range []bool{true, false} {
-		l, owner := newLoneCore(), gateway.ID{2}
+		l := newLoneCore()
+		owner := gateway.ID{2}
 		l.servedBy(t, owner)
 		if late {
 			l.drop(l.device(loneDevice), TestEnded, gateway.ID{})
@@ -195,14 +204,16 @@ func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 		l.peerExits(owner)
 		l.pass(50 * time.Millisecond)
 		l.input(SessionEvent{Kind: vpn.Ended, Device: loneDevice, Dropped: true})
-		if claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed; claimed != late {
+		claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed
+		if claimed != late {
 			t.Errorf("the session was dropped before the takeover: %t, but the device is claimed: %t", late, claimed)
 		}
 	}
 }
 
 func TestTakeoverResumesAfterABriefSilencing(t *testing.T) {
-	l, owner := newLoneCore(), gateway.ID{2}
+	l := newLoneCore()
+	owner := gateway.ID{2}
 	l.pass(50 * time.Millisecond)
 	l.servedBy(t, owner)
 	l.peerExits(owner)
@@ -211,8 +222,8 @@ func TestTakeoverResumesAfterABriefSilencing(t *testing.T) {
 	l.input(Tick{})
 	l.around.Own.Silenced = false
 	l.pass(50 * time.Millisecond)
-	if len(emitted[TakeOver](l)) != 1 {
-		t.Error("the device was not taken over")
+	if n := len(emitted[TakeOver](l)); n != 1 {
+		t.Errorf("%d takeovers, want 1", n)
 	}
 }
 
@@ -233,12 +244,13 @@ func TestSessionIsCopiedAgainAfterAFailedTransfer(t *testing.T) {
 	l.input(TransferEnded{To: first.To.Node, Failed: true})
 	l.pass(50 * time.Millisecond)
 	if copies := emitted[Copy](l); len(copies) != 2 || copies[1].To == first.To {
-		t.Errorf("copies: %v", copies)
+		t.Errorf("the copies are %v, want a second copy to the other peer", copies)
 	}
 }
 
 func TestEndedSessionHasNoProxy(t *testing.T) {
-	l, proxy := newLoneCore(), gateway.ID{2}
+	l := newLoneCore()
+	proxy := gateway.ID{2}
 	l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Proxy: proxy, At: l.clock})
 	l.sessionEvent(vpn.Ended)
 	if l.peek(loneDevice).proxied {
@@ -248,7 +260,8 @@ func TestEndedSessionHasNoProxy(t *testing.T) {
 
 func TestBackoffEndsWithTheFailure(t *testing.T) {
 	var r rehandshakes
-	now, d := time.UnixMilli(1e12), new(device)
+	now := time.UnixMilli(1e12)
+	d := new(device)
 	silent := func(yield func(*device, time.Duration) bool) { yield(d, rehandshakeSilence) }
 	for failure := range 2 {
 		if len(r.due(&partition{failed: now}, silent, now)) != 1 {
@@ -261,20 +274,25 @@ func TestBackoffEndsWithTheFailure(t *testing.T) {
 
 // The engine has reported that a session expired, and the core takes the device over before that report arrives.
 func TestLateExpiryDoesNotUndoATakeover(t *testing.T) {
-	l, owner := newLoneCore(), gateway.ID{2}
+	l := newLoneCore()
+	owner := gateway.ID{2}
 	l.servedBy(t, owner)
 	l.peerExits(owner)
 	l.pass(50 * time.Millisecond)
 	l.activity.Confirmed = true // the imported keys
 	l.sessionEvent(vpn.Ended)
-	if phase := l.peek(loneDevice).phase; phase != Claimed || l.table.Count(l.self) != 1 {
-		t.Errorf("the device is %v, and this gateway owns %d devices", phase, l.table.Count(l.self))
+	if phase := l.peek(loneDevice).phase; phase != Claimed {
+		t.Errorf("the device is %v, want %v", phase, Claimed)
+	}
+	if n := l.table.Count(l.self); n != 1 {
+		t.Errorf("this gateway owns %d devices, want 1", n)
 	}
 }
 
 // The engine reports no end of a takeover that it has refused, so the core must release the row itself.
 func TestRevocationReleasesAClaim(t *testing.T) {
-	l, owner := newLoneCore(), gateway.ID{2}
+	l := newLoneCore()
+	owner := gateway.ID{2}
 	l.servedBy(t, owner)
 	l.peerExits(owner)
 	l.pass(50 * time.Millisecond)
@@ -282,7 +300,7 @@ func TestRevocationReleasesAClaim(t *testing.T) {
 	l.read.Device = func(model.Key) (*model.DeviceRecord, bool) { return nil, false }
 	l.input(DevicesChanged{loneDevice})
 	if left := l.table.Count(l.self); claimed != 1 || left != 0 {
-		t.Errorf("this gateway owns %d devices before the revocation, and %d after it", claimed, left)
+		t.Errorf("this gateway owns %d devices before the revocation, and %d after it; want 1 and 0", claimed, left)
 	}
 }
 
@@ -293,14 +311,20 @@ func TestTransitionsListTheLatestDevices(t *testing.T) {
 		l.input(SessionEvent{Kind: vpn.Confirmed, Device: model.Key{byte(i), byte(i >> 8)}, Endpoint: loneEndpoint, At: l.clock})
 	}
 	all := l.Transitions()
-	if hasOldest := slices.ContainsFunc(all, func(t Transition) bool { return t.Device == model.Key{} }); len(all) != maxLatestDevices || hasOldest {
-		t.Errorf("%d transitions; the oldest is among them: %t", len(all), hasOldest)
+	if len(all) != maxLatestDevices {
+		t.Errorf("Transitions lists %d devices, want %d", len(all), maxLatestDevices)
+	}
+	if slices.ContainsFunc(all, func(t Transition) bool { return t.Device == model.Key{} }) {
+		t.Error("Transitions lists the oldest device")
 	}
 }
 
 func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 	addr := netip.MustParseAddr
-	lost, kept, virtual, announced := addr("192.0.2.1"), addr("192.0.2.2"), addr("192.0.2.3"), addr("192.0.2.4")
+	lost := addr("192.0.2.1")
+	kept := addr("192.0.2.2")
+	virtual := addr("192.0.2.3")
+	announced := addr("192.0.2.4")
 	for _, c := range []struct {
 		name  string
 		local netip.Addr
@@ -329,7 +353,8 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 
 func TestReconnectionYieldsToABacklog(t *testing.T) {
 	l := newLoneCore()
-	l.around.Settings.Admissions, l.backlog = []Admission{{ID: l.self}}, true
+	l.around.Settings.Admissions = []Admission{{ID: l.self}}
+	l.backlog = true
 	l.input(Started{map[model.Key]model.LastRoute{loneDevice: {Endpoint: loneEndpoint, Entry: l.self, Handshake: l.clock}}})
 	l.pass(2 * dialRetry)
 	during := len(emitted[Handshake](l))

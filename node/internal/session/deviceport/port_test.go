@@ -20,8 +20,9 @@ import (
 )
 
 var (
-	portAddr                 = netip.AddrPortFrom(meshtest.Addr(1), 51820)
-	currentSecret, oldSecret = [32]byte{1}, [32]byte{2}
+	portAddr      = netip.AddrPortFrom(meshtest.Addr(1), 51820)
+	currentSecret = [32]byte{1}
+	oldSecret     = [32]byte{2}
 )
 
 // site is an open port on a network in memory. It answers POST /echo.
@@ -32,6 +33,13 @@ type site struct {
 	taken atomic.Bool // another program has the port
 }
 
+// The states of the port when a test begins.
+const (
+	portFree  = false
+	portTaken = true
+)
+
+// withSite runs a test in a synctest bubble.
 func withSite(t *testing.T, taken bool, test func(*site)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &site{t: t, net: meshtest.NewNetwork(1)}
@@ -57,7 +65,11 @@ func withSite(t *testing.T, taken bool, test func(*site)) {
 		done := make(chan error)
 		go func() { done <- s.Run(ctx) }()
 		synctest.Wait()
-		defer func() { cancel(); <-done; time.Sleep(time.Second) }()
+		defer func() {
+			cancel()
+			<-done
+			time.Sleep(time.Second) // for the goroutines of the connections to end
+		}()
 		test(s)
 	})
 }
@@ -91,14 +103,18 @@ func post(c net.Conn, secret [32]byte, size int) error {
 	return nil
 }
 
+// The port accepts the pins of the current and the previous secret, and bodies up to maxBody.
 func TestPinsAndSizes(t *testing.T) {
-	withSite(t, false, func(s *site) {
+	withSite(t, portFree, func(s *site) {
 		device := s.net.Host(meshtest.Addr(2))
-		if err := errors.Join(post(s.dial(device), currentSecret, maxBody), post(s.dial(device), oldSecret, 0)); err != nil {
-			s.t.Error(err)
+		if err := post(s.dial(device), currentSecret, maxBody); err != nil {
+			s.t.Errorf("post of the largest body: %v", err)
+		}
+		if err := post(s.dial(device), oldSecret, 0); err != nil {
+			s.t.Errorf("post with the previous pin: %v", err)
 		}
 		if err := post(s.dial(device), [32]byte{3}, 0); !errors.Is(err, control.ErrOtherServer) {
-			s.t.Errorf("with the pin of another cluster: %v", err)
+			s.t.Errorf("post with the pin of another cluster = %v, want ErrOtherServer", err)
 		}
 		if post(s.dial(device), currentSecret, maxBody+1) == nil {
 			s.t.Error("a body beyond the limit was read")
@@ -107,13 +123,14 @@ func TestPinsAndSizes(t *testing.T) {
 }
 
 func TestTakenPortIsTriedAgain(t *testing.T) {
-	withSite(t, true, func(s *site) {
+	withSite(t, portTaken, func(s *site) {
 		if state := s.State(); state.Open || state.Err == nil {
-			s.t.Errorf("while taken: %+v", state)
+			s.t.Errorf("while the port is taken, State() = %+v, want closed with an error", state)
 		}
 		s.taken.Store(false)
-		if time.Sleep(retryWait + time.Second); s.State() != (State{Open: true}) {
-			s.t.Errorf("afterwards: %+v", s.State())
+		time.Sleep(retryWait + time.Second)
+		if state := s.State(); state != (State{Open: true}) {
+			s.t.Errorf("after the retry, State() = %+v, want open", state)
 		}
 	})
 }
@@ -127,7 +144,7 @@ func isOpen(c net.Conn) bool {
 
 // Strangers open connections faster than the port allows, and send nothing.
 func TestFloodKeepsNoDeviceOut(t *testing.T) {
-	withSite(t, false, func(s *site) {
+	withSite(t, portFree, func(s *site) {
 		s.net.Latency(time.Microsecond, 0)
 		device := s.net.Host(meshtest.Addr(2))
 		early := s.dial(device) // the oldest connection of all
@@ -149,13 +166,18 @@ func TestFloodKeepsNoDeviceOut(t *testing.T) {
 			s.t.Error("the rate of connections is not limited")
 		}
 		if n := countOpen(); n != maxUnauthenticated-1 {
-			s.t.Errorf("the stranger has %d connections", n)
+			s.t.Errorf("the stranger has %d connections, want %d", n, maxUnauthenticated-1)
 		}
-		if err := errors.Join(post(early, currentSecret, 0), post(s.dial(device), currentSecret, 0)); err != nil {
-			s.t.Error(err)
+		if err := post(early, currentSecret, 0); err != nil {
+			s.t.Errorf("post over the device's old connection: %v", err)
 		}
-		if time.Sleep(readTimeout + time.Second); countOpen() > 0 {
-			s.t.Error("idle connections stay open")
+		if err := post(s.dial(device), currentSecret, 0); err != nil {
+			s.t.Errorf("post over a new connection of the device: %v", err)
+		}
+
+		time.Sleep(readTimeout + time.Second)
+		if n := countOpen(); n > 0 {
+			s.t.Errorf("%d idle connections are open after readTimeout, want none", n)
 		}
 	})
 }

@@ -25,11 +25,13 @@ func (s *fakeStream) Close()           { s.closed.Store(true) }
 
 func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		network, at := meshtest.NewNetwork(1), netip.AddrPortFrom(meshtest.Addr(1), 443)
+		network := meshtest.NewNetwork(1)
+		at := netip.AddrPortFrom(meshtest.Addr(1), 443)
 		p := New(Config{
-			Listen: func() (net.Listener, error) { return network.Host(at.Addr()).Listen(":443") },
-			Wanted: func() (bool, error) { return true, nil }, Secrets: func() [][32]byte { return [][32]byte{{1}} },
-			Log: slog.New(slog.DiscardHandler),
+			Listen:  func() (net.Listener, error) { return network.Host(at.Addr()).Listen(":443") },
+			Wanted:  func() (bool, error) { return true, nil },
+			Secrets: func() [][32]byte { return [][32]byte{{1}} },
+			Log:     slog.New(slog.DiscardHandler),
 		})
 		opened := make(chan *fakeStream)
 		p.Handle(TunnelPattern, TunnelHandler(func(netip.AddrPort, func([][]byte)) Stream {
@@ -63,23 +65,34 @@ func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
 			return <-opened
 		}
 
-		device, evicted := connect([]byte{1}), connect()
+		// A flood displaces only the tunnel without a session.
+		device := connect([]byte{1})
+		stranger := connect()
 		for range maxUnauthenticated + 1 { // from the device's own address, as behind a NAT
 			time.Sleep(time.Millisecond)
 			dial()
 		}
-		if time.Sleep(time.Second); device.closed.Load() || !evicted.closed.Load() {
-			t.Errorf("a flood has closed the device: %v, the stranger: %v", device.closed.Load(), evicted.closed.Load())
+		time.Sleep(time.Second)
+		if device.closed.Load() {
+			t.Error("a flood has closed the device's connection")
 		}
+		if !stranger.closed.Load() {
+			t.Error("a flood has not displaced the connection without a session")
+		}
+
+		// Without a flood, a tunnel may be without a session for 10 s.
 		anonymous := connect()
-		if time.Sleep(11 * time.Second); !anonymous.closed.Load() {
+		time.Sleep(11 * time.Second)
+		if !anonymous.closed.Load() {
 			t.Error("a connection without a session is open after 11 s")
 		}
-		if time.Sleep(time.Minute); device.closed.Load() {
-			t.Error("the device's connection was closed")
+		time.Sleep(time.Minute)
+		if device.closed.Load() {
+			t.Error("the device's connection was closed while its session lasts")
 		}
 		device.used.Store(false)
-		if time.Sleep(11 * time.Second); !device.closed.Load() {
+		time.Sleep(11 * time.Second)
+		if !device.closed.Load() {
 			t.Error("the connection outlasts its session")
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster/model"
 )
 
+// A device loses its record as a client if it stays silent over several rekeys, but not over a burst of handshakes.
 func TestRecordOfASilentClient(t *testing.T) {
 	for _, tc := range []struct {
 		name    string
@@ -16,7 +17,8 @@ func TestRecordOfASilentClient(t *testing.T) {
 		{"a move and two handshakes between two pings", time.Second, false},
 		{"three rekeys", 2 * time.Minute, true},
 	} {
-		c, start := newClient(model.Key{1}), time.Now()
+		c := newClient(model.Key{1})
+		start := time.Now()
 		c.file.Client = &model.Client{Assigned: "b"}
 		for i := range maxSilent {
 			c.onServing(start.Add(time.Duration(i) * tc.apart))
