@@ -33,7 +33,8 @@ const (
 // contactLoop saves each device's route, and the greatest TAI64N timestamp that any gateway has received from the
 // device, so that old initiations are still refused after all gateways restart. It also expires session table rows.
 func (m *Manager) contactLoop(ctx context.Context) error {
-	tick, expire := loop.After(contactInterval), loop.After(expireInterval)
+	tick := loop.After(contactInterval)
+	expire := loop.After(expireInterval)
 	roaming := rate.NewLimiter(rate.Every(roamingInterval), roamingBurst)
 	var written, awake <-chan struct{} // both are nil unless the tick is slowed down for single-gateway mode
 	for failed := false; ; {
@@ -48,10 +49,14 @@ func (m *Manager) contactLoop(ctx context.Context) error {
 		case <-awake:
 		case <-tick:
 		}
-		tick, written, awake = loop.After(contactInterval), nil, nil
+		tick = loop.After(contactInterval)
+		written = nil
+		awake = nil
 		contacts := m.table.TakeContacts(roaming.Allow)
 		if len(contacts) == 0 && m.mesh.IsSingleGateway() {
-			tick, written, awake = loop.After(loop.Period), m.rowWritten, m.mesh.SingleGatewayEnded()
+			tick = loop.After(loop.Period)
+			written = m.rowWritten
+			awake = m.mesh.SingleGatewayEnded()
 		}
 		err := m.saveContacts(ctx, contacts)
 		if err != nil && !failed && ctx.Err() == nil {

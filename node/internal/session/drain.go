@@ -146,7 +146,8 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 		devices, kept := m.remainingDevices()
 		left := len(devices)
 		if fewest < 0 || left < fewest {
-			fewest, since = left, time.Now()
+			fewest = left
+			since = time.Now()
 		}
 		if left == kept || !m.Has(Draining) || time.Since(since) >= stall ||
 			len(core.LinkedSuccessors(m.peers.View())) == 0 {
@@ -191,10 +192,12 @@ func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceas
 		})
 	}
 	tick := time.Tick(balancerPoll)
-	count, last := m.datagramsFromDevices(), time.Now()
+	count := m.datagramsFromDevices()
+	last := time.Now() // when count last changed
 	for m.Has(Draining) && len(core.LinkedSuccessors(m.peers.View())) > 0 {
 		if now := m.datagramsFromDevices(); now != count {
-			count, last = now, time.Now()
+			count = now
+			last = time.Now()
 		}
 		ceased = time.Since(last) >= balancerQuiet
 		if (ceased && !inspect(m, proxies)) || !time.Now().Before(deadline) {

@@ -202,7 +202,8 @@ func (m *Manager) openChannels(effects []core.Effect) (failed unopened) {
 			continue
 		}
 		if requests == nil {
-			requests, failed = map[gateway.ID]channelBatch{}, unopened{}
+			requests = map[gateway.ID]channelBatch{}
+			failed = unopened{}
 		}
 		if c, number := open.Channel, m.openChannel(open.Channel, open.Number); number == 0 {
 			failed[c.Device] = true
@@ -244,7 +245,8 @@ func (m *Manager) probeNetwork(ctx context.Context, toward []netip.Addr) {
 func (m *Manager) portLoop(ctx context.Context) error {
 	for loop.Wait(ctx, m.portsDue, nil) {
 		for g := range m.peers.View().All() {
-			to, from := g.Port.Addr, m.mesh.AddrFor(g.ID).Addr().Unmap()
+			to := g.Port.Addr
+			from := m.mesh.AddrFor(g.ID).Addr().Unmap()
 			if g.InTrunk { // the gateway's mesh address may be out of reach altogether
 				to, from = m.engine.TrunkPath(g.ID)
 			}

@@ -123,10 +123,14 @@ func (s *sentReport) isOutdatedBy(r peers.Report, now time.Time, slack time.Dura
 	if now.Sub(s.sampled) >= trafficInterval+slack {
 		busy := r.Rx+r.Tx-s.bytes >= busyTraffic
 		outdated = busy || s.busy // one more report shows that the traffic has ended
-		s.sampled, s.bytes, s.busy = now, r.Rx+r.Tx, busy
+		s.sampled = now
+		s.bytes = r.Rx + r.Tx
+		s.busy = busy
 	}
-	r.Clock, r.Rx, r.Tx = 0, 0, 0
-	r.Uplink.First, r.Uplink.Last, r.Forwarding.First, r.Forwarding.Last = 0, 0, 0, 0
+	r.Clock = 0
+	r.Rx, r.Tx = 0, 0
+	r.Uplink.First, r.Uplink.Last = 0, 0
+	r.Forwarding.First, r.Forwarding.Last = 0, 0
 	news := r
 	if now.Sub(s.lastAt) < slack {
 		news.Sessions = s.last.Sessions
@@ -184,7 +188,8 @@ type sendGate struct {
 
 // renewLease records a heartbeat in the fence, and reports whether the fence is closed.
 func (m *Manager) renewLease() (fenced bool) {
-	l, alive := &m.gate, m.livePeers()
+	alive := m.livePeers()
+	l := &m.gate
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()

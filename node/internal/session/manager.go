@@ -134,7 +134,8 @@ func New(cfg Config) *Manager {
 	m.partition.Store(new(core.Partition))
 	m.gate.suspended, _ = suspended()
 	m.conditions.set(Starting, true)
-	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
+	m.announcements.why = map[Condition]string{}
+	m.announcements.last = whileStarting
 	gateways := cfg.Store.Gateways()
 	m.core = core.New(core.Config{
 		Self: m.self, Table: m.table, Read: m.readers(), Peers: len(gateways) - 1, Seed: cfg.Store.Stamp(), Log: m.log,
@@ -148,7 +149,8 @@ func (m *Manager) Table() *placement.Table { return m.table }
 // Attach connects the Manager to the engine and the mesh. It must be called before any of the three runs. New cannot
 // take them, because their configurations need the Manager's methods.
 func (m *Manager) Attach(engine *vpn.Engine, network *mesh.Mesh) {
-	m.engine, m.mesh = engine, network
+	m.engine = engine
+	m.mesh = network
 	m.refreshSettings() // an input may reach the core before settingsLoop has run
 	m.handleMessages()
 	m.table.Subscribe(func(row placement.Session) { m.step(core.RemoteRow(row)) })
@@ -283,7 +285,8 @@ func (m *Manager) takeJobs() (jobs []func(context.Context)) {
 // world returns the state around the core.
 func (m *Manager) world() core.World {
 	own := m.conditions.load().own()
-	own.Sessions, own.Silenced = m.engine.Count(), m.cfg.Silenced()
+	own.Sessions = m.engine.Count()
+	own.Silenced = m.cfg.Silenced()
 	own.Capacity, own.Standby = m.cfg.Offer()
 	own.Address, own.Sources = m.publicAddress()
 	own.Relievable = own.Evacuates() && m.cfg.Virtual.Relievable()

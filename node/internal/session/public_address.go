@@ -64,7 +64,8 @@ func (f publicFacts) classify() (p publicAddress) {
 	if len(addrs) > 0 {
 		a = addrs[max(i, 0)]
 	}
-	global, own := a.IsValid() && !model.IsPrivate(a), i >= 0
+	global := a.IsValid() && !model.IsPrivate(a)
+	own := i >= 0
 	switch {
 	case f.name == "" && !a.IsValid():
 	// for example, /etc/hosts maps the host's own name to 127.0.1.1
@@ -120,12 +121,16 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 		host, service, _ := net.SplitHostPort(r.endpoint) // checked when it was set
 		port, _ := strconv.ParseUint(service, 10, 16)
 		if a, err := netip.ParseAddr(host); err == nil || host == "" {
-			f.name, f.addrs = "", []netip.Addr{a.Unmap()}
+			f.name = ""
+			f.addrs = []netip.Addr{a.Unmap()}
 		} else if found := m.lookUp(ctx, host); len(found) > 0 || f.name != host {
-			f.name, f.addrs = host, found
+			f.name = host
+			f.addrs = found
 		}
 		own := m.meshAddress(m.self)
-		f.virtual, f.nat, f.globalHost = r.virtual, r.nat, isGlobalHost(own, m.cfg.IsLocal)
+		f.virtual = r.virtual
+		f.nat = r.nat
+		f.globalHost = isGlobalHost(own, m.cfg.IsLocal)
 		p := f.classify()
 		p.port = uint16(port)
 		p.sources = m.mesh.Sources(slices.DeleteFunc(slices.Clone(f.addrs), func(a netip.Addr) bool {

@@ -233,12 +233,14 @@ func (m *Manager) announce() {
 		Kind: api.EventReady, GatewayID: m.self.String(),
 		Isolation: cause == Isolated || (reason == "" && a.lastCause == Isolated),
 	}
-	a.last, a.lastCause = reason, cause
+	a.last = reason
+	a.lastCause = cause
 	switch {
 	case reason == whileStarting || reason == whileDrained:
 		return
 	case reason != "":
-		e.Kind, e.Text = api.EventUnready, cmp.Or(a.why[cause], reason)
+		e.Kind = api.EventUnready
+		e.Text = cmp.Or(a.why[cause], reason)
 	case was == whileStarting:
 		e.Text = "it has started"
 	default:

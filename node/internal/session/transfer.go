@@ -68,7 +68,9 @@ func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []model
 		var exports [][]byte
 		for size := 0; len(keys) > 0 && size < maxTransferBytes && len(batch) < maxTransferSessions; keys = keys[1:] {
 			if b, err := m.engine.Export(keys[0], e.To.Incarnation, false); err == nil {
-				batch, exports, size = append(batch, keys[0]), append(exports, b), size+len(b)
+				batch = append(batch, keys[0])
+				exports = append(exports, b)
+				size += len(b)
 			}
 		}
 		if len(batch) == 0 {
@@ -106,8 +108,10 @@ func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 			skipped = append(skipped, s.Device)
 			continue
 		}
-		paused, request.Exports = append(paused, s.Device), append(request.Exports, b)
-		request.Terms, request.Routes = append(request.Terms, s.Term), append(request.Routes, rowRouteOf(s.Route))
+		paused = append(paused, s.Device)
+		request.Exports = append(request.Exports, b)
+		request.Terms = append(request.Terms, s.Term)
+		request.Routes = append(request.Routes, rowRouteOf(s.Route))
 	}
 	m.startJob(func(ctx context.Context) { m.step(m.finishTransfer(ctx, e.To, paused, request)) })
 	return skipped
@@ -161,8 +165,10 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 			m.log.Debug("session copy refused", "err", err)
 			continue
 		}
-		if taken[i] = true; r.Final {
-			at[k], handover.Sessions = i, append(handover.Sessions, r.session(i, k))
+		taken[i] = true
+		if r.Final {
+			at[k] = i
+			handover.Sessions = append(handover.Sessions, r.session(i, k))
 		}
 	}
 	if r.Final {

@@ -27,7 +27,8 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	if !e.Endpoint.IsValid() {
 		return
 	}
-	d, booted := c.device(e.Device), e.NewKeys && !e.Rekey
+	d := c.device(e.Device)
+	booted := e.NewKeys && !e.Rekey
 	c.partition.heardBackupPeer(booted, c.now)
 	row, owned := c.table.Owner(d.key)
 	direct, usable := vpn.Route{}, false
@@ -126,7 +127,8 @@ const maxGuesses = 4
 // NAT mapping here, and that another gateway sees at the keepalive's IP address. A wrong guess is harmless, because
 // only the right device can respond.
 func (c *Core) guessBackupPeers(from []netip.AddrPort) {
-	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
+	byHost := map[netip.Addr][]netip.AddrPort{}
+	guesses := map[netip.AddrPort]int{}
 	for _, at := range from {
 		byHost[at.Addr()] = append(byHost[at.Addr()], at)
 	}
@@ -188,7 +190,8 @@ func (c *Core) mayBeLate(d *device, p path, wasOpen bool) bool {
 	fromEarlierBoot := func(p path) bool {
 		return c.world.Wall.Sub(d.connected) < vpn.RekeyAttemptTime && !p.bootedSince(d.connected.Add(-settleTime))
 	}
-	first, own := !wasOpen || fromEarlierBoot(p), c.own(d)
+	first := !wasOpen || fromEarlierBoot(p)
+	own := c.own(d)
 	sameRoute := p.gateway.Value() == c.self && own.Proxy.IsZero() && !c.isVirtual(own.Local) && !c.isBalanced(own)
 	switch {
 	case sameRoute && p.addr().Addr() == own.Endpoint.Addr() && p.port != own.Endpoint.Port():
@@ -226,15 +229,18 @@ func (c *Core) notePresence(d *device, n presence) {
 			return
 		}
 	}
-	n.at, d.presence = c.now, &n
+	n.at = c.now
+	d.presence = &n
 	c.setDeviceTimer(d, timerPresence, presenceWait)
 }
 
 // decidePresence arranges a handshake with a device that has contacted a backup gateway, if no gateway serves the
 // device.
 func (c *Core) decidePresence(d *device) {
-	n, row := d.presence, c.rowOf(d.key)
-	if d.presence = nil; c.arbiter(d, row) != c.self {
+	n := d.presence
+	row := c.rowOf(d.key)
+	d.presence = nil
+	if c.arbiter(d, row) != c.self {
 		return
 	}
 	c.observeAgain()
@@ -246,7 +252,8 @@ func (c *Core) decidePresence(d *device) {
 		d.presence = n
 		c.setDeviceTimer(d, timerPresence, failoverInterval)
 	case awaitBurst:
-		d.presence, n.waited = n, c.now.Sub(n.at)
+		n.waited = c.now.Sub(n.at)
+		d.presence = n
 		c.setDeviceTimer(d, timerPresence, burstReview)
 	case awaitKeepalive:
 		c.setDeviceTimer(d, timerReboot, keepaliveWait-c.read.Activity(d.key).Silence)
@@ -310,7 +317,8 @@ func (f presenceFacts) decide() presenceAction {
 }
 
 func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFacts {
-	file, p := c.fileOf(d.key), &c.partition
+	file := c.fileOf(d.key)
+	p := &c.partition
 	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
 	f := presenceFacts{
 		age: c.now.Sub(n.at), waited: n.waited, booted: n.boot != 0, outranked: p.outranked,

@@ -71,7 +71,8 @@ const manyArriving = 32
 // anyBacklog reports whether devices are waiting to be served at any gateway. Only queued initiations begin a burst. It
 // goes on while many responses are unconfirmed, because the devices' network may be as overloaded as the gateways.
 func (c *Core) anyBacklog() bool {
-	queued, arriving := c.read.Backlog(), c.steering.pending
+	queued := c.read.Backlog()
+	arriving := c.steering.pending
 	for g := range c.world.Peers.All() {
 		if g.Linked() {
 			queued = queued || g.Report.Backlog

@@ -140,7 +140,9 @@ func New(cfg Config, now time.Time) *Core {
 //
 // A nil input only updates the time and the World, for the methods that report the Core's state.
 func (c *Core) Step(now time.Time, w World, in Input, out []Effect) []Effect {
-	c.now, c.world, c.out = now, w, out
+	c.now = now
+	c.world = w
+	c.out = out
 	if in != nil {
 		in.step(c)
 	}
@@ -176,7 +178,8 @@ func (c *Core) servesAsLastResort() bool {
 // review reacts to the changes of the World since the last review.
 func (c *Core) review() {
 	c.reviewBurst()
-	was, w := c.reviewed, &c.world
+	was := c.reviewed
+	w := &c.world
 	c.reviewed = reviewed{w.Own, w.Settings, w.Virtual, Successors(w.Peers), c.steering.overflow}
 	holdersChanged := !slices.EqualFunc(w.Virtual, was.virtual, vip.Status.Equal)
 	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow ||

@@ -68,7 +68,8 @@ func (c *Core) device(k model.Key) *device {
 	d := c.devices[k]
 	if d == nil {
 		d = &device{key: k}
-		c.devices[k], c.all = d, append(c.all, d)
+		c.devices[k] = d
+		c.all = append(c.all, d)
 		c.setTimerOnce(timerTidy, tidyInterval)
 	}
 	return d

@@ -56,10 +56,13 @@ func (t *dialTarget) due() (time.Time, bool) {
 // check reports whether to initiate a handshake with a device that is due. The served argument says whether the
 // device's owner is alive.
 func (t *dialTarget) check(owned, served bool, now time.Time) bool {
-	t.checked, t.wanted = now, false
+	t.checked = now
+	t.wanted = false
 	switch {
 	case served:
-		t.attempts, t.owed, t.orphaned = 0, 0, time.Time{}
+		t.attempts = 0
+		t.owed = 0
+		t.orphaned = time.Time{}
 		return false
 	case owned && t.orphaned.IsZero():
 		t.orphaned = now
@@ -67,7 +70,8 @@ func (t *dialTarget) check(owned, served bool, now time.Time) bool {
 	case owned && now.Sub(t.orphaned) < failoverDialTime:
 		return false
 	}
-	t.attempts, t.owed = t.attempts+1, max(t.owed-1, 0)
+	t.attempts++
+	t.owed = max(t.owed-1, 0)
 	return true
 }
 
@@ -85,7 +89,8 @@ func (c *Core) updateDialTarget(k model.Key) {
 	if d.dial == nil || d.dial.endpoint != record.Endpoint {
 		d.dial = &dialTarget{endpoint: record.Endpoint, owed: quickDials}
 	}
-	d.dial.persistent, d.dial.addresses = record.Keepalive > 0, record.Addresses
+	d.dial.persistent = record.Keepalive > 0
+	d.dial.addresses = record.Addresses
 	c.watchDialTarget(d)
 }
 
@@ -113,7 +118,8 @@ func (c *Core) onWanted(k model.Key) {
 // queueDial adds a device whose timer has fired to the next round.
 func (c *Core) queueDial(d *device, fired timerKind) {
 	if t := d.dial; t != nil {
-		t.checkDue, t.lookupDue = t.checkDue || fired == timerDial, t.lookupDue || fired == timerLookup
+		t.checkDue = t.checkDue || fired == timerDial
+		t.lookupDue = t.lookupDue || fired == timerLookup
 		c.toDial.add(d)
 		if !c.timers.running(timerDialRound) {
 			c.setTimer(timerDialRound, 0)
@@ -185,7 +191,8 @@ func chooseInitiator(candidates []gateway.ID, virtual []vip.Status, configured g
 // whether it did.
 func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 	row, owned := c.table.Owner(d.key)
-	t, served := d.dial, owned && c.lives(row.Owner)
+	served := owned && c.lives(row.Owner)
+	t := d.dial
 	t.ours = chooseInitiator(candidates, c.world.Virtual, c.fileOf(d.key).Gateway) == c.self &&
 		(!served || row.Owner == c.self)
 	_, allowed := c.read.Device(d.key)
@@ -222,7 +229,8 @@ func (c *Core) followName(d *device) bool {
 
 // onResolved sends one initiation to an address of a device's endpoint.
 func (c *Core) onResolved(in Resolved) {
-	d, route := c.peek(in.Device), c.dialRoute(in.Addrs, in.Attempt)
+	d := c.peek(in.Device)
+	route := c.dialRoute(in.Addrs, in.Attempt)
 	switch {
 	case d.dial == nil:
 	case !in.silent:

@@ -48,7 +48,8 @@ func (f *Fence) Interrupt(now time.Time, alive []gateway.ID) {
 	if len(alive) == 0 {
 		return
 	}
-	f.pause, f.resync = now.Add(fencePause), now.Add(fenceResync)
+	f.pause = now.Add(fencePause)
+	f.resync = now.Add(fenceResync)
 	f.waiting = make(map[gateway.ID]struct{}, len(alive))
 	for _, id := range alive {
 		f.waiting[id] = struct{}{}

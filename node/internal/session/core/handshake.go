@@ -100,7 +100,8 @@ func (c *Core) rehandshake(d *device, why Reason) {
 // is unknown here, so one handshake since its stop proves that the device is here. That does not hold for a device that
 // may be configured for the stopped gateway, because the device sends there again when it reboots.
 func (c *Core) rehandshakeSilent() {
-	p, r := &c.partition.partition, &c.rehandshakes
+	p := &c.partition.partition
+	r := &c.rehandshakes
 	p.lacksExits = c.lacksExits()
 	due := r.due(p, c.silences, c.now)
 	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
@@ -213,7 +214,9 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 		return nil
 	}
 	r.last = now
-	overdue, urgent, recent := map[*device]time.Duration{}, r.urgent(p, now), r.recent(p, now)
+	urgent := r.urgent(p, now)
+	recent := r.recent(p, now)
+	overdue := map[*device]time.Duration{} // the sort key: fewest attempts first, then the shortest silence
 	for d, silent := range silences {
 		// The engine ignores a re-handshake right after another, so even a backoff that starts over keeps this
 		// distance.
@@ -234,14 +237,16 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 			continue
 		}
 		if min(silent, now.Sub(s.at)) >= tries.backoff(s.attempts) {
-			overdue[d], due = silent+time.Duration(s.attempts)*time.Hour, append(due, d)
+			overdue[d] = silent + time.Duration(s.attempts)*time.Hour
+			due = append(due, d)
 		}
 	}
 	slices.SortFunc(due, func(a, b *device) int { return cmp.Compare(overdue[a], overdue[b]) })
 	n := min(len(due), rehandshakeBatch)
 	r.backlog = urgent && slices.ContainsFunc(due[n:], func(d *device) bool { return d.silence.at.IsZero() })
 	for _, d := range due[:n] {
-		d.silence.attempts, d.silence.at = d.silence.attempts+1, now
+		d.silence.attempts++
+		d.silence.at = now
 	}
 	return due[:n]
 }
@@ -313,7 +318,8 @@ func (c *Core) onAddressesLost(lost []netip.Addr) {
 		case row.Owner != c.self:
 			i := slices.IndexFunc(requests, func(r RequestKeepalive) bool { return r.To == row.Owner })
 			if i < 0 {
-				i, requests = len(requests), append(requests, RequestKeepalive{To: row.Owner})
+				i = len(requests)
+				requests = append(requests, RequestKeepalive{To: row.Owner})
 			}
 			requests[i].Devices = append(requests[i].Devices, row.Device)
 		case d.phase.sends():
@@ -330,7 +336,8 @@ func (c *Core) replaceKeys() {
 	var devices []*device
 	silent := map[*device]time.Duration{}
 	for d, silence := range c.silences {
-		devices, silent[d] = append(devices, d), silence
+		devices = append(devices, d)
+		silent[d] = silence
 	}
 	slices.SortStableFunc(devices, func(a, b *device) int { return cmp.Compare(silent[a], silent[b]) })
 	for _, d := range devices {

@@ -73,7 +73,8 @@ func (i *isolation) observe(s observation, now time.Time) {
 		if now.Sub(i.heard) > steadyGap {
 			i.streak = 0
 		}
-		i.heard, i.streak = now, i.streak+1
+		i.heard = now
+		i.streak++
 	}
 	i.initiated = i.initiated || s.initiated
 	i.woken = (i.woken && !s.moreUnreachable) || (i.muted && s.device)
@@ -86,15 +87,21 @@ func (i *isolation) observe(s observation, now time.Time) {
 	failed := s.peerTest == peerTestTakenBack || (s.peerTest == peerTestUnanswered && next == yielding)
 	switch {
 	case next == connected:
-		i.retry, i.retries, i.takenBack = time.Time{}, 0, false
+		i.retry = time.Time{}
+		i.retries = 0
+		i.takenBack = false
 	case i.backsOff(s, now): // leave the time of the next test unchanged
 	case failed, next == isolated && (i.state == trying || i.state == testingPeers || i.networkWorks(s)):
-		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
+		i.retry = now.Add(firstRetry << (2 * min(i.retries, maxRetries-1))) // each pause is four times the last
+		i.retries++
 	}
 	i.takenBack = (i.takenBack && s.peerTest == peerTestOpen) || failed
 	i.passed = s.peerTest == peerTestPassed
 	i.woken = i.woken && next != connected && next != isolated
-	i.state, i.since, i.initiated, i.witnessed = next, now, false, s.device
+	i.state = next
+	i.since = now
+	i.initiated = false
+	i.witnessed = s.device
 }
 
 func (i *isolation) next(s observation, now time.Time) partitionState {

@@ -99,7 +99,8 @@ func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (le
 	if len(p.open) == 0 || !at.IsValid() {
 		return false
 	}
-	was, is, i := p.session, newPath(entry, at), p.index(self)
+	was, is := p.session, newPath(entry, at)
+	i := p.index(self)
 	p.session = is
 	if i < 0 || was == is || was.gateway != is.gateway {
 		return false
@@ -170,7 +171,8 @@ type pathReports struct {
 }
 
 func (c *Core) startReports(p *peer) {
-	p.reports.wanted, p.reports.all = true, true
+	p.reports.wanted = true
+	p.reports.all = true
 	c.stop(&p.timers, timerFormerPaths)
 	c.reportSoon(p)
 }
@@ -229,10 +231,12 @@ func compareKeys(a, b model.Key) int { return bytes.Compare(a[:], b[:]) }
 // engine already has a newer mapping. A mapping that a renewed file lacks counts only if the device responds there. The
 // device has probably loaded the file, and each restart would otherwise extend the life of a dead mapping.
 func (c *Core) onPathsReported(in PathsReported) {
-	p, pause := c.peer(in.To), reportPause
+	p := c.peer(in.To)
+	pause := reportPause
 	p.reports.inFlight = false
 	if in.Failed {
-		p.reports.all, pause = p.reports.wanted, reportRetry
+		p.reports.all = p.reports.wanted
+		pause = reportRetry
 	}
 	c.setPeerTimer(p, timerReport, pause)
 	for _, former := range in.Former {

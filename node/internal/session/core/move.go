@@ -54,7 +54,8 @@ func (d *device) moving() *move {
 // allowTransfer forgets that successors have failed to reach a device.
 func (d *device) allowTransfer() {
 	if d.move != nil {
-		d.move.missed, d.move.keepUntil = nil, time.Time{}
+		d.move.missed = nil
+		d.move.keepUntil = time.Time{}
 	}
 }
 
@@ -168,7 +169,8 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 		balanced: balanced,
 	}
 	for _, s := range r.linked {
-		g, wait := c.world.Peers.Of(s.Node), newcomerAfter
+		g := c.world.Peers.Of(s.Node)
+		wait := newcomerAfter
 		room := g.Load.Capacity - g.Load.Sessions
 		if s.Standby || s.Full || room <= 0 {
 			continue
@@ -191,8 +193,10 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 
 // moveRound transfers each device that wantedOwner wants elsewhere. The argument is the plan of rebalancing, or nil.
 func (c *Core) moveRound(balanced map[*device]Successor) {
-	m, own := &c.moves, &c.world.Own
-	if m.again = m.inFlight > 0; m.again || c.awaitsRelief() {
+	m := &c.moves
+	own := &c.world.Own
+	m.again = m.inFlight > 0
+	if m.again || c.awaitsRelief() {
 		return
 	}
 	m.demoted = m.demoted && own.Sessions > 0

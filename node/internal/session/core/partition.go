@@ -144,8 +144,12 @@ func (p *partition) observe(m membership, device, initiated bool, now time.Time)
 	p.sides, p.unreachable = sidesOf(m, before, now)
 	p.stayOutranked()
 	s := observation{
-		sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming,
-		peerTest: p.peerTest,
+		sides:      p.sides,
+		device:     device,
+		initiated:  initiated,
+		network:    p.network,
+		nonRoaming: p.nonRoaming,
+		peerTest:   p.peerTest,
 	}
 	p.peerTest = peerTestOpen
 	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id gateway.ID) bool {
@@ -241,8 +245,9 @@ type partitionWatch struct {
 
 // observe is the only function that advances the partition state. It runs at least with each heartbeat.
 func (c *Core) observe() {
-	w, t := &c.partition, c.read.Traffic()
-	state, changed, failed := w.state, w.changed, w.failed
+	w := &c.partition
+	t := c.read.Traffic()
+	state, changed, failed := w.state, w.changed, w.failed // before this observation
 	// A message with unknown keys shows that this gateway can receive, but not that the others are dead.
 	heard := w.deviceHeard || t.Received != w.traffic.Received || (t.Unknown != w.traffic.Unknown && state != listening)
 	initiated := w.initiated || (t.Initiations != w.traffic.Initiations && len(c.world.Settings.Balancers) == 0)
@@ -254,7 +259,10 @@ func (c *Core) observe() {
 	}
 	w.awaited = state == rejoining && slices.ContainsFunc(w.unreachable, c.read.LinkedToPeer)
 	w.observe(m, heard, initiated, c.now)
-	w.observed, w.traffic, w.deviceHeard, w.initiated = c.now, t, false, false
+	w.observed = c.now
+	w.traffic = t
+	w.deviceHeard = false
+	w.initiated = false
 
 	is := Partition{
 		Split:       w.anyUnreachable,

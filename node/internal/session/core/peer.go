@@ -175,7 +175,8 @@ func LinkedSuccessors(view peers.View) []Successor {
 // successors returns the candidates in the order in which they take over the row's device. All gateways compute the
 // same order.
 func (c *Core) successors(row placement.Session, candidates []placement.Candidate) []gateway.ID {
-	ranked, entry := placement.Successors(row.Device, row.Owner, candidates), c.firstSuccessor(row)
+	ranked := placement.Successors(row.Device, row.Owner, candidates)
+	entry := c.firstSuccessor(row)
 	open := c.peek(row.Device).paths.has
 	placement.Prefer(ranked, open) // even for a non-roaming device: its client may since have been replaced
 	if site := c.world.Settings.siteOf(row.Owner); site != nil {

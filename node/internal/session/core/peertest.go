@@ -55,7 +55,8 @@ type testHandshake struct {
 
 // runPeerTest starts, advances or ends the test according to the partition state.
 func (c *Core) runPeerTest() {
-	f, p := &c.failover, &c.partition
+	f := &c.failover
+	p := &c.partition
 	if p.state != testingPeers {
 		if f.test != nil {
 			c.endTestHandshakes(f.test.initiated, p.mayClaim() && p.anyUnreachable)
@@ -74,7 +75,8 @@ func (c *Core) runPeerTest() {
 		c.log.Warn(takenBackWarning)
 	}
 	c.endTestHandshakes(f.test.initiated, result == peerTestPassed)
-	f.test, p.peerTest = nil, result
+	f.test = nil
+	p.peerTest = result
 	c.observe()
 }
 
@@ -133,14 +135,18 @@ func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
 	// The device may merely be asleep, or the initiations may have been lost. Confirm with a second device.
 	c.endTestHandshakes([]*testHandshake{t.tested}, false)
 	t.initiated = slices.DeleteFunc(t.initiated, func(h *testHandshake) bool { return h == t.tested })
-	t.tested, t.confirming, t.began, t.next = nil, true, c.now, c.now
+	t.tested = nil
+	t.confirming = true
+	t.began = c.now
+	t.next = c.now
 	return c.findTestDevice(t)
 }
 
 // findTestDevice starts handshakes with a growing number of devices until one responds.
 func (c *Core) findTestDevice(t *peerTest) peerTestResult {
 	i := slices.IndexFunc(t.initiated, func(h *testHandshake) bool { return !h.answered.IsZero() })
-	noDevice, timedOut := len(t.waiting)+len(t.initiated) == 0, c.now.Sub(t.began) >= tryTime
+	noDevice := len(t.waiting)+len(t.initiated) == 0
+	timedOut := c.now.Sub(t.began) >= tryTime
 	switch {
 	case i >= 0:
 		t.tested = t.initiated[i]
@@ -163,7 +169,8 @@ func (c *Core) findTestDevice(t *peerTest) peerTestResult {
 			c.handshake(c.device(s.Device), TestsPeers, c.routeTo(s, false)) // copied keys would lock out a live owner
 			t.initiated = append(t.initiated, &testHandshake{session: s, sent: c.now})
 		}
-		t.waiting, t.next = t.waiting[n:], c.now.Add(peerTestStep)
+		t.waiting = t.waiting[n:]
+		t.next = c.now.Add(peerTestStep)
 	}
 	return peerTestOpen
 }

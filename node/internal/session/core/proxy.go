@@ -54,7 +54,8 @@ func (c *Core) suits(source netip.Prefix, row placement.Session, at netip.Addr) 
 
 // withDirect returns the proxied route r, extended so that the given direct address is tried too.
 func (c *Core) withDirect(k model.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
-	r.Direct, r.DirectLocal = at, c.directTo(rowBy(k, r), at).Local
+	r.DirectLocal = c.directTo(rowBy(k, r), at).Local
+	r.Direct = at
 	return r
 }
 
@@ -89,7 +90,8 @@ func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	if c.isBalanced(row) && c.openRoute(row.Device, r, 0) {
 		return r
 	}
-	direct, allowed := c.addressOf(row.Device, row.Endpoint), c.maySendDirectly(c.self, row)
+	direct := c.addressOf(row.Device, row.Endpoint)
+	allowed := c.maySendDirectly(c.self, row)
 	wanted := transferred || c.isVirtual(row.Local) || entry != row.Owner || c.nonRoaming(row) || !allowed
 	// a dead entry gateway may come back
 	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) {
@@ -176,7 +178,8 @@ func (c *Core) mayPinGateway(row placement.Session) bool {
 func (c *Core) channelOf(row placement.Session) vpn.Channel {
 	channel := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}
 	if row.Proxy == c.self {
-		channel.Partner, channel.AtProxy = row.Owner, true
+		channel.Partner = row.Owner
+		channel.AtProxy = true
 	} else if row.Owner != c.self || row.Proxy.IsZero() {
 		return vpn.Channel{}
 	}
@@ -212,7 +215,8 @@ func (c *Core) reviewProxies() {
 	var fresh []gateway.ID // proxies that may have lost their channels
 	successors := Successors(c.world.Peers)
 	for g := range c.world.Peers.All() {
-		p, was := c.peer(g.ID), c.peer(g.ID).proxies
+		p := c.peer(g.ID)
+		was := p.proxies
 		p.proxies = Successor{}
 		i := slices.IndexFunc(successors, func(s Successor) bool { return s.Node == g.ID })
 		if i >= 0 && g.CanProxy(c.now) {
@@ -334,7 +338,8 @@ func (c *Core) searchNext(d *device, own placement.Session) {
 	open, r := placement.Prefer(c.liveMappings(d), func(n gateway.ID) bool { return n == c.self }), d.repairing()
 	i := slices.IndexFunc(open, func(n gateway.ID) bool { return !slices.Contains(r.searched, n) })
 	if i >= 0 && d.phase.tries() && !c.now.Before(r.nextSearch) {
-		r.searched, r.nextSearch = append(r.searched, open[i]), c.now.Add(searchPause)
+		r.searched = append(r.searched, open[i])
+		r.nextSearch = c.now.Add(searchPause)
 		c.requestDial(open[i], d.key)
 	}
 }
@@ -370,7 +375,8 @@ func (c *Core) mustJoinEntry(row placement.Session) bool {
 // learnRoute handles a Confirmed or Roamed event before its row is written, and returns the device's new Roaming state.
 func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 	last, _ := c.table.Latest(d.key)
-	known, served := last.RoamingAt(e.Endpoint), last.Owner == c.self && !last.Released
+	known := last.RoamingAt(e.Endpoint)
+	served := last.Owner == c.self && !last.Released
 	invited := d.invited != nil || (served && !last.Proxy.IsZero())
 	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
 		invited = c.wasSteered(d)
@@ -411,8 +417,10 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	}
 	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has
 	// changed since that attempt, send just one keepalive.
-	open, served := d.paths.has(c.self), last.Owner == c.self && !last.Released
-	at, period := row.Endpoint, vpn.DirectTrial
+	open := d.paths.has(c.self)
+	served := last.Owner == c.self && !last.Released
+	at := row.Endpoint
+	period := vpn.DirectTrial
 	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
 		at = last.Endpoint
 	} else if served && !last.Claimed && last.Endpoint == row.Endpoint && !open {

@@ -103,10 +103,13 @@ func (c *Core) mayNeedEntry(row placement.Session) bool {
 // exactly one address is loopback.
 func (c *Core) latestAt(k model.Key, from netip.AddrPort, entry gateway.ID, local netip.Addr) placement.Session {
 	last, _ := c.table.Latest(k)
-	last.Device, last.Proxy, last.Local = k, entry, local
+	last.Device = k
+	last.Proxy = entry
+	last.Local = local
 	tunnelled := len(c.world.Settings.Balancers) > 0 && from.Addr().IsLoopback() != last.Endpoint.Addr().IsLoopback()
 	if vpn.IsStream(from) || vpn.IsStream(last.Endpoint) || tunnelled {
-		last.Roaming, last.Endpoint = last.RoamingAt(from), from
+		last.Roaming = last.RoamingAt(from)
+		last.Endpoint = from
 	}
 	return last
 }
@@ -282,7 +285,8 @@ func (c *Core) hasPrivateEndpoint(row placement.Session) bool {
 // addressWorks reports whether the address from which gateway n sends to the row's device works wherever the device's
 // endpoint does.
 func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool) bool {
-	kind, source := c.addressKindOf(n), row.Endpoint.Addr()
+	kind := c.addressKindOf(n)
+	source := row.Endpoint.Addr()
 	return kind == 0 || !source.Is4() ||
 		addressWorks(kind, position{c.hasPrivateEndpoint(row), model.IsPrivate(source), hasMapping})
 }
@@ -291,7 +295,8 @@ func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool
 // in use names the gateway. A renewed file proves nothing, because the device may not have loaded the file yet. Our own
 // client can use any gateway, and finds another by itself.
 func (c *Core) mayLearn(k model.Key, n gateway.ID) bool {
-	f, g := c.fileOf(k), model.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
+	f := c.fileOf(k)
+	g := model.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
 	named := !f.Renewed &&
 		(slices.Contains(f.Backups, g) || g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	return (named || c.peek(k).paths.has(n) || c.world.Settings.AnyAddress || f.Client != nil) && !c.keepsEndpoint(k)

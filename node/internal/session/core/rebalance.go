@@ -34,7 +34,8 @@ func (c *Core) rebalance() {
 	if urgent {
 		c.setTimer(timerRebalance, roundPause)
 	}
-	m, linked := &c.moves, LinkedSuccessors(c.world.Peers)
+	m := &c.moves
+	linked := LinkedSuccessors(c.world.Peers)
 	exact := m.unbalanced || slices.ContainsFunc(linked, func(s Successor) bool {
 		return c.now.Sub(c.world.Peers.Of(s.Node).TakesSince) < rebalanceExactly
 	})
@@ -82,8 +83,10 @@ func (c *Core) rebalanceTargets(linked []Successor) (targets, awaited []rebalanc
 		}
 		g := c.world.Peers.Of(s.Node)
 		to := rebalanceTarget{Successor: s, settled: c.world.Wall.Add(-stableAfter), proxied: c.proxiesWell(s.Node)}
-		running, wait := c.now.Sub(g.TakesSince), stableAfter
-		if to.newcomer = c.isNewcomer(s.Node, running); to.newcomer {
+		running := c.now.Sub(g.TakesSince)
+		wait := stableAfter
+		to.newcomer = c.isNewcomer(s.Node, running)
+		if to.newcomer {
 			to.settled = latest(to.settled, c.world.Settings.admitted(s.Node))
 			if !g.Report.Forwarding.Missed { // or else it may be about to evacuate
 				wait = newcomerAfter

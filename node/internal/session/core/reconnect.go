@@ -151,7 +151,8 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 // can. The device's router is most likely to admit the entry gateway, and next the backup gateways. From the third
 // attempt on the candidates take turns, because their stored routes may differ.
 func (c *Core) reconnectInitiator(row placement.Session, candidates []placement.Candidate, attempt int) gateway.ID {
-	entry, ranked := c.entryOf(row), placement.Successors(row.Device, gateway.ID{}, candidates)
+	entry := c.entryOf(row)
+	ranked := placement.Successors(row.Device, gateway.ID{}, candidates)
 	ranked = slices.DeleteFunc(ranked, func(n gateway.ID) bool { return n != entry && !c.maySendDirectly(n, row) })
 	if len(ranked) == 0 {
 		return gateway.ID{}

@@ -71,7 +71,8 @@ func (c *Core) fire(t *timer) {
 	case timerPending:
 		c.endPending(d)
 	case timerTakeover:
-		d.takeover.due, c.failover.due = true, append(c.failover.due, d)
+		d.takeover.due = true
+		c.failover.due = append(c.failover.due, d)
 	case timerClaim:
 		c.onClaimTimeout(d)
 	case timerKeepalive, timerLastKeepalive:
@@ -157,7 +158,8 @@ func (c *Core) set(owner *timers, kind timerKind, after time.Duration) *timer {
 	c.heap.order++
 	t := owner.find(kind)
 	if t != nil {
-		t.at, t.order = c.now.Add(after), c.heap.order
+		t.at = c.now.Add(after)
+		t.order = c.heap.order
 		heap.Fix(&c.heap, t.index)
 		return t
 	}
@@ -218,12 +220,14 @@ func (h *timerHeap) Swap(i, j int) {
 
 func (h *timerHeap) Push(x any) {
 	t := x.(*timer)
-	t.index, h.timers = len(h.timers), append(h.timers, t)
+	t.index = len(h.timers)
+	h.timers = append(h.timers, t)
 }
 
 func (h *timerHeap) Pop() any {
 	last := len(h.timers) - 1
 	t := h.timers[last]
-	h.timers[last], h.timers = nil, h.timers[:last]
+	h.timers[last] = nil
+	h.timers = h.timers[:last]
 	return t
 }

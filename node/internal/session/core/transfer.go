@@ -62,7 +62,8 @@ var moveMessages = map[Reason]string{
 
 // nextBatch begins the next batch of a transfer, or ends the transfer.
 func (c *Core) nextBatch(p *peer) {
-	t, own := p.transfer, &c.world.Own
+	t := p.transfer
+	own := &c.world.Own
 	n := min(len(t.waiting), transferSize)
 	if t.batch, t.waiting = t.waiting[:n], t.waiting[n:]; n > 0 {
 		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) ||
@@ -91,8 +92,10 @@ func (c *Core) transferBatch(p *peer) {
 		if !d.phase.sends() {
 			continue
 		}
-		own, m := c.own(d.device), d.moving()
-		m.to, m.lingers = p.id, c.entryOf(own) != c.self
+		own := c.own(d.device)
+		m := d.moving()
+		m.to = p.id
+		m.lingers = c.entryOf(own) != c.self
 		c.enter(d.device, Transferring, d.why, p.id)
 		d.decision = nil // the successor decides from now on
 		e.Sessions = append(e.Sessions, TransferredSession{d.key, own.Term, through(own.Proxy, own)})
@@ -180,7 +183,8 @@ func (c *Core) onHandover(in Handover) {
 			refused = append(refused, s.Device)
 			continue
 		}
-		row.Owner, row.Term = in.Sender, max(row.Term, s.Term)
+		row.Owner = in.Sender
+		row.Term = max(row.Term, s.Term)
 		if s.Route != (vpn.Route{}) && zoneless(s.Route) {
 			row.Endpoint, row.Local, row.Proxy = s.Route.Addr, s.Route.Local, s.Route.Proxy
 		}
@@ -197,7 +201,8 @@ func (c *Core) onHandover(in Handover) {
 // onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway, or to an address that its
 // proxy has lost. If the device has roamed since a transfer, it also starts a handshake at the new address.
 func (c *Core) onKeepaliveRequest(in KeepaliveRequest) {
-	d, at := c.peek(in.Device), in.Route
+	d := c.peek(in.Device)
+	at := in.Route
 	if !d.phase.sends() {
 		return
 	}
@@ -228,11 +233,13 @@ func (c *Core) takeBackFrom(dead gateway.ID) {
 // noteMiss records that a device's successor did not reach it. An evacuation tries the next successor that is known to
 // reach the device. If none is left, the device is kept for keepUnreachable.
 func (c *Core) noteMiss(d *device) {
-	m, own := d.move, c.own(d)
+	m := d.move
+	own := c.own(d)
 	m.missed = append(m.missed, m.to)
 	next := func(s Successor) bool { return c.reaches(s.Node, own) && !slices.Contains(m.missed, s.Node) }
 	if !c.world.Own.Evacuates() || !slices.ContainsFunc(Successors(c.world.Peers), next) {
-		m.missed, m.keepUntil = nil, c.now.Add(keepUnreachable)
+		m.missed = nil
+		m.keepUntil = c.now.Add(keepUnreachable)
 	}
 }
 

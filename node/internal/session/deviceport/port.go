@@ -335,7 +335,8 @@ func (l *listener) allow(source netip.Prefix) bool {
 
 // setUnauthenticated sets whether c counts against maxUnauthenticated. It may close another connection to make room.
 func (c *conn) setUnauthenticated(anonymous bool) {
-	l, source := c.listener, c.source()
+	l := c.listener
+	source := c.source()
 	var evicted *conn
 	l.mu.Lock()
 	switch i := slices.Index(l.unauthenticated[source], c); {

@@ -134,10 +134,13 @@ func (c *client) restartPushes() { c.pushesLeft, c.nextPush = maxPushes, time.Ti
 // onServing counts a handshake or takeover, and restarts the pushes unless the client is up to date.
 func (c *client) onServing(now time.Time) {
 	if c.silent == 0 || now.Sub(c.counted) >= countInterval {
-		c.silent, c.counted = c.silent+1, now
+		c.silent++
+		c.counted = now
 	}
 	if c.silent >= maxSilent {
-		c.heard, c.has, c.report = false, 0, nil
+		c.heard = false
+		c.has = 0
+		c.report = nil
 	}
 	if c.has != c.config.Version() {
 		c.restartPushes()
@@ -163,7 +166,8 @@ func (c *client) record() (_ *model.Client, unsaved bool) {
 	default:
 		r = *c.file.Client
 	}
-	r.Backups, r.Endpoints = c.backups, c.endpoints
+	r.Backups = c.backups
+	r.Endpoints = c.endpoints
 	return &r, !r.Equal(c.file.Client)
 }
 
