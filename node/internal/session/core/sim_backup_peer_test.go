@@ -31,7 +31,8 @@ func (d *simDevice) runBackupTimers() {
 			initiate = !usable || (b.initiator && d.now.Sub(b.current.born) > vpn.RekeyAfterTime)
 		}
 		if initiate {
-			b.pending, b.retryAt = d.newKey(), d.now.Add(vpn.RekeyTimeout+d.jitter(pingInterval))
+			b.pending = d.newKey()
+			b.retryAt = d.now.Add(vpn.RekeyTimeout + d.jitter(pingInterval))
 			d.sendBackup(b, initiationMessage, b.pending)
 		}
 	}
@@ -54,10 +55,12 @@ func (d *simDevice) receiveBackup(m message, from netip.Addr) {
 	}
 	switch b := d.backupPeers[i]; {
 	case m.kind == initiationMessage && (b.current == nil || m.key.born.After(b.current.born)):
-		b.current, b.pending, b.initiator = m.key, nil, false
+		b.current, b.pending = m.key, nil
+		b.initiator = false
 		d.sendBackup(b, responseMessage, m.key)
 	case m.kind == responseMessage && m.key == b.pending:
-		b.current, b.pending, b.initiator = m.key, nil, true
+		b.current, b.pending = m.key, nil
+		b.initiator = true
 		d.sendBackup(b, transportMessage, m.key)
 	}
 }
@@ -94,24 +97,28 @@ func (g *simGateway) handleBackupPeerInitiation(m message, from netip.AddrPort) 
 		return
 	}
 	g.spend(costOfResponse)
-	b.received, b.next = m.key.born, backupKey{m.key, g.now}
+	b.received = m.key.born
+	b.next = backupKey{m.key, g.now}
 	m.kind = responseMessage
 	g.toDevice(m, from, netip.Addr{})
 }
 
 func (g *simGateway) handleBackupPeerMessage(m message, from netip.AddrPort) {
-	b, e := &g.devices[m.device.n].backup, BackupPeerEvent{Device: m.device.key, Endpoint: from}
+	b := &g.devices[m.device.n].backup
+	e := BackupPeerEvent{Device: m.device.key, Endpoint: from}
 	switch m.key {
 	case b.current.simKey:
 	case b.next.simKey:
-		e.NewKeys, e.Initiated = true, b.received
+		e.NewKeys = true
+		e.Initiated = b.received
 		e.Rekey = from == b.addr && dueForRekey(b.next.created.Sub(b.current.created), g.now.Sub(b.heard))
 		b.current, b.next = b.next, backupKey{}
 	default: // the key may be that of an earlier process
 		g.notify(UnknownBackupPeers{from})
 		return
 	}
-	b.addr, b.heard = from, g.now
+	b.addr = from
+	b.heard = g.now
 	g.notify(e)
 }
 
@@ -132,7 +139,9 @@ func (g *simGateway) handleBackupPeerResponse(m message, from netip.AddrPort) {
 	if b.current.simKey != nil && !m.key.born.After(b.current.born) {
 		return
 	}
-	b.addr, b.heard, b.current = from, g.now, backupKey{m.key, g.now}
+	b.addr = from
+	b.heard = g.now
+	b.current = backupKey{m.key, g.now}
 	g.notify(BackupPeerEvent{Device: m.device.key, Endpoint: from})
 }
 

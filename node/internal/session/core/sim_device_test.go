@@ -105,7 +105,8 @@ func (d *simDevice) sourceFor(remote netip.Addr) netip.AddrPort {
 		if d.nat == "cone" && len(d.mappings) > 0 {
 			port = d.mappings[0].port
 		}
-		i, d.mappings = len(d.mappings), append(d.mappings, mapping{remote: remote, port: port})
+		i = len(d.mappings)
+		d.mappings = append(d.mappings, mapping{remote: remote, port: port})
 	}
 	d.mappings[i].used = d.now
 	return netip.AddrPortFrom(d.ip, d.mappings[i].port)
@@ -130,7 +131,8 @@ func (d *simDevice) boot() {
 
 // changeNetwork moves the device behind another router.
 func (d *simDevice) changeNetwork() {
-	d.ip, d.mappings = d.ip.Next(), nil
+	d.ip = d.ip.Next()
+	d.mappings = nil
 	d.nonRoaming = d.nonRoaming || (d.kind.Roaming == clientkind.PinsEachChange && d.endpoint.IsValid())
 }
 
@@ -150,7 +152,9 @@ func (d *simDevice) runTimers() {
 	}
 	k := d.current
 	expired := k == nil || d.now.Sub(k.born) >= vpn.RejectAfterTime
-	stale := expired || (k.initiator && d.now.Sub(k.born) > vpn.RekeyAfterTime) || (!d.unanswered.IsZero() && d.now.Sub(d.unanswered) > patience)
+	dueForRekey := !expired && k.initiator && d.now.Sub(k.born) > vpn.RekeyAfterTime
+	unanswered := !d.unanswered.IsZero() && d.now.Sub(d.unanswered) > patience
+	stale := expired || dueForRekey || unanswered
 	if stale && d.now.Sub(d.initiatedAt) > vpn.RekeyTimeout {
 		d.initiate()
 	}
@@ -160,7 +164,8 @@ func (d *simDevice) runTimers() {
 }
 
 func (d *simDevice) initiate() {
-	d.pending, d.initiatedAt = d.newKey(), d.now
+	d.pending = d.newKey()
+	d.initiatedAt = d.now
 	m := message{kind: initiationMessage, key: d.pending, stamp: d.now}
 	if d.record.File.Client == nil || d.addressing != ownAddressing {
 		d.send(m, d.endpoint)
@@ -222,7 +227,8 @@ func (s *sim) checkHealth() {
 		return !h.runs() || h.deaf || h.noDevices || !h.process.own.ready() || h.process.own.Duty == Draining
 	})
 	if g := s.holder; g != nil && s.now.Sub(g.held) > 2*time.Second {
-		s.holder, s.unheld = nil, s.now
+		s.holder = nil
+		s.unheld = s.now
 	}
 }
 
@@ -258,7 +264,9 @@ func (d *simDevice) receive(m message, from netip.Addr) {
 	case initiationMessage:
 		if m.stamp.After(d.newest) && d.now.Sub(d.acceptedAt) > initiationInterval {
 			d.acceptedAt = d.now
-			d.newest, d.pending, d.initiatedAt = m.stamp, nil, d.now // a client keeps only one handshake
+			d.newest = m.stamp
+			d.pending = nil // a client keeps only one handshake
+			d.initiatedAt = d.now
 			d.next, d.previous = &keypair{simKey: m.key}, nil
 			d.heardFrom(from)
 			d.send(message{kind: responseMessage, key: m.key}, d.endpoint)
@@ -283,8 +291,10 @@ func (d *simDevice) open(m message, from netip.Addr) {
 		if k == d.next {
 			d.previous, d.current, d.next = d.current, k, nil
 		}
-		if d.heardFrom(from); m.ping {
-			d.outage, d.answered = max(d.outage, d.now.Sub(d.answered)), d.now
+		d.heardFrom(from)
+		if m.ping {
+			d.outage = max(d.outage, d.now.Sub(d.answered))
+			d.answered = d.now
 			d.noteAnswers(m.networks)
 		}
 		return
@@ -292,7 +302,8 @@ func (d *simDevice) open(m message, from netip.Addr) {
 }
 
 func (d *simDevice) heardFrom(from netip.Addr) {
-	if d.unanswered = (time.Time{}); !d.nonRoaming {
+	d.unanswered = time.Time{}
+	if !d.nonRoaming {
 		d.endpoint = from
 	}
 }

@@ -48,7 +48,8 @@ type window struct{ highest, seen uint64 }
 
 func (w *window) accepts(counter uint64) bool {
 	if counter > w.highest {
-		w.highest, w.seen = counter, w.seen<<min(counter-w.highest, 64)
+		w.seen <<= min(counter-w.highest, 64)
+		w.highest = counter
 	}
 	bit := uint64(1) << min(w.highest-counter, 64)
 	fresh := bit != 0 && w.seen&bit == 0
@@ -132,7 +133,9 @@ func (g *simGateway) activity(d *simDevice) vpn.Activity {
 	a.HasImport = e.imported != nil && g.usable(&e.imported.keys[0])
 	if s := e.session; s != nil {
 		a.Idle = g.now.Sub(s.lastPing)
-		a.Silence, a.Route, a.Confirmed = g.now.Sub(s.heard), s.endpoint.plain(), g.usable(s.current)
+		a.Silence = g.now.Sub(s.heard)
+		a.Route = s.endpoint.plain()
+		a.Confirmed = g.usable(s.current)
 		if a.Confirmed {
 			a.KeyAge = g.now.Sub(s.current.born)
 		}
@@ -172,11 +175,18 @@ func timestamp(t time.Time) (ts vpn.Timestamp) {
 
 func (s *session) event(kind vpn.EventKind, at route) vpn.Event {
 	e := vpn.Event{
-		Kind: kind, Device: s.device.key, Endpoint: at.Addr, Local: at.Local, Proxy: at.Proxy,
-		Received: timestamp(s.received), Sent: timestamp(s.sent), At: s.wall(),
+		Kind:     kind,
+		Device:   s.device.key,
+		Endpoint: at.Addr,
+		Local:    at.Local,
+		Proxy:    at.Proxy,
+		Received: timestamp(s.received),
+		Sent:     timestamp(s.sent),
+		At:       s.wall(),
 	}
 	if s.current != nil {
-		e.Initiator, e.Index = s.current.initiator, s.current.index
+		e.Initiator = s.current.initiator
+		e.Index = s.current.index
 	}
 	return e
 }
@@ -199,7 +209,8 @@ func (s *session) end(dropped bool) {
 		e.Dropped = dropped
 		s.notify(SessionEvent(e))
 	}
-	s.ended, s.devices[s.device.n].session = true, nil
+	s.ended = true
+	s.devices[s.device.n].session = nil
 }
 
 // routeOf returns a route with its trial. It is zero if the route's channel is not open.
@@ -292,7 +303,8 @@ func (s *session) checkAnswered() {
 	if s.now.Sub(s.heard) >= 14*time.Second {
 		s.requestHandshake()
 	}
-	if s.unanswered = s.device.record.Endpoint != ""; s.unanswered { // a server in the LAN keeps sending to such a device
+	s.unanswered = s.device.record.Endpoint != "" // a server in the LAN keeps sending to such a device
+	if s.unanswered {
 		s.later(15*time.Second, s.checkAnswered)
 	}
 }
@@ -329,7 +341,8 @@ func (g *simGateway) handshake(d *simDevice, h Handshake) {
 	case h.Mode == Recheck:
 		s.sendInitiation(time.Time{}, s.endpoint)
 	case g.now.Sub(s.sentHandshake) >= 500*time.Millisecond:
-		s.attempts, s.sentHandshake = 0, g.now
+		s.attempts = 0
+		s.sentHandshake = g.now
 		g.notifyEngine(func() { s.queueInitiation(g.wall().Add(h.Lead)) })
 	}
 }
@@ -341,9 +354,11 @@ func (s *session) requestInitiate(h Handshake) {
 	case !s.lookup():
 		s.end(true)
 	case !recent || s.target.plain() != to.plain():
-		s.target, s.established, s.attempts = to, true, 0
+		s.target = to
+		s.established = true
+		s.attempts = 0
 		if h.Mode == InitiateOnce {
-			s.attempts = 18
+			s.attempts = maxRetransmissions
 		}
 		s.initiate(s.wall())
 	}
@@ -359,6 +374,9 @@ func (s *session) queueInitiation(date time.Time) {
 		s.initiate(latest(date, s.wall()))
 	})
 }
+
+// maxRetransmissions is how often WireGuard repeats an initiation: every 5 s for 90 s.
+const maxRetransmissions = 18
 
 // initiate sends an initiation, and retransmits it.
 func (s *session) initiate(date time.Time) {
@@ -380,20 +398,24 @@ func (s *session) initiate(date time.Time) {
 		return
 	}
 	s.nextInitiation = s.now.Add(spacing)
-	began, wait := s.now, vpn.RekeyTimeout+s.jitter(333*time.Millisecond)
-	if s.sentHandshake = began; s.fenced() {
-		s.attempts, wait = s.attempts-1, 100*time.Millisecond
+	began := s.now
+	wait := vpn.RekeyTimeout + s.jitter(333*time.Millisecond)
+	s.sentHandshake = began
+	if s.fenced() {
+		s.attempts--
+		wait = 100 * time.Millisecond
 	} else {
 		s.sendInitiation(date, cmp.Or(s.target, s.endpoint))
 	}
 	s.later(wait, func() {
 		switch {
 		case !s.sentHandshake.Equal(began) || s.paused || (s.current != nil && !s.current.born.Before(began)):
-		case s.attempts < 18:
+		case s.attempts < maxRetransmissions:
 			s.attempts++
 			s.queueInitiation(s.wall())
 		case s.endpoint.Addr.IsValid():
-			s.pending, s.target = nil, route{}
+			s.pending = nil
+			s.target = route{}
 		default:
 			s.end(false)
 		}
@@ -401,7 +423,8 @@ func (s *session) initiate(date time.Time) {
 }
 
 func (s *session) sendInitiation(date time.Time, to route) {
-	s.sent, s.pending = latest(date, s.sent.Add(time.Millisecond)), s.newKey()
+	s.sent = latest(date, s.sent.Add(time.Millisecond))
+	s.pending = s.newKey()
 	m := message{kind: initiationMessage, key: s.pending, stamp: s.sent}
 	if !date.IsZero() { // Recheck reports no event
 		s.step(SessionEvent(s.event(vpn.Initiating, to)))
@@ -465,7 +488,8 @@ func (g *simGateway) handleInitiation(m message, from route, injected bool) {
 		return
 	}
 	s = g.sessionOf(m.device)
-	s.received, s.sentHandshake = m.stamp, g.now
+	s.received = m.stamp
+	s.sentHandshake = g.now
 	s.next, s.previous = &keypair{simKey: m.key}, nil
 	s.expireLater()
 	e := s.event(vpn.Answered, from)
@@ -486,8 +510,10 @@ func (s *session) respond(to route) {
 }
 
 func (s *session) repeatResponse(to vpn.Route) {
-	const repeatWait, maxCopies = 40 * time.Millisecond, 4
-	r, k := s.response, s.next
+	const repeatWait = 40 * time.Millisecond
+	const maxCopies = 4
+	r := s.response
+	k := s.next
 	if k == nil || len(r.ports) >= maxCopies {
 		return
 	}
@@ -500,7 +526,8 @@ func (s *session) repeatResponse(to vpn.Route) {
 	request := r.requests
 	s.later(wait, func() {
 		if s.next == k && r.requests == request && s.now.Sub(k.born) < vpn.RekeyTimeout {
-			r.sent, r.ports = s.now, append(r.ports, to.Addr.Port())
+			r.sent = s.now
+			r.ports = append(r.ports, to.Addr.Port())
 			s.respond(route{Route: to})
 		}
 	})
@@ -549,7 +576,8 @@ func (s *session) handleResponse(m message, from vpn.Route) {
 	s.traffic.Received++
 	s.sendLastKeepalive(from)
 	s.previous, s.current = cmp.Or(s.next, s.current), &keypair{simKey: m.key, initiator: true, confirmed: true}
-	s.pending, s.next, s.heard = nil, nil, s.now
+	s.pending, s.next = nil, nil
+	s.heard = s.now
 	s.expireLater()
 	s.markConfirmed(from)
 	s.keepalive()
@@ -565,10 +593,13 @@ func (s *session) confirmKeypair(k *keypair, from vpn.Route) {
 	switch {
 	case k == s.next:
 		s.sendLastKeepalive(from)
-		s.previous, s.current, s.next, k.confirmed = s.current, k, nil, true
+		s.previous, s.current, s.next = s.current, k, nil
+		k.confirmed = true
 		s.markConfirmed(from)
 	case k.imported && !k.confirmed && s.current.imported && (!s.endpoint.Addr.IsValid() || s.endpoint.leadsTo(from.Addr)):
-		s.current.confirmed, cmp.Or(s.previous, k).confirmed, s.endpoint = true, true, route{Route: from}
+		s.current.confirmed = true
+		cmp.Or(s.previous, k).confirmed = true
+		s.endpoint = route{Route: from}
 		e := s.event(vpn.Confirmed, s.endpoint)
 		e.Imported = true
 		s.notify(SessionEvent(e))
@@ -576,7 +607,9 @@ func (s *session) confirmKeypair(k *keypair, from vpn.Route) {
 }
 
 func (s *session) markConfirmed(from vpn.Route) {
-	s.endpoint, s.target, s.candidate, s.established = route{Route: from}, route{}, route{}, true
+	s.endpoint = route{Route: from}
+	s.target, s.candidate = route{}, route{}
+	s.established = true
 	if s.device.record.Endpoint != "" && !s.unanswered {
 		s.checkAnswered()
 	}
@@ -590,13 +623,15 @@ func (s *session) endpointChanged(k *keypair, from vpn.Route, injected bool) {
 	case injected && at.Addr == from.Addr:
 	case k.imported && at.Addr.IsValid() && !at.leadsTo(from.Addr):
 		if s.current.imported && (s.candidate.Route != from || s.now.Sub(s.sentHandshake) >= time.Second) {
-			s.candidate, s.sentHandshake = route{Route: from}, time.Time{}
+			s.candidate = route{Route: from}
+			s.sentHandshake = time.Time{}
 			s.requestHandshake()
 		}
 	case k.imported || !injected:
 		s.moveEndpoint(route{Route: from})
 		if s.target.Addr.IsValid() && at.Addr != from.Addr && !s.target.leadsTo(from.Addr) {
-			s.target, s.sentHandshake = route{}, time.Time{}
+			s.target = route{}
+			s.sentHandshake = time.Time{}
 			s.requestHandshake()
 		}
 	}
@@ -607,22 +642,31 @@ func (s *session) endpointChanged(k *keypair, from vpn.Route, injected bool) {
 
 func (s *session) moveEndpoint(to route) {
 	was := s.endpoint
-	if s.endpoint = to; was.Addr.IsValid() && was.plain() != to.plain() {
+	s.endpoint = to
+	if was.Addr.IsValid() && was.plain() != to.plain() {
 		s.notify(SessionEvent(s.event(vpn.Roamed, to)))
 	}
 }
 
 func (s *session) pause(grace time.Duration) {
-	s.paused, s.target, s.pending, s.reportFrom = true, route{}, nil, s.now.Add(grace)
+	s.paused = true
+	s.target = route{}
+	s.pending = nil
+	s.reportFrom = s.now.Add(grace)
 }
 
-func (s *session) unpause() { s.paused, s.transferred, s.reportFrom = false, false, time.Time{} }
+func (s *session) unpause() {
+	s.paused = false
+	s.transferred = false
+	s.reportFrom = time.Time{}
+}
 
 func (s *session) reportHeard() {
 	if s.reportFrom.IsZero() || s.now.Before(s.reportFrom) {
 		return
 	}
-	if s.reportFrom = (time.Time{}); s.transferred {
+	s.reportFrom = time.Time{}
+	if s.transferred {
 		s.reportFrom = s.now.Add(100 * time.Millisecond)
 	}
 	s.notify(SessionEvent(s.event(vpn.HeardWhilePaused, s.endpoint)))
@@ -646,7 +690,14 @@ func (g *simGateway) export(d *simDevice, to uint64, final bool) *export {
 		if counters, ok := k.counters.Subrange(k.exports + 1); ok {
 			k.exports++
 			g.raiseLimit(d, k)
-			e.keys = append(e.keys, keypair{simKey: k.simKey, window: k.window, counters: counters, next: counters.Start(), initiator: k.initiator, imported: true})
+			e.keys = append(e.keys, keypair{
+				simKey:    k.simKey,
+				window:    k.window,
+				counters:  counters,
+				next:      counters.Start(),
+				initiator: k.initiator,
+				imported:  true,
+			})
 		} else if k == s.current {
 			g.notifyEngine(s.requestHandshake)
 			return nil
@@ -683,7 +734,8 @@ func (g *simGateway) importSession(d *simDevice, e *export) bool {
 
 func (g *simGateway) takeOver(d *simDevice, to vpn.Route) bool {
 	e := g.devices[d.n].imported
-	if g.devices[d.n].imported = nil; e == nil || g.revoked[d.n] || !g.usable(&e.keys[0]) {
+	g.devices[d.n].imported = nil
+	if e == nil || g.revoked[d.n] || !g.usable(&e.keys[0]) {
 		return false
 	}
 	s := g.sessionOf(d)
@@ -697,10 +749,12 @@ func (g *simGateway) takeOver(d *simDevice, to vpn.Route) bool {
 	s.current, s.previous = all[0], append(all, nil)[1]
 	if s.current.imported || !s.endpoint.Addr.IsValid() {
 		to.Addr = cmp.Or(to.Addr, e.at)
-		s.endpoint, s.target, s.candidate = cmp.Or(g.routeOf(d, to), s.endpoint), route{}, route{}
+		s.endpoint = cmp.Or(g.routeOf(d, to), s.endpoint)
+		s.target, s.candidate = route{}, route{}
 	}
 	s.unpause()
-	s.established, s.heard = true, g.now
+	s.established = true
+	s.heard = g.now
 	s.expireLater()
 	s.renewLater()
 	s.keepalive()
@@ -756,7 +810,8 @@ func (g *simGateway) passToOwner(m message, from vpn.Route) (passed bool) {
 			continue
 		}
 		via := vpn.Route{Addr: c.Addr, Local: c.Local, Proxy: g.id}
-		if passed = true; !g.fenced() {
+		passed = true
+		if !g.fenced() {
 			g.datagram(g.host, g.gateway(c.Partner), func(owner *simGateway) {
 				if s := owner.devices[m.device.n].session; s != nil && s.awaits(m) && owner.routeOf(m.device, via).Addr.IsValid() {
 					s.open(m, via, false)

@@ -92,9 +92,15 @@ var discard = slog.New(slog.DiscardHandler)
 func (s *sim) start(h *host) {
 	s.runs++
 	g := &simGateway{
-		sim: s, host: h, incarnation: s.runs, table: placement.NewTable(h.id, s.runs, discard), lastBeat: s.now,
-		own:   Own{Capacity: s.capacity, Standby: h.standby, Address: h.address, Starting: true},
-		links: make([]simLink, len(s.hosts)), devices: make([]engineDevice, len(s.devices)), forwarding: make([]forwarding, len(s.devices)),
+		sim:         s,
+		host:        h,
+		incarnation: s.runs,
+		table:       placement.NewTable(h.id, s.runs, discard),
+		lastBeat:    s.now,
+		own:         Own{Capacity: s.capacity, Standby: h.standby, Address: h.address, Starting: true},
+		links:       make([]simLink, len(s.hosts)),
+		devices:     make([]engineDevice, len(s.devices)),
+		forwarding:  make([]forwarding, len(s.devices)),
 	}
 	g.virtual = vip.New(vip.Config{Self: h.id, StatusChanged: func() { g.notify(Changed{}) }})
 	g.table.Subscribe(func(row placement.Session) { g.merged = append(g.merged, row) })
@@ -164,7 +170,8 @@ func (g *simGateway) ready() bool  { return g.own.ready() && !g.partition.Isolat
 func (g *simGateway) step(in Input) (answer Answer) {
 	var toDecrypt []Decrypt
 	for inputs := []Input{in}; len(inputs) > 0; inputs = inputs[1:] {
-		g.own.Sessions, g.own.Relievable = g.count(), g.own.Evacuates() && g.virtual.Relievable()
+		g.own.Sessions = g.count()
+		g.own.Relievable = g.own.Evacuates() && g.virtual.Relievable()
 		g.effects = g.core.Step(g.now, World{g.wall(), g.own, g.view, g.virtual.All(), g.settings}, inputs[0], g.effects[:0])
 		g.afterStep(g, inputs[0], g.effects)
 		for _, e := range g.effects {
@@ -241,7 +248,8 @@ func (g *simGateway) applyToEngine(e EngineEffect) []Input {
 		g.handshake(g.deviceOf(e.Device), e)
 	case Inject:
 		g.notifyEngine(func() {
-			m, from := g.decode(e.Message), g.routeOf(g.deviceOf(e.Device), e.From)
+			m := g.decode(e.Message)
+			from := g.routeOf(g.deviceOf(e.Device), e.From)
 			g.enqueue(steeredQueue, func() { g.handleInitiation(m, from, true) })
 		})
 	case TakeOver:
@@ -288,8 +296,13 @@ func (g *simGateway) applyToRoute(e EngineEffect) {
 	switch e := e.(type) {
 	case OpenChannel:
 		c := e.Channel
-		if g.openChannel(c); e.Number == 0 {
-			g.tell(g.gateway(c.Partner), func(p *simGateway) { c.Partner, c.AtProxy = g.id, true; p.openChannel(c) })
+		g.openChannel(c)
+		if e.Number == 0 {
+			g.tell(g.gateway(c.Partner), func(p *simGateway) {
+				c.Partner = g.id
+				c.AtProxy = true
+				p.openChannel(c)
+			})
 		}
 	case ReviewChannels:
 		g.reviewChannels()
@@ -307,7 +320,8 @@ func (g *simGateway) applyToRoute(e EngineEffect) {
 	case TryDirect:
 		g.onSession(e.Device, func(s *session) {
 			if at := &s.endpoint; at.Proxy != (vpn.PartnerID{}) {
-				at.Direct, at.DirectLocal, at.trialEnd = e.Route.Addr, e.Route.Local, latest(at.trialEnd, g.now.Add(e.For))
+				at.Direct, at.DirectLocal = e.Route.Addr, e.Route.Local
+				at.trialEnd = latest(at.trialEnd, g.now.Add(e.For))
 				s.keepalive()
 			}
 		})
@@ -436,7 +450,8 @@ func (g *simGateway) transfer(e Transfer) (skipped NotExported) {
 	var keys, taken []model.Key
 	var exports []*export
 	for _, s := range e.Sessions {
-		keys, exports = append(keys, s.Device), append(exports, g.export(g.deviceOf(s.Device), e.To.Incarnation, true))
+		keys = append(keys, s.Device)
+		exports = append(exports, g.export(g.deviceOf(s.Device), e.To.Incarnation, true))
 		if exports[len(exports)-1] == nil {
 			skipped = append(skipped, s.Device)
 		}
@@ -527,7 +542,7 @@ func (g *simGateway) stop() {
 		if slices.ContainsFunc(proxied, g.core.NeedsProxy) {
 			linger += ChannelReview
 		}
-		g.later(linger, func() { g.exit(true) })
+		g.later(linger, func() { g.exit(saidGoodbye) })
 	}
 	poll()
 }

@@ -173,7 +173,8 @@ func (g *simGateway) heartbeat() {
 			alive = append(alive, h.id)
 		}
 	}
-	g.lease, g.lastBeat = g.fence.Heartbeat(g.now, alive), g.now
+	g.lease = g.fence.Heartbeat(g.now, alive)
+	g.lastBeat = g.now
 	g.step(Heartbeat{})
 	g.elect()
 	g.sendReport()
@@ -183,14 +184,21 @@ func (g *simGateway) sendReport() {
 	was := g.report
 	load := peers.Load{Sessions: g.count(), Capacity: g.own.Capacity, Standby: g.own.Standby, Arriving: g.arriving()}
 	r := peers.Report{
-		Address: g.address,
-		Backlog: g.hasBacklog(),
-		Load:    load.Following(was.Load),
-		Serving: g.ready(), Draining: g.own.Duty == Draining, Stopping: g.own.Lifecycle != Running, Full: g.count() >= g.own.Capacity,
-		Incarnation: g.incarnation, Port: wireGuardPort, Clock: int64(g.skew), Rx: was.Rx,
+		Address:     g.address,
+		Backlog:     g.hasBacklog(),
+		Load:        load.Following(was.Load),
+		Serving:     g.ready(),
+		Draining:    g.own.Duty == Draining,
+		Stopping:    g.own.Lifecycle != Running,
+		Full:        g.count() >= g.own.Capacity,
+		Incarnation: g.incarnation,
+		Port:        wireGuardPort,
+		Clock:       int64(g.skew),
+		Rx:          was.Rx,
 	}
 	_, r.Overflow = g.core.ForHeartbeat()
-	if g.own.Full = r.Full; g.addressing == virtualAddressing {
+	g.own.Full = r.Full
+	if g.addressing == virtualAddressing {
 		r.Virtual = []vip.Claim{g.claim}
 	}
 	if r.Load != was.Load || r.Serving != was.Serving || r.Draining != was.Draining || r.Stopping != was.Stopping || r.Clock != was.Clock ||
@@ -213,12 +221,17 @@ func (g *simGateway) sendReport() {
 }
 
 func (g *simGateway) sendHeartbeat(to *host) {
-	r, steered := g.report, g.links[to.n].steered
-	g.links[to.n].version, r.Clock = r.Rx, g.now.Add(g.skew).UnixMicro()
+	r := g.report
+	steered := g.links[to.n].steered
+	g.links[to.n].version = r.Rx
+	r.Clock = g.now.Add(g.skew).UnixMicro()
 	g.tell(to, func(p *simGateway) {
 		l := &p.links[g.n]
-		l.heard, l.member.Heartbeat, l.member.Counter = p.now, r.Encode(), steered
-		l.member.Heard, l.member.Unwatched = time.Time{}, true
+		l.heard = p.now
+		l.member.Heartbeat = r.Encode()
+		l.member.Counter = steered
+		l.member.Heard = time.Time{}
+		l.member.Unwatched = true
 		l.member.Overloaded = g.overloaded
 		p.meshEvent(mesh.Heartbeat, g.host)
 	})
@@ -253,7 +266,8 @@ func (g *simGateway) checkPeer(h *host) {
 		return
 	}
 	if l.member.Unwatched {
-		l.member.Heard, l.member.Unwatched = l.heard, false
+		l.member.Heard = l.heard
+		l.member.Unwatched = false
 		g.meshEvent(mesh.Changed, h)
 	}
 	if silence >= 2*mesh.HeartbeatInterval && h.runs() && g.needsTrunk(h) {
@@ -268,7 +282,8 @@ func (g *simGateway) checkPeer(h *host) {
 		case other.conn == nil || g.now.Sub(other.heard) >= mesh.MinSuspectAfter:
 			othersSilent++
 		default:
-			if witnesses++; w.runs() && w.process.links[h.n].conn != nil && g.now.Sub(w.process.links[h.n].heard) < 2*mesh.HeartbeatInterval {
+			witnesses++
+			if w.runs() && w.process.links[h.n].conn != nil && g.now.Sub(w.process.links[h.n].heard) < 2*mesh.HeartbeatInterval {
 				heardBy++
 			}
 		}
@@ -283,7 +298,7 @@ func (g *simGateway) checkPeer(h *host) {
 			g.later(window-silence, func() { g.checkPeer(h) })
 		}
 	case heardBy == 0:
-		g.setDown(h, false, false)
+		g.setDown(h, fellSilent)
 	case silence >= 2*time.Second:
 		g.unlink(h)
 	}
@@ -297,30 +312,53 @@ func (g *simGateway) needsTrunk(h *host) bool {
 
 func (g *simGateway) unlink(h *host) {
 	if l := &g.links[h.n]; l.conn != nil {
-		l.conn, l.pushing, l.member.Linked, l.member.Synced = nil, false, false, false
+		l.conn = nil
+		l.pushing = false
+		l.member.Linked = false
+		l.member.Synced = false
 		g.meshEvent(mesh.Changed, h)
 	}
 }
 
-func (g *simGateway) setDown(h *host, exited, stopped bool) {
+// An ending is how a process has ended, as the other gateways see it.
+type ending int
+
+const (
+	fellSilent  ending = iota
+	crashed            // its host refuses connections
+	saidGoodbye        // it has announced its exit
+)
+
+func (g *simGateway) setDown(h *host, how ending) {
 	l := &g.links[h.n]
 	was := l.member
-	l.conn, l.pushing, l.returned, l.dialAt = nil, false, true, g.now.Add(g.jitter(time.Second))
-	l.member = mesh.Member{ID: h.id, Key: was.Key, Addr: was.Addr, Status: mesh.Failed, Since: g.now, Exited: exited, Stopped: stopped}
+	l.conn = nil
+	l.pushing = false
+	l.returned = true
+	l.dialAt = g.now.Add(g.jitter(time.Second))
+	l.member = mesh.Member{
+		ID:      h.id,
+		Key:     was.Key,
+		Addr:    was.Addr,
+		Status:  mesh.Failed,
+		Since:   g.now,
+		Exited:  how != fellSilent,
+		Stopped: how == saidGoodbye,
+	}
 	if was.Status == mesh.Alive {
 		g.meshEvent(mesh.Down, h)
 	}
 }
 
 // exit ends the process. The host then refuses connections, which tells the gateways that reach the host.
-func (g *simGateway) exit(goodbye bool) {
+func (g *simGateway) exit(how ending) {
 	g.process = nil
 	for _, h := range g.hosts {
 		if p := h.process; p != nil && g.connects(g.host, h, directPath) {
 			c := p.links[g.n].conn
 			p.later(g.latency(), func() {
 				if c != nil && p.links[g.n].conn == c {
-					p.setDown(g.host, true, goodbye)
+					p.setDown(g.host, how)
 				}
 			})
 		}
@@ -329,13 +367,13 @@ func (g *simGateway) exit(goodbye bool) {
 
 // dial links this gateway to another, or replaces a link through the trunk by a direct link.
 func (g *simGateway) dial(h *host) {
-	l, p := &g.links[h.n], h.process
+	l := &g.links[h.n]
 	if g.now.Before(l.dialAt) || (l.conn != nil && (l.conn.path != trunkPath || !opens(meshPorts, g.host, h))) {
 		return
 	}
 	l.dialAt = g.now.Add(g.jitter(2 * time.Second))
 	if path := g.bestPath(g.host, h); h.runs() && path != noPath {
-		g.connect(p, path)
+		g.connect(h.process, path)
 	}
 }
 
@@ -351,13 +389,19 @@ func (g *simGateway) connect(p *simGateway, path linkPath) {
 func (g *simGateway) link(c *connection, p *simGateway) {
 	l := &g.links[p.n]
 	if r := g.view.Of(p.id).Report; l.member.Status == mesh.Alive && r.Incarnation != 0 && r.Incarnation != p.incarnation {
-		g.setDown(p.host, true, false)
+		g.setDown(p.host, crashed)
 	}
 	kind := mesh.Changed
 	if l.member.Status != mesh.Alive {
-		kind, l.member = mesh.Up, mesh.Member{ID: p.id, Key: p.id[:], Addr: netip.AddrPortFrom(p.addr, 7946), Status: mesh.Alive, Since: g.now}
+		kind = mesh.Up
+		l.member = mesh.Member{ID: p.id, Key: p.id[:], Addr: netip.AddrPortFrom(p.addr, 7946), Status: mesh.Alive, Since: g.now}
 	}
-	l.conn, l.heard, l.pushing, l.member.Linked, l.member.Synced, l.member.RTT = c, g.now, false, true, false, 2*time.Millisecond
+	l.conn = c
+	l.heard = g.now
+	l.pushing = false
+	l.member.Linked = true
+	l.member.Synced = false
+	l.member.RTT = 2 * time.Millisecond
 	g.meshEvent(kind, p.host)
 }
 
@@ -386,7 +430,8 @@ func (g *simGateway) probe(h *host) {
 	l.probed = g.now
 	g.datagram(g.host, h, func(*simGateway) {
 		g.datagram(h, g.host, func(p *simGateway) {
-			p.view, p.links[h.n].probed = p.view.After(p.now, peers.Answered{ID: h.id}), p.now.Add(2100*time.Millisecond)
+			p.view = p.view.After(p.now, peers.Answered{ID: h.id})
+			p.links[h.n].probed = p.now.Add(2100 * time.Millisecond) // so the next probe is due in 3 s
 		})
 	})
 }
@@ -396,12 +441,14 @@ func (g *simGateway) elect() {
 	if g.addressing != virtualAddressing {
 		return
 	}
-	claim, status := g.claim, vip.Status{}
+	claim := g.claim
+	var status vip.Status
 	if all := g.virtual.All(); len(all) > 0 {
 		status = all[0]
 	}
 	needed := g.holder == nil && g.now.Sub(g.unheld) > 2*time.Second && !g.deaf && !g.noDevices // it sees unanswered ARP requests
-	claim.Addr, claim.Priority = virtualAddr, g.priority(needed)
+	claim.Addr = virtualAddr
+	claim.Priority = g.priority(needed)
 	first := len(status.Next) > 0 && status.Next[0] == g.id
 	switch {
 	case claim.Holds:
@@ -442,10 +489,12 @@ func (g *simGateway) setClaim(claim vip.Claim) {
 	}
 	if claim.Holds && !g.claim.Holds {
 		g.term++
-		g.holder, claim.Term = g, g.term
+		g.holder = g
+		claim.Term = g.term
 		g.tracef("%s takes the virtual address", g.name)
 	} else if !claim.Holds && g.holder == g {
-		g.holder, g.unheld = nil, g.now
+		g.holder = nil
+		g.unheld = g.now
 	}
 	if claim != g.claim {
 		g.claim = claim

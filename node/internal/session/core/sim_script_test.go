@@ -99,7 +99,8 @@ func (s *sim) command(name string, args []string) {
 		s.budget = number(args[0])
 	case "blackout":
 		for _, d := range s.devices {
-			d.on, d.mappings = false, nil
+			d.on = false
+			d.mappings = nil
 		}
 	case "boot":
 		s.bootAll(duration(args[0]))
@@ -112,7 +113,9 @@ func (s *sim) command(name string, args []string) {
 	case "wake":
 		d := s.deviceNamed(args[0])
 		d.wokeInSplit = s.nowIf(d.idle && s.isSplit())
-		d.idle, d.answered, d.outage = false, s.now, 0
+		d.idle = false
+		d.answered = s.now
+		d.outage = 0
 	case "serves":
 		s.checkServes(s.hostNamed(args[0]), number(args[1]))
 	case "atmost":
@@ -135,7 +138,8 @@ func (s *sim) command(name string, args []string) {
 
 // awaitRekey lets time pass until a gateway has confirmed new keys of the device.
 func (s *sim) awaitRekey(d *simDevice) {
-	old, end := d.current, s.now.Add(3*time.Minute)
+	old := d.current
+	end := s.now.Add(3 * time.Minute)
 	for s.failure == "" && (d.current == old || !d.served()) {
 		s.wait(10 * time.Millisecond)
 		if s.now.After(end) {
@@ -186,10 +190,14 @@ func (s *sim) hostNamed(name string) *host {
 
 func (s *sim) configure(o map[string]string) {
 	s.rnd = rand.New(rand.NewPCG(uint64(number(cmp.Or(o["seed"], "1"))), 0))
-	s.addressing, s.capacity, s.delay = cmp.Or(addressing(o["addressing"]), ownAddressing), number(cmp.Or(o["capacity"], "100")), duration(cmp.Or(o["delay"], "2ms"))
+	s.addressing = cmp.Or(addressing(o["addressing"]), ownAddressing)
+	s.capacity = number(cmp.Or(o["capacity"], "100"))
+	s.delay = duration(cmp.Or(o["delay"], "2ms"))
 	s.settings = &Settings{
-		Rebalance: true, AnyAddress: o["addresses"] == "any",
-		Members: map[gateway.ID]model.Gateway{}, Balancers: map[gateway.ID]Balancer{},
+		Rebalance:  true,
+		AnyAddress: o["addresses"] == "any",
+		Members:    map[gateway.ID]model.Gateway{},
+		Balancers:  map[gateway.ID]Balancer{},
 	}
 	sites := strings.Split(o["sites"], ",")
 	places := strings.Split(cmp.Or(o["places"], "0"), ",")
@@ -229,21 +237,30 @@ func (s *sim) addDevice(o map[string]string) {
 	n := len(s.devices)
 	key := model.Key{byte(n), max(byte(s.rnd.Uint32()), 1), byte(n >> 8)} // never zero
 	d := &simDevice{
-		sim: s, n: n, name: fmt.Sprint("d", n+1), key: key,
-		kind: clientkind.Of(o["kind"]), nat: cmp.Or(o["nat"], "none"),
-		idle: o["idle"] != "", dormant: o["off"] != "", late: o["late"] != "",
+		sim:      s,
+		n:        n,
+		name:     fmt.Sprint("d", n+1),
+		key:      key,
+		kind:     clientkind.Of(o["kind"]),
+		nat:      cmp.Or(o["nat"], "none"),
+		idle:     o["idle"] != "",
+		dormant:  o["off"] != "",
+		late:     o["late"] != "",
 		interval: duration(cmp.Or(o["ping"], pingInterval.String())),
 		ip:       netip.AddrFrom4([4]byte{198, byte(51 + n>>8), byte(100 + n), 1}),
 	}
-	file, first := &model.DeviceFile{Kind: d.kind.Name}, s.hostNamed(cmp.Or(o["endpoint"], "a"))
+	file := &model.DeviceFile{Kind: d.kind.Name}
+	first := s.hostNamed(cmp.Or(o["endpoint"], "a"))
 	d.configured = map[addressing]netip.Addr{ownAddressing: first.addr, virtualAddressing: virtualAddr}[s.addressing]
 	d.configured = cmp.Or(d.configured, balancerAddr)
-	if file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String(); s.addressing == ownAddressing {
+	file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String()
+	if s.addressing == ownAddressing {
 		file.Gateway = first.id
 	}
 	for name := range strings.FieldsFuncSeq(o["backups"], func(r rune) bool { return r == ',' }) {
 		h := s.hostNamed(name)
-		d.backups, file.Backups = append(d.backups, h), append(file.Backups, model.BackupGateway{Node: h.id, Endpoint: s.settings.Members[h.id].Public})
+		d.backups = append(d.backups, h)
+		file.Backups = append(file.Backups, model.BackupGateway{Node: h.id, Endpoint: s.settings.Members[h.id].Public})
 	}
 	if o["kind"] == "client" {
 		file.Client = new(model.Client)
@@ -255,7 +272,8 @@ func (s *sim) addDevice(o map[string]string) {
 		s.settings.Preferences = append(s.settings.Preferences, model.Preference{Tag: d.name, Gateway: to})
 	}
 	if o["listens"] != "" {
-		d.on, d.record.Keepalive = true, 25
+		d.on = true
+		d.record.Keepalive = 25
 		d.record.Endpoint = map[string]string{"address": d.listenAddr().String(), "name": d.name + ".example:51820"}[o["listens"]]
 	}
 	if o["listens"] != "" || d.kind.OmitsEndpoint(len(d.backups) > 0) {
@@ -280,7 +298,8 @@ func (s *sim) startAll(names []string) {
 	s.wait(3 * time.Second)
 	for _, d := range s.devices {
 		s.schedule(s.jitter(pingInterval), nil, func() {
-			if d.answered = s.now; !d.on && !d.dormant {
+			d.answered = s.now
+			if !d.on && !d.dormant {
 				d.boot()
 			}
 			d.loop()
@@ -363,7 +382,7 @@ func (s *sim) disturbHost(fault string, h *host, args []string) {
 		h.skew = duration(args[0])
 	case "restart", "upgrade":
 		if g := h.process; g != nil {
-			g.exit(true)
+			g.exit(saidGoodbye)
 		}
 		if fault == "upgrade" {
 			h.version = 1
@@ -392,7 +411,7 @@ func (s *sim) disturbHost(fault string, h *host, args []string) {
 func (g *simGateway) disturb(fault string) {
 	switch fault {
 	case "crash":
-		g.exit(false)
+		g.exit(crashed)
 	case "stop":
 		g.stop()
 	case "freeze":
@@ -412,7 +431,8 @@ func (g *simGateway) disturb(fault string) {
 	case "drain":
 		g.drain(true)
 	case "standby", "active":
-		g.standby, g.own.Standby = fault == "standby", fault == "standby"
+		g.standby = fault == "standby"
+		g.own.Standby = g.standby
 		g.step(Changed{})
 	}
 }
@@ -429,7 +449,8 @@ func (s *sim) disturbDevice(fault string, d *simDevice, args []string) {
 	case "forget":
 		d.mappings = nil
 	case "reload":
-		d.mappings, d.endpoint = nil, cmp.Or(d.configured, d.endpoint)
+		d.mappings = nil
+		d.endpoint = cmp.Or(d.configured, d.endpoint)
 	case "revoke":
 		if h := s.hostNamed(args[0]); h != nil && h.runs() {
 			d.revoked = true
@@ -449,7 +470,8 @@ func (s *sim) check(what string, args []string) {
 		s.resetOutages()
 		return
 	}
-	d, want := s.deviceNamed(args[0]), strings.Join(args[2:], " ")
+	d := s.deviceNamed(args[0])
+	want := strings.Join(args[2:], " ")
 	var h *host
 	for name := range strings.SplitSeq(args[1], ",") {
 		if h = s.hostNamed(name); h == nil || h.process == nil {

@@ -41,7 +41,7 @@ type sim struct {
 	healthy []*host     // according to the load balancer
 	holder  *simGateway // receives what is sent to the virtual address
 	unheld  time.Time   // since when there is no holder
-	term    uint32
+	term    uint32      // of the last claim of the virtual address
 
 	runs     uint64
 	keys     uint32
@@ -88,11 +88,14 @@ func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
 		if done != nil && done() {
 			return true
 		}
-		e, last := s.events[0], len(s.events)-1
-		s.events[0], s.events = s.events[last], s.events[:last]
+		e := s.events[0]
+		last := len(s.events) - 1
+		s.events[0] = s.events[last]
+		s.events = s.events[:last]
 		heap.Fix(&s.events, 0)
 		if at := term.Add(e.at); at.After(s.now) {
-			s.now, sameTime = at, 0
+			s.now = at
+			sameTime = 0
 		} else if sameTime > 10_000 {
 			s.failf("time stands still")
 		}
@@ -154,7 +157,8 @@ func (s *sim) afterStep(g *simGateway, in Input, effects []Effect) {
 			if record.phase.sends() && !was.sends() {
 				s.countMove(d, g.host)
 			}
-			if *was = record.phase; s.tracing && len(record.history) > 0 {
+			*was = record.phase
+			if s.tracing && len(record.history) > 0 {
 				s.tracef("%s: %s is %v: %s", g.name, d.name, record.phase, g.explain(record.history[len(record.history)-1]))
 			}
 		}
@@ -181,7 +185,8 @@ func (s *sim) countMove(d *simDevice, to *host) {
 
 // updatesWrongSuccessor reports whether the core is content with a standby copy that the engine does not keep up to date.
 func (g *simGateway) updatesWrongSuccessor(d *simDevice) bool {
-	record, session := g.core.peek(d.key), g.devices[d.n].session
+	record := g.core.peek(d.key)
+	session := g.devices[d.n].session
 	if session == nil || !record.phase.sends() || record.standby.holder.IsZero() || record.standby.incarnation == session.successor {
 		return false
 	}
@@ -342,11 +347,16 @@ func (s *sim) awaitMajority(limit time.Duration) {
 	}
 	for range 2 {
 		s.wait(time.Second) // until the fault has been detected
-		since, waiting := s.now, slices.Clone(s.devices)
+		since := s.now
+		waiting := slices.Clone(s.devices)
 		served := func(d *simDevice) bool {
 			return d.answered.After(since) && slices.ContainsFunc(group, func(h *host) bool { return h.process.core.peek(d.key).phase.sends() })
 		}
-		if !s.runUntil(limit-time.Second, func() bool { waiting = slices.DeleteFunc(waiting, served); return len(waiting) == 0 }) && len(waiting) > 0 {
+		s.runUntil(limit-time.Second, func() bool {
+			waiting = slices.DeleteFunc(waiting, served)
+			return len(waiting) == 0
+		})
+		if len(waiting) > 0 {
 			s.failf("the majority does not serve %s", waiting[0].name)
 		}
 		s.wait(3 * time.Second)
@@ -380,7 +390,9 @@ func (s *sim) repair() {
 // heal ends the faults of one host, and starts its gateway.
 func (s *sim) heal(h *host) {
 	s.noteFault()
-	h.deaf, h.noDevices, h.noFrames = false, false, false
+	h.deaf = false
+	h.noDevices = false
+	h.noFrames = false
 	clear(h.cut)
 	for _, other := range s.hosts {
 		other.cut[h.n] = 0
@@ -405,9 +417,15 @@ func (s *sim) heal(h *host) {
 func (s *sim) addHost(standby bool, site string) {
 	n := len(s.hosts)
 	h := &host{
-		n: n, name: string(rune('a' + n)), id: gateway.ID{byte(n + 1), byte(s.rnd.Uint32())}, addr: netip.AddrFrom4([4]byte{192, 0, 2, byte(n + 1)}),
-		standby: standby, routes: map[model.Key]model.LastRoute{},
-		revoked: make([]bool, maxSimDevices), cut: make([]ports, maxSimHosts), sentTo: map[*simDevice]time.Time{},
+		n:       n,
+		name:    string(rune('a' + n)),
+		id:      gateway.ID{byte(n + 1), byte(s.rnd.Uint32())},
+		addr:    netip.AddrFrom4([4]byte{192, 0, 2, byte(n + 1)}),
+		standby: standby,
+		routes:  map[model.Key]model.LastRoute{},
+		revoked: make([]bool, maxSimDevices),
+		cut:     make([]ports, maxSimHosts),
+		sentTo:  map[*simDevice]time.Time{},
 	}
 	member := model.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
 	if s.addressing == balancerAddressing || s.addressing == announcedAddressing {
@@ -415,9 +433,12 @@ func (s *sim) addHost(standby bool, site string) {
 		if s.addressing == announcedAddressing {
 			b.Announced = balancerAddr
 		}
-		s.settings.Balancers[h.id], member.Public = b, b.Address
+		s.settings.Balancers[h.id] = b
+		member.Public = b.Address
 	}
-	s.hosts, s.settings.Members[h.id], s.phases = append(s.hosts, h), member, append(s.phases, make([]Phase, maxSimDevices))
+	s.hosts = append(s.hosts, h)
+	s.settings.Members[h.id] = member
+	s.phases = append(s.phases, make([]Phase, maxSimDevices))
 	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, term.Add(time.Duration(n-maxSimHosts) * time.Hour)})
 }
 
