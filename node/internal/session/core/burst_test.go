@@ -16,8 +16,8 @@ func TestBacklogsPostponeNothingForever(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var b burst
 		var free time.Duration // since anything has last waited
-		now := term
-		lastTurn := term // when nothing had last waited for the time of a retry
+		now := startTime
+		lastTurn := startTime // when nothing had last waited for the time of a retry
 		pauses := rapid.SliceOfN(rapid.IntRange(1, 60), 1, 4).Draw(t, "seconds between backlogs")
 		for _, pause := range slices.Repeat(pauses, 150) {
 			b.noteBacklog(now)

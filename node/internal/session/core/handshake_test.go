@@ -7,7 +7,7 @@ import (
 
 // Hours after the failure an owner still takes a busy device back from a peer test, and leaves an idle device alone.
 func TestLatePeerTestIsTakenBack(t *testing.T) {
-	p := partition{sides: sides{anyUnreachable: true}, changed: term, failed: term}
+	p := partition{sides: sides{anyUnreachable: true}, changed: startTime, failed: startTime}
 	busy, idle := new(device), new(device)
 	var r rehandshakes
 	sent := map[*device]int{} // re-handshakes
@@ -15,7 +15,7 @@ func TestLatePeerTestIsTakenBack(t *testing.T) {
 		silences := func(yield func(*device, time.Duration) bool) {
 			_ = yield(busy, age) && yield(idle, time.Minute+age)
 		}
-		for _, k := range r.due(&p, silences, term.Add(2*rehandshakeEnd+age)) {
+		for _, k := range r.due(&p, silences, startTime.Add(2*rehandshakeEnd+age)) {
 			sent[k]++
 		}
 		if age == peerTestStay && sent[busy] == 0 {
@@ -69,7 +69,7 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 	}
 }
 
-var term = time.Unix(1e9, 0)
+var startTime = time.Unix(1e9, 0)
 
 // If both sides of a split want a device, the side that ranks higher must have the last word.
 func TestHigherSideOutlastsTheOther(t *testing.T) {

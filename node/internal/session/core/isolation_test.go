@@ -16,7 +16,7 @@ func TestBackOffEnds(t *testing.T) {
 		var i isolation
 		var last time.Duration
 		for age := time.Duration(0); age < 3*time.Hour; age += time.Second {
-			now := term.Add(age)
+			now := startTime.Add(age)
 			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, outranked: true}, moreUnreachable: age == 0, network: now}
 			s.device = presence > 0 && age%presence == 0
 			if i.state == testingPeers {
@@ -42,7 +42,7 @@ func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 			var i isolation
 			peerTests := 0
 			for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
-				now := term.Add(age)
+				now := startTime.Add(age)
 				s := observation{sides: alone, moreUnreachable: age == 0, device: age == heardAt, network: now}
 				if i.state == testingPeers {
 					s.peerTest = result

@@ -60,7 +60,7 @@ import (
 
 // runScript runs a script until its end or its first failure.
 func runScript(script []string, tracing bool) *sim {
-	s := &sim{now: term, tracing: tracing, counts: map[string]int{}}
+	s := &sim{now: startTime, tracing: tracing, counts: map[string]int{}}
 	for _, line := range script {
 		line, _, _ = strings.Cut(line, "#")
 		if words := strings.Fields(line); len(words) > 0 && s.failure == "" {

@@ -57,7 +57,7 @@ type sim struct {
 }
 
 type event struct {
-	at      time.Duration // since term
+	at      time.Duration // since startTime
 	order   uint64
 	process *simGateway // nil: none
 	run     func()
@@ -77,13 +77,13 @@ func (h eventHeap) Less(i, j int) bool {
 // schedule runs a function later. If it belongs to a process, it waits while that process is frozen, and ends with the process.
 func (s *sim) schedule(after time.Duration, process *simGateway, run func()) {
 	s.order++
-	s.events = append(s.events, event{s.now.Sub(term) + max(after, 0), s.order, process, run})
+	s.events = append(s.events, event{s.now.Sub(startTime) + max(after, 0), s.order, process, run})
 	heap.Fix(&s.events, len(s.events)-1)
 }
 
 // runUntil lets time pass until the limit, the first failure, or until done returns true. It reports whether done did.
 func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
-	end := s.now.Sub(term) + max(limit, 0)
+	end := s.now.Sub(startTime) + max(limit, 0)
 	for sameTime := 0; s.failure == "" && s.events[0].at <= end; sameTime++ {
 		if done != nil && done() {
 			return true
@@ -93,7 +93,7 @@ func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
 		s.events[0] = s.events[last]
 		s.events = s.events[:last]
 		heap.Fix(&s.events, 0)
-		if at := term.Add(e.at); at.After(s.now) {
+		if at := startTime.Add(e.at); at.After(s.now) {
 			s.now = at
 			sameTime = 0
 		} else if sameTime > 10_000 {
@@ -107,7 +107,7 @@ func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
 			e.run()
 		}
 	}
-	s.now = term.Add(end)
+	s.now = startTime.Add(end)
 	return false
 }
 
@@ -130,7 +130,7 @@ func (s *sim) deviceOf(k model.Key) *simDevice { return s.devices[int(k[2])<<8|i
 
 func (s *sim) tracef(format string, args ...any) {
 	if s.tracing {
-		s.trace = append(s.trace, fmt.Sprintf("%8.3f ", s.now.Sub(term).Seconds())+fmt.Sprintf(format, args...))
+		s.trace = append(s.trace, fmt.Sprintf("%8.3f ", s.now.Sub(startTime).Seconds())+fmt.Sprintf(format, args...))
 	}
 }
 
@@ -439,7 +439,7 @@ func (s *sim) addHost(standby bool, site string) {
 	s.hosts = append(s.hosts, h)
 	s.settings.Members[h.id] = member
 	s.phases = append(s.phases, make([]Phase, maxSimDevices))
-	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, term.Add(time.Duration(n-maxSimHosts) * time.Hour)})
+	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, startTime.Add(time.Duration(n-maxSimHosts) * time.Hour)})
 }
 
 const (
