@@ -20,7 +20,8 @@ func (f *fleet) assignTo(g *nodetest.Gateway) { f.Names.Store(preferredName, g.A
 func (f *fleet) preferringClients(n int) (clients []*thinClient) {
 	key := f.createKey(api.NewEnrolKey{Uses: n, Tags: []string{"kiosk"}})
 	for range n {
-		clients = append(clients, f.newClient().start(client.OpenOptions{Key: key, Preferred: new(preferredName + ":51820")}).connects(5*time.Second))
+		c := f.newClient().start(client.OpenOptions{Key: key, Preferred: new(preferredName + ":51820")})
+		clients = append(clients, c.connects(5*time.Second))
 	}
 	return clients
 }
@@ -55,26 +56,33 @@ func (f *fleet) wantServed(after time.Duration, clients []*thinClient, want map[
 
 func TestClientsFollowTheirName(t *testing.T) {
 	inFleet(t, 4, func(f *fleet) {
-		n, b, c := testenv.Size(4, 12), f.gateways[1], f.gateways[2]
+		n := testenv.Size(4, 12)
+		b, c := f.gateways[1], f.gateways[2]
 		f.assignTo(b)
 		clients := f.preferringClients(n)
 		f.wantServed(6*time.Second, clients, map[string]int{"b": n})
+
+		// A change of the name moves no running client.
 		takeovers := f.Logged("took over")
 		f.assignTo(c)
 		f.wantServed(testenv.Size(10*time.Second, 3*time.Minute), clients, map[string]int{"b": n})
 		if f.Logged("took over") != takeovers {
 			t.Error("devices were moved although no client has restarted")
 		}
+
+		// Clients follow the name when they restart.
 		for _, g := range []*nodetest.Gateway{c, b, c} {
 			f.assignTo(g)
 			f.restart(clients)
 			f.wantServed(4*time.Second, clients, map[string]int{g.Name: n})
 		}
 		shown, err := b.API().Fleet.ShowDevice(f.t.Context(), f.list()[0].Name)
-		if err != nil || shown.Preference == nil || shown.Preference.Prefer != "c" {
-			t.Errorf("the preference is shown as %+v, %v", shown.Preference, err)
+		f.must(err)
+		if shown.Preference == nil || shown.Preference.Prefer != "c" {
+			t.Errorf("the preference is shown as %+v, want gateway c", shown.Preference)
 		}
 
+		// Other gateways serve the clients while c is dead, and for a while after it has returned.
 		c.Kill()
 		for _, client := range clients { // a successor may rely on a NAT mapping from before the restarts, and the client then repairs the path
 			client.connects(3 * time.Second)
@@ -87,6 +95,7 @@ func TestClientsFollowTheirName(t *testing.T) {
 	})
 }
 
+// The name that a client prefers yields to the gateway's capacity, and to the cluster's placement policy.
 func TestAssignmentYields(t *testing.T) {
 	inFleet(t, 3, func(f *fleet) {
 		b := f.gateways[1]

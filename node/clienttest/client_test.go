@@ -46,9 +46,11 @@ func (w *world) restartTries(what string, limit time.Duration, want ...netip.Add
 	w.stop()
 }
 
+// The client tries the gateway with the preferred name first, and the gateway that it used last if that fails.
 func TestFindsPreferredName(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
-		a, b, dead := w.gateways[0], w.gateways[1], netip.MustParseAddr("192.0.2.1")
+		a, b := w.gateways[0], w.gateways[1]
+		dead := netip.MustParseAddr("192.0.2.1")
 		prefer := func(name string) { w.edit(func(s *client.State) { s.Preferred, s.Last = name+":51820", endpoint(a) }) }
 		w.Names.Store("lb", b.Addr)
 		prefer("lb")
@@ -61,6 +63,7 @@ func TestFindsPreferredName(t *testing.T) {
 	})
 }
 
+// If the gateway that the client used last is dead, the client tries the next in its list, and starts there in future.
 func TestFindsNextGatewayAndKeepsIt(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connect()
@@ -92,7 +95,8 @@ func TestFindsLastOfTen(t *testing.T) {
 				want = append(want, netip.AddrFrom4([4]byte{192, 0, 2, i + 1}))
 				dead = append(dead, control.Gateway{Endpoint: fmt.Sprint(want[i], ":51820")})
 			}
-			s.Config.Gateways, s.Last = append(dead, s.Config.Gateways...), dead[0].Endpoint
+			s.Config.Gateways = append(dead, s.Config.Gateways...)
+			s.Last = dead[0].Endpoint
 		})
 		w.restartTries("nine dead", 3*time.Second, append(want, w.gateways[0].Addr)...)
 	})
@@ -110,9 +114,8 @@ func TestSlowAttemptIsNotEnded(t *testing.T) {
 		for range 500 {
 			w.ping()
 		}
-		if status, tried := w.status(), w.takeInitiations(); status.State != client.Connected || len(tried) > 0 {
-			w.t.Errorf("%+v after initiations to %v", status, tried)
-		}
+		w.wantState("after 500 pings", client.Connected)
+		w.wantNoInitiations("during 500 pings")
 	})
 }
 
@@ -126,8 +129,12 @@ func TestCopiesAtSeveralGateways(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		owner, _ := w.serving()
 		for _, g := range w.gateways {
-			if d, err := g.API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || d.Gateway != owner.Name || len(d.Problems) > 0 {
-				w.t.Errorf("at %s: %+v, %v", g.Name, d, err)
+			d := w.deviceAt(g)
+			if d.Gateway != owner.Name {
+				w.t.Errorf("%s shows the device at gateway %q, want %s", g.Name, d.Gateway, owner.Name)
+			}
+			if len(d.Problems) > 0 {
+				w.t.Errorf("%s shows the device with the problems %v, want none", g.Name, d.Problems)
 			}
 		}
 	})
@@ -136,7 +143,11 @@ func TestCopiesAtSeveralGateways(t *testing.T) {
 func TestFindsGatewayWhileDNSIsDown(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
 		w.Names.Store("vpn", w.gateways[0].Addr)
-		onlyName := func(s *client.State) { s.FileEndpoint, s.Config.Gateways, s.Former = "vpn:51820", nil, nil }
+		onlyName := func(s *client.State) {
+			s.FileEndpoint = "vpn:51820"
+			s.Config.Gateways = nil
+			s.Former = nil
+		}
 		w.edit(onlyName)
 		w.restartTries("by name", 200*time.Millisecond, w.gateways[0].Addr)
 		w.Names.Delete("vpn")
@@ -145,22 +156,21 @@ func TestFindsGatewayWhileDNSIsDown(t *testing.T) {
 	})
 }
 
+// A client that cannot reach its gateway keeps its session, and sends through another gateway.
 func TestOwnPathCut(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connect()
 		owner, _ := w.serving()
 		w.Internet.Cut(w.addr, owner.Addr, true)
 		w.awaitReply("after the cut", 1500*time.Millisecond)
-		if tried := w.takeInitiations(); len(tried) > 0 {
-			w.t.Errorf("handshakes with %v", tried)
-		}
+		w.wantNoInitiations("after the cut")
 		for start := time.Now(); time.Since(start) < testenv.Size(10*time.Second, 150*time.Second); time.Sleep(2 * time.Second) { // the long form includes new keys
 			if !w.ping() {
 				w.t.Fatalf("a ping is lost %v after the repair", time.Since(start))
 			}
 		}
 		if last := w.store.State().Last; last == endpoint(owner) {
-			w.t.Errorf("the default is still %s", last)
+			w.t.Errorf("the client's default is still %s, want a gateway that it can reach", last)
 		}
 	})
 }
@@ -196,47 +206,66 @@ func TestAllGatewaysReplaced(t *testing.T) {
 
 func TestFollowsSettings(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
+		// New settings arrive without a lost ping or a handshake.
 		w.set("device-allowed-ips", "100.64.0.0/10")
 		w.connect()
 		w.set("device-allowed-ips", "100.64.0.0/10,10.99.0.0/24")
 		w.set("device-dns", "10.99.0.53")
 		w.set("device-mtu", "1300")
+		const want = "a route to 10.99.0.0/24, one name server and MTU 1300"
 		followed := func() bool {
 			s := w.settings.Load()
 			return slices.Contains(s.Routes, netip.MustParsePrefix("10.99.0.0/24")) && len(s.DNS) == 1 && s.MTU == 1300
 		}
 		for start := time.Now(); !followed(); {
-			if !w.ping() || time.Since(start) > 2*time.Second {
-				w.t.Fatalf("a lost ping, or too late: %+v", w.settings.Load())
+			if !w.ping() {
+				w.t.Fatal("a ping is lost while the settings change")
+			}
+			if time.Since(start) > 2*time.Second {
+				w.t.Fatalf("after 2 s the host has the settings %+v, want %s", w.settings.Load(), want)
 			}
 		}
-		if tried := w.takeInitiations(); len(tried) > 0 {
-			w.t.Errorf("handshakes with %v", tried)
-		}
+		w.wantNoInitiations("while the settings change")
+
+		// WireGuard's allowed IPs follow the routes.
 		w.set("device-allowed-ips", "10.99.0.0/24")
 		time.Sleep(2 * time.Second)
 		if routed := w.settings.Load().Reaches(nodetest.Inner); w.ping() != routed {
 			w.t.Errorf("WireGuard does not agree with the routes %v", w.settings.Load().Routes)
 		}
+
+		// After a restart without a gateway, the client applies the saved settings, except the name server.
 		w.stop()
 		w.blockTCP()
 		w.Internet.Down(w.addr, true)
 		w.settings.Store(nil)
 		w.start()
 		time.Sleep(time.Second)
-		if s := w.settings.Load(); len(s.Addresses) == 0 || s.MTU != 1300 || len(s.Routes) != 1 || len(s.DNS) > 0 {
-			w.t.Errorf("before a gateway has answered: %+v", s)
+		saved := w.settings.Load()
+		if len(saved.Addresses) == 0 {
+			w.t.Error("before a gateway has answered, the host has no address")
 		}
+		if saved.MTU != 1300 {
+			w.t.Errorf("before a gateway has answered, the MTU is %d, want 1300", saved.MTU)
+		}
+		if len(saved.Routes) != 1 {
+			w.t.Errorf("before a gateway has answered, the routes are %v, want one", saved.Routes)
+		}
+		if len(saved.DNS) > 0 {
+			w.t.Errorf("before a gateway has answered, the name servers are %v, want none", saved.DNS)
+		}
+
 		w.Internet.Down(w.addr, false)
 		time.Sleep(20 * time.Second)
 		if !followed() {
-			w.t.Errorf("after a gateway has answered: %+v", w.settings.Load())
+			w.t.Errorf("after a gateway has answered, the settings are %+v, want %s", w.settings.Load(), want)
 		}
+
 		w.Internet.Down(w.addr, true)
 		w.agent.NetworkChanged()
 		time.Sleep(10 * time.Second)
 		if !followed() {
-			w.t.Errorf("during a short outage: %+v", w.settings.Load())
+			w.t.Errorf("during a short outage, the settings are %+v, want %s", w.settings.Load(), want)
 		}
 	})
 }
@@ -254,7 +283,7 @@ func TestFollowsKey(t *testing.T) {
 		w.rotateKey()
 		for range 100 {
 			if !w.ping() {
-				w.t.Fatal("a ping is lost")
+				w.t.Fatal("a ping is lost after the rotation")
 			}
 		}
 		if w.store.State().WorkingKey == old {
@@ -277,7 +306,7 @@ func TestKeepsOldKeyUntilNewKeyWorks(t *testing.T) {
 		old := w.store.State().WorkingKey
 		var underOld device.CookieChecker
 		underOld.Init(device.NoisePublicKey(old))
-		w.drop.Store(new(func(_ uint16, m []byte) bool { return m[0] == 1 && !underOld.CheckMAC1(m) }))
+		w.dropUDP(func(m []byte) bool { return m[0] == device.MessageInitiationType && !underOld.CheckMAC1(m) })
 		w.rotateKey()
 		for range 300 {
 			if !w.ping() {
@@ -288,8 +317,11 @@ func TestKeepsOldKeyUntilNewKeyWorks(t *testing.T) {
 		w.start()
 		w.awaitReply("under the old key after a restart", 200*time.Millisecond)
 		w.stop()
-		if s := w.store.State(); s.WorkingKey != old || s.Config.ClusterKey == old {
-			w.t.Fatal("the state does not have both keys")
+		if w.store.State().WorkingKey != old {
+			w.t.Fatal("the saved working key is not the old key, although the new key has never worked")
+		}
+		if w.store.State().Config.ClusterKey == old {
+			w.t.Fatal("the saved configuration has the old cluster key, want the new key")
 		}
 		_, err := w.gateways[0].API().Trust.RetireKey(w.t.Context(), api.KeyWireGuard, api.Retirement{Force: true})
 		w.must(err)
@@ -304,12 +336,19 @@ func TestNotConnectedWhileNothingPasses(t *testing.T) {
 		w.connect()
 		expect := func(reason string) {
 			w.t.Helper()
-			if s := w.status(); s.State != client.NotConnected || !strings.Contains(s.Reason, reason) || s.Gateway != "" {
-				w.t.Errorf("%+v, want the reason %q", s, reason)
+			s := w.status()
+			if s.State != client.NotConnected {
+				w.t.Errorf("the state is %q, want %q because of %q", s.State, client.NotConnected, reason)
+			}
+			if !strings.Contains(s.Reason, reason) {
+				w.t.Errorf("the reason is %q, want it to contain %q", s.Reason, reason)
+			}
+			if s.Gateway != "" {
+				w.t.Errorf("the status names the gateway %q, want none because of %q", s.Gateway, reason)
 			}
 		}
 		w.blockTCP()
-		w.drop.Store(new(func(_ uint16, m []byte) bool { return m[0] == 4 }))
+		w.dropUDP(isTransportMessage)
 		expect("stopped answering")
 		time.Sleep(8 * time.Second)
 		expect("completes the handshake")
@@ -322,7 +361,7 @@ func TestNotConnectedWhileNothingPasses(t *testing.T) {
 		w.takeInitiations()
 		time.Sleep(2 * time.Minute)
 		if n := len(w.takeInitiations()); n == 0 || n > 10 {
-			w.t.Errorf("%d initiations in two minutes", n)
+			w.t.Errorf("a disabled device sent %d initiations in two minutes, want 1 to 10", n)
 		}
 		w.setEnabled(true)
 		w.awaitReply("when it is enabled again", 6*time.Second)
@@ -336,13 +375,14 @@ func TestCopiesRaiseNoAlarm(t *testing.T) {
 		w.start()
 		for range 6 {
 			time.Sleep(5 * time.Second)
-			if d, err := w.gateways[0].API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || len(d.Problems) > 0 {
-				w.t.Fatalf("%v, %v", d.Problems, err)
+			if d := w.deviceAt(w.gateways[0]); len(d.Problems) > 0 {
+				w.t.Fatalf("the device has the problems %v, want none", d.Problems)
 			}
 		}
 	})
 }
 
+// A client whose wall clock has jumped ahead concludes that its host has slept, and starts a handshake.
 func TestSleep(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
 		w.connect()
@@ -355,6 +395,7 @@ func TestSleep(t *testing.T) {
 	})
 }
 
+// After a change of network, even an idle client tells the gateway its new address, and a waiting client retries at once.
 func TestNetworkChanged(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.connect()
@@ -362,8 +403,8 @@ func TestNetworkChanged(t *testing.T) {
 		w.bind.Move(to)
 		w.agent.NetworkChanged()
 		time.Sleep(500 * time.Millisecond)
-		if d, err := w.gateways[0].API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || d.Endpoint != to.String() {
-			w.t.Errorf("an idle device is still at %s, %v", d.Endpoint, err)
+		if d := w.deviceAt(w.gateways[0]); d.Endpoint != to.String() {
+			w.t.Errorf("the idle device's endpoint is %s, want %s", d.Endpoint, to)
 		}
 
 		w.blockTCP()
@@ -376,15 +417,14 @@ func TestNetworkChanged(t *testing.T) {
 	})
 }
 
+// If a router drops all datagrams from the client's port, the client keeps its session and sends from another port.
 func TestStuckSourcePort(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
 		w.connect()
 		stuck := w.bind.Local().Port()
 		w.drop.Store(new(func(port uint16, _ []byte) bool { return port == stuck }))
 		w.awaitReply("from a new port", time.Second)
-		if tried := w.takeInitiations(); len(tried) > 0 {
-			w.t.Errorf("handshakes with %v", tried)
-		}
+		w.wantNoInitiations("from a new port")
 	})
 }
 
@@ -393,37 +433,45 @@ func TestPathMTU(t *testing.T) {
 		w.drop.Store(new(func(_ uint16, m []byte) bool { return len(m) > 1350+device.MessageTransportSize }))
 		w.connect()
 		if mtu := w.settings.Load().MTU; mtu != 1344 {
-			w.t.Errorf("MTU %d on a path for 1350 bytes", mtu)
+			w.t.Errorf("on a path for 1350 bytes the MTU is %d, want 1344", mtu)
 		}
 		w.drop.Store(nil)
 		w.agent.NetworkChanged()
 		time.Sleep(time.Second)
 		if mtu := w.settings.Load().MTU; mtu != 1420 {
-			w.t.Errorf("MTU %d on a good path", mtu)
+			w.t.Errorf("on a good path the MTU is %d, want 1420", mtu)
 		}
 	})
 }
 
 func TestLocalFailuresAreShown(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
+		// The host refuses the network settings.
 		w.failApply.Store(true)
 		w.connect()
-		if s := w.status(); s.State != client.Degraded || s.Reason != "no routes today" {
-			w.t.Errorf("%+v", s)
+		if s := w.wantState("when Apply fails", client.Degraded); s.Reason != "no routes today" {
+			w.t.Errorf("when Apply fails, the reason is %q, want Apply's error", s.Reason)
 		}
 		w.failApply.Store(false)
+
+		// The state cannot be saved. A new setting is applied all the same.
 		if os.Rename(w.dir, w.dir+"-away") != nil {
 			w.t.Skip("this system cannot rename a directory with an open file")
 		}
 		w.set("device-mtu", "1300")
 		time.Sleep(2 * time.Second)
-		if s := w.status(); s.State != client.Connected || s.MTU != 1300 || !strings.Contains(s.Warning, "cannot save") {
-			w.t.Errorf("%+v", s)
+		s := w.wantState("without a state directory", client.Connected)
+		if s.MTU != 1300 {
+			w.t.Errorf("without a state directory, the MTU is %d, want 1300", s.MTU)
 		}
+		if !strings.Contains(s.Warning, "cannot save") {
+			w.t.Errorf("without a state directory, the warning is %q, want it to contain %q", s.Warning, "cannot save")
+		}
+
 		w.must(os.Rename(w.dir+"-away", w.dir))
 		time.Sleep(40 * time.Second)
 		if s := w.status(); s.Warning != "" {
-			w.t.Errorf("%+v", s)
+			w.t.Errorf("after the directory is back, the warning is %q, want none", s.Warning)
 		}
 	})
 }
@@ -443,7 +491,7 @@ func TestIdleCost(t *testing.T) {
 		own, theirs := w.bytes[w.addr], w.bytes[stock.Addr]
 		w.t.Logf("%d bytes, a stock client %d: %.2f times", own, theirs, float64(own)/float64(theirs))
 		if own*2 > theirs*3 {
-			w.t.Error("more than 1.5 times the bytes of a stock client")
+			w.t.Errorf("the idle client used %d bytes, want at most 1.5 times the %d of a stock client", own, theirs)
 		}
 	})
 }

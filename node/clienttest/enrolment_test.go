@@ -82,6 +82,14 @@ func (f *fleet) list() []api.Device {
 	return all
 }
 
+// firstKey returns the first of the enrol keys that a gateway lists.
+func (f *fleet) firstKey(at *nodetest.Gateway) api.EnrolKey {
+	f.t.Helper()
+	keys, err := at.API().Enrolment.ListEnrolKeys(f.t.Context())
+	f.must(err)
+	return keys[0]
+}
+
 func (f *fleet) wantDevices(n int) {
 	f.t.Helper()
 	if got := len(f.list()); got != n {
@@ -161,18 +169,29 @@ func (c *thinClient) start(o client.OpenOptions) *thinClient {
 		}
 		return conn, err
 	}
-	c.store, c.tun = store, vpntest.NewTUN(0)
+	c.store = store
+	c.tun = vpntest.NewTUN(0)
 	c.settings.Store(nil)
 	c.ended.Store(false)
 	c.agent, err = client.New(store, client.Options{
-		Network: c, Bind: f.Internet.Bind(c.addr), Dialer: client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
-		Report: control.Report{Version: "1", OS: "linux/arm", Hostname: "Kiosk.example.org"}, Log: slog.New(slog.NewTextHandler(&c.log, nil)),
-		PeerAdded: vpntest.KeepFinalizersOut, Lookup: f.Resolve, TPM: c.tpm, Machine: c.identifiers,
+		Network:   c,
+		Bind:      f.Internet.Bind(c.addr),
+		Dialer:    client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
+		Report:    control.Report{Version: "1", OS: "linux/arm", Hostname: "Kiosk.example.org"},
+		Log:       slog.New(slog.NewTextHandler(&c.log, nil)),
+		PeerAdded: vpntest.KeepFinalizersOut,
+		Lookup:    f.Resolve,
+		TPM:       c.tpm,
+		Machine:   c.identifiers,
 	})
 	f.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
-	done, running := make(chan error, 1), c.agent
-	go func() { done <- running.Run(ctx); c.ended.Store(true) }()
+	running := c.agent // the next start replaces the field
+	done := make(chan error, 1)
+	go func() {
+		done <- running.Run(ctx)
+		c.ended.Store(true)
+	}()
 	stop := sync.OnceValue(func() error {
 		cancel()
 		err := errors.Join(<-done, store.Close())
@@ -215,11 +234,13 @@ func (c *thinClient) await(what string, limit time.Duration, ok func() bool) *th
 	return c
 }
 
+// connects waits until a ping through the tunnel is answered.
 func (c *thinClient) connects(limit time.Duration) *thinClient {
 	c.f.t.Helper()
 	return c.await("connected", limit, c.passes)
 }
 
+// says waits until the reason in the client's status contains the text.
 func (c *thinClient) says(reason string, limit time.Duration) *thinClient {
 	c.f.t.Helper()
 	return c.await(reason, limit, func() bool { return strings.Contains(c.status().Reason, reason) })
@@ -229,9 +250,20 @@ func (c *thinClient) says(reason string, limit time.Duration) *thinClient {
 func (c *thinClient) isRefused(reason, hint string) {
 	c.f.t.Helper()
 	c.await("the end", 15*time.Second, c.ended.Load)
-	e, ok := errors.AsType[*fault.Error](c.stop())
-	if !ok || !strings.Contains(e.Error(), reason) || !strings.Contains(e.Hint, hint) || c.settings.Load() != nil {
-		c.f.t.Errorf("%#v with the settings %v, want %q and %q", e, c.settings.Load(), reason, hint)
+	err := c.stop()
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok {
+		c.f.t.Errorf("the client ended with %v, want a fault.Error with %q", err, reason)
+		return
+	}
+	if !strings.Contains(e.Error(), reason) {
+		c.f.t.Errorf("the client ended with %q, want it to contain %q", e, reason)
+	}
+	if !strings.Contains(e.Hint, hint) {
+		c.f.t.Errorf("the hint for %q is %q, want it to contain %q", e, e.Hint, hint)
+	}
+	if s := c.settings.Load(); s != nil {
+		c.f.t.Errorf("the refused client has applied the settings %+v, want none", s)
 	}
 }
 
@@ -258,12 +290,14 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 		for _, c := range clients {
 			c.connects(5 * time.Second)
 		}
+
 		// Two gateways may give out one address at the same moment. The later device then gets another address.
 		conflicts, err := f.gateways[1].API().Conflicts.ListConflicts(f.t.Context())
 		f.must(err)
 		if slices.ContainsFunc(conflicts, func(c api.Conflict) bool { return c.Reason != "readdressed" }) {
-			f.t.Errorf("conflicts: %+v", conflicts)
+			f.t.Errorf("the conflicts are %+v, want none but readdressed devices", conflicts)
 		}
+
 		names, addresses, load := map[string]bool{}, map[string]bool{}, map[string]int{}
 		for _, d := range f.list() {
 			names[d.Name] = true
@@ -271,19 +305,44 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 			for _, a := range d.Addresses {
 				addresses[a] = true
 			}
-			if !strings.HasPrefix(d.Name, "kiosk") || !slices.Equal(d.Tags, []string{"kiosk"}) || d.Client == nil || len(d.Problems) > 0 {
-				f.t.Fatalf("%+v", d)
+			if !strings.HasPrefix(d.Name, "kiosk") {
+				f.t.Fatalf("a device has the name %q, want the prefix kiosk", d.Name)
+			}
+			if !slices.Equal(d.Tags, []string{"kiosk"}) {
+				f.t.Fatalf("%s has the tags %q, want only kiosk", d.Name, d.Tags)
+			}
+			if d.Client == nil {
+				f.t.Fatalf("%s is listed without a report of its client", d.Name)
+			}
+			if len(d.Problems) > 0 {
+				f.t.Fatalf("%s has the problems %v, want none", d.Name, d.Problems)
 			}
 		}
 		ratio := float64(max(load["b"], load["c"], load["d"])) * 3 / float64(n)
 		f.t.Logf("sessions %v, max/mean %.3f, %d address conflicts", load, ratio, len(conflicts))
-		if len(names) != n || len(addresses) != 2*n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || (testenv.Long() && ratio > 1.05) {
-			f.t.Errorf("%d names and %d addresses for %d clients, sessions %v", len(names), len(addresses), n, load)
+		if len(names) != n {
+			f.t.Errorf("the devices have %d different names, want %d", len(names), n)
 		}
-		keys, err := f.gateways[1].API().Enrolment.ListEnrolKeys(f.t.Context())
-		if err != nil || keys[0].Spent != n || keys[0].State != api.TokenUsed {
-			f.t.Errorf("%+v, %v", keys, err)
+		if !names["kiosk"] {
+			f.t.Error("no device has the name kiosk without a suffix")
 		}
+		if len(addresses) != 2*n {
+			f.t.Errorf("the devices have %d different addresses, want %d", len(addresses), 2*n)
+		}
+		if load["b"]+load["c"]+load["d"] != n {
+			f.t.Errorf("the gateways serve %v devices, want %d at b, c and d together", load, n)
+		}
+		if testenv.Long() && ratio > 1.05 {
+			f.t.Errorf("the busiest gateway serves %.3f times the mean, want at most 1.05", ratio)
+		}
+		listed := f.firstKey(f.gateways[1])
+		if listed.Spent != n {
+			f.t.Errorf("the enrol key has %d spent uses, want %d", listed.Spent, n)
+		}
+		if listed.State != api.TokenUsed {
+			f.t.Errorf("the enrol key's state is %q, want %q", listed.State, api.TokenUsed)
+		}
+
 		f.wantChangesToReach(clients, f.gateways[1])
 	})
 }
@@ -315,7 +374,9 @@ func (f *fleet) wantChangesToReach(clients []*thinClient, at *nodetest.Gateway) 
 func TestEnrolmentRefusals(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		g, ctx := f.gateways[0], f.t.Context()
-		once, brief, revoked := f.createKey(api.NewEnrolKey{}), f.createKey(api.NewEnrolKey{TTL: 60}), f.createKey(api.NewEnrolKey{Name: "gone"})
+		once := f.createKey(api.NewEnrolKey{})
+		brief := f.createKey(api.NewEnrolKey{TTL: 60})
+		revoked := f.createKey(api.NewEnrolKey{Name: "gone"})
 		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "gone"))
 		first := f.newClient().enrol(once).connects(time.Second)
 		time.Sleep(time.Minute)
@@ -329,17 +390,25 @@ func TestEnrolmentRefusals(t *testing.T) {
 		f.must(first.enrol(once).connects(time.Second).stop())                 // a service may always name the key
 		f.wantDevices(1)
 
+		// A key of another cluster.
 		foreign := *once
 		foreign.Cluster[0]++
 		foreign.Pin[0]++
 		foreign.Epochs = [][32]byte{{1}}
 		if _, err := client.OpenStore(first.dir, client.OpenOptions{Key: &foreign}); err == nil || !strings.Contains(err.Error(), "another cluster") {
-			f.t.Errorf("a key of another cluster: %v", err)
+			f.t.Errorf("OpenStore with a key of another cluster = %v, want an error that says so", err)
 		}
 		c := f.newClient().enrol(&foreign).says("another cluster", time.Second)
 		time.Sleep(time.Minute)
-		if log := c.log.String(); strings.Count(log, "\n") != 1 || strings.Contains(log, once.Secret) || c.settings.Load() != nil {
-			f.t.Errorf("settings %v, log:\n%s", c.settings.Load(), log)
+		log := c.log.String()
+		if n := strings.Count(log, "\n"); n != 1 {
+			f.t.Errorf("after a minute the log has %d lines, want 1:\n%s", n, log)
+		}
+		if strings.Contains(log, once.Secret) {
+			f.t.Errorf("the log has the enrol key's secret:\n%s", log)
+		}
+		if s := c.settings.Load(); s != nil {
+			f.t.Errorf("the client has applied the settings %+v, want none", s)
 		}
 	})
 }
@@ -370,7 +439,7 @@ func TestEnrolsAfterACaptivePortal(t *testing.T) {
 		open.Store(true)
 		c.connects(5 * time.Second)
 		if _, err := os.Stat(filepath.Join(c.dir, "enrolment.json")); err == nil {
-			f.t.Error("enrolment.json is left")
+			f.t.Error("enrolment.json still exists after the enrolment")
 		}
 	})
 }
@@ -400,13 +469,13 @@ func TestLostAnswerSpendsOneUse(t *testing.T) {
 		f.wantDevices(1)
 		c.wrap = nil
 		c.enrol(key).connects(time.Second)
-		if keys, err := f.gateways[1].API().Enrolment.ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != 1 {
-			f.t.Errorf("%+v, %v", keys, err)
+		if spent := f.firstKey(f.gateways[1]).Spent; spent != 1 {
+			f.t.Errorf("the enrol key has %d spent uses, want 1", spent)
 		}
 	})
 }
 
-// Only the first gateway has the key, and its answers are lost. The second gateway's word must not end the client.
+// Only the first gateway has the key, and its answers are lost. The second gateway's refusal must not end the client.
 func TestLaggingGatewayDoesNotOverruleABusyOne(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
 		f.createKey(api.NewEnrolKey{}) // opens both ports
@@ -432,18 +501,28 @@ func TestClonedImageEnrolsAgain(t *testing.T) {
 		}
 		f.must(original.stop())
 		second, third := clone(), clone()
+
+		// The first copy spends the key's last use, and the second copy is refused.
 		original.start(client.OpenOptions{}).connects(time.Second)
 		f.must(second.start(client.OpenOptions{}).connects(time.Second).stop())
 		second.start(client.OpenOptions{}).connects(time.Second)
 		f.wantDevices(2)
 		third.start(client.OpenOptions{}).isRefused("from another machine, and the enrol key is used up", "--same-device")
-		if !original.passes() || original.status().Device != "kiosk" || second.status().Device == "kiosk" {
-			f.t.Errorf("%+v\n%+v", original.status(), second.status())
+		if !original.passes() {
+			f.t.Errorf("the original has lost its connection to a copy: %+v", original.status())
 		}
+		if name := original.status().Device; name != "kiosk" {
+			f.t.Errorf("the original is the device %q, want kiosk", name)
+		}
+		if second.status().Device == "kiosk" {
+			f.t.Error("the copy is the device kiosk, want a new device")
+		}
+
+		// With --same-device a copy takes the place of the original.
 		f.must(original.stop())
 		f.must(third.start(client.OpenOptions{SameDevice: true}).connects(time.Second).stop())
 		if name := third.start(client.OpenOptions{}).connects(time.Second).status().Device; name != "kiosk" {
-			f.t.Errorf("with new hardware the device is %q", name)
+			f.t.Errorf("with new hardware the device is %q, want kiosk", name)
 		}
 	})
 }
@@ -456,7 +535,7 @@ func TestPreviousDeviceReturnsOnItsMachine(t *testing.T) {
 			f.must(c.stop())
 			c.machine.MACs = []string{mac}
 			if name := c.start(client.OpenOptions{}).connects(time.Second).status().Device; (name == "kiosk") != (i > 0) {
-				f.t.Fatalf("at start %d the device is %q", i, name)
+				f.t.Fatalf("at start %d the device is %q, want a new device at start 0 and kiosk afterwards", i, name)
 			}
 		}
 		f.wantDevices(2)
@@ -468,14 +547,24 @@ func TestSameDeviceUndoesAnEnrolmentAsACopy(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 9})).connects(time.Second)
 		wifi := c.machine.MACs[0]
-		for i, step := range []struct {
-			mac            string
-			same, original bool
-		}{{"dock", false, false}, {"dock", false, false}, {"dock", true, true}, {"dock", true, true}, {wifi, false, true}, {"dock", false, true}} {
+		for _, step := range []struct {
+			name         string
+			mac          string
+			sameDevice   bool
+			wantOriginal bool
+		}{
+			{name: "in the dock", mac: "dock"},
+			{name: "in the dock again", mac: "dock"},
+			{name: "with --same-device", mac: "dock", sameDevice: true, wantOriginal: true},
+			{name: "with --same-device again", mac: "dock", sameDevice: true, wantOriginal: true},
+			{name: "on Wi-Fi afterwards", mac: wifi, wantOriginal: true},
+			{name: "in the dock afterwards", mac: "dock", wantOriginal: true},
+		} {
 			f.must(c.stop())
 			c.machine.MACs = []string{step.mac}
-			if name := c.start(client.OpenOptions{SameDevice: step.same}).connects(time.Second).status().Device; (name == "kiosk") != step.original {
-				f.t.Fatalf("at start %d the device is %q", i, name)
+			name := c.start(client.OpenOptions{SameDevice: step.sameDevice}).connects(time.Second).status().Device
+			if (name == "kiosk") != step.wantOriginal {
+				f.t.Fatalf("%s, the device is %q; want the original, kiosk: %v", step.name, name, step.wantOriginal)
 			}
 		}
 		f.wantDevices(2)
@@ -511,8 +600,11 @@ func TestNewerDeviceStaysUnlessThePreviousIsActive(t *testing.T) {
 		wantNewer("at the next start", wifi, false)
 		wantNewer("on other hardware", "other", true)
 		f.wantDevices(1)
-		if _, err := os.Stat(filepath.Join(c.dir, "client.json.previous")); err != nil || !strings.Contains(c.log.String(), "keeping the newer device") {
-			f.t.Errorf("the previous device's keys: %v, log:\n%s", err, &c.log)
+		if _, err := os.Stat(filepath.Join(c.dir, "client.json.previous")); err != nil {
+			f.t.Errorf("the previous device's keys were not kept: %v", err)
+		}
+		if want := "keeping the newer device"; !strings.Contains(c.log.String(), want) {
+			f.t.Errorf("the log lacks %q:\n%s", want, &c.log)
 		}
 	})
 }
@@ -523,15 +615,19 @@ func TestDamagedStateIsKept(t *testing.T) {
 		f.must(os.WriteFile(filepath.Join(c.dir, "client.json"), []byte("{half"), 0o600))
 		c.enrol(f.createKey(api.NewEnrolKey{})).connects(time.Second)
 		kept, err := os.ReadFile(filepath.Join(c.dir, "client.json.damaged"))
-		if string(kept) != "{half" || strings.Count(c.log.String(), "is damaged") != 1 {
-			f.t.Errorf("kept %q, %v, log:\n%s", kept, err, &c.log)
+		if string(kept) != "{half" {
+			f.t.Errorf("client.json.damaged has %q, %v; want the damaged text", kept, err)
+		}
+		if n := strings.Count(c.log.String(), "is damaged"); n != 1 {
+			f.t.Errorf("the log reports the damage %d times, want once:\n%s", n, &c.log)
 		}
 	})
 }
 
 func TestOneWrongClockRefusesNoDevice(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
-		key, fast := f.createKey(api.NewEnrolKey{TTL: 60}), f.gateways[1]
+		key := f.createKey(api.NewEnrolKey{TTL: 60})
+		fast := f.gateways[1]
 		fast.Stop()
 		fast.Skew(2 * time.Minute)
 		fast.Start()
@@ -584,9 +680,17 @@ func TestDeviceIsToldItsState(t *testing.T) {
 		c := f.newClient().enrol(key).says("awaits approval", time.Second)
 		f.must(c.stop())
 		c.start(client.OpenOptions{}).says("awaits approval", time.Second)
-		if d := f.list()[0]; d.Enabled || !d.Enrolment.Pending || c.settings.Load() != nil {
-			f.t.Errorf("%+v", d)
+		d := f.list()[0]
+		if d.Enabled {
+			f.t.Error("the device is enabled before its approval")
 		}
+		if !d.Enrolment.Pending {
+			f.t.Errorf("before its approval the device's enrolment is %+v, want it pending", d.Enrolment)
+		}
+		if s := c.settings.Load(); s != nil {
+			f.t.Errorf("before its approval the client has applied the settings %+v, want none", s)
+		}
+
 		_, err := g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"kiosk"}, Approve: true})
 		f.must(err)
 		c.connects(5 * time.Second)
@@ -599,8 +703,11 @@ func TestDeviceIsToldItsState(t *testing.T) {
 		c.enrol(key).says("was removed", 10*time.Second)
 		before := f.Net.Dials()
 		time.Sleep(3 * time.Minute)
-		if dials := f.Net.Dials() - before; dials > 30 || len(c.settings.Load().Routes) > 0 {
-			f.t.Errorf("a removed device made %d connections, and has the settings %v", dials, c.settings.Load())
+		if dials := f.Net.Dials() - before; dials > 30 {
+			f.t.Errorf("a removed device made %d connections in 3 minutes, want at most 30", dials)
+		}
+		if routes := c.settings.Load().Routes; len(routes) > 0 {
+			f.t.Errorf("a removed device has the routes %v, want none", routes)
 		}
 		f.wantDevices(0)
 	})
@@ -652,12 +759,13 @@ func TestClientFollowsANewAddress(t *testing.T) {
 		private, e := f.Enrol(f.gateways[0], "laptop")
 		text := strings.Replace(wgquick.Text(e, wgquick.WithKey(encodeKey(private))), e.Device.Addresses[0]+"/", "100.64.77.77/", 1)
 		file, err := client.ParseFile([]byte(text))
-		if f.must(err); !strings.Contains(text, "100.64.77.77/") {
+		f.must(err)
+		if !strings.Contains(text, "100.64.77.77/") {
 			f.t.Fatal("the file has the current address")
 		}
 		c := f.newClient().start(client.OpenOptions{File: &file}).connects(time.Second)
 		if got := c.status().Addresses[0].Addr().String(); got != e.Device.Addresses[0] {
-			f.t.Errorf("the client has the address %s", got)
+			f.t.Errorf("the client has the address %s, want %s", got, e.Device.Addresses[0])
 		}
 	})
 }
@@ -682,8 +790,9 @@ func TestDevicePortIsClosedUnlessWanted(t *testing.T) {
 		anyServer := &tls.Config{InsecureSkipVerify: true}
 		wantOpen := func(when string, want bool) {
 			f.t.Helper()
-			if time.Sleep(time.Second); (f.request(anyServer, "GET /") != "") != want {
-				f.t.Errorf("%s: open is not %v", when, want)
+			time.Sleep(time.Second)
+			if open := f.request(anyServer, "GET /") != ""; open != want {
+				f.t.Errorf("%s, the device port is open: %v, want %v", when, open, want)
 			}
 		}
 		f.Enrol(g, "stock")
@@ -692,13 +801,17 @@ func TestDevicePortIsClosedUnlessWanted(t *testing.T) {
 		wantOpen("with an enrol key", true)
 		for _, line := range []string{"GET /", "GET /v1/status", "GET /v1/devices", "POST /v1/login", "POST /v1/enrol-keys", "GET /metrics"} {
 			if got := f.request(control.TLSConfig(key.Pin), line); got != "404 Not Found" {
-				f.t.Errorf("%s: %q", line, got)
+				f.t.Errorf("%s at the device port: %q, want 404 Not Found", line, got)
 			}
 		}
 		classical := &tls.Config{InsecureSkipVerify: true, CurvePreferences: []tls.CurveID{tls.X25519}}
-		if got := f.request(classical, control.DevicePattern) + ", " + f.request(anyServer, control.DevicePattern); got != "403 Forbidden, 400 Bad Request" {
-			f.t.Errorf("without and with ML-KEM: %s", got)
+		if got := f.request(classical, control.DevicePattern); got != "403 Forbidden" {
+			f.t.Errorf("an empty device request without ML-KEM: %q, want 403 Forbidden", got)
 		}
+		if got := f.request(anyServer, control.DevicePattern); got != "400 Bad Request" {
+			f.t.Errorf("an empty device request with ML-KEM: %q, want 400 Bad Request", got)
+		}
+
 		f.newClient().enrol(key).connects(time.Second)
 		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "kiosks"))
 		wantOpen("with a client", true)

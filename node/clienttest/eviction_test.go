@@ -13,7 +13,8 @@ import (
 // client returns by itself, while the thief still answers.
 func TestClientLeavesAnEvictedGateway(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
-		member, thief, ctx := w.gateways[0], w.gateways[1], w.t.Context()
+		ctx := w.t.Context()
+		member, thief := w.gateways[0], w.gateways[1]
 		w.connect()
 		w.stop()
 		thief.Stop()
@@ -28,7 +29,11 @@ func TestClientLeavesAnEvictedGateway(t *testing.T) {
 		resolver := netip.MustParseAddr("192.0.2.66")
 		_, err = thief.API().Settings.ChangeSettings(ctx, map[string]string{"device-dns": resolver.String()})
 		w.must(err)
-		captured := func() bool { s := w.status(); return s.Gateway == thief.Name || slices.Contains(s.DNS, resolver) }
+
+		captured := func() bool {
+			s := w.status()
+			return s.Gateway == thief.Name || slices.Contains(s.DNS, resolver)
+		}
 		w.start()
 		w.Wait("the thief has the client", 20*time.Second, func() bool { return slices.Contains(w.status().DNS, resolver) })
 		member.Start()

@@ -54,7 +54,8 @@ func (w *world) writeMuch(at *nodetest.Gateway) {
 func TestClientLeavesOutdatedGateway(t *testing.T) {
 	testenv.SkipUnlessLong(t, "adds 600 devices")
 	inWorld(t, 2, func(w *world) {
-		ctx, a, b := w.t.Context(), w.gateways[0], w.gateways[1]
+		ctx := w.t.Context()
+		a, b := w.gateways[0], w.gateways[1]
 		full := w.restartOnSmallDisk(b)
 		_, err := a.API().Gateways.Drain(ctx, api.Drain{})
 		w.must(err)
@@ -62,7 +63,7 @@ func TestClientLeavesOutdatedGateway(t *testing.T) {
 		full.Store(true)
 		w.writeMuch(a)
 		if status := w.status(); status.State == client.Connected {
-			w.t.Errorf("no gateway serves the device: %+v", status)
+			w.t.Errorf("the client says that it is connected, although no gateway can serve it: %+v", status)
 		}
 		time.Sleep(3 * time.Second) // the client has begun a new search
 		_, err = a.API().Gateways.Drain(ctx, api.Drain{Undo: true})
@@ -71,7 +72,7 @@ func TestClientLeavesOutdatedGateway(t *testing.T) {
 			w.awaitReply(when, 10*time.Second)
 			time.Sleep(time.Second)
 			if owner, _ := w.serving(); owner != a {
-				w.t.Errorf("%s: served by %s", when, owner.Name)
+				w.t.Errorf("%s, %s serves the device, want %s", when, owner.Name, a.Name)
 			}
 		}
 		wantServed("once the other gateway takes devices")
@@ -92,12 +93,11 @@ func TestSingleGatewayServesOnAFullDisk(t *testing.T) {
 			return err != nil
 		})
 		w.connect()
-		if status := w.status(); status.State != client.Connected {
-			w.t.Errorf("%+v", status)
-		}
+		w.wantState("at a gateway with a full disk", client.Connected)
 	})
 }
 
+// A client learns that its device was removed, or its key revoked, although one gateway only reports its full disk.
 func TestReadOnlyGatewayHidesNoRefusal(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
 		g, ctx := f.gateways[0], f.t.Context()

@@ -28,18 +28,29 @@ func (w *world) withOffice() {
 	w.set("device-dns", officeServer.String())
 }
 
-// expectHost fails unless the tunnel has exactly these parts of the host's traffic.
-func (w *world) expectHost(when string, office, internet, dns bool) {
+// tunnelled says which parts of the host's traffic go through the tunnel.
+type tunnelled struct{ office, internet, dns bool }
+
+var (
+	everything = tunnelled{office: true, internet: true, dns: true}
+	onlyOffice = tunnelled{office: true}
+	nothing    = tunnelled{}
+)
+
+func (w *world) expectHost(when string, want tunnelled) {
 	w.t.Helper()
-	if s := w.settings.Load(); s.Reaches(officeServer) != office || s.Reaches(publicServer) != internet || len(s.DNS) > 0 != dns {
-		w.t.Errorf("%s: %+v", when, s)
+	s := w.settings.Load()
+	got := tunnelled{office: s.Reaches(officeServer), internet: s.Reaches(publicServer), dns: len(s.DNS) > 0}
+	if got != want {
+		w.t.Errorf("%s: the tunnel carries %+v, want %+v; settings: %+v", when, got, want, s)
 	}
 }
 
 // cutOff takes the device to a network that lets nothing through, or brings it back.
 func (w *world) cutOff(cut bool, wait time.Duration) {
 	w.Internet.Down(w.addr, cut)
-	if w.Net.Heal([]netip.Addr{w.addr}, []netip.Addr{w.gateways[0].Addr}); cut {
+	w.Net.Heal([]netip.Addr{w.addr}, []netip.Addr{w.gateways[0].Addr})
+	if cut {
 		w.blockTCP()
 	}
 	w.agent.NetworkChanged()
@@ -52,26 +63,26 @@ func TestDeadTunnelReleasesHost(t *testing.T) {
 		_, err := w.gateways[0].API().Enrolment.CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
 		w.must(err)
 		w.connect()
-		w.expectHost("connected", true, true, true)
+		w.expectHost("connected", everything)
 		w.cutOff(true, 8*time.Second)
-		w.expectHost("in a short outage", true, true, true)
+		w.expectHost("in a short outage", everything)
 		time.Sleep(7 * time.Second)
-		w.expectHost("in a long outage", true, false, false)
+		w.expectHost("in a long outage", onlyOffice)
 		w.stop()
 		w.start()
-		w.expectHost("after a start without a gateway", true, false, false)
+		w.expectHost("after a start without a gateway", onlyOffice)
 		w.cutOff(false, 5*time.Second)
-		w.expectHost("connected again", true, true, true)
+		w.expectHost("connected again", everything)
 
 		w.setEnabled(false)
 		w.cutOff(false, 9*time.Second)
-		w.expectHost("disabled", true, false, false)
+		w.expectHost("disabled", onlyOffice)
 		w.must(w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop"))
 		time.Sleep(time.Minute)
-		w.expectHost("removed", false, false, false)
+		w.expectHost("removed", nothing)
 		w.blockTCP()
 		time.Sleep(2 * time.Minute)
-		w.expectHost("removed, and the gateways no longer say so", false, false, false)
+		w.expectHost("removed, and the gateways no longer say so", nothing)
 	})
 }
 
@@ -82,8 +93,12 @@ func TestDegradedIsShownAtTheGateways(t *testing.T) {
 			for _, g := range w.gateways {
 				list, err := g.API().Fleet.ListDevices(w.t.Context())
 				w.must(err)
-				if d := list[0]; d.Client.Degraded != cause || slices.Contains(d.Problems, api.ClientDegraded) != (cause != "") {
-					w.t.Errorf("%s, at %s: %+v, %q", when, g.Name, d.Client, d.Problems)
+				d := list[0]
+				if d.Client.Degraded != cause {
+					w.t.Errorf("%s, %s shows the client degraded by %q, want %q", when, g.Name, d.Client.Degraded, cause)
+				}
+				if want := cause != ""; slices.Contains(d.Problems, api.ClientDegraded) != want {
+					w.t.Errorf("%s, %s shows the problems %q; want %s: %v", when, g.Name, d.Problems, api.ClientDegraded, want)
 				}
 			}
 		}
@@ -92,8 +107,8 @@ func TestDegradedIsShownAtTheGateways(t *testing.T) {
 		w.fault.Store(new(errors.Join(errors.New("no route"), errors.New("no DNS"))))
 		time.Sleep(6 * time.Minute)
 		expect("without an event", "no route; no DNS")
-		if s := w.status(); s.State != client.Degraded || s.Reason != "no route; no DNS" {
-			w.t.Errorf("%+v", s)
+		if s := w.wantState("with two faults", client.Degraded); s.Reason != "no route; no DNS" {
+			w.t.Errorf("with two faults, the reason is %q, want both", s.Reason)
 		}
 		w.fault.Store(nil)
 		time.Sleep(65 * time.Second)
@@ -113,8 +128,12 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		expect := func(when, state string) {
 			w.t.Helper()
 			closed := state == client.KillSwitchOn
-			if w.expectHost(when, true, closed, closed); w.settings.Load().KillSwitch != closed || w.status().KillSwitch != state {
-				w.t.Errorf("%s: %+v, %+v", when, w.settings.Load(), w.status())
+			w.expectHost(when, tunnelled{office: true, internet: closed, dns: closed})
+			if got := w.settings.Load().KillSwitch; got != closed {
+				w.t.Errorf("%s: the host's settings have KillSwitch = %v, want %v", when, got, closed)
+			}
+			if got := w.status().KillSwitch; got != state {
+				w.t.Errorf("%s: the status shows the kill switch as %q, want %q", when, got, state)
 			}
 		}
 		w.withOffice()

@@ -29,33 +29,48 @@ func TestClientAsksForLogin(t *testing.T) {
 		w.must(err)
 		anna, err := g.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"})
 		w.must(err)
-		_, err = g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"laptop"}, Tag: []string{"pc"}, Details: api.Details{Owner: &api.Owner{ID: anna.ID, Name: "anna"}}})
+		_, err = g.API().Fleet.SetDetails(ctx, api.DetailChange{
+			Devices: []string{"laptop"},
+			Tag:     []string{"pc"},
+			Details: api.Details{Owner: &api.Owner{ID: anna.ID, Name: "anna"}},
+		})
 		w.must(err)
 		_, err = g.API().Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:pc", Lifetime: 60})
 		w.must(err)
 
 		var warnings warningCounter
 		var opened atomic.Int32
-		w.log, w.openLink = &warnings, func(link string) error {
-			if opened.Add(1); link != "https://"+g.Addr.String()+":7443/#/connect/laptop" {
-				w.t.Errorf("opened %s", link)
+		w.log = &warnings
+		w.openLink = func(link string) error {
+			opened.Add(1)
+			if want := "https://" + g.Addr.String() + ":7443/#/connect/laptop"; link != want {
+				w.t.Errorf("the client opened %s, want %s", link, want)
 			}
 			return nil
 		}
-		want := func(after time.Duration, state string, links, warned int32) {
+		type progress struct {
+			state           string
+			links, warnings int32 // since the start
+		}
+		expect := func(when string, want progress) {
 			w.t.Helper()
-			time.Sleep(after)
-			if s := w.status(); s.State != state || opened.Load() != links || warnings.Load() != warned {
-				w.t.Fatalf("%d links, %d warnings, %+v", opened.Load(), warnings.Load(), s)
+			got := progress{state: w.status().State, links: opened.Load(), warnings: warnings.Load()}
+			if got != want {
+				w.t.Fatalf("%s, the client has %+v, want %+v", when, got, want)
 			}
 		}
 		w.connect()
-		want(0, client.LoginRequired, 1, 0)
+		expect("before the login", progress{state: client.LoginRequired, links: 1})
+
 		login, err := g.API().Fleet.LogInDevice(api.WithCaller(ctx, anna.Caller), "laptop")
 		w.must(err)
-		want(time.Second, client.Connected, 1, 0)
-		want(time.Until(*login.Until)-16*time.Second, client.Connected, 1, 0)
-		want(2*time.Second, client.Connected, 1, 1)
-		want(time.Until(*login.Until)+time.Second, client.LoginRequired, 2, 1)
+		time.Sleep(time.Second)
+		expect("after the login", progress{state: client.Connected, links: 1})
+		time.Sleep(time.Until(*login.Until) - 16*time.Second)
+		expect("16 s before the login ends", progress{state: client.Connected, links: 1})
+		time.Sleep(2 * time.Second)
+		expect("14 s before the login ends", progress{state: client.Connected, links: 1, warnings: 1})
+		time.Sleep(time.Until(*login.Until) + time.Second)
+		expect("after the login has ended", progress{state: client.LoginRequired, links: 2, warnings: 1})
 	})
 }

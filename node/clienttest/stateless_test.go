@@ -46,7 +46,8 @@ func (t *fakeTPM) Sign(_ context.Context, _ [8]byte, digest [32]byte) (*control.
 func (f *fleet) newClientWithTPM() (*thinClient, *fakeTPM) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	f.must(err)
-	c, tpm := f.newClientWithSerial("unused"), &fakeTPM{key: key}
+	tpm := &fakeTPM{key: key}
+	c := f.newClientWithSerial("unused")
 	c.tpm = tpm
 	return c, tpm
 }
@@ -95,6 +96,8 @@ func (f *fleet) addresses() map[string][]string {
 	return all
 }
 
+// Machines that save nothing stay the same devices at each boot, and disabled devices stay disabled, whatever has
+// happened to the cluster in between.
 func TestStatelessFleetStaysItself(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRulesHoldAcrossBoots")
 	inFleet(t, 3, func(f *fleet) {
@@ -116,33 +119,45 @@ func TestStatelessFleetStaysItself(t *testing.T) {
 		want := f.addresses()
 		f.setEnabled(names[0], false)
 		f.setEnabled(names[1], false)
-		for _, between := range []func(){
-			func() { time.Sleep(time.Minute) }, // the enrol key expires
-			f.retireAll,
-			func() {
+		for _, event := range []struct {
+			name   string
+			happen func()
+		}{
+			{"the enrol key has expired", func() { time.Sleep(time.Minute) }},
+			{"all keys were replaced", f.retireAll},
+			{"a gateway was evicted", func() {
 				f.gateways[0].Kill()
 				f.gateways = f.gateways[1:]
 				time.Sleep(15 * time.Second)
 				_, err := f.gateways[0].API().Trust.EvictGateway(f.t.Context(), "a", api.EvictOptions{})
 				f.must(err)
 				time.Sleep(5 * time.Second)
-			},
+			}},
 		} {
 			for _, c := range clients {
 				f.must(c.stop())
 			}
-			between()
+			event.happen()
 			for i, c := range clients {
-				if c.boot(key); i < 2 {
+				c.boot(key)
+				if i < 2 {
 					c.says("disabled", 5*time.Second)
-				} else if c.connects(5 * time.Second); c.status().Device != names[i] {
-					f.t.Errorf("%s has become %s", names[i], c.status().Device)
+					continue
+				}
+				if name := c.connects(5 * time.Second).status().Device; name != names[i] {
+					f.t.Errorf("after %s, %s has become %s", event.name, names[i], name)
 				}
 			}
-			if got := f.addresses(); !reflect.DeepEqual(got, want) || clients[0].passes() || clients[1].passes() {
-				f.t.Fatalf("devices %v, want %v and two that cannot connect", got, want)
+			if got := f.addresses(); !reflect.DeepEqual(got, want) {
+				f.t.Fatalf("after %s, the devices are %v, want %v", event.name, got, want)
+			}
+			for i, c := range clients[:2] {
+				if c.passes() {
+					f.t.Fatalf("after %s, the disabled device %s is connected", event.name, names[i])
+				}
 			}
 		}
+
 		for i := range 2 {
 			f.setEnabled(names[i], true)
 			clients[i].connects(time.Minute)
@@ -151,8 +166,8 @@ func TestStatelessFleetStaysItself(t *testing.T) {
 		if err != nil || !strings.Contains(fmt.Sprint(status), "still admit their machines") {
 			f.t.Errorf("the old enrol key is not reported: %+v, %v", status, err)
 		}
-		if keys, err := f.gateways[0].API().Enrolment.ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != n {
-			f.t.Errorf("%+v, %v", keys, err)
+		if spent := f.firstKey(f.gateways[0]).Spent; spent != n {
+			f.t.Errorf("the enrol key has %d spent uses, want %d", spent, n)
 		}
 	})
 }
@@ -191,7 +206,7 @@ func TestStatelessKeyNeedsAnAdministrator(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		operator := api.WithCaller(f.t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator})
 		if _, err := f.gateways[0].API().Enrolment.CreateEnrolKey(operator, api.NewEnrolKey{Stateless: true}); err == nil || !strings.Contains(err.Error(), "may not") {
-			f.t.Errorf("%v", err)
+			f.t.Errorf("CreateEnrolKey of a stateless key by an operator = %v, want a refusal with %q", err, "may not")
 		}
 	})
 }
@@ -199,7 +214,8 @@ func TestStatelessKeyNeedsAnAdministrator(t *testing.T) {
 // A client has missed an eviction, is given a new enrol key, and reaches only the stolen gateway.
 func TestNewEnrolKeyIsNotSentToAnEvictedGateway(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
-		member, thief, ctx := f.gateways[0], f.gateways[1], f.t.Context()
+		ctx := f.t.Context()
+		member, thief := f.gateways[0], f.gateways[1]
 		c := f.newClientWithSerial("1").boot(f.createKey(api.NewEnrolKey{Stateless: true})).connects(time.Second)
 		time.Sleep(time.Second)
 		f.must(c.stop())
@@ -222,7 +238,8 @@ func TestNewEnrolKeyIsNotSentToAnEvictedGateway(t *testing.T) {
 
 func TestRulesHoldAcrossBoots(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
-		g, ctx, key := f.gateways[0], f.t.Context(), f.createKey(api.NewEnrolKey{})
+		g, ctx := f.gateways[0], f.t.Context()
+		key := f.createKey(api.NewEnrolKey{})
 		c, _ := f.newClientWithTPM()
 		c.boot(key).connects(time.Second)
 		_, err := g.API().Fleet.ChangeDevice(ctx, "kiosk", api.DeviceChange{Name: new("till")})
@@ -254,7 +271,7 @@ func TestBrokenTPMMakesNoOtherDevice(t *testing.T) {
 		tpm.broken.Store(false)
 		c.connects(time.Minute)
 		if n := strings.Count(c.log.String(), "the TPM"); n != 1 {
-			f.t.Errorf("%d lines about the TPM:\n%s", n, &c.log)
+			f.t.Errorf("the log has %d lines about the TPM, want 1:\n%s", n, &c.log)
 		}
 		f.wantDevices(1)
 	})
@@ -302,12 +319,13 @@ func TestRestoreOfDevicesWithAnIdentity(t *testing.T) {
 		}
 		for _, d := range f.list() {
 			if !slices.Equal(d.Tags, []string{"till"}) || d.Enrolment.Identity == "" {
-				f.t.Errorf("%s has the tags %v and the enrolment %+v", d.Name, d.Tags, d.Enrolment)
+				f.t.Errorf("%s has the tags %v and the enrolment %+v, want the tag till and an identity", d.Name, d.Tags, d.Enrolment)
 			}
 		}
 	})
 }
 
+// Of two machines with the same serial number the newer is connected, and the device has the problem UsedTwice.
 func TestTwinsAreReported(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
 		key := f.createKey(api.NewEnrolKey{Uses: 9, Stateless: true})
@@ -316,8 +334,12 @@ func TestTwinsAreReported(t *testing.T) {
 		older.says("another machine", time.Minute)
 		for range 12 {
 			time.Sleep(10 * time.Second)
-			if all := f.list(); len(all) != 1 || !slices.Contains(all[0].Problems, api.UsedTwice) || !newer.passes() {
-				f.t.Fatalf("the newer machine is not connected, or there is no report: %+v", all)
+			f.wantDevices(1)
+			if problems := f.list()[0].Problems; !slices.Contains(problems, api.UsedTwice) {
+				f.t.Fatalf("the device has the problems %v, want %s", problems, api.UsedTwice)
+			}
+			if !newer.passes() {
+				f.t.Fatalf("the newer machine is not connected: %+v", newer.status())
 			}
 		}
 		f.must(newer.stop())
@@ -325,6 +347,7 @@ func TestTwinsAreReported(t *testing.T) {
 	})
 }
 
+// A device with an identity makes new keys at each boot. Neither an older export nor a rekey may replace them.
 func TestConfigurationFileLeavesOwnKeys(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		g, ctx := f.gateways[0], f.t.Context()
@@ -335,16 +358,17 @@ func TestConfigurationFileLeavesOwnKeys(t *testing.T) {
 		f.must(err)
 		c.boot(key).connects(time.Second)
 		if applied, err := g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: exported}); err != nil || len(applied.Changes) > 0 {
-			f.t.Errorf("%+v, %v", applied, err)
+			f.t.Errorf("ApplyConfig of the older export = %+v, %v; want no changes", applied, err)
 		}
 		_, err = g.API().Fleet.RekeyDevice(ctx, "kiosk", api.NewKey{PublicKey: encodeKey(loadgen.NewKeyPair().Public)})
 		if err == nil || !strings.Contains(err.Error(), "makes its own keys") {
-			f.t.Errorf("rekey: %v", err)
+			f.t.Errorf("RekeyDevice = %v, want a refusal because the device makes its own keys", err)
 		}
 		c.connects(0)
 	})
 }
 
+// A machine that boots again and again with new keys has to wait, but is not locked out.
 func TestReturnsAreLimited(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		key := f.createKey(api.NewEnrolKey{})
@@ -406,16 +430,20 @@ func TestFirstDayClientFollowsALongChain(t *testing.T) {
 		_, err := g.API().Trust.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
 		f.must(err)
 		time.Sleep(30 * time.Second)
-		s, chain := image.store.State(), g.Store().Epochs().Chain.Encode()
-		if !bytes.Equal(s.Config.Epochs, chain) || s.WorkingKey != [32]byte(g.Store().WireGuardKeys()[0].Public) {
-			f.t.Errorf("the client has %d of %d bytes, or another key", len(s.Config.Epochs), len(chain))
+		s := image.store.State()
+		if chain := g.Store().Epochs().Chain.Encode(); !bytes.Equal(s.Config.Epochs, chain) {
+			f.t.Errorf("the client's chain of %d bytes differs from the gateway's of %d bytes", len(s.Config.Epochs), len(chain))
+		}
+		if s.WorkingKey != [32]byte(g.Store().WireGuardKeys()[0].Public) {
+			f.t.Error("the client does not use the cluster's newest key")
 		}
 	})
 }
 
 // handshakeAhead leaves the gateways as a run of the device would whose clock is an hour ahead of the fake clock.
 func (c *thinClient) handshakeAhead() {
-	f, ahead := c.f, time.Now().Add(time.Hour)
+	f := c.f
+	ahead := time.Now().Add(time.Hour)
 	store, err := client.OpenStore(c.dir, client.OpenOptions{Machine: c.machine})
 	f.must(err)
 	s := store.State()
@@ -452,8 +480,9 @@ func TestClockIsBlamedWithoutADevicePort(t *testing.T) {
 		f.gateways[0].Start(func(cfg *node.Config) { cfg.TCP = node.TCPOff })
 		f.WaitReady(15*time.Second, f.gateways...)
 		c.handshakeAhead()
-		if c.start(client.OpenOptions{}).says("clock", 5*time.Second); strings.Contains(c.status().Reason, "removed") {
-			f.t.Errorf("%+v", c.status())
+		c.start(client.OpenOptions{}).says("clock", 5*time.Second)
+		if reason := c.status().Reason; strings.Contains(reason, "removed") {
+			f.t.Errorf("the reason is %q, want it to blame only the clock", reason)
 		}
 	})
 }

@@ -33,11 +33,15 @@ func TestEnrolsAtGatewayThatCannotResolveItsName(t *testing.T) {
 	})
 }
 
+// Of four devices, only the client that was off before it could learn of the new gateway is reported as stranded.
 func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
-		old, key, ctx := f.gateways[0], f.createKey(api.NewEnrolKey{Uses: 3}), f.t.Context()
+		old, ctx := f.gateways[0], f.t.Context()
+		key := f.createKey(api.NewEnrolKey{Uses: 3})
 		enrol := func() *thinClient { return f.newClient().enrol(key).connects(2 * time.Second) }
-		off, offLater, _ := enrol(), enrol(), enrol()
+		off := enrol()
+		offLater := enrol()
+		enrol() // this client stays on
 		stock := f.Device(1, "stock", old, old, nodetest.Behind(vpntest.FullCone))
 		time.Sleep(3 * time.Second)
 		name := off.status().Device
@@ -71,8 +75,11 @@ func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 					text, _, _ = strings.Cut(p.Text, " cannot")
 				}
 			}
-			if names != device || text != alert {
-				f.t.Errorf("stranded: %q, alert about %q; want %q and %q", names, text, device, alert)
+			if names != device {
+				f.t.Errorf("the stranded devices are %q, want %q", names, device)
+			}
+			if text != alert {
+				f.t.Errorf("the problem devices-stranded is about %q, want %q", text, alert)
 			}
 		}
 		want(name, "1 device")

@@ -21,10 +21,14 @@ func (w *world) dropUDP(drop func(message []byte) bool) {
 	w.drop.Store(new(func(_ uint16, m []byte) bool { return drop == nil || drop(m) }))
 }
 
+func isTransportMessage(m []byte) bool { return m[0] == device.MessageTransportType }
+
 // blockTCP cuts the device off from the TCP ports of these gateways; none: of all.
 func (w *world) blockTCP(addrs ...netip.Addr) {
-	for i := 0; len(addrs) == i && i < len(w.gateways); i++ {
-		addrs = append(addrs, w.gateways[i].Addr)
+	if len(addrs) == 0 {
+		for _, g := range w.gateways {
+			addrs = append(addrs, g.Addr)
+		}
 	}
 	w.Net.Cut([]netip.Addr{w.addr}, addrs)
 }
@@ -46,7 +50,7 @@ func (w *world) blockUDP() { w.dropUDP(nil) }
 func (w *world) expectTransport(want string) {
 	w.t.Helper()
 	if s := w.status(); s.State != client.Connected || s.Transport != want {
-		w.t.Fatalf("want %s: %+v", want, s)
+		w.t.Fatalf("the status is %+v, want connected by %s", s, want)
 	}
 }
 
@@ -60,29 +64,42 @@ func (w *world) keepsAnswering(d, gap time.Duration) {
 	}
 }
 
+// shown returns the device as the gateway that serves it shows it.
 func (w *world) shown() api.Device {
 	w.t.Helper()
 	owner, _ := w.serving()
-	d, err := owner.API().Fleet.ShowDevice(w.t.Context(), "laptop")
-	w.must(err)
-	return d
+	return w.deviceAt(owner)
 }
 
+// Without UDP the client uses one TCP connection, also while keys change.
 func TestUDPBlocked(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
-		dials, connection := w.dials.Load(), w.shown().Endpoint
+		dials := w.dials.Load()
+		connection := w.shown().Endpoint
 		w.rotateKey()
 		w.keepsAnswering(15*time.Second, time.Second)
-		if s := w.store.State(); w.dials.Load() != dials || s.WorkingKey != s.Config.ClusterKey {
-			w.t.Errorf("%d new connections, or the old cluster key", w.dials.Load()-dials)
+		if n := w.dials.Load() - dials; n != 0 {
+			w.t.Errorf("the client made %d connections for a new cluster key, want none", n)
 		}
+		if s := w.store.State(); s.WorkingKey != s.Config.ClusterKey {
+			w.t.Error("the client still uses the old cluster key")
+		}
+
 		// The long form includes new session keys. The client then also dials to ask for epochs.
 		w.keepsAnswering(testenv.Size(0, 185*time.Second), time.Second)
 		d := w.shown()
-		if d.Endpoint != connection || !strings.HasPrefix(d.Endpoint, w.addr.String()) || !strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Dependent ||
-			d.Reach.Failures[0].Outcome != api.Survives {
-			w.t.Errorf("at %s, first at %s: %+v", d.Endpoint, connection, d.Reach)
+		if d.Endpoint != connection {
+			w.t.Errorf("the device's endpoint is %s, want the first connection, %s", d.Endpoint, connection)
+		}
+		if !strings.HasPrefix(d.Endpoint, w.addr.String()) || !strings.HasSuffix(d.Endpoint, "/tcp") {
+			w.t.Errorf("the device's endpoint is %s, want %s:PORT/tcp", d.Endpoint, w.addr)
+		}
+		if d.Reach.Dependent {
+			w.t.Errorf("the device is shown as dependent on its gateway: %+v", d.Reach)
+		}
+		if got := d.Reach.Failures[0].Outcome; got != api.Survives {
+			w.t.Errorf("the outcome of a failure is shown as %q, want %q", got, api.Survives)
 		}
 	})
 }
@@ -126,19 +143,26 @@ func TestUDPBlockedWhileConnected(t *testing.T) {
 
 func TestReturnsToUDP(t *testing.T) {
 	for _, gateways := range []int{1, 3} {
-		t.Run(fmt.Sprint(gateways), func(t *testing.T) {
+		t.Run(fmt.Sprint("gateways=", gateways), func(t *testing.T) {
 			inWorld(t, gateways, func(w *world) {
 				w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 				w.drop.Store(nil)
 				for start := time.Now(); w.status().Transport != client.TransportUDP; w.keepsAnswering(200*time.Millisecond, 0) {
 					if time.Since(start) > 10*time.Second {
-						w.t.Fatal("still on TCP")
+						w.t.Fatal("the client still uses TCP 10 s after UDP was unblocked")
 					}
 				}
 				w.keepsAnswering(16*time.Second, time.Second) // the gateway closes the connection
 				w.expectTransport(client.TransportUDP)
-				if d := w.shown(); strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Proxy != "" || (gateways > 1 && len(d.Reach.NATMappings) < 2) {
-					w.t.Errorf("at %s: %+v", d.Endpoint, d.Reach)
+				d := w.shown()
+				if strings.HasSuffix(d.Endpoint, "/tcp") {
+					w.t.Errorf("the device's endpoint is %s, want UDP", d.Endpoint)
+				}
+				if d.Reach.Proxy != "" {
+					w.t.Errorf("the device has the proxy %s, want none", d.Reach.Proxy)
+				}
+				if gateways > 1 && len(d.Reach.NATMappings) < 2 {
+					w.t.Errorf("the device has NAT mappings to %v, want at least two gateways", d.Reach.NATMappings)
 				}
 			})
 		})
@@ -148,7 +172,7 @@ func TestReturnsToUDP(t *testing.T) {
 // A firewall passes handshakes and no data, so every probe succeeds and every return fails.
 func TestFailedReturnsBecomeRare(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
-		w.connectOverTCP(3*time.Second, func() { w.dropUDP(func(m []byte) bool { return m[0] == 4 }) })
+		w.connectOverTCP(3*time.Second, func() { w.dropUDP(isTransportMessage) })
 		time.Sleep(5 * time.Second)
 		w.keepsAnswering(25*time.Second, time.Second)
 		time.Sleep(15 * time.Second)
@@ -193,9 +217,13 @@ func TestProxiedOverTCP(t *testing.T) {
 		dials := w.dials.Load()
 		w.keepsAnswering(12*time.Second, time.Second)
 		proxy := w.shown().Reach.Proxy
-		if proxy == "" || w.dials.Load() != dials {
-			w.t.Fatalf("proxy %q; %d new connections", proxy, w.dials.Load()-dials)
+		if proxy == "" {
+			w.t.Fatal("the device is shown without a proxy")
 		}
+		if n := w.dials.Load() - dials; n != 0 {
+			w.t.Fatalf("the client made %d connections while its proxy worked, want none", n)
+		}
+
 		owner.Kill()
 		w.awaitReply("after the owner was killed", 200*time.Millisecond)
 		time.Sleep(4 * time.Second)
@@ -214,7 +242,8 @@ func TestNetworkChangedOverTCP(t *testing.T) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 		before := w.shown().Endpoint
 		w.agent.NetworkChanged()
-		if time.Sleep(100 * time.Millisecond); w.shown().Endpoint == before {
+		time.Sleep(100 * time.Millisecond)
+		if w.shown().Endpoint == before {
 			w.t.Error("the old connection is still in use")
 		}
 	})
@@ -227,8 +256,8 @@ func TestTCPPortOfTheCluster(t *testing.T) {
 		g.Start(func(c *node.Config) { c.TCP = ":443" })
 		w.WaitReady(10*time.Second, g)
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
-		if s := w.status(); s.Endpoint != g.Addr.String()+":443" {
-			w.t.Errorf("%+v", s)
+		if got, want := w.status().Endpoint, g.Addr.String()+":443"; got != want {
+			w.t.Errorf("the client's endpoint is %s, want %s", got, want)
 		}
 	})
 }
@@ -238,7 +267,7 @@ func TestEnrolsWithoutUDP(t *testing.T) {
 		c := f.newClient()
 		f.Internet.Down(c.addr, true)
 		if s := c.enrol(f.createKey(api.NewEnrolKey{})).connects(time.Second).status(); s.Transport != client.TransportWebSocket {
-			f.t.Errorf("%+v", s)
+			f.t.Errorf("the client's transport is %q, want %q", s.Transport, client.TransportWebSocket)
 		}
 	})
 }
@@ -248,8 +277,11 @@ func TestTCPFailureIsShown(t *testing.T) {
 		w.blockUDP()
 		w.start() // no client has opened the port
 		time.Sleep(3 * time.Second)
-		if s := w.status(); !strings.Contains(s.Reason, "over TCP: "+endpoint(w.gateways[0])) || !strings.Contains(s.Reason, "refused") {
-			w.t.Errorf("%+v", s)
+		reason := w.status().Reason
+		for _, want := range []string{"over TCP: " + endpoint(w.gateways[0]), "refused"} {
+			if !strings.Contains(reason, want) {
+				w.t.Errorf("the reason is %q, want it to contain %q", reason, want)
+			}
 		}
 	})
 }
@@ -260,8 +292,9 @@ func TestUDPGoesFirst(t *testing.T) {
 		w.connect()
 		w.stop()
 		dials := w.dials.Load()
-		if w.connect(); w.dials.Load() != dials {
-			w.t.Error("a TCP connection although UDP works")
+		w.connect()
+		if n := w.dials.Load() - dials; n != 0 {
+			w.t.Errorf("the client made %d TCP connections although UDP works, want none", n)
 		}
 		w.stop()
 		w.Internet.SetFaults(vpntest.Faults{Latency: 400 * time.Millisecond})

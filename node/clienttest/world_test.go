@@ -16,8 +16,10 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/device"
 	"golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/client"
@@ -59,7 +61,13 @@ type world struct {
 func inWorld(t *testing.T, n int, test func(*world)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{World: nodetest.New(t, 1), t: t, dir: t.TempDir(), addr: netip.MustParseAddr("10.1.9.9"), bytes: map[netip.Addr]int{}}
+		w := &world{
+			World: nodetest.New(t, 1),
+			t:     t,
+			dir:   t.TempDir(),
+			addr:  netip.MustParseAddr("10.1.9.9"),
+			bytes: map[netip.Addr]int{},
+		}
 		for range n {
 			w.addGateway()
 		}
@@ -99,7 +107,7 @@ func (w *world) record(d vpntest.Datagram) {
 	const headers = 28 // IPv4 and UDP
 	w.bytes[d.From.Addr()] += len(d.Payload) + headers
 	w.bytes[d.To.Addr()] += len(d.Payload) + headers
-	if d.From.Addr() == w.addr && d.Type() == 1 {
+	if d.From.Addr() == w.addr && d.Type() == device.MessageInitiationType {
 		w.initiations = append(w.initiations, d.To.Addr())
 	}
 }
@@ -111,6 +119,14 @@ func (w *world) takeInitiations() []netip.Addr {
 	taken := w.initiations
 	w.initiations = nil
 	return taken
+}
+
+// wantNoInitiations fails if the device has sent initiations since the last call of takeInitiations.
+func (w *world) wantNoInitiations(when string) {
+	w.t.Helper()
+	if tried := w.takeInitiations(); len(tried) > 0 {
+		w.t.Errorf("%s, the client sent initiations to %v, want none", when, tried)
+	}
 }
 
 // edit changes the state on disk while the client is stopped.
@@ -125,7 +141,8 @@ func (w *world) start() {
 	var err error
 	w.store, err = client.OpenStore(w.dir, client.OpenOptions{})
 	w.must(err)
-	w.tun, w.bind = vpntest.NewTUN(0), w.Internet.Bind(w.addr)
+	w.tun = vpntest.NewTUN(0)
+	w.bind = w.Internet.Bind(w.addr)
 	w.takeInitiations()
 	direct := w.Dialer(w.addr)
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -137,7 +154,10 @@ func (w *world) start() {
 		log = io.MultiWriter(log, w.log)
 	}
 	w.agent, err = client.New(w.store, client.Options{
-		Network: network{w, w.tun}, Bind: filteredBind{w.bind, w}, Lookup: w.Resolve, OpenLink: w.openLink,
+		Network:   network{w, w.tun},
+		Bind:      filteredBind{w.bind, w},
+		Lookup:    w.Resolve,
+		OpenLink:  w.openLink,
 		PeerAdded: vpntest.KeepFinalizersOut,
 		Dialer:    client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
 		Now:       func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
@@ -145,7 +165,8 @@ func (w *world) start() {
 	})
 	w.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
-	done, running, store := make(chan error), w.agent, w.store
+	running, store := w.agent, w.store // the next start replaces the fields
+	done := make(chan error)
 	go func() { done <- running.Run(ctx) }()
 	w.stop = sync.OnceFunc(func() {
 		cancel()
@@ -189,6 +210,24 @@ func (w *world) awaitReply(when string, limit time.Duration) {
 
 func (w *world) status() client.Status { return w.agent.Status(w.t.Context()) }
 
+// wantState checks the client's state, and returns its status.
+func (w *world) wantState(when, want string) client.Status {
+	w.t.Helper()
+	s := w.status()
+	if s.State != want {
+		w.t.Errorf("%s, the state is %q, want %q; status: %+v", when, s.State, want, s)
+	}
+	return s
+}
+
+// deviceAt returns the device as a gateway shows it.
+func (w *world) deviceAt(g *nodetest.Gateway) api.Device {
+	w.t.Helper()
+	d, err := g.API().Fleet.ShowDevice(w.t.Context(), "laptop")
+	w.must(err)
+	return d
+}
+
 // serving returns the gateway that serves the device, and the others.
 func (w *world) serving() (owner *nodetest.Gateway, others []*nodetest.Gateway) {
 	w.t.Helper()
@@ -210,6 +249,7 @@ func endpoint(g *nodetest.Gateway) string {
 	return netip.AddrPortFrom(g.Addr, nodetest.DevicePort).String()
 }
 
+// network stands in for the device's host. It records the settings that the client applies.
 type network struct {
 	w   *world
 	tun *vpntest.TUN
@@ -235,6 +275,7 @@ func (n network) Apply(s host.Settings) error {
 	return nil
 }
 
+// filteredBind drops the datagrams that world.drop selects.
 type filteredBind struct {
 	*vpntest.Bind
 	w *world
