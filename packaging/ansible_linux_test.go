@@ -79,22 +79,24 @@ func (s *ansibleSite) play(what, want, deb string, flags ...string) string {
 	ctx, cancel := context.WithTimeout(s.t.Context(), playbookLimit)
 	defer cancel()
 	cmd := s.controller.Command(ctx, append([]string{"ansible-playbook", "-i", "inventory", playbook, "-e", "gatemesh_package=" + deb}, flags...)...)
-	cmd.Dir, cmd.Env = s.dir, append(os.Environ(), "LC_ALL=C.UTF-8", "ANSIBLE_CONFIG=ansible.cfg")
+	cmd.Dir = s.dir
+	cmd.Env = append(os.Environ(), "LC_ALL=C.UTF-8", "ANSIBLE_CONFIG=ansible.cfg")
 	began := time.Now()
 	output, err := cmd.CombinedOutput()
 	var results []string
 	for _, m := range recapLine.FindAllStringSubmatch(string(output), -1) {
+		host, changed, unreachable, failed := m[1], m[2], m[3], m[4]
 		result := "ok"
-		if m[3] != "0" || m[4] != "0" {
+		if unreachable != "0" || failed != "0" {
 			result = "failed"
-		} else if m[2] != "0" {
+		} else if changed != "0" {
 			result = "changed"
 		}
-		results = append(results, m[1]+" "+result)
+		results = append(results, host+" "+result)
 	}
 	got := strings.Join(results, ", ")
 	if got != want || (err != nil) != strings.Contains(want, "failed") {
-		s.t.Fatalf("%s: %q (%v), want %q\n%s", what, got, err, want, output)
+		s.t.Fatalf("%s: the playbook ends with %q (%v), want %q\n%s", what, got, err, want, output)
 	}
 	s.t.Logf("%s: %s, after %v", what, got, time.Since(began).Round(time.Second))
 	return string(output)
@@ -176,7 +178,8 @@ func mustWork(lab *labtest.Lab, when string, connections []*labtest.Connection) 
 	var lost []labtest.Outcome
 	var stall time.Duration
 	for _, o := range labtest.Check(connections, time.Minute) {
-		if stall = max(stall, o.Stall); o.Lost != "" {
+		stall = max(stall, o.Stall)
+		if o.Lost != "" {
 			lost = append(lost, o)
 		}
 	}
@@ -193,6 +196,7 @@ func TestAnsible(t *testing.T) {
 	s := newAnsibleSite(t, lab)
 	const allChanged, allOK = "gw1 changed, gw2 changed, gw3 changed", "gw1 ok, gw2 ok, gw3 ok"
 
+	// The installation.
 	const create = "gatemesh_create=true"
 	output := s.play("only new hosts", "gw1 failed", old)
 	lab.Must(strings.Contains(output, create), "the playbook says how to create a cluster")
@@ -207,8 +211,10 @@ func TestAnsible(t *testing.T) {
 		lab.Must(token != "" && !strings.Contains(logs, token), "no log has the join token of %s", h.Name)
 	}
 
+	// Each device opens two TCP connections.
 	server := lab.Host("server")
-	clients, far := s.connect(server), server.ServeConnections()
+	clients := s.connect(server)
+	far := server.ServeConnections()
 	s.awaitEvenLoad()
 	var connections []*labtest.Connection
 	exits := map[netip.Addr]bool{}
@@ -219,11 +225,13 @@ func TestAnsible(t *testing.T) {
 				t.Fatal(err)
 			}
 			t.Cleanup(c.Close)
-			connections, exits[c.Source] = append(connections, c), true
+			connections = append(connections, c)
+			exits[c.Source] = true
 		}
 	}
 	lab.Must(len(exits) == len(s.hosts), "connections leave at every gateway: %v", exits)
 
+	// The update.
 	before := processes(s.hosts)
 	s.play("dry run", allChanged, next, "--check")
 	lab.Must(slices.Equal(processes(s.hosts), before), "a dry run restarts nothing")
@@ -237,7 +245,8 @@ func TestAnsible(t *testing.T) {
 	s.play("second run", allOK, next)
 	lab.Must(slices.Equal(processes(s.hosts), before), "a second run restarts nothing")
 
-	// The connections that leave at a gateway end with that gateway: see docs/how-to/connections.md.
+	// Broken packages halt the playbook at the first host. The connections that leave at that gateway end with it: see
+	// docs/how-to/connections.md.
 	connections = slices.DeleteFunc(connections, func(c *labtest.Connection) bool { return c.Source == s.hosts[0].LAN })
 	mustHalt := func(what, want, reason, deb string, flags ...string) {
 		output := s.play(what, want, deb, append(flags, impatient...)...)

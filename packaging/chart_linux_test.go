@@ -31,7 +31,8 @@ type kubernetes struct {
 }
 
 func startKubernetes(t *testing.T, lab *labtest.Lab) *kubernetes {
-	dir, node := t.TempDir(), lab.Node("control", labtest.Internet|labtest.LAN, 90)
+	dir := t.TempDir()
+	node := lab.Node("control", labtest.Internet|labtest.LAN, 90)
 	k := &kubernetes{t: t, lab: lab, node: node, dir: dir}
 	if err := os.CopyFS(filepath.Join(dir, "packaging/helm"), os.DirFS("helm")); err != nil {
 		t.Fatal(err)
@@ -85,7 +86,8 @@ func (k *kubernetes) await(script string) {
 // try runs a shell script beside the API server.
 func (k *kubernetes) try(script string) (string, error) {
 	cmd := k.node.Command(k.t.Context(), "bash", "-eo", "pipefail", "-c", script)
-	cmd.Dir, cmd.Env = k.dir, k.env
+	cmd.Dir = k.dir
+	cmd.Env = k.env
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -118,7 +120,7 @@ const serviceMonitorDefinition = `{"apiVersion": "apiextensions.k8s.io/v1", "kin
 func (k *kubernetes) checkValues() {
 	k.run("kubectl create namespace strict; kubectl label namespace strict pod-security.kubernetes.io/warn=restricted")
 	k.run("kubectl create -f - <<<'" + serviceMonitorDefinition + "'; kubectl wait --for condition=established crd --all")
-	for values, refusal := range map[string]string{
+	for values, refusal := range map[string]string{ // "": no refusal
 		"image=i,public=h:1": "",
 		"image=i,public=h:1,replicas=1,antiAffinity=required,storage.className=fast,extraArgs={--debug}":               "",
 		"image=i,public=h:1,service.type=NodePort,service.nodePort=31820,serviceMonitor.enabled=true,nodeSelector.a=b": "",
@@ -136,8 +138,15 @@ func (k *kubernetes) checkValues() {
 		out, err := k.try("helm template -n strict vpn packaging/helm/gatemesh --set '" + values +
 			"' | kubectl -n strict create --dry-run=server --warnings-as-errors -f -")
 		accepted := strings.Contains(out, "statefulset.apps/vpn-gatemesh created")
-		if (err == nil) != (refusal == "") || !strings.Contains(out, refusal) || (!accepted && strings.Contains(refusal, "PodSecurity")) {
-			k.t.Errorf("with %s: %v, want %q:\n%s", values, err, refusal, out)
+		switch {
+		case refusal == "" && err != nil:
+			k.t.Errorf("the chart with %s is refused: %v\n%s", values, err, out)
+		case refusal != "" && err == nil:
+			k.t.Errorf("the chart with %s is accepted, want the refusal %q:\n%s", values, refusal, out)
+		case !strings.Contains(out, refusal):
+			k.t.Errorf("the refusal of the chart with %s lacks %q:\n%s", values, refusal, out)
+		case !accepted && strings.Contains(refusal, "PodSecurity"):
+			k.t.Errorf("the chart with %s makes no StatefulSet, want only a warning of Pod Security:\n%s", values, out)
 		}
 	}
 }
@@ -204,9 +213,10 @@ func TestChart(t *testing.T) {
 	file := set.pods[0].CLI("device", "add", "laptop")
 	conf, err := labtest.ParseConfig(file)
 	if err != nil || conf.Peers[0].Endpoint != "vpn.example.org:51820" {
-		t.Fatalf("the device's file: %v, endpoints %+v", err, conf.Peers)
+		t.Fatalf("the device's file has the peers %+v, %v; want the endpoint vpn.example.org:51820", conf.Peers, err)
 	}
-	server, client := lab.Node("server", labtest.Internet, 22), lab.Client("laptop", conf.WithoutSpares().Toward(set.pods[0].Public()))
+	server := lab.Node("server", labtest.Internet, 22)
+	client := lab.Client("laptop", conf.WithoutSpares().Toward(set.pods[0].Public()))
 	echo := netip.AddrPortFrom(server.Addr, labtest.EchoPort)
 	server.Echo(echo)
 	client.Up()
@@ -224,6 +234,6 @@ func TestChart(t *testing.T) {
 
 	k.run("helm uninstall -n gatemesh gatemesh")
 	if left := k.run("kubectl -n gatemesh get -o name statefulsets,services,poddisruptionbudgets,secrets"); left != "secret/gatemesh-key\n" {
-		t.Errorf("after uninstalling: %s", left)
+		t.Errorf("uninstalling leaves %q, want only the Secret gatemesh-key", left)
 	}
 }

@@ -31,7 +31,9 @@ func TestDebianClientUnit(t *testing.T) {
 		mv gatemesh /usr/bin
 		echo "$1" >/etc/systemd/system/gatemesh-connect.service; echo "GATEMESH_ENROL_KEY=$2" >/etc/default/gatemesh-connect
 		systemctl daemon-reload`, string(unit), strings.TrimSpace(gateway.CLI("enrol-key", "create")))
-	after := func(command string) (time.Duration, error) {
+
+	// runDependent stops the client, and runs a command as a unit that wants the client.
+	runDependent := func(command string) (time.Duration, error) {
 		began := time.Now()
 		_, err := device.try("root", `systemctl stop gatemesh-connect
 			systemd-run --wait -p After=gatemesh-connect.service -p Wants=gatemesh-connect.service bash -c "$1"`, command)
@@ -43,7 +45,10 @@ func TestDebianClientUnit(t *testing.T) {
 		device.Loss(100, 100)
 		var took time.Duration
 		var dependent errgroup.Group
-		dependent.Go(func() (err error) { took, err = after(connect); return err })
+		dependent.Go(func() (err error) {
+			took, err = runDependent(connect)
+			return err
+		})
 		lab.Observe(3 * time.Second) // the network comes late
 		device.Loss(0, 0)
 		err := dependent.Wait()
@@ -51,10 +56,10 @@ func TestDebianClientUnit(t *testing.T) {
 	}
 
 	device.Loss(100, 100)
-	took, err := after("systemctl is-active gatemesh-connect && ! gatemesh-connect status")
+	took, err := runDependent("systemctl is-active gatemesh-connect && ! gatemesh-connect status")
 	lab.Must(err == nil, "without a network the dependent unit starts after %v, and the client runs: %v", labtest.Round(took), err)
 	device.Loss(0, 0)
 	awaitTCP(lab, device.Node, server)
 	restarts := strings.TrimSpace(device.root("systemctl show --value --property=NRestarts gatemesh-connect"))
-	lab.Must(restarts == "0", "systemd has restarted the client %s times", restarts)
+	lab.Must(restarts == "0", "systemd never restarts the client: %s restarts", restarts)
 }

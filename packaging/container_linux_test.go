@@ -254,7 +254,9 @@ func replaceContainers(t *testing.T, e engine, ephemeral string) {
 		}
 	}
 	awaitAnswers()
-	begin, seen := time.Now(), map[string]bool{}
+
+	begin := time.Now()
+	seen := map[string]bool{}
 	for range rounds {
 		h.run(replace)
 		h.awaitServing("gw1", "gw2", "gw3")
@@ -262,13 +264,13 @@ func replaceContainers(t *testing.T, e engine, ephemeral string) {
 		for _, name := range []string{"gw1", "gw2", "gw3"} {
 			var status labtest.StatusInfo
 			if err := h.ask(name, "status", &status); err != nil || status.Devices != len(pingers) {
-				t.Fatalf("%s has %d devices: %v", name, status.Devices, err)
+				t.Fatalf("%s has %d devices, %v; want %d", name, status.Devices, err, len(pingers))
 			}
 			seen[status.Gateway] = true
 		}
 	}
 	end := time.Now()
-	h.lab.Must(len(seen) == 3*rounds, "%d new gateways have served, in %v", len(seen), end.Sub(begin).Round(time.Second))
+	h.lab.Must(len(seen) == 3*rounds, "%d new gateways serve in turn: %d, in %v", 3*rounds, len(seen), end.Sub(begin).Round(time.Second))
 	for i, p := range pingers {
 		log := p.Stop()
 		gap, _ := log.Gap(begin, end)
@@ -335,7 +337,7 @@ func ownerOfLaptop(t *testing.T, hosts []*containerHost) *containerHost {
 	}
 	i := slices.IndexFunc(hosts, func(h *containerHost) bool { return h.Name == device.Gateway })
 	if i < 0 {
-		t.Fatalf("the device is at the gateway %q", device.Gateway)
+		t.Fatalf("the device is at the gateway %q, which is none of the hosts", device.Gateway)
 	}
 	return hosts[i]
 }
@@ -409,6 +411,7 @@ func TestContainerBadInput(t *testing.T) {
 		out := h.run("podman run --rm --no-healthcheck --timeout 60 " + test.arguments + " 2>&1 || echo status $?")
 		out = regexp.MustCompile(`(?m)^note: .*\n`).ReplaceAllString(out, "") // on the flags saved in the volume
 		lines := strings.Split(out, "\n")
-		h.lab.Must(len(lines) == 3 && strings.Contains(out, test.want) && lines[2] == "status 1", "%s:\n%s", test.name, out)
+		h.lab.Must(len(lines) == 3 && lines[2] == "status 1", "with %s the gateway prints two lines and ends with status 1:\n%s", test.name, out)
+		h.lab.Must(strings.Contains(out, test.want), "with %s the gateway says %q", test.name, test.want)
 	}
 }

@@ -156,7 +156,8 @@ func (h *containerHost) awaitGateways(container string, n int) {
 	what := fmt.Sprintf("%s on %s knows of %d serving gateways", container, h.Name, n)
 	h.lab.Eventually(2*time.Minute, what, func() bool {
 		var gateways []labtest.GatewayInfo
-		err, serving := h.ask(container, "gateway list", &gateways), 0
+		err := h.ask(container, "gateway list", &gateways)
+		serving := 0
 		for _, g := range gateways {
 			if g.Serving {
 				serving++

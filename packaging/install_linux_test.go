@@ -153,7 +153,8 @@ func TestDebianPurge(t *testing.T) {
 		data := "/var/lib/" + name
 		said := strings.Contains(h.root(`dpkg --purge "$1" 2>&1`, name), "keeping "+data+",")
 		kept := h.root(`ls "$1" || true`, data) != ""
-		lab.Must(kept == wantKept && said == wantKept, "a purge of %s %s: keeps the data: %v; says so: %v", name, when, kept, said)
+		lab.Must(kept == wantKept, "a purge of %s %s keeps the data: %v, want %v", name, when, kept, wantKept)
+		lab.Must(said == wantKept, "a purge of %s %s says that it keeps the data: %v, want %v", name, when, said, wantKept)
 	}
 
 	h.root("dpkg --install *.deb; gatemesh service install; dpkg --remove gatemesh gatemesh-connect; chown -R root: /var/lib/gatemesh")
@@ -225,7 +226,8 @@ func TestDebianClientPackage(t *testing.T) {
 	lab := debianLab(t)
 	blocks := sectionBlocks(t, "The client as a package", 2)
 	old, next := releaseOf(t, oldVersion), releaseOf(t, newVersion)
-	gateway, server := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1), lab.Host("server")
+	gateway := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	server := lab.Host("server")
 	gateway.receive(old, programOf)
 	gateway.admin("sudo ./gatemesh service install; sudo gatemesh enrol-key create >enrol.key")
 
@@ -262,7 +264,7 @@ func TestDebianService(t *testing.T) {
 		h.admin(update)
 	})
 
-	// The way from here to the package.
+	// The package is refused until the service that the program has installed is removed.
 	h := hosts[0]
 	h.receive(next, "gatemesh_*.deb")
 	before := h.root("ls /usr/bin /usr/lib/systemd/system; systemctl show --property=MainPID gatemesh")

@@ -116,7 +116,8 @@ func (k *kubernetes) startNodes(cgroups []string) (nodes []*kubelet) {
 		node.args = append([]string{"bash", "testdata/kubelet.sh", fmt.Sprint(n), k.dir}, k.childCgroups(cgroups)...)
 		node.Run("ip", "route", "add", "default", "via", k.node.LAN.String())
 		k.run("kubectl create -f " + k.write("volume", fmt.Appendf(nil, localVolume, node.Name, k.t.TempDir())))
-		nodes, machines = append(nodes, node), append(machines, node.Node)
+		nodes = append(nodes, node)
+		machines = append(machines, node.Node)
 	}
 	for i, node := range nodes {
 		for _, other := range machines {

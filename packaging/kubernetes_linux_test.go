@@ -41,7 +41,8 @@ type helmRelease struct {
 func TestKubernetes(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it starts Kubernetes")
 	testenv.NeedRoot(t)
-	cgroups, before := needKubelets(t), hostSettings(t)
+	cgroups := needKubelets(t)
+	before := hostSettings(t)
 	for name, setup := range map[string]chartSetup{
 		"userspace": {dataplane: "userspace"},
 		"tun":       {dataplane: "tun", ingress: true, remove: true},
@@ -60,7 +61,7 @@ func TestKubernetes(t *testing.T) {
 		})
 	}
 	if after := hostSettings(t); after != before {
-		t.Errorf("the host's settings were:\n%s\nand are:\n%s", before, after)
+		t.Errorf("the test has changed the host's settings from:\n%s\nto:\n%s", before, after)
 	}
 }
 
@@ -153,7 +154,7 @@ func (r *helmRelease) awaitGateways(condition string) {
 // invite has a guest add a device.
 func (r *helmRelease) invite() {
 	origin, code, _ := strings.Cut(r.runOutside("admin device invite guest"), "/#/invite/")
-	r.lab.Must(origin == pageURL, "an invitation leads to %s", origin)
+	r.lab.Must(origin == pageURL, "an invitation leads to %s: %s", pageURL, origin)
 	r.write("invitation", fmt.Appendf(nil, `{"code": %q}`, code))
 	r.runOutside(`post guest login/code <invitation
 		printf '{"name": "guest", "public_key": "%s"}' $(wg genkey | wg pubkey) | post guest me/devices`)
@@ -231,7 +232,8 @@ func (r *helmRelease) disrupt(name string, ended []*kubelet, target time.Duratio
 	began := time.Now()
 	event()
 	r.awaitDevices()
-	took, outcomes := time.Since(began), r.checkConnections(connections, ended)
+	took := time.Since(began)
+	outcomes := r.checkConnections(connections, ended)
 	var gaps labtest.Durations
 	for _, ping := range pings {
 		gap, _ := ping.Stop().Gap(began, time.Now()) // awaitDevices has seen the device return
@@ -245,7 +247,8 @@ func (r *helmRelease) disrupt(name string, ended []*kubelet, target time.Duratio
 func (r *helmRelease) checkConnections(connections []*labtest.Connection, ended []*kubelet) (summary string) {
 	count := map[string]int{}
 	for i, outcome := range labtest.Check(connections, time.Minute) {
-		exit, want := connections[i].Source, ""
+		exit := connections[i].Source
+		want := ""
 		if slices.ContainsFunc(ended, func(n *kubelet) bool { return n.LAN == exit }) {
 			want = "reset"
 		}
@@ -306,5 +309,5 @@ func (r *helmRelease) changeRevisions() {
 
 	r.run(uninstall)
 	left := r.run("kubectl -n gatemesh get -o name statefulsets,services,ingresses,secrets")
-	r.lab.Must(left == "secret/gatemesh-key\nsecret/gatemesh-secrets\nsecret/gatemesh-tls\n", "left: %q", left)
+	r.lab.Must(left == "secret/gatemesh-key\nsecret/gatemesh-secrets\nsecret/gatemesh-tls\n", "uninstalling leaves only the three Secrets: %q", left)
 }

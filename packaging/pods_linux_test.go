@@ -75,12 +75,18 @@ func newStatefulSet(t *testing.T, lab *labtest.Lab, k *kubernetes) *statefulSet 
 			PublishNotReadyAddresses bool
 		}
 	}
-	if k.get("service/"+object.Spec.ServiceName, &service); service.Spec.ClusterIP != "None" || !service.Spec.PublishNotReadyAddresses {
+	k.get("service/"+object.Spec.ServiceName, &service)
+	if service.Spec.ClusterIP != "None" || !service.Spec.PublishNotReadyAddresses {
 		t.Fatalf("the Service would not list pods that are starting: %+v", service.Spec)
 	}
 	var secret struct{ Data map[string][]byte }
 	k.get("secret/gatemesh-key", &secret)
-	s := &statefulSet{t: t, lab: lab, spec: object.Spec.Template.Spec, secrets: map[string]map[string][]byte{"gatemesh-key": secret.Data}}
+	s := &statefulSet{
+		t:       t,
+		lab:     lab,
+		spec:    object.Spec.Template.Spec,
+		secrets: map[string]map[string][]byte{"gatemesh-key": secret.Data},
+	}
 	s.serveNames(object.Spec.ServiceName + ".gatemesh.svc.cluster.local.")
 	for i := range object.Spec.Replicas {
 		name := fmt.Sprint("gatemesh-", i)
@@ -119,9 +125,11 @@ func (s *statefulSet) serveNames(service string) {
 	server.Handler = dns.HandlerFunc(func(w dns.ResponseWriter, query *dns.Msg) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		question, reply := query.Question[0], new(dns.Msg).SetReply(query)
+		question := query.Question[0]
+		reply := new(dns.Msg).SetReply(query)
+		reply.RecursionAvailable = true
 		addresses := map[string][]netip.Addr{service: s.published, "vpn.example.org.": {netip.MustParseAddr("192.0.2.200")}}[question.Name]
-		if reply.RecursionAvailable = true; len(addresses) == 0 {
+		if len(addresses) == 0 {
 			reply.Rcode = dns.RcodeNameError
 		}
 		for _, a := range addresses {
@@ -143,6 +151,7 @@ func (s *statefulSet) publish(addresses []netip.Addr) {
 	s.published = slices.Clone(addresses)
 }
 
+// environment returns the variables of a pod's container, with the values of fields and Secrets filled in.
 func (s *statefulSet) environment(pod *labtest.Gateway) map[string]string {
 	env := map[string]string{}
 	for _, e := range s.spec.Containers[0].Env {
@@ -181,7 +190,8 @@ func (s *statefulSet) moveAll() {
 }
 
 func (s *statefulSet) start(pod *labtest.Gateway) {
-	variables, args := s.environment(pod), slices.Clone(s.spec.Containers[0].Args)
+	variables := s.environment(pod)
+	args := slices.Clone(s.spec.Containers[0].Args)
 	variables["GATEMESH_DATA"] = pod.Data
 	var env []string
 	for name, value := range variables {
@@ -237,6 +247,7 @@ func serving(g *labtest.Gateway) (n int) {
 	return n
 }
 
+// passes reports whether a pod answers an HTTP probe with status 200.
 func (s *statefulSet) passes(pod *labtest.Gateway, probe struct{ Path, Port string }) bool {
 	for _, port := range s.spec.Containers[0].Ports {
 		if port.Name != probe.Port {

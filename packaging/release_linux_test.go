@@ -166,7 +166,8 @@ func testReleaseFiles(t *testing.T, dist string) {
 }
 
 func testArchive(t *testing.T, dist, program string) {
-	dir, archive := t.TempDir(), filepath.Join(dist, program+"_"+oldVersion+"_linux_amd64.tar.gz")
+	dir := t.TempDir()
+	archive := filepath.Join(dist, program+"_"+oldVersion+"_linux_amd64.tar.gz")
 	ask := map[string]string{"gatemesh": "version", "gatemesh-connect": "--help"}[program]
 	said := bashIn(t, dir, `tar --extract --file="$1" && test -s "$2.1.gz" && "./$2" "$3"`, archive, program, ask)
 	if !strings.HasPrefix(strings.ReplaceAll(said, ":", " "), program+" v"+oldVersion+" ") {
@@ -177,16 +178,19 @@ func testArchive(t *testing.T, dist, program string) {
 		t.Fatal(err)
 	}
 	defer f.Close()
-	dynamic := slices.ContainsFunc(f.Progs, func(p *elf.Prog) bool { return p.Type == elf.PT_INTERP })
-	if symbols := f.Section(".symtab") != nil; dynamic || symbols {
-		t.Errorf("dynamically linked: %v; has symbols: %v", dynamic, symbols)
+	if slices.ContainsFunc(f.Progs, func(p *elf.Prog) bool { return p.Type == elf.PT_INTERP }) {
+		t.Errorf("%s is linked dynamically, want a static program", program)
+	}
+	if f.Section(".symtab") != nil {
+		t.Errorf("%s has a symbol table, want it stripped", program)
 	}
 
 	info, err := buildinfo.ReadFile(filepath.Join(dir, program))
 	if err != nil {
 		t.Fatal(err)
 	}
-	licences, sbom := bashIn(t, dir, "grep ^======== THIRD-PARTY-LICENSES"), bashIn(t, dir, `cat "$1.sbom.json"`, archive)
+	licences := bashIn(t, dir, "grep ^======== THIRD-PARTY-LICENSES")
+	sbom := bashIn(t, dir, `cat "$1.sbom.json"`, archive)
 	parts := []string{"go"}
 	for _, module := range info.Deps {
 		parts = append(parts, module.Path)

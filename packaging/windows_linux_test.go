@@ -35,7 +35,8 @@ func buildForWine(t *testing.T, dir string) {
 	env := append(os.Environ(), "GOOS=windows", "GOARCH=amd64", "CGO_ENABLED=0")
 	goTool := func(args ...string) string {
 		cmd := exec.CommandContext(t.Context(), "go", args...)
-		cmd.Dir, cmd.Env = "..", env
+		cmd.Dir = ".."
+		cmd.Env = env
 		out, err := cmd.CombinedOutput()
 		if err != nil {
 			t.Fatalf("go %s: %v\n%s", args, err, out)
@@ -136,16 +137,19 @@ func TestWindows(t *testing.T) {
 // checkWindowsRefusals: a linked data directory is refused, and an installation whose gateway cannot start leaves no service and no settings.
 func checkWindowsRefusals(t *testing.T, w *wine) {
 	if out := w.shell("mkdir target; ln -s target link; timeout 60 gatemesh.exe up --data link || true"); !strings.Contains(out, "is a link") {
-		t.Errorf("with a link as the data directory: %s", out)
+		t.Errorf("gatemesh up with a link as the data directory does not refuse the link: %s", out)
 	}
 	taken := w.ListenUDP(netip.MustParseAddrPort("0.0.0.0:51820"))
 	defer taken.Close()
 	if out := w.shell("if gatemesh.exe service install; then exit 1; fi"); !strings.Contains(out, "start") || strings.Contains(out, "not be undone") {
-		t.Errorf("installation with a port in use: %s", out)
+		t.Errorf("service install with a port in use says %q, want a failed start that was undone", out)
 	}
 	out := w.shell("gatemesh.exe service status || true; find prefix/drive_c/Program* -name gatemesh.toml; rm -rf prefix/drive_c/ProgramData/gatemesh")
-	if !strings.Contains(out, "not installed") || strings.Contains(out, "/gatemesh.toml") {
-		t.Errorf("after a failed installation: %s", out)
+	if !strings.Contains(out, "not installed") {
+		t.Errorf("a failed installation leaves the service: %s", out)
+	}
+	if strings.Contains(out, "/gatemesh.toml") {
+		t.Errorf("a failed installation leaves its settings: %s", out)
 	}
 }
 
@@ -185,13 +189,14 @@ func checkWindowsClient(t *testing.T, lab *labtest.Lab, w *wine, linux *labtest.
 	})
 	var status struct{ Gateway string }
 	if out := w.shell("gatemesh-connect.exe status --json"); json.Unmarshal([]byte(out), &status) != nil || status.Gateway != linux.Name {
-		t.Errorf("status of the client: %s", out)
+		t.Errorf("the client's status is %s, want JSON with the gateway %s", out, linux.Name)
 	}
 }
 
 // checkFailover kills the gateway of a stock client twice, so each of two gateways takes over and serves TCP, UDP and ping.
 func checkFailover(t *testing.T, lab *labtest.Lab, a, b *labtest.Gateway, server *labtest.Host) {
-	client, udpEcho := lab.Client("laptop", a.AddDevice("laptop")), server.EchoUDP()
+	client := lab.Client("laptop", a.AddDevice("laptop"))
+	udpEcho := server.EchoUDP()
 	if err := b.Sysctl("net/ipv4/ping_group_range", "0 0"); err != nil {
 		t.Fatal(err)
 	}

@@ -22,7 +22,8 @@ func TestReleaseWorkflowPinsTools(t *testing.T) {
 	}
 	const workflow = "../.github/workflows/release.yml"
 	find(workflow, `micromamba-version: "(\d+\.\d+\.\d+-\d+)"`)
-	pinned, needed := find(workflow, `go-version: "(\d+\.\d+\.\d+)"`), find("../go.mod", `(?m)^go (\S+)`)
+	pinned := find(workflow, `go-version: "(\d+\.\d+\.\d+)"`)
+	needed := find("../go.mod", `(?m)^go (\S+)`)
 	if pinned != needed { // release.sh would download another version
 		t.Errorf("the workflow has Go %s, but go.mod needs %s", pinned, needed)
 	}
