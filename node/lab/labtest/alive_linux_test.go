@@ -6,21 +6,26 @@ import (
 	"testing"
 )
 
-// TestAlive checks whose leftovers are removed.
+// A new lab removes the leftovers for which alive is false, so alive must be true for all that is in use or not a lab's.
 func TestAlive(t *testing.T) {
 	own := namePrefix + owner() + "-1-x"
-	for name, want := range map[string]bool{
-		own:                                  true,
-		ifacePrefix + base36(1) + "-1":       true,
-		"gml-zzzzz-1-1-x":                    false, // beyond any process id
-		strings.Replace(own, "-1-x", "9", 1): true,  // no such form
-		namePrefix + base36(int64(os.Getpid())) + "-1-1-x": false, // our id, another start
-		ifacePrefix + "zzzzz-1":                            false,
-		"docker0":                                          true,
-		"gml-?-1-1":                                        true,
+	for _, tt := range []struct {
+		name, leftover string
+		want           bool
+	}{
+		{"namespace of this process", own, true},
+		{"namespace with an impossible process ID", "gml-zzzzz-1-1-x", false},
+		{"namespace with our process ID and another start time", namePrefix + base36(int64(os.Getpid())) + "-1-1-x", false},
+		{"interface of process 1", ifacePrefix + base36(1) + "-1", true},
+		{"interface with an impossible process ID", ifacePrefix + "zzzzz-1", false},
+		{"too few parts", strings.Replace(own, "-1-x", "9", 1), true},
+		{"process ID that is no number", "gml-?-1-1", true},
+		{"name of another program", "docker0", true},
 	} {
-		if got := alive(name); got != want {
-			t.Errorf("alive(%q) = %v", name, got)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			if got := alive(tt.leftover); got != tt.want {
+				t.Errorf("alive(%q) = %v, want %v", tt.leftover, got, tt.want)
+			}
+		})
 	}
 }

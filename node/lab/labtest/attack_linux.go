@@ -52,7 +52,7 @@ func (r *Recording) run(keep func([]byte) bool) {
 		if errors.Is(err, os.ErrClosed) {
 			return
 		}
-		if err != nil || n < 20 || frame[0]>>4 != 4 || n < int(frame[0]&15)*4 || !keep(frame[:n]) {
+		if err != nil || !hasIPv4Header(frame[:n]) || !keep(frame[:n]) {
 			continue // a read error means that the link is down, which is temporary
 		}
 		r.mu.Lock()
@@ -61,6 +61,11 @@ func (r *Recording) run(keep func([]byte) bool) {
 		}
 		r.mu.Unlock()
 	}
+}
+
+// hasIPv4Header reports whether a packet begins with a complete IPv4 header.
+func hasIPv4Header(packet []byte) bool {
+	return len(packet) >= 20 && packet[0]>>4 == 4 && len(packet) >= int(packet[0]&15)*4
 }
 
 // Packets returns the packets recorded so far. The caller must not modify them.
@@ -159,7 +164,7 @@ func (a *Attacker) run() {
 // Send sends messages to one address. It limits the rate to about 20,000 per second, so that no queue overflows.
 func (a *Attacker) Send(to netip.AddrPort, messages [][]byte) {
 	for i, m := range messages {
-		_, _ = a.conn.WriteToUDPAddrPort(m, to) // an ICMP error of an earlier one
+		_, _ = a.conn.WriteToUDPAddrPort(m, to) // an error is the ICMP answer to an earlier message
 		if i%20 == 19 {
 			a.lab.Observe(time.Millisecond)
 		}

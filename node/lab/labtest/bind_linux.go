@@ -58,7 +58,8 @@ func (b *bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 		if err != nil && !errors.Is(err, net.ErrClosed) {
 			return 0, nil // the error concerns only one message (an ICMP error, for example), so report no packet
 		}
-		sizes[0], eps[0] = n, endpoint(netip.AddrPortFrom(from.Addr().Unmap(), from.Port()))
+		sizes[0] = n
+		eps[0] = endpoint(netip.AddrPortFrom(from.Addr().Unmap(), from.Port()))
 		return 1, err
 	}
 	return []conn.ReceiveFunc{receive}, uint16(c.LocalAddr().(*net.UDPAddr).Port), nil

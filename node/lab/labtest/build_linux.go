@@ -112,8 +112,8 @@ func buildIn(module, name string, args ...string) (string, error) {
 	})
 }
 
-// buildWith is like build, but runs the given command. That gets the root of the working tree, and the path for the
-// program.
+// buildWith is like build, but runs the given command. The function command gets the root of the working tree, and the
+// path for the program.
 func buildWith(name string, command func(root, path string) *exec.Cmd) (string, error) {
 	mod, err := exec.Command("go", "env", "GOMOD").Output()
 	root := filepath.Dir(strings.TrimSpace(string(mod)))

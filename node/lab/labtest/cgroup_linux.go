@@ -27,12 +27,20 @@ type cgroupFiles struct {
 
 var cgroupVersions = []cgroupFiles{
 	{
-		"/sys/fs/cgroup/memory", regexp.MustCompile(`(?m)^\d+:memory:(.*)$`),
-		"memory.limit_in_bytes", "memory.swappiness", "memory.max_usage_in_bytes", "memory.oom_control",
+		mount:      "/sys/fs/cgroup/memory",
+		membership: regexp.MustCompile(`(?m)^\d+:memory:(.*)$`),
+		limit:      "memory.limit_in_bytes",
+		swap:       "memory.swappiness",
+		peak:       "memory.max_usage_in_bytes",
+		events:     "memory.oom_control",
 	},
 	{
-		"/sys/fs/cgroup", regexp.MustCompile(`(?m)^0::(.*)$`), "memory.max", "memory.swap.max", "memory.peak",
-		"memory.events",
+		mount:      "/sys/fs/cgroup",
+		membership: regexp.MustCompile(`(?m)^0::(.*)$`),
+		limit:      "memory.max",
+		swap:       "memory.swap.max",
+		peak:       "memory.peak",
+		events:     "memory.events",
 	},
 }
 
@@ -46,9 +54,8 @@ func (l *Lab) Cgroup(limit int64) *Cgroup {
 		testenv.MissingOptional(l.tb, "this test needs cgroups")
 	}
 	files := cgroupVersions[version]
-	c := &Cgroup{
-		filepath.Join(files.mount, string(files.membership.FindSubmatch(own)[1]), "gatemesh-lab-"+rand.Text()), files,
-	}
+	parent := filepath.Join(files.mount, string(files.membership.FindSubmatch(own)[1]))
+	c := &Cgroup{dir: filepath.Join(parent, "gatemesh-lab-"+rand.Text()), files: files}
 	if err := os.Mkdir(c.dir, 0o755); err != nil {
 		testenv.MissingOptional(l.tb, "this test needs a cgroup of its own: %v", err)
 	}

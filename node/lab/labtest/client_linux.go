@@ -91,7 +91,7 @@ func (n *Node) Stock(build Stock, conf Config) *Stocked {
 	return s
 }
 
-// listens says whether somebody answers at a unix socket.
+// listens reports whether a Unix socket accepts connections.
 func listens(socket string) bool {
 	conn, err := net.Dial("unix", socket)
 	if err != nil {
@@ -191,8 +191,7 @@ func (s *Stocked) dropDefault() error {
 	return err
 }
 
-// Up brings the interface up and configures it. A client with a keepalive
-// sends a handshake now.
+// Up brings the interface up and configures it. A client with a keepalive starts a handshake immediately.
 func (s *Stocked) Up() {
 	s.node.lab.tb.Helper()
 	if err := s.node.up(s.Interface); err != nil {

@@ -36,8 +36,8 @@ const (
 	maxPeers  = 256
 )
 
-// ParseConfig reads what `gatemesh device add` prints. It is strict: a section,
-// key or value that it does not know is an error. It moves the cluster's peer before the backup peers.
+// ParseConfig reads what `gatemesh device add` prints. An unknown section, key or value is an error. In the result, the
+// cluster's peer comes before the backup peers.
 func ParseConfig(text string) (c Config, err error) {
 	if len(text) > maxConfig {
 		return Config{}, fmt.Errorf("parse config: %d bytes", len(text))
@@ -181,8 +181,7 @@ func join(list []netip.Prefix) string {
 	return strings.Join(text, ", ")
 }
 
-// Toward returns the configuration with another endpoint for its first peer,
-// the cluster.
+// Toward returns the configuration with another endpoint for its first peer, the cluster.
 func (c Config) Toward(endpoint netip.AddrPort) Config {
 	c.Peers = append([]Peer(nil), c.Peers...)
 	c.Peers[0].Endpoint = endpoint.String()

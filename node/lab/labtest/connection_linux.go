@@ -62,7 +62,10 @@ func (n *Node) ServeConnections() *ConnectionServer {
 			wg.Go(func() { s.identify(conn) })
 		}
 	})
-	n.lab.tb.Cleanup(func() { ln.Close(); wg.Wait() })
+	n.lab.tb.Cleanup(func() {
+		ln.Close()
+		wg.Wait()
+	})
 	return s
 }
 
@@ -89,12 +92,12 @@ type Connection struct {
 	closed         chan struct{}
 	wg             sync.WaitGroup
 
-	mu       sync.Mutex // guards the fields below
-	sent     int        // bytes that the side which speaks first has sent
-	arrived  int        // of these, the bytes that have reached the client or, for Push, have returned to the server
-	heard    [2]time.Time
-	stall    time.Duration
-	ended    time.Time // when the client saw the end
+	mu       sync.Mutex    // guards the fields below
+	sent     int           // bytes that the side which speaks first has sent
+	arrived  int           // of these, the bytes that have reached the client or, for Push, have returned to the server
+	heard    [2]time.Time  // when data last arrived, at atReceiver and atCallee
+	stall    time.Duration // the longest time between two arrivals
+	ended    time.Time     // when the client saw the end
 	endedErr error
 }
 
@@ -120,7 +123,8 @@ func (s *ConnectionServer) Open(from *Node, to netip.Addr, p Pattern, limit time
 }
 
 func (s *ConnectionServer) openTCP(c *Connection, from *Node, to netip.Addr, deadline time.Time) (err error) {
-	number, accepted := s.opened.Add(1), make(chan net.Conn, 1)
+	number := s.opened.Add(1)
+	accepted := make(chan net.Conn, 1)
 	s.waiting.Store(number, accepted)
 	defer s.waiting.Delete(number)
 	if c.client, err = from.Dial(netip.AddrPortFrom(to, connectionPort), time.Until(deadline)); err != nil {
@@ -155,11 +159,19 @@ func (s *ConnectionServer) openTCP(c *Connection, from *Node, to netip.Addr, dea
 // openCall uses sockets that are not connected, so that ICMP errors do not end the call.
 func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, deadline time.Time) error {
 	var caller, callee *net.UDPConn
-	if err := from.inside(func() (err error) { caller, err = net.ListenUDP("udp", nil); return err }); err != nil {
+	err := from.inside(func() (err error) {
+		caller, err = net.ListenUDP("udp", nil)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	c.client = caller
-	if err := s.inside(func() (err error) { callee, err = net.ListenUDP("udp", &net.UDPAddr{IP: to.AsSlice()}); return err }); err != nil {
+	err = s.inside(func() (err error) {
+		callee, err = net.ListenUDP("udp", &net.UDPAddr{IP: to.AsSlice()})
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	c.server = callee
@@ -170,7 +182,11 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 	listen := func(conn *net.UDPConn, peer netip.AddrPort, side int) {
 		c.wg.Go(func() {
 			buf := make([]byte, 1)
-			for _, source, err := conn.ReadFromUDPAddrPort(buf); err == nil; _, source, err = conn.ReadFromUDPAddrPort(buf) {
+			for {
+				_, source, err := conn.ReadFromUDPAddrPort(buf)
+				if err != nil {
+					return
+				}
 				if source.Addr().Unmap() == peer.Addr().Unmap() && source.Port() == peer.Port() {
 					c.noteArrival(side, 0)
 				}
@@ -193,7 +209,8 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 }
 
 func (c *Connection) begin(source netip.AddrPort) {
-	c.Source, c.Opened = source.Addr().Unmap(), time.Now()
+	c.Source = source.Addr().Unmap()
+	c.Opened = time.Now()
 	c.heard = [2]time.Time{c.Opened, c.Opened}
 }
 
@@ -241,14 +258,17 @@ func (c *Connection) noteArrival(side, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
-	c.arrived, c.stall, c.heard[side] = c.arrived+n, max(c.stall, now.Sub(c.heard[side])), now
+	c.arrived += n
+	c.stall = max(c.stall, now.Sub(c.heard[side]))
+	c.heard[side] = now
 }
 
 func (c *Connection) noteEnd(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ended.IsZero() || errors.Is(c.endedErr, io.EOF) {
-		c.ended, c.endedErr = time.Now(), err
+		c.ended = time.Now()
+		c.endedErr = err
 	}
 }
 
@@ -281,8 +301,16 @@ type Outcome struct {
 // the connection has ended, or has carried data that was sent after the call of Probe.
 func (c *Connection) Probe() (outcome func() (o Outcome, final bool)) {
 	c.mu.Lock()
-	began, sent := time.Now(), c.sent
-	first := map[Pattern]net.Conn{Idle: c.client, Push: c.server}[c.Pattern]
+	began := time.Now()
+	sent := c.sent
+	var first net.Conn // the end that has to speak; nil if the connection is never silent
+	switch c.Pattern {
+	case Idle:
+		first = c.client
+	case Push:
+		first = c.server
+	default:
+	}
 	if first != nil {
 		c.heard[atReceiver] = began
 	}
@@ -320,7 +348,8 @@ func Check[P Prober](connections []P, limit time.Duration) []Outcome {
 			time.Sleep(sendInterval)
 		}
 	}
-	outcomes, end := make([]Outcome, len(pending)), time.Now().Add(limit)
+	outcomes := make([]Outcome, len(pending))
+	end := time.Now().Add(limit)
 	for i, outcome := range pending {
 		poll(time.Until(end), func() (final bool) {
 			outcomes[i], final = outcome()

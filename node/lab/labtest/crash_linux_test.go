@@ -35,6 +35,8 @@ func TestLabCrash(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
+	// The victim prints the name that its namespaces and files carry, and the IDs of its three children.
 	var own string
 	var children []int
 	for lines := bufio.NewScanner(out); lines.Scan(); {
@@ -58,21 +60,24 @@ func TestLabCrash(t *testing.T) {
 	if err := victim.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	if err := victim.Wait(); err == nil || len(children) != 3 {
-		t.Fatalf("victim: %v, children %v", err, children)
+	if err := victim.Wait(); err == nil {
+		t.Fatal("the victim has ended with status 0, want it killed")
+	}
+	if len(children) != 3 {
+		t.Fatalf("the victim has the children %v, want 3", children)
 	}
 	for _, pid := range children {
 		if _, gone := poll(10*time.Second, func() bool { return !running(pid) }); !gone {
-			t.Errorf("process %d lives on", pid)
+			t.Errorf("the child %d still runs 10 s after the victim was killed", pid)
 		}
 	}
 	sweepNow()
 	if n := leftovers(t, own); n != 0 {
-		t.Errorf("%d names of the victim are left", n)
+		t.Errorf("after the sweep, %d namespaces, directories and sockets of the victim are left, want 0", n)
 	}
 }
 
-// crash is the victim.
+// crash builds a lab in the victim's process, and waits to be killed.
 func crash(t *testing.T) {
 	lab := New(t)
 	node, gateway, clients := stockGateway(t, lab)
@@ -87,7 +92,7 @@ func running(pid int) bool {
 	return err == nil && f[0] != "Z"
 }
 
-// leftovers counts what bears the name of a process.
+// leftovers counts the namespaces, directories and sockets of a test process.
 func leftovers(t *testing.T, owner string) (n int) {
 	t.Helper()
 	pid, _, _ := strings.Cut(owner, "-")

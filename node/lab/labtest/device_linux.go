@@ -150,7 +150,7 @@ func (d *Device) arrived(packet []byte) {
 	}
 }
 
-// uapi returns the configuration as a device takes it.
+// uapi returns the configuration in the format of WireGuard's cross-platform interface.
 func (c Config) uapi() (string, error) {
 	var b strings.Builder
 	var failed error
@@ -179,7 +179,7 @@ func (c Config) uapi() (string, error) {
 	return b.String(), failed
 }
 
-// memory is a TUN whose network is a function.
+// memory is a TUN device in memory. It passes each packet that comes out of the tunnel to the function arrived.
 type memory struct {
 	arrived func(packet []byte)
 	packets chan []byte

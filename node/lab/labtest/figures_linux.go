@@ -46,7 +46,7 @@ type Table struct {
 	rows []string
 }
 
-// Row adds a line. The first is the head.
+// Row adds a line. The first line holds the headings.
 func (t *Table) Row(cells ...any) {
 	text := make([]string, len(cells))
 	for i, c := range cells {

@@ -68,7 +68,7 @@ func (n *Node) gatewayOf(path, name string, uid int) *Gateway {
 		n.lab.tb.Fatalf("make data directory: %v", err)
 	}
 	if uid != 0 {
-		g.binary = filepath.Join(n.lab.dir, name+"-gatemesh") // the cache may be root's alone
+		g.binary = filepath.Join(n.lab.dir, name+"-gatemesh") // only root may be able to read the cache
 		if err := errors.Join(copyFile(g.binary, path), os.Chown(g.Data, uid, uid)); err != nil {
 			n.lab.tb.Fatalf("set up user %d: %v", uid, err)
 		}
@@ -144,7 +144,7 @@ func (g *Gateway) Start(flags ...string) {
 	}
 	if len(g.Capabilities) > 0 {
 		caps := "-all,+" + strings.Join(g.Capabilities, ",+")
-		// some machines keep it to root
+		// On some machines only root may open /dev/net/tun, so the gateway gets a device file of its own.
 		udev := `mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec "$@"`
 		args = slices.Concat([]string{"unshare", "-m", "sh", "-c", udev, "sh"}, args,
 			[]string{"--bounding-set=" + caps, "--inh-caps=" + caps, "--ambient-caps=" + caps})

@@ -9,10 +9,12 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/google/go-cmp/cmp"
 )
 
-// daemon stands for a gateway: it says which user it is and with what it was
-// called, and does as it is told.
+// daemon is a script that stands in for gatemesh. It logs its user, the names in its environment and its arguments, and
+// has fixed answers to two commands.
 const daemon = `#!/bin/sh
 case "$*" in
 "up --data "*)
@@ -27,8 +29,7 @@ case "$*" in
 esac
 `
 
-// TestGateway holds the handling of a gateway's process against a program that
-// is known.
+// TestGateway checks how the lab starts, asks, freezes and ends a gateway, as root and as another user.
 func TestGateway(t *testing.T) {
 	lab := New(t)
 	path := filepath.Join(lab.dir, "daemon")
@@ -45,29 +46,36 @@ func TestGateway(t *testing.T) {
 			t.Errorf("log %q, want it to begin with %q", log, want)
 		}
 		status := g.Status()
-		if status.AuthFailures == nil || *status.AuthFailures != 7 || !status.Ready || g.Key() != "gmk1-x" {
-			t.Errorf("status %+v, key %q", status, g.Key())
+		wantStatus := StatusInfo{Cluster: "c", Ready: true, Gateways: 3, AuthFailures: new(uint64(7))}
+		if diff := cmp.Diff(wantStatus, status); diff != "" {
+			t.Errorf("%s: Status() (-want +got):\n%s", name, diff)
+		}
+		if key := g.Key(); key != "gmk1-x" {
+			t.Errorf("%s: Key() = %q, want gmk1-x", name, key)
 		}
 		if _, err := g.TryCLI("nonsense"); err == nil || !strings.Contains(err.Error(), "unknown command") {
-			t.Errorf("an error without its reason: %v", err)
+			t.Errorf("%s: TryCLI(nonsense) = %v, want an error with the program's message", name, err)
 		}
+
 		g.Freeze()
 		lab.Eventually(5*time.Second, "frozen", func() bool { return state(t, g) == "T" })
 		g.Resume()
 		lab.Eventually(5*time.Second, "thawed", func() bool { return state(t, g) != "T" })
 		g.Kill()
 		if !g.Process.Ended() {
-			t.Error("killed, but there")
+			t.Errorf("%s still runs after Kill", name)
 		}
+
 		g.Start()
 		g.WaitReady()
 		g.Stop()
 		if !strings.HasSuffix(g.Process.Log(), "stopped\n") {
-			t.Errorf("log after stop: %q", g.Process.Log())
+			t.Errorf("%s: the log after Stop is %q, want the line of the SIGTERM handler at its end", name, g.Process.Log())
 		}
 	}
 }
 
+// state returns the state of the gateway's process as in proc(5): "T" if it is stopped.
 func state(t *testing.T, g *Gateway) string {
 	t.Helper()
 	f, err := stat(g.Process.cmd.Process.Pid)

@@ -21,7 +21,7 @@ const EchoPort = 7
 // a TCP echo.
 type Host struct {
 	*Node
-	streams int        // so far
+	streams int        // number of streams so far; each gets its own port
 	inner   netip.Addr // destination address for Stream; if zero, the host's LAN address
 }
 
@@ -70,7 +70,7 @@ func (e *echo) accept() {
 		e.conns[conn] = true
 		e.mu.Unlock()
 		e.wg.Go(func() {
-			_, _ = io.Copy(conn, conn) // ends with the connection, however
+			_, _ = io.Copy(conn, conn) // an error only means that the connection has ended
 			e.mu.Lock()
 			delete(e.conns, conn)
 			e.mu.Unlock()
@@ -153,7 +153,11 @@ func (n *Node) Stream(host *Host, d time.Duration, flags ...string) (s Stream, e
 	if err != nil || report.Error != "" {
 		return Stream{}, fmt.Errorf("stream to %s: %w (%s)", host.Name, err, report.Error)
 	}
-	return Stream{report.End.Received.Bytes, report.End.Received.BitsPerSecond, report.End.Sent.Retransmits}, nil
+	return Stream{
+		Bytes:       report.End.Received.Bytes,
+		Bits:        report.End.Received.BitsPerSecond,
+		Retransmits: report.End.Sent.Retransmits,
+	}, nil
 }
 
 // listenForStream starts an iperf3 server for a single stream. A long-running server is not used, because it refuses
@@ -177,7 +181,7 @@ func (n *Node) SendToEcho(addr netip.AddrPort, d time.Duration, rate int) (back 
 	const limit, step = 5 * time.Second, 20 * time.Millisecond
 	conn, err := n.Dial(addr, limit)
 	if err != nil {
-		return 0, fmt.Errorf("pour: %w", err)
+		return 0, fmt.Errorf("send to echo: %w", err)
 	}
 	defer conn.Close()
 	piece := make([]byte, max(1, rate/int(time.Second/step)))
@@ -192,7 +196,7 @@ func (n *Node) SendToEcho(addr netip.AddrPort, d time.Duration, rate int) (back 
 			_, err = io.ReadFull(conn, piece)
 		}
 		if err != nil {
-			return back, fmt.Errorf("pour: %w", err)
+			return back, fmt.Errorf("send to echo: %w", err)
 		}
 		back += uint64(len(piece))
 	}
@@ -223,7 +227,7 @@ func (h *Host) PingAll(router netip.Addr, targets []netip.Addr, interval time.Du
 		for seq := uint32(0); ; seq++ {
 			for _, t := range targets {
 				packet := echoRequest(h.LAN, t, seq)
-				_, _ = conn.WriteTo(packet[20:], &net.IPAddr{IP: t.AsSlice()}) // an ICMP error of an earlier one
+				_, _ = conn.WriteTo(packet[20:], &net.IPAddr{IP: t.AsSlice()}) // an error is the ICMP answer to an earlier request
 			}
 			select {
 			case <-end:

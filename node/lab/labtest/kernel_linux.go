@@ -29,8 +29,9 @@ func (h *Home) Kernel(release string, conf Config) (up func()) {
 		"INNER=" + conf.Addresses[0].Addr().String(), "LAN=" + address(LAN, 0).String(),
 	}
 	p := h.Start("qemu", env, "sh", "-euc", kernelScript)
-	h.lab.Eventually(bootLimit, h.Name+
-		": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "kernel ready") })
+	h.lab.Eventually(bootLimit, h.Name+": the kernel has booted", func() bool {
+		return p.Ended() || strings.Contains(p.Log(), "kernel ready")
+	})
 	return func() {
 		h.lab.tb.Helper()
 		conn, err := h.Dial(netip.MustParseAddrPort("192.168.1.3:1"), runLimit)
@@ -49,8 +50,9 @@ func (h *Home) Branch(release, file string) {
 	h.lab.tb.Helper()
 	env := []string{"RELEASE=" + release, "DIR=" + filepath.Join(h.lab.dir, h.Name+"-branch"), "CONF=" + file}
 	p := h.Start("qemu", env, "sh", "-euc", branchScript)
-	h.lab.Eventually(bootLimit, h.Name+
-		": the router has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "router ready") })
+	h.lab.Eventually(bootLimit, h.Name+": the router has booted", func() bool {
+		return p.Ended() || strings.Contains(p.Log(), "router ready")
+	})
 	if p.Ended() {
 		h.lab.tb.Fatalf("%s: the router has ended:\n%s", h.Name, p.Log())
 	}

@@ -120,7 +120,7 @@ func New(tb testing.TB) *Lab {
 	return l
 }
 
-// missing says what the machine lacks.
+// missing returns an error that names what the machine lacks for a lab, or nil.
 func missing() error {
 	if os.Geteuid() != 0 {
 		return errors.New("needs root")
@@ -217,7 +217,7 @@ func appendStatement(path, test, call, statement string) error {
 	return errors.Join(err, f.Close())
 }
 
-// pollEvery is how often Eventually asks.
+// pollEvery is how often Eventually checks its condition.
 const pollEvery = 10 * time.Millisecond
 
 // Eventually polls the function ok until it returns true, and returns how long that took. If limit passes first, the
@@ -311,7 +311,7 @@ func sweepNow() {
 	for dir, remove := range remove {
 		entries, _ := os.ReadDir(dir) // a directory that is not there holds nothing
 		for _, e := range entries {
-			// /tmp/gm-old is not ours
+			// The prefix of interfaces counts only among the sockets: a file /tmp/gm-x is not a lab's.
 			if (dir == socketDir || strings.HasPrefix(e.Name(), namePrefix)) && !alive(e.Name()) {
 				_ = remove(e.Name()) // another process may sweep at the same time
 			}

@@ -3,9 +3,6 @@
 package labtest
 
 import (
-	"crypto/ecdh"
-	"crypto/rand"
-	"encoding/base64"
 	"errors"
 	"net/netip"
 	"syscall"
@@ -13,9 +10,8 @@ import (
 	"time"
 )
 
-// TestLabItself puts a stock wireguard-go in the gateway's place, with both
-// stock clients, and holds everything that the lab measures against what it
-// did itself.
+// TestLabItself checks the lab's instruments. A stock wireguard-go takes the gateway's place, and each measurement is
+// compared with the fault that the test has caused.
 func TestLabItself(t *testing.T) {
 	lab := New(t)
 	host := lab.Host("host")
@@ -40,14 +36,14 @@ func TestLabItself(t *testing.T) {
 func stockGateway(t *testing.T, lab *Lab) (node *Node, gateway *Stocked, clients []*Client) {
 	t.Helper()
 	node = lab.Node("gateway", Internet|LAN, 1)
-	private, public := newKey(t)
+	private, public := NewKey()
 	conf := Config{PrivateKey: private, ListenPort: WireGuardPort, Addresses: []netip.Prefix{netip.MustParsePrefix("100.64.0.1/10")}}
 	for i, build := range []Stock{Module, Debian} {
-		secret, theirs := newKey(t)
+		clientPrivate, clientPublic := NewKey()
 		inner := netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, 1, byte(i + 1)}), 32)
-		conf.Peers = append(conf.Peers, Peer{PublicKey: theirs, AllowedIPs: []netip.Prefix{inner}})
+		conf.Peers = append(conf.Peers, Peer{PublicKey: clientPublic, AllowedIPs: []netip.Prefix{inner}})
 		clients = append(clients, lab.ClientOf(build, string(build), Config{
-			PrivateKey: secret,
+			PrivateKey: clientPrivate,
 			Addresses:  []netip.Prefix{inner},
 			Peers: []Peer{{
 				PublicKey:  public,
@@ -64,15 +60,6 @@ func stockGateway(t *testing.T, lab *Lab) (node *Node, gateway *Stocked, clients
 		t.Fatal(err)
 	}
 	return node, gateway, clients
-}
-
-func newKey(t *testing.T) (private, public string) {
-	t.Helper()
-	key, err := ecdh.X25519().GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return base64.StdEncoding.EncodeToString(key.Bytes()), base64.StdEncoding.EncodeToString(key.PublicKey().Bytes())
 }
 
 func testSilence(t *testing.T, lab *Lab, clients []*Client, capture *Capture) {
@@ -111,10 +98,13 @@ func testHandshake(t *testing.T, clients []*Client, host *Host, capture *Capture
 		}
 		peer := c.Peer()
 		if peer.LastHandshake.IsZero() || time.Since(peer.LastHandshake) > time.Minute {
-			t.Errorf("%s: last handshake %v", c.Name, peer.LastHandshake)
+			t.Errorf("%s: Peer().LastHandshake = %v, want a time in the last minute", c.Name, peer.LastHandshake)
 		}
-		if peer.Endpoint.String() != c.Config.Peers[0].Endpoint || peer.Rx == 0 || peer.Tx == 0 {
-			t.Errorf("%s: peer %+v", c.Name, peer)
+		if want := c.Config.Peers[0].Endpoint; peer.Endpoint.String() != want {
+			t.Errorf("%s: Peer().Endpoint = %v, want %s", c.Name, peer.Endpoint, want)
+		}
+		if peer.Rx == 0 || peer.Tx == 0 {
+			t.Errorf("%s: Peer() has received %d and sent %d bytes, want some of each", c.Name, peer.Rx, peer.Tx)
 		}
 	}
 }
@@ -127,8 +117,14 @@ func testStream(t *testing.T, c *Client, host *Host, gateway *Stocked) {
 			t.Fatal(err)
 		}
 		after := gateway.Process.Usage()
-		if s.Bytes == 0 || after.CPU <= before.CPU || after.RSS == 0 {
-			t.Errorf("stream %+v used %v to %v", s, before, after)
+		if s.Bytes == 0 {
+			t.Errorf("Stream(%q) has received no bytes", flags)
+		}
+		if after.CPU <= before.CPU {
+			t.Errorf("during Stream(%q) the gateway's CPU time went from %v to %v, want it to grow", flags, before.CPU, after.CPU)
+		}
+		if after.RSS == 0 {
+			t.Errorf("after Stream(%q) the gateway's resident memory is 0", flags)
 		}
 		perGB := (after.CPU - before.CPU).Seconds() / (float64(s.Bytes) / 1e9)
 		t.Logf("stream %v: %.0f Mb/s, %.2f s/GB, %d MB", flags, s.Bits/1e6, perGB, after.RSS>>20)
@@ -142,11 +138,11 @@ func testEcho(t *testing.T, c *Client, host *Host) {
 	}
 	t.Logf("echo through the tunnel: %v", took)
 	if _, err := host.Dial(netip.AddrPortFrom(c.Addr, EchoPort), 200*time.Millisecond); !errors.Is(err, syscall.ENETUNREACH) {
-		t.Errorf("the host has a route to the internet: %v", err)
+		t.Errorf("Dial from the LAN host to the internet = %v, want ENETUNREACH", err)
 	}
 }
 
-// testFreeze stops the gateway for a while that it knows itself.
+// testFreeze stops the gateway for a known time, which a ping must show as its gap.
 func testFreeze(t *testing.T, lab *Lab, c *Client, host *Host, gateway *Stocked) {
 	const frozen = 400 * time.Millisecond
 	ping := c.Ping(host.LAN, 20*time.Millisecond)
@@ -162,12 +158,15 @@ func testFreeze(t *testing.T, lab *Lab, c *Client, host *Host, gateway *Stocked)
 	})
 	log := ping.Stop()
 	gap, back := log.Gap(from, until)
-	if !back || gap < frozen-20*time.Millisecond || gap > frozen+5*time.Second {
-		t.Errorf("frozen for %v, gap %v, back %v", until.Sub(from), gap, back)
+	if !back {
+		t.Error("Gap reports no reply after the freeze")
+	}
+	if gap < frozen-20*time.Millisecond || gap > frozen+5*time.Second {
+		t.Errorf("Gap = %v, want about the %v of the freeze", gap, until.Sub(from))
 	}
 	// The kernel keeps what arrives for a frozen process: late is not lost.
 	if lost := log.LostSince(from); lost > 0 {
-		t.Errorf("%d pings lost to a freeze", lost)
+		t.Errorf("%d pings are lost to a freeze, want 0", lost)
 	}
 }
 
@@ -179,16 +178,20 @@ func testLoss(t *testing.T, lab *Lab, c *Client, host *Host) {
 		return ping.Stop()
 	}
 	if log := run(50, 0); len(log.Lost) == 0 || len(log.Replies) == 0 {
-		t.Errorf("half lost: %d answers, %d lost", len(log.Replies), len(log.Lost))
+		t.Errorf("with 50 %% loss, %d pings are answered and %d lost, want some of each", len(log.Replies), len(log.Lost))
 	}
 	if log := run(100, 0); len(log.Replies) > 0 {
-		t.Errorf("all lost to the node: %d answers", len(log.Replies))
+		t.Errorf("with 100 %% loss to the node, %d pings are answered, want 0", len(log.Replies))
 	}
 	if log := run(0, 100); len(log.Replies) > 0 {
-		t.Errorf("all lost from the node: %d answers", len(log.Replies))
+		t.Errorf("with 100 %% loss from the node, %d pings are answered, want 0", len(log.Replies))
 	}
-	if log := run(0, 0); len(log.Lost) > 0 || len(log.Replies) == 0 || log.Errors > 0 {
-		t.Errorf("no loss: %d answers, %d lost, %d errors", len(log.Replies), len(log.Lost), log.Errors)
+	log := run(0, 0)
+	if len(log.Replies) == 0 {
+		t.Error("without loss, no ping is answered")
+	}
+	if len(log.Lost) > 0 || log.Errors > 0 {
+		t.Errorf("without loss, %d pings are lost and %d get an ICMP error, want none", len(log.Lost), log.Errors)
 	}
 }
 
@@ -199,22 +202,22 @@ func testKill(t *testing.T, lab *Lab, c *Client, host *Host, gateway *Stocked) {
 	lab.Observe(time.Second)
 	log := ping.Stop()
 	if gap, back := log.Gap(at.Add(200*time.Millisecond), time.Now()); back || gap < 800*time.Millisecond {
-		t.Errorf("gap %v, back %v", gap, back)
+		t.Errorf("Gap after the kill = %v, %v; want at least 800ms, false", gap, back)
 	}
 	if lost := log.LostSince(at); lost < 5 {
-		t.Errorf("%d pings lost in the second after the kill", lost)
+		t.Errorf("%d pings are lost in the second after the kill, want at least 5", lost)
 	}
 	if u := gateway.Process.Usage(); u != (Usage{}) {
-		t.Errorf("a dead process uses %v", u)
+		t.Errorf("Usage of a dead process = %v, want zero", u)
 	}
 }
 
-// testReconfigure makes the client a new one twice: an unknown device, which
-// gets no answer, and itself again, which shakes hands again.
+// testReconfigure gives the client an unknown key, which gets no answer, and then its own key again, which needs a new
+// handshake.
 func testReconfigure(t *testing.T, c *Client, host *Host, capture *Capture) {
 	known := c.Config
 	stranger := known
-	stranger.PrivateKey, _ = newKey(t)
+	stranger.PrivateKey, _ = NewKey()
 	c.Configure(stranger)
 	before := capture.Flow(c.Addr, false)
 	if took, err := c.PingOnce(host.LAN, 200*time.Millisecond); err == nil {
@@ -228,6 +231,6 @@ func testReconfigure(t *testing.T, c *Client, host *Host, capture *Capture) {
 		t.Error(err)
 	}
 	if n := capture.Flow(c.Addr, false)[Initiation] - before[Initiation]; n != 2 {
-		t.Errorf("%d initiations, want 2", n)
+		t.Errorf("the client sent %d initiations, want 2: one with each key", n)
 	}
 }

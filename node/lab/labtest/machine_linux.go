@@ -31,7 +31,7 @@ type MachineConfig struct {
 type Machine struct {
 	Addr, LAN netip.Addr
 
-	outside *Node
+	outside *Node // runs QEMU, and connects to the machine's shell from an address of its own
 }
 
 // Machine boots a machine with the n-th address of each network, and needs what [Home.Kernel] needs.
@@ -41,9 +41,11 @@ func (l *Lab) Machine(name string, n int, c MachineConfig) *Machine {
 	if err != nil {
 		l.tb.Fatalf("gatemesh: %v", err)
 	}
+	outside := MaxGateways - n // counts down, so that it differs from the addresses of the machines
 	m := &Machine{
-		Addr: address(Internet, n).Addr(), LAN: address(LAN, n).Addr(),
-		outside: l.Node(name, Internet|LAN, MaxGateways-n),
+		Addr:    address(Internet, n).Addr(),
+		LAN:     address(LAN, n).Addr(),
+		outside: l.Node(name, Internet|LAN, outside),
 	}
 	env := []string{
 		"ROOT=" + *kernelRoot, "RELEASE=" + c.Release, "MODULES=" + strings.Join(c.Modules, " "),
@@ -51,11 +53,12 @@ func (l *Lab) Machine(name string, n int, c MachineConfig) *Machine {
 		"PROGRAM=" + program, "PROGRAMS=" + strings.Join(c.Programs, " "),
 		"MODEL=" + c.Card, fmt.Sprint("TAGGED=", c.Tagged), fmt.Sprint("CORES=", max(c.Cores, 1)),
 		"INTERNET=" + address(Internet, n).String(), "LAN=" + address(LAN, n).String(),
-		"OUTSIDE=" + address(LAN, MaxGateways-n).String(),
+		"OUTSIDE=" + address(LAN, outside).String(),
 	}
 	p := m.outside.Start("qemu", env, "sh", "-euc", machineScript)
-	l.Eventually(2*bootLimit, name+
-		": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "machine ready") })
+	l.Eventually(2*bootLimit, name+": the kernel has booted", func() bool {
+		return p.Ended() || strings.Contains(p.Log(), "machine ready")
+	})
 	if p.Ended() {
 		l.tb.Fatalf("%s: the machine has ended:\n%s", name, p.Log())
 	}
@@ -67,7 +70,8 @@ func (m *Machine) Run(command string) string {
 	l := m.outside.lab
 	l.tb.Helper()
 	var out []byte
-	conn, err := m.outside.Dial(netip.AddrPortFrom(m.LAN, 1), runLimit)
+	const shellPort = 1 // see machine.sh
+	conn, err := m.outside.Dial(netip.AddrPortFrom(m.LAN, shellPort), runLimit)
 	if err == nil {
 		defer conn.Close()
 		_ = conn.SetDeadline(time.Now().Add(bootLimit))

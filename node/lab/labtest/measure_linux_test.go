@@ -21,29 +21,37 @@ func TestMissedTargets(t *testing.T) {
 		return
 	}
 	for _, c := range []struct {
-		schedule, left string
-		fails          bool
+		name     string
+		schedule string
+		left     string // the part of the schedule that no run has used
+		fails    bool
 	}{
-		{"-aa", "aa", false},
-		{"aba", "a", false},
-		{"aa-", "", false},
-		{"aaaa", "a", true},
+		{name: "no miss", schedule: "-aa", left: "aa"},
+		{name: "two different misses", schedule: "aba", left: "a"},
+		{name: "the same miss twice", schedule: "aa-", left: ""},
+		{name: "the same miss three times", schedule: "aaaa", left: "a", fails: true},
 	} {
-		path := filepath.Join(t.TempDir(), "schedule")
-		if err := os.WriteFile(path, []byte(c.schedule), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		script := exec.Command("bash", "-euc", ". ../../../.ci/common.sh; labs -run '^TestMissedTargets$'")
-		script.Env = append(os.Environ(), scheduleVariable+"="+path, figuresVariable+"="+path+".figures")
-		out, err := script.CombinedOutput()
-		left, _ := os.ReadFile(path) // compared below
-		listed := strings.Contains(string(out), "\ttarget a\n")
-		if (err != nil) != c.fails || string(left) != c.left || listed != (c.schedule[0] == 'a') {
-			t.Errorf("%s: error %v, runs left %q; want failure %v, %q\n%s", c.schedule, err, left, c.fails, c.left, out)
-		}
-		if figures, err := os.ReadFile(path + ".figures"); !strings.Contains(string(figures), "\tMISSED: figure c\n") {
-			t.Errorf("%s: the figures are %q, %v", c.schedule, figures, err)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			path := filepath.Join(t.TempDir(), "schedule")
+			if err := os.WriteFile(path, []byte(c.schedule), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			script := exec.Command("bash", "-euc", ". ../../../.ci/common.sh; labs -run '^TestMissedTargets$'")
+			script.Env = append(os.Environ(), scheduleVariable+"="+path, figuresVariable+"="+path+".figures")
+			out, err := script.CombinedOutput()
+			if (err != nil) != c.fails {
+				t.Errorf("labs ends with %v; want a failure: %v\n%s", err, c.fails, out)
+			}
+			if left, err := os.ReadFile(path); string(left) != c.left {
+				t.Errorf("the runs leave the schedule %q, %v; want %q\n%s", left, err, c.left, out)
+			}
+			if listed, want := strings.Contains(string(out), "\ttarget a\n"), c.schedule[0] == 'a'; listed != want {
+				t.Errorf("labs lists target a as missed: %v, want %v\n%s", listed, want, out)
+			}
+			if figures, err := os.ReadFile(path + ".figures"); !strings.Contains(string(figures), "\tMISSED: figure c\n") {
+				t.Errorf("the figures are %q, %v; want the missed figure c", figures, err)
+			}
+		})
 	}
 }
 

@@ -39,7 +39,7 @@ type Node struct {
 
 	lab     *Lab
 	port    string // name of the switch port that connects the node to the internet
-	lanPort string // the same of its LAN
+	lanPort string // name of the switch port that connects the node to its LAN
 	ns      string // name of the namespace
 	fd      netns.NsHandle
 	nl      *netlink.Handle
@@ -240,10 +240,12 @@ func (n *Node) Run(args ...string) string {
 	return out
 }
 
-// output runs a command.
+// output runs a command and returns its stdout. If the command fails, the error includes its stderr.
 func output(cmd *exec.Cmd, stdin string) (string, error) {
 	var stdout, stderr bytes.Buffer
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(stdin), &stdout, &stderr
+	cmd.Stdin = strings.NewReader(stdin)
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
 	if err := cmd.Run(); err != nil {
 		return stdout.String(), fmt.Errorf("run %s: %w: %s", filepath.Base(cmd.Path), err,
 			bytes.TrimSpace(stderr.Bytes()))
@@ -362,7 +364,7 @@ func (n *Node) BlockPorts(ports ...uint16) {
 `, drop)
 	}
 	if _, err := n.Try(rules, "nft", "-f", "-"); err != nil {
-		n.lab.tb.Fatalf("%s: set silence: %v", n.Name, err)
+		n.lab.tb.Fatalf("%s: block ports: %v", n.Name, err)
 	}
 }
 

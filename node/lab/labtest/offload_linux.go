@@ -34,8 +34,11 @@ func flagEnv() (env []string) {
 // countOffloaded records the offloaded packets of a gateway that is about to end. It fails the test if a root gateway
 // with a TUN interface has no flow offload.
 func (g *Gateway) countOffloaded() {
+	if !*offload || g.Process.Ended() {
+		return
+	}
 	var s StatusInfo
-	if !*offload || g.Process.Ended() || g.TryJSON(&s, "status") != nil || s.FlowOffload == nil || s.Dataplane != "tun" {
+	if g.TryJSON(&s, "status") != nil || s.FlowOffload == nil || s.Dataplane != "tun" {
 		return
 	}
 	if !s.FlowOffload.On && g.uid == 0 {
@@ -47,7 +50,7 @@ func (g *Gateway) countOffloaded() {
 	g.lab.offloaded[g.Process] = s.FlowOffload.Received + s.FlowOffload.Sent
 }
 
-// logOffloaded logs how much a lab has shown about flow offload. A lab of short flows offloads nothing. The packets of
+// logOffloaded logs how many packets the lab's gateways have offloaded. A lab of short flows offloads nothing. The packets of
 // killed gateways are not counted.
 func (l *Lab) logOffloaded() {
 	var packets uint64

@@ -52,14 +52,20 @@ func TestParseConfig(t *testing.T) {
 		}},
 	}
 	if diff := cmp.Diff(want, got, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
-		t.Error(diff)
+		t.Errorf("ParseConfig (-want +got):\n%s", diff)
 	}
 	quiet := got.Quiet().Toward(netip.MustParseAddrPort("192.0.2.2:51820"))
-	if len(quiet.Addresses) != 1 || quiet.Peers[0].Keepalive != 0 || quiet.Peers[0].Endpoint != "192.0.2.2:51820" {
-		t.Errorf("quiet toward: %+v", quiet)
+	if len(quiet.Addresses) != 1 {
+		t.Errorf("Quiet leaves the addresses %v, want only the IPv4 address", quiet.Addresses)
+	}
+	if quiet.Peers[0].Keepalive != 0 {
+		t.Errorf("Quiet leaves a keepalive of %d s, want none", quiet.Peers[0].Keepalive)
+	}
+	if quiet.Peers[0].Endpoint != "192.0.2.2:51820" {
+		t.Errorf("Toward(192.0.2.2:51820) sets the endpoint %s", quiet.Peers[0].Endpoint)
 	}
 	if !reflect.DeepEqual(got, want) {
-		t.Error("a derived configuration changed the one it came from")
+		t.Error("Quiet or Toward has changed the original configuration")
 	}
 }
 
@@ -75,9 +81,11 @@ func TestParseConfigRefuses(t *testing.T) {
 		"printed greeting": "Device added!\n" + deviceConfig,
 		"too long":         deviceConfig + strings.Repeat("#", maxConfig),
 	} {
-		if c, err := ParseConfig(text); err == nil {
-			t.Errorf("%s: accepted as %+v", name, c)
-		}
+		t.Run(name, func(t *testing.T) {
+			if c, err := ParseConfig(text); err == nil {
+				t.Errorf("ParseConfig = %+v, want an error", c)
+			}
+		})
 	}
 }
 
@@ -92,10 +100,10 @@ func FuzzParseConfig(f *testing.F) {
 		}
 		again, err := ParseConfig(c.Setconf())
 		if err != nil {
-			t.Fatalf("%v in %q", err, c.Setconf())
+			t.Fatalf("ParseConfig refuses the output of Setconf, %q: %v", c.Setconf(), err)
 		}
 		if again.Setconf() != c.Setconf() {
-			t.Fatalf("%q became %q", c.Setconf(), again.Setconf())
+			t.Fatalf("ParseConfig and Setconf turn %q into %q, want no change", c.Setconf(), again.Setconf())
 		}
 	})
 }
@@ -116,6 +124,7 @@ ping: sendmsg: Network is unreachable
 [100.600000] 64 bytes from 10.0.0.1: icmp_seq=12 ttl=64 time=0.5 ms
 [100.650000] 64 bytes from 10.0.0.1: icmp_seq=13 ttl=64 ti`
 
+// at returns a time in milliseconds after the first reply in pingOutput.
 func at(ms int) time.Time { return time.Unix(100, 0).Add(time.Duration(ms) * time.Millisecond) }
 
 func TestParsePing(t *testing.T) {
@@ -133,32 +142,34 @@ func TestParsePing(t *testing.T) {
 		Errors:     1,
 	}
 	if diff := cmp.Diff(want, log); diff != "" {
-		t.Error(diff)
+		t.Errorf("parsePing (-want +got):\n%s", diff)
 	}
 	if n := log.LostSince(at(250)); n != 2 {
-		t.Errorf("lost since 250 ms: %d", n)
+		t.Errorf("LostSince(250 ms) = %d, want 2", n)
 	}
 	if first, ok := log.FirstAfter(at(160)); !ok || !first.Equal(at(310)) {
-		t.Errorf("first after 160 ms: %v %v", first, ok)
+		t.Errorf("FirstAfter(160 ms) = %v, %v; want %v", first, ok, at(310))
 	}
 	for _, tt := range []struct {
-		from, until int
-		gap         int
-		back        bool
+		name             string
+		from, until, gap int // milliseconds
+		back             bool
 	}{
-		{10, 20, 50, true},     // inside a short one
-		{100, 150, 210, true},  // inside the long one
-		{260, 400, 290, true},  // after it: from the answer on
-		{270, 300, 50, true},   //
-		{620, 900, 300, false}, // no answer any more: until the end
+		{name: "within a short gap", from: 10, until: 20, gap: 50, back: true},
+		{name: "within a long gap", from: 100, until: 150, gap: 210, back: true},
+		{name: "from the reply that ends a long gap", from: 260, until: 400, gap: 290, back: true},
+		{name: "between two long gaps", from: 270, until: 300, gap: 50, back: true},
+		{name: "after the last reply", from: 620, until: 900, gap: 300},
 	} {
-		gap, back := log.Gap(at(tt.from), at(tt.until))
-		if gap != time.Duration(tt.gap)*time.Millisecond || back != tt.back {
-			t.Errorf("gap from %d until %d: %v %v", tt.from, tt.until, gap, back)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			gap, back := log.Gap(at(tt.from), at(tt.until))
+			if gap != time.Duration(tt.gap)*time.Millisecond || back != tt.back {
+				t.Errorf("Gap(%d ms, %d ms) = %v, %v; want %d ms, %v", tt.from, tt.until, gap, back, tt.gap, tt.back)
+			}
+		})
 	}
 	if gap, back := (PingLog{}).Gap(at(0), at(1)); gap != 0 || back {
-		t.Errorf("gap of nothing: %v %v", gap, back)
+		t.Errorf("Gap of an empty log = %v, %v; want 0, false", gap, back)
 	}
 }
 
@@ -175,7 +186,7 @@ func FuzzParsePing(f *testing.F) {
 			seen[r.Seq] = true
 		}
 		if n := strings.Count(text, "icmp_seq="); len(log.Replies)+len(log.Lost)+log.Duplicates > n {
-			t.Fatalf("%+v of %d lines", log, n)
+			t.Fatalf("parsePing = %+v, which has more results than the %d sequence numbers in the text", log, n)
 		}
 	})
 }
@@ -211,10 +222,15 @@ func TestClassify(t *testing.T) {
 		"fragment":       {fragment, Flow{}, 0},
 		"empty":          {nil, Flow{}, 0},
 	} {
-		flow, kind, ok := classify(tt.packet, netip.MustParseAddr(node), 51820)
-		if flow != tt.flow || kind != tt.kind || ok != (tt.kind != 0) {
-			t.Errorf("%s: %v %d %v", name, flow, kind, ok)
-		}
+		t.Run(name, func(t *testing.T) {
+			flow, kind, ok := classify(tt.packet, netip.MustParseAddr(node), 51820)
+			if want := tt.kind != 0; ok != want {
+				t.Errorf("classify finds a WireGuard message: %v, want %v", ok, want)
+			}
+			if flow != tt.flow || kind != tt.kind {
+				t.Errorf("classify = %v, type %d; want %v, type %d", flow, kind, tt.flow, tt.kind)
+			}
+		})
 	}
 }
 
@@ -225,7 +241,7 @@ func FuzzClassify(f *testing.F) {
 	f.Fuzz(func(t *testing.T, p []byte) {
 		_, kind, ok := classify(p, node, 51820)
 		if ok != (kind >= Initiation && kind <= Data) {
-			t.Fatalf("kind %d, %v", kind, ok)
+			t.Fatalf("classify = type %d, %v; want true for exactly the four message types", kind, ok)
 		}
 	})
 }
@@ -239,11 +255,15 @@ func TestParseDump(t *testing.T) {
 		{PublicKey: "B="},
 	}
 	if err != nil || !reflect.DeepEqual(peers, want) {
-		t.Errorf("%+v, %v", peers, err)
+		t.Errorf("parseDump = %+v, %v; want %+v", peers, err, want)
 	}
-	for _, bad := range []string{"i\nA=\tx", "i\nA=\t-\t1.2.3.4\t-\t0\t0\t0\t0", "i\nA=\t-\t(none)\t-\tx\t0\t0\t0"} {
+	for name, bad := range map[string]string{
+		"too few fields":           "i\nA=\tx",
+		"an endpoint without port": "i\nA=\t-\t1.2.3.4\t-\t0\t0\t0\t0",
+		"a time that is no number": "i\nA=\t-\t(none)\t-\tx\t0\t0\t0",
+	} {
 		if _, err := parseDump(bad); err == nil {
-			t.Errorf("accepted %q", bad)
+			t.Errorf("parseDump(%q) succeeds, want an error for %s", bad, name)
 		}
 	}
 }
@@ -259,12 +279,12 @@ func TestDurations(t *testing.T) {
 		}
 	}
 	if got := (Durations{7}).P(.5); got != 7 {
-		t.Errorf("of one: %d", got)
+		t.Errorf("the median of 7 is %d, want 7", got)
 	}
 	if got := (Durations{1, 2, 3}).P(.5); got != 2 {
-		t.Errorf("of three: %d", got)
+		t.Errorf("the median of 1, 2 and 3 is %d, want 2", got)
 	}
 	if got := Durations(nil).P(.99); got != 0 {
-		t.Errorf("of none: %d", got)
+		t.Errorf("P(.99) of no durations = %d, want 0", got)
 	}
 }

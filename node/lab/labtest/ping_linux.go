@@ -1,6 +1,7 @@
 package labtest
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"regexp"
@@ -62,7 +63,7 @@ func (p *Ping) Stop() PingLog {
 type PingLog struct {
 	Replies    []Reply
 	Lost       []time.Time // send times of the requests that got no reply
-	Duplicates int         // answers to what was answered before
+	Duplicates int         // replies to a request that already had a reply
 	Errors     int         // answers by ICMP errors
 }
 
@@ -132,14 +133,14 @@ func parsePing(text string, interval time.Duration) (log PingLog) {
 	return log
 }
 
-// parseReply reads the figures of a line.
+// parseReply parses the time stamp, the sequence number and the round-trip time of one of ping's lines.
 func parseReply(at, seq, ms string) (r Reply, ok bool) {
 	seconds, micros, _ := strings.Cut(at, ".")
 	s, err1 := strconv.ParseInt(seconds, 10, 64)
 	us, err2 := strconv.ParseInt(micros, 10, 64)
 	n, err3 := strconv.Atoi(seq)
 	rtt, err4 := strconv.ParseFloat(ms, 64)
-	if err1 != nil || err2 != nil || err3 != nil || err4 != nil || len(micros) != 6 {
+	if errors.Join(err1, err2, err3, err4) != nil || len(micros) != 6 {
 		return Reply{}, false
 	}
 	return Reply{n, time.Unix(s, us*1000), time.Duration(rtt * float64(time.Millisecond))}, true

@@ -43,7 +43,12 @@ func (d *Device) Ping(target netip.Addr, interval time.Duration) *Pinger {
 
 func (l *Lab) newPinger(target netip.Addr, interval time.Duration, send func(seq uint32)) *Pinger {
 	return &Pinger{
-		lab: l, send: send, target: target, interval: interval, stop: make(chan struct{}), done: make(chan struct{}),
+		lab:      l,
+		send:     send,
+		target:   target,
+		interval: interval,
+		stop:     make(chan struct{}),
+		done:     make(chan struct{}),
 	}
 }
 
@@ -116,8 +121,8 @@ const (
 // arrived records the packet if it is a reply to one of the pinger's requests.
 func (p *Pinger) arrived(packet []byte, now time.Time) {
 	const reply = 0
-	if len(packet) < echoSize || packet[0] != 0x45 || packet[9] != 1 || packet[20] != reply ||
-		netip.AddrFrom4([4]byte(packet[12:])) != p.target {
+	isEchoReply := len(packet) >= echoSize && packet[0] == 0x45 && packet[9] == 1 && packet[20] == reply
+	if !isEchoReply || netip.AddrFrom4([4]byte(packet[12:])) != p.target {
 		return
 	}
 	p.note(int(binary.BigEndian.Uint32(packet[echoPayload:])), now)
@@ -140,7 +145,9 @@ func (p *Pinger) note(seq int, now time.Time) {
 func echoRequest(src, dst netip.Addr, seq uint32) []byte {
 	const request = 8
 	b := make([]byte, echoSize)
-	b[0], b[8], b[9] = 0x45, 64, 1
+	b[0] = 0x45 // IPv4 without options
+	b[8] = 64   // time to live
+	b[9] = 1    // ICMP
 	binary.BigEndian.PutUint16(b[2:], echoSize)
 	copy(b[12:], src.AsSlice())
 	copy(b[16:], dst.AsSlice())

@@ -36,7 +36,7 @@ type Process struct {
 	log    string        // path
 	done   chan struct{} // closed when it has ended and err is set
 	err    error
-	wanted bool // to have ended
+	wanted bool // the process may end without failing the test
 }
 
 // Start starts a program on the node. Its environment holds only PATH and the variables in env. The test fails if the
@@ -70,7 +70,7 @@ func (n *Node) Start(name string, env []string, args ...string) *Process {
 // wait waits for the process to exit, and then kills any processes that remain in its process group.
 func (p *Process) wait() {
 	p.err = p.cmd.Wait()
-	_ = syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // mostly there is nobody
+	_ = syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // fails if the group is empty, as it usually is
 	close(p.done)
 }
 

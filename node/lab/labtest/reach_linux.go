@@ -31,12 +31,16 @@ type Target struct {
 func (n *Node) Probe(ctx context.Context, to Target, sending func()) (answered bool, err error) {
 	sending = sync.OnceFunc(sending)
 	defer sending()
+	// An ICMP echo request with the port as its payload. UDP sends the same bytes.
 	question := binary.BigEndian.AppendUint16([]byte{8, 0, 0, 0, 0, 0, 0, 1}, to.Port())
 	var conn net.PacketConn
 	err = n.inside(func() (err error) {
 		switch {
 		case to.Protocol == "tcp":
-			d := net.Dialer{Control: func(string, string, syscall.RawConn) error { sending(); return nil }}
+			d := net.Dialer{Control: func(string, string, syscall.RawConn) error {
+				sending()
+				return nil
+			}}
 			if c, err := d.DialContext(ctx, "tcp", to.AddrPort.String()); err == nil {
 				answered = true
 				c.Close()
@@ -46,7 +50,7 @@ func (n *Node) Probe(ctx context.Context, to Target, sending func()) (answered b
 		case to.Addr().Is4():
 			conn, err = icmp.ListenPacket("udp4", "0.0.0.0")
 		default:
-			question[0] = 128
+			question[0] = 128 // the echo request of ICMPv6
 			conn, err = icmp.ListenPacket("udp6", "::")
 		}
 		return err
@@ -106,7 +110,7 @@ func (a *Arrivals) Has(at Target) bool {
 	return a.seen[at]
 }
 
-// Forget forgets all so far.
+// Forget discards the arrivals so far.
 func (a *Arrivals) Forget() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -146,7 +150,10 @@ func (a *Arrivals) Watch(n *Node, addresses ...netip.Addr) {
 			}
 		}
 	})
-	n.lab.tb.Cleanup(func() { socket.Close(); wg.Wait() })
+	n.lab.tb.Cleanup(func() {
+		socket.Close()
+		wg.Wait()
+	})
 }
 
 func (a *Arrivals) add(at Target) {
@@ -165,9 +172,13 @@ func targetOf(packet []byte) (_ Target, ok bool) {
 	var message []byte
 	switch {
 	case len(packet) >= 30 && packet[0] == 0x45:
-		dst, protocol, message = netip.AddrFrom4([4]byte(packet[16:])), packet[9], packet[20:]
+		dst = netip.AddrFrom4([4]byte(packet[16:]))
+		protocol = packet[9]
+		message = packet[20:]
 	case len(packet) >= 50 && packet[0]>>4 == 6:
-		dst, protocol, message = netip.AddrFrom16([16]byte(packet[24:])), packet[6], packet[40:]
+		dst = netip.AddrFrom16([16]byte(packet[24:]))
+		protocol = packet[6]
+		message = packet[40:]
 	}
 	target := func(protocol string, port []byte) (Target, bool) {
 		return Target{protocol, netip.AddrPortFrom(dst, binary.BigEndian.Uint16(port))}, true
@@ -188,7 +199,8 @@ func targetOf(packet []byte) (_ Target, ok bool) {
 // the test ends. The returned function lists the addresses seen so far.
 func (n *Node) Senders(iface string) func() []netip.Addr {
 	n.lab.tb.Helper()
-	socket, seen := n.packetSocket(iface), map[netip.Addr]bool{}
+	socket := n.packetSocket(iface)
+	seen := map[netip.Addr]bool{}
 	var mu sync.Mutex // guards seen
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -208,7 +220,10 @@ func (n *Node) Senders(iface string) func() []netip.Addr {
 			mu.Unlock()
 		}
 	})
-	n.lab.tb.Cleanup(func() { socket.Close(); wg.Wait() })
+	n.lab.tb.Cleanup(func() {
+		socket.Close()
+		wg.Wait()
+	})
 	return func() []netip.Addr {
 		mu.Lock()
 		defer mu.Unlock()

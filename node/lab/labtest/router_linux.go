@@ -102,7 +102,9 @@ func (h *Home) addRouter(addr netip.Prefix, chains string) (err error) {
 func (n *Node) routeFor(name string, addr netip.Prefix) (*Node, error) {
 	inside := n.lab.addNode(name)
 	veth := netlink.NewVeth(netlink.NewLinkAttrs())
-	veth.Name, veth.PeerName, veth.PeerNamespace = "home", internetName, netlink.NsFd(int(inside.fd))
+	veth.Name = "home"
+	veth.PeerName = internetName
+	veth.PeerNamespace = netlink.NsFd(int(inside.fd))
 	if err := n.nl.LinkAdd(veth); err != nil {
 		return inside, fmt.Errorf("make veth: %w", err)
 	}

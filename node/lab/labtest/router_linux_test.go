@@ -24,7 +24,8 @@ func TestLabRouters(t *testing.T) {
 	} {
 		t.Run(string(kind), func(t *testing.T) {
 			lab := New(t)
-			home, server := lab.Home("home", kind), lab.Node("server", Internet, 1)
+			home := lab.Home("home", kind)
+			server := lab.Node("server", Internet, 1)
 			device := home.ListenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 4000))
 			anyPort := netip.AddrPortFrom(server.Addr, 0)
 			first, second, stranger := server.ListenUDP(anyPort), server.ListenUDP(anyPort), server.ListenUDP(anyPort)
@@ -32,16 +33,19 @@ func TestLabRouters(t *testing.T) {
 				return pass(t, "a question", device, c, c.LocalAddr().(*net.UDPAddr).AddrPort(), true)
 			}
 			at := seenBy(first)
-			if at.Addr() != home.Outside.Addr || (home.Addr != at.Addr()) != want.translates {
-				t.Errorf("%v is seen as %v", home.Addr, at)
+			if at.Addr() != home.Outside.Addr {
+				t.Errorf("the server sees the device at %v, want %v", at.Addr(), home.Outside.Addr)
+			}
+			if (home.Addr != at.Addr()) != want.translates {
+				t.Errorf("the server sees %v as %v; want a translation: %v", home.Addr, at.Addr(), want.translates)
 			}
 			if other := seenBy(second); (at.Port() != 4000 || other != at) != want.random {
-				t.Errorf("port 4000 is seen as %v and %v", at, other)
+				t.Errorf("two servers see port 4000 as %v and %v; want random ports: %v", at, other, want.random)
 			}
 			pass(t, "an answer", first, device, at, true)
 			pass(t, "a stranger", stranger, device, at, !want.filters)
 			if other := seenBy(stranger); !want.random && (other != at) != (kind == OpenInput) {
-				t.Errorf("seen as %v, and as %v by one who sent first", at, other)
+				t.Errorf("the device is seen as %v, and as %v by a server that sent first; only OpenInput may change the port", at, other)
 			}
 			checkTimeouts(t, home)
 			home.RestartRouter()
@@ -76,16 +80,16 @@ func checkTimeouts(t *testing.T, home *Home) {
 	for _, r := range home.routers {
 		flows, err := r.nl.ConntrackTableList(netlink.ConntrackTable, netlink.FAMILY_V4)
 		if err != nil || len(flows) == 0 {
-			t.Errorf("%s: %d flows: %v", r.Name, len(flows), err)
+			t.Errorf("%s tracks %d flows, %v; want some", r.Name, len(flows), err)
 		}
 		for _, f := range flows {
 			if f.TimeOut > 30 {
-				t.Errorf("%s keeps %v for %d s", r.Name, f, f.TimeOut)
+				t.Errorf("%s keeps %v for %d s, want at most 30", r.Name, f, f.TimeOut)
 			}
 		}
-		// A flow gets this one when it is two seconds old.
+		// A flow gets this timeout when it is two seconds old.
 		if s := r.Run("cat", "/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream"); s != "30\n" {
-			t.Errorf("%s keeps lasting flows for %q s", r.Name, s)
+			t.Errorf("%s keeps lasting flows for %q s, want 30", r.Name, s)
 		}
 	}
 }

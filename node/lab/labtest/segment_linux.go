@@ -27,7 +27,13 @@ func (l *Lab) Segment(name string, prefixes ...netip.Prefix) *Segment {
 	if err := errors.Join(l.sw.nl.LinkAdd(bridge), l.sw.nl.LinkSetUp(bridge)); err != nil {
 		l.tb.Fatalf("make bridge %s: %v", name, err)
 	}
-	s := &Segment{name, prefixes, 1 << len(l.bridges), l, map[*Node]string{}}
+	s := &Segment{
+		name:     name,
+		prefixes: prefixes,
+		network:  1 << len(l.bridges), // the next bit after Internet, LAN and earlier segments
+		lab:      l,
+		ports:    map[*Node]string{},
+	}
 	l.bridges[s.network] = bridge.Index
 	return s
 }

@@ -87,18 +87,24 @@ func (n *Node) PingUDPAnew(echo netip.AddrPort, interval time.Duration) (p *Ping
 	var unanswered atomic.Int32
 	read := func(conn *net.UDPConn) {
 		defer conn.Close()
-		for buf := make([]byte, 4); ; unanswered.Store(0) {
+		buf := make([]byte, 4)
+		for {
 			if _, err := conn.Read(buf); err != nil {
 				return
 			}
 			p.note(int(binary.BigEndian.Uint32(buf)), time.Now())
+			unanswered.Store(0)
 		}
 	}
 	p = n.lab.newPinger(echo.Addr(), interval, func(seq uint32) {
 		if unanswered.Add(1) > 3 || conn == nil {
 			unanswered.Store(1)
 			var next *net.UDPConn
-			if err := n.inside(func() (err error) { next, err = net.ListenUDP("udp4", nil); return err }); err != nil {
+			err := n.inside(func() (err error) {
+				next, err = net.ListenUDP("udp4", nil)
+				return err
+			})
+			if err != nil {
 				n.lab.tb.Errorf("%s: %v", n.Name, err)
 				return
 			}
@@ -111,7 +117,8 @@ func (n *Node) PingUDPAnew(echo netip.AddrPort, interval time.Duration) (p *Ping
 		_, _ = conn.WriteToUDPAddrPort(binary.BigEndian.AppendUint32(nil, seq), echo) // counts as lost
 	})
 	n.lab.tb.Cleanup(func() {
-		if <-p.done; conn != nil {
+		<-p.done
+		if conn != nil {
 			conn.Close()
 		}
 		readers.Wait()

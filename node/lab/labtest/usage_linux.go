@@ -30,8 +30,10 @@ func (g *Gateway) Resources() (r Resources, err error) {
 		return r, err
 	}
 	for name, value := range map[string]*float64{
-		"process_resident_memory_bytes": &r.Resident, "go_goroutines": &r.Goroutines, "process_open_fds": &r.Files,
-		"go_memstats_next_gc_bytes": &r.HeapGoal,
+		"process_resident_memory_bytes": &r.Resident,
+		"go_goroutines":                 &r.Goroutines,
+		"process_open_fds":              &r.Files,
+		"go_memstats_next_gc_bytes":     &r.HeapGoal,
 	} {
 		_, rest, _ := strings.Cut(metrics, "\n"+name+" ")
 		if _, err := fmt.Sscan(rest, value); err != nil {
@@ -55,7 +57,7 @@ func (g *Gateway) Resources() (r Resources, err error) {
 // included.
 type Footprint struct {
 	CPU              time.Duration
-	Switches         int64 // of context, voluntary or not
+	Switches         int64 // context switches, voluntary or not
 	Anonymous, Files int64 // resident bytes: anonymous memory, and files in the page cache
 }
 
@@ -73,9 +75,10 @@ func (p *Process) Footprint() (f Footprint) {
 		f.CPU += ran
 		f.Switches += sumOf(thread+"/status", "voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:")
 	}
-	f.Anonymous, f.Files = sumOf(dir+"status", "RssAnon:")<<10, sumOf(dir+"status", "RssFile:", "RssShmem:")<<10
+	f.Anonymous = sumOf(dir+"status", "RssAnon:") << 10
+	f.Files = sumOf(dir+"status", "RssFile:", "RssShmem:") << 10
 	if f.CPU == 0 || f.Anonymous == 0 {
-		p.lab.tb.Fatalf("%s: the kernel has no accounts of it", p.Name)
+		p.lab.tb.Fatalf("%s: /proc shows no CPU time or no memory for the process", p.Name)
 	}
 	return f
 }

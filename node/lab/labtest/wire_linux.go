@@ -45,14 +45,16 @@ func (r *Recording) Streams(port uint16) (all [][]byte) {
 		}
 		const syn = 2
 		k := key{netip.AddrFrom4([4]byte(p[12:])), binary.BigEndian.Uint16(tcp)}
-		seq, data := binary.BigEndian.Uint32(tcp[4:]), tcp[min(len(tcp), int(tcp[12]>>4)*4):]
+		seq := binary.BigEndian.Uint32(tcp[4:])
+		data := tcp[min(len(tcp), int(tcp[12]>>4)*4):]
 		if tcp[13]&syn != 0 {
 			streams[k] = &stream{next: seq + 1}
 			order = append(order, streams[k])
 			continue
 		}
 		if s := streams[k]; s != nil && seq == s.next {
-			s.data, s.next = append(s.data, data...), seq+uint32(len(data))
+			s.data = append(s.data, data...)
+			s.next = seq + uint32(len(data))
 		}
 	}
 	for _, s := range order {

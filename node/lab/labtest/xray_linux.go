@@ -34,7 +34,7 @@ func (n *Node) Xray(conf Config, target netip.AddrPort) (netip.AddrPort, *Proces
 // xray returns the configuration as Xray's DeviceConfig.
 func (c Config) xray() map[string]any {
 	key := func(s string) string {
-		k, _ := base64.StdEncoding.DecodeString(s) // Xray refuses what is no key
+		k, _ := base64.StdEncoding.DecodeString(s) // Xray refuses an invalid key
 		return hex.EncodeToString(k)
 	}
 	var addresses, peers []any
@@ -43,12 +43,19 @@ func (c Config) xray() map[string]any {
 	}
 	for _, p := range c.Peers {
 		peers = append(peers, map[string]any{
-			"public_key": key(p.PublicKey), "pre_shared_key": key(p.PresharedKey),
-			"endpoint": p.Endpoint, "keep_alive": p.Keepalive, "allowed_ips": p.AllowedIPs,
+			"public_key":     key(p.PublicKey),
+			"pre_shared_key": key(p.PresharedKey),
+			"endpoint":       p.Endpoint,
+			"keep_alive":     p.Keepalive,
+			"allowed_ips":    p.AllowedIPs,
 		})
 	}
 	return map[string]any{
-		"secret_key": key(c.PrivateKey), "endpoint": addresses, "peers": peers,
-		"mtu": 1420, "is_client": true, "no_kernel_tun": true,
+		"secret_key":    key(c.PrivateKey),
+		"endpoint":      addresses,
+		"peers":         peers,
+		"mtu":           1420,
+		"is_client":     true,
+		"no_kernel_tun": true,
 	}
 }
