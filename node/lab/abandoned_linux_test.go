@@ -32,7 +32,7 @@ func TestLabAbandonedCommands(t *testing.T) {
 	}
 
 	frozen.Freeze()
-	lab.Eventually(30*time.Second, "it is missed", func() bool { return other.Status().Gateways == 2 })
+	lab.Eventually(30*time.Second, "the frozen gateway counts as down", func() bool { return other.Status().Gateways == 2 })
 	want := []string{"waited"}
 	for i := range devices {
 		name := fmt.Sprint("d", i)
@@ -41,6 +41,7 @@ func TestLabAbandonedCommands(t *testing.T) {
 		want = append(want, "new-"+name)
 	}
 	send("POST", "drain", "{}").Close()
+	// This caller waits.
 	defer send("PATCH", fmt.Sprint("devices/d", devices), `{"name":"waited"}`).Close()
 	frozen.Resume()
 
@@ -52,7 +53,8 @@ func TestLabAbandonedCommands(t *testing.T) {
 		t.Errorf("%d of %d acknowledged changes were undone: %v", len(lost), devices, got)
 	}
 	var status struct{ State string }
-	if frozen.JSON(&status, "status"); status.State != "active" {
-		t.Errorf("the gateway is %s", status.State)
+	frozen.JSON(&status, "status")
+	if status.State != "active" {
+		t.Errorf("after an abandoned drain the gateway is %s, want active", status.State)
 	}
 }

@@ -57,10 +57,11 @@ func waitFollowed(lab *labtest.Lab, after string, gws ...*labtest.Gateway) {
 		lab.Observe(100 * time.Millisecond)
 		for _, at := range gws {
 			var list []labtest.GatewayInfo
-			_ = at.TryJSON(&list, "gateway", "list") // one that restarts lists nobody
+			_ = at.TryJSON(&list, "gateway", "list") // the list stays empty while the gateway restarts
 			for _, g := range gws {
 				if !slices.ContainsFunc(list, func(m labtest.GatewayInfo) bool {
-					return m.Name == g.Name && m.State == "alive" && m.Mesh == netip.AddrPortFrom(g.Addr, meshPort).String() && m.Public == g.Public().String()
+					atHostAddress := m.Mesh == netip.AddrPortFrom(g.Addr, meshPort).String() && m.Public == g.Public().String()
+					return m.Name == g.Name && m.State == "alive" && atHostAddress
 				}) {
 					return false
 				}
@@ -113,13 +114,13 @@ func TestLabBootBeforeNetwork(t *testing.T) {
 	addDockerBridge(b)
 	startWithOneKey(a, b)
 	if out := b.CLI("status"); !strings.Contains(out, "no address that other machines can reach") {
-		t.Errorf("status without a network:\n%s", out)
+		t.Errorf("status without a network does not say that the gateway has no address:\n%s", out)
 	}
 	lease(a, 1)
 	lease(b, 2)
 	waitFollowed(lab, "the network came up", a, b)
-	if got := tokenAddresses(t, b); got != "192.0.2.2:7946 192.0.2.1:7946" {
-		t.Errorf("a token names %s", got)
+	if got, want := tokenAddresses(t, b), "192.0.2.2:7946 192.0.2.1:7946"; got != want {
+		t.Errorf("a token names the addresses %s, want %s", got, want)
 	}
 	connect(t, lab, addClients(t, lab, b, 1))
 	lab.Eventually(recoverLimit, "status warns of nothing", func() bool {
@@ -131,7 +132,7 @@ func TestLabBootBeforeNetwork(t *testing.T) {
 	b.Start()
 	b.WaitReady()
 	if got := b.AddDevice("early").Peers[0].Endpoint; got != b.Public().String() {
-		t.Errorf("after a restart without a network devices are told %s", got)
+		t.Errorf("after a restart without a network a new file has the endpoint %s, want %s", got, b.Public())
 	}
 	lease(b, 2)
 	waitFollowed(lab, "the next boot", a, b)
@@ -224,7 +225,8 @@ func TestLabDeviceFollowsNewAddress(t *testing.T) {
 				g.WaitReady()
 			}
 			start(entry)
-			owner, c := entry, lab.Client("device", entry.AddDevice("device", "--no-backup-gateways").Quiet())
+			owner := entry
+			c := lab.Client("device", entry.AddDevice("device", "--no-backup-gateways").Quiet())
 			if role != "alone" {
 				other := lab.Gateway("gw2")
 				start(other, "--key", entry.Key(), "--join", entry.LAN.String())
@@ -239,8 +241,11 @@ func TestLabDeviceFollowsNewAddress(t *testing.T) {
 			}
 			connect(t, lab, []*labtest.Client{c})
 			lab.Observe(time.Second) // the keepalives of the handshake end
-			if at := owner.Devices()[0].Gateway; at != owner.Name || c.Endpoint() != entry.Public() {
-				t.Fatalf("the device is served by %s, and sends to %v", at, c.Endpoint())
+			if at := owner.Devices()[0].Gateway; at != owner.Name {
+				t.Fatalf("the device is served by %s, want %s", at, owner.Name)
+			}
+			if to := c.Endpoint(); to != entry.Public() {
+				t.Fatalf("the device sends to %v, want %v", to, entry.Public())
 			}
 
 			keyed := c.Peer().LastHandshake

@@ -87,17 +87,25 @@ func (l *listeners) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
 
 // listenForAlerts starts the servers on a node, and makes them the receivers of a gateway's cluster.
 func listenForAlerts(t *testing.T, n *labtest.Node, g *labtest.Gateway) *listeners {
-	l, at := &listeners{got: map[string][]delivered{}}, func(port uint16) netip.AddrPort { return netip.AddrPortFrom(n.LAN, port) }
+	l := &listeners{got: map[string][]delivered{}}
+	at := func(port uint16) netip.AddrPort { return netip.AddrPortFrom(n.LAN, port) }
 	mails, err1 := n.Listen(at(25))
 	hooks, err2 := n.Listen(at(80))
-	logs, url := n.ListenUDP(at(514)), filepath.Join(t.TempDir(), "url")
-	if err3 := os.WriteFile(url, fmt.Appendf(nil, "http://%s/hook", at(80)), 0o600); err1 != nil || err2 != nil || err3 != nil {
-		t.Fatal(err1, err2, err3)
+	logs := n.ListenUDP(at(514))
+	url := filepath.Join(t.TempDir(), "url")
+	err3 := os.WriteFile(url, fmt.Appendf(nil, "http://%s/hook", at(80)), 0o600)
+	if err := errors.Join(err1, err2, err3); err != nil {
+		t.Fatal(err)
 	}
 	mailServer := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return l, nil }))
 	webServer := &http.Server{Handler: l, ReadHeaderTimeout: time.Minute}
 	var servers sync.WaitGroup
-	t.Cleanup(func() { _, _, _ = mailServer.Close(), webServer.Close(), logs.Close(); servers.Wait() })
+	t.Cleanup(func() {
+		_ = mailServer.Close()
+		_ = webServer.Close()
+		_ = logs.Close()
+		servers.Wait()
+	})
 	servers.Go(func() { _ = mailServer.Serve(mails) })
 	servers.Go(func() { _ = webServer.Serve(hooks) })
 	servers.Go(func() {
@@ -125,7 +133,8 @@ func listenForAlerts(t *testing.T, n *labtest.Node, g *labtest.Gateway) *listene
 func TestLabAlerts(t *testing.T) {
 	lab := newLab(t)
 	gws := gatewaysOf(t, lab, 5)
-	l, kinds := listenForAlerts(t, lab.Node("servers", labtest.LAN, 190), gws[0]), []string{"email", "webhook", "syslog"}
+	l := listenForAlerts(t, lab.Node("servers", labtest.LAN, 190), gws[0])
+	kinds := []string{"email", "webhook", "syslog"}
 	gws[0].CLI("alert", "rule", "set", "gateway-down", "--settle", "0s") // or the third death of a gateway would be its last alert
 	first := slices.MinFunc(gws[0].Gateways(), func(a, b labtest.GatewayInfo) int { return strings.Compare(a.ID, b.ID) })
 	sender := gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == first.Name })]
@@ -152,30 +161,33 @@ func TestLabAlerts(t *testing.T) {
 		lab.Eventually(recoverLimit, "all hear that "+k.victim.Name+" is back", all("resolved"))
 		waitOneCluster(lab, gws)
 	}
-	lab.Observe(size(time.Second, time.Minute)) // for second messages, from the last in rank, too
+	lab.Observe(size(time.Second, time.Minute)) // for duplicates, which the last gateway in rank sends latest
+
 	var table labtest.Table
 	table.Row("receiver", "kills", "of the sender", "p50", "p99", "max", "twice", "with another ID")
 	for _, kind := range kinds {
 		var took labtest.Durations
-		twice, senders, ids := 0, 0, map[string]int{}
+		var twice, senders int
+		ids := map[string]int{}
 		for _, h := range l.all(kind, "firing") {
 			ids[h.id]++
 		}
 		for _, k := range kills {
 			first := l.since(k.at, kind, "firing", k.victim.Name)[0]
-			if took = append(took, first.at.Sub(k.at)); ids[first.id] > 1 {
+			took = append(took, first.at.Sub(k.at))
+			if ids[first.id] > 1 {
 				twice++
 			}
 			if k.victim == sender {
 				senders++
 			}
 			if resolved := l.since(k.at, kind, "resolved", k.victim.Name)[0]; resolved.id != first.id {
-				t.Errorf("%s: %+v is followed by %+v", kind, first, resolved)
+				t.Errorf("%s: the alert %+v is resolved by %+v, want the same ID", kind, first, resolved)
 			}
 		}
 		table.Row(kind, len(kills), senders, took.P(.5), took.P(.99), took.P(1), twice, len(ids)-len(kills))
-		lab.Measure(took.P(1) <= 5*time.Second, "%s: out after ≤ 5 s: %v", kind, took)
-		lab.Must(100*twice <= 3*len(kills), "%s: twice in at most 3 of 100: %d", kind, twice)
+		lab.Measure(took.P(1) <= 5*time.Second, "%s: an alert arrives within 5 s of the kill: %v", kind, took)
+		lab.Must(100*twice <= 3*len(kills), "%s: at most 3 of 100 alerts arrive twice: %d", kind, twice)
 		lab.Must(len(ids) == len(kills), "%s: one ID for each of %d kills: %d", kind, len(kills), len(ids))
 	}
 	t.Log(&table)

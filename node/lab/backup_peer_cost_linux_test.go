@@ -20,8 +20,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// TestLabBackupPeerCost runs two clusters of five side by side with the same 10,000 idle devices. The files of only one name
-// backup gateways, so the difference is what they cost.
+// TestLabBackupPeerCost runs two clusters of five side by side with the same 10,000 idle devices. Only one cluster's files
+// name backup gateways, so the difference is what they cost.
 func TestLabBackupPeerCost(t *testing.T) {
 	if !labtest.Full() {
 		t.Skip("runs with -lab.full")
@@ -36,7 +36,8 @@ func TestLabBackupPeerCost(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	var running errgroup.Group
 	var answered atomic.Int64
-	host, sockets := lab.Node("fleet", labtest.Internet, 200), make([]*net.UDPConn, devices)
+	host := lab.Node("fleet", labtest.Internet, 200)
+	sockets := make([]*net.UDPConn, devices)
 	for i := range sockets {
 		sockets[i] = host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
 	}
@@ -60,10 +61,11 @@ func TestLabBackupPeerCost(t *testing.T) {
 	if err := running.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	base, total := 100*float64(laterWithout-cpuWithout)/float64(vpntest.IdleRekey), 100*float64(laterWith-cpuWith)/float64(vpntest.IdleRekey)
+	base := 100 * float64(laterWithout-cpuWithout) / float64(vpntest.IdleRekey)
+	total := 100 * float64(laterWith-cpuWith) / float64(vpntest.IdleRekey)
 	lab.Report(total-base <= 3, "backup gateways cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 3 %%", total-base, total, base)
 	bytes := (heapWith - heapWithout) / devices
-	lab.Measure(bytes <= 1000, "and %d bytes of heap per device and gateway, at most 1000", bytes)
+	lab.Measure(bytes <= 1000, "backup gateways cost %d bytes of heap per device and gateway, at most 1000", bytes)
 }
 
 func tracedCluster(lab *labtest.Lab, name string, n int) (gws []*labtest.Gateway) {
@@ -100,8 +102,10 @@ func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway,
 		adding.Go(func() error {
 			private, public := vpntest.NewKey()
 			file, err := api.AddDevice.Call(t.Context(), client, "", api.NewDevice{
-				Name: fmt.Sprint("device", i), PublicKey: model.KeyString(public), NoPresharedKey: true,
-				File: api.FileOptions{NoBackups: &noBackups, Endpoint: new(gws[i%len(gws)].Public().String())},
+				Name:           fmt.Sprint("device", i),
+				PublicKey:      model.KeyString(public),
+				NoPresharedKey: true,
+				File:           api.FileOptions{NoBackups: &noBackups, Endpoint: new(gws[i%len(gws)].Public().String())},
 			})
 			if err != nil {
 				return err

@@ -27,32 +27,31 @@ func TestLabBalance(t *testing.T) {
 	took := time.Since(begin)
 	counts, owner := owners(t, gws, clients)
 
-	moved, again, dirty := 0, 0, 0
-	var in, out labtest.Counts
+	var moved, notOnce, withData int // clients at other gateways; of these, by what gateway 1 has seen
 	for _, c := range clients {
 		if owner[c] == 0 {
 			continue
 		}
 		moved++
-		in, out = capture.Flow(c.Addr, false), capture.Flow(c.Addr, true)
+		in, out := capture.Flow(c.Addr, false), capture.Flow(c.Addr, true)
 		if in[labtest.Initiation] != 1 {
-			again++
+			notOnce++
 		}
 		if in[labtest.Data]+out[labtest.Data]+out[labtest.Response] > 0 {
-			dirty++
+			withData++
 		}
 	}
 	var table labtest.Table
 	table.Row("clients", "connected", "gw1/gw2/gw3", "moved", "more than 1 initiation at gw1", "data or response at gw1", "frames missed")
-	table.Row(n, took, counts, moved, again, dirty, capture.Missed())
+	table.Row(n, took, counts, moved, notOnce, withData, capture.Missed())
 	t.Log(&table)
 	checkOwners(t, lab, gws, clients, owner)
 
 	ok := !slices.ContainsFunc(counts, func(c int) bool { return c < n/3-3 || c > n/3+3 })
 	lab.Must(ok, "of %d clients every gateway owns %d ± 3: %v", n, n/3, counts)
 	lab.Must(moved > 0, "gateway 1 steers clients to other gateways: %d", moved)
-	lab.Must(again == 0, "gateway 1 saw one initiation of each client that moved: of %d of %d it saw another number", again, moved)
-	lab.Must(dirty == 0, "gateway 1 saw no data of clients that moved: %d of %d", dirty, moved)
+	lab.Must(notOnce == 0, "gateway 1 saw one initiation of each client that moved: %d of %d sent another number", notOnce, moved)
+	lab.Must(withData == 0, "gateway 1 saw no data of clients that moved: %d of %d", withData, moved)
 }
 
 // checkOwners checks that all gateways list each client where wg show on the
@@ -109,10 +108,10 @@ func firstPings(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, n int) (
 	}
 	for try := 0; len(direct) < n || len(steered) < n; try++ {
 		if try == 8*n {
-			t.Fatalf("%d direct and %d steered in %d tries", len(direct), len(steered), try)
+			t.Fatalf("%d clients were served directly and %d steered in %d tries, want %d of each", len(direct), len(steered), try, n)
 		}
 		conf := gws[0].AddDevice(fmt.Sprintf("new%d", try))
-		lab.Observe(300 * time.Millisecond) // the others learn of it and of the load
+		lab.Observe(300 * time.Millisecond) // the other gateways learn of the device and of the load
 		entry := mostLoaded(gws)
 		if len(direct) < len(steered) {
 			entry = leastLoaded(gws)

@@ -43,8 +43,8 @@ func TestLabBalancer(t *testing.T) {
 			c.connect()
 			c.checkDoctor()
 			c.rollingUpdate()
-			c.kill()
-			c.silence()
+			c.checkKill()
+			c.checkSilentHost()
 		})
 	}
 	t.Run("Traefik with its default timeout", func(t *testing.T) {
@@ -69,14 +69,17 @@ type balancedCluster struct {
 	devices        []*labtest.Device
 	defaultTimeout bool // Traefik's file does not set udp.timeout
 
-	// Without a health check: leaveOut does what an administrator does for an update; nil puts all gateways back.
+	healthChecked bool // the balancer leaves out the gateways that are not ready
+
+	// Without a health check: leaveOut reconfigures the balancer without a gateway, as an administrator does for an update.
 	leaveOut func(*labtest.Gateway)
-	// With a health check: when it last moved flows, and how many gateways it uses.
+	// With a health check: when the balancer last moved flows, and how many gateways it uses.
 	moved    atomic.Pointer[time.Time]
 	backends atomic.Int32
 }
 
-func (c *balancedCluster) healthChecked() bool { return c.leaveOut == nil }
+// restoreAll puts all gateways back into a balancer without a health check.
+func (c *balancedCluster) restoreAll() { c.leaveOut(nil) }
 
 // page returns the code blocks under a heading of the page on load balancers.
 func (c *balancedCluster) page(heading string) (blocks []string) {
@@ -118,7 +121,7 @@ func newBalancedCluster(t *testing.T) *balancedCluster {
 	return c
 }
 
-// writeWithout writes a balancer's file without the line of a gateway; nil: with all lines.
+// writeWithout writes a balancer's file without the line of the gateway g. If g is nil, it writes all lines.
 func (c *balancedCluster) writeWithout(path, text string, g *labtest.Gateway) {
 	lines := slices.DeleteFunc(slices.Collect(strings.Lines(text)), func(line string) bool {
 		return g != nil && strings.Contains(line, g.LAN.String()+":")
@@ -134,7 +137,8 @@ func (c *balancedCluster) waitListening() {
 
 func (c *balancedCluster) startNginx() {
 	testenv.NeedPrograms(c.t, "nginx")
-	dir, text := c.t.TempDir(), c.page("nginx")[0]
+	dir := c.t.TempDir()
+	text := c.page("nginx")[0]
 	conf, pid := filepath.Join(dir, "nginx.conf"), filepath.Join(dir, "pid")
 	c.writeWithout(conf, text, nil)
 	// As root: a worker that changes its user would outlive a test that crashes.
@@ -152,22 +156,25 @@ func (c *balancedCluster) startNginx() {
 func (c *balancedCluster) startTraefik() {
 	testenv.NeedPrograms(c.t, "traefik")
 	const reloadTime = 5 * time.Second // Traefik reads its file at most every 2 s
-	dir, blocks := c.t.TempDir(), c.page("Traefik")
+	dir := c.t.TempDir()
+	blocks := c.page("Traefik")
+	staticFile, routesFile, closeFlows := blocks[0], blocks[1], blocks[2]
 	routes := filepath.Join(dir, "routes.yml")
 	if c.defaultTimeout {
-		blocks[0], _, _ = strings.Cut(blocks[0], "    udp:")
-		blocks[0] += "providers: {file: {filename: routes.yml}}\n"
+		staticFile, _, _ = strings.Cut(staticFile, "    udp:")
+		staticFile += "providers: {file: {filename: routes.yml}}\n"
 	}
-	c.writeWithout(filepath.Join(dir, "traefik.yml"), blocks[0]+"global: {checkNewVersion: false}\n", nil)
-	c.writeWithout(routes, blocks[1], nil)
+	c.writeWithout(filepath.Join(dir, "traefik.yml"), staticFile+"global: {checkNewVersion: false}\n", nil)
+	c.writeWithout(routes, routesFile, nil)
 	traefik := c.host.Start("traefik", nil, "env", "--chdir", dir, "traefik", "--configFile=traefik.yml")
 	c.t.Cleanup(func() { traefik.Kill() }) // it would wait for its flows
 	c.waitListening()
 	c.lab.Observe(reloadTime)
 	c.leaveOut = func(g *labtest.Gateway) {
-		c.writeWithout(routes, blocks[1], g)
-		if c.lab.Observe(reloadTime); g != nil {
-			c.host.Run(strings.Fields(strings.ReplaceAll(blocks[2], c.gateways[0].LAN.String(), g.LAN.String()))...)
+		c.writeWithout(routes, routesFile, g)
+		c.lab.Observe(reloadTime)
+		if g != nil {
+			c.host.Run(strings.Fields(strings.ReplaceAll(closeFlows, c.gateways[0].LAN.String(), g.LAN.String()))...)
 			c.t.Logf("%s flows to %s are closed", clock(), g.Name)
 		}
 	}
@@ -176,6 +183,7 @@ func (c *balancedCluster) startTraefik() {
 // startDNAT makes a balancer like kube-proxy. It leaves a gateway out after three failed checks, half a second apart.
 func (c *balancedCluster) startDNAT(masquerade bool) {
 	testenv.NeedPrograms(c.t, "conntrack")
+	c.healthChecked = true
 	if err := c.host.Sysctl("net/ipv4/ip_forward", "1"); err != nil {
 		c.t.Fatal(err)
 	}
@@ -192,10 +200,12 @@ func (c *balancedCluster) startDNAT(masquerade bool) {
 	var checker sync.WaitGroup
 	c.t.Cleanup(checker.Wait)
 	checker.Go(func() {
-		failures, used := map[*labtest.Gateway]int{}, []*labtest.Gateway(nil)
+		failures := map[*labtest.Gateway]int{}
+		var used []*labtest.Gateway
 		for ; c.t.Context().Err() == nil; time.Sleep(500 * time.Millisecond) {
 			healthy := slices.DeleteFunc(slices.Clone(c.gateways), func(g *labtest.Gateway) bool {
-				if failures[g]++; c.isReady(g) {
+				failures[g]++
+				if c.isReady(g) {
 					failures[g] = 0
 				}
 				return failures[g] >= 3
@@ -250,16 +260,18 @@ func (c *balancedCluster) setBackends(used, healthy []*labtest.Gateway) {
 
 // tellCluster runs the page's command for this kind of balancer.
 func (c *balancedCluster) tellCluster() {
-	block := 2
-	if c.healthChecked() {
-		block = 1
+	blocks := c.page("Behind a load balancer")
+	withHealthCheck, command := blocks[1], blocks[2]
+	if c.healthChecked {
+		command = withHealthCheck
 	}
-	c.gateways[0].CLI(strings.Fields(c.page("Behind a load balancer")[block])[1:]...)
+	c.gateways[0].CLI(strings.Fields(command)[1:]...)
 }
 
 func (c *balancedCluster) connect() {
 	for i := range 6 {
-		name, router := fmt.Sprint("d", i+1), []labtest.Router{labtest.NoRouter, labtest.PortKept}[i/3]
+		name := fmt.Sprint("d", i+1)
+		router := []labtest.Router{labtest.NoRouter, labtest.PortKept}[i/3]
 		c.devices = append(c.devices, c.lab.Home(name, router).Device(c.gateways[0].AddDevice(name)))
 	}
 	waitEnrolled(c.lab, c.gateways)
@@ -306,7 +318,7 @@ func (c *balancedCluster) allReply(pingers []*labtest.Pinger, since time.Time, l
 
 // checkDoctor expects that the probes of both peers count, at whichever gateway they arrive.
 func (c *balancedCluster) checkDoctor() {
-	if c.healthChecked() { // this DNAT does not lead the gateways' own datagrams back to them
+	if c.healthChecked { // this DNAT does not lead the gateways' own datagrams back to them
 		return
 	}
 	for _, g := range c.gateways {
@@ -318,10 +330,10 @@ func (c *balancedCluster) checkDoctor() {
 func (c *balancedCluster) restart(g *labtest.Gateway) {
 	g.Start()
 	waitOneCluster(c.lab, c.gateways)
-	if c.healthChecked() {
+	if c.healthChecked {
 		c.waitBackends()
 	} else {
-		c.leaveOut(nil)
+		c.restoreAll()
 	}
 }
 
@@ -332,7 +344,7 @@ func (c *balancedCluster) rollingUpdate() {
 			begin := time.Now()
 			g.Process.MayEnd()
 			g.Process.Signal(syscall.SIGTERM)
-			if !c.healthChecked() {
+			if !c.healthChecked {
 				c.lab.Observe(time.Second)
 				c.leaveOut(g)
 			}
@@ -343,7 +355,8 @@ func (c *balancedCluster) rollingUpdate() {
 	})
 	lost, answered := 0, 0
 	for i, log := range logs {
-		lost, answered = lost+len(log.Lost), answered+len(log.Replies)
+		lost += len(log.Lost)
+		answered += len(log.Replies)
 		for _, at := range log.Lost[:min(len(log.Lost), 5)] {
 			c.t.Logf("%s lost the ping of %s", c.devices[i].Name, at.Format(time.StampMilli))
 		}
@@ -368,9 +381,11 @@ func (c *balancedCluster) busiest() *labtest.Gateway {
 	return slices.MaxFunc(c.gateways, func(a, b *labtest.Gateway) int { return flows[a.Name] - flows[b.Name] })
 }
 
-// kill ends a process, which every balancer notices. nginx and Traefik need up to three datagrams of a device for that.
-func (c *balancedCluster) kill() {
-	g, killed := c.busiest(), time.Time{}
+// checkKill kills a gateway's process, and expects all devices back. Every balancer notices the kill; nginx and Traefik
+// need up to three datagrams of a device for that.
+func (c *balancedCluster) checkKill() {
+	g := c.busiest()
+	var killed time.Time
 	logs := c.watch(func(pingers []*labtest.Pinger) {
 		killed = g.Kill()
 		c.lab.Must(c.allReply(pingers, time.Now(), recoverLimit), "all devices return after a kill")
@@ -382,8 +397,9 @@ func (c *balancedCluster) kill() {
 }
 
 func (c *balancedCluster) measureGap(fault string, logs []labtest.PingLog, at time.Time) {
-	delay, worst := 3*pingEvery, time.Duration(0)
-	if c.healthChecked() {
+	var worst time.Duration
+	delay := 3 * pingEvery
+	if c.healthChecked {
 		delay = c.moved.Load().Sub(at)
 	}
 	for _, log := range logs {
@@ -393,9 +409,11 @@ func (c *balancedCluster) measureGap(fault string, logs []labtest.PingLog, at ti
 	c.lab.Measure(worst <= delay+500*time.Millisecond, "%s: gap %v, of which the balancer took %v", fault, labtest.Round(worst), labtest.Round(delay))
 }
 
-// silence ends a host without a word, and compares the outcome with the assessment.
-func (c *balancedCluster) silence() {
-	g, killed := c.busiest(), time.Time{}
+// checkSilentHost takes a gateway's host off the network. The devices return only behind a health check, and the overview
+// must have predicted that.
+func (c *balancedCluster) checkSilentHost() {
+	g := c.busiest()
+	var killed time.Time
 	client := rpc.NewClient(g.Socket())
 	defer client.Close()
 	o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
@@ -410,9 +428,10 @@ func (c *balancedCluster) silence() {
 		g.Run("ip", "link", "set", "eth1", "down")
 		killed = g.Kill()
 		back := c.allReply(pingers, time.Now(), killRecovery)
-		c.lab.Must(back == o.CanLoseOne && back == c.healthChecked(), "all devices return: %v; the assessment was %v: %s", back, o.CanLoseOne, o.Because)
+		c.lab.Must(back == c.healthChecked, "all devices return: %v, want %v", back, c.healthChecked)
+		c.lab.Must(back == o.CanLoseOne, "the overview has predicted that: it said %v: %s", o.CanLoseOne, o.Because)
 	})
-	if c.healthChecked() {
+	if c.healthChecked {
 		c.measureGap("silent host", logs, killed)
 	}
 }

@@ -152,7 +152,8 @@ func onSocket(c syscall.Conn, f func(fd int)) {
 
 // resetWhenAcknowledged resets a connection as soon as all its data has been acknowledged.
 func resetWhenAcknowledged(c *net.TCPConn) {
-	for queued, end := uint32(1), time.Now().Add(socketLimit); queued > 0 && time.Now().Before(end); {
+	end := time.Now().Add(socketLimit)
+	for queued := uint32(1); queued > 0 && time.Now().Before(end); {
 		time.Sleep(time.Millisecond) // the kernel announces no empty queue
 		onSocket(c, func(fd int) { queued, _ = unix.IoctlGetUint32(fd, unix.SIOCOUTQ) })
 	}
@@ -160,6 +161,7 @@ func resetWhenAcknowledged(c *net.TCPConn) {
 	c.Close()
 }
 
+// burst opens n connections at once, while stuck connections wait for a silent port. It returns how many of the n succeed.
 func (o *observer) burst(n, stuck int) string {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -223,6 +225,7 @@ func halfClose(first, second *net.TCPConn) string {
 	return readToEnd(first)
 }
 
+// lastWords returns what the receiver reads of data that a reset follows.
 func lastWords(sender, receiver *net.TCPConn) string {
 	sender.Write(make([]byte, answerSize))
 	resetWhenAcknowledged(sender)
@@ -279,6 +282,7 @@ func (o *observer) keepalivesArrive() string {
 	return fmt.Sprint(info.Segs_in > handshake)
 }
 
+// urgentData sends "abc" with "b" as urgent data, and returns what the server reads in the stream.
 func (o *observer) urgentData() string {
 	device, server := o.connect()
 	onSocket(device, func(fd int) { unix.Sendto(fd, []byte("ab"), unix.MSG_OOB, nil) })
@@ -358,6 +362,7 @@ func (o *observer) trafficClasses() string {
 	return strings.Join(seen, " ")
 }
 
+// stranger returns whether a device receives a datagram from a port to which it has not sent.
 func (o *observer) stranger() string {
 	device := o.device.ListenUDP(netip.AddrPortFrom(packet.ByFamily(o.server, netip.IPv4Unspecified(), netip.IPv6Unspecified()), 0))
 	server := o.listenUDP()

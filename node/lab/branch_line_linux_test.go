@@ -23,7 +23,8 @@ func TestLabBranchSendsFromItsNetwork(t *testing.T) {
 func branchSendsFromItsNetwork(t *testing.T, filter string) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
-	line, router := lab.Node("line", labtest.Internet, 40), lab.Node("router", 0, 0)
+	line := lab.Node("line", labtest.Internet, 40)
+	router := lab.Node("router", 0, 0)
 	site := lab.Segment("site", netip.MustParsePrefix("10.20.0.0/24"))
 	site.Plug(line, 1)
 	site.Plug(router, 2)
@@ -42,7 +43,7 @@ func branchSendsFromItsNetwork(t *testing.T, filter string) {
 	lab.Observe(3 * time.Second) // the successor gets the keys
 	owner := ownerNames(gws[0])["br"]
 	i := slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == owner })
-	lab.Must(i >= 0, "the router is served by %q", owner)
+	lab.Must(i >= 0, "a gateway serves the router: %q", owner)
 	gws[i].Kill()
 	t.Logf("back after %v", lab.Eventually(recoverLimit, "the router is served again", answered))
 	lab.Observe(2 * time.Second)
@@ -54,7 +55,7 @@ func branchSendsFromItsNetwork(t *testing.T, filter string) {
 			t.Fatal(err)
 		}
 		sent := links[0].Stats64.TX.Bytes // pings and the probes of paths
-		lab.Must(sent < 1<<20, "%s has sent %d bytes into its TUN", g.Name, sent)
+		lab.Must(sent < 1<<20, "%s sends less than 1 MiB into its TUN, so nothing loops: %d bytes", g.Name, sent)
 	}
 }
 
@@ -62,7 +63,8 @@ func branchSendsFromItsNetwork(t *testing.T, filter string) {
 // the gateway's TUN, and the answers have to go back that way.
 func TestLabDeviceBehindBranch(t *testing.T) {
 	lab := newLab(t)
-	g, line := lab.Gateway("gw1"), lab.Node("line", labtest.Internet, 40)
+	g := lab.Gateway("gw1")
+	line := lab.Node("line", labtest.Internet, 40)
 	own := lab.Segment("own", prefixList("198.51.100.0/24 2001:db8:51::/64")...)
 	public := own.Plug(g.Node, 1)
 	own.Plug(line, 2)

@@ -23,7 +23,10 @@ func branchEchoes(conn net.Conn) error {
 	_, _ = rand.Read(sent)
 	_ = conn.SetDeadline(time.Now().Add(time.Minute))
 	written := make(chan error, 1)
-	go func() { _, err := conn.Write(sent); written <- err }()
+	go func() {
+		_, err := conn.Write(sent)
+		written <- err
+	}()
 	_, err := io.ReadFull(conn, back)
 	if err = errors.Join(err, <-written); err == nil && !bytes.Equal(sent, back) {
 		return errors.New("other bytes came back")
@@ -38,7 +41,9 @@ func TestLabKernelBranch(t *testing.T) {
 		t.Skip("-lab.kernel names no release")
 	}
 	lab := labtest.New(t)
-	gws, server, office := threeGateways(t, lab), lab.Host("server"), lab.Home("office", labtest.PortKept)
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
+	office := lab.Home("office", labtest.PortKept)
 	gws[2].Run("ip", "addr", "add", "fd99::3/64", "dev", "eth1", "nodad")
 	server.Run("ip", "addr", "add", "fd99::5/64", "dev", "eth1", "nodad")
 	gws[0].CLI("network", "add", "servers", netip.PrefixFrom(server.LAN, 24).Masked().String()+",fd99::/64", "--via", gws[2].Name)
@@ -47,20 +52,22 @@ func TestLabKernelBranch(t *testing.T) {
 	waitEnrolled(lab, gws)
 	gws[0].CLI("rule", "allow", "--from", "laptop", "--to", "br1:tcp/7")
 
+	// The router connects while only gw1 takes devices.
 	gws[1].CLI("drain")
 	gws[2].CLI("drain")
 	office.Branch(*kernelRelease, file)
 	lab.Eventually(recoverLimit, "the router is connected", func() bool { return ownerNames(gws[0])["br1"] != "" })
 	gws[1].CLI("drain", "--undo")
 	gws[2].CLI("drain", "--undo")
-	lab.Observe(2 * time.Second) // the others learn of it
+	lab.Observe(2 * time.Second) // gw1 learns that the drains have ended
 	laptop := lab.Client("laptop", conf)
 	laptop.Up()
 	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { return ownerNames(gws[0])["laptop"] != "" })
 	lab.Observe(3 * time.Second) // successors get the keys
 	owner := ownerNames(gws[0])
-	if t.Logf("served by: %v", owner); owner["br1"] != gws[0].Name || owner["laptop"] == gws[0].Name {
-		t.Fatal("the devices are not where the test needs them")
+	t.Logf("served by: %v", owner)
+	if owner["br1"] != gws[0].Name || owner["laptop"] == gws[0].Name {
+		t.Fatalf("the devices are served by %v, want br1 at gw1 and laptop at another gateway", owner)
 	}
 
 	echo := func(a string) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(a), labtest.EchoPort) }
@@ -73,7 +80,7 @@ func TestLabKernelBranch(t *testing.T) {
 		} {
 			conn, err := from.Dial(echo(to), recoverLimit)
 			if err != nil {
-				t.Fatalf("%s to %s: %v", from.Name, to, err)
+				t.Fatalf("dial from %s to %s: %v", from.Name, to, err)
 			}
 			t.Cleanup(func() { conn.Close() })
 			conns = append(conns, conn)
@@ -84,7 +91,7 @@ func TestLabKernelBranch(t *testing.T) {
 		for _, conn := range conns {
 			began := time.Now()
 			if err := branchEchoes(conn); err != nil {
-				t.Fatalf("%s, %v to %v: %v", when, conn.LocalAddr(), conn.RemoteAddr(), err)
+				t.Fatalf("%s, a megabyte from %v to %v and back: %v", when, conn.LocalAddr(), conn.RemoteAddr(), err)
 			}
 			t.Logf("%s, %v to %v: %v", when, conn.LocalAddr(), conn.RemoteAddr(), time.Since(began).Round(time.Millisecond))
 		}

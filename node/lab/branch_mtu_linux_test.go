@@ -20,7 +20,9 @@ func TestLabBranchMTU(t *testing.T) {
 
 func branchMTU(t *testing.T, plane string) {
 	lab := newLab(t)
-	g, server, pc := lab.Gateway("gw1"), lab.Host("server"), lab.Node("pc", 0, 0)
+	g := lab.Gateway("gw1")
+	server := lab.Host("server")
+	pc := lab.Node("pc", 0, 0)
 	g.Start("--name", g.Name, "--dataplane", plane)
 	g.WaitReady()
 	servers := netip.PrefixFrom(server.LAN, 24).Masked()

@@ -43,19 +43,28 @@ func TestLabChangeCost(t *testing.T) {
 			return changes
 		}
 	}
+	enrolMany := func(c *contestant) int {
+		c.enrol(t, fleet, 200, "till")
+		return 1
+	}
+	addMany := func(c *contestant) int {
+		c.addDevices(t, 5000, "till")
+		awaitRest(lab, c.Gateway)
+		return 1
+	}
 	var table labtest.Table
 	table.Row("change", "CPU ms", "of the last build", "ratio")
 	for _, row := range []struct {
 		name   string
 		change func(*contestant) (times int)
-		ratio  float64
-		more   float64 // in ms; also meets the target
+		ratio  float64 // the target, as a multiple of the last build's CPU time
+		more   float64 // so many ms more than the last build also meet the target
 	}{
 		{"one device", alternate("device set device7 --tag x", "device set device7 --untag x"), 1.5, 10},
 		{"a rule", alternate("rule default --networks deny", "rule default --networks allow"), 1.5, 10},
 		{"a setting", alternate("cluster set device-allowed-ips cluster", "cluster set device-allowed-ips 10.0.0.0/8"), 1.5, 10},
-		{"200 enrolments", func(c *contestant) int { c.enrol(t, fleet, 200, "till"); return 1 }, 1.2, 0},
-		{"5,000 devices", func(c *contestant) int { c.addDevices(t, 5000, "till"); awaitRest(lab, c.Gateway); return 1 }, 1.2, 0},
+		{"200 enrolments", enrolMany, 1.2, 0},
+		{"5,000 devices", addMany, 1.2, 0},
 	} {
 		cpu := map[string][]float64{}
 		for range rounds {

@@ -74,7 +74,8 @@ func (c *chaos) killAlone(g *labtest.Gateway) {
 func unreported(deaths []effect, alerts []api.ClusterAlert) (texts []string) {
 	for _, e := range deaths {
 		if !slices.ContainsFunc(alerts, func(a api.ClusterAlert) bool {
-			return a.Rule == "gateway-down" && a.Gateway == e.gateway && a.Since.Before(e.until) && a.Resolved != nil && a.Resolved.After(e.from)
+			overlaps := a.Since.Before(e.until) && a.Resolved != nil && a.Resolved.After(e.from)
+			return a.Rule == "gateway-down" && a.Gateway == e.gateway && overlaps
 		}) {
 			texts = append(texts, e.gateway+" at "+e.from.Format(time.TimeOnly))
 		}
@@ -110,7 +111,8 @@ func explained(a api.ClusterAlert, effects []effect) bool {
 		}
 		during := !a.Since.Before(e.from.Truncate(time.Second)) && !a.Since.After(e.until)
 		if during && slices.Contains(explanations[a.Rule], e.kind) {
-			if gateways[e.gateway] = true; e.exit {
+			gateways[e.gateway] = true
+			if e.exit {
 				exits[e.gateway] = true
 			}
 		}
@@ -135,7 +137,8 @@ func (o *office) checkAlerts() {
 	})
 	o.lab.Must(len(missing) == 0, "each of %d long deaths has an alert: %q", len(o.deaths), missing)
 	o.hook.waitResolved(o.gws)
-	all, wrong := o.hook.received(), 0
+	all := o.hook.received()
+	wrong := 0
 	for _, a := range all {
 		if !explained(a, o.effects) {
 			wrong++

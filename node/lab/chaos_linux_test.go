@@ -93,7 +93,8 @@ func (c *chaos) addDevices(devices int) {
 		name := fmt.Sprint("device", i+1)
 		d := c.lab.Device(name, c.gws[0].AddDevice(name))
 		c.must(d.Up())
-		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(inner, 2*pingEvery))
+		c.devices = append(c.devices, d)
+		c.pingers = append(c.pingers, d.Ping(inner, 2*pingEvery))
 	}
 	c.waitServed()
 	c.lab.Observe(2 * time.Second) // successors get their copies
@@ -176,10 +177,11 @@ func (c *chaos) sides(some ...*labtest.Gateway) (these, others []*labtest.Node) 
 	return these, others
 }
 
-// victim draws a gateway: half of the time that of a client, because faults leave many gateways idle.
+// victim draws a gateway. Half of the time it draws the gateway of a client, because faults leave many gateways idle.
 func (c *chaos) victim() *labtest.Gateway {
-	at, g := c.devices[c.rnd.IntN(len(c.devices))].Endpoint(), c.gws[c.rnd.IntN(len(c.gws))]
-	if i := slices.IndexFunc(c.gws, func(g *labtest.Gateway) bool { return g.Public() == at }); c.rnd.IntN(2) == 0 && i >= 0 {
+	at := c.devices[c.rnd.IntN(len(c.devices))].Endpoint()
+	g := c.gws[c.rnd.IntN(len(c.gws))]
+	if i := gatewayAt(c.gws, at); c.rnd.IntN(2) == 0 && i >= 0 {
 		return c.gws[i]
 	}
 	return g
@@ -207,8 +209,15 @@ func (c *chaos) pause() {
 	c.long = false
 }
 
-func (c *chaos) kill(g *labtest.Gateway) { c.note(killed, g); g.Kill() }
-func (c *chaos) stop(g *labtest.Gateway) { c.note(stopped, g); g.Stop() }
+func (c *chaos) kill(g *labtest.Gateway) {
+	c.note(killed, g)
+	g.Kill()
+}
+
+func (c *chaos) stop(g *labtest.Gateway) {
+	c.note(stopped, g)
+	g.Stop()
+}
 
 // lasting is a fault that begins, lasts and ends. One time in three the gateway is killed or stopped meanwhile.
 func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway) {
@@ -217,7 +226,11 @@ func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway
 		c.pause()
 		if how := c.rnd.IntN(6); how < 2 && g != c.survivor {
 			c.t.Logf("%s   and it ends, killed: %v", clock(), how == 0)
-			[]func(*labtest.Gateway){c.kill, c.stop}[how](g)
+			if how == 0 {
+				c.kill(g)
+			} else {
+				c.stop(g)
+			}
 			c.pause()
 			defer g.Start()
 		}
@@ -241,7 +254,11 @@ func (c *chaos) faults() []faultKind {
 	type gw = *labtest.Gateway
 	cut := func(begin func(gw)) func(gw) { return c.lasting(begin, func(gw) { c.lab.Heal() }) }
 	loss := func(to, from int) func(gw) {
-		return c.lasting(func(g gw) { c.note(disconnected, g); g.Loss(to, from) }, func(g gw) { g.Loss(0, 0) })
+		begin := func(g gw) {
+			c.note(disconnected, g)
+			g.Loss(to, from)
+		}
+		return c.lasting(begin, func(g gw) { g.Loss(0, 0) })
 	}
 	sides := func(minority ...gw) (these, others []*labtest.Node) {
 		c.note(disconnected, minority...)
@@ -252,7 +269,20 @@ func (c *chaos) faults() []faultKind {
 		c.t.Logf("%s   and %s", clock(), o.Name)
 		return o
 	}
+	closeFirewall := func(g gw) {
+		c.note(disconnected, g)
+		closeInput(g)
+	}
+	blockMeshPort := func(g gw) {
+		c.note(meshBlocked, g)
+		g.BlockPorts(meshPort)
+	}
 	var filler *filling
+	fillDisk := func(g gw) {
+		c.note(diskFull, g)
+		filler = fillVolume(c.t, g.Data, false)
+		filler.wait(c.t)
+	}
 	return []faultKind{
 		{"kill", c.killAlone},
 		{"kill two", func(g gw) {
@@ -264,24 +294,34 @@ func (c *chaos) faults() []faultKind {
 			g.Start()
 			o.Start()
 		}},
-		{"stop", func(g gw) { c.stop(g); c.pause(); g.Start() }},
-		{"freeze", func(g gw) { c.note(frozen, g); g.Freeze(); c.pause(); g.Resume() }},
+		{"stop", func(g gw) {
+			c.stop(g)
+			c.pause()
+			g.Start()
+		}},
+		{"freeze", func(g gw) {
+			c.note(frozen, g)
+			g.Freeze()
+			c.pause()
+			g.Resume()
+		}},
 		{"cut", cut(func(g gw) { c.lab.Cut(sides(g)) })},
 		{"split", cut(func(g gw) { c.lab.Cut(sides(g, second(g))) })},
 		{"one link", cut(func(g gw) { c.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{second(g).Node}) })},
 		{"one-way out", cut(func(g gw) { c.lab.CutOneWay(sides(g)) })},
-		{"one-way in", cut(func(g gw) { it, others := sides(g); c.lab.CutOneWay(others, it) })},
+		{"one-way in", cut(func(g gw) {
+			victim, others := sides(g)
+			c.lab.CutOneWay(others, victim)
+		})},
 		{"deaf", loss(100, 0)},
-		{"firewall", c.lasting(func(g gw) { c.note(disconnected, g); closeInput(g) }, openInput)},
-		{"mesh port", c.lasting(func(g gw) { c.note(meshBlocked, g); g.BlockPorts(meshPort) }, func(g gw) { g.BlockPorts() })},
+		{"firewall", c.lasting(closeFirewall, openInput)},
+		{"mesh port", c.lasting(blockMeshPort, func(g gw) { g.BlockPorts() })},
 		{"mute", loss(0, 100)},
 		{"unplugged", loss(100, 100)},
 		{"loss", loss(20, 20)},
 		{"address", c.readdress},
 		{"older data", c.rollBack},
-		{"full disk", c.lasting(
-			func(g gw) { c.note(diskFull, g); filler = fillVolume(c.t, g.Data, false); filler.wait(c.t) },
-			func(gw) { c.must(os.Remove(filler.path)) })},
+		{"full disk", c.lasting(fillDisk, func(gw) { c.must(os.Remove(filler.path)) })},
 		{"rotation", c.rotate},
 		{"eviction", c.evict},
 	}
@@ -338,7 +378,8 @@ func (c *chaos) rotate(g *labtest.Gateway) {
 // evict replaces a gateway, dead or alive, with a new one.
 func (c *chaos) evict(g *labtest.Gateway) {
 	c.writes.replicated(c, func() {
-		if g.Process.MayEnd(); c.rnd.IntN(2) == 0 {
+		g.Process.MayEnd()
+		if c.rnd.IntN(2) == 0 {
 			c.kill(g)
 			c.pause()
 		}
@@ -405,15 +446,19 @@ func (o *office) chosenFaults() []faultKind {
 func TestLabChaos(t *testing.T) {
 	patient(t)
 	c := newOffice(t)
-	c.writes, c.survivor = startWriteLog(c.chaos), c.gws[len(c.gws)-1]
+	c.writes = startWriteLog(c.chaos)
+	c.survivor = c.gws[len(c.gws)-1]
 	var resources resourceLog
 	faults := c.chosenFaults()
-	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
-	for n, begin := 0, time.Now(); n < len(faults) || time.Since(begin) < *chaosFor; n++ {
+	silences := map[string]labtest.Durations{} // the longest in each fault, by kind
+	var all labtest.Durations
+	begin := time.Now()
+	for n := 0; n < len(faults) || time.Since(begin) < *chaosFor; n++ {
 		if n%len(faults) == 0 {
 			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 		}
-		f, g := faults[n%len(faults)], c.victim()
+		f := faults[n%len(faults)]
+		g := c.victim()
 		if g == c.survivor && slices.Contains(endsProcess, f.name) {
 			g = c.another(g)
 		}
@@ -435,6 +480,8 @@ func TestLabChaos(t *testing.T) {
 		c.churn()
 		resources.sample(t, c.survivor)
 	}
+
+	// The checks of the whole run.
 	c.writes.verify(c.chaos)
 	t.Log(resources.table())
 	if *chaosFor >= 10*time.Minute {
@@ -449,7 +496,7 @@ func TestLabChaos(t *testing.T) {
 	}
 	if len(found) > 0 {
 		g := c.gws[0]
-		t.Errorf("doctor in the end:\n%s\n%s\n%s", strings.Join(found, "\n"), g.CLI("status"), g.CLI("device", "list"))
+		t.Errorf("doctor still finds problems after the last fault:\n%s\n%s\n%s", strings.Join(found, "\n"), g.CLI("status"), g.CLI("device", "list"))
 		for _, client := range c.remote {
 			t.Log(g.CLI("device", "show", client.name))
 		}

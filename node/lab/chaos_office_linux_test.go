@@ -62,7 +62,8 @@ func newOffice(t *testing.T) *office {
 	o.freezable = *chaosSites == 2
 	o.addGateways(5, officeExits)
 	g := o.gws[0]
-	o.peer, o.hook = o.lab.Host("server").ServeConnections(), newWebhook(t, o.lab, g)
+	o.peer = o.lab.Host("server").ServeConnections()
+	o.hook = newWebhook(t, o.lab, g)
 	o.server = o.peer.LAN
 	if *chaosSites == 2 {
 		_, conf := o.startControl(o.server)
@@ -90,7 +91,8 @@ func newOffice(t *testing.T) *office {
 		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter).Node, "guest"))
 	}
 	o.visitor = o.addClient("visitor", o.lab.Home("visitor", labtest.NoRouter).Node, "staff")
-	o.worker, o.workerFile = o.lab.Client("worker", labtest.Config{}), filepath.Join(t.TempDir(), "worker.conf")
+	o.worker = o.lab.Client("worker", labtest.Config{})
+	o.workerFile = filepath.Join(t.TempDir(), "worker.conf")
 	o.loadWorker("device", "add", "worker", "--tag", "staff")
 	o.worker.Up()
 	g.CLI("rule", "allow", "--from", "tag:staff", "--to", "network:servers")
@@ -121,7 +123,8 @@ func (o *office) load(c *officeClient, host *labtest.Node, file string) {
 func (o *office) watchDirect() {
 	o.devices, o.pingers = nil, nil
 	for _, c := range o.direct {
-		o.devices, o.pingers = append(o.devices, c.Device), append(o.pingers, c.ping)
+		o.devices = append(o.devices, c.Device)
+		o.pingers = append(o.pingers, c.ping)
 	}
 	o.waitServed()
 }
@@ -145,7 +148,7 @@ func (o *office) renewFiles(all bool) {
 	o.lab.Observe(6 * time.Second) // the paths to the backup gateways open
 	for _, c := range o.remote {
 		if shown := o.gws[0].CLI("device", "show", c.name); strings.Contains(shown, "sends only to the endpoint in its file") {
-			o.lab.Must(false, "a stock client counts as one that follows:\n%s", shown)
+			o.lab.Must(false, "device show treats a stock client as one that roams:\n%s", shown)
 		}
 	}
 }
@@ -162,7 +165,11 @@ func (o *office) loadWorker(command ...string) {
 // keepsConnections holds the kinds of fault that cost no masqueraded connection, with the time for which they may last. Flows wait
 // 15 s for an exit whose process has ended, and 3 s for an exit that is silent. The rest of that time is for the exit to recover.
 var keepsConnections = map[string]time.Duration{
-	"kill": 9 * time.Second, "kill two": 9 * time.Second, "stop": 9 * time.Second, "one link": 9 * time.Second, "freeze": 2 * time.Second,
+	"kill":     9 * time.Second,
+	"kill two": 9 * time.Second,
+	"stop":     9 * time.Second,
+	"one link": 9 * time.Second,
+	"freeze":   2 * time.Second,
 }
 
 // openConnections opens the worker's connections for the next fault, and returns the gateway at which they leave.
@@ -213,12 +220,13 @@ func (o *office) waitRemote() {
 }
 
 // undergo is [chaos.suffer] for one kind of fault, during which the rule flips and connections are open.
-// It also returns the longest silence of a client
-// behind a router; zero if these clients need new files.
+// It also returns the longest silence of a client behind a router, or zero if these clients need new files.
 func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
 	var lasted time.Duration
 	record := o.beginRecord(f, g)
-	from, witness, flipped := time.Now(), o.another(g), false
+	from := time.Now()
+	witness := o.another(g)
+	flipped := false
 	o.midway = func() {
 		if o.long {
 			o.mustList(witness, longFaults[f.name])
@@ -228,7 +236,8 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	its, others = o.suffer(g, func() {
 		f.run(g)
 		o.endRecord(record)
-		if lasted = time.Since(from); f.name == "eviction" {
+		lasted = time.Since(from)
+		if f.name == "eviction" {
 			o.lab.Eventually(recoverLimit, "the new gateway is known, and can be named as an exit", func() bool {
 				_, err := o.gws[0].TryCLI("network", "set", "servers", "--via", o.exits())
 				return err == nil
@@ -244,7 +253,8 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 		o.judge(record)
 		for _, c := range o.remote {
 			gap, _ := c.ping.Log().Gap(from, time.Now())
-			if behindRouters = max(behindRouters, gap); gap > 3*time.Second {
+			behindRouters = max(behindRouters, gap)
+			if gap > 3*time.Second {
 				o.t.Logf("%s was silent for %v:\n%s", c.name, labtest.Round(gap), o.gws[0].CLI("device", "show", c.name))
 			}
 		}
@@ -271,7 +281,8 @@ func (o *office) flipRule(g *labtest.Gateway) bool {
 	case o.rnd.IntN(3) == 0:
 	case o.guestRule == "":
 		o.checkDenied()
-		o.guestRule, o.denied = strings.TrimSpace(g.CLI("rule", "allow", "--from", "tag:guest", "--to", "network:servers")), time.Time{}
+		o.guestRule = strings.TrimSpace(g.CLI("rule", "allow", "--from", "tag:guest", "--to", "network:servers"))
+		o.denied = time.Time{}
 	default:
 		g.CLI("rule", "remove", o.guestRule)
 		o.guestRule = ""

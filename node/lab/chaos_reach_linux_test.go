@@ -196,7 +196,7 @@ func (o *office) stalls(within labtest.Period) []labtest.Period {
 	for _, s := range silences {
 		o.t.Logf("%s   the plain server's device was silent %v", clock(), s)
 		if s.Until.Sub(s.From) > clientRecovery {
-			o.t.Errorf("the control does not work, so the rule cannot be checked")
+			o.t.Errorf("the plain server's device was silent %v, so the rule cannot be checked", s)
 		}
 	}
 	return silences

@@ -160,7 +160,7 @@ func (c *chaos) hangDisk(g *labtest.Gateway) {
 }
 
 // stutter lets a gateway run for 0.3 s in every 3.3 s. Short pauses come first, as on a host that begins to swap. They make
-// the other gateways patient, which would otherwise take the first long pause for a death.
+// the other gateways grant it a slack; they would otherwise take the first long pause for a death.
 func (c *chaos) stutter(g *labtest.Gateway) {
 	c.note(stuttering, g)
 	suspend := func(pause, run time.Duration) {

@@ -38,7 +38,7 @@ var mishaps = []mishap{
 	{name: "entry killed"},
 }
 
-// survivable reports whether even a client that knows one address and never follows must come back.
+// survivable reports whether even a client that knows one address and never roams must come back.
 func (m mishap) survivable() bool { return m.virtual || m.victim != 0 }
 
 type clientRow struct {
@@ -50,7 +50,7 @@ type clientRow struct {
 // clientResults has the outages of each row by column.
 type clientResults map[clientRow]map[string]outages
 
-// TestLabClients puts clients that do not follow beside two that do.
+// TestLabClients compares three clients that do not roam with two builds of wireguard-go, which do.
 func TestLabClients(t *testing.T) {
 	lab := newLab(t)
 	programs := []string{clientXray, string(labtest.Tailscale), clientConnected, string(labtest.Module), string(labtest.Debian)}
@@ -81,7 +81,8 @@ func measureClients(t *testing.T, programs []string, routers []labtest.Router, e
 		for _, router := range routers {
 			for _, f := range slices.Concat(filesByBuild()...) {
 				row := clientRow{program, router, f}
-				rows, results[row] = append(rows, row), make(map[string]outages)
+				rows = append(rows, row)
+				results[row] = make(map[string]outages)
 			}
 		}
 	}
@@ -116,7 +117,8 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 		upFlags = []string{"--virtual-address", virtual4.String()}
 		addFlags = []string{"--endpoint", netip.AddrPortFrom(virtual4.Addr(), labtest.WireGuardPort).String()}
 	}
-	gws, echo := lopsidedGateways(t, lab, rows[0].file, upFlags...), lab.Host("host").EchoUDP()
+	gws := lopsidedGateways(t, lab, rows[0].file, upFlags...)
+	echo := lab.Host("host").EchoUDP()
 	var clients []*homeClient
 	for i, row := range rows {
 		c := &homeClient{clientRow: row, name: fmt.Sprint("device", i)}
@@ -129,8 +131,10 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 	if m.virtual {
 		victim = soleHolder(lab, gws, virtual4)
 	}
-	said, happened := forecasts(gws[2], victim), make(forecastCounts)
-	owner, at := ownerNames(victim), time.Now()
+	predicted := forecasts(gws[2], victim)
+	happened := make(forecastCounts)
+	owner := ownerNames(victim)
+	at := time.Now()
 	if m.drain {
 		drainAsFarAsPossible(t, victim)
 	} else {
@@ -145,7 +149,7 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 		if m.victim == 0 || owner[c.name] == victim.Name {
 			results[c.clientRow][m.name] = results[c.clientRow][m.name].with(c.ping, at)
 		}
-		happened.add(said[c.name], c.ping.Answered(done) > 0)
+		happened.add(predicted[c.name], c.ping.Answered(done) > 0)
 	}
 	if !m.drain && rows[0].file != fileLast {
 		happened.check(lab)
@@ -172,8 +176,11 @@ func connectHomeClients(lab *labtest.Lab, gws []*labtest.Gateway, clients []*hom
 		if owner[c.name] == gws[1].Name {
 			column = natSteered
 		}
-		o, log := results[c.clientRow][column], c.ping.Log()
-		results[c.clientRow][column] = outages{append(o.took, log.Replies[0].At.Sub(*c.began.Load())), max(o.lost, len(log.Lost))}
+		log := c.ping.Log()
+		o := results[c.clientRow][column]
+		o.took = append(o.took, log.Replies[0].At.Sub(*c.began.Load()))
+		o.lost = max(o.lost, len(log.Lost))
+		results[c.clientRow][column] = o
 	}
 }
 

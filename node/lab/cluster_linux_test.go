@@ -137,10 +137,11 @@ func connect(t *testing.T, lab *labtest.Lab, clients []*labtest.Client) {
 // endpoint that is no gateway's fails the test.
 func owners(t *testing.T, gws []*labtest.Gateway, clients []*labtest.Client) (counts []int, owner map[*labtest.Client]int) {
 	t.Helper()
-	counts, owner = make([]int, len(gws)), make(map[*labtest.Client]int)
+	counts = make([]int, len(gws))
+	owner = make(map[*labtest.Client]int)
 	for _, c := range clients {
 		endpoint := c.Endpoint()
-		i := slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Public() == endpoint })
+		i := gatewayAt(gws, endpoint)
 		if i < 0 {
 			t.Fatalf("%s sends to %v, which is no gateway", c.Name, endpoint)
 		}
@@ -163,7 +164,7 @@ type pings struct {
 // startPings pings the gateways' inner address from every client, and waits until each had some answers. The pings
 // start at different moments: otherwise all would be sent at the same moment after a kill.
 func startPings(lab *labtest.Lab, clients []*labtest.Client) *pings {
-	p := &pings{lab, clients, nil}
+	p := &pings{lab: lab, clients: clients}
 	for _, c := range clients {
 		p.running = append(p.running, c.Ping(inner, pingEvery))
 		lab.Observe(rand.N(pingEvery))
@@ -227,7 +228,7 @@ func authFailures(gws []*labtest.Gateway) (n uint64, known bool) {
 	return n, true
 }
 
-// size chooses between the short and the long form of a test.
+// size returns long with -lab.full, and otherwise short.
 func size[T any](short, long T) T {
 	if labtest.Full() {
 		return long

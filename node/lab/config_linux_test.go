@@ -75,7 +75,7 @@ type probe struct {
 	device  string
 	conf    labtest.Config
 	changed time.Time // when the last change was acknowledged
-	err     error     // of the program, not of what is tried
+	err     error     // of the lab's own tools; a refused handshake is no error
 
 	served, shutOut bool // in this trial, within recoverLimit
 
@@ -85,16 +85,11 @@ type probe struct {
 
 // each calls fn for all probes at once.
 func each(probes []*probe, fn func(*probe)) {
-	done := make(chan struct{})
+	var wg sync.WaitGroup
 	for _, p := range probes {
-		go func() {
-			defer func() { done <- struct{}{} }()
-			fn(p)
-		}()
+		wg.Go(func() { fn(p) })
 	}
-	for range probes {
-		<-done
-	}
+	wg.Wait()
 }
 
 // enrol makes the probe a new device.
@@ -130,14 +125,17 @@ func (p *probe) tryAdded() {
 // until the gateway refuses.
 func (p *probe) tryRevoked() {
 	p.lab.Observe(time.Until(p.changed.Add(spreadAfter)))
-	ended, refused := p.sessionEnded(), false
+	ended := p.sessionEnded()
+	refused := false
 	if ended {
 		p.ended++
-		if refused = p.handshakeRefused(); refused {
+		refused = p.handshakeRefused()
+		if refused {
 			p.refused++
 		}
 	}
-	p.shutOut = (ended || p.lab.Within(recoverLimit, p.sessionEnded)) && (refused || p.lab.Within(recoverLimit, p.handshakeRefused))
+	ended = ended || p.lab.Within(recoverLimit, p.sessionEnded)
+	p.shutOut = ended && (refused || p.lab.Within(recoverLimit, p.handshakeRefused))
 }
 
 func (p *probe) sessionEnded() bool {

@@ -38,9 +38,13 @@ type fleetClient struct {
 	answered bool // connected has seen a gateway answer the client
 }
 
-func (c *fleetClient) Device() tun.Device          { return c.tun }
-func (c *fleetClient) Close() error                { return c.tun.Close() }
-func (c *fleetClient) Apply(s host.Settings) error { c.settings.Store(&s); return nil }
+func (c *fleetClient) Device() tun.Device { return c.tun }
+func (c *fleetClient) Close() error       { return c.tun.Close() }
+
+func (c *fleetClient) Apply(s host.Settings) error {
+	c.settings.Store(&s)
+	return nil
+}
 
 // newFleetClient builds a client that enrols with key, and sends from the node.
 func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key *control.EnrolKey) *fleetClient {
@@ -60,8 +64,11 @@ func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key 
 	c := &fleetClient{store: store, tun: vpntest.NewTUN(0)}
 	c.settings.Store(&host.Settings{})
 	c.Client, err = client.New(store, client.Options{
-		Network: c, Bind: node.Bind(), Dialer: client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
-		Report: control.Report{Version: "1", OS: "linux/amd64", Hostname: hostname}, Log: slog.New(slog.DiscardHandler),
+		Network: c,
+		Bind:    node.Bind(),
+		Dialer:  client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
+		Report:  control.Report{Version: "1", OS: "linux/amd64", Hostname: hostname},
+		Log:     slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -72,7 +79,8 @@ func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key 
 // connected counts the clients whose ping a gateway has answered, at this call or an earlier one.
 func connected(ctx context.Context, clients []*fleetClient) (n int) {
 	for _, c := range clients {
-		if c.answered = c.answered || c.Status(ctx).Gateway != ""; c.answered {
+		c.answered = c.answered || c.Status(ctx).Gateway != ""
+		if c.answered {
 			n++
 		}
 	}
@@ -83,10 +91,8 @@ func connected(ctx context.Context, clients []*fleetClient) (n int) {
 // clients share each source address. Then the route, the name server and the WireGuard key change.
 func TestLabConnectFleet(t *testing.T) {
 	const starting = 50 // clients at a time; with many more, this process misses the clients' own timeouts
-	lab, n := newLab(t), 100
-	if labtest.Full() {
-		n = 1000
-	}
+	lab := newLab(t)
+	n := size(100, 1000)
 	gws := threeGateways(t, lab)
 	issuer := addGateway(lab, "issuer", gws[0])
 	waitOneCluster(lab, append(gws, issuer))
@@ -95,7 +101,8 @@ func TestLabConnectFleet(t *testing.T) {
 		t.Fatal(err)
 	}
 	var clients []*fleetClient
-	for dir := t.TempDir(); len(clients) < n; {
+	dir := t.TempDir()
+	for len(clients) < n {
 		site := lab.Node(fmt.Sprintf("site%d", len(clients)/10), labtest.Internet, 100+len(clients)/10)
 		for range 10 {
 			clients = append(clients, newFleetClient(t, site, "kiosk", filepath.Join(dir, strconv.Itoa(len(clients))), &key))
@@ -132,7 +139,7 @@ func TestLabConnectFleet(t *testing.T) {
 	}
 	lab.Must(load["gw1"]+load["gw2"]+load["gw3"] == n, "each client is a device of its own at a running gateway: %v", load)
 	ratio := float64(3*slices.Max(slices.Collect(maps.Values(load)))) / float64(n)
-	lab.Measure(ratio <= 1.05, "max/mean %.3f; target 1.05", ratio)
+	lab.Measure(ratio <= 1.05, "the busiest gateway serves %.3f times the mean; target 1.05", ratio)
 
 	change := func(what string, applied func(*fleetClient) bool, command ...string) {
 		start := time.Now()
@@ -142,7 +149,9 @@ func TestLabConnectFleet(t *testing.T) {
 		lab.Measure(took <= 2*time.Second, "%d clients use %s after %v; target 2 s", n, what, took)
 		lab.Observe(3 * time.Second)
 	}
-	route, server, old := netip.MustParsePrefix("10.99.0.0/24"), netip.MustParseAddr("10.99.0.53"), clients[0].store.State().WorkingKey
+	route := netip.MustParsePrefix("10.99.0.0/24")
+	server := netip.MustParseAddr("10.99.0.53")
+	old := clients[0].store.State().WorkingKey
 	change("a new route", func(c *fleetClient) bool { return slices.Contains(c.settings.Load().Routes, route) },
 		"cluster", "set", "device-allowed-ips", "100.64.0.0/10,"+route.String())
 	change("a new name server", func(c *fleetClient) bool { return slices.Contains(c.settings.Load().DNS, server) },

@@ -25,7 +25,9 @@ const privateEtc = `mount -n --bind "$0" /etc; mount -n -t tmpfs none /run; exec
 func TestLabConnectAsRoot(t *testing.T) {
 	const ownDNS = "search home\nnameserver 192.0.2.254\n"
 	lab := newLab(t)
-	gws, server, laptop := threeGateways(t, lab), lab.Host("server"), lab.Home("laptop", labtest.PortKept)
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
+	laptop := lab.Home("laptop", labtest.PortKept)
 	gws[0].CLI("dns", "set", "--inside", "on")
 	file := gws[0].CLI("device", "add", "laptop", "--allowed-ips", "0.0.0.0/0,::/0")
 	waitEnrolled(lab, gws)
@@ -41,7 +43,10 @@ func TestLabConnectAsRoot(t *testing.T) {
 		return laptop.Start("connect", nil, slices.Concat(inEtc, []string{gws[0].Program(), "connect", "--state", state}, args)...)
 	}
 	reaches := func(to netip.Addr) func() bool {
-		return func() bool { _, err := laptop.PingOnce(to, time.Second); return err == nil }
+		return func() bool {
+			_, err := laptop.PingOnce(to, time.Second)
+			return err == nil
+		}
 	}
 	resolves := func() bool {
 		_, err := laptop.Try("", append(inEtc, "getent", "hosts", "laptop")...)

@@ -18,7 +18,8 @@ import (
 func TestLabConnectByName(t *testing.T) {
 	const name = "terminal-server.example"
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	gws = append(gws, addGateway(lab, "gw4", gws[0]))
 	waitOneCluster(lab, gws)
 	clients := make([]*connectClient, 12)
@@ -51,7 +52,10 @@ func TestLabConnectByName(t *testing.T) {
 		return counts
 	}
 	allWork := func() bool {
-		return !slices.ContainsFunc(clients, func(c *connectClient) bool { _, err := c.PingOnce(server.LAN, time.Second); return err != nil })
+		return !slices.ContainsFunc(clients, func(c *connectClient) bool {
+			_, err := c.PingOnce(server.LAN, time.Second)
+			return err != nil
+		})
 	}
 
 	for _, g := range []*labtest.Gateway{gws[1], gws[3]} {
@@ -60,7 +64,8 @@ func TestLabConnectByName(t *testing.T) {
 		lab.Measure(took <= 10*time.Second, "%s serves all clients %v after they have connected; target 10 s", g.Name, labtest.Round(took))
 		lab.Observe(10 * time.Second) // five rounds of rebalancing
 		counts := served()
-		lab.Must(counts[g.Name] == len(clients) && allWork(), "the clients stay at %s, and reach the server: %v", g.Name, counts)
+		lab.Must(counts[g.Name] == len(clients), "the clients stay at %s: %v", g.Name, counts)
+		lab.Must(allWork(), "the clients at %s reach the server", g.Name)
 	}
 
 	gws[3].Kill()

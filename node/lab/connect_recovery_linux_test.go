@@ -102,7 +102,8 @@ func awaitReply(lab *labtest.Lab, ping *labtest.Ping, t time.Time, what string) 
 // TestLabConnectOrder restarts a client under each condition of its search, and looks where its first initiation goes.
 func TestLabConnectOrder(t *testing.T) {
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	for len(gws) < 10 {
 		gws = append(gws, addGateway(lab, fmt.Sprintf("gw%d", len(gws)+1), gws[0]))
 	}
@@ -119,7 +120,8 @@ func TestLabConnectOrder(t *testing.T) {
 		fault()
 		sent := c.Record(labtest.Internet, func(packet []byte) bool {
 			message := labtest.Payload(packet) // the random ID of a DNS query can begin like an initiation
-			return len(message) == vpntest.InitiationSize && message[0] == labtest.Initiation && netip.AddrFrom4([4]byte(packet[12:16])) == c.Addr
+			isInitiation := len(message) == vpntest.InitiationSize && message[0] == labtest.Initiation
+			return isInitiation && netip.AddrFrom4([4]byte(packet[12:16])) == c.Addr
 		})
 		began := time.Now()
 		c.start("--prefer", prefer)
@@ -137,8 +139,12 @@ func TestLabConnectOrder(t *testing.T) {
 	// changes after it has connected, when the cluster steers the client to another gateway.
 	saved := func(n int) *labtest.Gateway {
 		var state client.State
-		if text, err := os.ReadFile(filepath.Join(c.dir, "state", "client.json")); err != nil || json.Unmarshal(text, &state) != nil {
-			t.Fatalf("cannot read the client's state: %v", err)
+		text, err := os.ReadFile(filepath.Join(c.dir, "state", "client.json"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := json.Unmarshal(text, &state); err != nil {
+			t.Fatalf("decode the client's state: %v", err)
 		}
 		list := state.Config.Gateways
 		i := slices.IndexFunc(list, func(g control.Gateway) bool { return g.Endpoint == state.Last })
@@ -193,7 +199,8 @@ func TestLabConnectOrder(t *testing.T) {
 // TestLabConnectGatewaysReplaced replaces all gateways, one by one, by gateways with other addresses.
 func TestLabConnectGatewaysReplaced(t *testing.T) {
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	clients := make([]*connectClient, 30)
 	for i := range clients {
 		router := []labtest.Router{labtest.PortKept, labtest.Symmetric, labtest.Carrier}[i%3]
@@ -214,7 +221,7 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		pings = append(pings, c.Ping(server.LAN, 100*time.Millisecond))
 	}
 
-	var drains [][2]time.Time
+	var drains []labtest.Period
 	for i := range gws {
 		gws = append(gws, addGateway(lab, fmt.Sprintf("new%d", i+1), gws[0]))
 		waitOneCluster(lab, gws)
@@ -222,18 +229,21 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		began := time.Now()
 		gws[0].Stop()
 		t.Logf("%s drained: %v", gws[0].Name, clockTimes(began, time.Now()))
-		drains, gws = append(drains, [2]time.Time{began, time.Now()}), gws[1:]
+		drains = append(drains, labtest.Period{From: began, Until: time.Now()})
+		gws = gws[1:]
 		awaitList()
 		lab.Observe(2 * time.Second)
 	}
-	answered, inside, outside := 0, 0, 0
+
+	var answered, inside, outside int // pings; the lost ones by whether they were sent inside a drain
 	for i, ping := range pings {
 		log := ping.Log()
-		if answered += len(log.Replies); len(log.Lost) > 0 {
+		answered += len(log.Replies)
+		if len(log.Lost) > 0 {
 			t.Logf("%s (%s) lost pings at %v", clients[i].name, clients[i].Router, clockTimes(log.Lost...))
 		}
 		for _, sent := range log.Lost {
-			if slices.ContainsFunc(drains, func(d [2]time.Time) bool { return !sent.Before(d[0]) && !sent.After(d[1]) }) {
+			if slices.ContainsFunc(drains, func(d labtest.Period) bool { return !sent.Before(d.From) && !sent.After(d.Until) }) {
 				inside++
 			} else {
 				outside++
@@ -242,7 +252,7 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 	}
 	lab.Must(inside+outside == 0, "%d pings answered, %d lost in the drains, %d lost outside them, target 0", answered, inside, outside)
 	for i, c := range clients {
-		awaitReply(lab, pings[i], drains[2][1], c.name+" reaches the server through the new gateways")
+		awaitReply(lab, pings[i], drains[2].Until, c.name+" reaches the server through the new gateways")
 		pings[i].Stop()
 		c.process.Stop()
 		c.start()
@@ -262,8 +272,10 @@ func clockTimes(times ...time.Time) (texts []string) {
 func TestLabConnectGaps(t *testing.T) {
 	const interval, patience = 10 * time.Millisecond, 20 * time.Second
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
-	client, stock := newConnectClient(t, lab, gws[0], "connect", labtest.NoRouter), lab.Client("stock", gws[0].AddDevice("stock"))
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
+	client := newConnectClient(t, lab, gws[0], "connect", labtest.NoRouter)
+	stock := lab.Client("stock", gws[0].AddDevice("stock"))
 	waitEnrolled(lab, gws)
 	client.start()
 	stock.Up()
@@ -276,7 +288,11 @@ func TestLabConnectGaps(t *testing.T) {
 	}{
 		{"gateway killed", 200 * time.Millisecond, func(_ *labtest.Node, g *labtest.Gateway) func() {
 			g.Kill()
-			return func() { g.Start(); g.WaitReady(); waitOneCluster(lab, gws) }
+			return func() {
+				g.Start()
+				g.WaitReady()
+				waitOneCluster(lab, gws)
+			}
 		}},
 		{"network changed", 500 * time.Millisecond, func(device *labtest.Node, _ *labtest.Gateway) func() {
 			a := device.Addr.As4()
@@ -293,10 +309,7 @@ func TestLabConnectGaps(t *testing.T) {
 	for _, g := range gws {
 		nameAt[g.Public().String()] = g.Name
 	}
-	rounds := 2
-	if labtest.Full() {
-		rounds = 20
-	}
+	rounds := size(2, 20)
 	for _, fault := range faults {
 		for _, device := range []*labtest.Node{client.Node, stock.Node} {
 			var gaps labtest.Durations
@@ -313,10 +326,14 @@ func TestLabConnectGaps(t *testing.T) {
 				began := time.Now()
 				end := fault.begin(device, serving)
 				done := time.Now()
-				back := lab.Within(patience, func() bool { _, ok := ping.Log().FirstAfter(done); return ok })
+				back := lab.Within(patience, func() bool {
+					_, ok := ping.Log().FirstAfter(done)
+					return ok
+				})
 				gap, _ := ping.Stop().Gap(began, time.Now())
-				if end(); !back {
-					lab.Must(device == stock.Node, "%s: %s is not back after %v", fault.name, device.Name, patience)
+				end()
+				if !back {
+					lab.Must(device == stock.Node, "%s: only the stock client may stay away; %s is not back after %v", fault.name, device.Name, patience)
 					break
 				}
 				gaps = append(gaps, gap)
@@ -336,7 +353,8 @@ func TestLabConnectFrozen(t *testing.T) {
 		t.Skip("it takes ten minutes; -lab.full runs this test")
 	}
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	stock := lab.Client("stock", gws[0].AddDevice("stock"))
 	var clients []*connectClient
 	for i := range 20 {
@@ -365,6 +383,6 @@ func TestLabConnectFrozen(t *testing.T) {
 	for _, c := range clients {
 		gaps = append(gaps, thaw(c.Node, c.process))
 	}
-	lab.Measure(gaps.P(1) <= time.Second, "gatemesh connect: %v, target 1 s", gaps)
+	lab.Measure(gaps.P(1) <= time.Second, "gatemesh connect has an answer after the thaw: %v, target 1 s", gaps)
 	t.Logf("stock client: %v", labtest.Round(thaw(stock.Node, stock.Process)))
 }

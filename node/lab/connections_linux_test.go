@@ -20,9 +20,12 @@ import (
 // The events that cost no connection with default settings.
 var (
 	drainEvent = siteEvent{
-		name:   "drain",
-		happen: func(_ *serverSite, g *labtest.Gateway) time.Duration { g.CLI("drain"); return 0 },
-		undo:   func(_ *serverSite, g *labtest.Gateway) { g.CLI("drain", "--undo") },
+		name: "drain",
+		happen: func(_ *serverSite, g *labtest.Gateway) time.Duration {
+			g.CLI("drain")
+			return 0
+		},
+		undo: func(_ *serverSite, g *labtest.Gateway) { g.CLI("drain", "--undo") },
 	}
 	freezeEvent = siteEvent{name: "freeze for 2 s", happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
 		at := g.Freeze()
@@ -81,14 +84,20 @@ var (
 // The events that cost no connection of a network with NAT addresses. They happen to the holder of these addresses.
 var (
 	killEvent = siteEvent{
-		name:   "kill",
-		happen: func(_ *serverSite, g *labtest.Gateway) time.Duration { g.Kill(); return 0 },
-		undo:   (*serverSite).start,
+		name: "kill",
+		happen: func(_ *serverSite, g *labtest.Gateway) time.Duration {
+			g.Kill()
+			return 0
+		},
+		undo: (*serverSite).start,
 	}
 	powerOffEvent = siteEvent{
-		name:   "power off",
-		happen: func(s *serverSite, g *labtest.Gateway) time.Duration { s.powerOff(g); return 0 },
-		undo:   (*serverSite).powerOn,
+		name: "power off",
+		happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
+			s.powerOff(g)
+			return 0
+		},
+		undo: (*serverSite).powerOn,
 	}
 	// The first holder's kernel still has its entries when the addresses return, but has missed seconds of data.
 	thereAndBackEvent = siteEvent{
@@ -311,13 +320,15 @@ func (s *serverSite) playAtAnotherOwner(e siteEvent) {
 
 // openSilent opens the i-th of many silent connections, which use all clients, servers and addresses in turn.
 func (s *serverSite) openSilent(i int, limit time.Duration) (*labtest.Connection, error) {
-	server, pattern := s.servers[i%2], []labtest.Pattern{labtest.Idle, labtest.Push}[i/4%2]
+	server := s.servers[i%2]
+	pattern := []labtest.Pattern{labtest.Idle, labtest.Push}[i/4%2]
 	return server.Open(s.clients[i/8%len(s.clients)], server.addrs[i/2%2], pattern, limit)
 }
 
 // playWithMany powers the holder off while n silent connections are open.
 func (s *serverSite) playWithMany(n int) {
-	g, e := s.prepare(), powerOffEvent
+	g := s.prepare()
+	e := powerOffEvent
 	e.name += ", many connections"
 	connections := make([]*labtest.Connection, n)
 	var opening errgroup.Group
@@ -353,10 +364,12 @@ func (s *serverSite) measureOldestLost() {
 	at := s.powerOff(g)
 	opening.Wait()
 	s.settle()
-	lost, oldest := 0, time.Duration(0)
+	var lost int
+	var oldest time.Duration
 	for i, o := range labtest.Check(connections, hangLimit/2) {
 		if o.Lost != "" {
-			lost, oldest = lost+1, max(oldest, at.Sub(connections[i].Opened))
+			lost++
+			oldest = max(oldest, at.Sub(connections[i].Opened))
 		}
 	}
 	s.lab.Must(lost < len(connections), "connections that were opened just before a power off survive: %d of %d", len(connections)-lost, len(connections))

@@ -58,8 +58,11 @@ type siteServer struct {
 func newServerLAN(t *testing.T) *serverSite {
 	lab := newLab(t)
 	s := &serverSite{
-		t: t, lab: lab, lan: lab.Segment("servers", serverPrefixes...),
-		flags: map[*labtest.Gateway][]string{}, sources: map[*labtest.Gateway][]netip.Addr{},
+		t:       t,
+		lab:     lab,
+		lan:     lab.Segment("servers", serverPrefixes...),
+		flags:   map[*labtest.Gateway][]string{},
+		sources: map[*labtest.Gateway][]netip.Addr{},
 	}
 	for i, name := range []string{"server", "guarded"} {
 		host := lab.Node(name, 0, 0)
@@ -102,7 +105,8 @@ func (s *serverSite) addGateway(flags ...string) *labtest.Gateway {
 	if s.nat {
 		flags = append(flags, "--virtual-address", natAddresses[0].String(), "--virtual-address", natAddresses[1].String())
 	}
-	if s.flags[g] = flags; n > 1 {
+	s.flags[g] = flags
+	if n > 1 {
 		flags = append(slices.Clip(flags), "--key", s.gws[0].Key(), "--join", s.gws[0].Addr.String())
 	}
 	g.Start(flags...)
@@ -143,7 +147,8 @@ func (s *serverSite) addMovable(name string) *labtest.Node {
 
 // addClients adds stock clients behind two kinds of router, a host behind a branch, and our own client.
 func (s *serverSite) addClients() {
-	branch, host := s.addStock("branch", labtest.PortKept, "--networks", "10.20.0.0/24,fd20::/64"), s.lab.Node("behind-branch", 0, 0)
+	branch := s.addStock("branch", labtest.PortKept, "--networks", "10.20.0.0/24,fd20::/64")
+	host := s.lab.Node("behind-branch", 0, 0)
 	office := s.lab.Segment("office", netip.MustParsePrefix("10.20.0.0/24"), netip.MustParsePrefix("fd20::/64"))
 	office.Plug(host, 2)
 	for _, router := range office.Plug(branch, 1) {
@@ -152,7 +157,8 @@ func (s *serverSite) addClients() {
 	s.must(branch.Sysctl("net/ipv4/ip_forward", "1"))
 	s.must(branch.Sysctl("net/ipv6/conf/all/forwarding", "1"))
 
-	own, etc := s.lab.Home("own-client", labtest.PortKept), s.t.TempDir()
+	own := s.lab.Home("own-client", labtest.PortKept)
+	etc := s.t.TempDir()
 	conf := filepath.Join(etc, "own.conf")
 	s.must(os.WriteFile(conf, []byte(s.deviceFile("own-client")), 0o600))
 	own.Start("connect", nil, "unshare", "--mount", "sh", "-ec", privateEtc, etc,

@@ -77,10 +77,12 @@ func (c *crowd) stop() []labtest.PingLog {
 // each gateway has. An endpoint that is no gateway's fails the test.
 func (c *crowd) owners(t *testing.T, gws []*labtest.Gateway) (owner, counts []int) {
 	t.Helper()
-	owner, counts = make([]int, len(c.devices)), make([]int, len(gws))
+	owner = make([]int, len(c.devices))
+	counts = make([]int, len(gws))
 	for i, d := range c.devices {
 		endpoint := d.Endpoint()
-		if owner[i] = gatewayAt(gws, endpoint); owner[i] < 0 {
+		owner[i] = gatewayAt(gws, endpoint)
+		if owner[i] < 0 {
 			t.Fatalf("%s sends to %v, which is no gateway", d.Name, endpoint)
 		}
 		counts[owner[i]]++

@@ -38,13 +38,13 @@ func TestLabInterface(t *testing.T) {
 			}
 		}
 		if now := g.Run("nft", "--terse", "list", "ruleset"); now != host {
-			t.Errorf("rules of the host are\n%s\nwere\n%s", now, host)
+			t.Errorf("the host's firewall rules have changed to\n%s\nfrom\n%s", now, host)
 		}
 	}
 	config := g.AddDevice("absent")
 	out, err := g.Try("", "ping", "-c", "1", "-W", "2", config.Addresses[0].Addr().String())
 	if err == nil || !strings.Contains(out, "Unreachable") {
-		t.Errorf("ping of an absent device: %v\n%s", err, out)
+		t.Errorf("ping of an absent device ends with %v, want an ICMP error \"Unreachable\":\n%s", err, out)
 	}
 	g.Stop()
 }

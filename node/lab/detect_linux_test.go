@@ -89,7 +89,7 @@ func TestLabDetect(t *testing.T) {
 			victim := gws[i%len(gws)]
 			id := ids[victim.Name]
 			if id == "" {
-				t.Fatalf("no id of %s", victim.Name)
+				t.Fatalf("gateway list has no ID for %s", victim.Name)
 			}
 			lab.Observe(time.Second)
 			at := time.Now()
@@ -103,7 +103,7 @@ func TestLabDetect(t *testing.T) {
 					continue
 				}
 				var noticed time.Time
-				lab.Eventually(recoverLimit, g.Name+" gives it up", func() (ok bool) {
+				lab.Eventually(recoverLimit, g.Name+" considers "+victim.Name+" down", func() (ok bool) {
 					noticed, ok = gaveUp(g, id, at)
 					return ok
 				})
@@ -127,7 +127,7 @@ func TestLabDetect(t *testing.T) {
 		table.Row(how, kills, len(seen), seen.P(.5), seen.P(.99), seen.P(1), wrong, again.P(.5), again.P(1))
 		bar := map[string]time.Duration{"kill -9": time.Second, "cut off": 2 * time.Second}[how]
 		lab.Measure(seen.P(.99) <= bar, "noticed after %s, p99 ≤ %v: %v", how, bar, seen)
-		lab.Must(wrong == 0, "nobody else is given up: %d", wrong)
+		lab.Must(wrong == 0, "no other gateway is considered down: %d", wrong)
 	}
 	t.Log(&table)
 }
@@ -152,11 +152,13 @@ func TestLabFalseDeaths(t *testing.T) {
 		c.Start("load-"+port, nil, flags...).MayEnd()
 	}
 	lab.Observe(time.Second)
-	begin, before := time.Now(), gws[0].Devices()
+	begin := time.Now()
+	before := gws[0].Devices()
 	from := make([]int, len(gws))
 	cpu := make([]time.Duration, len(gws))
 	for i, g := range gws {
-		from[i], cpu[i] = len(g.Process.Log()), g.Process.Usage().CPU
+		from[i] = len(g.Process.Log())
+		cpu[i] = g.Process.Usage().CPU
 	}
 	lab.Observe(length)
 	took := time.Since(begin)
@@ -174,9 +176,9 @@ func TestLabFalseDeaths(t *testing.T) {
 	t.Logf("%v of load, %.1f GB, %.0f Mbit/s%v", took.Round(time.Second), float64(bytes)/1e9,
 		float64(bytes)*8/1e6/took.Seconds(), &table)
 	if bytes < 1<<20 {
-		t.Error("there was no load")
+		t.Errorf("the tunnels carried %d bytes, want at least 1 MiB of load", bytes)
 	}
-	lab.Must(deaths == 0, "nobody is given up in %v of full load: %d", took.Round(time.Second), deaths)
+	lab.Must(deaths == 0, "no gateway is considered down in %v of full load: %d", took.Round(time.Second), deaths)
 }
 
 // moved sums up the bytes of all devices.

@@ -18,13 +18,13 @@ import (
 // TestLabNarrowPath puts a router with an MTU of 1,400 bytes on the way from a gateway to a client.
 func TestLabNarrowPath(t *testing.T) {
 	for _, tt := range []struct {
-		name          string
-		six, filtered bool
-		flags         []string
+		name           string
+		ipv6, filtered bool // filtered: the router sends no ICMP errors
+		flags          []string
 	}{
-		{"IPv4 without ICMP: the router fragments", false, true, nil},
-		{"IPv6 with ICMP: the gateway fragments", true, false, nil},
-		{"IPv6 without ICMP: packets must fit", true, true, []string{"--mtu", "1280"}},
+		{name: "IPv4 without ICMP: the router fragments", filtered: true},
+		{name: "IPv6 with ICMP: the gateway fragments", ipv6: true},
+		{name: "IPv6 without ICMP: packets must fit", ipv6: true, filtered: true, flags: []string{"--mtu", "1280"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			lab := newLab(t)
@@ -33,7 +33,7 @@ func TestLabNarrowPath(t *testing.T) {
 			g.Start("--public", g.Public().String(), "--dataplane", "tun")
 			g.WaitReady()
 			c := lab.Client("client", g.AddDevice("client", tt.flags...))
-			if tt.six {
+			if tt.ipv6 {
 				c.Configure(c.Config.Toward(netip.AddrPortFrom(ipv6(1), labtest.WireGuardPort)))
 			}
 			narrowWayBack(t, lab, g, c, tt.filtered)
@@ -90,7 +90,8 @@ func echoMegabyte(t *testing.T, c *labtest.Client, host *labtest.Host) time.Dura
 // TestLabIPv4OnlyDevice gives files to the real wg-quick on a host that has IPv6 switched off.
 func TestLabIPv4OnlyDevice(t *testing.T) {
 	lab := newLab(t)
-	g, n := lab.Gateway("gw1"), lab.Node("client", labtest.Internet, 50)
+	g := lab.Gateway("gw1")
+	n := lab.Node("client", labtest.Internet, 50)
 	g.Start("--public", g.Public().String())
 	g.WaitReady()
 	n.Run("sysctl", "net.ipv6.conf.all.disable_ipv6=1", "net.ipv6.conf.default.disable_ipv6=1")

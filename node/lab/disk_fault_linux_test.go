@@ -43,33 +43,33 @@ func TestLabDiskHangs(t *testing.T) {
 	connect(t, lab, clients)
 	pings := startPings(lab, clients)
 	_, owner := owners(t, gws, clients)
-	stolen := slices.IndexFunc(clients, func(c *labtest.Client) bool { return owner[c] == 0 })
-	lab.Must(stolen >= 0, "%s serves a device", g.Name)
+	disabled := slices.IndexFunc(clients, func(c *labtest.Client) bool { return owner[c] == 0 })
+	lab.Must(disabled >= 0, "%s serves a device", g.Name)
 
 	thaw := freezeFileSystem(t, disk.storage)
 	began := time.Now()
-	other.CLI("device", "disable", clients[stolen].Name)
+	other.CLI("device", "disable", clients[disabled].Name)
 	for _, c := range late {
 		up := time.Now()
 		connect(t, lab, []*labtest.Client{c})
 		lab.Measure(time.Since(up) <= 2*time.Second, "%s connects within 2 s: %v", c.Name, labtest.Round(time.Since(up)))
 	}
-	waitFailing(lab, g, "/readyz /healthz")
+	waitFailing(lab, g, "/readyz", "/healthz")
 	handedOver := time.Now()
 	lab.Observe(10 * time.Second)
 	wantDiskFault(lab, g, "has not answered")
 	lab.Must(!g.Status().Ready, "status says that the gateway is not ready")
 	for i, c := range clients {
-		lab.Must(i == stolen || c.Endpoint() != g.Public(), "%s does not use the gateway whose disk hangs", c.Name)
+		lab.Must(i == disabled || c.Endpoint() != g.Public(), "%s does not use the gateway whose disk hangs", c.Name)
 	}
 	thaw()
-	waitFailing(lab, g, "")
+	waitHealthy(lab, g)
 	waitOneCluster(lab, gws)
 	lab.Observe(2 * time.Second)
 
 	ended := time.Now()
 	for i, log := range pings.stop() {
-		if i == stolen {
+		if i == disabled {
 			out := log.Replies[len(log.Replies)-1].At.Sub(began)
 			_, back := log.FirstAfter(handedOver.Add(5 * time.Second))
 			lab.Must(!back, "the disabled device stays out")
@@ -88,7 +88,7 @@ func TestLabDiskHangs(t *testing.T) {
 func TestLabDiskFaultAlone(t *testing.T) {
 	for _, c := range []struct {
 		name, says string
-		fault      func(*testing.T, blockDevice) (end func())
+		fault      func(*testing.T, blockDevice) (end func()) // end is nil if the fault is for good
 	}{
 		{"hangs", "has not answered", func(t *testing.T, d blockDevice) func() {
 			return freezeFileSystem(t, d.storage)
@@ -135,7 +135,7 @@ func TestLabDiskFaultAlone(t *testing.T) {
 				return
 			}
 			end()
-			waitFailing(lab, g, "")
+			waitHealthy(lab, g)
 			g.AddDevice("afterwards")
 			g.Kill()
 			start()
@@ -146,8 +146,11 @@ func TestLabDiskFaultAlone(t *testing.T) {
 
 var healthAddr = netip.MustParseAddrPort("127.0.0.1:9100")
 
+// waitHealthy waits until no health endpoint fails.
+func waitHealthy(lab *labtest.Lab, g *labtest.Gateway) { waitFailing(lab, g) }
+
 // waitFailing waits until exactly the given health endpoints fail. /livez must never fail.
-func waitFailing(lab *labtest.Lab, g *labtest.Gateway, want string) {
+func waitFailing(lab *labtest.Lab, g *labtest.Gateway, want ...string) {
 	dial := func(context.Context, string, string) (net.Conn, error) { return g.Dial(healthAddr, time.Second) }
 	client := http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}, Timeout: recoverLimit}
 	lab.Eventually(recoverLimit, fmt.Sprintf("the failing endpoints are %q", want), func() bool {
@@ -166,7 +169,7 @@ func waitFailing(lab *labtest.Lab, g *labtest.Gateway, want string) {
 		if slices.Contains(failing, "/livez") {
 			lab.Must(false, "/livez does not fail for a disk")
 		}
-		return strings.Join(failing, " ") == want
+		return slices.Equal(failing, want)
 	})
 }
 

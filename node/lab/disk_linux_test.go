@@ -41,8 +41,10 @@ func TestLabDiskFull(t *testing.T) {
 		filler := fillVolume(t, g.Data, slowly)
 		lab.Eventually(30*time.Second, "changes are refused", func() bool { return load.refused() != "" })
 		line := load.refused()
-		if !strings.Contains(line, "the disk is nearly full") || !strings.Contains(line, "hint: free space on the volume of") {
-			t.Errorf("refused with %q", line)
+		for _, want := range []string{"the disk is nearly full", "hint: free space on the volume of"} {
+			if !strings.Contains(line, want) {
+				t.Errorf("device add is refused with %q, want it to contain %q", line, want)
+			}
 		}
 		filler.wait(t)
 		var status struct {
@@ -51,26 +53,31 @@ func TestLabDiskFull(t *testing.T) {
 				ReadOnly bool `json:"read_only"`
 			}
 		}
-		if g.JSON(&status, "status"); !status.Ready || !status.Disk.ReadOnly {
-			t.Errorf("status on a full disk: %+v", status)
+		g.JSON(&status, "status")
+		if !status.Ready {
+			t.Error("status on a full disk says that the gateway is not ready")
+		}
+		if !status.Disk.ReadOnly {
+			t.Error("status on a full disk does not say that the disk is read-only")
 		}
 		if out := g.CLI("gateway", "list"); !strings.Contains(out, "read-only") {
-			t.Errorf("gateway list on a full disk:\n%s", out)
+			t.Errorf("gateway list on a full disk does not say read-only:\n%s", out)
 		}
 		lab.Observe(2 * time.Second)
 		for i, took := range pings.waitBack(time.Now(), everyClient) {
 			lab.Measure(took < time.Second, "client %d has an answer within 1 s on a full disk: %v", i, took)
 		}
-		if slowly { // and what a restart needs is there
+		if slowly { // the gateway can also start on the full disk
 			g.Kill()
 			g.Start()
 			g.WaitReady()
 			if err := load.enrol(); err == nil || !strings.Contains(err.Error(), "the disk is nearly full") {
-				t.Errorf("a change after a restart on a full disk: %v", err)
+				t.Errorf("device add after a restart on a full disk = %v, want a refusal because of the disk", err)
 			}
 			pings.waitBack(time.Now(), everyClient)
 		}
-		filled, mark := time.Since(began), time.Now()
+		filled := time.Since(began)
+		mark := time.Now()
 		if err := os.Remove(filler.path); err != nil {
 			t.Fatal(err)
 		}
@@ -78,6 +85,8 @@ func TestLabDiskFull(t *testing.T) {
 		table.Row(fmt.Sprint(filled.Round(time.Millisecond), " slowly: ", slowly), load.count(), line, time.Since(mark))
 		load.reset()
 	}
+
+	// All acknowledged devices outlast a kill.
 	load.stop()
 	pings.stop()
 	g.Kill()
@@ -93,7 +102,7 @@ func TestLabDiskFull(t *testing.T) {
 		}
 	}
 	if strings.Contains(g.Process.Log(), "fatal error") {
-		t.Error("the gateway died")
+		t.Error("the gateway's log has a fatal error")
 	}
 	g.Stop()
 	t.Logf("%d devices acknowledged, none missing\n%s", load.count(), &table)
@@ -120,11 +129,11 @@ func TestLabDiskFullLog(t *testing.T) {
 		g.CLI("drain", "--undo")
 		lab.Observe(time.Second)
 	}
-	lab.Eventually(time.Minute, "it has the changes on the full disk", func() bool { return len(g.Devices()) == changes })
+	lab.Eventually(time.Minute, "the gateway with the full disk has the changes", func() bool { return len(g.Devices()) == changes })
 	if err := os.Remove(filler.path); err != nil {
 		t.Fatal(err)
 	}
-	lab.Eventually(time.Minute, "it notices the room", func() bool { return strings.Contains(g.Process.Log()[mark:], "disk has room again") })
+	lab.Eventually(time.Minute, "the gateway notices the free space", func() bool { return strings.Contains(g.Process.Log()[mark:], "disk has room again") })
 	g.AddDevice("own") // follows the changes that were in memory to the disk
 	lines := map[string]int{}
 	for _, m := range regexp.MustCompile(`msg="(disk [^"]*)"|msg="([^"]*)".*nearly full`).FindAllStringSubmatch(g.Process.Log()[mark:], -1) {
@@ -133,10 +142,12 @@ func TestLabDiskFullLog(t *testing.T) {
 	maps.DeleteFunc(lines, func(line string, n int) bool { // whether these come depends on the moment
 		return n == 1 && (line == "alert raised" || strings.HasPrefix(line, "disk space is low"))
 	})
-	if !maps.Equal(lines, map[string]int{
-		"disk nearly full: changes are refused, devices are still served": 1, "disk has room again: changes are accepted": 1,
-	}) {
-		t.Errorf("lines about the disk: %v", lines)
+	want := map[string]int{
+		"disk nearly full: changes are refused, devices are still served": 1,
+		"disk has room again: changes are accepted":                       1,
+	}
+	if !maps.Equal(lines, want) {
+		t.Errorf("the log's lines about the disk are %v, want %v", lines, want)
 	}
 	other.Kill()
 	g.Kill()
@@ -195,10 +206,10 @@ type enrolling struct {
 	quit chan struct{}
 	done chan struct{}
 
-	mu   sync.Mutex // guards the fields below, and is held while one is being enrolled
+	mu   sync.Mutex // guards the fields below, and is held while a device is being added
 	next int
-	ok   []string
-	last string // words of the last refusal
+	ok   []string // names of the acknowledged devices
+	last string   // text of the last refusal; it pauses run until reset
 }
 
 func enrol(g *labtest.Gateway) *enrolling {

@@ -53,6 +53,8 @@ func (l *dnsLab) restart() {
 	})
 }
 
+// TestLabHostDNSFilter has a filtering resolver on the gateway's host. It gets the devices' queries with their own
+// addresses, as far as the rules allow, and the gateway uses resolv.conf while that resolver does not answer.
 func TestLabHostDNSFilter(t *testing.T) {
 	l := newDNSLab(t, "tun")
 	l.restart()

@@ -37,7 +37,8 @@ func newDNSLab(t *testing.T, dataplane string) *dnsLab {
 	g.Start("--name", g.Name, "--public", g.Public().String(), "--dataplane", dataplane, "--dns", ":53")
 	g.WaitReady()
 	g.CLI("dns", "set", "--inside", "on", "--public-name", "vpn.example.org")
-	l.gateway, l.stranger = g, l.Node("stranger", labtest.Internet, 240)
+	l.gateway = g
+	l.stranger = l.Node("stranger", labtest.Internet, 240)
 	l.device = l.Client("anna", g.AddDevice("Anna").Toward(g.Public()))
 	slices.Sort(l.device.Config.DNS[:2]) // the tests find the IPv4 resolver first, and the IPv6 resolver second
 	connect(t, l.Lab, []*labtest.Client{l.device})
@@ -53,7 +54,8 @@ func serveDNS(t *testing.T, n *labtest.Node, a netip.Addr, handle dns.HandlerFun
 	}
 	for _, s := range []*dns.Server{{Listener: listener}, {PacketConn: n.ListenUDP(at)}} {
 		started := make(chan struct{})
-		s.Handler, s.NotifyStartedFunc = handle, func() { close(started) }
+		s.Handler = handle
+		s.NotifyStartedFunc = func() { close(started) }
 		go s.ActivateAndServe()
 		<-started
 		t.Cleanup(func() { s.Shutdown() })
@@ -62,10 +64,13 @@ func serveDNS(t *testing.T, n *labtest.Node, a netip.Addr, handle dns.HandlerFun
 
 // answerAnything gives names in example.com one address, and long.example.com more than a datagram holds.
 func answerAnything(w dns.ResponseWriter, q *dns.Msg) {
-	m, name, count := new(dns.Msg).SetReply(q), q.Question[0].Name, 1
+	m := new(dns.Msg).SetReply(q)
+	name := q.Question[0].Name
+	count := 1
 	switch {
 	case !strings.HasSuffix(name, ".example.com."):
-		m.Rcode, count = dns.RcodeNameError, 0
+		m.Rcode = dns.RcodeNameError
+		count = 0
 	case q.Question[0].Qtype != dns.TypeA:
 		count = 0
 	case name == "long.example.com.":
@@ -82,10 +87,12 @@ func answerAnything(w dns.ResponseWriter, q *dns.Msg) {
 	_ = w.WriteMsg(m)
 }
 
-// want runs a shell command on a node whose /etc/resolv.conf has the entries of a file's DNS line, as wg-quick sets them.
+// want runs a shell command on a node, and checks that its output has all texts. The node's /etc/resolv.conf has the
+// entries of a file's DNS line, as wg-quick sets them.
 func (l *dnsLab) want(n *labtest.Node, entries []string, command string, texts ...string) {
 	l.t.Helper()
-	conf, path := "", filepath.Join(l.t.TempDir(), "resolv.conf")
+	var conf string
+	path := filepath.Join(l.t.TempDir(), "resolv.conf")
 	for _, e := range entries {
 		if _, err := netip.ParseAddr(e); err == nil {
 			conf += "nameserver " + e + "\n"
@@ -97,7 +104,7 @@ func (l *dnsLab) want(n *labtest.Node, entries []string, command string, texts .
 	out, err := n.Try(conf, "unshare", "--mount", "--propagation=slave", "sh", "-ec", script, path)
 	words := strings.Join(strings.Fields(out), " ")
 	if err != nil || slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(words, text) }) {
-		l.t.Errorf("%s: %s: want %q; %v\n%s", n.Name, command, texts, err, out)
+		l.t.Errorf("%s$ %s ends with %v, want success and the texts %q:\n%s", n.Name, command, err, texts, out)
 	}
 }
 
@@ -108,7 +115,10 @@ func TestLabDNS(t *testing.T) {
 			l := newDNSLab(t, dataplane)
 			conf, g := l.device.Config, l.gateway
 			v4, v6 := conf.Addresses[0].Addr().String(), conf.Addresses[1].Addr().String()
-			inside := func(command string, texts ...string) { t.Helper(); l.want(l.device.Node, conf.DNS, command, texts...) }
+			inside := func(command string, texts ...string) {
+				t.Helper()
+				l.want(l.device.Node, conf.DNS, command, texts...)
+			}
 			for _, server := range conf.DNS[:2] {
 				for _, transport := range []string{"+notcp", "+tcp"} {
 					inside("dig "+transport+" @"+server+" aNNa.gatemesh.internal", "aNNa.gatemesh.internal. 5 IN A "+v4, "flags: qr aa rd ra;")
@@ -151,15 +161,21 @@ func TestLabDNS(t *testing.T) {
 // at port 53 of all addresses.
 func TestLabDNSForNetworks(t *testing.T) {
 	l := newDNSLab(t, "tun")
-	conf, g, office := l.device.Config, l.gateway, l.Node("office", labtest.LAN, 53)
-	v4, v6, inner4, inner6 := conf.Addresses[0].Addr().String(), conf.Addresses[1].Addr().String(), conf.DNS[0], conf.DNS[1]
+	conf, g := l.device.Config, l.gateway
+	office := l.Node("office", labtest.LAN, 53)
+	v4, v6 := conf.Addresses[0].Addr().String(), conf.Addresses[1].Addr().String()
+	inner4, inner6 := conf.DNS[0], conf.DNS[1]
 	g.AddDevice("bob")
 	g.Run("ip", "address", "add", "fd99::1/64", "dev", "eth1", "nodad")
 	office.Run("ip", "address", "add", "fd99::53/64", "dev", "eth1", "nodad")
 	office.Run("ip", "route", "add", inner4, "via", g.LAN.String())
 	office.Run("ip", "route", "add", inner6, "via", "fd99::1")
 	l.stranger.Run("ip", "route", "add", inner4, "via", g.Addr.String())
-	const anna, dig, silent = "anna.gatemesh.internal", "dig +tries=1 +time=1 ", "no servers could be reached"
+	const (
+		anna   = "anna.gatemesh.internal"
+		dig    = "dig +tries=1 +time=1 "
+		silent = "no servers could be reached"
+	)
 	ask := func(n *labtest.Node, server, query string, texts ...string) {
 		t.Helper()
 		l.want(n, nil, dig+"@"+server+" "+query+" || true", texts...)
@@ -173,6 +189,7 @@ func TestLabDNSForNetworks(t *testing.T) {
 	}
 	ask(office, inner4, anna, silent)
 
+	// The office learns the names of the devices that a rule lets it reach.
 	g.CLI("rule", "allow", "--from", "fd99::53", "--to", "Anna:icmp")
 	g.CLI("rule", "allow", "--from", office.LAN.String(), "--to", "Anna:icmp")
 	await(office, v4)
@@ -188,6 +205,7 @@ func TestLabDNSForNetworks(t *testing.T) {
 	ask(l.device.Node, inner4, "-p 7953 "+anna, silent)
 	ask(g.Node, inner4, "-p 7953 "+anna, "REFUSED")
 
+	// The host's own resolver has port 53.
 	g.Stop()
 	serveDNS(t, g.Node, netip.IPv4Unspecified(), answerAnything)
 	g.Start("--dns", "none")
@@ -214,7 +232,8 @@ func TestLabDNSResolved(t *testing.T) {
 	if root == "" {
 		t.Skip("needs GATEMESH_LAB_RESOLVERS")
 	}
-	l, dir := newDNSLab(t, "tun"), t.TempDir()
+	l := newDNSLab(t, "tun")
+	dir := t.TempDir()
 	libraries, _ := filepath.Glob(root + "/usr/lib/*-linux-gnu*")
 	env := []string{"LD_LIBRARY_PATH=" + strings.Join(libraries, ":") + ":" + strings.Join(libraries, "/systemd:") + "/systemd"}
 	listens := func(n *labtest.Node, address string) {
@@ -313,7 +332,8 @@ func TestLabDNSLoad(t *testing.T) {
 				}
 			}
 		}()
-		before, begin := l.gateway.Process.Usage().CPU, time.Now()
+		before := l.gateway.Process.Usage().CPU
+		begin := time.Now()
 		for i := range rate * seconds {
 			if early := time.Duration(i)*time.Second/rate - time.Since(begin); early > 0 { // one by one: bursts are cheaper
 				_ = unix.Nanosleep(new(unix.NsecToTimespec(early.Nanoseconds())), nil)
@@ -322,7 +342,8 @@ func TestLabDNSLoad(t *testing.T) {
 		}
 		took := time.Since(begin).Seconds()
 		l.Observe(200 * time.Millisecond)
-		core, share := 100*(l.gateway.Process.Usage().CPU-before).Seconds()/took, 100*float64(answered.Load())/(rate*seconds)
+		core := 100 * (l.gateway.Process.Usage().CPU - before).Seconds() / took
+		share := 100 * float64(answered.Load()) / (rate * seconds)
 		table.Row(c.what, fmt.Sprintf("%.0f", rate*seconds/took), fmt.Sprintf("%.1f %%", share), fmt.Sprintf("%.0f %%", core))
 		l.Must(answered.Load() > 0, "%s: queries are answered: %d", c.what, answered.Load())
 		if c.what != "inside, all different" { // each of those costs a socket
@@ -367,6 +388,7 @@ func TestLabDNSSilentResolver(t *testing.T) {
 	l.Must(resolved == healthy, "%d of %d names of the healthy resolver are resolved", resolved, healthy)
 }
 
+// The devices' domain is also the company's: a name that is no device's goes to the company's resolver.
 func TestLabDNSSharedDomain(t *testing.T) {
 	l := newDNSLab(t, "tun")
 	l.gateway.CLI("dns", "set", "--domain", "example.com", "--resolvers", "example.com=198.51.100.210")
@@ -391,7 +413,8 @@ func TestLabCallAtName(t *testing.T) {
 	g.Start("--name", g.Name, "--public", g.Public().String())
 	g.WaitReady()
 	conf := g.AddDevice("branch").WithoutSpares().Quiet()
-	conf.ListenPort, conf.Peers[0].Endpoint = 51000, ""
+	conf.ListenPort = 51000
+	conf.Peers[0].Endpoint = ""
 	g.CLI("rule", "allow", "--from", "gateways", "--to", "branch")
 	for i, name := range []string{"before", "after"} {
 		c := lab.Client(name, conf)

@@ -19,10 +19,10 @@ import (
 // hostFault is a way to break a gateway's host or one of its links.
 type hostFault struct {
 	name        string
-	begin, end  string // shell commands at the gateway; end "": delete the table of nftRule
-	sees        func(*doctorLab) bool
-	says        string // what doctor must print while the device is cut off
-	servesAgain bool   // without a repair
+	begin, end  string                // shell commands at the gateway; an empty end deletes the table of nftRule
+	sees        func(*doctorLab) bool // is false for the client during the fault; nil stands for reachesLAN
+	says        string                // what doctor must print while the device is cut off
+	servesAgain bool                  // the client is served again without a repair
 }
 
 // nftRule returns a command that adds a chain with one rule to a table of another program.
@@ -33,36 +33,54 @@ func nftRule(hook, text string) string {
 // hostFaults may use $LAN, the gateway's address on the LAN.
 var hostFaults = []hostFault{
 	{
-		name: "another overlay drops the pool on input", begin: nftRule("input", `iifname != "other0" ip saddr 100.64.0.0/10 drop`),
-		sees: (*doctorLab).reachesGateway, says: "drops it on input or output",
+		name:  "another overlay drops the pool on input",
+		begin: nftRule("input", `iifname != "other0" ip saddr 100.64.0.0/10 drop`),
+		sees:  (*doctorLab).reachesGateway,
+		says:  "drops it on input or output",
 	},
 	{
-		name:  "a policy routing table ahead of main",
-		begin: "ip route add 100.64.0.0/10 dev eth0 table 52; ip rule add pref 100 lookup 52", end: "ip rule del pref 100; ip route flush table 52",
-		says: "routed to eth0 by table 52", servesAgain: true,
+		name:        "a policy routing table ahead of main",
+		begin:       "ip route add 100.64.0.0/10 dev eth0 table 52; ip rule add pref 100 lookup 52",
+		end:         "ip rule del pref 100; ip route flush table 52",
+		says:        "routed to eth0 by table 52",
+		servesAgain: true,
 	},
 	{
-		name: "forwarding off on one interface", begin: "sysctl net.ipv4.conf.eth1.forwarding=0", end: "sysctl net.ipv4.conf.eth1.forwarding=1",
-		says: "forwarding is off on eth1", servesAgain: true,
+		name:        "forwarding off on one interface",
+		begin:       "sysctl net.ipv4.conf.eth1.forwarding=0",
+		end:         "sysctl net.ipv4.conf.eth1.forwarding=1",
+		says:        "forwarding is off on eth1",
+		servesAgain: true,
 	},
 	{
 		name: "links between gateways drop frames above 1400 bytes",
 		begin: nftRule("input", "ip saddr 192.0.2.1-192.0.2.3 udp length > 1366 drop") +
 			nftRule("output", "ip daddr 192.0.2.1-192.0.2.3 udp length > 1366 drop"),
-		sees: (*doctorLab).reachesOtherDevice, says: "packets of 1312 bytes pass", servesAgain: true,
-	},
-	{name: "a forward chain drops all", begin: nftRule("forward", "policy drop"), says: "chain inet other forward", servesAgain: true},
-	{
-		name: "a forward chain drops the LAN's replies", begin: nftRule("forward", `iifname "eth1" drop`),
-		says: "drops forwarded packets",
+		sees:        (*doctorLab).reachesOtherDevice,
+		says:        "packets of 1312 bytes pass",
+		servesAgain: true,
 	},
 	{
-		name: "an output chain drops the pool", begin: nftRule("output", "ip daddr 100.64.0.0/10 drop"),
-		sees: (*doctorLab).reachesGateway, says: "drops it on input or output",
+		name:        "a forward chain drops all",
+		begin:       nftRule("forward", "policy drop"),
+		says:        "chain inet other forward",
+		servesAgain: true,
 	},
 	{
-		name: "no new flow is admitted, as by a full conntrack table", begin: nftRule("prerouting", `iifname "gatemesh0" ct state new drop`),
-		says: "drops forwarded packets",
+		name:  "a forward chain drops the LAN's replies",
+		begin: nftRule("forward", `iifname "eth1" drop`),
+		says:  "drops forwarded packets",
+	},
+	{
+		name:  "an output chain drops the pool",
+		begin: nftRule("output", "ip daddr 100.64.0.0/10 drop"),
+		sees:  (*doctorLab).reachesGateway,
+		says:  "drops it on input or output",
+	},
+	{
+		name:  "no new flow is admitted, as by a full conntrack table",
+		begin: nftRule("prerouting", `iifname "gatemesh0" ct state new drop`),
+		says:  "drops forwarded packets",
 	},
 	{
 		name:  "another NAT rule takes a wrong address",
@@ -70,32 +88,62 @@ var hostFaults = []hostFault{
 		says:  "drops forwarded packets",
 	},
 	{
-		name: "a routing rule prohibits the tunnel", begin: "ip rule add pref 100 iif gatemesh0 prohibit", end: "ip rule del pref 100",
-		says: "have no route", servesAgain: true,
-	},
-	{name: "the LAN interface is down", begin: "ip link set eth1 down", end: "ip link set eth1 up", says: "eth1 is down", servesAgain: true},
-	{
-		name: "the LAN address is removed", begin: "ip address del $LAN/24 dev eth1", end: "ip address add $LAN/24 dev eth1",
-		says: "are routed to eth0", servesAgain: true,
+		name:        "a routing rule prohibits the tunnel",
+		begin:       "ip rule add pref 100 iif gatemesh0 prohibit",
+		end:         "ip rule del pref 100",
+		says:        "have no route",
+		servesAgain: true,
 	},
 	{
-		name:  "a blackhole route covers the LAN",
-		begin: "ip route add blackhole 198.51.100.0/25; ip route add blackhole 198.51.100.128/25", end: "ip route flush type blackhole",
-		says: "have no route", servesAgain: true,
+		name:        "the LAN interface is down",
+		begin:       "ip link set eth1 down",
+		end:         "ip link set eth1 up",
+		says:        "eth1 is down",
+		servesAgain: true,
+	},
+	{
+		name:        "the LAN address is removed",
+		begin:       "ip address del $LAN/24 dev eth1",
+		end:         "ip address add $LAN/24 dev eth1",
+		says:        "are routed to eth0",
+		servesAgain: true,
+	},
+	{
+		name:        "a blackhole route covers the LAN",
+		begin:       "ip route add blackhole 198.51.100.0/25; ip route add blackhole 198.51.100.128/25",
+		end:         "ip route flush type blackhole",
+		says:        "have no route",
+		servesAgain: true,
 	},
 	{
 		name: "strict rp_filter with an asymmetric route",
 		begin: "sysctl net.ipv4.conf.gatemesh0.rp_filter=1; ip route add 100.64.0.0/10 dev eth0 table 52; " +
 			"ip rule add pref 100 from 198.51.100.0/24 lookup 52",
-		end:  "sysctl net.ipv4.conf.gatemesh0.rp_filter=0; ip rule del pref 100; ip route flush table 52",
-		says: "rp_filter", servesAgain: true,
+		end:         "sysctl net.ipv4.conf.gatemesh0.rp_filter=0; ip rule del pref 100; ip route flush table 52",
+		says:        "rp_filter",
+		servesAgain: true,
 	},
-	{name: "the LAN falls silent", begin: nftRule("prerouting", `iifname "eth1" drop`), says: "has stopped answering"},
-	{name: "the WireGuard port is blocked on input", begin: nftRule("input", "udp dport 51820 drop"), says: "no answer from the WireGuard port"},
-	{name: "the WireGuard port is blocked on output", begin: nftRule("output", "udp sport 51820 drop"), says: "no answer from the WireGuard port"},
 	{
-		name: "the uplink's MTU is lowered", begin: "ip link set eth0 mtu 1300", end: "ip link set eth0 mtu 1500",
-		sees: (*doctorLab).reachesLANAtFullSize, says: "eth0 has an MTU of 1300;",
+		name:  "the LAN falls silent",
+		begin: nftRule("prerouting", `iifname "eth1" drop`),
+		says:  "has stopped answering",
+	},
+	{
+		name:  "the WireGuard port is blocked on input",
+		begin: nftRule("input", "udp dport 51820 drop"),
+		says:  "no answer from the WireGuard port",
+	},
+	{
+		name:  "the WireGuard port is blocked on output",
+		begin: nftRule("output", "udp sport 51820 drop"),
+		says:  "no answer from the WireGuard port",
+	},
+	{
+		name:  "the uplink's MTU is lowered",
+		begin: "ip link set eth0 mtu 1300",
+		end:   "ip link set eth0 mtu 1500",
+		sees:  (*doctorLab).reachesLANAtFullSize,
+		says:  "eth0 has an MTU of 1300;",
 	},
 }
 
@@ -111,7 +159,8 @@ type doctorLab struct {
 
 func newDoctorLab(t *testing.T) *doctorLab {
 	d := &doctorLab{Lab: newLab(t), t: t}
-	d.server, d.gws = d.Host("server"), threeGateways(t, d.Lab)
+	d.server = d.Host("server")
+	d.gws = threeGateways(t, d.Lab)
 	d.gws[0].CLI("rule", "default", "--devices", "allow")
 	d.clients = addClients(t, d.Lab, d.gws[0], 3)
 	connect(t, d.Lab, d.clients)
@@ -137,7 +186,7 @@ func (d *doctorLab) reachesOtherDevice() bool {
 func (d *doctorLab) doctor(g *labtest.Gateway) (checks []api.Check) {
 	out, err := g.TryCLI("doctor", "--json") // the exit status is 1 if a check fails
 	if json.Unmarshal([]byte(out), &checks) != nil {
-		d.t.Fatalf("doctor at %s: %v: %s", g.Name, err, out)
+		d.t.Fatalf("doctor --json at %s prints no list of checks: %v: %s", g.Name, err, out)
 	}
 	return checks
 }
@@ -173,7 +222,8 @@ func (d *doctorLab) victim(sees func(*doctorLab) bool) (g *labtest.Gateway) {
 		}
 		i := slices.IndexFunc(d.gws, func(g *labtest.Gateway) bool { return g.Name == at[d.clients[0].Name] })
 		j := slices.IndexFunc(d.clients, func(c *labtest.Client) bool { return at[c.Name] != at[d.clients[0].Name] })
-		if d.other = d.clients[max(j, 1)]; i < 0 || !sees(d) {
+		d.other = d.clients[max(j, 1)]
+		if i < 0 || !sees(d) {
 			return false
 		}
 		g = d.gws[i]
@@ -206,7 +256,10 @@ func (d *doctorLab) watchClient(sees func(*doctorLab) bool) (served func() time.
 			return time.Time{}
 		}
 	}
-	return served, sync.OnceFunc(func() { close(end); watching.Wait() })
+	return served, sync.OnceFunc(func() {
+		close(end)
+		watching.Wait()
+	})
 }
 
 // try breaks and repairs the first client's gateway. It returns the gateway, and the times after which doctor named the fault and the
@@ -227,8 +280,9 @@ func (d *doctorLab) try(o hostFault, asksDoctor bool) (g *labtest.Gateway, named
 	defer stop()
 	for asksDoctor && named == 0 && time.Since(began) < hostLimit {
 		problems := d.problems(g)
-		d.Must(problems != "" || !served().IsZero(), "%s: doctor is not content during the outage", o.name)
-		if d.t.Logf("%s:\n%s", o.name, problems); strings.Contains(problems, o.says) {
+		d.Must(problems != "" || !served().IsZero(), "%s: doctor finds a problem during the outage", o.name)
+		d.t.Logf("%s:\n%s", o.name, problems)
+		if strings.Contains(problems, o.says) {
 			named = time.Since(began)
 		}
 	}
@@ -244,7 +298,7 @@ func (d *doctorLab) try(o hostFault, asksDoctor bool) (g *labtest.Gateway, named
 	return g, named, back
 }
 
-// TestLabDoctor breaks hosts and links under a stock client. Doctor is never content during an outage, and names each fault.
+// TestLabDoctor breaks hosts and links under a stock client. Doctor always finds a problem during an outage, and names each fault.
 func TestLabDoctor(t *testing.T) {
 	d := newDoctorLab(t)
 	var table labtest.Table
@@ -257,7 +311,8 @@ func TestLabDoctor(t *testing.T) {
 			}
 		}
 		table.Row(cells...)
-		d.Measure((named > 0 && named <= 10*time.Second) || (back > 0 && back <= 10*time.Second), "%s: named or served within 10 s", name)
+		inTime := func(took time.Duration) bool { return took > 0 && took <= 10*time.Second }
+		d.Measure(inTime(named) || inTime(back), "%s: named or served within 10 s", name)
 	}
 	defer func() { t.Log("\n", &table) }()
 	for _, o := range slices.Concat(hostFaults[3:4], hostFaults[:3], hostFaults[4:]) { // the trunk first: the clients are still apart
@@ -310,7 +365,8 @@ func TestLabDoctorHealthy(t *testing.T) {
 				var total uint64
 				for end := time.Now().Add(length); time.Now().Before(end); time.Sleep(pingEvery) {
 					back, err := c.SendToEcho(to, time.Until(end), 250_000)
-					if total += back; err != nil { // a busy machine may stall it
+					total += back
+					if err != nil { // a busy machine may stall it
 						t.Logf("%s to %s: %v", c.Name, to, err)
 					}
 				}

@@ -17,18 +17,22 @@ import (
 func TestLabEqualLANs(t *testing.T) {
 	const till, till6 = "192.168.1.5", "fd01::5"
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	g := gws[0]
 	routes := "cluster,10.77.0.0/16,fd77::/16," + server.LAN.String() + "/32"
 	laptop := lab.Client("laptop", g.AddDevice("laptop", "--allowed-ips", routes))
 	var shops []*labtest.Client
 	for i := 1; i <= 2; i++ {
-		name, networks := fmt.Sprint("shop", i), fmt.Sprintf("10.77.%d.0/24=192.168.1.0/24,fd77:%d::/64=fd01::/64", i, i)
+		name := fmt.Sprint("shop", i)
+		networks := fmt.Sprintf("10.77.%d.0/24=192.168.1.0/24,fd77:%d::/64=fd01::/64", i, i)
 		shop := lab.Client(name, g.AddDevice(name, "--networks", networks, "--allowed-ips", routes))
 		greet(t, shop.Node, till, till6)
 		shop.Echo(netip.AddrPortFrom(netip.MustParseAddr(till), labtest.EchoPort))
 		shops = append(shops, shop)
 	}
+
+	// Rules name the shops by their mapped addresses.
 	g.CLI("rule", "allow", "--from", "laptop", "--to", "shop1")
 	waitEnrolled(lab, gws)
 	connect(t, lab, append(shops, laptop))
@@ -59,6 +63,7 @@ func TestLabEqualLANs(t *testing.T) {
 	lab.Must(greeting(shops[0].Node, till, server.LAN.String()) != "", "a till reaches a server behind the gateways")
 	sendsAsOtherShop(lab, g, shops[1], laptop)
 
+	// A connection to a mapped address survives a drain and a failover.
 	conn, err := laptop.Dial(netip.AddrPortFrom(netip.MustParseAddr("10.77.1.5"), labtest.EchoPort), recoverLimit)
 	if err != nil {
 		t.Fatal(err)
@@ -98,5 +103,6 @@ func sendsAsOtherShop(lab *labtest.Lab, g *labtest.Gateway, shop, laptop *labtes
 	}
 	lab.Eventually(recoverLimit, "the shop pings the laptop", func() bool { return ping("192.168.1.66") })
 	ping(forged.String())
-	lab.Must(slices.Contains(senders(), own) && !slices.Contains(senders(), forged), "the laptop has seen %v", senders())
+	lab.Must(slices.Contains(senders(), own), "the laptop has seen the shop's own address %v: %v", own, senders())
+	lab.Must(!slices.Contains(senders(), forged), "the laptop has not seen the forged address %v", forged)
 }

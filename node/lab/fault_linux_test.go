@@ -45,12 +45,12 @@ func TestLabFaults(t *testing.T) {
 			f.undo(g)
 		}
 		ended := g.Process.Ended()
-		if ended { // as whoever watches over it would
+		if ended { // as a service manager would
 			g.Start()
 		}
 		waitOneCluster(lab, gws)
 		table.Row(f.name, len(gaps), gaps.P(.5), gaps.P(1), others.P(1), out, ended, time.Since(mended), complaint(g.Process.Log()[mark:]))
-		lab.Must(!ended, "a gateway goes on: %s", f.name)
+		lab.Must(!ended, "%s: the gateway keeps running", f.name)
 		lab.Measure(gaps.P(1) <= 2*time.Second, "gap of its devices ≤ 2 s: %s: %v", f.name, gaps)
 	}
 	c.waitAnswers(time.Now())
@@ -58,10 +58,10 @@ func TestLabFaults(t *testing.T) {
 	t.Log(&table)
 }
 
-// standing is something that a gateway needs, and how to remove it.
+// standing is the loss of something that a gateway needs.
 type standing struct {
 	name     string
-	do, undo func(*labtest.Gateway) // undo is nil where the gateway does it itself
+	do, undo func(*labtest.Gateway) // undo is nil if the gateway repairs the loss by itself
 }
 
 func deleteTUN(g *labtest.Gateway) {

@@ -24,9 +24,11 @@ func comparedBuilds(t *testing.T) []string {
 
 // clusterOfBuild starts n gateways of a build in a lab of their own.
 func clusterOfBuild(t *testing.T, build string, n int) (*labtest.Lab, []*labtest.Gateway) {
-	lab, gws := newLab(t), make([]*labtest.Gateway, n)
+	lab := newLab(t)
+	gws := make([]*labtest.Gateway, n)
 	for i := range gws {
-		if gws[i] = lab.Gateway(fmt.Sprint("gw", i+1)); build == "last" {
+		gws[i] = lab.Gateway(fmt.Sprint("gw", i+1))
+		if build == "last" {
 			gws[i].Use(*lastRelease)
 		}
 	}
@@ -43,7 +45,8 @@ type idleCost struct {
 
 func costOf(gws []*labtest.Gateway) (c idleCost) {
 	for _, g := range gws {
-		c.bytes, c.cpu = c.bytes+trafficOf(g), c.cpu+g.Process.Footprint().CPU
+		c.bytes += trafficOf(g)
+		c.cpu += g.Process.Footprint().CPU
 	}
 	c.at = time.Now()
 	return c
@@ -65,10 +68,12 @@ func TestLabFlatCost(t *testing.T) {
 			for i, gws := range [][]*labtest.Gateway{few, many} {
 				is, was := costOf(gws), before[i]
 				seconds := is.at.Sub(was.at).Seconds() * float64(len(gws))
-				traffic[i], cpu[i] = float64(is.bytes-was.bytes)/seconds, 100*(is.cpu-was.cpu).Seconds()/seconds
+				traffic[i] = float64(is.bytes-was.bytes) / seconds
+				cpu[i] = 100 * (is.cpu - was.cpu).Seconds() / seconds
 				table.Row(len(gws), int(traffic[i]), fmt.Sprintf("%.2f", cpu[i]))
 			}
-			if t.Log(&table); build == "this" {
+			t.Log(&table)
+			if build == "this" {
 				lab.Measure(traffic[1] <= 2*traffic[0], "idle traffic among 16, at most 2 × that among 3: %.2f ×", traffic[1]/traffic[0])
 				lab.Report(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
 			}
@@ -87,7 +92,8 @@ func TestLabGapsAmongSixteen(t *testing.T) {
 			var gaps [2]labtest.Durations // after a kill, after a freeze
 			for i := range 2 * rounds {
 				victim, longest := failBusiest(t, lab, gws, clients, stoppers[i%2])
-				if gaps[i%2] = append(gaps[i%2], longest); i%2 == 1 {
+				gaps[i%2] = append(gaps[i%2], longest)
+				if i%2 == 1 { // the victim is only frozen
 					gws[victim].Kill()
 				}
 				gws = slices.Delete(gws, victim, victim+1)
@@ -125,7 +131,7 @@ func failBusiest(
 func TestLabGapsAmongFew(t *testing.T) {
 	builds := comparedBuilds(t)
 	for _, n := range []int{3, 5} {
-		t.Run(fmt.Sprint(n), func(t *testing.T) {
+		t.Run(fmt.Sprint("gateways=", n), func(t *testing.T) {
 			t.Parallel()
 			var all []*gapSeries
 			for _, build := range builds {

@@ -64,9 +64,9 @@ type arena struct {
 	gateway  netip.AddrPort
 	process  *labtest.Process
 	attacker *labtest.Node
-	here     *crowd // connected
-	fresh    []*labtest.Device
-	failed   func() uint64 // packets that failed authentication
+	here     *crowd            // connected
+	fresh    []*labtest.Device // connect during a flood
+	failed   func() uint64     // packets that failed authentication
 }
 
 // sources are addresses of the attacker beside its own.
@@ -97,15 +97,21 @@ func floodStock(t *testing.T, table *labtest.Table) {
 		own, pub := labtest.NewKey()
 		conf.Peers = append(conf.Peers, labtest.Peer{PublicKey: pub, AllowedIPs: []netip.Prefix{netip.PrefixFrom(addr, 32)}})
 		devices = append(devices, labtest.Config{PrivateKey: own, Addresses: []netip.Prefix{netip.PrefixFrom(addr, 32)}, Peers: []labtest.Peer{{
-			PublicKey: public, AllowedIPs: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")},
-			Endpoint: netip.AddrPortFrom(node.Addr, labtest.WireGuardPort).String(), Keepalive: 25,
+			PublicKey:  public,
+			AllowedIPs: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")},
+			Endpoint:   netip.AddrPortFrom(node.Addr, labtest.WireGuardPort).String(),
+			Keepalive:  25,
 		}}})
 	}
 	s := node.Stock(labtest.Module, conf)
 	s.Up()
 	a := &arena{
-		lab: lab, kind: "wireguard-go", gateway: netip.AddrPortFrom(node.Addr, labtest.WireGuardPort), process: s.Process,
-		attacker: attackerOf(lab, node), failed: func() uint64 { return 0 },
+		lab:      lab,
+		kind:     "wireguard-go",
+		gateway:  netip.AddrPortFrom(node.Addr, labtest.WireGuardPort),
+		process:  s.Process,
+		attacker: attackerOf(lab, node),
+		failed:   func() uint64 { return 0 },
 	}
 	a.populate(n, func(i int) labtest.Config { return devices[i] })
 	a.floods(t, table)
@@ -140,14 +146,18 @@ func (a *arena) floods(t *testing.T, table *labtest.Table) {
 	a.here.stop()
 }
 
-// run floods from a number of source addresses, 0: not at all, and connects the new devices meanwhile.
+// run floods from the given number of source addresses, or not at all if that is 0, and connects the new devices meanwhile.
 func (a *arena) run(t *testing.T, table *labtest.Table, keys string, from int) {
 	t.Helper()
 	begin := time.Now()
-	failed, dropped := a.failed(), labtest.Dropped()
+	failed := a.failed()
+	dropped := labtest.Dropped()
 	stop := a.flood(t, keys, from)
-	a.lab.Observe(size(time.Second, 3*time.Second)) // the flood is there
-	before, used, cpu := time.Now(), a.process.Usage().CPU, ourCPU()
+	a.lab.Observe(size(time.Second, 3*time.Second)) // until the flood has its full rate
+
+	before := time.Now()
+	used := a.process.Usage().CPU
+	cpu := ourCPU()
 	pingers := make([]*labtest.Pinger, len(a.fresh))
 	came := make([]time.Time, len(a.fresh))
 	for i, d := range a.fresh {
@@ -183,7 +193,8 @@ func (a *arena) run(t *testing.T, table *labtest.Table, keys string, from int) {
 		a.here.waitAnswers(time.Now())
 	}
 	wall := time.Since(before).Seconds()
-	gateway, our := (a.process.Usage().CPU-used).Seconds()/wall, (ourCPU()-cpu).Seconds()/wall
+	gateway := (a.process.Usage().CPU - used).Seconds() / wall
+	our := (ourCPU() - cpu).Seconds() / wall
 	stats, attackers := stop()
 	a.lab.Observe(300 * time.Millisecond)
 	answered, lost := 0, 0
@@ -205,7 +216,7 @@ func (a *arena) run(t *testing.T, table *labtest.Table, keys string, from int) {
 		a.lab.Must(from == 0 || stats.Sent > 0, "the attacker sends from %d addresses: %d initiations", from, stats.Sent)
 		a.lab.Must(stats.Responses == 0, "no forged initiation gets a response: %d", stats.Responses)
 		a.lab.Measure(len(took) == len(a.fresh), "new devices served within 10 s under a flood of %s keys from %d addresses: %d of %d", keys, from, len(took), len(a.fresh))
-		a.lab.Must(lost == 0, "0 pings of connected devices lost under it: %d of %d", lost, answered+lost)
+		a.lab.Must(lost == 0, "0 pings of connected devices lost under the flood: %d of %d", lost, answered+lost)
 	}
 	a.lab.Observe(size(time.Second, 8*time.Second)) // the gateway comes to rest
 }
@@ -254,7 +265,7 @@ func (a *arena) flood(t *testing.T, keys string, from int) (stop func() (vpntest
 		_, rest, _ := strings.Cut(p.Log(), "{")
 		line, _, _ := strings.Cut(rest, "\n")
 		if err := json.Unmarshal([]byte("{"+line), &s); err != nil {
-			t.Errorf("what the flood says: %v in %q", err, p.Log())
+			t.Errorf("decode the attacker's statistics: %v in %q", err, p.Log())
 		}
 		return s, cpu
 	}

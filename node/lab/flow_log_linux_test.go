@@ -69,7 +69,8 @@ func (s *serverSite) serveAndLog() *loggingServer {
 func (l *loggingServer) take() (all []visit) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all, l.visits = l.visits, nil
+	all = l.visits
+	l.visits = nil
 	return all
 }
 
@@ -126,7 +127,8 @@ func (s *serverSite) unexplained(g *labtest.Gateway, visits []visit) []visit {
 	for line := range strings.Lines(lines) {
 		var f api.Flow
 		if json.Unmarshal([]byte(line), &f) == nil {
-			bySource[f.Translated], bySource[f.From.String()] = append(bySource[f.Translated], f), append(bySource[f.From.String()], f)
+			bySource[f.Translated] = append(bySource[f.Translated], f)
+			bySource[f.From.String()] = append(bySource[f.From.String()], f)
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(visits), func(v visit) bool {
@@ -136,7 +138,11 @@ func (s *serverSite) unexplained(g *labtest.Gateway, visits []visit) []visit {
 
 func (s *serverSite) mustExplain(g *labtest.Gateway, what string, visits []visit) {
 	var left []visit
-	s.lab.Within(recoverLimit, func() bool { s.lab.Observe(time.Second); left = s.unexplained(g, visits); return len(left) == 0 })
+	s.lab.Within(recoverLimit, func() bool {
+		s.lab.Observe(time.Second)
+		left = s.unexplained(g, visits)
+		return len(left) == 0
+	})
 	s.lab.Must(len(visits) > 0 && len(left) == 0, "%s: all %d connections are found; missing: %d %v", what, len(visits), len(left), left[:min(len(left), 3)])
 }
 
@@ -153,7 +159,8 @@ func TestLabFlowLog(t *testing.T) {
 	labtest.SkipUnlessLong(t, "it makes 10,000 connections")
 	t.Run("drain", func(t *testing.T) {
 		s := newServerSite(t, 2, false)
-		server, first, second := s.startFlowLog(), s.gws[0], s.gws[1]
+		server := s.startFlowLog()
+		first, second := s.gws[0], s.gws[1]
 		s.gather(first)
 		held, err := s.visit(s.clients[0], 0)
 		s.must(err)
@@ -162,7 +169,10 @@ func TestLabFlowLog(t *testing.T) {
 		s.must(s.visitOften(10_000, func(i int) {
 			switch i {
 			case 4000:
-				drain.Go(func() error { _, err := first.TryCLI("drain"); return err })
+				drain.Go(func() error {
+					_, err := first.TryCLI("drain")
+					return err
+				})
 			case 8000:
 				s.must(drain.Wait())
 			}
@@ -170,14 +180,18 @@ func TestLabFlowLog(t *testing.T) {
 		visits := server.take()
 		s.mustExplain(second, "across a drain", visits)
 
-		client, exits := rpc.NewClient(second.Socket()), map[string]int{}
+		exits := map[string]int{}
+		client := rpc.NewClient(second.Socket())
 		defer client.Close()
 		for i := 0; i < len(visits); i += size(20, 1) {
 			v := visits[i]
 			found, err := api.ListFlows.Call(t.Context(), client, "", api.FlowQuery{From: v.source, Since: v.at.Add(-time.Second), Until: v.at.Add(time.Second)})
 			s.must(err)
-			if !explains(found.Flows, v) || (i == 0 && found.Flows[0].State != api.FlowOpen) {
-				t.Fatalf("search for %v: %+v", v, found)
+			if !explains(found.Flows, v) {
+				t.Fatalf("the search for %v finds %+v, want a flow of that device", v, found)
+			}
+			if i == 0 && found.Flows[0].State != api.FlowOpen {
+				t.Fatalf("the connection that is held open has the state %q, want %q", found.Flows[0].State, api.FlowOpen)
 			}
 			exits[found.Flows[0].Gateway]++
 		}
@@ -186,7 +200,8 @@ func TestLabFlowLog(t *testing.T) {
 	})
 	t.Run("kill", func(t *testing.T) {
 		s := newServerSite(t, 1, false)
-		server, g := s.startFlowLog(), s.gws[0]
+		server := s.startFlowLog()
+		g := s.gws[0]
 		s.must(s.visitOften(400, func(int) { time.Sleep(10 * time.Millisecond) }))
 		early := server.take()
 		s.mustExplain(g, "before the kill", early)
@@ -216,18 +231,22 @@ func TestLabFlowLog(t *testing.T) {
 	})
 	t.Run("syslog", func(t *testing.T) {
 		s := newServerSite(t, 1, false)
-		g, siem := s.gws[0], netip.AddrPortFrom(s.servers[0].addrs[0], 514)
+		g := s.gws[0]
+		siem := netip.AddrPortFrom(s.servers[0].addrs[0], 514)
 		receiver := s.servers[0].ListenUDP(siem)
 		g.CLI("alert", "receiver", "add", "siem", "syslog", "--url", "udp://"+siem.String())
 		g.CLI("cluster", "set", "flow-log-syslog", "siem")
 		server := s.startFlowLog()
 		s.must(s.visitOften(1, func(int) {}))
 		s.must(receiver.SetReadDeadline(time.Now().Add(recoverLimit)))
-		for b, v := make([]byte, 4096), server.take()[0]; ; {
+		v := server.take()[0]
+		b := make([]byte, 4096)
+		for { // until the visit's flow arrives, or the read times out
 			n, err := receiver.Read(b)
 			s.must(err)
 			var f api.Flow
-			if _, text, _ := strings.Cut(string(b[:n]), " gatemesh - flow - "); json.Unmarshal([]byte(text), &f) == nil && explains([]api.Flow{f}, v) {
+			_, text, _ := strings.Cut(string(b[:n]), " gatemesh - flow - ")
+			if json.Unmarshal([]byte(text), &f) == nil && explains([]api.Flow{f}, v) {
 				break
 			}
 		}
@@ -261,7 +280,7 @@ func TestLabFlowLog(t *testing.T) {
 			_, _ = fmt.Sscan(text, &dropped)
 			return dropped >= 200
 		})
-		s.lab.Eventually(recoverLimit, "status says so", func() bool {
+		s.lab.Eventually(recoverLimit, "status says that the flow log has stopped", func() bool {
 			out, _ := g.TryCLI("status")
 			return strings.Contains(out, "the flow log has stopped")
 		})
@@ -275,7 +294,8 @@ func TestLabFlowLog(t *testing.T) {
 	})
 	t.Run("both data planes", func(t *testing.T) {
 		s := newServerSite(t, 1, false)
-		server, g := s.startFlowLog(), s.gws[0]
+		server := s.startFlowLog()
+		g := s.gws[0]
 		s.mustExplainUDP(g)
 
 		s.flags[g] = append(s.flags[g], "--dataplane", "userspace")
@@ -308,7 +328,8 @@ func TestLabFlowLogCost(t *testing.T) {
 	labtest.SkipUnlessLong(t, "it measures CPU time")
 	s := newServerSite(t, 1, false)
 	s.startFlowLog()
-	g, to := s.gws[0], netip.AddrPortFrom(s.servers[0].addrs[0], loggingPort)
+	g := s.gws[0]
+	to := netip.AddrPortFrom(s.servers[0].addrs[0], loggingPort)
 	echo := s.servers[0].ListenUDP(to)
 	go func() {
 		for b := make([]byte, 100); ; {
@@ -326,7 +347,9 @@ func TestLabFlowLogCost(t *testing.T) {
 	cost := func(settings ...string) time.Duration {
 		g.CLI(append([]string{"cluster", "set"}, settings...)...)
 		s.lab.Observe(200 * time.Millisecond)
-		b, packets, before := make([]byte, 36), 1, g.Process.Footprint().CPU
+		b := make([]byte, 36)
+		packets := 1
+		before := g.Process.Footprint().CPU
 		for began := time.Now(); time.Since(began) < time.Second; {
 			for _, c := range flows {
 				_, _ = c.WriteToUDPAddrPort(b, to)

@@ -30,14 +30,16 @@ func countOffload(t *testing.T, status, interfaces string) (c offloadCounts) {
 	t.Helper()
 	var s labtest.StatusInfo
 	if err := json.Unmarshal([]byte(status), &s); err != nil || s.FlowOffload == nil || !s.FlowOffload.On {
-		t.Fatalf("no flow offload: %v: %s", err, status)
+		t.Fatalf("status does not show flow offload as on: %v: %s", err, status)
 	}
 	_, tunnel, _ := strings.Cut(interfaces, "gatemesh0:")
-	for _, column := range []int{1, 9} {
+	for _, column := range []int{1, 9} { // received and sent packets
 		packets, _ := strconv.ParseUint(strings.Fields(tunnel)[column], 10, 64)
 		c.kernel += packets
 	}
-	c.received, c.sent, c.dropped = s.FlowOffload.Received, s.FlowOffload.Sent, s.FlowOffload.Dropped
+	c.received = s.FlowOffload.Received
+	c.sent = s.FlowOffload.Sent
+	c.dropped = s.FlowOffload.Dropped
 	return c
 }
 
@@ -61,10 +63,13 @@ func streamBothWays(lab *labtest.Lab, c *labtest.Client, host *labtest.Host, d t
 		before := count()
 		s, err := c.Stream(host, d, direction)
 		after := count()
-		received, sent, kernel := after.received-before.received, after.sent-before.sent, after.kernel-before.kernel
-		lab.Must(err == nil && s.Bytes > 1<<16 && received > kernel && sent > kernel/2,
-			"iperf3 %s: %+v, %v; offloaded: %d received, %d sent, %d dropped; %d through the TUN",
-			direction, s, err, received, sent, after.dropped-before.dropped, kernel)
+		lab.Must(err == nil && s.Bytes > 1<<16, "iperf3 %s transfers more than 64 KiB: %+v, %v", direction, s, err)
+		received := after.received - before.received
+		sent := after.sent - before.sent
+		kernel := after.kernel - before.kernel
+		lab.Must(received > kernel && sent > kernel/2,
+			"iperf3 %s: most packets are offloaded: %d received, %d sent, %d dropped; %d through the TUN",
+			direction, received, sent, after.dropped-before.dropped, kernel)
 	}
 }
 
@@ -103,7 +108,7 @@ func TestLabFlowOffloadChanges(t *testing.T) {
 		replies := pings.Log().Replies
 		took := replies[len(replies)-1].At.Sub(changed)
 		lab.Must(took < 2500*time.Millisecond, "the flow ends after %s", change.make)
-		lab.Measure(took <= time.Second, "within 1 s: %v", max(took, 0).Round(time.Millisecond))
+		lab.Measure(took <= time.Second, "the flow ends within 1 s: %v", max(took, 0).Round(time.Millisecond))
 		g.Run("sh", "-c", change.undo)
 		undone := time.Now()
 		lab.Eventually(recoverLimit, "the flow is back", func() bool { return pings.Answered(undone) > 0 })
@@ -228,11 +233,13 @@ func TestLabFlowOffloadFallback(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			lab := newLab(t)
-			g, host := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534), lab.Host("host")
+			g := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534)
+			host := lab.Host("host")
 			g.Capabilities = c.capabilities
 			client := gatewayWithClient(t, lab, g, "--flow-offload")
 			waitPrints(t, lab, g, "status --verbose", c.status)
-			began, pings := time.Now(), client.PingUDP(host.EchoUDP(), 5*time.Millisecond)
+			began := time.Now()
+			pings := client.PingUDP(host.EchoUDP(), 5*time.Millisecond)
 			lab.Eventually(recoverLimit, "packets pass", func() bool { return pings.Answered(began) > 200 })
 			f := g.Status().FlowOffload
 			lab.Must(f.On == (f.Received > 0) && f.On == (f.Sent > 0), "the counts agree with the status: %+v", *f)

@@ -92,7 +92,8 @@ func awaitRest(lab *labtest.Lab, g *labtest.Gateway) {
 	lab.Observe(5 * time.Second)
 	for range 60 {
 		was := g.Process.Usage().CPU
-		if lab.Observe(2 * time.Second); g.Process.Usage().CPU-was < 100*time.Millisecond {
+		lab.Observe(2 * time.Second)
+		if g.Process.Usage().CPU-was < 100*time.Millisecond {
 			return
 		}
 	}
@@ -115,14 +116,18 @@ func TestLabJoinCost(t *testing.T) {
 	cpu, peak := map[string][]float64{}, map[string][]float64{}
 	for round := range rounds {
 		for _, c := range contestants {
-			g, began, was := c.gateway(fmt.Sprint("joins", round)), time.Now(), c.Process.Usage()
+			g := c.gateway(fmt.Sprint("joins", round))
+			began := time.Now()
+			was := c.Process.Usage()
 			c.join(g)
 			awaitDevices(lab, g, devices)
 			took := time.Since(began)
 			awaitRest(lab, g)
-			seconds, megabytes := g.Process.Usage().CPU.Seconds(), float64(g.Process.PeakResident())/1e6
+			seconds := g.Process.Usage().CPU.Seconds()
+			megabytes := float64(g.Process.PeakResident()) / 1e6
 			table.Row(c.build, took, seconds, megabytes, (c.Process.Usage().CPU - was.CPU).Seconds())
-			cpu[c.build], peak[c.build] = append(cpu[c.build], seconds), append(peak[c.build], megabytes)
+			cpu[c.build] = append(cpu[c.build], seconds)
+			peak[c.build] = append(peak[c.build], megabytes)
 			g.Kill()
 			if err := os.RemoveAll(g.Data); err != nil {
 				t.Fatal(err)
@@ -174,8 +179,10 @@ func TestLabIdleFleetCost(t *testing.T) {
 		t.Skip("runs with -lab.full")
 	}
 	const rounds, round = 5, 15 * time.Second
-	lab, fleet := newLab(t), make([]vpntest.IdleDevice, idleDevices)
-	contestants, standbys := startContestants(lab), map[*contestant]*labtest.Gateway{}
+	lab := newLab(t)
+	fleet := make([]vpntest.IdleDevice, idleDevices)
+	contestants := startContestants(lab)
+	standbys := map[*contestant]*labtest.Gateway{}
 	for _, c := range contestants {
 		standbys[c] = c.gateway("standby")
 		c.join(standbys[c])
@@ -194,7 +201,8 @@ func TestLabIdleFleetCost(t *testing.T) {
 
 	var table labtest.Table
 	table.Row("gateway", "% of a core", "wake-ups/s")
-	cpu, was := map[string][]float64{}, readings{}
+	cpu := map[string][]float64{}
+	was := readings{}
 	for range rounds {
 		for _, c := range contestants {
 			was.take(c.Gateway, standbys[c])
@@ -202,7 +210,8 @@ func TestLabIdleFleetCost(t *testing.T) {
 		lab.Observe(round)
 		for _, c := range contestants {
 			for _, g := range []*labtest.Gateway{c.Gateway, standbys[c]} {
-				is, took := g.Process.Footprint(), time.Since(was[g].at).Seconds()
+				is := g.Process.Footprint()
+				took := time.Since(was[g].at).Seconds()
 				percent := 100 * (is.CPU - was[g].CPU).Seconds() / took
 				table.Row(g.Name, percent, float64(is.Switches-was[g].Switches)/took)
 				cpu[g.Name] = append(cpu[g.Name], percent)

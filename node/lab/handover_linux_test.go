@@ -27,20 +27,21 @@ func TestLabCrowdKill(t *testing.T) {
 		lab.Observe(5500 * time.Millisecond) // a peer whose response came at once makes another handshake after 5 s
 		owner, counts := c.owners(t, gws)
 		victim := largest(counts)
-		before, dropped := w.handshakesWithout(victim, gws[victim].Addr), labtest.Dropped()
+		before := w.handshakesWithout(victim, gws[victim].Addr)
+		dropped := labtest.Dropped()
 		at := gws[victim].Kill()
-		var wired [3]int
+		var handshakes [3]int
 		for i, after := range []time.Duration{time.Second, 2 * time.Second, 5 * time.Second} {
 			lab.Observe(time.Until(at.Add(after)))
-			wired[i] = w.handshakesWithout(victim, gws[victim].Addr) - before
+			handshakes[i] = w.handshakesWithout(victim, gws[victim].Addr) - before
 		}
 		c.waitAnswers(time.Now())
 		gaps, others, lost := c.gaps(at, time.Now(), func(i int) bool { return owner[i] == victim })
 		table.Row(kill+1, gws[victim].Name, len(gaps), gaps.P(.5), gaps.P(.99), gaps.P(1), lost, others.P(1),
-			wired[0], wired[1], wired[2], w.missed(), labtest.Dropped()-dropped)
+			handshakes[0], handshakes[1], handshakes[2], w.missed(), labtest.Dropped()-dropped)
 		all = append(all, gaps...)
 		affected += counts[victim]
-		early += wired[0]
+		early += handshakes[0]
 		if _, after := c.owners(t, gws); after[victim] != 0 {
 			t.Errorf("%d devices still send to the gateway that is dead", after[victim])
 		}
@@ -88,18 +89,19 @@ func TestLabDrain(t *testing.T) {
 		lab.Observe(3 * time.Second)
 		owner, counts := c.owners(t, gws)
 		victim := largest(counts)
-		before, dropped := w.handshakes(), labtest.Dropped()
+		before := w.handshakes()
+		dropped := labtest.Dropped()
 		at := time.Now()
 		gws[victim].Stop()
 		took := time.Since(at)
 		lab.Observe(time.Until(at.Add(time.Second)))
-		wired := w.handshakes() - before
+		handshakes := w.handshakes() - before
 		lab.Observe(time.Until(at.Add(3 * time.Second)))
 		c.waitAnswers(time.Now())
 		until := time.Now()
 		gaps, others, gone := c.gaps(at, until, func(i int) bool { return owner[i] == victim })
 		_, _, all := c.gaps(at, until, func(int) bool { return true })
-		table.Row(stop+1, gws[victim].Name, len(gaps), took, gaps.P(.5), gaps.P(1), gone, others.P(.5), others.P(1), all-gone, wired, labtest.Dropped()-dropped)
+		table.Row(stop+1, gws[victim].Name, len(gaps), took, gaps.P(.5), gaps.P(1), gone, others.P(.5), others.P(1), all-gone, handshakes, labtest.Dropped()-dropped)
 		lost += all
 		gws[victim].Start()
 		gws[victim].WaitReady()

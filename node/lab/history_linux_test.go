@@ -49,7 +49,10 @@ func TestLabHistory(t *testing.T) {
 			var h api.History
 			g.JSON(&h, "history", d.Name)
 			s, r := d.Counted()
-			sent, received, rx, tx = sent+float64(s), received+float64(r), rx+float64(h.Rx), tx+float64(h.Tx)
+			sent += float64(s)
+			received += float64(r)
+			rx += float64(h.Rx)
+			tx += float64(h.Tx)
 			worst = max(worst, math.Abs(float64(h.Rx+h.Tx)/float64(s+r)-1))
 		}
 		table.Row(g.Name, int(rx), 100*(rx/sent-1), int(tx), 100*(tx/received-1), 100*worst)
@@ -58,13 +61,15 @@ func TestLabHistory(t *testing.T) {
 		var h api.History
 		g.JSON(&h, "history")
 		for kind, want := range map[string]int{api.MoveFailover: kills, api.EventRecovered: kills, api.MoveDrain: drains} {
-			if got := slices.DeleteFunc(slices.Clone(h.Events), func(e api.HistoryEvent) bool { return e.Kind != kind }); len(got) < min(want, 1+want/2) {
-				t.Errorf("%s tells of %d × %s, want %d", g.Name, len(got), kind, want)
+			got := slices.DeleteFunc(slices.Clone(h.Events), func(e api.HistoryEvent) bool { return e.Kind != kind })
+			if atLeast := min(want, 1+want/2); len(got) < atLeast {
+				t.Errorf("the history at %s has %d events %q, want at least %d of %d", g.Name, len(got), kind, atLeast, want)
 			}
 		}
 	}
 	story := gws[0].CLI("history", "--since", "1h")
-	if t.Log("\n", story, &table); !strings.Contains(story, "its process crashed or was killed") {
+	t.Log("\n", story, &table)
+	if !strings.Contains(story, "its process crashed or was killed") {
 		t.Error("the history does not tell of a kill")
 	}
 }

@@ -39,7 +39,7 @@ func (f fileKind) add(g *labtest.Gateway, name string, flags ...string) labtest.
 	return g.AddDevice(name, flags...)
 }
 
-// gatewaysFor starts three gateways of the build that serves f. The first gets the flags first, the others rest.
+// gatewaysFor starts three gateways of the build that serves f. The first gateway gets the flags in first, and the others those in rest.
 func gatewaysFor(lab *labtest.Lab, f fileKind, first, rest []string) (gws []*labtest.Gateway) {
 	for i, flags := range [][]string{first, rest, rest} {
 		g := lab.Gateway(fmt.Sprintf("gw%d", i+1))
@@ -186,8 +186,11 @@ type outages struct {
 	lost int               // pings, by the device that lost most
 }
 
+// with returns o with the outage that an event has caused for one more device.
 func (o outages) with(p *labtest.Pinger, event time.Time) outages {
-	log, took, since := p.Log(), noReply, event
+	log := p.Log()
+	took := noReply
+	since := event
 	if log.LostSince(event) > 0 { // a ping may slip through before a signal or a command takes effect
 		since = log.Lost[len(log.Lost)-1]
 	}

@@ -71,7 +71,8 @@ func TestLabHostFirewall(t *testing.T) {
 			patient(t)
 			lab := newLab(t)
 			testenv.NeedPrograms(t, s.program)
-			first, second, server := lab.Gateway("gw1"), lab.Gateway("gw2"), lab.Host("server")
+			first, second := lab.Gateway("gw1"), lab.Gateway("gw2")
+			server := lab.Host("server")
 			run := s.start(lab, second)
 			first.Start("--name", first.Name, "--public", first.Public().String())
 			first.WaitReady()
@@ -112,7 +113,8 @@ func keepDevices(lab *labtest.Lab, g *labtest.Gateway, clients []*labtest.Client
 			}
 		}
 	}
-	lab.Must(moved == 0 && failed == 0, "no device leaves %s, and no connection fails: %d, %d", g.Name, moved, failed)
+	lab.Must(moved == 0, "no device leaves %s: seen elsewhere %d times", g.Name, moved)
+	lab.Must(failed == 0, "no connection fails: %d", failed)
 }
 
 func multicastIsOK(t *testing.T, g *labtest.Gateway) bool {

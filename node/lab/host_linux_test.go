@@ -123,8 +123,11 @@ func TestLabSetupLost(t *testing.T) {
 			waitEcho(lab, c, host.LAN, "by another gateway")
 		}
 		waitPrints(t, lab, gws[i], "status", reason)
-		if _, err := gws[i].TryCLI("doctor"); err == nil || gws[i].Status().Ready {
-			t.Errorf("%s: the gateway is ready, or doctor does not fail", reason)
+		if _, err := gws[i].TryCLI("doctor"); err == nil {
+			t.Errorf("%s: doctor succeeds, want a failure", reason)
+		}
+		if gws[i].Status().Ready {
+			t.Errorf("%s: status says that the gateway is ready", reason)
 		}
 		end()
 		back := waitOneCluster(lab, gws)
@@ -133,7 +136,7 @@ func TestLabSetupLost(t *testing.T) {
 	}
 }
 
-// TestLabFirewall starts a gateway behind firewalld's rules, without and with leave to open them.
+// TestLabFirewall starts a gateway behind firewalld's rules, without and with --open-firewall.
 func TestLabFirewall(t *testing.T) {
 	testenv.NeedPrograms(t, "conntrack")
 	lab := newLab(t)
@@ -168,7 +171,7 @@ func TestLabFirewall(t *testing.T) {
 	})
 	g.Stop()
 	if left := g.Run("nft", "list", "ruleset"); strings.Contains(left, "gatemesh") {
-		t.Errorf("left behind:\n%s", left)
+		t.Errorf("the stopped gateway has left its rules in the firewall:\n%s", left)
 	}
 }
 
@@ -177,7 +180,8 @@ func TestLabNoIPv6(t *testing.T) {
 	for _, plane := range []string{"tun", "userspace"} {
 		t.Run(plane, func(t *testing.T) {
 			lab := newLab(t)
-			g, far := lab.Gateway("gw1"), lab.Node("far", labtest.Internet, 40)
+			g := lab.Gateway("gw1")
+			far := lab.Node("far", labtest.Internet, 40)
 			server := netip.AddrPortFrom(ipv6(40), labtest.EchoPort)
 			if err := far.AddAddress("eth0", netip.PrefixFrom(server.Addr(), 64)); err != nil {
 				t.Fatal(err)
@@ -198,7 +202,7 @@ func TestLabNoIPv6(t *testing.T) {
 				})
 				t.Logf("%s: 30 connections refused after %v", when, labtest.Round(took))
 				if out, _ := c.Try("", "ping", "-c1", "-W5", server.Addr().String()); !strings.Contains(out, "unreachable") {
-					t.Errorf("%s: ping says %s", when, out)
+					t.Errorf("%s: ping says %q, want an ICMP error \"unreachable\"", when, out)
 				}
 				g.CLI("doctor")
 			}

@@ -49,7 +49,9 @@ func startIdlers(t *testing.T, lab *labtest.Lab, build, program string, silent, 
 		return g
 	}
 	i := idlers{build: build, empty: start("empty"), one: start("one"), enrolled: start("enrolled")}
-	i.silent, i.keepalive, i.active = start("silent"), start("keepalive"), start("active")
+	i.silent = start("silent")
+	i.keepalive = start("keepalive")
+	i.active = start("active")
 	i.standby = start("standby", "--key", i.active.Key(), "--join", i.active.Addr.String(), "--standby")
 	client := lab.Device(build+"-client", i.one.AddDevice("client"))
 	if err := client.Up(); err != nil {
@@ -92,7 +94,8 @@ func dataSize(t *testing.T, dir string) (blocks, apparent, ballast int64) {
 		case info.Name() == disk.BallastFile:
 			ballast = info.Size()
 		default:
-			blocks, apparent = blocks+info.Sys().(*syscall.Stat_t).Blocks*512, apparent+info.Size()
+			blocks += info.Sys().(*syscall.Stat_t).Blocks * 512
+			apparent += info.Size()
 		}
 		return err
 	})
@@ -117,7 +120,7 @@ func TestLabIdle(t *testing.T) {
 	}
 	was := readings{}
 	for _, b := range builds {
-		was.take(b.empty) // for minutes: some of what it does comes only once in each
+		was.take(b.empty) // measured for minutes, because some of its work comes only once a minute
 	}
 	var answered atomic.Int64
 	booted := time.Now().Add(vpntest.IdleRekey)
@@ -181,10 +184,13 @@ func (i idlers) report(t *testing.T, lab *labtest.Lab, began readings, table *la
 	} {
 		is, was := r.gateway.Process.Footprint(), began[r.gateway]
 		took := time.Since(was.at).Seconds()
-		wakeups, cpu := float64(is.Switches-was.Switches)/took, 100*(is.CPU-was.CPU).Seconds()/took
-		resident, each, connected := float64(is.Resident())/1e6, 0.0, 0.0
-		if n > 1 {
-			each, connected = float64(is.Resident()-one.Resident())/1e3/idleDevices, float64(is.Resident()-enrolled.Resident())/1e3/idleDevices
+		wakeups := float64(is.Switches-was.Switches) / took
+		cpu := 100 * (is.CPU - was.CPU).Seconds() / took
+		resident := float64(is.Resident()) / 1e6
+		var each, connected float64 // KB per device
+		if n > 1 {                  // the rows with idleDevices
+			each = float64(is.Resident()-one.Resident()) / 1e3 / idleDevices
+			connected = float64(is.Resident()-enrolled.Resident()) / 1e3 / idleDevices
 		}
 		table.Row(i.build, r.name, wakeups, fmt.Sprintf("%.3f", cpu), resident, float64(is.Anonymous)/1e6, float64(is.Files)/1e6, each, connected)
 		switch r.gateway {
@@ -204,5 +210,6 @@ func (i idlers) report(t *testing.T, lab *labtest.Lab, began readings, table *la
 	}
 	t.Logf("%s build's empty data directory: %.2f MB in blocks, %.1f MB apparent, and a ballast of %.0f MB on %.0f MB",
 		i.build, float64(blocks)/1e6, float64(apparent)/1e6, float64(ballast)/1e6, float64(volume)/1e6)
-	must(max(blocks, apparent) <= 64e6 && uint64(ballast) <= volume/50, "at most 64 MB, and a ballast of at most 2 %%")
+	must(max(blocks, apparent) <= 64e6, "an empty data directory has at most 64 MB")
+	must(uint64(ballast) <= volume/50, "the ballast takes at most 2 %% of the volume")
 }

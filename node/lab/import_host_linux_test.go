@@ -24,8 +24,12 @@ func (s *stockServer) fileWithHook(command string) string {
 func TestLabImportNATOnUplink(t *testing.T) {
 	lab := newLab(t)
 	s := newStockServer(t, lab, labtest.WireGuardPort, "10.8.0.1/24")
-	g, nas, vault, outside := s.gws[0], lab.Node("nas", 0, 0), lab.Node("vault", 0, 0), lab.Node("outside", labtest.Internet, 60)
-	office, closed := lab.Segment("office", prefixList("192.168.7.0/24")...), lab.Segment("closed", prefixList("192.168.8.0/24")...)
+	g := s.gws[0]
+	nas := lab.Node("nas", 0, 0)
+	vault := lab.Node("vault", 0, 0)
+	outside := lab.Node("outside", labtest.Internet, 60)
+	office := lab.Segment("office", prefixList("192.168.7.0/24")...)
+	closed := lab.Segment("closed", prefixList("192.168.8.0/24")...)
 	router, atNAS := office.Plug(g.Node, 2)[0], office.Plug(nas, 5)[0]
 	inClosed, atVault := closed.Plug(g.Node, 2)[0], closed.Plug(vault, 5)[0]
 	nas.Run("ip", "route", "add", "10.8.0.0/24", "via", router.String())
@@ -33,7 +37,8 @@ func TestLabImportNATOnUplink(t *testing.T) {
 	outside.Run("ip", "address", "add", remote.String(), "dev", "lo")
 	g.Run("ip", "route", "add", remote.String(), "via", outside.Addr.String())
 	file := s.peer("10.8.0.2/32")
-	phone, own := lab.Client("phone", file), file.Addresses[0].Addr()
+	phone := lab.Client("phone", file)
+	own := file.Addresses[0].Addr()
 	port := uint16(8000)
 	seenAt := func(server *labtest.Node, at netip.Addr) netip.Addr {
 		port++
@@ -68,8 +73,11 @@ func TestLabImportDryRun(t *testing.T) {
 		t.Helper()
 		args := append([]string{g.Program(), "--socket", g.Socket(), "import", path, "--dry-run"}, flags...)
 		out, err := g.Try("", args...)
-		if (err == nil) != (refusal == "") || (err != nil && !strings.Contains(err.Error(), refusal)) {
-			t.Errorf("want the refusal %q, got %v\n%s", refusal, err, out)
+		if refusal == "" && err != nil {
+			t.Errorf("import --dry-run %q = %v, want success\n%s", flags, err, out)
+		}
+		if refusal != "" && (err == nil || !strings.Contains(err.Error(), refusal)) {
+			t.Errorf("import --dry-run %q = %v, want the refusal %q\n%s", flags, err, refusal, out)
 		}
 	}
 	other := g.Stock(labtest.Module, labtest.Config{PrivateKey: s.conf.PrivateKey, ListenPort: 444, Addresses: prefixList("10.9.0.1/24")})

@@ -41,7 +41,7 @@ func newStockServer(t *testing.T, lab *labtest.Lab, port uint16, addresses strin
 	return s
 }
 
-// peer adds one with a preshared key, and returns its file.
+// peer adds a peer with a preshared key to the server, and returns the peer's file.
 func (s *stockServer) peer(addresses string) labtest.Config {
 	private, public := labtest.NewKey()
 	psk, _ := labtest.NewKey()
@@ -104,7 +104,8 @@ func TestLabImport(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
 	s := newStockServer(t, lab, labtest.WireGuardPort, "10.8.0.1/24")
-	p, first := &pings{lab: lab}, s.gws[0]
+	p := &pings{lab: lab}
+	first := s.gws[0]
 	for i := range size(6, 50) {
 		p.clients = append(p.clients, lab.Client(fmt.Sprint("client", i), s.peer(fmt.Sprintf("10.8.0.%d/32", i+2))))
 	}
@@ -146,7 +147,8 @@ func TestLabImportKernel(t *testing.T) {
 	}
 	lab := newLab(t)
 	s := newStockServer(t, lab, labtest.WireGuardPort, "10.8.0.1/24")
-	first, echo := s.gws[0], lab.Host("host").EchoUDP()
+	first := s.gws[0]
+	echo := lab.Host("host").EchoUDP()
 	s.public = netip.AddrPortFrom(virtual4.Addr(), labtest.WireGuardPort)
 	first.Run("ip", "address", "flush", "dev", "eth0") // the server answers from its first address
 	first.Run("ip", "address", "add", virtual4.String(), "dev", "eth0")
@@ -156,7 +158,10 @@ func TestLabImportKernel(t *testing.T) {
 	for i, router := range []labtest.Router{labtest.FullCone, labtest.PortKept, labtest.Symmetric} {
 		home := lab.Home(fmt.Sprint("home", i), router)
 		up := home.Kernel(*kernelRelease, s.peer(fmt.Sprintf("10.8.0.%d/32", i+2)))
-		boots = append(boots, func() *labtest.Pinger { up(); return home.PingUDP(echo, 200*time.Millisecond) })
+		boots = append(boots, func() *labtest.Pinger {
+			up()
+			return home.PingUDP(echo, 200*time.Millisecond)
+		})
 	}
 	s.start()
 	var pingers []*labtest.Pinger
@@ -175,7 +180,8 @@ func TestLabImportKernel(t *testing.T) {
 	waitBack(time.Now())
 
 	s.running.Process.Kill()
-	stopped, virtual := time.Now(), []string{"--virtual-address", virtual4.String()}
+	stopped := time.Now()
+	virtual := []string{"--virtual-address", virtual4.String()}
 	first.Run("nft", "delete table ip old")
 	first.Run("ip", "address", "flush", "dev", "eth0")
 	first.Run("ip", "address", "add", netip.PrefixFrom(first.Addr, 24).String(), "dev", "eth0")
@@ -192,7 +198,8 @@ func TestLabImportOddServer(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
 	s := newStockServer(t, lab, 443, "10.8.0.254/24 fd08::fe/112")
-	g, host := s.gws[0], lab.Host("host")
+	g := s.gws[0]
+	host := lab.Host("host")
 	s.conf.MTU = 1380
 	g.Run("ip", "route", "add", "10.0.0.0/8", "via", host.LAN.String())
 	files := []labtest.Config{s.peer("10.8.0.1/32 fd08::1/128"), s.peer("10.9.0.7/32")}
@@ -202,13 +209,16 @@ func TestLabImportOddServer(t *testing.T) {
 	g.WaitReady()
 
 	path := s.file()
-	if _, err := g.TryCLI("import", path, "--yes"); err == nil || !strings.Contains(err.Error(), "stop the old server") || g.Status().Devices > 0 {
-		t.Fatalf("beside the running server: %v", err)
+	if _, err := g.TryCLI("import", path, "--yes"); err == nil || !strings.Contains(err.Error(), "stop the old server") {
+		t.Fatalf("import beside the running server = %v, want a refusal with the advice to stop it", err)
+	}
+	if n := g.Status().Devices; n > 0 {
+		t.Fatalf("the refused import has added %d devices, want none", n)
 	}
 	s.running.Process.Kill()
 	g.CLI("import", path, "--yes")
 	if link := g.Run("ip", "address", "show", "wg0"); !strings.Contains(link, "mtu 1380") || strings.Contains(link, "100.64.") {
-		t.Errorf("interface:\n%s", link)
+		t.Errorf("want the interface with MTU 1380 and without an address of the default pool:\n%s", link)
 	}
 	a, b := lab.Client("a", files[0]), lab.Client("b", files[1])
 	added := lab.Client("added", g.AddDevice("added"))
@@ -225,11 +235,11 @@ func TestLabImportOddServer(t *testing.T) {
 		}
 	}
 	if _, err := g.PingOnce(netip.MustParseAddr("10.9.0.7"), 5*time.Second); err != nil {
-		t.Errorf("from the gateway's host: %v", err)
+		t.Errorf("ping from the gateway's host to a peer outside the server's subnet: %v", err)
 	}
 	if status := g.CLI("status"); listsProblem(status) {
-		t.Errorf("status:\n%s", status)
+		t.Errorf("status lists a problem after the import:\n%s", status)
 	}
 	g.CLI("device", "remove", "peer-10.9.0.7")
-	lab.Eventually(recoverLimit, "its route is gone", func() bool { return !strings.Contains(g.Run("ip", "route"), "10.9.0.7") })
+	lab.Eventually(recoverLimit, "the removed device's route is gone", func() bool { return !strings.Contains(g.Run("ip", "route"), "10.9.0.7") })
 }

@@ -14,14 +14,16 @@ import (
 func TestLabImportRoutedServer(t *testing.T) {
 	lab := newLab(t)
 	s := newStockServer(t, lab, labtest.WireGuardPort, "192.168.7.209/28 2001:db8:8::1/64")
-	g, nas := s.gws[0], lab.Node("nas", 0, 0)
+	g := s.gws[0]
+	nas := lab.Node("nas", 0, 0)
 	lan := lab.Segment("office", prefixList("192.168.7.0/24 2001:db8:7::/64")...)
 	own, servers := lan.Plug(g.Node, 2), lan.Plug(nas, 5)
 	nas.Run("ip", "route", "add", "2001:db8:8::/64", "via", own[1].String())
 	g.Run("sysctl", "-w", "net.ipv4.conf.office.proxy_arp=1")
 	file := s.peer("192.168.7.210/32 2001:db8:8::2/128")
 	file.Peers[0].AllowedIPs = prefixList("192.168.7.0/24 2001:db8:7::/48")
-	phone, addresses := lab.Client("phone", file), []netip.Addr{file.Addresses[0].Addr(), file.Addresses[1].Addr()}
+	phone := lab.Client("phone", file)
+	addresses := []netip.Addr{file.Addresses[0].Addr(), file.Addresses[1].Addr()}
 	port := uint16(8000)
 	wantSeen := func(when string, want []netip.Addr) {
 		for i, server := range servers {
@@ -70,7 +72,8 @@ func TestLabImportSiteToSite(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			lab := newLab(t)
 			s := newStockServer(t, lab, labtest.WireGuardPort, c.own+"/31")
-			g, pc := s.gws[0], lab.Node("pc", 0, 0)
+			g := s.gws[0]
+			pc := lab.Node("pc", 0, 0)
 			lan := lab.Segment("site", prefixList("10.10.10.0/24")...)
 			lan.Plug(pc, 5)
 			pc.Run("ip", "route", "add", "default", "via", lan.Plug(g.Node, 1)[0].String())
@@ -99,13 +102,15 @@ func TestLabImportSiteToSite(t *testing.T) {
 func TestLabImportNDPProxy(t *testing.T) {
 	lab := newLab(t)
 	s := newStockServer(t, lab, labtest.WireGuardPort, "10.8.0.1/24 2001:db8:7::101/120")
-	g, nas := s.gws[0], lab.Node("nas", 0, 0)
+	g := s.gws[0]
+	nas := lab.Node("nas", 0, 0)
 	lan := lab.Segment("office", prefixList("192.168.7.0/24 2001:db8:7::/64")...)
 	lan.Plug(g.Node, 2)
 	server := lan.Plug(nas, 5)[1]
 	file := s.peer("10.8.0.2/32 2001:db8:7::102/128")
 	file.Peers[0].AllowedIPs = prefixList("2001:db8:7::/64")
-	phone, address := lab.Client("phone", file), file.Addresses[1].Addr()
+	phone := lab.Client("phone", file)
+	address := file.Addresses[1].Addr()
 	g.Start("--name", g.Name, "--import", s.file(), "--yes")
 	g.WaitReady()
 	phone.Up()

@@ -43,9 +43,11 @@ func TestLabRotate(t *testing.T) {
 	var table labtest.Table
 	table.Row("rotation", "in use at those present", "one cluster after the start", "one key everywhere")
 	for i := range size(2, 6) {
-		rotations, flags := 1, []string(nil)
+		rotations := 1
+		var flags []string
 		if i%2 == 1 {
-			rotations, flags = 2, []string{"--force", away.Name}
+			rotations = 2
+			flags = []string{"--force", away.Name}
 		}
 		from := time.Now()
 		for range rotations {
@@ -55,7 +57,8 @@ func TestLabRotate(t *testing.T) {
 			lab.Eventually(recoverLimit, "the new keys are in use", func() bool {
 				var r api.KeyRing
 				gws[1].JSON(&r, "key", "status")
-				return r.Keys[0].State == api.KeyInUse && r.Keys[0].Used == 2 && (flags == nil || len(r.Keys) == 2)
+				usedByBoth := r.Keys[0].State == api.KeyInUse && r.Keys[0].Used == 2
+				return usedByBoth && (flags == nil || len(r.Keys) == 2)
 			})
 		}
 		used := time.Since(from)
@@ -104,7 +107,7 @@ func TestLabEvict(t *testing.T) {
 		return true
 	})
 	p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == 2 })
-	ended := lab.Eventually(recoverLimit, "it has ended", victim.Process.Ended)
+	ended := lab.Eventually(recoverLimit, "the evicted gateway has ended", victim.Process.Ended)
 	lab.Observe(time.Second)
 	var gaps labtest.Durations
 	end := time.Now()
@@ -115,7 +118,7 @@ func TestLabEvict(t *testing.T) {
 	}
 	lab.Must(len(gaps) > 0, "the evicted gateway had clients: %d", len(gaps))
 	if after, _ := owners(t, gws, clients); after[2] != 0 {
-		t.Errorf("%d clients still send to it", after[2])
+		t.Errorf("%d clients still send to the evicted gateway", after[2])
 	}
 	lab.Eventually(recoverLimit, "new keys", func() bool { return settled(rest) })
 
@@ -123,12 +126,12 @@ func TestLabEvict(t *testing.T) {
 		earlier := len(victim.Process.Log())
 		victim.Start("--key", old, "--join", gws[0].Addr.String(), forget)
 		victim.Process.MayEnd()
-		lab.Eventually(recoverLimit, "it has ended again", victim.Process.Ended)
+		lab.Eventually(recoverLimit, "the evicted gateway has ended again", victim.Process.Ended)
 		if log := victim.Process.Log()[earlier:]; !strings.Contains(log, "this gateway was evicted from its cluster") {
-			t.Errorf("it ended saying %s", log)
+			t.Errorf("with %s, the gateway's log does not say that it was evicted:\n%s", forget, log)
 		}
 		if !oneCluster(rest) {
-			t.Error("it was seen again")
+			t.Errorf("after a start with %s, the others are no longer a cluster of two", forget)
 		}
 	}
 	fresh := lab.Gateway("gw4")
@@ -136,7 +139,7 @@ func TestLabEvict(t *testing.T) {
 	fresh.Process.MayEnd()
 	lab.Eventually(recoverLimit, "a stranger with the old key has ended", fresh.Process.Ended)
 	if log := fresh.Process.Log(); !strings.Contains(log, "has another key") {
-		t.Errorf("it ended saying %s", log)
+		t.Errorf("the stranger's log does not say that the cluster has another key:\n%s", log)
 	}
 	lab.Measure(refused <= time.Second, "refused by all others ≤ 1 s after the command: %v; it ended %v later; its clients' gap p50 %v max %v",
 		refused, ended, gaps.P(.5), gaps.P(1))

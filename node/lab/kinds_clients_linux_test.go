@@ -179,7 +179,8 @@ func (c *kindClient) outage() (longest time.Duration) {
 	last := c.since
 	for _, r := range c.pinger.Log().Replies {
 		if r.At.After(last) {
-			longest, last = max(longest, r.At.Sub(last)), r.At
+			longest = max(longest, r.At.Sub(last))
+			last = r.At
 		}
 	}
 	return longest

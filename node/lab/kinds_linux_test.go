@@ -91,7 +91,9 @@ func TestLabKinds(t *testing.T) {
 		startCluster(c.lab, c.gws, func(g *labtest.Gateway) []string { return append([]string{"--name", g.Name}, flags...) })
 		echo := c.server.EchoUDP()
 		for _, kind := range clientkind.Names() {
-			if b := behaviours[kind]; virtual && !b.mayBeNamed && !b.onlyListed && kind != "android" && kind != clientkind.Other {
+			b := behaviours[kind]
+			likeOther := !b.mayBeNamed && !b.onlyListed && kind != "android" && kind != clientkind.Other
+			if virtual && likeOther {
 				continue // once it has read its file, the client is like the kind "other"
 			}
 			c.clients = append(c.clients, newKindClient(t, c.lab, kind, kind, labtest.NoRouter, echo),
@@ -123,7 +125,10 @@ func TestLabKinds(t *testing.T) {
 			c.restart(g)
 		}
 		for _, g := range c.gws {
-			c.lose("power cut", g, func() { g.Loss(100, 100); g.Kill() })
+			c.lose("power cut", g, func() {
+				g.Loss(100, 100)
+				g.Kill()
+			})
 			c.restart(g)
 		}
 		c.blackout()
@@ -236,7 +241,8 @@ func (c *conformance) atRisk(g *labtest.Gateway) (named map[string]bool) {
 		c.lab.Observe(time.Second)
 		var devices []api.Device
 		g.JSON(&devices, "device", "list")
-		named, wrong = map[string]bool{}, nil
+		named = map[string]bool{}
+		wrong = nil
 		for _, d := range devices {
 			k := c.clients[slices.IndexFunc(c.clients, func(k *kindClient) bool { return k.name == d.Name })]
 			if d.Reach == nil {
@@ -314,7 +320,11 @@ func (c *conformance) reloadWithoutFirst() {
 		for _, k := range c.clients {
 			k.reload()
 		}
-		c.judge("reload, gw1 dead", map[bool]time.Duration{false: cellTarget, true: nextKeepalive}[syncs && !c.virtual], named)
+		target := cellTarget
+		if syncs && !c.virtual {
+			target = nextKeepalive
+		}
+		c.judge("reload, gw1 dead", target, named)
 	}
 }
 
@@ -338,13 +348,16 @@ func (c *conformance) judge(column string, target time.Duration, named map[strin
 	silent := c.waitReplies(named)
 	var lost, slow []string
 	for _, k := range c.clients {
-		key, outage, away := cellKey{k, column}, k.outage(), slices.Contains(silent, k.name)
+		key := cellKey{k, column}
+		outage := k.outage()
+		away := slices.Contains(silent, k.name)
 		result := c.cells[key]
 		switch {
 		case named[k.name] && (away || outage > target):
 			result.named = true
 		case away || !k.opensConnection():
-			result.lost, lost = true, append(lost, k.name)
+			result.lost = true
+			lost = append(lost, k.name)
 		case outage > target:
 			slow = append(slow, fmt.Sprintf("%s %v", k.name, labtest.Round(outage)))
 			fallthrough

@@ -166,7 +166,8 @@ func readWireproxy(t *testing.T, _ *labtest.Node, file string) string {
 
 // readGluetun merges all peers into one, in which the last value of each key counts, and routes everything to that peer.
 func readGluetun(_ *testing.T, _ *labtest.Node, file string) string {
-	all, peer := parseINI(file), newSection("Peer")
+	all := parseINI(file)
+	peer := newSection("Peer")
 	for _, p := range all[1:] {
 		maps.Copy(peer.values, p.values)
 	}
@@ -210,7 +211,8 @@ func (r routerSyntax) read(_ *testing.T, _ *labtest.Node, file string) string {
 	}
 	all := []section{fields("Interface", file, "PrivateKey", "Address", "MTU")}
 	for _, text := range regexp.MustCompile(r.peer).Split(file, -1)[1:] {
-		peer, at := fields("Peer", text, "PublicKey", "PresharedKey", "AllowedIPs", "PersistentKeepalive"), fields("", text, "Host", "Port").values
+		peer := fields("Peer", text, "PublicKey", "PresharedKey", "AllowedIPs", "PersistentKeepalive")
+		at := fields("", text, "Host", "Port").values
 		if at["Host"] != "" {
 			peer.add("Endpoint", net.JoinHostPort(at["Host"], at["Port"]))
 		}
@@ -231,7 +233,11 @@ func readQR(t *testing.T, n *labtest.Node, screen string) string {
 		for _, light := range []string{"█▀", "█▄"} {
 			row := ""
 			for _, c := range line {
-				row += strings.Repeat(map[bool]string{true: "0", false: "1"}[strings.ContainsRune(light, c)], scale)
+				pixel := "1" // black
+				if strings.ContainsRune(light, c) {
+					pixel = "0"
+				}
+				row += strings.Repeat(pixel, scale)
 			}
 			rows = append(rows, slices.Repeat([]string{row}, scale)...)
 		}

@@ -193,7 +193,7 @@ func (c *company) runCommand(position string, step tutorialStep, d direction) (o
 	command := strings.Replace(step.command, d.replace[0], d.replace[1], 1)
 	output, err := c.machines[cmp.Or(d.machine, step.machines)].run(d.before + "\n" + command)
 	if (err != nil) != (d.fails != "") {
-		c.t.Errorf("%s: error %v:\n%s", position, err, output)
+		c.t.Errorf("%s ends with %v; want a failure: %v\n%s", position, err, d.fails != "", output)
 	}
 	if want := cmp.Or(d.fails, d.warns); !strings.Contains(output, want) {
 		c.t.Errorf("%s does not print %q", position, want)
@@ -258,7 +258,11 @@ func (c *company) checkDevices(position string, forbidden []string) {
 	c.await("gw1", "gatemesh cluster sync")
 	c.Observe(500 * time.Millisecond) // our client follows; a later loss fails the next step
 	var passed []string
-	if !c.Within(recoverLimit, func() bool { passed = c.probe(); return len(missingFrom(passed, wanted)) == 0 }) {
+	allPass := func() bool {
+		passed = c.probe()
+		return len(missingFrom(passed, wanted)) == 0
+	}
+	if !c.Within(recoverLimit, allPass) {
 		c.t.Errorf("%s: BROKEN without a warning: %v", position, missingFrom(passed, wanted))
 	}
 	if gained := missingFrom(c.working, passed); len(gained) > 0 {

@@ -52,9 +52,9 @@ func TestParseHowTo(t *testing.T) {
 		{line: 7, machines: "gw1", command: "gatemesh c"},
 	}
 	if !reflect.DeepEqual(got, want) {
-		t.Errorf("got %+v, want %+v", got, want)
+		t.Errorf("parseHowTo = %+v, want %+v", got, want)
 	}
 	if len(parseHowTo(readHowTo(t, "production.md"))) == 0 {
-		t.Error("the checklist has no command")
+		t.Error("parseHowTo finds no command in production.md")
 	}
 }

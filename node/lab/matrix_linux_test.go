@@ -79,7 +79,8 @@ func readMatrix(t *testing.T) (rows []matrixRow) {
 		t.Fatalf("want the columns %q and the rows %q in the table:\n%s", destinations, sources, table)
 	}
 	for i, source := range sources {
-		cells, row := split(lines[2+i]), matrixRow{source, map[string]string{}}
+		cells := split(lines[2+i])
+		row := matrixRow{source, map[string]string{}}
 		if cells[0] != source || len(cells) != 1+len(destinations) {
 			t.Fatalf("want the row %q with %d cells: %s", source, len(destinations), lines[2+i])
 		}
@@ -143,23 +144,37 @@ const (
 )
 
 func newMatrixLab(t *testing.T, root bool) *matrixLab {
-	m := &matrixLab{t: t, lab: newLab(t), root: root, sources: map[string]*labtest.Node{}, destinations: map[string]place{}, port: lowPorts}
+	m := &matrixLab{
+		t:            t,
+		lab:          newLab(t),
+		root:         root,
+		sources:      map[string]*labtest.Node{},
+		destinations: map[string]place{},
+		port:         lowPorts,
+	}
 	m.addOuterSegment()
 	g := m.gateway
 	masqueraded, own := m.addLAN(1, atMasqueraded, g.Node)
 	routed, _ := m.addLAN(2, atRouted, g.Node)
 	m.addDestination(atGatewayHost, g.Node, own)
-	m.destinations[atGatewayPorts], m.destinations[atLoopback] = place{nil, own}, place{nil, loopbackAlias}
+	m.destinations[atGatewayPorts] = place{addresses: own}
+	m.destinations[atLoopback] = place{addresses: loopbackAlias}
 	m.senders = map[string]func() []netip.Addr{"eth0": g.Senders("eth0"), "lan1": g.Senders("lan1")}
 	g.Run("nft", countInput)
 
 	g.Start("--name", g.Name, "--public", g.Public().String())
 	g.WaitReady()
-	if got, want := g.Status().Dataplane, map[bool]string{true: "tun", false: "userspace"}[root]; got != want {
-		t.Fatalf("the data plane is %q, want %q", got, want)
+	dataplane := "userspace"
+	mode := "--masquerade"
+	if root {
+		dataplane = "tun"
+		mode = "--routed"
+	}
+	if got := g.Status().Dataplane; got != dataplane {
+		t.Fatalf("the data plane is %q, want %q", got, dataplane)
 	}
 	g.CLI("network", "add", "masqueraded", masqueraded, "--via", g.Name)
-	g.CLI("network", "add", "routed", routed, "--via", g.Name, map[bool]string{true: "--routed", false: "--masquerade"}[root])
+	g.CLI("network", "add", "routed", routed, "--via", g.Name, mode)
 	if root { // as Kubernetes does: the kernel then no longer keeps devices from loopback
 		g.Run("sysctl", "-w", "net.ipv4.conf.gatemesh0.route_localnet=1")
 	}
@@ -174,14 +189,19 @@ func (m *matrixLab) addDestination(name string, n *labtest.Node, addresses []net
 
 func (m *matrixLab) addOuterSegment() {
 	add := func(name string, n int) (*labtest.Node, []netip.Addr) {
-		node, ipv6 := m.lab.Node(name, labtest.Internet, n), fmt.Sprint("2001:db8:2::", n)
+		node := m.lab.Node(name, labtest.Internet, n)
+		ipv6 := fmt.Sprint("2001:db8:2::", n)
 		node.Run("ip", "address", "add", ipv6+"/128", "dev", "eth0", "nodad") // as by DHCPv6: only a route names the prefix
 		node.Run("ip", "route", "add", "2001:db8:2::/64", "dev", "eth0")
 		node.Run("ip", "route", "del", "default")
 		return node, append([]netip.Addr{node.Addr}, parseAddrs(ipv6)...)
 	}
 	host, outer := add("gateway", 1)
-	m.gateway = host.Gateway("gateway", map[bool]int{true: 0, false: 65534}[m.root])
+	uid := nobody
+	if m.root {
+		uid = 0
+	}
+	m.gateway = host.Gateway("gateway", uid)
 
 	upstream, router := add("upstream", 20)
 	routeAllVia(host, router)
@@ -209,7 +229,8 @@ func (m *matrixLab) addOuterSegment() {
 // addresses.
 func (m *matrixLab) addLAN(n int, name string, router *labtest.Node) (string, []netip.Addr) {
 	prefixes, text := companyLAN(n)
-	lan, host := m.lab.Segment(fmt.Sprint("lan", n), prefixes...), m.lab.Node(fmt.Sprint("host", n), 0, 0)
+	lan := m.lab.Segment(fmt.Sprint("lan", n), prefixes...)
+	host := m.lab.Node(fmt.Sprint("host", n), 0, 0)
 	m.sources[name] = host
 	m.addDestination(name, host, lan.Plug(host, 5))
 	own := lan.Plug(router, 1)
@@ -227,14 +248,16 @@ func (m *matrixLab) addDevices() {
 		connect(m.t, m.lab, []*labtest.Client{c})
 		c.Run("ip", "route", "add", m.sources[atNeighbour].Addr.String(), "dev", c.Interface) // not by their common segment
 		for _, p := range c.Config.Addresses {
-			addresses, m.tunnelled = append(addresses, p.Addr()), append(m.tunnelled, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
+			addresses = append(addresses, p.Addr())
+			m.tunnelled = append(m.tunnelled, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
 		}
 		return c, addresses
 	}
 	laptop, _ := add("laptop")
 	laptop.Run("nft", rewriteToLoopback)
 	m.arrivals.Watch(laptop.Node)
-	m.sources[atDevice], m.laptop = laptop.Node, laptop
+	m.sources[atDevice] = laptop.Node
+	m.laptop = laptop
 
 	printer, addresses := add("printer")
 	m.addDestination(atDevice, printer.Node, addresses)
@@ -259,7 +282,7 @@ func (p *matrixProbe) silent() bool {
 	return p.oneWay || (p.to == atGatewayPorts && p.target.Protocol == "udp")
 }
 
-// probes returns those of a row. Each round has a port of its own, by which an arrival is known.
+// probes returns the probes of a row. Each round has a port of its own, by which an arrival is known.
 func (m *matrixLab) probes(row matrixRow, open []string) (all []*matrixProbe) {
 	for to, word := range row.words {
 		protocols, ports := []string{"tcp", "udp", "icmp"}, []uint16{m.port, m.port, m.port}
@@ -428,11 +451,15 @@ func (m *matrixLab) checkMetadataProbes() {
 func (m *matrixLab) checkForgedSource() {
 	m.gateway.CLI("rule", "default", "--devices", "allow", "--networks", "allow")
 	destinations := []string{atMasqueraded, atRouted, atDevice, atBranch, atInternet}
-	neighbour, routers := m.sources[atNeighbour], map[bool]string{true: m.gateway.Addr.String(), false: "2001:db8:2::1"}
+	neighbour := m.sources[atNeighbour]
 	for _, p := range m.laptop.Config.Addresses {
 		forged := p.Addr()
+		router := "2001:db8:2::1"
+		if forged.Is4() {
+			router = m.gateway.Addr.String()
+		}
 		neighbour.Run("ip", "address", "add", forged.String(), "dev", "eth0", "nodad")
-		neighbour.Run("ip", "route", "replace", "default", "via", routers[forged.Is4()], "src", forged.String())
+		neighbour.Run("ip", "route", "replace", "default", "via", router, "src", forged.String())
 	}
 	for _, source := range []string{atDevice, atNeighbour} {
 		m.expect("with a device's source address", source, func() (all []*matrixProbe) {

@@ -114,7 +114,8 @@ func TestLabSmallHost(t *testing.T) {
 	c := &crowd{lab: lab, target: inner, devices: []*labtest.Device{lab.Device("laptop", h.AddDevice("laptop"))}}
 	c.up(t, 0, pingEvery)
 	lab.Eventually(recoverLimit, "all devices are connected", func() bool { return h.Status().Sessions == devices+1 })
-	before, began := h.Process.Footprint().Anonymous, time.Now()
+	before := h.Process.Footprint().Anonymous
+	began := time.Now()
 
 	var backup []byte
 	for _, step := range []struct {
@@ -123,8 +124,14 @@ func TestLabSmallHost(t *testing.T) {
 	}{
 		{"two backups from the page", func() error {
 			var both errgroup.Group
-			both.Go(func() (err error) { backup, err = h.download(); return err })
-			both.Go(func() error { _, err := h.download(); return err })
+			both.Go(func() (err error) {
+				backup, err = h.download()
+				return err
+			})
+			both.Go(func() error {
+				_, err := h.download()
+				return err
+			})
 			return both.Wait()
 		}},
 		{"a restore from the page", func() error { return h.upload(backup) }},
@@ -150,7 +157,8 @@ func TestLabSmallHost(t *testing.T) {
 	c.waitAnswers(time.Now())
 	lost := c.stop()[0].LostSince(began)
 	lab.Must(lost == 0, "%d pings of a stock client were lost, want none", lost)
-	lab.Must(h.Status().Sessions == devices+1 && h.cgroup.Kills() == 0, "all devices are connected, and no process was killed")
+	lab.Must(h.Status().Sessions == devices+1, "all devices are still connected")
+	lab.Must(h.cgroup.Kills() == 0, "no process was killed for lack of memory")
 }
 
 // refusesToRestore fails the test unless the page and the command line both refuse to restore a backup for lack of memory.
@@ -158,9 +166,10 @@ func (h *smallHost) refusesToRestore(t *testing.T, backup []byte) {
 	if err := os.WriteFile(h.file("large.age"), backup, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, err := range []error{h.upload(backup), h.command("restore", "large.age")} {
-		if t.Log(err); err == nil || !strings.Contains(err.Error(), "MiB needed") {
-			t.Errorf("got %v, want a refusal for lack of memory", err)
+	for way, err := range map[string]error{"the page": h.upload(backup), "the command line": h.command("restore", "large.age")} {
+		t.Log(err)
+		if err == nil || !strings.Contains(err.Error(), "MiB needed") {
+			t.Errorf("a restore by %s = %v, want a refusal for lack of memory", way, err)
 		}
 	}
 }
@@ -169,12 +178,18 @@ func (h *smallHost) refusesToRestore(t *testing.T, backup []byte) {
 func TestLabTinyHost(t *testing.T) {
 	h := startSmallHost(t, newLab(t), 96<<20)
 	_, err := h.download()
-	for _, err := range []error{err, h.command("backup", "backup.age")} {
-		if t.Log(err); err == nil || !strings.Contains(err.Error(), "MiB needed") || !strings.Contains(err.Error(), "--recipient") {
-			t.Errorf("got %v, want a refusal for lack of memory", err)
+	for way, err := range map[string]error{"the page": err, "the command line": h.command("backup", "backup.age")} {
+		t.Log(err)
+		for _, want := range []string{"MiB needed", "--recipient"} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("a backup by %s = %v, want a refusal with %q", way, err, want)
+			}
 		}
 	}
-	if err := h.logIn(5); err != nil || h.cgroup.Kills() > 0 {
-		t.Errorf("logins: %v; %d processes were killed", err, h.cgroup.Kills())
+	if err := h.logIn(5); err != nil {
+		t.Errorf("five logins: %v", err)
+	}
+	if n := h.cgroup.Kills(); n > 0 {
+		t.Errorf("%d processes were killed for lack of memory, want none", n)
 	}
 }

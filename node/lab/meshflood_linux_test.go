@@ -113,7 +113,9 @@ func (f meshFlood) run(ctx context.Context) (s meshFloodStats) {
 	}
 	all.Go(func() { s.Datagrams = f.spray(ctx) })
 	all.Wait()
-	s.Tried, s.Refused, s.Took = min(next.Load(), int64(f.Conns)), refused.Load(), time.Since(begin)
+	s.Tried = min(next.Load(), int64(f.Conns))
+	s.Refused = refused.Load()
+	s.Took = time.Since(begin)
 	return s
 }
 
@@ -206,9 +208,12 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	t.Helper()
 	target := gws[0]
 	f := meshFlood{
-		Target: netip.AddrPortFrom(target.Addr, 7946), Kinds: kinds, Conns: 10000,
-		Workers: size(1000, 10000), Rate: size(5000, 20000),
-		Label: append([]byte{244, 11}, "gm-"+target.Status().Cluster[:8]...),
+		Target:  netip.AddrPortFrom(target.Addr, meshPort),
+		Kinds:   kinds,
+		Conns:   10000,
+		Workers: size(1000, 10000),
+		Rate:    size(5000, 20000),
+		Label:   append([]byte{244, 11}, "gm-"+target.Status().Cluster[:8]...),
 	}
 	addr := sources.Addr()
 	for range from {
@@ -228,11 +233,13 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	name := fmt.Sprintf("mesh-%s-%d", strings.Join(kinds, "-"), from)
 	p := attacker.Start(name, []string{meshFloodEnv + "=" + string(text)},
 		"nice", "-n", "10", program, "-test.run=^TestLabMeshFloodProcess$")
-	worst, files := before.RSS, 0
+	worst := before.RSS
+	files := 0
 	watch := func(d time.Duration) {
 		for end := time.Now().Add(d); time.Now().Before(end); {
 			lab.Observe(20 * time.Millisecond)
-			worst, files = max(worst, target.Process.Usage().RSS), max(files, target.Process.Files())
+			worst = max(worst, target.Process.Usage().RSS)
+			files = max(files, target.Process.Files())
 		}
 	}
 	watch(size(1500*time.Millisecond, 5*time.Second))
@@ -240,7 +247,10 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	restarted := time.Now()
 	gws[2].Start()
 	gws[2].WaitReady()
-	back := lab.Eventually(recoverLimit, "the member is back", func() bool { watch(time.Millisecond); return target.Status().Gateways == 3 })
+	back := lab.Eventually(recoverLimit, "the member is back", func() bool {
+		watch(time.Millisecond)
+		return target.Status().Gateways == 3
+	})
 	back = max(back, time.Since(restarted))
 	watch(size(time.Second, 10*time.Second))
 	cpu := (target.Process.Usage().CPU - before.CPU).Seconds() / time.Since(begin).Seconds()
@@ -250,9 +260,10 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	line, _, _ := strings.Cut(rest, "\n")
 	var s meshFloodStats
 	if err := json.Unmarshal([]byte("{"+line), &s); err != nil {
-		t.Errorf("what the flood says: %v in %q", err, p.Log())
+		t.Errorf("decode the attacker's statistics: %v in %q", err, p.Log())
 	}
-	deaths, killed := 0, gatewayIDs(gws)[2]
+	deaths := 0
+	killed := gatewayIDs(gws)[2]
 	for _, g := range gws[:2] {
 		for id, times := range gone(g.Process.Log()) {
 			if id != killed && times[len(times)-1].After(begin) {
@@ -272,8 +283,8 @@ func meshFlooded(t *testing.T, lab *labtest.Lab, table *labtest.Table, gws []*la
 	table.Row(strings.Join(kinds, ","), from, s.Tried, s.Took, s.Refused, s.Datagrams, cpu, before.RSS>>20, worst>>20,
 		files, deaths, back, answered+lost, lost, attackers)
 	lab.Must(s.Tried > s.Refused && s.Datagrams > 0, "the flood reaches the gateway: %d connections, %d datagrams", s.Tried-s.Refused, s.Datagrams)
-	lab.Must(deaths == 0, "no member is given up under a flood of %v from %d addresses: %d", kinds, from, deaths)
-	lab.Must(worst <= before.RSS+64<<20, "memory grows by ≤ 64 MB under it: %d MB", (worst-before.RSS)>>20)
+	lab.Must(deaths == 0, "no member is considered down under a flood of %v from %d addresses: %d", kinds, from, deaths)
+	lab.Must(worst <= before.RSS+64<<20, "memory grows by ≤ 64 MB under the flood: %d MB", (worst-before.RSS)>>20)
 	lab.Measure(back <= 10*time.Second, "a member that restarts is back within 10 s: %v", back)
 	lab.Observe(size(500*time.Millisecond, 6*time.Second)) // what was held is closed
 	waitOneCluster(lab, gws)

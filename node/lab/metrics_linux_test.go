@@ -87,7 +87,7 @@ func (p *prometheus) query(expr string) (values []float64) {
 		Data  struct{ Result []struct{ Value [2]any } }
 	}
 	if json.NewDecoder(resp.Body).Decode(&answer) == nil && answer.Error != "" {
-		p.t.Fatalf("%s: %s", expr, answer.Error)
+		p.t.Fatalf("Prometheus rejects the query %s: %s", expr, answer.Error)
 	}
 	for _, series := range answer.Data.Result {
 		v, _ := strconv.ParseFloat(series.Value[1].(string), 64)
@@ -106,7 +106,7 @@ func dashboardQueries(t *testing.T) (all []string) {
 		err = json.Unmarshal(b, &dashboard)
 	}
 	if err != nil || len(dashboard.Panels) == 0 {
-		t.Fatalf("dashboard: %d panels, %v", len(dashboard.Panels), err)
+		t.Fatalf("the dashboard has %d panels, %v; want some", len(dashboard.Panels), err)
 	}
 	variables := strings.NewReplacer("$job", "gatemesh", "$instance", ".+", "$__rate_interval", "5m", "$__range", "1h")
 	for _, p := range dashboard.Panels {
@@ -147,6 +147,7 @@ func TestLabPrometheus(t *testing.T) {
 	t.Logf("mean gap: %.3f s", p.query(`sum(gatemesh_failover_gap_seconds_sum) / sum(gatemesh_failover_gap_seconds_count)`))
 }
 
+// The health port has no authentication. It serves metrics only with --health-metrics, and never those of single devices.
 func TestLabPlainMetrics(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
@@ -160,7 +161,7 @@ func TestLabPlainMetrics(t *testing.T) {
 		}
 		defer resp.Body.Close()
 		if b, _ := io.ReadAll(resp.Body); resp.StatusCode != status || !strings.Contains(string(b), text) {
-			t.Errorf("%s: %s, want %d and %q in %.200s", path, resp.Status, status, text, b)
+			t.Errorf("GET %s = %s, want %d and %q in %.200s", path, resp.Status, status, text, b)
 		}
 	}
 	g.Start("--health", ":8080")
@@ -189,14 +190,15 @@ func timeScrape(t *testing.T, client *http.Client, g *labtest.Gateway, token, qu
 	defer resp.Body.Close()
 	size, err := io.Copy(io.Discard, resp.Body)
 	if err != nil || resp.StatusCode != http.StatusOK {
-		t.Fatalf("scrape of %s: %s, %v", g.Name, resp.Status, err)
+		t.Fatalf("scrape of %s = %s, %v; want 200", g.Name, resp.Status, err)
 	}
 	return time.Since(begin), size
 }
 
 // enrolBatch is enrolIdle in one request, for files without backup gateways.
 func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
-	batch, keys := api.DeviceBatch{File: api.FileOptions{NoBackups: new(true)}, NoPresharedKeys: true}, make([][32]byte, len(fleet))
+	batch := api.DeviceBatch{File: api.FileOptions{NoBackups: new(true)}, NoPresharedKeys: true}
+	keys := make([][32]byte, len(fleet))
 	for i := range fleet {
 		private, public := vpntest.NewKey()
 		keys[i] = private
@@ -205,14 +207,16 @@ func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
 	client := rpc.NewClient(g.Socket())
 	defer client.Close()
 	plan, err := api.PlanDevices.Call(t.Context(), client, "", batch)
-	if err == nil {
-		err = api.AddDevices.Do(t.Context(), client, "", plan.Batch)
-	}
-	for i := 0; err == nil && i < len(fleet); i++ {
-		err = fleet[i].AddPeer(keys[i], plan.Common.PublicKey, g.Public().String())
-	}
 	if err != nil {
 		t.Fatal(err)
+	}
+	if err := api.AddDevices.Do(t.Context(), client, "", plan.Batch); err != nil {
+		t.Fatal(err)
+	}
+	for i := range fleet {
+		if err := fleet[i].AddPeer(keys[i], plan.Common.PublicKey, g.Public().String()); err != nil {
+			t.Fatal(err)
+		}
 	}
 }
 
@@ -223,8 +227,14 @@ func TestLabMetricsCost(t *testing.T) {
 	if !labtest.Full() {
 		t.Skip("runs with -lab.full")
 	}
-	const devices, boot, interval, rounds = 10_000, vpntest.IdleRekey, 15 * time.Second, 5
-	lab, fleet := newLab(t), make([]vpntest.IdleDevice, devices)
+	const (
+		devices  = 10_000
+		boot     = vpntest.IdleRekey
+		interval = 15 * time.Second
+		rounds   = 5
+	)
+	lab := newLab(t)
+	fleet := make([]vpntest.IdleDevice, devices)
 	pair := func(name, program string) (gws []*labtest.Gateway) {
 		for i := range 2 {
 			g := lab.Gateway(fmt.Sprint(name, i+1))
@@ -243,8 +253,10 @@ func TestLabMetricsCost(t *testing.T) {
 		return gws
 	}
 	without, with := pair("plain", *lastRelease), pair("scraped", "")
-	host, sockets := lab.Node("fleet", labtest.Internet, 200), make([]*net.UDPConn, devices)
-	client, token := httpFrom(host, with[0].CLI("cluster", "certificate")), strings.TrimSpace(with[0].CLI("api-token", "create", "prometheus"))
+	host := lab.Node("fleet", labtest.Internet, 200)
+	sockets := make([]*net.UDPConn, devices)
+	client := httpFrom(host, with[0].CLI("cluster", "certificate"))
+	token := strings.TrimSpace(with[0].CLI("api-token", "create", "prometheus"))
 	for i := range sockets {
 		sockets[i] = host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
 	}
@@ -262,16 +274,20 @@ func TestLabMetricsCost(t *testing.T) {
 
 	var scrapes labtest.Durations
 	var size int64
-	was, wasWith, begin := without[0].Process.Usage(), with[0].Process.Usage(), time.Now()
+	was, wasWith := without[0].Process.Usage(), with[0].Process.Usage()
+	begin := time.Now()
 	for round := range time.Duration(rounds) {
 		for _, g := range with {
 			took, n := timeScrape(t, client, g, token, "")
-			scrapes, size = append(scrapes, took), n
+			scrapes = append(scrapes, took)
+			size = n
 		}
 		lab.Observe(time.Until(begin.Add((round + 1) * interval)))
 	}
-	is, isWith, took := without[0].Process.Usage(), with[0].Process.Usage(), time.Since(begin)
-	base, total := 100*float64(is.CPU-was.CPU)/float64(took), 100*float64(isWith.CPU-wasWith.CPU)/float64(took)
+	is, isWith := without[0].Process.Usage(), with[0].Process.Usage()
+	took := time.Since(begin)
+	base := 100 * float64(is.CPU-was.CPU) / float64(took)
+	total := 100 * float64(isWith.CPU-wasWith.CPU) / float64(took)
 	lab.Report(total-base <= 1, "metrics cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 1 %%", total-base, total, base)
 	lab.Measure(scrapes.P(1) <= 50*time.Millisecond, "a scrape of %d bytes takes at most 50 ms: %v; all: %v", size, scrapes, []time.Duration(scrapes))
 	t.Logf("resident: %d MB with, %d MB without", isWith.RSS/1e6, is.RSS/1e6)

@@ -20,7 +20,10 @@ func steerToAnyAddress(g *labtest.Gateway) { g.CLI("cluster", "set", "steering-a
 func awaitReplies(lab *labtest.Lab, clients []*labtest.Client, what string) time.Duration {
 	left := slices.Clone(clients)
 	return lab.Eventually(recoverLimit, what, func() bool {
-		left = slices.DeleteFunc(left, func(c *labtest.Client) bool { _, err := c.PingOnce(inner, 300*time.Millisecond); return err == nil })
+		left = slices.DeleteFunc(left, func(c *labtest.Client) bool {
+			_, err := c.PingOnce(inner, 300*time.Millisecond)
+			return err == nil
+		})
 		return len(left) == 0
 	})
 }

@@ -62,7 +62,7 @@ type homeChurn struct {
 
 type churnDevice struct {
 	*resident
-	faults  [][2]time.Time    // from, until
+	faults  []labtest.Period  // in which the device may lose pings
 	stale   time.Time         // until when the gateways may have outdated paths to it
 	earlier []labtest.PingLog // of before its reboots
 	rekeys  int               // in calm times
@@ -71,7 +71,7 @@ type churnDevice struct {
 // excuse lets the device lose pings from a fault until window from now, counted from when its paths are open again.
 func (d *churnDevice) excuse(fault time.Time, window time.Duration) {
 	until := time.Now().Add(max(0, time.Until(d.stale)) + window)
-	d.faults = append(d.faults, [2]time.Time{fault.Add(-pingEvery), until})
+	d.faults = append(d.faults, labtest.Period{From: fault.Add(-pingEvery), Until: until})
 }
 
 func startHomeChurn(t *testing.T, lab *labtest.Lab) *homeChurn {
@@ -155,7 +155,8 @@ func (d *churnDevice) losePaths(how func()) {
 // restart ends a gateway and starts it again. A kill is a fault for the devices that use the gateway, a stop only for
 // those that have no other path.
 func (c *homeChurn) restart(g *labtest.Gateway, kill bool) {
-	owner, at := ownerNames(g), time.Now()
+	owner := ownerNames(g)
+	at := time.Now()
 	for _, d := range c.all {
 		if uses := owner[d.name] == g.Name || d.Endpoint() == g.Public(); uses && (kill || at.Before(d.stale)) {
 			d.excuse(at, failoverWindow)
@@ -211,7 +212,9 @@ func (c *homeChurn) report() {
 				if len(lost) > 0 {
 					c.t.Logf("%v lost %d pings from %s to %s", d, len(lost), lost[0].Format(time.StampMilli), lost[len(lost)-1].Format(time.StampMilli))
 				}
-				answered, inside, outside = answered+len(log.Replies), inside+len(log.Lost)-len(lost), outside+len(lost)
+				answered += len(log.Replies)
+				inside += len(log.Lost) - len(lost)
+				outside += len(lost)
 			}
 			rekeys += d.rekeys
 		}
@@ -223,5 +226,5 @@ func (c *homeChurn) report() {
 }
 
 func (d *churnDevice) excused(sent time.Time) bool {
-	return slices.ContainsFunc(d.faults, func(f [2]time.Time) bool { return sent.After(f[0]) && sent.Before(f[1]) })
+	return slices.ContainsFunc(d.faults, func(f labtest.Period) bool { return sent.After(f.From) && sent.Before(f.Until) })
 }

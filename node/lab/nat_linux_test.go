@@ -86,7 +86,7 @@ func (n *natRun) connect(rounds int) {
 		all = slices.Concat(all, n.enrol(fmt.Sprintf("steered%d-", i), n.gws[0]), n.enrol(fmt.Sprintf("direct%d-", i), n.gws[1]))
 	}
 	n.gws[2].CLI("drain")
-	n.lab.Observe(300 * time.Millisecond) // the others learn of it
+	n.lab.Observe(300 * time.Millisecond) // the other gateways learn of the change
 	for _, r := range all {
 		r.boot(n.t)
 		r.waitReply(n.lab, r.Started)
@@ -115,7 +115,7 @@ func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 	lab := n.lab
 	all := slices.Concat(n.enrol("steered", n.gws[0]), n.enrol("direct", n.gws[1]))
 	n.gws[2].CLI("drain")
-	lab.Observe(300 * time.Millisecond) // the others learn of it
+	lab.Observe(300 * time.Millisecond) // the other gateways learn of the change
 	n.boot(all)
 	for _, r := range all {
 		r.waitReply(lab, r.Started)
@@ -125,7 +125,8 @@ func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 	n.noteConnects(all)
 	for _, f := range files {
 		steered := func(r *resident) bool {
-			return r.file == f && r.entry == n.gws[0] && ((f == fileNew && r.home.Router == labtest.Symmetric) || r.dependsOn(r.entry))
+			behindNAT := (f == fileNew && r.home.Router == labtest.Symmetric) || r.dependsOn(r.entry)
+			return r.file == f && r.entry == n.gws[0] && behindNAT
 		}
 		if f != fileLast && !slices.ContainsFunc(n.served, steered) {
 			t.Errorf("%s file: no device behind a NAT was steered", f)
@@ -169,7 +170,8 @@ func (n *natRun) note(r *resident, at time.Time, direct, steered string) {
 func (n *natRun) kill() {
 	victim := n.gws[1]
 	late := n.enrol("late", victim)
-	said, happened := forecasts(n.gws[0], victim), make(forecastCounts)
+	predicted := forecasts(n.gws[0], victim)
+	happened := make(forecastCounts)
 	at := victim.Kill()
 	dead := time.Now()
 	for _, r := range n.served {
@@ -194,7 +196,7 @@ func (n *natRun) kill() {
 	}
 	for _, r := range n.served {
 		n.note(r, at, natEntryKilled, natOwnerKilled)
-		happened.add(said[r.name], r.ping.Answered(dead) > 0)
+		happened.add(predicted[r.name], r.ping.Answered(dead) > 0)
 	}
 	if n.files[0] != fileLast {
 		happened.check(n.lab)
@@ -208,15 +210,16 @@ func (n *natRun) kill() {
 func (n *natRun) drain(anyAddress bool) {
 	if anyAddress {
 		steerToAnyAddress(n.gws[1])
-		n.lab.Observe(time.Second) // the others learn of it
+		n.lab.Observe(time.Second) // the other gateways learn of the change
 	}
-	victim, at := n.gws[1], time.Now()
+	victim := n.gws[1]
+	at := time.Now()
 	drainAsFarAsPossible(n.t, victim)
 	for _, r := range n.served {
 		switch {
 		case r.file == fileOld && !anyAddress:
 			if at := r.Endpoint(); at != r.entry.Public() {
-				n.t.Errorf("%v has learned %v", r, at)
+				n.t.Errorf("%v sends to %v, want it to stay at %v", r, at, r.entry.Public())
 			}
 		case !r.dependsOn(victim):
 			n.lab.Eventually(recoverLimit, r.String()+" has left", func() bool { return r.Endpoint() != victim.Public() })
@@ -296,8 +299,11 @@ func TestLabNATBalance(t *testing.T) {
 				return
 			}
 			lab.Must(slices.Min(served) >= 17 && slices.Max(served) <= 23, "%s file: 20 ± 3 devices at each gateway: %v", f, served)
-			if slices.Min(served) == 0 || (f == fileNew && slices.Min(sending) == 0) {
-				t.Errorf("a gateway has no device: %v are served, %v send there", served, sending)
+			if slices.Min(served) == 0 {
+				t.Errorf("the gateways serve %v devices, want some at each", served)
+			}
+			if f == fileNew && slices.Min(sending) == 0 {
+				t.Errorf("%v devices send to the gateways, want some to each", sending)
 			}
 		})
 	}

@@ -22,7 +22,8 @@ func TestLabNATReplay(t *testing.T) {
 			lab := newLab(t)
 			patient(t)
 			gws := lopsidedGateways(t, lab, f)
-			home, attacker := lab.Home("home", labtest.Symmetric), lab.Attacker("attacker", 251)
+			home := lab.Home("home", labtest.Symmetric)
+			attacker := lab.Attacker("attacker", 251)
 			recording := home.Outside.Record(labtest.Internet, func(packet []byte) bool {
 				return netip.AddrFrom4([4]byte(packet[12:])) == home.Outside.Addr && len(labtest.Payload(packet)) > 0
 			})
@@ -32,7 +33,7 @@ func TestLabNATReplay(t *testing.T) {
 			r.waitReply(lab, r.Started)
 			replayHome(t, lab, gws, r, attacker, recording)
 
-			// The failover uses the paths that the attacker has tried to spoil.
+			// The failover uses the paths that the attacker has tried to divert.
 			if ownerNames(gws[0])[r.name] == gws[1].Name {
 				gws[1], gws[2] = gws[2], gws[1]
 			}
@@ -54,9 +55,10 @@ func replayHome(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, r *resid
 		recorded[m[0]]++
 	}
 	if recorded[labtest.Initiation] < len(r.Config.Peers) || recorded[labtest.Data] == 0 {
-		t.Fatalf("recorded by type: %v", recorded[1:])
+		t.Fatalf("the recording has %v messages by type, want data, and an initiation for each of %d peers", recorded[1:], len(r.Config.Peers))
 	}
-	before, begin := shownDevice(gws[0], r.name), time.Now()
+	before := shownDevice(gws[0], r.name)
+	begin := time.Now()
 	for range 3 {
 		for _, g := range gws {
 			attacker.Send(g.Public(), messages)
@@ -70,7 +72,8 @@ func replayHome(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, r *resid
 	if got[labtest.Data]+got[labtest.Response] > 0 {
 		t.Error("the attacker got a response or data")
 	}
-	after, lost := shownDevice(gws[0], r.name), r.ping.Log().LostSince(begin)
+	after := shownDevice(gws[0], r.name)
+	lost := r.ping.Log().LostSince(begin)
 	if strings.Contains(fmt.Sprint(after), attacker.Addr.String()) {
 		t.Errorf("device show names the attacker: %v", after)
 	}

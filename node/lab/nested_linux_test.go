@@ -42,7 +42,10 @@ func greet(t *testing.T, n *labtest.Node, addresses ...string) {
 			conn.Close()
 		}
 	})
-	t.Cleanup(func() { ln.Close(); wg.Wait() })
+	t.Cleanup(func() {
+		ln.Close()
+		wg.Wait()
+	})
 }
 
 // greeting returns what greet answers at an address, or "". source may be "".
@@ -60,7 +63,10 @@ func greeting(from *labtest.Node, source, to string) string {
 
 func waitGreeting(lab *labtest.Lab, from *labtest.Node, source, to, want string) {
 	var got string
-	lab.Within(recoverLimit, func() bool { got = greeting(from, source, to); return got == want })
+	lab.Within(recoverLimit, func() bool {
+		got = greeting(from, source, to)
+		return got == want
+	})
 	lab.Must(got == want, "%s asks %s and gets %q, want %q", from.Name, to, got, want)
 }
 
@@ -68,7 +74,8 @@ func waitGreeting(lab *labtest.Lab, from *labtest.Node, source, to, want string)
 // route has no IPv6.
 func TestLabNestedNetworks(t *testing.T) {
 	lab := newLab(t)
-	gws, corp, db, outside := threeGateways(t, lab), lab.Host("corp"), lab.Host("db"), lab.Host("outside")
+	gws := threeGateways(t, lab)
+	corp, db, outside := lab.Host("corp"), lab.Host("db"), lab.Host("outside")
 	own, exit := gws[0], gws[2]
 	if err := exit.Sysctl("net/ipv6/conf/all/disable_ipv6", "1"); err != nil {
 		t.Fatal(err)
@@ -115,7 +122,9 @@ func TestLabNestedBranches(t *testing.T) {
 	const server, till = "172.16.0.5", "172.20.0.2"
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
-	g, hq, core := gws[0], lab.Node("hq", labtest.Internet, 240), lab.Node("core", 0, 0)
+	g := gws[0]
+	hq := lab.Node("hq", labtest.Internet, 240)
+	core := lab.Node("core", 0, 0)
 	link := lab.Segment("core", netip.MustParsePrefix("10.9.0.0/24"))
 	link.Plug(hq, 1)
 	link.Plug(core, 2)

@@ -168,7 +168,9 @@ func (c *threeSites) cells(servedBy map[string]string) (all []cell) {
 // checkTable probes until one round finds every cell right. What the rules forbid must not arrive in any round.
 func (c *threeSites) checkTable(after string) {
 	c.t.Helper()
-	for begin, first := time.Now(), c.round; ; {
+	begin := time.Now()
+	first := c.round
+	for {
 		c.round++
 		servedBy := c.servedBy()
 		cells := c.cells(servedBy)
@@ -236,7 +238,8 @@ func (c *threeSites) probe(cells []cell, limit time.Duration) {
 	var sent, open, closed sync.WaitGroup
 	sent.Add(len(cells))
 	for i := range cells {
-		x, group := &cells[i], &closed
+		x := &cells[i]
+		group := &closed
 		if x.want {
 			group = &open
 		}
@@ -295,11 +298,17 @@ func (c *threeSites) stopStreams() {
 		}
 		return t, true
 	}
-	c.lab.Eventually(recoverLimit, "all streams flow", func() bool { _, all := latest(); return all })
+	c.lab.Eventually(recoverLimit, "all streams flow", func() bool {
+		_, all := latest()
+		return all
+	})
 	begin := time.Now()
 	c.remove(id)
 	returned := time.Now()
-	c.lab.Eventually(recoverLimit, "all streams stop", func() bool { t, _ := latest(); return time.Since(t) > silence })
+	c.lab.Eventually(recoverLimit, "all streams stop", func() bool {
+		t, _ := latest()
+		return time.Since(t) > silence
+	})
 	end, _ := latest()
 	c.lab.Measure(end.Sub(begin) <= 300*time.Millisecond,
 		"%d streams stop ≤ 300 ms after their rule is removed: last byte %v after the command began, %v after it returned; served by %v",
@@ -315,7 +324,7 @@ func (c *threeSites) connection(from, to *end, at netip.AddrPort) [2]net.Conn {
 	defer l.Close()
 	near, err := from.node.Dial(at, recoverLimit)
 	if err != nil {
-		c.t.Fatalf("%s to %s: %v", from.name, to.name, err)
+		c.t.Fatalf("dial from %s to %s: %v", from.name, to.name, err)
 	}
 	far, err := l.Accept()
 	if err != nil {
@@ -336,14 +345,16 @@ func trickle(conn net.Conn) (last *atomic.Pointer[time.Time], stop func()) {
 		}
 	})
 	wg.Go(func() {
-		for b := make([]byte, 1024); ; last.Store(new(time.Now())) {
+		b := make([]byte, 1024)
+		for {
 			if _, err := conn.Read(b); err != nil {
 				return
 			}
+			last.Store(new(time.Now()))
 		}
 	})
 	return last, func() {
-		_ = conn.(*net.TCPConn).SetLinger(0) // else it is sent again and again during the next table
+		_ = conn.(*net.TCPConn).SetLinger(0) // or TCP would retransmit during the next table
 		conn.Close()
 		wg.Wait()
 	}

@@ -149,7 +149,8 @@ func (o *officeSite) workThrough(event func(officeVPN)) (rows [][]*officeSession
 				s := &officeSession{name: fmt.Sprintf("%s from %s to %v", task.name, path.from.Name, path.to)}
 				row = append(row, s)
 				running.Go(func() {
-					if s.use, s.err = task.open(ctx, o, path); s.err == nil {
+					s.use, s.err = task.open(ctx, o, path)
+					if s.err == nil {
 						s.try("before the event")
 					}
 				})

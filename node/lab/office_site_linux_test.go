@@ -128,7 +128,8 @@ func (o *officeSite) startServers() {
 
 // connect connects a stock client behind a router, and returns its machine and its addresses in the tunnel.
 func (o *officeSite) connect(name string, networks []netip.Prefix) (machine *labtest.Node, addrs []netip.Addr) {
-	conf, home := o.vpn.addDevice(name, networks), o.lab.Home(name, labtest.PortKept)
+	conf := o.vpn.addDevice(name, networks)
+	home := o.lab.Home(name, labtest.PortKept)
 	home.Stock(labtest.Module, conf).Up()
 	for _, p := range conf.Addresses {
 		addrs = append(addrs, p.Addr())
@@ -141,7 +142,8 @@ func (o *officeSite) addBranch() {
 	router, _ := o.connect("branch", networks)
 	o.must(router.Sysctl("net/ipv4/ip_forward", "1"))
 	o.must(router.Sysctl("net/ipv6/conf/all/forwarding", "1"))
-	lan, host := o.lab.Segment("shop", networks...), o.lab.Node("behind-branch", 0, 0)
+	lan := o.lab.Segment("shop", networks...)
+	host := o.lab.Node("behind-branch", 0, 0)
 	addrs := lan.Plug(host, 2)
 	for _, via := range lan.Plug(router, 1) {
 		host.Run("ip", "route", "add", "default", "via", via.String())

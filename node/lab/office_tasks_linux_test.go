@@ -248,7 +248,8 @@ var listByNFS = statelessTask("nfs-ls", func(p officePath) error {
 // holdNFS keeps a connection from a reserved port open, as a mount does, and calls the procedure NULL at each use.
 var holdNFS = officeTask{"mount", func(ctx context.Context, _ *officeSite, p officePath) (func() error, error) {
 	const firstPort = 665 // of Linux's client
-	conn, err := net.Conn(nil), error(syscall.EADDRINUSE)
+	var conn net.Conn
+	var err error = syscall.EADDRINUSE
 	for port := firstPort; port < 1024 && errors.Is(err, syscall.EADDRINUSE); port++ {
 		conn, err = p.dial(ctx, "tcp", &net.TCPAddr{Port: port}, nfsPort)
 	}
@@ -268,7 +269,7 @@ var holdNFS = officeTask{"mount", func(ctx context.Context, _ *officeSite, p off
 			return err
 		}
 		if reply != success {
-			return fmt.Errorf("got the reply %x", reply)
+			return fmt.Errorf("the reply to NULL is %x, want %x", reply, success)
 		}
 		return nil
 	}, nil

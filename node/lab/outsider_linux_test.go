@@ -46,7 +46,7 @@ func TestLabOutsider(t *testing.T) {
 
 	heard := responses(hints)
 	if len(heard) == 0 {
-		t.Fatal("no hint was heard")
+		t.Fatal("no mDNS announcement was recorded")
 	}
 	outsider.Multicast(mdnsGroup, heard)
 	replayed, answered := 0, 0
@@ -56,15 +56,17 @@ func TestLabOutsider(t *testing.T) {
 				continue
 			}
 			replayed++
-			answered += again(t, outsider, netip.AddrPortFrom(ours[0].Addr, meshPort), s)
+			if replayIsAnswered(t, outsider, netip.AddrPortFrom(ours[0].Addr, meshPort), s) {
+				answered++
+			}
 		}
 	}
-	t.Logf("%d hints and %d streams said again; %d streams answered beyond a handshake", len(heard), replayed, answered)
+	t.Logf("%d announcements and %d streams replayed; %d streams answered beyond a handshake", len(heard), replayed, answered)
 	if replayed < 2 {
-		t.Error("no stream was recorded")
+		t.Errorf("%d streams were recorded, want at least 2", replayed)
 	}
 	if answered > 0 {
-		t.Error("a stream that was said again was answered")
+		t.Errorf("%d replayed streams were answered, want none", answered)
 	}
 
 	// A gateway that starts now gets announcements of members at a host that never answers. At first it gets no others.
@@ -99,20 +101,20 @@ func TestLabOutsider(t *testing.T) {
 	ours = append(ours, late)
 	waitOneCluster(lab, ours)
 	took := time.Since(started)
-	t.Logf("a gateway that starts beside %d false hints is in its cluster after %v", len(lies), took.Round(time.Millisecond))
+	t.Logf("a gateway that starts beside %d false announcements is in its cluster after %v", len(lies), took.Round(time.Millisecond))
 
 	if n := theirs.Status().Gateways; n != 1 {
-		t.Errorf("the other cluster counts %d gateways", n)
+		t.Errorf("the other cluster counts %d gateways, want 1", n)
 	}
 	for _, g := range ours {
 		for _, m := range g.Gateways() {
 			if !slices.ContainsFunc(ours, func(o *labtest.Gateway) bool { return o.Name == m.Name }) {
-				t.Errorf("%s lists %q", g.Name, m.Name)
+				t.Errorf("%s lists %q, which is no member of its cluster", g.Name, m.Name)
 			}
 		}
 		for _, line := range strings.Split(g.Process.Log(), "\n") {
 			if strings.Contains(line, theirs.Addr.String()) || strings.Contains(line, theirs.LAN.String()) {
-				t.Errorf("%s tells of the other cluster: %s", g.Name, line)
+				t.Errorf("the log of %s names the other cluster's gateway: %s", g.Name, line)
 			}
 		}
 	}
@@ -158,27 +160,25 @@ func pointing(t *testing.T, all [][]byte, at netip.Addr) (altered [][]byte) {
 	return altered
 }
 
-// again replays a recorded stream, and reports whether the answer is more than a TLS handshake and an alert.
-func again(t *testing.T, from *labtest.Node, to netip.AddrPort, stream []byte) int {
+// replayIsAnswered replays a recorded stream, and reports whether the answer is more than a TLS handshake and an alert.
+func replayIsAnswered(t *testing.T, from *labtest.Node, to netip.AddrPort, stream []byte) bool {
 	t.Helper()
 	conn, err := from.Dial(to, 5*time.Second)
 	if err != nil {
-		t.Errorf("dial: %v", err)
-		return 0
+		t.Errorf("dial the mesh port: %v", err)
+		return false
 	}
 	defer conn.Close()
 	if _, err := conn.Write(stream); err != nil {
-		return 0 // closed already
+		return false // closed already
 	}
 	_ = conn.SetReadDeadline(time.Now().Add(5 * time.Second))
 	got, err := io.ReadAll(conn)
 	if err != nil && strings.Contains(err.Error(), "timeout") {
-		t.Error(fmt.Errorf("a stream that was said again is held open: %w", err))
+		t.Errorf("the gateway holds a replayed stream open: %v", err)
 	}
-	// ServerHello, the member's certificate and an alert are less than 2 KiB. Gossip that is said again is answered with
+	// ServerHello, the member's certificate and an alert are less than 2 KiB. Replayed gossip is answered with
 	// what only members can read.
-	if stream[0] == 0x16 && len(got) > 2<<10 {
-		return 1
-	}
-	return 0
+	const tlsHandshake = 0x16
+	return stream[0] == tlsHandshake && len(got) > 2<<10
 }
