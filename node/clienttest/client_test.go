@@ -262,7 +262,7 @@ func TestFollowsSettings(t *testing.T) {
 		}
 
 		w.Internet.Down(w.addr, true)
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		time.Sleep(10 * time.Second)
 		if !followed() {
 			w.t.Errorf("during a short outage, the settings are %+v, want %s", w.settings.Load(), want)
@@ -401,7 +401,7 @@ func TestNetworkChanged(t *testing.T) {
 		w.connect()
 		to := netip.MustParseAddrPort("10.1.8.8:4000")
 		w.bind.Move(to)
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		time.Sleep(500 * time.Millisecond)
 		if d := w.deviceAt(w.gateways[0]); d.Endpoint != to.String() {
 			w.t.Errorf("the idle device's endpoint is %s, want %s", d.Endpoint, to)
@@ -412,7 +412,7 @@ func TestNetworkChanged(t *testing.T) {
 		w.Internet.Down(w.addr, true)
 		time.Sleep(50 * time.Second)
 		w.Internet.Down(w.addr, false)
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		w.awaitReply("when the network returns", 500*time.Millisecond)
 	})
 }
@@ -436,7 +436,7 @@ func TestPathMTU(t *testing.T) {
 			w.t.Errorf("on a path for 1350 bytes the MTU is %d, want 1344", mtu)
 		}
 		w.drop.Store(nil)
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		time.Sleep(time.Second)
 		if mtu := w.settings.Load().MTU; mtu != 1420 {
 			w.t.Errorf("on a good path the MTU is %d, want 1420", mtu)

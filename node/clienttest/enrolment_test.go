@@ -110,7 +110,7 @@ type thinClient struct {
 	applying atomic.Pointer[func()] // is called at the start of each Apply; nil: nothing is
 
 	// Of the running client.
-	agent    *client.Client
+	client   *client.Client
 	store    *client.Store
 	tun      *vpntest.TUN
 	settings atomic.Pointer[host.Settings]
@@ -173,7 +173,7 @@ func (c *thinClient) start(o client.OpenOptions) *thinClient {
 	c.tun = vpntest.NewTUN(0)
 	c.settings.Store(nil)
 	c.ended.Store(false)
-	c.agent, err = client.New(store, client.Options{
+	c.client, err = client.New(store, client.Options{
 		Network:   c,
 		Bind:      f.Internet.Bind(c.addr),
 		Dialer:    client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
@@ -186,7 +186,7 @@ func (c *thinClient) start(o client.OpenOptions) *thinClient {
 	})
 	f.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
-	running := c.agent // the next start replaces the field
+	running := c.client // the next start replaces the field
 	done := make(chan error, 1)
 	go func() {
 		done <- running.Run(ctx)
@@ -208,7 +208,7 @@ func (c *thinClient) enrol(key *control.EnrolKey) *thinClient {
 	return c.start(client.OpenOptions{Key: key})
 }
 
-func (c *thinClient) status() client.Status { return c.agent.Status(c.f.t.Context()) }
+func (c *thinClient) status() client.Status { return c.client.Status(c.f.t.Context()) }
 
 // passes reports whether an echo request from the address that the network has is answered.
 func (c *thinClient) passes() bool {

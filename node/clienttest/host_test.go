@@ -53,7 +53,7 @@ func (w *world) cutOff(cut bool, wait time.Duration) {
 	if cut {
 		w.blockTCP()
 	}
-	w.agent.NetworkChanged()
+	w.client.NetworkChanged()
 	time.Sleep(wait)
 }
 
@@ -145,7 +145,7 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		_, err := w.gateways[0].API().Fleet.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}})
 		w.must(err)
 		time.Sleep(time.Second)
-		w.agent.OpenKillSwitch(time.Minute)
+		w.client.OpenKillSwitch(time.Minute)
 		expect("while the tunnel works", client.KillSwitchOn)
 		w.cutOff(true, 20*time.Second)
 		expect("in a long outage", client.KillSwitchOn)
@@ -153,12 +153,12 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		w.start()
 		expect("after a start without a gateway", client.KillSwitchOn)
 
-		w.agent.OpenKillSwitch(10 * time.Second)
+		w.client.OpenKillSwitch(10 * time.Second)
 		time.Sleep(9 * time.Second)
 		expect("opened", client.KillSwitchOpen)
 		time.Sleep(2 * time.Second)
 		expect("after the limit", client.KillSwitchOn)
-		w.agent.OpenKillSwitch(time.Hour)
+		w.client.OpenKillSwitch(time.Hour)
 		w.cutOff(false, 5*time.Second)
 		expect("after a gateway has answered", client.KillSwitchOn)
 

@@ -128,7 +128,7 @@ func TestUDPBlockedWhileConnected(t *testing.T) {
 		})
 		w.Net.Latency(40*time.Millisecond, 0) // a response is repeated while it is not confirmed
 		time.Sleep(time.Second)
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		time.Sleep(3 * time.Second)
 		w.Net.Latency(0, 0)
 		w.awaitReply("after UDP was blocked", 200*time.Millisecond)
@@ -241,7 +241,7 @@ func TestNetworkChangedOverTCP(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 		before := w.shown().Endpoint
-		w.agent.NetworkChanged()
+		w.client.NetworkChanged()
 		time.Sleep(100 * time.Millisecond)
 		if w.shown().Endpoint == before {
 			w.t.Error("the old connection is still in use")

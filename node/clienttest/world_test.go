@@ -45,7 +45,7 @@ type world struct {
 	log      io.Writer          // gets a copy of the client's log, if set
 
 	// Of the running client.
-	agent    *client.Client
+	client   *client.Client
 	store    *client.Store
 	bind     *vpntest.Bind
 	tun      *vpntest.TUN
@@ -153,7 +153,7 @@ func (w *world) start() {
 	if w.log != nil {
 		log = io.MultiWriter(log, w.log)
 	}
-	w.agent, err = client.New(w.store, client.Options{
+	w.client, err = client.New(w.store, client.Options{
 		Network:   network{w, w.tun},
 		Bind:      filteredBind{w.bind, w},
 		Lookup:    w.Resolve,
@@ -165,7 +165,7 @@ func (w *world) start() {
 	})
 	w.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
-	running, store := w.agent, w.store // the next start replaces the fields
+	running, store := w.client, w.store // the next start replaces the fields
 	done := make(chan error)
 	go func() { done <- running.Run(ctx) }()
 	w.stop = sync.OnceFunc(func() {
@@ -208,7 +208,7 @@ func (w *world) awaitReply(when string, limit time.Duration) {
 	w.t.Logf("a reply %s within %v", when, time.Since(start))
 }
 
-func (w *world) status() client.Status { return w.agent.Status(w.t.Context()) }
+func (w *world) status() client.Status { return w.client.Status(w.t.Context()) }
 
 // wantState checks the client's state, and returns its status.
 func (w *world) wantState(when, want string) client.Status {
