@@ -101,9 +101,9 @@ func (l *carrierLab) mustResolve(when string) {
 // names through the tunnel, and keeps its lease. A route to 100.64.0.1 through the tunnel would achieve only the first.
 func TestLabKindsBehindCarrier(t *testing.T) {
 	for name, c := range map[string]struct{ dataplane, disableIPv6 string }{
-		"tun":                  {"tun", "0"},
-		"userspace":            {"userspace", "0"},
-		"gateway without IPv6": {"tun", "1"},
+		"tun":                  {dataplane: "tun", disableIPv6: "0"},
+		"userspace":            {dataplane: "userspace", disableIPv6: "0"},
+		"gateway without IPv6": {dataplane: "tun", disableIPv6: "1"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newCarrierLab(t)

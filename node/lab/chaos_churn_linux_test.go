@@ -11,10 +11,10 @@ func (o *office) churn() {
 		name string
 		run  func()
 	}{
-		{"has been away", o.restartVisitor},
-		{"has been disabled", o.disableVisitor},
-		{"has been replaced", o.replaceVisitor},
-		{"has roamed", func() { o.must(o.visitor.Roam()) }},
+		{name: "has been away", run: o.restartVisitor},
+		{name: "has been disabled", run: o.disableVisitor},
+		{name: "has been replaced", run: o.replaceVisitor},
+		{name: "has roamed", run: func() { o.must(o.visitor.Roam()) }},
 	}
 	change := changes[o.churned%len(changes)]
 	o.churned++

@@ -235,3 +235,6 @@ func size[T any](short, long T) T {
 	}
 	return short
 }
+
+// nobody is the ID of a user without privileges.
+const nobody = 65534

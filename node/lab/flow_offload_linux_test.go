@@ -29,8 +29,11 @@ type offloadCounts struct{ received, sent, dropped, kernel uint64 }
 func countOffload(t *testing.T, status, interfaces string) (c offloadCounts) {
 	t.Helper()
 	var s labtest.StatusInfo
-	if err := json.Unmarshal([]byte(status), &s); err != nil || s.FlowOffload == nil || !s.FlowOffload.On {
-		t.Fatalf("status does not show flow offload as on: %v: %s", err, status)
+	if err := json.Unmarshal([]byte(status), &s); err != nil {
+		t.Fatalf("decode the status: %v\n%s", err, status)
+	}
+	if s.FlowOffload == nil || !s.FlowOffload.On {
+		t.Fatalf("status does not show flow offload as on: %s", status)
 	}
 	_, tunnel, _ := strings.Cut(interfaces, "gatemesh0:")
 	for _, column := range []int{1, 9} { // received and sent packets
@@ -233,7 +236,7 @@ func TestLabFlowOffloadFallback(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			lab := newLab(t)
-			g := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534)
+			g := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", nobody)
 			host := lab.Host("host")
 			g.Capabilities = c.capabilities
 			client := gatewayWithClient(t, lab, g, "--flow-offload")

@@ -91,7 +91,7 @@ var wgQuickFiles atomic.Int64
 func (c *kindClient) load(file string) {
 	conf, err := labtest.ParseConfig(c.read(c.t, c.home.Node, file))
 	if err != nil {
-		c.t.Fatalf("%s: %v", c.name, err)
+		c.t.Fatalf("parse the file of %s: %v", c.name, err)
 	}
 	c.conf = conf
 	if c.program == realWGQuick {

@@ -337,7 +337,7 @@ func (m *matrixLab) send(from *labtest.Node, probes []*matrixProbe) {
 		if n := m.destinations[p.to].node; n != nil && !p.oneWay && p.target.Protocol != "icmp" {
 			l, err := n.Answer(p.target)
 			if err != nil {
-				m.t.Fatalf("%s: %v", n.Name, err)
+				m.t.Fatalf("%s cannot answer at %v: %v", n.Name, p.target, err)
 			}
 			defer l.Close()
 		}
@@ -355,7 +355,7 @@ func (m *matrixLab) send(from *labtest.Node, probes []*matrixProbe) {
 		group.Go(func() {
 			var err error
 			if p.answered, err = from.Probe(ctx, p.target, sent.Done); err != nil {
-				m.t.Errorf("%s: %v", from.Name, err)
+				m.t.Errorf("%s cannot probe %v: %v", from.Name, p.target, err)
 			}
 		})
 	}

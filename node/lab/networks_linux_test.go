@@ -227,7 +227,7 @@ func (c *threeSites) probe(cells []cell, limit time.Duration) {
 		for _, n := range c.listeners(x) {
 			l, err := n.Answer(x.target)
 			if err != nil {
-				c.t.Fatalf("%s: %v", n.Name, err)
+				c.t.Fatalf("%s cannot answer at %v: %v", n.Name, x.target, err)
 			}
 			defer l.Close()
 		}
@@ -246,7 +246,7 @@ func (c *threeSites) probe(cells []cell, limit time.Duration) {
 		group.Go(func() {
 			var err error
 			if x.answered, err = x.from.node.Probe(ctx, x.target, sent.Done); err != nil {
-				c.t.Errorf("%s: %v", x.from.name, err)
+				c.t.Errorf("%s cannot probe %v: %v", x.from.name, x.target, err)
 			}
 		})
 	}

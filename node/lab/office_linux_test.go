@@ -120,7 +120,8 @@ func readOfficeTable(t *testing.T) (rows [][]string) {
 			t.Fatalf("want the row %q with %d cells: %s", work.name, len(officeSetups), lines[i])
 		}
 		for column, cell := range cells[1:] {
-			if cell != alwaysWorks && (cell != work.limit || work.limit == "" || column == 0) {
+			knownLimit := work.limit != "" && cell == work.limit && column > 0
+			if cell != alwaysWorks && !knownLimit {
 				t.Fatalf("%s, %s: %q is neither yes nor a known limit", work.name, officeSetups[column].name, cell)
 			}
 		}

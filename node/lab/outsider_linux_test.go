@@ -3,7 +3,6 @@
 package lab_test
 
 import (
-	"fmt"
 	"io"
 	"net/netip"
 	"slices"

@@ -121,9 +121,9 @@ func TestLabFloatingAddress(t *testing.T) {
 		name, floating string
 		restart        bool
 	}{
-		{"without a subnet", "192.0.2.50/32", false},
-		{"with the LAN's prefix", "192.0.2.50/24", false},
-		{"with a restart", "192.0.2.50/24", true},
+		{name: "without a subnet", floating: "192.0.2.50/32"},
+		{name: "with the LAN's prefix", floating: "192.0.2.50/24"},
+		{name: "with a restart", floating: "192.0.2.50/24", restart: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			lab := newLab(t)
@@ -231,7 +231,7 @@ func TestLabPrivateJoin(t *testing.T) {
 	lab := newLab(t)
 	lan := lab.Segment("private", privateNetwork)
 	var inside []*labtest.Gateway
-	private, public := map[string]string{}, map[string]string{}
+	private, public := map[string]string{}, map[string]string{} // for waitListed
 	for i := range 3 {
 		name := fmt.Sprintf("gw%d", i+1)
 		g := lab.Node(name, labtest.Internet, 1+i).Gateway(name, 0)
@@ -252,6 +252,7 @@ func TestLabPrivateJoin(t *testing.T) {
 	}
 	waitWellLinked(t, lab, inside)
 
+	// A gateway elsewhere joins. It uses the public addresses, while the others keep the private ones.
 	for _, g := range inside {
 		g.Run("nft", "delete", "table", "inet", "provider")
 	}
@@ -269,6 +270,7 @@ func TestLabPrivateJoin(t *testing.T) {
 	}
 	check()
 
+	// All gateways restart.
 	for _, g := range all {
 		g.Kill()
 	}
@@ -277,11 +279,13 @@ func TestLabPrivateJoin(t *testing.T) {
 	}
 	check()
 
+	// The private network drops the first gateway's packets for a while.
 	first.Run("nft", `table inet outage { chain in { type filter hook input priority 0; iifname private drop; }; }`)
 	waitListed(t, lab, inside[1], map[string]string{first.Name: public[first.Name]})
 	first.Run("nft", "delete", "table", "inet", "outage")
 	check()
 
+	// The first gateway's private interface is down for a while.
 	first.Run("ip", "link", "set", "private", "down")
 	waitListed(t, lab, first, map[string]string{first.Name: public[first.Name]})
 	waitListed(t, lab, inside[1], map[string]string{first.Name: public[first.Name]})

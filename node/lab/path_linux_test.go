@@ -20,7 +20,7 @@ func joinThrough(first *labtest.Gateway, others ...*labtest.Gateway) {
 	}
 }
 
-// The network drops frames above 1,414 bytes without a word, as a VXLAN does whose hosts have an MTU of 1,500.
+// The network drops frames above 1,414 bytes silently, as a VXLAN does whose hosts have an MTU of 1,500.
 func TestLabNarrowMesh(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
@@ -53,7 +53,8 @@ func TestLabRelay(t *testing.T) {
 	formed := waitOneCluster(lab, gws)
 	for _, command := range [][]string{{"gateway", "list"}, {"status"}, {"doctor", "--verbose"}} {
 		out, _ := a.TryCLI(command...)
-		if t.Log("\n" + out); !strings.Contains(out, "alive via gw1") && !strings.Contains(out, "(relayed by gw1)") {
+		t.Log("\n" + out)
+		if !strings.Contains(out, "alive via gw1") && !strings.Contains(out, "(relayed by gw1)") {
 			t.Errorf("%v does not name the relay", command)
 		}
 	}
@@ -63,7 +64,9 @@ func TestLabRelay(t *testing.T) {
 		t.Errorf("no device was steered through the relay: %v", counts)
 	}
 
-	begin, all := time.Now(), func(int) bool { return true }
+	// The path opens, and then fails in one direction.
+	all := func(int) bool { return true }
+	begin := time.Now()
 	lab.Heal()
 	direct := lab.Eventually(recoverLimit, "direct", func() bool { return relayBetween(a, b, "") })
 	lab.CutOneWay(nodesOf(gws[1:2]), nodesOf(gws[2:]))
@@ -73,6 +76,7 @@ func TestLabRelay(t *testing.T) {
 	_, _, lost := c.gaps(begin, time.Now(), all)
 	deaths := len(goneLine.FindAllString(a.Process.Log()+b.Process.Log(), -1))
 
+	// A gateway behind the relay is killed.
 	killed := b.Kill()
 	lab.Observe(time.Second)
 	c.waitAnswers(time.Now())
@@ -82,7 +86,7 @@ func TestLabRelay(t *testing.T) {
 	table.Row("one cluster after", "direct after", "relayed again after", "given up", "pings lost", "silence after the kill")
 	table.Row(formed, direct, relayed, deaths, lost, gaps.P(1))
 	t.Log(&table)
-	lab.Must(deaths == 0, "nobody is given up: %d", deaths)
+	lab.Must(deaths == 0, "no gateway is given up: %d", deaths)
 	lab.Must(lost == 0, "no ping is lost: %d", lost)
 	lab.Measure(gaps.P(1) <= time.Second, "answers within 1 s of the kill: %v", gaps)
 }

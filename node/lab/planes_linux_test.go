@@ -113,6 +113,7 @@ func TestLabDataPlanesAgree(t *testing.T) {
 	checkLimitNamesDevice(lab, newObserver(planes[1], server, addresses[0]))
 }
 
+// checkLimitNamesDevice opens more connections than a device may have, and waits until doctor names the device.
 func checkLimitNamesDevice(lab *labtest.Lab, o *observer) {
 	defer o.finish(new(string))
 	doctor := func() string {
@@ -137,7 +138,7 @@ var downloads = []struct {
 	size    int
 	prepare func(*observer) (device, server *net.TCPConn)
 }{
-	{"after keystrokes", 3_000_000, func(o *observer) (device, server *net.TCPConn) {
+	{name: "after keystrokes", size: 3_000_000, prepare: func(o *observer) (device, server *net.TCPConn) {
 		o.line.set(250*time.Millisecond, 0)
 		device, server = o.connect()
 		for range 25 {
@@ -149,7 +150,7 @@ var downloads = []struct {
 		}
 		return device, server
 	}},
-	{"after small messages", 5_000_000, func(o *observer) (device, server *net.TCPConn) {
+	{name: "after small messages", size: 5_000_000, prepare: func(o *observer) (device, server *net.TCPConn) {
 		const messages, size = 3000, 1000
 		o.line.set(lineRoundTrip, 20_000_000/8)
 		device, server = o.connect()
@@ -176,6 +177,7 @@ func transfer(device, server *net.TCPConn, size int) {
 	must(io.CopyN(io.Discard, device, int64(size)))
 }
 
+// unlimitICMP turns off the rate limit of a node's ICMP errors.
 func unlimitICMP(t *testing.T, n *labtest.Node) {
 	for name, value := range map[string]string{"net/ipv4/icmp_ratemask": "0", "net/ipv6/icmp/ratelimit": "0"} {
 		if err := n.Sysctl(name, value); err != nil {
@@ -184,8 +186,8 @@ func unlimitICMP(t *testing.T, n *labtest.Node) {
 	}
 }
 
+// newPlane starts the n-th gateway with the data plane kind, and waits until its device reaches the server's addresses.
 func newPlane(t *testing.T, lab *labtest.Lab, office *labtest.Segment, server []netip.Addr, kind string, n int) *plane {
-	const nobody = 65534
 	node := lab.Node(kind, labtest.Internet, n)
 	office.Plug(node, n)
 	unlimitICMP(t, node)
@@ -209,6 +211,7 @@ func newPlane(t *testing.T, lab *labtest.Lab, office *labtest.Segment, server []
 	return p
 }
 
+// unroutedLike returns an address of a's family to which the gateways have no route.
 func unroutedLike(a netip.Addr) netip.Addr {
 	return netip.MustParseAddr(packet.ByFamily(a, "10.78.0.1", "fd78::1"))
 }
@@ -276,7 +279,7 @@ func (l *slowLine) receive(socket *net.UDPConn, gateway netip.AddrPort, up, down
 		delay := time.Duration(l.roundTrip.Load() / 2)
 		if from != gateway {
 			device = from
-			up <- delayedDatagram{b[:n], gateway, time.Now().Add(delay)}
+			up <- delayedDatagram{data: b[:n], to: gateway, due: time.Now().Add(delay)}
 			continue
 		}
 		wait := max(0, time.Until(busyUntil))
@@ -288,7 +291,7 @@ func (l *slowLine) receive(socket *net.UDPConn, gateway netip.AddrPort, up, down
 			wait += time.Duration(int64(n) * int64(time.Second) / rate)
 		}
 		busyUntil = time.Now().Add(wait)
-		down <- delayedDatagram{b[:n], device, busyUntil.Add(delay)}
+		down <- delayedDatagram{data: b[:n], to: device, due: busyUntil.Add(delay)}
 	}
 }
 
@@ -298,7 +301,11 @@ type observer struct {
 	*plane
 	host *labtest.Node // the server
 
-	server, narrow, absent, unrouted netip.Addr // of one family
+	// The addresses are of one family.
+	server   netip.Addr
+	narrow   netip.Addr // the server's second address, behind a route with narrowMTU
+	absent   netip.Addr // in the server's network, but of no host
+	unrouted netip.Addr // see unroutedLike
 
 	mu      sync.Mutex // guards the field below
 	sockets []io.Closer

@@ -45,7 +45,13 @@ func waitStatusLine(t *testing.T, lab *labtest.Lab, g *labtest.Gateway, text str
 // The hosts have name servers, their next hop and the peer of a connection within the pool. They keep all of them when
 // a gateway creates the cluster, joins it and restarts, and no device gets one.
 func TestLabPoolSparesHost(t *testing.T) {
-	const hop, direct, behindStub, peer, late = "100.64.0.2", "100.64.0.5", "100.64.0.7", "100.64.0.9", "100.64.0.12"
+	const (
+		hop        = "100.64.0.2"
+		direct     = "100.64.0.5" // a name server in resolv.conf
+		behindStub = "100.64.0.7" // a name server behind systemd-resolved
+		peer       = "100.64.0.9"
+		late       = "100.64.0.12" // a name server that is added while the gateway runs
+	)
 	lab := newLab(t)
 	a, b := lab.Gateway("gw1"), lab.Gateway("gw2")
 	gws := []*labtest.Gateway{a, b}
@@ -73,23 +79,27 @@ func TestLabPoolSparesHost(t *testing.T) {
 	start(b, []string{hop, behindStub, peer})
 	waitOneCluster(lab, gws)
 
+	// A name server is added.
 	a.NameServers(direct, late)
 	took := lab.Eventually(recoverLimit, "a name server that came late answers", func() bool { return answersPing(a.Node, late) })
 	lab.Measure(took <= 5*time.Second, "a name server that came late answers within 5 s: %v", took)
+
+	// Devices fill the pool, except for the five addresses above.
 	b.AddDevice("marker") // it arrives after what b has reserved
 	lab.Eventually(recoverLimit, "gw1 has what gw2 wrote", func() bool { return len(a.Devices()) == 1 })
 	a.CLI("device", "remove", "marker")
 	var last labtest.Config
-	for i := range 13 - 5 {
+	const poolSize, reserved = 13, 5
+	for i := range poolSize - reserved {
 		last = a.AddDevice(fmt.Sprint("d", i))
 	}
 	if _, err := a.TryCLI("device", "add", "surplus"); err == nil || !strings.Contains(err.Error(), "cluster set pool") {
-		t.Errorf("only addresses of the hosts are left, and device add says: %v", err)
+		t.Errorf("device add with only the hosts' addresses left = %v, want a refusal that names `cluster set pool`", err)
 	}
 	c := lab.Client("d7", last)
 	connect(t, lab, []*labtest.Client{c})
 
-	// The device was there first.
+	// A name server gets an address that a device already has.
 	a.NameServers(last.Addresses[0].Addr().String(), "")
 	waitStatusLine(t, lab, a, `device "d7" has no IPv4`, true)
 	a.CLI("device", "remove", "d7")
@@ -144,15 +154,25 @@ func TestLabPoolRefused(t *testing.T) {
 	a.Start()
 	a.WaitReady()
 	provider(lab, []*labtest.Gateway{b}, "100.64.0.1")
-	for i, flags := range [][]string{{"--pool", "100.64.0.0/16"}, {"--key", a.Key(), "--join", a.Addr.String()}, nil} { // create, join, restart
-		b.Start(flags...)
+	starts := []struct {
+		name  string
+		flags []string
+	}{
+		{name: "create", flags: []string{"--pool", "100.64.0.0/16"}},
+		{name: "join", flags: []string{"--key", a.Key(), "--join", a.Addr.String()}},
+		{name: "restart"},
+	}
+	for i, start := range starts {
+		b.Start(start.flags...)
 		b.Process.MayEnd()
 		lab.Eventually(recoverLimit, "gw2 decides", func() bool { return b.Process.Ended() || b.Ready() })
 		if log := b.Process.Log(); strings.Count(log, "collides with this host's next hop 100.64.0.1") != i+1 {
-			t.Fatalf("start %d is not refused:\n%s", i+1, log)
+			t.Fatalf("%s is not refused for the next hop:\n%s", start.name, log)
 		}
 	}
 	t.Log(b.Process.Log())
+
+	// The userspace data plane needs no route, so the gateway can start and move the pool.
 	b.Start("--dataplane", "userspace")
 	b.WaitReady()
 	b.CLI("cluster", "set", "pool", "10.77.0.0/16")
@@ -179,13 +199,16 @@ func TestLabPoolGrows(t *testing.T) {
 			waitOneCluster(lab, []*labtest.Gateway{a, b})
 			clients := addClients(t, lab, a, 1)
 			connect(t, lab, clients)
-			p, begin := startPings(lab, clients), time.Now()
+			p := startPings(lab, clients)
+			begin := time.Now()
 			for i, prefix := range []string{"10.77.0.0/16", "100.64.0.0/16"} {
-				pool, name := netip.MustParsePrefix(prefix), fmt.Sprint("new", i)
+				pool := netip.MustParsePrefix(prefix)
+				name := fmt.Sprint("new", i)
 				b.CLI("cluster", "set", "pool", prefix)
-				at, conf := time.Now(), b.AddDevice(name)
+				at := time.Now()
+				conf := b.AddDevice(name)
 				if !pool.Contains(conf.Addresses[0].Addr()) {
-					t.Errorf("%v is not in %s", conf.Addresses, pool)
+					t.Errorf("a new device has the addresses %v, want the first in %s", conf.Addresses, pool)
 				}
 				c := lab.Client(name, conf.Toward(a.Public()))
 				c.Up()
@@ -198,6 +221,8 @@ func TestLabPoolGrows(t *testing.T) {
 			end := time.Now()
 			gap, _ := p.stop()[0].Gap(begin, end)
 			lab.Measure(gap <= time.Second, "the earlier device is silent for ≤ 1 s: %v", gap)
+
+			// A restart with the old --pool keeps the new prefixes.
 			a.Stop()
 			a.Start(flags...)
 			a.WaitReady()
@@ -222,8 +247,9 @@ func TestLabPoolCollidesElsewhere(t *testing.T) {
 	b.WaitReady()
 	waitOneCluster(lab, []*labtest.Gateway{a, b})
 	_, err := a.TryCLI("cluster", "set", "pool", "10.77.0.0/16")
-	if t.Log(err); err == nil || !strings.Contains(err.Error(), "10.0.0.0/8 dev eth1") {
-		t.Fatal("the route is not named")
+	t.Log(err)
+	if err == nil || !strings.Contains(err.Error(), "10.0.0.0/8 dev eth1") {
+		t.Fatalf("cluster set pool = %v, want a refusal that names the route of gw2", err)
 	}
 	b.Stop()
 	a.CLI("cluster", "set", "pool", "10.77.0.0/16")

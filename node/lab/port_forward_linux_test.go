@@ -23,6 +23,7 @@ type portForwardLab struct {
 	web, anna, guest *labtest.Client
 }
 
+// TestLabManualPortForward runs the commands of port-forwards.md, and checks who reaches the forwarded port.
 func TestLabManualPortForward(t *testing.T) {
 	l := portForwardLab{Lab: newLab(t)}
 	l.gws = threeGateways(t, l.Lab)
@@ -36,7 +37,7 @@ func TestLabManualPortForward(t *testing.T) {
 	senders := l.web.Senders(l.web.Interface)
 	var woken atomic.Bool
 	l.Host("sleeper").ServeUDP(netip.MustParseAddrPort("0.0.0.0:9"), func(b []byte, _ netip.AddrPort) []byte {
-		woken.Store(bytes.Count(b, []byte{2, 0, 0, 0, 0, 7}) == 16)
+		woken.Store(bytes.Count(b, []byte{2, 0, 0, 0, 0, 7}) == 16) // a Wake-on-LAN packet repeats the MAC address
 		return nil
 	})
 	l.followPage(t, woken.Load)
@@ -78,7 +79,10 @@ func (l portForwardLab) followPage(t *testing.T, woken func() bool) {
 			t.Log(l.gws[0].CLI(strings.Fields(args)...))
 			l.Observe(time.Second) // the other gateways get the change
 		default:
-			l.Within(recoverLimit, func() bool { l.anna.Run("sh", "-c", command); return woken() })
+			l.Within(recoverLimit, func() bool {
+				l.anna.Run("sh", "-c", command)
+				return woken()
+			})
 		}
 	}
 	l.Must(woken(), "the packet for Wake-on-LAN arrives")

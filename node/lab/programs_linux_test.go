@@ -48,7 +48,8 @@ func playPrograms(s *serverSite, events []siteEvent) {
 	s.waitClients()
 	w := newWorkplace(s)
 	var names []string
-	head, cells := []any{"program"}, map[string][]any{}
+	head := []any{"program"}
+	cells := map[string][]any{} // by program
 	for _, e := range events {
 		results := map[string][]labtest.Outcome{}
 		for range size(1, 5) {
@@ -57,7 +58,8 @@ func playPrograms(s *serverSite, events []siteEvent) {
 			s.lab.Must(s.exitOf(w.client) == g, "the programs' connections leave at %s", g.Name)
 			names = nil
 			for _, o := range undergo(s, e, g, programs) {
-				names, results[o.Name] = append(names, o.Name), append(results[o.Name], o)
+				names = append(names, o.Name)
+				results[o.Name] = append(results[o.Name], o)
 			}
 			for _, p := range programs {
 				p.stop()
@@ -114,7 +116,13 @@ func newWorkplace(s *serverSite) *workplace {
 	s.t.Cleanup(func() { s.must(os.RemoveAll(dir)) })
 	s.must(os.Chmod(dir, 0o755))
 	s.must(os.MkdirAll(filepath.Join(dir, "share", "inbox"), 0o755))
-	w := &workplace{serverSite: s, client: s.clients[0], host: server.Node, addr: server.addrs[0], dir: dir}
+	w := &workplace{
+		serverSite: s,
+		client:     s.clients[0],
+		host:       server.Node,
+		addr:       server.addrs[0],
+		dir:        dir,
+	}
 	s.must(os.WriteFile(filepath.Join(dir, "share", marker), nil, 0o644))
 	for port, script := range serverScripts {
 		w.host.Start(fmt.Sprint("server-", port), nil, contained(w.dir, script)...)
@@ -168,7 +176,10 @@ func (w *workplace) serveHTTP() {
 	server := &http.Server{Handler: mux, ConnState: func(conn net.Conn, _ http.ConnState) { _ = conn.(*net.TCPConn).SetKeepAlive(false) }}
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = server.Serve(ln) }) // until Close
-	w.t.Cleanup(func() { server.Close(); wg.Wait() })
+	w.t.Cleanup(func() {
+		server.Close()
+		wg.Wait()
+	})
 }
 
 // startPrograms starts all programs, and waits until each has an answer from its server.
@@ -201,8 +212,8 @@ func (w *workplace) startPrograms() []*program {
 		{name: "curl, busy", script: curl + "http://" + addr + "/stream"},
 		{name: "curl, client first", script: curl + "-T . -H Expect: http://" + addr + "/echo", request: marker},
 		{name: "curl, server first", script: curl + "http://" + addr + "/wait/" + filepath.Base(file("curl")), wake: appear("curl")},
-		w.desktop("FreeRDP, busy", 1, true),
-		w.desktop("FreeRDP, client first", 2, false),
+		w.desktop(1, &program{name: "FreeRDP, busy", repeats: true}),
+		w.desktop(2, &program{name: "FreeRDP, client first"}),
 	}
 	for _, p := range programs {
 		p.start(w)
@@ -219,18 +230,17 @@ func (w *workplace) startPrograms() []*program {
 	return programs
 }
 
-// desktop returns FreeRDP at xrdp's login window. A request is a key stroke, and an answer is data from the server. Each desktop
-// uses another address of the server, so that its data can be told apart.
-func (w *workplace) desktop(name string, display int, repeats bool) *program {
+// desktop makes p FreeRDP at xrdp's login window, and returns p. A request is a key stroke, and an answer is data from the
+// server. Each display uses another address of the server, so that its data can be told apart.
+func (w *workplace) desktop(display int, p *program) *program {
 	server := netip.AddrPortFrom([]netip.Addr{w.addr, w.addr.Next()}[display-1], rdpPort)
-	return &program{
-		name: name, request: "key Tab", repeats: repeats,
-		script: fmt.Sprintf(`export DISPLAY=:%d HOME="$0"; exec 3<&0; xdotool - <&3 & exec xfreerdp /v:%s /u: /cert:ignore /size:800x600 -decorations`, display, server),
-		received: func() uint64 {
-			n, _ := w.client.ReceivedFrom(server) // zero shows as a stall
-			return n
-		},
+	p.request = "key Tab"
+	p.script = fmt.Sprintf(`export DISPLAY=:%d HOME="$0"; exec 3<&0; xdotool - <&3 & exec xfreerdp /v:%s /u: /cert:ignore /size:800x600 -decorations`, display, server)
+	p.received = func() uint64 {
+		n, _ := w.client.ReceivedFrom(server) // zero shows as a stall
+		return n
 	}
+	return p
 }
 
 // program is a client program that holds one connection. It is busy unless it has wake, or a request that it does not repeat.
@@ -265,7 +275,12 @@ func (p *program) start(w *workplace) {
 	cmd.Stderr = cmd.Stdout
 	w.must(cmd.Start())
 	var wg sync.WaitGroup
-	p.input, p.ended, p.stop = input, make(chan struct{}), func() { cancel(); wg.Wait() }
+	p.input = input
+	p.ended = make(chan struct{})
+	p.stop = func() {
+		cancel()
+		wg.Wait()
+	}
 	w.t.Cleanup(p.stop)
 	p.write(p.first + p.request)
 	wg.Go(func() {
@@ -281,7 +296,8 @@ func (p *program) start(w *workplace) {
 // pace polls p.received, and repeats the request, until ctx ends.
 func (p *program) pace(ctx context.Context) {
 	var received uint64
-	for asked, tick := 0, time.Tick(programPace); ctx.Err() == nil; <-tick {
+	asked := 0 // the count of answers at the last request
+	for tick := time.Tick(programPace); ctx.Err() == nil; <-tick {
 		if p.received != nil {
 			if n := p.received(); n > received {
 				received = n
@@ -309,7 +325,9 @@ func (p *program) note(line string) {
 		return
 	}
 	now := time.Now()
-	p.answers, p.stall, p.answered = p.answers+1, max(p.stall, now.Sub(p.answered)), now
+	p.answers++
+	p.stall = max(p.stall, now.Sub(p.answered))
+	p.answered = now
 }
 
 func (p *program) count() int {
@@ -321,7 +339,8 @@ func (p *program) count() int {
 func (p *program) resetStall() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.stall, p.answered = 0, time.Now()
+	p.stall = 0
+	p.answered = time.Now()
 }
 
 func (p *program) lastOutput() string {

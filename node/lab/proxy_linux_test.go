@@ -15,11 +15,12 @@ func TestLabProxyCost(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
 	proxy, owner := gws[0], gws[1]
-	host, home := lab.Host("host"), lab.Home("home", labtest.Symmetric)
+	host := lab.Host("host")
+	home := lab.Home("home", labtest.Symmetric)
 	client := home.Stock(labtest.Module, proxy.AddDevice("device", "--no-backup-gateways"))
 	proxy.CLI("drain")
 	gws[2].CLI("drain")
-	lab.Observe(time.Second) // the others learn of it
+	lab.Observe(time.Second) // the other gateways learn of the change
 	client.Up()
 	lab.Eventually(30*time.Second, "the device is served through its proxy", func() bool {
 		_, err := home.PingOnce(host.LAN, time.Second)

@@ -49,25 +49,25 @@ func TestLabLastRelease(t *testing.T) {
 	for i, g := range []*labtest.Gateway{old, now, old, now} {
 		lab.Observe(2 * time.Second) // the sessions' keys reach the other gateway
 		counts, _ := owners(t, gws, clients)
-		at, how := time.Now(), "drained"
-		if i < 2 {
-			g.Stop()
+		kill := i >= len(gws)
+		at := time.Now()
+		how := "drained"
+		if kill {
+			at = g.Kill()
+			how = "killed"
 		} else {
-			at, how = g.Kill(), "killed"
+			g.Stop()
 		}
 		back := p.waitBack(at, everyClient)
 		t.Logf("%s %s with %d of %d devices: all have answers again after %v", g.Name, how, counts[i%2], len(clients), back.P(1))
 		lab.Measure(back.P(1) <= time.Second, "answers within 1 s of a gateway's end: %v", back)
-		if i < 2 {
-			g.Start()
-		} else {
-			if g == old {
-				g.Update(false)
-			} else {
-				g.Use(*lastRelease)
-			}
-			g.Start()
+		switch {
+		case kill && g == old:
+			g.Update(false)
+		case kill:
+			g.Use(*lastRelease)
 		}
+		g.Start()
 		g.WaitReady()
 		waitOneCluster(lab, gws)
 	}
@@ -77,11 +77,18 @@ func TestLabLastRelease(t *testing.T) {
 	}
 	t.Logf("pings lost in two drains and two kills: %d", lost)
 	failures, known := authFailures(gws)
-	if !slices.Equal(names(old), names(now)) || len(names(now)) != 5 {
-		t.Errorf("devices: %v, %v", names(old), names(now))
+	atOld, atNow := names(old), names(now)
+	if !slices.Equal(atOld, atNow) {
+		t.Errorf("the gateways list the devices %v and %v, want the same", atOld, atNow)
 	}
-	if !known || failures != 0 {
-		t.Errorf("packets that failed authentication: %d", failures)
+	if len(atNow) != 5 {
+		t.Errorf("%s lists the devices %v, want 5", now.Name, atNow)
+	}
+	if !known {
+		t.Error("the gateways do not report how many packets failed authentication")
+	}
+	if failures != 0 {
+		t.Errorf("%d packets failed authentication, want 0", failures)
 	}
 }
 

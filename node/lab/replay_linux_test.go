@@ -73,11 +73,13 @@ func TestLabReplay(t *testing.T) {
 	r.logAnswered(t)
 	for i, g := range gws {
 		initiations, data := r.fromAttacker(r.initiations[i]), r.fromAttacker(r.data[i])
-		lab.Must(initiations > 0 && data > 0, "the replay reaches %s: %d initiations, %d data messages", g.Name, initiations, data)
+		lab.Must(initiations > 0, "replayed initiations reach %s: %d", g.Name, initiations)
+		lab.Must(data > 0, "replayed data messages reach %s: %d", g.Name, data)
 	}
 	lab.Must(len(echoes.Packets()) > 0, "the LAN host records forwarded packets: %d", len(echoes.Packets()))
 	lab.Must(sum.answers == 0, "0 replayed initiations are answered: %d", sum.answers)
-	lab.Must(sum.diverted == 0 && sum.moved == 0, "0 packets are diverted: %d, %d sessions moved", sum.diverted, sum.moved)
+	lab.Must(sum.diverted == 0, "0 packets are diverted: %d", sum.diverted)
+	lab.Must(sum.moved == 0, "0 sessions move to the attacker: %d", sum.moved)
 	lab.Must(sum.twice == 0, "0 packets let through twice by one gateway: %d", sum.twice)
 }
 
@@ -91,13 +93,13 @@ type replay struct {
 	responses         []*labtest.Recording // sent by the gateways
 }
 
-// replayed is the result.
+// replayed counts what one replay has sent, and what it has caused.
 type replayed struct {
 	initiations, data int // sent again
 	answers, cookies  int
 	asked             int // initiations: a new address of a session that was taken over is tried by the next handshake
 	diverted, moved   int
-	twice             int
+	twice             int // echo requests that one gateway forwarded more than once
 }
 
 // play sends everything that was recorded so far to every running gateway.
@@ -112,9 +114,13 @@ func (r *replay) play(t *testing.T, c *crowd, when string) (got replayed) {
 	}
 	initiations := r.payloads(r.initiations, gateways...)
 	data := r.payloads(r.data)
-	got.initiations, got.data = len(initiations), len(data)
-	if got.initiations < len(c.devices) || got.data < len(c.devices) {
-		t.Errorf("%s: only %d initiations and %d data messages recorded", when, got.initiations, got.data)
+	got.initiations = len(initiations)
+	got.data = len(data)
+	if got.initiations < len(c.devices) {
+		t.Errorf("%s: %d initiations were recorded, want at least %d", when, got.initiations, len(c.devices))
+	}
+	if got.data < len(c.devices) {
+		t.Errorf("%s: %d data messages were recorded, want at least %d", when, got.data, len(c.devices))
 	}
 	for _, g := range r.gws {
 		if g == r.dead {
@@ -123,7 +129,7 @@ func (r *replay) play(t *testing.T, c *crowd, when string) (got replayed) {
 		r.attacker.Send(g.Public(), initiations)
 		r.attacker.Send(g.Public(), data)
 	}
-	r.lab.Observe(time.Second)
+	r.lab.Observe(time.Second) // time for answers
 	after := r.attacker.Received()
 	got.answers = after[labtest.Response] - before[labtest.Response]
 	got.asked = after[labtest.Initiation] - before[labtest.Initiation]

@@ -80,7 +80,8 @@ func TestLabManyDevices(t *testing.T) {
 	first.WaitReady()
 	var table labtest.Table
 	table.Row("with", "started after", "joined after", "RSS when ready", "10 cells: after healing", "after the link was back", "bytes from healing on", "of these on the mesh's TCP")
-	started, rss := time.Since(began), first.Process.Usage().RSS
+	started := time.Since(began)
+	rss := first.Process.Usage().RSS
 
 	gws := []*labtest.Gateway{first, lab.Gateway("gw2"), lab.Gateway("gw3")}
 	began = time.Now()
@@ -110,7 +111,7 @@ func TestLabManyDevices(t *testing.T) {
 	for range size(2, 7) {
 		lab.Eventually(recoverLimit, "all are in step", inStep)
 		away.Loss(100, 100)
-		lab.Eventually(recoverLimit, "the one cut off is missed", func() bool {
+		lab.Eventually(recoverLimit, "the gateway that is cut off is missed", func() bool {
 			s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 			return err == nil && (!s.Peers[0].Linked || !s.Peers[1].Linked)
 		})
@@ -124,13 +125,15 @@ func TestLabManyDevices(t *testing.T) {
 		}
 		named = changed
 		lab.Observe(2 * time.Second)
-		log := len(away.Process.Log())
+
+		// The gateway returns, and gets the ten changes.
+		logged := len(away.Process.Log())
 		bytes, bytesOnMesh := trafficOf(away), meshBytes()
 		healed := time.Now()
 		away.Loss(0, 0)
 		var linked time.Time
 		poll(t, recoverLimit, func() bool {
-			if linked.IsZero() && strings.Contains(away.Process.Log()[log:], `"gateway up"`) {
+			if linked.IsZero() && strings.Contains(away.Process.Log()[logged:], `"gateway up"`) {
 				linked = time.Now()
 			}
 			for i := range 10 {
@@ -141,7 +144,8 @@ func TestLabManyDevices(t *testing.T) {
 			return !linked.IsZero()
 		})
 		took, sinceLink := time.Since(healed), time.Since(linked)
-		onMesh, used := meshBytes()-bytesOnMesh, trafficOf(away)-bytes
+		onMesh := meshBytes() - bytesOnMesh
+		used := trafficOf(away) - bytes
 		table.Row(fmt.Sprint(n, " devices"), started, joined, fmt.Sprint(rss>>20, " MiB"), took, sinceLink, used, onMesh)
 		// Most of the traffic is for new connections, and their number depends on timing. Replication uses only the
 		// mesh's TCP connections. The other bytes are periodic probes and gossip, which grow with the wait.
@@ -170,7 +174,7 @@ func poll(t *testing.T, limit time.Duration, ok func() bool) {
 	t.Helper()
 	for end := time.Now().Add(limit); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not after %v", limit)
+			t.Fatalf("the condition is still false after %v", limit)
 		}
 	}
 }
@@ -208,6 +212,7 @@ func fillStore(t *testing.T, g *labtest.Gateway, self gateway.ID, n int) {
 	}
 }
 
+// deviceKey returns another public key for each i.
 func deviceKey(i int) (k model.Key) {
 	binary.BigEndian.PutUint64(k[:], uint64(i)+1)
 	k[20] = 7

@@ -62,12 +62,12 @@ func (l resourceLog) mustLevelOff(lab *labtest.Lab, auditBytes float64) {
 		return
 	}
 	first, last := l[:third].mean(), l[len(l)-third:].mean()
-	memory := lab.Must
+	checkMemory := lab.Must
 	if l[len(l)-1].at.Sub(l[0].at) < time.Minute { // the heap still grows to its working size
-		memory = lab.Measure
+		checkMemory = lab.Measure
 	}
-	memory(last.HeapGoal <= 1.1*first.HeapGoal+2<<20, "the heap goal is flat: %.1f MB, then %.1f MB", first.HeapGoal/(1<<20), last.HeapGoal/(1<<20))
-	memory(last.Resident <= 1.15*first.Resident+4<<20, "memory is flat: %.1f MB, then %.1f MB", first.Resident/(1<<20), last.Resident/(1<<20))
+	checkMemory(last.HeapGoal <= 1.1*first.HeapGoal+2<<20, "the heap goal is flat: %.1f MB, then %.1f MB", first.HeapGoal/(1<<20), last.HeapGoal/(1<<20))
+	checkMemory(last.Resident <= 1.15*first.Resident+4<<20, "memory is flat: %.1f MB, then %.1f MB", first.Resident/(1<<20), last.Resident/(1<<20))
 	lab.Must(last.Disk <= 1.15*first.Disk+4<<20+auditBytes, "the disk is flat, but for the audit log: %.1f MB, then %.1f MB",
 		first.Disk/(1<<20), last.Disk/(1<<20))
 	lab.Must(last.Goroutines <= 1.1*first.Goroutines+4, "goroutines are flat: %.1f, then %.1f", first.Goroutines, last.Goroutines)

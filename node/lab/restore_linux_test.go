@@ -26,12 +26,14 @@ func TestLabTotalLoss(t *testing.T) {
 
 func testTotalLoss(t *testing.T, sameHosts bool) {
 	lab := newLab(t)
-	server, lost := lab.Host("server").LAN, []*labtest.Gateway{
+	server := lab.Host("server").LAN
+	lost := []*labtest.Gateway{
 		lab.Node("gw1", labtest.Internet, 10).Gateway("gw1", 0), lab.Gateway("gw2"), lab.Gateway("gw3"),
 	}
 	startCluster(lab, lost, func(g *labtest.Gateway) []string { return []string{"--name", g.Name} })
 	lost[0].CLI("network", "add", "servers", server.String()+"/32", "--via", "gw2,gw3", "--probe", server.String())
-	c, homes := &crowd{lab: lab, target: server}, []*labtest.Home{}
+	c := &crowd{lab: lab, target: server}
+	var homes []*labtest.Home
 	issuer := func(device int) *labtest.Gateway { // a file's endpoint must be an address that returns
 		if sameHosts {
 			return lost[device/12%3]
@@ -39,7 +41,8 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 		return lost[0]
 	}
 	for i := range 40 {
-		name, router := fmt.Sprint("device", i+1), labtest.NoRouter
+		name := fmt.Sprint("device", i+1)
+		router := labtest.NoRouter
 		if i%2 == 0 {
 			router = labtest.Routers[1+i/2%(len(labtest.Routers)-1)]
 		}
@@ -50,7 +53,9 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	c.up(t, 4*time.Second, 500*time.Millisecond)
 	lab.Observe(6 * time.Second) // the second handshake of some stock clients
 
-	backup, passphrase := filepath.Join(t.TempDir(), "backup"), filepath.Join(t.TempDir(), "passphrase")
+	// A backup is made, and all gateways are lost.
+	backup := filepath.Join(t.TempDir(), "backup")
+	passphrase := filepath.Join(t.TempDir(), "passphrase")
 	if err := os.WriteFile(passphrase, []byte("a passphrase for the lab"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -61,6 +66,7 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	}
 	lab.Observe(35 * time.Second) // routers forget unused flows
 
+	// The first gateway is restored, and two new gateways replace the others.
 	gws := []*labtest.Gateway{lost[0].Node.Gateway("new1", 0)}
 	for i, g := range lost[1:] {
 		if name := fmt.Sprint("new", i+2); sameHosts {
@@ -71,7 +77,8 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 		}
 	}
 	gws[0].Run(gws[0].Program(), "restore", "--as", "gw1", "--data", gws[0].Data, "--passphrase", "file:"+passphrase, backup)
-	began, replaces := time.Now(), map[*labtest.Gateway][]string{gws[1]: {"--replace", "gw2"}, gws[2]: {"--replace", "gw3"}}
+	began := time.Now()
+	replaces := map[*labtest.Gateway][]string{gws[1]: {"--replace", "gw2"}, gws[2]: {"--replace", "gw3"}}
 	startCluster(lab, gws, func(g *labtest.Gateway) []string { return replaces[g] })
 	for i, d := range c.devices {
 		if sameHosts || d.Endpoint().Addr() == lost[0].Addr {
@@ -87,13 +94,15 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 
 	var took labtest.Durations
 	for i, p := range c.pingers {
-		if lab.Within(time.Until(began.Add(recoverLimit)), func() bool { return p.Answered(began) > 0 }) {
-			at, _ := p.Log().FirstAfter(began)
-			if took = append(took, at.Sub(began)); at.Sub(began) > 20*time.Second {
-				t.Logf("device%d (%s, file of %s, was at %s) took %v", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name, labtest.Round(at.Sub(began)))
-			}
-		} else {
-			t.Logf("device%d (%s, file of %s, was at %s) stays away", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name)
+		device := fmt.Sprintf("device%d (%s, file of %s, was at %s)", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name)
+		if !lab.Within(time.Until(began.Add(recoverLimit)), func() bool { return p.Answered(began) > 0 }) {
+			t.Logf("%s stays away", device)
+			continue
+		}
+		at, _ := p.Log().FirstAfter(began)
+		took = append(took, at.Sub(began))
+		if at.Sub(began) > 20*time.Second {
+			t.Logf("%s took %v", device, labtest.Round(at.Sub(began)))
 		}
 	}
 	c.stop()

@@ -27,8 +27,8 @@ func TestLabCutOwner(t *testing.T) {
 		func(*labtest.Gateway) { r.lab.Heal() })
 }
 
-// TestLabFreezeOwner suspends that gateway instead. When it continues, packets that were queued for its devices must
-// not reach them.
+// TestLabFreezeOwner suspends the gateway with the most devices. When the gateway continues, packets that were queued for
+// its devices must not reach them.
 func TestLabFreezeOwner(t *testing.T) {
 	patient(t)
 	r := newRivals(t, size(9, 200))
@@ -60,12 +60,12 @@ func newRivals(t *testing.T, n int) *rivals {
 	return r
 }
 
-// run disconnects or suspends a gateway, and undoes that.
-func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give func(*labtest.Gateway)) {
+// run applies a fault to the gateway with the most devices, and repairs the fault after the time away.
+func (r *rivals) run(t *testing.T, what string, away time.Duration, fault, repair func(*labtest.Gateway)) {
 	owner, counts := r.owners(t, r.gws)
 	victim := largest(counts)
 	old := r.gws[victim]
-	w := captureAll(r.gws)
+	capture := captureAll(r.gws)
 	var mine []*labtest.Device
 	var targets []netip.Addr
 	for i, d := range r.devices {
@@ -81,14 +81,20 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give f
 		t.Fatal("nothing from the LAN reaches a device")
 	}
 
-	handshakes, dropped := w.handshakes(), labtest.Dropped()
-	taken, rebalanced := time.Now(), r.rebalanced()
-	take(old)
+	// The fault: the other gateways take over the devices.
+	handshakesBefore := capture.handshakes()
+	dropped := labtest.Dropped()
+	taken := time.Now()
+	rebalancedBefore := r.rebalanced()
+	fault(old)
 	moves := r.follow(mine, taken, away, old.Public())
-	first, rebalanced := w.handshakes()-handshakes, r.rebalanced()-rebalanced
+	handshakes := capture.handshakes() - handshakesBefore
+	rebalanced := r.rebalanced() - rebalancedBefore
 	after := heard(mine, r.host.LAN)
+
+	// The repair.
 	given := time.Now()
-	give(old)
+	repair(old)
 	back := r.follow(mine, given, size(3*time.Second, 20*time.Second), netip.AddrPort{})
 	stop()
 	// Once the gateways are connected again, the old one may forward packets from the LAN to the new one. So only
@@ -111,7 +117,7 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give f
 	table.Row("gateway", "for", "its devices", "moved", "gap p50", "p99", "max", "max gap of the others", "accepted from the old one after the move",
 		"pulled back", "handshake messages", "given back: accepted from it", "moves", "pings lost", "agreed after", "pings lost in all", "frames dropped by the machine")
 	table.Row(what, given.Sub(taken), len(mine), moves.first, gaps.P(.5), gaps.P(.99), gaps.P(1), others.P(1), moves.accepted,
-		moves.back, first, late, back.further, lostAfter, agreed, lost, labtest.Dropped()-dropped)
+		moves.back, handshakes, late, back.further, lostAfter, agreed, lost, labtest.Dropped()-dropped)
 	t.Log(&table)
 	r.lab.Must(moves.first == len(mine), "another gateway takes every device of one %s: %d of %d", what, moves.first, len(mine))
 	r.lab.Must(moves.accepted == 0, "0 packets of a gateway %s accepted by devices that another has: %d", what, moves.accepted)
@@ -159,9 +165,10 @@ const followGrace = 50 * time.Millisecond
 func (r *rivals) follow(devices []*labtest.Device, from time.Time, d time.Duration, old netip.AddrPort) (m moves) {
 	at := make([]netip.AddrPort, len(devices))
 	left := make([]time.Time, len(devices))
-	mark := make([]int, len(devices))
+	mark := make([]int, len(devices)) // packets that a device had received followGrace after it left; -1: not yet
 	for i, d := range devices {
-		if at[i] = d.Endpoint(); !old.IsValid() {
+		at[i] = d.Endpoint()
+		if !old.IsValid() {
 			left[i] = from
 		}
 		mark[i] = -1

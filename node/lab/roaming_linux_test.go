@@ -18,9 +18,9 @@ import (
 
 // Networks that a phone visits. Each has a segment of that name, whose first address is the router's.
 var phoneNetworks = []struct{ name, prefix, nat string }{
-	{"wifi", "10.2.0.0/24", ""}, // at the office's firewall
-	{"home", "192.168.1.0/24", "masquerade"},
-	{"cell", "10.50.0.0/24", "masquerade fully-random"},
+	{name: "wifi", prefix: "10.2.0.0/24"}, // at the office's firewall
+	{name: "home", prefix: "192.168.1.0/24", nat: "masquerade"},
+	{name: "cell", prefix: "10.50.0.0/24", nat: "masquerade fully-random"},
 }
 
 const officeWiFi, cellular = 0, 2 // in phoneNetworks
@@ -66,7 +66,8 @@ func (o *mappedOffice) check(err error) {
 
 // host adds host number n, and returns its public endpoint.
 func (o *mappedOffice) host(name string, n int) (*labtest.Node, string) {
-	node, public := o.lab.Node(name, 0, 0), fmt.Sprint("192.0.2.", n)
+	node := o.lab.Node(name, 0, 0)
+	public := fmt.Sprint("192.0.2.", n)
 	private := o.hosts.Plug(node, 10+n)[0]
 	node.Run("ip", "route", "add", "default", "via", "10.1.0.1")
 	o.firewall.Run("ip", "address", "add", public+"/24", "dev", "eth0")
@@ -78,7 +79,8 @@ func (o *mappedOffice) host(name string, n int) (*labtest.Node, string) {
 func (o *mappedOffice) addGateway() {
 	name := fmt.Sprint("gw", len(o.gateways)+1)
 	node, public := o.host(name, len(o.gateways)+1)
-	g, flags := node.Gateway(name, 0), []string{"--name", name, "--public", public}
+	g := node.Gateway(name, 0)
+	flags := []string{"--name", name, "--public", public}
 	if len(o.gateways) > 0 {
 		flags = append(flags, "--key", o.gateways[0].Key(), "--join", "10.1.0.11")
 	}
@@ -116,7 +118,8 @@ func (p *labPhone) move(to int) error {
 	return err
 }
 
-// pingAll has phones ping for at least a time, and until all have replies. It returns when each had its last outage behind it.
+// pingAll has phones ping for at least a time, and until all have replies. It returns, for each phone, the time until its
+// last outage ended.
 func (o *mappedOffice) pingAll(phones []*labPhone, atLeast time.Duration) (back []time.Duration) {
 	begin := time.Now()
 	for _, p := range phones {
@@ -173,19 +176,20 @@ func TestLabPhoneLeavesOffice(t *testing.T) {
 	}
 }
 
-// TestLabNeverWorseThanOneServer tells ten random stories side by side. In each, a phone of the cluster and a phone of one
+// TestLabNeverWorseThanOneServer runs ten random scenarios side by side. In each, a phone of the cluster and a phone of one
 // wireguard-go do the same, while gateways are drained and a third gateway joins.
 func TestLabNeverWorseThanOneServer(t *testing.T) {
-	const stories, steps = 10, 8
-	o, random := newMappedOffice(t), rand.New(rand.NewPCG(33, 0))
+	const scenarios, steps = 10, 8
+	o := newMappedOffice(t)
+	random := rand.New(rand.NewPCG(33, 0))
 	o.addGateway()
 	o.addGateway()
 	waitOneCluster(o.lab, o.gateways)
-	phones := o.pairsOfPhones(stories, random)
+	phones := o.pairsOfPhones(scenarios, random)
 	o.pingAll(phones, time.Second)
 	var lags labtest.Durations
 	for step := range steps {
-		owner := ownerNames(o.gateways[0])[fmt.Sprint("phone", random.IntN(stories))]
+		owner := ownerNames(o.gateways[0])[fmt.Sprint("phone", random.IntN(scenarios))]
 		drained := o.gateways[max(0, slices.IndexFunc(o.gateways, func(g *labtest.Gateway) bool { return g.Name == owner }))]
 		if step == 2 {
 			o.addGateway()
@@ -193,14 +197,16 @@ func TestLabNeverWorseThanOneServer(t *testing.T) {
 		} else {
 			drainAsFarAsPossible(t, drained)
 		}
-		did := make([]string, stories)
+		did := make([]string, scenarios)
 		for i := range did {
 			did[i] = o.step(phones[2*i:2*i+2], random)
 		}
 		back := o.pingAll(phones, 4*time.Second)
 		for i := range did {
-			if lags = append(lags, back[2*i]-back[2*i+1]); back[2*i] > back[2*i+1]+time.Second {
-				t.Logf("story %d, step %d, %s: back after %v, with one server after %v", i, step, did[i], back[2*i], back[2*i+1])
+			withCluster, withServer := back[2*i], back[2*i+1]
+			lags = append(lags, withCluster-withServer)
+			if withCluster > withServer+time.Second {
+				t.Logf("scenario %d, step %d, %s: back after %v, with one server after %v", i, step, did[i], withCluster, withServer)
 			}
 		}
 		drained.CLI("drain", "--undo")
@@ -232,9 +238,10 @@ func (o *mappedOffice) pairsOfPhones(n int, random *rand.Rand) (phones []*labPho
 	return phones
 }
 
-// step has both phones of a story do the same, and returns what that was.
+// step has both phones of a scenario do the same, and returns what that was.
 func (o *mappedOffice) step(pair []*labPhone, random *rand.Rand) (did string) {
-	kind, to := random.IntN(5), random.IntN(len(phoneNetworks))
+	kind := random.IntN(5) // two in five are moves
+	to := random.IntN(len(phoneNetworks))
 	for _, p := range pair {
 		switch kind {
 		case 0:
@@ -289,8 +296,8 @@ func TestLabRoamingClientKeepsFailover(t *testing.T) {
 		owner := drain(t, lab, gws, gws[0])
 		owner = drain(t, lab, gws, owner)
 		lab.Observe(27 * time.Second) // the paths open again
-		said := forecasts(gws[0], owner)["anna"]
-		lab.Must(said == api.Likely || said == api.Survives, "without its owner the device is said to be: %s", said)
+		forecast := forecasts(gws[0], owner)["anna"]
+		lab.Must(forecast == api.Likely || forecast == api.Survives, "the device is predicted to survive the loss of its owner: %s", forecast)
 		owner.Kill()
 		r.waitReply(lab, time.Now())
 	})
@@ -315,6 +322,7 @@ func TestLabNewPortAfterTakeover(t *testing.T) {
 	r.boot(t)
 	r.waitReply(lab, r.Started)
 	lab.Observe(2 * time.Second) // the successor gets the keys
+	// An initiation has 148 bytes, and the UDP header 8.
 	r.home.Run("nft", "table ip lose { chain input { type filter hook input priority 0; udp length 156 counter drop; }; }")
 	gws[0].Kill()
 	lab.Eventually(recoverLimit, "an initiation is lost", func() bool { return !strings.Contains(r.home.Run("nft", "list ruleset"), "packets 0") })

@@ -37,9 +37,12 @@ func TestLabRouted(t *testing.T) {
 	table.Row("the LAN's next hop", "finished", "of", "stall p50", "worst")
 	for _, c := range []struct {
 		name   string
-		holder bool
-		bar    time.Duration
-	}{{"survives", false, time.Second}, {"dies too", true, 2500 * time.Millisecond}} {
+		holder bool // the killed gateway holds the virtual address
+		target time.Duration
+	}{
+		{name: "survives", target: time.Second},
+		{name: "dies too", holder: true, target: 2500 * time.Millisecond},
+	} {
 		var stalls labtest.Durations
 		runs := size(1, 10)
 		for range runs {
@@ -48,7 +51,7 @@ func TestLabRouted(t *testing.T) {
 			}
 		}
 		table.Row(c.name, len(stalls), runs, stalls.P(.5), stalls.P(1))
-		r.lab.Measure(stalls.P(1) <= c.bar, "next hop %s: worst stall ≤ %v: %v", c.name, c.bar, stalls)
+		r.lab.Measure(stalls.P(1) <= c.target, "next hop %s: worst stall ≤ %v: %v", c.name, c.target, stalls)
 	}
 	t.Log(&table)
 }
@@ -69,15 +72,17 @@ func startRoutedRun(t *testing.T) *routedRun {
 			t.Fatal(err)
 		}
 		g.Start(append([]string{"--name", g.Name}, flags...)...)
-		if r.gws = append(r.gws, g); i == 0 {
+		r.gws = append(r.gws, g)
+		if i == 0 {
 			g.WaitReady()
 			flags = append(flags, "--key", g.Key(), "--join", g.Addr.String())
 		}
 	}
 	waitOneCluster(lab, r.gws)
-	said := r.gws[0].CLI("network", "add", "lan", virtualLAN.Masked().String()+",fd99::/64", "--via", "gw1,gw2,gw3", "--routed",
+	// The command prints the routes that the network's hosts need.
+	out := r.gws[0].CLI("network", "add", "lan", virtualLAN.Masked().String()+",fd99::/64", "--via", "gw1,gw2,gw3", "--routed",
 		"--probe", routedServer6.String())
-	for line := range strings.Lines(said) {
+	for line := range strings.Lines(out) {
 		if words := strings.Fields(line); words[0] == "ip" {
 			r.server.Run(words...)
 		}
@@ -96,7 +101,7 @@ func (r *routedRun) waitHealthy() {
 	}
 }
 
-// clientAt returns a client that the holder of the virtual address serves, or another gateway does, and that gateway.
+// clientAt returns a client and its owner. The argument says whether that owner holds the virtual address.
 func (r *routedRun) clientAt(holder bool) (*labtest.Client, *labtest.Gateway) {
 	for {
 		_, owner := owners(r.t, r.gws, r.clients)
@@ -125,8 +130,9 @@ func (r *routedRun) killDuringDownloads(c *labtest.Client, g *labtest.Gateway) (
 	r.lab.Observe(downloadTime / 2) // a second for the copy of the session
 	g.Kill()
 	all.Wait()
-	if ok = errs == [2]error{}; !ok {
-		r.t.Errorf("downloads over the death of %s: %v", g.Name, errs)
+	ok = errs == [2]error{}
+	if !ok {
+		r.t.Errorf("the downloads by IPv4 and IPv6 during the kill of %s end with %v, want no errors", g.Name, errs)
 	}
 	g.Start()
 	waitOneCluster(r.lab, r.gws)
@@ -168,7 +174,7 @@ func sendDownload(c net.Conn) {
 	_ = c.SetDeadline(time.Now().Add(recoverLimit))
 	for i := range downloadChunks {
 		if _, err := c.Write(downloadChunk(i)); err != nil {
-			return // the receiver tells
+			return // the receiver reports the failure
 		}
 		time.Sleep(downloadTime / downloadChunks)
 	}
@@ -183,8 +189,9 @@ func receiveDownload(c net.Conn) (stall time.Duration, err error) {
 		if _, err := io.ReadFull(c, got); err != nil {
 			return 0, fmt.Errorf("chunk %d: %w", i, err)
 		}
-		if stall = max(stall, time.Since(began)); !bytes.Equal(got, downloadChunk(i)) {
-			return 0, fmt.Errorf("chunk %d is another", i)
+		stall = max(stall, time.Since(began))
+		if !bytes.Equal(got, downloadChunk(i)) {
+			return 0, fmt.Errorf("chunk %d differs from what was sent", i)
 		}
 	}
 	return stall, nil

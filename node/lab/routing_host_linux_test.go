@@ -17,7 +17,8 @@ import (
 // TestLabRoutingUplinks runs a gateway whose host has two links to the internet's router.
 func TestLabRoutingUplinks(t *testing.T) {
 	lab := newLab(t)
-	router, node := lab.Node("router", labtest.Internet, 40), lab.Node("gw", 0, 0)
+	router := lab.Node("router", labtest.Internet, 40)
+	node := lab.Node("gw", 0, 0)
 	for i := 1; i <= 2; i++ {
 		link := lab.Segment(fmt.Sprint("uplink", i), netip.MustParsePrefix(fmt.Sprintf("198.18.%d.0/24", i)))
 		link.Plug(router, 1)
@@ -40,7 +41,10 @@ func TestLabRoutingUplinks(t *testing.T) {
 		do()
 		lab.Observe(time.Second)
 		changed := time.Now()
-		lab.Eventually(10*time.Second, what+": the laptop is back", func() bool { _, ok := ping.Log().FirstAfter(changed); return ok })
+		lab.Eventually(10*time.Second, what+": the laptop is back", func() bool {
+			_, ok := ping.Log().FirstAfter(changed)
+			return ok
+		})
 		gap, _ := ping.Log().Gap(began, time.Now())
 		lab.Measure(gap <= 500*time.Millisecond, "%s: longest silence ≤ 0.5 s: %v", what, gap)
 	}
@@ -56,7 +60,8 @@ func TestLabRoutingUplinks(t *testing.T) {
 func TestLabRoutingLargeTable(t *testing.T) {
 	const period = 65 * time.Second // includes the reads that are due once a minute
 	lab := newLab(t)
-	g, laptop := lab.Gateway("gw1"), lab.Node("laptop", labtest.Internet, 41)
+	g := lab.Gateway("gw1")
+	laptop := lab.Node("laptop", labtest.Internet, 41)
 	var batch strings.Builder
 	for i := range 100_000 {
 		fmt.Fprintf(&batch, "route add %d.%d.%d.0/24 via 192.0.2.254\n", 20+i>>16, i>>8&255, i&255)
@@ -77,13 +82,13 @@ func TestLabRoutingLargeTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	client := laptop.Start("connect", nil, "unshare", "--mount", "sh", "-ec", privateEtc, dir, g.Program(), "connect", "--state", filepath.Join(dir, "state"), file)
-	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { _, err := laptop.PingOnce(inner, time.Second); return err == nil })
+	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { return answersPing(laptop, inner.String()) })
 
 	g.Run("ip", "route", "add", "10.0.0.0/8", "via", "192.0.2.253")
 	lab.Eventually(recoverLimit, "the bypass follows a route that covers the branch", func() bool {
 		return strings.Contains(g.Run("ip", "route", "get", "10.20.0.2", "ipproto", "udp", "sport", "51820"), "via 192.0.2.253")
 	})
-	lab.Observe(5 * time.Second)
+	lab.Observe(5 * time.Second) // the work of the start ends
 	processes := []*labtest.Process{g.Process, client}
 	before := []labtest.Usage{g.Process.Usage(), client.Usage()}
 	lab.Observe(period)

@@ -50,10 +50,12 @@ const routerOSPF = routerBase + `protocol ospf {
 
 // daemon is a routing daemon with a file of packaging/routing.
 type daemon struct {
-	name, file, router string
-	script             string // runs the daemon with the file $0
-	programs           []string
-	bar                time.Duration // target for the longest silence
+	name     string
+	file     string // in packaging/routing
+	router   string // the router's bird.conf
+	script   string // runs the daemon with the file $0
+	programs []string
+	target   time.Duration // for the longest silence
 }
 
 const (
@@ -67,9 +69,30 @@ vtysh -f "$0"; wait`
 )
 
 var daemons = []daemon{
-	{"BIRD", "bird.conf", routerBGP, birdScript, []string{"bird"}, time.Second},
-	{"FRR", "frr.conf", routerBGP, frrScript, []string{"bird", "vtysh"}, time.Second},
-	{"OSPF", "bird-ospf.conf", routerOSPF, birdScript, []string{"bird"}, 3 * time.Second}, // BIRD computes routes once a second
+	{
+		name:     "BIRD",
+		file:     "bird.conf",
+		router:   routerBGP,
+		script:   birdScript,
+		programs: []string{"bird"},
+		target:   time.Second,
+	},
+	{
+		name:     "FRR",
+		file:     "frr.conf",
+		router:   routerBGP,
+		script:   frrScript,
+		programs: []string{"bird", "vtysh"},
+		target:   time.Second,
+	},
+	{
+		name:     "OSPF",
+		file:     "bird-ospf.conf",
+		router:   routerOSPF,
+		script:   birdScript,
+		programs: []string{"bird"},
+		target:   3 * time.Second, // BIRD computes routes once a second
+	},
 }
 
 // startDaemon runs a script with a file that has the given content, in a process namespace and with a /run of its own.
@@ -109,12 +132,18 @@ type routedPhone struct {
 
 func newRoutingRun(t *testing.T) *routingRun {
 	lab := newLab(t)
-	r := &routingRun{t: t, lab: lab, router: lab.Node("router", labtest.Internet|labtest.LAN, 40), server: lab.Host("server").ServeConnections()}
+	r := &routingRun{
+		t:      t,
+		lab:    lab,
+		router: lab.Node("router", labtest.Internet|labtest.LAN, 40),
+		server: lab.Host("server").ServeConnections(),
+	}
 	r.router.Run("sysctl", "net.ipv4.ip_forward=1")
 	r.server.Run("ip", "route", "add", "default", "via", r.router.LAN.String())
 	for i := 1; i <= 3; i++ {
 		name := fmt.Sprint("gw", i)
-		zone, node := lab.Segment(fmt.Sprint("zone", i), netip.MustParsePrefix(fmt.Sprintf("198.18.%d.0/24", i))), lab.Node(name, 0, 0)
+		zone := lab.Segment(fmt.Sprint("zone", i), netip.MustParsePrefix(fmt.Sprintf("198.18.%d.0/24", i)))
+		node := lab.Node(name, 0, 0)
 		zone.Plug(node, 2)
 		node.Run("ip", "route", "add", "default", "via", zone.Plug(r.router, 1)[0].String())
 		r.gws = append(r.gws, node.Gateway(name, 0))
@@ -127,7 +156,8 @@ func newRoutingRun(t *testing.T) *routingRun {
 func (r *routingRun) startCluster(join string, flags ...string) {
 	for i, g := range r.gws {
 		g.Start(append([]string{"--name", g.Name}, flags...)...)
-		if g.WaitReady(); i == 0 {
+		g.WaitReady()
+		if i == 0 {
 			flags = append(flags, "--key", g.Key(), "--join", join)
 		}
 	}
@@ -140,7 +170,11 @@ func (r *routingRun) startCluster(join string, flags ...string) {
 func (r *routingRun) addPhone(router *labtest.Node) {
 	name := fmt.Sprint("phone", len(r.phones)+1)
 	conf := r.gws[0].AddDevice(name, "--for", []string{"ios", "android"}[len(r.phones)/2%2])
-	p := &routedPhone{r.lab.Home(name, labtest.PortKept), conf.Addresses[0].Addr(), len(r.phones)%2 == 0}
+	p := &routedPhone{
+		home:    r.lab.Home(name, labtest.PortKept),
+		inner:   conf.Addresses[0].Addr(),
+		passive: len(r.phones)%2 == 0,
+	}
 	if router != nil {
 		routeFromHome(p.home, sharedAddress, router)
 	}
@@ -189,7 +223,8 @@ func (r *routingRun) waitVerdict(want bool) (because string) {
 			o, _ = api.ShowOverview.Call(r.t.Context(), client, "", nil)
 			return o.Because != "" && o.CanLoseOne == want && !o.Unknown
 		}) {
-			r.t.Fatalf("%s: can lose any one gateway: %v, because %s", g.Name, o.CanLoseOne, o.Because)
+			r.t.Fatalf("the overview of %s has CanLoseOne = %v and Unknown = %v because %q, want %v and false",
+				g.Name, o.CanLoseOne, o.Unknown, o.Because, want)
 		}
 		because = o.Because
 	}
@@ -200,13 +235,14 @@ func (r *routingRun) waitVerdict(want bool) (because string) {
 func (r *routingRun) wantNoComplaints() {
 	r.t.Helper()
 	for _, g := range r.gws {
-		var said string
-		r.lab.Must(r.lab.Within(20*time.Second, func() bool {
-			said, _ = g.TryCLI("doctor")
-			return said != "" && !strings.Contains("\n"+said, "\nwarn") && !strings.Contains("\n"+said, "\nfail")
-		}), "the doctor of %s has no complaint", g.Name)
+		var out string
+		quiet := r.lab.Within(20*time.Second, func() bool {
+			out, _ = g.TryCLI("doctor")
+			return out != "" && !strings.Contains("\n"+out, "\nwarn") && !strings.Contains("\n"+out, "\nfail")
+		})
+		r.lab.Must(quiet, "the doctor of %s has no complaint", g.Name)
 		if r.t.Failed() {
-			r.t.Fatal(said)
+			r.t.Fatalf("doctor at %s:\n%s", g.Name, out)
 		}
 	}
 }
@@ -237,7 +273,10 @@ func (r *routingRun) during(what string, fault func()) (gaps labtest.Durations) 
 	r.lab.Observe(2 * time.Second)
 	ended := time.Now()
 	for i, ping := range pings {
-		r.lab.Eventually(recoverLimit, fmt.Sprintf("%s: phone%d is back", what, i+1), func() bool { _, ok := ping.Log().FirstAfter(ended); return ok })
+		r.lab.Eventually(recoverLimit, fmt.Sprintf("%s: phone%d is back", what, i+1), func() bool {
+			_, ok := ping.Log().FirstAfter(ended)
+			return ok
+		})
 		until := time.Now()
 		gap, _ := ping.Stop().Gap(began, until)
 		gaps = append(gaps, gap)
@@ -247,7 +286,7 @@ func (r *routingRun) during(what string, fault func()) (gaps labtest.Durations) 
 	return gaps
 }
 
-// TestLabRoutingDaemons lets the gateway of a phone fail in four ways, and come back.
+// TestLabRoutingDaemons lets the gateway of a phone fail in five ways, and come back.
 func TestLabRoutingDaemons(t *testing.T) {
 	for _, d := range daemons {
 		t.Run(d.name, func(t *testing.T) {
@@ -269,8 +308,9 @@ func TestLabRoutingDaemons(t *testing.T) {
 			}
 			t.Log(r.waitVerdict(true))
 			r.wantNoComplaints()
-			r.runFaults(d.bar)
+			r.runFaults(d.target)
 
+			// All gateways leave but a drained gateway.
 			r.gws[0].CLI("drain")
 			r.gws[1].Stop()
 			r.waitHops(1, 2)
@@ -280,40 +320,84 @@ func TestLabRoutingDaemons(t *testing.T) {
 	}
 }
 
-func (r *routingRun) runFaults(bar time.Duration) {
+// runFaults applies each fault to the first phone's entry gateway, and repairs it. The target is for the longest silence.
+func (r *routingRun) runFaults(target time.Duration) {
 	const freeze = 6 * time.Second
 	var g *labtest.Gateway
-	var zone string
-	restart := func() { g.Start(); g.WaitReady() }
-	var table labtest.Table
-	table.Row("fault", "longest silence of each phone", "when the gateway returns")
-	for _, c := range []struct {
+	var zone string // the router's interface towards g
+	restart := func() {
+		g.Start()
+		g.WaitReady()
+	}
+	faults := []struct {
 		name          string
 		fault, repair func()
-		bar           time.Duration
+		extra         time.Duration // of silence, beyond the target
 	}{
-		{"kill", func() { g.Kill(); r.waitHops(2, 2) }, restart, bar},
-		{"silent host", func() {
-			r.router.Run("nft", "table inet cut { chain a { type filter hook prerouting priority 0; iifname "+zone+" drop; }; "+
-				"chain b { type filter hook postrouting priority 0; oifname "+zone+" drop; }; }")
-			r.waitHops(2, 2)
-		}, func() { r.router.Run("nft", "delete table inet cut") }, bar},
-		{"drain", func() { g.CLI("drain"); r.waitHops(2, 3) }, func() { g.CLI("drain", "--undo") }, bar},
-		{"stop", func() { g.Stop(); r.waitHops(2, 2) }, restart, bar},
-		// The routes stay until the process ends, as by systemd's watchdog.
-		{"freeze", func() { g.Freeze(); r.lab.Observe(freeze); r.waitHops(2, 3); g.Kill() }, restart, freeze + bar + time.Second},
-	} {
+		{
+			name: "kill",
+			fault: func() {
+				g.Kill()
+				r.waitHops(2, 2)
+			},
+			repair: restart,
+		},
+		{
+			name: "silent host",
+			fault: func() {
+				r.router.Run("nft", "table inet cut { chain a { type filter hook prerouting priority 0; iifname "+zone+" drop; }; "+
+					"chain b { type filter hook postrouting priority 0; oifname "+zone+" drop; }; }")
+				r.waitHops(2, 2)
+			},
+			repair: func() { r.router.Run("nft", "delete table inet cut") },
+		},
+		{
+			name: "drain",
+			fault: func() {
+				g.CLI("drain")
+				r.waitHops(2, 3)
+			},
+			repair: func() { g.CLI("drain", "--undo") },
+		},
+		{
+			name: "stop",
+			fault: func() {
+				g.Stop()
+				r.waitHops(2, 2)
+			},
+			repair: restart,
+		},
+		{
+			name: "freeze",
+			fault: func() {
+				g.Freeze()
+				r.lab.Observe(freeze)
+				r.waitHops(2, 3) // the routes stay until the process ends, as by systemd's watchdog
+				g.Kill()
+			},
+			repair: restart,
+			extra:  freeze + time.Second,
+		},
+	}
+	var table labtest.Table
+	table.Row("fault", "longest silence of each phone", "when the gateway returns")
+	for _, c := range faults {
 		i := r.entryOf(r.phones[0])
-		g, zone = r.gws[i], fmt.Sprint("zone", i+1)
+		g = r.gws[i]
+		zone = fmt.Sprint("zone", i+1)
 		gaps := r.during(c.name, c.fault)
-		back := r.during("after "+c.name, func() { c.repair(); waitOneCluster(r.lab, r.gws); r.waitHops(3, 3) })
+		back := r.during("after "+c.name, func() {
+			c.repair()
+			waitOneCluster(r.lab, r.gws)
+			r.waitHops(3, 3)
+		})
 		var each []time.Duration
 		for _, gap := range gaps {
 			each = append(each, labtest.Round(gap))
 		}
 		table.Row(c.name, fmt.Sprint(each), labtest.Round(back.P(1)))
-		r.lab.Measure(gaps.P(1) <= c.bar, "%s: longest silence ≤ %v: %v", c.name, c.bar, gaps)
-		r.lab.Measure(back.P(1) <= bar, "after %s: longest silence ≤ %v: %v", c.name, bar, back)
+		r.lab.Measure(gaps.P(1) <= target+c.extra, "%s: longest silence ≤ %v: %v", c.name, target+c.extra, gaps)
+		r.lab.Measure(back.P(1) <= target, "after %s: longest silence ≤ %v: %v", c.name, target, back)
 	}
 	r.t.Log(&table)
 }
@@ -329,7 +413,8 @@ func TestLabRoutingLearned(t *testing.T) {
 		startDaemon(t, g.Node, birdScript, shipped(t, "bird-ospf.conf", "198.18.1.", fmt.Sprintf("198.18.%d.", i+1), "eth0", fmt.Sprint("zone", i+1),
 			"ospf_tag != TAG", "true"))
 	}
-	g, pool6 := r.gws[1], r.gws[0].AddDevice("laptop").Addresses[1].Addr()
+	g := r.gws[1]
+	pool6 := r.gws[0].AddDevice("laptop").Addresses[1].Addr()
 	g.Stop()
 	r.lab.Eventually(recoverLimit, "the host has learned the pool and the branch", func() bool {
 		learned := g.Run("ip", "route", "show", "proto", "bird")

@@ -22,7 +22,8 @@ func TestLabServiceUser(t *testing.T) {
 	if ambient == nil {
 		t.Fatal("the unit has no user of its own with ambient capabilities")
 	}
-	g, host := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534), lab.Host("host")
+	g := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", nobody)
+	host := lab.Host("host")
 	g.Capabilities = strings.Fields(strings.ReplaceAll(strings.ToLower(string(ambient[1])), "cap_", ""))
 	g.Run("nft", "-f", "../../vpn/kernel/testdata/firewalld.nft")
 	g.Run("ip", "route", "add", "blackhole", "10.77.0.0/24")

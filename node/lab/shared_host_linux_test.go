@@ -39,7 +39,7 @@ type sharedHost struct {
 	arrived  sync.Map // the source address of each datagram, by its payload
 }
 
-// TestLabSharedHost runs other programs on a gateway's host. Their flows have the same fate without a gateway, and with
+// TestLabSharedHost runs other programs on a gateway's host. Their flows pass or are lost alike without a gateway, and with
 // a gateway that starts before or after the program, stops, and starts again.
 func TestLabSharedHost(t *testing.T) {
 	patient(t)
@@ -55,7 +55,7 @@ func TestLabSharedHost(t *testing.T) {
 			p.start(h)
 			var dropped []hostFlow
 			for _, f := range p.transit {
-				dropped = append(dropped, hostFlow{f.from, f.to, lost})
+				dropped = append(dropped, hostFlow{from: f.from, to: f.to, seen: lost})
 			}
 			h.expectThroughRestart(p, dropped)
 		})
@@ -72,12 +72,12 @@ func TestLabSharedHost(t *testing.T) {
 func TestLabSharedHostReportsDrops(t *testing.T) {
 	h := newSharedHost(t, nil)
 	h.startGateway(hostProgram{})
-	h.expect("probes", []hostFlow{{"neighbour", serverLAN, lost}})
+	h.expect("probes", []hostFlow{{from: "neighbour", to: serverLAN, seen: lost}})
 	h.expectNoDropsReported()
 
 	h.addGuest("host", "tun0", "client", "10.8.0.2/24", "10.8.0.1")
 	h.sh("host", "ip address add 10.8.0.1/24 dev tun0; sysctl -qw net.ipv4.ip_forward=1")
-	h.expect("with the default", []hostFlow{{"client", serverLAN, lost}})
+	h.expect("with the default", []hostFlow{{from: "client", to: serverLAN, seen: lost}})
 	waitPrints(t, h.lab, h.gateway, "status", "drops packets from tun0 to eth1")
 	waitPrints(t, h.lab, h.gateway, "status", "--forwarding all")
 	var rules []struct {
@@ -92,7 +92,7 @@ func TestLabSharedHostReportsDrops(t *testing.T) {
 	h.gateway.Stop()
 	h.gateway.Start("--forwarding", "all")
 	h.gateway.WaitReady()
-	h.expect("after the hint", []hostFlow{{"client", serverLAN, "10.8.0.2"}})
+	h.expect("after the hint", []hostFlow{{from: "client", to: serverLAN, seen: "10.8.0.2"}})
 	h.expectNoDropsReported()
 }
 
@@ -183,7 +183,10 @@ func (h *sharedHost) serve(name string, n *labtest.Node) {
 			h.t.Fatal(err)
 		}
 		socket := n.ListenUDP(at)
-		h.t.Cleanup(func() { listener.Close(); socket.Close() })
+		h.t.Cleanup(func() {
+			listener.Close()
+			socket.Close()
+		})
 		wg.Go(func() {
 			for c, err := listener.Accept(); err == nil; c, err = listener.Accept() {
 				fmt.Fprint(c, c.RemoteAddr().(*net.TCPAddr).IP)
@@ -239,7 +242,7 @@ func (h *sharedHost) expectNoDropsReported() {
 	}
 }
 
-// expect checks the fate of flows. It first waits for those that must arrive, because the gateway takes a moment to
+// expect checks what the destinations of flows see. It first waits for the flows that must arrive, because the gateway takes a moment to
 // notice a new interface. A flow that must be lost has one try.
 func (h *sharedHost) expect(when string, lists ...[]hostFlow) {
 	h.t.Helper()

@@ -23,7 +23,7 @@ type hostProgram struct {
 	flags  []string // of the gateway
 	routed string   // a routed network of the gateway; "": none
 
-	foreign []hostFlow // have the same fate with and without a gateway
+	foreign []hostFlow // pass or are lost alike with and without a gateway
 	// pass only because the program makes the host a router for everybody, and so not if the gateway was first
 	transit []hostFlow
 	devices []hostFlow // exist only with a gateway
@@ -36,10 +36,10 @@ var hostPrograms = []hostProgram{
 		flags:   []string{"--open-firewall"},
 		foreign: dockerFlows,
 		devices: []hostFlow{
-			{"device", hostLAN + ":8080", "device"},
-			{"device", serverLAN, hostLAN},
-			{"web as " + otherDevice, "172.17.0.3", lost},
-			{"web as " + otherDevice, serverLAN, lost},
+			{from: "device", to: hostLAN + ":8080", seen: "device"},
+			{from: "device", to: serverLAN, seen: hostLAN},
+			{from: "web as " + otherDevice, to: "172.17.0.3", seen: lost},
+			{from: "web as " + otherDevice, to: serverLAN, seen: lost},
 		},
 	},
 	{
@@ -49,45 +49,45 @@ var hostPrograms = []hostProgram{
 		routed:  "172.17.0.0/16",
 		foreign: dockerFlows,
 		devices: []hostFlow{
-			{"device", hostLAN + ":8080", "device"},
-			{"device", "172.17.0.2", "device"},
-			{"web", "device", "172.17.0.2"},
+			{from: "device", to: hostLAN + ":8080", seen: "device"},
+			{from: "device", to: "172.17.0.2", seen: "device"},
+			{from: "web", to: "device", seen: "172.17.0.2"},
 		},
 	},
 	{
 		name:  "k3s",
 		start: startK3s,
 		foreign: []hostFlow{
-			{"remote", "10.42.0.2", "10.42.1.2"},
-			{"server", "10.42.0.2", "10.42.1.0"},
-			{"pod", "10.42.1.2", "10.42.0.2"},
-			{"pod", "10.42.0.3", "10.42.0.2"},
-			{"pod", "10.43.0.10", "10.42.0.2"},
-			{"pod", neighbourPublic, hostPublic},
-			{"neighbour", hostPublic + ":30080", "10.42.0.0"},
+			{from: "remote", to: "10.42.0.2", seen: "10.42.1.2"},
+			{from: "server", to: "10.42.0.2", seen: "10.42.1.0"},
+			{from: "pod", to: "10.42.1.2", seen: "10.42.0.2"},
+			{from: "pod", to: "10.42.0.3", seen: "10.42.0.2"},
+			{from: "pod", to: "10.43.0.10", seen: "10.42.0.2"},
+			{from: "pod", to: neighbourPublic, seen: hostPublic},
+			{from: "neighbour", to: hostPublic + ":30080", seen: "10.42.0.0"},
 		},
-		transit: []hostFlow{{"neighbour", serverLAN, neighbourPublic}},
+		transit: []hostFlow{{from: "neighbour", to: serverLAN, seen: neighbourPublic}},
 		devices: []hostFlow{
-			{"device", "10.42.0.2", "device"},
-			{"device", "10.43.0.10", "10.42.0.1"}, // kube-proxy masquerades
-			{"pod as " + otherDevice, "10.42.0.3", lost},
+			{from: "device", to: "10.42.0.2", seen: "device"},
+			{from: "device", to: "10.43.0.10", seen: "10.42.0.1"}, // kube-proxy masquerades
+			{from: "pod as " + otherDevice, to: "10.42.0.3", seen: lost},
 		},
 	},
 	{
 		name:  "libvirt",
 		start: startLibvirt,
 		foreign: []hostFlow{
-			{"hidden", serverLAN, hostLAN},
-			{"hidden", "192.168.122.3", "192.168.122.2"},
-			{"neighbour", "192.168.122.2", lost},
-			{"server", "192.168.100.2", serverLAN},
-			{"routed", serverLAN, "192.168.100.2"},
+			{from: "hidden", to: serverLAN, seen: hostLAN},
+			{from: "hidden", to: "192.168.122.3", seen: "192.168.122.2"},
+			{from: "neighbour", to: "192.168.122.2", seen: lost},
+			{from: "server", to: "192.168.100.2", seen: serverLAN},
+			{from: "routed", to: serverLAN, seen: "192.168.100.2"},
 		},
-		transit: []hostFlow{{"neighbour", serverLAN, neighbourPublic}},
+		transit: []hostFlow{{from: "neighbour", to: serverLAN, seen: neighbourPublic}},
 		devices: []hostFlow{
-			{"device", "192.168.100.2", "device"},
-			{"device", "192.168.122.2", lost}, // libvirt rejects it
-			{"routed as " + otherDevice, serverLAN, lost},
+			{from: "device", to: "192.168.100.2", seen: "device"},
+			{from: "device", to: "192.168.122.2", seen: lost}, // libvirt rejects it
+			{from: "routed as " + otherDevice, to: serverLAN, seen: lost},
 		},
 	},
 	{
@@ -96,51 +96,54 @@ var hostPrograms = []hostProgram{
 		start:   startProxmox,
 		foreign: proxmoxFlows,
 		devices: []hostFlow{
-			{"device", "198.51.100.60", hostLAN},
-			{"guarded as " + otherDevice, serverLAN, lost},
+			{from: "device", to: "198.51.100.60", seen: hostLAN},
+			{from: "guarded as " + otherDevice, to: serverLAN, seen: lost},
 		},
 	},
 	{
-		name:   "Proxmox in a routed network",
-		boot:   bootProxmox,
-		start:  func(h *sharedHost) { startProxmox(h); addOtherExit(h) },
+		name: "Proxmox in a routed network",
+		boot: bootProxmox,
+		start: func(h *sharedHost) {
+			startProxmox(h)
+			addOtherExit(h)
+		},
 		routed: "198.51.100.0/24",
 		foreign: append([]hostFlow{
-			{"exit as " + otherDevice, "198.51.100.60", otherDevice},
-			{"exit as " + otherDevice, "198.51.100.61", otherDevice},
-			{"guarded", otherDevice, "198.51.100.60"},
+			{from: "exit as " + otherDevice, to: "198.51.100.60", seen: otherDevice},
+			{from: "exit as " + otherDevice, to: "198.51.100.61", seen: otherDevice},
+			{from: "guarded", to: otherDevice, seen: "198.51.100.60"},
 		}, proxmoxFlows...),
 		devices: []hostFlow{
-			{"device", "198.51.100.60", "device"},
-			{"device", "198.51.100.60:8", lost}, // the machine's firewall drops it
-			{"device", "198.51.100.61", "device"},
-			{"device", serverLAN, "device"},
-			{"guarded", "device", "198.51.100.60"},
-			{"neighbour as " + otherDevice, "198.51.100.60", lost},
+			{from: "device", to: "198.51.100.60", seen: "device"},
+			{from: "device", to: "198.51.100.60:8", seen: lost}, // the machine's firewall drops it
+			{from: "device", to: "198.51.100.61", seen: "device"},
+			{from: "device", to: serverLAN, seen: "device"},
+			{from: "guarded", to: "device", seen: "198.51.100.60"},
+			{from: "neighbour as " + otherDevice, to: "198.51.100.60", seen: lost},
 		},
 	},
 	{
 		name:  "SNAT rule",
 		start: startSNAT,
 		foreign: []hostFlow{
-			{"host", serverLAN, hostLAN},
-			{"neighbour", serverLAN, lost},
+			{from: "host", to: serverLAN, seen: hostLAN},
+			{from: "neighbour", to: serverLAN, seen: lost},
 		},
 		devices: []hostFlow{
-			{"device", serverLAN, "198.51.100.101"},
-			{"device", "203.0.113.40", hostPublic},
+			{from: "device", to: serverLAN, seen: "198.51.100.101"},
+			{from: "device", to: "203.0.113.40", seen: hostPublic},
 		},
 	},
 }
 
 var dockerFlows = []hostFlow{
-	{"web", serverLAN, hostLAN},
-	{"web", "172.17.0.3", "172.17.0.2"},
-	{"web", "172.18.0.2", lost},
-	{"other", neighbourPublic, hostPublic},
-	{"neighbour", hostPublic + ":8080", neighbourPublic},
-	{"neighbour", "172.17.0.3", lost},
-	{"neighbour", serverLAN, lost},
+	{from: "web", to: serverLAN, seen: hostLAN},
+	{from: "web", to: "172.17.0.3", seen: "172.17.0.2"},
+	{from: "web", to: "172.18.0.2", seen: lost},
+	{from: "other", to: neighbourPublic, seen: hostPublic},
+	{from: "neighbour", to: hostPublic + ":8080", seen: neighbourPublic},
+	{from: "neighbour", to: "172.17.0.3", seen: lost},
+	{from: "neighbour", to: serverLAN, seen: lost},
 }
 
 // startDocker follows Docker 27, which closes the chain FORWARD only if it switches forwarding on itself.
@@ -217,13 +220,13 @@ func startLibvirt(h *sharedHost) {
 }
 
 var proxmoxFlows = []hostFlow{
-	{"server", "198.51.100.60", serverLAN},
-	{"server", "198.51.100.60:8", lost},
-	{"server", "198.51.100.61", serverLAN},
-	{"guarded", serverLAN, "198.51.100.60"},
-	{"guarded", "198.51.100.61", "198.51.100.60"},
-	{"neighbour", "198.51.100.61", lost},
-	{"server", "10.60.0.61", lost}, // a second subnet on the bridge
+	{from: "server", to: "198.51.100.60", seen: serverLAN},
+	{from: "server", to: "198.51.100.60:8", seen: lost},
+	{from: "server", to: "198.51.100.61", seen: serverLAN},
+	{from: "guarded", to: serverLAN, seen: "198.51.100.60"},
+	{from: "guarded", to: "198.51.100.61", seen: "198.51.100.60"},
+	{from: "neighbour", to: "198.51.100.61", seen: lost},
+	{from: "server", to: "10.60.0.61", seen: lost}, // a second subnet on the bridge
 }
 
 // bootProxmox moves the host's address on the LAN to a bridge, which is an uplink.

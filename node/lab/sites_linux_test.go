@@ -23,7 +23,7 @@ import (
 type threeSites struct {
 	t        *testing.T
 	lab      *labtest.Lab
-	root     bool
+	root     bool // the gateways run as root, and so with a TUN
 	gateways map[string]*labtest.Gateway
 	running  []*labtest.Gateway
 	clients  map[string]*labtest.Client
@@ -41,7 +41,7 @@ type end struct {
 	addresses []netip.Addr
 	selectors []string // the words of rules that stand for it
 	kind      endKind
-	gateway   string // of an unnamed host: the one that reaches it
+	gateway   string // of an unnamed host: the gateway that reaches the host
 }
 
 type endKind int
@@ -56,7 +56,12 @@ const (
 
 var (
 	companyDevices = []struct{ name, tag string }{
-		{"anna", "admin"}, {"bert", "helpdesk"}, {"carl", "helpdesk"}, {"dora", ""}, {"printer", "office"}, {"branch", "office"},
+		{name: "anna", tag: "admin"},
+		{name: "bert", tag: "helpdesk"},
+		{name: "carl", tag: "helpdesk"},
+		{name: "dora"},
+		{name: "printer", tag: "office"},
+		{name: "branch", tag: "office"},
 	}
 	metadata = netip.MustParseAddr("169.254.169.254")
 )
@@ -69,8 +74,12 @@ func companyLAN(n int) ([]netip.Prefix, string) {
 
 func newThreeSites(t *testing.T, root bool) *threeSites {
 	c := &threeSites{
-		t: t, lab: newLab(t), root: root, gateways: map[string]*labtest.Gateway{}, clients: map[string]*labtest.Client{},
-		rules: map[string]companyRule{},
+		t:        t,
+		lab:      newLab(t),
+		root:     root,
+		gateways: map[string]*labtest.Gateway{},
+		clients:  map[string]*labtest.Client{},
+		rules:    map[string]companyRule{},
 	}
 	c.addSites()
 	for _, name := range []string{"berlin", "paris", "rome"} {
@@ -107,7 +116,10 @@ func (c *threeSites) addLAN(n int, host *end) *labtest.Segment {
 }
 
 func (c *threeSites) addSites() {
-	uid := map[bool]int{true: 0, false: 65534}[c.root]
+	uid := nobody
+	if c.root {
+		uid = 0
+	}
 	servers := c.addLAN(99, &end{name: "server", kind: endNamed, selectors: []string{"network:servers"}})
 	c.add(&end{name: "metadata", kind: endMetadata, addresses: []netip.Addr{metadata}, selectors: []string{metadata.String()}})
 	for i, name := range []string{"berlin", "paris", "rome", "rome2"} {
@@ -152,7 +164,11 @@ func (c *threeSites) join(name string) {
 	c.lab.Eventually(recoverLimit, "the first gateway has the entry of "+name, func() bool {
 		return strings.Contains(c.cli("gateway", "list", "--json"), g.Public().String())
 	})
-	if got, want := g.Status().Dataplane, map[bool]string{true: "tun", false: "userspace"}[c.root]; got != want {
+	want := "userspace"
+	if c.root {
+		want = "tun"
+	}
+	if got := g.Status().Dataplane; got != want {
 		c.t.Fatalf("%s has the data plane %q, want %q", name, got, want)
 	}
 }
@@ -166,9 +182,11 @@ func (c *threeSites) addDevices() {
 	_, behind := companyLAN(20)
 	waitOneCluster(c.lab, c.running)
 	for i, d := range companyDevices {
-		e, flags := &end{name: d.name, selectors: []string{d.name, "devices"}}, []string{}
+		e := &end{name: d.name, selectors: []string{d.name, "devices"}}
+		var flags []string
 		if d.tag != "" {
-			e.selectors, flags = append(e.selectors, "tag:"+d.tag), append(flags, "--tag", d.tag)
+			e.selectors = append(e.selectors, "tag:"+d.tag)
+			flags = append(flags, "--tag", d.tag)
 		}
 		if d.name == "branch" {
 			flags = append(flags, "--networks", behind)

@@ -10,6 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
+
 	"gatemesh/node/lab/labtest"
 )
 
@@ -27,45 +30,42 @@ func TestLabVersions(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	logged := func(g *labtest.Gateway, text string) {
+	waitLogged := func(g *labtest.Gateway, text string) {
 		t.Helper()
 		lab.Eventually(recoverLimit, g.Name+" logs "+text, func() bool { return strings.Contains(g.Process.Log(), text) })
 	}
 
+	// The next version founds the cluster, and this version joins.
 	a.Start("--name", "a")
 	a.WaitReady()
 	write(a, "blue")
-	logged(a, `msg="next is written" value=blue`)
+	waitLogged(a, `msg="next is written" value=blue`)
 	b.Start("--name", "b", "--key", a.Key(), "--join", a.Addr.String())
 	b.WaitReady()
 	a.AddDevice("from-next")
 	b.AddDevice("from-now")
-	two := func(g *labtest.Gateway) {
+	waitBothDevices := func(g *labtest.Gateway) {
 		t.Helper()
 		lab.Eventually(recoverLimit, g.Name+" has what both wrote", func() bool { return len(g.Devices()) == 2 })
 	}
-	two(a)
-	two(b)
+	waitBothDevices(a)
+	waitBothDevices(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
 			return g.Name == "b" && g.Protocol == 7 && g.Format == 1
 		})
 	})
-	if s := a.Status(); s.Protocol != "7-8" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
-		t.Errorf("a: %+v", s)
-	}
-	if s := b.Status(); s.Protocol != "7" || s.Format != 1 || len(s.Older) > 0 {
-		t.Errorf("b: %+v", s)
-	}
+	wantVersions(t, a, versions{Protocol: "7-8", Format: 2, Older: []string{"b"}})
+	wantVersions(t, b, versions{Protocol: "7", Format: 1})
 	write(a, "green")
-	logged(a, "which is not understood by b")
+	waitLogged(a, "which is not understood by b")
 
 	// Unknown records pass through this version.
 	a.Stop()
 	c.Start("--name", "c", "--key", b.Key(), "--join", b.Addr.String())
 	c.WaitReady()
-	logged(c, `msg="next is known" all="next blue, gateway blue, setting blue"`)
-	two(c)
+	waitLogged(c, `msg="next is known" all="next blue, gateway blue, setting blue"`)
+	waitBothDevices(c)
 
 	// An update and a downgrade.
 	b.Stop()
@@ -74,8 +74,8 @@ func TestLabVersions(t *testing.T) {
 	b.WaitReady()
 	a.Start()
 	a.WaitReady()
-	logged(a, `msg="next is written" value=green`)
-	logged(c, `msg="next is known" all="next green, gateway green, setting green"`)
+	waitLogged(a, `msg="next is written" value=green`)
+	waitLogged(c, `msg="next is known" all="next green, gateway green, setting green"`)
 	lab.Eventually(recoverLimit, "a link that talks the new version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 8 })
 	})
@@ -83,11 +83,27 @@ func TestLabVersions(t *testing.T) {
 	b.Update(false)
 	b.Start()
 	b.WaitReady()
-	two(b)
+	waitBothDevices(b)
 	if s := b.Status(); s.Format != 1 {
-		t.Errorf("b: %+v", s)
+		t.Errorf("after the downgrade b has the format %d, want 1", s.Format)
 	}
 	write(c, "red")
-	logged(c, "which is not understood by b")
+	waitLogged(c, "which is not understood by b")
 	lab.Observe(100 * time.Millisecond)
+}
+
+// versions is a part of a gateway's status.
+type versions struct {
+	Protocol string
+	Format   int
+	Older    []string // the names of the gateways with an older version
+}
+
+func wantVersions(t *testing.T, g *labtest.Gateway, want versions) {
+	t.Helper()
+	s := g.Status()
+	got := versions{Protocol: s.Protocol, Format: s.Format, Older: s.Older}
+	if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" {
+		t.Errorf("status of %s (-want +got):\n%s", g.Name, diff)
+	}
 }

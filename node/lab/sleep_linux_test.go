@@ -19,7 +19,8 @@ func TestLabSleep(t *testing.T) {
 		t.Skip("it sleeps for ten minutes; use -lab.full")
 	}
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	clients := addClients(t, lab, gws[0], 6)
 	conns := make([]net.Conn, len(clients))
 	for i, c := range clients {
@@ -38,7 +39,7 @@ func TestLabSleep(t *testing.T) {
 		c.Process.Signal(syscall.SIGSTOP)
 	}
 	lab.Observe(10 * time.Minute)
-	for _, i := range []int{5, 0, 3, 1, 4, 2} {
+	for _, i := range []int{5, 0, 3, 1, 4, 2} { // not in the order in which they connected
 		clients[i].Process.Signal(syscall.SIGCONT)
 		_ = conns[i].SetDeadline(time.Now().Add(recoverLimit))
 		_, err := conns[i].Write([]byte("x"))

@@ -96,7 +96,7 @@ func (s cloudSite) expectNoFalseAlarm() {
 	s.awaitHealthy()
 	for _, g := range s.gws {
 		if strings.Contains(g.Process.Log(), "does not answer the source address") {
-			s.t.Errorf("%s warns during a rolling update", g.Name)
+			s.t.Errorf("%s warns of its source address during a rolling update, want no warning", g.Name)
 		}
 	}
 }
@@ -128,7 +128,8 @@ func (s cloudSite) servingOne(gws []*labtest.Gateway) *labtest.Gateway {
 // forEachProbe runs a test for IPv4 by ping and IPv6 by TCP, or for all four kinds of probe.
 func forEachProbe(t *testing.T, test func(s cloudSite, virtual netip.Prefix)) {
 	for i := range size(2, 4) {
-		family, byTCP := i%2, i == 1 || i == 2
+		family := i % 2
+		byTCP := i == 1 || i == 2
 		t.Run(fmt.Sprintf("%s, TCP %t", serverPrefixes[family], byTCP), func(t *testing.T) {
 			patient(t)
 			test(newCloudSite(t, family, byTCP), natAddresses[family])

@@ -14,7 +14,8 @@ import (
 // Then its gateway is killed.
 func TestLabSpeedLimit(t *testing.T) {
 	lab := newLab(t)
-	gws, server := threeGateways(t, lab), lab.Host("server")
+	gws := threeGateways(t, lab)
+	server := lab.Host("server")
 	clients := addClients(t, lab, gws[0], 1)
 	connect(t, lab, clients)
 	c := clients[0]
@@ -26,13 +27,13 @@ func TestLabSpeedLimit(t *testing.T) {
 	}
 
 	gws[1].CLI("device", "set", c.Name, "--download-limit", "20M", "--upload-limit", "2M")
-	lab.Observe(time.Second)
+	lab.Observe(time.Second) // the owner gets the change
 	measure("own", "cubic", 20, 2)
 
 	gws[1].CLI("device", "set", c.Name, "--download-limit", "none", "--upload-limit", "none", "--tag", "guest")
 	gws[1].CLI("cluster", "set", "download-limits", "guest=2M")
 	gws[1].CLI("cluster", "set", "upload-limits", "guest=20M")
-	lab.Observe(time.Second)
+	lab.Observe(time.Second) // the owner gets the change
 	measure("tag", "cubic", 2, 20)
 
 	_, owner := owners(t, gws, clients)
@@ -69,7 +70,8 @@ func limitedStream(t *testing.T, lab *labtest.Lab, table *labtest.Table, c *labt
 	if err != nil {
 		t.Fatal(err)
 	}
-	share, gain := s.Bits/1e6/limit, func(q float64) time.Duration { return loaded.P(q) - idle.P(.5) }
+	share := s.Bits / 1e6 / limit
+	gain := func(q float64) time.Duration { return loaded.P(q) - idle.P(.5) }
 	table.Row(when, direction, congestion, limit, fmt.Sprintf("%.1f %%", 100*share), s.Retransmits, gain(.5), gain(.95), gain(1), lost)
 	what := fmt.Sprintf("%s, %s at %v Mb/s", when, direction, limit)
 	lab.Must(share <= 1.05, "%s: TCP gets at most 105 %%: %.1f", what, 100*share)

@@ -33,8 +33,9 @@ func TestLabSplit(t *testing.T) {
 	c := newCrowd(lab, gws[0], size(6, 20))
 	c.up(t, time.Second, pingEvery)
 	gws[0].CLI("device", "add", "contested")
-	lab.Observe(time.Second)
+	lab.Observe(time.Second) // all gateways get the device
 
+	// The split.
 	begin := time.Now()
 	lab.Cut(nodesOf(left), nodesOf(right))
 	seen := lab.Eventually(recoverLimit, "two clusters", func() bool { return sideSees(left) && sideSees(right) })
@@ -43,6 +44,8 @@ func TestLabSplit(t *testing.T) {
 	left[1].CLI("device", "rename", "contested", "left")
 	right[1].CLI("device", "rename", "contested", "right")
 	lab.Observe(time.Until(begin.Add(size(15*time.Second, 2*time.Minute))))
+
+	// The sides meet again.
 	lab.Heal()
 	healed := time.Now()
 	took := waitOneCluster(lab, gws)
@@ -129,8 +132,11 @@ func TestLabOneWay(t *testing.T) {
 	table.Row("for", "given up", "devices moved", "longest silence", "pings lost", "one cluster after")
 	table.Row(healed.Sub(at), deaths, moves, gaps.P(1), lost, took)
 	t.Log(&table)
-	if deaths > 0 || moves > 0 {
-		t.Errorf("%d gateways were given up, %d devices moved", deaths, moves)
+	if deaths > 0 {
+		t.Errorf("%d gateways were given up, want none", deaths)
+	}
+	if moves > 0 {
+		t.Errorf("%d devices moved, want none", moves)
 	}
 	lab.Must(lost == 0, "0 pings lost: %d", lost)
 }
@@ -163,7 +169,8 @@ func TestLabBlockedMeshPort(t *testing.T) {
 func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	lab := newLab(t)
 	gws := gatewaysOf(t, lab, 4)
-	blocked, hook := gws[3], newWebhook(t, lab, gws[0])
+	blocked := gws[3]
+	hook := newWebhook(t, lab, gws[0])
 	gws[0].CLI("cluster", "set", "rebalance", "off") // so that only the block moves devices
 	if role == "standby" {
 		gws[0].CLI("gateway", "set", blocked.Name, "--role", "standby")
@@ -173,7 +180,10 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	c.up(t, time.Second, 2*pingEvery)
 	lab.Observe(6 * time.Second) // the second handshake of some stock clients
 	owner, _ := c.owners(t, gws)
-	began, moved := time.Now(), map[int]bool{}
+
+	// The first block.
+	began := time.Now()
+	moved := map[int]bool{} // by the device's index
 	heal := blockMesh(blocked, hooks)
 	for time.Since(began) < *blockedFor {
 		lab.Observe(200 * time.Millisecond)
@@ -197,8 +207,9 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	slices.Sort(alerts)
 	lab.Must(len(moved) == 0, "no device moves: %d", len(moved))
 	lab.Must(len(alerts) == 0, "no alert: %q", alerts)
-	lab.Must(lost == 0, "they lose no ping: %d", lost)
+	lab.Must(lost == 0, "the devices lose no ping: %d", lost)
 
+	// The second block.
 	blockMesh(blocked, hooks)
 	lab.Observe(10 * time.Second)
 	died := time.Now()

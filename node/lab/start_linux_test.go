@@ -38,7 +38,7 @@ func drawKey(lab *labtest.Lab) string {
 	return strings.TrimSpace(lab.Gateway("first").CLI("key", "generate"))
 }
 
-// startTogether starts three gateways at random moments of one second. It returns them, and how long after the last
+// startTogether starts three gateways at random moments of one second. It returns the moments, and how long after the last
 // start all were ready and saw each other.
 func startTogether(lab *labtest.Lab, key string) (offsets []time.Duration, ready, one time.Duration) {
 	var gws []*labtest.Gateway
@@ -90,14 +90,14 @@ func TestLabLinkLocal(t *testing.T) {
 	t.Logf("one cluster after %v", time.Since(started).Round(time.Millisecond))
 	for _, m := range gws[0].Gateways() {
 		if !strings.HasPrefix(m.Mesh, "[fe80::") {
-			t.Errorf("%s is at %s", m.Name, m.Mesh)
+			t.Errorf("%s has the mesh address %s, want a link-local address", m.Name, m.Mesh)
 		}
 	}
 	id := gatewayIDs(gws)[2]
 	at := gws[2].Kill()
 	for _, g := range gws[:2] {
 		var noticed time.Time
-		lab.Eventually(recoverLimit, g.Name+" gives it up", func() (ok bool) {
+		lab.Eventually(recoverLimit, g.Name+" gives up the killed gateway", func() (ok bool) {
 			noticed, ok = gaveUp(g, id, at)
 			return ok
 		})
@@ -115,7 +115,8 @@ func TestLabRestartAll(t *testing.T) {
 	gws := threeGateways(t, lab)
 	clients := addClients(t, lab, gws[1], size(9, 20))
 	connect(t, lab, clients)
-	before, cluster := enrolled(gws[1]), gws[1].Status().Cluster
+	before := enrolled(gws[1])
+	cluster := gws[1].Status().Cluster
 	p := startPings(lab, clients)
 
 	killed := time.Now()
@@ -138,7 +139,7 @@ func TestLabRestartAll(t *testing.T) {
 
 	for _, g := range gws {
 		if diff := cmp.Diff(before, enrolled(g)); diff != "" {
-			t.Errorf("devices at %s after the restart: %s", g.Name, diff)
+			t.Errorf("devices at %s after the restart (-before +after):\n%s", g.Name, diff)
 		}
 		if got := g.Status().Cluster; got != cluster {
 			t.Errorf("%s is in cluster %s, was in %s", g.Name, got, cluster)

@@ -18,12 +18,12 @@ func TestLabStock(t *testing.T) {
 		t.Run(string(build), func(t *testing.T) {
 			patient(t)
 			lab := newLab(t)
-			stockLife(t, lab, build)
+			testStockClient(t, lab, build)
 		})
 	}
 }
 
-func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
+func testStockClient(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 	gws := threeGateways(t, lab)
 	clients := make([]*labtest.Client, 3)
 	for i, name := range []string{"one", "two", "three"} {
@@ -44,10 +44,10 @@ func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 	if labtest.Full() {
 		handshakes = <-watchHandshakes(lab, c, 250*time.Second)
 		if handshakes < 3 {
-			t.Errorf("%d handshakes in 250 s", handshakes)
+			t.Errorf("%d handshakes in 250 s, want at least 3", handshakes)
 		}
 	}
-	quietly := len(ping.Log().Lost)
+	lostBefore := len(ping.Log().Lost)
 
 	var silent, roamed time.Duration
 	if build == labtest.Module || labtest.Full() {
@@ -56,7 +56,10 @@ func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 
 	killed := gws[owner[c]].Kill()
 	dead := time.Now()
-	lab.Eventually(recoverLimit, "an answer after the kill", func() bool { _, ok := ping.Log().FirstAfter(dead); return ok })
+	lab.Eventually(recoverLimit, "an answer after the kill", func() bool {
+		_, ok := ping.Log().FirstAfter(dead)
+		return ok
+	})
 	lab.Observe(time.Second)
 	moved, _ := ping.Log().Gap(killed, time.Now())
 	log := ping.Stop()
@@ -73,9 +76,9 @@ func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 	var table labtest.Table
 	table.Row("client", "time", "handshakes", "pings answered", "lost before", "silent at another address", "gap there",
 		"gap after kill", "first answer over IPv6")
-	table.Row(build, time.Since(begin), handshakes, len(log.Replies), quietly, silent, roamed, moved, six)
+	table.Row(build, time.Since(begin), handshakes, len(log.Replies), lostBefore, silent, roamed, moved, six)
 	t.Log(&table)
-	lab.Must(quietly == 0, "0 pings lost while nothing happens: %d", quietly)
+	lab.Must(lostBefore == 0, "0 pings lost while nothing happens: %d", lostBefore)
 	lab.Measure(roamed-silent <= 200*time.Millisecond, "a client that speaks at another address has an answer ≤ 200 ms later: %v", roamed-silent)
 	lab.Measure(moved <= time.Second, "gap after kill -9 ≤ 1 s: %v", moved)
 }
@@ -90,11 +93,14 @@ func readdress(t *testing.T, lab *labtest.Lab, g *labtest.Gateway, c *labtest.Cl
 	// The build of 2022 keeps using the removed address until it has received nothing for 15 s.
 	lab.Eventually(recoverLimit, "something from another address", func() bool { return capture.Flow(c.Addr, false) != labtest.Counts{} })
 	silent = time.Since(at)
-	lab.Eventually(recoverLimit, "an answer there", func() bool { _, ok := ping.Log().FirstAfter(at.Add(silent)); return ok })
+	lab.Eventually(recoverLimit, "an answer there", func() bool {
+		_, ok := ping.Log().FirstAfter(at.Add(silent))
+		return ok
+	})
 	lab.Observe(time.Second)
 	roamed, _ = ping.Log().Gap(at, time.Now())
 	if now := c.Endpoint(); now != g.Public() {
-		t.Errorf("%s went to %v as its own address changed", c.Name, now)
+		t.Errorf("after its own address changed, %s sends to %v, want %v", c.Name, now, g.Public())
 	}
 	return silent, roamed
 }
@@ -128,7 +134,7 @@ func overIPv6(t *testing.T, c *labtest.Client) time.Duration {
 	}
 	took := time.Since(begin)
 	if at := c.Endpoint(); !at.Addr().Is6() {
-		t.Errorf("%s sends to %v", c.Name, at)
+		t.Errorf("%s sends to %v, want an IPv6 address", c.Name, at)
 	}
 	return took
 }
@@ -191,10 +197,11 @@ func TestLabOffload(t *testing.T) {
 		}
 		table.Row(strings.TrimSpace(off+" "), int(down.Bits/1e6), down.Retransmits, int(up.Bits/1e6), up.Retransmits)
 		if min(down.Bytes, up.Bytes) < 1<<20 {
-			t.Errorf("%s off: %d bytes down, %d up", off, down.Bytes, up.Bytes)
+			t.Errorf("%s off: %d bytes down and %d up, want at least 1 MiB each", off, down.Bytes, up.Bytes)
 		}
 	}
 	t.Log(&table)
 	n, known := authFailures([]*labtest.Gateway{g})
-	lab.Must(known && n == 0, "0 packets fail authentication: %d", n)
+	lab.Must(known, "the gateway reports how many packets fail authentication")
+	lab.Must(n == 0, "0 packets fail authentication: %d", n)
 }

@@ -51,10 +51,10 @@ func TestLabLongStream(t *testing.T) {
 	table = labtest.Table{}
 	table.Row("time", "Mb/s", "handshakes", "pings answered", "lost", "longest silence", "failed authentication")
 	failures, known := authFailures(gws)
-	table.Row(duration, int(s.Bits/1e6), seen, len(log.Replies), len(log.Lost), gap, map[bool]any{true: failures, false: "not told"}[known])
+	table.Row(duration, int(s.Bits/1e6), seen, len(log.Replies), len(log.Lost), gap, failures)
 	t.Log(&table)
-	if len(log.Replies) < int(duration/pingEvery/2) {
-		t.Errorf("%d pings answered in %v", len(log.Replies), duration)
+	if want := int(duration / pingEvery / 2); len(log.Replies) < want {
+		t.Errorf("%d pings answered in %v, want at least %d", len(log.Replies), duration, want)
 	}
 	if labtest.Full() && seen < 3 {
 		t.Errorf("%d handshakes: the stream did not live through two changes of keys", seen)
@@ -63,7 +63,8 @@ func TestLabLongStream(t *testing.T) {
 		t.Errorf("the client moved from %v to %v", at.Public(), endpoint)
 	}
 	lab.Must(len(log.Lost) == 0, "0 pings lost beside a stream: %d", len(log.Lost))
-	lab.Must(known && failures == 0, "0 packets fail authentication: %d (told: %v)", failures, known)
+	lab.Must(known, "the gateways report how many packets fail authentication")
+	lab.Must(failures == 0, "0 packets fail authentication: %d", failures)
 }
 
 // watchHandshakes counts the handshakes of a client for d, including the one that it has, and then delivers the count.

@@ -71,10 +71,10 @@ func (c *drillClient) start(keyOrFile ...string) {
 
 // connectedKey returns the cluster key that the client uses, or "" unless its gateway answers a ping.
 func (c *drillClient) connectedKey() string {
-	_, silent := c.node.Try("", c.program, "connect", "status", "--state", c.state())
+	_, statusErr := c.node.Try("", c.program, "connect", "status", "--state", c.state())
 	text, _ := os.ReadFile(filepath.Join(c.state(), "client.json"))
 	var s client.State
-	if silent != nil || json.Unmarshal(text, &s) != nil {
+	if statusErr != nil || json.Unmarshal(text, &s) != nil {
 		return ""
 	}
 	key, _ := s.WorkingKey.MarshalText()
@@ -86,7 +86,8 @@ func (d *drill) startClients(g *labtest.Gateway, n int) (clients []*drillClient)
 	enrolKey := strings.TrimSpace(g.CLI("enrol-key", "create", "--uses", strconv.Itoa(n)))
 	for i := range n {
 		c := &drillClient{drill: d, node: d.lab.Node(fmt.Sprint("kiosk", i), labtest.Internet, 100+i), number: i}
-		if clients = append(clients, c); i%2 == 0 {
+		clients = append(clients, c)
+		if i%2 == 0 {
 			c.start(enrolKey)
 			continue
 		}
@@ -116,7 +117,8 @@ func (d *drill) awaitKey(g *labtest.Gateway, what string, clients []*drillClient
 func TestLabTheftDrill(t *testing.T) {
 	const n, off = 20, 5
 	lab := newLab(t)
-	gws, laptop := threeGateways(t, lab), lab.Node("laptop", labtest.Internet, 99)
+	gws := threeGateways(t, lab)
+	laptop := lab.Node("laptop", labtest.Internet, 99)
 	first, other, lost := gws[0], gws[1], gws[2]
 	d := &drill{t: t, lab: lab, dir: t.TempDir(), program: first.Program()}
 	keys, err := os.ReadFile("../../docs/how-to/keys.md")
@@ -129,10 +131,13 @@ func TestLabTheftDrill(t *testing.T) {
 		fill := strings.NewReplacer("vpn.example.org", first.Addr.String(), "TIME", since.Format(time.RFC3339), "NAME", lost.Name)
 		return d.try(laptop, "", fill, login, line)
 	}
+
+	// The signing key goes offline.
 	d.must(d.at(first, "gatemesh api-token create laptop --role admin >admin.token"))
 	d.must(d.at(first, "gatemesh cluster certificate >ca.pem"))
 	d.must(atLaptop("gatemesh key rotate signing --out signing.key --spare spare.key"))
 
+	// The devices connect, and some clients are switched off.
 	var stock []*labtest.Client
 	for _, name := range []string{"phone", "printer"} {
 		file := first.CLI("device", "add", name)
@@ -149,6 +154,7 @@ func TestLabTheftDrill(t *testing.T) {
 		c.process.Stop()
 	}
 
+	// A gateway is lost and evicted.
 	lost.Kill()
 	_, err = atLaptop("gatemesh gateway evict --since TIME NAME")
 	lab.Must(err != nil && strings.Contains(err.Error(), "signing key is offline"), "an eviction without the signing key is refused: %v", err)
@@ -166,10 +172,11 @@ func TestLabTheftDrill(t *testing.T) {
 	d.awaitKey(first, "the clients that were off use the new key", clients[:off])
 	lab.Eventually(recoverLimit, "only the stock devices are listed", func() bool { return listed(len(stock)) })
 	report := d.must(d.at(other, "gatemesh gateway evicted"))
-	lab.Must(strings.Contains(report, "load it on the device:\n  phone, printer\n"), "the report names the stock devices")
+	lab.Must(strings.Contains(report, "load it on the device:\n  phone, printer\n"), "the report names the stock devices:\n%s", report)
 	_, err = d.at(other, "gatemesh key retire wireguard")
-	lab.Must(err != nil, "the old key stays while they need it: %v", err)
+	lab.Must(err != nil, "the old key stays while the stock devices need it: %v", err)
 
+	// The stock devices get new files, and the old key is retired.
 	for _, c := range stock {
 		d.must(d.at(other, "gatemesh device file laptop --update laptop.conf", "laptop", c.Name))
 		file, err := os.ReadFile(filepath.Join(d.dir, c.Name+".conf"))
@@ -177,12 +184,12 @@ func TestLabTheftDrill(t *testing.T) {
 		d.must("", err)
 		c.Configure(conf)
 	}
-	reach := func() bool {
-		return !slices.ContainsFunc(stock, func(c *labtest.Client) bool { _, err := c.PingOnce(inner, time.Second); return err != nil })
+	stockConnected := func() bool {
+		return !slices.ContainsFunc(stock, func(c *labtest.Client) bool { return !answersPing(c.Node, inner.String()) })
 	}
-	lab.Eventually(recoverLimit, "no device is listed", func() bool { return reach() && listed(0) })
+	lab.Eventually(recoverLimit, "no device is listed", func() bool { return stockConnected() && listed(0) })
 	d.must(d.at(other, "gatemesh key retire wireguard"))
 	lab.Observe(2 * time.Second)
 	d.awaitKey(first, "all clients are connected without the old key", clients)
-	lab.Eventually(recoverLimit, "the stock devices are connected without the old key", reach)
+	lab.Eventually(recoverLimit, "the stock devices are connected without the old key", stockConnected)
 }

@@ -43,10 +43,17 @@ type officeLab struct {
 // newOfficeLab returns a lab whose device has these routes. The client is not started.
 func newOfficeLab(t *testing.T, routes string) *officeLab {
 	t.Helper()
-	l := &officeLab{Lab: newLab(t), t: t, etc: t.TempDir(), run: t.TempDir()}
+	l := &officeLab{
+		Lab: newLab(t),
+		t:   t,
+		etc: t.TempDir(),
+		run: t.TempDir(),
+	}
 	testenv.NeedPrograms(t, "dnsmasq")
 	l.state = filepath.Join(l.run, "state")
-	l.gateway, l.server, l.web = l.Gateway("gw1"), l.Host("server"), l.Node("web", labtest.Internet, 40)
+	l.gateway = l.Gateway("gw1")
+	l.server = l.Host("server")
+	l.web = l.Node("web", labtest.Internet, 40)
 	l.device = l.Home("kiosk", labtest.PortKept)
 	l.gateway.Start("--name", "gw1", "--public", l.gateway.Public().String())
 	l.names = startDnsmasq(l.server.Node, officeName, l.server.LAN)
@@ -110,7 +117,8 @@ func (l *officeLab) trueStatus() client.Status {
 		s := l.status()
 		if s.State != client.Connected || l.officeWorks() {
 			return s
-		} else if try == 2 {
+		}
+		if try == 2 {
 			l.t.Fatalf("the office does not answer, but the status is %+v", s)
 		}
 	}
@@ -120,7 +128,11 @@ func (l *officeLab) trueStatus() client.Status {
 func (l *officeLab) awaitState(state, reason string) {
 	l.t.Helper()
 	var s client.Status
-	if !l.Within(recoverLimit, func() bool { s = l.trueStatus(); return s.State == state && strings.Contains(s.Reason, reason) }) {
+	reached := l.Within(recoverLimit, func() bool {
+		s = l.trueStatus()
+		return s.State == state && strings.Contains(s.Reason, reason)
+	})
+	if !reached {
 		l.t.Fatalf("the status is %q (%s), want %q (%s)", s.State, s.Reason, state, reason)
 	}
 	l.t.Logf("the status is %q %s", s.State, s.Reason)
@@ -185,6 +197,7 @@ func TestLabThinClientDeadTunnel(t *testing.T) {
 	inClear := l.countAtRouter("ip daddr " + l.office().String() + " counter name c")
 	ping := l.device.Ping(l.server.LAN, 20*time.Millisecond)
 
+	// Behind the portal the client gives up the default route, but nothing for the office leaves outside the tunnel.
 	l.setPortal(true)
 	l.Must(!l.resolves(portalName), "the tunnel still has DNS")
 	l.awaitState(client.NotConnected, "")
@@ -193,8 +206,9 @@ func TestLabThinClientDeadTunnel(t *testing.T) {
 	l.setPortal(false)
 	l.awaitOffice("after the portal")
 	ping.Stop()
-	l.Must(inClear() == "0", "%s packets for the office have left unencrypted", inClear())
+	l.Must(inClear() == "0", "no packet for the office leaves unencrypted: %s", inClear())
 
+	// The device is removed.
 	l.gateway.CLI("enrol-key", "create") // keeps the device port open
 	l.gateway.CLI("device", "remove", "kiosk", "--yes")
 	l.Eventually(recoverLimit, "a removed device has its own DNS and routes", func() bool {
@@ -229,7 +243,14 @@ func TestLabThinClientLocalNetworks(t *testing.T) {
 			l.start()
 			l.awaitOffice("at home")
 			pool := netip.MustParseAddr("100.64.0.1")
-			for _, router := range []string{"198.0.0.1/8", "198.51.100.1/24", "198.51.100.97/28", l.server.LAN.String() + "/24", "100.64.0.1/10", "100.64.0.1/24"} {
+			for _, router := range []string{
+				"198.0.0.1/8",                 // wider than the office
+				"198.51.100.1/24",             // the same as the office
+				"198.51.100.97/28",            // a part of the office
+				l.server.LAN.String() + "/24", // the router has the address of the office's name server
+				"100.64.0.1/10",               // wider than the pool
+				"100.64.0.1/24",               // a part of the pool
+			} {
 				l.moveTo(router)
 				l.awaitOffice(router)
 				l.Must(l.reaches(other.LAN), "%s: another server of the office answers", router)
@@ -251,8 +272,10 @@ func TestLabThinClientSecondVPN(t *testing.T) {
 	serverKey, serverPublic := labtest.NewKey()
 	deviceKey, devicePublic := labtest.NewKey()
 	l.web.Stock(labtest.Module, labtest.Config{
-		PrivateKey: serverKey, ListenPort: 4000, Addresses: []netip.Prefix{netip.MustParsePrefix("10.8.0.1/24")},
-		Peers: []labtest.Peer{{PublicKey: devicePublic, AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.8.0.2/32")}}},
+		PrivateKey: serverKey,
+		ListenPort: 4000,
+		Addresses:  []netip.Prefix{netip.MustParsePrefix("10.8.0.1/24")},
+		Peers:      []labtest.Peer{{PublicKey: devicePublic, AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.8.0.2/32")}}},
 	}).Up()
 	l.web.Run("sysctl", "-w", "net.ipv4.ip_forward=1")
 	l.nft(l.web, "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }")
@@ -270,7 +293,8 @@ func TestLabThinClientSecondVPN(t *testing.T) {
 
 	l.gateway.CLI("cluster", "set", "device-allowed-ips=0.0.0.0/0")
 	l.awaitDegraded("traffic to 0.0.0.0/0 leaves through other")
-	l.Must(l.reaches(l.server.LAN) && otherWorks(), "with two default routes, the office and the other VPN work")
+	l.Must(l.reaches(l.server.LAN), "with two default routes, the office answers")
+	l.Must(otherWorks(), "with two default routes, the other VPN works")
 }
 
 // startSystemd starts a system bus on the device, and one of systemd's daemons, such as "resolved".
@@ -403,7 +427,8 @@ func TestLabThinClientUnusableDNS(t *testing.T) {
 	l.gateway.CLI("cluster", "set", "device-dns="+l.server.LAN.String())
 	l.client = l.device.Start("connect", nil, l.onDevice("sh", "-ec", `mount -n -o remount,bind,ro /etc; exec "$0" connect --state /run/state`, l.gateway.Program())...)
 	l.awaitDegraded("make it a link into /run")
-	l.Must(l.reaches(l.server.LAN) && l.resolves(portalName), "the office answers by address, and the host keeps its own DNS")
+	l.Must(l.reaches(l.server.LAN), "the office answers by address")
+	l.Must(l.resolves(portalName), "the host keeps its own DNS")
 	l.gateway.CLI("cluster", "set", "device-dns=none")
 	l.Eventually(recoverLimit, "without name servers the file is no fault", func() bool { return l.status().State == client.Connected })
 }

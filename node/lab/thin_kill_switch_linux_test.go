@@ -22,7 +22,8 @@ import (
 func (l *officeLab) sendAlways() *atomic.Int64 {
 	l.device.Outside.Run("ip", "addr", "add", "2001:db8:1::1/64", "dev", "home", "nodad")
 	l.addIPv6()
-	v4, v6 := l.device.ListenUDP(netip.MustParseAddrPort("0.0.0.0:0")), l.device.ListenUDP(netip.MustParseAddrPort("[::]:0"))
+	v4 := l.device.ListenUDP(netip.MustParseAddrPort("0.0.0.0:0"))
+	v6 := l.device.ListenUDP(netip.MustParseAddrPort("[::]:0"))
 	var rounds atomic.Int64
 	var group errgroup.Group
 	group.Go(func() error {
@@ -54,31 +55,57 @@ func TestLabThinClientKillSwitch(t *testing.T) {
 	l.gateway.CLI("cluster", "set", "client-kill-switch=kiosk")
 	l.gateway.CLI("device", "set", "kiosk", "--tag", "kiosk")
 	l.start()
-	l.Eventually(recoverLimit, "the cluster sets the kill switch", func() bool { s := l.status(); return s.KillSwitch == "on" && s.State == client.Connected })
-	rounds, inClear := l.sendAlways(), l.countInClear()
+	l.Eventually(recoverLimit, "the cluster sets the kill switch", func() bool {
+		s := l.status()
+		return s.KillSwitch == "on" && s.State == client.Connected
+	})
+	rounds := l.sendAlways()
+	inClear := l.countInClear()
 	network := 1
-	move := func() { network++; l.moveTo(fmt.Sprintf("192.168.%d.1/24", network)); l.addIPv6() }
-	restart := func() { l.Observe(300 * time.Millisecond); l.start() }
-	events := []func(){
-		func() { l.client.Stop(); restart() },
-		func() { l.client.Kill(); restart() },
-		move,
-		func() { l.client.Kill(); move(); restart() },
-		func() { // a boot
+	move := func() {
+		network++
+		l.moveTo(fmt.Sprintf("192.168.%d.1/24", network))
+		l.addIPv6()
+	}
+	restart := func() {
+		l.Observe(300 * time.Millisecond) // the program sends while no client runs
+		l.start()
+	}
+	events := []struct {
+		name string
+		do   func()
+	}{
+		{name: "a restart", do: func() {
+			l.client.Stop()
+			restart()
+		}},
+		{name: "a crash", do: func() {
+			l.client.Kill()
+			restart()
+		}},
+		{name: "a new network", do: move},
+		{name: "a crash and a new network", do: func() {
+			l.client.Kill()
+			move()
+			restart()
+		}},
+		{name: "a boot", do: func() {
 			l.client.Kill()
 			l.device.Run("sh", "-ec", "ip link set eth0 down; nft flush ruleset")
 			l.device.Run(l.connect("kill-switch", "apply")...)
 			l.device.Run("ip", "link", "set", "eth0", "up")
 			move()
 			restart()
-		},
+		}},
 	}
 	for i := range 20 {
-		events[i%len(events)]()
-		l.awaitOffice(fmt.Sprint("after event ", i+1))
+		event := events[i%len(events)]
+		event.do()
+		l.awaitOffice(fmt.Sprintf("after event %d, %s", i+1, event.name))
 	}
-	l.Must(inClear() == "0", "%s of %d packets have left unencrypted in 20 restarts, crashes, boots and changes of network", inClear(), 3*rounds.Load())
+	l.Must(inClear() == "0", "no packet leaves unencrypted in 20 events: %s of %d", inClear(), 3*rounds.Load())
 
+	// Only a command ends the kill switch.
 	l.client.Stop()
 	_, err := l.device.Try("", l.onDevice("sh", "-ec", `mount -n -t tmpfs none /dev/net; exec timeout 5 "$0" connect --state /run/state`, l.gateway.Program())...)
 	l.Must(strings.Contains(fmt.Sprint(err), "kill switch"), "without TUN the client does not become a proxy, which would end the kill switch: %v", err)
@@ -101,7 +128,8 @@ func TestLabThinClientKillSwitchPortal(t *testing.T) {
 	l.Must(!portalOpens(), "the portal is blocked from the boot")
 	l.start("--kill-switch")
 	l.awaitState(client.NotConnected, "")
-	l.Must(!portalOpens() && inClear() == "0", "the portal is blocked while the client runs; %s packets have left", inClear())
+	l.Must(!portalOpens(), "the portal is blocked while the client runs")
+	l.Must(inClear() == "0", "no packet leaves unencrypted: %s", inClear())
 
 	t.Log(l.device.Run(l.connect("kill-switch", "open")...))
 	l.Eventually(recoverLimit, "the portal opens", portalOpens)
@@ -136,8 +164,8 @@ func TestLabThinClientNetworkd(t *testing.T) {
 			return strings.Contains(l.device.Run("ip", "addr", "show", "usb"+name), "172.30.0.2")
 		})
 	}
-	l.Observe(time.Second)
-	l.Must(inClear() == "0", "%s packets have left unencrypted", inClear())
+	l.Observe(time.Second) // the program sends on
+	l.Must(inClear() == "0", "no packet leaves unencrypted: %s", inClear())
 	l.Must(l.reaches(netip.MustParseAddr("192.168.1.1")), "the local network is still outside the tunnel")
 	l.client.Signal(syscall.SIGCONT)
 	l.awaitOffice("with the adapters")

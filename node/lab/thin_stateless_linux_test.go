@@ -8,13 +8,14 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"reflect"
 	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/google/go-cmp/cmp"
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
@@ -81,7 +82,8 @@ func (m *diskless) start() {
 
 // cutPower kills the client and the TPM.
 func (m *diskless) cutPower() {
-	if m.client.Kill(); m.hasTPM {
+	m.client.Kill()
+	if m.hasTPM {
 		m.tpm.Kill()
 		_ = os.Remove(filepath.Join(m.dir, "tpm"))
 	}
@@ -113,13 +115,15 @@ func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) 
 	for _, m := range machines {
 		m.boot()
 	}
-	all, took = make([]client.Status, len(machines)), make(labtest.Durations, len(machines))
+	all = make([]client.Status, len(machines))
+	took = make(labtest.Durations, len(machines))
 	lab.Eventually(recoverLimit, "each machine is connected or disabled", func() bool {
 		for i, m := range machines {
 			if took[i] != 0 {
 				continue
 			}
-			if all[i] = m.status(); all[i].State == client.Connected || strings.Contains(all[i].Reason, "is disabled") {
+			all[i] = m.status()
+			if all[i].State == client.Connected || strings.Contains(all[i].Reason, "is disabled") {
 				took[i] = time.Since(m.booted)
 			}
 		}
@@ -141,19 +145,27 @@ func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) 
 // have a TPM, and some have their clock in 1970.
 func TestLabThinClientBoots(t *testing.T) {
 	const together = 5
-	lab, n, boots := newLab(t), 5, 4
-	if labtest.Full() {
-		n, boots = 40, 10
-	}
+	lab := newLab(t)
+	n := size(5, 40)
+	boots := size(4, 10)
 	testenv.NeedPrograms(t, "swtpm", "dnsmasq")
-	gws, server := threeGateways(t, lab), lab.Host("office")
+	gws := threeGateways(t, lab)
+	server := lab.Host("office")
 	startDnsmasq(server.Node, officeName, server.LAN)
 	admin := gws[1]
 	admin.CLI("cluster", "set", "device-allowed-ips=100.64.0.0/10,"+netip.PrefixFrom(server.LAN, 24).Masked().String(), "device-dns="+server.LAN.String())
-	image, expiry := newImage(t, admin.CLI("enrol-key", "create", "--stateless", "--uses", strconv.Itoa(n), "--expires", "65s")), time.Now().Add(65*time.Second)
+	image := newImage(t, admin.CLI("enrol-key", "create", "--stateless", "--uses", strconv.Itoa(n), "--expires", "65s"))
+	expiry := time.Now().Add(65 * time.Second)
 	var machines []*diskless
 	for i := range n {
-		m := &diskless{t: t, program: admin.Program(), image: image, dir: t.TempDir(), uuid: fmt.Sprintf("4c4c4544-0000-1000-8000-%012d", i), hasTPM: i%2 == 1}
+		m := &diskless{
+			t:       t,
+			program: admin.Program(),
+			image:   image,
+			dir:     t.TempDir(),
+			uuid:    fmt.Sprintf("4c4c4544-0000-1000-8000-%012d", i),
+			hasTPM:  i%2 == 1,
+		}
 		if i < together {
 			m.home = lab.Home(fmt.Sprint("shop", i), labtest.PortKept)
 		} else {
@@ -178,15 +190,22 @@ func TestLabThinClientBoots(t *testing.T) {
 		var statuses []client.Status
 		for some := range slices.Chunk(machines, together) {
 			s, took := bootTogether(lab, some, server)
-			statuses, times = append(statuses, s...), append(times, took...)
+			statuses = append(statuses, s...)
+			times = append(times, took...)
 		}
 		for i, s := range statuses {
 			if boot == 0 {
 				names = append(names, s.Device)
-			} else if s.Device != names[i] || (s.State == client.Connected) != (i > 1) {
-				t.Errorf("boot %d: %s is %s, and %s: %s", boot, names[i], s.Device, s.State, s.Reason)
+				continue
+			}
+			if s.Device != names[i] {
+				t.Errorf("boot %d: machine %d is the device %q, want %q", boot, i, s.Device, names[i])
+			}
+			if enabled := i > 1; (s.State == client.Connected) != enabled {
+				t.Errorf("boot %d: %s is %s (%s), want connected: %v", boot, names[i], s.State, s.Reason, enabled)
 			}
 		}
+		// Between boots: two devices are disabled and the enrol key expires, the keys rotate, and a gateway is replaced.
 		switch boot {
 		case 0:
 			want = addresses()
@@ -196,17 +215,23 @@ func TestLabThinClientBoots(t *testing.T) {
 			lab.Must(strings.Contains(admin.CLI("enrol-key", "list"), "expired"), "the enrol key has expired")
 		case 1:
 			admin.CLI("key", "rotate", "all", "--yes")
-			lab.Observe(3 * time.Second)
+			lab.Observe(3 * time.Second) // all gateways get the new keys
 			admin.CLI("key", "retire", "wireguard", "--force")
 		case 2:
 			gws[0].Kill()
-			lab.Eventually(recoverLimit, "gw1 is removed", func() bool { _, err := admin.TryCLI("gateway", "remove", "gw1", "--yes"); return err == nil })
+			lab.Eventually(recoverLimit, "gw1 is removed", func() bool {
+				_, err := admin.TryCLI("gateway", "remove", "gw1", "--yes")
+				return err == nil
+			})
 			gws[0] = addGateway(lab, "gw4", admin)
 		}
 		waitOneCluster(lab, gws)
 	}
 	got := addresses()
-	lab.Must(len(got) == n && reflect.DeepEqual(got, want), "there are %d devices with unchanged names and addresses", len(got))
+	lab.Must(len(got) == n, "there are %d devices: %d", n, len(got))
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("the devices' addresses (-after the first boot +after the last):\n%s", diff)
+	}
 	lab.Measure(slices.Max(times) <= 5*time.Second, "%d boots, from the start of the program to the result: %v; target 5 s", len(times), times)
 }
 
@@ -214,8 +239,13 @@ func TestLabThinClientBoots(t *testing.T) {
 func TestLabThinClientClock(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
-	m := &diskless{t: t, home: lab.Home("shop", labtest.PortKept), program: gws[0].Program(), dir: t.TempDir()}
-	m.image = newImage(t, gws[0].CLI("enrol-key", "create"))
+	m := &diskless{
+		t:       t,
+		home:    lab.Home("shop", labtest.PortKept),
+		program: gws[0].Program(),
+		dir:     t.TempDir(),
+		image:   newImage(t, gws[0].CLI("enrol-key", "create")),
+	}
 	for _, m.clock = range []string{"+0", "-1h", in1970()} {
 		m.start()
 		lab.Eventually(recoverLimit, "the device connects", func() bool { return m.status().State == client.Connected })
@@ -228,10 +258,12 @@ func TestLabThinClientClock(t *testing.T) {
 // TestLabThinClientFileInMemory starts a device from a file, with its state on tmpfs. The device follows a new key, but will forget it.
 func TestLabThinClientFileInMemory(t *testing.T) {
 	lab := newLab(t)
-	g, home := lab.Gateway("gw1"), lab.Home("shop", labtest.PortKept)
+	g := lab.Gateway("gw1")
+	home := lab.Home("shop", labtest.PortKept)
 	g.Start("--name", "gw1", "--public", g.Public().String())
 	g.WaitReady()
-	file, state := filepath.Join(t.TempDir(), "till.conf"), t.TempDir()
+	file := filepath.Join(t.TempDir(), "till.conf")
+	state := t.TempDir()
 	boot := func(conf string) *labtest.Process {
 		if err := os.WriteFile(file, []byte(conf), 0o600); err != nil {
 			t.Fatal(err)
@@ -256,5 +288,8 @@ func TestLabThinClientFileInMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	boot(string(renewed))
-	lab.Eventually(recoverLimit, "the old key is retired", func() bool { _, err := g.TryCLI("key", "retire", "wireguard"); return err == nil })
+	lab.Eventually(recoverLimit, "the old key is retired", func() bool {
+		_, err := g.TryCLI("key", "retire", "wireguard")
+		return err == nil
+	})
 }

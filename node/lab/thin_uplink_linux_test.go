@@ -40,7 +40,10 @@ func newUplinkLab(t *testing.T, byName bool, programs ...string) *uplinkLab {
 	t.Helper()
 	l := &uplinkLab{Lab: newLab(t), t: t, dir: t.TempDir()}
 	testenv.NeedPrograms(t, append(programs, "dnsmasq")...)
-	l.gateway, l.server, l.provider, l.device = l.Gateway("gw1"), l.Host("server"), l.Node("provider", labtest.Internet, 53), l.Node("kiosk", 0, 0)
+	l.gateway = l.Gateway("gw1")
+	l.server = l.Host("server")
+	l.provider = l.Node("provider", labtest.Internet, 53)
+	l.device = l.Node("kiosk", 0, 0)
 	l.write("public.hosts", fmt.Sprintln(l.gateway.Addr, gatewayName))
 	l.names = l.dnsmasq(l.provider, "--local=/#/", "--local-ttl=1", "--addn-hosts="+l.path("public.hosts"))
 	public := l.gateway.Public().String()
@@ -80,7 +83,8 @@ func (l *uplinkLab) setName(a netip.Addr) {
 // addRouter connects the device's interface of the given name to a router with NAT. Earlier interfaces have the better metric.
 func (l *uplinkLab) addRouter(link string, prefix netip.Prefix) (router *labtest.Node, inside netip.Addr) {
 	l.routers++
-	router, segment := l.Node(link+"-router", labtest.Internet, 60+l.routers), l.Segment(link, prefix)
+	router = l.Node(link+"-router", labtest.Internet, 60+l.routers)
+	segment := l.Segment(link, prefix)
 	inside = segment.Plug(router, 1)[0]
 	segment.Plug(l.device, 2)
 	router.Run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
@@ -126,9 +130,10 @@ func (l *uplinkLab) await(what string, target time.Duration, ok func(client.Stat
 	l.t.Helper()
 	var s client.Status
 	took := l.Eventually(time.Minute, what, func() bool {
-		if s = l.status(); s.State == client.Connected {
+		s = l.status()
+		if s.State == client.Connected {
 			if _, err := l.device.Ask(netip.AddrPortFrom(l.server.LAN, labtest.EchoPort), 5*time.Second); err != nil {
-				l.t.Fatalf("%s: the status is %+v, but: %v", what, s, err)
+				l.t.Fatalf("%s: the status is %+v, but the server does not answer: %v", what, s, err)
 			}
 		}
 		if ok(s) {
@@ -185,12 +190,12 @@ func TestLabThinClientNAT64(t *testing.T) {
 	router, inside := l.addRouter("wlan0", netip.MustParsePrefix("2001:db8:1::/64"))
 	l.write("resolv.conf", fmt.Sprintln("nameserver", inside))
 	for _, c := range []struct{ prefix, answer string }{ // the answer is the address of ipv4only.arpa
-		{"3fff:64::/96", "3fff:64::c000:aa"},
-		{"3fff:64:1:2::/64", "3fff:64:1:2:c0:0:aa00:0"},
-		{"3fff:64:1:200::/56", "3fff:64:1:2c0:0:aa::"},
-		{"3fff:64:1::/48", "3fff:64:1:c000:0:aa00::"},
-		{"3fff:64:100::/40", "3fff:64:1c0:0:aa::"},
-		{"3fff:64::/32", "3fff:64:c000:aa::"},
+		{prefix: "3fff:64::/96", answer: "3fff:64::c000:aa"},
+		{prefix: "3fff:64:1:2::/64", answer: "3fff:64:1:2:c0:0:aa00:0"},
+		{prefix: "3fff:64:1:200::/56", answer: "3fff:64:1:2c0:0:aa::"},
+		{prefix: "3fff:64:1::/48", answer: "3fff:64:1:c000:0:aa00::"},
+		{prefix: "3fff:64:100::/40", answer: "3fff:64:1c0:0:aa::"},
+		{prefix: "3fff:64::/32", answer: "3fff:64:c000:aa::"},
 	} {
 		config := l.write("tayga.conf", "tun-device nat64\nipv4-addr 192.168.255.1\nipv6-addr 2001:db8:2::1\nmap 192.168.255.2 2001:db8:1::2\nprefix "+c.prefix+"\n")
 		router.Run("sh", "-ec", `tayga -c "$0" --mktun; ip link set nat64 up; ip route add 192.168.255.0/24 dev nat64; ip route add "$1" dev nat64`, config, c.prefix)
@@ -231,7 +236,7 @@ func TestLabThinClientSecondUplink(t *testing.T) {
 	filter(mobile, "drop")
 	l.Observe(2 * time.Second)
 	lost := ping.Stop().LostSince(began)
-	l.Must(lost == 0, "the return has lost %d pings, and the second uplink is no longer used", lost)
+	l.Must(lost == 0, "no ping is lost in the return, or when the second uplink fails afterwards: %d", lost)
 
 	filter(mobile)
 	wired.Loss(100, 100)
@@ -245,7 +250,8 @@ func TestLabThinClientSecondUplink(t *testing.T) {
 // TestLabThinClientProxy runs a client with HTTPS_PROXY in an office with Squid, and in a home where that proxy does not exist.
 func TestLabThinClientProxy(t *testing.T) {
 	l := newUplinkLab(t, true, "squid")
-	router, proxy := l.addHome("lan0"), l.Node("proxy", labtest.Internet, 70)
+	router := l.addHome("lan0")
+	proxy := l.Node("proxy", labtest.Internet, 70)
 	squid, refusals := startSquid(t, l.Lab, proxy, l.provider.Addr)
 	withPassword := func(password string) string {
 		return fmt.Sprintf("HTTPS_PROXY=http://kiosk:%s@%v:3128", password, proxy.Addr)
@@ -260,7 +266,7 @@ func TestLabThinClientProxy(t *testing.T) {
 	l.await("the status names the password", 10*time.Second, func(s client.Status) bool {
 		return strings.Contains(s.Reason, "password is refused") || strings.Contains(s.Reason, "407")
 	})
-	l.Observe(15 * time.Second)
+	l.Observe(15 * time.Second) // time for further attempts
 	l.Must(refusals() == 1, "the wrong password was sent %d times, want once", refusals())
 	l.Must(!strings.Contains(l.client.Log(), "mistyped"), "the client's log lacks the password")
 

@@ -17,7 +17,7 @@ func TestLabTrunkCost(t *testing.T) {
 	gws := threeGateways(t, lab)
 	gws[0].CLI("rule", "default", "--devices", "allow")
 	gws[2].CLI("drain")
-	lab.Observe(time.Second) // the others learn of it
+	lab.Observe(time.Second) // the other gateways learn of the change
 	at := map[*labtest.Gateway][]*labtest.Client{}
 	for _, name := range []string{"d1", "d2", "d3"} {
 		c := lab.Client(name, gws[0].AddDevice(name))
@@ -38,9 +38,10 @@ func TestLabTrunkCost(t *testing.T) {
 		here, there = there, here
 	}
 	if len(at[there]) != 1 {
-		t.Fatalf("the gateways serve %d and %d devices", len(at[here]), len(at[there]))
+		t.Fatalf("the gateways serve %d and %d devices, want 2 and 1", len(at[here]), len(at[there]))
 	}
-	sender, receivers := at[here][0], [2]*labtest.Host{at[here][1].AsHost(), at[there][0].AsHost()}
+	sender := at[here][0]
+	receivers := [2]*labtest.Host{at[here][1].AsHost(), at[there][0].AsHost()}
 
 	var rates, costs [2][]float64
 	cpu := func() time.Duration { return here.Process.Usage().CPU + there.Process.Usage().CPU }
@@ -51,7 +52,9 @@ func TestLabTrunkCost(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			rates[i], costs[i] = append(rates[i], s.Bits/1e6), append(costs[i], (cpu()-before).Seconds()/(float64(s.Bytes)/1e9))
+			gigabytes := float64(s.Bytes) / 1e9
+			rates[i] = append(rates[i], s.Bits/1e6)
+			costs[i] = append(costs[i], (cpu()-before).Seconds()/gigabytes)
 		}
 	}
 	var table labtest.Table

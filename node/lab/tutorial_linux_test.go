@@ -43,7 +43,8 @@ func TestLabTutorialFleet(t *testing.T) {
 		r.boot(r.Node(fmt.Sprint("br", i), labtest.Internet, 60+i))
 	}
 	branch := r.Segment("branch", netip.MustParsePrefix("10.77.7.0/24"))
-	router, pc := branch.Plug(r.machines["br7"].Node, 1)[0], r.boot(r.Node("pc", 0, 0))
+	router := branch.Plug(r.machines["br7"].Node, 1)[0]
+	pc := r.boot(r.Node("pc", 0, 0))
 	branch.Plug(pc.Node, 20)
 	pc.Run("ip", "route", "add", "default", "via", router.String())
 

@@ -4,10 +4,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"reflect"
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/google/go-cmp/cmp"
 )
 
 const tutorialDir = "../../docs/tutorials"
@@ -33,9 +34,11 @@ func parseTutorial(page string) (steps []tutorialStep, err error) {
 		prompt := tutorialPrompt.FindStringSubmatch(line)
 		switch {
 		case !inBlock && line == "```console", inBlock && line == "```":
-			inBlock, inStep = !inBlock, false
+			inBlock = !inBlock
+			inStep = false
 		case inBlock && prompt != nil:
-			steps, inStep = append(steps, tutorialStep{line: i + 1, machines: prompt[1], command: prompt[2]}), true
+			steps = append(steps, tutorialStep{line: i + 1, machines: prompt[1], command: prompt[2]})
+			inStep = true
 		case inBlock && inStep:
 			last := &steps[len(steps)-1]
 			last.output = append(last.output, line)
@@ -46,7 +49,8 @@ func parseTutorial(page string) (steps []tutorialStep, err error) {
 		case inStep:
 			steps[len(steps)-1].text += " " + line
 		default:
-			steps, inStep = append(steps, tutorialStep{line: i + 1, text: line}), true
+			steps = append(steps, tutorialStep{line: i + 1, text: line})
+			inStep = true
 		}
 	}
 	return steps, nil
@@ -96,8 +100,11 @@ func TestParseTutorial(t *testing.T) {
 		{line: 9, machines: "br*", command: "b"},
 		{line: 11, text: "Three."},
 	}
-	if err != nil || !reflect.DeepEqual(got, want) {
-		t.Errorf("got %+v, %v; want %+v", got, err, want)
+	if err != nil {
+		t.Fatalf("parseTutorial: %v", err)
+	}
+	if diff := cmp.Diff(want, got, cmp.AllowUnexported(tutorialStep{})); diff != "" {
+		t.Errorf("parseTutorial (-want +got):\n%s", diff)
 	}
 	for _, page := range []string{"    indented", "```sh\nls\n```", "```console\nls\n```"} {
 		if _, err := parseTutorial(page); err == nil {
@@ -108,26 +115,31 @@ func TestParseTutorial(t *testing.T) {
 
 func TestMissingLine(t *testing.T) {
 	const output = "NAME  STATE\r\ngw1   alive\ngw2   dead\n3 devices in 0.25 ms\n"
-	for _, c := range []struct{ want, missing string }{
-		{"NAME STATE\n…\ngw2 …\n\n3 devices in 2s", ""},
-		{"gw2 alive", "gw2 alive"},
-		{"gw2 dead\ngw1 alive", "gw1 alive"},
-		{"gw1 alive\ngw1 alive", "gw1 alive"},
-		{"4 devices in 0.25 ms", "4 devices in 0.25 ms"},
-		{"3 devices", "3 devices"},
+	for _, c := range []struct{ name, lines, want string }{
+		{name: "other spacing, wildcards and another duration", lines: "NAME STATE\n…\ngw2 …\n\n3 devices in 2s"},
+		{name: "another word", lines: "gw2 alive", want: "gw2 alive"},
+		{name: "another order", lines: "gw2 dead\ngw1 alive", want: "gw1 alive"},
+		{name: "a line twice", lines: "gw1 alive\ngw1 alive", want: "gw1 alive"},
+		{name: "another number", lines: "4 devices in 0.25 ms", want: "4 devices in 0.25 ms"},
+		{name: "a part of a line", lines: "3 devices", want: "3 devices"},
 	} {
-		if got := missingLine(output, strings.Split(c.want, "\n")); got != c.missing {
-			t.Errorf("missingLine(%q) = %q, want %q", c.want, got, c.missing)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			if got := missingLine(output, strings.Split(c.lines, "\n")); got != c.want {
+				t.Errorf("missingLine(%q) = %q, want %q", c.lines, got, c.want)
+			}
+		})
 	}
 }
 
 // TestTutorialsAreRun fails if a tutorial has no lab test, or has code that its test would skip.
 func TestTutorialsAreRun(t *testing.T) {
 	tests, err := os.ReadFile("tutorial_linux_test.go")
+	if err != nil {
+		t.Fatal(err)
+	}
 	pages, _ := filepath.Glob(tutorialDir + "/*.md") // fails only for a bad pattern
-	if err != nil || len(pages) == 0 {
-		t.Fatalf("%d tutorials, %v", len(pages), err)
+	if len(pages) == 0 {
+		t.Fatalf("%s has no tutorial", tutorialDir)
 	}
 	for _, page := range pages {
 		name := filepath.Base(page)

@@ -63,7 +63,12 @@ type computer struct {
 // newReader makes a lab whose machines have gatemesh, and substitutes for sudo, scp and resolvconf.
 func newReader(t *testing.T) *reader {
 	patient(t)
-	r := &reader{Lab: newLab(t), t: t, dir: t.TempDir(), machines: map[string]*computer{}}
+	r := &reader{
+		Lab:      newLab(t),
+		t:        t,
+		dir:      t.TempDir(),
+		machines: map[string]*computer{},
+	}
 	r.install("sudo", `exec "$@"`)
 	r.install("resolvconf", `[ "$1" != -a ] || cat >/dev/null`) // wg-quick needs it for a DNS line
 	// A link, not a script: the program calls itself "gatemesh" in its hints only if that name in PATH leads to it.
@@ -186,7 +191,8 @@ func (r *reader) runStep(position string, step tutorialStep) {
 		r.t.Fatalf("%s: no command has printed %s", position, short)
 		return ""
 	})
-	foreground, fails := strings.HasSuffix(command, "# keeps running"), strings.HasSuffix(command, "# fails")
+	foreground := strings.HasSuffix(command, "# keeps running")
+	fails := strings.HasSuffix(command, "# fails")
 	results := map[string]func() (string, error){}
 	for name, m := range r.machines {
 		switch matches, _ := path.Match(step.machines, name); { // tutorialPrompt admits no bad pattern

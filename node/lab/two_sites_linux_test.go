@@ -45,14 +45,54 @@ func TestLabTwoSites(t *testing.T) {
 		fault  func(*twoSites)
 		target time.Duration
 	}{
-		{"2+3 apart", siteLayout{office: 2, cloud: 3}, apart, 2 * time.Second},
-		{"1+1 apart, cloud lowest", siteLayout{office: 1, cloud: 1}, apart, 2 * time.Second},
-		{"1+1 apart, office lowest", siteLayout{office: 1, cloud: 1, officeLowest: true}, apart, 2 * time.Second},
-		{"1+2 nothing to the cloud", siteLayout{office: 1, cloud: 2}, (*twoSites).dropToCloud, 2 * time.Second},
-		{"1+2 nothing to the office", siteLayout{office: 1, cloud: 2}, (*twoSites).dropToOffice, 2 * time.Second},
-		{"private line", siteLayout{office: 1, cloud: 2, line: true}, func(s *twoSites) { s.line.Cut(s.sites()) }, time.Second},
-		{"TCP blocked", siteLayout{office: 1, cloud: 1}, func(s *twoSites) { s.drop(labtest.TCP) }, time.Second},
-		{"WireGuard port blocked", siteLayout{office: 2, cloud: 3}, (*twoSites).dropTrunks, 3 * time.Second},
+		{
+			name:   "2+3 apart",
+			layout: siteLayout{office: 2, cloud: 3},
+			fault:  apart,
+			target: 2 * time.Second,
+		},
+		{
+			name:   "1+1 apart, cloud lowest",
+			layout: siteLayout{office: 1, cloud: 1},
+			fault:  apart,
+			target: 2 * time.Second,
+		},
+		{
+			name:   "1+1 apart, office lowest",
+			layout: siteLayout{office: 1, cloud: 1, officeLowest: true},
+			fault:  apart,
+			target: 2 * time.Second,
+		},
+		{
+			name:   "1+2 nothing to the cloud",
+			layout: siteLayout{office: 1, cloud: 2},
+			fault:  (*twoSites).dropToCloud,
+			target: 2 * time.Second,
+		},
+		{
+			name:   "1+2 nothing to the office",
+			layout: siteLayout{office: 1, cloud: 2},
+			fault:  (*twoSites).dropToOffice,
+			target: 2 * time.Second,
+		},
+		{
+			name:   "private line",
+			layout: siteLayout{office: 1, cloud: 2, line: true},
+			fault:  func(s *twoSites) { s.line.Cut(s.sites()) },
+			target: time.Second,
+		},
+		{
+			name:   "TCP blocked",
+			layout: siteLayout{office: 1, cloud: 1},
+			fault:  func(s *twoSites) { s.drop(labtest.TCP) },
+			target: time.Second,
+		},
+		{
+			name:   "WireGuard port blocked",
+			layout: siteLayout{office: 2, cloud: 3},
+			fault:  (*twoSites).dropTrunks,
+			target: 3 * time.Second,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := startTwoSites(t, c.layout)

@@ -18,7 +18,8 @@ import (
 func TestLabUplink(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
-	server, gws := lab.Host("server"), threeGateways(t, lab)
+	server := lab.Host("server")
+	gws := threeGateways(t, lab)
 	probes := []string{server.LAN.String(), server.LAN.String(), netip.AddrPortFrom(server.LAN, labtest.EchoPort).String()}
 	for i, g := range gws {
 		gws[0].CLI("gateway", "set", g.Name, "--probe", probes[i])
@@ -32,18 +33,19 @@ func TestLabUplink(t *testing.T) {
 		}
 		lab.Cut(nodes, []*labtest.Node{server.Node})
 	}
-	probesAre := func(state string) {
+	waitProbes := func(state string) {
 		lab.Eventually(recoverLimit, "all probes are "+state, func() bool {
 			return strings.Count(gws[0].CLI("gateway", "list"), "("+state+")") == len(gws)
 		})
 	}
 
+	// All gateways are cut off alike, so no device gains by a move.
 	_, before := owners(t, gws, clients)
 	cut(gws...)
-	probesAre("failing")
+	waitProbes("failing")
 	lab.Observe(size(time.Second, 10*time.Second))
 	lab.Heal()
-	probesAre("answered")
+	waitProbes("answered")
 	if _, after := owners(t, gws, clients); !maps.Equal(before, after) {
 		t.Error("devices have moved while all gateways failed alike")
 	}
@@ -53,13 +55,14 @@ func TestLabUplink(t *testing.T) {
 		}
 	}
 
+	// Only the gateway with the most devices is cut off.
 	var gaps labtest.Durations
 	for range size(1, 20) {
 		counts, _ := owners(t, gws, clients)
 		i := slices.Index(counts, slices.Max(counts))
 		gaps = append(gaps, longestGap(lab, clients, server.LAN, func() { cut(gws[i]) }))
 		lab.Heal()
-		for _, probe := range []string{"none", probes[i]} { // spares the hold, which doubles each time
+		for _, probe := range []string{"none", probes[i]} { // resets the hold time, which doubles at each evacuation
 			gws[i].CLI("gateway", "set", gws[i].Name, "--probe", probe)
 			waitOneCluster(lab, gws)
 		}

@@ -19,7 +19,6 @@ import (
 // TestLabUserspace runs three gateways without privileges as processes on one machine. Stock clients reach a TCP server
 // through them, also when steered, and after a kill.
 func TestLabUserspace(t *testing.T) {
-	const nobody = 65534
 	lab := newLab(t)
 	machine := lab.Node("machine", labtest.Internet, 1)
 	server := netip.MustParseAddrPort("203.0.113.9:7")
@@ -44,7 +43,7 @@ func TestLabUserspace(t *testing.T) {
 	waitOneCluster(lab, gws)
 	for _, g := range gws {
 		if plane := g.Status().Dataplane; plane != "userspace" {
-			t.Errorf("%s: data plane %q without privileges", g.Name, plane)
+			t.Errorf("without privileges %s has the data plane %q, want userspace", g.Name, plane)
 		}
 	}
 
@@ -66,14 +65,15 @@ func TestLabUserspace(t *testing.T) {
 	victim := -1
 	served := make(map[*labtest.Client]int)
 	for _, c := range clients {
-		if served[c] = owner(c); served[c] > 0 {
+		served[c] = owner(c)
+		if served[c] > 0 {
 			victim = served[c]
 		}
 	}
 	if victim < 0 {
 		t.Fatal("no client was steered away from gateway 1")
 	}
-	// Those that lose their gateway are asked first.
+	// The clients that lose their gateway are asked first.
 	slices.SortStableFunc(clients, func(a, b *labtest.Client) int {
 		switch {
 		case served[a] == victim && served[b] != victim:
@@ -94,7 +94,7 @@ func TestLabUserspace(t *testing.T) {
 		}
 		back = append(back, took)
 		if now := owner(c); now < 0 || now == victim {
-			t.Errorf("%s is served by %d after the kill of %d", c.Name, now, victim)
+			t.Errorf("%s sends to gateway %d after the kill of gateway %d, want a running gateway", c.Name, now, victim)
 		}
 	}
 	t.Log(&table)
@@ -113,7 +113,7 @@ func waitAnswer(lab *labtest.Lab, c *labtest.Client, server netip.AddrPort) {
 // The userspace data plane opens its devices' connections from the gateway's own address. The admin port must still tell the
 // devices apart, or the wrong passwords of one device would lock out the owners of all others.
 func TestLabUserspaceLocksOutOneDevice(t *testing.T) {
-	const nobody, password = 65534, "korrekt pferd"
+	const password = "korrekt pferd"
 	testenv.NeedPrograms(t, "curl")
 	lab := newLab(t)
 	machine := lab.Node("machine", labtest.Internet, 1)

@@ -48,11 +48,17 @@ type randomCluster struct {
 	capacity map[string]int // by gateway
 	devices  []*labtest.Device
 	targets  []netip.Addr
-	baseline map[string]bool // what works while no gateway is killed but the one that stays dead; see probe
+	baseline map[string]bool // what works while no gateway is killed but the gateway that stays dead; see probe
 }
 
 func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
-	c := &randomCluster{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(seed, 31)), capacity: map[string]int{}, targets: []netip.Addr{inner}}
+	c := &randomCluster{
+		t:        t,
+		lab:      newLab(t),
+		rnd:      rand.New(rand.NewPCG(seed, 31)),
+		capacity: map[string]int{},
+		targets:  []netip.Addr{inner},
+	}
 	c.startGateways()
 	for i := range c.rnd.IntN(3) {
 		c.addNetwork(fmt.Sprint("lan", i))
@@ -79,13 +85,16 @@ func (c *randomCluster) chance(percent int) bool { return c.rnd.IntN(100) < perc
 func (c *randomCluster) startGateways() {
 	small := c.chance(25)
 	for i := range 2 + c.rnd.IntN(4) {
-		name, networks := fmt.Sprint("g", i+1), labtest.Internet
+		name := fmt.Sprint("g", i+1)
+		networks := labtest.Internet
 		if i == 0 || c.chance(75) {
 			networks |= labtest.LAN
 		}
 		g := c.lab.Node(name, networks, i+1).Gateway(name, 0)
 		g.OwnBootID()
-		if c.gws, c.capacity[name] = append(c.gws, g), 100; small {
+		c.gws = append(c.gws, g)
+		c.capacity[name] = 100
+		if small {
 			c.capacity[name] = 3
 		}
 	}
@@ -101,11 +110,14 @@ func (c *randomCluster) startGateways() {
 
 // addNetwork adds a server behind some gateways, of which at least one is on the LAN.
 func (c *randomCluster) addNetwork(name string) {
-	server, want, attached := c.lab.Host(name).LAN, []int{1, 2, 2, 3}[c.rnd.IntN(4)], false
+	server := c.lab.Host(name).LAN
+	exits := []int{1, 2, 2, 3}[c.rnd.IntN(4)]
+	attached := false // an exit is on the LAN
 	var via []string
 	for _, i := range c.rnd.Perm(len(c.gws)) {
-		if len(via) < want || !attached {
-			via, attached = append(via, c.gws[i].Name), attached || c.gws[i].LAN.IsValid()
+		if len(via) < exits || !attached {
+			via = append(via, c.gws[i].Name)
+			attached = attached || c.gws[i].LAN.IsValid()
 		}
 	}
 	c.gws[0].CLI("network", "add", name, server.String()+"/32", "--via", strings.Join(via, ","), "--probe", server.String())
@@ -114,7 +126,8 @@ func (c *randomCluster) addNetwork(name string) {
 }
 
 func (c *randomCluster) addDevice(name string) {
-	g, router := c.gws[c.rnd.IntN(len(c.gws))], labtest.Routers[c.rnd.IntN(len(labtest.Routers))]
+	g := c.gws[c.rnd.IntN(len(c.gws))]
+	router := labtest.Routers[c.rnd.IntN(len(labtest.Routers))]
 	var flags []string
 	if c.chance(25) {
 		flags = []string{"--no-backup-gateways"}
@@ -132,10 +145,11 @@ func (c *randomCluster) living() []*labtest.Gateway {
 	return slices.DeleteFunc(slices.Clone(c.gws), func(g *labtest.Gateway) bool { return g.Process.Ended() })
 }
 
-// kill ends a gateway's process, or its whole host without a word.
+// kill ends a gateway's process, or silences its whole host.
 func (c *randomCluster) kill(g *labtest.Gateway) {
 	silently := c.chance(30)
-	if c.t.Logf("%s killing %s; silently: %v", clock(), g.Name, silently); silently {
+	c.t.Logf("%s killing %s; silently: %v", clock(), g.Name, silently)
+	if silently {
 		g.Loss(100, 100)
 	}
 	g.Kill()
@@ -190,12 +204,15 @@ func (c *randomCluster) predict(victim string) (loss api.GatewayLoss) {
 		client := rpc.NewClient(g.Socket())
 		o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 		client.Close()
+		if err != nil {
+			c.t.Fatalf("ShowOverview at %s: %v", g.Name, err)
+		}
 		i := slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == victim })
-		if err != nil || i < 0 {
-			c.t.Fatalf("%s says nothing of %s: %v", g.Name, victim, err)
+		if i < 0 {
+			c.t.Fatalf("%s predicts the losses %+v, want one for %s", g.Name, o.Losses, victim)
 		}
 		if o.CanLoseOne && !o.Losses[i].Safe {
-			c.t.Errorf("%s says yes despite %+v", g.Name, o.Losses[i])
+			c.t.Errorf("%s says that the cluster can lose any gateway, despite %+v", g.Name, o.Losses[i])
 		}
 		if !loss.Safe {
 			loss = o.Losses[i]
@@ -216,9 +233,11 @@ func (c *randomCluster) killEach(safe string) {
 		if g.Name == safe {            // paths to a restarted gateway may need a keepalive to open
 			c.lab.Eventually(recoverLimit, "yes for "+safe, func() bool { return c.predict(safe).Safe })
 		}
-		before, said, limit := c.probe(), c.predict(g.Name), killRecovery
+		before := c.probe()
+		predicted := c.predict(g.Name)
+		limit := killRecovery
 		maps.Copy(before, c.baseline)
-		if said.Safe {
+		if predicted.Safe {
 			limit = recoverLimit
 		}
 		c.kill(g)
@@ -226,10 +245,10 @@ func (c *randomCluster) killEach(safe string) {
 		if !c.lab.Within(limit, func() bool { return !c.overloaded() }) {
 			lost = append(lost, "capacity")
 		}
-		if said.Safe {
+		if predicted.Safe {
 			c.lab.Must(len(lost) == 0, "yes: without %s none of %d things fails: %q", g.Name, len(before), lost)
 		} else {
-			c.lab.Must(len(lost) > 0, "no: %s: %q", said.Reason, lost)
+			c.lab.Must(len(lost) > 0, "no: %s: %q", predicted.Reason, lost)
 		}
 		if i < len(living)-1 {
 			g.Loss(0, 0)

@@ -33,7 +33,8 @@ func virtualGateways(lab *labtest.Lab, n int, flags ...string) (gws []*labtest.G
 		g := lab.Gateway(fmt.Sprintf("gw%d", i+1))
 		giveIPv6(g.Node)
 		g.Start(append([]string{"--name", g.Name}, flags...)...)
-		if gws = append(gws, g); i == 0 {
+		gws = append(gws, g)
+		if i == 0 {
 			g.WaitReady()
 			flags = append(flags, "--key", g.Key(), "--join", g.Addr.String())
 		}
@@ -47,46 +48,60 @@ func hostsWith(gws []*labtest.Gateway, p netip.Prefix) []*labtest.Gateway {
 	return slices.DeleteFunc(slices.Clone(gws), func(g *labtest.Gateway) bool { return !g.HasAddress(p.Addr()) })
 }
 
+// soleHolder waits until exactly one of the gateways has an address, and returns that gateway.
 func soleHolder(lab *labtest.Lab, gws []*labtest.Gateway, p netip.Prefix) *labtest.Gateway {
 	var have []*labtest.Gateway
-	lab.Eventually(recoverLimit, "one holder of "+p.String(), func() bool { have = hostsWith(gws, p); return len(have) == 1 })
+	lab.Eventually(recoverLimit, "one holder of "+p.String(), func() bool {
+		have = hostsWith(gws, p)
+		return len(have) == 1
+	})
 	return have[0]
 }
 
+// TestLabVirtualRefused starts gateways with virtual addresses that they cannot use. Each gateway says why.
 func TestLabVirtualRefused(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
 	foreign := lab.Node("foreign", labtest.Internet, 251)
 	foreign.Run("ip", "link", "set", "eth0", "address", "02:00:00:00:00:fb")
 	giveIPv6(foreign)
-	cases := [][2]string{
-		{"192.0.2.1/24", "this host's own address"},
-		{virtual4.String(), "in use by the host with MAC 02:00:00:00:00:fb"},
-		{virtual6.String(), "in use by the host with MAC 02:00:00:00:00:fb"},
-		{"203.0.113.9/24", "outside the prefixes"},
-		{"192.0.2.252/24", "no permission"},
+	const inUse = "in use by the host with MAC 02:00:00:00:00:fb"
+	cases := []struct {
+		address      string
+		unprivileged bool
+		want         string
+	}{
+		{address: "192.0.2.1/24", want: "this host's own address"},
+		{address: virtual4.String(), want: inUse},
+		{address: virtual6.String(), want: inUse},
+		{address: "203.0.113.9/24", want: "outside the prefixes"},
+		{address: "192.0.2.252/24", unprivileged: true, want: "no permission"},
 	}
 	var gws []*labtest.Gateway
 	for i, c := range cases {
 		g := lab.Gateway(fmt.Sprintf("gw%d", i+1))
-		if c[1] == "no permission" {
-			g = g.Node.Gateway("nobody", 65534)
+		if c.unprivileged {
+			g = g.Node.Gateway("nobody", nobody)
 		}
 		giveIPv6(g.Node)
-		g.Start("--virtual-address", c[0])
+		g.Start("--virtual-address", c.address)
 		g.Process.MayEnd()
 		gws = append(gws, g)
 	}
-	for i, g := range gws {
-		if strings.HasPrefix(cases[i][1], "in use") { // another host cannot stop a start
+	for i, c := range cases {
+		g := gws[i]
+		if c.want == inUse { // another host cannot stop a start
 			g.WaitReady()
-			lab.Eventually(recoverLimit, "the problem", func() bool { return strings.Contains(g.CLI("status"), cases[i][1]) })
-			lab.Must(!strings.Contains(g.CLI("cluster", "show"), cases[i][0]), "%s is not added", cases[i][0])
+			lab.Eventually(recoverLimit, "status shows the problem", func() bool { return strings.Contains(g.CLI("status"), c.want) })
+			lab.Must(!strings.Contains(g.CLI("cluster", "show"), c.address), "%s is not added", c.address)
 			continue
 		}
-		lab.Eventually(recoverLimit, "the refusal of "+cases[i][0], g.Process.Ended)
-		if log := g.Process.Log(); !strings.Contains(log, cases[i][1]) || !strings.Contains(log, "hint: ") {
-			t.Errorf("%s: want %q and a hint:\n%s", cases[i][0], cases[i][1], log)
+		lab.Eventually(recoverLimit, "the refusal of "+c.address, g.Process.Ended)
+		log := g.Process.Log()
+		for _, want := range []string{c.want, "hint: "} {
+			if !strings.Contains(log, want) {
+				t.Errorf("with --virtual-address %s, the log lacks %q:\n%s", c.address, want, log)
+			}
 		}
 	}
 }
@@ -118,12 +133,13 @@ func TestLabVirtualSetting(t *testing.T) {
 	})
 }
 
+// TestLabVirtualBeforeLease starts a gateway before its host has an address. The gateway waits, and then takes the virtual address.
 func TestLabVirtualBeforeLease(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
 	g := unplugged(lab, "a", 1)
 	g.Start("--virtual-address", virtual4.String())
-	lab.Eventually(recoverLimit, "it waits", func() bool { return strings.Contains(g.Process.Log(), "waiting for the network") })
+	lab.Eventually(recoverLimit, "the gateway waits", func() bool { return strings.Contains(g.Process.Log(), "waiting for the network") })
 	g.Run("ip", "link", "set", "eth0", "up")
 	lease(g, 1)
 	g.WaitReady()
@@ -177,7 +193,9 @@ func TestLabVirtualHost(t *testing.T) {
 			strings.Contains(g.CLI("gateway", "list"), "192.0.2.1:51820 (holds 192.0.2.251, ")
 	})
 
-	d, host := lab.Device("device", g.AddDevice("device")), lab.Host("host")
+	// A host on the LAN reaches a device through the virtual address.
+	d := lab.Device("device", g.AddDevice("device"))
+	host := lab.Host("host")
 	g.CLI("rule", "allow", "--from", host.LAN.String(), "--to", "devices:icmp")
 	if err := d.Up(); err != nil {
 		t.Fatal(err)
@@ -185,9 +203,10 @@ func TestLabVirtualHost(t *testing.T) {
 	defer host.PingAll(virtualLAN.Addr(), []netip.Addr{d.Inner()}, 50*time.Millisecond)()
 	lab.Eventually(recoverLimit, "a packet by the LAN's next hop", func() bool { return d.Received(host.LAN) > 0 })
 	if at := d.Endpoint().Addr(); at != virtual4.Addr() {
-		t.Errorf("the device talks to %v", at)
+		t.Errorf("the device sends to %v, want %v", at, virtual4.Addr())
 	}
 
+	// The LAN's interface is down for a while, and then the gateway stops.
 	g.Run("ip", "link", "set", "eth1", "down")
 	lab.Eventually(recoverLimit, "a warning", func() bool { return strings.Contains(g.CLI("status"), "eth1: the interface is down") })
 	g.Run("ip", "link", "set", "eth1", "up")
@@ -207,7 +226,7 @@ func TestLabVirtualDeaf(t *testing.T) {
 	gws := virtualGateways(lab, 2, "--virtual-address", virtual4.String())
 	deaf := gws[1-slices.Index(gws, soleHolder(lab, gws, virtual4))]
 	deaf.Loss(100, 0)
-	lab.Eventually(recoverLimit, "its isolation", func() bool {
+	lab.Eventually(recoverLimit, "the deaf gateway gives up its devices and has no address", func() bool {
 		return strings.Contains(deaf.Process.Log(), "leaving the devices to the other gateways") && !deaf.HasAddress(virtual4.Addr())
 	})
 }

@@ -25,16 +25,20 @@ type virtualRun struct {
 
 // virtualFault begins a fault at the holder, and returns what ends it.
 type virtualFault struct {
-	name  string
-	bar   time.Duration // for the gap of devices
-	begin func(holder *labtest.Gateway) (end func())
+	name   string
+	target time.Duration // for the gap of devices; 0: no ping may be lost
+	begin  func(holder *labtest.Gateway) (end func())
 }
 
 const meshSplit = "split, mesh only"
 
+// virtualResult collects the figures of all runs of one fault.
 type virtualResult struct {
-	address, devices, twice labtest.Durations
-	lost, lostAfter         int
+	address   labtest.Durations // until another gateway had the address; 0: never
+	devices   labtest.Durations // the gap of each device
+	twice     labtest.Durations // for how long two gateways had an address
+	lost      int               // pings
+	lostAfter int               // pings, after the fault has ended
 }
 
 // TestLabVirtual kills, freezes, splits and drains the holder of virtual addresses.
@@ -46,7 +50,7 @@ func TestLabVirtual(t *testing.T) {
 	for _, f := range v.faults()[:size(4, 5)] {
 		var r virtualResult
 		for range size(1, 13) {
-			v.suffer(f, &r)
+			v.runFault(f, &r)
 		}
 		table.Row(f.name, len(r.twice), r.address.P(.5), r.address.P(.99), r.devices.P(.5), r.devices.P(.99), r.lost, r.lostAfter, r.twice.P(1))
 		if f.name == meshSplit { // the holder still answers on the segment
@@ -56,10 +60,10 @@ func TestLabVirtual(t *testing.T) {
 			v.lab.Measure(r.address.P(.99) <= time.Second, "%s: next holder, p99 ≤ 1 s: %v", f.name, r.address)
 		}
 		v.lab.Measure(r.twice.P(1) <= 3*time.Second, "%s: two holders for ≤ 3 s: %v", f.name, r.twice)
-		if f.bar == 0 {
+		if f.target == 0 {
 			v.lab.Must(r.lost == 0, "%s: 0 pings lost: %d", f.name, r.lost)
 		} else {
-			v.lab.Measure(r.devices.P(.99) <= f.bar, "%s: gap of devices, p99 ≤ %v: %v", f.name, f.bar, r.devices)
+			v.lab.Measure(r.devices.P(.99) <= f.target, "%s: gap of devices, p99 ≤ %v: %v", f.name, f.target, r.devices)
 		}
 	}
 	t.Log(&table)
@@ -71,7 +75,8 @@ func startVirtualRun(t *testing.T) *virtualRun {
 	v.gws = virtualGateways(lab, 3, "--virtual-address", virtual4.String(), "--virtual-address", virtual6.String())
 	for i, kind := range slices.Repeat([]labtest.Router{labtest.PortKept, labtest.Symmetric, labtest.NoRouter}, size(2, 4)) {
 		home := lab.Home(fmt.Sprintf("home%d", i+1), kind)
-		if v.homes = append(v.homes, home); kind == labtest.NoRouter {
+		v.homes = append(v.homes, home)
+		if kind == labtest.NoRouter {
 			giveIPv6(home.Node)
 			home.Run("nft", "table inet home { chain input { type filter hook input priority 0; meta l4proto udp ct state new drop; }; }")
 		}
@@ -79,7 +84,7 @@ func startVirtualRun(t *testing.T) *virtualRun {
 	return v
 }
 
-// connect starts a new device in a home, for faults gather the old ones at the holder.
+// connect starts a new device in a home. Each run needs new devices, because a fault gathers the devices at the holder.
 func (v *virtualRun) connect(home *labtest.Home) (d *labtest.Device, remove func()) {
 	conf := v.gws[0].AddDevice(home.Name, "--no-backup-gateways")
 	if home.Router == labtest.NoRouter {
@@ -89,20 +94,32 @@ func (v *virtualRun) connect(home *labtest.Home) (d *labtest.Device, remove func
 	if err := d.Up(); err != nil {
 		v.t.Fatal(err)
 	}
-	return d, func() { d.Down(); v.gws[0].CLI("device", "remove", home.Name) }
+	return d, func() {
+		d.Down()
+		v.gws[0].CLI("device", "remove", home.Name)
+	}
 }
 
 func (v *virtualRun) faults() []virtualFault {
 	return []virtualFault{
-		{"killed", 300 * time.Millisecond, func(g *labtest.Gateway) func() { g.Kill(); return func() { g.Start() } }},
-		{"frozen", 1500 * time.Millisecond, func(g *labtest.Gateway) func() { g.Freeze(); return func() { g.Resume() } }},
-		{"drained", 0, func(g *labtest.Gateway) func() { g.CLI("drain"); return func() { g.CLI("drain", "--undo") } }},
-		{meshSplit, 3 * time.Second, func(g *labtest.Gateway) func() {
+		{name: "killed", target: 300 * time.Millisecond, begin: func(g *labtest.Gateway) func() {
+			g.Kill()
+			return func() { g.Start() }
+		}},
+		{name: "frozen", target: 1500 * time.Millisecond, begin: func(g *labtest.Gateway) func() {
+			g.Freeze()
+			return func() { g.Resume() }
+		}},
+		{name: "drained", begin: func(g *labtest.Gateway) func() {
+			g.CLI("drain")
+			return func() { g.CLI("drain", "--undo") }
+		}},
+		{name: meshSplit, target: 3 * time.Second, begin: func(g *labtest.Gateway) func() {
 			g.Run("nft", "table inet split { chain input { type filter hook input priority 0; ip saddr 192.0.2.1-192.0.2.3 drop; "+
 				"th dport 7946 drop; th sport 7946 drop; }; }")
 			return func() { g.Run("nft", "delete table inet split") }
 		}},
-		{"split, segment too", 3 * time.Second, func(g *labtest.Gateway) func() {
+		{name: "split, segment too", target: 3 * time.Second, begin: func(g *labtest.Gateway) func() {
 			i := slices.Index(v.gws, g)
 			v.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{v.gws[(i+1)%3].Node, v.gws[(i+2)%3].Node})
 			return v.lab.Heal
@@ -110,7 +127,8 @@ func (v *virtualRun) faults() []virtualFault {
 	}
 }
 
-func (v *virtualRun) suffer(f virtualFault, r *virtualResult) {
+// runFault applies a fault to the holder while new devices ping, ends the fault, and adds the figures to r.
+func (v *virtualRun) runFault(f virtualFault, r *virtualResult) {
 	const interval = 20 * time.Millisecond
 	var pingers []*labtest.Pinger
 	for _, home := range v.homes {
@@ -118,29 +136,30 @@ func (v *virtualRun) suffer(f virtualFault, r *virtualResult) {
 		defer remove()
 		pingers = append(pingers, d.Ping(v.host.LAN, interval))
 	}
-	answered := func(when string) {
+	waitAnswers := func(when string) {
 		now := time.Now()
 		v.lab.Eventually(recoverLimit, "answers "+when+" the holder is "+f.name, func() bool {
 			return !slices.ContainsFunc(pingers, func(p *labtest.Pinger) bool { return p.Answered(now) < 5 })
 		})
 	}
-	answered("before")
+	waitAnswers("before")
 	holder := soleHolder(v.lab, v.gws, virtual4)
 	began := time.Now()
 	stop := v.watchHolders(holder)
 	end := f.begin(holder)
 	v.lab.Observe(size(1500*time.Millisecond, 4*time.Second))
-	answered("while")
+	waitAnswers("while")
 	soleHolder(v.lab, v.gws, virtual4)
 	ended := time.Now()
 	end()
 	waitOneCluster(v.lab, v.gws)
 	v.lab.Observe(size(0, 2*time.Second))
-	answered("after")
+	waitAnswers("after")
 	soleHolder(v.lab, v.gws, virtual4)
 	soleHolder(v.lab, v.gws, virtual6)
 	moved, twice := stop()
-	r.address, r.twice = append(r.address, moved), append(r.twice, twice)
+	r.address = append(r.address, moved)
+	r.twice = append(r.twice, twice)
 	logs := make([]labtest.PingLog, len(pingers))
 	var all sync.WaitGroup
 	for i, p := range pingers {
@@ -149,7 +168,9 @@ func (v *virtualRun) suffer(f virtualFault, r *virtualResult) {
 	all.Wait()
 	for _, log := range logs {
 		gap, _ := log.Gap(began, ended)
-		r.devices, r.lost, r.lostAfter = append(r.devices, gap), r.lost+log.LostSince(began), r.lostAfter+log.LostSince(ended)
+		r.devices = append(r.devices, gap)
+		r.lost += log.LostSince(began)
+		r.lostAfter += log.LostSince(ended)
 	}
 }
 
@@ -160,7 +181,7 @@ func (v *virtualRun) watchHolders(holder *labtest.Gateway) (stop func() (moved, 
 	var watch sync.WaitGroup
 	watch.Go(func() {
 		for began, last := time.Now(), time.Now(); ctx.Err() == nil; last = time.Now() {
-			time.Sleep(5 * time.Millisecond)
+			time.Sleep(5 * time.Millisecond) // the resolution of both figures
 			have := hostsWith(v.gws, virtual4)
 			if moved == 0 && slices.ContainsFunc(have, func(g *labtest.Gateway) bool { return g != holder }) {
 				moved = time.Since(began)
@@ -171,5 +192,9 @@ func (v *virtualRun) watchHolders(holder *labtest.Gateway) (stop func() (moved, 
 		}
 	})
 	v.t.Cleanup(watch.Wait)
-	return func() (time.Duration, time.Duration) { cancel(); watch.Wait(); return moved, twice }
+	return func() (time.Duration, time.Duration) {
+		cancel()
+		watch.Wait()
+		return moved, twice
+	}
 }

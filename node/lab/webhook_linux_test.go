@@ -51,19 +51,24 @@ type webhook struct {
 // newWebhook starts a server on the internet, and makes it a receiver of a gateway's cluster. It turns off the rules for busy
 // processors and for disk space, which depend on the machine that runs the lab.
 func newWebhook(t *testing.T, lab *labtest.Lab, g *labtest.Gateway) *webhook {
-	w, host := &webhook{t: t, lab: lab}, lab.Node("webhook", labtest.Internet, labtest.MaxGateways)
-	at, url := netip.AddrPortFrom(host.Addr, 80), filepath.Join(t.TempDir(), "url")
+	w := &webhook{t: t, lab: lab}
+	host := lab.Node("webhook", labtest.Internet, labtest.MaxGateways)
+	at := netip.AddrPortFrom(host.Addr, 80)
 	listener, err := host.Listen(at)
-	if err == nil {
-		err = os.WriteFile(url, fmt.Appendf(nil, "http://%s/", at), 0o600)
-	}
 	if err != nil {
+		t.Fatal(err)
+	}
+	url := filepath.Join(t.TempDir(), "url")
+	if err := os.WriteFile(url, fmt.Appendf(nil, "http://%s/", at), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	server := &http.Server{Handler: w, ReadHeaderTimeout: time.Minute}
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = server.Serve(listener) })
-	t.Cleanup(func() { _ = server.Close(); serving.Wait() })
+	t.Cleanup(func() {
+		_ = server.Close()
+		serving.Wait()
+	})
 	g.CLI("alert", "rule", "set", "cpu", "--off")
 	g.CLI("alert", "rule", "set", "disk-low", "--off")
 	g.CLI("alert", "receiver", "add", "webhook", "webhook", "--url", "file:"+url)

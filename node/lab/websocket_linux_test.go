@@ -63,7 +63,8 @@ func (l *roadLaptop) restart(what, transport string, env []string, args ...strin
 func (l *roadLaptop) throughput() (bits [2]float64) {
 	for i, flags := range [][]string{nil, {"-R"}} {
 		s, err := l.Stream(l.server, 3*time.Second, flags...)
-		l.lab.Must(err == nil && s.Bytes > 0, "a stream passes: %v", err)
+		l.lab.Must(err == nil, "a stream ends without an error: %v", err)
+		l.lab.Must(s.Bytes > 0, "a stream carries data: %d bytes", s.Bytes)
 		bits[i] = s.Bits
 	}
 	return bits
@@ -115,10 +116,14 @@ func startSquid(t *testing.T, lab *labtest.Lab, n *labtest.Node, resolver netip.
 func TestLabWebSocket(t *testing.T) {
 	lab := newLab(t)
 	testenv.NeedPrograms(t, "squid", "tinyproxy")
-	gws, dir := threeGateways(t, lab), t.TempDir()
+	gws := threeGateways(t, lab)
+	dir := t.TempDir()
 	laptop := &roadLaptop{
-		Home: lab.Home("laptop", labtest.PortKept), lab: lab, program: gws[0].Program(), state: filepath.Join(dir, "state"),
-		server: lab.Host("server"),
+		Home:    lab.Home("laptop", labtest.PortKept),
+		lab:     lab,
+		program: gws[0].Program(),
+		state:   filepath.Join(dir, "state"),
+		server:  lab.Host("server"),
 	}
 	write := func(name, text string) string {
 		path := filepath.Join(dir, name)
@@ -137,13 +142,16 @@ func TestLabWebSocket(t *testing.T) {
 
 	laptop.restart("UDP", "udp", nil, file)
 	overUDP := laptop.throughput()
+	viaProxy := func(user string, port int) []string {
+		return []string{fmt.Sprintf("HTTPS_PROXY=http://%s:lab-only@%v:%d", user, proxy.Addr, port), "NO_PROXY=", "no_proxy="}
+	}
 	for _, c := range []struct {
 		what, rules string
 		env         []string
 	}{
-		{"UDP blocked", dropUDP, nil},
-		{"Squid", onlyProxy, []string{fmt.Sprintf("HTTPS_PROXY=http://kiosk:lab-only@%v:3128", proxy.Addr), "NO_PROXY=", "no_proxy="}},
-		{"tinyproxy", onlyProxy, []string{fmt.Sprintf("HTTPS_PROXY=http://laptop:lab-only@%v:8888", proxy.Addr), "NO_PROXY=", "no_proxy="}},
+		{what: "UDP blocked", rules: dropUDP},
+		{what: "Squid", rules: onlyProxy, env: viaProxy("kiosk", 3128)},
+		{what: "tinyproxy", rules: onlyProxy, env: viaProxy("laptop", 8888)},
 	} {
 		laptop.Run("nft", "-f", write("rules.nft", c.rules))
 		laptop.restart(c.what, "websocket", c.env)

@@ -34,7 +34,10 @@ type writeLog struct {
 func startWriteLog(c *chaos) *writeLog {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var writer sync.WaitGroup
-	l := &writeLog{stop: func() { cancel(); writer.Wait() }}
+	l := &writeLog{stop: func() {
+		cancel()
+		writer.Wait()
+	}}
 	c.t.Cleanup(l.stop)
 	writer.Go(func() {
 		rnd := rand.New(rand.NewPCG(*chaosSeed, 1))
@@ -72,7 +75,8 @@ func (l *writeLog) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
 			l.absent = append(l.absent, old)
 		}
 	case try("rename", old, name):
-		l.present, l.absent = append(l.present, name), append(l.absent, old)
+		l.present = append(l.present, name)
+		l.absent = append(l.absent, old)
 	default:
 		l.either = append(l.either, [2]string{old, name})
 	}
@@ -92,6 +96,7 @@ func (l *writeLog) replicated(c *chaos, then func()) {
 	then()
 }
 
+// lostAt returns the names of the devices whose acknowledged writes a gateway lacks.
 func (l *writeLog) lostAt(g *labtest.Gateway) (lost []string) {
 	has := map[string]bool{}
 	for _, d := range g.Devices() {
