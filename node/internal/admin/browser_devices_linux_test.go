@@ -18,6 +18,7 @@ func (p *person) rows(names ...string) {
 	p.until(script(`probe.names("tbody th a").join() == %s`, strings.Join(names, ",")))
 }
 
+// TestBrowserDevices has an operator add, find, disable, remove and restore devices. Stock clients show each effect.
 func TestBrowserDevices(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -31,7 +32,7 @@ func TestBrowserDevices(t *testing.T) {
 	check(t, err)
 	defer archive.Close()
 	if len(archive.File) != 3 {
-		t.Errorf("the archive has %d files", len(archive.File))
+		t.Errorf("the archive has %d files, want 3", len(archive.File))
 	}
 	clients := map[string]*labtest.Client{}
 	for _, name := range []string{"till-1", "till-2", "scale"} {
@@ -42,6 +43,7 @@ func TestBrowserDevices(t *testing.T) {
 	p.click("Close")
 	p.inspect("3 devices, 3 connected")
 
+	// The search follows each key press.
 	p.rows("scale", "till-1", "till-2")
 	p.click("Search devices")
 	p.press("til")
@@ -53,35 +55,45 @@ func TestBrowserDevices(t *testing.T) {
 	p.click("Show all devices")
 	p.rows("scale", "till-1", "till-2")
 
-	// A client takes 15 s to give up a session that its gateway has dropped. One that starts again calls at once.
-	works := func(name string, want bool) {
-		t.Helper()
+	// A client takes 15 s to give up a session that its gateway has dropped. A client that starts again initiates at once.
+	restart := func(name string) *labtest.Client {
 		c := clients[name]
 		c.Configure(c.Config)
-		s.Eventually(patience, name+" is let in or refused", func() bool { return answered(c) == want })
+		return c
+	}
+	waitServed := func(name string) {
+		t.Helper()
+		c := restart(name)
+		s.Eventually(patience, name+" is let in", func() bool { return answered(c) })
+	}
+	waitRefused := func(name string) {
+		t.Helper()
+		c := restart(name)
+		s.Eventually(patience, name+" is refused", func() bool { return !answered(c) })
 	}
 	p.click("Actions for till-1", "Disable")
 	p.inspect("Disable till-1?")
 	p.click("Disable device")
 	p.see("Disabled till-1.")
-	works("till-1", false)
+	waitRefused("till-1")
 	p.choose("State", "Disabled")
 	p.rows("till-1")
 	p.choose("State", "Any state")
 	p.click("Actions for till-1", "Enable")
 	p.see("Enabled till-1.")
-	works("till-1", true)
+	waitServed("till-1")
 
 	p.click("Actions for scale", "Remove")
 	p.inspect("Remove scale?")
 	p.click("Remove device")
 	p.rows("till-1", "till-2")
-	works("scale", false)
+	waitRefused("scale")
 	p.inspect("Removed scale.")
 	p.click("Undo")
 	p.rows("scale", "till-1", "till-2")
-	works("scale", true)
+	waitServed("scale")
 
+	// Single devices: a name that exists, a file to download, and commands to paste.
 	p.click("Add device")
 	p.fill("Device name", "scale")
 	p.choose("Kind of device", "Linux with wg-quick")
@@ -103,6 +115,7 @@ func TestBrowserDevices(t *testing.T) {
 	p.inspect("paste this into a root shell")
 }
 
+// Two administrators edit one device at once. The second sees both versions before the first edit is overwritten.
 func TestBrowserTwoAdministrators(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -123,6 +136,7 @@ func TestBrowserTwoAdministrators(t *testing.T) {
 	anna.see("at the desk of bert")
 }
 
+// TestBrowserNetworks adds a network, closes it, opens it by a rule, and removes the network and the rule.
 func TestBrowserNetworks(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -170,6 +184,7 @@ func TestBrowserNetworks(t *testing.T) {
 	p.see("No rules")
 }
 
+// TestBrowserBackup has the page refuse a file that is no backup, and merge a backup that it has downloaded.
 func TestBrowserBackup(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")

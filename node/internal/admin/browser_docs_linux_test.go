@@ -30,6 +30,7 @@ var answers = map[string]string{
 	"alert offline email":  "how-to/alerts.md",
 }
 
+// The search is loaded only when it is used, finds each answer among its first three results, and keeps the browser's history.
 func TestBrowserDocsSearch(t *testing.T) {
 	const (
 		field  = "Search the documentation"

@@ -20,7 +20,8 @@ func TestBrowserRules(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	g.CLI("user", "add", "--role", "user", "--group", "sales", "--password", "file:"+s.file("password", []byte(password)), "bob")
-	p, bob := s.user(g, "anna", "admin"), s.person("bob", g)
+	p := s.user(g, "anna", "admin")
+	bob := s.person("bob", g)
 	bob.open(pageOf(g))
 	bob.logIn("bob", password)
 	bob.click("Add my device")
@@ -30,7 +31,8 @@ func TestBrowserRules(t *testing.T) {
 	laptop := s.connect("laptop", bob.scan())
 	bob.click("Done")
 	router := s.connect("hamburg", g.CLI("device", "add", "--networks", "10.20.0.0/24", "hamburg"))
-	server, ports := netip.MustParseAddr("10.20.0.5"), []uint16{443, 8443}
+	server := netip.MustParseAddr("10.20.0.5")
+	ports := []uint16{443, 8443}
 	check(t, router.AddAddress("lo", netip.PrefixFrom(server, 32)))
 	for _, port := range ports {
 		router.Echo(netip.AddrPortFrom(server, port))
@@ -110,6 +112,7 @@ func TestBrowserHarmfulChange(t *testing.T) {
 	p.inspect("Needs a new file.", "MTU is above device-mtu")
 }
 
+// TestBrowserDomainNetwork adds and edits a network that is named by domains.
 func TestBrowserDomainNetwork(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -133,7 +136,7 @@ func TestBrowserDomainNetwork(t *testing.T) {
 	p.see("Saved crm.", "*.crm.example, crm.example · proxied to 10.1.0.0/16")
 }
 
-// TestBrowserLostAccess takes access from devices in the ways that ask first, and in those that only count.
+// TestBrowserLostAccess takes access from devices by changes that need a confirmation, and by changes that only show a count.
 func TestBrowserLostAccess(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")

@@ -9,6 +9,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
+// TestBrowserFailures follows a drain, the death of another gateway, and the death of the gateway that serves the page.
 func TestBrowserFailures(t *testing.T) {
 	s := newSite(t)
 	first := s.gateway("paris")
@@ -21,7 +22,7 @@ func TestBrowserFailures(t *testing.T) {
 
 	client := s.connect("till", first.CLI("device", "add", "till"))
 	ping := client.Ping(inner, 100*time.Millisecond)
-	servedBy := func(g *labtest.Gateway) {
+	waitServedBy := func(g *labtest.Gateway) {
 		t.Helper()
 		p.until(script("!!probe.find(%s)", "1 device at "+g.Name))
 		since := time.Now()
@@ -35,7 +36,7 @@ func TestBrowserFailures(t *testing.T) {
 	if read[bool](p, `!!probe.find("1 device at rome")`) {
 		first, second = second, first
 	}
-	servedBy(first)
+	waitServedBy(first)
 
 	// Drain.
 	p.click("Gateways", "Actions for "+first.Name, "Evict")
@@ -46,7 +47,7 @@ func TestBrowserFailures(t *testing.T) {
 	p.click("Drain gateway")
 	p.inspect(first.Name+" is drained", "1 of 1 device moved")
 	p.click("Done")
-	servedBy(second)
+	waitServedBy(second)
 	s.Must(ping.Log().LostSince(began) == 0, "a drain loses no ping")
 	p.inspect("Drained")
 	p.click("Resume " + first.Name)
@@ -57,7 +58,7 @@ func TestBrowserFailures(t *testing.T) {
 	// Another gateway dies.
 	second.Kill()
 	p.see("berlin cannot see "+second.Name, "Not reachable")
-	servedBy(first)
+	waitServedBy(first)
 	p.inspect(second.Name + " failed 1 device moved to " + first.Name + ", at most")
 
 	// The page's own gateway dies, and comes back.
@@ -70,7 +71,7 @@ func TestBrowserFailures(t *testing.T) {
 	p.see("meanwhile")
 	p.seeNo("berlin is not responding.")
 
-	// It dies for good.
+	// The page's own gateway dies for good.
 	own.Kill()
 	p.see("berlin is not responding.")
 	p.watch.allow(pageOf(first))

@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
+// On the page of tags, each figure leads to its devices, and only an administrator can change a tag's settings.
 func TestBrowserFleet(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")

@@ -21,13 +21,14 @@ func (p *person) photograph(name string) {
 	if *imagesDir == "" {
 		return
 	}
-	for _, width := range []int64{390, 1440} {
+	for _, width := range []int64{phoneWidth, deskWidth} {
 		p.must(run(p, chromedp.EmulateViewport(width, 900)))
 		p.settle()
 		check(p.t, os.WriteFile(filepath.Join(*imagesDir, fmt.Sprintf("%s-%d.png", name, width)), p.frame().png, 0o644))
 	}
 }
 
+// The page shows a branch that has gone offline, and then that many devices have fallen silent at once.
 func TestBrowserSilence(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("gw1")
@@ -35,12 +36,14 @@ func TestBrowserSilence(t *testing.T) {
 	g.CLI("network", "add", "servers", "10.99.0.0/24", "--via", "gw1,gw2")
 	var devices []*labtest.Device
 	for i := 1; i <= 7; i++ {
-		name, flags := fmt.Sprint("till", i), []string{"--always-on", "no"}
+		name := fmt.Sprint("till", i)
+		flags := []string{"--always-on", "no"}
 		switch {
 		case i <= 3:
-			name, flags = fmt.Sprint("shop", i), []string{"--networks", fmt.Sprintf("10.77.%d.0/24", i)}
+			name = fmt.Sprint("shop", i)
+			flags = []string{"--networks", fmt.Sprintf("10.77.%d.0/24", i)}
 		case i == 4:
-			flags[1] = "yes"
+			flags = []string{"--always-on", "yes"}
 		}
 		d := s.Device(name, g.AddDevice(name, flags...))
 		check(t, d.Up())
@@ -82,6 +85,7 @@ func TestBrowserSilence(t *testing.T) {
 	p.photograph("list")
 }
 
+// TestBrowserTrace has an operator trace a device's way to an open port, a closed port, and a port that no rule allows.
 func TestBrowserTrace(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("gw1")

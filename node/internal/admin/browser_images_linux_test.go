@@ -31,7 +31,8 @@ var (
 // TestBrowserImages makes the README's images: a screenshot of the overview, and a recording of a failover.
 // It waits for the cluster's state and not for elements of the page, so that it outlasts changes of the design.
 func TestBrowserImages(t *testing.T) {
-	const devices, width, height = 120, 1200, 1000
+	const devices = 120
+	const width, height = 1200, 1000
 	s := newSite(t)
 	first := s.gateway("gw1", "--capacity", "150")
 	join := []string{"--capacity", "150", "--key", first.Key(), "--join", first.Addr.String()}
@@ -44,7 +45,7 @@ func TestBrowserImages(t *testing.T) {
 		check(t, d.Up())
 		pings = append(pings, d.Ping(inner, 200*time.Millisecond))
 	}
-	allAnswered := func() {
+	waitAnswers := func() {
 		since := time.Now()
 		s.Eventually(patience, "the ping of each device is answered", func() bool {
 			return !slices.ContainsFunc(pings, func(p *labtest.Pinger) bool {
@@ -53,7 +54,7 @@ func TestBrowserImages(t *testing.T) {
 			})
 		})
 	}
-	allAnswered()
+	waitAnswers()
 	s.Observe(*imagesWarmup)
 
 	p := s.user(first, "anna", "admin")
@@ -66,7 +67,7 @@ func TestBrowserImages(t *testing.T) {
 	frames := p.record(fmt.Sprintf("Three gateways serve %d stock WireGuard clients", devices), 3*time.Second)
 	victim.Kill()
 	frames = append(frames, p.record("gw2 is killed with kill -9", 10*time.Second)...)
-	allAnswered()
+	waitAnswers()
 
 	dir := cmp.Or(*imagesDir, t.TempDir())
 	check(t, os.WriteFile(filepath.Join(dir, "overview.png"), overview.png, 0o644))
@@ -112,7 +113,8 @@ func animate(t *testing.T, frames []frame) []byte {
 		check(t, err)
 	}
 	opaque := commonColors(255, pictures[0], pictures[len(pictures)/2], pictures[len(pictures)-1])
-	palette, transparent := append(slices.Clone(opaque), color.Transparent), uint8(len(opaque))
+	palette := append(slices.Clone(opaque), color.Transparent)
+	transparent := uint8(len(opaque))
 	nearest := map[color.Color]uint8{}
 	var animation gif.GIF
 	for i, picture := range pictures {
@@ -133,7 +135,8 @@ func animate(t *testing.T, frames []frame) []byte {
 		if i+1 < len(frames) {
 			shown = frames[i+1].at.Sub(frames[i].at)
 		}
-		animation.Image, animation.Delay = append(animation.Image, out), append(animation.Delay, int(shown/tick))
+		animation.Image = append(animation.Image, out)
+		animation.Delay = append(animation.Delay, int(shown/tick))
 		animation.Disposal = append(animation.Disposal, gif.DisposalNone)
 	}
 	var file bytes.Buffer

@@ -57,7 +57,7 @@ func newSite(t *testing.T) *site {
 	t.Parallel()
 	s := &site{Lab: labtest.New(t), t: t}
 	s.desk = s.Node("desk", labtest.Internet, 251)
-	// Chromium aborts its requests when an address appears, as the link-local one does after a second.
+	// Chromium aborts its requests when an address appears, as the link-local address does after a second.
 	check(t, s.desk.Sysctl("net/ipv6/conf/all/disable_ipv6", "1"))
 
 	path, err := exec.LookPath("chromium")
@@ -70,7 +70,10 @@ func newSite(t *testing.T) *site {
 			"PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"),
 		chromedp.ModifyCmdFunc(func(cmd *exec.Cmd) {
 			onDesk := s.desk.Command(context.Background(), cmd.Args...)
-			cmd.Path, cmd.Args, cmd.Env, cmd.SysProcAttr = onDesk.Path, onDesk.Args, onDesk.Env, onDesk.SysProcAttr
+			cmd.Path = onDesk.Path
+			cmd.Args = onDesk.Args
+			cmd.Env = onDesk.Env
+			cmd.SysProcAttr = onDesk.SysProcAttr
 		}))
 	ctx, stop := chromedp.NewExecAllocator(context.Background(), options...)
 	t.Cleanup(stop)
@@ -80,7 +83,7 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-// gateway starts one as root, on a host of its own.
+// gateway starts a gateway as root, on a host of its own.
 func (s *site) gateway(name string, flags ...string) *labtest.Gateway {
 	s.t.Helper()
 	g := s.Gateway(name)
@@ -92,7 +95,7 @@ func (s *site) gateway(name string, flags ...string) *labtest.Gateway {
 
 func pageOf(g *labtest.Gateway) string { return "https://" + g.Addr.String() + ":7443" }
 
-// file writes one that ends with the test, and returns its path.
+// file writes a file that is removed after the test, and returns its path.
 func (s *site) file(name string, content []byte) string {
 	s.t.Helper()
 	path := filepath.Join(s.t.TempDir(), name)
@@ -100,7 +103,7 @@ func (s *site) file(name string, content []byte) string {
 	return path
 }
 
-// user adds one, and returns them logged in at the gateway.
+// user adds a user, and returns a person who is logged in as that user at the gateway.
 func (s *site) user(g *labtest.Gateway, name, role string) *person {
 	s.t.Helper()
 	g.CLI("user", "add", "--role", role, "--password", "file:"+s.file("password", []byte(password)), name)
@@ -131,7 +134,7 @@ func answered(c *labtest.Client) bool {
 	return err == nil
 }
 
-// lend makes a server on this machine's loopback reachable on that of the nodes, under the same URL.
+// lend makes a server on this machine's loopback reachable on the loopback of the nodes, under the same URL.
 func (s *site) lend(server string, nodes ...*labtest.Node) {
 	s.t.Helper()
 	u, err := url.Parse(server)

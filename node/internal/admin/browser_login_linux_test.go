@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/internal/directory/directorytest"
 )
 
+// A login link works once.
 func TestBrowserLoginLink(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -30,6 +31,7 @@ func TestBrowserLoginLink(t *testing.T) {
 	second.see("The link was used before")
 }
 
+// An administrator must set up one-time codes, and then logs in with a code and with a recovery code.
 func TestBrowserOneTimeCodes(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -61,7 +63,7 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 	p.fill("One-time code", codeIn(-5*time.Minute))
 	p.click("Log in")
 	p.inspect("A clock is off")
-	p.fill("One-time code", codeIn(30*time.Second)) // the present one may be spent
+	p.fill("One-time code", codeIn(30*time.Second)) // the present code may be spent
 	p.click("Log in")
 	p.see("anna Administrator")
 
@@ -74,6 +76,7 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 	p.inspect("You have 9 unused codes")
 }
 
+// Disabling a user cuts off the user's device.
 func TestBrowserDisableUser(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -111,6 +114,7 @@ func (p *person) fillGroups(roles map[string]string) {
 	}
 }
 
+// An administrator connects an LDAP server, whose people then log in and add devices. Local users outlast the server.
 func TestBrowserLDAP(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin", "--allow-local-servers")
@@ -170,6 +174,7 @@ func TestBrowserLDAP(t *testing.T) {
 	p.see("anna Administrator")
 }
 
+// An administrator connects an OpenID provider, whose people then log in, with one-time codes if their role needs them.
 func TestBrowserOpenID(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin", "--allow-local-servers")
@@ -220,6 +225,7 @@ func TestBrowserOpenID(t *testing.T) {
 	again.see("You have no devices yet")
 }
 
+// An invitation makes one device. Opening its link does not spend the invitation.
 func TestBrowserInvitation(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -251,6 +257,6 @@ func TestBrowserInvitation(t *testing.T) {
 	late.click("Get my configuration")
 	late.inspect("Ask the sender for a new invitation")
 	if devices := g.Devices(); len(devices) != 1 {
-		t.Errorf("the invitation has made %v", devices)
+		t.Errorf("the invitation has made the devices %v, want one", devices)
 	}
 }

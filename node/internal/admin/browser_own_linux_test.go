@@ -94,6 +94,7 @@ func TestBrowserNewFileThroughOwnTunnel(t *testing.T) {
 	bob.seeNo("needs a new file")
 }
 
+// A guest on an iPhone loses the first file and gets another. A link for a new file changes nothing until the file is activated.
 func TestBrowserInvitationOnAPhone(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -140,6 +141,7 @@ install -m 755 "$1" /run/gatemesh; : >/etc/resolv.conf; echo $$ >"$0"
 sudo() { shift; exec setpriv --pdeathsig TERM /run/gatemesh connect "$@"; }
 eval "$2"`
 
+// Our client enrols with the command that the page shows. A user without privileges can read its status, but no key.
 func TestBrowserClientEnrolsFromInvitation(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -169,7 +171,7 @@ func TestBrowserClientEnrolsFromInvitation(t *testing.T) {
 		t.Errorf("the status has a key: %s", out)
 	}
 	if out := asNobody("kill-switch open --state /var/lib/gatemesh-connect"); !strings.Contains(out, "not allowed") {
-		t.Errorf("a user opens the kill switch: %s", out)
+		t.Errorf("kill-switch open without privileges prints %q, want a refusal", out)
 	}
 	bob.click("Unlock pc", "Unlock device")
 	s.Eventually(patience, "the client is unlocked", func() bool { return strings.Contains(asNobody("status"), " until 2") })

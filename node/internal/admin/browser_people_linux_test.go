@@ -8,6 +8,7 @@ import (
 	"testing"
 )
 
+// TestBrowserPeople adds a user, gives the user devices, changes the groups, and disables the user with all the devices.
 func TestBrowserPeople(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -48,12 +49,13 @@ func TestBrowserPeople(t *testing.T) {
 	anna.click("Disable user") // the third click
 	anna.see("Disabled bob.")
 	if out := g.CLI("device", "list"); strings.Count(out, "disabled") != 3 {
-		t.Errorf("after offboarding:\n%s", out)
+		t.Errorf("device list after the user was disabled, want 3 disabled devices:\n%s", out)
 	}
 	anna.click("bob")
 	anna.inspect("This user is disabled")
 }
 
+// An invitation gives its device an owner and tags, so the device is locked until the owner logs in.
 func TestBrowserInvitationWithOwner(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin", "--public", "192.168.77.1:51820")

@@ -25,8 +25,8 @@ import (
 //go:embed testdata/probe.js
 var probe string
 
-// A person has a window with cookies of its own, and knows controls by their labels. What they wait for in vain ends the
-// test, and what their watch has noted at its end fails it.
+// A person has a window with cookies of its own, and knows controls by their labels. A wait that times out ends the test.
+// The faults that the watch has noted fail the test at its end.
 type person struct {
 	*site
 	name      string
@@ -38,7 +38,12 @@ type person struct {
 // person opens an empty window, from which requests may go to one gateway.
 func (s *site) person(name string, at *labtest.Gateway) *person {
 	s.t.Helper()
-	p := &person{site: s, name: name, watch: newWatch(pageOf(at)), downloads: s.t.TempDir()}
+	p := &person{
+		site:      s,
+		name:      name,
+		watch:     newWatch(pageOf(at)),
+		downloads: s.t.TempDir(),
+	}
 	var closeTab func()
 	p.tab, closeTab = chromedp.NewContext(s.browser, chromedp.WithNewBrowserContext())
 	s.t.Cleanup(closeTab)
@@ -47,7 +52,8 @@ func (s *site) person(name string, at *labtest.Gateway) *person {
 	p.must(chromedp.Call(p.tab, page.AddScriptToEvaluateOnNewDocument, page.AddScriptToEvaluateOnNewDocumentParams{Source: probe}))
 	p.must(chromedp.Call(p.tab, emulation.SetFocusEmulationEnabled, emulation.SetFocusEmulationEnabledParams{Enabled: true}))
 	p.must(chromedp.CallBrowser(p.tab, browser.SetDownloadBehavior, browser.SetDownloadBehaviorParams{
-		Behavior: browser.SetDownloadBehaviorBehaviorAllow, DownloadPath: p.downloads,
+		Behavior:         browser.SetDownloadBehaviorBehaviorAllow,
+		DownloadPath:     p.downloads,
 		BrowserContextID: chromedp.FromContext(p.tab).BrowserContextID,
 	}))
 	p.display(deskWidth, "light")
@@ -209,7 +215,7 @@ func (p *person) copyable(button string) string {
 	return read[string](p, script("probe.find(%s).previousElementSibling.innerText", button))
 }
 
-// scan returns what a camera finds in the QR code on the screen. The theme is the dark one, in which that is harder.
+// scan returns what a camera finds in the QR code on the screen. It uses the dark theme, in which scanning is harder.
 func (p *person) scan() string {
 	p.t.Helper()
 	p.until(`probe.names("[role=img]").some(name => name.startsWith("QR code"))`)

@@ -24,7 +24,11 @@ func (p *person) mouse(event input.DispatchMouseEventType, fraction float64) {
 	p.t.Helper()
 	x, y := p.inPlot(fraction)
 	p.must(chromedp.Call(p.tab, input.DispatchMouseEvent, input.DispatchMouseEventParams{
-		Type: event, X: x, Y: y, Button: input.MouseButtonLeft, ClickCount: 1,
+		Type:       event,
+		X:          x,
+		Y:          y,
+		Button:     input.MouseButtonLeft,
+		ClickCount: 1,
 	}))
 }
 

@@ -33,13 +33,26 @@ func TestBrowserRoles(t *testing.T) {
 		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, By tag, Removed, Networks, Access rules, Who reaches what, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
-		{"user", "My devices", everybody},
-		{"operator", watching + "All devices, Invitations, Enrol keys", everybody + staff + devices},
-		{"viewer", watching + "Gateways, Settings, Cluster, Keys, Conflicts, Audit log, Health", everybody + staff + reading},
 		{
-			"admin", watching + "Gateways, Settings, All devices, Invitations, Enrol keys, " +
+			role:       "user",
+			navigation: "My devices",
+			buttons:    everybody,
+		},
+		{
+			role:       "operator",
+			navigation: watching + "All devices, Invitations, Enrol keys",
+			buttons:    everybody + staff + devices,
+		},
+		{
+			role:       "viewer",
+			navigation: watching + "Gateways, Settings, Cluster, Keys, Conflicts, Audit log, Health",
+			buttons:    everybody + staff + reading,
+		},
+		{
+			role: "admin",
+			navigation: watching + "Gateways, Settings, All devices, Invitations, Enrol keys, " +
 				"Cluster, Users, Directory, API tokens, Keys, Backups, Conflicts, Audit log, Health",
-			"", // TestBrowserTour uses them
+			// The buttons are not compared; TestBrowserTour uses them.
 		},
 	} {
 		p := s.user(g, want.role, want.role)
@@ -49,15 +62,17 @@ func TestBrowserRoles(t *testing.T) {
 			navigation = append(navigation, read[[]string](p, `probe.names("nav a")`)...)
 			buttons = append(buttons, read[[]string](p, `probe.names("button:not(thead *)")`)...)
 		}
-		compare := func(got []string, want string) {
+		compare := func(what string, got []string, want string) {
 			t.Helper()
 			set := func(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
-			if diff := cmp.Diff(set(strings.Split(want, ", ")), set(got)); want != "" && diff != "" {
-				t.Errorf("%s (-want +got):\n%s", p.name, diff)
+			if diff := cmp.Diff(set(strings.Split(want, ", ")), set(got)); diff != "" {
+				t.Errorf("%s of the role %s (-want +got):\n%s", what, p.name, diff)
 			}
 		}
-		compare(navigation, want.navigation)
-		compare(buttons, want.buttons)
+		compare("navigation", navigation, want.navigation)
+		if want.buttons != "" {
+			compare("buttons", buttons, want.buttons)
+		}
 		switch want.role {
 		case "viewer":
 			p.click("Run checks")
@@ -71,6 +86,7 @@ func TestBrowserRoles(t *testing.T) {
 	}
 }
 
+// The page of health lists the changes that a dead gateway lacks.
 func TestBrowserDifferences(t *testing.T) {
 	s := newSite(t)
 	berlin := s.gateway("berlin")
@@ -99,28 +115,28 @@ func TestBrowserTour(t *testing.T) {
 		clicks []string
 		text   string
 	}{
-		{[]string{"Add device", "More options"}, "No backup gateways"},
-		{[]string{"Actions for " + device}, "Renew file"},
-		{[]string{"Actions for " + device, "Renew file"}, "Its current file"},
-		{[]string{"Actions for " + device, "New key"}, "stops working at once"},
-		{[]string{device}, "Public key"},
-		{[]string{"Gateways", "Details"}, "Mesh addresses"},
-		{[]string{"Actions for " + g.Name, "Edit"}, "Capacity"},
-		{[]string{"Actions for " + g.Name, "Show adoption code", "Show code"}, "Revoke code"},
-		{[]string{"Add gateway", "Is already running"}, "Its adoption code"},
-		{[]string{"Settings"}, "Address pool"},
-		{[]string{"Change UDP port for devices"}, "Change a setting"},
-		{[]string{"Users"}, "Logged in now"},
-		{[]string{"Add user"}, "Repeat password"},
-		{[]string{"Settings", "Directory"}, "Connect LDAP"},
-		{[]string{"API tokens", "Create token"}, "Token name"},
-		{nil, "No API tokens"},
-		{[]string{"Keys"}, "The gossip key"},
-		{[]string{"Show key"}, "gmk1-"},
-		{[]string{"Conflicts"}, "No conflicts"},
-		{[]string{"Audit log"}, device},
-		{[]string{"Settings", "Health", "Run checks"}, "ok:"},
-		{[]string{"Collect diagnostics"}, "Download archive"},
+		{clicks: []string{"Add device", "More options"}, text: "No backup gateways"},
+		{clicks: []string{"Actions for " + device}, text: "Renew file"},
+		{clicks: []string{"Actions for " + device, "Renew file"}, text: "Its current file"},
+		{clicks: []string{"Actions for " + device, "New key"}, text: "stops working at once"},
+		{clicks: []string{device}, text: "Public key"},
+		{clicks: []string{"Gateways", "Details"}, text: "Mesh addresses"},
+		{clicks: []string{"Actions for " + g.Name, "Edit"}, text: "Capacity"},
+		{clicks: []string{"Actions for " + g.Name, "Show adoption code", "Show code"}, text: "Revoke code"},
+		{clicks: []string{"Add gateway", "Is already running"}, text: "Its adoption code"},
+		{clicks: []string{"Settings"}, text: "Address pool"},
+		{clicks: []string{"Change UDP port for devices"}, text: "Change a setting"},
+		{clicks: []string{"Users"}, text: "Logged in now"},
+		{clicks: []string{"Add user"}, text: "Repeat password"},
+		{clicks: []string{"Settings", "Directory"}, text: "Connect LDAP"},
+		{clicks: []string{"API tokens", "Create token"}, text: "Token name"},
+		{text: "No API tokens"},
+		{clicks: []string{"Keys"}, text: "The gossip key"},
+		{clicks: []string{"Show key"}, text: "gmk1-"},
+		{clicks: []string{"Conflicts"}, text: "No conflicts"},
+		{clicks: []string{"Audit log"}, text: device},
+		{clicks: []string{"Settings", "Health", "Run checks"}, text: "ok:"},
+		{clicks: []string{"Collect diagnostics"}, text: "Download archive"},
 	} {
 		p.click(stop.clicks...)
 		p.inspect(stop.text)

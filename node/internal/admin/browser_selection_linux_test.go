@@ -25,6 +25,7 @@ func tills(n int) []byte {
 	return csv
 }
 
+// TestBrowserSelection adds 300 devices from a CSV file, and changes, exports, removes and restores selections of them.
 func TestBrowserSelection(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -88,8 +89,11 @@ func TestBrowserSelection(t *testing.T) {
 	p.click("Select this page")
 	csv, err := os.ReadFile(p.download("Export", "devices.csv"))
 	check(t, err)
-	if text := string(csv); strings.Count(text, ",new shop,'=shop 0,") != 10 || strings.Count(text, ":00Z,true,") != 2 {
-		t.Errorf("the export:\n%s", text)
+	if n := strings.Count(string(csv), ",new shop,'=shop 0,"); n != 10 {
+		t.Errorf("the export has %d devices with both tags and an escaped note, want 10:\n%s", n, csv)
+	}
+	if n := strings.Count(string(csv), ":00Z,true,"); n != 2 {
+		t.Errorf("the export has %d devices with an expiry, want 2:\n%s", n, csv)
 	}
 
 	g.CLI("rule", "allow", "--from", "till-004", "--to", "office:tcp/443")
@@ -129,6 +133,7 @@ func TestBrowserSelectionRenewsFilesAndSetsOwner(t *testing.T) {
 	p.see("Changed the owner of 3 devices.")
 }
 
+// TestBrowserRestore restores some devices from the list of removed devices, and the other objects from a backup.
 func TestBrowserRestore(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -174,10 +179,12 @@ func TestSelectionAtScale(t *testing.T) {
 			window.observer = new MutationObserver(() => steps.add(probe.text(".progress"))),
 			observer.observe(document.querySelector("dialog"), {childList: true, characterData: true, subtree: true}), true`))
 		s.Observe(3 * time.Second) // the gateway finishes its earlier work
-		start, cpu := time.Now(), cpuOf([]*labtest.Gateway{g})
+		start := time.Now()
+		cpu := cpuOf([]*labtest.Gateway{g})
 		p.click("Save tags")
 		p.see("Changed the tags of 20,000 devices.")
-		took, used := time.Since(start), cpuOf([]*labtest.Gateway{g})-cpu
+		took := time.Since(start)
+		used := cpuOf([]*labtest.Gateway{g}) - cpu
 		s.Measure(took <= 5*time.Second, "tagging takes %v, at most 5 s; the gateway uses %v of CPU", took, used)
 		steps := read[[]string](p, `[...steps].filter(text => text.includes(" of "))`)
 		s.Must(len(steps) > 0, "the page shows %d steps of progress", len(steps))

@@ -22,6 +22,7 @@ func setupLink(t *testing.T, g *labtest.Gateway) string {
 	return link
 }
 
+// TestBrowserFirstStart follows the wizard from the setup link to a connected phone, while a stranger is kept out.
 func TestBrowserFirstStart(t *testing.T) {
 	s := newSite(t)
 	g := s.Node("home", labtest.Internet, 1).Gateway("home", nobody)
@@ -37,8 +38,11 @@ func TestBrowserFirstStart(t *testing.T) {
 	p := s.person("anna", g)
 	p.open(link)
 	p.inspect("Welcome to gatemesh")
-	if strings.Contains(read[string](p, "location.href")+g.Process.Log(), code) {
-		t.Error("the link's code is in the address bar or in the log")
+	if strings.Contains(read[string](p, "location.href"), code) {
+		t.Error("the link's code is still in the address bar")
+	}
+	if strings.Contains(g.Process.Log(), code) {
+		t.Error("the link's code is in the gateway's log")
 	}
 
 	stranger.open(link)
@@ -66,7 +70,7 @@ func TestBrowserFirstStart(t *testing.T) {
 	p.inspect("A single gateway failure can cause an outage.")
 	p.see("1 of 1,024")
 	if full := read[float64](p, `(bar => bar.firstChild.offsetWidth / bar.offsetWidth)(document.querySelector(".load .meter"))`); full > 0.05 {
-		t.Errorf("one device of 1,024 fills %.0f %% of the bar", 100*full)
+		t.Errorf("one device of 1,024 fills %.0f %% of the bar, want at most 5 %%", 100*full)
 	}
 	p.click("Devices")
 	p.inspect("1 device, 1 connected")
@@ -117,6 +121,7 @@ func TestBrowserSetupOfExistingCluster(t *testing.T) {
 	p.see("Where do devices reach this gateway?")
 }
 
+// A new gateway joins a cluster through its own page, with a token from the cluster's page.
 func TestBrowserJoin(t *testing.T) {
 	s := newSite(t)
 	berlin, paris := s.gateway("berlin"), s.gateway("paris")

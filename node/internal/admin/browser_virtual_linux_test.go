@@ -29,8 +29,11 @@ func TestBrowserVirtualAddress(t *testing.T) {
 	p.click("Add device")
 	p.inspect("Waiting for my-phone to connect")
 	file := p.scan()
-	if strings.Count(file, "Endpoint") != 1 || !strings.Contains(file, virtual.String()+":") {
-		t.Fatal("the virtual address is not the file's only endpoint")
+	if n := strings.Count(file, "Endpoint"); n != 1 {
+		t.Fatalf("the file has %d endpoints, want 1", n)
+	}
+	if !strings.Contains(file, virtual.String()+":") {
+		t.Fatalf("the file's endpoint is not the virtual address %v", virtual)
 	}
 	phone := s.connect("phone", file)
 	p.see("Your first device is connected")
@@ -52,6 +55,7 @@ func TestBrowserVirtualAddress(t *testing.T) {
 	s.Eventually(patience, "the phone is served again", func() bool { return answered(phone) })
 }
 
+// Both gateways get one public address, as behind a port forward to the virtual address. The wizard sets load-balancer to match.
 func TestBrowserForwardToVirtualAddress(t *testing.T) {
 	p, berlin, _ := newSite(t).wizardWithTwoGateways(t)
 	p.fill("Virtual address", "192.0.2.240/24")
@@ -64,6 +68,7 @@ func TestBrowserForwardToVirtualAddress(t *testing.T) {
 	}
 }
 
+// An administrator takes a dead gateway out of a virtual address.
 func TestBrowserLeavesVirtualAddress(t *testing.T) {
 	virtual := netip.MustParseAddr("192.0.2.240")
 	s := newSite(t)

@@ -73,7 +73,8 @@ func (w *watch) event(event any) {
 	switch e := event.(type) {
 	case *network.EventRequestWillBeSent:
 		url := strings.TrimPrefix(e.Request.URL, "blob:")
-		if !strings.HasPrefix(url, "data:") && !slices.ContainsFunc(w.origins, func(o string) bool { return strings.HasPrefix(url, o+"/") }) {
+		allowed := slices.ContainsFunc(w.origins, func(o string) bool { return strings.HasPrefix(url, o+"/") })
+		if !allowed && !strings.HasPrefix(url, "data:") {
 			note("request elsewhere: %s", url)
 		}
 		switch e.Type {
@@ -95,7 +96,7 @@ func (w *watch) event(event any) {
 		if (e.Type == "error" || e.Type == "warning") && len(e.Args) > 0 {
 			note("console: %s%s", e.Args[0].Value, e.Args[0].Description)
 		}
-	case *log.EventEntryAdded: // Chromium's own lines. It has one for each refusal, such as of a wrong password.
+	case *log.EventEntryAdded: // Chromium's own lines. It logs each refusal, such as of a wrong password.
 		refusal := e.Entry.Source == log.EntrySourceNetwork && strings.Contains(e.Entry.URL, "/api/v1/")
 		if e.Entry.Level == log.EntryLevelError && !refusal {
 			note("console: %s %s", e.Entry.Text, e.Entry.URL)

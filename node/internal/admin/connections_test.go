@@ -16,7 +16,11 @@ type hostConn struct {
 func (c *hostConn) RemoteAddr() net.Addr {
 	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.host, 1))
 }
-func (c *hostConn) Close() error { c.closed = true; return nil }
+
+func (c *hostConn) Close() error {
+	c.closed = true
+	return nil
+}
 
 // oneAtATime is a listener that accepts next.
 type oneAtATime struct {
@@ -26,6 +30,7 @@ type oneAtATime struct {
 
 func (l *oneAtATime) Accept() (net.Conn, error) { return l.next, nil }
 
+// One host opens many connections from the addresses of its /64. Only that host's connections are closed.
 func TestCrowdOfConnectionsKeepsNobodyOut(t *testing.T) {
 	inner := &oneAtATime{}
 	l := limitConnections(inner)
@@ -39,8 +44,10 @@ func TestCrowdOfConnectionsKeepsNobodyOut(t *testing.T) {
 		return inner.next
 	}
 	early := connect(netip.MustParseAddr("192.0.2.1"))
-	for i, crowd := 0, netip.MustParseAddr("2001:db8::1"); i < 3*maxConnections; i, crowd = i+1, crowd.Next() {
+	crowd := netip.MustParseAddr("2001:db8::1")
+	for range 3 * maxConnections {
 		connect(crowd)
+		crowd = crowd.Next()
 	}
 	late := connect(netip.MustParseAddr("192.0.2.2"))
 	open := 0
@@ -49,7 +56,13 @@ func TestCrowdOfConnectionsKeepsNobodyOut(t *testing.T) {
 			open++
 		}
 	}
-	if early.closed || late.closed || open != maxConnections {
-		t.Errorf("%d are open; closed: the early one %v, the late one %v", open, early.closed, late.closed)
+	if open != maxConnections {
+		t.Errorf("%d connections are open, want %d", open, maxConnections)
+	}
+	if early.closed {
+		t.Error("another host's connection from before the crowd is closed, want it open")
+	}
+	if late.closed {
+		t.Error("another host's connection from after the crowd is closed, want it open")
 	}
 }

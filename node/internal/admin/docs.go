@@ -28,7 +28,11 @@ var docFiles = sync.OnceValue(func() map[string]pageFile { return renderDocs(doc
 
 // assetTypes are the content types of the files that are served unchanged, by file extension.
 var assetTypes = map[string]string{
-	".gif": "image/gif", ".jpeg": "image/jpeg", ".jpg": "image/jpeg", ".png": "image/png", ".svg": "image/svg+xml",
+	".gif":  "image/gif",
+	".jpeg": "image/jpeg",
+	".jpg":  "image/jpeg",
+	".png":  "image/png",
+	".svg":  "image/svg+xml",
 	".webp": "image/webp",
 	".json": "application/json",
 }
@@ -37,17 +41,7 @@ var assetTypes = map[string]string{
 // the links between the files work unchanged. A directory shows its README.md. HTML in the files is omitted.
 // The file search.json has the sections of all pages but the indexes.
 func renderDocs(fsys fs.FS) map[string]pageFile {
-	names := map[string]string{} // the file for each URL path
-
-	_ = fs.WalkDir(fsys, ".", func(name string, _ fs.DirEntry, _ error) error { // reading an embed.FS cannot fail
-		if ext := path.Ext(name); ext == ".md" || assetTypes[ext] != "" {
-			names["/docs/"+name] = name
-		}
-		if dir, file := path.Split(name); file == "README.md" {
-			names["/docs/"+dir] = name
-		}
-		return nil
-	})
+	names := docNames(fsys)
 	markdown := goldmark.New(
 		goldmark.WithParserOptions(parser.WithAutoHeadingID()),
 		// The default method uses style attributes, which the content security policy forbids.
@@ -76,14 +70,31 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		_ = markdown.Renderer().Render(&body, source, tree) // writing to memory cannot fail
 		// Markdown requires a header row even if it is empty, but an empty header confuses screen readers.
 		// A wide table scrolls, so it must be focusable for people who use a keyboard.
-		accessible := strings.NewReplacer("<th></th>", "<td></td>", "<table>",
-			`<table tabindex="0">`).Replace(body.String())
+		accessible := strings.NewReplacer(
+			"<th></th>", "<td></td>",
+			"<table>", `<table tabindex="0">`,
+		).Replace(body.String())
 		page := docPage(name, source, []byte(accessible))
 		files[at] = newPageFile(page, "text/html; charset=utf-8")
 	}
 	index, _ := json.Marshal(sections) // strings cannot fail
 	files["/docs/search.json"] = newPageFile(index, assetTypes[".json"])
 	return files
+}
+
+// docNames returns the name of the file in fsys for each URL path that is served.
+func docNames(fsys fs.FS) map[string]string {
+	names := map[string]string{}
+	_ = fs.WalkDir(fsys, ".", func(name string, _ fs.DirEntry, _ error) error { // reading an embed.FS cannot fail
+		if ext := path.Ext(name); ext == ".md" || assetTypes[ext] != "" {
+			names["/docs/"+name] = name
+		}
+		if dir, file := path.Split(name); file == "README.md" {
+			names["/docs/"+dir] = name
+		}
+		return nil
+	})
+	return names
 }
 
 // A docSection is a heading and the text up to the next heading. web/src/docs_index.ts searches the sections.

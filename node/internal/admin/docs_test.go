@@ -9,42 +9,51 @@ import (
 	"net/url"
 	"os"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"testing/fstest"
+
+	"github.com/google/go-cmp/cmp"
 )
 
 // TestDocsLinks fails if a link in the rendered documentation, or a link from the page to it, leads nowhere.
 func TestDocsLinks(t *testing.T) {
-	follow := func(from, link string) {
+	wantTarget := func(from, link string) {
 		t.Helper()
 		u, err := (&url.URL{Path: from}).Parse(link)
 		if err != nil || u.IsAbs() {
 			return
 		}
-		f, found := docFiles()[u.Path]
-		if _, inPage := pageFiles()[u.Path]; !inPage && (!found || (u.Fragment != "" && !bytes.Contains(f.plain, []byte(` id="`+u.Fragment+`"`)))) {
-			t.Errorf("%s: the link %s leads nowhere", from, link)
+		if _, inPage := pageFiles()[u.Path]; inPage {
+			return
+		}
+		switch f, found := docFiles()[u.Path]; {
+		case !found:
+			t.Errorf("%s: the link %s leads to no file", from, link)
+		case u.Fragment != "" && !bytes.Contains(f.plain, []byte(` id="`+u.Fragment+`"`)):
+			t.Errorf("%s: the link %s leads to no heading", from, link)
 		}
 	}
 	href := regexp.MustCompile(`(?:href|src)="([^"]*)"`)
 	for path, f := range docFiles() {
 		for _, m := range href.FindAllSubmatch(f.plain, -1) {
-			follow(path, string(m[1]))
+			wantTarget(path, string(m[1]))
 		}
 	}
 	for _, s := range sectionsIn(t, docFiles()) {
-		follow("/docs/", s.URL)
+		wantTarget("/docs/", s.URL)
 	}
-	follow("/docs/", "reference/gatemesh.schema.json")
+	wantTarget("/docs/", "reference/gatemesh.schema.json")
 	source, err := os.ReadFile("web/src/help.tsx")
+	if err != nil {
+		t.Fatal(err)
+	}
 	links := regexp.MustCompile(`"([\w/-]+\.md[^"]*)"`).FindAllSubmatch(source, -1)
-	if err != nil || len(links) == 0 {
-		t.Fatalf("found %d links in the page: %v", len(links), err)
+	if len(links) == 0 {
+		t.Fatal("help.tsx has no link to the documentation, want some")
 	}
 	for _, m := range links {
-		follow("/", "docs/"+string(m[1]))
+		wantTarget("/", "docs/"+string(m[1]))
 	}
 }
 
@@ -66,11 +75,12 @@ func TestDocsSections(t *testing.T) {
 		{URL: "how-to/a.md", Page: "The a", Text: "One two."},
 		{URL: "how-to/a.md#b-c", Page: "The a", Heading: "B (C)", Text: "# code x y 1 2"},
 	}
-	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("sections in search.json (-want +got):\n%s", diff)
 	}
 }
 
+// A rendered page has nothing that the content security policy forbids, and no link to a file that is not served.
 func TestDocsKeepToThePolicy(t *testing.T) {
 	const source = "# A <b>\n\n<script>alert(1)</script>\n\n[the *code*](../main.go)\n\n| n |\n|--:|\n| 1 |\n"
 	page := string(renderDocs(fstest.MapFS{"a.md": {Data: []byte(source)}})["/docs/a.md"].plain)
@@ -79,8 +89,10 @@ func TestDocsKeepToThePolicy(t *testing.T) {
 			t.Errorf("the page has %q:\n%s", unwanted, page)
 		}
 	}
-	if !strings.Contains(page, "<p>the <em>code</em></p>") || !strings.Contains(page, `<td align="right">1</td>`) {
-		t.Errorf("the page lacks the link's text or the table:\n%s", page)
+	for _, want := range []string{"<p>the <em>code</em></p>", `<td align="right">1</td>`} {
+		if !strings.Contains(page, want) {
+			t.Errorf("the page lacks %q:\n%s", want, page)
+		}
 	}
 }
 
@@ -90,8 +102,15 @@ func TestDocsInSubdirectories(t *testing.T) {
 		"images/map.png":      {Data: []byte("PNG")},
 		"tutorials/README.md": {Data: []byte("# Tutorials\n\n![map](../images/map.png) [all](./)\n")},
 	})
-	if image := files["/docs/images/map.png"]; len(files) != 4 || image.contentType != "image/png" || string(image.plain) != "PNG" {
-		t.Errorf("%d files; the image is %q of type %q", len(files), image.plain, image.contentType)
+	if len(files) != 4 {
+		t.Errorf("renderDocs returns %d files, want 4: the image, the README, its directory and search.json", len(files))
+	}
+	image := files["/docs/images/map.png"]
+	if image.contentType != "image/png" {
+		t.Errorf("the image has the type %q, want image/png", image.contentType)
+	}
+	if string(image.plain) != "PNG" {
+		t.Errorf("the image has the content %q, want PNG", image.plain)
 	}
 	for _, want := range []string{`<img src="../images/map.png"`, `<a href="./">`, `href="../../app.css"`} {
 		if page := string(files["/docs/tutorials/"].plain); !strings.Contains(page, want) {
@@ -102,8 +121,9 @@ func TestDocsInSubdirectories(t *testing.T) {
 
 func TestPageIsSentInAnAcceptedEncoding(t *testing.T) {
 	for accepted, encoding := range map[string]string{"": "", "gzip": "gzip", "gzip, deflate, br, zstd": "br"} {
-		r, w := httptest.NewRequest("GET", "/app.js", nil), httptest.NewRecorder()
+		r := httptest.NewRequest("GET", "/app.js", nil)
 		r.Header.Set("Accept-Encoding", accepted)
+		w := httptest.NewRecorder()
 		serveFiles(pageFiles).ServeHTTP(w, r)
 		if got := w.Header().Get("Content-Encoding"); got != encoding {
 			t.Fatalf("with %q the encoding is %q, want %q", accepted, got, encoding)
@@ -116,8 +136,12 @@ func TestPageIsSentInAnAcceptedEncoding(t *testing.T) {
 		case "gzip":
 			body, _ = gzip.NewReader(body)
 		}
-		if got, err := io.ReadAll(body); err != nil || !bytes.Equal(got, want) {
-			t.Errorf("with %q: %d bytes, %v; want the %d bytes of app.js", accepted, len(got), err, len(want))
+		got, err := io.ReadAll(body)
+		if err != nil {
+			t.Fatalf("with %q, read the body: %v", accepted, err)
+		}
+		if !bytes.Equal(got, want) {
+			t.Errorf("with %q the body has %d bytes, want the %d bytes of app.js", accepted, len(got), len(want))
 		}
 	}
 }

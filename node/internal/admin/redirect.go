@@ -37,11 +37,12 @@ func (c *redirectingConn) Read(p []byte) (int, error) {
 	if c.begun || n == 0 {
 		return n, err
 	}
-	if c.begun = true; p[0] != 'G' {
+	c.begun = true
+	if p[0] != 'G' {
 		return n, err
 	}
-	// fails only if the client has disconnected
-	_, _ = io.WriteString(c.Conn, plainResponse(io.MultiReader(bytes.NewReader(p[:n]), c.Conn)))
+	response := plainResponse(io.MultiReader(bytes.NewReader(p[:n]), c.Conn))
+	_, _ = io.WriteString(c.Conn, response) // fails only if the client has disconnected
 	return 0, errPlainHTTP
 }
 
@@ -50,7 +51,12 @@ func (c *redirectingConn) Read(p []byte) (int, error) {
 func plainResponse(from io.Reader) string {
 	const refusal = "HTTP/1.0 400 Bad Request\r\n\r\nThis port serves only HTTPS.\n"
 	r, err := http.ReadRequest(bufio.NewReader(io.LimitReader(from, maxHeader)))
-	if err != nil || r.Header.Get("Authorization")+r.Header.Get("Forwarded")+r.Header.Get("X-Forwarded-For") != "" {
+	if err != nil {
+		return refusal
+	}
+	hasToken := r.Header.Get("Authorization") != ""
+	fromProxy := r.Header.Get("Forwarded") != "" || r.Header.Get("X-Forwarded-For") != ""
+	if hasToken || fromProxy {
 		return refusal
 	}
 	if r.Host == "" || !strings.HasPrefix(r.URL.Path, "/") {

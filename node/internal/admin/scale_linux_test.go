@@ -96,7 +96,8 @@ func TestPageAtScale(t *testing.T) {
 	usage := func(url string) (percent, kB float64) {
 		p.open(url)
 		s.Observe(3 * time.Second)
-		cpu, received := cpuOf(gws), s.received()
+		cpu := cpuOf(gws)
+		received := s.received()
 		s.Observe(window)
 		return 100 * float64(cpuOf(gws)-cpu) / float64(window), float64(s.received()-received) / 1000 / window.Seconds()
 	}
@@ -128,7 +129,7 @@ func (s *site) received() (n int) {
 	return n
 }
 
-// populate adds devices, and connects the first ones until the test ends.
+// populate adds devices, and keeps the first of them connected until the test ends.
 func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 	client := rpc.NewClient(gws[0].Socket())
 	defer client.Close()
@@ -150,7 +151,8 @@ func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 
 	var running errgroup.Group
 	s.t.Cleanup(func() { check(s.t, running.Wait()) })
-	host, start := s.Node("fleet", labtest.Internet, 200), time.Now()
+	host := s.Node("fleet", labtest.Internet, 200)
+	start := time.Now()
 	for i := range connected {
 		var d vpntest.IdleDevice
 		file := plan.FileContents(i)
@@ -183,7 +185,8 @@ func TestLoginFlood(t *testing.T) {
 	check(t, err)
 	logIn := func(network, host int, password string) bool {
 		web := http.Client{Timeout: patience, Transport: &http.Transport{
-			TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
+			TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
+			DisableKeepAlives: true,
 			DialContext: func(_ context.Context, _, to string) (net.Conn, error) {
 				return crowd.DialFrom(netip.AddrFrom4([4]byte{10, 77, byte(network), byte(host)}), netip.MustParseAddrPort(to), patience)
 			},
@@ -200,7 +203,8 @@ func TestLoginFlood(t *testing.T) {
 		var flood sync.WaitGroup
 		var sent int
 		ctx, stop := context.WithCancel(t.Context())
-		start, cpu := time.Now(), g.Process.Usage().CPU
+		start := time.Now()
+		cpu := g.Process.Usage().CPU
 		flood.Go(func() {
 			for tick := time.Tick(10 * time.Millisecond); ctx.Err() == nil; <-tick {
 				sent++
@@ -213,12 +217,13 @@ func TestLoginFlood(t *testing.T) {
 			lab.Observe(2 * time.Second)
 			begin := time.Now()
 			if !logIn(100+network, 1+i, password) {
-				t.Errorf("%d addresses: login %d failed", addresses, i+1)
+				t.Errorf("during a flood from %d addresses, the administrator's login %d fails", addresses, i+1)
 			}
 			took = append(took, time.Since(begin))
 		}
 		stop()
-		elapsed, used := time.Since(start), g.Process.Usage().CPU-cpu
+		elapsed := time.Since(start)
+		used := g.Process.Usage().CPU - cpu
 		flood.Wait()
 		t.Logf("%.0f wrong logins a second from %d addresses: the administrator gets in after %v; the gateway uses %.2f cores",
 			float64(sent)/elapsed.Seconds(), addresses, took, float64(used)/float64(elapsed))

@@ -37,7 +37,7 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// Config is what a Server needs. All fields but Proxy and PinEpoch are required.
+// Config is what Serve needs. All fields but Proxy and PinEpoch are required.
 type Config struct {
 	Service  rpc.WebService
 	TLS      *tls.Config
@@ -64,11 +64,17 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	defer stop()
 	conns := limitConnections(l)
 	srv := &http.Server{
-		Handler: endReads(ctx, Handler(cfg)), TLSConfig: conns.limitHTTP2(cfg.TLS),
-		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
+		Handler:           endReads(ctx, Handler(cfg)),
+		TLSConfig:         conns.limitHTTP2(cfg.TLS),
+		ReadHeaderTimeout: headerTimeout,
+		IdleTimeout:       time.Minute,
+		MaxHeaderBytes:    maxHeader,
 		HTTP2: &http.HTTP2Config{
-			MaxConcurrentStreams: 32, MaxReadFrameSize: maxFrame, MaxReceiveBufferPerConnection: maxUnread,
-			SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second,
+			MaxConcurrentStreams:          32,
+			MaxReadFrameSize:              maxFrame,
+			MaxReceiveBufferPerConnection: maxUnread,
+			SendPingTimeout:               30 * time.Second,
+			WriteByteTimeout:              30 * time.Second,
 		},
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		// Mostly browsers that distrust the certificate.
@@ -82,7 +88,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		return fmt.Errorf("admin port: %w", err)
 	case <-ctx.Done():
 	}
-	// if a request has stopped the gateway, it still gets its response
+	// A request that has stopped the gateway still gets its response.
 	grace, cancel := context.WithTimeout(stopping, time.Second)
 	defer cancel()
 	_ = srv.Shutdown(grace) // fails if requests take longer
@@ -119,7 +125,8 @@ func Handler(cfg Config) http.Handler {
 	mux.Handle("/api/", http.StripPrefix("/api", operations))
 	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // Prometheus's default path
 		r = r.Clone(r.Context())
-		r.URL.Path, r.URL.RawPath = "/v1/metrics", ""
+		r.URL.Path = "/v1/metrics"
+		r.URL.RawPath = ""
 		operations.ServeHTTP(w, r)
 	})
 	mux.HandleFunc("GET /api/v1/openapi.json", func(w http.ResponseWriter, r *http.Request) {
@@ -189,7 +196,7 @@ func (l *fairListener) Accept() (net.Conn, error) {
 	from, _ := netip.ParseAddrPort(inner.RemoteAddr().String())
 	addr := from.Addr().Unmap()
 	host, _ := addr.Prefix(min(addr.BitLen(), 64)) // one IPv6 host can have any address of a /64
-	c := &fairConn{inner, l, host}
+	c := &fairConn{Conn: inner, l: l, host: host}
 	if victim := l.add(c); victim != nil {
 		_ = victim.Close()
 	}
@@ -204,7 +211,8 @@ func (l *fairListener) add(c *fairConn) (victim *fairConn) {
 		most := 0
 		for _, conns := range l.byHost {
 			if len(conns) > most {
-				most, victim = len(conns), conns[0]
+				most = len(conns)
+				victim = conns[0]
 			}
 		}
 	}
@@ -238,7 +246,8 @@ func (c *fairConn) Close() error {
 	l.mu.Lock()
 	if i := slices.Index(l.byHost[c.host], c); i >= 0 {
 		l.open--
-		if l.byHost[c.host] = slices.Delete(l.byHost[c.host], i, i+1); len(l.byHost[c.host]) == 0 {
+		l.byHost[c.host] = slices.Delete(l.byHost[c.host], i, i+1)
+		if len(l.byHost[c.host]) == 0 {
 			delete(l.byHost, c.host)
 		}
 	}
@@ -253,7 +262,10 @@ const plainTimeout = time.Minute
 // patterns to handlers.
 func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
 	srv := &http.Server{
-		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout,
+		Handler:        newMux(routes),
+		ReadTimeout:    headerTimeout,
+		WriteTimeout:   plainTimeout,
+		IdleTimeout:    plainTimeout,
 		MaxHeaderBytes: maxHeader,
 		ErrorLog:       slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
@@ -290,7 +302,8 @@ type Proxy struct {
 // p.URL from the request path, unless the proxy has already done so.
 func (p Proxy) unwrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		ctx, handler := r.Context(), next
+		ctx := r.Context()
+		handler := next
 		if p.URL != nil {
 			ctx = rpc.WithPageURL(ctx, p.URL.String())
 			switch path := p.URL.Path; {
@@ -304,8 +317,8 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 		r = r.WithContext(ctx)
 		if peer, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 			peer = p.source(ctx, peer)
-			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")),
-				peer.Port()).String()
+			client := p.client(peer.Addr(), r.Header.Values("X-Forwarded-For"))
+			r.RemoteAddr = netip.AddrPortFrom(client, peer.Port()).String()
 		}
 		handler.ServeHTTP(w, r)
 	})
@@ -329,16 +342,22 @@ func (p Proxy) source(ctx context.Context, peer netip.AddrPort) netip.AddrPort {
 func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
 	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
 		comma := strings.LastIndexByte(list, ',')
-		entry := strings.TrimSpace(list[comma+1:])
-		a, err := netip.ParseAddr(entry)
-		if withPort, notWithPort := netip.ParseAddrPort(entry); notWithPort == nil {
-			a = withPort.Addr()
-		} else if err != nil {
+		a, err := parseForwarded(strings.TrimSpace(list[comma+1:]))
+		if err != nil {
 			break
 		}
-		peer, list = a.Unmap().WithZone(""), list[:max(comma, 0)]
+		peer = a.Unmap().WithZone("")
+		list = list[:max(comma, 0)]
 	}
 	return peer
+}
+
+// parseForwarded returns the address in an entry of X-Forwarded-For, which may have a port.
+func parseForwarded(entry string) (netip.Addr, error) {
+	if withPort, err := netip.ParseAddrPort(entry); err == nil {
+		return withPort.Addr(), nil
+	}
+	return netip.ParseAddr(entry)
 }
 
 func (p Proxy) trusts(a netip.Addr) bool {
@@ -368,7 +387,9 @@ func newPageFile(plain []byte, contentType string) pageFile {
 	_, _ = z.Write(plain) // writing to memory cannot fail
 	_ = z.Close()
 	return pageFile{
-		plain: plain, gzip: compressed.Bytes(), etag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)),
+		plain:       plain,
+		gzip:        compressed.Bytes(),
+		etag:        fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)),
 		contentType: contentType,
 	}
 }
@@ -388,7 +409,7 @@ var pageFiles = sync.OnceValue(func() map[string]pageFile {
 		}
 		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
 		f := newPageFile(plain, contentType)
-		f.brotli, _ = dist.ReadFile(name + ".br") // only the large files have one
+		f.brotli, _ = dist.ReadFile(name + ".br") // only the large files have a Brotli version
 		files[url] = f
 	}
 	return files
@@ -403,7 +424,8 @@ func (files serveFiles) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.NotFound(w, r)
 		return
 	}
-	h, body := w.Header(), f.plain
+	body := f.plain
+	h := w.Header()
 	h.Set("Content-Type", f.contentType)
 	h.Set("Cache-Control", "no-cache") // so that a gateway update shows immediately
 	h.Set("ETag", f.etag)

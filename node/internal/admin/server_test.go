@@ -1,17 +1,45 @@
 package admin
 
 import (
-	"context"
 	"crypto/tls"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"sync"
 	"testing"
 
 	"golang.org/x/net/http2"
 )
+
+// testServer is a call of Serve on a loopback port.
+type testServer struct {
+	net.Listener
+	client *http.Client // trusts the server's certificate
+	wait   func() error // returns the result of Serve
+}
+
+// startServer serves until the test ends. The protocols are the NextProtos of the TLS configuration.
+func startServer(t *testing.T, protocols ...string) *testServer {
+	t.Helper()
+	other := httptest.NewTLSServer(nil) // only for its certificate and its client
+	t.Cleanup(other.Close)
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := Config{
+		Service: proxiedService{},
+		TLS:     &tls.Config{Certificates: other.TLS.Certificates, NextProtos: protocols},
+		Log:     slog.New(slog.DiscardHandler),
+	}
+	served := make(chan error)
+	go func() { served <- Serve(t.Context(), l, cfg) }()
+	wait := sync.OnceValue(func() error { return <-served })
+	t.Cleanup(func() { _ = wait() }) // a test that needs the result checks it
+	return &testServer{Listener: l, client: other.Client(), wait: wait}
+}
 
 // Anybody can fill the buffers that HTTP/2 offers, on every connection.
 func TestStrangersGetLittleMemory(t *testing.T) {
@@ -21,20 +49,11 @@ func TestStrangersGetLittleMemory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	lender := httptest.NewTLSServer(nil) // of a certificate
-	lender.Close()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(err)
-	ctx, stop := context.WithCancel(t.Context())
-	served := make(chan error)
-	go func() {
-		served <- Serve(ctx, l, Config{
-			Service: proxiedService{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
-		})
-	}()
-	defer func() { stop(); must(<-served) }()
+	s := startServer(t)
+	t.Cleanup(func() { must(s.wait()) })
 
-	c, err := tls.Dial("tcp", l.Addr().String(), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
+	// The server has sent its settings and its window by the time that it answers a ping.
+	c, err := tls.Dial("tcp", s.Addr().String(), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
 	must(err)
 	defer c.Close()
 	_, err = c.Write([]byte(http2.ClientPreface))
@@ -58,26 +77,15 @@ func TestStrangersGetLittleMemory(t *testing.T) {
 		}
 	}
 	if all := maxConnections * int(frame+window) >> 20; all > 100 {
-		t.Errorf("frames of %d bytes and a window of %d add up to %d MiB", frame, window, all)
+		t.Errorf("frames of %d bytes and a window of %d add up to %d MiB for all connections, want at most 100", frame, window, all)
 	}
 }
 
-// A listener that fails is opened again by another Serve, and nothing else would ever close the connections of this one.
+// A listener that fails is opened again by another Serve, and nothing else would ever close the first Serve's connections.
 func TestFailedServeLeavesNoConnection(t *testing.T) {
-	lender := httptest.NewTLSServer(nil) // of a certificate
-	defer lender.Close()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	served := make(chan error)
-	go func() {
-		served <- Serve(t.Context(), l, Config{
-			Service: proxiedService{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
-		})
-	}()
+	s := startServer(t)
 	ask := func() error {
-		resp, err := lender.Client().Get("https://" + l.Addr().String() + "/healthz")
+		resp, err := s.client.Get("https://" + s.Addr().String() + "/healthz")
 		if err != nil {
 			return err
 		}
@@ -88,41 +96,38 @@ func TestFailedServeLeavesNoConnection(t *testing.T) {
 	if err := ask(); err != nil {
 		t.Fatal(err)
 	}
-	if err := l.Close(); err != nil {
+	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if <-served == nil {
-		t.Error("Serve has not noticed the failure")
+	if s.wait() == nil {
+		t.Error("Serve with a closed listener = nil, want an error")
 	}
 	if ask() == nil {
 		t.Error("a connection is served after Serve has returned")
 	}
 }
 
+// Only the first maxHTTP2 connections get HTTP/2, whether or not the TLS configuration names protocols.
 func TestFurtherConnectionsGetHTTP1(t *testing.T) {
-	lender := httptest.NewTLSServer(nil) // of a certificate
-	lender.Close()
 	for _, protocols := range [][]string{nil, {"h2", "http/1.1"}} {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		config := &tls.Config{Certificates: lender.TLS.Certificates, NextProtos: protocols}
-		served := make(chan error)
-		t.Cleanup(func() { <-served })
-		go func() {
-			served <- Serve(t.Context(), l, Config{Service: proxiedService{}, TLS: config, Log: slog.New(slog.DiscardHandler)})
-		}()
+		s := startServer(t, protocols...)
 		for i := 1; i <= maxHTTP2+1; i++ {
 			client := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, ForceAttemptHTTP2: true}}
 			defer client.CloseIdleConnections()
-			resp, err := client.Head("https://" + l.Addr().String())
+			resp, err := client.Head("https://" + s.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
 			resp.Body.Close()
-			if resp.StatusCode != http.StatusOK || (resp.ProtoMajor == 2) != (i <= maxHTTP2) {
-				t.Errorf("protocols %q, connection %d: %s %s", protocols, i, resp.Proto, resp.Status)
+			if resp.StatusCode != http.StatusOK {
+				t.Errorf("with the protocols %q, connection %d gets %s, want 200", protocols, i, resp.Status)
+			}
+			want := 2
+			if i > maxHTTP2 {
+				want = 1
+			}
+			if resp.ProtoMajor != want {
+				t.Errorf("with the protocols %q, connection %d gets %s, want HTTP/%d", protocols, i, resp.Proto, want)
 			}
 		}
 	}
