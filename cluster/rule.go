@@ -232,11 +232,12 @@ func (t *tx) putDefaults(set model.Defaults) error {
 	})
 }
 
-// ruleIndex tracks the addresses that rules name. Allocation skips these addresses, so that a new device does not
-// inherit the access that a rule grants to an address. The index is in memory only; loadRuleIndex builds it.
+// ruleIndex tracks the addresses that rules and DNS records name. Allocation skips these addresses, so that a new device
+// inherits neither access nor a name. The index is in memory only; loadRuleIndex builds it.
 type ruleIndex struct {
-	named  atomic.Pointer[namedPrefixes]
-	byRule map[string][]netip.Prefix // by ID; only the committer changes it
+	named     atomic.Pointer[namedPrefixes]
+	byRule    map[string][]netip.Prefix // by ID; only the committer changes it
+	byRecords []netip.Prefix            // likewise
 }
 
 // namedPrefixes is the immutable set of prefixes that rules name.
@@ -253,8 +254,8 @@ func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Pre
 	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
 }
 
-// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix that does not
-// cover the whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
+// NamedByRules returns a function that reports whether a rule or a DNS record names an address, alone or in a prefix
+// that does not cover the whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
 func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 	pool, err := s.Pool()
 	if err != nil {
@@ -278,6 +279,14 @@ func (s *Store) loadRuleIndex() error {
 		x.note(id, e)
 		return nil
 	})
+	if err != nil {
+		return err
+	}
+	err = s.View(func(txn snapshot) error {
+		e, err := crdt.ReadEntity(txn, settingRef(settingDNSRecords))
+		x.noteRecords(e)
+		return err
+	})
 	x.publish()
 	return err
 }
@@ -285,9 +294,13 @@ func (s *Store) loadRuleIndex() error {
 // follow updates the index with the rules changed by a commit.
 func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
+	records := settingRef(settingDNSRecords)
 	for _, c := range changes {
 		if !isDevice(c.Ref) && c.Ref.Kind() == model.KindRule {
 			x.note(c.Ref.ID(), c.Entity)
+			stale = true
+		} else if c.Ref == records {
+			x.noteRecords(c.Entity)
 			stale = true
 		}
 	}
@@ -310,8 +323,24 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 	}
 }
 
+// noteRecords records the addresses in settingDNSRecords. e may be nil.
+func (x *ruleIndex) noteRecords(e *entity) {
+	x.byRecords = nil
+	if e == nil {
+		return
+	}
+	for _, r := range parseDNSRecords(listSettings[settingDNSRecords].value(e)) {
+		if r.Address().IsValid() {
+			x.byRecords = append(x.byRecords, r.Target.Prefix)
+		}
+	}
+}
+
 func (x *ruleIndex) publish() {
 	n := new(namedPrefixes)
+	for _, p := range x.byRecords {
+		n.prefixes.Insert(p, p)
+	}
 	for _, prefixes := range x.byRule {
 		for _, p := range prefixes {
 			n.prefixes.Insert(p, p.Masked())

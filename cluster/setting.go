@@ -33,7 +33,8 @@ var _ = declare(kind{
 // count as secrets.
 func settingFlags(name string) (flags crdt.Flags) {
 	_, isAdminSetting := model.FindAdminSetting(name)
-	isRecord := name == settingULA || name == model.SettingImport || name == settingFormerVirtual
+	isRecord := name == settingULA || name == model.SettingImport || name == settingFormerVirtual ||
+		name == settingDNSRecords
 	if isAdminSetting || isRecord || isDefault(name) {
 		flags |= public
 	}
@@ -48,7 +49,11 @@ func settingFlags(name string) (flags crdt.Flags) {
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
 	if l, ok := listSettings[string(id)]; ok {
 		rec.Changes = nil
-		if c := (FieldChange{fieldValue, l.value(was), l.value(is)}); c.Before != c.After {
+		c := FieldChange{fieldValue, l.value(was), l.value(is)}
+		if string(id) == settingDNSRecords { // the list is too long to repeat in each record
+			c.Before, c.After = withoutCommonEntries(c.Before, c.After)
+		}
+		if c.Before != c.After {
 			rec.Changes = []FieldChange{c}
 		}
 	}
@@ -219,7 +224,7 @@ func encodeOpaqueSetting(d OpaqueSetting) []byte {
 }
 
 // OpaqueSetting returns the value of SettingLDAP, SettingOIDC, or an alert setting.
-func (s *Store) OpaqueSetting(setting string) OpaqueSetting {
+func (s *configReader) OpaqueSetting(setting string) OpaqueSetting {
 	return s.config.Load().opaqueSetting(setting)
 }
 

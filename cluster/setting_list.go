@@ -25,6 +25,7 @@ type listSetting struct {
 }
 
 var listSettings = map[string]listSetting{
+	settingDNSRecords:        {split: strings.Fields, separator: " ", key: recordKey, stricter: strings.Compare, unordered: true},
 	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: tagOfEntry},
 	model.SettingRequireLogin: {
 		split: model.SelectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes,

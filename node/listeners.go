@@ -343,8 +343,22 @@ func (n *Node) openDNS(
 		Networks:    networks,
 		Rules:       func() dns.Rules { return n.rules.Latest() },
 		ProbeSource: probeSource,
+		Asker:       func(from netip.Addr) dns.Asker { return n.dnsAsker(engine, from) },
 		Changed:     n.clients.GatewaysChanged,
 	})
+}
+
+// dnsAsker is dns.Config.Asker.
+func (n *Node) dnsAsker(engine *vpn.Engine, from netip.Addr) dns.Asker {
+	key, ok := engine.DeviceAt(from)
+	if !ok {
+		return dns.Asker{}
+	}
+	a := dns.Asker{File: n.store.DeviceFile(key)}
+	if a.Line, ok = n.clients.Domains(key); !ok {
+		a.Line = model.SplitList(a.File.Issued.DNS)
+	}
+	return a
 }
 
 // dnsProbeSource is dns.Config.ProbeSource. It prefers an address that no device has.

@@ -104,6 +104,15 @@ func (e *Engine) SetResolver(addresses []netip.Addr, query QueryFunc, reply Repl
 	e.routes.resolver.Store(&resolver{addresses, query, reply})
 }
 
+// DeviceAt returns the device served here that has an address, or has it in a network behind it. It takes no lock.
+func (e *Engine) DeviceAt(a netip.Addr) (k Key, ok bool) {
+	p := e.allowed.lookup(a)
+	if p == nil {
+		return Key{}, false
+	}
+	return p.Key, true
+}
+
 // allowedIPs maps inner addresses to devices (whitepaper §2, cryptokey routing). Readers take no lock.
 type allowedIPs struct {
 	prefixTable[peer]

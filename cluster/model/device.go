@@ -30,7 +30,7 @@ type Device struct {
 	Blocked   bool
 	Origin    Origin
 	Created   time.Time // to the millisecond
-	RuleID    string    // identifies the device in rules; "" if no rule has ever named it
+	RuleID    string    // identifies the device in rules and DNS records; "" if none has ever named it
 	Enrolment Enrolment
 	Details
 }

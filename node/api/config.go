@@ -44,6 +44,9 @@ type Config struct {
 	Users     []ConfigUser     `json:"users,omitzero"`
 	Receivers []ConfigReceiver `json:"receivers,omitzero"`
 	EnrolKeys []ConfigEnrolKey `json:"enrol_keys,omitzero"`
+
+	// DNSRecords refer to devices by their names in this Config.
+	DNSRecords []NewDNSRecord `json:"dns_records,omitzero"`
 }
 
 // ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that

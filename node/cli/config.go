@@ -34,7 +34,7 @@ func configCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			fixedFormat(derive(api.ExportConfig, cli.Command{
 				Name:  "export",
-				Usage: "print settings, networks, rules, users, receivers, enrol keys and devices as TOML",
+				Usage: "print settings, networks, rules, DNS records, users, receivers, enrol keys and devices as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
@@ -96,13 +96,14 @@ type configFile struct {
 	Format     int  `toml:"format" required:"true" help:"version of the file format"`
 	AllDevices bool `toml:"all-devices,omitempty" help:"the section device also covers the devices that have enrolled, or that people have added for themselves, so --remove removes them"`
 
-	Settings  *map[string]any      `toml:"settings" help:"settings of all gateways"`
-	Networks  []api.ConfigNetwork  `toml:"network" help:"networks behind gateways"`
-	Rules     *rulesTable          `toml:"rules,omitzero" help:"defaults, rules that allow traffic, and expectations that no change may break"`
-	Users     []api.ConfigUser     `toml:"user" help:"people who log in with a password"`
-	Receivers []api.ConfigReceiver `toml:"receiver" help:"receivers of alerts"`
-	EnrolKeys []fileEnrolKey       `toml:"enrol-key" help:"keys with which devices add themselves"`
-	Devices   []fileDevice         `toml:"device" help:"WireGuard clients"`
+	Settings   *map[string]any      `toml:"settings" help:"settings of all gateways"`
+	Networks   []api.ConfigNetwork  `toml:"network" help:"networks behind gateways"`
+	Rules      *rulesTable          `toml:"rules,omitzero" help:"defaults, rules that allow traffic, and expectations that no change may break"`
+	DNSRecords []api.NewDNSRecord   `toml:"dns-record" help:"names that the gateways resolve for devices"`
+	Users      []api.ConfigUser     `toml:"user" help:"people who log in with a password"`
+	Receivers  []api.ConfigReceiver `toml:"receiver" help:"receivers of alerts"`
+	EnrolKeys  []fileEnrolKey       `toml:"enrol-key" help:"keys with which devices add themselves"`
+	Devices    []fileDevice         `toml:"device" help:"WireGuard clients"`
 }
 
 // fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date. The
@@ -148,6 +149,7 @@ func toFile(cfg api.Config) configFile {
 	f := configFile{
 		Format: configFormat, Settings: &settings, Rules: toRulesTable(cfg.Rules), Users: cfg.Users,
 		Networks: cfg.Networks, Receivers: cfg.Receivers, AllDevices: cfg.AllDevices,
+		DNSRecords: cfg.DNSRecords,
 	}
 	for name, v := range cfg.Settings {
 		settings[name] = v
@@ -189,7 +191,13 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
 	}
-	cfg = api.Config{Networks: f.Networks, Users: f.Users, Receivers: f.Receivers, AllDevices: f.AllDevices}
+	cfg = api.Config{
+		Networks:   f.Networks,
+		DNSRecords: f.DNSRecords,
+		Users:      f.Users,
+		Receivers:  f.Receivers,
+		AllDevices: f.AllDevices,
+	}
 	var values map[string]any
 	if f.Settings != nil {
 		cfg.Settings, values = map[string]string{}, *f.Settings

@@ -229,7 +229,7 @@ var dnsSettings = map[string]string{
 func dnsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "dns", Usage: "manage DNS names for devices, gateways and the cluster",
-		Subcommands: []*cli.Command{
+		Subcommands: append([]*cli.Command{
 			derive(api.ShowDNS, cli.Command{
 				Name: "show", Usage: "show the tunnel's and the public name server, and the records for your DNS zone",
 			}, nil, printDNS),
@@ -260,7 +260,7 @@ func dnsCommand() *cli.Command {
 				},
 				Action: withoutArgs(dnsSet),
 			},
-		},
+		}, dnsRecordCommands()...),
 	}
 }
 

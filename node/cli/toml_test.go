@@ -102,7 +102,7 @@ func TestExportIsReadBack(t *testing.T) {
 		Settings: map[string]string{"a": "", "b": "007"},
 		Networks: []api.ConfigNetwork{}, Devices: []api.ConfigDevice{},
 		Rules: &api.ConfigRules{}, Users: []api.ConfigUser{}, Receivers: []api.ConfigReceiver{},
-		EnrolKeys: []api.ConfigEnrolKey{},
+		EnrolKeys: []api.ConfigEnrolKey{}, DNSRecords: []api.NewDNSRecord{},
 	}
 	file, err := toml.Marshal(toFile(want))
 	if err != nil {

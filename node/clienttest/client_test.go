@@ -495,3 +495,20 @@ func TestIdleCost(t *testing.T) {
 		}
 	})
 }
+
+func TestRecordsReachSplitDNS(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		ctx, book := w.t.Context(), w.gateways[0].API().Rulebook
+		asksGateways := func() bool {
+			s := w.settings.Load()
+			return len(s.DNS) > 0 && slices.Contains(s.Domains, "~apps.corp.example")
+		}
+		w.set("device-allowed-ips", "100.64.0.0/10")
+		w.connect()
+		_, err := book.AddDNSRecord(ctx, api.NewDNSRecord{Name: "*.apps.corp.example", Targets: []string{"10.0.0.5"}})
+		w.must(err)
+		w.Wait("the client has the record's domain", 2*time.Second, asksGateways)
+		w.must(book.RemoveDNSRecord(ctx, "*.apps.corp.example", api.DNSRecordRemoval{}))
+		w.Wait("the client has dropped the domain", 2*time.Second, func() bool { return !asksGateways() })
+	})
+}

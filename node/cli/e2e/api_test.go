@@ -455,6 +455,11 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	}
 	kept := api.NewNetwork{Name: "kept", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}, Via: []string{"gwa"}}
 	_, _ = api.AddNetwork.Call(ctx, socket, "", kept) // it exists after the first role
+	for _, name := range []string{"kept.test", "gone.test"} {
+		if err := api.AddDNSRecord.Do(ctx, socket, "", api.NewDNSRecord{Name: name, Targets: []string{"10.98.0.5"}}); err != nil {
+			g.t.Fatal(err)
+		}
+	}
 	device := func(name string) string {
 		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
 	}
@@ -463,6 +468,9 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		ref, body string
 		status    int
 	}{
+		"POST /v1/dns/records":               {"", `{"name":"wiki.test","targets":["10.98.0.5"]}`, 200},
+		"GET /v1/dns/records/{ref}":          {"kept.test", "", 200},
+		"DELETE /v1/dns/records/{ref}":       {"gone.test", "", 200},
 		"PATCH /v1/alert-rules/{ref}":        {"cpu", `{"threshold":80}`, 200},
 		"POST /v1/alerts/test":               {"", `{"receiver":"nobody"}`, 404},
 		"POST /v1/receivers":                 {"", `{"name":"log","kind":"syslog","url":"udp://127.0.0.1:9"}`, 200},

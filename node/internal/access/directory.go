@@ -58,7 +58,7 @@ func (m *Manager) SetDirectory(ctx context.Context, w cluster.Writer, d api.Dire
 		ldap, err = encodeDirectory(d.LDAP, d.LDAP.URL, d.LDAP.Groups)
 	}
 	if d.OIDC != nil && err == nil {
-		oidc, err = encodeDirectory(d.OIDC, d.OIDC.Issuer, d.OIDC.Groups)
+		oidc, err = encodeDirectory(m.storedOpenID(ctx, *d.OIDC), d.OIDC.Issuer, d.OIDC.Groups)
 	}
 	if err != nil {
 		return err
@@ -66,6 +66,18 @@ func (m *Manager) SetDirectory(ctx context.Context, w cluster.Writer, d api.Dire
 	return w.SetOpaqueSettings(ctx, map[string]cluster.OpaqueSetting{
 		model.SettingLDAP: ldap, model.SettingOIDC: oidc,
 	})
+}
+
+// storedOpenID asks a provider for its login page, whose name the name server must not replace. If the provider does not
+// answer, the page that is stored for the same issuer stays.
+func (m *Manager) storedOpenID(ctx context.Context, s api.OIDC) directory.StoredOpenID {
+	next := directory.StoredOpenID{OIDC: s, LoginPage: m.OpenID(s).LoginPage(ctx)}
+	var old directory.StoredOpenID
+	isStored := json.Unmarshal(m.store.OpaqueSetting(model.SettingOIDC).Settings, &old) == nil
+	if next.LoginPage == "" && isStored && old.Issuer == s.Issuer {
+		next.LoginPage = old.LoginPage
+	}
+	return next
 }
 
 // encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be

@@ -16,8 +16,11 @@ import (
 // noDNS is the value of --dns and device-dns for a configuration without a DNS line.
 const noDNS = "none"
 
-// maxDomains is the number of domains that our client accepts.
-const maxDomains = 16
+const (
+	maxDomains = 16 // in the DNS line of a file
+	// maxRoutingDomains is the number of domains that our client accepts beyond those of a DNS line.
+	maxRoutingDomains = 250 - 2*maxDomains
+)
 
 // HostDNS describes the resolvers of a gateway's host.
 type HostDNS struct {
@@ -132,27 +135,93 @@ func (s *State) withIPv6First(line []string, d *model.Device, f model.DeviceFile
 // clientDNS returns the resolvers and domains of our own client. Unlike a file, it follows every change, so it leaves
 // to its host what the gateways would refuse: all names, or in a split tunnel the names outside certain domains.
 func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []string {
-	chosen := s.chosenDNS(d, f)
-	if chosen != "" {
-		return s.completeDNS(chosen, d, f)
-	}
 	isSplit := !s.isFullTunnel(d, f)
+	if chosen := s.chosenDNS(d, f); chosen != "" {
+		line := s.completeDNS(chosen, d, f)
+		if splits := slices.ContainsFunc(line, isRoutingDomain) && !slices.Contains(line, model.AllDomains); !splits {
+			return line
+		}
+		if resolvers := resolversOf(line); len(resolvers) == 0 || !s.isInner(resolvers[0]) {
+			return line // another resolver does not have the records
+		}
+		return withRoutingDomains(line, s.recordDomains())
+	}
 	domains := s.ForwardedDomains(d)
 	if locked && isSplit && !s.rules.LoginNeedsNames() {
 		domains = nil
 	}
-	if s.Names.Inside {
+	switch {
+	case s.Names.Inside:
 		domains = append([]string{s.Names.Domain}, domains...)
-	} else if len(domains) == 0 || IsForeign(f) || !s.getsResolver(d, f, true) {
+	case IsForeign(f):
+		return nil
+	case len(domains) > 0 && s.getsResolver(d, f, true):
+	case len(s.recordDomains()) > 0 && (isSplit || s.hasResolver()):
+		domains = nil // the gateways are asked only for the records
+	default:
 		return nil
 	}
 	line := s.completeDNS("", d, f)
-	if isSplit && !slices.Contains(domains, "") && len(domains) < maxDomains {
-		for _, domain := range domains {
+	if !isSplit || slices.Contains(domains, "") {
+		return line
+	}
+	return withRoutingDomains(line, slices.Concat(domains, s.recordDomains()))
+}
+
+func isRoutingDomain(entry string) bool { return strings.HasPrefix(entry, "~") }
+
+// recordDomains returns the domains that contain the names of the DNS records, if the gateways answer them.
+func (s *State) recordDomains() (all []string) {
+	if !s.Names.Answers() {
+		return nil
+	}
+	for _, r := range s.rules.Records {
+		all = append(all, r.Domain())
+	}
+	return all
+}
+
+// withRoutingDomains adds domains to the DNS line of our client, except those that are within another. If they are too
+// many, the longest are replaced by their parents.
+func withRoutingDomains(line, domains []string) []string {
+	labels := func(domain string) int { return strings.Count(domain, ".") + 1 }
+	for domains = outermost(domains); len(domains) > maxRoutingDomains; domains = outermost(domains) {
+		most := labels(slices.MaxFunc(domains, func(a, b string) int { return labels(a) - labels(b) }))
+		if most == 1 {
+			return append(line, model.AllDomains)
+		}
+		for i, domain := range domains {
+			if labels(domain) == most {
+				_, domains[i], _ = strings.Cut(domain, ".")
+			}
+		}
+	}
+	for _, domain := range domains {
+		if !slices.Contains(line, "~"+domain) {
 			line = append(line, "~"+domain)
 		}
 	}
 	return line
+}
+
+// outermost returns the domains that are not within another, once each and in their order.
+func outermost(domains []string) (all []string) {
+	listed := map[string]bool{}
+	for _, domain := range domains {
+		listed[domain] = true
+	}
+	seen := map[string]bool{}
+	for _, domain := range domains {
+		isWithin := false
+		for _, above, ok := strings.Cut(domain, "."); ok && !isWithin; _, above, ok = strings.Cut(above, ".") {
+			isWithin = listed[above]
+		}
+		if !isWithin && !seen[domain] {
+			all = append(all, domain)
+		}
+		seen[domain] = true
+	}
+	return all
 }
 
 // completeDNS returns the DNS line for a chosen value, in the form that the kind of client needs. A value without an
@@ -169,7 +238,6 @@ func (s *State) completeDNS(chosen string, d *model.Device, f model.DeviceFile) 
 		}
 		line = append(s.innerResolvers(d, f), line...)
 	}
-	isRoutingDomain := func(entry string) bool { return strings.HasPrefix(entry, "~") }
 	switch kind := clientkind.Of(f.Kind); {
 	case kind.NoSearchDomains:
 		return slices.DeleteFunc(line, isDomain)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/subtle"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -68,6 +69,34 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 		options = append(options, oauth2.SetAuthURLParam("max_age", fmt.Sprint(int(o.MaxAge.Seconds()))))
 	}
 	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
+}
+
+// StoredOpenID is the form in which the settings of a provider are stored, as JSON.
+type StoredOpenID struct {
+	api.OIDC
+	// LoginPage is the provider's authorization endpoint at the time when the settings were stored. It may be on another
+	// host than the issuer. It is empty if the provider did not answer.
+	LoginPage string `json:"login_page,omitempty"`
+}
+
+// LoginPage returns the provider's authorization endpoint, or "" if the provider does not answer.
+func (o OpenID) LoginPage(ctx context.Context) string {
+	ctx, cancel := o.limit(ctx, timeout)
+	defer cancel()
+	p, err := o.discover(ctx, "")
+	if err != nil {
+		return "" // Test reports the fault
+	}
+	return p.client.Endpoint.AuthURL
+}
+
+// LoginURLs returns the URLs in an encoded StoredOpenID that a browser may open for a login. A URL may be empty.
+func LoginURLs(stored []byte) []string {
+	var s StoredOpenID
+	if json.Unmarshal(stored, &s) != nil {
+		return nil
+	}
+	return []string{s.Issuer, s.LoginPage}
 }
 
 var errStale = fault.Errorf(fault.Unauthenticated, "log in again",

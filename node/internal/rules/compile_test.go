@@ -96,7 +96,7 @@ func answers(c *Compiled) (all []any) {
 		all = append(all, state)
 	}
 	for _, end := range someEnds {
-		all = append(all, c.Exists(end), slices.SortedFunc(slices.Values(c.addresses(end)), netip.Addr.Compare))
+		all = append(all, c.Exists(end), slices.SortedFunc(slices.Values(c.Addresses(end)), netip.Addr.Compare))
 	}
 	return append(all, c.Tags(), c.Broken())
 }

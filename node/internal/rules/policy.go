@@ -28,6 +28,8 @@ type State struct {
 	Synthetic  []netip.Prefix // see [model.SyntheticRanges]
 	Layout
 
+	Records []model.DNSRecord // they give no access, but refer to devices as rules do
+
 	LoginPolicy  model.LoginPolicy
 	DeviceLogins []cluster.DeviceLogin
 	Now          time.Time // the time for which DeviceLogins are evaluated

@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Only administrators write rules, so no other role may obtain or steer a device that the rules privilege. One rule
+// Only administrators write rules and DNS records, so no other role may obtain or steer a device that they name. One rule
 // ensures that: below administrator, a device can be written only if the role could have made it, both as it was and as
 // it will be. Disabling, removing and notes are always allowed. The store applies this rule to each transaction (see
 // [cluster.Author]), so an operation needs no check of its own, and a new operation or field is covered from the start.
@@ -34,16 +34,27 @@ type Privileges struct {
 	IsAdmin  func(person string) (bool, error)
 }
 
-// NamedEnds holds what rules name, whether the rules are enabled or not.
+// NamedEnds holds what rules and DNS records name, whether the rules are in effect or not.
 type NamedEnds struct {
 	devices, tags, people map[string]bool // by RuleID, name and ID
 	anyGroup              bool
+	targets               map[string]bool // the devices in DNS records, by RuleID
 }
 
-// EndsOf returns what the rules name.
-func EndsOf(rules []model.Rule) NamedEnds {
-	n := NamedEnds{devices: map[string]bool{}, tags: map[string]bool{}, people: map[string]bool{}}
-	for _, r := range rules {
+// NamedEnds returns what the rules and the DNS records name.
+func (s State) NamedEnds() NamedEnds {
+	n := NamedEnds{
+		devices: map[string]bool{},
+		tags:    map[string]bool{},
+		people:  map[string]bool{},
+		targets: map[string]bool{},
+	}
+	for _, r := range s.Records {
+		if r.Target.Kind == model.SelectDevice {
+			n.targets[r.Target.Device] = true
+		}
+	}
+	for _, r := range s.Rules {
 		for _, end := range []model.Selector{r.From, r.To} {
 			switch end.Kind {
 			case model.SelectDevice:
@@ -103,8 +114,10 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 		reason = "it may not set the networks behind a device"
 	case p.Named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
 		reason = "a rule refers to the device"
+	case p.Named.targets[d.RuleIDOrNew()]:
+		reason = "a DNS record refers to the device"
 	case address >= 0:
-		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule", d.Addresses[address])
+		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule or a DNS record", d.Addresses[address])
 	case reason == "":
 		return nil
 	}
@@ -200,7 +213,8 @@ type NameTrust struct {
 
 // Check returns an error unless the name of d may stand for d.
 func (t NameTrust) Check(d model.Device) error {
-	if d.NamedBy <= t.Least || t.Named.devices[d.RuleID] || t.listed[d.Name] == model.KeyString(d.Key) {
+	isNamed := t.Named.devices[d.RuleID] || t.Named.targets[d.RuleID]
+	if d.NamedBy <= t.Least || isNamed || t.listed[d.Name] == model.KeyString(d.Key) {
 		return nil
 	}
 	by := "an operator or the device's owner"
@@ -214,7 +228,7 @@ func (t NameTrust) Check(d model.Device) error {
 // TrustOfDocument returns the NameTrust for a configuration document. A document is applied again and again without
 // review, so it accepts only the names that an administrator has given.
 func TrustOfDocument(c *Compiled, document api.Config) NameTrust {
-	t := NameTrust{Least: cluster.NamedByAdmin, Named: EndsOf(c.Rules), listed: map[string]string{}}
+	t := NameTrust{Least: cluster.NamedByAdmin, Named: c.NamedEnds(), listed: map[string]string{}}
 	for _, d := range document.Devices {
 		t.listed[d.Name] = d.Key
 	}

@@ -377,6 +377,7 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool takes precedence over networks
 	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
 	if stale.all || stale.rulebook {
+		s.Records = store.DNSRecords()
 		s.Rulebook, err = store.Rulebook()
 	}
 	if err == nil && (stale.all || stale.networks) {
@@ -495,8 +496,8 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 		is4 bool
 	}
 	var all []Outcome
-	index, port, sources := map[class]int{}, to.Ports[0], c.addresses(from)
-	for _, dst := range c.addresses(to) {
+	index, port, sources := map[class]int{}, to.Ports[0], c.Addresses(from)
+	for _, dst := range c.Addresses(to) {
 		for _, src := range sources {
 			if src.Is4() != dst.Is4() || src == dst {
 				continue
@@ -522,7 +523,8 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 	return all
 }
 
-func (c *Compiled) addresses(s model.Selector) (all []netip.Addr) {
+// Addresses returns the address of a selector for one address, or the own addresses of the selected devices.
+func (c *Compiled) Addresses(s model.Selector) (all []netip.Addr) {
 	if s.Kind == model.SelectPrefix {
 		return []netip.Addr{s.Prefix.Addr()}
 	}

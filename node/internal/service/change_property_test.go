@@ -161,7 +161,13 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		flag := func() bool { return rapid.Bool().Draw(t, "flag") }
 		list := func(values ...string) []string { return append([]string{}, strings.Fields(oneOf(values...))...) }
 		sources := []string{"d0", "d1", "tag:a", "tag:b", "user:u0", "group:g", "10.99.0.5"}
-		switch oneOf("network", "domains", "rule", "expectation", "device", "user", "setting", "defaults", "removal") {
+		switch oneOf("network", "domains", "rule", "expectation", "device", "user", "setting", "defaults", "removal", "record") {
+		case "record":
+			name := oneOf("wiki.corp.test", "*.apps.test")
+			if flag() {
+				return recordRemoval(name)
+			}
+			return recordEdit(api.NewDNSRecord{Name: name, Targets: list("10.99.0.5", "d0", "d1 fd99::5", "nobody")})
 		case "network":
 			return networkEdit(oneOf("lan", "dmz"), oneOf("10.99.0.0/24", "10.99.0.0/23", "203.0.113.0/24", "198.18.0.0/24"), flag())
 		case "domains":
@@ -282,6 +288,31 @@ func ruleRemoval(index int) pairedEdit {
 				return r.From == gone.From && r.To == gone.To && r.Expect == gone.Expect
 			})
 			return api.ConfigApply{Config: api.Config{Rules: section}, Remove: true}
+		},
+	}
+}
+
+func recordEdit(r api.NewDNSRecord) pairedEdit {
+	return pairedEdit{
+		name:    fmt.Sprint("record ", r),
+		command: func(ctx context.Context, s *testService) error { return errorOf(s.Rulebook.AddDNSRecord(ctx, r)) },
+		file:    merging(api.Config{DNSRecords: []api.NewDNSRecord{r}}),
+	}
+}
+
+func recordRemoval(name string) pairedEdit {
+	return pairedEdit{
+		name: "remove record " + name,
+		command: func(ctx context.Context, s *testService) error {
+			if _, err := s.Rulebook.ShowDNSRecord(ctx, name); err != nil {
+				return nil
+			}
+			return s.Rulebook.RemoveDNSRecord(ctx, name, api.DNSRecordRemoval{})
+		},
+		file: func(s *testService) api.ConfigApply {
+			all := must(s.ConfigFile.Config(s.t.Context(), false)).DNSRecords
+			all = slices.DeleteFunc(all, func(r api.NewDNSRecord) bool { return r.Name == name })
+			return api.ConfigApply{Config: api.Config{DNSRecords: all}, Remove: true}
 		},
 	}
 }

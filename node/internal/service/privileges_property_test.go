@@ -117,7 +117,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 }
 
 // privilegedDevices are the names of the original devices that an operator could not have made.
-var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future", "own-admins", "own-reserved"}
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address"}
 
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
@@ -132,6 +132,8 @@ func (w *rightsWorld) reset() {
 	}
 	addressed := device("addressed")
 	addressed.Addresses = []string{"100.64.9.9"}
+	published := device("published-address")
+	published.Addresses = []string{"100.64.9.11"}
 	branch := device("branch")
 	branch.Networks = branchNetwork("10.20.0.0/16")
 	stopped := device("stopped", "tags", "admins")
@@ -140,6 +142,8 @@ func (w *rightsWorld) reset() {
 		addressed,
 		branch,
 		stopped,
+		published,
+		device("published"),
 		device("tagged", "tags", "admins"),
 		device("named"),
 		device("vips", "owner", w.owners["vip"]),
@@ -151,8 +155,9 @@ func (w *rightsWorld) reset() {
 		device("olgas", "tags", "laptop", "owner", w.owners["olga"]),
 		device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
 	}
+	records := []api.NewDNSRecord{{Name: "wiki.test", Targets: []string{"published", "100.64.9.11"}}}
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
-	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
+	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules, DNSRecords: records}} {
 		c.AllDevices = true
 		must(w.s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
@@ -190,7 +195,7 @@ func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
 		"untag":         tags,
 		"owner":         append(slices.Sorted(maps.Values(w.owners)), ""),
 		"expires":       {"", "2040-01-01T00:00:00Z"},
-		"addresses":     {"100.64.9.9", "100.64.9.10"},
+		"addresses":     {"100.64.9.9", "100.64.9.10", "100.64.9.11"},
 		"note":          {"a note"},
 		"dns":           {"203.0.113.53"},
 		"endpoint":      {"203.0.113.1:1"},
@@ -200,12 +205,20 @@ func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
 }
 
 // access returns "KEY reaches SERVER" for each server that a device which may connect can reach, with or without a login.
+// It also returns the DNS records that lead to each device.
 func (w *rightsWorld) access() map[string]bool {
 	all := map[string]bool{}
 	for _, r := range w.rules {
 		for _, row := range must(w.s.Rulebook.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
 			if d, err := w.s.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
 				all[model.KeyString(d.Key)+" reaches the server for "+r.From] = true
+			}
+		}
+	}
+	for _, r := range must(w.s.Rulebook.ListDNSRecords(w.t.Context())) {
+		for _, a := range r.Addresses {
+			if d, err := w.s.store.DeviceAt(a); err == nil && d.Enabled {
+				all[model.KeyString(d.Key)+" has the name "+r.Name] = true
 			}
 		}
 	}

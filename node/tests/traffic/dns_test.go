@@ -325,3 +325,49 @@ func TestLocalProbesAndResolversAreRefused(t *testing.T) {
 		}
 	})
 }
+
+func TestDNSRecords(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "records follow the store and their device", 2, 2, func(f *nodetest.Fleet) {
+		t, ctx, a, b, d := f.T, f.T.Context(), f.Gateways[0], f.Gateways[1], f.Devices[0]
+		add := func(at *nodetest.Gateway, name, target string) {
+			t.Helper()
+			_, err := at.API().Rulebook.AddDNSRecord(ctx, api.NewDNSRecord{Name: name, Targets: []string{target}})
+			f.OK(err)
+		}
+		want := func(name, want string) {
+			t.Helper()
+			time.Sleep(300 * time.Millisecond) // for the change to reach the device's gateway
+			if got := lookUpInside(d, name); got != want {
+				t.Errorf("lookup of %s: %s, want %s", name, got, want)
+			}
+		}
+		const upstream = "10.99.0.53"
+		nodetest.ChangeSettings(t, a, map[string]string{"dns-resolvers": upstream})
+		want("wiki.corp.example", upstream)
+		add(b, "wiki.corp.example", "10.0.0.5")
+		want("wiki.corp.example", "10.0.0.5")
+		want("mail.corp.example", upstream)
+
+		add(b, "*.corp.example", "d2")
+		want("mail.corp.example", f.Devices[1].Inner.String())
+		nodetest.ChangeSettings(t, b, map[string]string{"dns-public-name": "vpn.corp.example"})
+		want("vpn.corp.example", upstream)
+		f.OK(b.API().Fleet.RemoveDevice(ctx, "d2"))
+		f.Enrol(b, "d2")
+		want("mail.corp.example", "NOERROR")
+
+		f.Split(f.Sides(a))
+		add(a, "git.example", "10.0.0.6")
+		add(b, "git.example", "10.0.0.7")
+		f.OK(b.API().Rulebook.RemoveDNSRecord(ctx, "*.corp.example", api.DNSRecordRemoval{}))
+		f.Heal()
+		f.Wait("the records are merged", time.Minute, func() bool {
+			return len(a.Store().DNSRecords()) == 3 && len(b.Store().DNSRecords()) == 3
+		})
+		d.At(t, a, b).Kill()
+		time.Sleep(3 * time.Second) // the failover
+		want("git.example", "10.0.0.6 10.0.0.7")
+		want("wiki.corp.example", "10.0.0.5")
+	}, answersQueries)
+}

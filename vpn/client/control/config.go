@@ -24,7 +24,8 @@ const (
 	maxConfigSize = 512 << 10 // maximum encoded size in bytes
 	maxItems      = 1 << 15   // maximum length of any list
 	maxGateways   = 1024
-	maxDNS        = 16 // maximum number of resolvers, and of search domains
+	maxDNS        = 16  // maximum number of resolvers
+	maxDomains    = 250 // systemd-resolved takes 256 for a link
 	maxName       = 260
 	minMTU        = 576
 )
@@ -145,7 +146,7 @@ func (c Config) Validate() error {
 		part = "routes"
 	case len(c.DNS) > maxDNS || slices.ContainsFunc(c.DNS, func(a netip.Addr) bool { return !validAddr(a) }):
 		part = "DNS servers"
-	case len(c.Domains) > maxDNS || slices.ContainsFunc(c.Domains, invalidDomain):
+	case len(c.Domains) > maxDomains || slices.ContainsFunc(c.Domains, invalidDomain):
 		part = "search domains"
 	case c.MTU != 0 && (c.MTU < minMTU || c.MTU > MaxPacket):
 		part = "MTU"

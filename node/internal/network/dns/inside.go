@@ -81,7 +81,8 @@ func (s *Server) passOn(ctx context.Context, from netip.Addr, r *request, limit 
 	if r.update != nil {
 		return s.relayUpdate(ctx, from, r)
 	}
-	return pack(s.forward(ctx, from, r), limit)
+	forward := func(r *request) *dns.Msg { return s.forward(ctx, from, r) }
+	return pack(s.withAliases(s.view.Load(), from, r, forward), limit)
 }
 
 // Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
@@ -175,7 +176,7 @@ func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
 		if s.usesTunnel(v, r.name) {
 			return nil
 		}
-		if m = v.forwarder.cached(r); m != nil {
+		if m = s.withAliases(v, from, r, v.forwarder.cached); m != nil {
 			s.count.cached.Add(1)
 		}
 		return m
@@ -194,10 +195,8 @@ const (
 
 // answerQuery returns the server's own answer to a valid query, or nil if the query is for a resolver.
 func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
-	if v.Inside {
-		if m := v.inside.answer(r); m != nil {
-			return m
-		}
+	if m := s.answerLocally(v, from, r); m != nil {
+		return m
 	}
 	rules := s.cfg.Rules()
 	allowed := rules.MayResolveName(from, r.name, s.upstreams(v.forwarder.chosenFor(r.name)))
@@ -212,10 +211,24 @@ func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
 	return r.reply(dns.RcodeRefused)
 }
 
-// servesAnyName reports whether an address gets the published names, or the answers of any resolver.
+// answerLocally returns the answer from the records or the hosts, which every device gets, or nil if they have none.
+func (s *Server) answerLocally(v *view, from netip.Addr, r *request) *dns.Msg {
+	if m := s.answerRecord(v, from, r); m != nil {
+		return m
+	}
+	if !v.Inside {
+		return nil
+	}
+	if m := v.inside.answer(r); m != nil {
+		return s.withRecords(v, from, r, m)
+	}
+	return nil
+}
+
+// servesAnyName reports whether an address gets published names, records, or the answers of any resolver.
 func (s *Server) servesAnyName(v *view, from netip.Addr) bool {
 	all := slices.Concat(s.upstreams(v.forwarder.chosen), s.upstreams(v.forwarder.chosenFor(".")))
-	return v.Inside || s.cfg.Rules().MayResolveName(from, ".", all)
+	return v.Inside || !v.records.isEmpty() || s.cfg.Rules().MayResolveName(from, ".", all)
 }
 
 // upstreams returns the addresses of configured resolvers, or the host's resolvers if the list is empty.

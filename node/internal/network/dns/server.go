@@ -1,7 +1,7 @@
 // Package dns implements a gateway's name servers: the inside server for devices in the tunnel, the server for
 // networks, and the outside server for the cluster's public name.
 //
-//	device ─► engine ─► query ─┬─ UDP ───────────┬─┬─ hosts: devices and gateways, from memory
+//	device ─► engine ─► query ─┬─ UDP ───────────┬─┬─ records, and hosts: devices and gateways, from memory
 //	                           └─ TCP: tcpStack ─┘ └─ rules ─┬─ forwarder ─► configured resolvers, or the host's
 //	                                                         ├─ tunnelResolver: such as Pi-hole, asked as the device
 //	                                                         └─ relay ─► another gateway, such as the internet's exit
@@ -59,11 +59,12 @@ type Rules interface {
 	IsDevice(netip.Addr) bool                          // also true for a network behind a device
 	Reaches(from, device netip.Addr) bool              // whether any flow may be opened
 	AllowsUDP(from netip.Addr, to netip.AddrPort) bool // whether this flow may be opened
+	Addresses(model.Selector) []netip.Addr             // the addresses of a record's target
 	// whether a query for the name may be forwarded to the resolvers
 	MayResolveName(from netip.Addr, name string, resolvers []netip.AddrPort) bool
 }
 
-// Config configures a Server. All fields but Outside, Networks, Dial and ProbeSource are required.
+// Config configures a Server. All fields but Outside, Networks, Dial, ProbeSource and Asker are required.
 type Config struct {
 	Self     gateway.ID
 	Store    *cluster.Store
@@ -81,6 +82,8 @@ type Config struct {
 	// ProbeSource returns the pool address from which to look for a resolver at an address in the tunnel, or zero.
 	// It is nil if the host has no such address.
 	ProbeSource func(to netip.Addr) netip.Addr
+	// Asker describes the device that this gateway serves at an address. It must not block.
+	Asker func(from netip.Addr) Asker
 	// Changed is called when the result of [Server.ResolversFail] or [Server.Host] has changed.
 	Changed func()
 }
@@ -115,6 +118,8 @@ type view struct {
 	egress    *model.Network // the network that has the default route of IPv4; nil: none
 	inside    insideZone     // has no hosts unless Inside is set
 	forwarder *forwarder
+	records   recordTable
+	required  map[string]string // see RequiredNames
 }
 
 // changes records the store changes that are not yet in the view.
@@ -267,6 +272,8 @@ func (s *Server) readView() error {
 		return err
 	}
 	v.egress = egressOf(v.networks)
+	v.records = newRecordTable(store.DNSRecords())
+	v.required = RequiredNames(store.State())
 	v.inside = insideZone{
 		domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS),
 	}

@@ -70,6 +70,12 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 		k.Names = append(k.Names, d.Name, d.Owner)
 		knownHosts(k, d.Endpoint)
 	}
+	for _, r := range s.store.DNSRecords() {
+		knownHosts(k, r.Domain())
+		if r.Target.Kind == model.SelectDevice {
+			k.Names = append(k.Names, r.Target.Name)
+		}
+	}
 	book, err := s.store.Rulebook()
 	for _, r := range slices.Concat(book.Rules, book.Expectations) {
 		for _, end := range []model.Selector{r.From, r.To} {

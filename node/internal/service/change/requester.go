@@ -75,7 +75,7 @@ func (c *Committer) Privileges(r rules.Rights) (*rules.Privileges, error) {
 	return &rules.Privileges{
 		Rights:   r,
 		Compiled: current,
-		Named:    rules.EndsOf(current.Rules),
+		Named:    current.NamedEnds(),
 		TagRoles: tagRoles,
 		IsNamed:  isNamed,
 		IsAdmin:  c.cfg.Access.IsAdministrator,

@@ -35,6 +35,9 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	if err != nil {
 		return out, err
 	}
+	if out.DNSRecords, err = s.configRecords(ctx); err != nil {
+		return out, err
+	}
 	out.Rules, err = s.configRules()
 	out.Devices = configDevices(s.store.Devices(), api.ConfigQuery{Secrets: secrets})
 	return out, err
@@ -140,6 +143,9 @@ func (s *Service) writeConfig(
 // completePlan adds the sections of a document that are planned under the lock.
 func (s *Service) completePlan(ctx context.Context, p *configPlan, a *configRequest, people settings.PeopleFunc) error {
 	if err := s.addRules(p, a, people); err != nil {
+		return err
+	}
+	if err := s.addRecords(p, a); err != nil {
 		return err
 	}
 	if err := s.addReceivers(p, a); err != nil {

@@ -191,7 +191,7 @@ func (s *Service) planConfigRules(
 		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
 			model.MaxRules, model.MaxExpectations)
 	}
-	p.Find = findAfter(edits, s.cfg.Rulebook.DeviceCalled)
+	p.Find = findAfter("rule", edits, s.cfg.Rulebook.DeviceCalled)
 	p.People = people
 	_, imported := s.store.Setting(model.SettingImport)
 	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
@@ -233,8 +233,11 @@ func newRules(all []api.ConfigRule) []api.NewRule {
 	return out
 }
 
-// findAfter returns a function that finds devices by the names that they have after edits.
-func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, error)) func(string) (model.Device, error) {
+// findAfter returns a function that finds devices by the names that they have after edits. The noun says what
+// names the devices, for the errors.
+func findAfter(
+	noun string, edits []cluster.DeviceEdit, find func(string) (model.Device, error),
+) func(string) (model.Device, error) {
 	after := map[string]model.Device{}
 	freed := map[string]bool{}
 	for _, e := range edits {
@@ -251,8 +254,8 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, erro
 		case ok:
 			return d, nil
 		case freed[name]:
-			return d, fault.Errorf(fault.Invalid, "change that rule, too",
-				"a rule names device %q, which the file removes or renames", name)
+			return d, fault.Errorf(fault.Invalid, "change that "+noun+", too",
+				"a %s names device %q, which the file removes or renames", noun, name)
 		}
 		return find(name)
 	}

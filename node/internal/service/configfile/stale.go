@@ -211,6 +211,7 @@ func (a *configRequest) completeStale(
 		remaining = append(remaining, w)
 	}
 	a.skipRulesOfDevices(distrusted)
+	a.skipRecordsOfDevices(distrusted)
 	return remaining
 }
 
@@ -241,14 +242,20 @@ func (a *configRequest) skipRulesOfDevices(names []string) {
 	if a.Config.Rules == nil || names == nil {
 		return
 	}
-	isNamed := func(text string) bool {
-		end, _ := model.ParseSelector(text) // the plan reports invalid text
-		return end.Kind == model.SelectDevice && end.Device == "" && slices.Contains(names, end.Name)
+	grants := func(r api.ConfigRule) bool {
+		return r.Expect == "" && (namesDevice(r.From, names) || namesDevice(r.To, names))
 	}
-	grants := func(r api.ConfigRule) bool { return r.Expect == "" && (isNamed(r.From) || isNamed(r.To)) }
 	for _, r := range a.dropRules(grants) {
-		a.unresolved = append(a.unresolved, unresolved(ruleObject(r), "is left out, because its device's entry is stale"))
+		a.unresolved = append(a.unresolved, unresolved(ruleObject(r), staleReason))
 	}
+}
+
+const staleReason = "is left out, because its device's entry is stale"
+
+// namesDevice reports whether a selector finds a device by one of the names.
+func namesDevice(selector string, names []string) bool {
+	end, _ := model.ParseSelector(selector) // the plan reports invalid text
+	return end.Kind == model.SelectDevice && end.Device == "" && slices.Contains(names, end.Name)
 }
 
 // grantNothing takes from w whatever could give d more access.

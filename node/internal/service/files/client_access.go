@@ -17,6 +17,7 @@ type clientAccess struct {
 	allowed  []netip.Prefix  // see control.Config.Allowed
 	domains  []string        // see devicefile.State.ForwardedDomains
 	networks []model.Network // see devicefile.State.ReachedNetworks
+	records  []model.DNSRecord
 }
 
 func (a *clientAccess) equal(b *clientAccess) bool {
@@ -27,7 +28,8 @@ func (a *clientAccess) equal(b *clientAccess) bool {
 		return false
 	}
 	return slices.Equal(a.domains, b.domains) && slices.Equal(a.allowed, b.allowed) &&
-		slices.Equal(a.branches, b.branches)
+		slices.Equal(a.branches, b.branches) &&
+		slices.EqualFunc(a.records, b.records, func(x, y model.DNSRecord) bool { return x.Name == y.Name })
 }
 
 // clientRules is one version of the rules, with a cache. The zero value stands for rules that have not been read.
@@ -61,6 +63,7 @@ func (r clientRules) accessOf(d *model.Device) *clientAccess {
 		allowed:  r.allowed(d),
 		domains:  r.state.ForwardedDomains(d),
 		networks: r.state.ReachedNetworks(d),
+		records:  r.compiled.Records,
 	}
 	if hasClass {
 		r.byClass[class] = a

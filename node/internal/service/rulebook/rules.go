@@ -84,7 +84,7 @@ func (s *Service) planChange(want api.RuleChange) (model.RuleChange, error) {
 	p := rules.Plan{
 		Ends:   s.Ends(c),
 		AnyTag: want.Force,
-		Trust:  rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
+		Trust:  rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()},
 	}
 	err = p.AddChange(want)
 	return p.Change, err

@@ -1,7 +1,8 @@
-// Package rulebook implements the operations on access rules and login requirements.
+// Package rulebook implements the operations on access rules, login requirements and DNS records.
 package rulebook
 
 import (
+	"context"
 	"log/slog"
 	"time"
 
@@ -64,4 +65,10 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ListAccess, request.ByInput(s.ListAccess))
 	rpc.Serve(r, api.ShowLoginPolicy, request.NoInput(s.ShowLoginPolicy))
 	rpc.Serve(r, api.RequireLogin, request.ByInput(s.RequireLogin))
+	rpc.Serve(r, api.ListDNSRecords, request.NoInput(s.ListDNSRecords))
+	rpc.Serve(r, api.ShowDNSRecord, request.ByRef(s.ShowDNSRecord))
+	rpc.Serve(r, api.AddDNSRecord, request.ByInput(s.AddDNSRecord))
+	rpc.Serve(r, api.RemoveDNSRecord, func(ctx context.Context, name string, q api.DNSRecordRemoval) (api.None, error) {
+		return nil, s.RemoveDNSRecord(ctx, name, q)
+	})
 }

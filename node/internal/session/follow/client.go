@@ -45,6 +45,8 @@ type client struct {
 	backups   []model.BackupGateway // the backup gateways listed in config
 	endpoints []model.EndpointHash  // what to record when the client has config; see knownEndpoints
 
+	domains []string // the DNS domains in config
+
 	heard  bool            // the client has sent a request
 	has    uint64          // the configuration version in the client's last ping
 	report *control.Report // received from the client, and not yet stored

@@ -164,6 +164,18 @@ func (s *Server) Serving(devices ...model.Key) {
 	}
 }
 
+// Domains returns [control.Config.Domains] of a device, and whether this gateway has a configuration for the device. The
+// slice is read only.
+func (s *Server) Domains(k model.Key) (domains []string, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.clients[k]
+	if c == nil || c.device == nil {
+		return nil, false
+	}
+	return c.domains, true
+}
+
 // OnEvent handles an engine event.
 func (s *Server) OnEvent(e vpn.Event) {
 	switch e.Kind {
@@ -385,6 +397,9 @@ func (s *Server) build(c *client, d *model.Device, f model.DeviceFile, engine En
 		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration",
 			"device", d.Name, "err", err)
 	}
+	s.mu.Lock()
+	c.domains = config.Domains
+	s.mu.Unlock()
 	for _, packet := range s.install(c, d, f, encoded, backups, knownEndpoints(config, f.Client)) {
 		engine.Deliver(c.key, packet)
 	}

@@ -4,6 +4,7 @@ import { accessLink } from "./access"
 import { call, may, Refusal, urlOf } from "./api"
 import { BranchCard } from "./branches"
 import { close, Menu } from "./dialog"
+import { DNSRecordCard } from "./dns_records"
 import { Choice, confirm, expecting, Field, listOf, Tick, type Values } from "./form"
 import { gateways, useRead } from "./live"
 import type { Exit, Network, NewNetwork } from "./types"
@@ -246,6 +247,7 @@ export const Networks = () => (
     <div class="stack">
       <NetworkCard />
       <BranchCard />
+      <DNSRecordCard />
     </div>
   </>
 )

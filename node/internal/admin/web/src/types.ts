@@ -271,6 +271,7 @@ export interface Config {
   users?: Array<ConfigUser> | null
   receivers?: Array<ConfigReceiver> | null
   enrol_keys?: Array<ConfigEnrolKey> | null
+  dns_records?: Array<NewDNSRecord> | null
 }
 
 export interface ConfigApplied {
@@ -439,6 +440,13 @@ export interface DNS {
   servers: Array<NameServer> | null
   records: Array<string> | null
   checks: Array<Check> | null
+}
+
+export interface DNSRecord {
+  name: string
+  targets: Array<string> | null
+  addresses: Array<string> | null
+  problem?: string
 }
 
 export interface Denial {
@@ -1337,6 +1345,11 @@ export interface NewAPIToken {
   ttl: number
 }
 
+export interface NewDNSRecord {
+  name: string
+  targets: Array<string> | null
+}
+
 export interface NewDevice {
   name: string
   public_key: string
@@ -1485,6 +1498,7 @@ export interface OneTimeCode {
 }
 
 export interface Operations {
+  addDNSRecord: { args: [body: Input<NewDNSRecord>]; out: DNSRecord }
   addDevice: { args: [body: Input<NewDevice>]; out: FileContents }
   addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
   addGateway: { args: [body: Input<AdoptionTarget>]; out: AddedGateway }
@@ -1533,6 +1547,7 @@ export interface Operations {
   listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
   listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
   listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
+  listDNSRecords: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<DNSRecord> }
   listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string; version?: string; not_version?: string }]; out: Array<Device> }
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
@@ -1569,6 +1584,7 @@ export interface Operations {
   printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
   readmitGateway: { args: [ref: string]; out: Readmitted }
   rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: FileContents }
+  removeDNSRecord: { args: [ref: string, query?: { targets?: string }]; out: unknown }
   removeDevice: { args: [ref: string]; out: unknown }
   removeDevices: { args: [body: Input<DeviceRemoval>]; out: Affected }
   removeGateway: { args: [ref: string]; out: RemovedGateway }
@@ -1616,6 +1632,7 @@ export interface Operations {
   showConflict: { args: [ref: string]; out: Conflict }
   showConnections: { args: [ref: string]; out: Connections }
   showDNS: { args: []; out: DNS }
+  showDNSRecord: { args: [ref: string]; out: DNSRecord }
   showDevice: { args: [ref: string, query?: { transitions?: boolean }]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }

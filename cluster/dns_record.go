@@ -1,0 +1,91 @@
+package cluster
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/model"
+)
+
+// settingDNSRecords lists the DNS records. It is not an AdminSetting, because a record binds a device by its ID, as a
+// rule does.
+const settingDNSRecords = "dns-records"
+
+func recordKey(entry string) string {
+	r, err := model.ParseDNSRecord(entry)
+	if err != nil {
+		return entry
+	}
+	return r.Key()
+}
+
+// DNSRecords returns the records, sorted by [model.DNSRecord.Key]. It leaves out entries that this version cannot read.
+func (s *configReader) DNSRecords() []model.DNSRecord {
+	value, _ := s.config.Load().setting(settingDNSRecords)
+	return parseDNSRecords(string(value))
+}
+
+func parseDNSRecords(value string) (all []model.DNSRecord) {
+	for entry := range strings.FieldsSeq(value) {
+		if r, err := model.ParseDNSRecord(entry); err == nil {
+			all = append(all, r)
+		}
+	}
+	return all
+}
+
+// ChangeDNSRecords applies a change. Errors: ErrNotFound (wrapped) for a device.
+func (w Writer) ChangeDNSRecords(ctx context.Context, c model.DNSRecordChange) error {
+	return w.updateAll(ctx, recordSteps(c))
+}
+
+// recordsPerStep keeps a step well below the size of a transaction.
+const recordsPerStep = 100
+
+// recordSteps adds before it removes, so that a name whose target changes never falls back to the resolvers.
+func recordSteps(c model.DNSRecordChange) []step {
+	return slices.Concat(
+		stepsFor(c.Named, (*tx).putRuleID),
+		stepsFor(slices.Collect(slices.Chunk(c.Add, recordsPerStep)), (*tx).addDNSRecords),
+		stepsFor(slices.Collect(slices.Chunk(c.Remove, recordsPerStep)), (*tx).removeDNSRecords),
+	)
+}
+
+func (t *tx) addDNSRecords(records []model.DNSRecord) error {
+	for _, r := range records {
+		const position = "0 " // see listSetting.unordered
+		if err := t.Add(settingRef(settingDNSRecords), fieldValue, position+r.String()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *tx) removeDNSRecords(records []model.DNSRecord) error {
+	e, err := t.Entity(settingRef(settingDNSRecords))
+	if err != nil {
+		return err
+	}
+	removed := map[string]bool{}
+	for _, r := range records {
+		removed[r.Key()] = true
+	}
+	var kept []string
+	for c := range e.Additions(fieldValue) {
+		if !removed[recordKey(entryText(c))] {
+			kept = append(kept, string(c.Value))
+		}
+	}
+	return t.PutElements(settingRef(settingDNSRecords), fieldValue, kept...)
+}
+
+// withoutCommonEntries reduces two values of settingDNSRecords to the entries in which they differ.
+func withoutCommonEntries(before, after string) (removed, added string) {
+	only := func(in, other string) string {
+		others := strings.Fields(other)
+		isCommon := func(entry string) bool { return slices.Contains(others, entry) }
+		return strings.Join(slices.DeleteFunc(strings.Fields(in), isCommon), " ")
+	}
+	return only(before, after), only(after, before)
+}

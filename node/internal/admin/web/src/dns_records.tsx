@@ -1,0 +1,128 @@
+// The DNS records with which the gateways answer devices.
+import { useState } from "preact/hooks"
+import { call, may, urlOf } from "./api"
+import { close, Menu } from "./dialog"
+import { confirm, Field, listOf } from "./form"
+import { useRead } from "./live"
+import type { DNSRecord } from "./types"
+import { Card, Empty, Loaded, Pager, pageSize, Said, Search, Table } from "./ui"
+
+const Targets = ({ initial }: { initial?: string[] | null }) => (
+  <Field
+    label="Targets"
+    name="targets"
+    required
+    placeholder="10.0.0.5, fd00::5"
+    defaultValue={initial?.join(", ")}
+    hint="IP addresses, or names of devices. A record gives no access: the rules must allow its addresses."
+  />
+)
+
+const addRecord = () =>
+  confirm(
+    "Add a DNS record",
+    <>
+      <Field
+        label="Host name"
+        name="name"
+        required
+        placeholder="wiki.corp.example"
+        hint="Or *.DOMAIN for all names below a domain."
+      />
+      <Targets />
+    </>,
+    {
+      submit: "Add record",
+      run: v => call("addDNSRecord", { name: v.name, targets: listOf(v.targets) }).then(r => `Added ${r.name}.`),
+    },
+  )
+
+/** Adds before it removes, so that the name never falls back to the resolvers. */
+const editRecord = ({ name, targets }: DNSRecord) =>
+  confirm(`Edit ${name}`, <Targets initial={targets} />, {
+    submit: "Save",
+    async run(v) {
+      const was = targets ?? []
+      const wanted = listOf(v.targets)
+      const added = wanted.filter(t => !was.includes(t))
+      const removed = was.filter(t => !wanted.includes(t))
+      if (!added.length && !removed.length) return close()
+      if (added.length) await call("addDNSRecord", { name, targets: added })
+      if (removed.length) await call("removeDNSRecord", name, { targets: removed.join() })
+      return `Saved ${name}.`
+    },
+  })
+
+const removeRecord = ({ name }: DNSRecord) =>
+  confirm(`Remove ${name}?`, <p>Devices then get the answer of a wildcard or of the resolvers.</p>, {
+    submit: "Remove record",
+    danger: true,
+    run: () => call("removeDNSRecord", name, {}).then(() => `Removed ${name}.`),
+  })
+
+function RecordTable({ rows, empty }: { rows: DNSRecord[]; empty: string }) {
+  const [offset, setOffset] = useState(0)
+  return (
+    <>
+      <Table
+        rows={rows.slice(offset, offset + pageSize)}
+        id={r => r.name}
+        empty={<Empty title={empty} />}
+        columns={[
+          { head: "Name", class: "third", cell: r => r.name },
+          {
+            head: "Targets",
+            class: "prose",
+            cell: r => (
+              <>
+                {r.targets?.join(", ")}
+                <small>{r.addresses?.filter(a => !r.targets?.includes(a)).join(", ")}</small>
+                {r.problem && (
+                  <small>
+                    <Said text={r.problem} />
+                  </small>
+                )}
+              </>
+            ),
+          },
+          may.administer() && {
+            head: "Actions",
+            class: "act",
+            cell: r => (
+              <Menu
+                label={"Actions for " + r.name}
+                items={[
+                  ["Edit", () => editRecord(r)],
+                  ["Remove", () => removeRecord(r), true],
+                ]}
+              />
+            ),
+          },
+        ]}
+      />
+      <Pager offset={offset} total={rows.length} onMove={setOffset} />
+    </>
+  )
+}
+
+/** Lists and changes the records. It reads its own data, so any page can show it. */
+export function DNSRecordCard() {
+  const [search, setSearch] = useState("")
+  const read = useRead(urlOf("listDNSRecords"), { on: ["other", "devices"], gap: 1000 })
+  const matches = (r: DNSRecord) => [r.name, r.targets].join(" ").toLowerCase().includes(search.trim().toLowerCase())
+  return (
+    <Card
+      title="DNS records"
+      lead="Names that the gateways resolve for all devices."
+      actions={
+        <>
+          {(search || (read.data?.length ?? 0) > 10) && <Search label="Search records" value={search} onInput={setSearch} />}
+          {may.administer() && <button onClick={addRecord}>Add record</button>}
+        </>
+      }>
+      <Loaded read={read}>
+        {rows => <RecordTable key={search} rows={rows.filter(matches)} empty={search ? "No record matches" : "No records"} />}
+      </Loaded>
+    </Card>
+  )
+}

@@ -1,0 +1,82 @@
+package configfile
+
+import (
+	"context"
+	"slices"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+)
+
+// configRecords returns the DNS records for a configuration document. The result is not nil.
+func (s *Service) configRecords(ctx context.Context) ([]api.NewDNSRecord, error) {
+	records, err := s.cfg.Rulebook.ListDNSRecords(ctx)
+	all := make([]api.NewDNSRecord, len(records))
+	for i, r := range records {
+		all[i] = r.NewDNSRecord
+	}
+	return all, err
+}
+
+// addRecords adds a document's DNS records to p.
+func (s *Service) addRecords(p *configPlan, a *configRequest) error {
+	if a.Config.DNSRecords == nil {
+		return nil
+	}
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return err
+	}
+	if len(a.Config.DNSRecords) > max(model.MaxDNSRecords, len(c.Records)) {
+		return fault.Errorf(fault.Invalid, "", "a cluster has at most %d DNS records", model.MaxDNSRecords)
+	}
+	plan := s.cfg.Rulebook.RecordPlan(c, rules.TrustOfDocument(c, a.Config))
+	plan.Find = findAfter("DNS record", p.change.Devices, s.cfg.Rulebook.DeviceCalled)
+	var wanted []model.DNSRecord
+	for _, want := range a.Config.DNSRecords {
+		for targets := range slices.Chunk(want.Targets, model.MaxDNSTargets) { // a merge may have exceeded the limit
+			records, err := plan.Add(api.NewDNSRecord{Name: want.Name, Targets: targets})
+			if err != nil {
+				return err
+			}
+			wanted = append(wanted, records...)
+		}
+		if len(want.Targets) == 0 {
+			return fault.Errorf(fault.Invalid, "list addresses or devices", "DNS record %.80q has no targets", want.Name)
+		}
+	}
+	if !a.Merge {
+		plan.RemoveOthers(wanted)
+	}
+	if err := plan.CheckLimits(); err != nil {
+		return err
+	}
+	changes, removed := plan.Describe()
+	p.change.DNSRecords = plan.Change
+	p.Changes = append(p.Changes, changes...)
+	return checkRemovals(a, "DNS records", removed)
+}
+
+// skipRecordsOfDevices drops the targets that name one of the devices, as skipRulesOfDevices drops rules.
+func (a *configRequest) skipRecordsOfDevices(names []string) {
+	if a.Config.DNSRecords == nil || names == nil {
+		return
+	}
+	remaining := []api.NewDNSRecord{}
+	for _, r := range a.Config.DNSRecords {
+		kept := api.NewDNSRecord{Name: r.Name}
+		for _, target := range r.Targets {
+			if namesDevice(target, names) {
+				a.unresolved = append(a.unresolved, unresolved(rules.RecordObject(r.Name, target), staleReason))
+			} else {
+				kept.Targets = append(kept.Targets, target)
+			}
+		}
+		if len(kept.Targets) > 0 || len(r.Targets) == 0 {
+			remaining = append(remaining, kept)
+		}
+	}
+	a.Config.DNSRecords = remaining
+}

@@ -1,0 +1,89 @@
+package rulebook
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/change"
+	"gatemesh/node/internal/service/request"
+)
+
+// ListDNSRecords implements [api.ListDNSRecords].
+func (s *Service) ListDNSRecords(context.Context) ([]api.DNSRecord, error) {
+	c, err := s.Current()
+	if err != nil {
+		return nil, err
+	}
+	all := rules.DescribeRecords(c, dns.RequiredNames(s.store.State()))
+	if !s.store.DNS(nil).Answers() {
+		for i := range all {
+			all[i].Problem = "no effect while the name server is off; run `gatemesh dns set --inside forward`"
+		}
+	}
+	return all, nil
+}
+
+// ShowDNSRecord implements [api.ShowDNSRecord].
+func (s *Service) ShowDNSRecord(ctx context.Context, ref string) (api.DNSRecord, error) {
+	all, err := s.ListDNSRecords(ctx)
+	if err != nil {
+		return api.DNSRecord{}, err
+	}
+	name, _ := model.ParseRecordName(ref) // no record has an invalid name
+	i := slices.IndexFunc(all, func(r api.DNSRecord) bool { return r.Name == name })
+	if i < 0 {
+		return api.DNSRecord{}, fault.Errorf(fault.NotFound, "`gatemesh dns list` lists them", "%.80q has no DNS record", ref)
+	}
+	return all[i], nil
+}
+
+// AddDNSRecord implements [api.AddDNSRecord].
+func (s *Service) AddDNSRecord(ctx context.Context, want api.NewDNSRecord) (api.DNSRecord, error) {
+	err := s.changeRecords(ctx, func(p *rules.RecordPlan) error {
+		_, err := p.Add(want)
+		return err
+	})
+	if err != nil {
+		return api.DNSRecord{}, err
+	}
+	return s.ShowDNSRecord(ctx, want.Name)
+}
+
+// RemoveDNSRecord implements [api.RemoveDNSRecord].
+func (s *Service) RemoveDNSRecord(ctx context.Context, ref string, want api.DNSRecordRemoval) error {
+	return s.changeRecords(ctx, func(p *rules.RecordPlan) error { return p.Remove(ref, model.SplitList(want.Targets)) })
+}
+
+// changeRecords commits the change that fill plans. It calls fill at most once, under the lock.
+func (s *Service) changeRecords(ctx context.Context, fill func(*rules.RecordPlan) error) error {
+	plan := sync.OnceValues(func() (model.DNSRecordChange, error) {
+		c, err := s.Current()
+		if err != nil {
+			return model.DNSRecordChange{}, err
+		}
+		p := s.RecordPlan(c, rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()})
+		if err := fill(p); err != nil {
+			return model.DNSRecordChange{}, err
+		}
+		return p.Change, p.CheckLimits()
+	})
+	return s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), change.Options{}, func(w cluster.Writer) error {
+		planned, err := plan()
+		if err != nil {
+			return err
+		}
+		return request.DeviceError("", w.ChangeDNSRecords(ctx, planned))
+	})
+}
+
+// RecordPlan returns an empty plan for a change of the DNS records.
+func (s *Service) RecordPlan(c *rules.Compiled, trust rules.NameTrust) *rules.RecordPlan {
+	return &rules.RecordPlan{Ends: s.Ends(c), Trust: trust, Required: dns.RequiredNames(s.store.State())}
+}
