@@ -59,9 +59,11 @@ func newChain(g *graph) Chain {
 		}
 		return compareIDs(a.ID, b.ID)
 	}
-	hash, checksum := sha256.New(), sha256.New()
+	hash := sha256.New()
+	checksum := sha256.New()
 	for _, n := range slices.SortedFunc(slices.Values(g.vertices), order) {
-		c.all, c.size = append(c.all, n.Epoch), c.size+len(n.encoded)
+		c.all = append(c.all, n.Epoch)
+		c.size += len(n.encoded)
 		hash.Write(n.ID[:])
 		checksum.Write(n.checksum[:])
 		for _, evicted := range n.Evicts {
@@ -78,7 +80,9 @@ func newChain(g *graph) Chain {
 	c.renewals = latest(renewals)
 	c.signing = latest(g.signing)
 	c.wireGuard = latest(g.where(func(e *Epoch) bool { return e.WireGuard != Key{} }))
-	c.renewalCount, c.hash, c.checksum = len(renewals), Hash(hash.Sum(nil)), Hash(checksum.Sum(nil))
+	c.renewalCount = len(renewals)
+	c.hash = Hash(hash.Sum(nil))
+	c.checksum = Hash(checksum.Sum(nil))
 	c.disputed = sync.OnceValue(c.findDisputed)
 	return c
 }
@@ -250,7 +254,8 @@ func (c Chain) findDisputed() *Ignored {
 	})
 	for _, e := range unsettled {
 		var own set // the epochs that share a head with e
-		i, issuer := g.at[e.ID], e.IssuerID()
+		i := g.at[e.ID]
+		issuer := e.IssuerID()
 		for _, past := range heads {
 			if past.has(i) {
 				own = own.union(past)
@@ -327,7 +332,11 @@ func (c Chain) merge(received []*Epoch) (merged Chain, ignored []Ignored, err er
 	if !slices.ContainsFunc(received, func(e *Epoch) bool { return c.Find(e.ID) == nil }) {
 		return c, nil, nil
 	}
-	m := merger{chain: c, both: c.graph.clone(), evicting: map[gateway.ID][]int{}}
+	m := merger{
+		chain:    c,
+		both:     c.graph.clone(),
+		evicting: map[gateway.ID][]int{},
+	}
 	accepted := below(len(c.all))
 	for _, e := range received {
 		if _, ok := m.both.at[e.ID]; ok {

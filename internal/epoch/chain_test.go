@@ -16,9 +16,17 @@ func identity(i int) ed25519.PrivateKey { return Secret{0: 1, 1: byte(i)}.Signin
 
 func node(i int) gateway.ID { return gateway.IDOf(identity(i).Public().(ed25519.PublicKey)) }
 
-var offline, spare, thiefs = identity(100), identity(101), identity(102)
+// Signing keys that no gateway holds.
+var (
+	offline = identity(100)
+	spare   = identity(101)
+	thiefs  = identity(102)
+)
 
-const members = 6
+const (
+	members = 6  // gateways 0 to 5 form the cluster
+	puppet  = 50 // a further identity that a thief has made
+)
 
 // next returns the epoch that gateway i would issue. It signs with the given keys.
 func next(c Chain, i int, t Proposal, keys ...ed25519.PrivateKey) *Epoch {
@@ -46,6 +54,7 @@ func renewal(c Chain, i int, evicts ...int) Proposal {
 	return t
 }
 
+// evict returns the chain after gateway i has evicted gateway n.
 func evict(c Chain, i, n int, keys ...ed25519.PrivateKey) Chain {
 	return must(c.Append(next(c, i, renewal(c, i, n), keys...)))
 }
@@ -56,6 +65,7 @@ func first() (Chain, ed25519.PrivateKey) {
 	return must(c.Append(next(c, 0, renewal(c, 0)))), secretAfter(c, 0).SigningKey()
 }
 
+// takeOffline returns the chain after gateway i has made the given keys the offline keys. The signer authorizes that.
 func takeOffline(c Chain, i int, signer ed25519.PrivateKey, keys ...ed25519.PrivateKey) Chain {
 	t := Proposal{Offline: true}
 	for _, k := range keys {
@@ -64,6 +74,7 @@ func takeOffline(c Chain, i int, signer ed25519.PrivateKey, keys ...ed25519.Priv
 	return must(c.Append(next(c, i, t, signer)))
 }
 
+// union returns a with those epochs of b that a accepts.
 func union(a, b Chain) Chain {
 	c, _, err := a.Merge(b.Encode())
 	return must(c, err)
@@ -79,12 +90,15 @@ func TestLaws(t *testing.T) {
 		victims := rapid.IntRange(rapid.SampledFrom([]int{0, 3}).Draw(t, "lowest victim"), members-1)
 		issuerEvicted := false
 		for range rapid.IntRange(1, 10).Draw(t, "steps") {
-			i, j, n := issuers.Draw(t, "at"), issuers.Draw(t, "from"), victims.Draw(t, "victim")
+			i := issuers.Draw(t, "at")
+			j := issuers.Draw(t, "from")
+			n := victims.Draw(t, "victim")
 			was := chains[i]
 			if i != j {
 				chains[i] = union(was, chains[j])
 			} else if n != i && was.Eviction(node(n)) == nil && was.Eviction(node(i)) == nil {
-				chains[i], issuerEvicted = evict(was, i, n), issuerEvicted || n < 3
+				chains[i] = evict(was, i, n)
+				issuerEvicted = issuerEvicted || n < 3
 			}
 			for _, e := range was.All() {
 				if chains[i].Find(e.ID) == nil {
@@ -100,7 +114,7 @@ func TestLaws(t *testing.T) {
 		a, b, c := chains[0], chains[1], chains[2]
 		equal := func(law string, x, y Chain) {
 			if !bytes.Equal(x.Encode(), y.Encode()) || x.Hash() != y.Hash() {
-				t.Fatalf("not %s", law)
+				t.Fatalf("chains are not %s: got the epochs %v, want %v", law, IDs(x.All()), IDs(y.All()))
 			}
 		}
 		equal("idempotent", union(a, a), a)
@@ -117,11 +131,28 @@ func TestLaws(t *testing.T) {
 func TestConcurrentEvictionsBothStand(t *testing.T) {
 	start, _ := first()
 	both := union(evict(start, 0, 4), evict(start, 1, 5))
-	if both.Eviction(node(4)) == nil || both.Eviction(node(5)) == nil || len(both.Renewals()) != 2 || both.Disputed() != nil {
-		t.Errorf("%d renewals, disputed: %v", len(both.Renewals()), both.Disputed())
+	for _, n := range []int{4, 5} {
+		if both.Eviction(node(n)) == nil {
+			t.Errorf("the merged chain lacks the eviction of gateway %d", n)
+		}
 	}
-	if later := evict(both, 2, 3); len(later.Renewals()) != 1 || len(later.WireGuardKeys()) != 1 || len(later.Heads()) != 1 {
-		t.Errorf("the next epoch does not join the branches")
+	if got := len(both.Renewals()); got != 2 {
+		t.Errorf("the merged chain has %d renewals in force, want 2", got)
+	}
+	if e := both.Disputed(); e != nil {
+		t.Errorf("Disputed() = %v, want nil", e)
+	}
+
+	// The next epoch joins the branches.
+	later := evict(both, 2, 3)
+	if got := len(later.Renewals()); got != 1 {
+		t.Errorf("after the next epoch, %d renewals are in force, want 1", got)
+	}
+	if got := len(later.WireGuardKeys()); got != 1 {
+		t.Errorf("after the next epoch, %d WireGuard keys are in force, want 1", got)
+	}
+	if got := len(later.Heads()); got != 1 {
+		t.Errorf("after the next epoch, the chain has %d heads, want 1", got)
 	}
 }
 
@@ -129,10 +160,17 @@ func TestConcurrentEvictionsBothStand(t *testing.T) {
 func TestMutualEviction(t *testing.T) {
 	start, _ := first()
 	a, b := evict(start, 0, 1), evict(start, 1, 0)
-	for _, pair := range [][2]Chain{{a, b}, {b, a}} {
-		c, ignored, err := pair[0].Merge(pair[1].Encode())
-		if err != nil || c.Hash() != pair[0].Hash() || len(ignored) != 1 || !errors.Is(ignored[0].Reason, ErrIssuerEvicted) {
-			t.Errorf("%v, %v", ignored, err)
+	for i, pair := range [][2]Chain{{a, b}, {b, a}} {
+		own, other := pair[0], pair[1]
+		merged, ignored, err := own.Merge(other.Encode())
+		if err != nil {
+			t.Fatalf("gateway %d: Merge: %v", i, err)
+		}
+		if merged.Hash() != own.Hash() {
+			t.Errorf("gateway %d has taken the epoch that evicts it", i)
+		}
+		if len(ignored) != 1 || !errors.Is(ignored[0].Reason, ErrIssuerEvicted) {
+			t.Errorf("gateway %d ignores %v, want one epoch with ErrIssuerEvicted", i, ignored)
 		}
 	}
 }
@@ -142,27 +180,37 @@ func TestDisputedEpoch(t *testing.T) {
 	start, _ := first()
 	honest, other := evict(start, 0, 1), evict(start, 1, 2)
 	both := union(other, honest)
-	if e := both.Disputed(); e == nil || e.IssuerID() != node(1) || union(honest, both).Hash() != honest.Hash() {
-		t.Fatalf("disputed: %v", e)
+	if e := both.Disputed(); e == nil || e.IssuerID() != node(1) {
+		t.Fatalf("Disputed() = %v, want the epoch of gateway 1", e)
 	}
+	if union(honest, both).Hash() != honest.Hash() {
+		t.Fatal("a chain that had the eviction first takes the disputed epoch")
+	}
+
 	settled := must(both.Append(next(both, 3, renewal(both, 3))))
-	if settled.Disputed() != nil || union(honest, settled).Hash() != settled.Hash() {
-		t.Error("a member's epoch does not settle it")
+	if e := settled.Disputed(); e != nil {
+		t.Errorf("after a member's next epoch, Disputed() = %v, want nil", e)
+	}
+	if union(honest, settled).Hash() != settled.Hash() {
+		t.Error("a member's next epoch does not bring the disputed epoch along")
 	}
 }
 
 // An epoch is disputed whenever the other branch ignores it, also if its issuer is not evicted.
 func TestDisputedSignature(t *testing.T) {
 	start, stolen := first()
-	const puppet = 50
 	p := renewal(start, puppet, 2)
 	p.Members = append(p.Members, node(puppet))
 	theirs := must(start.Append(next(start, puppet, p, stolen)))
-	if e := union(theirs, evict(start, 0, 1)).Disputed(); e == nil || e.IssuerID() != node(puppet) || !errors.Is(e.Reason, ErrUnsigned) {
-		t.Errorf("an epoch of another identity: %v", e)
+	e := union(theirs, evict(start, 0, 1)).Disputed()
+	if e == nil || e.IssuerID() != node(puppet) {
+		t.Fatalf("Disputed() = %v, want the epoch of the thief's identity", e)
+	}
+	if !errors.Is(e.Reason, ErrUnsigned) {
+		t.Errorf("the thief's epoch is disputed with %v, want ErrUnsigned", e.Reason)
 	}
 	if e := union(evict(start, 1, 2), takeOffline(start, 0, stolen, offline)).Disputed(); e == nil || e.IssuerID() != node(1) {
-		t.Errorf("an epoch under the replaced key: %v", e)
+		t.Errorf("Disputed() = %v, want the epoch that gateway 1 has issued under the replaced key", e)
 	}
 }
 
@@ -171,7 +219,6 @@ func TestDisputedSignature(t *testing.T) {
 func TestThiefSignsNothing(t *testing.T) {
 	start, stolen := first()
 	locked := takeOffline(start, 0, stolen, offline, spare)
-	const puppet = 50
 	asPuppet := func(c Chain, keys ...ed25519.PrivateKey) *Epoch {
 		t := renewal(c, puppet, 0)
 		t.Members = append(t.Members, node(puppet))
@@ -185,16 +232,20 @@ func TestThiefSignsNothing(t *testing.T) {
 	}
 	for name, c := range map[string]Chain{"evicted": evict(start, 0, 1), "offline": locked, "both": evict(locked, 0, 1, spare)} {
 		for how, branch := range branches {
-			if got, ignored, err := c.Merge(branch.Encode()); err != nil || got.Hash() != c.Hash() || len(ignored) == 0 {
-				t.Errorf("%s, %s: %d epochs, %v", name, how, len(got.All()), err)
+			got, ignored, err := c.Merge(branch.Encode())
+			if err != nil || got.Hash() != c.Hash() {
+				t.Errorf("%s, %s: Merge = %d epochs, %v, want the %d epochs unchanged", name, how, len(got.All()), err, len(c.All()))
+			}
+			if len(ignored) == 0 {
+				t.Errorf("%s, %s: Merge reports no ignored epoch", name, how)
 			}
 		}
 		if _, err := c.Append(asPuppet(c, stolen, thiefs)); !errors.Is(err, ErrUnsigned) {
-			t.Errorf("%s, on top of the chain: %v", name, err)
+			t.Errorf("%s: Append of the thief's epoch = %v, want ErrUnsigned", name, err)
 		}
 	}
 	if _, err := locked.Append(next(locked, 0, renewal(locked, 0, 1), stolen)); !errors.Is(err, ErrUnsigned) {
-		t.Errorf("a member signs with the old key: %v", err)
+		t.Errorf("Append of a member's epoch under the old key = %v, want ErrUnsigned", err)
 	}
 	replaced := takeOffline(locked, 0, spare, thiefs)
 	if got := union(replaced, evict(locked, 2, 0, offline)); got.Hash() != replaced.Hash() {
@@ -206,7 +257,7 @@ func TestOtherCluster(t *testing.T) {
 	ours, _ := first()
 	theirs := must(Chain{}.Append(next(Chain{}, 1, renewal(Chain{}, 1))))
 	if _, _, err := ours.Merge(theirs.Encode()); !errors.Is(err, ErrOtherCluster) {
-		t.Error(err)
+		t.Errorf("Merge of another cluster's chain = %v, want ErrOtherCluster", err)
 	}
 }
 
@@ -224,7 +275,7 @@ func TestEveryByteIsSigned(t *testing.T) {
 		b[i] ^= 1
 	}
 	if got, _, err := locked.Merge(b); err != nil || got.Hash() != c.Hash() {
-		t.Errorf("unchanged: %v", err)
+		t.Errorf("Merge of the unchanged bytes = %d epochs, %v, want %d epochs", len(got.All()), err, len(c.All()))
 	}
 }
 
@@ -237,15 +288,16 @@ func TestSignaturesAreSigned(t *testing.T) {
 		changed.signatures = signatures
 		changed.setEncoding(changed.Encode())
 		if _, _, err := start.Merge(changed.Record()); !errors.Is(err, ErrUnsigned) {
-			t.Errorf("a signature is %s: %v", name, err)
+			t.Errorf("a signature is %s: Merge = %v, want ErrUnsigned", name, err)
 		}
 	}
 	locked := takeOffline(start, 0, key, offline)
 	p := next(locked, 1, renewal(locked, 1, 0)).Proposal
-	forged, named := p.Sign(thiefs), KeyOf(offline)
+	forged := p.Sign(thiefs)
+	named := KeyOf(offline)
 	copy(forged[:], named[:])
 	if _, err := locked.Append(Issue(p, Metadata{}, identity(1), forged)); !errors.Is(err, ErrUnsigned) {
-		t.Errorf("a signature names another key: %v", err)
+		t.Errorf("a signature names another key: Append = %v, want ErrUnsigned", err)
 	}
 }
 
@@ -257,10 +309,14 @@ func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
 	}
 	c, _, err := start.Merge(encode(siblings))
 	if err != nil || len(c.Heads()) != len(siblings) {
-		t.Fatalf("%d heads, %v", len(c.Heads()), err)
+		t.Fatalf("Merge = %d heads, %v, want %d heads", len(c.Heads()), err, len(siblings))
 	}
-	if got := union(start, evict(c, 0, 1)); got.Eviction(node(1)) == nil || len(got.Heads()) != 1 {
-		t.Errorf("%d heads", len(got.Heads()))
+	got := union(start, evict(c, 0, 1))
+	if got.Eviction(node(1)) == nil {
+		t.Error("the merged chain lacks the eviction")
+	}
+	if len(got.Heads()) != 1 {
+		t.Errorf("after the eviction, the chain has %d heads, want 1", len(got.Heads()))
 	}
 }
 
@@ -271,7 +327,10 @@ func FuzzMerge(f *testing.F) {
 	f.Add(locked.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		loaded, _ := Load(b)
-		_, _, _ = loaded.Disputed(), locked.Missing(b), locked.Page(b, 100)
+		// These calls must not panic.
+		loaded.Disputed()
+		locked.Missing(b)
+		locked.Page(b, 100)
 		_ = locked.Fetch(len(b)+1, func([]byte) ([]byte, error) { return b, nil }, func([]byte) (Chain, error) { return locked, nil })
 		if got, _, _ := locked.Merge(b); got.Hash() != locked.Hash() {
 			t.Error("an epoch is taken without the offline key")

@@ -55,7 +55,8 @@ func (g *graph) ancestors(e *Epoch) (set, error) {
 // add adds an epoch with its ancestors, and returns the new vertex.
 func (g *graph) add(e *Epoch, ancestors set) vertex {
 	i := len(g.vertices)
-	g.vertices, g.at[e.ID] = append(g.vertices, vertex{e, ancestors.with(i)}), i
+	g.vertices = append(g.vertices, vertex{e, ancestors.with(i)})
+	g.at[e.ID] = i
 	if len(e.Signers) > 0 {
 		g.signing = append(g.signing, i)
 	}
@@ -96,7 +97,8 @@ func (g *graph) latest(candidates []int, within set) (found []*Epoch) {
 			break
 		}
 		if within.has(i) && !followed.has(i) {
-			found, followed = append(found, g.vertices[i].Epoch), followed.union(g.vertices[i].past)
+			found = append(found, g.vertices[i].Epoch)
+			followed = followed.union(g.vertices[i].past)
 		}
 	}
 	return found

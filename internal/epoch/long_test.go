@@ -28,7 +28,7 @@ func catchUp(t *testing.T, c, from Chain, page int) (_ Chain, size int) {
 	ask := func(request []byte) ([]byte, error) {
 		b := from.Page(request, page)
 		if size += len(b); len(b) > page {
-			t.Fatalf("a page of %d bytes", len(b))
+			t.Fatalf("Page returns %d bytes, want at most %d", len(b), page)
 		}
 		return b, nil
 	}
@@ -42,39 +42,66 @@ func catchUp(t *testing.T, c, from Chain, page int) (_ Chain, size int) {
 	return c, size
 }
 
+// A chain of a thousand epochs is stored, compared and fetched at a cost that depends on what differs.
 func TestLongChain(t *testing.T) {
 	start, _ := first()
 	older := grow(evict(start, 0, 5), 0, 900)
 	long := grow(union(grow(older, 0, 50), grow(older, 1, 50)), 2, 10)
 	encoded := long.Encode()
-	if long.Eviction(node(5)) == nil || len(long.Heads()) != 1 || long.PercentFull() != 5 {
-		t.Errorf("%d heads, %d %% full", len(long.Heads()), long.PercentFull())
+	if long.Eviction(node(5)) == nil {
+		t.Error("the long chain lacks its first eviction")
 	}
+	if got := len(long.Heads()); got != 1 {
+		t.Errorf("the long chain has %d heads, want 1", got)
+	}
+	if got := long.PercentFull(); got != 5 {
+		t.Errorf("PercentFull() = %d, want 5", got)
+	}
+
+	// The chain is stored epoch by epoch, and loaded.
 	stored := must(LoadFrom(long.Heads(), func(id ID) ([]byte, error) { return long.Find(id).Record(), nil }))
 	if !bytes.Equal(stored.Encode(), encoded) || stored.Checksum() != long.Checksum() {
-		t.Error("not loaded as stored")
+		t.Error("LoadFrom returns another chain than the stored one")
 	}
 	if words := len(stored.graph.vertices[len(stored.all)-1].past.words); words > 1 {
-		t.Errorf("the ancestors of the last epoch take %d words", words)
+		t.Errorf("the ancestors of the last epoch take %d words, want at most 1", words)
 	}
-	if got, size := catchUp(t, start, long, 16<<10); got.Hash() != long.Hash() || size != len(encoded)-len(start.Encode()) {
-		t.Errorf("from the first epoch: %d epochs in %d bytes", len(got.All()), size)
+
+	// A receiver that has only the first epoch gets each other epoch once.
+	fetched, size := catchUp(t, start, long, 16<<10)
+	if fetched.Hash() != long.Hash() {
+		t.Errorf("Fetch from the first epoch gives %d epochs, want %d", len(fetched.All()), len(long.All()))
 	}
-	if b := long.Missing(long.ShortLocator()); len(b) > 0 || len(long.ShortLocator()) > 6*locatorEntry {
-		t.Errorf("an equal chain gets %d bytes for a locator of %d", len(b), len(long.ShortLocator()))
+	if want := len(encoded) - len(start.Encode()); size != want {
+		t.Errorf("Fetch from the first epoch takes %d bytes, want %d", size, want)
 	}
+
+	// A receiver with an equal chain gets nothing.
+	if b := long.Missing(long.ShortLocator()); len(b) > 0 {
+		t.Errorf("Missing for an equal chain = %d bytes, want none", len(b))
+	}
+	if got := len(long.ShortLocator()); got > 6*locatorEntry {
+		t.Errorf("ShortLocator() = %d bytes, want at most %d", got, 6*locatorEntry)
+	}
+
+	// A receiver with a branch of its own gets little more than it lacks.
 	branch := grow(older, 3, 20)
-	for _, l := range []Locator{branch.ShortLocator(), branch.Locator()} {
+	for name, l := range map[string]Locator{"ShortLocator": branch.ShortLocator(), "Locator": branch.Locator()} {
 		b := long.Missing(l)
-		if got, _, err := branch.Merge(b); err != nil || len(got.All()) != len(long.All())+20 || len(b) > len(encoded)/5 {
-			t.Errorf("a receiver with a branch: %d epochs in %d bytes, %v", len(got.All()), len(b), err)
+		want := len(long.All()) + 20
+		if got, _, err := branch.Merge(b); err != nil || len(got.All()) != want {
+			t.Errorf("%s: Merge = %d epochs, %v, want %d epochs", name, len(got.All()), err, want)
+		}
+		if len(b) > len(encoded)/5 {
+			t.Errorf("%s: Missing = %d bytes, want at most %d", name, len(b), len(encoded)/5)
 		}
 	}
+
 	if _, _, err := start.Merge(long.Missing(older.Locator())); !errors.Is(err, ErrMissingParent) {
-		t.Errorf("after a gap: %v", err)
+		t.Errorf("Merge after a gap = %v, want ErrMissingParent", err)
 	}
 	if got := union(long, evict(start, 5, 0)); got.Hash() != long.Hash() {
-		t.Error("the first eviction is forgotten")
+		t.Error("the long chain takes an epoch of the gateway that it has evicted first")
 	}
 }
 
@@ -85,7 +112,7 @@ func TestIgnoredEpochAtTheEndOfAPage(t *testing.T) {
 	settled := grow(union(grow(start, 1, 1), grow(honest, 0, 3)), 2, 1)
 	for page := 900; page < 2000; page += 100 {
 		if got, _ := catchUp(t, honest, settled, page); got.Hash() != settled.Hash() {
-			t.Errorf("pages of %d bytes: %d of %d epochs", page, len(got.All()), len(settled.All()))
+			t.Errorf("Fetch in pages of %d bytes gives %d epochs, want %d", page, len(got.All()), len(settled.All()))
 		}
 	}
 }
@@ -97,19 +124,28 @@ func TestFetchPassesKnownEpochs(t *testing.T) {
 	captured, honest := grow(common, 1, 100), evict(common, 0, 1)
 	const page = 100
 	news := len(honest.Missing(common.Locator()))
-	if got, size := catchUp(t, captured, honest, page); got.Eviction(node(1)) == nil || size < news+2*page {
-		t.Errorf("%d epochs after %d bytes, of which %d are new", len(got.All()), size, news)
+	got, size := catchUp(t, captured, honest, page)
+	if got.Eviction(node(1)) == nil {
+		t.Error("the eviction has not arrived")
+	}
+	if size < news+2*page {
+		t.Errorf("Fetch takes %d bytes, of which %d are new, want at least two pages of known epochs", size, news)
 	}
 }
 
 func TestLargestEpochSpansPages(t *testing.T) {
 	start, key := first()
 	p := next(start, 0, renewal(start, 0, 1)).Proposal
-	p.Parents, p.Evicts = slices.Repeat(p.Parents, maxParents), slices.Repeat(p.Evicts, maxMembers)
-	p.Members, p.Signers = slices.Repeat(p.Members[:1], maxMembers), slices.Repeat(p.Signers, MaxSigners)
+	p.Parents = slices.Repeat(p.Parents, maxParents)
+	p.Evicts = slices.Repeat(p.Evicts, maxMembers)
+	p.Members = slices.Repeat(p.Members[:1], maxMembers)
+	p.Signers = slices.Repeat(p.Signers, MaxSigners)
 	e := Issue(p, Metadata{}, identity(0), slices.Repeat([]Signature{p.Sign(key)}, MaxSignatures)...)
-	if got, _ := catchUp(t, start, must(start.Append(e)), 64<<10); got.Find(e.ID) == nil || len(e.Record()) > maxRecord {
-		t.Errorf("an epoch of %d bytes", len(e.Record()))
+	if got, _ := catchUp(t, start, must(start.Append(e)), 64<<10); got.Find(e.ID) == nil {
+		t.Errorf("an epoch of %d bytes has not arrived", len(e.Record()))
+	}
+	if got := len(e.Record()); got > maxRecord {
+		t.Errorf("the largest epoch has %d bytes, want at most %d", got, maxRecord)
 	}
 }
 
@@ -129,13 +165,19 @@ func TestFullChain(t *testing.T) {
 		p := renewal(c, 0)
 		p.Members = append(p.Members, slices.Repeat(p.Members[:1], maxMembers-members)...)
 		longer, err := c.Append(next(c, 0, p))
+		if errors.Is(err, ErrFull) {
+			break
+		}
 		if err != nil {
-			if !errors.Is(err, ErrFull) || c.PercentFull() < 99 || len(c.Encode()) > MaxSize {
-				t.Errorf("%d %% full: %v", c.PercentFull(), err)
-			}
-			return
+			t.Fatalf("Append = %v, want nil or ErrFull", err)
 		}
 		c = longer
+	}
+	if got := c.PercentFull(); got < 99 {
+		t.Errorf("PercentFull() of a full chain = %d, want at least 99", got)
+	}
+	if got := len(c.Encode()); got > MaxSize {
+		t.Errorf("a full chain has %d bytes, want at most %d", got, MaxSize)
 	}
 }
 
@@ -150,17 +192,22 @@ func TestSet(t *testing.T) {
 				model[i] = true
 			}
 			for _, i := range rapid.SliceOf(rapid.IntRange(0, size)).Draw(t, "with") {
-				s, model[i] = s.with(i), true
+				s = s.with(i)
+				model[i] = true
 			}
 			return s
 		}
-		s, got := draw().union(draw()), map[int]bool{}
+		s := draw().union(draw())
+		got := map[int]bool{}
 		for i := range 2 * size {
 			if s.has(i) {
 				got[i] = true
 			}
 		}
-		if !maps.Equal(got, model) || s.len() != len(model) {
+		if !maps.Equal(got, model) {
+			t.Fatalf("%v has the elements %v, want %v", s, got, model)
+		}
+		if s.len() != len(model) {
 			t.Fatalf("%v has %d elements, want %d", s, s.len(), len(model))
 		}
 	})

@@ -59,7 +59,8 @@ func (s set) union(o set) set {
 
 func (s set) trimmed() set {
 	for len(s.words) > 0 && s.words[0] == ^uint64(0) {
-		s.full, s.words = s.full+1, s.words[1:]
+		s.full++
+		s.words = s.words[1:]
 	}
 	return s
 }

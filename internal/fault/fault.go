@@ -91,7 +91,8 @@ func From(err error) *Error {
 	if inner, ok := errors.AsType[*Error](err); ok {
 		e = *inner
 	}
-	e.Message, e.cause = err.Error(), err
+	e.Message = err.Error()
+	e.cause = err
 	return &e
 }
 

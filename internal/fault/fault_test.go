@@ -29,34 +29,41 @@ func TestSplit(t *testing.T) {
 		},
 	} {
 		if got := Split(hint); !reflect.DeepEqual(got, want) {
-			t.Errorf("%q: got %+v, want %+v", hint, got, want)
+			t.Errorf("Split(%q) = %+v, want %+v", hint, got, want)
 		}
 	}
 }
 
+// However an error is wrapped, From finds its code and its hint, and keeps the whole text and the cause.
 func TestWrapping(t *testing.T) {
 	full := Errorf(Unavailable, "make room", "disk is full: %w", io.ErrShortWrite)
 	for _, c := range []struct {
+		name string
 		err  error
 		want Error
 	}{
-		{full, Error{Code: Unavailable, Message: "disk is full: short write", Hint: "make room"}},
-		{fmt.Errorf("save: %w", full), Error{Code: Unavailable, Message: "save: disk is full: short write", Hint: "make room"}},
-		{About("anna", full), Error{Code: Unavailable, Message: "anna: disk is full: short write", Hint: "make room"}},
-		{Hintf("restart", "%w", full), Error{Code: Unavailable, Message: "disk is full: short write", Hint: "restart"}},
-		{Hintf("restart", "%w", io.ErrShortWrite), Error{Message: "short write", Hint: "restart"}},
-		{io.ErrShortWrite, Error{Message: "short write"}},
+		{"not wrapped", full, Error{Code: Unavailable, Message: "disk is full: short write", Hint: "make room"}},
+		{"fmt.Errorf", fmt.Errorf("save: %w", full), Error{Code: Unavailable, Message: "save: disk is full: short write", Hint: "make room"}},
+		{"About", About("anna", full), Error{Code: Unavailable, Message: "anna: disk is full: short write", Hint: "make room"}},
+		{"Hintf", Hintf("restart", "%w", full), Error{Code: Unavailable, Message: "disk is full: short write", Hint: "restart"}},
+		{"Hintf of a plain error", Hintf("restart", "%w", io.ErrShortWrite), Error{Message: "short write", Hint: "restart"}},
+		{"a plain error", io.ErrShortWrite, Error{Message: "short write"}},
 	} {
-		got := From(c.err)
-		if got == full || !errors.Is(got, io.ErrShortWrite) {
-			t.Errorf("%v: want a new error that wraps the cause", c.err)
-		}
-		got.cause = nil
-		if !reflect.DeepEqual(*got, c.want) {
-			t.Errorf("got %#v, want %#v", *got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			got := From(c.err)
+			if got == full {
+				t.Fatalf("From(%q) returns the wrapped Error itself, want a copy", c.err)
+			}
+			if !errors.Is(got, io.ErrShortWrite) {
+				t.Errorf("From(%q) does not wrap the cause", c.err)
+			}
+			got.cause = nil
+			if !reflect.DeepEqual(*got, c.want) {
+				t.Errorf("From(%q) = %#v, want %#v", c.err, *got, c.want)
+			}
+		})
 	}
 	if err := About("anna", nil); err != nil {
-		t.Errorf("about no error: %v", err)
+		t.Errorf("About(anna, nil) = %v, want nil", err)
 	}
 }

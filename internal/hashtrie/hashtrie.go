@@ -118,7 +118,8 @@ func (n *node[K, V]) hasChildren() bool { return n != nil && n.children != nil }
 // with returns a changed copy of n. The ancestors of n have used the lowest shift bits of the key's hash.
 func (n *node[K, V]) with(e entry[K, V], hash uint64, shift int) *node[K, V] {
 	if n.hasChildren() {
-		children, i := *n.children, hash>>shift%fanOut
+		children := *n.children
+		i := hash >> shift % fanOut
 		children[i] = children[i].with(e, hash, shift+levelBits)
 		if isZero(children) {
 			return nil

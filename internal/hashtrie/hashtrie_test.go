@@ -11,18 +11,25 @@ import (
 func TestVersionsAgreeWithBuiltInMaps(t *testing.T) {
 	const keys = 300
 	rapid.Check(t, func(t *rapid.T) {
-		versions, models := []Map[int, int]{{}}, []map[int]int{{}}
+		// Each version is made from a random earlier version, by setting or removing a range of keys.
+		versions := []Map[int, int]{{}}
+		models := []map[int]int{{}}
 		for i := range 8 {
 			parent := i - rapid.IntRange(0, i).Draw(t, "age of the parent")
-			m, model := versions[parent], maps.Clone(models[parent])
-			first, value := rapid.IntRange(0, keys).Draw(t, "first"), rapid.IntRange(0, 2).Draw(t, "value")
+			m := versions[parent]
+			model := maps.Clone(models[parent])
+			first := rapid.IntRange(0, keys).Draw(t, "first")
+			value := rapid.IntRange(0, 2).Draw(t, "value")
 			for key := range rapid.SampledFrom([]int{1, 9, 100, keys}).Draw(t, "count") {
 				key = (first + key) % keys
-				m, model[key] = m.With(key, value), value
+				m = m.With(key, value)
+				model[key] = value
 			}
 			maps.DeleteFunc(model, func(_, value int) bool { return value == 0 })
-			versions, models = append(versions, m), append(models, model)
+			versions = append(versions, m)
+			models = append(models, model)
 		}
+
 		for i, m := range versions {
 			if got := maps.Collect(m.All()); !maps.Equal(got, models[i]) || m.Len() != len(got) {
 				t.Fatalf("version %d has %d entries: %v, want %v", i, m.Len(), got, models[i])
@@ -34,7 +41,7 @@ func TestVersionsAgreeWithBuiltInMaps(t *testing.T) {
 			var want []int
 			for key := range keys {
 				if m.Get(key) != models[i][key] {
-					t.Fatalf("version %d, key %d: %d, want %d", i, key, m.Get(key), models[i][key])
+					t.Fatalf("version %d: Get(%d) = %d, want %d", i, key, m.Get(key), models[i][key])
 				}
 				if models[i][key] != models[other][key] {
 					want = append(want, key)
@@ -59,6 +66,6 @@ func TestChangeReplacesOneLeaf(t *testing.T) {
 		}
 	})
 	if visited == 0 || visited > maxLeaf {
-		t.Errorf("a comparison visits %d entries", visited)
+		t.Errorf("a comparison after one change visits %d entries, want 1 to %d", visited, maxLeaf)
 	}
 }

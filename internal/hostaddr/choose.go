@@ -285,7 +285,8 @@ func (f Facts) Instead(source netip.Addr) netip.Addr {
 // address. The slice is a result of [List].
 func IsApart(host []Address, mesh, local netip.Addr) bool {
 	f := Facts{Host: host}
-	at, from := f.find(mesh), f.find(local)
+	at := f.find(mesh)
+	from := f.find(local)
 	if !local.IsGlobalUnicast() || local == mesh || at.Contains(local) {
 		return false
 	}

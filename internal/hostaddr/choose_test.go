@@ -44,8 +44,9 @@ func parseAddr(text string) netip.Addr {
 
 // A moment is a state of the host, and the choice that is wanted then.
 type moment struct {
-	host, routes, members, joined, fixed string
-	restart                              bool
+	host, routes, members, joined string // as in Facts
+	fixed                         string // the value of --mesh
+	restart                       bool   // the gateway starts again, and keeps only its history
 
 	public  string
 	mesh    string // "": like public
@@ -260,10 +261,12 @@ func TestSources(t *testing.T) {
 		{"a private address", "10.0.0.1", "10.0.0.1/24", "2001:db8::1/64"},
 		{"a name in /etc/hosts", "127.0.1.1", "192.0.2.1/24", "2001:db8::1/64"},
 	} {
-		got := Choose(Facts{Host: host, Routes: parseAddrs("192.0.2.1 2001:db8::7"), Public: parseAddrs(c.public)}).Sources
-		if want := (Sources{netip.MustParsePrefix(c.want4), netip.MustParsePrefix(c.want6)}); got != want {
-			t.Errorf("%s: sources for the endpoint %q = %v, want %v", c.name, c.public, got, want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			got := Choose(Facts{Host: host, Routes: parseAddrs("192.0.2.1 2001:db8::7"), Public: parseAddrs(c.public)}).Sources
+			if want := (Sources{netip.MustParsePrefix(c.want4), netip.MustParsePrefix(c.want6)}); got != want {
+				t.Errorf("sources for the endpoint %q = %v, want %v", c.public, got, want)
+			}
+		})
 	}
 }
 

@@ -26,6 +26,7 @@ func Split(s string) (host string, port uint16, err error) {
 
 // InvalidInName reports whether r is forbidden in the name of a host or a gateway.
 func InvalidInName(r rune) bool {
-	return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' ||
-		r == '.')
+	letter := (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z')
+	digit := r >= '0' && r <= '9'
+	return !letter && !digit && !strings.ContainsRune("-_.", r)
 }

@@ -24,7 +24,8 @@ type Fallback[T any] struct {
 func (f *Fallback[T]) Call(fn func() T, giveUp func() bool) T {
 	f.mu.Lock()
 	f.calls++
-	call, hangs := f.calls, f.abandoned > 0
+	call := f.calls
+	hangs := f.abandoned > 0
 	f.mu.Unlock()
 	if hangs {
 		return f.Last()

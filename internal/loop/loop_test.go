@@ -11,15 +11,16 @@ import (
 
 func TestLoopsWakeTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		// The timers start at different moments within one period.
 		time.Sleep(123 * time.Millisecond)
 		first := After(Period)
 		time.Sleep(time.Second)
 		second := After(Period)
 		if a, b := <-first, <-second; !a.Equal(b) {
-			t.Errorf("one wakes at %v, the other at %v", a, b)
+			t.Errorf("the timers fire at %v and at %v, want the same instant", a, b)
 		}
 		if d := Until(Period); d != Period {
-			t.Errorf("%v from one tick to the next", d)
+			t.Errorf("at a tick, Until(Period) = %v, want %v", d, Period)
 		}
 	})
 }
@@ -28,19 +29,23 @@ func TestCollectionIsDue(t *testing.T) {
 	const mb = 1 << 20
 	now := time.Now()
 	for _, c := range []struct {
+		name             string
 		scanned, garbage uint64
 		after            time.Duration
 		due              bool
 	}{
-		{3 * mb, mb / 2, time.Hour, false},
-		{3 * mb, mb, Period, true},
-		{64 * mb, 2 * mb, time.Hour, false},
-		{64 * mb, 1000 * mb, time.Minute, false},
-		{64 * mb, 4 * mb, 64 * time.Second, true},
+		{name: "small heap, little garbage", scanned: 3 * mb, garbage: mb / 2, after: time.Hour},
+		{name: "small heap, enough garbage", scanned: 3 * mb, garbage: mb, after: Period, due: true},
+		{name: "large heap, little garbage", scanned: 64 * mb, garbage: 2 * mb, after: time.Hour},
+		{name: "large heap, too soon", scanned: 64 * mb, garbage: 1000 * mb, after: time.Minute},
+		{name: "large heap, enough garbage and time", scanned: 64 * mb, garbage: 4 * mb, after: 64 * time.Second, due: true},
 	} {
-		if got := (collection{now, 5 * mb, c.scanned}).isDueAgain(5*mb+c.garbage, now.Add(c.after)); got != c.due {
-			t.Errorf("%+v: %v", c, got)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			last := collection{at: now, allocated: 5 * mb, scanned: c.scanned}
+			if got := last.isDueAgain(last.allocated+c.garbage, now.Add(c.after)); got != c.due {
+				t.Errorf("isDueAgain = %t, want %t", got, c.due)
+			}
+		})
 	}
 }
 
@@ -49,8 +54,14 @@ func TestSleepReturnsTheCause(t *testing.T) {
 		ctx, cancel := context.WithTimeoutCause(t.Context(), time.Minute, io.EOF)
 		defer cancel()
 		start := time.Now()
-		if first, second := Sleep(ctx, time.Second), Sleep(ctx, time.Hour); first != nil || second != io.EOF || time.Since(start) != time.Minute {
-			t.Errorf("got %v and %v after %v", first, second, time.Since(start))
+		if err := Sleep(ctx, time.Second); err != nil {
+			t.Errorf("Sleep within the deadline = %v, want nil", err)
+		}
+		if err := Sleep(ctx, time.Hour); err != io.EOF {
+			t.Errorf("Sleep beyond the deadline = %v, want the cause %v", err, io.EOF)
+		}
+		if took := time.Since(start); took != time.Minute {
+			t.Errorf("Sleep returns after %v, want at the deadline of 1m", took)
 		}
 	})
 }
@@ -59,22 +70,31 @@ func TestFollowWakesForRelevantChanges(t *testing.T) {
 	var publish func([]int)
 	wake := make(chan struct{}, 1)
 	Follow(func(f func([]int)) { publish = f }, func(n int) bool { return n < 0 }, wake)
-	if publish([]int{1, 2}); len(wake) != 0 {
+	publish([]int{1, 2})
+	if len(wake) != 0 {
 		t.Error("woken by irrelevant changes")
 	}
 	publish([]int{1, -2})
-	if publish([]int{-3}); len(wake) != 1 {
+	publish([]int{-3})
+	if len(wake) != 1 {
 		t.Error("not woken by relevant changes")
 	}
 }
 
 func TestPending(t *testing.T) {
 	p := NewPending[string]()
-	if p.Add(); len(p.C) != 0 {
+	p.Add()
+	if len(p.C) != 0 {
 		t.Error("woken without a key")
 	}
 	p.Add("a", "a")
-	if first, second := p.Take(), p.Take(); len(p.C) != 1 || !slices.Equal(first, []string{"a"}) || len(second) != 0 {
-		t.Errorf("took %q, then %q; %d wake-ups", first, second, len(p.C))
+	if got, want := p.Take(), []string{"a"}; !slices.Equal(got, want) {
+		t.Errorf("Take() = %q, want %q", got, want)
+	}
+	if got := p.Take(); len(got) != 0 {
+		t.Errorf("second Take() = %q, want no keys", got)
+	}
+	if len(p.C) != 1 {
+		t.Errorf("%d wake-ups are waiting, want 1", len(p.C))
 	}
 }

@@ -17,8 +17,11 @@ const (
 // size. Run it only once per process.
 func ReturnMemory(ctx context.Context) {
 	heap := []metrics.Sample{
-		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/cycles/automatic:gc-cycles"},
+		{Name: "/gc/heap/allocs:bytes"},
+		{Name: "/gc/scan/heap:bytes"},
+		{Name: "/gc/cycles/automatic:gc-cycles"},
 	}
+	allocated, scanned, automatic := &heap[0].Value, &heap[1].Value, &heap[2].Value
 	var last collection
 	var cycles uint64
 	for {
@@ -28,12 +31,12 @@ func ReturnMemory(ctx context.Context) {
 		case <-After(Period):
 		}
 		metrics.Read(heap)
-		busy := heap[2].Value.Uint64() != cycles // a busy process would reallocate the freed memory at once
-		cycles = heap[2].Value.Uint64()
-		if !busy && last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
+		busy := automatic.Uint64() != cycles // a busy process would reallocate the freed memory at once
+		cycles = automatic.Uint64()
+		if !busy && last.isDueAgain(allocated.Uint64(), time.Now()) {
 			debug.FreeOSMemory()
 			metrics.Read(heap)
-			last = collection{time.Now(), heap[0].Value.Uint64(), heap[1].Value.Uint64()}
+			last = collection{at: time.Now(), allocated: allocated.Uint64(), scanned: scanned.Uint64()}
 		}
 	}
 }

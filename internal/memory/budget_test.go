@@ -37,7 +37,8 @@ func (h *host) budget() budget {
 func (h *host) add(live, garbage int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.live, h.garbage = h.live+live, h.garbage+garbage
+	h.live += live
+	h.garbage += garbage
 	h.peak = max(h.peak, h.live+h.garbage)
 }
 
@@ -59,15 +60,16 @@ func TestConcurrentWork(t *testing.T) {
 		sizes       []int64 // MiB, in order of arrival
 		took        time.Duration
 	}{
-		{"hashes run together", 4096, 57, []int64{19, 19, 19}, time.Second},
-		{"a backup runs alone and is not overtaken", 4096, 128, []int64{19, 128, 19, 19}, 3 * time.Second},
-		{"work above the budget runs alone", 4096, 256, []int64{256, 256, 19}, 3 * time.Second},
-		{"on a small host hashes run alone", 60, 19, []int64{19, 19, 19}, 3 * time.Second},
+		{name: "hashes run together", total: 4096, sizes: []int64{19, 19, 19}, peak: 57, took: time.Second},
+		{name: "a backup runs alone and is not overtaken", total: 4096, sizes: []int64{19, 128, 19, 19}, peak: 128, took: 3 * time.Second},
+		{name: "work above the budget runs alone", total: 4096, sizes: []int64{256, 256, 19}, peak: 256, took: 3 * time.Second},
+		{name: "on a small host hashes run alone", total: 60, sizes: []int64{19, 19, 19}, peak: 19, took: 3 * time.Second},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				h := &host{total: c.total * mib}
-				b, began := h.budget(), time.Now()
+				b := h.budget()
+				began := time.Now()
 				var all errgroup.Group
 				for _, size := range c.sizes {
 					all.Go(func() error { return b.run(t.Context(), size*mib, h.work(size*mib)) })
@@ -76,8 +78,14 @@ func TestConcurrentWork(t *testing.T) {
 				if err := all.Wait(); err != nil {
 					t.Fatal(err)
 				}
-				if took := time.Since(began); h.peak != c.peak*mib || took != c.took || h.garbage != 0 {
-					t.Errorf("peak of %d MiB, took %v, kept %d MiB; want %d MiB, %v, 0 MiB", h.peak/mib, took, h.garbage/mib, c.peak, c.took)
+				if took := time.Since(began); took != c.took {
+					t.Errorf("the work takes %v, want %v", took, c.took)
+				}
+				if h.peak != c.peak*mib {
+					t.Errorf("the peak is %d MiB, want %d MiB", h.peak/mib, c.peak)
+				}
+				if h.garbage != 0 {
+					t.Errorf("%d MiB of garbage are left, want none", h.garbage/mib)
 				}
 			})
 		})
@@ -90,19 +98,20 @@ func TestShortage(t *testing.T) {
 		b := h.budget()
 		run := func(size int64) error { return b.run(t.Context(), size*mib, h.work(size*mib)) }
 		if err := run(128); err != nil {
-			t.Errorf("with garbage in the way: %v", err)
+			t.Errorf("run with garbage in the way = %v, want nil", err)
 		}
 		err := run(256)
-		if _, ok := errors.AsType[*ShortageError](err); !ok || err.Error() != "not enough memory: 172 MiB available, 280 MiB needed" {
-			t.Errorf("more than the host has: %v", err)
+		const want = "not enough memory: 172 MiB available, 280 MiB needed"
+		if _, ok := errors.AsType[*ShortageError](err); !ok || err.Error() != want {
+			t.Errorf("run with more than the host has = %v, want the ShortageError %q", err, want)
 		}
 		h.add(140*mib, 0)
 		time.AfterFunc(time.Second, func() { h.add(-140*mib, 0) })
 		if err := run(128); err != nil {
-			t.Errorf("while another process needs the memory for a second: %v", err)
+			t.Errorf("run while another process needs the memory for a second = %v, want nil", err)
 		}
 		if h.peak > h.total {
-			t.Errorf("peak of %d MiB", h.peak/mib)
+			t.Errorf("the peak is %d MiB, want at most the host's %d MiB", h.peak/mib, h.total/mib)
 		}
 	})
 }
@@ -117,7 +126,7 @@ func TestWaitingEndsWithContext(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
 		if err := b.run(ctx, 19*mib, h.work(19*mib)); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v, want the context's error", err)
+			t.Errorf("run while the budget is in use = %v, want the context's error", err)
 		}
 		if err := first.Wait(); err != nil {
 			t.Error(err)

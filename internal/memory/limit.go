@@ -56,7 +56,8 @@ func hostAvailable(root fs.FS) int64 {
 // the page cache, which the kernel reclaims when it needs the memory.
 func cgroupUsage(root fs.FS) int64 {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
-	mount, group := "sys/fs/cgroup", "/"
+	mount := "sys/fs/cgroup"
+	group := "/"
 	for line := range strings.Lines(string(text)) {
 		fields := strings.SplitN(strings.TrimSpace(line), ":", 3) // hierarchy, controllers, path
 		if len(fields) < 3 {
@@ -64,7 +65,8 @@ func cgroupUsage(root fs.FS) int64 {
 		}
 		// version 1, which has the controller if both are mounted
 		if slices.Contains(strings.Split(fields[1], ","), "memory") {
-			mount, group = "sys/fs/cgroup/memory", fields[2]
+			mount = "sys/fs/cgroup/memory"
+			group = fields[2]
 			break
 		}
 		if fields[0] == "0" {

@@ -168,7 +168,8 @@ func decode(message []byte) (e Event, counts bool) {
 	if len(message) < unix.NLMSG_HDRLEN+unix.SizeofIfInfomsg {
 		return Event{}, true
 	}
-	order, body := binary.NativeEndian, message[unix.NLMSG_HDRLEN:]
+	order := binary.NativeEndian
+	body := message[unix.NLMSG_HDRLEN:]
 	switch order.Uint16(message[4:]) {
 	case unix.RTM_NEWADDR:
 		return Event{}, body[2]&unix.IFA_F_DEPRECATED == 0 // ifa_flags
@@ -213,7 +214,9 @@ func decodeNeighbour(body []byte, exists bool) Event {
 
 // decodeRoute converts a struct rtmsg and its attributes.
 func decodeRoute(body []byte) Event {
-	order, bits, table, kind := binary.NativeEndian, int(body[1]), int(body[4]), int(body[7])
+	bits := int(body[1])  // rtm_dst_len
+	table := int(body[4]) // rtm_table
+	kind := int(body[7])  // rtm_type
 	var dst netip.Addr
 	var hasLink, hasRouter bool
 	for attribute, value := range attributes(body[unix.SizeofRtMsg:]) {
@@ -222,7 +225,7 @@ func decodeRoute(body []byte) Event {
 			dst, _ = netip.AddrFromSlice(value)
 		case unix.RTA_TABLE:
 			if len(value) == 4 {
-				table = int(order.Uint32(value))
+				table = int(binary.NativeEndian.Uint32(value))
 			}
 		case unix.RTA_OIF:
 			hasLink = true

@@ -14,12 +14,18 @@ import (
 	"gatemesh/internal/testenv"
 )
 
-func TestChanged(t *testing.T) {
+// enterNewNamespace moves the test's goroutine to an empty network namespace.
+func enterNewNamespace(t *testing.T) {
+	t.Helper()
 	testenv.NeedKernel(t)
-	runtime.LockOSThread() // for good: the thread ends with the test
+	runtime.LockOSThread() // never unlocked: the thread ends with the test
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 		t.Fatal(err)
 	}
+}
+
+func TestChanged(t *testing.T) {
+	enterNewNamespace(t)
 	lo, err := netlink.LinkByName("lo")
 	if err != nil {
 		t.Fatal(err)
@@ -27,7 +33,7 @@ func TestChanged(t *testing.T) {
 	h := Poll()
 	defer h.Close()
 	if h.Changed() {
-		t.Error("changed at once")
+		t.Error("Changed() = true before any change")
 	}
 	for round, addresses := range []int{1, 250, 1} { // 250 overflow the socket
 		for i := range addresses {
@@ -36,18 +42,17 @@ func TestChanged(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if first, second := h.Changed(), h.Changed(); !first || second {
-			t.Errorf("after %d addresses: %v, then %v", addresses, first, second)
+		if !h.Changed() {
+			t.Errorf("Changed() = false after %d new addresses", addresses)
+		}
+		if h.Changed() {
+			t.Errorf("Changed() reports %d new addresses twice", addresses)
 		}
 	}
 }
 
 func TestListen(t *testing.T) {
-	testenv.NeedKernel(t)
-	runtime.LockOSThread() // for good: the thread ends with the test
-	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		t.Fatal(err)
-	}
+	enterNewNamespace(t)
 	m, err := Subscribe(Links)
 	if err != nil {
 		t.Fatal(err)
@@ -63,16 +68,13 @@ func TestListen(t *testing.T) {
 		}
 	})
 	if want := []Event{{Link: 1, Up: true}, {Link: 1}}; !slices.Equal(got, want) {
-		t.Errorf("events %v, want %v", got, want)
+		t.Errorf("Listen reports %v, want %v", got, want)
 	}
 }
 
+// A remote route does not count as a change, and its event names the destination and the table.
 func TestRemoteRoutes(t *testing.T) {
-	testenv.NeedKernel(t)
-	runtime.LockOSThread() // for good: the thread ends with the test
-	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		t.Fatal(err)
-	}
+	enterNewNamespace(t)
 	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
 	if err := netlink.LinkSetUp(lo); err != nil {
 		t.Fatal(err)
@@ -95,13 +97,13 @@ func TestRemoteRoutes(t *testing.T) {
 	} {
 		_, c.route.Dst, _ = net.ParseCIDR(c.dst)
 		if err := netlink.RouteAdd(&c.route); err != nil {
-			t.Fatal(c.dst, err)
+			t.Fatalf("add the route to %s: %v", c.dst, err)
 		}
 		if changed := m.Changed(); changed == c.remote {
-			t.Errorf("%s: changed is %v", c.dst, changed)
+			t.Errorf("after a new route to %s, Changed() = %t, want %t", c.dst, changed, !c.remote)
 		}
 		if err := netlink.RouteDel(&c.route); err != nil {
-			t.Fatal(c.dst, err)
+			t.Fatalf("delete the route to %s: %v", c.dst, err)
 		}
 		message := make([]byte, messageStart)
 		n, err := m.socket.Read(message)
@@ -110,7 +112,7 @@ func TestRemoteRoutes(t *testing.T) {
 			want = Event{Remote: netip.MustParsePrefix(c.dst), Table: max(c.route.Table, unix.RT_TABLE_MAIN)}
 		}
 		if got, _ := decode(message[:n]); got != want || err != nil {
-			t.Errorf("%s: %+v, %v; want %+v", c.dst, got, err, want)
+			t.Errorf("the removal of the route to %s gives the event %+v, %v, want %+v", c.dst, got, err, want)
 		}
 	}
 }

@@ -27,7 +27,8 @@ func longest(all map[netip.Prefix]int, p netip.Prefix) (value int, found bool) {
 	bits := -1
 	for q, v := range all {
 		if covers(q, p) && q.Bits() > bits {
-			value, bits = v, q.Bits()
+			value = v
+			bits = q.Bits()
 		}
 	}
 	return value, bits >= 0
@@ -47,24 +48,30 @@ func TestAgreesWithLinearSearch(t *testing.T) {
 
 		want, found := model[p]
 		if got, ok := m.Get(p); got != want || ok != found {
-			t.Errorf("Get = %d, %t, want %d, %t", got, ok, want, found)
+			t.Errorf("Get(%v) = %d, %t, want %d, %t", p, got, ok, want, found)
 		}
 		want, found = longest(model, p)
-		if got, ok := m.LookupPrefix(p); got != want || ok != found || s.Covers(p) != found {
-			t.Errorf("LookupPrefix = %d, %t and Covers = %t, want %d, %t", got, ok, s.Covers(p), want, found)
+		if got, ok := m.LookupPrefix(p); got != want || ok != found {
+			t.Errorf("LookupPrefix(%v) = %d, %t, want %d, %t", p, got, ok, want, found)
+		}
+		if got := s.Covers(p); got != found {
+			t.Errorf("Covers(%v) = %t, want %t", p, got, found)
 		}
 		subnets := maps.Clone(model)
 		maps.DeleteFunc(subnets, func(q netip.Prefix, _ int) bool { return !covers(p, q) })
 		if got := maps.Collect(m.Subnets(p)); !maps.Equal(got, subnets) {
-			t.Errorf("Subnets = %v, want %v", got, subnets)
+			t.Errorf("Subnets(%v) = %v, want %v", p, got, subnets)
 		}
 		if want := found || len(subnets) > 0; s.Overlaps(p) != want {
-			t.Errorf("Overlaps = %t", !want)
+			t.Errorf("Overlaps(%v) = %t, want %t", p, !want, want)
 		}
 		a := p.Addr()
 		want, found = longest(model, netip.PrefixFrom(a, a.BitLen()))
-		if got, ok := m.Lookup(a); got != want || ok != found || s.Contains(a) != found {
-			t.Errorf("Lookup = %d, %t and Contains = %t, want %d, %t", got, ok, s.Contains(a), want, found)
+		if got, ok := m.Lookup(a); got != want || ok != found {
+			t.Errorf("Lookup(%v) = %d, %t, want %d, %t", a, got, ok, want, found)
+		}
+		if got := s.Contains(a); got != found {
+			t.Errorf("Contains(%v) = %t, want %t", a, got, found)
 		}
 	})
 }
@@ -79,7 +86,7 @@ func TestWithLeavesTheOriginal(t *testing.T) {
 			t.Errorf("map %d has the prefix after Without", i)
 		}
 		if got, _ := m.Get(p); got != i {
-			t.Errorf("map %d has the value %d", i, got)
+			t.Errorf("map %d: Get(%v) = %d, want %d", i, p, got, i)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func Text(s string) string {
 
 // Line returns the printable words of s, separated by single spaces, and cut to at most limit characters.
 func Line(s string, limit int) string {
-	words := strings.FieldsFunc(strings.ToValidUTF8(s,
-		" "), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
+	s = strings.ToValidUTF8(s, " ")
+	words := strings.FieldsFunc(s, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return strings.TrimSpace(fmt.Sprintf("%.*s", limit, strings.Join(words, " ")))
 }

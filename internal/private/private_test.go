@@ -29,10 +29,16 @@ func TestSocket(t *testing.T) {
 	}
 	defer l.Close()
 	for _, name := range []string{dir, path} {
-		if info, err := os.Stat(name); err != nil || (runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0) {
-			t.Errorf("%s is missing or open to others: %v, %v", name, info, err)
+		info, err := os.Stat(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0 {
+			t.Errorf("%s has the mode %v, want no access for others", name, info.Mode())
 		}
 	}
+
+	// A client reads what the server writes.
 	var server errgroup.Group
 	server.Go(func() error {
 		c, err := l.Accept()
@@ -48,13 +54,18 @@ func TestSocket(t *testing.T) {
 	}
 	defer c.Close()
 	if got, err := io.ReadAll(c); string(got) != "hello" || err != nil {
-		t.Errorf("read %q, %v", got, err)
+		t.Errorf("the client reads %q, %v, want hello", got, err)
 	}
+
+	// Close may be repeated, and removes the socket.
 	if err := errors.Join(server.Wait(), l.Close(), l.Close()); err != nil {
 		t.Error(err)
 	}
 	_, err = private.Dial(t.Context(), path)
-	if op, ok := errors.AsType[*net.OpError](err); !ok || op.Op != "dial" || !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("after Close: %v, want a dial error about the missing file", err)
+	if op, ok := errors.AsType[*net.OpError](err); !ok || op.Op != "dial" {
+		t.Errorf("Dial after Close = %v, want a *net.OpError of dial", err)
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("Dial after Close = %v, want fs.ErrNotExist", err)
 	}
 }

@@ -23,10 +23,11 @@ func TestAccessListAdmitsNobodyElse(t *testing.T) {
 		want = 2
 	}
 	if text := descriptor.String(); !strings.Contains(text, administrators) || strings.Count(text, "(A;") != want {
-		t.Errorf("%s, want a protected list with %d entries", text, want)
+		t.Errorf("securityDescriptor() = %s, want a protected list with %d entries", text, want)
 	}
 }
 
+// MakeDir restricts an existing directory that is open to everybody, but only while that directory is empty.
 func TestMakeDirWithAnOpenDirectory(t *testing.T) {
 	open, err := windows.SecurityDescriptorFromString("D:P(A;OICI;FA;;;WD)")
 	if err != nil {
@@ -50,7 +51,7 @@ func TestMakeDirWithAnOpenDirectory(t *testing.T) {
 		}
 		fill()
 		if err := MakeDir(dir); (err == nil) != empty {
-			t.Errorf("with a directory that was empty at first (%v): %v", empty, err)
+			t.Errorf("empty at the first call: %t; MakeDir = %v, want success only if it was empty", empty, err)
 		}
 	}
 }
@@ -73,7 +74,7 @@ func TestDialRefusesPipeOfAnotherUser(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := Dial(t.Context(), path); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("with %q: %v, want %q", content, err, want)
+			t.Errorf("Dial with %q in the file = %v, want an error with %q", content, err, want)
 		}
 	}
 }

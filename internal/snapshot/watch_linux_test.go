@@ -26,7 +26,8 @@ func TestHardwareClock(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			reads, signs := 0, 0
+			// The fifth reading fails, and the clock has made its step from the sixth on.
+			var reads, signs int
 			read := func() (time.Time, error) {
 				switch reads++; {
 				case reads < 5:
@@ -63,8 +64,8 @@ func TestKernelLog(t *testing.T) {
 		new(overwritten),
 		strings.NewReader("5,950,9140900,-;"+forkMessage+"\n"),
 	), func(s Sign) { signs = append(signs, s) })
-	if !slices.Equal(signs, []Sign{Generation}) {
-		t.Errorf("signs: %q", signs)
+	if want := []Sign{Generation}; !slices.Equal(signs, want) {
+		t.Errorf("watchKernelLog reports %q, want %q", signs, want)
 	}
 }
 

@@ -24,8 +24,10 @@ var Unused = netip.MustParsePrefix("198.19.0.0/16")
 // BackupAllowedIP returns the AllowedIPs of a device's backup peer with index i, from 0 to 2. The result depends on the
 // device's public key, because wg-quick fails if another tunnel of the host has the same route.
 func BackupAllowedIP(device string, i int) netip.Prefix {
-	a, sum := Unused.Addr().As4(), crc32.ChecksumIEEE([]byte(device))
-	a[2], a[3] = byte(sum>>8), byte(sum)&^3+byte(i)
+	sum := crc32.ChecksumIEEE([]byte(device))
+	a := Unused.Addr().As4()
+	a[2] = byte(sum >> 8)
+	a[3] = byte(sum)&^3 + byte(i)
 	return netip.PrefixFrom(netip.AddrFrom4(a), 32)
 }
 
@@ -46,11 +48,13 @@ type Line struct {
 // Lines yields the lines of text that have code or a comment.
 func Lines(text string) iter.Seq[Line] {
 	return func(yield func(Line) bool) {
-		number, spaced := 0, true
+		number := 0
+		spaced := true
 		for raw := range strings.Lines(text) {
 			number++
 			l := Split(raw)
-			l.Number, l.Spaced = number, spaced
+			l.Number = number
+			l.Spaced = spaced
 			spaced = l.Code == "" && l.Comment == ""
 			if !spaced && !yield(l) {
 				return

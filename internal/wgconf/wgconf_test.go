@@ -10,14 +10,18 @@ const sample = "[Peer] # anna\r\n \t\r\n# note\n\tAllowed IPs = 10.0.0.1, ::1 #x
 
 func TestLines(t *testing.T) {
 	want := []Line{
-		{1, "[Peer]", "# anna", true}, {3, "", "# note", true}, {4, "Allowed IPs = 10.0.0.1, ::1", "#x", false}, {5, "Key=AA==", "", false},
+		{Number: 1, Code: "[Peer]", Comment: "# anna", Spaced: true},
+		{Number: 3, Comment: "# note", Spaced: true},
+		{Number: 4, Code: "Allowed IPs = 10.0.0.1, ::1", Comment: "#x"},
+		{Number: 5, Code: "Key=AA=="},
 	}
 	if got := slices.Collect(Lines(sample)); !slices.Equal(got, want) {
-		t.Errorf("got %+v, want %+v", got, want)
+		t.Errorf("Lines(%q) = %+v, want %+v", sample, got, want)
 	}
 }
 
 func TestSettings(t *testing.T) {
+	// Each row has the key and the value of Setting, and then those of CompactSetting.
 	for text, want := range map[string][4]string{
 		"[ Peer ]":                         {"[ peer ]", "", "[peer]", ""},
 		"PostUp = a; b c # d":              {"postup", "a; b c", "postup=", "a;bc"},
@@ -29,7 +33,7 @@ func TestSettings(t *testing.T) {
 		got[0], got[1] = Split(text).Setting()
 		got[2], got[3] = Split(text).CompactSetting()
 		if got != want {
-			t.Errorf("%q: got %q, want %q", text, got, want)
+			t.Errorf("Setting and CompactSetting of %q = %q, want %q", text, got, want)
 		}
 	}
 }
@@ -43,16 +47,26 @@ func FuzzLines(f *testing.F) {
 		compact := strings.NewReplacer(" ", "", "\t", "", "\v", "", "\f", "", "\r", "").Replace
 		for l := range Lines(text) {
 			again := Split(l.Code + l.Comment)
-			if again.Code != l.Code || again.Comment != l.Comment || Split(raw[l.Number-1]) != again || strings.ContainsAny(l.Code, "#\n") {
-				t.Fatalf("line %q gives %+v", raw[l.Number-1], l)
+			if again.Code != l.Code || again.Comment != l.Comment {
+				t.Fatalf("Split(%q) = %+v, want the code and the comment of %+v", l.Code+l.Comment, again, l)
+			}
+			if got := Split(raw[l.Number-1]); got != again {
+				t.Fatalf("line %d of the text is %+v, but Lines yields %+v", l.Number, got, l)
+			}
+			if strings.ContainsAny(l.Code, "#\n") {
+				t.Fatalf("the code %q holds a comment or a line break", l.Code)
 			}
 			key, value := l.Setting()
 			compactKey, compactValue := l.CompactSetting()
 			if compact(key) != strings.TrimSuffix(compactKey, "=") || compact(value) != compactValue {
-				t.Fatalf("%q gives %q, %q and %q, %q", l.Code, key, value, compactKey, compactValue)
+				t.Fatalf("for %q, Setting() = %q, %q, but CompactSetting() = %q, %q", l.Code, key, value, compactKey, compactValue)
 			}
-			if items := List(value); slices.Contains(items, "") || strings.Join(items, "") != strings.ReplaceAll(compactValue, ",", "") {
-				t.Fatalf("%q gives the list %q", value, items)
+			items := List(value)
+			if slices.Contains(items, "") {
+				t.Fatalf("List(%q) = %q, want no empty item", value, items)
+			}
+			if strings.Join(items, "") != strings.ReplaceAll(compactValue, ",", "") {
+				t.Fatalf("List(%q) = %q, want all characters but commas and blanks", value, items)
 			}
 		}
 	})
