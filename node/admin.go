@@ -12,7 +12,6 @@ import (
 	"net/url"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -58,15 +57,17 @@ func withActor(ctx context.Context, c api.Caller) context.Context {
 // validateAdmin checks and normalizes the options of the admin port.
 func (c *Config) validateAdmin() error {
 	if c.Admin == "" {
-		c.AdminCert, c.AdminKey, c.AdminDomain, c.AdminURL = "", "", "", ""
+		c.AdminCert = ""
+		c.AdminKey = ""
+		c.AdminDomain = ""
+		c.AdminURL = ""
 		return nil
 	}
-	host, port, err := hostport.Split(c.Admin)
-	_, notAddr := netip.ParseAddr(host)
+	listen, validListen := normalizeListen(c.Admin)
 	domain, valid := model.CertificateName(c.AdminDomain)
 	directory, notURL := url.Parse(c.AdminACME)
 	switch {
-	case err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil):
+	case !validListen:
 		return fault.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
@@ -82,7 +83,7 @@ func (c *Config) validateAdmin() error {
 		return fault.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt",
 			"--admin-acme is not an https URL")
 	}
-	c.Admin = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	c.Admin = listen
 	c.AdminDomain = domain
 	return c.validateProxy()
 }
@@ -298,14 +299,14 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 		return err
 	}
 	p.url.Store(new(p.linkURL(own)))
-	if is := p.describe(); is != nil && *is != p.logged {
+	if port := p.describe(); port != nil && *port != p.logged {
 		level := slog.LevelInfo
 		if p.logged == (api.AdminPort{}) {
 			level = p.cfg.StartLevel
 		}
-		p.logged = *is
-		p.log.Log(ctx, level, "web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint,
-			"authority", is.Authority)
+		p.logged = *port
+		p.log.Log(ctx, level, "web page is served",
+			"url", port.URL, "issuer", port.Issuer, "fingerprint", port.Fingerprint, "authority", port.Authority)
 	}
 	return nil
 }
@@ -338,7 +339,9 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return own, fmt.Errorf("read own entry: %w", err)
 	}
-	own.Admin, own.AdminURL, own.Dataplane = "", "", p.dataplane
+	own.Admin = ""
+	own.AdminURL = ""
+	own.Dataplane = p.dataplane
 	if p.cfg.Admin != "" && p.closed.Load() == nil {
 		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
 		own.Admin = p.certificates.URL(host, port, own)
@@ -352,7 +355,9 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 		return own, nil
 	}
 	err = p.store.EditGateway(ctx, p.self, func(g *model.Gateway) {
-		g.Admin, g.AdminURL, g.Dataplane = own.Admin, own.AdminURL, own.Dataplane
+		g.Admin = own.Admin
+		g.AdminURL = own.AdminURL
+		g.Dataplane = own.Dataplane
 	})
 	if err == nil {
 		p.published = &urls
@@ -364,13 +369,14 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 
 // describe implements [service.Config.Admin].
 func (p *adminPort) describe() *api.AdminPort {
-	if address := *p.url.Load(); address != "" {
-		is := p.certificates.Describe(address)
-		is.URL = cmp.Or(p.cfg.AdminURL, is.URL)
-		is.Proxied = p.cfg.AdminURL != ""
-		return is
+	address := *p.url.Load()
+	if address == "" {
+		return nil
 	}
-	return nil
+	port := p.certificates.Describe(address)
+	port.URL = cmp.Or(p.cfg.AdminURL, port.URL)
+	port.Proxied = p.cfg.AdminURL != ""
+	return port
 }
 
 // authority implements [service.Config.Authority].
@@ -386,11 +392,11 @@ func (p *adminPort) check() []api.Check {
 	if c := p.closed.Load(); c != nil {
 		return []api.Check{*c}
 	}
-	is := p.describe()
-	if is == nil {
+	port := p.describe()
+	if port == nil {
 		return nil
 	}
 	text := fmt.Sprintf("the web page is at %s; its certificate is valid until %s",
-		is.URL, is.Expires.Format(time.DateOnly))
+		port.URL, port.Expires.Format(time.DateOnly))
 	return append([]api.Check{problem.Passed("admin", "%s", text)}, p.certificates.Problems()...)
 }

@@ -81,7 +81,7 @@ type Config struct {
 	Started   func(Started)         // called once the cluster is known; may be nil
 	Ready     func()                // called once the gateway serves devices; may be nil
 
-	// StartLevel is the level of the log records that say what the argument of Started says.
+	// StartLevel is the level of the log records about the start. They repeat what the callback Started receives.
 	StartLevel slog.Level
 
 	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and
@@ -410,7 +410,8 @@ func (c Config) Reset() Config {
 	c.Login = nil
 	c.Pool = netip.Prefix{}
 	c.Import = nil
-	c.Replace, c.BootstrapExpect = "", 0
+	c.Replace = ""
+	c.BootstrapExpect = 0
 	return c
 }
 

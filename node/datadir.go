@@ -228,7 +228,8 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 		Text:   fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
 	}
 	if err := probePorts(&cfg, port); err != nil {
-		c.Result, c.Text = api.Fail, err.Error()
+		c.Result = api.Fail
+		c.Text = err.Error()
 		if known, ok := errors.AsType[*fault.Error](err); ok {
 			c.Hint = known.Hint
 		}

@@ -53,7 +53,12 @@ type dataplane struct {
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
 func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup) (*dataplane, error) {
 	d := &dataplane{
-		cfg: cfg, pool: pool, routes: routes, setup: s, kind: cfg.Dataplane, device: cfg.TUN,
+		cfg:    cfg,
+		pool:   pool,
+		routes: routes,
+		setup:  s,
+		kind:   cfg.Dataplane,
+		device: cfg.TUN,
 	}
 	if cfg.TUN != nil {
 		return d, nil
@@ -62,11 +67,12 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 	var err error
 	if cfg.Dataplane != DataplaneUserspace {
 		d.kind = DataplaneTUN
-		switch d.device, err = d.openTUN(); {
+		d.device, err = d.openTUN()
+		unavailable := errors.Is(err, kernel.ErrNoPermission) || errors.Is(err, kernel.ErrUnsupported)
+		switch {
 		case err == nil:
 			return d, nil
-		case cfg.Dataplane == DataplaneTUN ||
-			(!errors.Is(err, kernel.ErrNoPermission) && !errors.Is(err, kernel.ErrUnsupported)):
+		case cfg.Dataplane == DataplaneTUN || !unavailable:
 			return nil, explainTUN(err, cfg.Container)
 		case kernel.Privileged():
 			cfg.Log.Warn("no TUN device; using the userspace data plane", "err", err)
@@ -79,9 +85,12 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dev, err := d.pool.openUserspace(netstack.Config{
-		MTU: d.mtu, Routed: netstack.HostRoutes, Guards: d.guards,
+		MTU:    d.mtu,
+		Routed: netstack.HostRoutes,
+		Guards: d.guards,
 		Branch: d.pool.store.BranchID,
-		Memory: debug.SetMemoryLimit(-1), Log: d.cfg.Log.With("component", "userspace"),
+		Memory: debug.SetMemoryLimit(-1), // only reads the limit
+		Log:    d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)
@@ -198,7 +207,8 @@ var reopenBackoff = loop.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Seco
 //	   └───────────────────────────────┴───────────────────────────────────┘
 func (d *dataplane) run(ctx context.Context, engine *vpn.Engine, sessions *session.Manager) error {
 	d.engine.Store(engine)
-	pause, log := reopenBackoff.Min, d.cfg.Log
+	log := d.cfg.Log
+	pause := reopenBackoff.Min
 	for {
 		started := time.Now()
 		err := d.serve(ctx, engine, sessions)
@@ -375,7 +385,8 @@ func (d *dataplane) serve(ctx context.Context, engine *vpn.Engine, sessions *ses
 // onHost moves devices to other gateways while the host's configuration is broken, and logs when a problem begins or
 // ends.
 func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
-	log, was := d.cfg.Log, d.reported
+	log := d.cfg.Log
+	was := d.reported
 	d.reported = h
 	d.hostChanged.Store(true)
 	var why string

@@ -23,9 +23,12 @@ const flowLogMargin = 32 << 20
 // newFlowLog creates the flow log, and connects it to the engine and the data plane, which must not be running yet.
 func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 	l := flowlog.New(flowlog.Config{
-		Dir: filepath.Join(n.cfg.Data, datadir.FlowsDir), Engine: engine, Settings: n.flowLogSettings,
-		Spare: func() int64 { return n.spareForHistory() - flowLogMargin },
-		Name:  func() string { return n.membership.Self().Name }, Identify: n.identify,
+		Dir:      filepath.Join(n.cfg.Data, datadir.FlowsDir),
+		Engine:   engine,
+		Settings: n.flowLogSettings,
+		Spare:    func() int64 { return n.spareForHistory() - flowLogMargin },
+		Name:     func() string { return n.membership.Self().Name },
+		Identify: n.identify,
 		HostName: n.store.SyntheticName,
 		Grant: func(from netip.Addr, to netip.AddrPort, protocol uint8) string {
 			return n.rules.Latest().Grant(from, to, protocol)
@@ -43,7 +46,9 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 			}
 			return notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.SendSyslog(ctx, r, lines)
 		},
-		Now: n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
+		Now:         n.cfg.Now,
+		EarliestNow: n.store.EarliestNow,
+		Log:         n.log,
 	})
 	n.store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
@@ -57,12 +62,13 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 	return l
 }
 
-// flowLogSettings returns the settings.
+// flowLogSettings implements [flowlog.Config.Settings].
 func (n *Node) flowLogSettings() flowlog.Settings {
 	on := n.store.AdminSetting(model.SettingFlowLog)
 	receiver := n.store.AdminSetting(model.SettingFlowLogSyslog)
 	return flowlog.Settings{
-		On: on == "on", Syslog: receiver,
+		On:     on == "on",
+		Syslog: receiver,
 		MaxAge: time.Duration(min(n.retention(model.SettingFlowLogDays), 100*365)) * 24 * time.Hour,
 		Bytes:  int64(n.retention(model.SettingFlowLogMB)) * 1e6,
 	}

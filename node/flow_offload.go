@@ -32,7 +32,8 @@ func (n *Node) openFlowOffload(plane *dataplane, engine *vpn.Config) (f flowOffl
 		return f
 	}
 	n.onClose("flow offload", f.open.Close)
-	engine.Offload, engine.Bind = f.open, f.open.Bind()
+	engine.Offload = f.open
+	engine.Bind = f.open.Bind()
 	return f
 }
 
@@ -52,8 +53,13 @@ func (f flowOffload) describe() *api.FlowOffload {
 		return nil
 	}
 	out := &api.FlowOffload{
-		On: s.Obstacle == nil, ShortLeases: s.Unreported, Interfaces: append([]string{}, s.Cards...), Flows: s.Flows,
-		Received: s.Received, Sent: s.Sent, Dropped: s.Dropped,
+		On:          s.Obstacle == nil,
+		ShortLeases: s.Unreported,
+		Interfaces:  append([]string{}, s.Cards...),
+		Flows:       s.Flows,
+		Received:    s.Received,
+		Sent:        s.Sent,
+		Dropped:     s.Dropped,
 	}
 	if s.Obstacle != nil {
 		out.Reason = s.Obstacle.Error()

@@ -34,11 +34,17 @@ type eventRecorder struct {
 }
 
 func (n *Node) openHistory() {
-	n.history = &eventRecorder{self: n.self, store: n.store, History: history.New(history.Config{
-		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits,
-		Spare: n.spareForHistory,
-		Now:   n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
-	})}
+	h := history.New(history.Config{
+		Self:        n.self,
+		View:        n.peers.View,
+		Dir:         filepath.Join(n.cfg.Data, datadir.HistoryDir),
+		Limits:      n.historyLimits,
+		Spare:       n.spareForHistory,
+		Now:         n.cfg.Now,
+		EarliestNow: n.store.EarliestNow,
+		Log:         n.log,
+	})
+	n.history = &eventRecorder{History: h, self: n.self, store: n.store}
 	n.onClose("history", n.history.Close)
 	n.events.Keep = n.history.onEvent
 	limits := []string{model.SettingHistoryDays, model.SettingHistoryDetailDays, model.SettingHistoryMB}
@@ -53,17 +59,19 @@ func (n *Node) openHistory() {
 // retention returns a setting that limits what is kept. An unreadable setting counts as unlimited, because deletion is
 // irreversible.
 func (n *Node) retention(setting string) int {
+	const unlimited = 1 << 20 // days or MB
 	v, err := strconv.Atoi(n.store.AdminSetting(setting))
 	if err != nil || v < 0 {
-		return 1 << 20
+		return unlimited
 	}
-	return min(v, 1<<20)
+	return min(v, unlimited)
 }
 
 func (n *Node) historyLimits() history.Limits {
 	return history.Limits{
-		Days: n.retention(model.SettingHistoryDays), FineDays: n.retention(model.SettingHistoryDetailDays),
-		Bytes: int64(n.retention(model.SettingHistoryMB)) * 1e6,
+		Days:     n.retention(model.SettingHistoryDays),
+		FineDays: n.retention(model.SettingHistoryDetailDays),
+		Bytes:    int64(n.retention(model.SettingHistoryMB)) * 1e6,
 	}
 }
 
@@ -82,10 +90,14 @@ func (n *Node) spareForHistory() int64 {
 func (n *Node) startHistory(engine *vpn.Engine, peers *mesh.Mesh) {
 	n.history.Handle(peers)
 	e := history.Event{
-		Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version,
+		Kind:    api.EventStarted,
+		Gateway: n.self,
+		Name:    n.membership.Self().Name,
+		Text:    "version " + n.cfg.Version,
 	}
 	if alive, stopped := n.history.LastRun(); !alive.IsZero() && !stopped {
-		e.Kind, e.Text = api.EventRecovered, "its process crashed or was killed; "+e.Text
+		e.Kind = api.EventRecovered
+		e.Text = "its process crashed or was killed; " + e.Text
 		if up, ok := uptime(); ok && up < n.cfg.Now().Sub(alive) {
 			e.Text = fmt.Sprintf("its host went down, and came back up %v before the gateway started; version %s",
 				up.Round(time.Second), n.cfg.Version)
@@ -117,7 +129,9 @@ func uptime() (time.Duration, bool) {
 func (c *eventRecorder) stop(ctx context.Context) {
 	if err := context.Cause(ctx); err != nil {
 		c.Record(history.Event{
-			Kind: api.EventUnready, Gateway: c.self, Text: "it stopped with an error: " + api.HideSecrets(err.Error()),
+			Kind:    api.EventUnready,
+			Gateway: c.self,
+			Text:    "it stopped with an error: " + api.HideSecrets(err.Error()),
 		})
 	}
 	c.Record(history.Event{Kind: api.EventStopped, Gateway: c.self})
@@ -149,20 +163,23 @@ func (c *eventRecorder) onEvent(e api.Event) {
 	c.Record(event)
 }
 
+// onMeshEvent records that a gateway has gone down or returned, or that this gateway has stalled. The argument doubtful
+// says that this gateway may be cut off, and the other gateway may still run.
 func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	c.OnMeshEvent(e)
 	about := e.Member.ID
 	switch e.Kind {
 	case mesh.Down:
-		down := history.Event{
-			Kind: api.EventFailed, Gateway: about, Text: "it stopped responding; its host or the network has failed",
-		}
-		if e.Member.Stopped {
-			down.Kind, down.Text = api.EventStopped, ""
-		} else if e.Member.Exited {
+		down := history.Event{Kind: api.EventFailed, Gateway: about}
+		switch {
+		case e.Member.Stopped:
+			down.Kind = api.EventStopped
+		case e.Member.Exited:
 			down.Text = "its process has ended"
-		} else if doubtful {
-			down.Kind, down.Text = api.EventUnreachable, ""
+		case doubtful:
+			down.Kind = api.EventUnreachable
+		default:
+			down.Text = "it stopped responding; its host or the network has failed"
 		}
 		c.downPeers.Store(e.Member.ID, true)
 		c.Record(down)
@@ -181,6 +198,11 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 // onArrival implements [devices.CollectorConfig.Migrated].
 func (c *eventRecorder) onArrival(a devices.Migration) {
 	c.Record(history.Event{
-		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: a.Devices, Gap: a.Gap, Version: a.Version,
+		Time:    cmp.Or(a.Time, 1),
+		Kind:    a.Cause,
+		Gateway: a.From,
+		Devices: a.Devices,
+		Gap:     a.Gap,
+		Version: a.Version,
 	})
 }

@@ -142,6 +142,19 @@ func (n *Node) waitForMeshAddress(ctx context.Context) error {
 	return ctx.Err()
 }
 
+// normalizeListen returns a listen address in the form host:port. The result ok is false unless the port is not 0, and
+// the host is empty, "localhost" or an IP address.
+func normalizeListen(address string) (normal string, ok bool) {
+	host, port, err := hostport.Split(address)
+	if err != nil || port == 0 {
+		return "", false
+	}
+	if _, err := netip.ParseAddr(host); err != nil && host != "" && host != "localhost" {
+		return "", false
+	}
+	return net.JoinHostPort(host, strconv.Itoa(int(port))), true
+}
+
 // healthRetry is the interval between attempts to open the health port.
 const healthRetry = 2 * time.Second
 
@@ -150,13 +163,12 @@ func (c *Config) validateHealth() error {
 	if c.Health == "" {
 		return nil
 	}
-	host, port, err := hostport.Split(c.Health)
-	_, notAddr := netip.ParseAddr(host)
-	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
+	listen, ok := normalizeListen(c.Health)
+	if !ok {
 		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none",
 			"health address %.80q is not [ADDR]:PORT", c.Health)
 	}
-	c.Health = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	c.Health = listen
 	return nil
 }
 
@@ -232,7 +244,8 @@ func (h gatewayHealth) State() (role, reason string) {
 	state, reason := h.n.sessions.HealthState()
 	switch {
 	case state != session.StateStopping && h.n.runCtx.Err() != nil:
-		state, reason = session.StateStopping, "the gateway is stopping"
+		state = session.StateStopping
+		reason = "the gateway is stopping"
 	case state == session.StateStarting && !h.n.connected.Load():
 		reason = "waiting for its network or its cluster"
 	}
@@ -397,16 +410,16 @@ func (c *Config) validateTCP() error {
 				"public TCP address %.80q is not HOST:PORT", c.TCPPublic)
 		}
 	}
-	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
+	c.TCP = cmp.Or(c.TCP, TCPAuto)
+	if c.TCP == TCPAuto || c.TCP == TCPOff {
 		return nil
 	}
-	host, port, err := hostport.Split(c.TCP)
-	_, notAddr := netip.ParseAddr(host)
-	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
+	listen, ok := normalizeListen(c.TCP)
+	if !ok {
 		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off",
 			"TCP address %.80q is not [ADDR]:PORT", c.TCP)
 	}
-	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	c.TCP = listen
 	return nil
 }
 
@@ -463,7 +476,12 @@ type devicePort struct {
 
 // newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.
 func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePort, error) {
-	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[model.Key]()}
+	p := &devicePort{
+		cfg:     &n.cfg,
+		store:   n.store,
+		address: n.cfg.TCP,
+		changed: loop.NewPending[model.Key](),
+	}
 	if p.address == TCPAuto {
 		p.address = fmt.Sprintf(":%d", engine.Port())
 	}

@@ -18,14 +18,15 @@ import (
 // gateways support that kind. runNext logs the stored values, and the tests read that log.
 func (n *Node) runNext(ctx context.Context) error {
 	var known []string
-	written, refused := "", ""
+	var written, refused string
 	tick := time.Tick(100 * time.Millisecond)
 	for loop.Wait(ctx, nil, tick) {
 		if b, err := os.ReadFile(filepath.Join(n.cfg.Data, "next")); err == nil && string(b) != written {
 			err := n.store.PutNext(ctx, "colour", string(b))
 			switch {
 			case err == nil:
-				written, refused = string(b), ""
+				written = string(b)
+				refused = ""
 				n.log.Info("next is written", "value", written)
 			case err.Error() != refused:
 				refused = err.Error()

@@ -163,15 +163,15 @@ func importedCollisions(pool cluster.Pool, ignored ...string) ([]collision, erro
 	return planPool(pool, nil, uses).collisions, nil
 }
 
-// replan brings r.plan up to date.
-func (r *poolRouter) replan(plane bool) error {
+// replan brings r.plan up to date. It considers the addresses that the host uses only if hasTUN is true.
+func (r *poolRouter) replan(hasTUN bool) error {
 	pool, err := r.store.PoolInUse()
 	if err != nil {
 		return fmt.Errorf("read pool: %w", err)
 	}
 	var host hostUses
 	var members []kernel.Use
-	if plane {
+	if hasTUN {
 		host = r.host
 		if r.hostIsStale() || !slices.Equal(pool.Prefixes, r.pool.Prefixes) {
 			if host, err = r.readHost(pool.Prefixes); err != nil {
@@ -182,7 +182,9 @@ func (r *poolRouter) replan(plane bool) error {
 	}
 	plan := planPool(pool, r.plan.routed, append(host.all(), members...))
 	r.applied = r.applied && plan.sameSetUp(r.plan)
-	r.pool, r.host, r.plan = pool, host, plan
+	r.pool = pool
+	r.host = host
+	r.plan = plan
 	return nil
 }
 
@@ -206,7 +208,9 @@ func (r *poolRouter) openTUN(c kernel.Config) (*kernel.Dataplane, error) {
 		return nil, fault.Hintf("run with --dataplane userspace, then move the pool with `gatemesh cluster set pool PREFIX`",
 			"%w", r.plan.collisions[0])
 	}
-	c.Addresses, c.Masquerade, c.Outside = r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)
+	c.Addresses = r.plan.own
+	c.Masquerade = r.plan.masquerade
+	c.Outside = prefixesOf(r.plan.outside)
 	dev, err := kernel.Open(c)
 	if err != nil {
 		return nil, err
@@ -337,8 +341,8 @@ func (c collision) Error() string {
 // already routed is never omitted, because it has working devices.
 func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
-		// omits the network address, which is not special on Linux
-		c, own := collision{prefix: p}, slices.Concat(pool.Local(p))
+		c := collision{prefix: p}
+		own := slices.Concat(pool.Local(p)) // omits the network address, which is not special on Linux
 		for _, u := range uses {
 			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
 				continue // an imported prefix overrides a wider host route, as on the imported server
@@ -357,13 +361,15 @@ func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan
 	seen := map[netip.Prefix]bool{}
 	for _, u := range uses {
 		covered := func(p netip.Prefix) bool { return u.Prefix.Overlaps(p) && u.Prefix.Bits() <= p.Bits() }
-		if !seen[u.Prefix] && slices.ContainsFunc(plan.routed, u.Prefix.Overlaps) &&
-			!slices.ContainsFunc(plan.routed, covered) {
-			plan.outside, seen[u.Prefix] = append(plan.outside, u), true
+		within := slices.ContainsFunc(plan.routed, u.Prefix.Overlaps) && !slices.ContainsFunc(plan.routed, covered)
+		if within && !seen[u.Prefix] {
+			plan.outside = append(plan.outside, u)
+			seen[u.Prefix] = true
 		}
 	}
 	pool.Prefixes = plan.routed
-	plan.masquerade, plan.own = pool.All(), innerAddresses(pool)
+	plan.masquerade = pool.All()
+	plan.own = innerAddresses(pool)
 	return plan
 }
 
@@ -435,7 +441,8 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 		return collides("the gateway retries automatically", "%v", failure)
 	}
 	if len(r.plan.collisions) > 0 {
-		c, effect := r.plan.collisions[0], "devices in that prefix reach nothing through this gateway"
+		c := r.plan.collisions[0]
+		effect := "devices in that prefix reach nothing through this gateway"
 		if slices.Contains(r.plan.routed, c.prefix) {
 			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
 		}

@@ -30,7 +30,8 @@ func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 		if err != nil || len(routes) == 0 {
 			continue
 		}
-		index, hop := routes[0].LinkIndex, routes[0].Gw
+		index := routes[0].LinkIndex
+		hop := routes[0].Gw
 		if hop == nil {
 			hop = a.AsSlice()
 		}

@@ -247,8 +247,10 @@ func (t *keyTracker) record(ctx context.Context) error {
 		return nil
 	}
 	maps.DeleteFunc(inUse, func(device, key model.Key) bool {
-		was, is := t.keys.Index(t.store.DeviceFile(device).KeyInUse), t.keys.Index(key)
-		return is == was || (is < was && t.changes[device] >= maxChanges)
+		recorded := t.keys.Index(t.store.DeviceFile(device).KeyInUse)
+		used := t.keys.Index(key)
+		toNewer := used < recorded
+		return used == recorded || (toNewer && t.changes[device] >= maxChanges)
 	})
 	if err := t.store.SetKeysInUse(ctx, inUse); err != nil {
 		return err

@@ -15,13 +15,16 @@ import (
 	"gatemesh/node/internal/membership"
 )
 
-// WantAuthenticated checks that g accepts a secret if orSays is empty, and otherwise that g refuses the secret with
+// WantAuthenticated checks that g accepts a secret if refusal is empty, and otherwise that g refuses the secret with
 // that text.
-func WantAuthenticated(t *testing.T, g *Gateway, secret, orSays string) {
+func WantAuthenticated(t *testing.T, g *Gateway, secret, refusal string) {
 	t.Helper()
 	_, err := g.API().Accounts.Authenticate(t.Context(), secret)
-	if (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {
-		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
+	if refusal == "" && err != nil {
+		t.Errorf("Authenticate at %s = %v, want success", g.Name, err)
+	}
+	if refusal != "" && !Refused(err, refusal) {
+		t.Errorf("Authenticate at %s = %v, want a refusal with %q", g.Name, err, refusal)
 	}
 }
 
@@ -65,9 +68,9 @@ func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (privat
 // A Person answers the questions of a gateway that joins with a password.
 type Person struct {
 	User, Password string
-	Distrusts      bool
-	Shown          string // fingerprint
-	Typed          int
+	Distrusts      bool   // the person rejects the fingerprint
+	Shown          string // the fingerprint that the person was shown
+	Typed          int    // how often the person was asked for the password
 }
 
 // Login returns a value for [node.Config.Login].

@@ -45,8 +45,8 @@ func (f *Fleet) OK(err error) {
 // WantRefusal fails the test unless err is an API error with a hint whose message contains the text.
 func (f *Fleet) WantRefusal(err error, text string) {
 	f.T.Helper()
-	if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Message, text) || e.Hint == "" {
-		f.T.Errorf("got the error %v, want %q", err, text)
+	if !Refused(err, text) {
+		f.T.Errorf("the error is %v, want a refusal with %q and a hint", err, text)
 	}
 }
 
@@ -58,9 +58,13 @@ func (f *Fleet) WantAssessment(yes bool, because string, at ...*Gateway) {
 		at = f.Gateways
 	}
 	for _, g := range at {
-		if o := f.Overview(g); o.CanLoseOne != yes || !strings.Contains(o.Because, because) || yes != (o.Hint == "") {
-			f.T.Errorf("%s says %v, because %q, hint %q; want %v, because %q",
-				g.Name, o.CanLoseOne, o.Because, o.Hint, yes, because)
+		o := f.Overview(g)
+		if o.CanLoseOne != yes || !strings.Contains(o.Because, because) {
+			f.T.Errorf("at %s, CanLoseOne = %t, because %q; want %t, because %q",
+				g.Name, o.CanLoseOne, o.Because, yes, because)
+		}
+		if hasHint := o.Hint != ""; hasHint == yes {
+			f.T.Errorf("at %s, the overview has the hint %q, want a hint: %t", g.Name, o.Hint, !yes)
 		}
 	}
 }

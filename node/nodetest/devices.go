@@ -76,7 +76,7 @@ func (f *Fleet) AtHome(i int, nat vpntest.NAT, spares ...*Gateway) (boot func() 
 	first := f.Gateways[0]
 	private, e := f.Enrol(first, fmt.Sprintf("d%d", i))
 	fixedPort := func(_ *Device, c *vpntest.ClientConfig) {
-		if nat == vpntest.PortKept { // so that no address gives a reboot away
+		if nat == vpntest.PortKept { // the device has the same endpoint after a reboot
 			c.Port = 4000
 		}
 	}
@@ -151,7 +151,7 @@ func (f *Fleet) WantDevicesAt(g *Gateway, n int) []*Device {
 	f.T.Helper()
 	at := slices.DeleteFunc(slices.Clone(f.Devices), func(d *Device) bool { return d.At(f.T, f.Gateways...) != g })
 	if len(at) < n {
-		f.T.Fatalf("%s serves %d devices, want %d", g.Name, len(at), n)
+		f.T.Fatalf("%s serves %d devices, want at least %d", g.Name, len(at), n)
 	}
 	return at
 }
@@ -188,14 +188,20 @@ func WantAgreement(t *testing.T, devices []*Device, gateways ...*Gateway) {
 		for _, device := range devices {
 			d, err := g.API().Fleet.ShowDevice(context.Background(), device.ID)
 			if err != nil {
-				t.Fatalf("%s: %v", g.Name, err)
+				t.Fatalf("ShowDevice(%s) at %s: %v", device.Name, g.Name, err)
 			}
 			if at := device.At(t, gateways...); at == nil || d.Gateway != at.Name {
 				t.Errorf("%s says that %s is at %q, its client sends to %v",
 					g.Name, d.Name, d.Gateway, device.Peer(t).Endpoint)
 			}
-			if d.RxBytes == 0 || d.TxBytes == 0 || d.LastHandshake == nil || d.Endpoint == "" {
-				t.Errorf("%s says of %s: %+v", g.Name, d.Name, d)
+			if d.RxBytes == 0 || d.TxBytes == 0 {
+				t.Errorf("%s counts %d and %d bytes for %s, want traffic both ways", g.Name, d.RxBytes, d.TxBytes, d.Name)
+			}
+			if d.LastHandshake == nil {
+				t.Errorf("%s shows no handshake of %s", g.Name, d.Name)
+			}
+			if d.Endpoint == "" {
+				t.Errorf("%s shows no endpoint of %s", g.Name, d.Name)
 			}
 		}
 	}
@@ -208,7 +214,7 @@ func AtRest(t *testing.T, devices []*Device, gateways ...*Gateway) {
 	WantAgreement(t, devices, gateways...)
 	for _, d := range devices {
 		if !d.Ping(Inner, time.Second) {
-			t.Errorf("%s: no reply at rest", d.Name)
+			t.Errorf("%s gets no reply within 1s", d.Name)
 		}
 	}
 }

@@ -26,7 +26,8 @@ func WithFleet(t *testing.T, name string, gateways, devices int, test func(*Flee
 			f := &Fleet{World: New(t, 12), T: t}
 			for i := range gateways {
 				g := f.Gateway(i+1, string(rune('a'+i)))
-				if f.Gateways = append(f.Gateways, g); i == gateways-1 {
+				f.Gateways = append(f.Gateways, g)
+				if i == gateways-1 {
 					g.Start(last...)
 				} else {
 					g.Start()

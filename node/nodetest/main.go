@@ -14,7 +14,8 @@ import (
 // Main is the TestMain of a package that starts whole gateways. It makes the derivation of keys from passwords cheap.
 // The tests of the program use the real cost in a long run.
 func Main(m *testing.M) {
-	access.PasswordMemory, agefile.WorkFactor = 64, 10
+	access.PasswordMemory = 64
+	agefile.WorkFactor = 10
 	testenv.Oversubscribe()
 	// each store takes 64 MB to write a table, so many clusters at once exhaust the address space
 	if strconv.IntSize == 32 {

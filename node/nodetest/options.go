@@ -83,5 +83,7 @@ func Spares(gateways ...*Gateway) Option {
 
 // OnlyAnswers is an Option for a client that knows no gateway, and listens at a fixed port.
 func OnlyAnswers(_ *Device, c *vpntest.ClientConfig) {
-	c.Endpoint, c.Keepalive, c.Port = netip.AddrPort{}, 0, 7
+	c.Endpoint = netip.AddrPort{}
+	c.Keepalive = 0
+	c.Port = 7
 }

@@ -30,7 +30,7 @@ func (f *Fleet) WantServed(want bool, when string) {
 	f.T.Helper()
 	for _, d := range f.Devices {
 		if d.Ping(Inner, 20*time.Millisecond) != want {
-			f.T.Fatalf("%s: %s is served: %v", when, d.Name, !want)
+			f.T.Fatalf("%s: %s is served: %t, want %t", when, d.Name, !want, want)
 		}
 	}
 }
@@ -129,49 +129,57 @@ func Watch(t *testing.T, devices []*Device, during time.Duration, gateways ...*G
 
 // Whereabouts is the result of [Watch].
 type Whereabouts struct {
-	Moves map[string]int
-	Gap   time.Duration
-	Lost  int
+	Moves map[string]int // how often each device has changed its gateway, by name
+	Gap   time.Duration  // the longest time that a device was without a reply
+	Lost  int            // pings without a reply
 }
 
-// Suffer runs a fault of a gateway while the devices ping. It fails the test if a device of that gateway is silent for
-// longer than its, or another device for longer than others.
-func (f *Fleet) Suffer(g *Gateway, its, others time.Duration, fault func()) {
+// Suffer runs a fault of g while the devices ping. It fails the test if a device of g gets no reply for longer than
+// ownLimit, or another device for longer than otherLimit.
+func (f *Fleet) Suffer(g *Gateway, ownLimit, otherLimit time.Duration, fault func()) {
 	f.T.Helper()
-	const pause = 100 * time.Millisecond
-	end, gaps, limits := make(chan struct{}), make([]chan time.Duration, len(f.Devices)), map[int]time.Duration{}
+	end := make(chan struct{})
+	gaps := make([]time.Duration, len(f.Devices))
+	limits := make([]time.Duration, len(f.Devices))
+	var pings sync.WaitGroup
 	for i, d := range f.Devices {
-		if gaps[i], limits[i] = make(chan time.Duration, 1), others; d.At(f.T, g) == g {
-			limits[i] = its
+		limits[i] = otherLimit
+		if d.At(f.T, g) == g {
+			limits[i] = ownLimit
 		}
-		go func() {
-			for last, gap := time.Now(), time.Duration(0); ; {
-				ok := d.Ping(Inner, pause/2)
-				if gap = max(gap, time.Since(last)); ok {
-					last = time.Now()
-					time.Sleep(pause)
-				}
-				select {
-				case <-end:
-					gaps[i] <- gap
-					return
-				default:
-				}
-			}
-		}()
+		pings.Go(func() { gaps[i] = longestGap(d, end) })
 	}
 	func() {
-		defer close(end)
+		defer close(end) // also if the fault ends the test
 		time.Sleep(2 * time.Second)
 		fault()
 	}()
-	var seen []time.Duration
+	pings.Wait()
 	for i, d := range f.Devices {
-		if seen = append(seen, <-gaps[i]); seen[i] > limits[i] {
-			f.T.Errorf("%s was silent for %v, want at most %v", d.Name, seen[i], limits[i])
+		if gaps[i] > limits[i] {
+			f.T.Errorf("%s was silent for %v, want at most %v", d.Name, gaps[i], limits[i])
 		}
 	}
-	f.T.Logf("longest silences: %v", seen)
+	f.T.Logf("longest silences: %v", gaps)
+}
+
+// longestGap pings from d until end is closed, and returns the longest time without a reply.
+func longestGap(d *Device, end <-chan struct{}) (gap time.Duration) {
+	const pause = 100 * time.Millisecond
+	lastReply := time.Now()
+	for {
+		ok := d.Ping(Inner, pause/2)
+		gap = max(gap, time.Since(lastReply))
+		if ok {
+			lastReply = time.Now()
+			time.Sleep(pause)
+		}
+		select {
+		case <-end:
+			return gap
+		default:
+		}
+	}
 }
 
 // Outlast runs a fault. No device may be silent for longer than limit.

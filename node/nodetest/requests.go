@@ -97,7 +97,7 @@ func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
 	f.T.Helper()
 	shown, err := at.API().Fleet.ShowDevice(f.T.Context(), d.Name)
 	if err != nil || shown.Reach == nil {
-		f.T.Fatalf("%s at %s: %+v, %v", d.Name, at.Name, shown, err)
+		f.T.Fatalf("ShowDevice(%s) at %s = %+v, %v, want a connected device", d.Name, at.Name, shown, err)
 	}
 	return shown
 }
@@ -106,8 +106,11 @@ func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
 func (f *Fleet) Search(at *Gateway, q api.DeviceQuery) string {
 	f.T.Helper()
 	page, total, err := at.API().Fleet.SearchDevices(f.T.Context(), q)
-	if err != nil || (q.Limit == 0 && total != len(page)) {
-		f.T.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
+	if err != nil {
+		f.T.Fatalf("SearchDevices(%+v) at %s: %v", q, at.Name, err)
+	}
+	if q.Limit == 0 && total != len(page) {
+		f.T.Fatalf("SearchDevices(%+v) at %s returns %d of %d devices, want all", q, at.Name, len(page), total)
 	}
 	var names []string
 	for _, d := range page {
@@ -153,9 +156,10 @@ func FailoverWarning(t *testing.T, g *Gateway) string {
 // Warning counts the gateways whose status has a problem with all those words.
 func Warning(t *testing.T, gateways []*Gateway, words ...string) (n int) {
 	for _, g := range gateways {
-		if slices.ContainsFunc(Status(t, g).Problems, func(c api.Check) bool {
+		hasAllWords := func(c api.Check) bool {
 			return !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(c.Text+c.Hint, w) })
-		}) {
+		}
+		if slices.ContainsFunc(Status(t, g).Problems, hasAllWords) {
 			n++
 		}
 	}
@@ -200,7 +204,8 @@ func Metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*Gatewa
 		for line := range strings.Lines(text.String()) {
 			if words := strings.Fields(line); strings.HasPrefix(line, "gatemesh_"+prefix) {
 				v, _ := strconv.ParseFloat(words[len(words)-1], 64)
-				sum, series = sum+v, series+1
+				sum += v
+				series++
 			}
 		}
 	}

@@ -36,7 +36,13 @@ type port struct {
 }
 
 func (g *Gateway) openLink(netip.Prefix, bool) (vip.Link, error) {
-	p := &port{g.w.Internet, &g.w.segment, g.Addr, vip.MAC{2, 5: g.Addr.As4()[3]}, g.Segment}
+	p := &port{
+		internet: g.w.Internet,
+		segment:  &g.w.segment,
+		host:     g.Addr,
+		mac:      vip.MAC{2, 5: g.Addr.As4()[3]},
+		name:     g.Segment,
+	}
 	return vip.Link{Interface: "eth0", MAC: p.mac, Host: p, Segment: p}, nil
 }
 
@@ -71,7 +77,7 @@ func (f *Fleet) Holder() *Gateway {
 	f.T.Helper()
 	have := slices.DeleteFunc(slices.Clone(f.Gateways), func(g *Gateway) bool { return !g.HasVirtual() })
 	if len(have) != 1 {
-		f.T.Fatalf("%d gateways have the virtual address", len(have))
+		f.T.Fatalf("%d gateways have the virtual address, want 1", len(have))
 	}
 	return have[0]
 }
