@@ -28,6 +28,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 		time.Sleep(time.Second)
 		nodetest.WantAuthenticated(t, a, l.Token, "has ended")
 
+		// The gateways lose contact, and an invitation is used on both sides.
 		before := nodetest.AnnaAt(t, a)
 		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer})
 		link, err2 := a.API().Enrolment.CreateInvitation(api.WithCaller(ctx, api.Caller{Origin: "https://a"}), api.NewInvitation{Device: "guest"})
@@ -44,6 +45,8 @@ func TestLoginAcrossGateways(t *testing.T) {
 		if err := errors.Join(err, err2); err != nil {
 			t.Fatal(err)
 		}
+
+		// After ten minutes, b refuses the login that a may have ended meanwhile.
 		time.Sleep(9 * time.Minute)
 		nodetest.WantAuthenticated(t, b, before.Token, "")
 		time.Sleep(time.Minute)
@@ -51,6 +54,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 		nodetest.WantAuthenticated(t, b, during.Token, "")
 		nodetest.WantAuthenticated(t, b, token.Secret, "")
 
+		// With contact, that login works again. Only one use of the invitation remains.
 		b.Reconnect()
 		w.WaitReady(time.Minute, a, b)
 		time.Sleep(time.Second)
@@ -60,21 +64,33 @@ func TestLoginAcrossGateways(t *testing.T) {
 			nodetest.WantAuthenticated(t, g, second.Token, "")
 		}
 		if all, err := a.API().Conflicts.ListConflicts(ctx); err != nil || len(all) > 0 {
-			t.Errorf("%+v, %v", all, err)
+			t.Errorf("ListConflicts = %+v, %v, want none", all, err)
 		}
 
+		// An eviction ends logins, passwords and API tokens.
 		if _, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.WantAuthenticated(t, a, before.Token, "evicted")
 		if _, err := a.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !strings.Contains(fmt.Sprint(err), "older than") {
-			t.Errorf("a password that the evicted gateway may know: %v", err)
+			t.Errorf("Login with a password that the evicted gateway may know = %v, want a refusal of the old password", err)
 		}
 		if err := a.API().Accounts.SetPassword(ctx, "anna", api.Password{Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.WantAuthenticated(t, a, nodetest.AnnaAt(t, a).Token, "")
 		nodetest.WantAuthenticated(t, a, token.Secret, "suspended")
+	})
+}
+
+// joinAsAnna starts g, which logs in at a member with anna's password and the given code.
+func joinAsAnna(g, member *nodetest.Gateway, code string) {
+	login := (&nodetest.Person{User: "anna", Password: "korrekt pferd"}).Login()
+	login.Code = func() (string, error) { return code, nil }
+	g.Start(func(c *node.Config) {
+		c.Key = nil
+		c.Join = member.Addr.String()
+		c.Login = login
 	})
 }
 
@@ -91,19 +107,14 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		x := w.Gateway(3, "x")
-		join := func(code string) {
-			login := (&nodetest.Person{User: "anna", Password: "korrekt pferd"}).Login()
-			login.Code = func() (string, error) { return code, nil }
-			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
-		}
 		for code, says := range map[string]string{"": "needs a one-time code", "x": "code is wrong", used: "used before"} {
-			join(code)
+			joinAsAnna(x, a, code)
 			if err := x.Ended(time.Minute); !nodetest.Refused(err, says) {
-				t.Errorf("%q: %v", code, err)
+				t.Errorf("a join with the code %q ends with %v, want %q", code, err, says)
 			}
 		}
 		next, _ := totp.GenerateCode(s.Secret, time.Now().Add(30*time.Second))
-		join(next)
+		joinAsAnna(x, a, next)
 		w.WaitReady(15*time.Second, a, b, x)
 	})
 }
@@ -113,21 +124,20 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestJoinNeedsOneTimeCode")
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, _ api.NewLogin) {
-		ctx, x := t.Context(), w.Gateway(3, "x")
-		join := func(code string) {
-			login := (&nodetest.Person{User: "anna", Password: "korrekt pferd"}).Login()
-			login.Code = func() (string, error) { return code, nil }
-			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
-		}
+		ctx := t.Context()
+		x := w.Gateway(3, "x")
 		_, err := a.API().Settings.ChangeSettings(ctx, map[string]string{"totp-roles": "admin"})
 		nodetest.NoError(t, err)
 		for _, disabled := range []bool{true, false} {
 			_, err := a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: &disabled})
 			nodetest.NoError(t, err)
-			join("")
-			want := map[bool]string{true: "wrong user name or password", false: "must use one-time codes"}[disabled]
+			joinAsAnna(x, a, "")
+			want := "must use one-time codes"
+			if disabled {
+				want = "wrong user name or password"
+			}
 			if err := x.Ended(time.Minute); !nodetest.Refused(err, want) {
-				t.Errorf("%v, want %q", err, want)
+				t.Errorf("disabled: %t; a join without a code ends with %v, want %q", disabled, err, want)
 			}
 		}
 		anna := api.WithCaller(ctx, nodetest.AnnaAt(t, a).Caller)
@@ -139,19 +149,25 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 		// Refused logins do not spend the code.
 		_, err = a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"})
 		nodetest.NoError(t, err)
-		join(recovery.Codes[0])
+		joinAsAnna(x, a, recovery.Codes[0])
 		if err := x.Ended(time.Minute); !nodetest.Refused(err, "switched off") {
-			t.Error(err)
+			t.Errorf("while joins are off, a join ends with %v, want a refusal that says so", err)
 		}
 		_, err = a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "on"})
 		nodetest.NoError(t, err)
-		join(recovery.Codes[0])
+		joinAsAnna(x, a, recovery.Codes[0])
 		w.WaitReady(15*time.Second, a, b, x)
+
+		// After an eviction, the password is refused, and no further code is spent.
 		_, err = a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})
 		nodetest.NoError(t, err)
 		_, err = a.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
-		if users, _ := a.API().Accounts.ListUsers(ctx); !nodetest.Refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
-			t.Errorf("%+v, %v", users, err)
+		if want := "older than the last eviction"; !nodetest.Refused(err, want) {
+			t.Errorf("Login after an eviction = %v, want %q", err, want)
+		}
+		users := nodetest.Must(a.API().Accounts.ListUsers(ctx))
+		if got, want := users[0].RecoveryCodes, len(recovery.Codes)-1; got != want {
+			t.Errorf("anna has %d recovery codes left, want %d", got, want)
 		}
 	})
 }

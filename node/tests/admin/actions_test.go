@@ -32,7 +32,8 @@ func TestRestoreDevice(t *testing.T) {
 	}
 	nodetest.WithLongFleet(t, "its file works again", 2, 1, func(f *nodetest.Fleet) {
 		d := f.Devices[0]
-		if remove(f, d.Name); d.Ping(nodetest.Inner, time.Second) {
+		remove(f, d.Name)
+		if d.Ping(nodetest.Inner, time.Second) {
 			f.T.Fatal("a removed device is served")
 		}
 		nodetest.Must(f.Gateways[0].API().Fleet.RestoreDevice(ctx, d.ID))
@@ -49,11 +50,23 @@ func TestRestoreDevice(t *testing.T) {
 		remove(f, "router")
 		nodetest.Must(b.API().Fleet.RestoreDevice(ctx, "router"))
 		time.Sleep(time.Second)
-		if is := nodetest.Must(a.API().Fleet.ShowDevice(ctx, "router")); !reflect.DeepEqual(is, was) || len(is.Networks) != 1 || is.Enabled {
-			f.T.Errorf("is %+v, was %+v", is, was)
+
+		restored := nodetest.Must(a.API().Fleet.ShowDevice(ctx, "router"))
+		if !reflect.DeepEqual(restored, was) {
+			f.T.Errorf("the restored device is %+v, want %+v", restored, was)
 		}
-		if is := nodetest.Must(a.API().Fleet.RenewDeviceFile(ctx, "router", api.FileOptions{})); is.Text != file.Text || is.PresharedKey != psk {
-			f.T.Errorf("is\n%s\nwas\n%s", is.Text, file.Text)
+		if len(restored.Networks) != 1 {
+			f.T.Errorf("the restored device has the networks %v, want one", restored.Networks)
+		}
+		if restored.Enabled {
+			f.T.Error("the restored device is enabled, but was disabled")
+		}
+		renewed := nodetest.Must(a.API().Fleet.RenewDeviceFile(ctx, "router", api.FileOptions{}))
+		if renewed.Text != file.Text {
+			f.T.Errorf("the restored device's file is\n%s\nwant\n%s", renewed.Text, file.Text)
+		}
+		if renewed.PresharedKey != psk {
+			f.T.Errorf("the restored device has the preshared key %s, want %s", renewed.PresharedKey, psk)
 		}
 	})
 }
@@ -65,7 +78,7 @@ func TestDrainAnother(t *testing.T) {
 		for i := range 4 {
 			g := f.Gateways[i%2]
 			if out, err := g.API().Gateways.Drain(ctx, api.Drain{}); err != nil || out.Left != 0 {
-				f.T.Fatalf("drain %d: %+v, %v", i+1, out, err)
+				f.T.Fatalf("drain %d = %+v, %v, want no device left", i+1, out, err)
 			}
 			time.Sleep(2*time.Second + time.Duration(i)*50*time.Millisecond) // at any time between two heartbeats
 			nodetest.Must(g.API().Gateways.Drain(ctx, api.Drain{Undo: true}))
@@ -75,16 +88,20 @@ func TestDrainAnother(t *testing.T) {
 	nodetest.WithFleet(t, "and undo it", 2, 4, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
 		had := len(nodetest.ServedBy(f.T, f.Devices, b, a, b))
-		if out, err := a.API().Gateways.Drain(ctx, api.Drain{Gateway: "b"}); err != nil || had == 0 || out.Moved != had || out.Left != 0 {
-			f.T.Errorf("%+v, %v; it had %d", out, err, had)
+		if had == 0 {
+			f.T.Fatal("b serves no device before the drain")
+		}
+		out := nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{Gateway: "b"}))
+		if out.Moved != had || out.Left != 0 {
+			f.T.Errorf("Drain(b) moves %d devices and leaves %d, want %d and 0", out.Moved, out.Left, had)
 		}
 		time.Sleep(time.Second)
-		if _, err := b.API().Gateways.Drain(ctx, api.Drain{Gateway: "a"}); !nodetest.Refused(err, "gateway a: no other gateway can take") {
-			f.T.Errorf("the last one: %v", err)
-		}
+		_, err := b.API().Gateways.Drain(ctx, api.Drain{Gateway: "a"})
+		f.WantRefusal(err, "gateway a: no other gateway can take")
+
 		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{Gateway: "b", Undo: true}))
 		if s := nodetest.Must(b.Status(ctx)); !s.Ready {
-			f.T.Errorf("%+v", s)
+			f.T.Errorf("after the drain is undone, b is not ready: %+v", s)
 		}
 		time.Sleep(time.Second)
 		var logged []string
@@ -93,13 +110,14 @@ func TestDrainAnother(t *testing.T) {
 				logged = append(logged, r.Action)
 			}
 		}
-		if slices.Sort(logged); !slices.Equal(logged, []string{"drain", "undrain"}) {
-			f.T.Errorf("audit log: %q", logged)
+		slices.Sort(logged)
+		if want := []string{"drain", "undrain"}; !slices.Equal(logged, want) {
+			f.T.Errorf("the audit log has the actions %q by ann, want %q", logged, want)
 		}
+
 		b.Kill()
-		if _, err := a.API().Gateways.Drain(ctx, api.Drain{Gateway: "b"}); !nodetest.Refused(err, "gateway b is not connected") {
-			f.T.Errorf("a dead one: %v", err)
-		}
+		_, err = a.API().Gateways.Drain(ctx, api.Drain{Gateway: "b"})
+		f.WantRefusal(err, "gateway b is not connected")
 	})
 	nodetest.WithLongFleet(t, "it goes on alone", 3, 6, func(f *nodetest.Fleet) {
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Last()
@@ -107,7 +125,7 @@ func TestDrainAnother(t *testing.T) {
 		short, cancel := context.WithTimeout(ctx, 30*time.Millisecond)
 		defer cancel()
 		if _, err := a.API().Gateways.Drain(short, api.Drain{Gateway: "c"}); err == nil {
-			f.T.Fatal("the caller has not gone before the result")
+			f.T.Fatal("Drain has succeeded before its caller's timeout, so the test shows nothing")
 		}
 		a.Kill()
 		f.Wait("all devices are at b", time.Minute, func() bool {
@@ -121,11 +139,14 @@ func TestDrainAnother(t *testing.T) {
 func TestEncryptedBackup(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "made and restored", 1, 0, func(f *nodetest.Fleet) {
-		ctx, a, other := context.Background(), f.Last(), nodetest.Alone(f.World, 9, "other")
+		ctx := context.Background()
+		a := f.Last()
+		other := nodetest.Alone(f.World, 9, "other")
 		f.Enrol(a, "phone")
 		var made, plain, foreign bytes.Buffer
-		if err := a.API().Backup.EncryptedBackup(ctx, api.Passphrase{}, &made); !nodetest.Refused(err, "passphrase is empty") || made.Len() > 0 {
-			f.T.Errorf("without a passphrase: %v", err)
+		f.WantRefusal(a.API().Backup.EncryptedBackup(ctx, api.Passphrase{}, &made), "passphrase is empty")
+		if made.Len() > 0 {
+			f.T.Errorf("a refused backup has written %d bytes, want none", made.Len())
 		}
 		if err := a.API().Backup.EncryptedBackup(ctx, api.Passphrase{Passphrase: "right"}, &made); err != nil {
 			f.T.Fatal(err)
@@ -144,6 +165,8 @@ func TestEncryptedBackup(t *testing.T) {
 			return nodetest.Must(&b, w.Close()).Bytes()
 		}
 		good := encrypt(plain.Bytes(), quick)
+
+		// The keys are the expected refusals. " 10\n" is the work factor in the file's header.
 		for want, q := range map[string]api.EncryptedRestore{
 			"wrong passphrase":         {File: good, Passphrase: "wrong"},
 			"is not a backup":          {File: []byte("PrivateKey = secret\n")},
@@ -154,16 +177,23 @@ func TestEncryptedBackup(t *testing.T) {
 			"backup":                   {File: encrypt([]byte("a letter"), quick)},
 		} {
 			q.Passphrase = cmp.Or(q.Passphrase, "right")
-			if _, err := a.API().Backup.RestoreEncrypted(ctx, q); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "secret") {
-				f.T.Errorf("got %v, want %q", err, want)
+			_, err := a.API().Backup.RestoreEncrypted(ctx, q)
+			f.WantRefusal(err, want)
+			if err != nil && strings.Contains(err.Error(), "secret") {
+				f.T.Errorf("the error %q quotes the file", err)
 			}
 		}
+
+		// A dry run leaves no audit record, and a restore leaves one.
 		for restores, q := range []api.EncryptedRestore{{File: good, DryRun: true}, {File: made.Bytes()}} {
 			q.Passphrase = "right"
 			out, err := a.API().Backup.RestoreEncrypted(cluster.WithActor(ctx, cluster.Actor{Name: "ann"}), q)
 			logged := slices.DeleteFunc(nodetest.Must(a.API().Audit.ListAudit(ctx, api.AuditQuery{})), func(r api.AuditRecord) bool { return r.Action != "restore" })
-			if err != nil || out.Devices != 1 || len(logged) != restores {
-				f.T.Errorf("dry run %t: %+v, %v; logged %+v", q.DryRun, out, err, logged)
+			if err != nil || out.Devices != 1 {
+				f.T.Errorf("dry run: %t; RestoreEncrypted = %+v, %v, want 1 device", q.DryRun, out, err)
+			}
+			if len(logged) != restores {
+				f.T.Errorf("dry run: %t; the audit log has the restores %+v, want %d", q.DryRun, logged, restores)
 			}
 		}
 	})
@@ -172,12 +202,17 @@ func TestEncryptedBackup(t *testing.T) {
 func TestNewFilesHavePresharedKeys(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "one, many and rekeyed", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a := f.T.Context(), f.Last()
+		ctx := f.T.Context()
+		a := f.Last()
 		seen := map[string]bool{"": true}
 		connects := func(i int, private [32]byte, e api.FileContents, text string) {
 			f.T.Helper()
-			if n := strings.Count(text, "\nPresharedKey = "+e.PresharedKey+"\n"); seen[e.PresharedKey] || n < 2 || n != strings.Count(text, "[Peer]") {
-				f.T.Errorf("no new preshared key for each peer:\n%s", text)
+			if seen[e.PresharedKey] {
+				f.T.Errorf("the preshared key %q is not new", e.PresharedKey)
+			}
+			keys := strings.Count(text, "\nPresharedKey = "+e.PresharedKey+"\n")
+			if peers := strings.Count(text, "[Peer]"); peers < 2 || keys != peers {
+				f.T.Errorf("%d of %d peers have the preshared key, want all of at least 2:\n%s", keys, peers, text)
 			}
 			seen[e.PresharedKey] = true
 			time.Sleep(100 * time.Millisecond)
@@ -193,6 +228,7 @@ func TestNewFilesHavePresharedKeys(t *testing.T) {
 		rekeyed := nodetest.Must(a.API().Fleet.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: model.KeyString(public)}))
 		connects(2, private, rekeyed, rekeyed.Text)
 
+		// A later rekey remembers that the client takes no preshared key.
 		for _, none := range []bool{true, false} {
 			_, public = vpntest.NewKey()
 			if nodetest.Must(a.API().Fleet.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: model.KeyString(public), NoPresharedKey: none})).PresharedKey != "" {
@@ -225,7 +261,7 @@ func TestClusterKeysAreNoDeviceKeys(t *testing.T) {
 				"file":  nodetest.ErrorOf(g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: config})),
 			} {
 				if !nodetest.Refused(err, "belongs to the cluster") {
-					t.Errorf("%s: %v", what, err)
+					t.Errorf("%s with a key of the cluster = %v, want a refusal", what, err)
 				}
 			}
 		}

@@ -19,7 +19,10 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-func defaultAdminPort(c *node.Config) { c.Admin, c.AdminOptional = node.DefaultAdmin, true }
+func defaultAdminPort(c *node.Config) {
+	c.Admin = node.DefaultAdmin
+	c.AdminOptional = true
+}
 
 func authorityAt(t *testing.T, g *nodetest.Gateway) api.Authority {
 	t.Helper()
@@ -30,7 +33,8 @@ func authorityAt(t *testing.T, g *nodetest.Gateway) api.Authority {
 	return a
 }
 
-// shakeHands returns the fingerprint of what a gateway presents to a client that trusts a; "" if that refuses it.
+// shakeHands returns the fingerprint of the certificate that g presents to a client that trusts only the authority a.
+// It returns "" if the client refuses the certificate.
 func shakeHands(t *testing.T, w *nodetest.World, g *nodetest.Gateway, a api.Authority) string {
 	t.Helper()
 	raw, err := w.Net.Host(netip.MustParseAddr("192.0.2.77")).Dial(t.Context(), netip.AddrPortFrom(g.Addr, 7443))
@@ -48,10 +52,12 @@ func shakeHands(t *testing.T, w *nodetest.World, g *nodetest.Gateway, a api.Auth
 	return hex.EncodeToString(sum[:])
 }
 
+// The cluster's certificate authority vouches for exactly the gateways that it names, and keeps its key until an eviction.
 func TestAdminPortAuthority(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 1), t.Context()
+		w := nodetest.New(t, 1)
+		ctx := t.Context()
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		a.Start(defaultAdminPort)
 		w.WaitReady(15*time.Second, a)
@@ -63,32 +69,66 @@ func TestAdminPortAuthority(t *testing.T) {
 		time.Sleep(time.Second)
 
 		all := authorityAt(t, c)
-		if all.Fingerprint != alone.Fingerprint || authorityAt(t, a).Certificate != all.Certificate {
-			t.Errorf("authority %v became %v", alone, all)
+		if all.Fingerprint != alone.Fingerprint {
+			t.Errorf("after the joins, the authority's fingerprint is %s, want %s", all.Fingerprint, alone.Fingerprint)
 		}
-		if first == "" || shakeHands(t, w, a, alone) != first || shakeHands(t, w, b, alone) != "" || shakeHands(t, w, b, all) == "" {
-			t.Error("the certificates of the authority hold for other gateways than they name")
+		if authorityAt(t, a).Certificate != all.Certificate {
+			t.Error("a and c have different certificates of the authority")
 		}
+		if first == "" {
+			t.Error("a client refuses the first gateway's certificate")
+		}
+		if got := shakeHands(t, w, a, alone); got != first {
+			t.Errorf("after the joins, a presents the certificate %q, want %q", got, first)
+		}
+		if shakeHands(t, w, b, alone) != "" {
+			t.Error("the authority's earlier certificate vouches for b, which it does not name")
+		}
+		if shakeHands(t, w, b, all) == "" {
+			t.Error("the authority's current certificate does not vouch for b")
+		}
+
+		// The URL of a gateway is known while it is down, and its certificate outlasts a restart.
 		a.Kill()
-		list, err := c.API().Gateways.ListGateways(ctx)
+		list := nodetest.Must(c.API().Gateways.ListGateways(ctx))
 		url := "https://" + a.Addr.String() + ":7443"
-		if err != nil || list[0].Admin != url || list[2].Admin != "" || list[2].Dataplane != node.DataplaneUserspace {
-			t.Errorf("gateways %+v, %v", list, err)
+		if list[0].Admin != url {
+			t.Errorf("a is listed with the page %q, want %q", list[0].Admin, url)
+		}
+		if list[2].Admin != "" {
+			t.Errorf("c is listed with the page %q, want none", list[2].Admin)
+		}
+		if list[2].Dataplane != node.DataplaneUserspace {
+			t.Errorf("c is listed with the data plane %q, want userspace", list[2].Dataplane)
 		}
 		a.Start(defaultAdminPort)
 		w.WaitReady(15*time.Second, a, b, c)
-		if st, _ := a.Status(ctx); st.Admin.Fingerprint != first || st.Admin.Authority != all.Fingerprint || st.Admin.URL != url {
-			t.Errorf("after a restart: %+v", st.Admin)
+		port := nodetest.Status(t, a).Admin
+		if port.Fingerprint != first {
+			t.Errorf("after a restart, a has the certificate %s, want %s", port.Fingerprint, first)
+		}
+		if port.Authority != all.Fingerprint {
+			t.Errorf("after a restart, a has the authority %s, want %s", port.Authority, all.Fingerprint)
+		}
+		if port.URL != url {
+			t.Errorf("after a restart, a has the URL %s, want %s", port.URL, url)
 		}
 
+		// An eviction replaces the authority.
 		b.Kill()
 		if _, err := c.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
 		after := authorityAt(t, c)
-		if shakeHands(t, w, a, all) != "" || shakeHands(t, w, a, after) == "" || slices.Contains(after.Names, b.Addr.String()) {
-			t.Errorf("after an eviction: %v", after)
+		if shakeHands(t, w, a, all) != "" {
+			t.Error("after an eviction, the old authority still vouches for a")
+		}
+		if shakeHands(t, w, a, after) == "" {
+			t.Error("after an eviction, the new authority does not vouch for a")
+		}
+		if slices.Contains(after.Names, b.Addr.String()) {
+			t.Errorf("the new authority names %q, want no address of the evicted gateway", after.Names)
 		}
 	})
 }
@@ -98,7 +138,10 @@ func TestAdminPortInContainer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
-		public := func(c *node.Config) { c.Admin, c.Public = node.DefaultAdmin, "vpn.example.org:51820" }
+		public := func(c *node.Config) {
+			c.Admin = node.DefaultAdmin
+			c.Public = "vpn.example.org:51820"
+		}
 		container := func(c *node.Config) { c.Container = true }
 		mustLink := func(when, host string) {
 			t.Helper()
@@ -108,8 +151,11 @@ func TestAdminPortInContainer(t *testing.T) {
 			}
 			list := nodetest.Must(a.API().Gateways.ListGateways(t.Context()))
 			own := list[slices.IndexFunc(list, func(g api.Gateway) bool { return g.Name == "a" })]
-			if own.Admin != want || !strings.HasPrefix(own.Mesh, a.Addr.String()+":") {
-				t.Errorf("%s: the list has the page at %s, want %s; and the mesh at %s", when, own.Admin, want, own.Mesh)
+			if own.Admin != want {
+				t.Errorf("%s: the list has the page at %s, want %s", when, own.Admin, want)
+			}
+			if !strings.HasPrefix(own.Mesh, a.Addr.String()+":") {
+				t.Errorf("%s: the list has the mesh at %s, want the host %s", when, own.Mesh, a.Addr)
 			}
 			// An address inside the tunnel does not depend on the container.
 			if login := nodetest.Must(a.API().Rulebook.ShowLoginPolicy(t.Context())).URL; login != want && !strings.HasPrefix(login, "https://100.") {
@@ -135,6 +181,7 @@ func TestAdminPortInContainer(t *testing.T) {
 	})
 }
 
+// A port that is in use ends the start if --admin has named it. The default port is only a problem, and is retried.
 func TestAdminPortTaken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -144,17 +191,26 @@ func TestAdminPortTaken(t *testing.T) {
 		take := func(c *node.Config) { other, _ = c.Network.Listen(node.DefaultAdmin) }
 		g.Start(take, func(c *node.Config) { c.Admin = node.DefaultAdmin })
 		if err := g.Ended(time.Minute); err == nil || !strings.Contains(err.Error(), "TCP port :7443 is not free") {
-			t.Errorf("with a port that was asked for: %v", err)
+			t.Errorf("with --admin, the gateway ends with %v, want an error about the port", err)
 		}
 		g.Start(take, defaultAdminPort)
 		w.WaitReady(15*time.Second, g)
-		if st, _ := g.Status(t.Context()); st.Admin != nil || len(st.Problems) != 1 || st.Problems[0].Name != "admin-port" {
-			t.Errorf("with the default port: %+v", st)
+		status := nodetest.Status(t, g)
+		if status.Admin != nil {
+			t.Errorf("while the default port is in use, the status has the page %+v, want none", status.Admin)
 		}
+		if len(status.Problems) != 1 || status.Problems[0].Name != "admin-port" {
+			t.Errorf("while the default port is in use, the problems are %+v, want only admin-port", status.Problems)
+		}
+
 		_ = other.Close()
-		time.Sleep(16 * time.Second)
-		if st, _ := g.Status(t.Context()); st.Admin == nil || len(st.Problems) > 0 {
-			t.Errorf("with a port that has become free: %+v", st)
+		time.Sleep(16 * time.Second) // the gateway retries every 15 s
+		status = nodetest.Status(t, g)
+		if status.Admin == nil {
+			t.Error("the port is free, but the status has no page")
+		}
+		if len(status.Problems) > 0 {
+			t.Errorf("the port is free, but the problems are %+v, want none", status.Problems)
 		}
 		if shakeHands(t, w, g, authorityAt(t, g)) == "" {
 			t.Error("the port is not served")

@@ -31,34 +31,43 @@ import (
 type alerted struct {
 	*nodetest.Fleet
 
-	mu      sync.Mutex
-	got     map[string][]notify.Message // by host
-	tries   map[string]int
-	answers map[string]int  // status by host; 0: 200; -1: none
-	cut     map[string]bool // gateways that reach no webhook
+	mu      sync.Mutex                  // guards the fields below
+	got     map[string][]notify.Message // accepted messages by host
+	tries   map[string]int              // connections by host
+	answers map[string]int              // the HTTP status with which a host refuses messages, or noAnswer
+	cut     map[string]bool             // gateways that reach no webhook
 }
 
-const hookSecret = "T0PSECRET"
+const (
+	hookSecret = "T0PSECRET"
+	noAnswer   = -1
+)
 
+// withAlerts runs a parallel subtest with a cluster whose receiver is the webhook at the host "hook". The gateways are
+// sorted by ID, so the first gateway is the one that sends.
 func withAlerts(t *testing.T, name string, gateways int, test func(*alerted)) {
 	t.Run(name, func(t *testing.T) {
 		t.Parallel()
 		synctest.Test(t, func(t *testing.T) {
 			a := &alerted{
-				Fleet: &nodetest.Fleet{World: nodetest.New(t, 17), T: t},
-				got:   map[string][]notify.Message{}, tries: map[string]int{}, answers: map[string]int{}, cut: map[string]bool{},
+				Fleet:   &nodetest.Fleet{World: nodetest.New(t, 17), T: t},
+				got:     map[string][]notify.Message{},
+				tries:   map[string]int{},
+				answers: map[string]int{},
+				cut:     map[string]bool{},
 			}
 			for i := range gateways {
 				a.Gateways = append(a.Gateways, a.Gateway(i+1, string(rune('a'+i))))
 			}
 			a.start(a.Gateways...)
-			slices.SortFunc(a.Gateways, func(x, y *nodetest.Gateway) int { return nodetest.IDOf(x).Compare(nodetest.IDOf(y)) }) // the sender first
+			slices.SortFunc(a.Gateways, func(x, y *nodetest.Gateway) int { return nodetest.IDOf(x).Compare(nodetest.IDOf(y)) })
 			a.addHook("hook")
 			test(a)
 		})
 	})
 }
 
+// with calls f while it holds a.mu.
 func (a *alerted) with(f func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -77,6 +86,16 @@ func (a *alerted) addHook(host string) {
 	time.Sleep(time.Second)
 }
 
+// addLAN adds the network "lan" at g, with g as its only exit.
+func (a *alerted) addLAN(g *nodetest.Gateway) {
+	a.T.Helper()
+	a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{
+		Name:     "lan",
+		Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")},
+		Via:      []string{g.Name},
+	}))
+}
+
 func (a *alerted) start(some ...*nodetest.Gateway) {
 	a.launch(some...)
 	a.WaitReady(15*time.Second, a.Gateways...)
@@ -87,7 +106,8 @@ func (a *alerted) launch(some ...*nodetest.Gateway) {
 	for _, g := range some {
 		a.with(func() { a.cut[g.Name] = false })
 		g.Start(func(c *node.Config) {
-			c.Health, c.HealthMetrics = ":8080", true
+			c.Health = ":8080"
+			c.HealthMetrics = true
 			c.DialAlerts = func(_ context.Context, _, address string) (net.Conn, error) { return a.dial(g.Name, address) }
 		})
 	}
@@ -112,9 +132,10 @@ func (a *alerted) dial(from, address string) (net.Conn, error) {
 		defer server.Close()
 		var m notify.Message
 		r, err := http.ReadRequest(bufio.NewReader(server))
-		if err == nil && json.NewDecoder(r.Body).Decode(&m) == nil && status >= 0 {
+		if err == nil && json.NewDecoder(r.Body).Decode(&m) == nil && status != noAnswer {
 			if status == 0 {
-				a.with(func() { a.got[host], status = append(a.got[host], m), http.StatusOK })
+				a.with(func() { a.got[host] = append(a.got[host], m) })
+				status = http.StatusOK
 			}
 			fmt.Fprintf(server, "HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n", status)
 		}
@@ -127,14 +148,18 @@ func (a *alerted) dial(from, address string) (net.Conn, error) {
 func (a *alerted) want(wait time.Duration, want ...string) (all []notify.Message) {
 	a.T.Helper()
 	time.Sleep(wait)
-	a.with(func() { all, a.got["hook"] = a.got["hook"], nil })
+	a.with(func() {
+		all = a.got["hook"]
+		a.got["hook"] = nil
+	})
 	var got []string
 	for _, m := range all {
 		got = append(got, about(m.Status, m.Alerts[0].Rule, gatewaysIn(m)...))
 	}
 	slices.Sort(got)
-	if slices.Sort(want); !slices.Equal(got, want) {
-		a.T.Fatalf("got %q, want %q\n%+v", got, want, all)
+	slices.Sort(want)
+	if !slices.Equal(got, want) {
+		a.T.Fatalf("after %v the webhook has received %q, want %q\n%+v", wait, got, want, all)
 	}
 	return all
 }
@@ -146,6 +171,7 @@ func gatewaysIn(m notify.Message) (names []string) {
 	return names
 }
 
+// about returns the summary of a message, as [alerted.want] compares it.
 func about(status, rule string, gateways ...string) string {
 	return fmt.Sprint(status, " ", rule, " ", slices.Sorted(slices.Values(gateways)))
 }
@@ -159,6 +185,7 @@ func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
 	return all
 }
 
+// Each incident is sent once and resolved once, whichever gateway fails.
 func TestAlertOnce(t *testing.T) {
 	t.Parallel()
 	if testenv.Long() {
@@ -170,11 +197,15 @@ func TestAlertOnce(t *testing.T) {
 				a.kill(g)
 				m := a.want(3*time.Second, down(g.Name))[0]
 				a.start(g)
-				if resolved := a.want(15*time.Second, back(g.Name))[0]; resolved.ID != m.ID || ids[m.ID] {
-					a.T.Errorf("IDs: %s, then %s, after %v", m.ID, resolved.ID, ids)
+				if resolved := a.want(15*time.Second, back(g.Name))[0]; resolved.ID != m.ID {
+					a.T.Errorf("the resolution has the ID %s, want %s", resolved.ID, m.ID)
 				}
-				if ids[m.ID] = true; len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
-					a.T.Errorf("no word of the devices among %d: %+v", status.Sessions, m)
+				if ids[m.ID] {
+					a.T.Errorf("the alert about %s has the ID %s of an earlier alert", g.Name, m.ID)
+				}
+				ids[m.ID] = true
+				if len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
+					a.T.Errorf("the first alert does not mention the takeover (%d sessions): %+v", status.Sessions, m)
 				}
 			}
 		})
@@ -190,24 +221,26 @@ func TestAlertOnce(t *testing.T) {
 			var resolved []string
 			a.with(func() {
 				for _, m := range a.got["hook"] {
-					if resolved = append(resolved, gatewaysIn(m)...); m.Status != notify.Resolved {
-						a.T.Errorf("%+v", m)
+					resolved = append(resolved, gatewaysIn(m)...)
+					if m.Status != notify.Resolved {
+						a.T.Errorf("after the restarts the webhook gets %+v, want only resolutions", m)
 					}
 				}
 			})
 			if len(resolved) != 2 {
-				a.T.Errorf("resolved: %v", resolved)
+				a.T.Errorf("the alerts about %v are resolved, want both gateways", resolved)
 			}
 		})
 		withAlerts(t, "the sender reaches no receiver", 3, func(a *alerted) {
 			a.with(func() { a.cut[a.Gateways[0].Name] = true })
 			a.kill(a.Last())
 			if m := a.want(30*time.Second, down(a.Last().Name))[0]; m.Sender != a.Gateways[1].Name {
-				a.T.Errorf("sent by %s", m.Sender)
+				a.T.Errorf("the alert was sent by %s, want %s", m.Sender, a.Gateways[1].Name)
 			}
 		})
 		withAlerts(t, "all restart", 3, func(a *alerted) {
-			victim, all := a.Last(), a.Gateways
+			victim := a.Last()
+			all := a.Gateways
 			a.kill(victim)
 			id := a.want(3*time.Second, down(victim.Name))[0].ID
 			all[0].Stop()
@@ -218,7 +251,7 @@ func TestAlertOnce(t *testing.T) {
 			a.Gateways = all[1:]
 			a.start(victim) // the one that sent "firing" stays away
 			if m := a.want(20*time.Second, back(victim.Name))[0]; m.ID != id {
-				a.T.Errorf("%s solves %s", m.ID, id)
+				a.T.Errorf("the resolution has the ID %s, want %s", m.ID, id)
 			}
 		})
 	}
@@ -233,7 +266,7 @@ func TestAlertOnce(t *testing.T) {
 		a.want(30*time.Second, back(alone.Name)) // and not that the other two were down
 		for _, g := range a.Gateways {
 			if all := a.firing(g); len(all) > 0 {
-				a.T.Errorf("%s: %+v", g.Name, all)
+				a.T.Errorf("after the split, %s lists the alerts %+v, want none", g.Name, all)
 			}
 		}
 	})
@@ -243,9 +276,7 @@ func TestAlertOfBriefOutages(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "only the third is sent", 3, func(a *alerted) {
 		g := a.Last()
-		var n api.NewNetwork
-		a.OK(json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
-		a.must(g.API().Gateways.AddNetwork(a.T.Context(), n))
+		a.addLAN(g)
 		time.Sleep(3 * time.Second)
 		for _, messages := range [][]string{nil, nil, {down(g.Name)}} {
 			g.Disconnect()
@@ -327,8 +358,13 @@ func TestAlertsAfterAnOutage(t *testing.T) {
 					open[m.ID] = m.Status == notify.Firing || m.Open > 0
 				}
 			})
-			if len(open) < 2 || slices.Contains(slices.Collect(maps.Values(open)), true) {
-				a.T.Errorf("open: %v", open)
+			if len(open) < 2 {
+				a.T.Errorf("the webhook has heard of %d incidents, want at least 2", len(open))
+			}
+			for id, isOpen := range open {
+				if isOpen {
+					a.T.Errorf("incident %s is still open", id)
+				}
 			}
 		})
 	}
@@ -342,7 +378,7 @@ func TestAlertsAfterAnOutage(t *testing.T) {
 		a.kill(g)
 		a.want(3*time.Second, down(g.Name))
 		a.Gateways = a.Gateways[:1]
-		a.must(nil, a.Last().API().Alerts.RemoveReceiver(a.T.Context(), "hook"))
+		a.OK(a.Last().API().Alerts.RemoveReceiver(a.T.Context(), "hook"))
 		a.addHook("hook")
 		a.want(3*time.Second, down(g.Name))
 	})
@@ -394,21 +430,22 @@ func TestAlertRules(t *testing.T) {
 		a.want(20*time.Second, down(g.Name)) // only the death that lasts
 		a.with(func() {
 			if want := []string{"firing " + g.Name, "alert resolved " + g.Name, "firing " + g.Name}; !slices.Equal(events, want) {
-				a.T.Errorf("events: %q", events)
+				a.T.Errorf("Monitor reports %q, want %q", events, want)
 			}
 		})
 	})
 	withAlerts(t, "consequences", 2, func(a *alerted) {
 		g := a.Last()
-		var n api.NewNetwork
-		a.must(nil, json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
-		a.must(g.API().Gateways.AddNetwork(a.T.Context(), n))
+		a.addLAN(g)
 		time.Sleep(2 * time.Second)
 		a.kill(g)
 		m := a.want(40*time.Second, down(g.Name))[0]
 		all := a.firing(a.Gateways[0])
-		if !strings.Contains(fmt.Sprint(m.Alerts[0].Details), `"lan" is unreachable`) || len(all) != 2 || all[0].Cause != m.ID {
-			a.T.Errorf("%+v\n%+v", m, all)
+		if want := `"lan" is unreachable`; !strings.Contains(fmt.Sprint(m.Alerts[0].Details), want) {
+			a.T.Errorf("the alert has the details %q, want %q", m.Alerts[0].Details, want)
+		}
+		if len(all) != 2 || all[0].Cause != m.ID {
+			a.T.Errorf("the alerts are %+v, want two, the first with the cause %s", all, m.ID)
 		}
 	})
 	if testenv.Long() {
@@ -416,7 +453,7 @@ func TestAlertRules(t *testing.T) {
 			a.must(a.Last().API().Alerts.ChangeAlertRule(a.T.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
 			for _, g := range slices.Concat(a.Gateways, a.Gateways) {
 				if _, err := g.API().Accounts.LoginWithCode(a.T.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
-					a.T.Fatal("logged in")
+					a.T.Fatal("a guessed code has logged in")
 				}
 			}
 			a.want(35*time.Second, about(notify.Firing, "failed-logins", "a", "b", "c"))
@@ -428,7 +465,10 @@ func TestFailingReceivers(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "500 and no answer", 2, func(a *alerted) {
 		at, victim := a.Gateways[0], a.Last()
-		a.with(func() { a.answers["broken"], a.answers["deaf"] = 500, -1 })
+		a.with(func() {
+			a.answers["broken"] = http.StatusInternalServerError
+			a.answers["deaf"] = noAnswer
+		})
 		a.addHook("broken")
 		a.addHook("deaf")
 		a.kill(victim)
@@ -440,10 +480,13 @@ func TestFailingReceivers(t *testing.T) {
 				a.T.Errorf("%q is not in the message and the overview: %s", want, shown)
 			}
 		}
+
+		// The gateway has backed off, and delivers when the receiver works again.
 		a.with(func() {
-			if a.answers["broken"] = 0; a.tries["broken"] > 14 {
-				a.T.Errorf("%d attempts", a.tries["broken"])
+			if got := a.tries["broken"]; got > 14 {
+				a.T.Errorf("the broken receiver has had %d attempts, want at most 14", got)
 			}
+			delete(a.answers, "broken")
 		})
 		a.Wait("the alert arrives late", 2*time.Minute, func() (ok bool) {
 			a.with(func() {
@@ -454,8 +497,11 @@ func TestFailingReceivers(t *testing.T) {
 		a.must(at.API().Alerts.ShowAlert(a.T.Context(), nodetest.Must(at.API().Alerts.ListAlerts(a.T.Context(), api.AlertQuery{}))[0].ID))
 		receivers, _ := at.API().Alerts.ListReceivers(a.T.Context())
 		audit, _ := at.API().Audit.ListAudit(a.T.Context(), api.AuditQuery{})
-		if strings.Contains(fmt.Sprint(shown, receivers, audit), hookSecret) || a.Logged(hookSecret) > 0 {
-			a.T.Error("the webhook's URL is shown")
+		if strings.Contains(fmt.Sprint(shown, receivers, audit), hookSecret) {
+			a.T.Error("the API shows the webhook's URL")
+		}
+		if a.Logged(hookSecret) > 0 {
+			a.T.Error("the log shows the webhook's URL")
 		}
 	})
 }
@@ -463,7 +509,8 @@ func TestFailingReceivers(t *testing.T) {
 func TestChangeReceiver(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "keeps the secret at its address", 1, func(a *alerted) {
-		g, ctx := a.Last(), a.T.Context()
+		g := a.Last()
+		ctx := a.T.Context()
 		a.must(g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
 		if _, err := g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{Kind: api.ToSlack}); err == nil {
 			a.T.Error("another kind was accepted")
@@ -472,17 +519,33 @@ func TestChangeReceiver(t *testing.T) {
 		a.must(g.API().Alerts.TestReceivers(ctx, api.ReceiverTest{}))
 		a.with(func() {
 			if len(a.got["moved"]) == 0 || a.tries["hook"] > 0 {
-				a.T.Errorf("connections by host: %v", a.tries)
+				a.T.Errorf("the connections by host are %v, want a message to the new host and none to the old", a.tries)
 			}
 		})
+
+		// The secret does not follow to another server.
 		changed := nodetest.Must(g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://moved/"), Secret: new(hookSecret)}))
 		_, err := g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://evil/")})
 		receivers := nodetest.Must(g.API().Alerts.ListReceivers(ctx))
-		if r := receivers[0]; err == nil || r.Server != "https://moved" || !r.HasSecret || r.Severity != "critical" {
-			a.T.Errorf("after a new URL without the secret: %+v, error %v", r, err)
+		if err == nil {
+			a.T.Error("a new URL without the secret is accepted")
 		}
-		if strings.Contains(fmt.Sprint(changed, err, receivers, nodetest.Must(g.API().Audit.ListAudit(ctx, api.AuditQuery{}))), hookSecret) || a.Logged(hookSecret) > 0 {
-			a.T.Error("the secret is shown")
+		r := receivers[0]
+		if r.Server != "https://moved" {
+			a.T.Errorf("after the refusal, the server is %s, want https://moved", r.Server)
+		}
+		if !r.HasSecret {
+			a.T.Error("after the refusal, the receiver has no secret")
+		}
+		if r.Severity != "critical" {
+			a.T.Errorf("after the refusal, the severity is %q, want critical", r.Severity)
+		}
+		audit := nodetest.Must(g.API().Audit.ListAudit(ctx, api.AuditQuery{}))
+		if strings.Contains(fmt.Sprint(changed, err, receivers, audit), hookSecret) {
+			a.T.Error("the API shows the secret")
+		}
+		if a.Logged(hookSecret) > 0 {
+			a.T.Error("the log shows the secret")
 		}
 	})
 }
@@ -501,6 +564,7 @@ func (a *alerted) wantListed(q api.DeviceQuery, want ...string) {
 	}
 }
 
+// Devices that fall silent raise an alert only if many do so at once, or if a device is meant to be always on.
 func TestSilence(t *testing.T) {
 	t.Parallel()
 	const limit = 90 * time.Second
@@ -518,11 +582,11 @@ func TestSilence(t *testing.T) {
 		switchOff(a, true, a.Devices...)
 		text := a.want(limit, firing("devices-silent"))[0].Alerts[0].Text
 		if !strings.Contains(text, "5 of 5") || !strings.Contains(text, "10.1.0.0/24") {
-			a.T.Errorf("the alert says %q", text)
+			a.T.Errorf("the alert says %q, want 5 of 5 devices and their network 10.1.0.0/24", text)
 		}
 		a.wantListed(api.DeviceQuery{State: "silent"}, "d1", "d2", "d3", "d4", "d5")
 		if o := nodetest.Must(a.Last().API().Report.Overview(a.T.Context())); o.Alerts != 1 {
-			a.T.Errorf("the overview counts %d alerts", o.Alerts)
+			a.T.Errorf("the overview counts %d alerts, want 1", o.Alerts)
 		}
 		if testenv.Long() {
 			a.want(15 * time.Minute) // the sessions end meanwhile
@@ -564,11 +628,15 @@ func TestSilence(t *testing.T) {
 		for name, want := range map[string]bool{"shop": true, "laptop": false} {
 			events := nodetest.Must(g.API().Activity.History(a.T.Context(), api.HistoryQuery{Of: name})).Events
 			if slices.ContainsFunc(events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFiring }) != want {
-				a.T.Errorf("the history of %s has %+v", name, events)
+				a.T.Errorf("the history of %s is %+v, want an alert in it: %t", name, events, want)
 			}
 		}
-		if o := nodetest.Must(g.API().Report.Overview(a.T.Context())); o.Branches != (api.Presence{Total: 1, Offline: 1}) || o.AlwaysOn != (api.Presence{Total: 1}) {
-			a.T.Errorf("the overview counts %+v and %+v", o.Branches, o.AlwaysOn)
+		o := a.Overview(g)
+		if want := (api.Presence{Total: 1, Offline: 1}); o.Branches != want {
+			a.T.Errorf("the overview counts the branches %+v, want %+v", o.Branches, want)
+		}
+		if want := (api.Presence{Total: 1}); o.AlwaysOn != want {
+			a.T.Errorf("the overview counts the always-on devices %+v, want %+v", o.AlwaysOn, want)
 		}
 		if testenv.Long() {
 			a.want(15 * time.Minute)
@@ -613,7 +681,8 @@ func TestVerdictAlert(t *testing.T) {
 		wantMetric(a, 0)
 	})
 	withAlerts(t, "a network with one exit", 2, func(a *alerted) {
-		ctx, sender := a.T.Context(), a.Gateways[0]
+		ctx := a.T.Context()
+		sender := a.Gateways[0]
 		a.must(sender.API().Alerts.ChangeAlertRule(ctx, rule, api.AlertRuleChange{Wait: new(0)}))
 		prefixes := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		lan := api.NewNetwork{Name: "lan", Prefixes: prefixes, Via: []string{a.Last().Name}}

@@ -30,7 +30,9 @@ func servePage(c *node.Config) { c.Admin = ":7443" }
 
 func withLoginFleet(t *testing.T, name string, gateways int, devices string, test func(loginFleet)) {
 	nodetest.WithFleet(t, name, gateways, 2, func(plain *nodetest.Fleet) {
-		f, ctx, g := loginFleet{plain, plain.Devices[0], plain.Devices[1]}, plain.T.Context(), plain.Gateways[0]
+		f := loginFleet{Fleet: plain, laptop: plain.Devices[0], server: plain.Devices[1]}
+		ctx := f.T.Context()
+		g := f.Gateways[0]
 		nodetest.Must(g.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd", Role: api.RoleUser, Groups: []string{"staff"}}))
 		owner := api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}
 		f.OK(nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}})))
@@ -46,14 +48,18 @@ func withLoginFleet(t *testing.T, name string, gateways int, devices string, tes
 func TestInvitedDeviceIsToldWhereToLogIn(t *testing.T) {
 	t.Parallel()
 	withLoginFleet(t, "by tag", 1, "tag:laptop", func(f loginFleet) {
-		g, ctx := f.Last(), f.T.Context()
+		g := f.Last()
+		ctx := f.T.Context()
 		details := api.Details{Owner: &api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}, Tags: []string{"laptop"}}
 		_, code, _ := strings.Cut(nodetest.Must(g.API().Enrolment.CreateInvitation(ctx, api.NewInvitation{Device: "new", Details: details})).URL, "/invite/")
 		guest := api.WithCaller(ctx, nodetest.Must(g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: code})).Caller)
 		e := nodetest.Must(g.API().Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()}))
 		page := nodetest.Must(g.API().Rulebook.ShowLoginPolicy(ctx)).URL
-		if e.Device.Owner != "anna" || page == "" || !strings.Contains(e.Text, "open "+page+"\n") {
-			f.T.Errorf("the owner is %q, the page is %q, and the file is\n%s", e.Device.Owner, page, e.Text)
+		if e.Device.Owner != "anna" {
+			f.T.Errorf("the owner is %q, want anna", e.Device.Owner)
+		}
+		if page == "" || !strings.Contains(e.Text, "open "+page+"\n") {
+			f.T.Errorf("the file does not name the page %q:\n%s", page, e.Text)
 		}
 		if _, n, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
 			f.T.Errorf("%d devices are locked, want d1 and new: %v", n, err)
@@ -69,8 +75,9 @@ func (f loginFleet) wantOpen(when string, want bool) time.Duration {
 	f.T.Helper()
 	start := time.Now()
 	for f.isOpen() != want {
-		if time.Sleep(10 * time.Millisecond); time.Since(start) > time.Second {
-			f.T.Fatalf("%s: open: %v", when, !want)
+		time.Sleep(10 * time.Millisecond)
+		if time.Since(start) > time.Second {
+			f.T.Fatalf("%s: the laptop reaches the server: %t, want %t within 1s", when, !want, want)
 		}
 	}
 	took := time.Since(start)
@@ -95,17 +102,19 @@ func (f loginFleet) asAnna(at *nodetest.Gateway) context.Context {
 // unlock logs in for the laptop, and returns the end of the login.
 func (f loginFleet) unlock(at *nodetest.Gateway) time.Time {
 	f.T.Helper()
-	anna, start := f.asAnna(at), time.Now()
+	anna := f.asAnna(at)
+	start := time.Now()
 	until := *nodetest.Must(at.API().Fleet.LogInDevice(anna, "d1")).Until
 	f.wantOpen("after a login", true)
 	if took := time.Since(start); took > time.Second {
-		f.T.Errorf("opened after %v", took)
+		f.T.Errorf("the device is unlocked after %v, want at most 1s", took)
 	} else {
 		f.T.Logf("opened after %v", took)
 	}
 	return until
 }
 
+// wantEnd checks that the laptop is unlocked until the given time, and locked afterwards.
 func (f loginFleet) wantEnd(until time.Time) {
 	f.T.Helper()
 	time.Sleep(time.Until(until) - 100*time.Millisecond)
@@ -152,7 +161,8 @@ func TestDeviceLogin(t *testing.T) {
 	}
 
 	withLoginFleet(t, "needs the owner's explicit and recent request", 1, "group:staff", func(f loginFleet) {
-		g, admin := f.Gateways[0], f.T.Context()
+		g := f.Gateways[0]
+		admin := f.T.Context()
 		page := g.Addr.String() + ":tcp/7443"
 		if v := nodetest.Must(g.API().Rulebook.TestRules(admin, api.RuleTest{From: "d1", To: page})); !v.Allowed {
 			f.T.Errorf("the page is closed: %+v", v)
@@ -161,8 +171,10 @@ func TestDeviceLogin(t *testing.T) {
 			f.T.Errorf("the page is open to other devices: %+v", v)
 		}
 		rows := fmt.Sprint(nodetest.Must(g.API().Rulebook.ListAccess(admin, api.AccessQuery{From: "d1"})))
-		if !strings.Contains(rows, "between devices but blocked until") || !strings.Contains(rows, "may always reach the web page") {
-			f.T.Errorf("the access table of a locked device: %s", rows)
+		for _, want := range []string{"between devices but blocked until", "may always reach the web page"} {
+			if !strings.Contains(rows, want) {
+				f.T.Errorf("the access table of a locked device lacks %q: %s", want, rows)
+			}
 		}
 		anna := f.asAnna(g)
 		f.staysLocked("after a login to the page")
@@ -172,7 +184,7 @@ func TestDeviceLogin(t *testing.T) {
 		wantRefused := func(ctx context.Context, says string) {
 			f.T.Helper()
 			if _, err := g.API().Fleet.LogInDevice(ctx, "d1"); !nodetest.Refused(err, says) {
-				f.T.Errorf("got %v, want %q", err, says)
+				f.T.Errorf("LogInDevice = %v, want %q", err, says)
 			}
 		}
 		wantRefused(api.WithCaller(admin, ben.Caller), "no device of yours")
@@ -191,13 +203,17 @@ func TestDeviceLogin(t *testing.T) {
 		private, e := f.Enrol(g, "d4")
 		f.OK(nodetest.ErrorOf(g.API().Fleet.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"d4"}, Tag: []string{"laptop"}})))
 		d := f.Connect(4, private, e, g)
-		if d.Ping(f.server.Inner, time.Second) || !d.Ping(nodetest.Inner, time.Second) {
-			f.T.Error("the device is not locked, or has no session")
+		if d.Ping(f.server.Inner, time.Second) {
+			f.T.Error("the new device reaches the server without a login")
+		}
+		if !d.Ping(nodetest.Inner, time.Second) {
+			f.T.Error("the new device has no session")
 		}
 	})
 
 	withLoginFleet(t, "is revoked", 2, "tag:laptop", func(f loginFleet) {
-		g, admin := f.other(), f.T.Context()
+		g := f.other()
+		admin := f.T.Context()
 		f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "d2:22", Expect: api.Allow}}}) // holds while locked
 		f.unlock(g)
 		f.OK(g.API().Fleet.LogOutDevice(f.asAnna(g), "d1"))
@@ -212,26 +228,31 @@ func TestDeviceLogin(t *testing.T) {
 			nodetest.Must(g.API().Accounts.ChangeUser(admin, "anna", api.UserChange{Disabled: &disabled}))
 			time.Sleep(time.Second)
 		}
-		if d := nodetest.Must(g.API().Fleet.ShowDevice(admin, "d1")); !d.Enabled || d.Login.Until != nil {
-			f.T.Errorf("after the owner was disabled and enabled: %+v, %+v", d, d.Login)
+		d := nodetest.Must(g.API().Fleet.ShowDevice(admin, "d1"))
+		if !d.Enabled {
+			f.T.Error("after its owner was disabled and enabled, the device is disabled")
+		}
+		if d.Login.Until != nil {
+			f.T.Errorf("after its owner was disabled and enabled, the device is unlocked until %v, want locked", d.Login.Until)
 		}
 	})
 
 	withLoginFleet(t, "cannot be evaded by an operator", 1, "tag:laptop", func(f loginFleet) {
-		g, admin := f.Gateways[0], f.T.Context()
+		g := f.Gateways[0]
+		admin := f.T.Context()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		change := func(ctx context.Context, c api.DetailChange) error {
 			c.Devices = []string{"d1"}
 			return nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, c))
 		}
-		for _, c := range []api.DetailChange{
-			{Untag: []string{"laptop"}},
-			{Details: api.Details{Tags: []string{"other"}}},
-			{Details: api.Details{Owner: &api.Owner{}}},
-			{Details: api.Details{Owner: &api.Owner{ID: strings.Repeat("0", 32), Name: "olga"}}},
+		for name, c := range map[string]api.DetailChange{
+			"remove the tag":    {Untag: []string{"laptop"}},
+			"replace the tags":  {Details: api.Details{Tags: []string{"other"}}},
+			"remove the owner":  {Details: api.Details{Owner: &api.Owner{}}},
+			"replace the owner": {Details: api.Details{Owner: &api.Owner{ID: strings.Repeat("0", 32), Name: "olga"}}},
 		} {
 			if e, ok := errors.AsType[*fault.Error](change(operator, c)); !ok || e.Code != fault.Forbidden {
-				f.T.Errorf("%+v: %v", c, e)
+				f.T.Errorf("%s as an operator: SetDetails = %v, want the code forbidden", name, e)
 			}
 		}
 		f.OK(change(operator, api.DetailChange{Tag: []string{"other"}}))
@@ -239,7 +260,7 @@ func TestDeviceLogin(t *testing.T) {
 		f.OK(change(admin, api.DetailChange{Details: api.Details{Owner: &api.Owner{}}}))
 		f.wantOpen("without an owner", false)
 		if _, err := g.API().Rulebook.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:other", Lifetime: 60}); !nodetest.Refused(err, "without an owner") {
-			f.T.Errorf("a requirement that nobody can meet: %v", err)
+			f.T.Errorf("RequireLogin for a device without an owner = %v, want a refusal", err)
 		}
 		nodetest.Must(g.API().Rulebook.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:laptop"}))
 		f.wantOpen("after the requirement was removed", true)
@@ -247,27 +268,29 @@ func TestDeviceLogin(t *testing.T) {
 
 	if testenv.Long() {
 		withLoginFleet(t, "ends with the eviction of its gateway", 2, "tag:laptop", func(f loginFleet) {
-			owner, evicted := f.laptop.At(f.T, f.Gateways...), f.other()
+			owner := f.laptop.At(f.T, f.Gateways...)
+			evicted := f.other()
 			f.unlock(evicted)
 			nodetest.Must(owner.API().Trust.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
 			_ = evicted.Failure(time.Minute)
 			f.Wait("the server is served", 30*time.Second, func() bool { return f.server.Ping(nodetest.Inner, 50*time.Millisecond) })
 			if d := nodetest.Must(owner.API().Fleet.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
-				f.T.Errorf("%+v", d.Login)
+				f.T.Errorf("after the eviction, the device is unlocked until %v, want locked", d.Login.Until)
 			}
 			f.wantOpen("after the eviction", false)
 		})
 	}
 }
 
-// loggedIn reports at which gateways a device is unlocked.
-func (c *company) loggedIn(device string) (gateways string) {
+// loggedIn returns the names of the gateways at which a device is unlocked, separated by spaces.
+func (c *company) loggedIn(device string) string {
+	var names []string
 	for _, g := range c.gateways {
 		if nodetest.Must(g.API().Fleet.ShowDevice(c.t.Context(), device)).Login.Until != nil {
-			gateways += g.Name
+			names = append(names, g.Name)
 		}
 	}
-	return gateways
+	return strings.Join(names, " ")
 }
 
 func (c *company) requireLogin(device string, lifetime time.Duration) {
@@ -288,16 +311,18 @@ func TestDeviceLoginWithLDAP(t *testing.T) {
 		}
 		want := func(when, oscar, ursula string) {
 			c.t.Helper()
-			if o, u := c.loggedIn("oscar.pc"), c.loggedIn("ursula.pc"); o != oscar || u != ursula {
-				c.t.Errorf("%s: oscar is logged in at %q, ursula at %q", when, o, u)
+			for device, want := range map[string]string{"oscar.pc": oscar, "ursula.pc": ursula} {
+				if got := c.loggedIn(device); got != want {
+					c.t.Errorf("%s: %s is unlocked at the gateways %q, want %q", when, device, got, want)
+				}
 			}
 		}
 		s.Disable(c.t, "oscar")
 		c.nextRound()
-		want("oscar is disabled", "", "ab")
+		want("oscar is disabled", "", "a b")
 		s.Stop()
 		c.nextRound()
-		want("the directory is down", "", "ab")
+		want("the directory is down", "", "a b")
 		c.nextRound()
 		want("the login has ended", "", "")
 		_, err := c.logIn("ursula", directorytest.Password)
@@ -323,7 +348,8 @@ func TestDeviceLoginWithOpenID(t *testing.T) {
 		_, e := nodetest.AddOwnDevice(c.t, g, logIn(""), "pc")
 		c.requireLogin(e.Device.Name, time.Hour)
 		nodetest.Must(g.API().Fleet.LogInDevice(api.WithCaller(c.t.Context(), logIn("60").Caller), e.Device.Name))
-		if c.nextRound(); c.loggedIn(e.Device.Name) != "a" {
+		c.nextRound()
+		if c.loggedIn(e.Device.Name) != "a" {
 			c.t.Error("the recheck has locked the device")
 		}
 	})
@@ -336,8 +362,9 @@ func TestOldLoginAddsNoDevice(t *testing.T) {
 		old := f.asAnna(g)
 		g.Skew(6 * time.Minute)
 		_, err := g.API().Fleet.AddOwnDevice(old, api.NewOwnDevice{Name: "thief", PublicKey: nodetest.NewPublicKey()})
-		if !nodetest.Refused(err, "from the last 5 minutes") || !nodetest.Must(g.API().Fleet.ListOwnDevices(old)).LogInToAdd {
-			f.T.Errorf("with an old login: %v", err)
+		f.WantRefusal(err, "from the last 5 minutes")
+		if !nodetest.Must(g.API().Fleet.ListOwnDevices(old)).LogInToAdd {
+			f.T.Error("with an old login, LogInToAdd = false, want true")
 		}
 		nodetest.Must(g.API().Fleet.AddOwnDevice(f.asAnna(g), api.NewOwnDevice{Name: "phone", PublicKey: nodetest.NewPublicKey()}))
 		nodetest.Must(g.API().Rulebook.RequireLogin(f.T.Context(), api.LoginRequirementChange{Devices: "tag:laptop"}))

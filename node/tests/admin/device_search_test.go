@@ -18,7 +18,8 @@ func TestSearchConnectedDevices(t *testing.T) {
 	t.Parallel()
 	sorted := func(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Sort: s}} }
 	nodetest.WithFleet(t, "queries", 2, 0, func(f *nodetest.Fleet) {
-		a, b, ctx := f.Gateways[0], f.Last(), f.T.Context()
+		a, b := f.Gateways[0], f.Last()
+		ctx := f.T.Context()
 		f.Search(a, api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, details map[string]string) api.Device {
 			_, public := vpntest.NewKey()
@@ -39,9 +40,7 @@ func TestSearchConnectedDevices(t *testing.T) {
 		phone := f.RepliesWithin(time.Second, f.Device(1, "phone", a, a, nodetest.NewFile))
 		time.Sleep(2 * time.Second)
 		laptop := f.RepliesWithin(time.Second, f.Device(2, "laptop", a, b, nodetest.NewFile))
-		if got := f.Search(a, api.DeviceQuery{State: "connected"}); got != "laptop phone" {
-			f.T.Errorf("connected: %q", got)
-		}
+		wantFound(f, api.DeviceQuery{State: "connected"}, "laptop phone")
 		for range 20 {
 			f.RepliesWithin(time.Second, phone)
 		}
@@ -55,24 +54,32 @@ func TestSearchConnectedDevices(t *testing.T) {
 			{State: "problems"}:       "intern",
 			{Gateway: "b"}:            "laptop",
 		} {
-			if got := f.Search(a, q); got != want {
-				f.T.Errorf("%+v finds %q, want %q", q, got, want)
-			}
+			wantFound(f, q, want)
 		}
+
+		// Search, show and list say the same about each device.
 		found, _, _ := a.API().Fleet.SearchDevices(ctx, api.DeviceQuery{})
 		listed, _ := b.API().Fleet.ListDevices(ctx)
 		for i, d := range found {
-			if shown, _ := a.API().Fleet.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) || !reflect.DeepEqual(d, listed[i]) {
-				f.T.Errorf("found %+v\nshown %+v\nlisted %+v", d, shown, listed[i])
+			if shown, _ := a.API().Fleet.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) {
+				f.T.Errorf("SearchDevices has %+v\nShowDevice has %+v", d, shown)
+			}
+			if !reflect.DeepEqual(d, listed[i]) {
+				f.T.Errorf("SearchDevices has %+v\nListDevices has %+v", d, listed[i])
 			}
 		}
 
+		// A failover starts the time since which the device is at its gateway anew.
 		connected := f.Shown(a, laptop).Since
 		b.Kill()
 		time.Sleep(time.Second)
 		f.RepliesWithin(time.Second, laptop)
-		if moved := f.Shown(a, laptop).Since; connected == nil || moved == nil || moved.Sub(*connected) < 10*time.Second {
-			f.T.Errorf("since %v, then since %v", connected, moved)
+		moved := f.Shown(a, laptop).Since
+		if connected == nil || moved == nil {
+			f.T.Fatalf("Since = %v before the failover and %v after it, want two times", connected, moved)
+		}
+		if later := moved.Sub(*connected); later < 10*time.Second {
+			f.T.Errorf("the failover has advanced Since by %v, want at least 10s", later)
 		}
 	})
 	nodetest.WithFleet(t, "conflicts", 2, 0, func(f *nodetest.Fleet) {
@@ -88,19 +95,23 @@ func TestSearchConnectedDevices(t *testing.T) {
 		all, _ := a.API().Conflicts.ListConflicts(f.T.Context())
 		shown, _ := a.API().Fleet.ShowDevice(f.T.Context(), e.Device.ID)
 		i := slices.IndexFunc(all, func(c api.Conflict) bool { return c.Reason == "same name" })
-		if i < 0 || !slices.Contains(shown.Conflicts, all[i].ID) || f.Overview(a).Conflicts != len(all) {
-			f.T.Errorf("%+v of %+v", shown, all)
+		if i < 0 {
+			f.T.Fatalf("the conflicts are %+v, want one about the same name", all)
 		}
-		if got := f.Search(a, api.DeviceQuery{State: "problems"}); got != "twofold twofold" {
-			f.T.Errorf("problems: %q", got)
+		if !slices.Contains(shown.Conflicts, all[i].ID) {
+			f.T.Errorf("the device has the conflicts %v, want %s among them", shown.Conflicts, all[i].ID)
 		}
+		if got := f.Overview(a).Conflicts; got != len(all) {
+			f.T.Errorf("the overview counts %d conflicts, want %d", got, len(all))
+		}
+		wantFound(f, api.DeviceQuery{State: "problems"}, "twofold twofold")
 	})
 }
 
 func wantFound(f *nodetest.Fleet, q api.DeviceQuery, want string) {
 	f.T.Helper()
 	if got := f.Search(f.Gateways[0], q); got != want {
-		f.T.Errorf("%+v finds %q, want %q", q, got, want)
+		f.T.Errorf("SearchDevices(%+v) = %q, want %q", q, got, want)
 	}
 }
 
@@ -113,14 +124,22 @@ func TestSelectConnectedDevices(t *testing.T) {
 	all := &api.DeviceQuery{Page: api.Page{Search: "*"}}
 
 	nodetest.WithFleet(t, "filters and the rate", 1, 1, func(f *nodetest.Fleet) {
-		g, ctx, ownerID := f.Gateways[0], f.T.Context(), strings.Repeat("0", 32)
+		g := f.Gateways[0]
+		ctx := f.T.Context()
+		ownerID := strings.Repeat("0", 32)
 		addTagged(f, "till", "shop")
 		addTagged(f, "laptop", "shops")
 		nodetest.Must(g.API().Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{ID: ownerID, Name: "anna"}}}))
 		f.ChangeGateway(g, api.GatewayChange{Site: new("north")})
 		for q, want := range map[api.DeviceQuery]string{
-			{Tag: "shop"}: "till", {Owner: ownerID}: "laptop", {Owner: "anna"}: "laptop", {Site: "north"}: "d1", {Site: "south"}: "",
-			{Seen: "1h"}: "d1", {NotSeen: "1h"}: "laptop till", {Page: api.Page{Search: "*l"}}: "till",
+			{Tag: "shop"}:                  "till",
+			{Owner: ownerID}:               "laptop",
+			{Owner: "anna"}:                "laptop",
+			{Site: "north"}:                "d1",
+			{Site: "south"}:                "",
+			{Seen: "1h"}:                   "d1",
+			{NotSeen: "1h"}:                "laptop till",
+			{Page: api.Page{Search: "*l"}}: "till",
 		} {
 			wantFound(f, q, want)
 		}
@@ -129,8 +148,12 @@ func TestSelectConnectedDevices(t *testing.T) {
 		}
 		time.Sleep(2 * time.Second)
 		busiest, _, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
-		if f.OK(err); busiest[0].Rate == nil || busiest[0].Rate.Rx == 0 || busiest[1].Rate != nil {
-			f.T.Errorf("by rate: %+v", busiest)
+		f.OK(err)
+		if rate := busiest[0].Rate; rate == nil || rate.Rx == 0 {
+			f.T.Errorf("the busiest device has the rate %+v, want received bytes", rate)
+		}
+		if rate := busiest[1].Rate; rate != nil {
+			f.T.Errorf("a device that is not connected has the rate %+v, want none", rate)
 		}
 		nodetest.Must(g.API().Fleet.SetDetails(ctx, api.DetailChange{Filter: all, Except: []string{"tag:shop"}, Enabled: new(false)}))
 		wantFound(f, api.DeviceQuery{State: "disabled"}, "d1 laptop")

@@ -45,7 +45,7 @@ func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archi
 	answer := httptest.NewRecorder()
 	g.Node.Components().Control.ServeHTTP(answer, httptest.NewRequestWithContext(t.Context(), http.MethodGet, target, nil))
 	if answer.Code != http.StatusOK {
-		t.Fatalf("%d %s", answer.Code, answer.Body)
+		t.Fatalf("GET %s = %d %s, want 200", target, answer.Code, answer.Body)
 	}
 	var a api.Archive
 	if err := json.Unmarshal(answer.Body.Bytes(), &a); err != nil {
@@ -62,8 +62,11 @@ func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archi
 			t.Fatal(err)
 		}
 		b, err := io.ReadAll(r)
-		if err != nil || (path.Ext(f.Name) == ".json" && !json.Valid(b)) {
-			t.Fatalf("%s: %v\n%s", f.Name, err, b)
+		if err != nil {
+			t.Fatalf("read %s: %v", f.Name, err)
+		}
+		if path.Ext(f.Name) == ".json" && !json.Valid(b) {
+			t.Fatalf("%s is not JSON:\n%s", f.Name, b)
 		}
 		files[strings.TrimPrefix(f.Name, "gatemesh-diagnostics/")] = string(b)
 	}
@@ -82,7 +85,7 @@ func formsOf(secret string) []string {
 	return all
 }
 
-// leaks returns which of the secrets the files have, and where. Half of one counts.
+// leaks returns, for each kind of secret that occurs in the files, the name of such a file. Half of a secret counts.
 func leaks(secrets, files map[string]string) map[string]string {
 	found := map[string]string{}
 	for kind, secret := range secrets {
@@ -101,7 +104,7 @@ func leaks(secrets, files map[string]string) map[string]string {
 type planted struct {
 	*nodetest.Fleet
 	secrets map[string]string // by kind
-	typed   []string          // kinds that no gateway keeps, and that have no form by which they could be told
+	typed   []string          // kinds that people type: no gateway keeps them, and their form does not mark them as secrets
 }
 
 func (p *planted) must(errs ...error) {
@@ -119,7 +122,9 @@ func (p *planted) start() {
 	cert, key := directorytest.Certificate(p.T, "127.0.0.1")
 	block, _ := pem.Decode(key)
 	p.must(os.WriteFile(pair, append(cert, key...), 0o600))
-	p.secrets["preshared key"], p.secrets["hook"], p.secrets["TLS key"] = psk, hook, string(block.Bytes)
+	p.secrets["preshared key"] = psk
+	p.secrets["hook"] = hook
+	p.secrets["TLS key"] = string(block.Bytes)
 	p.secrets["device's key"] = string(server.clients[0][:])
 	noReceivers := func(c *node.Config) {
 		c.DialAlerts = func(_ context.Context, _, to string) (net.Conn, error) { return nil, errors.New("no way to " + to) }
@@ -129,7 +134,9 @@ func (p *planted) start() {
 	}
 	p.Gateways[0].Start(noReceivers, server.atStart, nodetest.WithVirtual, defaultAdminPort, func(c *node.Config) {
 		c.VirtualHook = []string{"sh", "-c", `echo "bad login $0" >&2; false`, "--password=" + hook}
-		c.AdminCert, c.AdminKey, c.Public = pair, pair, "vpn.kranich-gmbh.de:51820"
+		c.AdminCert = pair
+		c.AdminKey = pair
+		c.Public = "vpn.kranich-gmbh.de:51820"
 	})
 	p.WaitReady(15*time.Second, p.Gateways[0])
 	p.Gateways[1].Start(noReceivers, defaultAdminPort, func(c *node.Config) { c.Public = "93.184.216.34:51820" })
@@ -138,7 +145,8 @@ func (p *planted) start() {
 }
 
 func (p *planted) plantKeys() {
-	a, ctx := p.Gateways[0], p.T.Context()
+	a := p.Gateways[0]
+	ctx := p.T.Context()
 	store := a.Store()
 	for _, kind := range []string{"gossip", "cluster", "wireguard", ""} { // the replaced keys count, too
 		ring := store.Keyring()
@@ -158,17 +166,21 @@ func (p *planted) plantKeys() {
 		identity, failure := datadir.Identity(g.Dir())
 		p.must(failure)
 		own, _ := datadir.GatewayKey(identity)
-		p.secrets["identity of "+g.Name], p.secrets["gateway key of "+g.Name] = string(identity.Seed()), string(own[:])
+		p.secrets["identity of "+g.Name] = string(identity.Seed())
+		p.secrets["gateway key of "+g.Name] = string(own[:])
 	}
 	token, err2 := a.API().Trust.CreateToken(ctx, api.NewJoinToken{Label: "for Ottilie"})
 	code, err3 := a.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{})
 	p.must(err, err2, err3)
-	p.secrets["join token"], p.secrets["adoption code"] = token.Secret, code.Code
+	p.secrets["join token"] = token.Secret
+	p.secrets["adoption code"] = code.Code
 }
 
 func (p *planted) plantAccounts() {
-	const password, passphrase = "Wq7 zebra Lk29 mulch", "Yv3-quince-Hd84-tarmac"
-	a, ctx := p.Gateways[0], api.WithCaller(p.T.Context(), api.Caller{Address: netip.MustParseAddr("198.51.100.77"), Origin: "https://a"})
+	const password = "Wq7 zebra Lk29 mulch"
+	const passphrase = "Yv3-quince-Hd84-tarmac"
+	a := p.Gateways[0]
+	ctx := api.WithCaller(p.T.Context(), api.Caller{Address: netip.MustParseAddr("198.51.100.77"), Origin: "https://a"})
 	setup, err := a.API().Accounts.SetupLink(ctx)
 	_, err2 := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "ottilie", Role: api.RoleAdmin, Password: password})
 	login, err3 := a.API().Accounts.Login(ctx, api.Credentials{Name: "ottilie", Password: password})
@@ -191,16 +203,26 @@ func (p *planted) plantAccounts() {
 	_, err4 := a.API().Accounts.SetDirectory(cluster.WithActor(ctx, cluster.Actor{Name: "root"}), d)
 	p.must(err, err2, err3, err4)
 	maps.Copy(p.secrets, map[string]string{
-		"password": password, "password hash": user.Verifier, "TOTP": second.Secret, "login": login.Token, "API token": token.Secret,
-		"setup link": path.Base(setup.URL), "invitation": path.Base(invitation.URL), "passphrase": passphrase,
-		"bind password": d.LDAP.BindPassword, "client secret": d.OIDC.ClientSecret,
+		"password":      password,
+		"password hash": user.Verifier,
+		"TOTP":          second.Secret,
+		"login":         login.Token,
+		"API token":     token.Secret,
+		"setup link":    path.Base(setup.URL),
+		"invitation":    path.Base(invitation.URL),
+		"passphrase":    passphrase,
+		"bind password": d.LDAP.BindPassword,
+		"client secret": d.OIDC.ClientSecret,
 	})
 	p.typed = append(p.typed, "password", "passphrase", "recovery code")
 }
 
 func (p *planted) plantReceivers() {
-	a, ctx := p.Gateways[0], p.T.Context()
-	p.secrets["mail password"], p.secrets["webhook path"], p.secrets["webhook query"] = "Ns5 mail Gk72 vvq", "Pz40hookWm83xTc", "Ld27sigBv90yQe"
+	a := p.Gateways[0]
+	ctx := p.T.Context()
+	p.secrets["mail password"] = "Ns5 mail Gk72 vvq"
+	p.secrets["webhook path"] = "Pz40hookWm83xTc"
+	p.secrets["webhook query"] = "Ld27sigBv90yQe"
 	_, err := a.API().Alerts.AddReceiver(ctx, api.NewReceiver{
 		Name: "mail-ottilie", Kind: api.ToEmail, URL: "smtp://kranichmail", User: "ottilie2", Secret: p.secrets["mail password"],
 		From: "vpn@kranich-gmbh.de", To: []string{"leopold@kranich-gmbh.de"},
@@ -212,14 +234,16 @@ func (p *planted) plantReceivers() {
 	p.must(err, err2, err3)
 }
 
-// plantNames leaves what is no secret, and not for the public either.
+// plantNames adds personal data: names and addresses that are no secrets, but that an archive hides by default.
 func (p *planted) plantNames() {
-	a, ctx := p.Gateways[1], p.T.Context()
+	a := p.Gateways[1]
+	ctx := p.T.Context()
 	p.Enrol(a, "ottilie-phone")
 	p.Enrol(a, "leopold-laptop")
 	_, err := a.API().Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "leopold-laptop", To: "151.101.0.0/16", Note: "Leopold is on leave"}}})
 	p.must(err, a.API().Fleet.RemoveDevice(ctx, "leopold-laptop"))
-	store, log := a.Store(), a.Node.Components().Log
+	store := a.Store()
+	log := a.Node.Components().Log
 	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
 	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: model.Key{9}})
 	p.must(err, store.ChangeDevices(root, []model.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
@@ -278,29 +302,42 @@ func TestDiagnosticsHaveNoSecrets(t *testing.T) {
 		_, _ = p.Gateways[0].API().Accounts.Login(t.Context(), api.Credentials{Name: p.secrets["password"], Password: p.secrets["passphrase"]})
 
 		for kind, secret := range p.secrets { // or else the search proves nothing
-			if p.Logged(formsOf(secret)[1]) == 0 || len(leaks(map[string]string{kind: secret}, map[string]string{"": "a" + secret})) == 0 {
-				t.Errorf("%s was not logged, or would not be found", kind)
+			if p.Logged(hex.EncodeToString([]byte(secret))) == 0 {
+				t.Errorf("the %s was not logged", kind)
+			}
+			if len(leaks(map[string]string{kind: secret}, map[string]string{"": "a" + secret})) == 0 {
+				t.Errorf("leaks would not find the %s", kind)
 			}
 		}
 		personal := []string{"ottilie", "leopold", "kunigunde", "kranich", "93.184.216.34", "2a01:4f8", "198.51.100.77", "151.101."}
 		for _, keepNames := range []bool{false, true} {
 			a, files := diagnosticsAt(t, p.Gateways[1], keepNames)
-			if files["listing"] = a.Listing(); strings.Contains(a.Listing(), "missing") {
-				t.Error(a.Listing())
+			files["listing"] = a.Listing()
+			if strings.Contains(a.Listing(), "missing") {
+				t.Errorf("the archive is incomplete:\n%s", a.Listing())
 			}
 			for kind, file := range leaks(p.secrets, files) {
 				t.Errorf("keep names %v: %s is in %s", keepNames, kind, file)
 			}
 			all := strings.ToLower(strings.Join(slices.Collect(maps.Values(files)), "\n"))
 			for _, word := range personal {
-				if i := strings.Index(all, word); i >= 0 != keepNames {
-					t.Errorf("keep names %v, but %s: %q", keepNames, word, all[max(0, i-80):i+80])
+				switch i := strings.Index(all, word); {
+				case keepNames && i < 0:
+					t.Errorf("the archive with names lacks %q", word)
+				case !keepNames && i >= 0:
+					t.Errorf("the archive without names has %q in %.160q", word, all[max(0, i-80):])
 				}
 			}
 			for file, text := range map[string]string{
-				"berlin/log.txt": "the hook for virtual address", "rome/log.txt": "WARN careless", "paris/log.txt": "10.1.2.3:25",
-				"rome/status.json": `"gateway": "rome"`, "rome/goroutines.txt": "gatemesh/mesh.", "berlin/doctor.json": `"name": "disk"`,
-				"rome/metrics.txt": `="berlin"`, "rome/history.json": `"kind": "started"`, "paris/alerts.json": `"kind": "slack"`,
+				"berlin/log.txt":      "the hook for virtual address",
+				"berlin/doctor.json":  `"name": "disk"`,
+				"paris/log.txt":       "10.1.2.3:25",
+				"paris/alerts.json":   `"kind": "slack"`,
+				"rome/log.txt":        "WARN careless",
+				"rome/status.json":    `"gateway": "rome"`,
+				"rome/goroutines.txt": "gatemesh/mesh.",
+				"rome/metrics.txt":    `="berlin"`,
+				"rome/history.json":   `"kind": "started"`,
 			} {
 				if !strings.Contains(files[file], text) {
 					t.Errorf("%s lacks %q:\n%.2000s", file, text, files[file])
@@ -316,16 +353,22 @@ func TestDiagnosticsOfABrokenCluster(t *testing.T) {
 	nodetest.WithFleet(t, "one is dead", 3, 0, func(f *nodetest.Fleet) {
 		f.Gateways[1].Kill()
 		a, files := diagnosticsAt(f.T, f.Gateways[0], false)
-		if !strings.Contains(files["README.txt"], "b/ is missing: it is not connected") || files["c/engine.json"] == "" {
-			f.T.Error(a.Listing())
+		if want := "b/ is missing: it is not connected"; !strings.Contains(files["README.txt"], want) {
+			f.T.Errorf("README.txt lacks %q:\n%s", want, files["README.txt"])
+		}
+		if files["c/engine.json"] == "" {
+			f.T.Errorf("the archive lacks c/engine.json:\n%s", a.Listing())
 		}
 
 		lone := f.Gateway(4, "d")
 		lone.Start(func(c *node.Config) { c.Join = f.Gateways[1].Addr.String() })
 		time.Sleep(20 * time.Second)
 		a, files = diagnosticsAt(f.T, lone, false)
-		if !strings.Contains(files["d/log.txt"], "cannot join the cluster yet") || !strings.Contains(a.Listing(), "the gateway is still starting") {
-			f.T.Error(a.Listing(), files["d/log.txt"])
+		if want := "cannot join the cluster yet"; !strings.Contains(files["d/log.txt"], want) {
+			f.T.Errorf("d/log.txt lacks %q:\n%s", want, files["d/log.txt"])
+		}
+		if want := "the gateway is still starting"; !strings.Contains(a.Listing(), want) {
+			f.T.Errorf("the listing lacks %q:\n%s", want, a.Listing())
 		}
 	})
 }

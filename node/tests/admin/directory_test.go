@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -39,7 +38,7 @@ func withCompany(t *testing.T, gateways int, d api.Directory, test func(*company
 	synctest.Test(t, func(t *testing.T) {
 		c := &company{World: nodetest.New(t, 12), t: t}
 		c.browser = api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1"), Origin: pageOrigin})
-		time.Sleep(4 * time.Minute)
+		time.Sleep(4 * time.Minute) // rechecks run at multiples of five minutes
 		for i := range gateways {
 			c.gateways = append(c.gateways, c.Gateway(i+1, string(rune('a'+i))))
 			c.gateways[i].Start()
@@ -78,11 +77,12 @@ func (c *company) logInAll(names ...string) (all []api.NewLogin) {
 	return all
 }
 
+// nextRound waits until the gateways have rechecked their people with the directory.
 func (c *company) nextRound() {
 	time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + 2*time.Second)))
 }
 
-// wantRoles checks logins at every gateway; "" is one that has ended.
+// wantRoles checks the role of each login at every gateway. The role "" means that the login has ended.
 func (c *company) wantRoles(logins []api.NewLogin, want ...string) {
 	c.t.Helper()
 	for _, g := range c.gateways {
@@ -97,7 +97,7 @@ func (c *company) wantRoles(logins []api.NewLogin, want ...string) {
 func (c *company) wantRefusal(err error, code fault.Code, text string) {
 	c.t.Helper()
 	if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != code || !strings.Contains(e.Message, text) {
-		c.t.Errorf("got %v; want %s, %q", err, code, text)
+		c.t.Errorf("the error is %v, want the code %s and the text %q", err, code, text)
 	}
 }
 
@@ -113,7 +113,7 @@ func (c *company) sent(answer any, err error) string {
 func (c *company) wantStatus(g *nodetest.Gateway, text string, want bool) {
 	c.t.Helper()
 	if s := c.sent(g.Status(c.t.Context())); strings.Contains(s, text) != want {
-		c.t.Errorf("%q in the status of %s is not %v: %s", text, g.Name, want, s)
+		c.t.Errorf("the status of %s contains %q: %t, want %t\n%s", g.Name, text, !want, want, s)
 	}
 }
 
@@ -122,9 +122,10 @@ func TestLDAPLogins(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
-		t, a, b := c.t, c.gateways[0], c.gateways[1]
+		t := c.t
+		a, b := c.gateways[0], c.gateways[1]
 		if m, err := b.API().Accounts.LoginMethods(t.Context()); err != nil || m != (api.LoginMethods{LDAP: true}) {
-			t.Errorf("%+v, %v", m, err)
+			t.Errorf("LoginMethods = %+v, %v, want only LDAP", m, err)
 		}
 		logins := c.logInAll("alice", "oscar", "vera", "ursula")
 		c.wantRoles(logins, "admin", "operator", "viewer", "user")
@@ -146,7 +147,8 @@ func TestLDAPLogins(t *testing.T) {
 
 		// Settings count at once, and a login that they have ended does not come back.
 		changed := s.Settings
-		changed.BindPassword, changed.Groups = "", maps.Clone(changed.Groups)
+		changed.BindPassword = "" // keeps the stored password
+		changed.Groups = maps.Clone(changed.Groups)
 		changed.Groups[directorytest.DN("vpn-admins")] = api.RoleViewer
 		delete(changed.Groups, directorytest.DN("vpn-users"))
 		c.setDirectory(b, api.Directory{LDAP: &changed})
@@ -171,7 +173,8 @@ func TestUsersNeedNoDirectory(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
-		t, a := c.t, c.gateways[0]
+		t := c.t
+		a := c.gateways[0]
 		_, err := a.API().Accounts.AddUser(t.Context(), api.NewUser{Name: "vera", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		c.must(err)
 		_, err = c.logIn("vera", directorytest.Password)
@@ -218,7 +221,8 @@ func TestOpenIDLogins(t *testing.T) {
 	t.Parallel()
 	p := directorytest.OpenID(t, pageOrigin)
 	withCompany(t, 2, api.Directory{OIDC: &p.Settings}, func(c *company) {
-		t, a, b := c.t, c.gateways[0], c.gateways[1]
+		t := c.t
+		a, b := c.gateways[0], c.gateways[1]
 		var logins []api.NewLogin
 		for _, name := range []string{"alice", "oscar", "vera", "ursula"} {
 			start, err := a.API().Accounts.BeginOpenID(c.browser)
@@ -238,6 +242,7 @@ func TestOpenIDLogins(t *testing.T) {
 	})
 }
 
+// A directory's secrets never follow it to another server, are never shown, and end with an eviction.
 func TestDirectorySecrets(t *testing.T) {
 	t.Parallel()
 	settings := func(host string) api.Directory {
@@ -247,7 +252,8 @@ func TestDirectorySecrets(t *testing.T) {
 		}
 	}
 	withCompany(t, 3, settings("127.0.0.1:1"), func(c *company) {
-		t, a, b, thief := c.t, c.gateways[0], c.gateways[1], c.gateways[2]
+		t := c.t
+		a, b, thief := c.gateways[0], c.gateways[1], c.gateways[2]
 		ctx := t.Context()
 		elsewhere := settings("127.0.0.1:2")
 		elsewhere.LDAP.BindPassword = ""
@@ -271,22 +277,40 @@ func TestDirectorySecrets(t *testing.T) {
 		})
 		time.Sleep(2 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b} {
-			if m, err := g.API().Accounts.LoginMethods(ctx); err != nil || m.LDAP || m.OIDC != "" {
-				t.Errorf("at %s: %+v, %v", g.Name, m, err)
+			if m := nodetest.Must(g.API().Accounts.LoginMethods(ctx)); m.LDAP || m.OIDC != "" {
+				t.Errorf("after the eviction, LoginMethods at %s = %+v, want no directory", g.Name, m)
 			}
 		}
 
-		conflicts, audit := c.sent(a.API().Conflicts.ListConflicts(ctx)), c.sent(a.API().Audit.ListAudit(ctx, api.AuditQuery{}))
-		if !strings.Contains(evicted, "bind password") || !strings.Contains(evicted, "client secret") ||
-			!strings.Contains(conflicts, "ldap") || !strings.Contains(audit, "ldaps://127.0.0.1:3 admin:*") {
-			t.Errorf("%s\n%s\n%s", evicted, conflicts, audit)
+		conflicts := c.sent(a.API().Conflicts.ListConflicts(ctx))
+		audit := c.sent(a.API().Audit.ListAudit(ctx, api.AuditQuery{}))
+		for _, want := range []string{"bind password", "client secret"} {
+			if !strings.Contains(evicted, want) {
+				t.Errorf("the report of the eviction lacks %q: %s", want, evicted)
+			}
 		}
-		shown := []string{
-			conflicts, audit, c.sent(a.API().Accounts.SetDirectory(ctx, settings("127.0.0.1:4"))), c.sent(a.API().Accounts.Directory(ctx)),
-			c.sent(a.API().ConfigFile.Config(ctx, true)), c.sent(a.API().Trust.GatewayConfig(ctx, true)), c.sent(a.API().Settings.ListSettings(ctx)), c.sent(a.API().Trust.ListEvictions(ctx)),
+		if !strings.Contains(conflicts, "ldap") {
+			t.Errorf("the conflicts do not mention ldap: %s", conflicts)
 		}
-		if i := slices.IndexFunc(shown, func(s string) bool { return strings.Contains(s, "hush") }); i >= 0 || c.Logged("hush") > 0 {
-			t.Errorf("a secret is in the log, or in answer %d", i)
+		if want := "ldaps://127.0.0.1:3 admin:*"; !strings.Contains(audit, want) {
+			t.Errorf("the audit log lacks %q: %s", want, audit)
+		}
+		for operation, answer := range map[string]string{
+			"ListConflicts": conflicts,
+			"ListAudit":     audit,
+			"SetDirectory":  c.sent(a.API().Accounts.SetDirectory(ctx, settings("127.0.0.1:4"))),
+			"Directory":     c.sent(a.API().Accounts.Directory(ctx)),
+			"Config":        c.sent(a.API().ConfigFile.Config(ctx, true)),
+			"GatewayConfig": c.sent(a.API().Trust.GatewayConfig(ctx, true)),
+			"ListSettings":  c.sent(a.API().Settings.ListSettings(ctx)),
+			"ListEvictions": c.sent(a.API().Trust.ListEvictions(ctx)),
+		} {
+			if strings.Contains(answer, "hush") {
+				t.Errorf("%s shows a secret: %s", operation, answer)
+			}
+		}
+		if c.Logged("hush") > 0 {
+			t.Error("the log shows a secret")
 		}
 		c.wantStatus(a, "settings are ignored", false)
 	})
@@ -296,7 +320,9 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
-		t, ctx, g := c.t, c.t.Context(), c.gateways[0]
+		t := c.t
+		ctx := t.Context()
+		g := c.gateways[0]
 		nodetest.Must(g.API().Settings.ChangeSettings(ctx, map[string]string{"totp-roles": api.RoleOperator}))
 		logIn := func(code string) (api.NewLogin, error) {
 			return g.API().Accounts.Login(c.browser, api.Credentials{Name: "oscar", Password: directorytest.Password, Code: code})
@@ -309,9 +335,16 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 		c.wantRefusal(err, fault.NeedsCode, "a one-time code is needed")
 		time.Sleep(time.Minute)
 		second := nodetest.Must(logIn(nodetest.Must(totp.GenerateCode(secret, time.Now()))))
-		if !first.TOTPMissing || second.TOTPMissing || !nodetest.Must(g.API().Accounts.ShowPerson(ctx, "ldap/oscar")).TOTP {
-			t.Errorf("without codes: %+v; with a code: %+v", first.Caller, second.Caller)
+		if !first.TOTPMissing {
+			t.Error("for the login without codes, TOTPMissing = false, want true")
 		}
+		if second.TOTPMissing {
+			t.Error("for the login with a code, TOTPMissing = true, want false")
+		}
+		if !nodetest.Must(g.API().Accounts.ShowPerson(ctx, "ldap/oscar")).TOTP {
+			t.Error("ShowPerson does not say that oscar has one-time codes")
+		}
+
 		nodetest.Must(g.API().Accounts.ChangeUser(ctx, "ldap/oscar", api.UserChange{ResetTOTP: true}))
 		nodetest.WantAuthenticated(t, g, second.Token, "has ended")
 		if !nodetest.Must(logIn("")).TOTPMissing {

@@ -39,9 +39,15 @@ func TestJoinTokensEndWithTheirMaker(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		nodetest.Must(a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
 		tokens := nodetest.Must(b.API().Trust.ListTokens(ctx))
+		if len(tokens) != 4 {
+			t.Errorf("ListTokens returns %d tokens, want 4", len(tokens))
+		}
 		for _, token := range tokens {
-			if (token.State == api.TokenRevoked) == (token.Label == "socket") || token.Host != "10.0.0.0/8" || len(tokens) != 4 {
-				t.Errorf("one of %d: %+v", len(tokens), token)
+			if byAnna := token.Label != "socket"; (token.State == api.TokenRevoked) != byAnna {
+				t.Errorf("the token %q is %s, want revoked: %t", token.Label, token.State, byAnna)
+			}
+			if token.Host != "10.0.0.0/8" {
+				t.Errorf("the token %q is for the hosts %q, want 10.0.0.0/8", token.Label, token.Host)
 			}
 		}
 	})
@@ -57,13 +63,15 @@ type handedOut struct {
 // handOut creates grants that add devices with the tag "admins".
 func handOut(ctx context.Context, g *nodetest.Gateway, by api.Caller) (h handedOut) {
 	by.Origin = "https://a"
-	as, tags := api.WithCaller(ctx, by), []string{"admins"}
+	as := api.WithCaller(ctx, by)
+	tags := []string{"admins"}
 	invite := func(name string) string {
 		link := nodetest.Must(g.API().Enrolment.CreateInvitation(as, api.NewInvitation{Device: name, Details: api.Details{Tags: tags}}))
 		return strings.TrimPrefix(link.URL, "https://a/#/invite/")
 	}
 	h.apiToken = nodetest.Must(g.API().Accounts.CreateAPIToken(as, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})).Secret
-	h.invitation, h.invitedLogin = invite("guest"), nodetest.Must(g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: invite("early")})).Token
+	h.invitation = invite("guest")
+	h.invitedLogin = nodetest.Must(g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: invite("early")})).Token
 	h.enrolKey = nodetest.NewEnrolKey(as, g, api.NewEnrolKey{Tags: tags})
 	h.joinToken = nodetest.Must(membership.ParseJoinToken(nodetest.Must(g.API().Trust.CreateToken(as, api.NewJoinToken{})).Secret))
 	return h
@@ -78,7 +86,10 @@ func (h handedOut) use(ctx context.Context, w *nodetest.World, g *nodetest.Gatew
 	program, _ := g.API().Accounts.Authenticate(ctx, h.apiToken)
 	guest, _ := g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: h.invitation})
 	newcomer := w.Gateway(9, "newcomer")
-	newcomer.Start(func(c *node.Config) { c.Key, c.Join, c.Token = nil, "", &h.joinToken })
+	newcomer.Start(func(c *node.Config) {
+		c.Key = nil
+		c.Token = &h.joinToken
+	})
 	time.Sleep(5 * time.Second)
 	joined := len(nodetest.Must(g.API().Gateways.ListGateways(ctx))) == 3
 	if !joined {
@@ -116,7 +127,8 @@ func TestGrantsEndWithTheirParent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
-				ctx, by := t.Context(), l.Caller
+				ctx := t.Context()
+				by := l.Caller
 				nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
 				for i := range c.tokens {
 					token := nodetest.Must(a.API().Accounts.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: fmt.Sprint("token", i), Role: api.RoleAdmin, TTL: 60}))
@@ -127,12 +139,13 @@ func TestGrantsEndWithTheirParent(t *testing.T) {
 					nodetest.NoError(t, c.end(ctx, b))
 				}
 				time.Sleep(time.Second)
-				if token := nodetest.Must(a.API().Trust.ListTokens(ctx))[0]; (token.State == api.TokenOpen) != (c.end == nil) {
-					t.Errorf("the join token is listed as %s", token.State)
+				valid := c.end == nil
+				if token := nodetest.Must(a.API().Trust.ListTokens(ctx))[0]; (token.State == api.TokenOpen) != valid {
+					t.Errorf("the join token is listed as %s, want open: %t", token.State, valid)
 				}
 				for grant, works := range grants.use(ctx, w, a) {
-					if works != (c.end == nil) {
-						t.Errorf("the %s works: %v", grant, works)
+					if works != valid {
+						t.Errorf("the %s works: %t, want %t", grant, works, valid)
 					}
 				}
 			})
@@ -159,8 +172,12 @@ func TestEnrolKeyEndsWithAnEviction(t *testing.T) {
 		nodetest.Must(a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
 		time.Sleep(time.Second)
 		wantEnrolment(t, b, key, control.KeyEnded, api.TokenSuspended)
-		if next := nodetest.NewEnrolKey(t.Context(), b, api.NewEnrolKey{}); next.Pin == key.Pin || len(next.Addresses) != 2 {
-			t.Errorf("a new key has the old pin, or the addresses %v", next.Addresses)
+		next := nodetest.NewEnrolKey(t.Context(), b, api.NewEnrolKey{})
+		if next.Pin == key.Pin {
+			t.Error("a new key has the pin from before the eviction")
+		}
+		if len(next.Addresses) != 2 {
+			t.Errorf("a new key has the addresses %v, want those of the 2 remaining gateways", next.Addresses)
 		}
 	})
 }
@@ -168,7 +185,8 @@ func TestEnrolKeyEndsWithAnEviction(t *testing.T) {
 func TestEachSideOfASplitSpendsUses(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "and names are settled afterwards", 2, 0, func(f *nodetest.Fleet) {
-		t, a, b := f.T, f.Gateways[0], f.Last()
+		t := f.T
+		a, b := f.Gateways[0], f.Last()
 		key := nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{})
 		f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		for _, g := range f.Gateways {
@@ -187,7 +205,8 @@ func TestEachSideOfASplitSpendsUses(t *testing.T) {
 func TestRepeatedEnrolmentSpendsOneUse(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "at two gateways", 2, 0, func(f *nodetest.Fleet) {
-		t, a, b := f.T, f.Gateways[0], f.Last()
+		t := f.T
+		a, b := f.Gateways[0], f.Last()
 		request := nodetest.EnrolRequest(nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{Uses: 2}))
 		f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		for _, g := range f.Gateways {
@@ -199,7 +218,7 @@ func TestRepeatedEnrolmentSpendsOneUse(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		for _, g := range f.Gateways {
 			if key := nodetest.Must(g.API().Enrolment.ListEnrolKeys(t.Context()))[0]; key.Spent != 1 || key.State != api.TokenOpen {
-				t.Errorf("at %s: %+v", g.Name, key)
+				t.Errorf("at %s the key is %s with %d uses spent, want open with 1", g.Name, key.State, key.Spent)
 			}
 		}
 	})
@@ -229,13 +248,21 @@ func applyTwice(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.Co
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
 	store := g.Store()
-	for i, again := range []api.ConfigApply{a, {Config: nodetest.Must(g.API().ConfigFile.Config(ctx, false))}, {Config: nodetest.Must(g.API().ConfigFile.Config(ctx, true))}} {
+	repetitions := []api.ConfigApply{
+		a,
+		{Config: nodetest.Must(g.API().ConfigFile.Config(ctx, false))},
+		{Config: nodetest.Must(g.API().ConfigFile.Config(ctx, true))},
+	}
+	for i, again := range repetitions {
 		if again.Config.Rules != nil { // an apply stores the defaults of a new cluster
 			again.Config.Rules.Defaults = api.RuleDefaults{}
 		}
 		before := store.Digest()
-		if out, err := g.API().ConfigFile.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, store.Digest()) {
-			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)
+		if out, err := g.API().ConfigFile.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 {
+			t.Errorf("repetition %d of %q: ApplyConfig = %v, %v, want no changes", i, want, out.Changes, err)
+		}
+		if !bytes.Equal(before, store.Digest()) {
+			t.Errorf("repetition %d of %q has changed the store", i, want)
 		}
 	}
 }
@@ -248,8 +275,14 @@ func applyRefused(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.
 	before := store.Digest()
 	_, err := g.API().ConfigFile.ApplyConfig(ctx, a)
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, store.Digest()) {
-		t.Errorf("got %v, want %q and an unchanged store", err, says)
+	if !ok || !strings.Contains(e.Message, says) {
+		t.Fatalf("ApplyConfig = %v, want a refusal with %q", err, says)
+	}
+	if strings.Contains(e.Message+e.Hint, "hush") {
+		t.Errorf("the refusal shows a secret: %s; %s", e.Message, e.Hint)
+	}
+	if !bytes.Equal(before, store.Digest()) {
+		t.Error("a refused document has changed the store")
 	}
 }
 
@@ -275,7 +308,7 @@ func TestConfigAfterAnEviction(t *testing.T) {
 
 		export := nodetest.Must(b.API().ConfigFile.Config(ctx, true))
 		if got := string(nodetest.Must(json.Marshal([]any{export.Users, export.Receivers}))); got != `[[],[]]` {
-			t.Errorf("exported: %s", got)
+			t.Errorf("the export has the users and receivers %s, want none", got)
 		}
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")

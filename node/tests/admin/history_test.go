@@ -22,7 +22,8 @@ func tells(f *nodetest.Fleet, h api.History, want ...string) {
 	f.T.Helper()
 	var all []string
 	for _, e := range h.Events {
-		if all = append(all, e.Text); len(want) > 0 && strings.Contains(e.Text, want[0]) {
+		all = append(all, e.Text)
+		if len(want) > 0 && strings.Contains(e.Text, want[0]) {
 			want = want[1:]
 		}
 	}
@@ -66,13 +67,13 @@ func TestHistory(t *testing.T) {
 				sessions = append(sessions, s.Gateway+" "+s.Cause)
 			}
 			if want := []string{"c ", second.Name + " failover", third.Name + " drain"}; !slices.Equal(sessions, want) {
-				f.T.Fatalf("sessions %q, want %q", sessions, want)
+				f.T.Fatalf("the history has the sessions %q, want %q", sessions, want)
 			}
 			if h.Sessions[1].From.Sub(*h.Sessions[0].Until).Abs() > 2*time.Second {
 				f.T.Errorf("sessions do not meet: %+v", h.Sessions)
 			}
 			if math.Abs(float64(h.Rx+h.Tx)/float64(client.RxBytes+client.TxBytes)-1) > 0.03 {
-				f.T.Errorf("%d and %d bytes, the client has %+v", h.Rx, h.Tx, client)
+				f.T.Errorf("the history counts %d and %d bytes, want the client's %+v within 3 %%", h.Rx, h.Tx, client)
 			}
 			if slices.ContainsFunc(h.Events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFailed && e.Gateway != "c" }) {
 				f.T.Errorf("a stop counts as a failure: %+v", h.Events)
@@ -84,7 +85,10 @@ func TestHistory(t *testing.T) {
 		}
 	})
 	nodetest.WithFleet(t, "idle devices, a new key and an eviction", 2, 2, func(f *nodetest.Fleet) {
-		a, d := f.Gateways[0], f.Devices[0]
+		a := f.Gateways[0]
+		d := f.Devices[0]
+
+		// Wait until the history's first five-minute interval has ended.
 		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + time.Second)))
 		client, h := d.Peer(f.T), f.History(a, d.Name)
 		if h.Rx == 0 || client.TxBytes-h.Rx > 200 || len(h.Sessions) != 1 || h.Sessions[0].Until != nil {
@@ -97,9 +101,14 @@ func TestHistory(t *testing.T) {
 		if _, err := a.API().Fleet.RekeyDevice(ctx, d.Name, api.NewKey{PublicKey: base64.StdEncoding.EncodeToString(public[:])}); err != nil {
 			f.T.Fatal(err)
 		}
-		if after := f.History(a, d.Name); after.Rx < h.Rx || len(after.Sessions) != 1 || after.Sessions[0].Until == nil {
-			f.T.Errorf("with a new key: %d bytes, %+v", after.Rx, after.Sessions)
+		after := f.History(a, d.Name)
+		if after.Rx < h.Rx {
+			f.T.Errorf("with a new key, the history counts %d bytes, want at least %d", after.Rx, h.Rx)
 		}
+		if len(after.Sessions) != 1 || after.Sessions[0].Until == nil {
+			f.T.Errorf("with a new key, the history has the sessions %+v, want one that has ended", after.Sessions)
+		}
+
 		f.Last().Kill()
 		time.Sleep(2 * time.Second)
 		if _, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
@@ -136,7 +145,7 @@ func TestEvents(t *testing.T) {
 			mu.Lock()
 			defer mu.Unlock()
 			if _, ok := seen[what]; !ok {
-				t.Errorf("%q was not told; %d others were", what, len(seen))
+				t.Errorf("Monitor has not reported %q; it has reported %d other events", what, len(seen))
 			}
 		}
 		b.Start()
@@ -166,7 +175,8 @@ func TestEvents(t *testing.T) {
 func TestTransitionsTellTheStory(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a drain and a failure", 3, 1, func(f *nodetest.Fleet) {
-		ctx, d := f.T.Context(), f.Devices[0]
+		ctx := f.T.Context()
+		d := f.Devices[0]
 		owner := func() *nodetest.Gateway {
 			time.Sleep(100 * time.Millisecond) // a device that stays silent for longer after a takeover gets a handshake
 			f.RepliesWithin(2*time.Second, d)
@@ -195,24 +205,34 @@ func TestTransitionsTellTheStory(t *testing.T) {
 					story += fmt.Sprintf("\n%s %s: %s", x.Gateway, x.Phase, x.Reason)
 				}
 			}
-			if story != want || !slices.Equal(got.Unanswered, []string{second.Name}) {
-				f.T.Errorf("%s has no answer from %q, and says:%s\nwant:%s", g.Name, got.Unanswered, story, want)
+			if story != want {
+				f.T.Errorf("%s has the transitions:%s\nwant:%s", g.Name, story, want)
+			}
+			if !slices.Equal(got.Unanswered, []string{second.Name}) {
+				f.T.Errorf("%s has no answer from %q, want only %s", g.Name, got.Unanswered, second.Name)
 			}
 		}
 
 		for _, keepNames := range []bool{false, true} {
 			_, files := diagnosticsAt(f.T, first, keepNames)
 			file := files[third.Name+"/transitions.json"]
-			if !strings.Contains(file, second.Name+" is down") || strings.Contains(file, `"`+d.Name+`"`) != keepNames {
-				f.T.Errorf("keep names %v: %s", keepNames, file)
+			if !strings.Contains(file, second.Name+" is down") {
+				f.T.Errorf("keep names: %t; transitions.json lacks the failure: %s", keepNames, file)
+			}
+			if named := strings.Contains(file, `"`+d.Name+`"`); named != keepNames {
+				f.T.Errorf("transitions.json names the device: %t, want %t\n%s", named, keepNames, file)
 			}
 		}
 		key := nodetest.Must(first.API().Fleet.ShowDevice(ctx, d.Name)).ID
 		f.OK(third.API().Fleet.RemoveDevice(ctx, d.Name))
 		time.Sleep(time.Second)
 		_, files := diagnosticsAt(f.T, third, true)
-		if file := files[third.Name+"/transitions.json"]; !strings.Contains(file, "was removed") || strings.Contains(file, key[:20]) {
-			f.T.Errorf("after the removal: %s", file)
+		file := files[third.Name+"/transitions.json"]
+		if !strings.Contains(file, "was removed") {
+			f.T.Errorf("transitions.json lacks the removal: %s", file)
+		}
+		if strings.Contains(file, key[:20]) {
+			f.T.Errorf("transitions.json shows the key of the removed device: %s", file)
 		}
 	})
 }

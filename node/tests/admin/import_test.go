@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -29,14 +28,19 @@ var oldPSK = [32]byte{1: 5}
 func newOldServer(peers int, port uint16) *oldServer {
 	private, public := vpntest.NewKey()
 	s := &oldServer{WireGuardServer: api.WireGuardServer{
-		PrivateKey: model.KeyString(private), PublicKey: model.KeyString(public), Port: port,
-		Addresses: []netip.Prefix{netip.MustParsePrefix("10.8.0.254/24")},
+		PrivateKey: model.KeyString(private),
+		PublicKey:  model.KeyString(public),
+		Port:       port,
+		Addresses:  []netip.Prefix{netip.MustParsePrefix("10.8.0.254/24")},
 	}}
 	for i := range peers {
 		private, public := vpntest.NewKey()
-		s.clients, s.Peers = append(s.clients, private), append(s.Peers, api.WireGuardPeer{
-			Name: fmt.Sprint("peer", i), PublicKey: model.KeyString(public), PresharedKey: model.KeyString(oldPSK),
-			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 8, 0, byte(i + 1)})},
+		s.clients = append(s.clients, private)
+		s.Peers = append(s.Peers, api.WireGuardPeer{
+			Name:         fmt.Sprint("peer", i),
+			PublicKey:    model.KeyString(public),
+			PresharedKey: model.KeyString(oldPSK),
+			Addresses:    []netip.Addr{netip.AddrFrom4([4]byte{10, 8, 0, byte(i + 1)})},
 		})
 	}
 	return s
@@ -48,43 +52,51 @@ func (s *oldServer) atStart(c *node.Config) { c.Import = &s.WireGuardServer }
 func (s *oldServer) boot(f *nodetest.Fleet, i int) *nodetest.Device {
 	p := s.Peers[i]
 	file := api.FileContents{
-		PublicKey: s.PublicKey, Keepalive: 25, Device: api.Device{Name: p.Name, ID: p.PublicKey, Addresses: []string{p.Addresses[0].String()}},
+		PublicKey: s.PublicKey,
+		Keepalive: 25,
+		Device:    api.Device{Name: p.Name, ID: p.PublicKey, Addresses: []string{p.Addresses[0].String()}},
 	}
 	return f.Connect(i+1, s.clients[i], file, f.Gateways[0], func(_ *nodetest.Device, c *vpntest.ClientConfig) {
-		c.PresharedKey, c.Endpoint = oldPSK, netip.AddrPortFrom(c.Endpoint.Addr(), s.Port)
+		c.PresharedKey = oldPSK
+		c.Endpoint = netip.AddrPortFrom(c.Endpoint.Addr(), s.Port)
 	})
 }
 
 func wantImportRefused(f *nodetest.Fleet, q api.Import, text string) {
 	f.T.Helper()
-	var refused *fault.Error
-	if _, err := f.Gateways[0].API().Import.Import(f.T.Context(), q); !errors.As(err, &refused) || !strings.Contains(refused.Message, text) || refused.Hint == "" {
-		f.T.Errorf("got %v, want %q and a hint", err, text)
-	}
+	_, err := f.Gateways[0].API().Import.Import(f.T.Context(), q)
+	f.WantRefusal(err, text)
 }
 
 func TestImportAtStart(t *testing.T) {
 	t.Parallel()
 	s := newOldServer(8, 443)
-	s.Peers[6].Disabled, s.Peers[7].Expires = true, time.Date(1960, 1, 1, 0, 0, 0, 0, time.UTC)
+	s.Peers[6].Disabled = true
+	s.Peers[7].Expires = time.Date(1960, 1, 1, 0, 0, 0, 0, time.UTC)
 	nodetest.WithFleet(t, "clients connect, spread and fail over", 1, 0, func(f *nodetest.Fleet) {
 		for i := range s.Peers {
 			d := s.boot(f, i)
-			if served := d.Ping(nodetest.Inner, time.Second); served != (i < 6) {
-				f.T.Fatalf("%s is served: %v", d.Name, served)
-			} else if served {
+			served := d.Ping(nodetest.Inner, time.Second)
+			if want := i < 6; served != want {
+				f.T.Fatalf("%s is served: %t, want %t", d.Name, served, want)
+			}
+			if served {
 				f.Devices = append(f.Devices, d)
 			}
 		}
-		if st, _ := f.Last().Status(f.T.Context()); len(st.Problems) > 0 || st.PublicKey != s.PublicKey {
-			f.T.Errorf("status %+v", st)
+		status := nodetest.Status(f.T, f.Last())
+		if len(status.Problems) > 0 {
+			f.T.Errorf("after the import, the problems are %+v, want none", status.Problems)
+		}
+		if status.PublicKey != s.PublicKey {
+			f.T.Errorf("the cluster has the key %s, want the server's %s", status.PublicKey, s.PublicKey)
 		}
 		f.Grow()
 		time.Sleep(10 * time.Second)
 		f.WantSessions(3, 3)
 		f.Suffer(f.Gateways[0], time.Second, 110*time.Millisecond, f.Gateways[0].Kill)
 		if port := f.Devices[0].Peer(f.T).Endpoint.Port(); port != s.Port {
-			f.T.Errorf("a gateway that joined listens on port %d", port)
+			f.T.Errorf("a gateway that joined listens on port %d, want the server's %d", port, s.Port)
 		}
 	}, s.atStart)
 	nodetest.WithFleet(t, "a later start brings no device back", 1, 0, func(f *nodetest.Fleet) {
@@ -97,14 +109,14 @@ func TestImportAtStart(t *testing.T) {
 		f.Last().Start(s.atStart)
 		f.WaitReady(5*time.Second, f.Last())
 		if all, err := f.Last().API().Fleet.ListDevices(f.T.Context()); err != nil || len(all) > 0 {
-			f.T.Errorf("%d devices, %v", len(all), err)
+			f.T.Errorf("after the restart, ListDevices = %d devices, %v, want none", len(all), err)
 		}
 	}, s.atStart)
 	nodetest.WithFleet(t, "not beside gateways that cannot be asked", 2, 0, func(f *nodetest.Fleet) {
 		f.Last().Stop()
 		f.Last().Start(s.atStart)
 		if err := f.Last().Failure(5 * time.Second); !strings.Contains(err.Error(), "other gateways") {
-			f.T.Error(err)
+			f.T.Errorf("the gateway ends with %v, want a refusal because of the other gateways", err)
 		}
 	})
 }
@@ -122,7 +134,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		wantProblem(f, f.Gateways[0], problem.FilesOldPort, "") // the pending restart lets the clients in
 		for _, g := range f.Gateways {
 			if err := g.Ended(15 * time.Second); !errors.Is(err, node.ErrRestart) {
-				f.T.Fatalf("%s: %v", g.Name, err)
+				f.T.Fatalf("%s ends with %v, want ErrRestart", g.Name, err)
 			}
 		}
 		for _, g := range f.Gateways {
@@ -133,8 +145,12 @@ func TestImportIntoRunningCluster(t *testing.T) {
 			f.Devices = append(f.Devices, f.RepliesWithin(time.Second, s.boot(f, i)))
 		}
 		f.WantSessions(1, 1, 1)
-		if _, e := f.Enrol(f.Gateways[0], "new"); e.Endpoint != s.Public || !strings.HasPrefix(e.Device.Addresses[0], "10.8.0.") {
-			f.T.Errorf("a new device gets %s and %v", e.Endpoint, e.Device.Addresses)
+		_, file := f.Enrol(f.Gateways[0], "new")
+		if file.Endpoint != s.Public {
+			f.T.Errorf("a new device gets the endpoint %s, want %s", file.Endpoint, s.Public)
+		}
+		if got := file.Device.Addresses[0]; !strings.HasPrefix(got, "10.8.0.") {
+			f.T.Errorf("a new device gets the address %s, want one in the server's 10.8.0.0/24", got)
 		}
 		wantImportRefused(f, api.Import{Server: s.WireGuardServer}, "imported already")
 	})
@@ -150,7 +166,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		f.Last().Start()
 		f.WaitReady(5*time.Second, f.Last())
 		if all, err := f.Last().API().Gateways.ListGateways(f.T.Context()); err != nil || all[0].Capacity < len(s.Peers) {
-			f.T.Errorf("%+v, %v", all, err)
+			f.T.Errorf("ListGateways = %+v, %v, want a capacity of at least %d", all, err, len(s.Peers))
 		}
 	})
 	nodetest.WithFleet(t, "refusals change nothing", 2, 1, func(f *nodetest.Fleet) {
@@ -158,7 +174,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		wantImportRefused(f, api.Import{Server: s}, "has devices")
 		plan, err := f.Last().API().Import.Import(f.T.Context(), api.Import{Server: s.WithoutSecrets(), DryRun: true})
 		if err != nil || plan.Obstacle == nil {
-			f.T.Errorf("dry run: %+v, %v", plan, err)
+			f.T.Errorf("the dry run returns %+v, %v, want a plan with an obstacle", plan, err)
 		}
 		f.RepliesWithin(time.Second, f.Devices[0])
 		if err := f.Gateways[0].API().Fleet.RemoveDevice(f.T.Context(), f.Devices[0].Name); err != nil {

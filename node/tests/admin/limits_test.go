@@ -46,7 +46,7 @@ func TestEnrolKeyIsExtended(t *testing.T) {
 		g.Skew(31 * day)
 		warns(true, `"kiosks" has expired`)
 		if err := enrol(); !errors.Is(err, cluster.ErrExpired) {
-			t.Fatalf("after the expiry: %v", err)
+			t.Fatalf("EnrolDevice after the expiry = %v, want ErrExpired", err)
 		}
 		later := api.ConfigEnrolKey{Name: "kiosks", Expires: time.Now().Add(365 * day).Format(time.RFC3339)}
 		nodetest.Must(g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{EnrolKeys: []api.ConfigEnrolKey{later}}, Merge: true}))
@@ -58,14 +58,15 @@ func TestEnrolKeyIsExtended(t *testing.T) {
 func TestManyWireGuardKeysAreReported(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it replaces all keys 32 times")
 	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
-		ctx, first := t.Context(), g.Store().WireGuardKeys()[0].Public
+		ctx := t.Context()
+		first := g.Store().WireGuardKeys()[0].Public
 		for n := 2; n <= cluster.MaxWireGuardKeys+1; n++ {
 			nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}))
 			time.Sleep(time.Second)
 			warns(n >= 16, "WireGuard keys are valid")
 		}
 		if g.Store().WireGuardKeys().Index(first) >= 0 {
-			t.Fatal("the limit has moved")
+			t.Fatal("the oldest key is still valid, although there are more than MaxWireGuardKeys")
 		}
 		nodetest.Must(g.API().Trust.RetireKey(ctx, g.Store().WireGuardKeys()[1].ID.String(), api.Retirement{}))
 		if g.Store().WireGuardKeys().Index(first) < 0 {

@@ -41,7 +41,8 @@ type comeback struct {
 
 // comebacks lists the comebacks by subject.
 func comebacks() map[string][]comeback {
-	remove, rules := changes(api.RemoveDevice.Operation, "$name", ""), api.ChangeRules.Operation
+	remove := changes(api.RemoveDevice.Operation, "$name", "")
+	rules := api.ChangeRules.Operation
 	return map[string][]comeback{
 		"device": {
 			{remove, changes(api.RestoreDevice.Operation, "$name", ""), nil},
@@ -111,7 +112,9 @@ func subjects() []subject {
 }
 
 func deviceSubject() subject {
-	one, many, file := api.ChangeDevice.Operation, api.SetDetails.Operation, api.ApplyConfig.Operation
+	one := api.ChangeDevice.Operation
+	many := api.SetDetails.Operation
+	file := api.ApplyConfig.Operation
 	setUp := func(s side, i instance) string {
 		s.must(changes(api.AddDevice.Operation, "", `{"name":"$name","public_key":"$first","tags":["one","two"],"expires":"2035-01-01T00:00:00Z"}`), i)
 		return fmt.Sprint("device ", nodetest.Must(s.store.FindDevice(i.name)).ID)
@@ -181,7 +184,8 @@ func networkSubject() subject {
 }
 
 func ruleSubject() subject {
-	change, rule := api.ChangeRules.Operation, `"from":"tag:$name","to":"internet"`
+	change := api.ChangeRules.Operation
+	const rule = `"from":"tag:$name","to":"internet"`
 	setUp := func(s side, i instance) string {
 		s.must(changes(change, "", `{"force":true,"add":[{`+rule+`}]}`), i)
 		return "rule " + i.ruleID()
@@ -196,7 +200,8 @@ func ruleSubject() subject {
 
 // tagSubject has the entries for one tag in the cluster's lists. All tags share these lists.
 func tagSubject() subject {
-	login, prefer := api.RequireLogin.Operation, api.Prefer.Operation
+	login := api.RequireLogin.Operation
+	prefer := api.Prefer.Operation
 	setUp := func(s side, i instance) string {
 		s.must(changes(login, "", `{"devices":"tag:$name","lifetime":7200,"force":true}`), i)
 		s.must(changes(prefer, "$name", `{"prefer":"site:first","force":true}`), i)
@@ -257,7 +262,8 @@ func gatewaySubject() subject {
 }
 
 func clusterSubject() subject {
-	settings, rules := api.ChangeSettings.Operation, api.ChangeRules.Operation
+	settings := api.ChangeSettings.Operation
+	rules := api.ChangeRules.Operation
 	setUp := func(s side, i instance) string {
 		s.must(changes(settings, "", `{"policy":"least-loaded","own-devices":"5","totp-roles":"","tag-roles":""}`), i)
 		s.must(changes(rules, "", `{"defaults":{"devices":"deny","networks":"allow"}}`), i)

@@ -42,13 +42,22 @@ func (i instance) ruleID() string {
 
 // expand replaces the words that begin with $. Each call has a new $key.
 func (i instance) expand(text, side string) string {
-	key, network := "", fmt.Sprintf("10.%d.%d.", 100+i.n/256, i.n%256)
+	network := fmt.Sprintf("10.%d.%d.", 100+i.n/256, i.n%256)
+	var key string
 	if strings.Contains(text, "$key") {
 		key = nodetest.NewPublicKey()
 	}
 	return strings.NewReplacer(
-		"$name", i.name, "$n", fmt.Sprint(i.n), "$side", side, "$key", key, "$prefix", network+"0/24", "$host", network+"5",
-		"$rule", i.ruleID(), "$secret", fmt.Sprintf("%026d", i.n), "$gateway", i.gateway, "$first", i.first,
+		"$name", i.name,
+		"$n", fmt.Sprint(i.n),
+		"$side", side,
+		"$key", key,
+		"$prefix", network+"0/24",
+		"$host", network+"5",
+		"$rule", i.ruleID(),
+		"$secret", fmt.Sprintf("%026d", i.n),
+		"$gateway", i.gateway,
+		"$first", i.first,
 	).Replace(text)
 }
 
@@ -62,16 +71,23 @@ type side struct {
 }
 
 func sideOf(t *testing.T, g *nodetest.Gateway, name string) side {
-	store := g.Store()
-	return side{g, t, name, store, rpc.Handler(g.API(), slog.New(slog.DiscardHandler))}
+	return side{
+		Gateway: g,
+		t:       t,
+		name:    name,
+		store:   g.Store(),
+		handler: rpc.Handler(g.API(), slog.New(slog.DiscardHandler)),
+	}
 }
 
 // try sends an edit, and returns the answer if the edit was refused.
 func (s side) try(e edit, i instance) (refusal string) {
 	path := strings.Replace(e.op.Path, "{ref}", i.expand(e.ref, s.name), 1)
-	r, answer := httptest.NewRequest(e.op.Method, path, strings.NewReader(i.expand(e.body, s.name))), httptest.NewRecorder()
+	r := httptest.NewRequest(e.op.Method, path, strings.NewReader(i.expand(e.body, s.name)))
 	r.Header.Set("Content-Type", "application/json")
-	if s.handler.ServeHTTP(answer, r); answer.Code == http.StatusOK {
+	answer := httptest.NewRecorder()
+	s.handler.ServeHTTP(answer, r)
+	if answer.Code == http.StatusOK {
 		return ""
 	}
 	return fmt.Sprint(answer.Code, " ", answer.Body)
@@ -79,7 +95,7 @@ func (s side) try(e edit, i instance) (refusal string) {
 
 func (s side) must(e edit, i instance) {
 	if refusal := s.try(e, i); refusal != "" {
-		s.t.Fatalf("%v: %s", e, refusal)
+		s.t.Fatalf("%v is refused: %s", e, refusal)
 	}
 }
 
@@ -121,7 +137,8 @@ func (s side) objects() map[string]object {
 	}
 	for _, d := range s.store.Devices() {
 		o := objectOf(d.Device).with("Tags", d.Tags.List())
-		o["file"], all[fmt.Sprint("device ", d.ID)] = fmt.Sprint(*d.File), o
+		o["file"] = fmt.Sprint(*d.File)
+		all[fmt.Sprint("device ", d.ID)] = o
 	}
 	for _, u := range nodetest.Must(s.store.Users()) {
 		u.Seal = ""
@@ -177,7 +194,8 @@ type trial struct {
 func (s subject) trials() (all []trial) {
 	for _, first := range s.edits {
 		for _, second := range s.edits {
-			if all = append(all, trial{first: first, second: second}); first.restricts.record {
+			all = append(all, trial{first: first, second: second})
+			if first.restricts.record {
 				all = append(all, trial{first: first, second: second, repeats: true})
 			}
 		}
@@ -221,8 +239,11 @@ func (x trial) check(before, first, second, merged object) error {
 	if r := x.second.restricts; r.holds != nil && !x.repeats && !r.holds(before, second, merged) {
 		return fmt.Errorf("the second restriction is lost: %v", merged)
 	}
-	if (!x.first.lifts && maps.Equal(before, first)) || (!x.second.lifts && !x.repeats && maps.Equal(before, second)) {
-		return fmt.Errorf("an edit has changed nothing: %v", before)
+	if !x.first.lifts && maps.Equal(before, first) {
+		return fmt.Errorf("the first edit has changed nothing: %v", before)
+	}
+	if !x.second.lifts && !x.repeats && maps.Equal(before, second) {
+		return fmt.Errorf("the second edit has changed nothing: %v", before)
 	}
 	if first == nil || second == nil { // a removal, which is checked above
 		return nil
@@ -230,7 +251,9 @@ func (x trial) check(before, first, second, merged object) error {
 	for _, o := range []object{before, first, second, merged} {
 		for field := range o {
 			was, a, b, is := before[field], first[field], second[field], merged[field]
-			if (is != a && is != b) || (is == was && a != b) {
+			invented := is != a && is != b
+			changeLost := is == was && a != b
+			if invented || changeLost {
 				return fmt.Errorf("%s was %s, became %s and %s, and is now %s", field, was, a, b, is)
 			}
 		}
@@ -243,10 +266,12 @@ func (s subject) run(f *nodetest.Fleet, a, b side, trials []trial, n int, off cl
 	synced := func() {
 		f.Wait("equal stores", time.Minute, func() bool { return bytes.Equal(a.store.Digest(), b.store.Digest()) })
 	}
-	instances, objects, gateway := make([]instance, len(trials)), make([]string, len(trials)), nodetest.IDOf(a.Gateway).String()
+	instances := make([]instance, len(trials))
+	objects := make([]string, len(trials))
+	gateway := nodetest.IDOf(a.Gateway).String()
 	a.Skew(off.setUp)
 	for i := range trials {
-		instances[i] = instance{fmt.Sprint("x", n+i), n + i, gateway, nodetest.NewPublicKey()}
+		instances[i] = instance{name: fmt.Sprint("x", n+i), n: n + i, gateway: gateway, first: nodetest.NewPublicKey()}
 		objects[i] = s.setUp(a, instances[i])
 	}
 	a.Skew(0)
@@ -327,7 +352,8 @@ func TestConcurrentOperationsMerge(t *testing.T) {
 func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "enrolled devices", 1, 0, func(f *nodetest.Fleet) {
-		t, ctx := f.T, f.T.Context()
+		t := f.T
+		ctx := t.Context()
 		a := sideOf(t, f.Gateways[0], "a")
 		key := nodetest.Must(a.API().Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 100, Approve: true}))
 		id, _ := cluster.ParseGrantID(key.ID)
@@ -350,7 +376,7 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		want := func(state string, ok func(*model.DeviceRecord) bool) {
 			for _, d := range a.store.Devices() {
 				if !ok(d) {
-					t.Errorf("%s: %+v", state, d.Device)
+					t.Errorf("after the step %q, a device is in the wrong state: %+v", state, d.Device)
 				}
 			}
 		}
@@ -378,7 +404,8 @@ func TestParallelEditsOfAListAllStay(t *testing.T) {
 		time.Sleep(time.Second)
 		var edits errgroup.Group
 		for i := range 10 {
-			g, tag := f.Gateways[i%2], fmt.Sprint("t", i)
+			g := f.Gateways[i%2]
+			tag := fmt.Sprint("t", i)
 			edits.Go(func() error {
 				return nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"phone"}, Tag: []string{tag}}))
 			})
@@ -390,8 +417,11 @@ func TestParallelEditsOfAListAllStay(t *testing.T) {
 		time.Sleep(time.Second)
 		for _, g := range f.Gateways {
 			store := g.Store()
-			if tags, preferences := nodetest.Must(store.FindDevice("phone")).Tags.List(), nodetest.Must(store.Preferences()); len(tags) != 10 || len(preferences) != 10 {
-				f.T.Errorf("%s has %v and %v", g.Name, tags, preferences)
+			if tags := nodetest.Must(store.FindDevice("phone")).Tags.List(); len(tags) != 10 {
+				f.T.Errorf("at %s the device has the tags %v, want 10", g.Name, tags)
+			}
+			if preferences := nodetest.Must(store.Preferences()); len(preferences) != 10 {
+				f.T.Errorf("%s has the preferences %v, want 10", g.Name, preferences)
 			}
 		}
 	})

@@ -12,7 +12,8 @@ func TestMetrics(t *testing.T) {
 	t.Parallel()
 	const devices = 9
 	nodetest.WithFleet(t, "of a failover, a removal and a drain", 3, devices, func(f *nodetest.Fleet) {
-		t, a, b, c := f.T, f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		t := f.T
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
 		value := func(prefix string, gateways ...*nodetest.Gateway) float64 {
 			sum, _ := nodetest.Metric(t, api.MetricsQuery{}, prefix, gateways...)
 			return sum
@@ -20,7 +21,7 @@ func TestMetrics(t *testing.T) {
 		want := func(sum float64, prefix string, gateways ...*nodetest.Gateway) {
 			t.Helper()
 			if got, series := nodetest.Metric(t, api.MetricsQuery{}, prefix, gateways...); got != sum || series == 0 {
-				t.Errorf("%s: %v in %d series, want %v", prefix, got, series, sum)
+				t.Errorf("the metric %s sums to %v in %d series, want %v", prefix, got, series, sum)
 			}
 		}
 		want(devices, "connected_devices", a, b, c)
@@ -31,8 +32,15 @@ func TestMetrics(t *testing.T) {
 		time.Sleep(8 * time.Second) // for their reports, and the copies of sessions
 		want(0, "replication_missing_cells", a, b, c)
 		_, plain := nodetest.Metric(t, api.MetricsQuery{}, "device_", a, b, c)
-		if sum, named := nodetest.Metric(t, api.MetricsQuery{Devices: true}, "device_sent", a, b, c); plain != 0 || named != devices || sum == 0 {
-			t.Errorf("series of devices: %d unasked, %d asked for with %v bytes", plain, named, sum)
+		if plain != 0 {
+			t.Errorf("the metrics have %d series of devices by default, want none", plain)
+		}
+		sum, named := nodetest.Metric(t, api.MetricsQuery{Devices: true}, "device_sent", a, b, c)
+		if named != devices {
+			t.Errorf("with Devices, the metrics have %d series device_sent, want %d", named, devices)
+		}
+		if sum == 0 {
+			t.Error("the series device_sent count no bytes")
 		}
 
 		served := value("connected_devices", c)
@@ -44,7 +52,10 @@ func TestMetrics(t *testing.T) {
 		want(min(1, value("taken_devices_total", a)), "failovers_total", a)
 		want(0, `peer_up{peer="c"}`, a, b)
 		want(2, `peer_losses_total{peer="c"}`, a, b)
-		if served == 0 || value("failover_gap_seconds_sum", a, b) == 0 {
+		if served == 0 {
+			t.Error("c served no device, so none has failed over")
+		}
+		if value("failover_gap_seconds_sum", a, b) == 0 {
 			t.Errorf("%v devices failed over, without a gap", served)
 		}
 
@@ -63,11 +74,11 @@ func TestMetrics(t *testing.T) {
 			t.Errorf("%d peers after the removal, want one at each gateway", series)
 		}
 
-		guests := value("connected_devices", b)
+		drained := value("connected_devices", b)
 		if _, err := b.API().Gateways.Drain(t.Context(), api.Drain{}); err != nil {
 			t.Fatal(err)
 		}
-		want(guests, `taken_devices_total{cause="drain"}`, a)
+		want(drained, `taken_devices_total{cause="drain"}`, a)
 		want(1, `state{state="draining"}`, b)
 		want(served, "failover_gap_seconds_count", a, b)
 

@@ -17,7 +17,8 @@ import (
 func cutOff(names ...string) string   { return about(notify.Firing, "gateway-cut-off", names...) }
 func rejoined(names ...string) string { return about(notify.Resolved, "gateway-cut-off", names...) }
 
-// wantStory fails the test unless no alert fires, and all that the history has since a time, besides moves, is that g was cut off.
+// wantStory checks at each gateway that no alert fires, and that the history since the given time has one event: that g
+// was cut off. Failovers of g's devices do not count.
 func (a *alerted) wantStory(since time.Time, g *nodetest.Gateway) {
 	a.T.Helper()
 	for _, at := range a.Gateways {
@@ -28,10 +29,10 @@ func (a *alerted) wantStory(since time.Time, g *nodetest.Gateway) {
 			}
 		}
 		if len(story) != 1 || !strings.HasPrefix(story[0], g.Name+" was cut off from ") {
-			a.T.Errorf("history at %s:\n%s", at.Name, strings.Join(story, "\n"))
+			a.T.Errorf("the history at %s should say only that %s was cut off, but says:\n%s", at.Name, g.Name, strings.Join(story, "\n"))
 		}
 		if all := a.firing(at); len(all) > 0 {
-			a.T.Errorf("%s: %+v", at.Name, all)
+			a.T.Errorf("%s lists the alerts %+v, want none", at.Name, all)
 		}
 	}
 }
@@ -55,7 +56,8 @@ func TestAlertsOfAMinority(t *testing.T) {
 			run = withAlerts
 		}
 		run(t, "blocked "+way, testenv.Size(3, 4), func(a *alerted) {
-			g, began := a.Last(), time.Now()
+			g := a.Last()
+			began := time.Now()
 			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 			a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{a.Gateways[0].Name}}))
 			time.Sleep(time.Second)
@@ -63,8 +65,12 @@ func TestAlertsOfAMinority(t *testing.T) {
 			block(a.Fleet, it, others)
 			sent := a.want(testenv.Size(10*time.Second, 5*time.Minute), down(g.Name), cutOff(g.Name))
 			i := slices.IndexFunc(sent, func(m notify.Message) bool { return m.Sender == g.Name })
-			if own := sent[i].Alerts[0]; !strings.Contains(own.Text, "cannot reach") || !strings.Contains(fmt.Sprint(own.Details), `"lan"`) {
-				a.T.Errorf("%+v", own)
+			own := sent[i].Alerts[0]
+			if !strings.Contains(own.Text, "cannot reach") {
+				a.T.Errorf("the alert of %s says %q, want whom it cannot reach", g.Name, own.Text)
+			}
+			if !strings.Contains(fmt.Sprint(own.Details), `"lan"`) {
+				a.T.Errorf("the alert of %s has the details %q, want the lost network", g.Name, own.Details)
 			}
 			a.Heal()
 			a.want(testenv.Size(15*time.Second, 3*time.Minute), back(g.Name), rejoined(g.Name))
@@ -72,7 +78,8 @@ func TestAlertsOfAMinority(t *testing.T) {
 		})
 	}
 	withLongAlerts(t, "for 2.5 s", 4, func(a *alerted) {
-		g, began := a.Last(), time.Now()
+		g := a.Last()
+		began := time.Now()
 		a.Split(a.Sides(g))
 		time.Sleep(2500 * time.Millisecond)
 		a.Heal()
@@ -80,7 +87,8 @@ func TestAlertsOfAMinority(t *testing.T) {
 		a.wantStory(began, g)
 	})
 	withLongAlerts(t, "the others have lost power, and one comes back", 3, func(a *alerted) {
-		g, gone := a.Last(), a.Gateways[:2]
+		g := a.Last()
+		gone := a.Gateways[:2]
 		for _, o := range gone {
 			o.Disconnect()
 			a.kill(o)
@@ -91,7 +99,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 		a.start(gone[1])
 		a.want(30*time.Second, rejoined(g.Name), down(gone[0].Name))
 		if slices.ContainsFunc(a.History(g, "").Events, func(e api.HistoryEvent) bool { return strings.Contains(e.Text, "was cut off") }) {
-			a.T.Errorf("%+v", a.History(g, "").Events)
+			a.T.Errorf("the history says that the survivor was cut off: %+v", a.History(g, "").Events)
 		}
 	})
 }
@@ -104,7 +112,7 @@ func TestEvictedGatewayAlertsNobody(t *testing.T) {
 	}
 	ends := func(a *alerted) {
 		if a.Last().Ended(time.Minute) == nil {
-			a.T.Error("it has ended without an error")
+			a.T.Error("the evicted gateway has ended without an error")
 		}
 	}
 	for _, n := range []int{3, 2}[:testenv.Size(1, 2)] {
@@ -132,14 +140,13 @@ func TestMissedGoodbyeIsNoAlert(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "of three", 3, func(a *alerted) {
 		g := a.Last()
-		lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
-		a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{g.Name}}))
+		a.addLAN(g)
 		time.Sleep(time.Second)
 		a.Split([]netip.Addr{g.Addr}, []netip.Addr{a.Gateways[0].Addr})
 		g.Stop()
 		a.want(25*time.Second, about(notify.Firing, "network-unreachable", a.Gateways[0].Name, a.Gateways[1].Name))
 		if all := a.firing(a.Gateways[0]); len(all) != 2 {
-			a.T.Errorf("%+v", all)
+			a.T.Errorf("the alerts are %+v, want only the 2 about the network", all)
 		}
 	})
 }

@@ -52,14 +52,22 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 		if !laptop.Ping(nodetest.Inner, time.Second) {
 			t.Fatal("the laptop is not served")
 		}
-		if all, err := b.API().Accounts.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 || len(all[0].APITokens) != 1 {
-			t.Errorf("%+v, %v", all, err)
+		anna := nodetest.Must(b.API().Accounts.ListUsers(ctx))[0]
+		if len(anna.Devices) != 2 {
+			t.Errorf("anna has the devices %v, want 2", anna.Devices)
+		}
+		if anna.Invitations != 1 {
+			t.Errorf("anna has %d invitations, want 1", anna.Invitations)
+		}
+		if len(anna.APITokens) != 1 {
+			t.Errorf("anna has the API tokens %v, want 1", anna.APITokens)
 		}
 		_, err = a.API().Accounts.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
 		if !nodetest.Refused(err, "last administrator") {
-			t.Errorf("over HTTPS: %v", err)
+			t.Errorf("anna disables herself: ChangeUser = %v, want a refusal for the last administrator", err)
 		}
 
+		// Disabling the user ends her devices and her logins.
 		_, err = a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)})
 		nodetest.NoError(t, err)
 		wantEnabled(t, "server", a)
@@ -69,25 +77,30 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 		}
 		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
 		if _, err := b.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !nodetest.Refused(err, "is disabled") {
-			t.Errorf("login: %v", err)
+			t.Errorf("Login of a disabled user = %v, want a refusal", err)
 		}
 		if s, err := b.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "removed: ci (anna)") {
-			t.Errorf("%+v, %v", s.Problems, err)
+			t.Errorf("the problems are %+v, %v, want one that names anna's API token", s.Problems, err)
 		}
 		_, err = b.API().Fleet.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
-		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Invalid || !strings.Contains(e.Hint, "--no-owner") {
-			t.Errorf("device enable: %v", err)
+		if fault.CodeOf(err) != fault.Invalid {
+			t.Fatalf("enabling a disabled user's device = %v, want the code invalid", err)
+		}
+		if hint := fault.From(err).Hint; !strings.Contains(hint, "--no-owner") {
+			t.Errorf("the refusal has the hint %q, want --no-owner", hint)
 		}
 
+		// Enabling her brings back only the device that was disabled with her.
 		_, err = b.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
 		nodetest.NoError(t, err)
 		time.Sleep(2 * time.Second)
 		wantEnabled(t, "anna.laptop server", a, b)
 		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
 		if _, err := b.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}); !nodetest.Refused(err, "revoked") {
-			t.Errorf("invitation: %v", err)
+			t.Errorf("LoginWithCode with her invitation = %v, want it revoked", err)
 		}
 
+		// After her removal, a device works again once it has no owner.
 		nodetest.NoError(t, a.API().Accounts.RemoveUser(ctx, "anna"))
 		wantEnabled(t, "server", a)
 		_, err = a.API().Fleet.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{}}})
@@ -121,7 +134,7 @@ func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
 		nodetest.NoError(t, err)
 		wantEnabled(t, "anna.new", a)
 		if all, err := a.API().Conflicts.ListConflicts(ctx); err != nil || len(all) > 0 {
-			t.Errorf("%+v, %v", all, err)
+			t.Errorf("ListConflicts = %+v, %v, want none", all, err)
 		}
 	})
 }
@@ -148,7 +161,8 @@ func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
-		t, a := c.t, c.gateways[0]
+		t := c.t
+		a := c.gateways[0]
 		c.ownLaptops(c.logInAll("oscar", "ursula", "vera"))
 		s.Disable(t, "oscar")
 		s.Set(t, directorytest.DN("vpn-viewers"), "member", directorytest.DN("alice"))
@@ -158,6 +172,7 @@ func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
 		c.nextRound()
 		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
 
+		// A mistake in the settings, or a server that is down, disables no device.
 		for _, mistake := range []func(*api.LDAP){
 			func(l *api.LDAP) { l.BindPassword = "wrong" },
 			func(l *api.LDAP) { l.Filter = "(&(uid={name})(sn=Nobody))" },
@@ -211,7 +226,8 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 	t.Parallel()
 	p := directorytest.OpenID(t, pageOrigin)
 	withCompany(t, 2, api.Directory{OIDC: &p.Settings}, func(c *company) {
-		t, a, b := c.t, c.gateways[0], c.gateways[1]
+		t := c.t
+		a, b := c.gateways[0], c.gateways[1]
 		logIn := func(name string) api.NewLogin {
 			start, err := a.API().Accounts.BeginOpenID(c.browser)
 			l, err2 := a.API().Accounts.FinishOpenID(c.browser, p.Visit(t, start, name))
@@ -243,7 +259,7 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 
 		report, err := a.API().Trust.EvictGateway(t.Context(), "b", api.EvictOptions{})
 		if got := strings.Join(report.RefreshTokens, " "); err != nil || got != "oscar vera" {
-			t.Errorf("the eviction names the refresh tokens of %q, without that of an owner who has logged out: %v", got, err)
+			t.Errorf("the eviction names the refresh tokens of %q, %v, want oscar and vera, who has logged out", got, err)
 		}
 	})
 }

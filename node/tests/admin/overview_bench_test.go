@@ -77,7 +77,9 @@ func largeCluster(b *testing.B, enrolled, connected int) *nodetest.Gateway {
 		wait("gateways", func() bool { return g.Ready(i + 1) })
 		gateways = append(gateways, g)
 	}
-	a, batch, private := gateways[0], api.DeviceBatch{NoPresharedKeys: true}, make([][32]byte, enrolled)
+	a := gateways[0]
+	batch := api.DeviceBatch{NoPresharedKeys: true}
+	private := make([][32]byte, enrolled)
 	wait("gateways", func() bool { all, _ := a.API().Gateways.ListGateways(b.Context()); return len(all) == 3 })
 	for i := range private {
 		var public model.Key
@@ -129,7 +131,9 @@ func makeSession(bind *vpntest.Bind, private, server [32]byte, gateway netip.Add
 		return err
 	}
 	defer time.AfterFunc(20*time.Second, func() { bind.Close() }).Stop()
-	buffers, sizes, from := [][]byte{make([]byte, 256)}, []int{0}, []conn.Endpoint{nil}
+	buffers := [][]byte{make([]byte, 256)}
+	sizes := []int{0}
+	from := []conn.Endpoint{nil}
 	for {
 		if _, err := receive[0](buffers, sizes, from); err != nil {
 			return err

@@ -19,6 +19,7 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// The overview says whether the cluster can lose any one gateway. A failure then has the predicted outcome.
 func TestAssessmentComesTrue(t *testing.T) {
 	t.Parallel()
 	for victim := range testenv.Size(1, 3) {
@@ -26,23 +27,37 @@ func TestAssessmentComesTrue(t *testing.T) {
 			f.AddHomes(6, f.Gateways...)
 			time.Sleep(2 * time.Second)
 			f.WantAssessment(true, "would serve 6 devices at 1 % of their capacity")
-			dead, loss := f.Gateways[victim], f.Overview(f.Last()).Losses[victim]
+			dead := f.Gateways[victim]
+			loss := f.Overview(f.Last()).Losses[victim]
 			dead.Kill()
 			time.Sleep(2 * time.Second)
 			if names := f.Unanswered(); len(names) > 0 {
-				f.T.Errorf("cut off: %v", names)
+				f.T.Errorf("the devices %v are cut off, want none", names)
 			}
 			rest := slices.Delete(slices.Clone(f.Gateways), victim, victim+1)
 			f.WantAssessment(true, dead.Name+" is down already", rest...)
 			o := f.Overview(rest[0])
-			if len(o.Moves) != 1 || !reflect.DeepEqual(o.Moves, f.Overview(rest[1]).Moves) {
-				f.T.Fatalf("moves: %+v and %+v", o.Moves, f.Overview(rest[1]).Moves)
+			if len(o.Moves) != 1 {
+				f.T.Fatalf("the overview has the moves %+v, want one", o.Moves)
 			}
-			if m := o.Moves[0]; m.Cause != api.MoveFailover || m.From != dead.Name || m.Devices != loss.Devices || m.Gap == nil || *m.Gap > 700 {
-				f.T.Errorf("%+v after %+v", m, loss)
+			if other := f.Overview(rest[1]).Moves; !reflect.DeepEqual(o.Moves, other) {
+				f.T.Errorf("the survivors have the moves %+v and %+v, want the same", o.Moves, other)
 			}
-			if len(o.Problems) == 0 || o.Problems[0].Subject != dead.Name || o.Problems[0].Result != api.Fail {
-				f.T.Errorf("problems: %+v", o.Problems)
+			m := o.Moves[0]
+			if m.Cause != api.MoveFailover || m.From != dead.Name {
+				f.T.Errorf("the move is a %s from %s, want a failover from %s", m.Cause, m.From, dead.Name)
+			}
+			if m.Devices != loss.Devices {
+				f.T.Errorf("%d devices have moved, want the predicted %d", m.Devices, loss.Devices)
+			}
+			if m.Gap == nil || *m.Gap > 700 {
+				f.T.Errorf("the move is %+v, want a gap of at most 700 ms", m)
+			}
+			if len(o.Problems) == 0 {
+				f.T.Fatal("the overview has no problem after a failure")
+			}
+			if p := o.Problems[0]; p.Subject != dead.Name || p.Result != api.Fail {
+				f.T.Errorf("the first problem is %+v, want the failure of %s", p, dead.Name)
 			}
 		})
 	}
@@ -52,16 +67,16 @@ func TestAssessmentComesTrue(t *testing.T) {
 		time.Sleep(4 * time.Second)
 		f.WantAssessment(false, "1 device might be cut off (blocked) if a failed")
 		if got := f.Search(f.Last(), api.DeviceQuery{State: "dependent"}); got != "blocked" {
-			f.T.Errorf("dependent: %q", got)
+			f.T.Errorf("the dependent devices are %q, want blocked", got)
 		}
 		a.Kill()
 		time.Sleep(2 * time.Second)
 		if len(f.Unanswered()) != 1 {
-			f.T.Error("it was not cut off")
+			f.T.Error("the device was not cut off, contrary to the prediction")
 		}
 		time.Sleep(20 * time.Second)
 		if moves := f.Overview(f.Last()).Moves; len(moves) > 0 {
-			f.T.Errorf("it did not move: %+v", moves)
+			f.T.Errorf("the overview has the moves %+v, want none for a device that is cut off", moves)
 		}
 	})
 	nodetest.WithFleet(t, "a device that is switched off", 2, 0, func(f *nodetest.Fleet) {
@@ -109,15 +124,19 @@ func TestMovesOutliveRestarts(t *testing.T) {
 				got = append(got, fmt.Sprint(m.Cause, " ", m.From, m.To, m.Devices, m.Gap))
 			}
 			if want := []string{"drain b[a] 4 <nil>", fmt.Sprintf("drain a[b] %d <nil>", first)}; !slices.Equal(got, want) {
-				f.T.Errorf("%s has %q, want %q", g.Name, got, want)
+				f.T.Errorf("%s has the moves %q, want %q", g.Name, got, want)
 			}
 		}
 	})
 	nodetest.WithFleet(t, "a gateway joins", 1, 6, func(f *nodetest.Fleet) {
 		f.Grow()
 		time.Sleep(10 * time.Second)
-		if m := f.Overview(f.Gateways[0]).Moves; len(m) != 1 || m[0].Cause != api.MoveSpread || m[0].Devices != 3 {
-			f.T.Errorf("%+v", m)
+		moves := f.Overview(f.Gateways[0]).Moves
+		if len(moves) != 1 {
+			f.T.Fatalf("the overview has the moves %+v, want one", moves)
+		}
+		if m := moves[0]; m.Cause != api.MoveSpread || m.Devices != 3 {
+			f.T.Errorf("the move is a %s of %d devices, want a %s of 3", m.Cause, m.Devices, api.MoveSpread)
 		}
 	})
 }
@@ -129,7 +148,7 @@ func TestProblemsAndLoadOfOtherGateways(t *testing.T) {
 		o := f.Overview(a)
 		clock := func(a api.GatewayProblem) bool { return problem.ClockDiffers.Is(a.Check) && a.Gateway == "b" }
 		if !slices.ContainsFunc(o.Problems, clock) {
-			f.T.Errorf("problems: %+v", o.Problems)
+			f.T.Errorf("the overview at a has the problems %+v, want the clock of b", o.Problems)
 		}
 		stop := nodetest.PingSteadily(f.Devices)
 		for range 3 {
@@ -137,18 +156,24 @@ func TestProblemsAndLoadOfOtherGateways(t *testing.T) {
 			o = f.Overview(a)
 		}
 		stop()
-		load, err := a.API().Report.Load(f.T.Context())
-		if o.Now.Sessions != 4 || o.Traffic[0].Rx == 0 || o.Traffic[1].Tx == 0 || o.Now.Rx != o.Traffic[0].Rx+o.Traffic[1].Rx {
-			f.T.Errorf("now %+v of %+v", o.Now, o.Traffic)
+		load := nodetest.Must(a.API().Report.Load(f.T.Context()))
+		if o.Now.Sessions != 4 {
+			f.T.Errorf("the overview counts %d sessions, want 4", o.Now.Sessions)
 		}
-		if err != nil || len(load) < 2 || load[len(load)-1].Rx == 0 {
-			f.T.Errorf("load: %+v, %v", load, err)
+		if o.Traffic[0].Rx == 0 || o.Traffic[1].Tx == 0 {
+			f.T.Errorf("the overview has the traffic %+v, want some at both gateways", o.Traffic)
+		}
+		if sum := o.Traffic[0].Rx + o.Traffic[1].Rx; o.Now.Rx != sum {
+			f.T.Errorf("the cluster receives %v, want the gateways' sum %v", o.Now.Rx, sum)
+		}
+		if len(load) < 2 || load[len(load)-1].Rx == 0 {
+			f.T.Errorf("Load = %+v, want several samples, the last with traffic", load)
 		}
 		time.Sleep(2 * time.Second)
 		f.Overview(a)
 		time.Sleep(2 * time.Second)
 		if quiet := f.Overview(a).Now; quiet.Rx > o.Now.Rx/10 {
-			f.T.Errorf("%+v after %+v", quiet, o.Now)
+			f.T.Errorf("after the pings the cluster receives %v, want at most a tenth of %v", quiet.Rx, o.Now.Rx)
 		}
 	}, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(10 * time.Second) } })
 }
@@ -164,12 +189,13 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 			for _, l := range links {
 				got = append(got, l.State)
 			}
-			if slices.Sort(got); err != nil || !slices.Equal(got, states) {
-				f.T.Errorf("links: %+v, %v; want %q", links, err, states)
+			slices.Sort(got)
+			if err != nil || !slices.Equal(got, states) {
+				f.T.Errorf("ListLinks = %+v, %v, want the states %q", links, err, states)
 			}
 			now := f.Overview(a).Now.ByGateway.Devices
 			if !slices.Equal(slices.Sorted(maps.Keys(now)), gateways) || now["a"]+now["b"]+now["c"] != float64(devices) {
-				f.T.Errorf("got %v, want %d devices at %q", now, devices, gateways)
+				f.T.Errorf("the devices by gateway are %v, want %d devices at %q", now, devices, gateways)
 			}
 		}
 		time.Sleep(2 * time.Second)
@@ -181,8 +207,11 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 		time.Sleep(time.Minute)
 		intervals := f.History(a, "").Traffic
 		mean := intervals[len(intervals)-1].ByGateway.Devices // c has run in this interval, which is not over
-		if sum := mean["a"] + mean["b"] + mean["c"]; len(mean) != 3 || sum < 1.5 || sum > 3.2 {
-			f.T.Errorf("averages so far: %v; want nearly 3 devices at three gateways", mean)
+		if len(mean) != 3 {
+			f.T.Errorf("the averages so far are %v, want three gateways", mean)
+		}
+		if sum := mean["a"] + mean["b"] + mean["c"]; sum < 1.5 || sum > 3.2 {
+			f.T.Errorf("the averages so far are %v, want nearly 3 devices in all", mean)
 		}
 
 		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + 3*time.Second)))
@@ -208,6 +237,7 @@ func TestWatch(t *testing.T) {
 				return nil
 			})
 		}()
+		// after waits, checks the topics since its last call, and returns the number of messages.
 		after := func(wait time.Duration, want string) (n int) {
 			f.T.Helper()
 			time.Sleep(wait)
@@ -219,20 +249,21 @@ func TestWatch(t *testing.T) {
 			}
 			slices.Sort(topics)
 			if got := strings.Join(slices.Compact(topics), " "); got != want {
-				f.T.Errorf("topics %q, want %q", got, want)
+				f.T.Errorf("Watch reports the topics %q, want %q", got, want)
 			}
-			n, changes = len(changes), nil
+			n = len(changes)
+			changes = nil
 			return n
 		}
 		if n := after(4100*time.Millisecond, ""); n != 3 {
-			f.T.Errorf("%d changes in 4.1 quiet seconds", n)
+			f.T.Errorf("Watch sends %d messages in 4.1 quiet seconds, want 3", n)
 		}
 		private, e := f.Enrol(b, "first")
 		for i := range 10 {
 			f.Enrol(b, fmt.Sprint("d", i))
 		}
 		if n := after(500*time.Millisecond, "devices"); n > 2 {
-			f.T.Errorf("%d changes in half a second", n)
+			f.T.Errorf("Watch sends %d messages for 11 new devices, want at most 2", n)
 		}
 		f.RepliesWithin(time.Second, f.Connect(1, private, e, b))
 		after(500*time.Millisecond, "sessions")

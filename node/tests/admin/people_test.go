@@ -58,13 +58,16 @@ func wantExported(t *testing.T, g *nodetest.Gateway, from string) {
 func TestRulesFollowLDAPGroups(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRulesByLocalUserAndGroup")
 	t.Parallel()
-	s, dn := directorytest.OpenLDAP(t), directorytest.DN
+	s := directorytest.OpenLDAP(t)
+	dn := directorytest.DN
 	s.AddGroup(t, "ops", "ursula") // has no role
 	s.AddGroup(t, "dev", "vera")
 	s.AddGroup(t, "qa", "alice")
 	s.Set(t, dn("qa"), "member", dn("alice"), dn("oscar"))
 	withCompany(t, 3, api.Directory{LDAP: &s.Settings}, func(c *company) {
-		t, a, ctx := c.t, c.gateways[0], c.t.Context()
+		t := c.t
+		ctx := t.Context()
+		a := c.gateways[0]
 		logins := c.logInAll("ursula", "vera", "alice", "oscar")
 		time.Sleep(100 * time.Millisecond)
 		server := c.Device(9, "server", a, a)
@@ -93,7 +96,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 			t.Helper()
 			for _, d := range clients {
 				if got := d.Ping(server.Inner, 200*time.Millisecond); got != want {
-					t.Errorf("%s reaches the server: %v", d.Name, got)
+					t.Errorf("%s reaches the server: %t, want %t", d.Name, got, want)
 				}
 			}
 			wantAllowed(t, want, "ursula.pc0", "server", c.gateways...)
@@ -125,6 +128,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		allow(t, a, "user:ldap/ursula", "desk")
 		wantExported(t, a, "user:ldap/ursula@"+logins[0].ID)
 
+		// Ursula leaves her group, and loses its access within a second of the recheck.
 		s.Set(t, dn("ops"), "member", dn("alice"))
 		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + 300*time.Millisecond)))
 		wantPings(false) // ends 900 ms after the recheck
@@ -165,7 +169,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		change(api.UserChange{Leave: []string{"ops"}})
 		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator, Origin: pageOrigin})
 		if _, err := a.API().Fleet.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: nodetest.NewPublicKey()}); !nodetest.Refused(err, "the role operator may not") {
-			t.Errorf("rekey the device of a possible member: %v", err)
+			t.Errorf("an operator rekeys the device of a possible member: %v, want a refusal", err)
 		}
 		allow(t, a, "user:anna", "printer")
 		time.Sleep(300 * time.Millisecond)
@@ -184,7 +188,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 				api.DetailChange{Devices: []string{"printer"}, Details: ownedBy(strings.Repeat("a", 32))})),
 		} {
 			if !nodetest.Refused(err, "the role operator may not") {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s as an operator = %v, want a refusal", what, err)
 			}
 		}
 
@@ -195,6 +199,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		change(api.UserChange{Disabled: new(false)})
 		want("anna.pc", true, true)
 
+		// A new user with the same name inherits no rule.
 		nodetest.NoError(t, a.API().Accounts.RemoveUser(ctx, "anna"))
 		successor, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		nodetest.NoError(t, err)

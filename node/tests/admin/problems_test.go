@@ -36,7 +36,8 @@ func plant(scope problem.Scope, at ...*nodetest.Gateway) func(...api.Check) {
 func TestEveryKindInEveryOutput(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "200 ms apart", 2, func(f *alerted) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		f.AddHomes(2, a, b)
 		for _, k := range problem.Kinds() {
 			if k.Code != problem.GatewayAbsent.Code { // it would fire if a link were late
@@ -77,15 +78,19 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 		for scope, checks := range all {
 			raise[scope](checks...)
 		}
-		doctor, metrics := nodetest.Must(b.API().Report.Doctor(ctx)), askHealth(f.Fleet, b, "/metrics")
+		doctor := nodetest.Must(b.API().Report.Doctor(ctx))
+		metrics := askHealth(f.Fleet, b, "/metrics")
 		time.Sleep(40 * time.Second)
 		var sent string
 		f.with(func() { sent = fmt.Sprint(f.got["hook"]) })
 		for _, c := range slices.Concat(all[problem.Gateway], all[problem.Cluster]) {
 			k := problem.KindOf(c)
 			series := fmt.Sprintf("gatemesh_problems{code=%q,severity=%q} ", k.Code, problem.Severity(k.Critical))
-			if !slices.Contains(doctor, c) || !strings.Contains(metrics, series) || strings.Contains(metrics, series+"0") {
-				f.T.Errorf("%s is missing in doctor or in the metrics", k.Code)
+			if !slices.Contains(doctor, c) {
+				f.T.Errorf("doctor lacks %s", k.Code)
+			}
+			if !strings.Contains(metrics, series) || strings.Contains(metrics, series+"0") {
+				f.T.Errorf("the metrics do not count %s", k.Code)
 			}
 			if k == problem.GatewayDown || k == problem.GatewayCutOff || k == problem.GatewayAbsent {
 				continue // their alerts follow the events of the mesh; see TestMissingGatewayIsAProblem
@@ -93,8 +98,11 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 			listed := slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool {
 				return x.Rule == k.Code && x.Text == c.Text && x.Gateway == where[k.Scope]
 			})
-			if !listed || !strings.Contains(sent, c.Text+" ") {
-				f.T.Errorf("the alert %s is not sent; listed: %v", k.Code, listed)
+			if !listed {
+				f.T.Errorf("the alert %s is not listed", k.Code)
+			}
+			if !strings.Contains(sent, c.Text+" ") {
+				f.T.Errorf("the alert %s is not sent", k.Code)
 			}
 		}
 	})
@@ -154,8 +162,15 @@ func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
 		raise(api.Check{Name: problem.CPU.Code, Result: "of a later version"})
 		time.Sleep(5 * time.Second)
 		f.WantAssessment(false, "b has not reported its problems", a)
-		if o := f.Overview(a); !o.Unknown || o.Losses[0].Safe || !slices.ContainsFunc(o.Status.Problems, problem.GatewayUnknown.Is) {
-			f.T.Errorf("%+v", o)
+		o := f.Overview(a)
+		if !o.Unknown {
+			f.T.Error("the overview has Unknown = false, want true")
+		}
+		if o.Losses[0].Safe {
+			f.T.Error("the overview calls the loss of a safe, without knowing the problems of b")
+		}
+		if !slices.ContainsFunc(o.Status.Problems, problem.GatewayUnknown.Is) {
+			f.T.Errorf("the problems are %+v, want %s", o.Status.Problems, problem.GatewayUnknown.Code)
 		}
 		raise()
 		time.Sleep(5 * time.Second)
@@ -163,7 +178,7 @@ func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
 	})
 }
 
-// WantProblem checks a problem's text in a gateway's status; "" stands for no such problem.
+// wantProblem checks a problem's text in a gateway's status; "" stands for no such problem.
 func wantProblem(f *nodetest.Fleet, g *nodetest.Gateway, k *problem.Kind, text string) {
 	f.T.Helper()
 	if got := f.ProblemNamed(g, k.Code); !strings.Contains(got, text) || (got == "") != (text == "") {
@@ -174,7 +189,8 @@ func wantProblem(f *nodetest.Fleet, g *nodetest.Gateway, k *problem.Kind, text s
 func TestPoolProblems(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "two gateways hand out the last address", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"pool": "10.77.0.0/29"}))
 		for i := range 4 {
 			f.Enrol(a, fmt.Sprint("d", i))
@@ -201,7 +217,8 @@ func TestPoolProblems(t *testing.T) {
 func TestConflictIsAProblem(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "both sides rename a device", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		f.Enrol(a, "phone")
 		time.Sleep(time.Second)
 		wantProblem(f, a, problem.Conflict, "")
@@ -229,7 +246,8 @@ func TestChangeOfGatewayPort(t *testing.T) {
 		wantProblem(f, f.Last(), problem.FilesOldPort, "")
 	}, nodetest.WithVirtual)
 	nodetest.WithFleet(t, "until the files are renewed", 1, 0, func(f *nodetest.Fleet) {
-		ctx, a := f.T.Context(), f.Last()
+		ctx := f.T.Context()
+		a := f.Last()
 		restart := func() {
 			a.Stop()
 			a.Start(func(c *node.Config) { c.Listen = "" })
@@ -244,16 +262,17 @@ func TestChangeOfGatewayPort(t *testing.T) {
 		var impact api.Impact
 		nodetest.Must(a.API().Settings.ChangeSettings(api.WithImpact(ctx, &impact), map[string]string{"gateway-port": "4500"}))
 		if !strings.Contains(fmt.Sprint(impact.Warnings), "locks the device out") {
-			f.T.Errorf("the warnings are %q", impact.Warnings)
+			f.T.Errorf("the warnings are %q, want one that the device is locked out", impact.Warnings)
 		}
 		if !doctorFails() {
-			f.T.Error("doctor passes")
+			f.T.Error("doctor passes, although a device will be locked out")
 		}
 		wantProblem(f, a, problem.FilesOldPort, "1 device will be locked out")
 		restart()
 		wantProblem(f, a, problem.FilesOldPort, "1 device cannot connect: gateway-port is 4500")
-		if nodetest.Must(a.API().Fleet.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
-			f.T.Errorf("after the renewal: %+v", nodetest.Status(f.T, a).Problems)
+		nodetest.RenewedFile(f.T, a, "phone")
+		if doctorFails() {
+			f.T.Errorf("doctor still fails after the renewal; the problems are %+v", nodetest.Status(f.T, a).Problems)
 		}
 	})
 }
@@ -265,9 +284,12 @@ func TestDoctor(t *testing.T) {
 		a, b, x := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "x")
 		want := func(name, result, text string) {
 			t.Helper()
-			if c := nodetest.Checked(t, a, name); c.Result != result || !strings.Contains(c.Text, text) || (result != api.OK &&
-				c.Hint == "") {
-				t.Errorf("%+v, want %s", c, result)
+			c := nodetest.Checked(t, a, name)
+			if c.Result != result || !strings.Contains(c.Text, text) {
+				t.Errorf("the check %s is %s: %q, want %s: %q", name, c.Result, c.Text, result, text)
+			}
+			if result != api.OK && c.Hint == "" {
+				t.Errorf("the check %s has no hint", name)
 			}
 		}
 		a.Start()

@@ -45,7 +45,8 @@ func requestsInTwoParts() []twoParts {
 			"rules":{"rules":[{"from":"filed0","to":"any:icmp"}]},"devices":[` + strings.Join(all, ",") + `]}}`
 	}
 	server := newOldServer(2, 51820).WireGuardServer
-	server.PrivateKey, server.Public = "", "old.example.org:51820"
+	server.PrivateKey = ""
+	server.Public = "old.example.org:51820"
 	ldap := `"ldap":{"url":"ldaps://10.9.9.9","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}`
 	keys := fmt.Sprintf(`{"public_key":%q,"preshared_key":%q}`, nodetest.NewPublicKey(), nodetest.NewPublicKey())
 	return []twoParts{
@@ -133,7 +134,8 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 			r.Header.Set("Content-Type", "application/json")
 			time.Sleep(time.Second) // for what follows from the last request
 			synctest.Wait()
-			before, answer := store.Digest(), httptest.NewRecorder()
+			before := store.Digest()
+			answer = httptest.NewRecorder()
 			h.ServeHTTP(answer, r)
 			return answer, !bytes.Equal(before, store.Digest())
 		}
@@ -141,15 +143,22 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 			covered[c.op.String()] = true
 			answer, changed := send(c, c.valid, c.invalid)
 			undecoded := strings.Contains(answer.Body.String(), `"request: `) // such a request does not reach the service
-			if answer.Code == http.StatusOK || answer.Code == http.StatusInternalServerError || undecoded || changed ||
-				!strings.Contains(answer.Body.String(), c.refusal) {
-				t.Errorf("%s with %.200s: changed: %v, %d %.300s", c.op, c.invalid, changed, answer.Code, answer.Body)
+			refused := answer.Code != http.StatusOK && answer.Code != http.StatusInternalServerError && !undecoded
+			if !refused || !strings.Contains(answer.Body.String(), c.refusal) {
+				t.Errorf("%s with %.200s = %d %.300s, want the service's refusal with %q", c.op, c.invalid, answer.Code, answer.Body, c.refusal)
+			}
+			if changed {
+				t.Errorf("%s with %.200s has changed the store", c.op, c.invalid)
 			}
 			if c.refusal != "" {
 				return
 			}
-			if answer, changed = send(c, c.valid); answer.Code != http.StatusOK || !changed {
-				t.Errorf("%s with only %.200s: changed: %v, %d %.300s", c.op, c.valid, changed, answer.Code, answer.Body)
+			answer, changed = send(c, c.valid)
+			if answer.Code != http.StatusOK {
+				t.Errorf("%s with only %.200s = %d %.300s, want 200", c.op, c.valid, answer.Code, answer.Body)
+			}
+			if !changed {
+				t.Errorf("%s with only %.200s has not changed the store", c.op, c.valid)
 			}
 		}
 		for _, c := range requestsInTwoParts() {

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -33,13 +34,16 @@ func TestUnresolvablePublicName(t *testing.T) {
 		want := func(device string, named bool) {
 			f.T.Helper()
 			_, e := f.Enrol(c, device)
-			if warning := f.ProblemNamed(c, "name-unresolved"); strings.Contains(e.Text, "example.org") != named || (warning == "") != named {
-				f.T.Errorf("warning %q, file:\n%s", warning, e.Text)
+			if strings.Contains(e.Text, "example.org") != named {
+				f.T.Errorf("%s: the file has the host name: %t, want %t\n%s", device, !named, named, e.Text)
+			}
+			if warning := f.ProblemNamed(c, "name-unresolved"); (warning == "") != named {
+				f.T.Errorf("%s: name-unresolved says %q, want that problem: %t", device, warning, !named)
 			}
 		}
 		want("mistyped", false)
 		if _, err := c.API().Gateways.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: new("typo.example.org:1")}); !nodetest.Refused(err, "does not resolve") {
-			f.T.Errorf("another typo: %v", err)
+			f.T.Errorf("ChangeGateway to a name that does not resolve = %v, want a refusal", err)
 		}
 		exists.Store(true)
 		time.Sleep(time.Minute)
@@ -53,7 +57,8 @@ func TestUnresolvablePublicName(t *testing.T) {
 func TestStrandedDevices(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "their only gateway is removed", 1, 0, func(f *nodetest.Fleet) {
-		a, ctx := f.Gateways[0], f.T.Context()
+		a := f.Gateways[0]
+		ctx := f.T.Context()
 		var connect []func()
 		for i, name := range []string{"anna", "bob", "carl", "dora"} {
 			private, file := f.Enrol(a, name)
@@ -70,23 +75,24 @@ func TestStrandedDevices(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		a.Kill()
 		time.Sleep(30 * time.Second)
-		if got := f.Search(b, api.DeviceQuery{State: "stranded"}); got != "anna bob carl dora" || f.ProblemNamed(b, "devices-stranded") != "" {
-			f.T.Errorf("stranded before the removal: %q; problem %q", got, f.ProblemNamed(b, "devices-stranded"))
+		if got, want := f.Search(b, api.DeviceQuery{State: "stranded"}), "anna bob carl dora"; got != want {
+			f.T.Errorf("before the removal, the stranded devices are %q, want %q", got, want)
 		}
+		wantProblem(f, b, problem.DevicesStranded, "")
 		f.WantMark("before the removal", "anna", api.FileStranded, true)
 		nodetest.Must(b.API().Trust.RemoveGateway(ctx, "a"))
 		if got := f.Search(b, api.DeviceQuery{State: "connected"}); got != "new" {
-			f.T.Errorf("connected: %q", got)
+			f.T.Errorf("the connected devices are %q, want new", got)
 		}
 		for _, d := range nodetest.Must(b.API().Fleet.ListDevices(ctx)) {
 			if (d.Gateway != "") != (d.Name == "new") {
-				f.T.Errorf("%s is listed at gateway %q", d.Name, d.Gateway)
+				f.T.Errorf("%s is listed at gateway %q, want a gateway only for the device new", d.Name, d.Gateway)
 			}
 		}
 		f.Wait("an alert", 2*time.Minute, func() bool { return f.Logged("devices-stranded") > 0 })
 		nodetest.Must(b.API().Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
 		if got := f.ProblemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "3 devices cannot connect") {
-			f.T.Errorf("problem: %q", got)
+			f.T.Errorf("after one renewal, devices-stranded says %q, want 3 devices", got)
 		}
 	})
 }
@@ -94,15 +100,19 @@ func TestStrandedDevices(t *testing.T) {
 func TestRenewedFileNotLoaded(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "the marks stay until it is", 1, 0, func(f *nodetest.Fleet) {
-		a, router := f.Gateways[0], nodetest.Behind(vpntest.Symmetric)
+		a := f.Gateways[0]
+		router := nodetest.Behind(vpntest.Symmetric)
 		private, file := f.Enrol(a, "anna")
 		d := f.RepliesWithin(time.Second, f.Connect(1, private, file, a, router))
 		f.Grow()
 		want := func(when string, atRisk bool) {
 			f.T.Helper()
 			time.Sleep(11 * time.Second) // counts are kept for so long
-			if r, warning := f.Shown(f.Last(), d).Reach, nodetest.FailoverWarning(f.T, f.Last()); r.Dependent != atRisk || (warning != "") != atRisk {
-				f.T.Errorf("%s: %+v, warning %q", when, r, warning)
+			if got := f.Shown(f.Last(), d).Reach.Dependent; got != atRisk {
+				f.T.Errorf("%s: the device depends on one gateway: %t, want %t", when, got, atRisk)
+			}
+			if warning := nodetest.FailoverWarning(f.T, f.Last()); (warning != "") != atRisk {
+				f.T.Errorf("%s: the failover warning is %q, want a warning: %t", when, warning, atRisk)
 			}
 		}
 		want("the old file", true)
@@ -110,7 +120,7 @@ func TestRenewedFileNotLoaded(t *testing.T) {
 		want("renewed", true)
 		f.WantMark("renewed", "anna", api.FileNotInUse, true)
 		if got := f.Search(f.Last(), api.DeviceQuery{State: "problems"}); got != "anna" {
-			f.T.Errorf("with problems: %q", got)
+			f.T.Errorf("the devices with problems are %q, want anna", got)
 		}
 		d.Close()
 		d = f.RepliesWithin(time.Second, f.Connect(2, private, file, a, router, nodetest.NewFile))
