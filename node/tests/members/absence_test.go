@@ -19,10 +19,11 @@ import (
 // pool is a cluster of one permanent gateway, and one ephemeral gateway at a time.
 type pool struct {
 	*nodetest.World
-	t          *testing.T
-	away, last *nodetest.Gateway
-	hosts      int
-	off        bool // the permanent gateway is stopped
+	t     *testing.T
+	away  *nodetest.Gateway // the permanent gateway
+	last  *nodetest.Gateway // the newest ephemeral gateway
+	hosts int               // the number of hosts that have been used
+	off   bool              // the permanent gateway is stopped
 }
 
 // newPool returns a pool that has the device "stolen".
@@ -39,9 +40,10 @@ func newPool(t *testing.T) *pool {
 // through gives a gateway the current cluster key and the address of a member.
 func (p *pool) through(member *nodetest.Gateway) func(*node.Config) {
 	key := nodetest.ClusterKey(p.t, member)
-	return func(cfg *node.Config) { cfg.Key, cfg.Join = &key, member.Addr.String() }
+	return joinWith(key, member)
 }
 
+// join starts a new ephemeral gateway that joins at the sponsor.
 func (p *pool) join(sponsor *nodetest.Gateway) *nodetest.Gateway {
 	p.hosts++
 	g := p.Gateway(p.hosts, fmt.Sprint("g", p.hosts))
@@ -54,9 +56,17 @@ func (p *pool) join(sponsor *nodetest.Gateway) *nodetest.Gateway {
 	return g
 }
 
-// run takes the steps that the words of a script name.
+// run takes the steps that the words of a script name:
+//
+//	off      stops the permanent gateway
+//	replace  replaces the ephemeral gateway by a new gateway
+//	renew    replaces all keys
+//	rotate   replaces the cluster key
+//	remove   removes the permanent gateway
+//	evict    evicts the permanent gateway
 func (p *pool) run(script string) {
-	ctx, skip := p.t.Context(), []string{"away"}
+	ctx := p.t.Context()
+	skip := []string{"away"}
 	for step := range strings.FieldsSeq(script) {
 		switch step {
 		case "off":
@@ -113,6 +123,7 @@ func inPools(t *testing.T, scripts []string, test func(t *testing.T, p *pool, sc
 	}
 }
 
+// A permanent gateway rejoins by itself, although every member that it knew has been replaced.
 func TestAbsentMemberRejoins(t *testing.T) {
 	inPools(t, []string{
 		"off replace renew replace",
@@ -148,12 +159,9 @@ func TestAbsentMemberStaysOut(t *testing.T) {
 		p.run(script)
 		p.Enrol(p.last, "later")
 		p.away.Start(p.through(p.last))
-		if err := p.away.Failure(time.Minute); !strings.Contains(err.Error(), "from its cluster") {
-			t.Error(err)
-		}
-		if n := p.away.Store().CountDevices(); n != 1 || !p.last.Ready(1) {
-			t.Errorf("the excluded gateway has %d devices; the member's status: %+v", n, nodetest.Status(t, p.last))
-		}
+		wantFailure(t, p.away, time.Minute, "from its cluster")
+		wantEqual(t, "the number of devices at the excluded gateway", p.away.Store().CountDevices(), 1)
+		wantReady(t, 1, p.last)
 	})
 }
 
@@ -168,9 +176,8 @@ func TestEvictedAbsentMemberNamesTheCommand(t *testing.T) {
 		p.Enrol(p.last, "later")
 		p.away.Start(p.through(p.last))
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway reset`")
-		if n := p.away.Store().CountDevices(); n != 1 || !p.last.Ready(1) {
-			t.Errorf("the excluded gateway has %d devices; the member's status: %+v", n, nodetest.Status(t, p.last))
-		}
+		wantEqual(t, "the number of devices at the excluded gateway", p.away.Store().CountDevices(), 1)
+		wantReady(t, 1, p.last)
 	})
 }
 
@@ -220,10 +227,11 @@ func TestDrillLeavesTheOriginalAlone(t *testing.T) {
 		original.Start(func(cfg *node.Config) { cfg.Join = drill.Addr.String() + "," + second.Addr.String() })
 		time.Sleep(15 * time.Second)
 		s := nodetest.Status(t, original)
-		refused := slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "mesh-refused" })
-		if n := len(original.Store().Epochs().Chain.All()); n != 1 || !s.Ready || !refused {
-			t.Errorf("%d epochs, status %+v", n, s)
+		if !slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "mesh-refused" }) {
+			t.Errorf("the original has the problems %+v, want mesh-refused", s.Problems)
 		}
+		wantEqual(t, "Ready of the original", s.Ready, true)
+		wantEqual(t, "the number of the original's epochs", len(original.Store().Epochs().Chain.All()), 1)
 	})
 }
 
@@ -293,9 +301,7 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 		p.last.Reconnect()
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway admit "+id+"` here")
 		p.waitHint(p.last, "mesh-refused", "`gatemesh gateway admit "+id+"` [at that gateway]")
-		if !p.away.Ready(1) || !p.last.Ready(1) {
-			t.Error("a refusal has made a gateway unready")
-		}
+		wantReady(t, 1, p.away, p.last)
 		nodetest.Must(p.away.API().Trust.ReadmitGateway(t.Context(), id))
 		p.wantRejoined()
 	})
@@ -334,9 +340,8 @@ func TestStrangerMakesNoGatewayUnready(t *testing.T) {
 		p.away.Start(p.through(stranger))
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway reset`")
 		time.Sleep(10 * time.Second)
-		if got := nodetest.NamesAt(t, p.away); !p.away.Ready(1) || got != "stolen" {
-			t.Errorf("devices %q, status %+v", got, nodetest.Status(t, p.away))
-		}
+		wantEqual(t, "the devices of the absent gateway", nodetest.NamesAt(t, p.away), "stolen")
+		wantReady(t, 1, p.away)
 	})
 }
 
@@ -358,11 +363,12 @@ func TestThiefWithoutAGatewayKey(t *testing.T) {
 		p.Enrol(thief, "backdoor")
 		p.waitHint(p.last, "mesh-refused", "")
 		time.Sleep(2 * time.Minute)
-		if got := nodetest.NamesAt(t, p.last); !p.last.Ready(1) || strings.Contains(got, "backdoor") {
-			t.Errorf("devices %q, status %+v", got, nodetest.Status(t, p.last))
+		wantReady(t, 1, p.last)
+		if got := nodetest.NamesAt(t, p.last); strings.Contains(got, "backdoor") {
+			t.Errorf("the member has the devices %q, want no backdoor", got)
 		}
 		if got := nodetest.NamesAt(t, thief); strings.Contains(got, "later") {
-			t.Errorf("the thief has %q", got)
+			t.Errorf("the thief has the devices %q, want none that was added after the backup", got)
 		}
 	})
 }

@@ -2,7 +2,6 @@ package members
 
 import (
 	"bytes"
-	"context"
 	"net/netip"
 	"strings"
 	"testing"
@@ -21,20 +20,13 @@ func TestAddressChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 91)
 		a, b, c := nodetest.Three(t, w)
-		to := netip.MustParseAddr("10.0.0.40")
-		w.Net.Move(b.Addr, to)
-		b.Addr = to
+		moveTo(w, b, 40)
+		newHost := b.Addr.String() + ":"
 		w.Wait("all list the new address", 15*time.Second, func() bool {
 			for _, g := range []*nodetest.Gateway{a, b, c} {
-				list, err := g.API().Gateways.ListGateways(context.Background())
-				if err != nil {
-					t.Fatal(err)
-				}
-				for _, x := range list {
-					if x.Name == "b" && (!strings.HasPrefix(x.Mesh, to.String()+":") ||
-						!strings.HasPrefix(x.Public, to.String()+":")) {
-						return false
-					}
+				listed := nodetest.Listed(t, g, "b")
+				if !strings.HasPrefix(listed.Mesh, newHost) || !strings.HasPrefix(listed.Public, newHost) {
+					return false
 				}
 			}
 			return true

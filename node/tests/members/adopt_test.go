@@ -3,12 +3,11 @@ package members
 import (
 	"context"
 	"crypto/ed25519"
-	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,8 +21,8 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-// at returns the address of a gateway and its adoption code.
-func at(t *testing.T, g *nodetest.Gateway) api.AdoptionTarget {
+// adoptionTarget returns the address of a gateway and its adoption code.
+func adoptionTarget(t *testing.T, g *nodetest.Gateway) api.AdoptionTarget {
 	t.Helper()
 	c, err := g.API().Trust.AdoptionCode(context.Background(), api.AdoptionCodeQuery{})
 	if err != nil {
@@ -32,6 +31,17 @@ func at(t *testing.T, g *nodetest.Gateway) api.AdoptionTarget {
 	return api.AdoptionTarget{Address: g.Addr.String(), Code: c.Code, Fingerprint: c.Fingerprint}
 }
 
+// inspect returns the error of InspectGateway at a member.
+func inspect(t *testing.T, member *nodetest.Gateway, target api.AdoptionTarget) error {
+	return nodetest.ErrorOf(member.API().Trust.InspectGateway(t.Context(), target))
+}
+
+// adopt returns the error of AddGateway at a member.
+func adopt(t *testing.T, member *nodetest.Gateway, target api.AdoptionTarget) error {
+	return nodetest.ErrorOf(member.API().Trust.AddGateway(t.Context(), target))
+}
+
+// A cluster adopts a running gateway that has shown its adoption code. The gateway saves its old data.
 func TestGatewayAdd(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -46,33 +56,26 @@ func TestGatewayAdd(t *testing.T) {
 		w.Enrol(x, "phone")
 		w.Enrol(x, "tablet")
 
-		old := keyOf(t, x)
-		none := api.AdoptionTarget{Address: x.Addr.String(), Code: membership.NewAdoptionCode().String()}
-		if _, err := a.API().Trust.InspectGateway(ctx, none); !nodetest.Refused(err, "has not shown an adoption code") {
-			t.Errorf("before a code was shown: %v", err)
-		}
-		where := at(t, x)
-		found, err := a.API().Trust.InspectGateway(ctx, where)
-		if err != nil || found.Name != "x" || found.Devices != 2 || found.Gateways != 1 || found.Connected != 0 ||
-			found.Fingerprint != where.Fingerprint {
-			t.Fatalf("%+v, %v", found, err)
-		}
-		if _, err := a.API().Trust.InspectGateway(ctx, none); !nodetest.Refused(err, "wrong adoption code") {
-			t.Errorf("wrong code: %v", err)
-		}
-		if _, err := a.API().Trust.AddGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
-			"no fingerprint") {
-			t.Errorf("unseen: %v", err)
-		}
+		// Inspection needs the code, and adoption also needs the fingerprint.
+		old := nodetest.ClusterKey(t, x)
+		guessed := api.AdoptionTarget{Address: x.Addr.String(), Code: membership.NewAdoptionCode().String()}
+		wantRefusal(t, "InspectGateway before a code is shown", inspect(t, a, guessed), "has not shown an adoption code")
+		where := adoptionTarget(t, x)
+		found := nodetest.Must(a.API().Trust.InspectGateway(ctx, where))
+		wantEqual(t, "Name of the inspected gateway", found.Name, "x")
+		wantEqual(t, "Devices of the inspected gateway", found.Devices, 2)
+		wantEqual(t, "Gateways of the inspected gateway", found.Gateways, 1)
+		wantEqual(t, "Connected of the inspected gateway", found.Connected, 0)
+		wantEqual(t, "Fingerprint of the inspected gateway", found.Fingerprint, where.Fingerprint)
+		wantRefusal(t, "InspectGateway with a wrong code", inspect(t, a, guessed), "wrong adoption code")
+		codeOnly := api.AdoptionTarget{Address: where.Address, Code: where.Code}
+		wantRefusal(t, "AddGateway without a fingerprint", adopt(t, a, codeOnly), "no fingerprint")
 		other := where
-		other.Fingerprint = at(t, b).Fingerprint
-		if _, err := a.API().Trust.AddGateway(ctx, other); !nodetest.Refused(err, "has the fingerprint "+where.Fingerprint) {
-			t.Errorf("another one: %v", err)
-		}
-		if _, err := a.API().Trust.InspectGateway(ctx, at(t, b)); !nodetest.Refused(err, "already in this cluster") {
-			t.Errorf("its own member: %v", err)
-		}
+		other.Fingerprint = adoptionTarget(t, b).Fingerprint
+		wantRefusal(t, "AddGateway with b's fingerprint", adopt(t, a, other), "has the fingerprint "+where.Fingerprint)
+		wantRefusal(t, "InspectGateway of a member", inspect(t, a, adoptionTarget(t, b)), "already in this cluster")
 
+		// The adopted gateway gets a new identity, and the cluster's devices.
 		type result struct {
 			api.AddedGateway
 			error
@@ -84,48 +87,36 @@ func TestGatewayAdd(t *testing.T) {
 		}()
 		x.RestartAfterReset()
 		r := <-done
-		if r.error != nil || !r.Joined || r.Name != "x" {
-			t.Fatalf("%+v", r)
-		}
+		nodetest.NoError(t, r.error)
+		wantEqual(t, "Joined of AddGateway", r.Joined, true)
+		wantEqual(t, "Name of AddGateway", r.Name, "x")
 		w.WaitReady(15*time.Second, a, b, x)
-		s, err := x.Status(ctx)
-		if err != nil || s.ID != r.ID || s.Devices != 1 || s.ID == where.Fingerprint {
-			t.Errorf("%+v, %v; want id %s", s, err, r.ID)
+		status := nodetest.Status(t, x)
+		wantEqual(t, "the adopted gateway's ID", status.ID, r.ID)
+		wantEqual(t, "the number of devices at the adopted gateway", status.Devices, 1)
+		if status.ID == where.Fingerprint {
+			t.Error("the adopted gateway has kept its ID, want a new ID")
 		}
-		for name, dir := range map[string]bool{"store": true, "node.key": false, "adoption-code": false} {
-			if st, err := os.Stat(filepath.Join(r.Saved, name)); err != nil || st.IsDir() != dir {
-				t.Errorf("saved %s: %v", name, err)
-			}
+
+		// Its old data is saved, and private.
+		for name, isDir := range map[string]bool{"store": true, "node.key": false, "adoption-code": false} {
+			saved := nodetest.Must(os.Stat(filepath.Join(r.Saved, name)))
+			wantEqual(t, "IsDir of the saved "+name, saved.IsDir(), isDir)
 		}
-		if st, err := os.Stat(r.Saved); err != nil || st.Mode().Perm() != 0o700 {
-			t.Errorf("%v, %v", st.Mode(), err)
-		}
-		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenUsed {
-			t.Errorf("%+v, %v", tokens, err)
-		}
-		// The code is used up.
-		if _, err := b.API().Trust.InspectGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
-			"has not shown an adoption code") {
-			t.Errorf("the code again: %v", err)
-		}
+		wantEqual(t, "the mode of the saved directory", nodetest.Must(os.Stat(r.Saved)).Mode().Perm(), 0o700)
+
+		// The token and the code are used up.
+		wantEqual(t, "the token's state", wantOne(t, "ListTokens", tokensAt(t, a)).State, api.TokenUsed)
+		wantRefusal(t, "InspectGateway with the used code", inspect(t, b, codeOnly), "has not shown an adoption code")
+
+		// The flags from before the adoption do no harm.
 		x.Stop()
-		x.Start(func(c *node.Config) { c.Key = &old; c.Pool = netip.MustParsePrefix("10.9.0.0/16") }) // flags of before
+		x.Start(func(c *node.Config) {
+			c.Key = &old
+			c.Pool = netip.MustParsePrefix("10.9.0.0/16")
+		})
 		w.WaitReady(15*time.Second, a, b, x)
 	})
-}
-
-// keyOf returns the key of a gateway's cluster.
-func keyOf(t *testing.T, g *nodetest.Gateway) membership.ClusterKey {
-	t.Helper()
-	text, err := g.API().Trust.ClusterKey(context.Background())
-	if err != nil {
-		t.Fatal(err)
-	}
-	k, err := membership.ParseClusterKey(text.Key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return k
 }
 
 // A gateway that refuses to be adopted stays as it is.
@@ -138,68 +129,57 @@ func TestGatewayAddRefused(t *testing.T) {
 		a.Start()
 		w.WaitReady(15*time.Second, a)
 		x := nodetest.Alone(w, 3, "x")
-		where := at(t, x)
+		where := adoptionTarget(t, x)
 
-		// renewed meanwhile
-		c, err := x.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{Renew: true})
-		if err != nil || c.Code == where.Code {
-			t.Fatalf("%+v, %v", c, err)
+		// The code is renewed meanwhile.
+		renewed := nodetest.Must(x.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{Renew: true}))
+		if renewed.Code == where.Code {
+			t.Fatal("AdoptionCode with Renew returns the old code")
 		}
-		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "wrong adoption code") {
-			t.Errorf("the old code: %v", err)
-		}
-		// wrong codes, until every code is refused, even the right one
-		where.Code = c.Code
+		wantRefusal(t, "AddGateway with the old code", adopt(t, a, where), "wrong adoption code")
+
+		// After several wrong codes, even the right code is refused for a while.
+		where.Code = renewed.Code
 		for range 4 {
 			wrong := where
 			wrong.Code = membership.NewAdoptionCode().String()
-			if _, err := a.API().Trust.InspectGateway(ctx, wrong); !nodetest.Refused(err, "wrong adoption code") {
-				t.Errorf("wrong code: %v", err)
-			}
+			wantRefusal(t, "InspectGateway with a wrong code", inspect(t, a, wrong), "wrong adoption code")
 		}
-		if _, err := a.API().Trust.InspectGateway(ctx, where); !nodetest.Refused(err, "try again in 10 minutes") {
-			t.Errorf("locked: %v", err)
-		}
+		wantRefusal(t, "InspectGateway after five wrong codes", inspect(t, a, where), "try again in 10 minutes")
 		time.Sleep(10 * time.Minute)
-		if _, err := a.API().Trust.InspectGateway(ctx, where); err != nil {
-			t.Errorf("ten minutes later: %v", err)
+		if err := inspect(t, a, where); err != nil {
+			t.Errorf("ten minutes later, InspectGateway = %v, want nil", err)
 		}
+
+		// The target is malformed, or no gateway.
 		for _, bad := range []api.AdoptionTarget{
 			{Address: where.Address, Code: "geheim"},
 			{Address: "10.0.0.3:x", Code: where.Code},
 			{Address: "", Code: where.Code},
 		} {
-			if _, err := a.API().Trust.InspectGateway(ctx, bad); !nodetest.Refused(err, "") {
-				t.Errorf("%+v: %v", bad, err)
-			}
+			wantRefusal(t, fmt.Sprintf("InspectGateway(%+v)", bad), inspect(t, a, bad), "")
 		}
-		if _, err := a.API().Trust.InspectGateway(ctx, api.AdoptionTarget{Address: "10.0.0.99", Code: where.Code}); !nodetest.Refused(err,
-			"no gateway to adopt answers at 10.0.0.99") {
-			t.Errorf("nobody there: %v", err)
-		}
+		unused := api.AdoptionTarget{Address: "10.0.0.99", Code: where.Code}
+		wantRefusal(t, "InspectGateway of an unused address", inspect(t, a, unused), "no gateway to adopt answers at 10.0.0.99")
 
-		// others are connected to it
-		k := keyOf(t, x)
+		// A gateway with connected members is adopted only by force.
+		key := nodetest.ClusterKey(t, x)
 		y := w.Gateway(4, "y")
-		y.Start(func(c *node.Config) { c.Key = &k })
+		y.Start(func(c *node.Config) { c.Key = &key })
 		w.WaitReady(15*time.Second, x, y)
-		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "1 other gateways are connected") {
-			t.Errorf("connected: %v", err)
+		wantRefusal(t, "AddGateway of a connected gateway", adopt(t, a, where), "1 other gateways are connected")
+		if tokens := tokensAt(t, a); len(tokens) == 0 || tokens[0].State != api.TokenRevoked {
+			t.Errorf("ListTokens = %+v, want a revoked token first", tokens)
 		}
-		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) == 0 || tokens[0].State != api.TokenRevoked {
-			t.Errorf("%+v, %v", tokens, err)
-		}
-		if !x.Ready(2) {
-			t.Error("it has not stayed what it was")
-		}
+		wantReady(t, 2, x)
 		where.Force = true
 		done := make(chan error, 1)
-		go func() { _, err := a.API().Trust.AddGateway(ctx, where); done <- err }()
+		go func() { done <- adopt(t, a, where) }()
 		x.RestartAfterReset()
 		if err := <-done; err != nil {
-			t.Errorf("forced: %v", err)
+			t.Errorf("AddGateway with Force = %v, want nil", err)
 		}
-		w.Wait("the one that was left goes on", 15*time.Second, func() bool { return y.Ready(1) && a.Ready(2) && x.Ready(2) })
+		w.Wait("y goes on alone", 15*time.Second, func() bool { return y.Ready(1) && a.Ready(2) && x.Ready(2) })
 	})
 }
 
@@ -214,52 +194,44 @@ func TestAdoptionIsReverted(t *testing.T) {
 		w.WaitReady(15*time.Second, a)
 		x := nodetest.Alone(w, 3, "x")
 		w.Enrol(x, "phone")
-		was, err := x.Status(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
-		where, old := at(t, x), keyOf(t, x)
+		was := nodetest.Status(t, x)
+		where := adoptionTarget(t, x)
+		old := nodetest.ClusterKey(t, x)
 		done := make(chan error, 1)
-		go func() { _, err := a.API().Trust.AddGateway(ctx, where); done <- err }()
-		if err := x.Ended(time.Minute); !errors.Is(err, membership.ErrReset) {
-			t.Fatal(err)
-		}
+		go func() { done <- adopt(t, a, where) }()
+		wantEnded(t, x, time.Minute, membership.ErrReset)
 		a.Disconnect()
-		reborn := func(c *node.Config) { *c = c.Reset() }
-		x.Start(reborn)
+		afterReset := func(c *node.Config) { *c = c.Reset() }
+		x.Start(afterReset)
 		time.Sleep(time.Minute)
-		x.Stop() // and once more on the way
+		x.Stop() // a restart during the join
 		if err := <-done; err != nil {
-			t.Errorf("adopted: %v", err)
+			t.Errorf("AddGateway = %v, want nil", err)
 		}
 		x.Start(func(c *node.Config) { c.Key = &old }) // as a service manager starts it
-		if err := x.Ended(20 * time.Minute); !errors.Is(err, membership.ErrReset) {
-			t.Fatal(err)
-		}
-		x.Start(reborn)
-		w.Wait("what it was", 10*time.Second, func() bool { return x.Ready(1) })
-		s, err := x.Status(ctx)
-		if err != nil || s.ID != was.ID || s.Cluster != was.Cluster || s.Devices != 1 {
-			t.Errorf("%+v, %v; it was %+v", s, err, was)
-		}
-		if c, err := x.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{}); err != nil || c.Code != where.Code {
-			t.Errorf("%+v, %v", c, err)
-		}
+		wantEnded(t, x, 20*time.Minute, membership.ErrReset)
+		x.Start(afterReset)
+		w.Wait("x is back in its old cluster", 10*time.Second, func() bool { return x.Ready(1) })
+		status := nodetest.Status(t, x)
+		wantEqual(t, "x's ID", status.ID, was.ID)
+		wantEqual(t, "x's cluster", status.Cluster, was.Cluster)
+		wantEqual(t, "the number of devices at x", status.Devices, 1)
+		wantEqual(t, "x's adoption code", adoptionTarget(t, x).Code, where.Code)
 
 		// The cluster is back, but its rules have changed: the adoption is refused before the gateway leaves its cluster.
 		a.Reconnect()
 		if _, err := a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "joins are switched off") || !x.Ready(1) {
-			t.Errorf("joins are off: %v", err)
-		}
+		wantRefusal(t, "AddGateway while joins are off", adopt(t, a, where), "joins are switched off")
+		wantReady(t, 1, x)
 	})
 }
 
 // invite makes a join token that only the gateway with this key can use.
 func invite(ctx context.Context, at *nodetest.Gateway, key ed25519.PublicKey) (*membership.JoinToken, error) {
-	id, want := gateway.IDOf(key), api.NewJoinToken{TTL: 600, Uses: 1, Label: "test"}
+	id := gateway.IDOf(key)
+	want := api.NewJoinToken{TTL: 600, Uses: 1, Label: "test"}
 	made, err := at.Node.Components().Membership.IssueToken(ctx, want, cluster.Parent{}, &id)
 	return &made.Secret, err
 }
@@ -282,14 +254,9 @@ func TestTokenForAnother(t *testing.T) {
 			t.Fatal(err)
 		}
 		x := w.Gateway(2, "x")
-		x.Start(func(c *node.Config) { c.Key, c.Token = nil, token })
-		if err := x.Ended(time.Minute); err == nil || !strings.Contains(err.Error(),
-			"the join token is for another gateway") {
-			t.Errorf("%v", err)
-		}
-		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].Spent != 0 {
-			t.Errorf("%+v, %v", tokens, err)
-		}
+		x.Start(onlyToken(token))
+		wantFailure(t, x, time.Minute, "the join token is for another gateway")
+		wantEqual(t, "the number of the token's uses", wantOne(t, "ListTokens", tokensAt(t, a)).Spent, 0)
 	})
 }
 
@@ -324,14 +291,13 @@ func TestDeviceAddedDuringAdoption(t *testing.T) {
 			}}
 		})
 		w.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
-		where := at(t, x)
+		where := adoptionTarget(t, x)
 		adopting = true
-		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "it now has 1 devices, not 0") || !added {
-			t.Errorf("added: %v; %v", added, err)
+		wantRefusal(t, "AddGateway", adopt(t, a, where), "it now has 1 devices, not 0")
+		if !added {
+			t.Error("no device was added during the adoption")
 		}
-		w.Enrol(x, "tablet") // changes are taken on
-		if all, err := x.API().Fleet.ListDevices(ctx); err != nil || len(all) != 2 {
-			t.Errorf("x has %+v, %v", all, err)
-		}
+		w.Enrol(x, "tablet") // x accepts changes again
+		wantLen(t, "the devices at x", nodetest.Must(x.API().Fleet.ListDevices(ctx)), 2)
 	})
 }

@@ -99,7 +99,7 @@ var waysToCollide = []struct {
 		nodetest.JoinByLogin(c.x, c.a, anna)
 		c.WaitReady(30*time.Second, c.a, c.x)
 		if anna.Typed != 1 {
-			c.T.Errorf("the password was asked for %d times", anna.Typed)
+			c.T.Errorf("the password was asked for %d times, want once", anna.Typed)
 		}
 	}},
 	{"running, by token", func(c collision) { c.joinWhileRunning(byToken(c.Fleet, c.a)) }},
@@ -108,7 +108,7 @@ var waysToCollide = []struct {
 		c.seeds.choose(nil, c.collide) // its own key, and its next key
 		c.x.Start(nodetest.WithoutKey)
 		c.WaitReady(15*time.Second, c.x)
-		target := at(c.T, c.x)
+		target := adoptionTarget(c.T, c.x)
 		var adopting sync.WaitGroup
 		defer adopting.Wait()
 		adopting.Go(func() {
@@ -143,6 +143,7 @@ func (c collision) joinWhileRunning(j api.Join) {
 	c.x.RestartAfterReset()
 }
 
+// The start of a gateway's ID names it as an exit, so no two members may share that start.
 // The test is not parallel, because it replaces the source of randomness.
 func TestCollidingNewcomerDrawsAnotherKey(t *testing.T) {
 	seeds := &seedSource{random: rand.Reader}
@@ -164,10 +165,10 @@ func TestCollidingNewcomerDrawsAnotherKey(t *testing.T) {
 					t.Fatal("the colliding key was never drawn")
 				}
 				if filter.ExitOf(nodetest.IDOf(a)) == filter.ExitOf(nodetest.IDOf(x)) {
-					t.Errorf("%s has joined %s", nodetest.IDOf(x), nodetest.IDOf(a))
+					t.Errorf("%s has joined %s, want an ID that begins differently", nodetest.IDOf(x), nodetest.IDOf(a))
 				}
 				if members := a.Store().Admissions(); len(members) != 2 {
-					t.Errorf("%d gateways are admitted", len(members))
+					t.Errorf("%d gateways are admitted, want 2", len(members))
 				}
 			})
 		})

@@ -67,8 +67,10 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		if !committedAlone.Load() {
 			t.Error("the eviction was committed together with a revocation")
 		}
-		if tokens := nodetest.Must(a.API().Trust.ListTokens(t.Context())); len(tokens) != 2 || tokens[0].State != api.TokenRevoked || tokens[1].State != api.TokenRevoked {
-			t.Errorf("want two revoked tokens: %+v", tokens)
+		tokens := tokensAt(t, a)
+		wantLen(t, "ListTokens", tokens, 2)
+		for _, token := range tokens {
+			wantEqual(t, "the state of the token "+token.Label, token.State, api.TokenRevoked)
 		}
 		_ = b.Failure(time.Minute)
 	})

@@ -3,7 +3,6 @@ package members
 import (
 	"errors"
 	"os"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -27,6 +26,7 @@ func copyOf(f *nodetest.Fleet, g *nodetest.Gateway) *nodetest.Gateway {
 	return second
 }
 
+// bothAddresses returns the part of a warning that names the hosts of a gateway and of its copy.
 func bothAddresses(original, second *nodetest.Gateway) string {
 	return "at " + original.Addr.String() + ":7946, and as a refused copy at " + second.Addr.String() + ":7946"
 }
@@ -34,7 +34,8 @@ func bothAddresses(original, second *nodetest.Gateway) string {
 // staysAlone fails the test unless the copy sends no datagram and no gateway goes down for a while.
 func staysAlone(f *nodetest.Fleet, second *nodetest.Gateway, during time.Duration) {
 	f.T.Helper()
-	seen, downs := nodetest.NewTap(f.World), f.Logged("gateway down")
+	seen := nodetest.NewTap(f.World)
+	downs := f.Logged("gateway down")
 	time.Sleep(during)
 	for _, d := range seen.Take(0) {
 		if d.From.Addr() == second.Addr {
@@ -42,7 +43,7 @@ func staysAlone(f *nodetest.Fleet, second *nodetest.Gateway, during time.Duratio
 		}
 	}
 	if n := f.Logged("gateway down") - downs; n > 0 {
-		f.T.Errorf("gateways went down %d times", n)
+		f.T.Errorf("gateways went down %d times, want never", n)
 	}
 }
 
@@ -57,11 +58,10 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 			staysAlone(f, second, 7*time.Second)
 		})
 		nodetest.WaitWarning(f.T, 0, 4, append(f.Gateways, second), bothAddresses(c, second))
-		if hint := nodetest.Checked(f.T, a, "gateway-copied").Hint; !strings.Contains(hint, "gateway reset` [at "+second.Addr.String()) {
-			f.T.Errorf("hint: %q", hint)
-		}
+		hint := nodetest.Checked(f.T, a, "gateway-copied").Hint
+		wantContains(f.T, "the hint of gateway-copied", hint, "gateway reset` [at "+second.Addr.String())
 		if err := second.API().Fleet.RemoveDevice(f.T.Context(), "d1"); !errors.Is(err, cluster.ErrReadOnly) {
-			f.T.Errorf("a change at the copy: %v", err)
+			f.T.Errorf("RemoveDevice at the copy = %v, want ErrReadOnly", err)
 		}
 
 		// The copy is now the earlier process, and still does not take the original's place.
@@ -73,13 +73,14 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		staysAlone(f, second, 4*time.Second)
 		nodetest.WaitWarning(f.T, 3*time.Second, 3, f.Gateways, bothAddresses(c, second))
 
+		// A copy that restarts while the original is off takes the original's place.
 		c.Stop()
 		second.Stop()
 		second.Skew(0)
 		second.Start()
 		f.WaitReady(10*time.Second, a, f.Gateways[1], second)
 		if got := nodetest.Checked(f.T, a, "gateway-copied"); got.Result == api.Fail {
-			f.T.Errorf("after the copy has taken over: %+v", got)
+			f.T.Errorf("after the copy has taken over, gateway-copied = %+v, want no failure", got)
 		}
 	})
 	// Each process reaches one member directly. The members agree on the original, and the copy's write is kept.
@@ -100,14 +101,12 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		staysAlone(f, second, 5*time.Second)
 		for _, g := range f.Gateways {
-			all, err := g.API().Gateways.ListGateways(f.T.Context())
-			i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == "c" })
-			if err != nil || !strings.HasPrefix(all[i].Public, c.Addr.String()+":") {
-				f.T.Errorf("%s lists %+v, %v", g.Name, all, err)
+			if public := nodetest.Listed(f.T, g, "c").Public; !strings.HasPrefix(public, c.Addr.String()+":") {
+				f.T.Errorf("%s lists c at %s, want the original's address %s", g.Name, public, c.Addr)
 			}
-			if names := nodetest.NamesAt(f.T, g); !strings.Contains(names, "at-copy") || !strings.Contains(names, "at-original") {
-				f.T.Errorf("%s has the devices %s", g.Name, names)
-			}
+			names := nodetest.NamesAt(f.T, g)
+			wantContains(f.T, "the devices at "+g.Name, names, "at-copy")
+			wantContains(f.T, "the devices at "+g.Name, names, "at-original")
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
 	})
@@ -131,8 +130,9 @@ func TestCopyWaitsForItsOriginal(t *testing.T) {
 
 		b.Stop()
 		stopped := time.Now()
-		if err := second.Ended(70 * time.Second); !errors.Is(err, node.ErrRestart) || time.Since(stopped) < 50*time.Second {
-			f.T.Fatalf("after %v: %v", time.Since(stopped), err)
+		wantEnded(f.T, second, 70*time.Second, node.ErrRestart)
+		if waited := time.Since(stopped); waited < 50*time.Second {
+			f.T.Fatalf("the copy restarts %v after its original has stopped, want at least 50s", waited)
 		}
 		second.Start()
 		f.WaitReady(10*time.Second, a, second)
@@ -162,6 +162,7 @@ func TestCopyOutwaitsAnAbsentMember(t *testing.T) {
 	})
 }
 
+// A gateway that restarts, or moves to another host, is not taken for a copy of itself.
 func TestOneProcessIsNoCopy(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestCopyIsRefusedAndReported")
 	t.Parallel()
@@ -190,21 +191,18 @@ func TestOneProcessIsNoCopy(t *testing.T) {
 func TestResetOfACopy(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "keeps the original a member", 3, 3, func(f *nodetest.Fleet) {
-		ctx, c := f.T.Context(), f.Last()
+		ctx := f.T.Context()
+		c := f.Last()
 		second := copyOf(f, c)
 		second.Start()
 		time.Sleep(4 * time.Second)
 		if _, err := c.API().Trust.ResetGateway(ctx, api.Reset{Force: true}); !nodetest.Refused(err, "membership of both hosts") {
-			f.T.Fatalf("a reset of the original: %v", err)
+			f.T.Fatalf("ResetGateway at the original = %v, want a refusal because of the copy", err)
 		}
 		f.Outlast(nodetest.Unharmed, func() {
-			done, err := second.API().Trust.ResetGateway(ctx, api.Reset{})
-			if err != nil || done.CopyOf != c.Addr.String()+":7946" {
-				f.T.Fatalf("%+v, %v", done, err)
-			}
-			if err := second.Ended(time.Second); !errors.Is(err, membership.ErrLeft) {
-				f.T.Fatal(err)
-			}
+			done := nodetest.Must(second.API().Trust.ResetGateway(ctx, api.Reset{}))
+			wantEqual(f.T, "CopyOf of the reset", done.CopyOf, c.Addr.String()+":7946")
+			wantEnded(f.T, second, time.Second, membership.ErrLeft)
 		})
 		second.Start(func(cfg *node.Config) { cfg.Name = "d" })
 		f.WaitReady(15*time.Second, append(f.Gateways, second)...)
@@ -225,10 +223,8 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 	t.Parallel()
 	startSaved := func(f *nodetest.Fleet, g *nodetest.Gateway) {
 		saved := nodetest.Must(g.API().Trust.ResetGateway(f.T.Context(), api.Reset{Force: true})).Saved
-		if err := g.Ended(time.Second); !errors.Is(err, membership.ErrLeft) {
-			f.T.Fatal(err)
-		}
-		g.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = saved, nil })
+		wantEnded(f.T, g, time.Second, membership.ErrLeft)
+		g.Start(onlyData(saved))
 	}
 	nodetest.WithFleet(t, "the only gateway", 1, 1, func(f *nodetest.Fleet) {
 		g := f.Last()
@@ -250,9 +246,7 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "the other gateway was told", 2, 0, func(f *nodetest.Fleet) {
 		startSaved(f, f.Last())
-		if err := f.Last().Failure(time.Second); !strings.Contains(err.Error(), "has left its cluster") {
-			f.T.Error(err)
-		}
+		wantFailure(f.T, f.Last(), time.Second, "has left its cluster")
 	})
 }
 
@@ -275,13 +269,9 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 				_ = second.Ended(time.Second)
 			}
 			b.Reconnect()
-			if err := b.Failure(10 * time.Second); !strings.Contains(err.Error(), left) {
-				f.T.Error(err)
-			}
+			wantFailure(f.T, b, 10*time.Second, left)
 			b.Start()
-			if err := b.Failure(time.Millisecond); !strings.Contains(err.Error(), left) {
-				f.T.Errorf("at the next start: %v", err)
-			}
+			wantFailure(f.T, b, time.Millisecond, left)
 		})
 	}
 	nodetest.WithFleet(t, "replaced by a copy with a new key", 2, 0, func(f *nodetest.Fleet) {
@@ -293,9 +283,7 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 		time.Sleep(time.Minute)
 		f.WaitReady(10*time.Second, a, second)
 		b.Reconnect()
-		if err := b.Failure(time.Minute); !strings.Contains(err.Error(), "was removed from its cluster") {
-			f.T.Error(err)
-		}
+		wantFailure(f.T, b, time.Minute, "was removed from its cluster")
 	})
 	nodetest.WithFleet(t, "but a copy replaces no connected gateway", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()

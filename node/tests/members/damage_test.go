@@ -127,7 +127,8 @@ func (r *damageRun) changeDevices(at ...*nodetest.Gateway) {
 
 // changeDevice makes one change. It expects the change everywhere if the gateway has acknowledged it.
 func (r *damageRun) changeDevice(at *nodetest.Gateway) error {
-	ctx, name := r.T.Context(), fmt.Sprint("d", r.random.IntN(30))
+	ctx := r.T.Context()
+	name := fmt.Sprint("d", r.random.IntN(30))
 	d, exists := r.want[name]
 	var err error
 	switch {
@@ -221,7 +222,7 @@ func (r *damageRun) startVictim() bool {
 	hint := fault.From(err).Hint
 	r.T.Logf("outcome: stops with %q, hint %q", err, hint)
 	if !r.mayStop {
-		r.T.Fatal("the victim needs a person")
+		r.T.Fatal("the victim stops, although only its store is damaged")
 	}
 	if !slices.ContainsFunc([]string{"--key", "--replace", "--forget-eviction"}, func(flag string) bool {
 		return strings.Contains(hint, flag)

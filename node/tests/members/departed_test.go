@@ -2,7 +2,6 @@ package members
 
 import (
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -16,7 +15,9 @@ import (
 func TestReplacedGateway(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "removed and left", 2, 0, func(f *nodetest.Fleet) {
-		t, ctx, a, removed := f.T, f.T.Context(), f.Gateways[0], f.Gateways[1]
+		t := f.T
+		ctx := t.Context()
+		a, removed := f.Gateways[0], f.Gateways[1]
 		nodetest.Set(t, a, model.SettingFlowLog, "on")
 		f.Enrol(a, "laptop")
 		removedID := nodetest.Status(t, removed).ID
@@ -35,10 +36,10 @@ func TestReplacedGateway(t *testing.T) {
 		f.WaitReady(10*time.Second, a, member)
 		memberID := nodetest.Status(t, member).ID
 
+		// No report waits for the former gateways, or takes them for the member.
 		flows := nodetest.Must(a.API().Activity.ListFlows(ctx, api.FlowQuery{}))
-		if len(flows.Missing) > 0 || len(flows.Warnings) != 1 || !strings.Contains(flows.Warnings[0], "2 former gateways") {
-			t.Errorf("flows lack %q, with the warnings %q", flows.Missing, flows.Warnings)
-		}
+		wantLen(t, "the gateways whose flows are missing", flows.Missing, 0)
+		wantContains(t, "the warning", wantOne(t, "the warnings of ListFlows", flows.Warnings), "2 former gateways")
 		time.Sleep(time.Second)
 		for _, q := range []api.FlowQuery{{Since: time.Now()}, {Until: time.Now().Add(-time.Hour)}} {
 			if got := nodetest.Must(a.API().Activity.ListFlows(ctx, q)).Warnings; len(got) > 0 {
@@ -47,7 +48,7 @@ func TestReplacedGateway(t *testing.T) {
 		}
 		device := nodetest.Must(a.API().Fleet.ShowDeviceWith(ctx, "laptop", api.DeviceExtras{Transitions: true}))
 		if got := device.Transitions.Unanswered; len(got) > 0 {
-			t.Errorf("transitions lack %q", got)
+			t.Errorf("the transitions lack those of %q, want none missing", got)
 		}
 		if got := nodetest.Must(a.API().Bundle.Diagnostics(ctx, api.DiagnosticsQuery{})).Gateways; len(got) != 2 {
 			t.Errorf("diagnostics of %d gateways, want 2", len(got))
@@ -59,10 +60,12 @@ func TestReplacedGateway(t *testing.T) {
 			t.Error("the metrics do not call the member by its name")
 		}
 		if _, err := a.API().Activity.History(ctx, api.HistoryQuery{Of: "b"}); err != nil {
-			t.Errorf("history: %v", err)
+			t.Errorf("History(b) = %v, want nil", err)
 		}
 
+		// An eviction by name is refused while the name may mean several gateways.
 		evicts := func(ref, want string) {
+			t.Helper()
 			if got, err := a.API().Trust.EvictGateway(ctx, ref, api.EvictOptions{}); err != nil || got.ID != want {
 				t.Fatalf("evict %s: got %q, %v; want %s", ref, got.ID, err, want)
 			}

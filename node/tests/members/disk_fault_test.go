@@ -88,14 +88,14 @@ func wantFaultShown(f *nodetest.Fleet, g *nodetest.Gateway, endpoints string) {
 	}
 	status := nodetest.Status(f.T, g)
 	if !slices.ContainsFunc(status.Problems, problem.DiskFault.Is) {
-		f.T.Errorf("%s: problems %+v", g.Name, status.Problems)
+		f.T.Errorf("%s has the problems %+v, want a disk fault", g.Name, status.Problems)
 	}
 	if slices.ContainsFunc(status.Problems, problem.DiskFull.Is) {
 		f.T.Errorf("%s says that its disk is full", g.Name)
 	}
 	f.Overview(g)
 	if took := time.Since(began); took > time.Second {
-		f.T.Errorf("%s has answered after %v", g.Name, took)
+		f.T.Errorf("%s has answered after %v, want at most 1s", g.Name, took)
 	}
 }
 
@@ -104,13 +104,15 @@ func disable(f *nodetest.Fleet, at *nodetest.Gateway, d *nodetest.Device) error 
 	return err
 }
 
-func wantRefused(f *nodetest.Fleet, g *nodetest.Gateway) {
+// wantReadOnly checks that a gateway refuses a change.
+func wantReadOnly(f *nodetest.Fleet, g *nodetest.Gateway) {
 	f.T.Helper()
 	if err := disable(f, g, f.Devices[0]); !errors.Is(err, cluster.ErrReadOnly) {
-		f.T.Errorf("a change at %s: %v", g.Name, err)
+		f.T.Errorf("ChangeDevice at %s = %v, want ErrReadOnly", g.Name, err)
 	}
 }
 
+// wantOut checks that a disabled device gets no reply.
 func wantOut(f *nodetest.Fleet, d *nodetest.Device) {
 	f.T.Helper()
 	if d.Ping(nodetest.Inner, 200*time.Millisecond) {
@@ -138,7 +140,7 @@ func revokeDuringFault(f *nodetest.Fleet, fault func()) *nodetest.Device {
 		}
 	}
 	wantFaultShown(f, faulty, "/readyz /healthz")
-	wantRefused(f, faulty)
+	wantReadOnly(f, faulty)
 	return stolen
 }
 
@@ -169,9 +171,7 @@ func TestRevocationOnAFaultyDisk(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		wantFaultShown(f, b, "/readyz /healthz")
 		failing.repair()
-		if err := b.Ended(2 * time.Minute); !errors.Is(err, node.ErrRestart) {
-			f.T.Fatalf("the gateway has ended with %v", err)
-		}
+		wantEnded(f.T, b, 2*time.Minute, node.ErrRestart)
 		b.Start()
 		f.WaitReady(15*time.Second, f.Gateways...)
 		if nodetest.Must(b.API().Fleet.ShowDevice(f.T.Context(), stolen.Name)).Enabled {
@@ -225,7 +225,7 @@ func forwardThroughFault(f *nodetest.Fleet, fault func()) {
 		time.Sleep(200 * time.Second) // longer than a session's keys last
 	})
 	for _, g := range f.Gateways {
-		wantRefused(f, g)
+		wantReadOnly(f, g)
 		wantFaultShown(f, g, "/healthz")
 	}
 	if f.Logged("devices move to other gateways") > 0 {
@@ -243,7 +243,7 @@ func TestLoneGatewayForwardsOnAFaultyDisk(t *testing.T) {
 			private, file := f.Enrol(g, "late")
 			forwardThroughFault(f, func() {
 				fault(&disk)
-				wantRefused(f, g)
+				wantReadOnly(f, g)
 			})
 			if late := f.Connect(20, private, file, g); !late.Ping(nodetest.Inner, time.Second) {
 				f.T.Error("a device cannot connect")
@@ -251,8 +251,9 @@ func TestLoneGatewayForwardsOnAFaultyDisk(t *testing.T) {
 			disk.repair()
 			time.Sleep(2 * time.Minute)
 			f.WantServed(true, "after the repair")
-			if got := failingEndpoints(g); (got == "") != (name == "hangs") { // a start may fail, so it is left to a person
-				f.T.Errorf("after the repair, the failing endpoints are %q", got)
+			wantHealthy := name == "hangs" // after a failure the gateway needs a restart, which may fail, so it is left to a person
+			if got := failingEndpoints(g); (got == "") != wantHealthy {
+				f.T.Errorf("after the repair, the failing endpoints are %q, want none: %t", got, wantHealthy)
 			}
 		}, disk.use)
 	}

@@ -39,6 +39,7 @@ func bringIntoReach(f *nodetest.Fleet, g *nodetest.Gateway, members ...*nodetest
 	}
 }
 
+// waitProblem waits until a gateway reports the named problem with the text.
 func waitProblem(f *nodetest.Fleet, g *nodetest.Gateway, name, text string) {
 	f.T.Helper()
 	f.Wait(name+" says "+text, time.Minute, func() bool { return strings.Contains(f.ProblemNamed(g, name), text) })
@@ -54,10 +55,11 @@ func wantUnharmed(f *nodetest.Fleet, a, c *nodetest.Gateway) {
 		f.T.Error("c is not ready")
 	}
 	if via := nodetest.Must(a.Store().Networks())[0].Via; len(via) != 1 || via[0] != nodetest.IDOf(c) {
-		f.T.Errorf("the exits are %v", via)
+		f.T.Errorf("the exits are %v, want only c", via)
 	}
 }
 
+// A backup that is started for a drill must not draw devices away from the running cluster.
 func TestDrillTakesNoDevice(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "on a host that reaches only the devices", 1, 2, func(f *nodetest.Fleet) {
@@ -85,7 +87,7 @@ func TestDrillTakesNoDevice(t *testing.T) {
 		spare.Start(func(cfg *node.Config) { cfg.Replace = "a" })
 		f.WaitReady(30*time.Second, spare)
 		if routes := nodetest.Must(spare.Store().LastRoutes()); len(routes) > 0 {
-			f.T.Errorf("the copy can call %d devices", len(routes))
+			f.T.Errorf("the copy knows the endpoints of %d devices, want none", len(routes))
 		}
 	})
 }
@@ -99,7 +101,7 @@ func TestRestoreReplacesNoLivingGateway(t *testing.T) {
 		wantUnharmed(f, a, c)
 		waitProblem(f, spare, "replacement-refused", "c is alive")
 		if role := nodetest.Status(f.T, spare).Role; role != api.Standby {
-			f.T.Errorf("the spare host is %s", role)
+			f.T.Errorf("the spare host is %s, want standby", role)
 		}
 		c.Kill()
 		spare.Stop()
@@ -123,8 +125,9 @@ func TestRestoreReplacesNoLivingGateway(t *testing.T) {
 		spare.Stop()
 		spare.Start()
 		time.Sleep(30 * time.Second)
-		if members := a.Store().Members(); len(members) != 3 || a.Store().Departed(nodetest.IDOf(c)) {
-			f.T.Errorf("after a stop of c, the members are %+v", members)
+		wantLen(f.T, "the members after a stop of c", a.Store().Members(), 3)
+		if a.Store().Departed(nodetest.IDOf(c)) {
+			f.T.Error("c was removed while it was stopped")
 		}
 	})
 	if !testenv.Long() {

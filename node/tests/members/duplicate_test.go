@@ -3,7 +3,6 @@ package members
 import (
 	"context"
 	"encoding/base64"
-	"errors"
 	"net"
 	"net/netip"
 	"sync/atomic"
@@ -38,27 +37,23 @@ func TestDuplicatesAreReported(t *testing.T) {
 		w.Enrol(c, "tablet")
 		time.Sleep(time.Minute)
 		duplicates := func(g *nodetest.Gateway) []api.DuplicateCluster {
-			s, err := g.Status(context.Background())
-			if err != nil {
-				t.Fatal(err)
-			}
-			return s.Duplicates
+			return nodetest.Status(t, g).Duplicates
 		}
 		if len(duplicates(a))+len(duplicates(b))+len(duplicates(c)) > 0 {
-			t.Error("a duplicate that nobody can hear")
+			t.Error("a duplicate is reported while the clusters are out of reach of each other")
 		}
 		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		w.Wait("both sides to see it", 70*time.Second, func() bool {
 			return len(duplicates(a)) == 1 && len(duplicates(b)) == 1 && len(duplicates(c)) == 1
 		})
-		if duplicates(a)[0].Older || duplicates(b)[0].Older || !duplicates(c)[0].Older {
-			t.Errorf("who is older: %+v, %+v", duplicates(a), duplicates(c))
-		}
-		if !a.Ready(2) || !c.Ready(1) {
-			t.Error("clusters with devices did not stay what they were")
-		}
+		wantEqual(t, "Older of the duplicate at a", duplicates(a)[0].Older, false)
+		wantEqual(t, "Older of the duplicate at b", duplicates(b)[0].Older, false)
+		wantEqual(t, "Older of the duplicate at c", duplicates(c)[0].Older, true)
+		wantReady(t, 2, a)
+		wantReady(t, 1, c)
+
 		c.Stop()
-		w.Wait("it is forgotten", 7*time.Minute, func() bool {
+		w.Wait("the duplicate is forgotten", 7*time.Minute, func() bool {
 			time.Sleep(time.Second) // a status every 10 ms for minutes takes long
 			return len(duplicates(a))+len(duplicates(b)) == 0
 		})
@@ -82,27 +77,24 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			w.Enrol(a, "phone")
 			was := oneOf(t, c)
 			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
-			if err := c.Ended(2 * time.Minute); !errors.Is(err, membership.ErrReset) {
-				t.Fatal(err)
-			}
+			wantEnded(t, c, 2*time.Minute, membership.ErrReset)
 			if gone {
 				w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			}
 			c.Start(func(cfg *node.Config) { *cfg = cfg.Reset() })
 			if !gone {
 				w.WaitReady(10*time.Second, a, b, c)
-				if oneOf(t, a, b, c) == "" || oneOf(t, a, b, c) == was {
-					t.Error("not the older cluster")
+				if got := oneOf(t, a, b, c); got == "" || got == was {
+					t.Errorf("the common cluster is %q, want the older cluster, not %q", got, was)
 				}
 				return
 			}
 			c.RestartAfterReset() // after two minutes
-			w.Wait("it is what it was", 10*time.Second, func() bool { return oneOf(t, c) == was })
+			w.Wait("c is back in its own cluster", 10*time.Second, func() bool { return oneOf(t, c) == was })
 			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			time.Sleep(testenv.Size(3*time.Minute, 10*time.Minute))
-			if oneOf(t, c) != was || !a.Ready(2) {
-				t.Error("it tries again and again")
-			}
+			wantEqual(t, "the cluster of c, which must not try again", oneOf(t, c), was)
+			wantReady(t, 2, a)
 		})
 	}
 }
@@ -144,7 +136,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		c.Start(func(cfg *node.Config) {
 			now := cfg.Now
 			cfg.Network = tail{cfg.Network, func() { met.Store(true) }}
-			cfg.Now = func() time.Time { // is asked when the note is made
+			cfg.Now = func() time.Time { // the clock is read when the reset is recorded
 				if met.CompareAndSwap(true, false) && added.CompareAndSwap(false, true) {
 					_, public := vpntest.NewKey()
 					d := api.NewDevice{Name: "phone", PublicKey: base64.StdEncoding.EncodeToString(public[:])}
@@ -160,8 +152,10 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		met.Store(false)
 		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
 		time.Sleep(3 * time.Minute)
-		if all, err := c.API().Fleet.ListDevices(t.Context()); !added.Load() || err != nil || len(all) != 1 || all[0].Name != "phone" {
-			t.Errorf("added: %v; c has %+v, %v", added.Load(), all, err)
+		if !added.Load() {
+			t.Fatal("no device was added, so the test shows nothing")
 		}
+		devices := nodetest.Must(c.API().Fleet.ListDevices(t.Context()))
+		wantEqual(t, "the device at c", wantOne(t, "the devices at c", devices).Name, "phone")
 	})
 }

@@ -15,7 +15,7 @@ import (
 // startAt starts ephemeral gateways that join at a member.
 func startAt(member *nodetest.Gateway, all ...*nodetest.Gateway) {
 	for _, g := range all {
-		g.Start(ephemeral, func(c *node.Config) { c.MDNS, c.Join = node.MDNSOff, member.Addr.String() })
+		g.Start(ephemeral, noLAN, func(c *node.Config) { c.Join = member.Addr.String() })
 	}
 }
 
@@ -30,11 +30,14 @@ func ephemeralPool(w *nodetest.World) (a, b, c *nodetest.Gateway) {
 	return a, b, c
 }
 
+// No majority is left that could remove the dead gateways. They are presumed dead, and then hold up only a replacement of
+// all keys.
 func TestTwoOfThreeEphemeralGatewaysDie(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it waits until absent gateways are presumed dead")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		ctx, w := t.Context(), nodetest.New(t, 1)
+		ctx := t.Context()
+		w := nodetest.New(t, 1)
 		a, b, c := ephemeralPool(w)
 		b.Kill()
 		c.Kill()
@@ -49,12 +52,12 @@ func TestTwoOfThreeEphemeralGatewaysDie(t *testing.T) {
 		}
 		time.Sleep(9 * time.Minute)
 		if err := retire(); !nodetest.Refused(err, "offline") {
-			t.Fatalf("after 9 minutes: %v", err)
+			t.Fatalf("after 9 minutes, RetireKey = %v, want a refusal because gateways are offline", err)
 		}
 		time.Sleep(4 * time.Minute)
 		nodetest.NoError(t, retire())
 		if state := nodetest.Listed(t, e, "b").State; state != api.PresumedDead {
-			t.Errorf("b is %s", state)
+			t.Errorf("b is %s, want presumed dead", state)
 		}
 		for _, s := range nodetest.Must(d.API().Trust.KeyRing(ctx)).Status {
 			if s.Rotating {
@@ -64,13 +67,15 @@ func TestTwoOfThreeEphemeralGatewaysDie(t *testing.T) {
 		if missing := nodetest.Must(d.API().Activity.ListFlows(ctx, api.FlowQuery{})).Missing; len(missing) > 0 {
 			t.Errorf("an export of flows waits for %v", missing)
 		}
-		if s := nodetest.Status(t, d); len(s.Failed) > 0 || nodetest.Warning(t, []*nodetest.Gateway{d}, "presumed dead", "b, c") != 1 {
-			t.Errorf("failed: %v, problems: %v", s.Failed, s.Problems)
+		status := nodetest.Status(t, d)
+		wantLen(t, "the failed gateways", status.Failed, 0)
+		if nodetest.Warning(t, []*nodetest.Gateway{d}, "presumed dead", "b, c") != 1 {
+			t.Errorf("d has the problems %v, want one that presumes b and c dead", status.Problems)
 		}
-		if _, err := d.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}); !nodetest.Refused(err, "b, c") {
-			t.Errorf("new keys may drop what only b and c have: %v", err)
-		}
+		_, err := d.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}) // would drop what only b and c have
+		wantRefusal(t, "RotateKey(all)", err, "b, c")
 
+		// The remaining gateways can remove the next dead gateway.
 		time.Sleep(2 * time.Minute)
 		last := nodetest.IDOf(f)
 		f.Kill()
@@ -97,12 +102,10 @@ func TestSmallerSideWithReplacementsRemovesNobody(t *testing.T) {
 		w.Enrol(d, "at-smaller")
 		time.Sleep(time.Hour)
 		if state := nodetest.Listed(t, d, "b").State; state != api.PresumedDead {
-			t.Fatalf("b is %s", state)
+			t.Fatalf("b is %s, want presumed dead", state)
 		}
 		w.Unsplit(smaller, larger)
-		if err := a.Ended(time.Minute); !failsWith(err, "was removed") { // by the majority
-			t.Errorf("a: %v", err)
-		}
+		wantFailure(t, a, time.Minute, "was removed") // by the majority
 		for _, g := range []*nodetest.Gateway{d, e} { // the word of a removed sponsor is not enough
 			w.Wait(g.Name+" is admitted", time.Minute, func() bool {
 				_, member := b.Store().Admitted(nodetest.IDOf(g))

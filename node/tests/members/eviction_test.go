@@ -51,21 +51,21 @@ func TestEvictOnBothSides(t *testing.T) {
 		old := []membership.ClusterKey{nodetest.ClusterKey(t, a), nodetest.ClusterKey(t, b), nodetest.ClusterKey(t, c), nodetest.ClusterKey(t, d)}
 		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
 		for _, g := range []*nodetest.Gateway{b, d} {
-			if err := g.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
-				t.Errorf("%s ended with %v", g.Name, err)
-			}
+			wantFailure(t, g, 30*time.Second, "evicted")
 		}
 		w.WaitReady(10*time.Second, a, c)
 		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, c) })
-		if k := nodetest.ClusterKey(t, c); slices.Contains(old, k) || nodetest.ClusterKey(t, a) != k {
-			t.Error("a key that was known to an evicted gateway")
+		key := nodetest.ClusterKey(t, c)
+		if slices.Contains(old, key) {
+			t.Error("the cluster key is one that an evicted gateway may know")
+		}
+		if nodetest.ClusterKey(t, a) != key {
+			t.Error("a and c have different cluster keys")
 		}
 		x := w.Gateway(5, "x")
-		x.Start(func(cfg *node.Config) { cfg.Key, cfg.Join = &old[3], a.Addr.String() })
-		if err := x.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "another key") {
-			t.Errorf("joined with a key that an evicted gateway knows: %v", err)
-		}
-		x.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, c); cfg.Key, cfg.Join = &k, a.Addr.String() })
+		x.Start(joinWith(old[3], a)) // the key that d knows
+		wantFailure(t, x, 10*time.Second, "another key")
+		x.Start(joinWith(nodetest.ClusterKey(t, c), a))
 		w.WaitReady(10*time.Second, a, c, x)
 	})
 }
@@ -94,6 +94,12 @@ func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gatewa
 	}
 }
 
+// onlyEviction returns the eviction that a gateway lists. It ends the test unless there is exactly one.
+func onlyEviction(t *testing.T, g *nodetest.Gateway) api.Eviction {
+	t.Helper()
+	return wantOne(t, "the evictions at "+g.Name, nodetest.Must(g.API().Trust.ListEvictions(t.Context())))
+}
+
 func reportsSplit(t *testing.T, g *nodetest.Gateway) bool {
 	return slices.ContainsFunc(nodetest.Must(g.Status(t.Context())).Problems, func(c api.Check) bool { return c.Name == "epoch-split" })
 }
@@ -112,13 +118,16 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		for g, want := range map[*nodetest.Gateway]int{a: 1, b: 1, away: 0, thief: 0} {
 			if got := len(nodetest.Must(g.API().Fleet.ListDevices(t.Context()))); got != want {
-				t.Errorf("%s has %d devices", g.Name, got)
+				t.Errorf("%s has %d devices, want %d", g.Name, got, want)
 			}
 		}
 		for _, g := range []*nodetest.Gateway{a, b} {
-			all := nodetest.Must(g.API().Trust.ListEvictions(t.Context()))
-			if len(all) != 1 || all[0].Name != "thief" || nodetest.ClusterKey(t, g) == nodetest.ClusterKey(t, thief) || nodetest.Must(g.Status(t.Context())).State == "silenced" {
-				t.Errorf("evictions at %s: %+v", g.Name, all)
+			wantEqual(t, "the evicted gateway at "+g.Name, onlyEviction(t, g).Name, "thief")
+			if nodetest.ClusterKey(t, g) == nodetest.ClusterKey(t, thief) {
+				t.Errorf("%s has the thief's cluster key", g.Name)
+			}
+			if nodetest.Status(t, g).State == "silenced" {
+				t.Errorf("the thief has silenced %s", g.Name)
 			}
 		}
 	})
@@ -140,10 +149,11 @@ func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
 		w.WaitReady(time.Minute, a, b, away)
 		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, away) })
 		for _, g := range []*nodetest.Gateway{a, b, away} {
-			devices, e := nodetest.Must(g.API().Fleet.ListDevices(t.Context())), nodetest.Must(g.API().Trust.ListEvictions(t.Context()))[0]
-			if len(devices) != 1 || devices[0].Name != "own" || len(e.Late) != 1 || e.Late[0].Gateway != away.Name {
-				t.Errorf("at %s: devices %+v, to review %+v", g.Name, devices, e.Late)
-			}
+			devices := nodetest.Must(g.API().Fleet.ListDevices(t.Context()))
+			wantEqual(t, "the device at "+g.Name, wantOne(t, "the devices at "+g.Name, devices).Name, "own")
+			eviction := nodetest.Must(g.API().Trust.ListEvictions(t.Context()))[0]
+			late := wantOne(t, "the late changes at "+g.Name, eviction.Late)
+			wantEqual(t, "the writer of the late change at "+g.Name, late.Gateway, away.Name)
 		}
 		_ = thief.Failure(time.Minute)
 	})
@@ -167,14 +177,10 @@ func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b, c, d)
 		_, err := a.API().Trust.EvictGateway(t.Context(), "b", api.EvictOptions{Since: since})
 		nodetest.NoError(t, err)
-		if err := b.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
-			t.Errorf("b ended with %v", err)
-		}
+		wantFailure(t, b, 10*time.Second, "evicted")
 		time.Sleep(2 * time.Minute) // longer than one refusal counts
 		for _, g := range []*nodetest.Gateway{c, d} {
-			if st, err := g.Status(t.Context()); err != nil || st.State != "silenced" {
-				t.Errorf("%s is %s, %v", g.Name, st.State, err)
-			}
+			wantEqual(t, "the state of "+g.Name, nodetest.Status(t, g).State, "silenced")
 		}
 		for _, name := range []string{"c", "d"} {
 			_, err := a.API().Trust.ReadmitGateway(t.Context(), name)
@@ -195,30 +201,25 @@ func TestPasswordsAfterEviction(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		e, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{})
-		if err != nil || !slices.Equal(e.Passwords, []string{"anna"}) {
-			t.Errorf("%+v, %v", e, err)
+		eviction := nodetest.Must(a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}))
+		if want := []string{"anna"}; !slices.Equal(eviction.Passwords, want) {
+			t.Errorf("the eviction lists the passwords of %q, want %q", eviction.Passwords, want)
 		}
-		if err := c.Ended(10 * time.Second); err == nil {
-			t.Error("it was evicted")
-		}
+		_ = c.Failure(10 * time.Second)
+
 		x := w.Gateway(4, "x")
 		nodetest.JoinByLogin(x, b, &nodetest.Person{User: "anna", Password: "korrekt pferd"})
-		err = x.Ended(time.Minute)
-		var hint *fault.Error
-		if !errors.As(err, &hint) || !strings.Contains(err.Error(), "older than the last eviction") ||
-			!strings.Contains(hint.Hint, "gatemesh user password anna") {
-			t.Errorf("joined with the old password: %v", err)
-		}
+		err := x.Failure(time.Minute)
+		wantLoginRefused(t, "with the old password", err, "older than the last eviction")
+		wantContains(t, "the hint", fault.From(err).Hint, "gatemesh user password anna")
+
 		if err := b.API().Accounts.SetPassword(ctx, "anna", api.Password{Password: "pferd korrekt"}); err != nil {
 			t.Error(err)
 		}
 		time.Sleep(time.Second)
 		nodetest.JoinByLogin(x, a, &nodetest.Person{User: "anna", Password: "pferd korrekt"})
 		w.WaitReady(15*time.Second, a, b, x)
-		if all, err := a.API().Trust.ListEvictions(ctx); err != nil || len(all) != 1 || len(all[0].Passwords) != 0 {
-			t.Errorf("%+v, %v", all, err)
-		}
+		wantLen(t, "the passwords that are still to change", onlyEviction(t, a).Passwords, 0)
 	})
 }
 
@@ -246,9 +247,9 @@ func TestRestoredAfterEviction(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, x := w.Gateway(5, "r"), w.Gateway(6, "x")
-		r.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = dir, nil })
+		r.Start(onlyData(dir))
 		w.WaitReady(20*time.Second, r)
-		x.Start(func(cfg *node.Config) { cfg.Key, cfg.Join = &key, r.Addr.String() })
+		x.Start(joinWith(key, r))
 		w.WaitReady(10*time.Second, r, x)
 		w.Wait("both use the keys", 20*time.Second, func() bool { return r.Ready(2) && x.Ready(2) })
 	})
@@ -306,21 +307,19 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		x.Start(at(a), func(cfg *node.Config) { cfg.Network = &shortNet{Network: cfg.Network, bytes: 150 << 10} })
 		time.Sleep(5 * time.Second)
 		x.Stop()
-		b, err := os.ReadFile(filepath.Join(x.Dir(), "state.json"))
-		if err != nil || !strings.Contains(string(b), `"cluster": "`) {
-			t.Fatalf("the note: %s, %v", b, err)
+		state := nodetest.Must(os.ReadFile(filepath.Join(x.Dir(), "state.json")))
+		if !strings.Contains(string(state), `"cluster": "`) {
+			t.Fatalf("state.json names no cluster: %s", state)
 		}
 		x.Start(at(c))
 		var hint *fault.Error
 		if err := x.Ended(10 * time.Second); !errors.As(err, &hint) || !strings.Contains(err.Error(), "interrupted join") {
-			t.Errorf("resumed at a duplicate: %v", err)
+			t.Errorf("at the duplicate, x ends with %v, want a refusal because of the interrupted join", err)
 		}
 		x.Start(at(a))
 		w.WaitReady(10*time.Second, a, x)
-		list, err := x.API().Fleet.ListDevices(context.Background())
-		if err != nil || len(list) != devices {
-			t.Errorf("%d devices, %v", len(list), err)
-		}
+		list := nodetest.Must(x.API().Fleet.ListDevices(t.Context()))
+		wantEqual(t, "the number of devices at x", len(list), devices)
 	})
 }
 
@@ -328,10 +327,11 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 func TestEvictAsksWhichGateway(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "after a replacement", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a, old := f.T.Context(), f.Gateways[0], f.Last()
+		ctx := f.T.Context()
+		a, old := f.Gateways[0], f.Last()
 		old.Kill()
 		next := f.Gateway(3, "")
-		next.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "b" })
+		next.Start(replacing("b", a))
 		f.Wait("the replacement", 30*time.Second, func() bool { return a.Store().Departed(nodetest.IDOf(old)) })
 		for _, at := range []*nodetest.Gateway{a, next} {
 			_, err := at.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})
@@ -339,7 +339,7 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 			f.WantRefusal(err, nodetest.IDOf(old).String()+" (removed or replaced on ")
 		}
 		if all := a.Store().Evictions(); len(all) > 0 {
-			f.T.Fatalf("evicted %+v", all)
+			f.T.Fatalf("the refused commands have evicted %+v", all)
 		}
 		for _, g := range []*nodetest.Gateway{old, next} {
 			id := nodetest.IDOf(g).String()
@@ -358,7 +358,7 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 		}
 		for _, r := range nodetest.Must(a.API().Audit.ListAudit(ctx, api.AuditQuery{})) {
 			if r.Action == "evict" && !strings.HasPrefix(r.Object, "gateway b ") {
-				f.T.Errorf("the audit log has %+v", r)
+				f.T.Errorf("the audit log has %+v, want the name b in each eviction", r)
 			}
 		}
 	})

@@ -79,6 +79,7 @@ func wantWaiting(f *nodetest.Fleet, g *nodetest.Gateway, words ...string) {
 	}
 }
 
+// A gateway with a damaged store takes a copy from a member. Without a healthy member it waits, and goes on forwarding.
 func TestHealing(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a flipped bit reaches nobody, and nothing is lost", 2, 2, func(f *nodetest.Fleet) {
@@ -106,7 +107,7 @@ func TestHealing(t *testing.T) {
 		f.AllReplyAfter(3 * time.Second)
 	})
 
-	nodetest.WithFleet(t, "changes that only it had are a problem until dismissed", 2, 1, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "changes that only the damaged gateway had are a problem until dismissed", 2, 1, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
 		restartWithTable(f, b)
 		token := nodetest.Must(b.API().Trust.CreateToken(f.T.Context(), api.NewJoinToken{}))
@@ -123,7 +124,7 @@ func TestHealing(t *testing.T) {
 		restartWithTable(f, b)
 		for _, g := range f.Gateways {
 			if c := nodetest.Checked(f.T, g, "store-replaced"); c.Result != api.Fail || !strings.HasPrefix(c.Text, "b ") {
-				f.T.Errorf("%s reports %+v", g.Name, c)
+				f.T.Errorf("%s reports %+v, want a failure that names b", g.Name, c)
 			}
 		}
 		id := nodetest.Must(a.API().Conflicts.ListConflicts(f.T.Context()))[0].ID
@@ -272,7 +273,7 @@ func TestHealingKeepsGatewaysOut(t *testing.T) {
 		f.OK(os.Remove(path))
 		time.Sleep(time.Minute)
 		if roster, _ := datadir.ReadRoster(b.Dir()); len(roster.Members) != 1 {
-			f.T.Errorf("the roster has the members %v", roster.Members)
+			f.T.Errorf("the roster has the members %v, want only a", roster.Members)
 		}
 	})
 
@@ -284,7 +285,7 @@ func TestHealingKeepsGatewaysOut(t *testing.T) {
 		b.Start(nodetest.WithoutKey)
 		f.WantRefusal(b.Failure(time.Minute), "was evicted")
 		if copies := nodetest.Must(filepath.Glob(filepath.Join(b.Dir(), "store.*"))); len(copies) > 0 {
-			f.T.Errorf("it has %v", copies)
+			f.T.Errorf("the evicted gateway has %v, want no copy", copies)
 		}
 	})
 
@@ -300,7 +301,7 @@ func TestHealingKeepsGatewaysOut(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		wantWaiting(f, intruder, "does not know this gateway")
 		if n := len(f.Gateways[0].Store().Admissions()); n != 2 {
-			f.T.Errorf("%d members", n)
+			f.T.Errorf("the cluster has %d members, want 2", n)
 		}
 	})
 
@@ -338,13 +339,11 @@ func TestStoreThatIsNotHealed(t *testing.T) {
 		f.OK(dir.WriteRoster(newer))
 		err := b.TryStart(nodetest.WithoutKey)
 		if _, ok := errors.AsType[*cluster.FormatError](err); !ok {
-			f.T.Fatalf("the start has the result %v", err)
+			f.T.Fatalf("TryStart = %v, want a FormatError", err)
 		}
 
 		f.OK(datadir.RemoveRoster(b.Dir()))
-		if hint := fault.From(b.TryStart()).Hint; !strings.Contains(hint, "start with --key and --join") {
-			f.T.Errorf("without a roster the hint is %q", hint)
-		}
+		wantContains(f.T, "the hint without a roster", fault.From(b.TryStart()).Hint, "start with --key and --join")
 		f.OK(os.RemoveAll(filepath.Join(b.Dir(), datadir.StoreDir)))
 		b.Start()
 		f.WaitReady(15*time.Second, f.Gateways...)

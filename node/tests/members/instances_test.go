@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -39,7 +38,9 @@ func (p *poolName) set(gateways ...*nodetest.Gateway) {
 // expect configures a gateway that has only the name and the key.
 func (p *poolName) expect(n int) func(*node.Config) {
 	return func(c *node.Config) {
-		c.MDNS, c.Join, c.BootstrapExpect = node.MDNSOff, "pool.example", n
+		c.MDNS = node.MDNSOff
+		c.Join = "pool.example"
+		c.BootstrapExpect = n
 		c.Resolve = func(context.Context, string, string) ([]netip.Addr, error) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
@@ -51,8 +52,7 @@ func (p *poolName) expect(n int) func(*node.Config) {
 	}
 }
 
-func failsWith(err error, part string) bool { return err != nil && strings.Contains(err.Error(), part) }
-
+// wantNoCluster ends the test if one of the gateways creates or joins a cluster within four seconds.
 func wantNoCluster(t *testing.T, when string, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	time.Sleep(4 * time.Second)
@@ -63,10 +63,12 @@ func wantNoCluster(t *testing.T, when string, gateways ...*nodetest.Gateway) {
 	}
 }
 
+// Gateways that share only a DNS name and a key create one cluster, once the name has the expected number of addresses.
 func TestBootstrapByDNS(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, name := nodetest.New(t, 1), &poolName{}
+		w := nodetest.New(t, 1)
+		name := &poolName{}
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		all := []*nodetest.Gateway{a, b, c}
 		for _, g := range all {
@@ -81,7 +83,7 @@ func TestBootstrapByDNS(t *testing.T) {
 		name.set(all...)
 		w.WaitReady(15*time.Second, all...)
 		if n := w.Logged("created=true"); n != 1 {
-			t.Fatalf("%d clusters", n)
+			t.Fatalf("%d clusters were created, want 1", n)
 		}
 
 		// All return at new addresses, which DNS has only later.
@@ -103,7 +105,8 @@ func TestBootstrapByDNS(t *testing.T) {
 func TestBootstrapWaitsForSilentAddress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, name := nodetest.New(t, 1), &poolName{}
+		w := nodetest.New(t, 1)
+		name := &poolName{}
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
 		name.set(a)
 		a.Start(name.expect(1))
@@ -117,19 +120,19 @@ func TestBootstrapWaitsForSilentAddress(t *testing.T) {
 	})
 }
 
+// A gateway with another key stops, and does not count towards the expected number.
 func TestBootstrapWithAnotherKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, name := nodetest.New(t, 1), &poolName{}
+		w := nodetest.New(t, 1)
+		name := &poolName{}
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		name.set(a, b, c)
 		a.Start(name.expect(3))
 		b.Start(name.expect(3))
 		time.Sleep(time.Second)
 		other := membership.NewClusterKey()
-		if err := failure(w, c, name.expect(3), func(c *node.Config) { c.Key = &other }); !failsWith(err, "has another cluster key") {
-			t.Errorf("with another key: %v", err)
-		}
+		wantFailedStart(t, c, "has another cluster key", name.expect(3), func(c *node.Config) { c.Key = &other })
 		wantNoCluster(t, "with two of three", a, b)
 		c.Start(name.expect(3))
 		w.WaitReady(15*time.Second, a, b, c)
@@ -147,9 +150,7 @@ func TestMaxInstancesCountsRunningGateways(t *testing.T) {
 		list := func(cfg *node.Config) { cfg.Join = "192.0.2.99:1," + a.Addr.String() }
 		b.Start(list)
 		w.WaitReady(6*time.Second, a, b)
-		if err := failure(w, c, list); !failsWith(err, "max-instances is reached: 2 of 2") {
-			t.Fatalf("a third: %v", err)
-		}
+		wantFailedStart(t, c, "max-instances is reached: 2 of 2", list)
 		b.Stop()
 		c.Start(list)
 		w.Wait("the replacement serves", 3*time.Second, func() bool { s, err := c.Status(t.Context()); return err == nil && s.Ready })
@@ -180,9 +181,7 @@ func TestMaxInstancesAtStartingMember(t *testing.T) {
 		c.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
 		time.Sleep(300 * time.Millisecond)
 		w.Unsplit([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
-		if err := c.Failure(time.Minute); !failsWith(err, "max-instances is reached: 2 of 2") {
-			t.Errorf("a third: %v", err)
-		}
+		wantFailure(t, c, time.Minute, "max-instances is reached: 2 of 2")
 	})
 }
 
@@ -232,14 +231,13 @@ func TestMaxInstancesAtMemberWithSlowClock(t *testing.T) {
 		if c.Ready(3) {
 			refused = d
 		}
-		if err := refused.Failure(time.Second); !failsWith(err, "max-instances is reached: 3 of 3") {
-			t.Errorf("a fourth: %v", err)
-		}
+		wantFailure(t, refused, time.Second, "max-instances is reached: 3 of 3")
 	})
 }
 
 func ephemeral(c *node.Config) { c.Ephemeral = true }
 
+// An ephemeral gateway is in no device's file, leaves the cluster when it stops, and returns as a new gateway.
 func TestEphemeralGatewayLeaves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -251,27 +249,29 @@ func TestEphemeralGatewayLeaves(t *testing.T) {
 		c.Start(ephemeral)
 		w.WaitReady(6*time.Second, a, b, c)
 		_, file := w.Enrol(c, "laptop")
-		if len(file.Backups) != 2 || slices.ContainsFunc(file.Backups, func(g api.BackupGateway) bool { return g.Name == "c" }) {
-			t.Errorf("backup gateways: %+v", file.Backups)
+		wantLen(t, "the file's backup gateways", file.Backups, 2)
+		if slices.ContainsFunc(file.Backups, func(g api.BackupGateway) bool { return g.Name == "c" }) {
+			t.Errorf("the file's backup gateways are %+v, want no ephemeral gateway", file.Backups)
 		}
 		first := nodetest.Status(t, c).ID
 		c.Stop()
-		if s := nodetest.Status(t, a); len(s.Failed)+len(s.Stopped) > 0 || s.Devices != 1 {
-			t.Errorf("after the stop: failed %v, stopped %v, %d devices", s.Failed, s.Stopped, s.Devices)
-		}
+		status := nodetest.Status(t, a)
+		wantLen(t, "the failed gateways after the stop", status.Failed, 0)
+		wantLen(t, "the stopped gateways after the stop", status.Stopped, 0)
+		wantEqual(t, "the number of devices after the stop", status.Devices, 1)
 		if n := w.Logged("gateway down"); n > 0 {
 			t.Errorf("the gateway that leaves takes the others for dead, and would take over their devices: %d lines", n)
 		}
 		c.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b, c)
 		if nodetest.Status(t, c).ID == first {
-			t.Error("it is back under its old ID")
+			t.Error("the ephemeral gateway is back under its old ID")
 		}
 		c.Stop()
 		c.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b, c)
 		if saved, _ := filepath.Glob(filepath.Join(c.Dir(), "before-*")); len(saved) != 1 {
-			t.Errorf("after two stops: %v", saved)
+			t.Errorf("after two stops, the saved directories are %v, want one", saved)
 		}
 	})
 }
@@ -294,9 +294,7 @@ func TestEphemeralGatewaysStopTogether(t *testing.T) {
 		a.Start(ephemeral)
 		b.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b)
-		if n := nodetest.Status(t, b).Devices; n != 1 {
-			t.Errorf("%d devices", n)
-		}
+		wantEqual(t, "the number of devices after the restart", nodetest.Status(t, b).Devices, 1)
 	})
 }
 
@@ -314,13 +312,9 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 		time.Sleep(70 * time.Second) // younger members do not count towards the majority
 		b.Kill()
 		time.Sleep(9 * time.Minute)
-		if s := nodetest.Status(t, a); len(s.Failed) != 1 {
-			t.Fatalf("after 9 minutes: failed %v", s.Failed)
-		}
-		w.Wait("it is removed", 4*time.Minute, func() bool { return len(nodetest.Status(t, a).Failed) == 0 })
-		if err := failure(w, b, ephemeral); !failsWith(err, "was removed") {
-			t.Fatalf("with its old data: %v", err)
-		}
+		wantLen(t, "the failed gateways after 9 minutes", nodetest.Status(t, a).Failed, 1)
+		w.Wait("b is removed", 4*time.Minute, func() bool { return len(nodetest.Status(t, a).Failed) == 0 })
+		wantFailedStart(t, b, "was removed", ephemeral) // with its old data
 		b.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b, c)
 	})
@@ -333,7 +327,6 @@ func TestSplitKeepsEphemeralGateway(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, late := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "late")
-		noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
 		join := func(c *node.Config) { c.Join = a.Addr.String() }
 		a.Start(noLAN)
 		b.Start(noLAN, join, ephemeral)
@@ -358,7 +351,8 @@ func TestMeshTriesPublicHost(t *testing.T) {
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		for i, g := range []*nodetest.Gateway{a, b, c} {
 			g.Start(func(cfg *node.Config) {
-				cfg.MDNS, cfg.Public = node.MDNSOff, g.Addr.String()+":51820"
+				cfg.MDNS = node.MDNSOff
+				cfg.Public = g.Addr.String() + ":51820"
 				cfg.MeshPublic = netip.AddrPortFrom(w.Gateway(21+i, "").Addr, 7946).String()
 				if g != a {
 					cfg.Join = a.Addr.String()
@@ -370,7 +364,7 @@ func TestMeshTriesPublicHost(t *testing.T) {
 		a.Kill()
 		time.Sleep(2 * time.Second)
 		if failed := nodetest.Status(t, b).Failed; !slices.Equal(failed, []string{"a"}) {
-			t.Errorf("failed: %v", failed)
+			t.Errorf("b lists %v as failed, want only a", failed)
 		}
 	})
 }
@@ -428,14 +422,11 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 		time.Sleep(testenv.Size(70*time.Second, 5*time.Minute))
 		for _, side := range sides {
 			for _, g := range side {
-				list, err := g.API().Gateways.ListGateways(context.Background())
-				if err != nil || len(list) != len(side) {
-					t.Errorf("%s lists %d gateways, %v", g.Name, len(list), err)
-				}
+				wantLen(t, "the gateways at "+g.Name, nodetest.Must(g.API().Gateways.ListGateways(t.Context())), len(side))
 			}
 		}
 		if oneOf(t, sides[0]...) == oneOf(t, sides[1]...) {
-			t.Error("one cluster of two keys")
+			t.Error("gateways with different keys are in one cluster")
 		}
 	})
 }

@@ -25,7 +25,7 @@ func ringAt(t *testing.T, g *nodetest.Gateway) api.KeyRing {
 	t.Helper()
 	r, err := g.API().Trust.KeyRing(context.Background())
 	if err != nil {
-		t.Fatalf("%s: %v", g.Name, err)
+		t.Fatalf("KeyRing at %s: %v", g.Name, err)
 	}
 	return r
 }
@@ -53,6 +53,26 @@ func oneKey(t *testing.T, gateways ...*nodetest.Gateway) bool {
 	return true
 }
 
+// wantRotationAwaitsC checks that a gateway uses new keys of both kinds, and keeps the old keys for the offline gateway c.
+func wantRotationAwaitsC(t *testing.T, g *nodetest.Gateway) {
+	t.Helper()
+	ring := ringAt(t, g)
+	wantLen(t, "the keys at "+g.Name, ring.Keys, 4)
+	for i, status := range ring.Status {
+		of := fmt.Sprintf(" of the %s key at %s", status.Kind, g.Name)
+		wantEqual(t, "Rotating"+of, status.Rotating, true)
+		awaited := wantOne(t, "WaitingFor"+of, status.WaitingFor)
+		wantEqual(t, "the awaited gateway"+of, awaited.Name, "c")
+		wantEqual(t, "Online of the awaited gateway"+of, awaited.Online, false)
+		current, previous := ring.Keys[2*i], ring.Keys[2*i+1]
+		wantEqual(t, "State"+of, current.State, api.KeyInUse)
+		wantEqual(t, "Used"+of, current.Used, 2)
+		wantEqual(t, "Of"+of, current.Of, 3)
+		wantEqual(t, "State of the predecessor"+of, previous.State, api.KeyOld)
+	}
+}
+
+// rotate rotates the gossip key and the cluster key, without waiting for the gateways that are named in behind.
 func rotate(t *testing.T, g *nodetest.Gateway, behind ...string) {
 	t.Helper()
 	for _, kind := range []string{api.KeyGossip, api.KeyCluster} {
@@ -87,19 +107,13 @@ func TestRotate(t *testing.T) {
 				}
 			}
 		}
+
+		// A rotation waits for the gateway that is offline.
 		old := nodetest.ClusterKey(t, a)
 		rotate(t, a)
 		ping(15 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b} {
-			r := ringAt(t, g)
-			for i, s := range r.Status {
-				if !s.Rotating || len(s.WaitingFor) != 1 || s.WaitingFor[0].Name != "c" || s.WaitingFor[0].Online {
-					t.Errorf("%s: %+v", g.Name, s)
-				}
-				if k := r.Keys[2*i]; len(r.Keys) != 4 || k.State != api.KeyInUse || k.Used != 2 || k.Of != 3 || r.Keys[2*i+1].State != api.KeyOld {
-					t.Errorf("%s: %+v", g.Name, r.Keys)
-				}
-			}
+			wantRotationAwaitsC(t, g)
 			if nodetest.ClusterKey(t, g) == old {
 				t.Errorf("%s shows the old key", g.Name)
 			}
@@ -110,36 +124,37 @@ func TestRotate(t *testing.T) {
 		t.Logf("one key of each kind %v after the third was back", took)
 		ping(5 * time.Second)
 
+		// Two rotations skip it.
 		c.Kill()
 		for range 2 {
 			rotate(t, b, "c")
 			ping(15 * time.Second)
 		}
-		if r := ringAt(t, a); len(r.Keys) != 2 || r.Status[0].Rotating || r.Status[1].Rotating {
-			t.Errorf("with one left behind: %+v", r)
-		}
+		ring := ringAt(t, a)
+		wantLen(t, "the keys after c was skipped", ring.Keys, 2)
+		wantEqual(t, "Rotating of the first key", ring.Status[0].Rotating, false)
+		wantEqual(t, "Rotating of the second key", ring.Status[1].Rotating, false)
 		c.Start() // with the very first cluster key
 		w.WaitReady(10*time.Second, a, b, c)
 		w.Wait("one key again", 20*time.Second, func() bool { return oneKey(t, a, b, c) })
 		ping(5 * time.Second)
 		if lost > 0 {
-			t.Errorf("%d pings lost", lost)
+			t.Errorf("%d pings were lost, want none", lost)
 		}
 
+		// A newcomer needs the current key.
 		late := w.Gateway(4, "late")
-		time.Sleep(time.Minute) // it is said once a minute
+		time.Sleep(time.Minute) // an unknown key is logged only once a minute
 		complaints := w.Logged("encrypted with an unknown key")
 		late.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, b); cfg.Key = &k })
 		w.WaitReady(10*time.Second, a, b, c, late)
 		time.Sleep(10 * time.Second)
 		if w.Logged("encrypted with an unknown key") != complaints {
-			t.Error("some gossip under a key that no longer holds")
+			t.Error("a gateway gossips under a key that is no longer valid")
 		}
 		foreign := w.Gateway(5, "foreign")
 		foreign.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
-		if err := foreign.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "another key") {
-			t.Errorf("joined with a key that no longer holds: %v", err)
-		}
+		wantFailure(t, foreign, 10*time.Second, "another key")
 	})
 }
 
@@ -159,7 +174,7 @@ func TestRotateOnTwoSides(t *testing.T) {
 		rotate(t, c)
 		time.Sleep(time.Minute)
 		if r := ringAt(t, a); len(r.Keys) != 2 {
-			t.Errorf("a, which left all others behind, has %+v", r.Keys)
+			t.Errorf("a, which has skipped all others, has the keys %+v, want 2", r.Keys)
 		}
 		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
 		w.WaitReady(15*time.Second, a, b, c)
@@ -186,17 +201,21 @@ func TestEvict(t *testing.T) {
 		}
 		old := nodetest.ClusterKey(t, a)
 		for ref, code := range map[string]fault.Code{"a": fault.Invalid, "nobody": fault.NotFound} {
-			var refused *fault.Error
-			if _, err := a.API().Trust.EvictGateway(ctx, ref, api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
-				t.Errorf("evict %s at a: %v", ref, err)
+			_, err := a.API().Trust.EvictGateway(ctx, ref, api.EvictOptions{})
+			if wantCode(t, "EvictGateway("+ref+") at a", err, code).Hint == "" {
+				t.Errorf("EvictGateway(%s) at a = %v, want a hint", ref, err)
 			}
 		}
-		e, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{})
-		if err != nil {
-			t.Fatal(err)
+
+		// The eviction takes effect at once.
+		eviction := nodetest.Must(a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}))
+		wantEqual(t, "Name of the eviction", eviction.Name, "c")
+		wantEqual(t, "By of the eviction", eviction.By, "a")
+		if len(eviction.Written) < len(devices) {
+			t.Errorf("the eviction lists %+v as written by c, want at least the %d devices", eviction.Written, len(devices))
 		}
-		if e.Name != "c" || e.By != "a" || len(e.Written) < 6 || len(e.Exposed) == 0 {
-			t.Errorf("evicted: %+v", e)
+		if len(eviction.Exposed) == 0 {
+			t.Error("the eviction lists nothing as exposed")
 		}
 		gone := func() bool {
 			for _, g := range []*nodetest.Gateway{a, b} {
@@ -209,51 +228,54 @@ func TestEvict(t *testing.T) {
 		}
 		took := w.Wait("refused by all", time.Second, gone)
 		t.Logf("refused by all after %v", took)
-		w.Wait("it refuses changes, which nobody would have", time.Second, func() bool {
+		w.Wait("c refuses changes, which would reach no member", time.Second, func() bool {
 			_, err := c.API().Trust.CreateToken(ctx, api.NewJoinToken{})
 			return err != nil && strings.Contains(err.Error(), "refuses changes")
 		})
 		if longest := nodetest.LongestSilence(devices, 3*time.Second); longest > time.Second {
-			t.Errorf("a device was silent for %v", longest)
+			t.Errorf("a device was silent for %v, want at most 1s", longest)
 		}
 		if at := nodetest.Count(t, devices, a, b); at["a"]+at["b"] != len(devices) {
-			t.Errorf("devices are at %v", at)
+			t.Errorf("the devices are at %v, want all at a or b", at)
 		}
 		w.Wait("new keys", 10*time.Second, func() bool { return oneKey(t, a, b) })
 		if nodetest.ClusterKey(t, a) == old {
-			t.Error("the cluster key still holds")
+			t.Error("the eviction has not replaced the cluster key")
 		}
 
-		ended := func() {
+		// The evicted gateway stops, and no restart brings it back.
+		wantEvicted := func() {
 			t.Helper()
-			err := c.Ended(10 * time.Second)
-			var hint *fault.Error
-			if err == nil || !strings.Contains(err.Error(), "evicted") || !errors.As(err, &hint) {
-				t.Errorf("it ended with %v", err)
+			err := c.Failure(10 * time.Second)
+			wantError(t, "the run of c", err, "evicted")
+			if _, ok := errors.AsType[*fault.Error](err); !ok {
+				t.Errorf("c ends with a %T, want a *fault.Error", err)
 			}
 		}
-		ended()
+		wantEvicted()
 		c.Start()
-		ended()
-		c.Start(func(cfg *node.Config) { cfg.Join, cfg.ForgetEviction = b.Addr.String(), true })
-		ended()
+		wantEvicted()
+		c.Start(func(cfg *node.Config) {
+			cfg.Join = b.Addr.String()
+			cfg.ForgetEviction = true
+		})
+		wantEvicted()
 		if !gone() {
-			t.Error("it is back")
+			t.Error("the evicted gateway is a member again")
 		}
-		var refused *fault.Error
-		if _, err := b.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != fault.Exists {
-			t.Errorf("evicted twice: %v", err)
-		}
-		if all, err := b.API().Trust.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" || len(all[0].Written) < 6 {
-			t.Errorf("evictions at b: %+v, %v", all, err)
+		_, err := b.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{})
+		wantCode(t, "a second EvictGateway(c)", err, fault.Exists)
+		listed := onlyEviction(t, b)
+		wantEqual(t, "the evicted gateway at b", listed.Name, "c")
+		if len(listed.Written) < len(devices) {
+			t.Errorf("b lists %+v as written by c, want at least the %d devices", listed.Written, len(devices))
 		}
 
-		again := w.Gateway(3, "c") // the same host with an empty directory
-		again.Start(func(cfg *node.Config) { cfg.Key, cfg.Join = &old, a.Addr.String() })
-		if err := again.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "another key") {
-			t.Errorf("joined with the old key: %v", err)
-		}
-		again.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, b); cfg.Key, cfg.Join = &k, a.Addr.String() })
+		// The same host, with an empty directory, needs the new key.
+		again := w.Gateway(3, "c")
+		again.Start(joinWith(old, a))
+		wantFailure(t, again, 10*time.Second, "another key")
+		again.Start(joinWith(nodetest.ClusterKey(t, b), a))
 		w.WaitReady(10*time.Second, a, b, again)
 	})
 }
@@ -278,28 +300,17 @@ func TestEvictAcrossSplit(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, x.Addr))
-		if err := c.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
-			t.Errorf("c ended with %v", err)
-		}
+		wantFailure(t, c, 30*time.Second, "evicted")
 		time.Sleep(20 * time.Second)
-		if !a.Ready(2) || !b.Ready(2) {
-			t.Error("x is a member, and only an evicted gateway admitted it")
+		wantReady(t, 2, a, b) // without x, which only the evicted gateway has admitted
+		suspendedAt := func(g *nodetest.Gateway) string {
+			t.Helper()
+			return wantOne(t, "the suspended gateways at "+g.Name, onlyEviction(t, g).Suspended).ID
 		}
-		known := func(g *nodetest.Gateway) string {
-			all, err := g.API().Trust.ListEvictions(ctx)
-			if err != nil || len(all) != 1 || len(all[0].Suspended) != 1 {
-				t.Fatalf("evictions at %s: %+v, %v", g.Name, all, err)
-			}
-			return all[0].Suspended[0].ID
-		}
-		id := known(a)
-		if id != known(b) {
-			t.Error("they name different gateways")
-		}
-		var refused *fault.Error
-		if _, err := a.API().Trust.ReadmitGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != fault.NotFound {
-			t.Errorf("an evicted one admitted again: %v", err)
-		}
+		id := suspendedAt(a)
+		wantEqual(t, "the suspended gateway at b", suspendedAt(b), id)
+		_, err := a.API().Trust.ReadmitGateway(ctx, "c")
+		wantCode(t, "ReadmitGateway of the evicted gateway", err, fault.NotFound)
 		if _, err := a.API().Trust.ReadmitGateway(ctx, id[:8]); err != nil {
 			t.Error(err)
 		}
@@ -322,7 +333,7 @@ func awaiting(t *testing.T, w *nodetest.World) (away, newcomer *nodetest.Gateway
 	nodetest.Must(a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
 	w.Enrol(a, "meanwhile")
 	newcomer = w.Gateway(4, "newcomer")
-	newcomer.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, a); cfg.Key, cfg.Join = &k, a.Addr.String() })
+	newcomer.Start(joinWith(nodetest.ClusterKey(t, a), a))
 	w.WaitReady(15*time.Second, a, newcomer)
 	a.Stop()
 	newcomer.Disconnect()
@@ -341,9 +352,7 @@ func TestReturningMemberTakesTheBaseOfANewcomer(t *testing.T) {
 		newcomer.Reconnect()
 		w.Wait("the data has arrived", 2*time.Minute, func() bool { return !awaitsEpoch(t, away) })
 		w.WaitReady(time.Minute, away, newcomer)
-		if devices := nodetest.Must(away.API().Fleet.ListDevices(t.Context())); len(devices) != 1 {
-			t.Errorf("devices: %+v", devices)
-		}
+		wantLen(t, "the devices at the returning member", nodetest.Must(away.API().Fleet.ListDevices(t.Context())), 1)
 	})
 }
 
@@ -356,10 +365,8 @@ func TestLostKeyWhileAwaitingAnEpoch(t *testing.T) {
 		away, _ := awaiting(t, w)
 		away.Stop()
 		nodetest.NoError(t, os.Remove(filepath.Join(away.Dir(), "node.key")))
-		away.Start(func(cfg *node.Config) { cfg.Key, cfg.Replace = nil, away.Name })
-		if err := away.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "cannot be used with a new key") {
-			t.Error(err)
-		}
+		away.Start(nodetest.WithoutKey, func(cfg *node.Config) { cfg.Replace = away.Name })
+		wantFailure(t, away, 10*time.Second, "cannot be used with a new key")
 	})
 }
 
@@ -367,7 +374,8 @@ func TestLostKeyWhileAwaitingAnEpoch(t *testing.T) {
 func TestRestoredGatewayRenewsOnlyWhenAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 40), t.Context()
+		ctx := t.Context()
+		w := nodetest.New(t, 40)
 		a, b, c := nodetest.Three(t, w)
 		var backup bytes.Buffer
 		nodetest.NoError(t, a.API().Backup.Backup(ctx, &backup))
@@ -377,15 +385,13 @@ func TestRestoredGatewayRenewsOnlyWhenAlone(t *testing.T) {
 		dir := t.TempDir()
 		nodetest.Must(node.RestoreInto(ctx, node.Config{Data: dir, Name: "r"}, &backup))
 		r := w.Gateway(5, "r")
-		r.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = dir, nil })
+		r.Start(onlyData(dir))
 		time.Sleep(20 * time.Second)
-		_, evict := r.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{})
-		_, rotate := r.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})
-		for _, err := range []error{evict, rotate} {
-			if err == nil || !strings.Contains(err.Error(), "restored from a backup") {
-				t.Error(err)
-			}
-		}
+		_, err := r.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{})
+		wantError(t, "EvictGateway", err, "restored from a backup")
+		_, err = r.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})
+		wantError(t, "RotateKey(all)", err, "restored from a backup")
+
 		nodetest.Must(r.API().Trust.RemoveGateway(ctx, a.Name))
 		nodetest.Must(r.API().Trust.RemoveGateway(ctx, b.Name))
 		nodetest.Must(r.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{}))
@@ -396,7 +402,8 @@ func TestRestoredGatewayRenewsOnlyWhenAlone(t *testing.T) {
 func TestReviewOfNewKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 41), t.Context()
+		ctx := t.Context()
+		w := nodetest.New(t, 41)
 		a, b, c := nodetest.Three(t, w)
 		time.Sleep(time.Minute)
 		since := time.Now()
@@ -405,9 +412,11 @@ func TestReviewOfNewKeys(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		w.Enrol(c, "late")
 		review := nodetest.Must(a.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since, Skip: []string{c.Name}})).Review
-		if review == nil || !slices.Equal(review.Groups, []string{"eve ops"}) || !slices.Equal(review.Passwords, []string{"eve"}) {
-			t.Errorf("%+v", review)
+		if review == nil {
+			t.Fatal("RotateKey(all) returns no review")
 		}
+		wantEqual(t, "the group to review", wantOne(t, "the groups to review", review.Groups), "eve ops")
+		wantEqual(t, "the password to change", wantOne(t, "the passwords to change", review.Passwords), "eve")
 		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		w.Wait("the late change is listed", time.Minute, func() bool {
 			all := nodetest.Must(b.API().Trust.ListEvictions(ctx))

@@ -3,6 +3,7 @@ package members
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"strings"
@@ -49,33 +50,36 @@ func TestLoginIsInterrupted(t *testing.T) {
 		for dials := range 3 {
 			p := &nodetest.Person{User: "anna", Password: "korrekt pferd"}
 			x.Start(func(c *node.Config) {
-				c.Key, c.Join, c.Login = nil, a.Addr.String(), p.Login()
+				c.Key = nil
+				c.Join = a.Addr.String()
+				c.Login = p.Login()
 				c.Network = &flaky{c.Network, dials}
 			})
-			if dials < 2 { // the fingerprint, the password
-				if err := x.Ended(time.Minute); err == nil || p.Typed != dials {
-					t.Errorf("%d dials: %v, %d passwords", dials, err, p.Typed)
-				}
+			if dials < 2 { // the first dial fetches the fingerprint, and the second sends the password
+				_ = x.Failure(time.Minute)
+				wantEqual(t, fmt.Sprintf("the number of passwords typed with %d dials", dials), p.Typed, dials)
 				continue
 			}
 			time.Sleep(5 * time.Second)
 			x.Stop()
-			if p.Typed != 1 {
-				t.Errorf("%d passwords", p.Typed)
-			}
+			wantEqual(t, "the number of passwords typed for the token", p.Typed, 1)
 		}
 		p := &nodetest.Person{User: "anna"}
 		nodetest.JoinByLogin(x, a, p)
 		w.WaitReady(15*time.Second, a, x)
-		if p.Typed != 0 || p.Shown != "" {
-			t.Errorf("asked again: %+v", p)
-		}
-		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 {
-			t.Errorf("%+v, %v", tokens, err)
-		}
+		wantNotAsked(t, p)
+		wantLen(t, "ListTokens", tokensAt(t, a), 1)
 	})
 }
 
+// wantNotAsked checks that a person was shown no fingerprint, and has typed no password.
+func wantNotAsked(t *testing.T, p *nodetest.Person) {
+	t.Helper()
+	wantEqual(t, "the fingerprint that was shown", p.Shown, "")
+	wantEqual(t, "the number of typed passwords", p.Typed, 0)
+}
+
+// An administrator's password admits a gateway. Wrong passwords lock out one name at one address for a while.
 func TestJoinByLogin(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a slower variant of TestLoginIsInterrupted and TestJoinNeedsOneTimeCode")
 	t.Parallel()
@@ -91,100 +95,83 @@ func TestJoinByLogin(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); !nodetest.Refused(err,
-			`user "anna" exists`) {
-			t.Errorf("twice: %v", err)
-		}
-		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "carl", Role: api.RoleAdmin, Password: "kurz"}); !nodetest.Refused(err, "the password is too short") {
-			t.Errorf("short: %v", err)
-		}
-		time.Sleep(time.Second)
+		_, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		wantRefusal(t, "a second AddUser(anna)", err, `user "anna" exists`)
+		_, err = a.API().Accounts.AddUser(ctx, api.NewUser{Name: "carl", Role: api.RoleAdmin, Password: "kurz"})
+		wantRefusal(t, "AddUser with a short password", err, "the password is too short")
+		time.Sleep(time.Second) // for replication
 
 		x := w.Gateway(3, "x")
 		try := func(at *nodetest.Gateway, user, password string) error {
 			nodetest.JoinByLogin(x, at, &nodetest.Person{User: user, Password: password})
 			return x.Ended(time.Minute)
 		}
-		says := func(err error, part string) bool {
-			var hint *fault.Error
-			return errors.As(err, &hint) && strings.Contains(err.Error(), part) && hint.Hint != ""
-		}
+
+		// A person who distrusts the fingerprint types no password.
 		careful := &nodetest.Person{User: "anna", Password: "korrekt pferd anna", Distrusts: true}
 		nodetest.JoinByLogin(x, a, careful)
-		if err := x.Ended(time.Minute); !errors.Is(err, nodetest.ErrDistrust) || careful.Typed != 0 {
-			t.Errorf("distrust: %v, %d passwords typed", err, careful.Typed)
-		}
-		if s, err := a.Status(ctx); err != nil || careful.Shown != s.ID {
-			t.Errorf("shown %s, it is %s", careful.Shown, s.ID)
-		}
+		wantEnded(t, x, time.Minute, nodetest.ErrDistrust)
+		wantEqual(t, "the number of typed passwords", careful.Typed, 0)
+		wantEqual(t, "the fingerprint that was shown", careful.Shown, nodetest.Status(t, a).ID)
 
+		// Three wrong passwords lock the address out, but no other address, and at no other gateway.
 		wrong := "the gateway at " + a.Addr.String() + ":7946 refuses: wrong user name or password"
 		for range 3 {
-			if err := try(a, "anna", "falsch"); !says(err, wrong) {
-				t.Errorf("wrong: %v", err)
-			}
+			wantLoginRefused(t, "with a wrong password", try(a, "anna", "falsch"), wrong)
 		}
-		if err := try(a, "anna", "korrekt pferd anna"); !says(err, "too many wrong passwords came from your address; it is locked for another 10 minutes") {
-			t.Errorf("locked: %v", err)
-		}
-		if lines := w.Logged("login of a new gateway refused"); lines != 1 {
-			t.Errorf("%d lines are logged", lines)
-		}
-		y := w.Gateway(4, "y") // what comes from elsewhere locks nobody here
+		wantLoginRefused(t, "after three wrong passwords", try(a, "anna", "korrekt pferd anna"),
+			"too many wrong passwords came from your address; it is locked for another 10 minutes")
+		wantEqual(t, "the number of logged refusals", w.Logged("login of a new gateway refused"), 1)
+		y := w.Gateway(4, "y")
 		nodetest.JoinByLogin(y, a, &nodetest.Person{User: "anna", Password: "falsch"})
-		if err := y.Ended(time.Minute); !says(err, wrong) {
-			t.Errorf("from elsewhere: %v", err)
+		wantLoginRefused(t, "from another address", y.Ended(time.Minute), wrong)
+		for range 3 { // an unknown user is treated like a known user
+			wantLoginRefused(t, "of an unknown user", try(a, "nobody", "falsch"), wrong)
 		}
-		for range 3 { // nobody is treated as somebody is
-			if err := try(a, "nobody", "falsch"); !says(err, wrong) {
-				t.Errorf("nobody: %v", err)
-			}
-		}
-		if err := try(a, "nobody", "falsch"); !says(err, "locked") {
-			t.Errorf("nobody: %v", err)
-		}
-		if err := try(b, "anna", "falsch"); !says(err, "wrong user name or password") {
-			t.Errorf("at another gateway: %v", err)
-		}
+		wantLoginRefused(t, "of an unknown user after three attempts", try(a, "nobody", "falsch"), "locked")
+		wantLoginRefused(t, "at another gateway", try(b, "anna", "falsch"), "wrong user name or password")
 
+		// A login makes a token for one use, and the audit log names the person.
 		nodetest.JoinByLogin(x, a, &nodetest.Person{User: "bob", Password: "korrekt pferd bob"})
 		w.WaitReady(15*time.Second, a, b, x)
-		tokens, err := b.API().Trust.ListTokens(ctx)
-		if err != nil || len(tokens) != 1 || tokens[0].State != api.TokenUsed || tokens[0].Label != "login of bob" {
-			t.Errorf("%+v, %v", tokens, err)
-		}
-		records, err := a.API().Audit.ListAudit(ctx, api.AuditQuery{})
+		token := wantOne(t, "ListTokens", tokensAt(t, b))
+		wantEqual(t, "the token's state", token.State, api.TokenUsed)
+		wantEqual(t, "the token's label", token.Label, "login of bob")
 		by := ""
-		for _, r := range records {
+		for _, r := range nodetest.Must(a.API().Audit.ListAudit(ctx, api.AuditQuery{})) {
 			if r.Action == "add" && strings.HasPrefix(r.Object, "join token ") {
 				by = r.Actor + " " + r.Source
 			}
 			for _, c := range r.Changes {
 				if strings.Contains(c.After, "argon") {
-					t.Errorf("%+v", r)
+					t.Errorf("the audit log has the hash of a password: %+v", r)
 				}
 			}
 		}
-		if err != nil || by != "bob login from "+x.Addr.String() {
-			t.Errorf("audit: %q, %v", by, err)
-		}
-		// After the join the same command starts it, and asks nothing.
+		wantEqual(t, "the token's maker in the audit log", by, "bob login from "+x.Addr.String())
+
+		// After the join the same command starts the gateway, and asks nothing.
 		x.Stop()
 		idle := &nodetest.Person{User: "bob"}
 		nodetest.JoinByLogin(x, a, idle)
 		w.WaitReady(15*time.Second, a, b, x)
-		if idle.Typed != 0 || idle.Shown != "" {
-			t.Errorf("%+v", idle)
-		}
+		wantNotAsked(t, idle)
 
-		time.Sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute) // until the lock ends
 		nodetest.JoinByLogin(y, a, &nodetest.Person{User: "anna", Password: "korrekt pferd anna"})
 		w.WaitReady(15*time.Second, a, b, x, y)
 		if err := a.API().Accounts.RemoveUser(ctx, "anna"); err != nil {
 			t.Error(err)
 		}
-		if err := a.API().Accounts.RemoveUser(ctx, "anna"); !nodetest.Refused(err, "no user is called") {
-			t.Errorf("removed twice: %v", err)
-		}
+		wantRefusal(t, "a second RemoveUser(anna)", a.API().Accounts.RemoveUser(ctx, "anna"), "no user is called")
 	})
+}
+
+// wantLoginRefused checks that the error of a gateway's run contains the text, and has a hint.
+func wantLoginRefused(t *testing.T, how string, err error, text string) {
+	t.Helper()
+	wantError(t, "a login "+how, err, text)
+	if refusal, ok := errors.AsType[*fault.Error](err); !ok || refusal.Hint == "" {
+		t.Errorf("a login %s = %v, want a hint", how, err)
+	}
 }

@@ -54,7 +54,8 @@ func TestGatewayStartsWithAPrunedKey(t *testing.T) {
 		a.Start()
 		w.WaitReady(10*time.Second, a)
 		a.AddEpochs(t, 1, 1)
-		old, id := nodetest.ClusterKey(t, a), nodetest.IDOf(a)
+		old := nodetest.ClusterKey(t, a)
+		id := nodetest.IDOf(a)
 		a.AddEpochs(t, 20, 1)
 		if _, known := a.Store().Keyring().Former[cluster.KeyIDOf(cluster.JoinKey, old)]; known {
 			t.Fatal("the key is not pruned")

@@ -31,7 +31,7 @@ func TestOffices(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		overview := f.Overview(berlin)
 		if len(overview.Problems) > 0 {
-			f.T.Errorf("problems: %+v", overview.Problems)
+			f.T.Errorf("the overview has the problems %+v, want none", overview.Problems)
 		}
 		if !overview.CanLoseOne {
 			f.T.Errorf("no gateway may fail, because %s", overview.Because)

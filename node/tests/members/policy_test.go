@@ -5,14 +5,12 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/netip"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
-	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
@@ -43,22 +41,23 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		w.Split(half(a, c), half(b, d))
 		time.Sleep(3 * time.Second)
 		first, second := mintToken(t, a, api.NewJoinToken{}), mintToken(t, b, api.NewJoinToken{})
-		c.Start(func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &first })
+		c.Start(onlyToken(&first))
 		w.WaitReady(10*time.Second, a, c)
-		d.Start(func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &second })
+		d.Start(onlyToken(&second))
 		w.WaitReady(10*time.Second, b, d)
 		x := w.Device(1, "x", d, d)
 		if !x.Ping(nodetest.Inner, 5*time.Second) {
-			t.Fatal("no reply in a half")
+			t.Fatal("the device gets no reply during the split")
 		}
 		w.Unsplit(half(a, c), half(b, d))
 		took := w.Wait("the later one stops", 20*time.Second, func() bool {
 			return !nodetest.Status(t, d).Ready && nodetest.Status(t, d).Gateways == 4
 		})
 		t.Log("the later one stopped", took, "after the split was healed")
-		if s := nodetest.Status(t, d); !strings.Contains(s.NotReady, "max-instances") || s.State != "unavailable" || s.Reason != s.NotReady {
-			t.Errorf("says of itself: %q, %s: %q", s.NotReady, s.State, s.Reason)
-		}
+		status := nodetest.Status(t, d)
+		wantContains(t, "NotReady of d", status.NotReady, "max-instances")
+		wantEqual(t, "State of d", status.State, "unavailable")
+		wantEqual(t, "Reason of d", status.Reason, status.NotReady)
 		w.Wait("its device is elsewhere", 10*time.Second, func() bool {
 			g := x.At(t, a, b, c, d)
 			return g != nil && g != d
@@ -77,12 +76,9 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		d.Start()
 		w.Wait("back", 10*time.Second, func() bool { s, err := d.Status(t.Context()); return err == nil && s.Gateways == 4 })
 		if nodetest.Status(t, d).Ready {
-			t.Error("serves after a restart")
+			t.Error("d serves after a restart, although the limit is reached")
 		}
-		e := w.Gateway(5, "e")
-		if err := failure(w, e); !strings.Contains(err.Error(), "max-instances is reached: 4 of 3") {
-			t.Errorf("a fifth: %v", err)
-		}
+		wantFailedStart(t, w.Gateway(5, "e"), "max-instances is reached: 4 of 3")
 		nodetest.Set(t, b, model.SettingMaxInstances, "4")
 		w.Wait("it may serve", 5*time.Second, func() bool { return nodetest.Status(t, d).Ready })
 		nodetest.Set(t, b, model.SettingMaxInstances, "1")
@@ -103,28 +99,22 @@ func TestJoinRules(t *testing.T) {
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		refused := func(what, why string) {
-			t.Helper()
-			if err := failure(w, c); !strings.Contains(err.Error(), why) {
-				t.Errorf("%s: %v", what, err)
-			}
-		}
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
 		nodetest.Set(t, a, model.SettingJoins, "off")
-		refused("joins off", "joins are switched off")
+		wantFailedStart(t, c, "joins are switched off")
 		nodetest.Set(t, b, model.SettingJoins, "on")
 		nodetest.Set(t, b, model.SettingJoinHosts, "192.0.2.0/24, 198.51.100.1")
-		refused("from elsewhere", "joins from "+c.Addr.String()+" are not allowed")
+		wantFailedStart(t, c, "joins from "+c.Addr.String()+" are not allowed")
 		b.Stop()
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
 		w.Names.Store("new.example.org", b.Addr)
 		nodetest.Set(t, b, model.SettingJoinHosts, "new.example.org, unknown.example.org")
-		refused("a name of another host", "are not allowed; a name in join-hosts does not resolve")
+		wantFailedStart(t, c, "are not allowed; a name in join-hosts does not resolve")
 		nodetest.Set(t, b, model.SettingJoinHosts, c.Addr.String())
 		c.Skew(-2 * time.Hour)
-		refused("a clock that is slow", "the clocks differ by 2h0m0s")
+		wantFailedStart(t, c, "the clocks differ by 2h0m0s")
 		c.Skew(0)
 		c.Start()
 		w.WaitReady(6*time.Second, a, b, c)
@@ -145,49 +135,41 @@ func TestReset(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		d := w.Device(1, "d", a, c)
 		if !d.Ping(nodetest.Inner, 5*time.Second) {
-			t.Fatal("no reply")
+			t.Fatal("the device gets no reply before the reset")
 		}
 		at := d.At(t, a, b, c)
 		if at == nil {
-			t.Fatal("the device is nowhere")
+			t.Fatal("no gateway serves the device")
 		}
-		if _, err := at.API().Trust.ResetGateway(t.Context(), api.Reset{}); err == nil ||
-			!strings.Contains(err.Error(), "2 other gateways") {
-			t.Errorf("without force: %v", err)
-		}
+		_, err := at.API().Trust.ResetGateway(t.Context(), api.Reset{})
+		wantError(t, "ResetGateway without Force", err, "2 other gateways")
+
 		was := nodetest.Status(t, at).ID
-		done, err := at.API().Trust.ResetGateway(t.Context(), api.Reset{Force: true})
-		if err != nil || done.Moved != 1 || done.Left != 0 || done.Notified != 2 {
-			t.Fatalf("%+v, %v", done, err)
-		}
+		done := nodetest.Must(at.API().Trust.ResetGateway(t.Context(), api.Reset{Force: true}))
+		wantEqual(t, "Moved of the reset", done.Moved, 1)
+		wantEqual(t, "Left of the reset", done.Left, 0)
+		wantEqual(t, "Notified of the reset", done.Notified, 2)
 		if !d.Ping(nodetest.Inner, time.Second) {
-			t.Error("the device has no reply after that")
+			t.Error("the device gets no reply after the reset")
 		}
-		if err := at.Failure(10 * time.Second); !strings.Contains(err.Error(), membership.ErrLeft.Error()) {
-			t.Errorf("ended with %v", err)
-		}
-		rest := []*nodetest.Gateway{a, b, c}
-		for i, g := range rest {
+		wantFailure(t, at, 10*time.Second, membership.ErrLeft.Error())
+		for _, g := range []*nodetest.Gateway{a, b, c} {
 			if g == at {
-				rest = append(rest[:i:i], rest[i+1:]...)
-				break
+				continue
 			}
-		}
-		for _, g := range rest {
-			list, err := g.API().Gateways.ListGateways(t.Context())
-			for _, x := range list {
-				if x.ID == was && x.State != api.Left {
-					t.Errorf("%s sees it as %s", g.Name, x.State)
+			list := nodetest.Must(g.API().Gateways.ListGateways(t.Context()))
+			wantLen(t, "the gateways at "+g.Name, list, 3)
+			for _, listed := range list {
+				if listed.ID == was {
+					wantEqual(t, "the state of the reset gateway at "+g.Name, listed.State, api.Left)
 				}
 			}
-			if err != nil || len(list) != 3 {
-				t.Errorf("%d gateways, %v", len(list), err)
-			}
 		}
+
 		at.Start() // by the key, on the LAN, as another gateway
 		w.WaitReady(6*time.Second, a, b, c)
 		if nodetest.Status(t, at).ID == was {
-			t.Error("it is the same gateway")
+			t.Error("the gateway has kept its ID through the reset")
 		}
 	})
 }
@@ -199,7 +181,8 @@ func TestResetTakesNoChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := nodetest.Three(t, w)
-		stop, taken := make(chan struct{}), make(chan []string)
+		stop := make(chan struct{})
+		taken := make(chan []string)
 		var refusals []error
 		go func() {
 			var names []string
@@ -230,9 +213,7 @@ func TestResetTakesNoChanges(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		close(stop)
 		names := <-taken
-		if err := c.Failure(10 * time.Second); !strings.Contains(err.Error(), membership.ErrLeft.Error()) {
-			t.Errorf("ended with %v", err)
-		}
+		wantFailure(t, c, 10*time.Second, membership.ErrLeft.Error())
 		have := map[string]bool{}
 		for _, g := range []*nodetest.Gateway{a, b} {
 			list, err := g.API().Fleet.ListDevices(t.Context())
@@ -249,8 +230,9 @@ func TestResetTakesNoChanges(t *testing.T) {
 				}
 			}
 		}
-		if len(names) < 10 || len(refusals) < 10 || !strings.Contains(refusals[0].Error(), "refuses changes") {
-			t.Errorf("%d taken, %d refused: %v", len(names), len(refusals), refusals[:min(1, len(refusals))])
+		if len(names) < 10 || len(refusals) < 10 {
+			t.Fatalf("%d devices were added and %d refused, want at least 10 of each", len(names), len(refusals))
 		}
+		wantError(t, "the first refused AddDevice", refusals[0], "refuses changes")
 	})
 }

@@ -21,7 +21,8 @@ import (
 // withExit runs a subtest with the gateways a, b and c. c is the exit of a network, and is preferred for a tag.
 func withExit(t *testing.T, name string, test func(f *nodetest.Fleet, a, b, c *nodetest.Gateway)) {
 	nodetest.WithFleet(t, name, 3, 0, func(f *nodetest.Fleet) {
-		ctx, a := f.T.Context(), f.Gateways[0]
+		ctx := f.T.Context()
+		a := f.Gateways[0]
 		nodetest.Must(a.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
 		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c"}))
 		time.Sleep(time.Second)
@@ -32,30 +33,28 @@ func withExit(t *testing.T, name string, test func(f *nodetest.Fleet, a, b, c *n
 // wantExit fails unless the cluster of withExit has three members again, and g has the given name, the network and the preference.
 func wantExit(f *nodetest.Fleet, g *nodetest.Gateway, name string) {
 	f.T.Helper()
-	ctx, a := f.T.Context(), f.Gateways[0]
+	ctx := f.T.Context()
+	a := f.Gateways[0]
 	f.WaitReady(30*time.Second, a, f.Gateways[1], g)
 	store := a.Store()
-	members, networks := store.Members(), nodetest.Must(store.Networks())
-	if found, err := store.FindGateway(name); err != nil || found.Node != nodetest.IDOf(g) || len(members) != 3 {
-		f.T.Errorf("%q is %+v, %v; the members are %+v", name, found, err, members)
-	}
-	if via := networks[0].Via; len(via) != 1 || via[0] != nodetest.IDOf(g) {
-		f.T.Errorf("the exits are %v", via)
-	}
-	if p := nodetest.Must(a.API().Gateways.ShowPolicy(ctx)).Preferences; len(p) != 1 || p[0].Prefer != name {
-		f.T.Errorf("the preferences are %+v", p)
-	}
+	wantLen(f.T, "the members", store.Members(), 3)
+	wantEqual(f.T, "the gateway called "+name, nodetest.Must(store.FindGateway(name)).Node, nodetest.IDOf(g))
+	exits := nodetest.Must(store.Networks())[0].Via
+	wantEqual(f.T, "the exit", wantOne(f.T, "the exits", exits), nodetest.IDOf(g))
+	preferences := nodetest.Must(a.API().Gateways.ShowPolicy(ctx)).Preferences
+	wantEqual(f.T, "the preferred gateway", wantOne(f.T, "the preferences", preferences).Prefer, name)
 }
 
 func unnamed(c *node.Config) { c.Name = "" }
 
+// With --replace, a new host takes over the name, the networks and the preferences of a dead gateway.
 func TestRebuiltGateway(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]string{"": "c", "d": "d"} {
 		withExit(t, "replaces the dead one at once, as "+want, func(f *nodetest.Fleet, a, _, c *nodetest.Gateway) {
 			c.Disconnect() // so that gossip goes on reporting it
 			rebuilt := f.Gateway(4, name)
-			rebuilt.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "c" })
+			rebuilt.Start(replacing("c", a))
 			f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced")+f.Logged("gateway not replaced") > 0 })
 			wantExit(f, rebuilt, want)
 		})
@@ -85,7 +84,8 @@ func TestGatewayKeepsItsName(t *testing.T) {
 		wantExit(f, c, "berlin")
 	})
 	withExit(t, "and undoes no preference that was set while it was stopped", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
-		ctx, rename := f.T.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
+		ctx := f.T.Context()
+		rename := func(cfg *node.Config) { cfg.Name = "berlin" }
 		c.Stop()
 		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c, lab=b"}))
 		f.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
@@ -96,23 +96,20 @@ func TestGatewayKeepsItsName(t *testing.T) {
 		c.Start(rename)
 		f.WaitReady(30*time.Second, a, b, c)
 		time.Sleep(5 * time.Second)
-		store := a.Store()
-		if p := nodetest.Must(store.Preferences()).String(); p != "sales=berlin, lab=b" {
-			f.T.Errorf("the preferences are %q", p)
-		}
+		wantEqual(f.T, "the preferences", nodetest.Must(a.Store().Preferences()).String(), "sales=berlin, lab=b")
 	})
 	for _, name := range []string{membership.Hostname(), "berlin"} {
 		nodetest.WithFleet(t, "after a reset", 2, 0, func(f *nodetest.Fleet) {
-			ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
+			ctx := f.T.Context()
+			a, b := f.Gateways[0], f.Last()
 			nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name}))
 			time.Sleep(time.Second)
 			nodetest.Must(b.API().Trust.ResetGateway(ctx, api.Reset{Force: true}))
 			_ = b.Ended(time.Minute) // it has left
 			b.Start(unnamed)
 			f.WaitReady(15*time.Second, a, b)
-			if g, err := a.API().Gateways.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}); err != nil || g.ID != nodetest.IDOf(b).String() {
-				f.T.Errorf("%q is %+v, %v", name, g, err)
-			}
+			named := nodetest.Must(a.API().Gateways.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}))
+			wantEqual(f.T, "the gateway called "+name, named.ID, nodetest.IDOf(b).String())
 		})
 	}
 }
@@ -122,7 +119,8 @@ func TestResetKeepsChangedSettings(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestReset")
 	t.Parallel()
 	nodetest.WithFleet(t, "with the same flags", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Last()
 		name, public := "berlin", "vpn.example.com:51820"
 		nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public}))
 		reset := func() {
@@ -160,7 +158,8 @@ func TestMemberLosesFiles(t *testing.T) {
 			join := func(g *nodetest.Gateway) func(*node.Config) {
 				return func(cfg *node.Config) {
 					if expect > 0 {
-						cfg.Join, cfg.BootstrapExpect = g.Addr.String(), expect
+						cfg.Join = g.Addr.String()
+						cfg.BootstrapExpect = expect
 					}
 				}
 			}
@@ -178,17 +177,15 @@ func TestMemberLosesFiles(t *testing.T) {
 			c.Start(unnamed, join(a))
 			wantExit(f, c, "c")
 			if nodetest.IDOf(c) != was {
-				f.T.Error("it is another gateway")
+				f.T.Error("c has lost its ID with its store")
 			}
 		})
 	}
 	withExit(t, "key", func(f *nodetest.Fleet, _, _, c *nodetest.Gateway) {
 		was := nodetest.IDOf(c)
 		lose(f, c, datadir.IdentityFile)
-		if err := failure(f.World, c, func(cfg *node.Config) { cfg.Replace = "a" }); !failsWith(err, "belongs to gateway "+was.String()) {
-			f.T.Errorf("in the place of another gateway: %v", err)
-		}
-		c.Start(unnamed, func(cfg *node.Config) { cfg.Key, cfg.Replace = nil, was.String() })
+		wantFailedStart(f.T, c, "belongs to gateway "+was.String(), func(cfg *node.Config) { cfg.Replace = "a" })
+		c.Start(unnamed, nodetest.WithoutKey, func(cfg *node.Config) { cfg.Replace = was.String() })
 		wantExit(f, c, "c")
 		c.Stop()
 		c.Start(unnamed)
@@ -241,13 +238,11 @@ func TestDeletedFilesUndoNoEviction(t *testing.T) {
 				for name := range strings.FieldsSeq(lost) {
 					nodetest.NoError(f.T, os.RemoveAll(filepath.Join(g.Dir(), name)))
 				}
-				g.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace, cfg.ForgetEviction = a.Addr.String(), g.Name, true })
+				g.Start(replacing(g.Name, a), func(cfg *node.Config) { cfg.ForgetEviction = true })
 			}
 			time.Sleep(30 * time.Second)
-			store := a.Store()
-			if members := store.Admissions(); len(members) != 1 || !a.Ready(1) {
-				f.T.Errorf("the members are %+v", members)
-			}
+			wantLen(f.T, "the admitted gateways", a.Store().Admissions(), 1)
+			wantReady(f.T, 1, a)
 			b.Kill()
 			c.Kill()
 		})

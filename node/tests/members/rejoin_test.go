@@ -3,7 +3,6 @@ package members
 import (
 	"cmp"
 	"context"
-	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -41,6 +40,7 @@ func byLogin(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
 	return api.Join{Address: a.Addr.String(), User: "anna", Password: "korrekt pferd", Fingerprint: nodetest.IDOf(a).String()}
 }
 
+// A running gateway joins another cluster in each of the four ways, and keeps the role that it asked for after a restart.
 func TestJoinCluster(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -51,9 +51,8 @@ func TestJoinCluster(t *testing.T) {
 		withNewcomer(t, name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
 			j := way(f, a)
 			j.Standby = name != "token"
-			if out, err := x.API().Trust.JoinCluster(ctx, j); err != nil || out != (api.Joining{Accepted: true, Fingerprint: nodetest.IDOf(a).String()}) {
-				f.T.Fatalf("%+v, %v", out, err)
-			}
+			joining := nodetest.Must(x.API().Trust.JoinCluster(ctx, j))
+			wantEqual(f.T, "JoinCluster", joining, api.Joining{Accepted: true, Fingerprint: nodetest.IDOf(a).String()})
 			x.RestartAfterReset()
 			for restarts := range 2 {
 				if restarts > 0 {
@@ -61,9 +60,10 @@ func TestJoinCluster(t *testing.T) {
 					x.Start(func(c *node.Config) { c.Key = nil })
 				}
 				f.WaitReady(15*time.Second, a, x)
-				if s := nodetest.Must(x.Status(ctx)); s.Devices != 1 || len(s.Failed) > 0 || (s.Role == api.Standby) != j.Standby {
-					f.T.Errorf("%+v", s)
-				}
+				status := nodetest.Status(f.T, x)
+				wantEqual(f.T, "the number of devices at x", status.Devices, 1)
+				wantLen(f.T, "the failed gateways at x", status.Failed, 0)
+				wantEqual(f.T, "whether x is a standby", status.Role == api.Standby, j.Standby)
 			}
 		})
 	}
@@ -73,17 +73,24 @@ func TestJoinClusterRefused(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestJoinCluster")
 	t.Parallel()
 	withNewcomer(t, "and unchanged", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
-		ctx, was, at := context.Background(), nodetest.IDOf(x), a.Addr.String()
+		ctx := context.Background()
+		was := nodetest.IDOf(x)
+		at := a.Addr.String()
 		isRefused := func(j api.Join, want string) {
 			f.T.Helper()
-			if _, err := x.API().Trust.JoinCluster(ctx, j); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "gmk1-") {
-				f.T.Errorf("got %v, want %q", err, want)
+			_, err := x.API().Trust.JoinCluster(ctx, j)
+			wantRefusal(f.T, "JoinCluster", err, want)
+			if err != nil && strings.Contains(err.Error(), "gmk1-") {
+				f.T.Errorf("the refusal %q shows a cluster key", err)
 			}
 		}
-		if out, err := x.API().Trust.JoinCluster(ctx, api.Join{Address: at, User: "anna", Password: "korrekt pferd"}); err != nil ||
-			out != (api.Joining{Fingerprint: nodetest.IDOf(a).String()}) || f.Logged("login accepted") > 0 {
-			f.T.Errorf("the first step of a login: %+v, %v", out, err)
-		}
+
+		// Without a fingerprint, a login only fetches the fingerprint.
+		joining := nodetest.Must(x.API().Trust.JoinCluster(ctx, api.Join{Address: at, User: "anna", Password: "korrekt pferd"}))
+		wantEqual(f.T, "JoinCluster without a fingerprint", joining, api.Joining{Fingerprint: nodetest.IDOf(a).String()})
+		wantEqual(f.T, "the number of accepted logins", f.Logged("login accepted"), 0)
+
+		// Malformed requests and wrong credentials.
 		key, wrong := f.Key.String(), membership.NewClusterKey().String()
 		isRefused(api.Join{}, "exactly one join method")
 		isRefused(api.Join{Key: key, Token: "x"}, "exactly one join method")
@@ -92,7 +99,7 @@ func TestJoinClusterRefused(t *testing.T) {
 		isRefused(api.Join{Key: wrong}, "on this LAN")
 		isRefused(api.Join{Key: wrong, Address: at}, "has another key")
 		isRefused(api.Join{Key: key, Address: "10.0.0.99"}, "no gateway answers")
-		isRefused(api.Join{Key: keyOf(f.T, x).String(), Address: x.Addr.String()}, "address of this gateway")
+		isRefused(api.Join{Key: nodetest.ClusterKey(f.T, x).String(), Address: x.Addr.String()}, "address of this gateway")
 		isRefused(api.Join{Token: key}, "not a join token")
 		isRefused(byToken(f, x), "own cluster")
 		login := byLogin(f, a)
@@ -101,45 +108,48 @@ func TestJoinClusterRefused(t *testing.T) {
 		login.Fingerprint = was.String()
 		isRefused(login, "has the fingerprint")
 
-		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.API().Trust.CreateToken(ctx, api.NewJoinToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
+		// Tokens that are no longer valid, and a cluster that admits nobody.
+		used := byToken(f, a)
+		late := api.Join{Token: nodetest.Must(a.API().Trust.CreateToken(ctx, api.NewJoinToken{TTL: 60})).Secret}
+		y := nodetest.Alone(f.World, 8, "y")
 		nodetest.Must(y.API().Trust.JoinCluster(ctx, used))
 		y.RestartAfterReset()
 		isRefused(used, "used up")
 		time.Sleep(3 * time.Minute)
 		isRefused(late, "has expired")
-		if _, err := y.API().Trust.JoinCluster(ctx, api.Join{Key: wrong}); !nodetest.Refused(err, "has devices") {
-			f.T.Errorf("with a device: %v", err)
-		}
+		_, err := y.API().Trust.JoinCluster(ctx, api.Join{Key: wrong})
+		wantRefusal(f.T, "JoinCluster at a gateway with a device", err, "has devices")
 		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"}))
 		isRefused(byKey(f, a), "joins are switched off")
 		a.Kill()
 		y.Kill()
 		isRefused(used, "none of the gateways in the join token")
 
-		own, z := keyOf(f.T, x), f.Gateway(7, "z")
+		// After all these refusals, x is unchanged.
+		own := nodetest.ClusterKey(f.T, x)
+		z := f.Gateway(7, "z")
 		z.Start(func(c *node.Config) { c.Key = &own }) // x takes changes again
 		f.WaitReady(15*time.Second, x, z)
 		isRefused(byKey(f, a), "has other gateways")
 		x.Stop()
 		x.Start(func(c *node.Config) { c.Key = nil })
-		if f.WaitReady(15*time.Second, x, z); nodetest.IDOf(x) != was {
-			f.T.Error("it is another gateway after a restart")
-		}
+		f.WaitReady(15*time.Second, x, z)
+		wantEqual(f.T, "x's ID after a restart", nodetest.IDOf(x), was)
 	})
 }
 
-// isBack fails unless x gives up its join, is what it was, and says why.
+// isBack fails unless x gives up its join, returns to its old cluster, and says why, also after a restart.
 func isBack(f *nodetest.Fleet, x *nodetest.Gateway, was gateway.ID, why string) {
-	if err := x.Ended(15 * time.Minute); !errors.Is(err, membership.ErrReset) {
-		f.T.Fatal(err)
-	}
+	f.T.Helper()
+	wantEnded(f.T, x, 15*time.Minute, membership.ErrReset)
 	for range 2 {
-		x.Start(func(c *node.Config) { c.Key = nil })
+		x.Start(nodetest.WithoutKey)
 		f.Wait("x is back", 10*time.Second, func() bool { return x.Ready(1) })
-		s := nodetest.Must(x.Status(context.Background()))
-		says := slices.ContainsFunc(s.Problems, func(c api.Check) bool { return strings.Contains(c.Text, why) })
-		if nodetest.IDOf(x) != was || s.Role != api.Active || !says {
-			f.T.Errorf("%+v", s)
+		status := nodetest.Status(f.T, x)
+		wantEqual(f.T, "x's ID", nodetest.IDOf(x), was)
+		wantEqual(f.T, "x's role", status.Role, api.Active)
+		if !slices.ContainsFunc(status.Problems, func(c api.Check) bool { return strings.Contains(c.Text, why) }) {
+			f.T.Errorf("x has the problems %+v, want one with %q", status.Problems, why)
 		}
 		x.Stop()
 	}
@@ -151,7 +161,8 @@ func TestJoinClusterInterrupted(t *testing.T) {
 	ctx := context.Background()
 	for name, way := range map[string]func(*nodetest.Fleet, *nodetest.Gateway) api.Join{"key": byKey, "token": byToken} {
 		withNewcomer(t, "the cluster is gone, by "+name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
-			was, j := nodetest.IDOf(x), way(f, a)
+			was := nodetest.IDOf(x)
+			j := way(f, a)
 			j.Standby = true
 			nodetest.Must(x.API().Trust.JoinCluster(ctx, j))
 			a.Kill()
@@ -161,13 +172,15 @@ func TestJoinClusterInterrupted(t *testing.T) {
 	}
 	// The gateway dies before the member has answered: its disk is put back to what it was then.
 	crash := func(f *nodetest.Fleet, x *nodetest.Gateway, j api.Join) {
-		path, asking := x.Dir()+"/state.json", false
+		path := x.Dir() + "/state.json"
+		asking := false
 		var reset []byte
 		asked, giveUp := context.WithCancel(ctx)
 		defer giveUp()
 		x.Stop()
 		x.Start(func(c *node.Config) {
-			c.Key, c.Network = nil, watched{c.Network, func() {
+			c.Key = nil
+			c.Network = watched{c.Network, func() {
 				if b, err := os.ReadFile(path); asking && err == nil && strings.Contains(string(b), `"resetting"`) {
 					reset = b
 					giveUp()
@@ -176,8 +189,11 @@ func TestJoinClusterInterrupted(t *testing.T) {
 		})
 		f.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
 		asking = true
-		if _, err := x.API().Trust.JoinCluster(asked, j); err == nil || reset == nil {
-			f.T.Fatalf("%v; reset %q", err, reset)
+		if _, err := x.API().Trust.JoinCluster(asked, j); err == nil {
+			f.T.Fatal("JoinCluster has succeeded, want it interrupted")
+		}
+		if reset == nil {
+			f.T.Fatal("x has not recorded the reset before it dialed")
 		}
 		x.Kill()
 		if err := os.WriteFile(path, reset, 0o600); err != nil {
@@ -197,12 +213,12 @@ func TestJoinClusterInterrupted(t *testing.T) {
 	})
 }
 
+// A lone gateway without devices joins the cluster that --join names at its next start. A refusal changes nothing.
 func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, same, other, used := w.Gateway(1, "a"), w.Gateway(2, "same"), w.Gateway(3, "other"), w.Gateway(4, "used")
-		noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
 		noKey := func(c *node.Config) { c.Key = nil }
 		join := func(c *node.Config) { c.Join = a.Addr.String() }
 		a.Start(noLAN)
@@ -216,13 +232,9 @@ func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 		other.Stop()
 		used.Stop()
 
-		if err := failure(w, used, noLAN, join); !failsWith(err, "in a cluster with another key") {
-			t.Errorf("with a device: %v", err)
-		}
+		wantFailedStart(t, used, "in a cluster with another key", noLAN, join)
 		nodetest.Set(t, a, "joins", "off")
-		if err := failure(w, other, noLAN, join); !failsWith(err, "joins are switched off") {
-			t.Errorf("refused: %v", err)
-		}
+		wantFailedStart(t, other, "joins are switched off", noLAN, join)
 		other.Start(noLAN, noKey)
 		w.Wait("it runs", 5*time.Second, func() bool { return other.Ready(1) })
 		if nodetest.Status(t, other).Cluster != own {
@@ -232,9 +244,8 @@ func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 
 		nodetest.Set(t, a, "joins", "on")
 		for _, g := range []*nodetest.Gateway{same, other} {
-			if err := failure(w, g, noLAN, join); !errors.Is(err, membership.ErrRejoined) {
-				t.Fatalf("%s: %v", g.Name, err)
-			}
+			g.Start(noLAN, join)
+			wantEnded(t, g, time.Minute, membership.ErrRejoined)
 			g.Start(noLAN, noKey)
 		}
 		w.WaitReady(10*time.Second, a, same, other)
@@ -260,7 +271,6 @@ func TestConfiguredLoneGatewayStays(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := nodetest.New(t, 1)
 				old, empty := w.Gateway(1, "old"), w.Gateway(2, "empty")
-				noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
 				old.Start(noLAN)
 				w.WaitReady(5*time.Second, old)
 				nodetest.Set(t, old, "login-hours", "3")
@@ -270,18 +280,17 @@ func TestConfiguredLoneGatewayStays(t *testing.T) {
 				w.WaitReady(5*time.Second, empty)
 
 				old.Start(noLAN, func(cfg *node.Config) {
-					cfg.Key, cfg.BootstrapExpect = cmp.Or(c.key, cfg.Key), c.expect
+					cfg.Key = cmp.Or(c.key, cfg.Key)
+					cfg.BootstrapExpect = c.expect
 					cfg.Join = strings.Replace(c.join, "new.example", empty.Addr.String(), 1)
 				})
 				if c.refused {
-					if err := old.Failure(time.Minute); !failsWith(err, "in a cluster with another key") {
-						t.Fatalf("the start: %v", err)
-					}
+					wantFailure(t, old, time.Minute, "in a cluster with another key")
 					old.Start(noLAN)
 				}
 				w.WaitReady(10*time.Second, old)
 				if nodetest.Status(t, old).Cluster != own {
-					t.Error("it has left its cluster")
+					t.Error("the gateway has left its cluster")
 				}
 			})
 		})
@@ -296,7 +305,6 @@ func TestAdoptedLoneGatewayIgnoresOldKey(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
 		first := membership.NewClusterKey()
-		noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
 		oldKey := func(c *node.Config) { c.Key = &first }
 		a.Start(noLAN)
 		b.Start(noLAN, oldKey)
@@ -315,7 +323,7 @@ func TestAdoptedLoneGatewayIgnoresOldKey(t *testing.T) {
 		b.Start(noLAN, oldKey)
 		w.WaitReady(10*time.Second, b)
 		if nodetest.Status(t, b).Cluster != joined {
-			t.Error("it has left its cluster")
+			t.Error("the gateway has left its cluster")
 		}
 	})
 }
@@ -332,8 +340,12 @@ func TestKeyInUseCreatesNoCluster(t *testing.T) {
 		a.Disconnect()
 		b.Start(copied)
 		c.Start(copied)
-		if time.Sleep(time.Minute); b.Ready(1) || b.Ready(2) || c.Ready(1) {
-			t.Fatal("there is a second cluster")
+		time.Sleep(time.Minute)
+		if b.Ready(1) || b.Ready(2) {
+			t.Fatal("b is ready in a second cluster")
+		}
+		if c.Ready(1) {
+			t.Fatal("c is ready in a second cluster")
 		}
 		a.Reconnect()
 		w.WaitReady(20*time.Second, a, b, c)

@@ -20,21 +20,21 @@ func TestRelayedGateways(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		time.Sleep(4 * time.Second)
-		status, err := a.Status(t.Context())
+		status := nodetest.Status(t, a)
 		if !slices.ContainsFunc(status.Problems, func(c api.Check) bool { return strings.Contains(c.Text, "(relayed by c)") }) {
-			t.Errorf("status names no relay: %v, %v", status.Problems, err)
+			t.Errorf("a has the problems %v, want one that names the relay c", status.Problems)
 		}
 
 		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr)}
 		token := mintToken(t, a, api.NewJoinToken{})
 		time.Sleep(time.Second)
 		if err := x.join(token, b, idOf(t, b)); err != nil {
-			t.Errorf("a's token at b: %v", err)
+			t.Errorf("a join at b with a's token = %v, want nil", err)
 		}
 
 		devices := nodetest.Connected(t, w, 9, a)
 		if at := nodetest.Count(t, devices, a, b, c); at["b"] != 3 {
-			t.Errorf("a steered the devices to %v", at)
+			t.Errorf("a steered the devices to %v, want 3 to b", at)
 		}
 		if _, err := c.API().Gateways.Drain(t.Context(), api.Drain{}); err != nil { // so that a is the successor of all that b serves
 			t.Fatal(err)
@@ -42,7 +42,7 @@ func TestRelayedGateways(t *testing.T) {
 		time.Sleep(8 * time.Second)
 		b.Kill()
 		if seen := nodetest.Watch(t, devices, 2*time.Second, a, c); seen.Gap > 300*time.Millisecond {
-			t.Errorf("a device was silent for %v", seen.Gap)
+			t.Errorf("a device was silent for %v, want at most 300ms", seen.Gap)
 		}
 		if n := w.Logged("took over"); n == 0 || n != w.Logged(`"by handshake"=0`) {
 			t.Error("b's sessions were not copied to a")

@@ -1,7 +1,6 @@
 package members
 
 import (
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -25,7 +24,7 @@ func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
 			case "gateway-down", "gateway-absent", "gateway-unknown", "gateways-suspended", "mesh-refused", "mesh-unreachable", "mesh-blocked",
 				"clock-differs", "clock-wrong", "versions", "replication", "revocation-pending", "duplicate-cluster", "check-failed":
 				if c.Result != api.OK {
-					t.Errorf("%s: %+v", g.Name, c)
+					t.Errorf("doctor at %s reports %+v, want ok", g.Name, c)
 				}
 			}
 		}
@@ -43,7 +42,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 		w.Enrol(a, "phone")
 		time.Sleep(35 * time.Second)
 		if got := nodetest.Checked(t, b, "gateway-down"); got.Result != api.Fail {
-			t.Fatalf("before the eviction: %+v", got)
+			t.Fatalf("before the eviction, gateway-down = %+v, want a failure", got)
 		}
 		if _, err := a.API().Trust.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
@@ -61,7 +60,8 @@ func TestRemoveGateway(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRemovedGatewayReturns")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		ctx, w := t.Context(), nodetest.New(t, 1202)
+		ctx := t.Context()
+		w := nodetest.New(t, 1202)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		soon := func(cfg *node.Config) { cfg.Horizon = 5 * time.Minute } // so deletions are looked at each 30 s
 		a.Start(soon)
@@ -74,10 +74,11 @@ func TestRemoveGateway(t *testing.T) {
 		w.Enrol(a, "deleted")
 		mintToken(t, a, api.NewJoinToken{})
 		if _, err := b.API().Trust.RemoveGateway(ctx, "a"); !nodetest.Refused(err, "a is alive") {
-			t.Fatalf("a living gateway: %v", err)
+			t.Fatalf("RemoveGateway of a running gateway = %v, want a refusal", err)
 		}
 		time.Sleep(time.Second)
 
+		// A deletion and a rotation wait for the dead gateway, until it is removed.
 		a.Kill()
 		if err := b.API().Fleet.RemoveDevice(ctx, "deleted"); err != nil {
 			t.Fatal(err)
@@ -86,8 +87,9 @@ func TestRemoveGateway(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(50 * time.Second)
-		if len(ringAt(t, c).Keys) != 3 || syncOf(t, c).Deletions == 0 {
-			t.Fatal("the dead gateway is not waited for")
+		wantLen(t, "the keys during the rotation", ringAt(t, c).Keys, 3)
+		if syncOf(t, c).Deletions == 0 {
+			t.Fatal("the deletion is forgotten, although the dead gateway lacks it")
 		}
 		gone, err := b.API().Trust.RemoveGateway(ctx, "a")
 		if err != nil {
@@ -99,19 +101,20 @@ func TestRemoveGateway(t *testing.T) {
 		if n := syncOf(t, c).Deletions; n != 0 {
 			t.Errorf("%d deletions are still kept", n)
 		}
-		if tokens, err := c.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenRevoked || tokens[0].Gateway != "a" {
-			t.Errorf("its tokens: %+v, %v", tokens, err)
-		}
+		token := wantOne(t, "ListTokens", tokensAt(t, c))
+		wantEqual(t, "the token's gateway", token.Gateway, "a")
+		wantEqual(t, "the token's state", token.State, api.TokenRevoked)
 
 		next := w.Gateway(1, "a") // with the old cluster key
 		next.Start()
 		t.Log("replaced after", w.WaitReady(10*time.Second, next, b, c))
-		if all, err := c.API().Gateways.ListGateways(ctx); err != nil || len(all) != 3 || nodetest.NamesAt(t, next) != "kept" {
-			t.Errorf("gateways %+v, %v; devices %q", all, err, nodetest.NamesAt(t, next))
-		}
+		wantLen(t, "the gateways", nodetest.Must(c.API().Gateways.ListGateways(ctx)), 3)
+		wantEqual(t, "the devices at the replacement", nodetest.NamesAt(t, next), "kept")
 
-		if _, err := c.API().Trust.EvictGateway(ctx, gone.ID, api.EvictOptions{}); err != nil || nodetest.ClusterKey(t, c) == w.Key {
-			t.Errorf("the eviction replaced no key: %v", err)
+		// The removed gateway can still be evicted.
+		nodetest.Must(c.API().Trust.EvictGateway(ctx, gone.ID, api.EvictOptions{}))
+		if nodetest.ClusterKey(t, c) == w.Key {
+			t.Error("the eviction has not replaced the cluster key")
 		}
 		w.Wait("new keys at all three", 20*time.Second, func() bool { return oneKey(t, next, b, c) })
 	})
@@ -133,18 +136,13 @@ func TestRemovedGatewayReturns(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		ends := func(g *nodetest.Gateway, limit time.Duration) {
-			t.Helper()
-			if err := g.Failure(limit); !strings.Contains(err.Error(), "was removed from its cluster") {
-				t.Errorf("%s: %v", g.Name, err)
-			}
-		}
+		const removed = "was removed from its cluster"
 		b.Start()
-		ends(b, 10*time.Second)
+		wantFailure(t, b, 10*time.Second, removed)
 		b.Start()
-		ends(b, time.Millisecond)
+		wantFailure(t, b, time.Millisecond, removed)
 		c.Reconnect()
-		ends(c, 30*time.Second)
+		wantFailure(t, c, 30*time.Second, removed)
 		w.WaitReady(time.Second, a, next)
 		noComplaints(t, a, next)
 	})
@@ -170,9 +168,7 @@ func TestAdmittedUnseenByRemoved(t *testing.T) {
 		b.Reconnect()
 		w.Wait("it is refused", 30*time.Second, func() bool { return nodetest.Status(t, late).State == "silenced" })
 		id := nodetest.Status(t, late).ID
-		if c := nodetest.Checked(t, b, "mesh-refused"); !strings.Contains(c.Hint, "gateway admit "+id) {
-			t.Errorf("%+v", c)
-		}
+		wantContains(t, "the hint of mesh-refused", nodetest.Checked(t, b, "mesh-refused").Hint, "gateway admit "+id)
 		if _, err := b.API().Trust.ReadmitGateway(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}

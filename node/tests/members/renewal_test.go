@@ -15,34 +15,42 @@ import (
 func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 42), t.Context()
+		ctx := t.Context()
+		w := nodetest.New(t, 42)
 		a, b, c := nodetest.Three(t, w)
 		w.Enrol(a, "stolen")
 		time.Sleep(10 * time.Second)
 		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+
+		// New keys are refused until every member that is out of reach is skipped by name.
 		offline := []string{strings.Repeat("01", 32)}
 		for kind, r := range map[string]api.Rotation{api.KeyAll: {}, api.KeySigning: {OfflineKeys: offline}} {
 			for _, x := range []struct {
 				skip []string
 				want string
-			}{{nil, "(2): a, b"}, {[]string{"b"}, "(1): a"}} {
+			}{
+				{want: "(2): a, b"},
+				{skip: []string{"b"}, want: "(1): a"},
+			} {
 				r.Skip = x.skip
 				_, draft := c.API().Trust.DraftEpoch(ctx, "", api.EpochChange{Keys: kind, OfflineKeys: r.OfflineKeys, Skip: r.Skip})
 				_, rotate := c.API().Trust.RotateKey(ctx, kind, r)
 				for _, err := range []error{draft, rotate} {
 					if err == nil || !strings.HasSuffix(err.Error(), "not in sync with these members "+x.want) {
-						t.Fatalf("%s without %v: %v", kind, x.skip, err)
+						t.Fatalf("new keys (%s) that skip %v = %v, want a refusal that ends with %q", kind, x.skip, err, x.want)
 					}
 				}
 			}
 		}
+
+		// The renewal drops b's changes. They are reported, and can be applied again.
 		nodetest.Must(b.API().Fleet.ChangeDevice(ctx, "stolen", api.DeviceChange{Enabled: new(false)}))
 		w.Enrol(b, "fresh")
 		time.Sleep(time.Second)
 		b.Stop()
 		review := nodetest.Must(c.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: []string{"a", "b"}})).Review
 		if !slices.Equal(review.NotInSync, []string{"a", "b"}) {
-			t.Errorf("not in sync: %v", review.NotInSync)
+			t.Errorf("NotInSync of the review = %v, want a and b", review.NotInSync)
 		}
 		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		isCritical := func() bool {
@@ -63,7 +71,7 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 			}
 		}
 		if !slices.Equal(devices, []string{"fresh"}) {
-			t.Errorf("enabled: %v", devices)
+			t.Errorf("the enabled devices are %v, want only fresh", devices)
 		}
 	})
 }
@@ -72,7 +80,8 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 func TestEvictionWaitsForNoMember(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 43), t.Context()
+		ctx := t.Context()
+		w := nodetest.New(t, 43)
 		a, b, c := nodetest.Three(t, w)
 		w.Enrol(b, "laptop")
 		if review := nodetest.Must(a.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})).Review; len(review.NotInSync) > 0 {
@@ -83,8 +92,11 @@ func TestEvictionWaitsForNoMember(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		begin := time.Now()
 		e := nodetest.Must(a.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{}))
-		if took := time.Since(begin); !slices.Equal(e.NotInSync, []string{"b"}) || took > time.Second {
-			t.Errorf("not in sync: %v, after %v of the fake clock", e.NotInSync, took)
+		if took := time.Since(begin); took > time.Second {
+			t.Errorf("EvictGateway took %v of the fake clock, want at most 1s", took)
+		}
+		if !slices.Equal(e.NotInSync, []string{"b"}) {
+			t.Errorf("NotInSync of the eviction = %v, want b", e.NotInSync)
 		}
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/iotest"
 	"testing/synctest"
 	"time"
 
@@ -57,7 +58,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	if err := a.API().Fleet.RemoveDevice(t.Context(), "removed"); err != nil {
 		t.Fatal(err)
 	}
-	w.Enrol(c, "late") // by the gateway that will be lost: its numbers go on elsewhere
+	w.Enrol(c, "late") // the lost gateway has written more than its backup has
 	w.Wait("changes everywhere", 5*time.Second, func() bool {
 		return nodetest.NamesAt(t, b) == "kept late new" && nodetest.NamesAt(t, c) == "kept late new"
 	})
@@ -78,12 +79,10 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	want := "kept late new"
 	if alone {
 		w.Wait("ready alone", 10*time.Second, func() bool { return c.Ready(1) })
-		if got := nodetest.NamesAt(t, c); got != "kept old removed" {
-			t.Errorf("made from the backup: %s", got)
-		}
-		if st := nodetest.Status(t, c); st.State != "active" || !strings.Contains(st.Reason, "backup") {
-			t.Errorf("state %s: %q", st.State, st.Reason)
-		}
+		wantEqual(t, "the devices from the backup", nodetest.NamesAt(t, c), "kept old removed")
+		status := nodetest.Status(t, c)
+		wantEqual(t, "State of the restored gateway", status.State, "active")
+		wantContains(t, "Reason of the restored gateway", status.Reason, "backup")
 		time.Sleep(time.Minute)
 		w.Enrol(c, "alone")
 		want = "alone " + want
@@ -96,9 +95,10 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	w.WaitReady(time.Minute, a, b, c)
 	w.Wait("admitted again", time.Minute, func() bool { return nodetest.Status(t, c).Reason == "" })
 	for _, g := range []*nodetest.Gateway{a, b, c} {
-		r, err := g.API().Audit.VerifyAudit(t.Context())
-		if err != nil || len(r.Faults) > 0 || r.Records == 0 {
-			t.Errorf("audit of %s: %+v %v", g.Name, r, err)
+		audit := nodetest.Must(g.API().Audit.VerifyAudit(t.Context()))
+		wantLen(t, "the faults of the audit log at "+g.Name, audit.Faults, 0)
+		if audit.Records == 0 {
+			t.Errorf("the audit log at %s is empty", g.Name)
 		}
 	}
 }
@@ -109,7 +109,8 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRestoredGateway")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, server := nodetest.New(t, 902), netip.MustParseAddr("10.99.0.5")
+		w := nodetest.New(t, 902)
+		server := netip.MustParseAddr("10.99.0.5")
 		var heard sync.Map // the sources of packets for the server
 		exit := func(c *node.Config) {
 			tun := vpntest.NewTUN(0)
@@ -117,7 +118,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 			c.TUN = tun
 		}
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
-		a.Start(func(cfg *node.Config) { cfg.Site, cfg.Capacity = "berlin", 500 })
+		a.Start(nodetest.Capacity(500), func(cfg *node.Config) { cfg.Site = "berlin" })
 		w.WaitReady(10*time.Second, a)
 		b.Start(exit)
 		c.Start(exit)
@@ -148,9 +149,9 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		}
 		_, err = node.RestoreInto(t.Context(), node.Config{Data: a.Dir(), Replace: "a"}, &backup)
 		nodetest.NoError(t, err)
-		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		a.Start(unnamed)
 		for _, g := range []*nodetest.Gateway{b, c} {
-			g.Start(exit, func(cfg *node.Config) { cfg.Name, cfg.Replace, cfg.Join = "", g.Name, a.Addr.String() })
+			g.Start(exit, unnamed, replacing(g.Name, a))
 		}
 		for _, d := range devices {
 			if d.At(t, a) == nil {
@@ -159,8 +160,8 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		}
 		time.Sleep(40 * time.Second)
 		for _, d := range devices {
-			d.Ping(nodetest.Inner, 20*time.Second) // a stock client gives up its session after 15 s without an answer
-			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, []byte{3, 232, 0, 7, 0, 8, 0, 0}))
+			d.Ping(nodetest.Inner, 20*time.Second)                                              // a stock client gives up its session after 15 s without an answer
+			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, []byte{3, 232, 0, 7, 0, 8, 0, 0})) // UDP from port 1000 to port 7
 			time.Sleep(100 * time.Millisecond)
 			if _, ok := heard.Load(d.Inner); !ok {
 				t.Errorf("%s does not reach the server", d.Name)
@@ -168,13 +169,16 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		}
 		w.Wait("no lost gateway is awaited", 2*time.Minute, func() bool { return nodetest.Status(t, a).Reason == "" })
 		a.Stop()
-		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		a.Start(unnamed)
 		w.WaitReady(20*time.Second, a, b, c)
 		all, err := b.API().Gateways.ListGateways(t.Context())
 		nodetest.NoError(t, err)
-		if len(all) != 3 || all[0].Name+all[1].Name+all[2].Name != "abc" || all[0].Site != "berlin" || all[0].Capacity != 500 {
-			t.Errorf("%+v", all)
+		wantLen(t, "the gateways", all, 3)
+		for i, name := range []string{"a", "b", "c"} {
+			wantEqual(t, fmt.Sprint("the name of gateway ", i), all[i].Name, name)
 		}
+		wantEqual(t, "a's site", all[0].Site, "berlin")
+		wantEqual(t, "a's capacity", all[0].Capacity, 500)
 	})
 }
 
@@ -213,14 +217,12 @@ func TestRestoreIsAllOrNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 		cut := backup.Bytes()[:backup.Len()-3]
-		var refused *fault.Error
-		if _, err := a.API().Backup.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != fault.Invalid {
-			t.Errorf("a backup cut short: %v", err)
-		}
+		_, err := a.API().Backup.Restore(t.Context(), bytes.NewReader(cut))
+		wantCode(t, "Restore of a truncated backup", err, fault.Invalid)
 		unplugged := errors.New("unplugged")
-		r := io.MultiReader(bytes.NewReader(cut), &broken{unplugged})
+		r := io.MultiReader(bytes.NewReader(cut), iotest.ErrReader(unplugged))
 		if _, err := a.API().Backup.Restore(t.Context(), r); !errors.Is(err, unplugged) {
-			t.Errorf("a reader that fails: %v", err)
+			t.Errorf("Restore from a failing reader = %v, want the reader's error", err)
 		}
 		dir := t.TempDir()
 		if _, err := node.RestoreInto(t.Context(), node.Config{Data: dir}, bytes.NewReader(cut)); err == nil {
@@ -231,10 +233,6 @@ func TestRestoreIsAllOrNothing(t *testing.T) {
 		}
 	})
 }
-
-type broken struct{ err error }
-
-func (b *broken) Read([]byte) (int, error) { return 0, b.err }
 
 // Every gateway lists the audit records of all gateways, with the actor.
 func TestAuditReachesAll(t *testing.T) {
@@ -269,7 +267,7 @@ func TestAuditReachesAll(t *testing.T) {
 			admitted = admitted || (r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "gateway "+other+" "))
 		}
 		if !admitted {
-			t.Errorf("nothing tells that one admitted the other: %+v", records)
+			t.Errorf("the audit log has no record of the admission: %+v", records)
 		}
 	})
 }

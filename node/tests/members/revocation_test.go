@@ -43,11 +43,13 @@ func ownDeviceAt(f *nodetest.Fleet, g *nodetest.Gateway, l api.NewLogin) *nodete
 	return nil
 }
 
+// A gateway that cannot store a revocation must not go on serving what was revoked.
 func TestRevocationOnAFullDisk(t *testing.T) {
 	t.Parallel()
 	var disk, small fillableDisk
 	nodetest.WithFleet(t, "holds within a second", 2, 12, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		d := f.WantDevicesAt(b, 6)
 		f.OK(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
 		rules := f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
@@ -107,7 +109,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			before := a.API().Position()
 			f.OK(c.revoke())
 			if stored, _ := a.API().Stored(ctx, before); stored != (rpc.Stored{On: 1, Of: 2}) { // waits 300 ms
-				f.T.Errorf("%s: said to be stored on %+v", c.what, stored)
+				f.T.Errorf("%s: Stored = %+v, want on 1 of 2", c.what, stored)
 			}
 			if c.allowed() {
 				f.T.Errorf("%s: still allowed at the gateway with the full disk", c.what)
@@ -119,7 +121,8 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 	}, disk.use)
 
 	nodetest.WithLongFleet(t, "too many changes for the memory", 2, 3, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{}))
 		d, client, server := f.Devices[0], f.Devices[1], f.Devices[2]
 		f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: client.Name, To: server.Name}}})
@@ -137,7 +140,10 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		f.OK(err)
 		f.OK(a.API().Fleet.AddDevices(ctx, plan.Batch))
 		time.Sleep(time.Second)
-		if f.WantDevicesAt(b, 3); reaches() {
+
+		// The outdated gateway keeps its devices while no other gateway takes them, but serves nothing.
+		f.WantDevicesAt(b, 3)
+		if reaches() {
 			f.T.Error("an outdated gateway passes flows of devices that cannot move")
 		}
 		if d.Ping(nodetest.Inner, 200*time.Millisecond) {
@@ -148,23 +154,26 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		}
 		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{Undo: true}))
 		f.Wait("the device moves", 5*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.T, a, b) == a })
-		if s, err := b.Status(ctx); err != nil || s.Ready || !strings.Contains(s.NotReady, "disk is full") {
-			f.T.Errorf("status %+v, %v", s, err)
-		}
+		status := nodetest.Status(f.T, b)
+		wantEqual(f.T, "Ready of the outdated gateway", status.Ready, false)
+		wantContains(f.T, "NotReady of the outdated gateway", status.NotReady, "disk is full")
 		nodetest.WantAuthenticated(f.T, b, token.Secret, "disk is full")
 		_, err = a.API().Fleet.ChangeDevice(ctx, d.Name, api.DeviceChange{Enabled: new(false)})
 		f.OK(err)
-		if time.Sleep(300 * time.Millisecond); d.Ping(nodetest.Inner, time.Second) {
+		time.Sleep(300 * time.Millisecond)
+		if d.Ping(nodetest.Inner, time.Second) {
 			f.T.Error("a disabled device is served")
 		}
 		f.Wait("sync status names the revocation that it lacks", 10*time.Second, func() bool {
 			lacked := syncOf(f.T, b).Peers[0].Has
 			return lacked != nil && len(lacked.Objects) > 1 && lacked.Objects[0].Name == d.Name && lacked.Objects[0].Revokes
 		})
+
+		// With free space, the gateway catches up before it serves again.
 		small.full.Store(false)
-		f.Wait("it serves again", 10*time.Second, func() bool { return b.Ready(2) })
-		if shown, err := b.API().Fleet.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
-			f.T.Errorf("it serves devices before it has caught up: %v", err)
+		f.Wait("b serves again", 10*time.Second, func() bool { return b.Ready(2) })
+		if nodetest.Must(b.API().Fleet.ShowDevice(ctx, d.Name)).Enabled {
+			f.T.Error("b serves devices before it has caught up")
 		}
 		f.Wait("it takes devices", 5*time.Second, func() bool { _, err := a.API().Gateways.Drain(ctx, api.Drain{}); return err == nil })
 		f.Wait("the rule holds there again", 5*time.Second, func() bool { return reaches() && server.At(f.T, a, b) == b })
@@ -176,7 +185,8 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 	t.Parallel()
 	var disk fillableDisk
 	nodetest.WithLongFleet(t, "the receiver's disk is full", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a := f.T.Context(), f.Gateways[0]
+		ctx := f.T.Context()
+		a := f.Gateways[0]
 		alertsOfA := func(q api.AlertQuery) (all []string) {
 			for _, alert := range nodetest.Must(a.API().Alerts.ListAlerts(ctx, q)) {
 				if alert.Gateway == a.Name && alert.Category == "replication" {
@@ -206,7 +216,7 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 		waitFiring(repaired)
 		waitFiring()
 		if got := alertsOfA(api.AlertQuery{All: true}); !slices.Equal(got, []string{failed, repaired}) {
-			f.T.Errorf("resolved: %q", got)
+			f.T.Errorf("the resolved alerts are %q, want %q and %q", got, failed, repaired)
 		}
 	}, disk.use)
 }
@@ -215,7 +225,8 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 func TestWhoLacksARevocation(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "cut off", 3, 0, func(f *nodetest.Fleet) {
-		ctx, a, b, c := f.T.Context(), f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		ctx := f.T.Context()
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
 		expect := func(when string, want int) {
 			f.T.Helper()
 			time.Sleep(7 * time.Second)
@@ -225,8 +236,11 @@ func TestWhoLacksARevocation(t *testing.T) {
 				sync, err := g.API().Conflicts.SyncStatus(ctx)
 				f.OK(err)
 				warns := slices.ContainsFunc(status.Problems, func(p api.Check) bool { return strings.Contains(p.Text, "a revocation has not reached c;") })
-				if warns != (want > 0) || sync.Peers[1].Revocations != want {
-					f.T.Errorf("%s, at %s: %+v, %+v", when, g.Name, status.Problems, sync.Peers[1])
+				if warns != (want > 0) {
+					f.T.Errorf("%s: %s has the problems %+v, want one that names c: %t", when, g.Name, status.Problems, want > 0)
+				}
+				if got := sync.Peers[1].Revocations; got != want {
+					f.T.Errorf("%s: %s says that c lacks %d revocations, want %d", when, g.Name, got, want)
 				}
 			}
 		}
@@ -263,7 +277,8 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestThiefWritesThroughAnAbsentMember")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx := nodetest.New(t, 33), t.Context()
+		ctx := t.Context()
+		w := nodetest.New(t, 33)
 		a, b, stolen := nodetest.Three(t, w)
 		since := time.Now()
 		early, late := w.Gateway(4, "early"), w.Gateway(5, "late")
@@ -275,19 +290,18 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		}
 		stolen.Kill()
 		w.Split(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
-		e, err := a.API().Trust.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
-		if err != nil || len(e.Suspended) != 1 || e.Suspended[0].Name != "early" || e.Suspended[0].Sponsor != "a" ||
-			len(e.Members) != 2 || !slices.Equal(e.APITokens, []string{"child"}) {
-			t.Fatalf("%+v, %v", e, err)
-		}
+
+		// The eviction suspends the gateway and the token that were made since the theft.
+		eviction := nodetest.Must(a.API().Trust.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since}))
+		suspended := wantOne(t, "the suspended gateways", eviction.Suspended)
+		wantEqual(t, "the suspended gateway", suspended.Name, "early")
+		wantEqual(t, "the suspended gateway's sponsor", suspended.Sponsor, "a")
+		wantLen(t, "the remaining members", eviction.Members, 2)
+		wantEqual(t, "the suspended API token", wantOne(t, "the suspended API tokens", eviction.APITokens), "child")
 		nodetest.WantAuthenticated(t, a, token.Secret, "suspended")
-		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "receive no changes: early") {
-			t.Errorf("%+v, %v", s.Problems, err)
-		}
-		listed, err := a.API().Gateways.ListGateways(ctx)
-		if err != nil || !slices.ContainsFunc(listed, func(g api.Gateway) bool { return g.Name == "early" && g.State == api.Suspended }) {
-			t.Errorf("early is not listed as suspended: %+v, %v", listed, err)
-		}
+		wantContains(t, "the problems at a", fmt.Sprint(nodetest.Status(t, a).Problems), "receive no changes: early")
+		wantEqual(t, "the state of early", nodetest.Listed(t, a, "early").State, api.Suspended)
+
 		late.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(30*time.Second, b, late)
 
@@ -297,9 +311,8 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		w.WaitReady(30*time.Second, a, b)
 		time.Sleep(10 * time.Second)
 		for _, g := range []*nodetest.Gateway{early, late} {
-			if _, err := g.API().Trust.ClusterKey(ctx); !nodetest.Refused(err, "no cluster key is valid") { // it knows that the old key has ended
-				t.Errorf("%s has a key: %v", g.Name, err)
-			}
+			_, err := g.API().Trust.ClusterKey(ctx) // the gateway knows that the old key has ended
+			wantRefusal(t, "ClusterKey at "+g.Name, err, "no cluster key is valid")
 		}
 		for _, name := range []string{"early", "late"} {
 			if _, err := b.API().Trust.ReadmitGateway(ctx, name); err != nil {
@@ -307,8 +320,14 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 			}
 		}
 		w.WaitReady(30*time.Second, a, b, early, late)
-		if key := nodetest.ClusterKey(t, a); key == w.Key || nodetest.ClusterKey(t, early) != key || nodetest.ClusterKey(t, late) != key {
-			t.Error("admitted gateways lack the new key")
+		key := nodetest.ClusterKey(t, a)
+		if key == w.Key {
+			t.Error("the eviction has not replaced the cluster key")
+		}
+		for _, g := range []*nodetest.Gateway{early, late} {
+			if nodetest.ClusterKey(t, g) != key {
+				t.Errorf("%s lacks the new key after its admission", g.Name)
+			}
 		}
 	})
 }

@@ -62,15 +62,9 @@ func TestRestartInEachState(t *testing.T) {
 		if _, err := a.API().Trust.EvictGateway(t.Context(), b.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		evicted := func() {
-			t.Helper()
-			if err := b.Ended(20 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
-				t.Errorf("it ended with %v", err)
-			}
-		}
-		evicted()
+		wantFailure(t, b, 20*time.Second, "evicted")
 		b.Start()
-		evicted()
+		wantFailure(t, b, 20*time.Second, "evicted")
 	})
 }
 
@@ -84,17 +78,12 @@ func TestForgetEviction(t *testing.T) {
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)
 		b.Stop()
-		dir, err := datadir.Open(b.Dir())
-		if err == nil {
-			err = dir.Apply(datadir.Evict(datadir.Eviction{By: []string{"a"}}))
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		dir := nodetest.Must(datadir.Open(b.Dir()))
+		nodetest.NoError(t, dir.Apply(datadir.Evict(datadir.Eviction{By: []string{"a"}})))
 		b.Start()
-		err = b.Ended(time.Second)
+		err := b.Ended(time.Second)
 		if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Hint, "--forget-eviction") {
-			t.Fatalf("it ended with %#v", err)
+			t.Fatalf("b ends with %#v, want a hint that names --forget-eviction", err)
 		}
 		b.Start(func(cfg *node.Config) { cfg.ForgetEviction = true })
 		w.WaitReady(10*time.Second, a, b)

@@ -71,21 +71,20 @@ func TestSyncStatus(t *testing.T) {
 		w.Wait("in step", 10*time.Second, func() bool { return inStep(t, a, b, c) })
 		before := a.API().Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.API().Stored(ctx, before); !ok || s.On < 2 || s.Of != 3 {
-			t.Errorf("stored on %+v, %v", s, ok)
+		stored, changed := a.API().Stored(ctx, before)
+		wantEqual(t, "whether Stored sees a change", changed, true)
+		if stored.On < 2 || stored.Of != 3 {
+			t.Errorf("Stored = %+v, want on at least 2 of 3", stored)
 		}
 		if s, ok := a.API().Stored(ctx, a.API().Position()); ok {
 			t.Errorf("nothing has changed and it is stored on %+v", s)
 		}
-		r, err := a.API().Conflicts.Resync(ctx, "b")
-		if err != nil || r != (api.Resynced{}) {
-			t.Errorf("equal gateways exchanged %+v, %v", r, err)
-		}
+		wantEqual(t, "Resync of equal gateways", nodetest.Must(a.API().Conflicts.Resync(ctx, "b")), api.Resynced{})
 		if _, err := a.API().Conflicts.Resync(ctx, "nobody"); err == nil {
-			t.Error("exchange with nobody")
+			t.Error("Resync with an unknown gateway succeeds, want an error")
 		}
 		if _, err := a.API().Conflicts.Resync(ctx, "a"); err == nil {
-			t.Error("exchange with itself")
+			t.Error("Resync of a with itself succeeds, want an error")
 		}
 
 		w.Wait("c has reported the laptop", 10*time.Second, func() bool { return inStep(t, a) })
@@ -93,21 +92,25 @@ func TestSyncStatus(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		w.Enrol(a, "phone")
 		time.Sleep(40 * time.Second)
-		s := syncOf(t, a)
-		if len(s.Peers) != 2 || s.Peers[1].Name != "c" || s.Peers[1].Linked || s.Peers[1].Behind == 0 || !s.Peers[0].InSync {
-			t.Errorf("peers %+v", s.Peers)
-		}
-		if got := objectsText(s.Peers[1].Lacks); got != "device phone added [] at a" || s.Peers[0].Lacks != nil {
-			t.Errorf("c lacks %q, and b %+v", got, s.Peers[0].Lacks)
+		peers := syncOf(t, a).Peers
+		wantLen(t, "a's peers", peers, 2)
+		online, offline := peers[0], peers[1]
+		wantEqual(t, "InSync of b", online.InSync, true)
+		wantEqual(t, "Lacks of b", online.Lacks, nil)
+		wantEqual(t, "the second peer", offline.Name, "c")
+		wantEqual(t, "Linked of c", offline.Linked, false)
+		wantEqual(t, "Lacks of c", objectsText(offline.Lacks), "device phone added [] at a")
+		if offline.Behind == 0 {
+			t.Error("Behind of c = 0, want more")
 		}
 		if _, err := a.API().Conflicts.Resync(ctx, "c"); err == nil {
-			t.Error("exchange with one that is away")
+			t.Error("Resync with an offline gateway succeeds, want an error")
 		}
 		c.Reconnect()
 		w.Wait("in step again", 30*time.Second, func() bool { return inStep(t, a, b, c) })
 		time.Sleep(5 * time.Second)
 		if found := replicationProblems(t, a); found != nil {
-			t.Errorf("problems %+v", found)
+			t.Errorf("after c has caught up, a has the problems %+v, want none", found)
 		}
 	})
 }
@@ -124,20 +127,22 @@ func TestStoredAlone(t *testing.T) {
 		w.WaitReady(6*time.Second, a, b)
 		b.Disconnect()
 		time.Sleep(5 * time.Second)
-		begin, before := time.Now(), a.API().Position()
+		begin := time.Now()
+		before := a.API().Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.API().Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2, Unreachable: 1}) {
-			t.Errorf("stored on %+v, %v", s, ok)
-		}
+		stored, changed := a.API().Stored(t.Context(), before)
+		wantEqual(t, "whether Stored sees a change", changed, true)
+		wantEqual(t, "Stored", stored, rpc.Stored{On: 1, Of: 2, Unreachable: 1})
 		if took := time.Since(begin); took < 300*time.Millisecond || took > 400*time.Millisecond {
-			t.Errorf("answered after %v", took)
+			t.Errorf("Stored returns after %v, want 300ms to 400ms", took)
 		}
 		h := rpc.Handler(a.API(), nil)
 		out := httptest.NewRecorder()
 		h.ServeHTTP(out, httptest.NewRequest("DELETE", "/v1/devices/laptop", nil))
-		if got := out.Header().Get("Gatemesh-Stored"); out.Code != 200 || got != "1/2" {
-			t.Errorf("%d, stored %q: %s", out.Code, got, out.Body)
+		if out.Code != 200 {
+			t.Errorf("DELETE of the device = %d %s, want 200", out.Code, out.Body)
 		}
+		wantEqual(t, "the header Gatemesh-Stored", out.Header().Get("Gatemesh-Stored"), "1/2")
 	})
 }
 
@@ -170,11 +175,12 @@ func TestDeletionsForgotten(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if got := deletions(gateways...); !slices.Equal(got, []int{1, 1, 1}) {
-			t.Fatalf("deletions %v", got)
+			t.Fatalf("the gateways keep %v deletions, want one each", got)
 		}
 		w.Wait("all have forgotten d0", 2*time.Minute, func() bool { return slices.Equal(deletions(gateways...), []int{0, 0, 0}) })
 		w.Wait("in step", 10*time.Second, func() bool { return inStep(t, gateways...) })
 
+		// Gateway c is offline for longer than the horizon.
 		c.Disconnect()
 		time.Sleep(5 * time.Second)
 		if err := b.API().Fleet.RemoveDevice(ctx, "d1"); err != nil {
@@ -186,7 +192,7 @@ func TestDeletionsForgotten(t *testing.T) {
 		}
 		time.Sleep(100 * time.Second)
 		if got := deletions(a, b); !slices.Equal(got, []int{1, 1}) {
-			t.Fatalf("c does not have it: deletions %v", got)
+			t.Fatalf("while c lacks the deletion, a and b keep %v deletions, want one each", got)
 		}
 		w.Wait("forgotten without c", 2*time.Minute, func() bool { return slices.Equal(deletions(a, b), []int{0, 0}) })
 		c.Reconnect()
@@ -250,32 +256,42 @@ func TestConflictsAfterASplit(t *testing.T) {
 			}
 		}
 		t.Log("all list the same after", w.Wait("the same conflicts everywhere", 10*time.Second, list(2)))
-		x := lists[0][0]
-		if x.Reason != "overwritten" || x.Kind != "device" || x.Name != "right" || x.Field != "name" ||
-			x.Stands.Value != "right" || x.Stands.Gateway != "c" || x.Other.Value != "left" || x.Other.Gateway != "a" || x.Other.At == nil {
-			t.Errorf("got %+v", x)
+		renamed, same := lists[0][0], lists[0][1]
+		wantEqual(t, "Reason of the first conflict", renamed.Reason, "overwritten")
+		wantEqual(t, "Kind of the first conflict", renamed.Kind, "device")
+		wantEqual(t, "Name of the first conflict", renamed.Name, "right")
+		wantEqual(t, "Field of the first conflict", renamed.Field, "name")
+		wantEqual(t, "the winning value", renamed.Stands.Value, "right")
+		wantEqual(t, "the winning value's gateway", renamed.Stands.Gateway, "c")
+		wantEqual(t, "the losing value", renamed.Other.Value, "left")
+		wantEqual(t, "the losing value's gateway", renamed.Other.Gateway, "a")
+		if renamed.Other.At == nil {
+			t.Error("the losing value has no time")
 		}
-		same := lists[0][1]
-		if same.Reason != "same name" || same.Name != "new" || len(same.IDs) != 2 {
-			t.Errorf("got %+v", same)
+		wantEqual(t, "Reason of the second conflict", same.Reason, "same name")
+		wantEqual(t, "Name of the second conflict", same.Name, "new")
+		wantLen(t, "IDs of the second conflict", same.IDs, 2)
+
+		// Two devices with one name have no other value to take. The hint names a device.
+		takeOther := api.Resolution{Take: api.TakeOther}
+		_, err := b.API().Conflicts.ResolveConflict(ctx, same.ID, takeOther)
+		if refusal, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(refusal.Hint, same.IDs[1]) {
+			t.Errorf("ResolveConflict of the same name = %#v, want a hint that names %s", err, same.IDs[1])
 		}
-		var refused *fault.Error
-		if _, err := b.API().Conflicts.ResolveConflict(ctx, same.ID, api.Resolution{Take: api.TakeOther}); !errors.As(err, &refused) || !strings.Contains(refused.Hint, same.IDs[1]) {
-			t.Error(err)
-		}
-		if shown, err := b.API().Conflicts.ShowConflict(ctx, x.ID[:8]); err != nil || shown.ID != x.ID {
-			t.Errorf("got %+v, %v", shown, err)
-		}
-		if _, err := b.API().Conflicts.ResolveConflict(ctx, x.ID[:8], api.Resolution{Take: api.TakeOther}); err != nil {
-			t.Fatal(err)
-		}
+
+		// The start of an ID names a conflict.
+		short := renamed.ID[:8]
+		wantEqual(t, "ID of ShowConflict("+short+")", nodetest.Must(b.API().Conflicts.ShowConflict(ctx, short)).ID, renamed.ID)
+		nodetest.Must(b.API().Conflicts.ResolveConflict(ctx, short, takeOther))
 		w.Wait("the conflict to end everywhere", 10*time.Second, list(1))
-		if d, err := c.API().Fleet.ShowDevice(ctx, "left"); err != nil || d.Name != "left" {
-			t.Error(d, err)
-		}
-		addresses, err := c.API().Conflicts.ListAddresses(ctx)
-		if err != nil || len(addresses) != 6 || !addresses[0].Keeps || addresses[0].Contested || !strings.HasPrefix(addresses[0].Address, "100.") {
-			t.Errorf("%v, %+v", err, addresses)
+		wantEqual(t, "the device's name at c", nodetest.Must(c.API().Fleet.ShowDevice(ctx, "left")).Name, "left")
+
+		addresses := nodetest.Must(c.API().Conflicts.ListAddresses(ctx))
+		wantLen(t, "the addresses of the three devices", addresses, 6)
+		wantEqual(t, "Keeps of the first address", addresses[0].Keeps, true)
+		wantEqual(t, "Contested of the first address", addresses[0].Contested, false)
+		if !strings.HasPrefix(addresses[0].Address, "100.") {
+			t.Errorf("the first address is %s, want one in 100.0.0.0/8", addresses[0].Address)
 		}
 	})
 }

@@ -41,18 +41,32 @@ func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewJoinToken) members
 	return token
 }
 
+// tokensAt returns the join tokens that a gateway lists.
+func tokensAt(t *testing.T, g *nodetest.Gateway) []api.JoinToken {
+	t.Helper()
+	tokens, err := g.API().Trust.ListTokens(t.Context())
+	if err != nil {
+		t.Fatalf("ListTokens at %s: %v", g.Name, err)
+	}
+	return tokens
+}
+
 // newcomer joins as a gateway does, but stores nothing.
 type newcomer struct {
 	key ed25519.PrivateKey
 	net mesh.Network
 }
 
-// join asks the gateway at addr, whose node is member.
+// join asks a gateway for admission. member is that gateway's ID.
 func (x newcomer) join(token membership.JoinToken, at *nodetest.Gateway, member []byte) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	_, _, err := mesh.Join(ctx, mesh.JoinConfig{
-		Key: x.key, Credential: token.Credential(member), Name: "newcomer", Network: x.net, Format: cluster.Format,
+		Key:        x.key,
+		Credential: token.Credential(member),
+		Name:       "newcomer",
+		Network:    x.net,
+		Format:     cluster.Format,
 	}, netip.AddrPortFrom(at.Addr, 7946))
 	return err
 }
@@ -136,11 +150,11 @@ func TestTokenRaces(t *testing.T) {
 				case errors.As(err, &no) && no.Final && no.Hint != "":
 					figures[how+": "+no.Reason[:min(len(no.Reason), 25)]+"…"]++
 				case errors.As(err, &no) || how == "together":
-					t.Errorf("race %d, %s: %v", race, how, err)
+					t.Errorf("race %d, %s: join = %v, want success or a final refusal with a hint", race, how, err)
 				}
 			}
 			if joined != 1 && !(joined == 0 && how == "splitting") {
-				t.Errorf("race %d, %s: %d joined: %v", race, how, joined, errs)
+				t.Errorf("race %d, %s: %d joined, want 1; the errors are %v", race, how, joined, errs)
 			}
 			if joined == 0 { // the answer was lost, not the use: whoever has it succeeds now
 				for i, g := range []*nodetest.Gateway{b, a} {
@@ -148,22 +162,20 @@ func TestTokenRaces(t *testing.T) {
 						joined++
 					}
 				}
-				if figures["splitting: joined when asked again"]++; joined != 1 {
-					t.Errorf("race %d: %d joined when they asked again", race, joined)
+				figures["splitting: joined when asked again"]++
+				if joined != 1 {
+					t.Errorf("race %d: %d joined when they asked again, want 1", race, joined)
 				}
 			}
 		}
 		for what, n := range figures {
 			t.Logf("%4d %s", n, what)
 		}
-		all, err := b.API().Trust.ListTokens(t.Context())
-		if err != nil || len(all) != *races {
-			t.Fatalf("%d tokens, %v", len(all), err)
-		}
-		for _, x := range all {
-			if x.Spent != 1 || x.State != api.TokenUsed {
-				t.Errorf("token %s was used %d times", x.ID, x.Spent)
-			}
+		tokens := tokensAt(t, b)
+		wantLen(t, "ListTokens", tokens, *races)
+		for _, token := range tokens {
+			wantEqual(t, "the number of uses of token "+token.ID, token.Spent, 1)
+			wantEqual(t, "the state of token "+token.ID, token.State, api.TokenUsed)
 		}
 	})
 }
@@ -179,7 +191,7 @@ func TestJoinByToken(t *testing.T) {
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
 		token := mintToken(t, b, api.NewJoinToken{Label: "c"})
-		byToken := func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &token }
+		byToken := onlyToken(&token) // with the value that token has at each start
 		c.Start(byToken)
 		w.WaitReady(6*time.Second, a, b, c)
 		c.Stop()
@@ -190,10 +202,10 @@ func TestJoinByToken(t *testing.T) {
 		d := w.Gateway(4, "d")
 		token = mintToken(t, a, api.NewJoinToken{})
 		d.Skew(2 * time.Minute)
-		if err := failure(w, d, byToken); !strings.Contains(err.Error(), "the clocks differ by 2m0s") ||
-			!strings.Contains(err.Error(), " at a") {
-			t.Errorf("a clock that is fast: %v", err)
-		}
+		d.Start(byToken)
+		err := d.Failure(time.Minute)
+		wantError(t, "a join with a fast clock", err, "the clocks differ by 2m0s")
+		wantError(t, "a join with a fast clock", err, " at a")
 		d.Skew(-30 * time.Second)
 		d.Start(byToken)
 		w.WaitReady(6*time.Second, a, b, c, d)
@@ -202,9 +214,8 @@ func TestJoinByToken(t *testing.T) {
 		e := w.Gateway(5, "e")
 		token = mintToken(t, a, api.NewJoinToken{TTL: 60})
 		time.Sleep(3 * time.Minute)
-		if err := failure(w, e, byToken); !strings.Contains(err.Error(), "the join token has expired") {
-			t.Errorf("an old token: %v", err)
-		}
+		wantFailedStart(t, e, "the join token has expired", byToken)
+
 		// A gateway that has the token but is not the member that it names.
 		token = mintToken(t, a, api.NewJoinToken{})
 		a.Kill()
@@ -215,17 +226,8 @@ func TestJoinByToken(t *testing.T) {
 		impostor.Start(func(cfg *node.Config) { cfg.Key = nil })
 		w.WaitReady(6*time.Second, impostor)
 		token.Members = token.Members[:1]
-		if err := failure(w, e, byToken); !strings.Contains(err.Error(),
-			"is not the one that issued the join token") {
-			t.Errorf("an impostor: %v", err)
-		}
+		wantFailedStart(t, e, "is not the one that issued the join token", byToken)
 	})
-}
-
-// failure starts a gateway that must end by itself, and returns its error.
-func failure(w *nodetest.World, g *nodetest.Gateway, change ...func(*node.Config)) error {
-	g.Start(change...)
-	return g.Failure(time.Minute)
 }
 
 // After a restart a gateway accepts its tokens only once it has synced with another one, because its disk may be older
@@ -242,9 +244,9 @@ func TestTokensWaitForAPeer(t *testing.T) {
 			return newcomer{key, w.Net.Host(w.Gateway(20+i, "x").Addr)}.join(token, a, idOf(t, a))
 		}
 		state := func() string {
-			all, err := a.API().Trust.ListTokens(t.Context())
-			if err != nil || len(all) == 0 {
-				t.Fatal(all, err)
+			all := tokensAt(t, a)
+			if len(all) == 0 {
+				t.Fatal("a lists no token")
 			}
 			return all[len(all)-1].State
 		}
@@ -252,8 +254,11 @@ func TestTokensWaitForAPeer(t *testing.T) {
 		a.Stop()
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		if at := time.Now(); state() != api.TokenOpen || join(1, alone) != nil || time.Since(at) > time.Second {
-			t.Errorf("alone: %s, after %v", state(), time.Since(at))
+		began := time.Now()
+		wantEqual(t, "the token's state at the only gateway", state(), api.TokenOpen)
+		wantEqual(t, "a join at the only gateway", join(1, alone), nil)
+		if took := time.Since(began); took > time.Second {
+			t.Errorf("a join at the only gateway took %v, want at most 1s", took)
 		}
 
 		b.Start()
@@ -266,15 +271,14 @@ func TestTokensWaitForAPeer(t *testing.T) {
 		w.Wait("a", 6*time.Second, func() bool { return a.Ready(1) })
 		var no *mesh.RefusedError
 		if err := join(2, token); !errors.As(err, &no) || !strings.Contains(no.Reason, "has not connected to another gateway") {
-			t.Errorf("while the other is away: %v", err)
+			t.Errorf("while b is away, a join = %v, want a refusal because a has not connected", err)
 		}
-		if state() != api.TokenWaiting || w.Logged("refused until another gateway connects") != 1 {
-			t.Errorf("the administrator sees: %s", state())
-		}
+		wantEqual(t, "the token's state while b is away", state(), api.TokenWaiting)
+		wantEqual(t, "the number of logged refusals", w.Logged("refused until another gateway connects"), 1)
+
 		b.Start()
 		w.Wait("both again", 15*time.Second, func() bool { return a.Ready(2) && b.Ready(2) })
-		if err := join(2, token); err != nil || state() != api.TokenOpen {
-			t.Errorf("with the other: %v, %s", err, state())
-		}
+		wantEqual(t, "a join after b is back", join(2, token), nil)
+		wantEqual(t, "the token's state after b is back", state(), api.TokenOpen)
 	})
 }

@@ -29,6 +29,14 @@ func needOldKeys(t *testing.T, g *nodetest.Gateway, want ...string) {
 	}
 }
 
+// wantMark checks that a device has a mark among its problems.
+func wantMark(t *testing.T, d api.Device, mark string) {
+	t.Helper()
+	if !d.Has(mark) {
+		t.Errorf("%s has the problems %q and %q, want %q", d.Name, d.Problems, d.FileReasons, mark)
+	}
+}
+
 // Devices of both keys are drained and failed over. One changes its file while its configured gateway is dead.
 func TestWireGuardKeyRotation(t *testing.T) {
 	t.Parallel()
@@ -62,20 +70,20 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		needOldKeys(t, b, "stays")
 
 		if _, err := b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
-			t.Errorf("retire a key in use: %v", err)
+			t.Errorf("RetireKey of a key in use = %v, want a refusal that names the device stays", err)
 		}
 		if _, err := b.API().Trust.RetireKey(t.Context(), ringAt(t, b).WireGuard[1].ID[:12], api.Retirement{Force: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.Start() // with the old key on its disk
 		w.WaitReady(10*time.Second, b, c)
-		if d, err := c.API().Fleet.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !d.Has(api.FileRetiredKey) {
-			t.Errorf("%+v, %v", d, err)
-		}
+		shown := nodetest.Must(c.API().Fleet.ShowDevice(t.Context(), "stays"))
+		wantEqual(t, "the gateway of the device with the retired key", shown.Gateway, "")
+		wantMark(t, shown, api.FileRetiredKey)
 		b.Kill()
 		awaitReplies(w, "under the only key", moves, fresh)
 		if stays.Ping(nodetest.Inner, time.Second) {
-			t.Error("a reply under the retired key")
+			t.Error("a device gets a reply under the retired key")
 		}
 	})
 }
@@ -90,20 +98,28 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		private, file := w.Enrol(a, "laptop")
 		time.Sleep(time.Second)
 		w.Split(nodetest.Addrs(stolen.Addr), nodetest.Addrs(a.Addr, b.Addr))
-		if e, err := a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
-			t.Fatalf("files to replace: %q, %v", e.Files, err)
-		}
+		eviction := nodetest.Must(a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
+		wantEqual(t, "the file to replace", wantOne(t, "the files to replace", eviction.Files), "laptop")
 		time.Sleep(5 * time.Second)
 		renewed := nodetest.RenewedFile(t, b, "laptop")
 		for i, c := range []struct {
-			file      api.FileContents
-			first, by *nodetest.Gateway
-			spares    []*nodetest.Gateway
-		}{{file, stolen, stolen, nil}, {renewed, stolen, nil, nil}, {renewed, a, a, []*nodetest.Gateway{stolen}}} {
+			name   string
+			file   api.FileContents
+			first  *nodetest.Gateway // the device's endpoint
+			spares []*nodetest.Gateway
+			by     *nodetest.Gateway // the gateway that serves the device; nil: none
+		}{
+			{name: "old file at the stolen gateway", file: file, first: stolen, by: stolen},
+			{name: "new file at the stolen gateway", file: renewed, first: stolen},
+			{name: "new file with the stolen gateway as backup", file: renewed, first: a, spares: []*nodetest.Gateway{stolen}, by: a},
+		} {
 			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.Spares(c.spares...))
 			time.Sleep(6 * time.Second)
-			if replied := d.Ping(nodetest.Inner, time.Second); replied != (c.by != nil) || (replied && d.At(t, c.by) == nil) {
-				t.Errorf("case %d: reply %v, from %v", i, replied, d.Peer(t).Endpoint)
+			replied := d.Ping(nodetest.Inner, time.Second)
+			if want := c.by != nil; replied != want {
+				t.Errorf("%s: Ping = %t, want %t", c.name, replied, want)
+			} else if replied && d.At(t, c.by) == nil {
+				t.Errorf("%s: the reply comes from %v, want %s", c.name, d.Peer(t).Endpoint, c.by.Name)
 			}
 			d.Close()
 		}
@@ -111,10 +127,9 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 			s, _ := b.Status(t.Context())
 			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "old-keys" })
 		}
-		before := warns()
-		if _, err := b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {
-			t.Errorf("retire: %v; warning before: %v, after: %v", err, before, warns())
-		}
+		wantEqual(t, "the warning of old keys before RetireKey", warns(), true)
+		nodetest.Must(b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}))
+		wantEqual(t, "the warning of old keys after RetireKey", warns(), false)
 
 		late := w.Gateway(4, "late")
 		w.Key = nodetest.ClusterKey(t, a)
@@ -140,10 +155,9 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		d := w.Connect(1, private, file, c, nodetest.Behind(vpntest.Symmetric), nodetest.NewFile)
 		awaitReplies(w, "from a backup gateway", d)
 		time.Sleep(2 * time.Second)
-		shown, err := b.API().Fleet.ShowDevice(t.Context(), d.Name)
-		if err != nil || !shown.Has(api.FileOldKey) || !shown.Has(api.FileNamesFormer) {
-			t.Errorf("problems %q, %v", shown.Problems, err)
-		}
+		shown := nodetest.Must(b.API().Fleet.ShowDevice(t.Context(), d.Name))
+		wantMark(t, shown, api.FileOldKey)
+		wantMark(t, shown, api.FileNamesFormer)
 		d.At(t, a, b).Kill()
 		awaitReplies(w, "after a failover", d)
 	})
@@ -164,7 +178,7 @@ func TestWireGuardKeyChangesAreLimited(t *testing.T) {
 			d.Close()
 			time.Sleep(time.Second)
 			if old := len(api.DevicesOf(ringAt(t, a).WireGuard)) > 0; old != recordedAsOld {
-				t.Errorf("change %d: needs the old key: %v", i+1, old)
+				t.Errorf("after change %d, the device is recorded with the old key: %t, want %t", i+1, old, recordedAsOld)
 			}
 		}
 	})
@@ -205,7 +219,7 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 			return len(all) == 1 && len(all[0].Suspended) == 1
 		})
 		if _, file := w.Enrol(b, "laptop"); len(file.Backups) != 2 {
-			t.Errorf("backup gateways: %v", file.Backups)
+			t.Errorf("the file's backup gateways are %v, want a and b", file.Backups)
 		}
 	})
 }
