@@ -73,17 +73,20 @@ func (m *machine) share(n int) (e effort) {
 	crowded := m.crowded != nil && m.crowded(m.now)
 	free := make([]time.Duration, m.helpers) // when each helper can begin a part
 	for i := range free {
-		if free[i] = m.now + wakeTime; crowded {
+		free[i] = m.now + wakeTime
+		if crowded {
 			free[i] += time.Duration(m.random.Int64N(int64(timeSlice)))
 		}
 	}
-	done, byHelper := make([]time.Duration, n), make([]time.Duration, n)
-	begun := 0 // parts begin in their order
+	done := make([]time.Duration, n)     // when each part is encrypted
+	byHelper := make([]time.Duration, n) // how long a helper worked on each part
+	begun := 0                           // parts begin in their order
 	for i := range n {
 		for begun <= i || (done[i] > m.now && begun < n) {
 			h := slices.Index(free, slices.Min(free))
 			if begun > 0 && free[h] <= m.now {
-				if byHelper[begun] = cipherTime; crowded && m.random.IntN(10) == 0 {
+				byHelper[begun] = cipherTime
+				if crowded && m.random.IntN(10) == 0 {
 					byHelper[begun] += timeSlice
 				}
 				free[h] += byHelper[begun]
@@ -101,40 +104,50 @@ func (m *machine) share(n int) (e effort) {
 	return e
 }
 
+// A goroutine shares its work only when one core is not enough, and only while other cores are idle.
 func TestSimulatedHeavyDevice(t *testing.T) {
 	always := func(time.Duration) bool { return true }
+	atFirst := func(now time.Duration) bool { return now < 5*time.Second }
 	for _, c := range []struct {
-		name            string
-		machine         machine
-		rate, carried   float64 // multiples of one core: offered, and carried at least
-		mostShared      float64
-		losesNoDatagram bool
+		name       string
+		machine    machine
+		offered    float64 // a multiple of what one core carries
+		minCarried float64 // likewise
+		maxShared  float64 // the fraction of buffers that helpers may get
+		mayLose    bool
 	}{
-		{"a light device", machine{helpers: 3}, 0.1, 0.09, 0, true},
-		{"half a core", machine{helpers: 3}, 0.5, 0.49, 0, true},
-		{"more than a core", machine{helpers: 3}, 1.2, 1.19, 1, true},
-		{"one idle core", machine{helpers: 1}, 3, 1.5, 1, false},
-		{"three idle cores", machine{helpers: 3}, 3, 1.65, 1, false},
-		{"no idle core", machine{helpers: 3, crowded: always}, 3, 0.99, 0.01, false},
-		{"cores idle after 5 s", machine{helpers: 3, crowded: func(now time.Duration) bool { return now < 5*time.Second }}, 3, 1.3, 1, false},
+		{name: "a light device", machine: machine{helpers: 3}, offered: 0.1, minCarried: 0.09},
+		{name: "half a core", machine: machine{helpers: 3}, offered: 0.5, minCarried: 0.49},
+		{name: "more than a core", machine: machine{helpers: 3}, offered: 1.2, minCarried: 1.19, maxShared: 1},
+		{name: "one idle core", machine: machine{helpers: 1}, offered: 3, minCarried: 1.5, maxShared: 1, mayLose: true},
+		{name: "three idle cores", machine: machine{helpers: 3}, offered: 3, minCarried: 1.65, maxShared: 1, mayLose: true},
+		{name: "no idle core", machine: machine{helpers: 3, crowded: always}, offered: 3, minCarried: 0.99, maxShared: 0.01, mayLose: true},
+		{name: "cores idle after 5 s", machine: machine{helpers: 3, crowded: atFirst}, offered: 3, minCarried: 1.3, maxShared: 1, mayLose: true},
 	} {
-		m := &c.machine
-		carried := m.run(c.rate)
-		shared := float64(m.shared) / float64(m.carried)
-		t.Logf("%-20s offered %.1f cores, carried %.2f, %.1f %% shared, %d lost", c.name, c.rate, carried, 100*shared, m.lost)
-		if carried < c.carried || shared > c.mostShared || (c.losesNoDatagram && m.lost > 0) {
-			t.Errorf("%s: not as expected", c.name)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			m := &c.machine
+			if carried := m.run(c.offered); carried < c.minCarried {
+				t.Errorf("run(%v) carried the load of %.2f cores, want at least %v", c.offered, carried, c.minCarried)
+			}
+			if shared := float64(m.shared) / float64(m.carried); shared > c.maxShared {
+				t.Errorf("%.3f of the buffers were shared, want at most %v", shared, c.maxShared)
+			}
+			if m.lost > 0 && !c.mayLose {
+				t.Errorf("%d buffers were lost, want none", m.lost)
+			}
+		})
 	}
 }
 
 func TestSharingEndsWithTheLoad(t *testing.T) {
 	m := machine{helpers: 3}
-	if m.run(3); !m.load.shares {
+	m.run(3)
+	if !m.load.shares {
 		t.Fatal("a saturated goroutine does not share")
 	}
 	m.now += time.Second
-	if m.batch(1); m.load.shares {
-		t.Error("it shares after a pause")
+	m.batch(1)
+	if m.load.shares {
+		t.Error("the goroutine still shares after an idle second")
 	}
 }

@@ -20,7 +20,7 @@ var (
 	oracleSteps = flag.Int("vpn.steps", testenv.Size(15, 40), "how many steps each of them has, of about three minutes")
 )
 
-// oracle is one gateway and stock devices over hours in which everything happens that may happen to either.
+// oracle runs one gateway and three stock devices through hours of random faults.
 type oracle struct {
 	*world
 	random  *rand.Rand
@@ -44,7 +44,8 @@ func TestOracle(t *testing.T) {
 				o := &oracle{world: w, random: rand.New(rand.NewPCG(seed, 0)), host: "192.0.2.1"}
 				outside := netip.MustParseAddr("203.0.113.0")
 				if seed%2 == 1 { // IPv6 outside
-					o.host, outside = "2001:db8::1", netip.MustParseAddr("2001:db8:1::")
+					o.host = "2001:db8::1"
+					outside = netip.MustParseAddr("2001:db8:1::")
 				}
 				o.boot()
 				for i := range 3 {
@@ -55,9 +56,7 @@ func TestOracle(t *testing.T) {
 					what := o.step()
 					o.settle(t, fmt.Sprintf("step %d, %s", step, what))
 				}
-				if s := o.g.Stats(); s.Forged != 0 || s.BadPacket != 0 || s.BadSource != 0 || s.BadMAC != 0 || s.Malformed != 0 {
-					t.Errorf("%+v", s)
-				}
+				o.g.WantCounters(t, "at the end", vpn.Counters{"Forged": 0, "BadPacket": 0, "BadSource": 0, "BadMAC": 0, "Malformed": 0})
 			})
 		})
 	}
@@ -71,7 +70,8 @@ func (o *oracle) boot() {
 			o.mu.Lock()
 			defer o.mu.Unlock()
 			d := o.devices[e.Device]
-			d.Received, d.Sent = greater(d.Received, e.Received), greater(d.Sent, e.Sent)
+			d.Received = greater(d.Received, e.Received)
+			d.Sent = greater(d.Sent, e.Sent)
 			o.devices[e.Device] = d
 		}
 	})
@@ -84,14 +84,15 @@ func greater(a, b vpn.Timestamp) vpn.Timestamp {
 	return b
 }
 
-// connect starts device number i. The middle one has no address of the gateway's: the gateway must initiate.
+// connect starts device number i. Device 0 sends no keepalives. Device 1 has no endpoint, so the gateway must initiate.
 func (o *oracle) connect(i int, outside netip.Addr) {
 	to := o.g.addr
 	if i == 1 {
 		to = netip.AddrPort{}
 	}
 	c := o.client(i+2, to, func(cfg *vpntest.ClientConfig, d *vpn.Device) {
-		cfg.Bind, cfg.Keepalive = o.net.Bind(outside), []int{0, 25, 25}[i]
+		cfg.Bind = o.net.Bind(outside)
+		cfg.Keepalive = []int{0, 25, 25}[i]
 		o.configs = append(o.configs, *cfg)
 	})
 	c.bind = o.configs[i].Bind.(*vpntest.Bind)
@@ -100,7 +101,7 @@ func (o *oracle) connect(i int, outside netip.Addr) {
 	time.Sleep(10 * time.Millisecond)
 }
 
-// step is something that happens, and its name.
+// step causes one random event, and returns its name.
 func (o *oracle) step() string {
 	i := o.random.IntN(len(o.clients))
 	c := o.clients[i]
@@ -134,9 +135,10 @@ func (o *oracle) step() string {
 		c.Close()
 		time.Sleep(long / 10)
 		cfg := o.configs[i]
-		local := c.bind.Local() // one that nobody can tell of another address must keep its own
+		local := c.bind.Local() // the device keeps its port: without an endpoint, it could not announce a new port
 		c.bind = o.net.Bind(local.Addr())
-		cfg.Bind, cfg.Port = c.bind, local.Port()
+		cfg.Bind = c.bind
+		cfg.Port = local.Port()
 		c.Client = vpntest.NewClient(o.t, cfg)
 		return "the device restarts"
 	case 7:
@@ -159,7 +161,8 @@ func (o *oracle) step() string {
 
 // rekeyPSK gives the store and the device another preshared key, one after the other.
 func (o *oracle) rekeyPSK(i int) {
-	c, cfg := o.clients[i], &o.configs[i]
+	c := o.clients[i]
+	cfg := &o.configs[i]
 	cfg.PresharedKey, _ = vpntest.NewKey()
 	o.mu.Lock()
 	d := o.devices[c.key]
@@ -174,14 +177,14 @@ func (o *oracle) rekeyPSK(i int) {
 	}
 }
 
-// settle fails the test unless every device gets through again. A device that talks into the void begins a handshake
+// settle fails the test unless every device gets through again. A device that gets no replies begins a handshake
 // after 15 s, which may be an attempt too early for the gateway or cross another: two attempts of RekeyTimeout follow.
 func (o *oracle) settle(t *testing.T, after string) {
 	t.Helper()
 	for i, c := range o.clients {
 		if _, known := o.g.session(c.key); i == 1 && !known {
 			o.g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()}) // as its cluster would
-		} else if i == 1 { // it may know nobody: somebody asks for it
+		} else if i == 1 { // the device may have lost the gateway's address, so a host sends to the device
 			o.g.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 20)))
 		}
 		begin := time.Now()
@@ -203,7 +206,7 @@ func (o *oracle) settle(t *testing.T, after string) {
 }
 
 // The clock of a device was set back: what it sends is refused as replayed until the clock is where it was, as every
-// WireGuard does; but the gateway can call it.
+// WireGuard does; but the gateway can initiate.
 func TestDeviceWhoseClockWentBack(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
@@ -211,8 +214,11 @@ func TestDeviceWhoseClockWentBack(t *testing.T) {
 			future := time.Now().Add(time.Hour).Unix()
 			d.Received = vpn.Timestamp{0x40, 0, 0, 0, byte(future >> 24), byte(future >> 16), byte(future >> 8), byte(future)}
 		})
-		if c.Ping(inner4, 30*time.Second) || g.Stats().StaleTimestamp == 0 {
-			t.Errorf("answered: %+v", g.Stats())
+		if c.Ping(inner4, 30*time.Second) {
+			t.Error("a device with an old timestamp was answered")
+		}
+		if g.Stats().StaleTimestamp == 0 {
+			t.Error("Stats.StaleTimestamp = 0, want the refused initiations")
 		}
 		g.takeover(c)
 		c.ping(t)

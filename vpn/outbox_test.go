@@ -25,7 +25,8 @@ func newFleetDownload(t *testing.T, most int) *fleetDownload {
 		_, far := live(t, d.engine, fleetAddr(i))
 		d.far = append(d.far, far)
 	}
-	d.outbox.bind, d.engine.batch = d, udp.MaxDatagrams
+	d.outbox.bind = d
+	d.engine.batch = udp.MaxDatagrams
 	d.engine.cfg.Bind = sendFuncBind{discardBind{d.engine.cfg.Bind}, func(messages [][]byte) {
 		d.calls++
 		for _, m := range messages {
@@ -61,27 +62,45 @@ func (d *fleetDownload) send(devices ...int) {
 	var sizes []int
 	for n, i := range devices {
 		packet := numbered("192.168.0.1", fleetAddr(i).String(), n, 100)
-		buffers, sizes = append(buffers, withRoom(packet)), append(sizes, len(packet))
+		buffers = append(buffers, withRoom(packet))
+		sizes = append(sizes, len(packet))
 	}
 	d.sendBatch(buffers, sizes, d.engine.now())
 }
 
+// wantReceived checks the numbers of the packets that the devices have opened, and that the engine counts as many.
+func (d *fleetDownload) wantReceived(t *testing.T, want []int) {
+	t.Helper()
+	if !slices.Equal(d.got, want) {
+		t.Errorf("the devices received the packets %v, want %v", d.got, want)
+	}
+	d.engine.WantCounters(t, "after the batch", Counters{"TxPackets": uint64(len(want))})
+}
+
 func TestOutboxSendsEverythingInOrder(t *testing.T) {
 	for _, c := range []struct {
-		name        string
-		most, calls int
-		devices     []int
+		name    string
+		most    int   // datagrams that the bind takes in one call
+		devices []int // the destination of each packet
+		calls   int
 	}{
-		{"one call for many devices", udp.MaxDatagrams, 2, slices.Repeat([]int{0, 1}, udp.MaxDatagrams)},
-		{"a run does not overtake", udp.MaxDatagrams, 3, []int{0, 1, 0, 0, 2, 1}},
-		{"the bind stops early", 2, 4, []int{0, 1, 2, 0, 1, 2}},
-		{"the bind refuses", 0, 5, []int{0, 1, 2}},
+		{name: "one call for many devices", most: udp.MaxDatagrams, devices: slices.Repeat([]int{0, 1}, udp.MaxDatagrams), calls: 2},
+		{name: "a run does not overtake", most: udp.MaxDatagrams, devices: []int{0, 1, 0, 0, 2, 1}, calls: 3},
+		{name: "the bind stops early", most: 2, devices: []int{0, 1, 2, 0, 1, 2}, calls: 4},
+		{name: "the bind refuses", most: 0, devices: []int{0, 1, 2}, calls: 5},
 	} {
-		d := newFleetDownload(t, c.most)
-		d.send(c.devices...)
-		if sent := d.engine.Stats().TxPackets; len(d.got) != len(c.devices) || !slices.IsSorted(d.got) || d.calls != c.calls || int(sent) != len(d.got) {
-			t.Errorf("%s: got %v in %d calls, want %d calls; %d counted", c.name, d.got, d.calls, c.calls, sent)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			d := newFleetDownload(t, c.most)
+			d.send(c.devices...)
+			var all []int
+			for n := range c.devices {
+				all = append(all, n)
+			}
+			d.wantReceived(t, all)
+			if d.calls != c.calls {
+				t.Errorf("the bind was called %d times, want %d", d.calls, c.calls)
+			}
+		})
 	}
 }
 
@@ -89,13 +108,16 @@ func TestOutboxKeepsToTheSendDeadline(t *testing.T) {
 	d := newFleetDownload(t, 2)
 	d.onBatch = func() { d.engine.SetSendDeadline(time.Time{}) }
 	d.send(0, 1, 2, 0, 1, 2)
-	if s := d.engine.Stats(); len(d.got) != 2 || s.TxPackets != 2 || s.Fenced != 4 {
-		t.Errorf("got %v; %d counted as sent, %d as fenced", d.got, s.TxPackets, s.Fenced)
-	}
+	d.wantReceived(t, []int{0, 1})
+	d.engine.WantCounters(t, "after the deadline", Counters{"Fenced": 4})
 }
 
 // A late message could make a device roam back from its new gateway.
 func TestOutboxChecksDevicesAgain(t *testing.T) {
+	transfer := func(e *Engine, p *peer) {
+		e.Pause(p.Key)
+		p.transferred.Store(true)
+	}
 	for _, c := range []struct {
 		name   string
 		change func(*Engine, *peer)
@@ -103,13 +125,13 @@ func TestOutboxChecksDevicesAgain(t *testing.T) {
 	}{
 		{"paused", func(e *Engine, p *peer) { e.Pause(p.Key) }, []int{0, 1, 2, 3, 5}},
 		{"dropped", func(e *Engine, p *peer) { e.Drop(p.Key) }, []int{0, 1, 2, 3, 5}},
-		{"transferred", func(e *Engine, p *peer) { e.Pause(p.Key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
+		{"transferred", transfer, []int{0, 1, 2, 3, 4, 5}},
 	} {
-		d := newFleetDownload(t, 2)
-		d.onBatch = func() { c.change(d.engine, d.engine.allowed.lookup(fleetAddr(1))) }
-		d.send(0, 1, 2, 0, 1, 2)
-		if sent := d.engine.Stats().TxPackets; !slices.Equal(d.got, c.want) || int(sent) != len(c.want) {
-			t.Errorf("%s: got %v, want %v; %d counted", c.name, d.got, c.want, sent)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			d := newFleetDownload(t, 2)
+			d.onBatch = func() { c.change(d.engine, d.engine.allowed.lookup(fleetAddr(1))) }
+			d.send(0, 1, 2, 0, 1, 2)
+			d.wantReceived(t, c.want)
+		})
 	}
 }

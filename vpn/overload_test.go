@@ -59,7 +59,8 @@ func (q *kernelQueue) next(wait bool) *trafficSource {
 		}
 		if len(q.waiting) > 0 {
 			s := q.waiting[0]
-			q.waiting, q.reads = q.waiting[1:], q.reads+1
+			q.waiting = q.waiting[1:]
+			q.reads++
 			return s
 		}
 		if !wait || q.now == overloadTime {
@@ -74,7 +75,8 @@ func (q *kernelQueue) arrive() {
 		if q.random.Float64() >= s.load/serveTime {
 			continue
 		}
-		if s.sent++; len(q.waiting) == kernelPlaces {
+		s.sent++
+		if len(q.waiting) == kernelPlaces {
 			s.lost++
 		} else {
 			q.waiting = append(q.waiting, s)
@@ -94,7 +96,9 @@ func (q *kernelQueue) Receive(batch []udp.Segments) (int, error) {
 	if s.forged {
 		le.PutUint32(m[4:], q.senders[0].far.sealer.remote)
 	}
-	batch[0].N, batch[0].Size, batch[0].From = len(m), len(m), &vpntest.Endpoint{AddrPort: s.peer.endpoint.Load().addr}
+	batch[0].N = len(m)
+	batch[0].Size = len(m)
+	batch[0].From = &vpntest.Endpoint{AddrPort: s.peer.endpoint.Load().addr}
 	return 1, nil
 }
 
@@ -108,19 +112,28 @@ func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 	return 0, nil
 }
 
+// trafficDirection says whether the simulated packets come from the devices, or go to them.
+type trafficDirection string
+
+const (
+	fromDevices trafficDirection = "from a device"
+	toDevices   trafficDirection = "to a device"
+)
+
 // overload runs the loop of one socket, or of one TUN queue, until it has handled the senders' packets.
-func overload(t *testing.T, down bool, senders []*trafficSource) Stats {
+func overload(t *testing.T, direction trafficDirection, senders []*trafficSource) Stats {
 	e := idle(t)
 	discardEdges(e)
 	for i, s := range senders {
 		device := netip.AddrFrom4([4]byte{10, 0, 1, byte(i)})
 		s.peer, s.far = live(t, e, device)
-		if s.packet = udpPacket(device.String(), "192.168.0.1", 1, 7, 4); down {
+		s.packet = udpPacket(device.String(), "192.168.0.1", 1, 7, 4)
+		if direction == toDevices {
 			s.packet = udpPacket("192.168.0.1", device.String(), 7, 1, 4)
 		}
 	}
 	q := &kernelQueue{engine: e, senders: senders, random: rand.New(rand.NewPCG(1, 2))}
-	if down {
+	if direction == toDevices {
 		e.transmitSupers(context.Background(), q, nil)
 	} else {
 		e.receiveSegments(context.Background(), q, make([]*tun.BatchWriter, 1), nil)
@@ -141,18 +154,19 @@ func equalSenders(n int, load float64) (senders []*trafficSource) {
 }
 
 func TestFloodCostsOtherDevicesNothing(t *testing.T) {
-	for name, down := range map[string]bool{"from a device": false, "to a device": true} {
+	for _, direction := range []trafficDirection{fromDevices, toDevices} {
 		for _, flooders := range []int{1, 3} {
-			floods, others := equalSenders(flooders, 3/float64(flooders)), append(equalSenders(20, 0.002), &trafficSource{load: 0.04})
-			overload(t, down, slices.Concat(floods, others))
+			floods := equalSenders(flooders, 3/float64(flooders))
+			others := append(equalSenders(20, 0.002), &trafficSource{load: 0.04})
+			overload(t, direction, slices.Concat(floods, others))
 			for _, s := range others {
 				if s.served() != s.sent {
-					t.Errorf("%d floods %s: a device with load %v got %d of %d packets through", flooders, name, s.load, s.served(), s.sent)
+					t.Errorf("%d floods %s: a device with load %v got %d of %d packets through", flooders, direction, s.load, s.served(), s.sent)
 				}
 			}
 			for _, s := range floods { // the reads take half of the time
 				if least := overloadTime / serveTime / 3 / flooders; s.served() < least {
-					t.Errorf("%d floods %s: only %d packets of a flood were served, want %d", flooders, name, s.served(), least)
+					t.Errorf("%d floods %s: only %d packets of a flood were served, want %d", flooders, direction, s.served(), least)
 				}
 			}
 		}
@@ -161,25 +175,35 @@ func TestFloodCostsOtherDevicesNothing(t *testing.T) {
 
 func TestForgeriesThrottleNoDevice(t *testing.T) {
 	victim := &trafficSource{load: 0.5}
-	stats := overload(t, false, []*trafficSource{victim, {load: 2, forged: true}})
-	if stats.Throttled != 0 || victim.lost == 0 || victim.served() < 4*minHeavy {
-		t.Errorf("%d packets throttled; the device has %d served and %d lost in the kernel", stats.Throttled, victim.served(), victim.lost)
+	stats := overload(t, fromDevices, []*trafficSource{victim, {load: 2, forged: true}})
+	if victim.lost == 0 {
+		t.Error("the kernel's queue lost no packet of the device, so there was no overload")
+	}
+	if served := victim.served(); served < 4*minHeavy {
+		t.Errorf("%d packets of the device were served, want at least %d", served, 4*minHeavy)
+	}
+	if stats.Throttled != 0 {
+		t.Errorf("%d packets were throttled, want none", stats.Throttled)
 	}
 }
 
 // Reading packets only to drop them would take time from devices that all deserve it equally.
 func TestEqualDevicesAreNotThrottled(t *testing.T) {
 	senders := equalSenders(150, 0.01)
-	if stats := overload(t, false, senders); stats.Throttled != 0 || senders[0].lost == 0 {
-		t.Errorf("%d packets throttled; a device has lost %d in the kernel", stats.Throttled, senders[0].lost)
+	if stats := overload(t, fromDevices, senders); stats.Throttled != 0 {
+		t.Errorf("%d packets were throttled, want none", stats.Throttled)
+	}
+	if senders[0].lost == 0 {
+		t.Error("the kernel's queue lost no packet of the first device, so there was no overload")
 	}
 }
 
 func TestBusyDeviceLosesNothingWithoutCongestion(t *testing.T) {
-	for _, down := range []bool{false, true} {
+	for _, direction := range []trafficDirection{fromDevices, toDevices} {
 		s := &trafficSource{load: 0.8}
-		if overload(t, down, []*trafficSource{s}); s.served() != s.sent {
-			t.Errorf("down %v: %d of %d packets were served", down, s.served(), s.sent)
+		overload(t, direction, []*trafficSource{s})
+		if s.served() != s.sent {
+			t.Errorf("%d of %d packets %s were served", s.served(), s.sent, direction)
 		}
 	}
 }
@@ -207,7 +231,8 @@ func TestBulkTCPIsNotThrottled(t *testing.T) {
 	ip := super[packet.VnetSize:]
 	copy(ip, single[packet.VnetSize:][:20])
 	binary.BigEndian.PutUint16(ip[2:], uint16(len(ip)))
-	ip[9], ip[20+12] = 6, 5<<4 // protocol, and length of the TCP header
+	ip[9] = 6          // the protocol
+	ip[20+12] = 5 << 4 // the length of the TCP header
 
 	for i := range 2 * standingQueue {
 		if throttles(super) || throttles(single) {
@@ -217,8 +242,11 @@ func TestBulkTCPIsNotThrottled(t *testing.T) {
 	for range standingQueue {
 		throttles(single)
 	}
-	if !throttles(single) || throttles(super) {
-		t.Error("a flood must lose its single packets, and no TCP super-packet")
+	if !throttles(single) {
+		t.Error("a flood of single packets is not throttled")
+	}
+	if throttles(super) {
+		t.Error("a TCP super-packet is throttled during the flood")
 	}
 }
 
@@ -226,15 +254,17 @@ func TestThrottledDeviceConfirmsNewKeys(t *testing.T) {
 	e := idle(t)
 	discardEdges(e)
 	p, far := live(t, e, heavyAddr)
-	next, r := nextKeys(e, p), &receiver{engine: e}
+	next := nextKeys(e, p)
+	r := &receiver{engine: e}
 	r.fair.setCongested(true)
 	r.fair.served(p, minHeavy)
 	for _, kp := range []*keypair{far, next} {
 		m, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 		r.datagram(m, len(m), &vpntest.Endpoint{AddrPort: p.endpoint.Load().addr}, e.now())
 	}
-	if throttled := e.Stats().Throttled; throttled != 1 || p.current.Load().local != next.sealer.remote {
-		t.Errorf("%d messages were throttled, want only the message under the old keys", throttled)
+	e.WantCounters(t, "after one message under the old keys and one under the new", Counters{"Throttled": 1})
+	if p.current.Load().local != next.sealer.remote {
+		t.Error("the new keys are not in use")
 	}
 }
 

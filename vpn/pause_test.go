@@ -24,11 +24,14 @@ func TestPauseEndsHandshakes(t *testing.T) {
 		time.Sleep(12 * time.Second)
 		w.net.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 		time.Sleep(6 * time.Second)
-		if n := w.count(a.addr.Addr(), 1) - sent; sent != 1 || n != 0 {
-			t.Errorf("%d initiations before Pause, %d after", sent, n)
+		if sent != 1 {
+			t.Errorf("%d initiations before Pause, want 1", sent)
+		}
+		if n := w.count(a.addr.Addr(), 1) - sent; n != 0 {
+			t.Errorf("%d initiations after Pause, want none", n)
 		}
 		if n := len(a.happened(vpn.Confirmed)); n != 1 {
-			t.Errorf("confirmed %d times", n)
+			t.Errorf("%d handshakes were confirmed, want only the first", n)
 		}
 		a.Initiate(c.key, vpn.Route{Addr: c.addr})
 		c.ping(t)
@@ -50,10 +53,10 @@ func TestResponseComesTooLate(t *testing.T) {
 				}
 				a.Initiate(c.key, vpn.Route{Addr: c.addr})
 				time.Sleep(time.Millisecond)
-				if final { // it is waited for, but not for long
+				if final { // a final export waits for the response, but only for a second
 					w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 					if _, err := a.Export(c.key, b.Incarnation(), true); !errors.Is(err, vpn.ErrBusy) {
-						t.Errorf("final export in a handshake: %v", err)
+						t.Errorf("final Export during a handshake: %v, want %v", err, vpn.ErrBusy)
 					}
 					time.Sleep(time.Second)
 				}
@@ -63,8 +66,11 @@ func TestResponseComesTooLate(t *testing.T) {
 				a.Pause(c.key)
 				b.take(t, c)
 				time.Sleep(300 * time.Millisecond)
-				if n, sent := len(a.happened(vpn.Confirmed)), w.count(a.addr.Addr(), 1); n != 1 || sent != 1 {
-					t.Errorf("confirmed %d times, %d initiations", n, sent)
+				if n := len(a.happened(vpn.Confirmed)); n != 1 {
+					t.Errorf("%d handshakes were confirmed, want only the first", n)
+				}
+				if n := w.count(a.addr.Addr(), 1); n != 1 {
+					t.Errorf("the former gateway sent %d initiations, want 1", n)
 				}
 				b.Keepalive(c.key) // as Heard asks for: the device has followed the initiation
 				time.Sleep(50 * time.Millisecond)
@@ -96,11 +102,14 @@ func TestDistantDeviceIsTransferred(t *testing.T) {
 			a.Pause(c.key) // the successor has confirmed the device
 			time.Sleep(3 * time.Second)
 			heard := len(a.happened(vpn.HeardWhilePaused)) // so that its successor sends a keepalive
-			if c.Peer(t).Endpoint != b.addr || (heard > 0) != (2*latency*time.Millisecond > 200*time.Millisecond) {
-				t.Errorf("%v ms: heard %d times, device at %v", int(latency), heard, c.Peer(t).Endpoint)
+			if want := 2*latency*time.Millisecond > 200*time.Millisecond; (heard > 0) != want {
+				t.Errorf("latency %d ms: %d HeardWhilePaused events; want some: %v", int(latency), heard, want)
+			}
+			if got := c.Peer(t).Endpoint; got != b.addr {
+				t.Errorf("latency %d ms: the device sends to %v, want %v", int(latency), got, b.addr)
 			}
 			if n := w.count(a.addr.Addr(), 1); n != 0 {
-				t.Errorf("%v ms: %d initiations", int(latency), n)
+				t.Errorf("latency %d ms: the former gateway sent %d initiations, want none", int(latency), n)
 			}
 		})
 	}
@@ -125,8 +134,11 @@ func TestTakeoverOfDistantDevice(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		b.Keepalive(c.key)
 		time.Sleep(2 * time.Second)
-		if n := len(a.happened(vpn.HeardWhilePaused)); n != 0 || c.Peer(t).Endpoint != b.addr {
-			t.Errorf("heard %d times, device at %v", n, c.Peer(t).Endpoint)
+		if n := len(a.happened(vpn.HeardWhilePaused)); n != 0 {
+			t.Errorf("%d HeardWhilePaused events, want none", n)
+		}
+		if got := c.Peer(t).Endpoint; got != b.addr {
+			t.Errorf("the device sends to %v, want %v", got, b.addr)
 		}
 	})
 }

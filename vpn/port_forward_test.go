@@ -45,7 +45,7 @@ func TestPortForward(t *testing.T) {
 			got = e.fromHost(&p, now)
 		}
 		if got != want {
-			t.Errorf("%s: %+v, want %+v", what, got, want)
+			t.Errorf("%s: the next hop is %+v, want %+v", what, got, want)
 		}
 	}
 	check("a packet for another host", ofDevice, client, 1, "192.0.2.9", 88, host)

@@ -23,15 +23,22 @@ func TestPrefixTableIsATrie(t *testing.T) {
 		})
 		for range rapid.IntRange(1, 300).Draw(t, "changes") {
 			a := addr.Draw(t, "address")
-			p, v := netip.PrefixFrom(a, a.BitLen()-rapid.SampledFrom([]int{0, 0, 0, 1, 4}).Draw(t, "host bits")).Masked(), new(int)
-			if model = model.With(p, v); rapid.IntRange(0, 2).Draw(t, "removal") == 0 {
+			hostBits := rapid.SampledFrom([]int{0, 0, 0, 1, 4}).Draw(t, "host bits")
+			p := netip.PrefixFrom(a, a.BitLen()-hostBits).Masked()
+			v := new(int)
+			model = model.With(p, v)
+			if rapid.IntRange(0, 2).Draw(t, "removal") == 0 {
 				model = model.Without(p)
 				v = nil
 			}
 			table.set(p, v)
+			if got := table.get(p); got != v {
+				t.Fatalf("get(%v) = %p, want %p", p, got, v)
+			}
 			a = addr.Draw(t, "asked")
-			if want, _ := model.Lookup(a); table.lookup(a) != want || table.get(p) != v {
-				t.Fatalf("wrong value for %v or %v", a, p)
+			want, _ := model.Lookup(a)
+			if got := table.lookup(a); got != want {
+				t.Fatalf("lookup(%v) = %p, want %p", a, got, want)
 			}
 		}
 	})
@@ -55,13 +62,14 @@ func TestPrefixTableUnderChange(t *testing.T) {
 		reader.Go(func() {
 			for i := range 200_000 {
 				if table.lookup(nth(i%10)) == nil {
-					t.Errorf("%s: an address is missing", name)
+					t.Errorf("%s: lookup(%v) = nil while other addresses change", name, nth(i%10))
 					return
 				}
 			}
 		})
 		set(10, 10_000, new(int))
-		used, buckets := 0, *table.buckets.Load()
+		used := 0
+		buckets := *table.buckets.Load()
 		for i := range buckets {
 			if buckets[i].Load() != nil {
 				used++
@@ -70,8 +78,11 @@ func TestPrefixTableUnderChange(t *testing.T) {
 		set(0, 10, new(int))
 		set(10, 10_000, nil)
 		reader.Wait()
-		if left := len(*table.buckets.Load()); used < 5000 || left > 128 {
-			t.Errorf("%s: 10,000 addresses were in %d buckets, and %d are left for ten", name, used, left)
+		if used < 5000 {
+			t.Errorf("%s: 10,000 addresses were in %d buckets, want at least 5,000", name, used)
+		}
+		if left := len(*table.buckets.Load()); left > 128 {
+			t.Errorf("%s: %d buckets are left for ten addresses, want at most 128", name, left)
 		}
 	}
 }

@@ -40,6 +40,7 @@ func (w *world) proxyAndOwner() (proxy, owner *gateway) {
 	return proxy, owner
 }
 
+// A device that roams goes straight to the gateway that responds. Other devices are served through the gateway that they dial.
 func TestProxy(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		proxy, owner := w.proxyAndOwner()
@@ -49,7 +50,7 @@ func TestProxy(t *testing.T) {
 			within time.Duration
 			via    vpn.PartnerID
 		}{
-			{"follows", vpntest.ClientConfig{}, 10 * time.Millisecond, vpn.PartnerID{}},
+			{"roams", vpntest.ClientConfig{}, 10 * time.Millisecond, vpn.PartnerID{}},
 			{"fixed endpoint", vpntest.ClientConfig{Roaming: vpntest.FixedEndpoint}, 10 * time.Millisecond, proxyID},
 			{"connected socket", vpntest.ClientConfig{Roaming: vpntest.ConnectedSocket}, 110 * time.Millisecond, proxyID},
 		} {
@@ -62,11 +63,19 @@ func TestProxy(t *testing.T) {
 			time.Sleep(time.Second)
 			c.ping(t)
 			confirmed := owner.happened(vpn.Confirmed)[2*i:]
-			if len(confirmed) != 2 || confirmed[0].Proxy != kind.via || confirmed[1].Proxy != kind.via || confirmed[1].Endpoint != c.addr {
-				t.Fatalf("%s: %+v", kind.name, confirmed)
+			if len(confirmed) != 2 {
+				t.Fatalf("%s: the confirmed handshakes are %+v, want one of each side", kind.name, confirmed)
 			}
-			if s := proxy.Stats(); i == 0 && s.PassedToDevices+s.PassedToOwners > 0 {
-				t.Errorf("%s: the proxy was used: %+v", kind.name, s)
+			for _, event := range confirmed {
+				if event.Proxy != kind.via {
+					t.Errorf("%s: a handshake has the proxy %v, want %v", kind.name, event.Proxy, kind.via)
+				}
+			}
+			if got := confirmed[1].Endpoint; got != c.addr {
+				t.Errorf("%s: the endpoint is %v, want %v", kind.name, got, c.addr)
+			}
+			if kind.via != proxyID {
+				proxy.WantCounters(t, kind.name, vpn.Counters{"PassedToDevices": 0, "PassedToOwners": 0})
 			}
 		}
 		proxy.nothingRefused(t)
@@ -85,7 +94,7 @@ func TestOwnersEndOfChannelClosesLast(t *testing.T) {
 			time.Sleep(step.after)
 			owner.ReviewChannels(func(vpn.Channel) bool { return false })
 			if len(owner.Channels()) != step.open {
-				t.Errorf("%v later the owner has %v", step.after, owner.Channels())
+				t.Errorf("%v later: Channels = %v, want %d", step.after, owner.Channels(), step.open)
 			}
 		}
 	})
@@ -100,8 +109,11 @@ func TestChannelEndsWhenUnused(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			proxy.ReviewChannels(func(vpn.Channel) bool { return used })
 		}
-		if c.Ping(inner4, time.Second) || len(proxy.Channels()) > 0 {
-			t.Errorf("still open: %v", proxy.Channels())
+		if c.Ping(inner4, time.Second) {
+			t.Error("the unused channel still carries a ping")
+		}
+		if open := proxy.Channels(); len(open) > 0 {
+			t.Errorf("Channels = %v, want none", open)
 		}
 	})
 }

@@ -25,9 +25,22 @@ func (w *world) settledQuality(g *gateway, c *client) (q vpn.Quality) {
 	w.net.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 	c.upload(3, 9*time.Second)
 	for _, u := range g.TakeUsage(1) {
-		q.Expected, q.Lost, q.RoundTrip = q.Expected+u.Quality.Expected, q.Lost+u.Quality.Lost, max(q.RoundTrip, u.Quality.RoundTrip)
+		q.Expected += u.Quality.Expected
+		q.Lost += u.Quality.Lost
+		q.RoundTrip = max(q.RoundTrip, u.Quality.RoundTrip)
 	}
 	return q
+}
+
+// wantNoLoss checks that at least minExpected messages were counted, and none as lost.
+func wantNoLoss(t *testing.T, when string, q vpn.Quality, minExpected uint64) {
+	t.Helper()
+	if q.Lost != 0 {
+		t.Errorf("%s: Quality.Lost = %d, want 0", when, q.Lost)
+	}
+	if q.Expected < minExpected {
+		t.Errorf("%s: Quality.Expected = %d, want at least %d", when, q.Expected, minExpected)
+	}
 }
 
 func TestLossIsCounted(t *testing.T) {
@@ -42,17 +55,22 @@ func TestLossIsCounted(t *testing.T) {
 			w.net.SetFaults(vpntest.Faults{Loss: loss, Latency: time.Millisecond, Reorder: 0.2, Jitter: 300 * time.Millisecond})
 			c.upload(n, 5*time.Second)
 			q := w.settledQuality(g, c)
-			if lost := n + 3 - (g.Stats().RxPackets - before); q.Lost != lost || lost == 0 || math.Abs(float64(q.Expected)-n) > 5 {
-				t.Errorf("%d of %d messages were lost; counted %+v", lost, n, q)
+			lost := n + 3 - (g.Stats().RxPackets - before) // settledQuality sends three more packets
+			if lost == 0 {
+				t.Errorf("loss %v: the network lost no message", loss)
+			}
+			if q.Lost != lost {
+				t.Errorf("loss %v: Quality.Lost = %d, want %d", loss, q.Lost, lost)
+			}
+			if math.Abs(float64(q.Expected)-n) > 5 {
+				t.Errorf("loss %v: Quality.Expected = %d, want %d ± 5", loss, q.Expected, n)
 			}
 		}
 		if q := g.Session(c.key).Quality; q.Lost == 0 {
-			t.Errorf("the recent loss is %+v", q)
+			t.Errorf("the session's Quality is %+v, want the recent loss", q)
 		}
 		c.upload(4, time.Minute)
-		if q := g.Session(c.key).Quality; q.Lost != 0 || q.Expected == 0 {
-			t.Errorf("a minute after the loss: %+v", q)
-		}
+		wantNoLoss(t, "a minute after the loss", g.Session(c.key).Quality, 1)
 	})
 }
 
@@ -63,8 +81,9 @@ func TestReorderingAndRekeysAreNoLoss(t *testing.T) {
 		c.ping(t)
 		w.net.SetFaults(vpntest.Faults{Latency: time.Millisecond, Duplicate: 0.1, Reorder: 0.5, Jitter: time.Second})
 		c.upload(1000, 200*time.Second)
-		if q := w.settledQuality(g, c); q.Lost != 0 || q.Expected < 1000 || g.Stats().Confirmed < 2 {
-			t.Errorf("%+v in %d handshakes", q, g.Stats().Confirmed)
+		wantNoLoss(t, "after 200 s", w.settledQuality(g, c), 1000)
+		if n := g.Stats().Confirmed; n < 2 {
+			t.Errorf("%d handshakes, want a rekey too", n)
 		}
 	})
 }
@@ -81,25 +100,24 @@ func TestTakeoverIsNoLoss(t *testing.T) {
 		}
 		c.upload(50, time.Second)
 		a.Pause(c.key)
-		if _, err := b.Import(export); err != nil || b.TakeOver(c.key, vpn.Route{}) != nil {
-			t.Fatal("no takeover: ", err)
+		if _, err := b.Import(export); err != nil {
+			t.Fatal(err)
+		}
+		if err := b.TakeOver(c.key, vpn.Route{}); err != nil {
+			t.Fatal(err)
 		}
 		c.upload(50, 500*time.Millisecond)
 		c.SetEndpoint(t, a.addr)
 		a.Unpause(c.key)
 		b.Pause(c.key)
 		c.upload(50, 5*time.Second)
-		if q := w.settledQuality(a, c); q.Lost != 0 || q.Expected == 0 {
-			t.Errorf("at the gateway to which the device has returned: %+v", q)
-		}
+		wantNoLoss(t, "at the gateway to which the device has returned", w.settledQuality(a, c), 1)
 		c.SetEndpoint(t, b.addr)
 		a.Pause(c.key)
 		b.DeferRenewals(true)
 		b.Unpause(c.key)
 		c.upload(50, 10*time.Second)
-		if q := w.settledQuality(b, c); q.Lost != 0 {
-			t.Errorf("at the successor: %+v", q)
-		}
+		wantNoLoss(t, "at the successor", w.settledQuality(b, c), 0)
 	})
 }
 
@@ -109,15 +127,20 @@ func TestRoundTripOfHandshakes(t *testing.T) {
 		w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 		c := w.client(1, g.addr)
 		c.ping(t)
-		if got := g.Session(c.key).Quality.RoundTrip; got != 40*time.Millisecond {
-			t.Errorf("as the responder: %v", got)
+		wantRoundTrip := func(when string, want time.Duration) {
+			t.Helper()
+			if got := g.Session(c.key).Quality.RoundTrip; got != want {
+				t.Errorf("%s: Quality.RoundTrip = %v, want %v", when, got, want)
+			}
 		}
+		wantRoundTrip("as the responder", 40*time.Millisecond)
 		time.Sleep(6 * time.Second)
 		w.net.SetFaults(vpntest.Faults{Latency: 5 * time.Millisecond})
 		g.takeover(c)
 		time.Sleep(time.Second)
-		if got, longest := g.Session(c.key).Quality.RoundTrip, g.TakeUsage(1)[0].Quality.RoundTrip; got != 10*time.Millisecond || longest != 40*time.Millisecond {
-			t.Errorf("as the initiator: %v; the longest is %v", got, longest)
+		wantRoundTrip("as the initiator", 10*time.Millisecond)
+		if got := g.TakeUsage(1)[0].Quality.RoundTrip; got != 40*time.Millisecond {
+			t.Errorf("TakeUsage has the round trip %v, want the longest, 40ms", got)
 		}
 
 		time.Sleep(6 * time.Second)
@@ -127,14 +150,16 @@ func TestRoundTripOfHandshakes(t *testing.T) {
 		time.Sleep(time.Second)
 		w.net.CutOneWay(c.addr.Addr(), g.addr.Addr(), false)
 		c.ping(t)
-		if got := g.Session(c.key).Quality.RoundTrip; got != 10*time.Millisecond || g.Stats().Confirmed != 3 {
-			t.Errorf("after the first message was lost: %v; %d handshakes", got, g.Stats().Confirmed)
-		}
+		wantRoundTrip("after the first message was lost", 10*time.Millisecond)
+		g.WantCounters(t, "after the first message was lost", vpn.Counters{"Confirmed": 3})
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if !g.EchoDevice(ctx, c.key, inner4, c.ip4, 1420) || !g.EchoDevice(ctx, c.key, inner6, c.ip6, vpn.MinEchoSize) {
-			t.Error("an echo got no reply")
+		if !g.EchoDevice(ctx, c.key, inner4, c.ip4, 1420) {
+			t.Error("EchoDevice with 1420 bytes of IPv4 got no reply")
+		}
+		if !g.EchoDevice(ctx, c.key, inner6, c.ip6, vpn.MinEchoSize) {
+			t.Error("EchoDevice with the smallest packet of IPv6 got no reply")
 		}
 	})
 }

@@ -32,6 +32,8 @@ func (e *Engine) OpenInitiation(tb testing.TB, m []byte) []byte {
 	return in.Opened(m)
 }
 
+// An initiation that another gateway has authenticated is answered without being decrypted again, but only once, and only
+// if the device and the cluster key are still valid.
 func TestInjectedInitiation(t *testing.T) {
 	other, _ := vpntest.NewKey()
 	for name, c := range map[string]struct {
@@ -47,7 +49,8 @@ func TestInjectedInitiation(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, opened := v.scriptedDevice.Identity.Public, v.OpenInitiation(t, v.initiation())
+			k := v.scriptedDevice.Identity.Public
+			opened := v.OpenInitiation(t, v.initiation())
 			v.identities.current().Public[0]++ // enters the transcript hash, so decrypting the initiation again would fail
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
 			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
@@ -58,9 +61,7 @@ func TestInjectedInitiation(t *testing.T) {
 				v.handleHandshake(v.takeHandshake())
 				time.Sleep(time.Second)
 			}
-			if s := v.Stats(); s.ResponsesSent != c.responses || s.StaleTimestamp != c.responses {
-				t.Errorf("%s: %d responses, %d replays", name, s.ResponsesSent, s.StaleTimestamp)
-			}
+			v.WantCounters(t, name, Counters{"ResponsesSent": c.responses, "StaleTimestamp": c.responses})
 			if p := v.peer(k); p != nil && !p.secret.IsZero() {
 				t.Errorf("%s: the static shared secret was computed", name)
 			}
@@ -79,18 +80,26 @@ func FuzzInject(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		before, unchanged := e.Stats().ResponsesSent, bytes.Clone(b)
+		before := e.Stats().ResponsesSent
+		unchanged := bytes.Clone(b)
 		e.Inject(k.Public, b, Route{Addr: intruder.AddrPort})
 		if d := e.takeHandshake(); d != nil {
 			e.handleHandshake(d)
 		}
 		valid := len(b) == noise.OpenedInitiationSize && e.identities.addressed(b[:initiationSize])
-		if (e.Stats().ResponsesSent > before && !valid) || e.Count() != 0 || !bytes.Equal(b, unchanged) {
-			t.Fatalf("%+v", e.Stats())
+		if e.Stats().ResponsesSent > before && !valid {
+			t.Error("Inject answered a message without the mac1 of a cluster key")
+		}
+		if n := e.Count(); n != 0 {
+			t.Errorf("Count = %d after Inject, want no confirmed session", n)
+		}
+		if !bytes.Equal(b, unchanged) {
+			t.Error("Inject modified its argument")
 		}
 	})
 }
 
+// Only a long queue of authentic initiations is a backlog.
 func TestBacklog(t *testing.T) {
 	for name, c := range map[string]struct {
 		waiting                int
@@ -116,7 +125,7 @@ func TestBacklog(t *testing.T) {
 			}
 		}
 		if got := q.hasBacklog(1); got != c.want {
-			t.Errorf("%s: backlog %v", name, got)
+			t.Errorf("%s: hasBacklog = %v, want %v", name, got, c.want)
 		}
 	}
 }
@@ -127,14 +136,16 @@ func TestBacklog(t *testing.T) {
 func TestSlowGatewaySendsNoCookies(t *testing.T) {
 	const devices, boot, cost = 6000, 2 * time.Second, 2 * time.Millisecond
 	for _, authentic := range []bool{true, false} {
-		q, answered := newHandshakeQueue(), map[sender]bool{}
+		q := newHandshakeQueue()
+		answered := map[sender]bool{}
 		for now := cost; now < 8*RekeyTimeout && len(answered) < 2*devices; now += cost {
 			const perStep = int(devices * cost / boot)
 			first := int((now-cost)%RekeyTimeout/cost) * perStep
 			for n := first; n < min(first+perStep, devices); n++ {
 				for _, queue := range []*fairQueue{&q.regular, &q.backup} {
 					d := initiationFrom(n)
-					if d.backupPeer = queue == &q.backup; !answered[d.sender()] {
+					d.backupPeer = queue == &q.backup
+					if !answered[d.sender()] {
 						q.put(queue, d, now)
 					}
 				}
@@ -144,8 +155,11 @@ func TestSlowGatewaySendsNoCookies(t *testing.T) {
 				answered[d.sender()] = true
 			}
 		}
-		if loaded := q.timeLoaded(time.Hour) > 0; loaded == authentic || (authentic && len(answered) < 2*devices) {
-			t.Errorf("authentic %v: under load %v, %d initiations answered", authentic, loaded, len(answered))
+		if loaded := q.timeLoaded(time.Hour) > 0; loaded == authentic {
+			t.Errorf("authentic initiations: %v; cookies were required: %v, want %v", authentic, loaded, !authentic)
+		}
+		if authentic && len(answered) < 2*devices {
+			t.Errorf("%d initiations were answered, want %d", len(answered), 2*devices)
 		}
 	}
 }
@@ -162,8 +176,11 @@ func TestDeferredBackupPeersAreNoFlood(t *testing.T) {
 		q.put(&q.regular, initiationFrom(n), maxWait)
 		q.take(maxWait)
 	}
-	if q.timeLoaded(time.Hour) > 0 || q.backup.size != queueSize {
-		t.Errorf("under load for %v, with %d initiations", q.timeLoaded(time.Hour), q.backup.size)
+	if d := q.timeLoaded(time.Hour); d > 0 {
+		t.Errorf("cookies were required for %v, want never", d)
+	}
+	if q.backup.size != queueSize {
+		t.Errorf("%d initiations of backup peers are queued, want %d", q.backup.size, queueSize)
 	}
 }
 
@@ -180,8 +197,9 @@ func TestReplaysToFencedGatewayAreNoBacklog(t *testing.T) {
 		for range 2 * minCredit {
 			v.handleHandshake(v.takeHandshake())
 		}
-		if s := v.Stats(); s.Fenced != 2*minCredit || v.HasBacklog() {
-			t.Errorf("%d initiations met the fence; backlog: %v", s.Fenced, v.HasBacklog())
+		v.WantCounters(t, "after the replays", Counters{"Fenced": 2 * minCredit})
+		if v.HasBacklog() {
+			t.Error("HasBacklog = true, want false")
 		}
 	})
 }
@@ -219,14 +237,20 @@ func newBackupGateway(t *testing.T) *backupGateway {
 	private, _ := vpntest.NewKey()
 	gatewayKey, public := vpntest.NewKey()
 	e, err := New(Config{
-		PrivateKey: private, GatewayKey: gatewayKey, TUN: vpntest.NewTUN(0),
-		Bind:   vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
-		Lookup: func(k Key) (Device, bool) { return Device{Key: k}, true },
+		PrivateKey: private,
+		GatewayKey: gatewayKey,
+		TUN:        vpntest.NewTUN(0),
+		Bind:       vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
+		Lookup:     func(k Key) (Device, bool) { return Device{Key: k}, true },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	g := &backupGateway{e, public, &recorder{Bind: e.cfg.Bind}}
+	g := &backupGateway{
+		Engine: e,
+		public: public,
+		out:    &recorder{Bind: e.cfg.Bind},
+	}
 	e.cfg.Bind = g.out
 	var group errgroup.Group
 	group.Go(func() error { return e.handshakeWorker(t.Context()) })
@@ -286,12 +310,15 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			g.DeferBackupPeers(true)
 			g.enqueue(m, intruder)
 			time.Sleep(time.Second)
-			if waits := g.responses() == before; waits != c.waits || g.BackupPeerWaits(intruder.AddrPort) != waits {
-				t.Errorf("%s: waits: %v", name, waits)
+			if waits := g.responses() == before; waits != c.waits {
+				t.Errorf("%s: the response is deferred: %v, want %v", name, waits, c.waits)
+			}
+			if got := g.BackupPeerWaits(intruder.AddrPort); got != c.waits {
+				t.Errorf("%s: BackupPeerWaits = %v, want %v", name, got, c.waits)
 			}
 			g.DeferBackupPeers(false)
 			if n := g.responses() - before; n != 1 {
-				t.Errorf("%s: %d responses after the deferral", name, n)
+				t.Errorf("%s: %d responses after the deferral, want 1", name, n)
 			}
 		})
 	}
@@ -310,10 +337,12 @@ func TestConfirmationsPaceBackupPeers(t *testing.T) {
 					g.confirm(k, from)
 				}
 			}
-			first := g.responses()
+			if n := g.responses(); n != atOnce {
+				t.Errorf("devices confirm: %v; %d responses at once, want %d", confirms, n, atOnce)
+			}
 			time.Sleep(more * backupPace)
-			if all := g.responses(); first != atOnce || all != window+more {
-				t.Errorf("confirmations %v: %d responses at once, %d in the end", confirms, first, all)
+			if n := g.responses(); n != window+more {
+				t.Errorf("devices confirm: %v; %d responses in the end, want %d", confirms, n, window+more)
 			}
 		})
 	}

@@ -17,7 +17,7 @@ func TestInjectWhileReopening(t *testing.T) {
 	go func() { done <- e.Run(t.Context()) }()
 	e.tun().Close()
 	if err := <-done; !errors.Is(err, ErrTUN) {
-		t.Fatal(err)
+		t.Fatalf("Run = %v, want %v", err, ErrTUN)
 	}
 	packet := vpntest.Packet(netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.1"), 17, make([]byte, 4))
 	m := sealed(t, far, string(packet)) // needs no padding
@@ -35,7 +35,5 @@ func TestInjectWhileReopening(t *testing.T) {
 	})
 	close(start)
 	both.Wait()
-	if n := e.Stats().RxPackets; n != 1 {
-		t.Errorf("%d messages opened", n)
-	}
+	e.WantCounters(t, "after InjectTransport", Counters{"RxPackets": 1})
 }

@@ -53,7 +53,7 @@ func (u *brokenTUN) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
 
 func (u *brokenTUN) Events() <-chan tun.Event { return u.events }
 
-// again gives a gateway that has failed new edges and runs it on.
+// again reopens the socket and the TUN of a gateway that has failed, and runs the gateway again.
 func (g *gateway) again(t *testing.T) *vpntest.TUN {
 	t.Helper()
 	dev := vpntest.NewEchoTUN(0, inner4, inner6)
@@ -67,7 +67,7 @@ func (g *gateway) again(t *testing.T) *vpntest.TUN {
 	return dev
 }
 
-// Run returns which edge has failed, and after Reopen the sessions continue under the same keys.
+// Run returns whether the socket or the TUN has failed, and after Reopen the sessions continue under the same keys.
 func TestSessionsOutliveTheirEdges(t *testing.T) {
 	bad := error(&os.PathError{Op: "read", Path: "/dev/net/tun", Err: syscall.EIO})
 	badSocket := error(&net.OpError{Op: "read", Net: "udp", Err: syscall.EBADF})
@@ -87,26 +87,27 @@ func TestSessionsOutliveTheirEdges(t *testing.T) {
 				bind := new(brokenBind)
 				g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 					bind.Bind = cfg.Bind
-					cfg.Bind, cfg.TUN = bind, dev
+					cfg.Bind = bind
+					cfg.TUN = dev
 				})
 				c := w.client(1, g.addr)
 				c.ping(t)
 				test.fail(bind, dev)
 				c.Ping(inner4, time.Second) // wakes the receiver
 				if err := <-g.done; !errors.Is(err, test.want) {
-					t.Fatalf("Run: %v", err)
+					t.Fatalf("Run = %v, want %v", err, test.want)
 				}
 				if c.Ping(inner4, time.Second) {
 					t.Error("answered by a gateway that does not run")
 				}
 				if err := g.Run(t.Context()); err == nil {
-					t.Error("Run without Reopen")
+					t.Error("Run without Reopen = nil, want an error")
 				}
 				bind.fault.Store(nil)
 				g.again(t)
 				c.ping(t)
 				if n := w.count(c.addr.Addr(), 1); n != 1 {
-					t.Errorf("%d handshakes", n)
+					t.Errorf("the device sent %d initiations, want only the first", n)
 				}
 				if lost := c.pings(300); lost != 0 { // two rekeys
 					t.Errorf("%d pings lost", lost)
@@ -116,14 +117,15 @@ func TestSessionsOutliveTheirEdges(t *testing.T) {
 	}
 }
 
-// A TUN that reports to be down while it is set up has not failed, nor has one with rare errors.
+// A TUN that is briefly down during its set-up has not failed, nor has a socket with rare errors.
 func TestPassingTroubleIsNoFailure(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		dev := &brokenTUN{TUN: vpntest.NewEchoTUN(0, inner4, inner6), events: make(chan tun.Event, 1)}
 		bind := new(brokenBind)
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 			bind.Bind = cfg.Bind
-			cfg.Bind, cfg.TUN = bind, dev
+			cfg.Bind = bind
+			cfg.TUN = dev
 		})
 		c := w.client(1, g.addr)
 		dev.events <- tun.EventDown
@@ -151,8 +153,12 @@ func TestReopenIsForFailedEngines(t *testing.T) {
 		refused := func(when string, want error) {
 			t.Helper()
 			dev := vpntest.NewTUN(0)
-			if err := e.Reopen(dev); err == nil || (want != nil && !errors.Is(err, want)) {
-				t.Errorf("Reopen %s: %v", when, err)
+			err := e.Reopen(dev)
+			if err == nil {
+				t.Errorf("Reopen %s = nil, want an error", when)
+			}
+			if want != nil && !errors.Is(err, want) {
+				t.Errorf("Reopen %s = %v, want %v", when, err, want)
 			}
 			if _, err := dev.Write([][]byte{{}}, 0); !errors.Is(err, os.ErrClosed) {
 				t.Errorf("Reopen %s leaves its TUN open", when)
@@ -179,7 +185,7 @@ func TestReopenIsForFailedEngines(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, _, err := other.Open(7); err != nil {
-			t.Errorf("Close after Reopen: %v", err)
+			t.Errorf("Close after Reopen has not freed the port: %v", err)
 		}
 		other.Close()
 		refused("after Close", vpn.ErrClosed)

@@ -13,9 +13,9 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 		to       netip.AddrPort
 		waits    bool
 	}{
-		"symmetric NAT":     {true, router, false},
-		"port kept":         {true, intruder.AddrPort, true},
-		"it initiated here": {false, router, true},
+		"symmetric NAT": {injected: true, to: router},
+		"port kept":     {injected: true, to: intruder.AddrPort, waits: true},
+		"not steered":   {to: router, waits: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
@@ -27,7 +27,8 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 			}
 			v.handleHandshake(v.takeHandshake())
 			v.RepeatResponse(k, Route{Addr: c.to})
-			sent, want := [4]uint64{}, [4]uint64{2, 2, 2, 2}
+			var sent [4]uint64
+			want := [4]uint64{2, 2, 2, 2}
 			if c.waits {
 				want = [4]uint64{1, 1, 2, 2}
 			}
@@ -41,7 +42,8 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 			}
 			v.RepeatResponse(k, Route{Addr: intruder.AddrPort})
 			time.Sleep(repeatWait - 1)
-			if v.fireTimers(v.peer(k), v.now()); v.Stats().ResponsesSent != 2 {
+			v.fireTimers(v.peer(k), v.now())
+			if v.Stats().ResponsesSent != 2 {
 				t.Errorf("%s: a third copy to the first address did not wait", name)
 			}
 		})
@@ -55,11 +57,11 @@ func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
 		backupPeer            netip.AddrPort
 		responses             uint64
 	}{
-		"symmetric NAT":     {true, false, otherPort, 2},
-		"after a reboot":    {true, true, otherPort, 3},
-		"port kept":         {true, false, intruder.AddrPort, 1},
-		"another address":   {true, false, netip.AddrPortFrom(intruder.Addr().Next(), otherPort.Port()), 1},
-		"it initiated here": {false, false, otherPort, 1},
+		"symmetric NAT":   {steered: true, backupPeer: otherPort, responses: 2},
+		"after a reboot":  {steered: true, staleMapping: true, backupPeer: otherPort, responses: 3},
+		"port kept":       {steered: true, backupPeer: intruder.AddrPort, responses: 1},
+		"another address": {steered: true, backupPeer: netip.AddrPortFrom(intruder.Addr().Next(), otherPort.Port()), responses: 1},
+		"not steered":     {backupPeer: otherPort, responses: 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
@@ -91,7 +93,8 @@ func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 	for later, want := range map[time.Duration]uint64{-time.Millisecond: 1, time.Millisecond: 2} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
-			k, to := v.scriptedDevice.Identity.Public, Route{Addr: intruder.AddrPort}
+			k := v.scriptedDevice.Identity.Public
+			to := Route{Addr: intruder.AddrPort}
 			v.Inject(k, v.OpenInitiation(t, v.initiation()), to)
 			v.handleHandshake(v.takeHandshake())
 			v.backupPeers.add(&backupPeer{device: k, current: backupPeerKey{created: v.now() + later}}, v.now())
@@ -107,7 +110,8 @@ func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 	}
 }
 
-// Whichever copies a client takes, each gives it other keys. The gateway uses the first, and shakes hands if more follow.
+// Each copy of a response gives the client other keys. The gateway uses the keys that the client confirms first, and
+// initiates a handshake if the client confirms more.
 func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
@@ -124,8 +128,11 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 			used := map[Key]bool{}
 			for _, i := range taken {
 				k, err := s.id.Finish(s.pending.Outgoing, &s.device.PresharedKey, copies[i])
-				if err != nil || used[k.Send] {
-					t.Fatalf("%v: copy %d gives no new keys: %v", taken, i, err)
+				if err != nil {
+					t.Fatalf("copies %v: Finish(copy %d): %v", taken, i, err)
+				}
+				if used[k.Send] {
+					t.Fatalf("copies %v: copy %d gives the keys of an earlier copy", taken, i)
 				}
 				used[k.Send] = true
 				s.keys = newKeypair(nil, nil, &k, 0, true)
@@ -137,7 +144,7 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 					s.engine.initiate(q)
 				}
 				if sent := int(s.engine.Stats().InitiationsSent); sent != len(used)-1 {
-					t.Fatalf("%v: %d initiations after copy %d", taken, sent, i)
+					t.Fatalf("copies %v: %d initiations after copy %d, want %d", taken, sent, i, len(used)-1)
 				}
 			}
 			s.engine.Drop(s.device.Key)

@@ -7,7 +7,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A window gives the same answers as the module's filter for any counters in any order.
+// A window gives the same answers as wireguard-go's replay filter for any counters in any order.
 func TestWindowEqualsTheFilter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var w window
@@ -18,9 +18,10 @@ func TestWindowEqualsTheFilter(t *testing.T) {
 		mixed := rapid.SliceOf(rapid.OneOf(near, far)).Draw(t, "mixed")
 		late := rapid.SliceOf(near).Draw(t, "late")
 		for i, counter := range append(append(early, mixed...), late...) {
-			got, want := w.ValidateCounter(counter, RejectAfterMessages), f.ValidateCounter(counter, RejectAfterMessages)
+			got := w.ValidateCounter(counter, RejectAfterMessages)
+			want := f.ValidateCounter(counter, RejectAfterMessages)
 			if got != want {
-				t.Fatalf("counter %d, the %dth: %v, want %v", counter, i, got, want)
+				t.Fatalf("call %d: ValidateCounter(%d) = %v, want %v", i, counter, got, want)
 			}
 		}
 	})

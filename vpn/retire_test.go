@@ -27,12 +27,10 @@ func TestRetiredKeysOnlyReceive(t *testing.T) {
 		t.Error("a response to the old initiation would still be accepted")
 	}
 	if _, err := a.Export(p.Key, b.Incarnation(), false); !errors.Is(err, ErrNoCounterRange) {
-		t.Errorf("export: %v", err)
+		t.Errorf("Export of retired keys: %v, want %v", err, ErrNoCounterRange)
 	}
 	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
-	if _, result := kp.opener.open(m); result != opened {
-		t.Errorf("a message of the device is not accepted: %d", result)
-	}
+	wantOpen(t, "a message of the device", kp, m, opened)
 }
 
 func TestRetiredImportsAreNotUsed(t *testing.T) {
@@ -47,13 +45,19 @@ func TestRetiredImportsAreNotUsed(t *testing.T) {
 	}
 	b.RetireKeys()
 	d, _ := b.cfg.Lookup(p.Key)
-	if b.Activity(p.Key).HasImport || b.useImport(b.newTakenOverPeer(d), d, taken, Route{}) {
-		t.Error("an import from before is still usable")
+	if b.Activity(p.Key).HasImport {
+		t.Error("RetireKeys has kept the stored import")
+	}
+	if b.useImport(b.newTakenOverPeer(d), d, taken, Route{}) {
+		t.Error("useImport accepts an import that was taken before RetireKeys")
 	}
 	if _, err := b.Import(inFlight); !errors.Is(err, errIncarnation) {
-		t.Errorf("an export from before: %v", err)
+		t.Errorf("Import of an export from before RetireKeys: %v, want %v", err, errIncarnation)
 	}
-	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil || b.TakeOver(p.Key, Route{}) != nil {
-		t.Errorf("a new export is not usable: %v", err)
+	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
+		t.Fatalf("Import of a new export: %v", err)
+	}
+	if err := b.TakeOver(p.Key, Route{}); err != nil {
+		t.Errorf("TakeOver with a new export: %v", err)
 	}
 }

@@ -12,13 +12,25 @@ import (
 
 // values are the constants that docs/design/wireguard.md names.
 var values = map[string]any{
-	"RekeyAfterMessages": uint64(RekeyAfterMessages), "RejectAfterMessages": uint64(RejectAfterMessages),
-	"RekeyAfterTime": RekeyAfterTime, "RejectAfterTime": RejectAfterTime, "RekeyAttemptTime": RekeyAttemptTime,
-	"RekeyTimeout": RekeyTimeout, "KeepaliveTimeout": KeepaliveTimeout, "rekeyTimeoutJitter": rekeyTimeoutJitter,
-	"maxAttempts": maxAttempts, "rekeyOnReceive": rekeyOnReceive, "newHandshakeAfter": newHandshakeAfter,
-	"eraseAfter": eraseAfter, "initiationInterval": initiationInterval, "cookieLifetime": cookieLifetime,
-	"paddingMultiple": paddingMultiple, "initiationSize": initiationSize, "responseSize": responseSize,
-	"cookieSize": cookieSize, "keepaliveSize": keepaliveSize,
+	"RekeyAfterMessages":  uint64(RekeyAfterMessages),
+	"RejectAfterMessages": uint64(RejectAfterMessages),
+	"RekeyAfterTime":      RekeyAfterTime,
+	"RejectAfterTime":     RejectAfterTime,
+	"RekeyAttemptTime":    RekeyAttemptTime,
+	"RekeyTimeout":        RekeyTimeout,
+	"KeepaliveTimeout":    KeepaliveTimeout,
+	"rekeyTimeoutJitter":  rekeyTimeoutJitter,
+	"maxAttempts":         maxAttempts,
+	"rekeyOnReceive":      rekeyOnReceive,
+	"newHandshakeAfter":   newHandshakeAfter,
+	"eraseAfter":          eraseAfter,
+	"initiationInterval":  initiationInterval,
+	"cookieLifetime":      cookieLifetime,
+	"paddingMultiple":     paddingMultiple,
+	"initiationSize":      initiationSize,
+	"responseSize":        responseSize,
+	"cookieSize":          cookieSize,
+	"keepaliveSize":       keepaliveSize,
 }
 
 // TestRules fails if docs/design/wireguard.md names a test or a file that does not exist, a constant with another value, or a
@@ -35,14 +47,16 @@ func TestRules(t *testing.T) {
 		if !strings.HasPrefix(line, "|") || len(cells) != 4 || strings.Contains(line, "---") || strings.HasSuffix(line, "| tests |\n") {
 			continue
 		}
-		rule, second, third := strings.TrimSpace(cells[0]), strings.TrimSpace(cells[1]), strings.TrimSpace(cells[2])
+		rule := strings.TrimSpace(cells[0])
+		documented := strings.TrimSpace(cells[1])
+		file := strings.TrimSpace(cells[2])
 		if value, ok := values[rule]; ok {
 			constants++
-			if fmt.Sprint(value) != second {
-				t.Errorf("%s is %v, the page says %s", rule, value, second)
+			if fmt.Sprint(value) != documented {
+				t.Errorf("%s is %v, the page says %s", rule, value, documented)
 			}
-		} else if _, err := os.Stat(third); err != nil {
-			t.Errorf("%s: %v", rule, err)
+		} else if _, err := os.Stat(file); err != nil {
+			t.Errorf("the rule %q names a missing file: %v", rule, err)
 		}
 		for name := range strings.SplitSeq(cells[3], ",") {
 			if name = strings.TrimSpace(name); !tests[name] {

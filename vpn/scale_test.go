@@ -17,8 +17,8 @@ var (
 	connectedDevices = testenv.Size(2500, 20000)
 )
 
-// crowd is an engine that knows many devices, of which some connect. Their keys are no points that anybody has a
-// secret of; nothing here needs one.
+// crowd is an engine that knows many devices, of which some connect. Their public keys are random bytes, because no test
+// here needs a device's private key.
 type crowd struct {
 	*Engine
 	t       *testing.T
@@ -54,8 +54,8 @@ func newCrowd(t *testing.T) *crowd {
 	return &crowd{e, t, devices}
 }
 
-// shake gives every connected device new keys, as its initiation and first packet do.
-func (c *crowd) shake() {
+// rekeyAll gives every connected device new keys, as its initiation and first packet do.
+func (c *crowd) rekeyAll() {
 	for i, d := range c.devices[:connectedDevices] {
 		p := c.peer(d.Key)
 		if p == nil {
@@ -105,56 +105,66 @@ func heapInUse() int {
 	return int(m.HeapAlloc)
 }
 
-// TestScale holds what many devices cost: an enrolled one nothing, a connected idle one bounded memory and no
-// goroutine, an ended one next to nothing. It prints times but does not limit them.
+// TestScale bounds what each of many devices costs. An enrolled device costs nothing, an idle session little memory and no
+// goroutine, and an ended session almost nothing. The test prints times but does not limit them.
 func TestScale(t *testing.T) {
 	c := newCrowd(t)
-	empty, goroutines := heapInUse(), runtime.NumGoroutine()
-	each := func() int { return (heapInUse() - empty) / connectedDevices }
-	bar := func(what string, got, most int) {
+	empty := heapInUse()
+	goroutines := runtime.NumGoroutine()
+	wantBytesEach := func(when string, most int) {
 		t.Helper()
-		t.Logf("%s: %d bytes for each of %d devices, bar %d", what, got, connectedDevices, most)
+		got := (heapInUse() - empty) / connectedDevices
+		t.Logf("%s: %d bytes for each of %d devices", when, got, connectedDevices)
 		if got > most {
-			t.Errorf("%s: %d bytes for each device, more than %d", what, got, most)
+			t.Errorf("%s: %d bytes for each device, want at most %d", when, got, most)
 		}
 	}
-	c.shake()
-	bar("connected and idle", each(), 2000)
+	wantConfirmed := func(when string, want int) {
+		t.Helper()
+		if got := c.Count(); got != want {
+			t.Errorf("%s: Count = %d, want %d", when, got, want)
+		}
+	}
+	wantSessions := func(when string, want int) {
+		t.Helper()
+		if got := len(c.Sessions()); got != want {
+			t.Errorf("%s: Sessions returns %d sessions, want %d", when, got, want)
+		}
+	}
+	c.rekeyAll()
+	wantBytesEach("connected and idle", 2000)
+	wantConfirmed("connected and idle", connectedDevices)
 	if n := runtime.NumGoroutine() - goroutines; n != 0 {
-		t.Errorf("%d goroutines", n)
+		t.Errorf("the sessions have started %d goroutines, want none", n)
 	}
 	begin := time.Now()
-	if n := len(c.Sessions()); n != connectedDevices || c.Count() != connectedDevices {
-		t.Errorf("%d sessions, %d confirmed", n, c.Count())
-	}
+	wantSessions("connected and idle", connectedDevices)
 	t.Logf("Sessions took %v", time.Since(begin))
 
 	c.AdvanceClock(2 * time.Minute)
-	c.shake()
-	bar("after a rekey, with the previous keys", each(), 2700)
+	c.rekeyAll()
+	wantBytesEach("after a rekey, with the previous keys", 2700)
 	c.AdvanceClock(61 * time.Second)
 	n, took := c.sweepAll()
 	t.Logf("sweep of %d deadlines took %v, %v each", n, took, took/time.Duration(connectedDevices))
-	bar("without the previous keys", each(), 2100)
-	if n != connectedDevices || c.Count() != connectedDevices {
-		t.Errorf("%d deadlines, %d confirmed devices", n, c.Count())
+	wantBytesEach("without the previous keys", 2100)
+	wantConfirmed("without the previous keys", connectedDevices)
+	if n != connectedDevices {
+		t.Errorf("%d deadlines were due, want one for each of %d devices", n, connectedDevices)
 	}
 
 	c.AdvanceClock(RejectAfterTime)
 	c.sweepAll()
-	bar("keys expired, address known", each(), 1550)
-	if c.Count() != 0 || len(c.Sessions()) != connectedDevices {
-		t.Errorf("%d confirmed, %d sessions", c.Count(), len(c.Sessions()))
-	}
+	wantBytesEach("keys expired, address known", 1550)
+	wantConfirmed("keys expired", 0)
+	wantSessions("keys expired", connectedDevices)
 	c.AdvanceClock(eraseAfter)
 	n, took = c.sweepAll()
 	t.Logf("end of %d devices took %v", n, took)
-	bar("gone, static secret kept", each(), 350)
+	wantBytesEach("gone, static secret kept", 350)
 	c.staticSecrets.erase()
-	bar("gone", each(), 200)
-	if n := len(c.Sessions()); n != 0 {
-		t.Errorf("%d sessions are left", n)
-	}
+	wantBytesEach("gone", 200)
+	wantSessions("gone", 0)
 	runtime.KeepAlive(c)
 }
 
@@ -163,10 +173,13 @@ func TestEraseAt(t *testing.T) {
 	const expiry = time.Hour + time.Millisecond
 	var e Engine
 	if at := e.eraseAt(expiry); at != expiry {
-		t.Errorf("among few: %v", at)
+		t.Errorf("among few devices: eraseAt(%v) = %v, want the same", expiry, at)
 	}
 	e.confirmed.Store(manyDevices)
-	if at, none := e.eraseAt(expiry), e.eraseAt(0); at != time.Hour+time.Second || none != 0 {
-		t.Errorf("among many: %v, and %v without keys", at, none)
+	if at := e.eraseAt(expiry); at != time.Hour+time.Second {
+		t.Errorf("among many devices: eraseAt(%v) = %v, want the next whole second", expiry, at)
+	}
+	if at := e.eraseAt(0); at != 0 {
+		t.Errorf("without keys: eraseAt(0) = %v, want 0", at)
 	}
 }

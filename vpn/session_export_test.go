@@ -17,7 +17,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// successorOf is another gateway of e's cluster, with those devices; it is not running.
+// successorOf returns an engine that knows the devices, and is not running.
 func successorOf(tb testing.TB, devices *[]Device) *Engine {
 	tb.Helper()
 	e := idle(tb)
@@ -61,8 +61,28 @@ func (e *Engine) receiveOne(m []byte, from netip.AddrPort) bool {
 	return e.Stats().RxPackets != before
 }
 
+// wantImports checks of how many devices the engine holds exported keys.
+func (e *Engine) wantImports(tb testing.TB, when string, want int) {
+	tb.Helper()
+	if got := len(e.ImportedDevices()); got != want {
+		tb.Errorf("%s: ImportedDevices returns %d devices, want %d", when, got, want)
+	}
+}
+
+// wantErased checks that both keys of an imported keypair are overwritten.
+func wantErased(tb testing.TB, when string, h *importedSession, pair int) {
+	tb.Helper()
+	if h.pairs[pair].send != (Key{}) {
+		tb.Errorf("%s: the sending key of keypair %d is not erased", when, pair)
+	}
+	if h.pairs[pair].receive != (Key{}) {
+		tb.Errorf("%s: the receiving key of keypair %d is not erased", when, pair)
+	}
+}
+
 var deviceAddr = netip.MustParseAddrPort("203.0.113.1:9")
 
+// At each depth, the subranges follow the range's own counters without a gap or an overlap, and stay inside the range.
 func TestCounterRanges(t *testing.T) {
 	var check func(r CounterRange, path string)
 	check = func(r CounterRange, path string) {
@@ -71,37 +91,47 @@ func TestCounterRanges(t *testing.T) {
 		}
 		above := r.End()
 		if above-r.first < maxStartOffset+2*counterMargin {
-			t.Errorf("%s: only %d to send in", path, above-r.first)
+			t.Errorf("%s: the range leaves only %d counters for sending", path, above-r.first)
+		}
+		want := maxSubranges
+		if r.depth == maxRangeDepth {
+			want = 0
 		}
 		for n := 1; ; n++ {
 			piece, ok := r.Subrange(n)
 			if !ok {
-				if (n != maxSubranges+1 && r.depth < maxRangeDepth) || (r.depth == maxRangeDepth && n != 1) {
-					t.Errorf("%s: %d pieces", path, n-1)
+				if n-1 != want {
+					t.Errorf("%s: %d subranges, want %d", path, n-1, want)
 				}
 				return
 			}
-			if piece.first != above || piece.size() != r.size()>>subrangeBits || piece.End() > piece.first+piece.size() {
-				t.Fatalf("%s: piece %d is %x after %x", path, n, piece, above)
+			if piece.first != above {
+				t.Fatalf("%s: Subrange(%d) begins at %x, want %x", path, n, piece.first, above)
+			}
+			if want := r.size() >> subrangeBits; piece.size() != want {
+				t.Fatalf("%s: Subrange(%d) has the size %x, want %x", path, n, piece.size(), want)
 			}
 			above = piece.first + piece.size()
+			if piece.End() > above {
+				t.Fatalf("%s: Subrange(%d) sends up to %x, beyond its end %x", path, n, piece.End(), above)
+			}
 			if above > r.first+r.size() {
-				t.Fatalf("%s: piece %d is beyond its part", path, n)
+				t.Fatalf("%s: Subrange(%d) ends at %x, beyond the range", path, n, above)
 			}
 			if n == 1 || n == 17 || n == maxSubranges {
 				check(piece, fmt.Sprint(path, ".", n))
 			}
 		}
 	}
-	check(CounterRange{}, "")
+	check(CounterRange{}, "all counters")
 	for _, n := range []int{-1, 0, 32} {
 		if _, ok := (CounterRange{}).Subrange(n); ok {
-			t.Errorf("piece %d", n)
+			t.Errorf("Subrange(%d) exists, want only 1 to %d", n, maxSubranges)
 		}
 	}
 	for _, r := range []CounterRange{{}, {first: 1 << 55}, {0, 1}, {1, 1}, {1<<55 + 1, 1}, {1 << 60, 1}, {1 << 63, 4}, {1 << 40, 5}, {1 << 39, 4}, {1 << 40, 255}} {
 		if r.valid() {
-			t.Errorf("%x is valid", r)
+			t.Errorf("%x.valid() = true, want false", r)
 		}
 	}
 }
@@ -142,7 +172,7 @@ func TestImportRefusals(t *testing.T) {
 		"version":           {change(0, 2), errMalformed},
 		"no keypair":        {change(1, 0), errMalformed},
 		"three keypairs":    {change(1, 3), errMalformed},
-		"one that is not":   {change(1, 2), errMalformed},
+		"missing keypair":   {change(1, 2), errMalformed},
 		"twice one keypair": {append(change(1, 2), good[exportHeaderSize:]...), errMalformed},
 		"incarnation":       {change(2, ^good[2]), errIncarnation},
 		"no device":         {change(26, make([]byte, 32)...), errMalformed},
@@ -162,38 +192,42 @@ func TestImportRefusals(t *testing.T) {
 		"floor":             {change(exportHeaderSize+86, bytes.Repeat([]byte{255}, 8)...), errMalformed},
 	} {
 		if _, err := b.Import(c.export); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Import = %v, want %v", name, err, c.want)
 		}
 	}
 	b.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
 	if _, err := b.Import(good); !errors.Is(err, errNotEnrolled) {
-		t.Errorf("disabled device: %v", err)
+		t.Errorf("disabled device: Import = %v, want %v", err, errNotEnrolled)
 	}
 	b.cfg.Lookup = enrolled
-	if len(b.ImportedDevices()) != 0 || len(b.imports.records) != 0 {
-		t.Fatalf("%d held, %d known", len(b.ImportedDevices()), len(b.imports.records))
+	b.wantImports(t, "after the refusals", 0)
+	if n := len(b.imports.records); n != 0 {
+		t.Fatalf("the refused exports have left %d records", n)
 	}
-	if k, err := b.Import(good); err != nil || k != p.Key {
+
+	k, err := b.Import(good)
+	if err != nil {
 		t.Fatal(err)
 	}
+	if k != p.Key {
+		t.Errorf("Import = %x, want the device %x", k, p.Key)
+	}
 	if _, err := b.Import(change(18, 255)); !errors.Is(err, errOverlap) {
-		t.Errorf("range held already: %v", err)
+		t.Errorf("a later export with the same counters: Import = %v, want %v", err, errOverlap)
 	}
 	if _, err := b.Import(good); !errors.Is(err, errReplaced) {
-		t.Errorf("twice: %v", err)
+		t.Errorf("the same export again: Import = %v, want %v", err, errReplaced)
 	}
 	b.Refresh()
-	if len(b.ImportedDevices()) != 1 {
-		t.Error("an import was dropped by a refresh")
-	}
+	b.wantImports(t, "after Refresh", 1)
+
 	b.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
 	h := b.imports.byDevice[p.Key]
 	b.Refresh()
-	if len(b.ImportedDevices()) != 0 || h.pairs[0].send != (Key{}) || h.pairs[0].receive != (Key{}) {
-		t.Error("the import of a disabled device is kept")
-	}
+	b.wantImports(t, "after the device was disabled", 0)
+	wantErased(t, "after the device was disabled", h, 0)
 	if err := b.TakeOver(p.Key, Route{}); !errors.Is(err, ErrNoSession) {
-		t.Error(err)
+		t.Errorf("TakeOver of a disabled device = %v, want %v", err, ErrNoSession)
 	}
 }
 
@@ -201,13 +235,16 @@ func TestNoSessionToExport(t *testing.T) {
 	e := idle(t)
 	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
 	if _, err := e.Export(Key{1}, 1, true); !errors.Is(err, ErrNoSession) {
-		t.Errorf("unknown device: %v", err)
+		t.Errorf("unknown device: Export = %v, want %v", err, ErrNoSession)
 	}
 	current := p.current.Swap(nil)
 	p.next = current
 	current.confirmed.Store(false)
-	if _, err := e.Export(p.Key, 1, true); !errors.Is(err, ErrNoSession) || p.paused.Load() {
-		t.Errorf("unconfirmed keys: %v", err)
+	if _, err := e.Export(p.Key, 1, true); !errors.Is(err, ErrNoSession) {
+		t.Errorf("unconfirmed keys: Export = %v, want %v", err, ErrNoSession)
+	}
+	if p.paused.Load() {
+		t.Error("the refused final export has paused the session")
 	}
 	p.next = nil
 	p.current.Store(current)
@@ -217,7 +254,7 @@ func TestNoSessionToExport(t *testing.T) {
 	}
 	current.created = e.now() - RejectAfterTime
 	if _, err := e.Export(p.Key, 1, false); !errors.Is(err, ErrNoSession) {
-		t.Errorf("expired keys: %v", err)
+		t.Errorf("expired keys: Export = %v, want %v", err, ErrNoSession)
 	}
 }
 
@@ -225,7 +262,8 @@ func TestNoSessionToExport(t *testing.T) {
 func TestExportIsWhole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, p, _ := exporter(t)
-		p.received, p.sent = stamp(time.Now()), stamp(time.Now().Add(time.Second))
+		p.received = stamp(time.Now())
+		p.sent = stamp(time.Now().Add(time.Second))
 		old := p.current.Load()
 		local, _ := a.indices.reserve()
 		time.Sleep(10*time.Second + time.Microsecond)
@@ -236,36 +274,67 @@ func TestExportIsWhole(t *testing.T) {
 		p.mu.Unlock()
 		time.Sleep(5 * time.Second)
 		s, err := decode(mustExport(t, a, b, p.Key))
-		if err != nil || s.n != 2 || s.received != p.received || s.sent != p.sent || s.address != deviceAddr || s.from != a.Incarnation() {
-			t.Fatalf("%+v, %v", s, err)
+		if err != nil {
+			t.Fatal(err)
 		}
-		if q := s.pairs[0]; q.send != (Key{1}) || q.receive != (Key{2}) || q.local != local || q.remote != 77 || !q.initiator || q.age != 5*time.Second || q.counters != (CounterRange{1 << 55, 1}) {
-			t.Errorf("current: %+v", q)
-		}
-		if q := s.pairs[1]; q.local != old.local || q.remote != 7 || q.initiator || q.age != 15*time.Second+time.Millisecond || q.counters != (CounterRange{1 << 55, 1}) {
-			t.Errorf("previous: %+v", q)
-		}
+		firstSubrange := CounterRange{first: 1 << 55, depth: 1}
+		current := s.pairs[0]
+		previous := s.pairs[1]
+		WantFields(t, "the export", []Field{
+			{"number of keypairs", s.n, 2},
+			{"received timestamp", s.received, p.received},
+			{"sent timestamp", s.sent, p.sent},
+			{"address", s.address, deviceAddr},
+			{"incarnation", s.from, a.Incarnation()},
+			{"current sending key", current.send, Key{1}},
+			{"current receiving key", current.receive, Key{2}},
+			{"current local index", current.local, local},
+			{"current remote index", current.remote, uint32(77)},
+			{"current role of initiator", current.initiator, true},
+			{"current age", current.age, 5 * time.Second},
+			{"current counters", current.counters, firstSubrange},
+			{"previous local index", previous.local, old.local},
+			{"previous remote index", previous.remote, uint32(7)},
+			{"previous role of initiator", previous.initiator, false},
+			{"previous age, rounded up", previous.age, 15*time.Second + time.Millisecond},
+			{"previous counters", previous.counters, firstSubrange},
+		})
+
 		if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if err := b.TakeOver(p.Key, Route{Addr: netip.MustParseAddrPort("[2001:db8::1]:5")}); err != nil {
+		moved := netip.MustParseAddrPort("[2001:db8::1]:5")
+		if err := b.TakeOver(p.Key, Route{Addr: moved}); err != nil {
 			t.Fatal(err)
 		}
 		q := b.peer(p.Key)
-		if q.received != p.received || q.sent != p.sent || q.endpoint.Load().addr != netip.MustParseAddrPort("[2001:db8::1]:5") {
-			t.Errorf("%x, %x, %v", q.received, q.sent, q.endpoint.Load().addr)
-		}
-		for i, kp := range []*keypair{q.current.Load(), q.previous} {
-			of := []*keypair{p.current.Load(), p.previous}[i]
-			next := kp.sealer.next.Load()
-			if kp.local != of.local || kp.sealer.remote != of.sealer.remote || kp.initiator != of.initiator || kp.opener.key != of.opener.key ||
-				b.now()-kp.created < a.now()-of.created || next < 2<<55 || next > 2<<55+maxStartOffset || kp.sealer.limit.Load() != 2<<55+1<<50 {
-				t.Errorf("%d: %+v", i, kp)
+		WantFields(t, "the successor's session", []Field{
+			{"received timestamp", q.received, p.received},
+			{"sent timestamp", q.sent, p.sent},
+			{"endpoint", q.endpoint.Load().addr, moved},
+		})
+		const secondSubrange uint64 = 2 << 55 // of the second export
+		for name, c := range map[string]struct{ got, original *keypair }{
+			"the current keypair":  {q.current.Load(), p.current.Load()},
+			"the previous keypair": {q.previous, p.previous},
+		} {
+			WantFields(t, name, []Field{
+				{"local index", c.got.local, c.original.local},
+				{"remote index", c.got.sealer.remote, c.original.sealer.remote},
+				{"role of initiator", c.got.initiator, c.original.initiator},
+				{"receiving key", c.got.opener.key, c.original.opener.key},
+				{"counter limit", c.got.sealer.limit.Load(), secondSubrange + 1<<50},
+			})
+			if age, want := b.now()-c.got.created, a.now()-c.original.created; age < want {
+				t.Errorf("%s is %v old, want at least %v", name, age, want)
+			}
+			if next := c.got.sealer.next.Load(); next < secondSubrange || next > secondSubrange+maxStartOffset {
+				t.Errorf("%s sends from the counter %x, want at most %x above %x", name, next, maxStartOffset, secondSubrange)
 			}
 		}
-		if s := b.Sessions()[0]; time.Since(s.Handshake) != 6*time.Second {
-			t.Errorf("keys are %v old", time.Since(s.Handshake))
+		if age := time.Since(b.Sessions()[0].Handshake); age != 6*time.Second {
+			t.Errorf("the session's handshake is %v old, want 6s", age)
 		}
 	})
 }
@@ -275,10 +344,14 @@ func TestImportedKeysExpire(t *testing.T) {
 		a, b, p, _ := exporter(t)
 		go b.Run(t.Context())
 		defer b.Close()
-		known := func(e *Engine) int {
+		// A record of the used counters outlives the keys.
+		wantRecords := func(when string, e *Engine, want int) {
+			t.Helper()
 			e.imports.mu.Lock()
 			defer e.imports.mu.Unlock()
-			return len(e.imports.records)
+			if got := len(e.imports.records); got != want {
+				t.Errorf("%s: %d records of counters, want %d", when, got, want)
+			}
 		}
 		time.Sleep(100 * time.Second)
 		if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
@@ -288,25 +361,20 @@ func TestImportedKeysExpire(t *testing.T) {
 		h := b.imports.byDevice[p.Key]
 		b.imports.mu.Unlock()
 		time.Sleep(80*time.Second - time.Millisecond)
-		if len(b.ImportedDevices()) != 1 {
-			t.Error("let go too early")
-		}
+		b.wantImports(t, "just before the keys expire", 1)
 		time.Sleep(2 * time.Millisecond)
 		synctest.Wait()
-		if len(b.ImportedDevices()) != 0 || h.pairs[0].send != (Key{}) {
-			t.Error("held for too long")
-		}
-		if known(b) != 1 || known(a) != 1 {
-			t.Error("forgotten too early")
-		}
+		b.wantImports(t, "after the keys have expired", 0)
+		wantErased(t, "after the keys have expired", h, 0)
+		wantRecords("at the exporter, after the keys have expired", a, 1)
+		wantRecords("at the successor, after the keys have expired", b, 1)
 		time.Sleep(20 * time.Second)
 		synctest.Wait()
 		a.imports.expire(a.now())
-		if known(b) != 0 || known(a) != 0 {
-			t.Error("remembered for too long")
-		}
+		wantRecords("at the exporter, 20 s later", a, 0)
+		wantRecords("at the successor, 20 s later", b, 0)
 		if err := b.TakeOver(p.Key, Route{}); !errors.Is(err, ErrNoSession) {
-			t.Error(err)
+			t.Errorf("TakeOver with expired keys = %v, want %v", err, ErrNoSession)
 		}
 	})
 }
@@ -318,11 +386,10 @@ func TestCloseErasesImports(t *testing.T) {
 	}
 	h := b.imports.byDevice[p.Key]
 	b.Close()
-	if h.pairs[0].send != (Key{}) || h.pairs[0].receive != (Key{}) || len(b.ImportedDevices()) != 0 {
-		t.Error("keys are still there")
-	}
+	b.wantImports(t, "after Close", 0)
+	wantErased(t, "after Close", h, 0)
 	if _, err := b.Import(mustExport(t, a, b, p.Key)); err == nil {
-		t.Error("imported after Close")
+		t.Error("Import after Close = nil, want an error")
 	}
 }
 
@@ -334,14 +401,17 @@ func TestImportsAreBounded(t *testing.T) {
 		h.pairs[0].id = keyID(h.device[:])
 		h.pairs[0].counters = CounterRange{1 << 55, 1}
 		if _, err := v.put(h); (err == nil) != (i < maxImportedSessions) {
-			t.Fatalf("%d: %v", i, err)
+			t.Fatalf("put(session %d) = %v, want room for exactly %d", i, err, maxImportedSessions)
 		}
 	}
 	h := &importedSession{identity: new(clusterIdentity), exportedSession: exportedSession{n: 1, number: 1}, deadline: deadline{at: 5}} // a newer one of the same device
 	h.pairs[0].counters = CounterRange{1 << 55, 1}
 	h.pairs[0].id[15] = 1
-	if _, err := v.put(h); err != nil || len(v.byDevice) != maxImportedSessions {
-		t.Error(err)
+	if _, err := v.put(h); err != nil {
+		t.Errorf("put(a newer export of a known device): %v", err)
+	}
+	if n := len(v.byDevice); n != maxImportedSessions {
+		t.Errorf("%d sessions are stored, want %d", n, maxImportedSessions)
 	}
 }
 
@@ -355,13 +425,15 @@ func TestCollidingIndices(t *testing.T) {
 		kp := p.current.Load()
 		e.indices.remove(kp)
 		e.indices.release(kp.local)
-		kp.foreignIndex, kp.local = true, 0x12345678
+		kp.foreignIndex = true
+		kp.local = 0x12345678
 		if i == 4 {
 			kp.local ^= 1 << 31 // only the slot is the same
 		}
 		far.sealer.remote = kp.local
 		e.indices.put(kp)
-		fars, mine = append(fars, far), append(mine, kp)
+		fars = append(fars, far)
+		mine = append(mine, kp)
 	}
 	packet := make([]byte, 64)
 	message := func(i int) []byte {
@@ -373,35 +445,39 @@ func TestCollidingIndices(t *testing.T) {
 		for i := range fars {
 			m := message(i)
 			replays = append(replays, bytes.Clone(m))
-			if !e.receiveOne(m, deviceAddr) || mine[i].opener.top != uint64(round+1) {
-				t.Errorf("round %d: message %d was not accepted", round, i)
+			if !e.receiveOne(m, deviceAddr) {
+				t.Errorf("round %d: the message of device %d was not accepted", round, i)
+			}
+			if got := mine[i].opener.top; got != uint64(round+1) {
+				t.Errorf("round %d: the keypair of device %d has counted %d messages, want %d", round, i, got, round+1)
 			}
 		}
 	}
 	for i, m := range replays {
 		if e.receiveOne(m, deviceAddr) {
-			t.Errorf("%d was accepted twice", i)
+			t.Errorf("message %d was accepted twice", i)
 		}
 	}
-	if s := e.Stats(); s.Replayed != 15 || s.Forged != 0 || s.BadSource != 0 || s.BadPacket != 0 {
-		t.Errorf("%+v", s)
-	}
+	e.WantCounters(t, "after the replays", Counters{"Replayed": 15, "Forged": 0, "BadSource": 0, "BadPacket": 0})
 	m := message(1)
 	m[20] ^= 1
-	if e.receiveOne(m, deviceAddr) || e.Stats().Forged != 1 {
-		t.Error("forged")
+	if e.receiveOne(m, deviceAddr) {
+		t.Error("a damaged message was accepted")
 	}
-	for n, i := range []int{1, 3, 0, 4, 2} { // in the middle, at the end and the beginning of the chain
+	e.WantCounters(t, "after a damaged message", Counters{"Forged": 1})
+	removals := []int{1, 3, 0, 4, 2} // in the middle, at the end and the beginning of the chain
+	for n, i := range removals {
 		e.indices.remove(mine[i])
 		for j := range fars {
-			gone := slices.Contains([]int{1, 3, 0, 4, 2}[:n+1], j)
+			gone := slices.Contains(removals[:n+1], j)
 			if got := e.receiveOne(message(j), deviceAddr); got == gone {
-				t.Errorf("%d removed, %d: %v", i, j, got)
+				t.Errorf("without the keypairs %v, a message of device %d is accepted: %v, want %v", removals[:n+1], j, got, !gone)
 			}
 		}
 	}
 }
 
+// The minimum counters tell a successor which messages the exporter has received, so that the successor refuses their replays.
 func TestMinCounters(t *testing.T) {
 	a, b, p, far := exporter(t)
 	accept := func(e *Engine, m []byte) bool { return e.receiveOne(m, deviceAddr) }
@@ -414,36 +490,31 @@ func TestMinCounters(t *testing.T) {
 	for range 5 {
 		accept(a, next())
 	}
-	floors := func() (n int) {
+	sendMinCounters := func(when string, want int) {
+		t.Helper()
+		n := 0
 		a.MinCounters(b.Incarnation(), 100, func(chunk []byte) {
 			n += len(chunk) / minCounterSize
 			if err := b.RaiseMinCounters(chunk); err != nil {
 				t.Fatal(err)
 			}
 		})
-		return n
+		if n != want {
+			t.Errorf("%s: MinCounters returns %d counters, want %d", when, n, want)
+		}
 	}
-	if n := floors(); n != 0 {
-		t.Errorf("%d floors of keys that were not exported", n)
-	}
-	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
-		t.Fatal(err)
-	}
-	if n := floors(); n != 0 {
-		t.Errorf("%d floors that were in the export", n)
-	}
+	sendMinCounters("before an export", 0)
+	mustImport(t, b, mustExport(t, a, b, p.Key))
+	sendMinCounters("right after the export", 0)
 	for range 3 {
 		accept(a, next())
 	}
 	late := next() // counter 8: on its way while the minimum counter is sent
 	accept(a, next())
-	a.MinCounters(b.Incarnation()+1, 100, func([]byte) { t.Error("told to another") })
-	if n := floors(); n != 1 {
-		t.Errorf("%d floors", n)
-	}
-	if n := floors(); n != 0 {
-		t.Errorf("%d floors without anything received", n)
-	}
+	a.MinCounters(b.Incarnation()+1, 100, func([]byte) { t.Error("MinCounters returns counters for a gateway without the export") })
+	sendMinCounters("after more messages", 1)
+	sendMinCounters("without a new message", 0)
+
 	if err := b.TakeOver(p.Key, Route{}); err != nil {
 		t.Fatal(err)
 	}
@@ -453,16 +524,18 @@ func TestMinCounters(t *testing.T) {
 		}
 	}
 	if accept(b, late) {
-		t.Error("below the floor")
+		t.Error("a counter below the minimum was accepted")
 	}
-	if s := b.Stats(); s.Replayed != 11 || s.Forged != 0 {
-		t.Errorf("%+v", s)
-	}
+	b.WantCounters(t, "after the replays", Counters{"Replayed": 11, "Forged": 0})
 	first := next()
-	if !accept(b, bytes.Clone(first)) || accept(b, first) {
-		t.Error("the first counter at the floor")
+	if !accept(b, first) {
+		t.Error("the minimum counter was not accepted")
 	}
-	// The old owner's last word comes after the takeover; an older one does not lower it.
+	if accept(b, first) {
+		t.Error("the minimum counter was accepted twice")
+	}
+
+	// The exporter's last minimum, 20, arrives after the takeover. An older minimum does not lower it.
 	chunk := append(bytes.Clone(b.peer(p.Key).current.Load().lastExport.Load().id[:]), 20, 0, 0, 0, 0, 0, 0, 0)
 	if err := b.RaiseMinCounters(chunk); err != nil {
 		t.Fatal(err)
@@ -472,10 +545,11 @@ func TestMinCounters(t *testing.T) {
 	far.sealer.next.Store(18)
 	for counter := uint64(18); counter < 25; counter++ {
 		if got := accept(b, next()); got != (counter >= 20) {
-			t.Errorf("counter %d: %v", counter, got)
+			t.Errorf("with the minimum 20, counter %d is accepted: %v", counter, got)
 		}
 	}
-	// It is remembered when the keys come back.
+
+	// The minimum 30 arrives while the successor has no keys, and applies when the keys come back.
 	b.Drop(p.Key)
 	if err := b.RaiseMinCounters(append(chunk[:16:16], 30, 0, 0, 0, 0, 0, 0, 0)); err != nil {
 		t.Fatal(err)
@@ -487,16 +561,20 @@ func TestMinCounters(t *testing.T) {
 		t.Fatal(err)
 	}
 	far.sealer.next.Store(29)
-	if accept(b, next()) || !accept(b, next()) {
-		t.Error("the floor was forgotten")
+	if accept(b, next()) {
+		t.Error("with the minimum 30, counter 29 was accepted")
 	}
+	if !accept(b, next()) {
+		t.Error("with the minimum 30, counter 30 was not accepted")
+	}
+
 	for _, bad := range [][]byte{chunk[:23], append(chunk, 0), append(chunk[:16:16], bytes.Repeat([]byte{255}, 8)...)} {
 		if err := b.RaiseMinCounters(bad); err == nil {
-			t.Errorf("%x is taken", bad)
+			t.Errorf("RaiseMinCounters(%x) = nil, want an error", bad)
 		}
 	}
 	if err := b.RaiseMinCounters(make([]byte, 24)); err != nil {
-		t.Errorf("floor of an unknown key: %v", err)
+		t.Errorf("RaiseMinCounters for an unknown key: %v", err)
 	}
 }
 
@@ -512,6 +590,20 @@ type sentMessage struct {
 	kind     uint32
 }
 
+// wantSent checks the messages that a captureBind has recorded, and forgets them.
+func wantSent(t *testing.T, when string, sent *[]sentMessage, want ...sentMessage) {
+	t.Helper()
+	if !slices.Equal(*sent, want) {
+		t.Errorf("%s: the gateway sent %+v, want %+v", when, *sent, want)
+	}
+	*sent = nil
+}
+
+// transportTo describes a transport message under the keys that the device knows by the index receiver.
+func transportTo(to netip.AddrPort, receiver uint32) sentMessage {
+	return sentMessage{to: to, receiver: receiver, kind: typeTransport}
+}
+
 func (b captureBind) Send(messages [][]byte, to conn.Endpoint) error {
 	for _, m := range messages {
 		s := sentMessage{to: addrPort(to), kind: messageType(m)}
@@ -523,8 +615,8 @@ func (b captureBind) Send(messages [][]byte, to conn.Endpoint) error {
 	return nil
 }
 
-// takenOver is a session at its successor, b, that was exported with two keypairs: the device knows the older one by
-// index 7.
+// takenOver is a session at its successor, b, that was exported with two keypairs. The device knows the previous keypair
+// by index 7, and the current keypair by index 8.
 func takenOver(t *testing.T) (b *Engine, p *peer, far *keypair, sent *[]sentMessage) {
 	t.Helper()
 	a, b, pa, _ := exporter(t)
@@ -551,21 +643,14 @@ func takenOver(t *testing.T) (b *Engine, p *peer, far *keypair, sent *[]sentMess
 func TestTakeoverIsAnnouncedUnderBothKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, p, far, sent := takenOver(t)
-		want := []sentMessage{{deviceAddr, 7, 4}, {deviceAddr, 8, 4}} // the previous one first
-		if !slices.Equal(*sent, want) {
-			t.Errorf("sent %v", *sent)
-		}
-		*sent = nil
-		b.Keepalive(p.Key) // again, with fresh counters
-		if !slices.Equal(*sent, want) {
-			t.Errorf("sent %v", *sent)
-		}
-		*sent = nil
-		b.receiveOne(sealed(t, far, ""), deviceAddr) // it has followed
+		previous := transportTo(deviceAddr, 7)
+		current := transportTo(deviceAddr, 8)
+		wantSent(t, "after TakeOver", sent, previous, current)
 		b.Keepalive(p.Key)
-		if !slices.Equal(*sent, want[1:]) {
-			t.Errorf("sent %v", *sent)
-		}
+		wantSent(t, "after Keepalive", sent, previous, current)
+		b.receiveOne(sealed(t, far, ""), deviceAddr)
+		b.Keepalive(p.Key)
+		wantSent(t, "after the device has followed", sent, current)
 	})
 }
 
@@ -581,19 +666,18 @@ func TestSendDeadlineDelaysTheAnnouncement(t *testing.T) {
 		sent := new([]sentMessage)
 		b.cfg.Bind = captureBind{b.cfg.Bind, sent}
 		b.SetSendDeadline(time.Time{})
-		if err := b.TakeOver(pa.Key, Route{}); err != nil || len(*sent) != 0 {
-			t.Fatal(err, *sent)
+		if err := b.TakeOver(pa.Key, Route{}); err != nil {
+			t.Fatal(err)
 		}
+		wantSent(t, "while fenced", sent)
 		b.SetSendDeadline(time.Now().Add(time.Hour))
 		time.Sleep(fenceRetry)
 		q, _ := b.schedule.pop(b.now())
 		if q == nil {
-			t.Fatal("not tried again")
+			t.Fatalf("no timer is due after %v", fenceRetry)
 		}
 		b.fireTimers(q, b.now())
-		if !slices.Equal(*sent, []sentMessage{{deviceAddr, 7, 4}}) {
-			t.Errorf("sent %v", *sent)
-		}
+		wantSent(t, "after the fence was lifted", sent, transportTo(deviceAddr, 7))
 	})
 }
 
@@ -616,9 +700,7 @@ func TestLastKeepaliveUnderOldKeys(t *testing.T) {
 		p.mu.Unlock()
 		elsewhere := netip.MustParseAddrPort("203.0.113.77:7")
 		b.receiveOne(sealed(t, far, ""), elsewhere)
-		if !slices.Equal(*sent, []sentMessage{{elsewhere, 8, 4}, {elsewhere, 9, 4}}) {
-			t.Errorf("sent %v", *sent)
-		}
+		wantSent(t, "after the device has confirmed new keys", sent, transportTo(elsewhere, 8), transportTo(elsewhere, 9))
 		if p.timers.renew.Load() != 0 {
 			t.Error("new keys are still asked for")
 		}
@@ -632,21 +714,25 @@ func TestReplayDivertsNothing(t *testing.T) {
 		*sent = nil
 		attacker := netip.MustParseAddrPort("198.51.100.66:666")
 		m := sealed(t, far, "") // the successor does not know the last minimum counter
-		if !b.receiveOne(bytes.Clone(m), attacker) || b.receiveOne(m, attacker) {
-			t.Error("not accepted just once")
+		if !b.receiveOne(m, attacker) {
+			t.Error("the first replay was not accepted")
 		}
-		if p.endpoint.Load().addr != deviceAddr || p.candidate == nil || p.candidate.addr != attacker {
-			t.Errorf("the device is said to be at %v", p.endpoint.Load().addr)
+		if b.receiveOne(m, attacker) {
+			t.Error("the second replay was accepted")
+		}
+		if got := p.endpoint.Load().addr; got != deviceAddr {
+			t.Errorf("the endpoint is %v, want still %v", got, deviceAddr)
+		}
+		if p.candidate == nil || p.candidate.addr != attacker {
+			t.Errorf("the candidate endpoint is %v, want %v", p.candidate, attacker)
 		}
 		if confirmations(b) != 0 {
-			t.Error("the claim is confirmed")
+			t.Error("the replay has confirmed the takeover")
 		}
 		b.Keepalive(p.Key)
-		if !slices.Equal(*sent, []sentMessage{{deviceAddr, 7, 4}, {deviceAddr, 8, 4}}) {
-			t.Errorf("sent %v", *sent)
-		}
-		// The requested handshake goes there and to the known address, and so does its retransmission.
-		*sent = nil
+		wantSent(t, "after Keepalive", sent, transportTo(deviceAddr, 7), transportTo(deviceAddr, 8))
+
+		// The requested handshake goes to the candidate and to the known address, and so does its retransmission.
 		for range 2 {
 			q, ok := b.initiations.take()
 			if !ok {
@@ -664,8 +750,8 @@ func TestReplayDivertsNothing(t *testing.T) {
 				to = append(to, s.to)
 			}
 		}
-		if !slices.Equal(to, []netip.AddrPort{attacker, deviceAddr, attacker, deviceAddr}) {
-			t.Errorf("initiations to %v", to)
+		if want := []netip.AddrPort{attacker, deviceAddr, attacker, deviceAddr}; !slices.Equal(to, want) {
+			t.Errorf("initiations went to %v, want %v", to, want)
 		}
 	})
 }
@@ -689,7 +775,7 @@ func TestRenewalsArePaced(t *testing.T) {
 			}
 		}
 		begin := b.now()
-		asked, most, last := 0, 0, 0
+		var asked, most int // requested handshakes: in all, and at most in one step
 		for range 200 {
 			time.Sleep(100 * time.Millisecond)
 			for q, _ := b.schedule.pop(b.now()); q != nil; q, _ = b.schedule.pop(b.now()) {
@@ -697,16 +783,16 @@ func TestRenewalsArePaced(t *testing.T) {
 			}
 			now := len(b.initiations.queue)
 			if now > 0 && b.now()-begin < MinRenewal {
-				t.Fatal("too early")
+				t.Fatalf("renewals begin after %v, want at least %v", b.now()-begin, MinRenewal)
 			}
-			most, last = max(most, now-last), now
+			most = max(most, now-asked)
 			asked = now
 		}
 		if asked != n {
 			t.Errorf("%d of %d renewed", asked, n)
 		}
 		if most > 2*renewalRate/10 {
-			t.Errorf("%d in 100 ms", most)
+			t.Errorf("%d renewals in 100 ms, want at most %d", most, 2*renewalRate/10)
 		}
 	})
 }
@@ -725,7 +811,7 @@ func FuzzImport(f *testing.F) {
 		}
 		again := s.encode()
 		if !bytes.Equal(m, again) {
-			t.Errorf("%x decodes to %x", m, again)
+			t.Errorf("encode(decode(%x)) = %x, want the same", m, again)
 		}
 		b.imports = newImportedSessions()
 		if k, err := b.Import(m); err == nil {
@@ -741,13 +827,13 @@ func FuzzRaiseMinCounters(f *testing.F) {
 	f.Add(make([]byte, 24))
 	f.Fuzz(func(t *testing.T, m []byte) {
 		if err := b.RaiseMinCounters(m); err == nil && len(m)%minCounterSize != 0 {
-			t.Error("taken")
+			t.Errorf("RaiseMinCounters accepts %d bytes, want only multiples of %d", len(m), minCounterSize)
 		}
 	})
 }
 
-// synthetic is n sessions of a.
-func synthetic(b *testing.B, n int) (a, successor *Engine, keys []Key) {
+// manySessions returns an engine a with n sessions, its successor, and the keys of the devices.
+func manySessions(b *testing.B, n int) (a, successor *Engine, keys []Key) {
 	devices := make(map[Key]Device)
 	lookup := func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
 	a, successor = idle(b), idle(b)
@@ -762,7 +848,7 @@ func synthetic(b *testing.B, n int) (a, successor *Engine, keys []Key) {
 }
 
 func BenchmarkExport(b *testing.B) {
-	a, successor, keys := synthetic(b, 1000)
+	a, successor, keys := manySessions(b, 1000)
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		kp := a.peer(keys[i%1000]).current.Load()
@@ -774,7 +860,7 @@ func BenchmarkExport(b *testing.B) {
 }
 
 func BenchmarkImport(b *testing.B) {
-	a, successor, keys := synthetic(b, 1000)
+	a, successor, keys := manySessions(b, 1000)
 	exports := make([][]byte, 1000)
 	for i, k := range keys {
 		exports[i] = mustExport(b, a, successor, k)
@@ -795,7 +881,7 @@ func BenchmarkImport(b *testing.B) {
 // BenchmarkTakeOver takes over 10,000 sessions and announces each with one message.
 func BenchmarkTakeOver(b *testing.B) {
 	const n = 10000
-	a, successor, keys := synthetic(b, n)
+	a, successor, keys := manySessions(b, n)
 	b.ReportAllocs()
 	for b.Loop() {
 		b.StopTimer()

@@ -9,8 +9,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// promoted is a session at b, whose current keys, which the device has just begun to use, are older than the previous
-// ones, which were taken over. far is the device's end of these.
+// promoted returns a session q at b with two keypairs. The previous keypair was taken over from a, and far is the device's
+// end of it. The device has just confirmed the current keypair, although that is older: it has the given age.
 func promoted(t *testing.T, age time.Duration) (a, b *Engine, q *peer, far *keypair) {
 	t.Helper()
 	a, b, p, far := exporter(t)
@@ -21,8 +21,11 @@ func promoted(t *testing.T, age time.Duration) (a, b *Engine, q *peer, far *keyp
 		t.Fatal(err)
 	}
 	b.confirmKeypair(next, newEndpoint(&vpntest.Endpoint{AddrPort: deviceAddr}))
-	if q.current.Load() != next || q.previous == nil {
-		t.Fatal("not the state that was wanted")
+	if q.current.Load() != next {
+		t.Fatal("the confirmed keypair has not become current")
+	}
+	if q.previous == nil {
+		t.Fatal("the keypair that was taken over is gone")
 	}
 	return a, b, q, far
 }
@@ -34,9 +37,7 @@ func TestExportLeavesYoungerKeysOut(t *testing.T) {
 		c := successorOf(t, new([]Device))
 		c.cfg.Lookup = b.cfg.Lookup
 		mustImport(t, c, mustExport(t, b, c, q.Key))
-		if h := c.imports.take(q.Key); h.n != 1 || h.pairs[0].local != q.current.Load().local {
-			t.Errorf("held: %d keypairs", h.n)
-		}
+		wantOnlyKeypair(t, c.imports.take(q.Key), q.current.Load())
 	})
 }
 
@@ -45,22 +46,38 @@ func TestExportLeavesYoungerKeysOut(t *testing.T) {
 func TestPreviousKeysOutliveTheCurrentOnes(t *testing.T) {
 	a, b, q, far := promoted(t, 100*time.Second)
 	previous := q.previous
-	if b.fireTimers(q, b.now()+RejectAfterTime-50*time.Second); q.current.Load() != previous || q.previous != nil {
+	b.fireTimers(q, b.now()+RejectAfterTime-50*time.Second)
+	if q.current.Load() != previous || q.previous != nil {
 		t.Fatalf("current %p, previous %p, want %p alone", q.current.Load(), q.previous, previous)
 	}
 	if b.Count() != 1 {
-		t.Errorf("%d sessions", b.Count())
+		t.Errorf("Count = %d, want 1", b.Count())
 	}
 	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
 	if !b.receiveOne(m, deviceAddr) {
-		t.Error("a message under them was not accepted")
+		t.Error("a message under the remaining keys was not accepted")
 	}
 	mustImport(t, b, mustExport(t, a, b, q.Key))
 	if err := b.TakeOver(q.Key, Route{}); err != nil {
 		t.Error(err)
 	}
-	if b.fireTimers(q, b.now()+RejectAfterTime); q.current.Load() != nil || b.Count() != 0 {
-		t.Errorf("%d sessions after their end", b.Count())
+	b.fireTimers(q, b.now()+RejectAfterTime)
+	if q.current.Load() != nil {
+		t.Error("the expired keys are still current")
+	}
+	if b.Count() != 0 {
+		t.Errorf("Count = %d after all keys have expired, want 0", b.Count())
+	}
+}
+
+// wantNoHandshake checks that no handshake of Initiate is in progress.
+func wantNoHandshake(t *testing.T, when string, p *peer) {
+	t.Helper()
+	if p.target != nil {
+		t.Errorf("%s: initiations still go to %v", when, p.target.addr)
+	}
+	if p.timers.retransmit.Load() != 0 {
+		t.Errorf("%s: a retransmission is still scheduled", when)
 	}
 }
 
@@ -76,11 +93,9 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 		t.Fatal(err)
 	}
 	if left := time.Duration(q.timers.erase.Load()) - b.now(); left < eraseAfter-time.Minute {
-		t.Errorf("the session ends in %v", left)
+		t.Errorf("the session ends in %v, want about %v", left, eraseAfter)
 	}
-	if q.target != nil || q.timers.retransmit.Load() != 0 {
-		t.Errorf("the device is still called at %v", q.target.addr)
-	}
+	wantNoHandshake(t, "after TakeOver", q)
 	b.renew(q, b.now())
 	if r, ok := b.initiations.take(); !ok || r.peer != q {
 		t.Error("no new keys are asked for")
@@ -94,18 +109,21 @@ func TestPauseEndsInitiate(t *testing.T) {
 	e.Initiate(p.Key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	e.Pause(p.Key)
 	q, ok := e.initiations.take()
-	if _, begun := e.beginInitiation(p, q, Device{Key: p.Key}); !ok || begun || p.timers.retransmit.Load() != 0 {
-		t.Errorf("a takeover that waited: taken %v, begun %v", ok, begun)
+	if !ok {
+		t.Fatal("Initiate has queued no initiation")
 	}
+	if _, begun := e.beginInitiation(p, q, Device{Key: p.Key}); begun {
+		t.Error("an initiation that was queued before Pause begins")
+	}
+	wantNoHandshake(t, "after Pause", p)
+
 	e.Initiate(p.Key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	q, _ = e.initiations.take()
 	if _, begun := e.beginInitiation(p, q, Device{Key: p.Key}); !begun || p.target == nil {
-		t.Fatal("not begun")
+		t.Fatal("Initiate after Pause begins no handshake")
 	}
 	e.Pause(p.Key)
 	e.retrySoon(p)
 	e.Unpause(p.Key)
-	if p.target != nil || p.timers.retransmit.Load() != 0 {
-		t.Error("the handshake continues after Unpause")
-	}
+	wantNoHandshake(t, "after Pause and Unpause", p)
 }

@@ -37,6 +37,20 @@ func mustImport(tb testing.TB, e *Engine, export []byte) {
 	}
 }
 
+// wantOnlyKeypair checks that an import holds kp, and no other keypair.
+func wantOnlyKeypair(t *testing.T, h *importedSession, kp *keypair) {
+	t.Helper()
+	if h == nil {
+		t.Fatal("there is no import")
+	}
+	if h.n != 1 {
+		t.Fatalf("the import has %d keypairs, want 1", h.n)
+	}
+	if got := h.pairs[0].local; got != kp.local {
+		t.Fatalf("the imported keypair has the index %08x, want %08x", got, kp.local)
+	}
+}
+
 // trio is three gateways, the first of which has a confirmed session of p's device.
 func trio(tb testing.TB) (a, b, c *Engine, p *peer) {
 	tb.Helper()
@@ -57,19 +71,15 @@ func TestNewKeysAreImportedWithoutTheOldOnes(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := c.Import(mustExport(t, b, c, p.Key)); !errors.Is(err, errOverlap) {
-			t.Errorf("current keys below what is held: %v", err)
+			t.Errorf("Import of current keys with lower counters = %v, want %v", err, errOverlap)
 		}
 		kp, _ := fresh(t, b, b.peer(p.Key), 0, true)
 		mustImport(t, c, mustExport(t, b, c, p.Key))
 		h := c.imports.take(p.Key)
-		if h == nil || h.n != 1 || h.pairs[0].local != kp.local {
-			t.Fatalf("held: %+v, want the new keys alone", h)
-		}
-		if h.pairs[1].send != (Key{}) || h.pairs[1].receive != (Key{}) {
-			t.Error("the old keys are not erased")
-		}
-		if h.at != h.created[0]+RejectAfterTime {
-			t.Errorf("held until %v, made at %v", h.at, h.created[0])
+		wantOnlyKeypair(t, h, kp)
+		wantErased(t, "after the import", h, 1)
+		if want := h.created[0] + RejectAfterTime; h.at != want {
+			t.Errorf("the import expires at %v, want %v, with the new keys", h.at, want)
 		}
 	})
 }
@@ -86,9 +96,9 @@ func TestExportOfFormerOwnerIsRefused(t *testing.T) {
 		mustImport(t, c, mustExport(t, a, c, p.Key))
 		mustImport(t, c, newer)
 		if _, err := c.Import(mustExport(t, a, c, p.Key)); !errors.Is(err, errReplaced) {
-			t.Errorf("the former owner's export: %v", err)
+			t.Errorf("Import of the older keys = %v, want %v", err, errReplaced)
 		}
-		old.created += 2*MaxTransit - MaxTransit/2 // what transit can make of keys made later
+		old.created += 2*MaxTransit - MaxTransit/2 // now the time in transit can explain the difference in age
 		mustImport(t, c, mustExport(t, a, c, p.Key))
 	})
 }
@@ -100,14 +110,17 @@ func TestConfirmationIsReportedBeforeFinalExport(t *testing.T) {
 		p.mu.Lock()
 		a.markConfirmed(p, p.endpoint.Load())
 		p.mu.Unlock()
-		if _, err := a.Export(p.Key, b.Incarnation(), true); !errors.Is(err, ErrBusy) || p.paused.Load() {
-			t.Fatalf("before it is told: %v", err)
+		if _, err := a.Export(p.Key, b.Incarnation(), true); !errors.Is(err, ErrBusy) {
+			t.Fatalf("final Export before the event is delivered = %v, want %v", err, ErrBusy)
+		}
+		if p.paused.Load() {
+			t.Fatal("the refused export has paused the session")
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		go a.notify(ctx)
 		synctest.Wait()
 		if _, err := a.Export(p.Key, b.Incarnation(), true); err != nil {
-			t.Errorf("afterwards: %v", err)
+			t.Errorf("final Export after the event was delivered: %v", err)
 		}
 		cancel()
 	})

@@ -17,17 +17,26 @@ func TestStockClientIsAnswered(t *testing.T) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
-		confirmed := g.happened(vpn.Confirmed)
-		if len(confirmed) != 1 || confirmed[0].Device != c.key || confirmed[0].Endpoint != c.addr || confirmed[0].Initiator || confirmed[0].Received == (vpn.Timestamp{}) {
-			t.Fatalf("confirmed: %+v", confirmed)
+		event := g.wantEvents(t, vpn.Confirmed, 1)[0]
+		vpn.WantFields(t, "the Confirmed event", []vpn.Field{
+			{"Device", event.Device, c.key},
+			{"Endpoint", event.Endpoint, c.addr},
+			{"Initiator", event.Initiator, false},
+			{"has a Received timestamp", event.Received != vpn.Timestamp{}, true},
+		})
+		s := g.mustSession(t, c)
+		device := c.Peer(t)
+		vpn.WantFields(t, "the session", []vpn.Field{
+			{"Confirmed", s.Confirmed, true},
+			{"Endpoint", s.Endpoint, c.addr},
+			{"Initiator", s.Initiator, false},
+			{"RxBytes", s.RxBytes, device.TxBytes},
+			{"TxBytes", s.TxBytes, device.RxBytes},
+		})
+		if age := time.Since(s.Handshake); age > 10*time.Millisecond {
+			t.Errorf("the handshake is %v old, want at most 10ms", age)
 		}
-		s, ok := g.session(c.key)
-		if !ok || !s.Confirmed || s.Endpoint != c.addr || s.Initiator || time.Since(s.Handshake) > 10*time.Millisecond || g.Count() != 1 {
-			t.Errorf("session: %+v, %v", s, ok)
-		}
-		if state := c.Peer(t); s.RxBytes != state.TxBytes || s.TxBytes != state.RxBytes {
-			t.Errorf("gateway counts %d/%d bytes, device %d/%d", s.RxBytes, s.TxBytes, state.TxBytes, state.RxBytes)
-		}
+		g.wantConfirmed(t, "after a ping", 1)
 		g.nothingRefused(t)
 	})
 }
@@ -37,12 +46,16 @@ func TestGatewayInitiates(t *testing.T) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, netip.AddrPort{})
 		g.takeover(c)
-		if confirmed := g.happened(vpn.Confirmed); len(confirmed) != 1 || !confirmed[0].Initiator || confirmed[0].Sent == (vpn.Timestamp{}) {
-			t.Fatalf("confirmed: %+v", confirmed)
-		}
-		if sent := g.happened(vpn.Initiating); len(sent) != 1 || sent[0].Sent != g.happened(vpn.Confirmed)[0].Sent || sent[0].Endpoint != c.addr {
-			t.Errorf("sent: %+v", sent)
-		}
+		confirmed := g.wantEvents(t, vpn.Confirmed, 1)[0]
+		vpn.WantFields(t, "the Confirmed event", []vpn.Field{
+			{"Initiator", confirmed.Initiator, true},
+			{"has a Sent timestamp", confirmed.Sent != vpn.Timestamp{}, true},
+		})
+		initiating := g.wantEvents(t, vpn.Initiating, 1)[0]
+		vpn.WantFields(t, "the Initiating event", []vpn.Field{
+			{"Sent", initiating.Sent, confirmed.Sent},
+			{"Endpoint", initiating.Endpoint, c.addr},
+		})
 		if !g.reach(c, time.Second) {
 			t.Error("the device does not answer")
 		}
@@ -66,19 +79,16 @@ func TestHalfAnHourLosesNothing(t *testing.T) {
 				t.Errorf("%d pings lost", lost)
 			}
 			if n := len(g.happened(vpn.Confirmed)); n < 14 || n > 16 {
-				t.Errorf("%d handshakes in 30 minutes", n)
+				t.Errorf("%d handshakes in 30 minutes, want 14 to 16", n)
 			}
-			if gone := g.happened(vpn.Ended); len(gone) != 0 {
-				t.Errorf("gone: %+v", gone)
-			}
+			g.wantEvents(t, vpn.Ended, 0)
 			g.nothingRefused(t)
 		})
 	}
 }
 
+// One side sends, and the other side answers only with keepalives. The side that began the session renews it.
 func TestOneWayTrafficLosesNothing(t *testing.T) {
-	// The network sends and the device only answers with keepalives, and the other way round; whichever side started the
-	// session renews it.
 	for _, initiator := range []bool{false, true} {
 		for _, down := range []bool{false, true} {
 			bubble(t, func(t *testing.T, w *world) {
@@ -106,7 +116,7 @@ func TestOneWayTrafficLosesNothing(t *testing.T) {
 					came = c.Received() - before
 				}
 				if came != n {
-					t.Errorf("initiator %v, down %v: %d of %d came", initiator, down, came, n)
+					t.Errorf("the gateway initiates: %v, download: %v: %d of %d packets arrived", initiator, down, came, n)
 				}
 				g.nothingRefused(t)
 			})
@@ -132,9 +142,8 @@ func TestPersistentKeepaliveKeepsTheSession(t *testing.T) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Keepalive = 25 })
 		time.Sleep(time.Hour)
-		if g.Count() != 1 || len(g.happened(vpn.Ended)) != 0 {
-			t.Errorf("count %d, gone %v", g.Count(), g.happened(vpn.Ended))
-		}
+		g.wantConfirmed(t, "after an hour", 1)
+		g.wantEvents(t, vpn.Ended, 0)
 		if !g.reach(c, time.Second) {
 			t.Error("the device does not answer")
 		}
@@ -148,26 +157,27 @@ func TestIdleSessionEndsWithItsKeys(t *testing.T) {
 		c := w.client(1, g.addr)
 		c.ping(t)
 		time.Sleep(vpn.RejectAfterTime - time.Second)
-		if s, _ := g.session(c.key); !s.Confirmed || g.Count() != 1 {
-			t.Errorf("before the keys expire: %+v, %d", s, g.Count())
+		g.wantConfirmed(t, "before the keys expire", 1)
+		if !g.mustSession(t, c).Confirmed {
+			t.Error("the session is not confirmed before its keys expire")
 		}
 		time.Sleep(2 * time.Second)
-		if s, ok := g.session(c.key); !ok || s.Confirmed || g.Count() != 0 {
-			t.Errorf("after the keys have expired: %+v, %v, %d", s, ok, g.Count())
+		g.wantConfirmed(t, "after the keys have expired", 0)
+		if g.mustSession(t, c).Confirmed {
+			t.Error("the session is still confirmed after its keys have expired")
 		}
 		time.Sleep(2*vpn.RejectAfterTime - 2*time.Second)
 		if _, ok := g.session(c.key); !ok {
 			t.Error("the address was forgotten too early")
 		}
 		time.Sleep(2 * time.Second)
-		if gone := g.happened(vpn.Ended); len(gone) != 1 || gone[0].Dropped || len(g.Sessions()) != 0 {
-			t.Errorf("gone: %+v", gone)
+		if g.wantEvents(t, vpn.Ended, 1)[0].Dropped {
+			t.Error("the Ended event says that the session was dropped, but the session has expired")
 		}
+		g.wantNoSession(t, "after three lifetimes of keys")
 		g.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 1, 1, nil))
 		time.Sleep(time.Second)
-		if n := g.Stats().NoSession; n != 1 {
-			t.Errorf("%d packets without session", n)
-		}
+		g.WantCounters(t, "after a packet for the device", vpn.Counters{"NoSession": 1})
 	})
 }
 
@@ -180,9 +190,7 @@ func TestExpiredSessionIsRenewedForDataFromTheNetwork(t *testing.T) {
 		if !g.reach(c, time.Second) {
 			t.Fatal("the device does not answer")
 		}
-		if n := len(g.happened(vpn.Initiating)); n != 1 {
-			t.Errorf("%d initiations", n)
-		}
+		g.wantEvents(t, vpn.Initiating, 1)
 		g.nothingRefused(t)
 	})
 }
@@ -195,13 +203,14 @@ func TestRoaming(t *testing.T) {
 		to := netip.MustParseAddrPort("203.0.113.9:1234")
 		c.bind.Move(to)
 		c.ping(t)
-		roamed := g.happened(vpn.Roamed)
-		if len(roamed) != 1 || roamed[0].Endpoint != to || len(g.happened(vpn.Confirmed)) != 1 {
-			t.Errorf("roamed: %+v", roamed)
+		g.wantEvents(t, vpn.Confirmed, 1)
+		if got := g.wantEvents(t, vpn.Roamed, 1)[0].Endpoint; got != to {
+			t.Errorf("the Roamed event has the endpoint %v, want %v", got, to)
 		}
-		if s, _ := g.session(c.key); s.Endpoint != to {
-			t.Errorf("session: %+v", s)
+		if got := g.mustSession(t, c).Endpoint; got != to {
+			t.Errorf("the session has the endpoint %v, want %v", got, to)
 		}
+
 		// The gateway roams too: the device follows its address.
 		from := netip.MustParseAddrPort("192.0.2.77:51820")
 		g.bind.Move(from)
@@ -209,9 +218,7 @@ func TestRoaming(t *testing.T) {
 			t.Error("the device does not answer")
 		}
 		c.ping(t)
-		if s := c.Peer(t); s.Endpoint != from {
-			t.Errorf("device sends to %v", s.Endpoint)
-		}
+		c.wantEndpoint(t, from)
 	})
 }
 
@@ -219,24 +226,29 @@ func TestPresharedKey(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		psk, _ := vpntest.NewKey()
-		c := w.client(1, g.addr, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey, d.PresharedKey = psk, psk })
-		c.ping(t)
-		i := w.client(2, netip.AddrPort{}, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey, d.PresharedKey = psk, psk })
-		g.Initiate(i.key, vpn.Route{Addr: i.addr})
-		i.ping(t)
-		wrong := w.client(3, g.addr, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey = psk })
-		if wrong.Ping(inner4, 20*time.Second) {
-			t.Error("answered with the wrong preshared key")
+		atDevice := func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.PresharedKey = psk }
+		atGateway := func(_ *vpntest.ClientConfig, d *vpn.Device) { d.PresharedKey = psk }
+
+		initiator := w.client(1, g.addr, atDevice, atGateway)
+		initiator.ping(t)
+		responder := w.client(2, netip.AddrPort{}, atDevice, atGateway)
+		g.Initiate(responder.key, vpn.Route{Addr: responder.addr})
+		responder.ping(t)
+
+		if w.client(3, g.addr, atDevice).Ping(inner4, 20*time.Second) {
+			t.Error("a device with the wrong preshared key was answered")
 		}
-		reverse := w.client(4, netip.AddrPort{}, func(cfg *vpntest.ClientConfig, d *vpn.Device) { d.PresharedKey = psk })
-		g.Initiate(reverse.key, vpn.Route{Addr: reverse.addr})
+		keyless := w.client(4, netip.AddrPort{}, atGateway)
+		g.Initiate(keyless.key, vpn.Route{Addr: keyless.addr})
 		time.Sleep(20 * time.Second)
-		if s, _ := g.session(reverse.key); s.Confirmed || g.Stats().BadHandshake == 0 {
-			t.Errorf("session: %+v", s)
+		if s, _ := g.session(keyless.key); s.Confirmed {
+			t.Error("a device without its preshared key has a confirmed session")
 		}
-		if _, ok := g.session(c.key); !ok || g.Count() != 2 {
-			t.Errorf("%d confirmed", g.Count())
+		if g.Stats().BadHandshake == 0 {
+			t.Error("Stats.BadHandshake = 0, want the responses of the device without its preshared key")
 		}
+		g.mustSession(t, initiator)
+		g.wantConfirmed(t, "at the end", 2)
 	})
 }
 
@@ -259,11 +271,11 @@ func TestUnreliableInternet(t *testing.T) {
 		w.net.SetFaults(vpntest.Faults{Loss: 0.1, Duplicate: 0.2, Reorder: 0.3, Latency: 10 * time.Millisecond, Jitter: 300 * time.Millisecond})
 		lost := c.pings(600)
 		if lost == 0 || lost > 250 {
-			t.Errorf("%d of 600 pings lost", lost)
+			t.Errorf("%d of 600 pings lost, want 1 to 250", lost)
 		}
-		s := g.Stats()
-		if s.Replayed == 0 || s.Forged != 0 || s.BadPacket != 0 {
-			t.Errorf("%+v", s)
+		g.WantCounters(t, "after the faults", vpn.Counters{"Forged": 0, "BadPacket": 0})
+		if g.Stats().Replayed == 0 {
+			t.Error("Stats.Replayed = 0, want the duplicates")
 		}
 		w.net.SetFaults(vpntest.Faults{Latency: 10 * time.Millisecond})
 		time.Sleep(30 * time.Second)
@@ -293,8 +305,9 @@ func TestManyClients(t *testing.T) {
 				t.Errorf("%d pings lost", l)
 			}
 		}
-		if g.Count() != n || len(g.Sessions()) != n {
-			t.Errorf("%d confirmed, %d sessions", g.Count(), len(g.Sessions()))
+		g.wantConfirmed(t, "after the pings", n)
+		if got := len(g.Sessions()); got != n {
+			t.Errorf("Sessions returns %d sessions, want %d", got, n)
 		}
 	})
 }

@@ -47,9 +47,11 @@ func newLimitedLink(t *testing.T, upload bool) *limitedLink {
 			l.arrive(plain)
 		}
 	}}
-	src, dst, device := "192.168.0.1", heavyAddr.String(), Device{DownloadLimit: testLimit}
+	src, dst := "192.168.0.1", heavyAddr.String()
+	device := Device{DownloadLimit: testLimit}
 	if upload {
-		src, dst, device = dst, src, Device{UploadLimit: testLimit}
+		src, dst = dst, src
+		device = Device{UploadLimit: testLimit}
 	}
 	device.Addresses = []netip.Prefix{netip.PrefixFrom(heavyAddr, 32)}
 	p.setDevice(device)
@@ -100,7 +102,9 @@ func TestSpeedLimitHoldsAndSparesSmallFlows(t *testing.T) {
 		const ping, seconds = 100, 2
 		ports := []uint16{ping}
 		bucket := func(port uint16) [2]uint16 {
-			return [2]uint16{l.engine.shapers.bucketOf(udpPacket("10.0.0.9", "192.168.0.1", byte(port), 7, 0)), l.engine.shapers.bucketOf(udpPacket("192.168.0.1", "10.0.0.9", byte(port), 7, 0))}
+			up := udpPacket("10.0.0.9", "192.168.0.1", byte(port), 7, 0)
+			down := udpPacket("192.168.0.1", "10.0.0.9", byte(port), 7, 0)
+			return [2]uint16{l.engine.shapers.bucketOf(up), l.engine.shapers.bucketOf(down)}
 		}
 		for port := uint16(1); len(ports) < 5; port++ { // four bulk flows, of which none shares the queue of the ping
 			if bucket(port)[0] != bucket(ping)[0] && bucket(port)[1] != bucket(ping)[1] {
@@ -108,18 +112,25 @@ func TestSpeedLimitHoldsAndSparesSmallFlows(t *testing.T) {
 			}
 		}
 		for i := range seconds * 500 {
-			if l.send(ports[1+i%4], 1420); i%50 == 49 {
+			l.send(ports[1+i%4], 1420)
+			if i%50 == 49 {
 				l.send(ping, 84)
 			}
 			l.sleep(2 * time.Millisecond)
 		}
 		_, bytes := l.arrived()
-		if share := float64(bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 || l.engine.Stats().Limited == 0 {
-			t.Errorf("%.3f of the limit has passed, and %d packets were dropped", share, l.engine.Stats().Limited)
+		if share := float64(bytes) * 8 / seconds / testLimit; share < 0.99 || share > 1.02 {
+			t.Errorf("%.3f of the limit has passed, want 0.99 to 1.02", share)
+		}
+		if l.engine.Stats().Limited == 0 {
+			t.Error("Stats.Limited = 0, want the packets above the limit")
 		}
 		l.sleep(time.Second)
-		if d := l.delays[ping]; len(d) != seconds*10 || slices.Max(d) > 15*time.Millisecond {
-			t.Errorf("delays of the pings: %v", d)
+		if n := len(l.delays[ping]); n != seconds*10 {
+			t.Fatalf("%d pings arrived, want %d", n, seconds*10)
+		}
+		if d := slices.Max(l.delays[ping]); d > 15*time.Millisecond {
+			t.Errorf("a ping waited %v, want at most 15ms", d)
 		}
 		if n := l.engine.shapers.bytes.Load(); n != 0 {
 			t.Errorf("%d bytes still count as waiting", n)
@@ -133,8 +144,15 @@ func TestSpeedLimitKeepsTheOrderOfAFlow(t *testing.T) {
 			l.send(1, 100+i%7*200)
 			l.sleep(time.Duration(i%10/9*50+i%2) * time.Millisecond)
 		}
-		if l.sleep(time.Second); len(l.order) != 300 || !slices.IsSorted(l.order) || slices.Max(l.delays[1]) == 0 {
-			t.Errorf("packets %v", l.order)
+		l.sleep(time.Second)
+		if len(l.order) != 300 {
+			t.Fatalf("%d of 300 packets arrived", len(l.order))
+		}
+		if !slices.IsSorted(l.order) {
+			t.Errorf("the packets arrived in the order %v", l.order)
+		}
+		if slices.Max(l.delays[1]) == 0 {
+			t.Error("no packet waited, so the test shows nothing")
 		}
 	})
 }
@@ -146,7 +164,8 @@ func TestRemovedSpeedLimitReleasesItsPackets(t *testing.T) {
 		}
 		l.peer.setLimit(&l.peer.upload, 0)
 		l.peer.setLimit(&l.peer.download, 0)
-		if l.sleep(10 * time.Millisecond); len(l.order) != 16 {
+		l.sleep(10 * time.Millisecond)
+		if len(l.order) != 16 {
 			t.Errorf("%d of 16 packets have passed", len(l.order))
 		}
 	})
@@ -155,7 +174,8 @@ func TestRemovedSpeedLimitReleasesItsPackets(t *testing.T) {
 func TestFragmentsShareAQueue(t *testing.T) {
 	all := shapers{seed: maphash.MakeSeed()}
 	for port := range byte(4) {
-		first, later := udpPacket("10.0.0.9", "192.168.0.1", port, 7, 64), udpPacket("10.0.0.9", "192.168.0.1", port, 7, 64)
+		first := udpPacket("10.0.0.9", "192.168.0.1", port, 7, 64)
+		later := slices.Clone(first)
 		be.PutUint16(first[6:], 1<<13) // more fragments
 		be.PutUint16(later[6:], 9)     // at 72 bytes
 		if all.bucketOf(first) != all.bucketOf(later) {
@@ -170,9 +190,16 @@ func TestWaitingPacketsEndWithTheSession(t *testing.T) {
 			l.send(1, 1420)
 		}
 		passed, _ := l.arrived()
+		if passed == 12 {
+			t.Fatal("no packet waits, so the test shows nothing")
+		}
 		l.engine.endSession(l.peer, true)
-		if l.sleep(time.Second); passed == 12 || len(l.order) != passed || l.engine.shapers.bytes.Load() != 0 {
-			t.Errorf("%d packets before the end, %d after it; %d bytes wait", passed, len(l.order), l.engine.shapers.bytes.Load())
+		l.sleep(time.Second)
+		if n := len(l.order) - passed; n != 0 {
+			t.Errorf("%d packets arrived after the end of the session, want none", n)
+		}
+		if n := l.engine.shapers.bytes.Load(); n != 0 {
+			t.Errorf("%d bytes still count as waiting", n)
 		}
 	})
 }
@@ -183,13 +210,16 @@ func TestShapersShareBoundedMemory(t *testing.T) {
 		for range 12 {
 			l.send(1, 1420)
 		}
-		passed, _ := l.arrived()
-		if n := l.engine.shapers.bytes.Load(); n != maxShapedBytes || passed == 0 {
-			t.Errorf("%d bytes above the bound; %d packets have passed", n-maxShapedBytes, passed)
+		if passed, _ := l.arrived(); passed == 0 {
+			t.Error("no packet of the burst has passed")
+		}
+		if n := l.engine.shapers.bytes.Load(); n != maxShapedBytes {
+			t.Errorf("%d bytes wait, want the bound of %d", n, maxShapedBytes)
 		}
 		l.sleep(time.Second)
 		before := len(l.order)
-		if l.send(1, 1420); len(l.order) != before+1 {
+		l.send(1, 1420)
+		if len(l.order) != before+1 {
 			t.Error("a packet within the limit has not passed")
 		}
 	})
@@ -205,8 +235,11 @@ func BenchmarkSpeedLimit(b *testing.B) {
 			discardEdges(e)
 			p.setLimit(&p.upload, limit)
 			p.setLimit(&p.download, limit)
-			up, down := udpPacket("10.0.0.9", "192.168.0.1", 1, 7, 36), udpPacket("192.168.0.1", "10.0.0.9", 7, 1, 36)
-			r, t, from := &receiver{engine: e}, &transmitter{engine: e}, p.endpoint.Load().Endpoint
+			up := udpPacket("10.0.0.9", "192.168.0.1", 1, 7, 36)
+			down := udpPacket("192.168.0.1", "10.0.0.9", 7, 1, 36)
+			r := &receiver{engine: e}
+			t := &transmitter{engine: e}
+			from := p.endpoint.Load().Endpoint
 			buffers, sizes := [][]byte{withRoom(up)}, []int{0}
 			b.ReportAllocs()
 			for b.Loop() {
@@ -217,9 +250,7 @@ func BenchmarkSpeedLimit(b *testing.B) {
 				sizes[0] = copy(buffers[0][headerSize:], down)
 				t.sendBatch(buffers, sizes, now)
 			}
-			if s := e.Stats(); s.RxPackets != uint64(b.N) || s.TxPackets != uint64(b.N) {
-				b.Errorf("not all packets have passed: %+v", s)
-			}
+			e.WantCounters(b, "at the end", Counters{"RxPackets": uint64(b.N), "TxPackets": uint64(b.N)})
 		})
 	}
 }

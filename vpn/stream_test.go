@@ -26,7 +26,9 @@ func (w *world) streamFrom(g *gateway, source string, at, device netip.AddrPort)
 	}
 	context.AfterFunc(w.t.Context(), func() { _ = bind.Close() })
 	go func() {
-		buffers, sizes, from := [][]byte{make([]byte, 2048)}, []int{0}, []conn.Endpoint{nil}
+		buffers := [][]byte{make([]byte, 2048)}
+		sizes := []int{0}
+		from := []conn.Endpoint{nil}
 		for {
 			if _, err := receive[0](buffers, sizes, from); err != nil {
 				return
@@ -52,16 +54,25 @@ func TestStreamCarriesASession(t *testing.T) {
 			s := w.streamFrom(g, source, streamAt, streamDevice)
 			sameSource := g.OpenStream(netip.MustParseAddrPort(source), func([][]byte) { t.Error("sent to another connection") })
 			if s.InUse() {
-				t.Error("in use without a session")
+				t.Error("InUse = true before a session, want false")
 			}
 			c := w.client(1, streamAt)
 			c.ping(t)
-			session, _ := g.session(c.key)
-			if got := vpn.AddrText(session.Endpoint); got != want || !s.InUse() || sameSource.InUse() {
-				t.Errorf("at %s, want %s; in use: %v, the other connection: %v", got, want, s.InUse(), sameSource.InUse())
+			if got := vpn.AddrText(g.mustSession(t, c).Endpoint); got != want {
+				t.Errorf("the endpoint is %s, want %s", got, want)
 			}
-			if s.Close(); g.reach(c, time.Second) || w.dataFrom(g.addr.Addr()) > 0 {
-				t.Error("a packet has left by a closed stream, or by UDP")
+			if !s.InUse() {
+				t.Error("InUse = false for the session's stream")
+			}
+			if sameSource.InUse() {
+				t.Error("InUse = true for another stream from the same source")
+			}
+			s.Close()
+			if g.reach(c, time.Second) {
+				t.Error("a packet has left by the closed stream")
+			}
+			if n := w.dataFrom(g.addr.Addr()); n > 0 {
+				t.Errorf("%d messages have left by UDP, want none", n)
 			}
 			g.nothingRefused(t)
 		})
@@ -78,11 +89,9 @@ func TestStreamOpensNoBackupPeer(t *testing.T) {
 			c := w.client(i+1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { c.Spares = []vpntest.Spare{{Key: public, Endpoint: at}} })
 			time.Sleep(6 * time.Second)
 			if _, open := g.BackupPeer(c.key); open != (at == g.addr) {
-				t.Errorf("through %v: open: %v", at, open)
+				t.Errorf("a backup peer that dials %v is open: %v, want only the one that dials %v", at, open, g.addr)
 			}
 		}
-		if s := g.Stats(); s.BackupPeerResponses != 1 {
-			t.Errorf("%d responses to backup peers", s.BackupPeerResponses)
-		}
+		g.WantCounters(t, "after one backup peer by a stream and one by UDP", vpn.Counters{"BackupPeerResponses": 1})
 	})
 }

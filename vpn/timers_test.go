@@ -19,7 +19,8 @@ type sentAt struct {
 }
 
 func (w *world) record(host netip.Addr) *sentAt {
-	begin, r := time.Now(), new(sentAt)
+	begin := time.Now()
+	r := new(sentAt)
 	w.net.Tap(func(d vpntest.Datagram) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -34,8 +35,8 @@ func (w *world) record(host netip.Addr) *sentAt {
 	return r
 }
 
-// kept are the keepalives so far.
-func (r *sentAt) kept() []time.Duration {
+// keepaliveTimes returns the times of the keepalives so far.
+func (r *sentAt) keepaliveTimes() []time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.keepalives)
@@ -65,8 +66,9 @@ func TestPersistentKeepalive(t *testing.T) {
 		} {
 			sent := w.record(g.addr.Addr())
 			step.do()
-			if time.Sleep(9 * time.Second); len(sent.kept()) != step.want {
-				t.Errorf("%s: keepalives at %v, want %d", step.name, sent.kept(), step.want)
+			time.Sleep(9 * time.Second)
+			if len(sent.keepaliveTimes()) != step.want {
+				t.Errorf("%s: keepalives at %v, want %d", step.name, sent.keepaliveTimes(), step.want)
 			}
 		}
 	})
@@ -76,9 +78,8 @@ func TestPersistentKeepaliveMakesKeys(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) { d.Keepalive = 200 * time.Second }).ping(t)
-		if time.Sleep(time.Hour); len(g.happened(vpn.Ended)) != 0 {
-			t.Error("the session has ended")
-		}
+		time.Sleep(time.Hour)
+		g.wantEvents(t, vpn.Ended, 0)
 	})
 }
 
@@ -93,30 +94,34 @@ func TestPassiveKeepalive(t *testing.T) {
 
 		c.TUN.Inject(up) // data that nobody answers
 		time.Sleep(vpn.KeepaliveTimeout - 1)
-		if len(sent.kept()) != 0 {
-			t.Error("keepalive too early")
+		if len(sent.keepaliveTimes()) != 0 {
+			t.Errorf("a keepalive was sent before %v", vpn.KeepaliveTimeout)
 		}
 		time.Sleep(time.Minute)
-		if k := sent.kept(); len(k) != 1 || k[0] != vpn.KeepaliveTimeout+time.Millisecond {
-			t.Errorf("keepalives at %v", k)
+		want := []time.Duration{vpn.KeepaliveTimeout + time.Millisecond} // the data took 1 ms
+		if got := sent.keepaliveTimes(); !slices.Equal(got, want) {
+			t.Errorf("after one packet: keepalives at %v, want %v", got, want)
 		}
 
-		sent = w.record(g.addr.Addr()) // data while a keepalive is due asks for another one
+		sent = w.record(g.addr.Addr()) // data while a keepalive is due asks for a second keepalive
 		c.TUN.Inject(up)
 		time.Sleep(time.Second)
 		c.TUN.Inject(up)
 		time.Sleep(time.Minute)
-		if k := sent.kept(); len(k) != 2 || k[1]-k[0] != vpn.KeepaliveTimeout {
-			t.Errorf("keepalives at %v", k)
+		if k := sent.keepaliveTimes(); len(k) != 2 || k[1]-k[0] != vpn.KeepaliveTimeout {
+			t.Errorf("after two packets: keepalives at %v, want two that are %v apart", k, vpn.KeepaliveTimeout)
 		}
 
-		sent = w.record(g.addr.Addr()) // an answer is as good
+		sent = w.record(g.addr.Addr()) // an answer replaces the keepalive
 		c.TUN.Inject(up)
 		time.Sleep(5 * time.Second)
 		g.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 10)))
 		time.Sleep(time.Minute)
-		if k := sent.kept(); len(k) != 0 || sent.count() != 1 {
-			t.Errorf("keepalives at %v", k)
+		if n := sent.count(); n != 1 {
+			t.Errorf("%d packets were sent, want the answer", n)
+		}
+		if k := sent.keepaliveTimes(); len(k) != 0 {
+			t.Errorf("after an answer: keepalives at %v, want none", k)
 		}
 	})
 }
@@ -127,7 +132,7 @@ func TestKeepalivesAreNotAnswered(t *testing.T) {
 		w.client(1, g.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Keepalive = 25 })
 		time.Sleep(time.Hour)
 		if n := w.dataFrom(g.addr.Addr()); n != 0 {
-			t.Errorf("%d messages", n)
+			t.Errorf("the gateway sent %d transport messages, want none", n)
 		}
 	})
 }
@@ -142,18 +147,15 @@ func TestHandshakeAfterFifteenSecondsWithoutAnswer(t *testing.T) {
 		begin := time.Now()
 		g.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 10)))
 		time.Sleep(2 * time.Minute)
-		sent := g.happened(vpn.Initiating)
-		if len(sent) != 19 {
-			t.Fatalf("%d initiations", len(sent))
-		}
+		sent := g.wantEvents(t, vpn.Initiating, 19) // the first, and its retransmissions during RekeyAttemptTime
 		if d := sent[0].At.Sub(begin); d < 15*time.Second || d > 15*time.Second+334*time.Millisecond {
-			t.Errorf("first initiation after %v", d)
+			t.Errorf("the first initiation came after %v, want 15s and at most 334ms of jitter", d)
 		}
 	})
 }
 
+// As in the kernel, new data restarts the count of retransmissions, until the session ends.
 func TestDataKeepsHandshakesGoing(t *testing.T) {
-	// As in the kernel, new data restarts the count of retransmissions, until the session ends.
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
@@ -165,15 +167,17 @@ func TestDataKeepsHandshakesGoing(t *testing.T) {
 		}
 		sent := g.happened(vpn.Initiating)
 		if len(sent) < 90 || len(sent) > 108 {
-			t.Errorf("%d initiations", len(sent))
+			t.Errorf("%d initiations in ten minutes, want 90 to 108", len(sent))
 		}
 		for i := 1; i < len(sent); i++ {
 			if d := sent[i].At.Sub(sent[i-1].At); d < vpn.RekeyTimeout {
-				t.Errorf("initiations %v apart", d)
+				t.Errorf("two initiations are %v apart, want at least %v", d, vpn.RekeyTimeout)
 			}
 		}
-		if gone := g.happened(vpn.Ended); len(gone) != 1 || len(g.Sessions()) != 0 || g.Stats().NoSession == 0 {
-			t.Errorf("gone: %+v", gone)
+		g.wantEvents(t, vpn.Ended, 1)
+		g.wantNoSession(t, "after ten minutes")
+		if g.Stats().NoSession == 0 {
+			t.Error("Stats.NoSession = 0, want the packets after the end of the session")
 		}
 	})
 }
@@ -191,11 +195,9 @@ func TestPacketsWaitForKeys(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if n := c.Received() - before; n != 16 {
-			t.Errorf("%d packets came", n)
+			t.Errorf("%d packets arrived, want the 16 that fit the queue", n)
 		}
-		if s := g.Stats(); s.Overflow != 14 || s.InitiationsSent != 1 {
-			t.Errorf("%+v", s)
-		}
+		g.WantCounters(t, "after 30 packets", vpn.Counters{"Overflow": 14, "InitiationsSent": 1})
 	})
 }
 
@@ -214,17 +216,14 @@ func TestRekeyAsInitiator(t *testing.T) {
 					c.TUN.Inject(vpntest.Packet(c.ip4, inner4, 17, make([]byte, 10)))
 				}
 			}
-			want := 165 * time.Second // only heard: renewed in the last minute, so that nothing is lost
+			want := 165 * time.Second // a side that only receives renews just before the keys expire
 			if down {
 				want = vpn.RekeyAfterTime
 			}
-			sent := g.happened(vpn.Initiating)
-			if len(sent) != 2 {
-				t.Fatalf("down %v: %d initiations", down, len(sent))
-			}
-			// A keepalive of ours every ten seconds is sending, too.
+			sent := g.wantEvents(t, vpn.Initiating, 2)
+			// The gateway's passive keepalives count as sending, so the rekey may come earlier.
 			if d := sent[1].At.Sub(begin); d < vpn.RekeyAfterTime || d > want+2*time.Second {
-				t.Errorf("down %v: renewed after %v", down, d)
+				t.Errorf("download: %v: the rekey came after %v, want %v to %v", down, d, vpn.RekeyAfterTime, want+2*time.Second)
 			}
 			g.nothingRefused(t)
 		})
@@ -242,7 +241,7 @@ func TestSimultaneousHandshakes(t *testing.T) {
 			g.Initiate(c.key, vpn.Route{Addr: c.addr})
 			time.Sleep(20 * time.Second)
 			if lost := c.pings(150); lost != 0 {
-				t.Errorf("%d: %d pings lost", i, lost)
+				t.Errorf("initiations %d ms apart: %d pings lost", 3*i, lost)
 			}
 		}
 	})

@@ -8,8 +8,9 @@ import (
 
 func TestTimestamps(t *testing.T) {
 	at := time.Date(2026, 11, 20, 12, 0, 0, 999_999_999, time.UTC)
-	if got := fmt.Sprintf("%x", stamp(at)); got != "400000006b00364a3b000000" { // 2^62 + 10 + 1795176000 s, 24 bits of the nanoseconds cut
-		t.Errorf("stamp: %s", got)
+	const want = "400000006b00364a3b000000" // 2^62 + 10 + 1795176000 s, 24 bits of the nanoseconds cut
+	if got := fmt.Sprintf("%x", stamp(at)); got != want {
+		t.Errorf("stamp(%v) = %s, want %s", at, got, want)
 	}
 	var zero, last Timestamp
 	for i := range last {
@@ -32,8 +33,14 @@ func TestTimestamps(t *testing.T) {
 		{"end of time", at, last, zero, false},
 	} {
 		got, ok := nextSent(c.now, c.floor)
-		if ok != c.possible || (ok && (got != c.want || !after(got, c.floor))) {
-			t.Errorf("%s: %x, %v", c.name, got, ok)
+		if ok != c.possible {
+			t.Errorf("%s: nextSent finds a timestamp: %v, want %v", c.name, ok, c.possible)
+		}
+		if ok && got != c.want {
+			t.Errorf("%s: nextSent = %x, want %x", c.name, got, c.want)
+		}
+		if ok && !after(got, c.floor) {
+			t.Errorf("%s: nextSent = %x, which is not after %x", c.name, got, c.floor)
 		}
 	}
 }

@@ -28,7 +28,8 @@ func TestTraceTCP(t *testing.T) {
 	e, p := traced(t, openPolicy(), func(e *Engine, pkt []byte) {
 		var request filter.Packet
 		request.Parse(pkt)
-		if sent = append(sent, pkt[flagsAt]); !request.SYN {
+		sent = append(sent, pkt[flagsAt])
+		if !request.SYN {
 			return
 		}
 		reply := packet.SYN(netip.AddrPortFrom(request.Dst, request.DstPort), netip.AddrPortFrom(request.Src, request.SrcPort), 1)
@@ -44,11 +45,18 @@ func TestTraceTCP(t *testing.T) {
 	})
 	for to, want := range map[string]struct {
 		outcome TraceOutcome
-		last    byte
-	}{"192.0.2.9:1": {TraceAnswered, rst}, "192.0.2.9:2": {TraceRefused, syn}, "192.0.2.9:3": {TraceUnreachable, syn}} {
+		last    byte // the flags of the trace's last packet
+	}{
+		"192.0.2.9:1": {TraceAnswered, rst},
+		"192.0.2.9:2": {TraceRefused, syn},
+		"192.0.2.9:3": {TraceUnreachable, syn},
+	} {
 		r := e.Trace(t.Context(), p.Key, Flow{tracedAddr, netip.MustParseAddrPort(to), filter.TCP}, nil)
-		if r.Outcome != want.outcome || sent[len(sent)-1] != want.last {
-			t.Errorf("%s: %+v after the flags %x, want %+v", to, r, sent, want)
+		if r.Outcome != want.outcome {
+			t.Errorf("Trace(%s) = %+v, want the outcome %v", to, r, want.outcome)
+		}
+		if last := sent[len(sent)-1]; last != want.last {
+			t.Errorf("Trace(%s) ends with the TCP flags %#x, want %#x", to, last, want.last)
 		}
 	}
 	if n := p.txBytes.Load(); n != 0 {
@@ -58,17 +66,19 @@ func TestTraceTCP(t *testing.T) {
 
 func TestTraceObeysTheFilter(t *testing.T) {
 	policy := openPolicy()
-	policy.BetweenDevices, policy.Guarded = false, []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7443")}
+	policy.BetweenDevices = false
+	policy.Guarded = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7443")}
 	e, p := traced(t, policy, func(_ *Engine, pkt []byte) { t.Errorf("the host got %x", pkt) })
-	for _, f := range [][2]string{
-		{"10.0.0.2", "10.0.0.3:22"},
-		{"10.0.0.2", "192.0.2.1:7443"},
-		{"10.0.0.2", "127.0.0.1:22"},
-		{"10.0.0.2", "169.254.169.254:80"},
-		{"10.0.0.3", "192.0.2.9:22"},
+	for name, c := range map[string]struct{ from, to string }{
+		"another device":       {"10.0.0.2", "10.0.0.3:22"},
+		"a guarded port":       {"10.0.0.2", "192.0.2.1:7443"},
+		"loopback":             {"10.0.0.2", "127.0.0.1:22"},
+		"the metadata service": {"10.0.0.2", "169.254.169.254:80"},
+		"a forged source":      {"10.0.0.3", "192.0.2.9:22"},
 	} {
-		if r := e.Trace(t.Context(), p.Key, Flow{netip.MustParseAddr(f[0]), netip.MustParseAddrPort(f[1]), filter.TCP}, nil); r.Outcome != TraceDenied {
-			t.Errorf("%v: %+v", f, r)
+		f := Flow{netip.MustParseAddr(c.from), netip.MustParseAddrPort(c.to), filter.TCP}
+		if r := e.Trace(t.Context(), p.Key, f, nil); r.Outcome != TraceDenied {
+			t.Errorf("%s: Trace = %+v, want the outcome %v", name, r, TraceDenied)
 		}
 	}
 }
@@ -85,8 +95,13 @@ func TestDenialsAreBounded(t *testing.T) {
 	}
 	deny(again)
 	all := e.Denials(p.Key)
-	if len(all) != MaxDenials || all[0].To.Port() != again || all[0].Packets != 2 || all[1].To.Port() != 2*MaxDenials-1 ||
-		all[MaxDenials-1].To.Port() != MaxDenials {
-		t.Errorf("%+v", all)
+	if len(all) != MaxDenials {
+		t.Fatalf("Denials = %+v, want %d", all, MaxDenials)
 	}
+	WantFields(t, "Denials, newest first", []Field{
+		{"the first port", int(all[0].To.Port()), again},
+		{"its packets", int(all[0].Packets), 2},
+		{"the second port", int(all[1].To.Port()), 2*MaxDenials - 1},
+		{"the last port", int(all[MaxDenials-1].To.Port()), MaxDenials},
+	})
 }

@@ -27,8 +27,12 @@ func (g *gateway) export(t *testing.T, c *client, to *gateway, final bool) []byt
 // give exports the session to another gateway, which imports it.
 func (g *gateway) give(t *testing.T, c *client, to *gateway) {
 	t.Helper()
-	if k, err := to.Import(g.export(t, c, to, false)); err != nil || k != c.key {
-		t.Fatalf("import: %v", err)
+	k, err := to.Import(g.export(t, c, to, false))
+	if err != nil {
+		t.Fatalf("Import: %v", err)
+	}
+	if k != c.key {
+		t.Fatalf("Import = %x, want the device %x", k, c.key)
 	}
 }
 
@@ -64,8 +68,9 @@ func TestTakeoverWithoutHandshake(t *testing.T) {
 		c := w.client(1, a.addr)
 		c.ping(t)
 		a.give(t, c, b)
-		if len(b.Sessions()) != 0 || b.Count() != 0 || !slices.Equal(b.ImportedDevices(), []vpn.Key{c.key}) {
-			t.Errorf("before: %+v, held %d", b.Sessions(), len(b.ImportedDevices()))
+		b.wantNoSession(t, "before the takeover")
+		if got := b.ImportedDevices(); !slices.Equal(got, []vpn.Key{c.key}) {
+			t.Errorf("ImportedDevices = %x, want %x", got, c.key)
 		}
 		handshake := c.Peer(t).Handshake
 		lost, done := c.stream(40, 20*time.Millisecond)
@@ -76,26 +81,38 @@ func TestTakeoverWithoutHandshake(t *testing.T) {
 		if lost.Load() > 1 {
 			t.Errorf("%d pings lost", lost.Load())
 		}
-		if w.count(c.addr.Addr(), 1) != 1 || w.count(b.addr.Addr(), 1) != 0 || c.Peer(t).Handshake != handshake || c.Peer(t).Endpoint != b.addr {
-			t.Errorf("handshakes: %d by the device, %d by its successor", w.count(c.addr.Addr(), 1), w.count(b.addr.Addr(), 1))
+		w.wantInitiations(t, c.addr, 1)
+		w.wantInitiations(t, b.addr, 0)
+		c.wantEndpoint(t, b.addr)
+		if got := c.Peer(t).Handshake; got != handshake {
+			t.Errorf("the device's last handshake was at %v, want still %v", got, handshake)
 		}
-		confirmed := b.happened(vpn.Confirmed)
-		if len(confirmed) != 1 || !confirmed[0].Imported || confirmed[0].Endpoint != c.addr || confirmed[0].Index == 0 ||
-			confirmed[0].Index != a.happened(vpn.Confirmed)[0].Index || confirmed[0].Received == (vpn.Timestamp{}) {
-			t.Errorf("confirmed: %+v", confirmed)
+		event := b.wantEvents(t, vpn.Confirmed, 1)[0]
+		vpn.WantFields(t, "the successor's Confirmed event", []vpn.Field{
+			{"Imported", event.Imported, true},
+			{"Endpoint", event.Endpoint, c.addr},
+			{"Index", event.Index, a.happened(vpn.Confirmed)[0].Index},
+			{"has an Index", event.Index != 0, true},
+			{"has a Received timestamp", event.Received != vpn.Timestamp{}, true},
+		})
+		b.wantConfirmed(t, "after the takeover", 1)
+		if !b.mustSession(t, c).Confirmed {
+			t.Error("the successor's session is not confirmed")
 		}
-		if s, _ := b.session(c.key); !s.Confirmed || b.Count() != 1 || len(b.ImportedDevices()) != 0 {
-			t.Errorf("after: %+v, held %d", s, len(b.ImportedDevices()))
+		if got := b.ImportedDevices(); len(got) != 0 {
+			t.Errorf("ImportedDevices = %x after the takeover, want none", got)
 		}
 		if err := b.TakeOver(c.key, vpn.Route{}); !errors.Is(err, vpn.ErrNoSession) {
-			t.Errorf("taken over twice: %v", err)
+			t.Errorf("a second TakeOver = %v, want %v", err, vpn.ErrNoSession)
 		}
-		// New keys are made soon, and nothing is lost by it.
+
+		// The successor soon makes new keys, which loses nothing.
 		if n := c.pings(10); n != 0 {
 			t.Errorf("%d pings lost", n)
 		}
-		if n := w.count(b.addr.Addr(), 1); n != 1 || len(b.happened(vpn.Confirmed)) != 2 || b.happened(vpn.Confirmed)[1].Imported {
-			t.Errorf("%d early initiations: %+v", n, b.happened(vpn.Confirmed))
+		w.wantInitiations(t, b.addr, 1)
+		if b.wantEvents(t, vpn.Confirmed, 2)[1].Imported {
+			t.Error("the new keys are reported as imported")
 		}
 		b.nothingRefused(t)
 	})
@@ -116,6 +133,7 @@ func TestDataFromTheNetworkAfterTakeover(t *testing.T) {
 	})
 }
 
+// A range of counters can be divided four times. A fifth move needs new keys.
 func TestSessionMovesFourTimes(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := make([]*gateway, 2)
@@ -138,15 +156,13 @@ func TestSessionMovesFourTimes(t *testing.T) {
 			to.take(t, c)
 		}
 		if n := w.count(c.addr.Addr(), 1) + w.count(g[0].addr.Addr(), 1) + w.count(g[1].addr.Addr(), 1); n != 1 {
-			t.Errorf("%d initiations for four moves", n)
+			t.Errorf("%d initiations after four moves, want only the first", n)
 		}
 		if _, err := g[0].Export(c.key, g[1].Incarnation(), false); !errors.Is(err, vpn.ErrNoCounterRange) {
-			t.Errorf("fifth move: %v", err)
+			t.Errorf("a fifth Export = %v, want %v", err, vpn.ErrNoCounterRange)
 		}
-		time.Sleep(100 * time.Millisecond)
-		if n := w.count(g[0].addr.Addr(), 1); n != 1 {
-			t.Errorf("%d initiations", n)
-		}
+		time.Sleep(100 * time.Millisecond) // the refusal has asked for new keys
+		w.wantInitiations(t, g[0].addr, 1)
 		g[0].give(t, c, g[1])
 		done.Wait()
 		if lost.Load() != 0 {
@@ -155,6 +171,7 @@ func TestSessionMovesFourTimes(t *testing.T) {
 	})
 }
 
+// A keypair has 31 subranges of counters. A further export needs new keys.
 func TestThirtyOneExports(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
@@ -165,9 +182,9 @@ func TestThirtyOneExports(t *testing.T) {
 			a.export(t, c, b, false)
 		}
 		if _, err := a.Export(c.key, b.Incarnation(), true); !errors.Is(err, vpn.ErrNoCounterRange) {
-			t.Fatal(err)
+			t.Fatalf("the 32nd Export = %v, want %v", err, vpn.ErrNoCounterRange)
 		}
-		c.ping(t) // it did not stop
+		c.ping(t) // the refused final export has not paused the session
 		time.Sleep(time.Second)
 		if len(a.happened(vpn.Confirmed)) != 2 {
 			t.Error("no handshake was asked for")
@@ -191,14 +208,12 @@ func TestDeviceIgnoresTheFormerOwner(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 		if sent := w.dataFrom(a.addr.Addr()); sent < 300 {
-			t.Fatalf("the old owner sent only %d", sent)
+			t.Fatalf("the old owner sent %d messages, want at least 300", sent)
 		}
 		if n := c.Received() - before; n != 0 {
 			t.Errorf("the device accepted %d packets of its old owner", n)
 		}
-		if s := c.Peer(t); s.Endpoint != b.addr {
-			t.Errorf("the device sends to %v", s.Endpoint)
-		}
+		c.wantEndpoint(t, b.addr)
 		c.ping(t)
 	})
 }
@@ -215,17 +230,17 @@ func TestOldOwnerIsFencedUnderOlderKeys(t *testing.T) {
 		b.take(t, c)
 		w.net.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 		time.Sleep(5 * time.Second)
-		if n := len(b.happened(vpn.Confirmed)); n != 1 || c.Peer(t).Endpoint != b.addr {
-			t.Fatalf("%d confirmations", n)
-		}
+		b.wantEvents(t, vpn.Confirmed, 1)
+		c.wantEndpoint(t, b.addr)
 		before := c.Received()
 		for range 10 {
 			a.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 100)))
 			time.Sleep(20 * time.Millisecond)
 		}
-		if n := c.Received() - before; n != 0 || c.Peer(t).Endpoint != b.addr {
-			t.Errorf("the device accepted %d packets of its old owner and sends to %v", n, c.Peer(t).Endpoint)
+		if n := c.Received() - before; n != 0 {
+			t.Errorf("the device accepted %d packets of its old owner", n)
 		}
+		c.wantEndpoint(t, b.addr)
 	})
 }
 
@@ -238,11 +253,9 @@ func TestOwnerReturnsAfterWrongTakeover(t *testing.T) {
 		b.take(t, c)
 		a.Pause(c.key)
 		c.ping(t)
-		if n := len(b.happened(vpn.Confirmed)); n != 1 {
-			t.Fatalf("%d confirmations", n)
-		}
+		b.wantEvents(t, vpn.Confirmed, 1)
 		if _, err := a.Export(c.key, b.Incarnation(), false); !errors.Is(err, vpn.ErrNoSession) {
-			t.Errorf("exported while another has it: %v", err)
+			t.Errorf("Export of a paused session = %v, want %v", err, vpn.ErrNoSession)
 		}
 		b.give(t, c, a) // the second successor is the first owner, whose session still exists
 		if err := a.TakeOver(c.key, vpn.Route{}); err != nil {
@@ -251,11 +264,10 @@ func TestOwnerReturnsAfterWrongTakeover(t *testing.T) {
 		b.Drop(c.key)
 		time.Sleep(5 * time.Millisecond)
 		c.ping(t)
-		if s := c.Peer(t); s.Endpoint != a.addr || w.count(c.addr.Addr(), 1) != 1 {
-			t.Errorf("the device sends to %v", s.Endpoint)
-		}
-		if confirmed := a.happened(vpn.Confirmed); len(confirmed) != 2 || !confirmed[1].Imported {
-			t.Errorf("confirmed: %+v", confirmed)
+		c.wantEndpoint(t, a.addr)
+		w.wantInitiations(t, c.addr, 1)
+		if !a.wantEvents(t, vpn.Confirmed, 2)[1].Imported {
+			t.Error("the returned session is not reported as imported")
 		}
 		if n := c.pings(300); n != 0 {
 			t.Errorf("%d pings lost", n)
@@ -274,18 +286,18 @@ func TestExportsLostDoubledAndLate(t *testing.T) {
 		fourth := a.export(t, c, b, false)
 		for i, e := range [][]byte{second, fourth} {
 			if _, err := b.Import(e); err != nil {
-				t.Fatalf("%d: %v", i, err)
+				t.Fatalf("Import %d of a newer export: %v", i, err)
 			}
 			for _, e := range [][]byte{e, first, second} {
 				if _, err := b.Import(e); err == nil {
-					t.Errorf("%d: imported again, or late", i)
+					t.Errorf("after import %d, Import accepts the same or an older export", i)
 				}
 			}
 		}
 		b.take(t, c)
 		for _, e := range [][]byte{first, second, fourth} {
 			if _, err := b.Import(e); err == nil {
-				t.Error("imported after the takeover")
+				t.Error("after the takeover, Import accepts an earlier export")
 			}
 		}
 		c.ping(t)
@@ -293,12 +305,10 @@ func TestExportsLostDoubledAndLate(t *testing.T) {
 		for range 19 {
 			time.Sleep(10 * time.Second)
 			if _, err := b.Import(fourth); err == nil {
-				t.Error("imported after the end")
+				t.Error("after the end of the session, Import accepts the export that was used")
 			}
 		}
-		if s := b.Stats(); s.Imports != 2 || s.TakenOver != 1 {
-			t.Errorf("%+v", s)
-		}
+		b.WantCounters(t, "at the end", vpn.Counters{"Imports": 2, "TakenOver": 1})
 	})
 }
 
@@ -349,19 +359,18 @@ func TestTransferLosesNothing(t *testing.T) {
 		}
 		time.Sleep(100 * time.Millisecond) // the old owner goes on opening what is on its way
 		if n := w.dataFrom(a.addr.Addr()) - sent; n != 0 {
-			t.Errorf("%d messages of the old owner", n)
+			t.Errorf("the old owner sent %d messages after its final export, want none", n)
 		}
 		a.Drop(c.key)
 		done.Wait()
 		if lost.Load() != 0 {
 			t.Errorf("%d pings lost", lost.Load())
 		}
-		if s := a.Stats(); s.Forwarded == 0 || s.Paused != 0 {
-			t.Errorf("%+v", s)
+		if a.Stats().Forwarded == 0 {
+			t.Error("Stats.Forwarded = 0, want the replies that the old owner passed on")
 		}
-		if n := w.count(c.addr.Addr(), 1); n != 1 {
-			t.Errorf("%d initiations", n)
-		}
+		a.WantCounters(t, "after the transfer", vpn.Counters{"Paused": 0})
+		w.wantInitiations(t, c.addr, 1)
 		b.nothingRefused(t)
 	})
 }
@@ -373,23 +382,25 @@ func TestFailedTransferIsUndone(t *testing.T) {
 		c.ping(t)
 		a.export(t, c, b, true)
 		before := w.dataFrom(a.addr.Addr())
-		if c.Ping(inner4, 12*time.Second) || w.dataFrom(a.addr.Addr()) != before || a.Stats().Paused == 0 {
-			t.Fatalf("the old owner speaks: %+v", a.Stats())
+		if c.Ping(inner4, 12*time.Second) {
+			t.Fatal("the device is answered after the final export")
+		}
+		if n := w.dataFrom(a.addr.Addr()) - before; n != 0 {
+			t.Fatalf("the gateway sent %d messages after its final export, want none", n)
+		}
+		if a.Stats().Paused == 0 {
+			t.Fatal("Stats.Paused = 0, want the reply that was not sent")
 		}
 		blob := a.export(t, c, b, true) // tried again
 		a.Unpause(c.key)
 		c.ping(t)
-		if w.count(c.addr.Addr(), 1) != 1 {
-			t.Error("a handshake was needed")
-		}
-		if _, err := b.Import(blob); err != nil { // it came after all
+		w.wantInitiations(t, c.addr, 1)
+		if _, err := b.Import(blob); err != nil { // the export arrives after all
 			t.Fatal(err)
 		}
 		b.take(t, c)
 		c.ping(t)
-		if s := c.Peer(t); s.Endpoint != b.addr {
-			t.Errorf("the device sends to %v", s.Endpoint)
-		}
+		c.wantEndpoint(t, b.addr)
 	})
 }
 
@@ -400,12 +411,12 @@ func TestTransferredSessionEndsWithItsKeys(t *testing.T) {
 		c.ping(t)
 		a.export(t, c, b, true)
 		time.Sleep(vpn.RejectAfterTime + time.Second)
-		if gone := a.happened(vpn.Ended); len(gone) != 1 || len(a.Sessions()) != 0 || a.Count() != 0 {
-			t.Errorf("gone: %+v, %+v", gone, a.Sessions())
-		}
+		a.wantEvents(t, vpn.Ended, 1)
+		a.wantNoSession(t, "after the keys have expired")
 	})
 }
 
+// A paused session receives, but sends nothing. A device that still sends after 600 ms is reported once.
 func TestPause(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
@@ -422,8 +433,9 @@ func TestPause(t *testing.T) {
 		time.Sleep(590 * time.Millisecond)
 		c.TUN.Inject(up)
 		time.Sleep(5 * time.Millisecond)
-		if len(a.happened(vpn.HeardWhilePaused)) != 0 || came.Load() != 2 {
-			t.Errorf("heard too early, or not opened: %d", came.Load())
+		a.wantEvents(t, vpn.HeardWhilePaused, 0)
+		if n := came.Load(); n != 2 {
+			t.Errorf("%d packets reached the TUN, want 2", n)
 		}
 		for range 3 {
 			time.Sleep(10 * time.Millisecond)
@@ -431,21 +443,25 @@ func TestPause(t *testing.T) {
 			a.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 10)))
 		}
 		time.Sleep(12 * time.Second) // a keepalive would be due
-		if heard := a.happened(vpn.HeardWhilePaused); len(heard) != 1 || heard[0].Device != c.key || heard[0].Endpoint != c.addr {
-			t.Errorf("heard: %+v", heard)
+		heard := a.wantEvents(t, vpn.HeardWhilePaused, 1)[0]
+		vpn.WantFields(t, "the HeardWhilePaused event", []vpn.Field{
+			{"Device", heard.Device, c.key},
+			{"Endpoint", heard.Endpoint, c.addr},
+		})
+		if n := w.dataFrom(a.addr.Addr()) - before; n != 0 {
+			t.Errorf("the paused session sent %d messages, want none", n)
 		}
-		if n := w.dataFrom(a.addr.Addr()) - before; n != 0 || w.count(a.addr.Addr(), 1) != 0 || a.Stats().Paused != 3 {
-			t.Errorf("%d messages left: %+v", n, a.Stats())
-		}
+		w.wantInitiations(t, a.addr, 0)
+		a.WantCounters(t, "after three packets for the device", vpn.Counters{"Paused": 3})
+
+		// Both Unpause and Initiate end the pause.
 		a.tun.Handle(handle)
 		a.Unpause(c.key)
 		c.ping(t)
 		a.Pause(c.key)
 		a.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(10 * time.Millisecond)
-		if n := w.count(a.addr.Addr(), 1); n != 1 {
-			t.Errorf("%d initiations", n)
-		}
+		w.wantInitiations(t, a.addr, 1)
 		c.ping(t)
 		a.nothingRefused(t)
 	})
@@ -458,14 +474,14 @@ func TestHandshakeOfTheDeviceEndsPause(t *testing.T) {
 		c.ping(t)
 		a.Pause(c.key)
 		if c.Ping(inner4, 10*time.Second) {
-			t.Error("answered")
+			t.Error("a paused session answers")
 		}
 		time.Sleep(20 * time.Second) // nothing heard for 15 s: the device begins again
 		c.ping(t)
 	})
 }
 
-// Where another gateway may be serving the device, silence is no reason for a handshake; the want of keys is, once.
+// While another gateway may be serving the device, the device's silence starts no handshake. A lack of keys starts one.
 func TestNoHandshakeWhilePartitionIsSuspected(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
@@ -490,7 +506,7 @@ func TestNoHandshakeWhilePartitionIsSuspected(t *testing.T) {
 		}
 		a.SetPartitionSuspected(true)
 		if n := send(20); n < 3 {
-			t.Errorf("%d initiations, want what was begun to go on", n)
+			t.Errorf("%d initiations in 20 s, want the retransmissions to go on", n)
 		}
 		w.net.Cut(a.addr.Addr(), c.addr.Addr(), false)
 		send(10)
@@ -498,9 +514,12 @@ func TestNoHandshakeWhilePartitionIsSuspected(t *testing.T) {
 		if n := send(1); n != 1 {
 			t.Errorf("%d initiations without keys, want 1", n)
 		}
-		// While it hears the device it renews the keys.
-		if lost, n := c.pings(300), w.count(a.addr.Addr(), 1); lost != 0 || n < 8 {
-			t.Errorf("%d pings lost, %d initiations", lost, n)
+		// While the gateway hears the device, it renews the keys.
+		if lost := c.pings(300); lost != 0 {
+			t.Errorf("%d pings lost", lost)
+		}
+		if n := w.count(a.addr.Addr(), 1); n < 8 {
+			t.Errorf("%d initiations in all, want at least 8", n)
 		}
 	})
 }
@@ -512,7 +531,7 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 		b := w.gateway("192.0.2.2", func(c *vpn.Config) {
 			c.Unknown = func(index uint32, from vpn.Route, message []byte) {
 				if index != binary.LittleEndian.Uint32(message[4:]) {
-					t.Errorf("index %08x", index)
+					t.Errorf("Unknown got the index %08x for the message %x", index, message)
 				}
 				told.Add(1)
 				a.InjectTransport(message, from.Addr, nil)
@@ -521,18 +540,21 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 		c := w.client(1, a.addr)
 		c.ping(t)
 		c.SetEndpoint(t, b.addr) // as after a wrong takeover
-		if !c.Ping(inner4, time.Second) || told.Load() != 1 || a.Stats().TransportInjected != 1 {
-			t.Errorf("told %d, %+v", told.Load(), a.Stats())
+		if !c.Ping(inner4, time.Second) {
+			t.Error("a ping through the other gateway is not answered")
 		}
-		if s, _ := a.session(c.key); s.Endpoint != c.addr {
-			t.Errorf("session: %+v", s)
+		a.WantCounters(t, "after the ping", vpn.Counters{"TransportInjected": 1})
+		if got := a.mustSession(t, c).Endpoint; got != c.addr {
+			t.Errorf("the session has the endpoint %v, want %v", got, c.addr)
 		}
 		b.InjectTransport(make([]byte, 31), c.addr, nil)
 		b.InjectTransport([]byte{4, 0, 0, 0, 1, 31: 0}, c.addr, nil)
-		if told.Load() != 1 || b.Stats().Malformed != 1 {
-			t.Errorf("told %d, %+v", told.Load(), b.Stats())
+		b.WantCounters(t, "after a short message", vpn.Counters{"Malformed": 1})
+		if n := told.Load(); n != 1 {
+			t.Errorf("Unknown was called %d times, want once for the ping and never for an injected message", n)
 		}
-		// At a bounded rate, per source and in all.
+
+		// The rate is bounded, for each source and in all.
 		told.Store(0)
 		for i := range 3000 {
 			from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 51, byte(i >> 8), byte(i)}), 1)
@@ -543,13 +565,13 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 			if i == 999 {
 				time.Sleep(10 * time.Millisecond)
 				if told.Load() != 10 {
-					t.Errorf("%d of one source's messages told", told.Load())
+					t.Errorf("Unknown was called %d times for one source, want 10", told.Load())
 				}
 			}
 		}
 		time.Sleep(10 * time.Millisecond)
 		if told.Load() < 100 || told.Load() > 300 {
-			t.Errorf("%d messages told", told.Load())
+			t.Errorf("Unknown was called %d times for 2,001 sources, want 100 to 300", told.Load())
 		}
 	})
 }
@@ -563,15 +585,18 @@ func TestDeliverChecksTheDestination(t *testing.T) {
 		before := other.Received()
 		for _, p := range [][]byte{nil, {0x45}, vpntest.Packet(inner4, other.ip4, 17, make([]byte, 10)), make([]byte, 1<<17)} {
 			if a.Deliver(c.key, p) {
-				t.Errorf("%d bytes delivered", len(p))
+				t.Errorf("Deliver accepts %d bytes that are no packet for the device", len(p))
 			}
 		}
-		if a.Deliver(vpn.Key{1}, vpntest.Packet(inner4, other.ip4, 17, nil)) || !a.Deliver(other.key, vpntest.Packet(inner4, other.ip4, 17, make([]byte, 1400))) {
-			t.Error("delivered to nobody, or not delivered")
+		if a.Deliver(vpn.Key{1}, vpntest.Packet(inner4, other.ip4, 17, nil)) {
+			t.Error("Deliver accepts a packet for an unknown key")
+		}
+		if !a.Deliver(other.key, vpntest.Packet(inner4, other.ip4, 17, make([]byte, 1400))) {
+			t.Error("Deliver refuses a packet for the device's own address")
 		}
 		time.Sleep(10 * time.Millisecond)
 		if n := other.Received() - before; n != 1 {
-			t.Errorf("%d packets came", n)
+			t.Errorf("%d packets arrived, want 1", n)
 		}
 	})
 }

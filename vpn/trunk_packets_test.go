@@ -20,7 +20,8 @@ type countingBind struct {
 }
 
 func (b *countingBind) Send(messages [][]byte, _ conn.Endpoint) error {
-	b.calls, b.messages = b.calls+1, b.messages+len(messages)
+	b.calls++
+	b.messages += len(messages)
 	return nil
 }
 
@@ -30,12 +31,14 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	here, there := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
 	_, device := live(t, e, here)
 	bind := &countingBind{Bind: e.cfg.Bind}
-	e.cfg.Bind, e.batch = bind, batch
+	e.cfg.Bind = bind
+	e.batch = batch
 	e.SetFilter(nil, false)
 	_, gateway := liveTrunk(e, 2, there.String(), nil)
 	from := trunkEndpoint
 
-	r, buffers := &receiver{engine: e}, makeBuffers(batch)
+	r := &receiver{engine: e}
+	buffers := makeBuffers(batch)
 	pass := func(sender *keypair, packet []byte) {
 		for _, b := range buffers {
 			copy(b[headerSize:], packet)
@@ -44,14 +47,17 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 		}
 		r.flush(e.now())
 	}
-	up, down := vpntest.Packet(here, there, 17, make([]byte, 1000)), vpntest.Packet(there, here, 17, make([]byte, 1000))
+	up := vpntest.Packet(here, there, 17, make([]byte, 1000))
+	down := vpntest.Packet(there, here, 17, make([]byte, 1000))
 	n := testing.AllocsPerRun(runs-1, func() {
 		pass(device, up)
 		pass(gateway, down)
 	})
-	if n != 0 || bind.calls != 2*runs || bind.messages != 2*runs*batch {
-		t.Errorf("%v allocations, %d messages in %d calls", n, bind.messages, bind.calls)
-	}
+	WantFields(t, "large packets", []Field{
+		{"allocations", n, 0.0},
+		{"calls of Send", bind.calls, 2 * runs},
+		{"messages", bind.messages, 2 * runs * batch},
+	})
 	up = vpntest.Packet(here, there, 17, make([]byte, 50))
 	down = bytes.Repeat(vpntest.Packet(there, here, 17, make([]byte, 50)), 10)
 	n = testing.AllocsPerRun(runs, func() {
@@ -59,7 +65,7 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 		pass(gateway, down)
 	})
 	if n != 0 {
-		t.Errorf("%v allocations for packets that share messages", n)
+		t.Errorf("%v allocations for packets that share messages, want none", n)
 	}
 }
 
@@ -72,23 +78,32 @@ func TestExitRefusesIPv6ByTrunk(t *testing.T) {
 	e := idle(t)
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	e.dev.Store(new(wgtun.Device(withoutIPv6{e.tun()})))
-	from, r := e.trunkTo(PartnerID{2}), &receiver{engine: e}
+	from := e.trunkTo(PartnerID{2})
+	r := &receiver{engine: e}
 	receive := func(pkt []byte) { r.fromTrunk(from, withRoom(pkt), e.now()) }
 
 	pkt := udpPacket("fd00::2", "2001:db8::1", 1, 7, 0)
 	receive(pkt)
 	o := &r.onward
-	if len(r.out) != 0 || o.hop.trunk != from || len(o.sizes) != 1 || !bytes.Equal(o.buffers[0][headerSize:][:o.sizes[0]], packet.Unreachable(pkt, 0)) {
-		t.Errorf("%d packets for the TUN, and %x for %+v", len(r.out), o.buffers, o.hop)
+	if len(r.out) != 0 {
+		t.Errorf("%d packets go to the TUN, want none", len(r.out))
 	}
-	if receive(udpPacket("10.0.0.2", "192.0.2.9", 1, 7, 0)); len(r.out) != 1 {
+	if o.hop.trunk != from || len(o.sizes) != 1 {
+		t.Fatalf("%d packets go to %+v, want one back through the trunk", len(o.sizes), o.hop)
+	}
+	if got, want := o.buffers[0][headerSize:][:o.sizes[0]], packet.Unreachable(pkt, 0); !bytes.Equal(got, want) {
+		t.Errorf("the answer is %x, want the ICMP error %x", got, want)
+	}
+	receive(udpPacket("10.0.0.2", "192.0.2.9", 1, 7, 0))
+	if len(r.out) != 1 {
 		t.Error("IPv4 does not pass")
 	}
 }
 
 // BenchmarkSetOwners is the failover of 10,000 of 20,000 devices.
 func BenchmarkSetOwners(b *testing.B) {
-	e, all := idle(b), make([]Owner, 20_000)
+	e := idle(b)
+	all := make([]Owner, 20_000)
 	for i := range all {
 		all[i] = Owner{[]netip.Prefix{
 			netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, byte(i >> 8), byte(i)}), 32),

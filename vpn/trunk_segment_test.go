@@ -82,7 +82,7 @@ func TestRenewTrunkNeedsBothDirections(t *testing.T) {
 	})
 }
 
-// What has the form of a segment is none, unless it comes from SendSegment.
+// Bytes that look like a segment count as a segment only if they come from SendSegment.
 func TestOnlyGatewaysSendSegments(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()

@@ -34,14 +34,15 @@ func (w *world) site(n byte) *site {
 
 func (s *site) start(w *world, clock time.Duration) {
 	s.gateway = w.gateway(netip.AddrFrom4([4]byte{192, 0, 2, s.id[0]}).String(), func(c *vpn.Config) {
-		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
+		c.GatewayKey = s.private
+		c.Now = func() time.Time { return time.Now().Add(clock) }
 		c.Segment = func(vpn.PartnerID, []byte) { s.segments.Add(1) }
 		c.Unknown = func(uint32, vpn.Route, []byte) { s.unknownSources.Add(1) }
 	})
 	s.tun.Handle(func([]byte) { s.got.Add(1) })
 }
 
-// meet gives s a trunk to another site, at that one's address unless others are given.
+// meet gives s a trunk to the site o. Without addrs, the trunk goes to the address of o.
 func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 	if addrs == nil {
 		addrs = []netip.AddrPort{o.addr}
@@ -99,8 +100,12 @@ func bothWays(a, b *site) [][2]*site { return [][2]*site{{a, b}, {b, a}} }
 
 func wantFlow(t *testing.T, what string, n int, pause time.Duration, directions [][2]*site, maxLost, maxViaFallback int) {
 	t.Helper()
-	if lost, viaFallback := flow(n, pause, directions...); lost < 0 || lost > maxLost || viaFallback > maxViaFallback {
-		t.Errorf("%s: %d packets lost and %d by the fallback, want at most %d and %d", what, lost, viaFallback, maxLost, maxViaFallback)
+	lost, viaFallback := flow(n, pause, directions...)
+	if lost < 0 || lost > maxLost {
+		t.Errorf("%s: %d packets lost, want 0 to %d", what, lost, maxLost)
+	}
+	if viaFallback > maxViaFallback {
+		t.Errorf("%s: %d packets took the fallback, want at most %d", what, viaFallback, maxViaFallback)
 	}
 }
 
@@ -108,7 +113,8 @@ func TestTrunkCarries(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		datagrams := func() int { return w.dataFrom(a.addr.Addr()) + w.dataFrom(b.addr.Addr()) + w.count(a.addr.Addr(), 1) }
-		if time.Sleep(time.Minute); datagrams() != 0 {
+		time.Sleep(time.Minute)
+		if datagrams() != 0 {
 			t.Error("a trunk without packets sends")
 		}
 		wantFlow(t, "from the first packet on", 100, time.Millisecond, oneWay(a, b), 0, 3)
@@ -122,19 +128,24 @@ func TestTrunkCarries(t *testing.T) {
 			t.Fatal(err)
 		}
 		wantFlow(t, "after all that ends a device's session", 30, 100*time.Millisecond, oneWay(a, b), 0, 0)
-		if s := a.TrunkStats(b.id); !s.Direct || s.TxBytes != 130*trunkPacket || b.TrunkStats(a.id).RxBytes != s.TxBytes {
-			t.Errorf("%+v", s)
-		}
+		vpn.WantFields(t, "TrunkStats", []vpn.Field{
+			{"Direct", a.TrunkStats(b.id).Direct, true},
+			{"TxBytes", int(a.TrunkStats(b.id).TxBytes), 130 * trunkPacket},
+			{"the other side's RxBytes", int(b.TrunkStats(a.id).RxBytes), 130 * trunkPacket},
+		})
 		time.Sleep(time.Second)
 		before := datagrams()
 		for _, s := range []*site{a, b} {
 			stats := s.Stats()
 			stats.LockWaits = 0 // depends on the scheduler, and is no count of devices
-			if n := s.Count() + len(s.Sessions()) + len(s.happened(vpn.Confirmed)); n != 0 || stats != (vpn.Stats{}) {
-				t.Errorf("the trunk counts as a device: %d, %+v", n, stats)
+			if stats != (vpn.Stats{}) {
+				t.Errorf("Stats = %+v, want no count for a trunk", stats)
 			}
+			s.wantNoSession(t, "with only a trunk")
+			s.wantEvents(t, vpn.Confirmed, 0)
 		}
-		if time.Sleep(time.Hour); datagrams() != before {
+		time.Sleep(time.Hour)
+		if datagrams() != before {
 			t.Error("a trunk that has become idle sends")
 		}
 		wantFlow(t, "after an hour", 100, time.Millisecond, oneWay(b, a), 0, 3)
@@ -152,8 +163,14 @@ func TestTrunkRekeys(t *testing.T) {
 				more, viaFallback := flow(4500, 100*time.Millisecond, directions(a, b)...)
 				last, _ := flow(1, time.Second, directions(a, b)...)
 				initiations := w.count(a.addr.Addr(), 1) + w.count(b.addr.Addr(), 1)
-				if lost += more + last; lost != 0 || viaFallback != 0 || initiations < 4 || initiations > 8 {
-					t.Errorf("%d packets lost, %d by the fallback, %d initiations", lost, viaFallback, initiations)
+				if n := lost + more + last; n != 0 {
+					t.Errorf("%d packets lost", n)
+				}
+				if viaFallback != 0 {
+					t.Errorf("%d packets took the fallback, want none", viaFallback)
+				}
+				if initiations < 4 || initiations > 8 {
+					t.Errorf("%d initiations in 450 s, want 4 to 8", initiations)
 				}
 			})
 		})
@@ -179,7 +196,7 @@ func TestTrunkAfterRestart(t *testing.T) {
 		w.net.Send(recorded.From, recorded.To, recorded.Payload)
 		time.Sleep(50 * time.Millisecond)
 		w.net.Router(b.addr.Addr(), vpntest.Symmetric)
-		wantFlow(t, "from one whose clock went back, after a replay", 100, time.Millisecond, oneWay(b, a), 0, 3)
+		wantFlow(t, "from a gateway whose clock went back, after a replay", 100, time.Millisecond, oneWay(b, a), 0, 3)
 	})
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
@@ -187,7 +204,7 @@ func TestTrunkAfterRestart(t *testing.T) {
 		b.kill()
 		b.start(w, 0)
 		b.meet(a)
-		wantFlow(t, "without the news", 30, 100*time.Millisecond, oneWay(a, b), 10, 20)
+		wantFlow(t, "to a gateway whose restart is not known", 30, 100*time.Millisecond, oneWay(a, b), 10, 20)
 		if b.unknownSources.Load() != 0 {
 			t.Error("messages under the former keys were taken for a device's")
 		}
@@ -203,8 +220,11 @@ func TestTrunkWithoutDirectWay(t *testing.T) {
 		wantFlow(t, "one direction fails", 30, pause, bothWays(a, b), 21, 60)
 		before := w.count(a.addr.Addr(), 1)
 		wantFlow(t, "by the fallback", 600, pause, bothWays(a, b), 0, 1200)
-		if n := w.count(a.addr.Addr(), 1) - before; n > 15 || a.TrunkStats(b.id).Direct {
-			t.Errorf("%d initiations in a minute, %+v", n, a.TrunkStats(b.id))
+		if n := w.count(a.addr.Addr(), 1) - before; n > 15 {
+			t.Errorf("%d initiations in a minute, want at most 15", n)
+		}
+		if a.TrunkStats(b.id).Direct {
+			t.Error("TrunkStats.Direct = true while packets take the fallback")
 		}
 		w.net.Deafen(b.addr.Addr(), false)
 		wantFlow(t, "it works again", 200, pause, bothWays(a, b), 0, 102)
@@ -222,8 +242,12 @@ func TestTrunkIsForMembers(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, 10*time.Millisecond, oneWay(b, a)...)
-		impostor := w.client(1, a.addr, func(c *vpntest.ClientConfig, d *vpn.Device) { c.PrivateKey, d.Key = b.private, b.public })
-		if impostor.Ping(inner4, time.Second); a.Count() != 0 {
+		impostor := w.client(1, a.addr, func(c *vpntest.ClientConfig, d *vpn.Device) {
+			c.PrivateKey = b.private
+			d.Key = b.public
+		})
+		impostor.Ping(inner4, time.Second)
+		if a.Count() != 0 {
 			t.Error("a gateway's key was served as a device")
 		}
 		impostor.Close()
@@ -233,7 +257,10 @@ func TestTrunkIsForMembers(t *testing.T) {
 			t.Errorf("%d packets passed to or from a gateway that is no member", 60-lost)
 		}
 		// Its key is still enrolled, so a answers it as a backup peer.
-		if _, open := a.BackupPeer(b.public); open || b.TrunkStats(a.id).Direct {
+		if _, open := a.BackupPeer(b.public); open {
+			t.Error("the former member has opened a backup peer")
+		}
+		if b.TrunkStats(a.id).Direct {
 			t.Error("a backup peer was taken for a trunk")
 		}
 	})
@@ -290,8 +317,11 @@ func TestTrunkTakesNoDatagramOfItsOwn(t *testing.T) {
 			a.tun.Inject(vpntest.Packet(to.Prev(), to, 17, []byte{51820 >> 8, 51820 & 255, 0, 53, 0, 8, 0, 0}))
 		}
 		time.Sleep(time.Second)
-		if s := a.TrunkStats(b.id); s.Dropped != 2 || b.got.Load() != 2 {
-			t.Errorf("%d packets arrived, %+v", b.got.Load(), s)
+		if n := a.TrunkStats(b.id).Dropped; n != 2 {
+			t.Errorf("TrunkStats.Dropped = %d, want the 2 datagrams to the trunk's port", n)
+		}
+		if n := b.got.Load(); n != 2 {
+			t.Errorf("%d packets arrived, want the 2 datagrams to port 53", n)
 		}
 	})
 }

@@ -2,10 +2,16 @@ package vpn
 
 import (
 	"net/netip"
-	"slices"
 	"testing"
 	"testing/synctest"
 )
+
+func wantEndpoint(t *testing.T, when string, p *peer, want netip.AddrPort) {
+	t.Helper()
+	if got := p.endpoint.Load().addr; got != want {
+		t.Errorf("%s: the endpoint is %v, want %v", when, got, want)
+	}
+}
 
 // TestInjectedMessageKeepsTheAddress opens what another gateway has seen come from elsewhere.
 func TestInjectedMessageKeepsTheAddress(t *testing.T) {
@@ -15,21 +21,14 @@ func TestInjectedMessageKeepsTheAddress(t *testing.T) {
 	sent := new([]sentMessage)
 	e.cfg.Bind = captureBind{e.cfg.Bind, sent}
 	e.InjectTransport(sealed(t, far, ""), deviceAddr, nil)
-	if at := p.endpoint.Load(); at.addr != deviceAddr || len(*sent) != 0 {
-		t.Errorf("at %v, sent %v", at.addr, *sent)
-	}
+	wantEndpoint(t, "after a message from the known address", p, deviceAddr)
+	wantSent(t, "after a message from the known address", sent)
 	e.InjectTransport(sealed(t, far, ""), elsewhere, nil)
-	back := []sentMessage{{deviceAddr, 7, typeTransport}}
-	if at := p.endpoint.Load(); at.addr != deviceAddr || !slices.Equal(*sent, back) {
-		t.Errorf("at %v, sent %v", at.addr, *sent)
-	}
-	if n := e.Stats().RxPackets; n != 2 {
-		t.Errorf("%d opened", n)
-	}
+	wantEndpoint(t, "after a message from elsewhere", p, deviceAddr)
+	wantSent(t, "after a message from elsewhere", sent, transportTo(deviceAddr, 7))
+	e.WantCounters(t, "after both messages", Counters{"RxPackets": 2})
 	e.receiveOne(sealed(t, far, ""), elsewhere)
-	if at := p.endpoint.Load(); at.addr != elsewhere {
-		t.Errorf("did not follow the device itself: %v", at.addr)
-	}
+	wantEndpoint(t, "after a message at the own socket", p, elsewhere)
 }
 
 // TestTakeoverIsConfirmedFromTheKnownAddress replays a message to the successor that the device has sent to its former
@@ -44,14 +43,15 @@ func TestTakeoverIsConfirmedFromTheKnownAddress(t *testing.T) {
 			} else {
 				b.receiveOne(sealed(t, far, ""), elsewhere)
 			}
-			if n := confirmations(b); n != 0 || p.endpoint.Load().addr != deviceAddr {
-				t.Errorf("%d confirmations at %v", n, p.endpoint.Load().addr)
+			wantEndpoint(t, "after the replay", p, deviceAddr)
+			if n := confirmations(b); n != 0 {
+				t.Errorf("%d confirmations after the replay, want none", n)
 			}
 			for range 2 {
 				b.receiveOne(sealed(t, far, ""), deviceAddr)
 			}
 			if n := confirmations(b); n != 1 {
-				t.Errorf("%d confirmations", n)
+				t.Errorf("%d confirmations after two messages of the device, want 1", n)
 			}
 		}
 	})

@@ -89,7 +89,8 @@ func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 	r := newUnroutedRig(t)
 	anna, far := live(t, r.engine, netip.MustParseAddr(rigDevice))
 	out := record(r.engine)
-	early, lost := udpPacket(rigDevice, "10.0.0.7", 7, 1, 0), udpPacket(rigDevice, "10.0.0.8", 7, 1, 0)
+	early := udpPacket(rigDevice, "10.0.0.7", 7, 1, 0)
+	lost := udpPacket(rigDevice, "10.0.0.8", 7, 1, 0)
 	receiver := &receiver{engine: r.engine}
 	for _, pkt := range [][]byte{early, lost} {
 		receiver.fromPeer(anna, withRoom(pkt), r.now)

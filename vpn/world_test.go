@@ -14,7 +14,7 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// world is gateways of one cluster and stock devices on an in-memory Internet. It holds two properties in every test:
+// world is gateways of one cluster and stock devices on an in-memory Internet. It checks two properties in every test:
 // no counter of a key is used twice, by whichever gateway, and every goroutine ends.
 type world struct {
 	t               *testing.T
@@ -164,7 +164,8 @@ func (w *world) gateway(host string, options ...func(*vpn.Config)) *gateway {
 	w.t.Helper()
 	addr := netip.AddrPortFrom(netip.MustParseAddr(host), 51820)
 	g := &gateway{t: w.t, addr: addr, tun: vpntest.NewEchoTUN(0, inner4, inner6), bind: w.net.Bind(addr.Addr())}
-	g.bind.Batch, g.tun.Batch = 8, 8
+	g.bind.Batch = 8
+	g.tun.Batch = 8
 	cfg := vpn.Config{PrivateKey: w.private, Port: addr.Port(), Bind: g.bind, TUN: g.tun, Lookup: w.lookup, Notify: g.notify}
 	for _, o := range options {
 		o(&cfg)
@@ -315,6 +316,50 @@ func (g *gateway) nothingRefused(t *testing.T) {
 		want[name] = 0
 	}
 	g.WantCounters(t, "in a healthy run", want)
+}
+
+// wantEvents returns the events of one kind, oldest first. It ends the test unless there are n.
+func (g *gateway) wantEvents(t *testing.T, kind vpn.EventKind, n int) []vpn.Event {
+	t.Helper()
+	events := g.happened(kind)
+	if len(events) != n {
+		t.Fatalf("the events of kind %v are %+v, want %d", kind, events, n)
+	}
+	return events
+}
+
+// wantConfirmed checks the number of confirmed sessions.
+func (g *gateway) wantConfirmed(t *testing.T, when string, want int) {
+	t.Helper()
+	if got := g.Count(); got != want {
+		t.Errorf("%s: Count = %d, want %d", when, got, want)
+	}
+}
+
+// mustSession returns the gateway's session of a device. It ends the test if there is none.
+func (g *gateway) mustSession(t *testing.T, c *client) vpn.Session {
+	t.Helper()
+	s, ok := g.session(c.key)
+	if !ok {
+		t.Fatalf("the gateway has no session of the device %v", c.ip4)
+	}
+	return s
+}
+
+// wantInitiations checks how many initiations have left a host since the test began.
+func (w *world) wantInitiations(t *testing.T, from netip.AddrPort, want int) {
+	t.Helper()
+	if got := w.count(from.Addr(), 1); got != want {
+		t.Errorf("%v has sent %d initiations, want %d", from.Addr(), got, want)
+	}
+}
+
+// wantEndpoint checks where the device sends its messages.
+func (c *client) wantEndpoint(t *testing.T, want netip.AddrPort) {
+	t.Helper()
+	if got := c.Peer(t).Endpoint; got != want {
+		t.Errorf("the device sends to %v, want %v", got, want)
+	}
 }
 
 // wantNoSession checks that the gateway has neither a confirmed nor an unconfirmed session.

@@ -24,6 +24,22 @@ func (e *Engine) WantCounters(tb testing.TB, when string, want Counters) bool {
 	return ok
 }
 
+// Field is a named part of a value whose other parts are random, or do not matter.
+type Field struct {
+	Name      string
+	Got, Want any // comparable, and of one type
+}
+
+// WantFields checks each field. of names the whole value.
+func WantFields(tb testing.TB, of string, fields []Field) {
+	tb.Helper()
+	for _, f := range fields {
+		if f.Got != f.Want {
+			tb.Errorf("%s: %s = %v, want %v", of, f.Name, f.Got, f.Want)
+		}
+	}
+}
+
 // WantPeers checks for how many devices an engine has a session, confirmed or not.
 func (e *Engine) WantPeers(tb testing.TB, when string, want int) {
 	tb.Helper()
