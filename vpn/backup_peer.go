@@ -181,9 +181,12 @@ func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
 			Device: h.device, Endpoint: h.addr, NewKeys: h.newKeys && h.addr.IsValid(), PayloadTo: h.payloadTo,
 		}
 		if events[i].NewKeys {
-			events[i].Rekey, events[i].Initiated = h.rekey, TimeOf(h.nextTimestamp)
+			events[i].Rekey = h.rekey
+			events[i].Initiated = TimeOf(h.nextTimestamp)
 		}
-		h.queued, h.newKeys, h.payloadTo = false, false, netip.Addr{}
+		h.queued = false
+		h.newKeys = false
+		h.payloadTo = netip.Addr{}
 	}
 	t.changed = nil
 	return events
@@ -192,7 +195,8 @@ func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
 // queue queues an event for a backup peer. Called with mu held.
 func (t *backupPeerTable) queue(h *backupPeer) {
 	if !h.queued {
-		h.queued, t.changed = true, append(t.changed, h)
+		h.queued = true
+		t.changed = append(t.changed, h)
 	}
 }
 
@@ -203,7 +207,8 @@ func (t *backupPeerTable) reportPayload(h *backupPeer, k *backupPeerKey, m []byt
 	}
 	plain, _ := k.open(m) // empty for a forged message
 	if _, _, to, ok := packet.ParseIP(plain); ok {
-		h.payloadTo, h.nextPayload = to, now+payloadPause
+		h.payloadTo = to
+		h.nextPayload = now + payloadPause
 		t.queue(h)
 	}
 }
@@ -396,7 +401,8 @@ func (t *backupPeerTable) respond(in *noise.Incoming, d Device, from netip.AddrP
 		return nil, errDead
 	}
 	t.eraseKey(&h.next)
-	h.next, h.nextTimestamp = backupPeerKey{key: k.Receive, from: from, created: now, index: t.freeIndex()}, ts
+	h.next = backupPeerKey{key: k.Receive, from: from, created: now, index: t.freeIndex()}
+	h.nextTimestamp = ts
 	t.byIndex[h.next.index] = h
 	le.PutUint32(m[4:], h.next.index)
 	static.PutMAC1(m[:])
@@ -435,7 +441,8 @@ func (t *backupPeerTable) recordTimestamp(
 		return nil, err
 	}
 	h.noteAnswered(ts)
-	h.secret, h.lastInitiation = *secret, now
+	h.secret = *secret
+	h.lastInitiation = now
 	t.add(h, now)
 	return h, nil
 }
@@ -454,7 +461,8 @@ func (t *backupPeerTable) freeIndex() uint32 {
 // handleBackupPeerMessage handles a transport message if its receiver index belongs to a backup peer, and reports
 // whether it does.
 func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
-	t, index := e.backupPeers, le.Uint32(m[4:])
+	t := e.backupPeers
+	index := le.Uint32(m[4:])
 	if index&backupPeerBit == 0 || IsStream(addrPort(from)) {
 		return false
 	}
@@ -469,7 +477,8 @@ func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.
 	if index == h.next.index {
 		k = &h.next
 	}
-	addr, counter := addrPort(from), le.Uint64(m[8:])
+	addr := addrPort(from)
+	counter := le.Uint64(m[8:])
 	switch {
 	case len(m) != keepaliveSize:
 		e.count.badSource.Add(1) // a backup peer has no allowed IPs
@@ -483,14 +492,17 @@ func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.
 	default:
 		e.count.backupPeerKeepalives.Add(1)
 		silence := now - h.heard
-		k.counter, h.heard = counter+1, now
+		k.counter = counter + 1
+		h.heard = now
 		if k == &h.next {
 			if now-k.created < backupWindow {
 				e.handshakes.paceBackupPeers(-backupPace, now)
 			}
 			h.rekey = addr == h.addr && dueForRekey(h.next.created-h.current.created, silence)
 			t.eraseKey(&h.current)
-			h.current, h.next, h.newKeys = h.next, backupPeerKey{}, true
+			h.current = h.next
+			h.next = backupPeerKey{}
+			h.newKeys = true
 			h.confirmTimestamp(h.nextTimestamp)
 		}
 		t.report(h, addr)
@@ -614,7 +626,8 @@ func (t *backupPeerTable) endResumption(r *resumption) {
 }
 
 func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
-	t, static := e.backupPeers, noise.NewRemote(k)
+	t := e.backupPeers
+	static := noise.NewRemote(k)
 	to, err := e.parseEndpoint(addr)
 	if err != nil {
 		return err
@@ -628,8 +641,10 @@ func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 		return err
 	}
 	t.mu.Lock()
-	out.Local, out.created = t.freeIndex(), e.now()
-	r.outgoing, t.resuming[out.Local] = out, r
+	out.Local = t.freeIndex()
+	out.created = e.now()
+	r.outgoing = out
+	t.resuming[out.Local] = r
 	t.mu.Unlock()
 	le.PutUint32(m[4:], out.Local)
 	static.PutMAC1(m[:])
@@ -689,7 +704,8 @@ func (t *backupPeerTable) reopen(r *resumption, k *noise.Keys, now time.Duration
 	t.endResumption(r)
 	t.eraseKey(&h.current)
 	h.current = backupPeerKey{key: k.Receive, from: r.addr, created: now, index: r.Local}
-	h.heard, h.lastInitiation = now, now-initiationInterval
+	h.heard = now
+	h.lastInitiation = now - initiationInterval
 	t.add(h, now)
 	t.byIndex[r.Local] = h
 	t.report(h, r.addr)

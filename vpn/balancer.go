@@ -61,7 +61,8 @@ func (e *Engine) initiateToCandidate(p *peer, from *endpoint) {
 		}
 		return
 	}
-	p.candidate, p.candidateAttempts = from, min(p.candidateAttempts+1, maxCandidateAttempts)
+	p.candidate = from
+	p.candidateAttempts = min(p.candidateAttempts+1, maxCandidateAttempts)
 	p.sentHandshake.Store(0)
 	e.requestHandshake(p, now)
 }

@@ -97,7 +97,8 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 func (e *Engine) receiveSegments(
 	ctx context.Context, socket udp.Socket, writers []*tun.BatchWriter, offers chan<- *part,
 ) error {
-	batch, t := udp.NewBatch(), &team{offers: offers}
+	batch := udp.NewBatch()
+	t := &team{offers: offers}
 	r := e.newReceiver(nil)
 	r.offload = e.cfg.Offload
 	pause := backoff{log: e.cfg.Log}
@@ -123,7 +124,8 @@ func (r *receiver) receiveBatch(t *team, batch []udp.Segments, now time.Duration
 	bytes, cost := 0, 0
 	for i := range batch {
 		s := &batch[i]
-		bytes, cost = bytes+s.N, cost+costOfSegments(s)
+		bytes += s.N
+		cost += costOfSegments(s)
 	}
 	defer r.fair.endBatch(cost)
 	if t.shares() && bytes >= minShared {
@@ -200,7 +202,8 @@ func (t *superTransmitter) take(b []byte) {
 		}
 		slot := t.buffer[t.used : t.used+room : t.used+room]
 		t.splitter.Next(slot[headerSize:][:n])
-		t.packets, t.sizes = append(t.packets, slot), append(t.sizes, n)
+		t.packets = append(t.packets, slot)
+		t.sizes = append(t.sizes, n)
 		t.used += room
 	}
 }
@@ -212,7 +215,9 @@ func (t *superTransmitter) flush() {
 	}
 	t.sendBatch(t.packets, t.sizes, t.engine.now())
 	t.team.worked(t.began, t.engine.now())
-	t.packets, t.sizes, t.used = t.packets[:0], t.sizes[:0], 0
+	t.packets = t.packets[:0]
+	t.sizes = t.sizes[:0]
+	t.used = 0
 	size := sealBuffer
 	if t.team.shares() {
 		size = maxParts * partSize
@@ -312,7 +317,9 @@ func (t *team) next(seals bool) *part {
 		t.parts = append(t.parts, &part{done: make(chan time.Duration, 1)})
 	}
 	p := t.parts[t.n]
-	p.messages, p.seals, p.ran = p.messages[:0], seals, false
+	p.messages = p.messages[:0]
+	p.seals = seals
+	p.ran = false
 	return p
 }
 
@@ -376,7 +383,8 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 			r.segments(s, now)
 			continue
 		}
-		kp, p := keypairs[i], t.await(awaited)
+		kp := keypairs[i]
+		p := t.await(awaited)
 		awaited++
 		for j, m := range p.messages {
 			result := forged
@@ -396,12 +404,14 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 // have to be proxied, or tried under a second keypair. Both need the intact message, but a failed decryption in the
 // part would overwrite it.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
-	e, b := r.engine, s.Buffer[:s.N]
+	e := r.engine
+	b := s.Buffer[:s.N]
 	if len(b) < keepaliveSize || (e.channels.proxying.Load() && e.channels.uplinksOf(addrPort(s.From)) != (uplinks{})) {
 		return nil
 	}
 	index := le.Uint32(b[4:])
-	kp, p := e.indices.get(index), t.next(false)
+	kp := e.indices.get(index)
+	p := t.next(false)
 	if kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
 		return nil
 	}
@@ -410,7 +420,8 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 		if messageType(m) != typeTransport || le.Uint32(m[4:]) != index {
 			return nil
 		}
-		p.messages, b = append(p.messages, m), b[len(m):]
+		p.messages = append(p.messages, m)
+		b = b[len(m):]
 	}
 	var ok bool
 	if p.cipher, ok = kp.opener.borrow(); !ok {
@@ -423,7 +434,8 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 // sendShared is like sendRun, but uses helpers. It sends each part while the helpers encrypt the following parts. It
 // returns the number of packets handled, which is less than len(buffers) if kp runs out of counters.
 func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
-	e, began := t.engine, t.engine.now()
+	e := t.engine
+	began := t.engine.now()
 	for done < len(buffers) {
 		p := t.team.next(true)
 		n := p.fill(buffers[done:], sizes[done:], e.mtuOf(to))
@@ -508,7 +520,10 @@ type load struct {
 // add records a batch that has ended now.
 func (l *load) add(e effort, now time.Duration) {
 	s := &l.sum
-	s.busy, s.shared, s.waited, s.helped = s.busy+e.busy, s.shared+e.shared, s.waited+e.waited, s.helped+e.helped
+	s.busy += e.busy
+	s.shared += e.shared
+	s.waited += e.waited
+	s.helped += e.helped
 	period := now - l.began
 	if period < loadPeriod {
 		return
@@ -527,5 +542,6 @@ func (l *load) add(e effort, now time.Duration) {
 		l.streak = 0
 	}
 	l.shares = l.streak == minStreak && now >= l.resume
-	l.began, l.sum = now, effort{}
+	l.began = now
+	l.sum = effort{}
 }

@@ -18,7 +18,8 @@ type keyedCipher struct {
 
 // init moves key into c, and leaves zeros in its place.
 func (c *keyedCipher) init(key *Key) {
-	c.key, c.aead = *key, noise.NewAEAD(key)
+	c.key = *key
+	c.aead = noise.NewAEAD(key)
 	c.users.Store(1)
 	clear(key[:])
 }

@@ -208,7 +208,9 @@ type Event struct {
 
 func (e *Event) setRoute(to *endpoint) {
 	r := to.route()
-	e.Endpoint, e.Local, e.Proxy = r.Addr, r.Local, r.Proxy
+	e.Endpoint = r.Addr
+	e.Local = r.Local
+	e.Proxy = r.Proxy
 }
 
 // eventQueue buffers events for notify, so that Config.Notify never blocks the packet path or a lock holder. It holds

@@ -76,6 +76,7 @@ func (e *Engine) handleCookie(m []byte) {
 		e.count.badHandshake.Add(1)
 		return
 	}
-	p.cookie, p.cookieAt = cookie, e.now()
+	p.cookie = cookie
+	p.cookieAt = e.now()
 	e.count.cookiesReceived.Add(1)
 }

@@ -26,7 +26,8 @@ type echoTable struct {
 func (t *echoTable) exchange(ctx context.Context, send func(id uint32)) (mtu int, responded bool) {
 	var random [4]byte
 	rand.Read(random[:])
-	id, response := le.Uint32(random[:]), make(chan int, 1)
+	id := le.Uint32(random[:])
+	response := make(chan int, 1)
 	t.mu.Lock()
 	if t.waiting == nil {
 		t.waiting = map[uint32]chan int{}

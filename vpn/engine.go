@@ -139,10 +139,12 @@ func New(cfg Config) (*Engine, error) {
 	}
 	e.routes.init()
 	e.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
-	e.dueFlows.wake, e.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
+	e.dueFlows.wake = make(chan struct{}, 1)
+	e.tickles.wake = make(chan struct{}, 1)
 	e.moves.wake = make(chan struct{}, 1)
 	e.unrouted.wake = make(chan struct{}, 1)
-	e.shapers.wake, e.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
+	e.shapers.wake = make(chan struct{}, 1)
+	e.shapers.seed = maphash.MakeSeed()
 	e.dev.Store(&cfg.TUN)
 	e.cfg.TUN = nil
 	e.renewIncarnation()
@@ -229,7 +231,8 @@ func (e *Engine) beginRun() (closeIO func() error, err error) {
 	case e.life.isRunning || e.life.ended:
 		return nil, errors.New("engine has been run already")
 	}
-	e.life.started, e.life.isRunning = true, true
+	e.life.started = true
+	e.life.isRunning = true
 	e.life.running.Add(1)
 	return e.life.closeIO, nil
 }
@@ -237,7 +240,8 @@ func (e *Engine) beginRun() (closeIO func() error, err error) {
 func (e *Engine) endRun() {
 	e.life.Lock()
 	defer e.life.Unlock()
-	e.life.isRunning, e.life.ended = false, true
+	e.life.isRunning = false
+	e.life.ended = true
 	e.life.running.Done()
 }
 
@@ -400,7 +404,8 @@ func (e *Engine) Reopen(dev wgtun.Device) error {
 	if err != nil {
 		return errors.Join(&PortError{e.port, err}, dev.Close())
 	}
-	e.receive, e.life.ended = receive, false
+	e.receive = receive
+	e.life.ended = false
 	e.dev.Store(&dev)
 	e.life.closeIO = e.ioCloser()
 	return nil
@@ -408,7 +413,8 @@ func (e *Engine) Reopen(dev wgtun.Device) error {
 
 // ioCloser returns a function that closes the current bind and TUN, once.
 func (e *Engine) ioCloser() func() error {
-	bind, dev := e.cfg.Bind, e.tun()
+	bind := e.cfg.Bind
+	dev := e.tun()
 	return sync.OnceValue(func() error { return errors.Join(bind.Close(), dev.Close()) })
 }
 

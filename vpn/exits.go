@@ -288,7 +288,8 @@ func (n *network) needs(e exit, device netip.Addr) bool {
 
 // exitHop returns the next hop for a device's packet to an address behind gateways, and pins the packet's flow.
 func (e *Engine) exitHop(f *policy, from *peer, p *filter.Packet, now time.Duration) hop {
-	t, flows := e.routes.exits.Load(), &from.flows
+	t := e.routes.exits.Load()
+	flows := &from.flows
 	n := t.networkOf(p.Dst)
 	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
 	if pin.Exit == 0 && n.id != 0 && n.isDeclared() {
@@ -394,7 +395,8 @@ func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Ad
 // busiestExit returns the exit for a new affinity: the exit of most of the device's open connections to the network, or
 // else the network's first exit. A silent connection, such as that of FTP, can outlast the affinity.
 func (t *exitTable) busiestExit(n *network, flows *filter.Flows, now time.Duration) exit {
-	best, counts := n.exits[0], map[filter.Exit]int{}
+	best := n.exits[0]
+	counts := map[filter.Exit]int{}
 	for _, c := range flows.Connections(now) {
 		if e := t.pinned(n, c.Exit); !c.Inbound && t.networkOf(c.Remote.Addr()).id == n.id && n.mayKeep(e) {
 			if counts[e.name]++; counts[e.name] > counts[best.name] {
@@ -427,7 +429,8 @@ func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Du
 // packet on. For the same reason, the answer to a SYN pins its connection to the device's affinity, which the SYN has
 // followed.
 func (t *exitTable) pinToSender(f *policy, flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
-	n, name := t.networkOf(p.Src), filter.ExitOf(from)
+	n := t.networkOf(p.Src)
+	name := filter.ExitOf(from)
 	if n.isDeclared() && (!p.SYN || n.mode != Masqueraded) {
 		return
 	}
@@ -473,7 +476,8 @@ func (e *Engine) ExitsInUse(device Key) (byExit map[PartnerID]int) {
 
 // eachTie calls visit with the exit of each affinity and each open connection of a device, unless that exit is lost.
 func (e *Engine) eachTie(p *peer, visit func(exit)) {
-	t, now := e.routes.exits.Load(), e.now()
+	t := e.routes.exits.Load()
+	now := e.now()
 	for id, n := range t.byID {
 		if name := p.flows.Affinity(id, now); name != 0 {
 			if ex := t.pinned(n, name); n.mayKeep(ex) {
@@ -508,7 +512,8 @@ func (e *Engine) ConnectionsAt(id PartnerID) (n int) {
 // eachConnection calls visit for each connection that depends on its exit. It skips paused peers, which another gateway
 // serves.
 func (e *Engine) eachConnection(peers []*peer, visit func(*peer, filter.Connection, exit)) {
-	t, now := e.routes.exits.Load(), e.now()
+	t := e.routes.exits.Load()
+	now := e.now()
 	for _, p := range peers {
 		if p.paused.Load() {
 			continue

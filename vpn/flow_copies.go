@@ -152,7 +152,8 @@ func (e *Engine) ExportFlows(to uint64, size int, send func(chunk []byte) error,
 					e.dueFlows.lost(append(inChunk, p))
 					return err
 				}
-				chunk, inChunk = chunk[:0], inChunk[:0]
+				chunk = chunk[:0]
+				inChunk = inChunk[:0]
 			}
 			chunk = append(le.AppendUint16(append(chunk, p.Key[:]...), uint16(len(piece))), piece...)
 			inChunk = append(inChunk, p)
@@ -176,7 +177,8 @@ func (e *Engine) ImportFlows(chunk []byte) error {
 		if len(chunk) < flowRecordHeader || len(chunk) < flowRecordHeader+int(le.Uint16(chunk[32:])) {
 			return fmt.Errorf("import flows: %w", errMalformed)
 		}
-		k, piece := Key(chunk), chunk[flowRecordHeader:][:le.Uint16(chunk[32:])]
+		k := Key(chunk)
+		piece := chunk[flowRecordHeader:][:le.Uint16(chunk[32:])]
 		chunk = chunk[flowRecordHeader+len(piece):]
 		flows := e.importedFlows.renew(k, e.now(), false)
 		if flows == nil {

@@ -74,7 +74,11 @@ func (t *tally) begin(r *routes, from origin, p *filter.Packet, to hopKind, now 
 	t.end(now)
 	if count := r.count.Load(); count != nil {
 		if d, ok := r.policy.Load().counted(from, p, to); ok {
-			t.count, t.packet, t.direction, t.packets, t.bytes = *count, *p, d, 0, 0
+			t.count = *count
+			t.packet = *p
+			t.direction = d
+			t.packets = 0
+			t.bytes = 0
 		}
 	}
 }

@@ -162,7 +162,8 @@ func (e *Engine) fromGateway(from *trunk, p *filter.Packet, now time.Duration) h
 	if e.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
-	f, h := e.routes.policy.Load(), e.deviceHop(p.Dst)
+	f := e.routes.policy.Load()
+	h := e.deviceHop(p.Dst)
 	if h.kind != unreachable && f.IsDevice(p.Src) {
 		if back, isReply := e.replyHop(p, h, now); isReply && back.trunk != from {
 			return back
@@ -192,7 +193,8 @@ func (e *Engine) fromHost(p *filter.Packet, now time.Duration) hop {
 	if e.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
-	f, h := e.routes.policy.Load(), e.deviceHop(p.Dst)
+	f := e.routes.policy.Load()
+	h := e.deviceHop(p.Dst)
 	switch {
 	case p.SrcPort == e.port && h.loops(p):
 		return hop{}
@@ -230,7 +232,8 @@ type onward struct {
 
 // fromPeer routes the packet in m, a decrypted message from a device.
 func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
-	e, last := r.engine, &r.last
+	e := r.engine
+	last := &r.last
 	if mappings := from.mappings.Load(); mappings != nil {
 		mappings.FromLAN(m[headerSize : len(m)-tagSize])
 	}
@@ -247,7 +250,9 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		if from.quality.echoes.Load() > 0 && e.takeEcho(m[headerSize:][:n]) {
 			return
 		}
-		last.peer, last.trunk, last.packet = from, nil, p
+		last.peer = from
+		last.trunk = nil
+		last.packet = p
 		last.hop = e.fromDevice(from, &last.packet, now)
 		r.tally.begin(&e.routes, ofDevice, &last.packet, last.hop.kind, now)
 	}
@@ -287,7 +292,8 @@ func (r *receiver) refuse(from *peer, pkt []byte, now time.Duration) {
 
 // fromTrunk routes the packet in m, a decrypted message from another gateway.
 func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
-	e, last := r.engine, &r.last
+	e := r.engine
+	last := &r.last
 	var p filter.Packet
 	n := p.Parse(m[headerSize : len(m)-tagSize])
 	if n == 0 {
@@ -296,11 +302,14 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 	}
 	from.rxBytes.Add(uint64(n))
 	if last.trunk != from || last.packet != p {
-		last.peer, last.trunk, last.packet = nil, from, p
+		last.peer = nil
+		last.trunk = from
+		last.packet = p
 		last.hop = e.fromGateway(from, &last.packet, now)
 		r.tally.begin(&e.routes, ofTrunk, &last.packet, last.hop.kind, now)
 	}
-	h, pkt := last.hop, m[headerSize:][:n]
+	h := last.hop
+	pkt := m[headerSize:][:n]
 	if h.kind == toTrunk && !packet.DecrementTTL(pkt) { // three gateways can form a routing loop
 		h.kind = unreachable
 	}
@@ -328,7 +337,8 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 			r.sendOnward(now)
 			o.hop = h
 		}
-		o.buffers, o.sizes = append(o.buffers, m), append(o.sizes, n)
+		o.buffers = append(o.buffers, m)
+		o.sizes = append(o.sizes, n)
 	default:
 		r.engine.countDropped(h)
 	}
@@ -342,7 +352,9 @@ func (r *receiver) sendOnward(now time.Duration) {
 	}
 	o.engine = r.engine
 	o.addRun(o.hop, o.buffers, o.sizes, now)
-	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
+	o.hop = hop{}
+	o.buffers = o.buffers[:0]
+	o.sizes = o.sizes[:0]
 }
 
 // answer passes a packet to the resolver or to Config.Control, and sends any immediate answer.
@@ -413,7 +425,8 @@ type unreachables struct {
 // add queues an ICMP error about an undeliverable IP packet. It does not retain the packet.
 func (u *unreachables) add(pkt []byte, now time.Duration) {
 	if now-u.second >= time.Second {
-		u.second, u.sent = now, 0
+		u.second = now
+		u.sent = 0
 	}
 	if u.sent >= unreachablePerSecond {
 		return
@@ -439,7 +452,8 @@ func (e *Engine) wantedByHost(pkt []byte) bool {
 
 // writeUnreachables writes the errors to where the packets came from.
 func (t *transmitter) writeUnreachables() {
-	u, e := &t.unreachables, t.engine
+	u := &t.unreachables
+	e := t.engine
 	if len(u.errors) == 0 {
 		return
 	}
@@ -518,7 +532,8 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) hop {
 	var p filter.Packet
 	p.Parse(packet)
-	h, b := t.engine.fromDevice(from, &p, now), withRoom(packet)
+	h := t.engine.fromDevice(from, &p, now)
+	b := withRoom(packet)
 	switch h.kind {
 	case toTUN:
 		if _, err := t.engine.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {

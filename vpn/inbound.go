@@ -169,7 +169,8 @@ func (e *Engine) track(ctx context.Context, exit PartnerID, all []deviceConnecti
 // abandonInbound gives up those of the flows that could not move whose exit is lost. They then end like any flow of a
 // lost exit, instead of hanging.
 func (e *Engine) abandonInbound(all []deviceConnection) {
-	t, now := e.routes.exits.Load(), e.now()
+	t := e.routes.exits.Load()
+	now := e.now()
 	for _, c := range all {
 		p := c.Packet()
 		if pin := c.peer.flows.PinOf(&p, filter.FromDevice, now); t.pinned(&t.elsewhere, pin.Exit).state == ExitLost {

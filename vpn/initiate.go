@@ -128,7 +128,8 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	if q.peer == nil {
 		q.call = r.calls[q.key]
 		if q.call != nil && q.call.queued {
-			q.call.target, q.call.once = q.target, q.once
+			q.call.target = q.target
+			q.call.once = q.once
 			return true
 		}
 	}

@@ -160,7 +160,8 @@ func (s *sealer) advance(to CounterRange, from uint64) bool {
 	if s.aead == nil || to.first < s.limit.Load() || from < to.first {
 		return false
 	}
-	s.counters, s.subrangesGiven = to, 0
+	s.counters = to
+	s.subrangesGiven = 0
 	s.next.Store(from)
 	s.limit.Store(to.End())
 	return true

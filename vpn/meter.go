@@ -29,7 +29,8 @@ func (m *meter) advance(now, period time.Duration, a, b *atomic.Uint64) {
 func (m *meter) read(now, period time.Duration, a, b *atomic.Uint64) (grownA, grownB uint64, during time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	totals, end := [2]uint64{a.Load(), b.Load()}, time.Duration(m.end.Load())
+	totals := [2]uint64{a.Load(), b.Load()}
+	end := time.Duration(m.end.Load())
 	if now >= end {
 		if m.previous, m.current = m.current, totals; now >= end+period { // nothing was counted in the period before
 			m.previous = totals

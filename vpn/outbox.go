@@ -29,7 +29,8 @@ func (e outboxEntry) outdated() bool {
 
 // sendOrCollect sends t.out, a run of sealed messages to a device, or adds it to the outbox.
 func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Duration) {
-	o, to := &t.outbox, p.endpoint.Load()
+	o := &t.outbox
+	to := p.endpoint.Load()
 	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || to.bare.Load() != nil || p.dead.Load() {
 		t.flushOutbox(now) // a device's messages stay in order
 		t.engine.sendData(t.stripe, p, kp, t.out, bytes, true, now)
@@ -46,7 +47,8 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 // which waits for room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any
 // length of time may pass in such a wait, so the send deadline and the devices are checked before each system call.
 func (t *transmitter) flushOutbox(now time.Duration) {
-	e, o := t.engine, &t.outbox
+	e := t.engine
+	o := &t.outbox
 	for i := 0; i < len(o.entries); i++ {
 		sent, end := i, i
 		for end < len(o.entries) && !o.entries[end].outdated() {
@@ -71,7 +73,8 @@ func (t *transmitter) flushOutbox(now time.Duration) {
 		e.sendData(t.stripe, entry.peer, entry.keypair, o.one[:], len(o.one[0]), true, now)
 	}
 	clear(o.entries) // do not retain removed devices
-	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]
+	o.datagrams = o.datagrams[:0]
+	o.entries = o.entries[:0]
 }
 
 // scratch is memory for the packets that a goroutine builds during a batch. It grows to what a batch needs, and then

@@ -55,7 +55,9 @@ func (f *fairness) throttles(p *peer) bool {
 func (f *fairness) served(p *peer, n int) {
 	if f.counts != nil && p.trunk == nil {
 		count := f.counts[p] + n
-		f.counts[p], f.top, f.assigned = count, max(f.top, count), f.assigned+n
+		f.counts[p] = count
+		f.top = max(f.top, count)
+		f.assigned += n
 	}
 }
 
@@ -68,7 +70,8 @@ func (f *fairness) endBatch(n int) {
 		return
 	}
 	f.others += n - f.assigned
-	f.top, f.assigned = max(f.top, f.others), 0
+	f.top = max(f.top, f.others)
+	f.assigned = 0
 	if f.packets += n; f.packets < fairWindow {
 		return
 	}
@@ -76,7 +79,9 @@ func (f *fairness) endBatch(n int) {
 		*f = fairness{}
 		return
 	}
-	f.packets, f.others, f.top = 0, f.others/2, f.top/2
+	f.packets = 0
+	f.others /= 2
+	f.top /= 2
 	for p, count := range f.counts {
 		f.counts[p] = count / 2
 		if count < 2 {
@@ -117,7 +122,8 @@ type backlog struct {
 
 // throttles counts the super-packet that the splitter has begun, and reports whether it is to be dropped unsplit.
 func (t *superTransmitter) throttles(pkt []byte) bool {
-	b, n := &t.backlog, t.splitter.Count()
+	b := &t.backlog
+	n := t.splitter.Count()
 	if t.splitter.IsTCP() {
 		b.packets = max(b.packets-n, 0)
 	} else {

@@ -156,7 +156,8 @@ func (e *Engine) Deliver(k Key, pkt []byte) bool {
 // the device opened during the transfer has no pin here yet, so DeliverFrom pins the connection.
 func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
-	p, f := e.peer(k), e.routes.policy.Load()
+	p := e.peer(k)
+	f := e.routes.policy.Load()
 	if p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !f.IsDevice(parsed.Src) {
 		if p.flows.PinOf(&parsed, filter.ToDevice, e.now()).Exit == 0 {
 			e.routes.exits.Load().pinToSender(f, &p.flows, &parsed, from, e.now())
@@ -207,7 +208,8 @@ func (e *Engine) Rehandshake(k Key, lead time.Duration) {
 		return
 	}
 	p.sentHandshake.Store(0)
-	p.attempts, p.sent = 0, later(p.sent, stamp(e.cfg.Now().Add(lead)))
+	p.attempts = 0
+	p.sent = later(p.sent, stamp(e.cfg.Now().Add(lead)))
 	e.queueInitiation(p, true)
 }
 

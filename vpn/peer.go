@@ -106,7 +106,8 @@ func (p *peer) install(kp *keypair) (retired [3]*keypair) {
 		return retired
 	}
 	retired[0], retired[1] = p.next, p.previous
-	p.next, p.previous = kp, nil
+	p.next = kp
+	p.previous = nil
 	return retired
 }
 
@@ -115,7 +116,9 @@ func (p *peer) install(kp *keypair) (retired [3]*keypair) {
 // was taken over after kp was created. Called with mu held.
 func (p *peer) promote(kp *keypair) (retired *keypair) {
 	retired = p.previous
-	p.previous, p.next, p.response = p.current.Load(), nil, nil
+	p.previous = p.current.Load()
+	p.next = nil
+	p.response = nil
 	p.current.Store(kp)
 	kp.confirmed.Store(true)
 	p.rekeyRequested.Store(false)
@@ -229,7 +232,8 @@ func (r *staticSecretCache) put(p *peer) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if d := r.young[p.Key]; d != nil {
-		d.secret, d.of = p.secret, p.secretOf
+		d.secret = p.secret
+		d.of = p.secretOf
 	} else {
 		r.insert(p.Key, &cachedSecret{secret: p.secret, of: p.secretOf})
 	}

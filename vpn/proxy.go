@@ -59,14 +59,16 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	if len(m) < keepaliveSize || m[0]&toOwner == 0 {
 		return false
 	}
-	header, x := le.Uint32(m), &r.proxy
+	header := le.Uint32(m)
+	x := &r.proxy
 	if header == typeProbe || header == typeProbeAnswer {
 		r.sendPassed() // see Flush
 		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) &&
 			r.engine.handleProbe(m, addrPort(from), now)
 	}
 	if from != x.sender || header != x.header {
-		x.sender, x.header = from, header
+		x.sender = from
+		x.header = header
 		x.channel = r.engine.channels.numbered(addrPort(from), header>>8, header&directionMask == toProxy)
 	}
 	le.PutUint32(m, uint32(m[0]&^directionMask))
@@ -106,12 +108,14 @@ func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 // passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It
 // reports whether the message needs no further handling. m must not be an initiation.
 func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) bool {
-	e, x := r.engine, &r.proxy
+	e := r.engine
+	x := &r.proxy
 	if !e.channels.proxying.Load() {
 		return false
 	}
 	if from != x.source {
-		x.source, x.uplinks = from, e.channels.uplinksOf(addrPort(from))
+		x.source = from
+		x.uplinks = e.channels.uplinksOf(addrPort(from))
 	}
 	switch {
 	case x.uplinks == uplinks{}:
@@ -151,7 +155,9 @@ func (r *receiver) pass(m []byte, to proxyTarget) {
 
 // sendPassed sends the current run.
 func (r *receiver) sendPassed() {
-	e, messages, to := r.engine, r.proxy.passed, r.proxy.proxyTarget
+	e := r.engine
+	messages := r.proxy.passed
+	to := r.proxy.proxyTarget
 	if len(messages) == 0 {
 		return
 	}
@@ -286,7 +292,8 @@ func (e *Engine) OpenChannel(c Channel, number uint32) (uint32, error) {
 		return 0, errNoPartner
 	}
 	if !c.AtProxy {
-		device.src, device.via = c.Local, opened
+		device.src = c.Local
+		device.via = opened
 	}
 	if number, err = e.channels.open(opened); err == nil && c.AtProxy {
 		e.passEarly(channelID{opened.partner, number, true})
@@ -358,7 +365,8 @@ func (t *channelTable) close(c *channel) {
 func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 	t := e.channels
 	for _, c := range t.list(devices) {
-		used, now := inUse(c.Channel), e.now()
+		used := inUse(c.Channel)
+		now := e.now()
 		t.mu.Lock()
 		switch {
 		case t.byID[c.id()] != c:
@@ -455,7 +463,8 @@ type partner struct {
 // Probe sends a probe to another gateway's WireGuard port at addr, if a probe is due. The argument local is the source
 // address. The caller must call Probe at least once a second. Datagrams from that gateway are accepted only from addr.
 func (e *Engine) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
-	p, now := e.channels.partner(id), e.now()
+	p := e.channels.partner(id)
+	now := e.now()
 	if p != nil && p.endpoint.Load().addr == addr &&
 		(now-time.Duration(p.answered.Load()) < probeInterval || now-time.Duration(p.probed.Load()) < probeRetry) {
 		return
@@ -479,7 +488,8 @@ func (e *Engine) Flush(proxy PartnerID) {
 	if !e.Reaches(proxy) {
 		return
 	}
-	p, begin := e.channels.partner(proxy), e.now()
+	p := e.channels.partner(proxy)
+	begin := e.now()
 	e.sendProbe(p, typeProbe, p.token[:])
 	for time.Duration(p.answered.Load()) < begin && e.now()-begin < flushTimeout {
 		time.Sleep(time.Millisecond)

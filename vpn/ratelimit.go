@@ -33,7 +33,8 @@ type backoff struct {
 func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	level := slog.LevelDebug
 	if now := time.Now(); b.warned.IsZero() || now.Sub(b.warned) >= warnInterval {
-		level, b.warned = slog.LevelWarn, now
+		level = slog.LevelWarn
+		b.warned = now
 	}
 	b.log.Log(ctx, level, doing, "error", err)
 	var system syscall.Errno

@@ -331,9 +331,12 @@ func decode(b []byte) (s exportedSession, err error) {
 	if s.n < 1 || s.n > maxExportedPairs || len(b) != size {
 		return s, errMalformed
 	}
-	s.to, s.from, s.number = le.Uint64(b[2:]), le.Uint64(b[10:]), le.Uint64(b[18:])
+	s.to = le.Uint64(b[2:])
+	s.from = le.Uint64(b[10:])
+	s.number = le.Uint64(b[18:])
 	s.device = Key(b[26:58])
-	s.received, s.sent = Timestamp(b[58:70]), Timestamp(b[70:82])
+	s.received = Timestamp(b[58:70])
+	s.sent = Timestamp(b[70:82])
 	var ok bool
 	if s.address, ok = decodeAddress(b[82], [16]byte(b[83:99]), le.Uint16(b[99:])); !ok || s.device == (Key{}) {
 		return s, errMalformed

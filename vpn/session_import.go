@@ -188,7 +188,8 @@ func (e *Engine) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if ep, err := e.endpointOf(p.Key, to); err == nil {
 		e.setEndpoint(p, ep)
 	}
-	p.target, p.candidate = nil, nil
+	p.target = nil
+	p.candidate = nil
 	p.timers.retransmit.Store(0)
 }
 
@@ -549,7 +550,8 @@ func (m *importedSessions) clear() {
 	}
 	clear(m.byDevice)
 	m.closed = true
-	m.sessionExpiry, m.unreported = nil, nil
+	m.sessionExpiry = nil
+	m.unreported = nil
 }
 
 // deadline is the expiry time and heap position of an entry in a priorityQueue.

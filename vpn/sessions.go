@@ -78,7 +78,8 @@ func (e *Engine) Activity(k Key) Activity {
 		a.Idle = now - time.Duration(last)
 	}
 	if kp := p.current.Load(); kp != nil {
-		a.KeyAge, a.Confirmed = now-kp.created, !kp.expired(now)
+		a.KeyAge = now - kp.created
+		a.Confirmed = !kp.expired(now)
 	}
 	if at := p.endpoint.Load(); at != nil {
 		a.Route = at.route()
@@ -93,14 +94,17 @@ func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 		Device: p.Key, Handshake: p.handshake, Since: p.since,
 		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(), Quality: p.quality.current(now), MTU: e.mtuOf(p),
 	}
-	s.UntakenRx, s.UntakenTx, s.LastMessage = s.RxBytes-p.takenRx.Load(), s.TxBytes-p.takenTx.Load(), Never
+	s.UntakenRx = s.RxBytes - p.takenRx.Load()
+	s.UntakenTx = s.TxBytes - p.takenTx.Load()
+	s.LastMessage = Never
 	rx, tx, during := p.rate.read(now, ratePeriod, &p.rxBytes, &p.txBytes)
 	s.RxRate, s.TxRate = uint64(float64(rx)/during.Seconds()), uint64(float64(tx)/during.Seconds())
 	if ep := p.endpoint.Load(); ep != nil {
 		s.Endpoint = ep.addr
 	}
 	if kp := p.current.Load(); kp != nil {
-		s.Confirmed, s.Initiator = !kp.expired(now), kp.initiator
+		s.Confirmed = !kp.expired(now)
+		s.Initiator = kp.initiator
 		if heard := p.heard.Load(); heard != 0 && kp.confirmed.Load() { // a takeover sets p.heard, too
 			s.LastMessage = max(now-time.Duration(heard), 0)
 		}
@@ -111,7 +115,8 @@ func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 // Silences returns Activity.Silence for each device that was heard here, but not within the given time. The caller owns
 // the map.
 func (e *Engine) Silences(least time.Duration) map[Key]time.Duration {
-	silences, now := map[Key]time.Duration{}, e.now()
+	silences := map[Key]time.Duration{}
+	now := e.now()
 	for k, p := range entries(&e.mu, e.peers) {
 		if heard := time.Duration(p.heard.Load()); heard != 0 && now-heard >= least {
 			silences[k] = now - heard
@@ -207,7 +212,8 @@ func (e *Engine) addPeer(p *peer) *peer {
 // setDevice copies the cluster's settings and timestamps for the device into p. Called with p.mu held, or before p is
 // published.
 func (p *peer) setDevice(d Device) {
-	p.psk, p.keepalive = d.PresharedKey, d.Keepalive
+	p.psk = d.PresharedKey
+	p.keepalive = d.Keepalive
 	p.mtu.Store(int32(d.MTU))
 	p.mergeReceived(d.ClockReset, d.Received)
 	p.sent = later(p.sent, d.Sent)
@@ -222,7 +228,8 @@ func (e *Engine) applyDevice(p *peer, d Device) { e.assignAddresses(p, e.release
 
 // releaseAddresses is the first half of applyDevice: it removes the addresses that p has lost. Called with p.mu held.
 func (e *Engine) releaseAddresses(p *peer, d Device) (changed bool) {
-	before, keepalive := p.addresses, p.keepalive
+	before := p.addresses
+	keepalive := p.keepalive
 	p.setDevice(d)
 	if p.keepalive != keepalive {
 		e.schedulePersistent(p, time.Duration(p.heard.Load()))
@@ -352,7 +359,8 @@ func (e *Engine) endSession(p *peer, dropped bool) {
 	}
 	if p.established { // queue the event before setting p.dead, so that Ended precedes the events of the next session
 		gone := p.event(Ended, e.cfg.Now())
-		gone.Dropped, gone.Initiator = dropped, gone.Initiator || p.handshake.IsZero()
+		gone.Dropped = dropped
+		gone.Initiator = gone.Initiator || p.handshake.IsZero()
 		e.events.put(&queuedEvent{Event: gone})
 		e.keepUsage(p)
 	}
@@ -408,7 +416,9 @@ func (p *peer) event(kind EventKind, at time.Time) Event {
 		e.setRoute(ep)
 	}
 	if kp := p.current.Load(); kp != nil {
-		e.Initiator, e.Index, e.ClusterKey = kp.initiator, kp.local, kp.identity.Public
+		e.Initiator = kp.initiator
+		e.Index = kp.local
+		e.ClusterKey = kp.identity.Public
 	}
 	return e
 }

@@ -114,7 +114,9 @@ func (all *shapers) bucketOf(pkt []byte) uint16 {
 	p.Parse(pkt) // malformed packets share a queue
 	if p.IsFragment() {
 		// Only the first fragment has the ports, and the filter must see it before the others.
-		p.SrcPort, p.DstPort, p.Protocol = 0, 0, 0
+		p.SrcPort = 0
+		p.DstPort = 0
+		p.Protocol = 0
 	}
 	type flow struct {
 		src, dst netip.AddrPort
@@ -133,7 +135,8 @@ func (e *Engine) withinLimit(s *shaper, pkt []byte, now time.Duration) bool {
 		s.charge(len(pkt), now)
 		return true
 	}
-	had, capacity := s.queues.bytes, s.capacity()
+	had := s.queues.bytes
+	capacity := s.capacity()
 	if e.shapers.bytes.Load() >= maxShapedBytes {
 		capacity = min(capacity, had)
 	}
@@ -198,7 +201,8 @@ func (r *releaser) release(s *shaper, now time.Duration) {
 		r.down.sendRun(s.peer, r.buffers, r.sizes, now)
 	}
 	clear(r.buffers)
-	r.buffers, r.sizes = r.buffers[:0], r.sizes[:0]
+	r.buffers = r.buffers[:0]
+	r.sizes = r.sizes[:0]
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -218,7 +222,8 @@ func (r *releaser) takeDue(s *shaper, now time.Duration) {
 		b := s.queues.pop()
 		n := len(b) - headerSize - paddingMultiple - tagSize
 		s.charge(n, now)
-		r.buffers, r.sizes = append(r.buffers, b), append(r.sizes, n)
+		r.buffers = append(r.buffers, b)
+		r.sizes = append(r.sizes, n)
 	}
 	r.engine.shapers.bytes.Add(int64(s.queues.bytes - had))
 }
@@ -248,9 +253,12 @@ func (f *flowQueues) push(bucket uint16, b []byte, capacity int, dropped *atomic
 			f.byBucket = map[uint16]*flowQueue{}
 		}
 		q = &flowQueue{bucket: bucket, credit: flowQuantum}
-		f.byBucket[bucket], f.fresh = q, append(f.fresh, q)
+		f.byBucket[bucket] = q
+		f.fresh = append(f.fresh, q)
 	}
-	q.packets, q.bytes, f.bytes = append(q.packets, b), q.bytes+len(b), f.bytes+len(b)
+	q.packets = append(q.packets, b)
+	q.bytes += len(b)
+	f.bytes += len(b)
 	for {
 		if f.longest == nil || q.bytes > f.longest.bytes {
 			f.longest = q
@@ -266,7 +274,9 @@ func (f *flowQueues) push(bucket uint16, b []byte, capacity int, dropped *atomic
 func (f *flowQueues) takeFirst(q *flowQueue) []byte {
 	b := q.packets[0]
 	q.packets[0] = nil
-	q.packets, q.bytes, f.bytes = q.packets[1:], q.bytes-len(b), f.bytes-len(b)
+	q.packets = q.packets[1:]
+	q.bytes -= len(b)
+	f.bytes -= len(b)
 	return b
 }
 

@@ -195,7 +195,8 @@ func (e *Engine) TakeUsage(least uint64) []Usage {
 	e.ended.mu.Lock()
 	defer e.ended.mu.Unlock()
 	ended := e.ended.list
-	e.ended.list, e.ended.wanted = nil, true
+	e.ended.list = nil
+	e.ended.wanted = true
 	return append(ended, live...)
 }
 
@@ -218,9 +219,11 @@ func (e *Engine) usageOf(p *peer) Usage {
 		Device: p.Key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since,
 		Heard: p.handshake,
 	}
-	u.Quality, u.MTU = p.quality.take(), e.mtuOf(p)
+	u.Quality = p.quality.take()
+	u.MTU = e.mtuOf(p)
 	if ep := p.endpoint.Load(); ep != nil {
-		u.Endpoint, u.Proxied = ep.addr, ep.via != nil
+		u.Endpoint = ep.addr
+		u.Proxied = ep.via != nil
 	}
 	if heard := p.heard.Load(); heard != 0 && !p.since.IsZero() {
 		u.Heard = e.cfg.Now().Add(time.Duration(heard) - e.now())

@@ -51,7 +51,8 @@ func (t *tickles) request(add func(*tickleRequest)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.pending.peers == nil {
-		t.pending.peers, t.pending.exits = map[*peer]bool{}, map[PartnerID]bool{}
+		t.pending.peers = map[*peer]bool{}
+		t.pending.exits = map[PartnerID]bool{}
 	}
 	add(&t.pending)
 	wake(t.wake)
@@ -120,7 +121,9 @@ func (e *Engine) queueTickles(queue tickleQueue) {
 // sendTickles sends one round of the tickles that are due. A connection gets all tries even if it has been reset
 // meanwhile, because the reset may have been lost.
 func (e *Engine) sendTickles(queue tickleQueue) {
-	t, sent, now := &transmitter{engine: e}, map[*peer]int{}, e.now()
+	t := &transmitter{engine: e}
+	sent := map[*peer]int{}
+	now := e.now()
 	for c, a := range queue {
 		if now < a.due || sent[c.peer] == ticklesEach {
 			continue

@@ -376,7 +376,8 @@ func (q *priorityQueue[T]) fix(x T) {
 }
 
 func (q *priorityQueue[T]) remove(x T) {
-	i, n := *x.position(), len(*q)-1
+	i := *x.position()
+	n := len(*q) - 1
 	last := (*q)[n]
 	var none T
 	(*q)[n] = none

@@ -22,7 +22,8 @@ const (
 	traceRetry = time.Second
 	// Source ports lie below the ephemeral ports of operating systems, so that no flow of the device has the same
 	// ports.
-	firstTracePort, tracePorts = 10_000, 20_000
+	firstTracePort = 10_000
+	tracePorts     = 20_000
 )
 
 // Flow describes the packets of a flow. For ICMP the port is 0.
@@ -87,7 +88,8 @@ func newTracing(f Flow, payload []byte) *tracing {
 // ICMP echo request. It waits up to 3 s for the reply, which the device does not get, and resets a TCP connection that
 // has opened. The two addresses must be of the same family, and the payload must fit the MTU.
 func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) (r TraceResult) {
-	p, t := e.peer(device), newTracing(f, payload)
+	p := e.peer(device)
+	t := newTracing(f, payload)
 	if p == nil || p.paused.Load() {
 		return TraceResult{Outcome: TraceNoSession}
 	}
@@ -198,7 +200,8 @@ func (p *peer) noteDenial(pkt *filter.Packet, badSource bool, now time.Duration)
 	if p.denials.Load() == nil {
 		p.denials.CompareAndSwap(nil, new(denials))
 	}
-	d, f := p.denials.Load(), Flow{pkt.Src, netip.AddrPortFrom(pkt.Dst, pkt.DstPort), pkt.Protocol}
+	d := p.denials.Load()
+	f := Flow{pkt.Src, netip.AddrPortFrom(pkt.Dst, pkt.DstPort), pkt.Protocol}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	next := Denial{f, badSource, 1, now}

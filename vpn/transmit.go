@@ -124,7 +124,8 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 		t.tally.add(sizes[i])
 		if h != next {
 			t.addRun(next, buffers[begin:i], sizes[begin:i], now)
-			next, begin = h, i
+			next = h
+			begin = i
 		}
 	}
 	t.tally.end(now)
@@ -211,7 +212,8 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		n := t.sendShared(p, kp, buffers, sizes, now)
 		buffers, sizes = buffers[n:], sizes[n:]
 	}
-	bytes, mtu := 0, e.mtuOf(p)
+	bytes := 0
+	mtu := e.mtuOf(p)
 	t.out = t.out[:0]
 	for i, b := range buffers {
 		n := sizes[i]

@@ -117,7 +117,8 @@ func (e *Engine) setTrunks(members []Trunk) (added []Key) {
 	table := &e.trunks
 	table.mu.Lock()
 	defer table.mu.Unlock()
-	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}}
+	old := table.index.Load()
+	index := &trunkIndex{byKey: map[Key]*trunk{}}
 	gone := maps.Clone(table.byID)
 	for _, m := range members {
 		if table.identity == nil || index.byKey[m.Key] != nil || m.Key == table.identity.Public {
@@ -191,7 +192,8 @@ type TrunkStats struct {
 
 // TrunkStats returns the state of the trunk to a gateway.
 func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
-	t, now := e.trunkTo(id), e.now()
+	t := e.trunkTo(id)
+	now := e.now()
 	s := TrunkStats{
 		RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), FallbackBytes: t.viaFallback.Load(),
 		Dropped: t.dropped.Load(),
@@ -200,7 +202,8 @@ func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
 	if s.Up = m != nil && m.Alive; !s.Up {
 		return s
 	}
-	p, reaches := m.peer, e.Reaches(id)
+	p := m.peer
+	reaches := e.Reaches(id)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -300,7 +303,8 @@ func (e *Engine) heardTrunk(p *peer, data bool, now time.Duration) {
 // FromFallback handles packets that another gateway has sent through its Trunk.Fallback. The caller must have
 // authenticated that gateway. It copies the packets.
 func (e *Engine) FromFallback(from PartnerID, packets [][]byte) {
-	t, now := e.trunkTo(from), e.now()
+	t := e.trunkTo(from)
+	now := e.now()
 	m := t.member.Load()
 	if m == nil {
 		return

@@ -39,7 +39,8 @@ func (e *Engine) requestTrunk(p *peer, now time.Duration) {
 // addresses, as does the attempt of RenewTrunk. A retry is triggered by the next packet, not by a timer.
 func (e *Engine) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
-	member, now := p.trunk.member.Load(), e.now()
+	member := p.trunk.member.Load()
+	now := e.now()
 	if member == nil || int64(now) < p.trunk.nextAttempt.Load() {
 		return
 	}
@@ -50,7 +51,8 @@ func (e *Engine) initiateTrunk(p *peer) {
 	}
 	p.trunk.nextAttempt.Store(int64(now + loop.Backoff{Min: trunkRetry, Max: RekeyTimeout}.Doubled(int(p.attempts))))
 	p.trunk.blocked.Store(p.attempts >= blockedAfter)
-	p.attempts, p.trunk.lastAttempt = p.attempts+1, now
+	p.attempts++
+	p.trunk.lastAttempt = now
 	p.mu.Unlock()
 	if len(targets) == 0 {
 		return
@@ -101,7 +103,8 @@ func (e *Engine) answerTrunk(t *trunk, in *noise.Incoming, from *endpoint) {
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
 // counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
 func (e *Engine) acceptTrunk(p *peer, psk *Key, in *noise.Incoming, from *endpoint) ([]byte, error) {
-	id, now := e.trunks.identity, e.now()
+	id := e.trunks.identity
+	now := e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
@@ -128,7 +131,10 @@ func (e *Engine) acceptTrunk(p *peer, psk *Key, in *noise.Incoming, from *endpoi
 	}
 	p.noteUnconfirmed(ts)
 	e.eraseKeypairs(p.next)
-	p.next, p.nextTimestamp, p.candidate, p.lastInitiation = newKeypair(p, id, &k, now, false), ts, from, now
+	p.next = newKeypair(p, id, &k, now, false)
+	p.nextTimestamp = ts
+	p.candidate = from
+	p.lastInitiation = now
 	e.indices.put(p.next)
 	e.schedule.at(p, now+RejectAfterTime)
 	e.putMACs(p, m[:])
@@ -148,7 +154,8 @@ func (e *Engine) answeredTrunk(m []byte) *peer {
 
 // finishTrunk handles the response to our initiation, and confirms the keys at once.
 func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
-	id, now := e.trunks.identity, e.now()
+	id := e.trunks.identity
+	now := e.now()
 	p.mu.Lock()
 	out := p.pending
 	var k noise.Keys

@@ -181,7 +181,8 @@ func (e *Engine) sendRouted(all []*unroutedPacket) {
 	if len(all) == 0 {
 		return
 	}
-	t, now := &transmitter{engine: e}, e.now()
+	t := &transmitter{engine: e}
+	now := e.now()
 	for _, p := range all {
 		var parsed filter.Packet
 		parsed.Parse(p.bytes())
