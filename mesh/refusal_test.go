@@ -54,3 +54,24 @@ func TestRefusalsOfAFormerMember(t *testing.T) {
 	refuse(2, time.Hour)
 	wantSince(time.Hour)
 }
+
+// Copies names a process only while it is refused as a copy: not for another reason, and not after it has stopped dialing.
+func TestCopiesListsOnlyCurrentCopies(t *testing.T) {
+	id := gateway.ID{1}
+	addr := netip.MustParseAddrPort("192.0.2.1:7946")
+	for _, c := range []struct {
+		name   string
+		isCopy bool
+		age    time.Duration
+		want   []Copy
+	}{
+		{name: "a copy", isCopy: true, want: []Copy{{ID: id, Addr: addr}}},
+		{name: "a copy that has stopped", isCopy: true, age: copyExpiry},
+		{name: "another refusal"},
+	} {
+		m := &Mesh{refusals: []Refusal{{ID: id, Addr: addr, At: time.Now().Add(-c.age), isCopy: c.isCopy}}}
+		if got := m.Copies(); !slices.Equal(got, c.want) {
+			t.Errorf("%s: Copies() = %v, want %v", c.name, got, c.want)
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"net"
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 // fixedState is a State whose every delta has one part.
@@ -34,4 +35,27 @@ func TestFailedWriteStopsEveryDelta(t *testing.T) {
 			t.Error("no delta has begun, so the test shows nothing")
 		}
 	})
+}
+
+// While another peer's delta is merged, only a request for a delta waits, and only up to maxHold. An acknowledgement or a
+// local change, which may be a revocation, is sent at once.
+func TestOnlyRequestsAreHeldBack(t *testing.T) {
+	request := digestDue{ask: true}
+	for _, c := range []struct {
+		name  string
+		state stateSync
+		want  bool
+	}{
+		{"a request", stateSync{digestDue: request}, true},
+		{"a request and an acknowledgement", stateSync{digestDue: digestDue{ask: true, ack: true}}, false},
+		{"a request and a local change", stateSync{digestDue: request, changed: true, known: true}, false},
+		{"a request that has waited", stateSync{digestDue: request, heldSince: time.Now().Add(-time.Hour)}, false},
+	} {
+		c.state.replica = newReplica("config", fixedState{})
+		c.state.mergeSlots <- struct{}{}
+		x := &syncConn{link: &link{mesh: &Mesh{}}}
+		if got := x.holdsBack(&c.state, time.Now()); got != c.want {
+			t.Errorf("%s: holdsBack() = %v, want %v", c.name, got, c.want)
+		}
+	}
 }
