@@ -18,18 +18,18 @@ type segmentModel struct {
 	gateways []*modelGateway
 	router   *modelGateway
 	foreign  bool // a host that is no gateway has the address
-	moves    int
+	moves    int  // how often the router has changed its destination
 }
 
 type modelGateway struct {
 	election
 	view
 	dead, frozen, unplugged bool
-	side                    int // heartbeats pass within a side
-	woken                   bool
+	side                    int  // heartbeats pass within a side
+	woken                   bool // a step of its election is due
 	heard                   map[gateway.ID]time.Time
 	inbox                   []Frame
-	kernel                  time.Time // has the address until
+	kernel                  time.Time // until when its kernel has the address
 }
 
 func newSegmentModel(macs ...byte) *segmentModel {
@@ -44,8 +44,10 @@ func newSegmentModel(macs ...byte) *segmentModel {
 
 func (g *modelGateway) start() {
 	*g = modelGateway{
-		election: election{self: g.self, mac: g.mac, own: Claim{Addr: testAddr}}, side: g.side,
-		view: view{Fitness: Fitness{Priority: Active}, peers: claims{}}, heard: map[gateway.ID]time.Time{},
+		election: election{self: g.self, mac: g.mac, own: Claim{Addr: testAddr}},
+		side:     g.side,
+		view:     view{Fitness: Fitness{Priority: Active}, peers: claims{}},
+		heard:    map[gateway.ID]time.Time{},
 	}
 }
 
@@ -77,7 +79,8 @@ func (m *segmentModel) turn(g *modelGateway) {
 	for _, f := range g.inbox {
 		g.hear(f, m.now)
 	}
-	g.inbox, g.woken = nil, false
+	g.inbox = nil
+	g.woken = false
 	was := g.own
 	do := g.step(g.view, m.now)
 	if do.remove {
@@ -98,11 +101,13 @@ func (m *segmentModel) turn(g *modelGateway) {
 }
 
 func (m *segmentModel) heartbeat(g *modelGateway) {
-	g.heartbeat, g.woken = m.now, true
+	g.heartbeat = m.now
+	g.woken = true
 	for _, o := range m.gateways {
 		if o != g && o.side == g.side && o.runs() {
 			o.woken = o.woken || o.peers[g.self] != g.own
-			o.peers[g.self], o.heard[g.self] = g.own, m.now
+			o.peers[g.self] = g.own
+			o.heard[g.self] = m.now
 		}
 	}
 }
@@ -112,7 +117,8 @@ func (m *segmentModel) broadcast(g *modelGateway, kind Kind) {
 		return
 	}
 	if kind == Announcement && m.router != g {
-		m.router, m.moves = g, m.moves+1
+		m.router = g
+		m.moves++
 	}
 	if kind == Probe && m.foreign {
 		g.inbox = append(g.inbox, Frame{Answer, MAC{0xf0}})
@@ -133,6 +139,21 @@ func (m *segmentModel) served() bool {
 	return m.router != nil && m.router.runs() && m.router.own.Holds && m.router.kernel.After(m.now)
 }
 
+// wantHolder checks that the router sends to the given gateway, that this gateway serves, and how often the address has moved.
+func (m *segmentModel) wantHolder(t *testing.T, when string, holder *modelGateway, moves int) {
+	t.Helper()
+	if !m.served() {
+		t.Errorf("%s, the address is not served", when)
+	}
+	if m.router != holder {
+		t.Errorf("%s, the router sends to %v, want %v", when, m.router.mac, holder.mac)
+	}
+	if m.moves != moves {
+		t.Errorf("%s, the address has moved %d times, want %d", when, m.moves, moves)
+	}
+}
+
+// kernels returns the number of hosts whose kernel has the address.
 func (m *segmentModel) kernels() (n int) {
 	for _, g := range m.gateways {
 		if g.kernel.After(m.now) {
@@ -142,11 +163,11 @@ func (m *segmentModel) kernels() (n int) {
 	return n
 }
 
-// TestElectionHistories: after any faults the address comes to rest at one gateway, to which the router sends.
+// After any faults the address settles at one gateway, to which the router sends.
 func TestElectionHistories(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newSegmentModel(rapid.Permutation([]byte{1, 2, 3, 4}).Draw(t, "MACs")...)
-		rest := time.Second
+		settling := time.Second
 		for range rapid.IntRange(1, 12).Draw(t, "faults") {
 			g := m.gateways[rapid.IntRange(0, 3).Draw(t, "gateway")]
 			switch rapid.SampledFrom([]string{"kill", "start", "freeze", "split", "unplug", "role"}).Draw(t, "fault") {
@@ -159,7 +180,9 @@ func TestElectionHistories(t *testing.T) {
 			case "split":
 				g.side = rapid.IntRange(0, 2).Draw(t, "side")
 			case "unplug":
-				g.unplugged, g.side, rest = true, 3, remindInterval
+				g.unplugged = true
+				g.side = 3
+				settling = remindInterval // the router may have missed announcements
 			case "role":
 				g.Priority = Priority(rapid.IntRange(1, 3).Draw(t, "priority"))
 			}
@@ -167,20 +190,26 @@ func TestElectionHistories(t *testing.T) {
 		}
 		alive := false
 		for _, g := range m.gateways {
-			g.unplugged, alive = false, alive || g.runs()
+			g.unplugged = false
+			alive = alive || g.runs()
 		}
-		if m.run(3 * time.Second); m.kernels() > 1 {
+		m.run(3 * time.Second)
+		if m.kernels() > 1 {
 			t.Fatalf("%d hosts have the address after 3 s", m.kernels())
 		}
-		m.run(rest)
+		m.run(settling)
 		moves := m.moves
-		if m.run(4 * time.Second); m.moves != moves || m.served() != alive {
-			t.Fatalf("%d moves without a fault; served: %v, a gateway runs: %v", m.moves-moves, m.served(), alive)
+		m.run(4 * time.Second)
+		if m.moves != moves {
+			t.Fatalf("the address has moved %d times without a fault", m.moves-moves)
+		}
+		if m.served() != alive {
+			t.Fatalf("served() = %v, but a gateway runs: %v", m.served(), alive)
 		}
 	})
 }
 
-// TestElectionMovesOnce: the next in line takes over within a second, and the former holder does not take it back.
+// The next in line takes over within a second, and the former holder does not take the address back.
 func TestElectionMovesOnce(t *testing.T) {
 	for name, c := range map[string]struct {
 		fault, mend func(*modelGateway)
@@ -192,15 +221,17 @@ func TestElectionMovesOnce(t *testing.T) {
 		"isolated": {func(g *modelGateway) { g.Isolated = true }, func(g *modelGateway) { g.Isolated = false }, 1},
 		"mesh cut": {func(g *modelGateway) { g.side = 1 }, func(g *modelGateway) { g.side = 0 }, 0},
 	} {
-		m := newSegmentModel(1, 2, 3)
-		m.run(5 * time.Second)
-		m.moves = 0
-		for _, change := range []func(*modelGateway){c.fault, c.mend} {
-			change(m.gateways[0])
-			if m.run(time.Second); !m.served() || m.moves != c.moves || m.router != m.gateways[c.moves] {
-				t.Errorf("%s: served %v by %v after %d moves", name, m.served(), m.router.mac, m.moves)
-			}
-		}
+		t.Run(name, func(t *testing.T) {
+			m := newSegmentModel(1, 2, 3)
+			m.run(5 * time.Second)
+			m.moves = 0
+			c.fault(m.gateways[0])
+			m.run(time.Second)
+			m.wantHolder(t, "after the fault", m.gateways[c.moves], c.moves)
+			c.mend(m.gateways[0])
+			m.run(time.Second)
+			m.wantHolder(t, "after the repair", m.gateways[c.moves], c.moves)
+		})
 	}
 }
 
@@ -210,8 +241,9 @@ func TestFreshHolderDrains(t *testing.T) {
 	m.run(time.Second)
 	term := m.gateways[0].own.Term
 	m.gateways[0].Priority = Leaving
-	if m.run(time.Second); m.gateways[1].own.Term != term+1 {
-		t.Errorf("the address was taken %d times", m.gateways[1].own.Term-term)
+	m.run(time.Second)
+	if m.gateways[1].own.Term != term+1 {
+		t.Errorf("the address was taken %d times, want once", m.gateways[1].own.Term-term)
 	}
 }
 
@@ -220,24 +252,27 @@ func TestNewsByThirdGateway(t *testing.T) {
 	m := newSegmentModel(1, 2, 3)
 	m.run(5 * time.Second)
 	old, next, third := m.gateways[0], m.gateways[1], m.gateways[2]
-	old.Priority, old.woken = Leaving, true
+	old.Priority = Leaving
+	old.woken = true
 	m.turn(old)
 	stale := next.own
 	m.turn(next)
 	m.turn(third)
 	old.peers[next.self] = stale
-	if m.turn(old); m.router != next {
+	m.turn(old)
+	if m.router != next {
 		t.Error("the holder that leaves took the address back")
 	}
 }
 
-// A holder that is slow to answer a probe keeps the address, when a former one thaws and when the mesh is cut.
+// A holder that is slow to answer a probe keeps the address, when a former holder thaws and when the mesh is cut.
 func TestBusyHolder(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	former, holder := m.gateways[0], m.gateways[1]
 	busy := func(when string, d time.Duration) {
 		holder.frozen = true
-		if m.run(d); former.own.Holds {
+		m.run(d)
+		if former.own.Holds {
 			t.Fatal("the address was taken after", when)
 		}
 		holder.frozen = false
@@ -248,55 +283,69 @@ func TestBusyHolder(t *testing.T) {
 	m.run(4 * time.Second)
 	former.frozen = false
 	busy("a thaw", 300*time.Millisecond)
-	former.side, former.Split, former.peers, former.woken = 1, true, claims{}, true
+
+	former.side = 1
+	former.Split = true
+	former.peers = claims{}
+	former.woken = true
 	busy("a cut", 100*time.Millisecond)
 }
 
 func TestElectionWaitsForForeignHost(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	m.foreign = true
-	if m.run(10 * time.Second); m.moves > 0 {
+	m.run(10 * time.Second)
+	if m.moves > 0 {
 		t.Error("the address was taken from a foreign host")
 	}
 	m.foreign = false
-	if m.run(time.Second); !m.served() {
+	m.run(time.Second)
+	if !m.served() {
 		t.Error("the address is free and was not taken")
 	}
 }
 
-// A last survivor that hears no device would otherwise never hear those that know only the virtual address.
+// A last survivor that hears no device would otherwise never hear the devices that know only the virtual address.
 func TestIsolatedGatewayAnswersRepeatedRequest(t *testing.T) {
 	m := newSegmentModel(1)
 	g := m.gateways[0]
 	g.Unsure, g.Isolated = true, true
 	for questions := range 3 {
-		if m.run(time.Second); m.served() != (questions == 2) {
-			t.Errorf("served after %d questions: %v", questions, m.served())
+		m.run(time.Second)
+		if want := questions == 2; m.served() != want {
+			t.Errorf("after %d questions, served() = %v, want %v", questions, m.served(), want)
 		}
 		g.inbox = append(g.inbox, Frame{Question, MAC{9}})
 	}
 }
 
+// A holder that cedes gives the address up only if another gateway keeps probing for it.
 func TestHolderCedes(t *testing.T) {
-	m := newSegmentModel(1, 2, 3)
-	m.run(5 * time.Second)
-	holder := m.gateways[0]
-	m.gateways[1].dead, m.gateways[2].dead, holder.Cedes = true, true, true
-	m.run(3 * time.Second)
-	m.broadcast(m.gateways[1], Probe) // as a gateway does when it starts
-	if m.run(100 * time.Millisecond); !m.served() || m.router != holder {
-		t.Error("the address is given up although no gateway wants it")
-	}
-
-	m = newSegmentModel(1, 2, 3)
-	m.run(5 * time.Second)
-	m.moves, holder = 0, m.gateways[0]
-	holder.side, holder.Cedes = 1, true
-	for _, after := range []time.Duration{2500 * time.Millisecond, 30 * time.Second} {
-		if m.run(after); !m.served() || m.router != m.gateways[1] || m.moves != 1 {
-			t.Errorf("after a mesh cut: served %v by %v after %d moves", m.served(), m.router.mac, m.moves)
-		}
-	}
+	t.Run("no gateway wants the address", func(t *testing.T) {
+		m := newSegmentModel(1, 2, 3)
+		m.run(5 * time.Second)
+		m.moves = 0
+		holder := m.gateways[0]
+		holder.Cedes = true
+		m.gateways[1].dead = true
+		m.gateways[2].dead = true
+		m.run(3 * time.Second)
+		m.broadcast(m.gateways[1], Probe) // as a gateway does when it starts
+		m.run(100 * time.Millisecond)
+		m.wantHolder(t, "after a single probe", holder, 0)
+	})
+	t.Run("the mesh is cut", func(t *testing.T) {
+		m := newSegmentModel(1, 2, 3)
+		m.run(5 * time.Second)
+		m.moves = 0
+		holder := m.gateways[0]
+		holder.Cedes = true
+		holder.side = 1
+		m.run(2500 * time.Millisecond)
+		m.wantHolder(t, "soon after the cut", m.gateways[1], 1)
+		m.run(30 * time.Second)
+		m.wantHolder(t, "long after the cut", m.gateways[1], 1)
+	})
 }
 
 // A second holder has drawn the router to itself. It gives the address up before the rightful holder has heard of it.
@@ -304,11 +353,21 @@ func TestUnnoticedHolderGivesUp(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	m.run(5 * time.Second)
 	former, holder := m.gateways[0], m.gateways[1]
-	former.unplugged, former.side = true, 1
+	former.unplugged = true
+	former.side = 1
 	m.run(5 * time.Second)
-	m.router, former.unplugged = former, false
-	former.peers[holder.self], former.heard[holder.self], former.woken = holder.own, m.now, true
-	if m.run(100 * time.Millisecond); former.own.Holds || !m.served() {
-		t.Errorf("the former holder has the address: %v; served: %v", former.own.Holds, m.served())
+
+	// The former holder is plugged in again, and gets one heartbeat of the holder.
+	former.unplugged = false
+	m.router = former
+	former.peers[holder.self] = holder.own
+	former.heard[holder.self] = m.now
+	former.woken = true
+	m.run(100 * time.Millisecond)
+	if former.own.Holds {
+		t.Error("the former holder keeps the address")
+	}
+	if !m.served() {
+		t.Error("the router still sends to the former holder")
 	}
 }
