@@ -38,16 +38,20 @@ var members = map[Presence]mesh.Member{
 
 func observed(kind mesh.EventKind, p Presence) Observed {
 	m := members[p]
-	m.ID, m.Since, m.Addr = other, start, netip.MustParseAddrPort("192.0.2.2:7946")
+	m.ID = other
+	m.Since = start
+	m.Addr = netip.MustParseAddrPort("192.0.2.2:7946")
 	return Observed{Event: mesh.Event{Kind: kind, Member: m}}
 }
 
 func heartbeat(r Report) Observed {
 	e := observed(mesh.Heartbeat, Up)
-	e.Member.Heartbeat, e.Wall = r.Encode(), start
+	e.Member.Heartbeat = r.Encode()
+	e.Wall = start
 	return e
 }
 
+// One view follows another gateway from its discovery until it is forgotten.
 func TestTransitions(t *testing.T) {
 	serving := Report{Serving: true, Port: 51820, Incarnation: 7}
 	type want struct {
@@ -86,28 +90,30 @@ func TestTransitions(t *testing.T) {
 		v = v.After(now, step.evidence)
 		g := v.Of(other)
 		if got := (want{g.Presence, g.Takes(), g.CanProxy(now), g.Unreachable(), g.Missed}); got != step.want {
-			t.Errorf("%s: %+v, want %+v", step.name, got, step.want)
+			t.Errorf("%s: the gateway is %+v, want %+v", step.name, got, step.want)
 		}
 		if g.Down() && (g.Port.Addr.String() != "192.0.2.2:51820" || g.Report.Incarnation != 7) {
 			t.Errorf("%s: the trunk has lost its address or incarnation: %+v", step.name, g)
 		}
 	}
 	if len(v.gateways) > 0 {
-		t.Errorf("%d gateways are left", len(v.gateways))
+		t.Errorf("%d gateways are left in the view, want none", len(v.gateways))
 	}
 }
 
+// Whatever evidence arrives, views are immutable and sorted, and a gateway that is not alive is used for nothing.
 func TestLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var v View
 		for i := range rapid.IntRange(1, 30).Draw(t, "steps") {
-			id, now := gateway.ID{rapid.ByteRange(1, 4).Draw(t, "id")}, start.Add(time.Duration(i)*time.Second/2)
+			id := gateway.ID{rapid.ByteRange(1, 4).Draw(t, "id")}
+			now := start.Add(time.Duration(i) * time.Second / 2)
 			beat := heartbeat(Report{Serving: rapid.Bool().Draw(t, "serving"), Port: 1, Clock: 1})
 			change := observed(mesh.Changed, Presence(rapid.ByteMax(byte(Left)).Draw(t, "presence")))
 			gone := observed(mesh.Forgotten, Absent)
 			beat.Member.ID, change.Member.ID, gone.Member.ID = id, id, id
 			e := rapid.SampledFrom([]Evidence{
-				beat, change, gone, Stopping{id}, Answered{id}, Measured{id, 1280, false},
+				beat, change, gone, Stopping{id}, Answered{id}, Measured{ID: id, MTU: 1280},
 			}).Draw(t, "evidence")
 
 			before := slices.Collect(v.All())
@@ -116,7 +122,7 @@ func TestLaws(t *testing.T) {
 				t.Fatal("the earlier view was modified")
 			}
 			if !slices.IsSortedFunc(next.gateways, func(a, b *Gateway) int { return a.ID.Compare(b.ID) }) {
-				t.Fatal("not ordered by ID")
+				t.Fatal("the view is not ordered by ID")
 			}
 			listed := map[gateway.ID]bool{}
 			for _, is := range next.Changes(v) {
@@ -126,8 +132,13 @@ func TestLaws(t *testing.T) {
 				if !reflect.DeepEqual(g, v.Of(g.ID)) && (g.ID != id || !listed[id]) {
 					t.Fatalf("%v has changed without evidence, or Changes omits it", g.ID)
 				}
-				if _, clock := g.ClockOffset(); !g.Alive() && (g.Takes() || g.HasReport() || g.CanProxy(now) || g.Report.Stopping || clock) {
-					t.Fatalf("not alive, but %+v", g)
+				if g.Alive() {
+					continue
+				}
+				type uses struct{ takes, hasReport, canProxy, stopping, hasClock bool }
+				_, hasClock := g.ClockOffset()
+				if got := (uses{g.Takes(), g.HasReport(), g.CanProxy(now), g.Report.Stopping, hasClock}); got != (uses{}) {
+					t.Fatalf("a gateway that is not alive has %+v, want all false", got)
 				}
 			}
 			v = next
@@ -153,44 +164,58 @@ func TestTrackerLosesNoEvidence(t *testing.T) {
 	}
 }
 
+// The offset of another gateway's clock is exact although most heartbeats are delayed, and follows a step of that clock.
 func TestClockOffset(t *testing.T) {
-	const ahead, rtt, interval = 250 * time.Millisecond, 20 * time.Millisecond, 200 * time.Millisecond
+	const (
+		ahead    = 250 * time.Millisecond
+		rtt      = 20 * time.Millisecond
+		interval = 200 * time.Millisecond
+	)
 	var v View
 	now := start
 	hear := func(after time.Duration, clock func() int64) (time.Duration, bool) {
 		now = now.Add(after)
 		e := heartbeat(Report{Clock: clock()})
-		e.Wall, e.Member.RTT = now, rtt
+		e.Wall = now
+		e.Member.RTT = rtt
 		v = v.After(now, e)
 		return v.Of(other).ClockOffset()
 	}
 	offBy := func(d time.Duration) func() int64 { return func() int64 { return now.Add(d - rtt/2).UnixMicro() } }
 	if _, known := hear(interval, func() int64 { return 0 }); known {
-		t.Error("known from a report without a clock")
+		t.Error("the offset is known from a report without a clock")
 	}
-	for i := range 320 {
+	for i := range 320 { // ten times skewWindow
 		var delay time.Duration
 		if i%3 > 0 {
 			delay = time.Duration(i%50) * time.Millisecond
 		}
 		if d, known := hear(interval, offBy(ahead-delay)); !known || d != ahead {
-			t.Fatalf("after %d heartbeats: %v", i, d)
+			t.Fatalf("after %d heartbeats, ClockOffset() = %v, %v; want %v", i, d, known, ahead)
 		}
 	}
 	if g := v.After(now, observed(mesh.Down, Silent)).Of(other); g.Lead != ahead {
-		t.Errorf("lead of a dead gateway: %v", g.Lead)
+		t.Errorf("a dead gateway has the Lead %v, want %v", g.Lead, ahead)
 	}
 	hear(skewWindow, offBy(-time.Second)) // an unwatched gateway is heard this rarely
 	if d, _ := hear(skewWindow, offBy(-time.Second)); d != -time.Second {
-		t.Errorf("after the clock was set: %v", d)
+		t.Errorf("after the clock was set, ClockOffset() = %v, want -1s", d)
 	}
 }
 
+// The steady round-trip time ignores changes of up to 2 ms or a quarter.
 func TestSteadyRTT(t *testing.T) {
-	var steady time.Duration
-	for _, step := range [][2]time.Duration{{1, 1}, {3, 1}, {40, 40}, {49, 40}, {31, 40}, {20, 20}} {
-		if steady = steadyRTT(steady, step[0]*time.Millisecond); steady != step[1]*time.Millisecond {
-			t.Errorf("after %d ms: %v", step[0], steady)
+	const ms = time.Millisecond
+	for _, c := range []struct{ was, measured, want time.Duration }{
+		{was: 0, measured: ms, want: ms},
+		{was: ms, measured: 3 * ms, want: ms},
+		{was: ms, measured: 40 * ms, want: 40 * ms},
+		{was: 40 * ms, measured: 49 * ms, want: 40 * ms},
+		{was: 40 * ms, measured: 31 * ms, want: 40 * ms},
+		{was: 40 * ms, measured: 20 * ms, want: 20 * ms},
+	} {
+		if got := steadyRTT(c.was, c.measured); got != c.want {
+			t.Errorf("steadyRTT(%v, %v) = %v, want %v", c.was, c.measured, got, c.want)
 		}
 	}
 }
@@ -218,8 +243,15 @@ func largestReport() Report {
 
 func TestLargestReportFitsAHeartbeat(t *testing.T) {
 	b := largestReport().Encode()
-	if r, err := DecodeReport(b); err != nil || !reflect.DeepEqual(r, largestReport()) || len(b) > 4<<10 {
-		t.Errorf("%d bytes, %v: %+v", len(b), err, r)
+	if len(b) > 4<<10 {
+		t.Errorf("the largest report has %d bytes, want at most 4 KiB", len(b))
+	}
+	r, err := DecodeReport(b)
+	if err != nil {
+		t.Fatalf("DecodeReport: %v", err)
+	}
+	if want := largestReport(); !reflect.DeepEqual(r, want) {
+		t.Errorf("DecodeReport = %+v, want %+v", r, want)
 	}
 }
 
@@ -230,9 +262,18 @@ func FuzzDecodeReport(f *testing.F) {
 	f.Add([]byte{0xbf})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, _ := DecodeReport(b)
-		_ = r.Uplink.State.String()
-		if r.Sessions < 0 || r.Capacity < 0 || r.Fitness > Fit || len(r.Addresses) > MaxAddresses || !vip.ValidClaims(r.Virtual) {
-			t.Fatalf("%+v", r)
+		_ = r.Uplink.State.String() // must not panic
+		if r.Sessions < 0 || r.Capacity < 0 {
+			t.Errorf("DecodeReport accepts the negative load %+v", r.Load)
+		}
+		if r.Fitness > Fit {
+			t.Errorf("DecodeReport accepts the fitness %d, want at most %d", r.Fitness, Fit)
+		}
+		if len(r.Addresses) > MaxAddresses {
+			t.Errorf("DecodeReport accepts %d addresses, want at most %d", len(r.Addresses), MaxAddresses)
+		}
+		if !vip.ValidClaims(r.Virtual) {
+			t.Errorf("DecodeReport accepts the invalid claims %+v", r.Virtual)
 		}
 	})
 }
@@ -244,7 +285,9 @@ func BenchmarkObserve(b *testing.B) {
 		var tracker Tracker
 		all := slices.Repeat([]mesh.Member{members[Up]}, n-1)
 		for i := range all {
-			all[i].ID, all[i].Heartbeat, all[i].Tags = gateway.ID{byte(i)}, payload, Load{Sessions: 100, Capacity: 1000, Version: 7}.Tags()
+			all[i].ID = gateway.ID{byte(i)}
+			all[i].Heartbeat = payload
+			all[i].Tags = Load{Sessions: 100, Capacity: 1000, Version: 7}.Tags()
 			tracker.Observe(mesh.Event{Kind: mesh.Heartbeat, Member: all[i]})
 		}
 		b.Run(fmt.Sprint("all of ", n), func(b *testing.B) {
