@@ -17,8 +17,17 @@ var update = flag.Bool("update", false, "rewrite docs/reference/problems.md")
 func TestKinds(t *testing.T) {
 	code := regexp.MustCompile(`^[a-z]+(-[a-z]+)*$`)
 	for _, k := range Kinds() {
-		if !code.MatchString(k.Code) || byCode[k.Code] != k || k.Summary == "" || !slices.Contains(api.AlertCategories, k.Category) {
-			t.Errorf("%+v is incomplete, or declared twice", k)
+		if !code.MatchString(k.Code) {
+			t.Errorf("the code %q does not match %s", k.Code, code)
+		}
+		if byCode[k.Code] != k {
+			t.Errorf("%s is declared twice", k.Code)
+		}
+		if k.Summary == "" {
+			t.Errorf("%s has no summary", k.Code)
+		}
+		if !slices.Contains(api.AlertCategories, k.Category) {
+			t.Errorf("%s has the category %q, want one of %q", k.Code, k.Category, api.AlertCategories)
 		}
 		if k.Scope == Cluster && (k.Effect != 0 || k.Probed) {
 			t.Errorf("%s: only a gateway's problem can have an effect, or be probed", k.Code)
@@ -77,8 +86,11 @@ func TestProblemsPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	is, err := os.ReadFile(path)
-	if err != nil || strings.ReplaceAll(string(is), "\r\n", "\n") != want.String() {
-		t.Errorf("docs/reference/problems.md is stale (%v); run: go test ./node/internal/problem -update", err)
+	got, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.ReplaceAll(string(got), "\r\n", "\n") != want.String() {
+		t.Error("docs/reference/problems.md is stale; run: go test ./node/internal/problem -update")
 	}
 }

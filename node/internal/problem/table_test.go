@@ -21,7 +21,12 @@ import (
 )
 
 func newTable(id byte) *Table {
-	return New(Config{Self: gateway.ID{id}, Peers: &peers.Tracker{Now: time.Now}, Log: slog.New(slog.DiscardHandler), Departed: func(gateway.ID) bool { return false }})
+	return New(Config{
+		Self:     gateway.ID{id},
+		Peers:    &peers.Tracker{Now: time.Now},
+		Log:      slog.New(slog.DiscardHandler),
+		Departed: func(gateway.ID) bool { return false },
+	})
 }
 
 func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
@@ -32,14 +37,14 @@ func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
 		table.Watch(Gateway, func() []api.Check {
 			return append(FirewallBlocks.If(blocked, "", "blocked"), FlowLimit.New(fmt.Sprint(dropped), ""))
 		})
-		publishes := func() bool {
+		refresh := func() (published bool) {
 			before := table.Board().Digest()
 			table.Refresh()
 			return !bytes.Equal(before, table.Board().Digest())
 		}
 		published := 0
 		for dropped = range 150 {
-			if publishes() {
+			if refresh() {
 				published++
 			}
 			time.Sleep(time.Second)
@@ -48,11 +53,11 @@ func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
 			t.Errorf("published %d times in 150 s, want 3", published)
 		}
 		blocked = true
-		if !publishes() {
+		if !refresh() {
 			t.Error("a new problem is not published at once")
 		}
 		time.Sleep(time.Hour)
-		if publishes() {
+		if refresh() {
 			t.Error("published without a change")
 		}
 	})
@@ -60,7 +65,8 @@ func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
 
 // The most that a gateway can report must arrive, and count only over a synced link.
 func TestPeers(t *testing.T) {
-	a, b, long := newTable(1), newTable(2), strings.Repeat("é", 2*maxText)
+	a, b := newTable(1), newTable(2)
+	long := strings.Repeat("é", 2*maxText)
 	b.Watch(Gateway, func() (all []api.Check) {
 		for _, k := range Kinds() {
 			all = append(all, slices.Repeat([]api.Check{k.About(long, long, long)}, 20)...)
@@ -70,7 +76,7 @@ func TestPeers(t *testing.T) {
 	member := mesh.Member{ID: gateway.ID{2}, Key: make([]byte, 32), Status: mesh.Alive, Linked: true, Synced: true}
 	a.cfg.Peers.Observe(mesh.Event{Kind: mesh.Synced, Member: member})
 	if got := a.Peers(); len(got) != 0 {
-		t.Errorf("known before anything has arrived: %v", got)
+		t.Errorf("before anything has arrived, Peers() = %v, want nothing", got)
 	}
 	b.Refresh()
 	for part := range b.Board().Delta(nil) {
@@ -78,9 +84,17 @@ func TestPeers(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := a.Peers()[member.ID]; len(got) != maxRows || got[0].Result != api.Fail || !strings.HasPrefix(got[maxOfKind].Text, "12 more") {
-		t.Errorf("%d rows: %.300v", len(got), got)
+	got := a.Peers()[member.ID]
+	if len(got) != maxRows {
+		t.Fatalf("%d rows have arrived, want %d", len(got), maxRows)
 	}
+	if got[0].Result != api.Fail {
+		t.Errorf("the first row has the result %v, want a critical problem first", got[0].Result)
+	}
+	if text, want := got[maxOfKind].Text, "12 more"; !strings.HasPrefix(text, want) {
+		t.Errorf("of 20 problems of one kind, row %d says %.100q, want the prefix %q", maxOfKind, text, want)
+	}
+
 	member.Synced = false
 	a.cfg.Peers.Observe(mesh.Event{Kind: mesh.Up, Member: member})
 	if len(a.Peers()) != 0 {
@@ -88,9 +102,11 @@ func TestPeers(t *testing.T) {
 	}
 }
 
+// The depth decides whether costly checks are left out, come from the cache, or run. Results of probes expire.
 func TestDepths(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, scans := newTable(1), 0
+		table := newTable(1)
+		scans := 0 // runs of the costly check
 		table.Watch(Gateway, func() []api.Check { return []api.Check{{Name: "undeclared", Result: api.Warn}} })
 		table.WatchCostly(func() []api.Check { scans++; return OldKeys.If(true, "", "old") })
 		table.SetProbed([]api.Check{MulticastFails.New("none", "")})
@@ -100,8 +116,11 @@ func TestDepths(t *testing.T) {
 			for _, c := range table.Checks(depth) {
 				got = append(got, c.Name)
 			}
-			if strings.Join(got, " ") != codes || scans != wantScans {
-				t.Errorf("%v after %d scans", got, scans)
+			if strings.Join(got, " ") != codes {
+				t.Errorf("Checks(%v) = %v, want %s", depth, got, codes)
+			}
+			if scans != wantScans {
+				t.Errorf("after Checks(%v), the costly check has run %d times, want %d", depth, scans, wantScans)
 			}
 		}
 		want(Own, "check-failed multicast-fails", 0)
@@ -121,10 +140,18 @@ func FuzzRows(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		all, _ := mesh.Decode[rows](b)
-		for i, c := range all {
-			text := c.Name + c.Subject + c.Text + c.Hint
-			if i >= maxRows || c.Result == api.OK || strings.ContainsAny(text, "\n\x1b") || !utf8.ValidString(text) || len(c.Text) > maxText {
-				t.Fatalf("%d: %+v", i, c)
+		if len(all) > maxRows {
+			t.Errorf("Decode accepts %d rows, want at most %d", len(all), maxRows)
+		}
+		for _, c := range all {
+			if c.Result == api.OK {
+				t.Errorf("Decode accepts %+v, which is no problem", c)
+			}
+			if text := c.Name + c.Subject + c.Text + c.Hint; strings.ContainsAny(text, "\n\x1b") || !utf8.ValidString(text) {
+				t.Errorf("Decode accepts %q, want one line of printable UTF-8", text)
+			}
+			if len(c.Text) > maxText {
+				t.Errorf("Decode accepts a text of %d bytes, want at most %d", len(c.Text), maxText)
 			}
 		}
 	})
@@ -139,7 +166,8 @@ func TestChecksThatHangOnTheDisk(t *testing.T) {
 		answers := make(chan struct{})
 		onDisk := func(k *Kind) Check {
 			return func() []api.Check {
-				if started.Add(1); faulty.Load() {
+				started.Add(1)
+				if faulty.Load() {
 					<-answers
 				}
 				return []api.Check{k.New("", "")}
@@ -152,7 +180,11 @@ func TestChecksThatHangOnTheDisk(t *testing.T) {
 			t.Helper()
 			got := table.Checks(Fresh)
 			if !slices.EqualFunc(kinds, got, (*Kind).Is) {
-				t.Errorf("got %+v", got)
+				var codes []string
+				for _, k := range kinds {
+					codes = append(codes, k.Code)
+				}
+				t.Errorf("Checks(Fresh) = %+v, want %v", got, codes)
 			}
 		}
 		want(CPU, OldKeys)
@@ -162,13 +194,13 @@ func TestChecksThatHangOnTheDisk(t *testing.T) {
 			want(DiskFault, CPU, OldKeys)
 		}
 		if took := time.Since(began); took > time.Second {
-			t.Errorf("the readers have waited for %v", took)
+			t.Errorf("the readers have waited for %v, want at most 1s", took)
 		}
 		if n := started.Load(); n != 4 {
 			t.Errorf("%d checks were started, want 2 that have ended and 2 that hang", n)
 		}
 		if published, _ := table.board.Of(table.cfg.Self); !slices.ContainsFunc(published, DiskFault.Is) {
-			t.Errorf("the other gateways see %+v", published)
+			t.Errorf("the other gateways see %+v, want the fault of the disk", published)
 		}
 		faulty.Store(false)
 		close(answers)
