@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster/model"
 )
 
+// A device that a wrong clock has expired works again when the clock is corrected, and later expires again.
 func TestClockGoesBack(t *testing.T) {
 	at := time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
 	var now time.Time
@@ -15,7 +16,7 @@ func TestClockGoesBack(t *testing.T) {
 	x.set(d.Key, &model.DeviceRecord{Device: d})
 	const day = 24 * time.Hour
 	for _, step := range []struct {
-		since                   time.Duration // the expiry
+		since                   time.Duration // the clock, relative to the expiry
 		expiring, ends, expired bool
 	}{
 		{since: -100 * day},
