@@ -32,6 +32,7 @@ type testGateway struct {
 	ctx context.Context // of a caller who is not logged in
 }
 
+// withGateway runs a test in a synctest bubble, with cheap password hashes. The caller's address is 192.0.2.1.
 func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
 	was := PasswordMemory
 	PasswordMemory = 64
@@ -45,8 +46,13 @@ func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
 		go store.Run(t.Context())
 		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
 		m := New(Config{
-			Self: self, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
-			AwaitReplication: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
+			Self:             self,
+			Store:            store,
+			Keys:             func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
+			AwaitReplication: func(context.Context) {},
+			Now:              time.Now,
+			Log:              log,
+			Warn:             log.Warn,
 		})
 		test(t, testGateway{m, t, api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1")})})
 	})
@@ -69,6 +75,7 @@ func codeOf(err error) fault.Code {
 	return ""
 }
 
+// refused checks that err has the code, and that its text contains part.
 func refused(t *testing.T, err error, code fault.Code, part string) {
 	t.Helper()
 	if codeOf(err) != code || !strings.Contains(err.Error(), part) {
@@ -92,8 +99,12 @@ func (g testGateway) logInAs(name string) (api.NewLogin, context.Context) {
 // hasRole checks the role of a secret; "": it is refused.
 func (g testGateway) hasRole(secret, want string) {
 	g.t.Helper()
-	if c, err := g.Authenticate(g.ctx, secret); c.Role != want || (want == "" && codeOf(err) != fault.Unauthenticated) {
-		g.t.Errorf("role %q, want %q; %v", c.Role, want, err)
+	c, err := g.Authenticate(g.ctx, secret)
+	if c.Role != want {
+		g.t.Errorf("Authenticate = role %q, %v; want %q", c.Role, err, want)
+	}
+	if want == "" && codeOf(err) != fault.Unauthenticated {
+		g.t.Errorf("Authenticate returns the error %v, want the code %s", err, fault.Unauthenticated)
 	}
 }
 
@@ -113,6 +124,7 @@ func TestLoginsFollowTheirUser(t *testing.T) {
 		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Role: &viewer}))
 		g.hasRole(first.Token, api.RoleViewer)
 
+		// A new password ends the user's other logins.
 		refused(t, g.ChangeOwnPassword(anna, g.store.Writer, api.PasswordChange{Old: "falsch", New: password}), fault.Invalid, "password is wrong")
 		must(t, g.ChangeOwnPassword(anna, g.store.Writer, api.PasswordChange{Old: password, New: password}))
 		g.hasRole(first.Token, "")
@@ -120,13 +132,19 @@ func TestLoginsFollowTheirUser(t *testing.T) {
 		err := g.ChangeOwnPassword(api.WithCaller(g.ctx, first.Caller), g.store.Writer, api.PasswordChange{Old: password, New: password})
 		refused(t, err, fault.Unauthenticated, "ended")
 
+		// A new user with the same name and password inherits no login.
 		u, err := g.store.User("anna")
 		must(t, errors.Join(err, g.store.RemoveUser(g.ctx, "anna"), g.store.AddUser(g.ctx, "anna", u.Role, u.Verifier)))
 		g.hasRole(second.Token, "")
 		third, _ := g.logInAs("anna")
-		if all, err := g.ListLogins(g.ctx); err != nil || len(all) != 1 || third.ID == second.ID {
-			t.Errorf("another anna: %+v, %v", all, err)
+		if all, err := g.ListLogins(g.ctx); err != nil || len(all) != 1 {
+			t.Errorf("ListLogins = %+v, %v; want only the new user's login", all, err)
 		}
+		if third.ID == second.ID {
+			t.Error("the new user has the ID of the removed user")
+		}
+
+		// Too many logins displace the oldest, and every login expires.
 		for range maxPersonLogins {
 			g.hasRole(third.Token, api.RoleViewer)
 			time.Sleep(time.Second)
@@ -169,8 +187,9 @@ func TestSlowDirectoryDelaysNoUser(t *testing.T) {
 		}
 		synctest.Wait()
 		began := time.Now()
-		if g.logInAs("anna"); time.Since(began) > 0 {
-			t.Errorf("she has waited %v", time.Since(began))
+		g.logInAs("anna")
+		if waited := time.Since(began); waited > 0 {
+			t.Errorf("the login of a local user has waited for %v, want no wait", waited)
 		}
 	})
 }
@@ -195,10 +214,14 @@ func TestOneTimeCodes(t *testing.T) {
 			_, err := g.SetTOTP(anna, c)
 			return err
 		}
+
+		// Switching codes on ends the user's other logins.
 		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), fault.Invalid, "code is wrong")
 		must(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}))
 		g.hasRole(other.Token, "")
 		g.hasRole(own.Token, api.RoleAdmin)
+
+		// A login needs an unused code of about the present time.
 		refused(t, logIn(password, "", ""), fault.NeedsCode, "is needed")
 		refused(t, logIn(password, code(0), ""), fault.NeedsCode, "used before")
 		refused(t, logIn("falsch", code(5*time.Minute), ""), fault.Unauthenticated, "wrong name or password")
@@ -208,13 +231,15 @@ func TestOneTimeCodes(t *testing.T) {
 		refused(t, logIn(password, code(0), ""), fault.NeedsCode, "used before")
 		must(t, logIn(password, code(30*time.Second), ""))
 
-		time.Sleep(2 * time.Minute)
+		// Wrong codes lock out all but a known browser.
+		time.Sleep(2 * time.Minute) // until the current code is unused
 		for range maxCodeFailures {
 			refused(t, logIn(password, "x", ""), fault.NeedsCode, "code is wrong")
 		}
 		refused(t, logIn(password, code(0), ""), fault.TooMany, "one-time codes")
 		must(t, logIn(password, code(0), own.Browser))
 
+		// Switching codes off needs a code too.
 		refused(t, setTOTP(api.TOTPChange{Password: password}), fault.Invalid, "is needed")
 		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), fault.Exists, "already")
 		must(t, setTOTP(api.TOTPChange{Password: password, Code: code(30 * time.Second)}))
@@ -223,6 +248,7 @@ func TestOneTimeCodes(t *testing.T) {
 	})
 }
 
+// Only the latest setup link works, once, and its login ends when the cluster gets an administrator.
 func TestSetupLink(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		link := func() api.LinkCode {
@@ -255,6 +281,7 @@ func TestSetupLink(t *testing.T) {
 	})
 }
 
+// A login link works once, for a short time, and only for the enabled user for whom it was made.
 func TestLoginLink(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		link := func() api.LinkCode {
@@ -302,14 +329,15 @@ func TestLoginByLinkIsNoPassword(t *testing.T) {
 		records, err := g.store.SearchAudit(cluster.AuditQuery{Last: 1})
 		must(t, err)
 		if r := records[0]; r.Action != "log in" || !strings.HasPrefix(r.Actor.Source, "login link from ") {
-			t.Errorf("audit record %+v", r)
+			t.Errorf("the audit record is %+v, want a login by a login link", r)
 		}
 		if got := l.Caller.Credential(); got != "login link" {
-			t.Errorf("later requests are made by %q", got)
+			t.Errorf("later requests are made by %q, want \"login link\"", got)
 		}
 	})
 }
 
+// An API token has its role until it expires or is revoked. Its name is free again after the expiry.
 func TestAPITokens(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		want := api.NewAPIToken{Name: "ci", Role: api.RoleOperator, TTL: 60}
@@ -334,6 +362,7 @@ func TestAPITokens(t *testing.T) {
 	})
 }
 
+// addOwn adds a device with the key {i, 9} for the caller of ctx.
 func (g testGateway) addOwn(ctx context.Context, name string, i byte) error {
 	key := model.Key{i, 9}
 	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: model.KeyString(key)}, func(d api.NewDevice) error {
@@ -342,6 +371,7 @@ func (g testGateway) addOwn(ctx context.Context, name string, i byte) error {
 	})
 }
 
+// owns checks the names of the caller's devices, separated by spaces.
 func (g testGateway) owns(ctx context.Context, want string) {
 	g.t.Helper()
 	own, err := g.OwnDevices(ctx)
@@ -350,10 +380,11 @@ func (g testGateway) owns(ctx context.Context, want string) {
 		names = append(names, d.Name)
 	}
 	if got := strings.Join(names, " "); got != want || err != nil {
-		g.t.Errorf("has %q, want %q; %v", got, want, err)
+		g.t.Errorf("OwnDevices = %q, %v; want %q", got, err, want)
 	}
 }
 
+// People add devices up to their limit, and see only their own, also if two people have the same name.
 func TestOwnDevices(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		must(t, g.store.SetSettings(g.ctx, map[string][]byte{model.SettingOwnDevices: []byte("2")}))
@@ -364,7 +395,7 @@ func TestOwnDevices(t *testing.T) {
 		l, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "Anna@example.org\n"})
 		must(t, err)
 		if l.Expires.After(time.Now().Add(uncheckedLogin)) {
-			t.Errorf("a login that cannot be rechecked lasts until %v", l.Expires)
+			t.Errorf("a login that cannot be rechecked lasts until %v, want at most %v", l.Expires, uncheckedLogin)
 		}
 		namesake := api.WithCaller(g.ctx, l.Caller)
 
@@ -377,12 +408,14 @@ func TestOwnDevices(t *testing.T) {
 		g.owns(anna, "anna.laptop anna.phone")
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])
 
+		// A device keeps its owner when it gets a new key, but not when an administrator clears the owner.
 		_, err = g.store.RekeyDeviceWithFile(g.ctx, model.Key{1, 9}, model.Key{5, 9}, nil, model.DeviceFile{})
 		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []model.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{model.DetailOwner: ""}})))
 		g.owns(anna, "anna.laptop")
 	})
 }
 
+// An invitation works once before its expiry, and gives the one device that it names.
 func TestInvitation(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		invite := func(name string) api.LinkCode {
@@ -402,9 +435,12 @@ func TestInvitation(t *testing.T) {
 		guest := api.WithCaller(g.ctx, l.Caller)
 		must(t, g.addOwn(guest, "other", 1))
 		g.owns(guest, "guest")
-		if d, err := g.store.FindDevice("guest"); err != nil || d.Note != "n" || g.store.DiscardDevice(g.ctx, d.Key) != nil {
-			t.Fatalf("%+v, %v", d, err)
+		d, err := g.store.FindDevice("guest")
+		must(t, err)
+		if d.Note != "n" {
+			t.Fatalf("the device has the note %q, want the invitation's", d.Note)
 		}
+		must(t, g.store.DiscardDevice(g.ctx, d.Key))
 		refused(t, g.addOwn(guest, "", 2), fault.Forbidden, "one device")
 		g.hasRole(l.Token, api.RoleUser)
 		must(t, g.RevokeInvitation(g.ctx, g.store.Writer, "guest"))
@@ -417,9 +453,16 @@ func FuzzNamePrefix(f *testing.F) {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, person string) {
-		if p := namePrefix(person); len(p)+24+7 > model.MaxName || notInName.MatchString(strings.ReplaceAll(p, "-", "")) ||
-			strings.ContainsAny(p[:1], "-.") {
-			t.Errorf("%q", p)
+		const room = 24 + 7 // for the device's own name, and a suffix that tells namesakes apart
+		p := namePrefix(person)
+		if len(p)+room > model.MaxName {
+			t.Errorf("namePrefix(%q) = %q, want at most %d bytes", person, p, model.MaxName-room)
+		}
+		if notInName.MatchString(strings.ReplaceAll(p, "-", "")) {
+			t.Errorf("namePrefix(%q) = %q, which has a character that names must not have", person, p)
+		}
+		if strings.ContainsAny(p[:1], "-.") {
+			t.Errorf("namePrefix(%q) = %q, which begins with punctuation", person, p)
 		}
 	})
 }
@@ -433,69 +476,77 @@ func TestOneTimeCodesInADirectory(t *testing.T) {
 			must(t, err)
 			return l.Token
 		}
-		as := func(token string, restricted bool) context.Context {
+		// as returns the context of a login's requests, and checks whether that login still needs a code.
+		const needsCode, confirmed = true, false
+		as := func(token string, wantMissing bool) context.Context {
 			t.Helper()
 			c, err := g.Authenticate(g.ctx, token)
-			if err != nil || c.TOTPMissing != restricted {
-				t.Fatalf("%+v, %v", c, err)
+			must(t, err)
+			if c.TOTPMissing != wantMissing {
+				t.Fatalf("the caller has TOTPMissing = %v, want %v", c.TOTPMissing, wantMissing)
 			}
 			return api.WithCaller(g.ctx, c)
 		}
+
+		// Only a person whom the provider has just authenticated can switch codes on.
 		old := logIn()
 		time.Sleep(freshLogin + time.Second)
 		first := logIn()
-		s, err := g.NewTOTP(as(first, true))
+		s, err := g.NewTOTP(as(first, needsCode))
 		must(t, err)
-		code := func() string {
-			time.Sleep(time.Minute)
+		nextCode := func() string {
+			time.Sleep(time.Minute) // each code works once
 			c, err := totp.GenerateCode(s.Secret, time.Now())
 			must(t, err)
 			return c
 		}
-		_, err = g.SetTOTP(as(old, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		_, err = g.SetTOTP(as(old, needsCode), api.TOTPChange{Secret: s.Secret, Code: nextCode()})
 		refused(t, err, fault.Unauthenticated, "from the last 5 minutes")
 		resumed, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "anna", Authenticated: time.Now().Add(-time.Hour)})
 		must(t, err)
-		_, err = g.SetTOTP(as(resumed.Token, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		_, err = g.SetTOTP(as(resumed.Token, needsCode), api.TOTPChange{Secret: s.Secret, Code: nextCode()})
 		refused(t, err, fault.Unauthenticated, "has not authenticated you")
 		if g.maxProviderAge() == 0 {
 			t.Error("the provider is not asked to authenticate the person again")
 		}
-		recovery, err := g.SetTOTP(as(first, true), api.TOTPChange{Secret: s.Secret, Code: code()})
+		recovery, err := g.SetTOTP(as(first, needsCode), api.TOTPChange{Secret: s.Secret, Code: nextCode()})
 		must(t, err)
-		as(first, false)
+		as(first, confirmed)
 		g.hasRole(old, "")
 
+		// Each later login is confirmed with an unused code, or with a recovery code.
 		var browser string
 		confirm := func(ctx context.Context, c api.OneTimeCode) error {
 			cookie, err := g.ConfirmLogin(ctx, c)
 			browser = cmp.Or(cookie, browser)
 			return err
 		}
-		second, used := logIn(), code()
-		_, err = g.SetTOTP(as(second, true), api.TOTPChange{Secret: s.Secret, Code: used})
+		second := logIn()
+		used := nextCode()
+		_, err = g.SetTOTP(as(second, needsCode), api.TOTPChange{Secret: s.Secret, Code: used})
 		refused(t, err, fault.Forbidden, "still needs a one-time code")
-		refused(t, confirm(as(second, true), api.OneTimeCode{}), fault.Invalid, "is needed")
-		refused(t, confirm(as(second, true), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
-		must(t, confirm(as(second, true), api.OneTimeCode{Code: used}))
-		as(second, false)
+		refused(t, confirm(as(second, needsCode), api.OneTimeCode{}), fault.Invalid, "is needed")
+		refused(t, confirm(as(second, needsCode), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
+		must(t, confirm(as(second, needsCode), api.OneTimeCode{Code: used}))
+		as(second, confirmed)
 		third := logIn()
-		refused(t, confirm(as(third, true), api.OneTimeCode{Code: used}), fault.Invalid, "used before")
-		must(t, confirm(as(third, true), api.OneTimeCode{Code: recovery.Codes[0]}))
+		refused(t, confirm(as(third, needsCode), api.OneTimeCode{Code: used}), fault.Invalid, "used before")
+		must(t, confirm(as(third, needsCode), api.OneTimeCode{Code: recovery.Codes[0]}))
 
 		// Somebody who gets past the provider cannot lock out a browser that has confirmed a login.
 		waiting := logIn()
 		for range maxCodeFailures {
-			refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
+			refused(t, confirm(as(waiting, needsCode), api.OneTimeCode{Code: "x"}), fault.Invalid, "is wrong")
 		}
-		refused(t, confirm(as(waiting, true), api.OneTimeCode{Code: code(), Browser: g.markBrowser("anna", "")}), fault.TooMany, "too many")
-		must(t, confirm(as(logIn(), true), api.OneTimeCode{Code: code(), Browser: browser}))
+		refused(t, confirm(as(waiting, needsCode), api.OneTimeCode{Code: nextCode(), Browser: g.markBrowser("anna", "")}), fault.TooMany, "too many")
+		must(t, confirm(as(logIn(), needsCode), api.OneTimeCode{Code: nextCode(), Browser: browser}))
 
+		// Switching codes off ends the waiting logins, and restricts the person's own login again.
 		third = logIn()
-		must(t, confirm(as(third, true), api.OneTimeCode{Code: code(), Browser: browser}))
-		_, err = g.SetTOTP(as(third, false), api.TOTPChange{Code: code()})
+		must(t, confirm(as(third, needsCode), api.OneTimeCode{Code: nextCode(), Browser: browser}))
+		_, err = g.SetTOTP(as(third, confirmed), api.TOTPChange{Code: nextCode()})
 		must(t, err)
-		as(third, true)
+		as(third, needsCode)
 		g.hasRole(waiting, "")
 	})
 }
@@ -510,7 +561,7 @@ func TestTwoDirectoriesGiveARoleThatNeedsCodes(t *testing.T) {
 		for roles, want := range map[string]int{"": 0, "admin": 0, "admin,user": 1} {
 			must(t, g.store.SetSettings(g.ctx, map[string][]byte{model.SettingTOTPRoles: []byte(roles)}))
 			if got := g.CheckSeparateCodes(); len(got) != want {
-				t.Errorf("totp-roles %q: %v", roles, got)
+				t.Errorf("with totp-roles %q, CheckSeparateCodes() = %v, want %d problems", roles, got, want)
 			}
 		}
 	})

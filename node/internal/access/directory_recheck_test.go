@@ -25,7 +25,7 @@ var (
 
 const graceRounds = roundsPerHour // in these tests
 
-// provider rotates refresh tokens, and refuses a token that is used twice. A token is the person's name and some "+".
+// provider rotates refresh tokens, and refuses a token that is used twice. A token is the person's name and one "+" for each rotation; a "!" marks the token of a later login.
 type provider struct {
 	directory.OpenID
 	g testGateway
@@ -152,10 +152,11 @@ func TestOwnersAreRecheckedWithoutLogin(t *testing.T) {
 		g.skip(day)
 		p.round("anna bob")
 
-		p.answers["anna"], p.answers["bob"], p.answers["carl"] = errNoRole, &directory.Fault{}, errNoRole
+		// People without a role lose their devices and invitations. A fault of the provider disables nobody.
+		p.answers = map[string]error{"anna": errNoRole, "bob": &directory.Fault{}, "carl": errNoRole}
 		p.rounds(graceRounds+1, "bob")
 		if open, err := g.ListInvitations(g.ctx); err != nil || len(open) > 0 {
-			t.Errorf("%+v, %v", open, err)
+			t.Errorf("ListInvitations = %+v, %v; want none", open, err)
 		}
 		delete(p.answers, "anna")
 		p.logIn("anna", "anna!")
@@ -270,12 +271,17 @@ func TestOwnerHasTheLatestLogin(t *testing.T) {
 		p.spent["anna"] = true // the provider keeps one token for each person
 		latest := p.logIn("anna", "anna!")
 		must(t, g.addOwn(api.WithCaller(g.ctx, old.Caller), "phone", 2))
-		if o, err := g.store.Owner(old.ID); err != nil || ownerStateOf(o).Login != latest.Login {
-			t.Errorf("the older login has replaced the token: %v", err)
+		after, err := g.store.Owner(old.ID)
+		must(t, err)
+		if got := ownerStateOf(after).Login; got != latest.Login {
+			t.Errorf("the owner has the token of the login %v, want that of the latest, %v", got, latest.Login)
 		}
 
 		// The other side of a split has disabled her, and its record wins.
-		p.changeOwner("anna", func(o *cluster.Owner, s *ownerState) { o.Disabled, *s = true, ownerStateOf(before) })
+		p.changeOwner("anna", func(o *cluster.Owner, s *ownerState) {
+			o.Disabled = true
+			*s = ownerStateOf(before)
+		})
 		must(t, g.ApplyOwnerState(g.ctx, old.ID))
 		p.round("anna anna")
 		p.wantNamed("")
@@ -296,10 +302,10 @@ func TestDevicesReturnWithTheirOwner(t *testing.T) {
 		go g.RunOffboarding(t.Context())
 		for _, disabled := range []bool{true, false} {
 			setDisabled(disabled)
-			time.Sleep(time.Second)
+			time.Sleep(time.Second) // for RunOffboarding
 			for _, d := range g.store.Devices() {
 				if d.Enabled == disabled {
-					t.Errorf("owner disabled: %v, device enabled: %v", disabled, d.Enabled)
+					t.Errorf("with the owner's Disabled = %v, the device's Enabled = %v, want the opposite", disabled, d.Enabled)
 				}
 			}
 		}
@@ -316,7 +322,7 @@ func TestMinorityUsesOnlyNewTokens(t *testing.T) {
 		p.logIn("anna", "anna!")
 		p.round("anna bob")
 		if got := fmt.Sprint(p.spent); got != "map[anna!:true]" {
-			t.Errorf("used tokens: %s", got)
+			t.Errorf("the used tokens are %s, want only that of the login during the split", got)
 		}
 		p.rounds(graceRounds+1, "anna bob")
 	})
@@ -330,7 +336,8 @@ func TestOneSideOfAPartitionHasTheMajority(t *testing.T) {
 				c := contacts{heard: map[gateway.ID]bool{}, unheard: map[gateway.ID]time.Time{}}
 				for j := range members {
 					if n := (gateway.ID{byte(j)}); j != i {
-						c.unheard[n], c.heard[n] = time.Time{}, split>>i&1 == split>>j&1
+						c.unheard[n] = time.Time{}
+						c.heard[n] = split>>i&1 == split>>j&1
 					}
 				}
 				if c.reachesMajority(gateway.ID{byte(i)}) {
@@ -338,7 +345,7 @@ func TestOneSideOfAPartitionHasTheMajority(t *testing.T) {
 				}
 			}
 			if sides[0] == sides[1] {
-				t.Errorf("%d members, split %b: %v", members, split, sides)
+				t.Errorf("%d members, split %b: the sides have the majority: %v, want exactly one side", members, split, sides)
 			}
 		}
 	}
@@ -348,7 +355,8 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		p := g.newProvider()
 		anna := p.logIn("anna", "anna")
-		by, secret := anna.Caller, ""
+		by := anna.Caller
+		var secret string // of the child, which the parent token has created
 		for _, name := range []string{"parent", "child"} {
 			token, err := g.CreateAPIToken(api.WithCaller(g.ctx, by), api.NewAPIToken{Name: name, Role: api.RoleAdmin})
 			must(t, err)
@@ -359,19 +367,19 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 		must(t, g.RevokeLogin(g.ctx, g.store.Writer, anna.Login))
 		p.round("")
 		if checks := g.CheckAPITokenMakers(); len(checks) > 0 {
-			t.Error(checks)
+			t.Errorf("while anna has a role, CheckAPITokenMakers() = %v, want no problem", checks)
 		}
 		p.Groups["staff"] = api.RoleViewer
 		must(t, g.SetDirectory(g.ctx, g.store.Writer, api.Directory{OIDC: &p.OIDC}))
 		if c, err := g.Authenticate(g.ctx, secret); c.Role != api.RoleViewer {
-			t.Errorf("the token of a demoted person has the role %q: %v", c.Role, err)
+			t.Errorf("the token of a demoted person has the role %q (%v), want %q", c.Role, err, api.RoleViewer)
 		}
 		p.answers["anna"] = errNoRole
 		p.round("")
 		_, err := g.Authenticate(g.ctx, secret)
 		refused(t, err, fault.Unauthenticated, "anna is disabled")
 		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: ") || !strings.Contains(got, "child (anna)") {
-			t.Error(got)
+			t.Errorf("CheckAPITokenMakers() = %s, want it to name anna's token child as removed", got)
 		}
 	})
 }

@@ -27,22 +27,31 @@ func TestLockoutCoversBothPorts(t *testing.T) {
 		_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: password})
 		return err
 	}
-	anna, many := func(int) string { return "anna" }, func(i int) string { return fmt.Sprint("user", i) }
+	anna := func(int) string { return "anna" }
+	many := func(i int) string { return fmt.Sprint("user", i) }
 	for _, c := range []struct {
+		name  string
 		guess func(g testGateway, name, password string) error
-		name  func(int) string
+		user  func(attempt int) string
 		limit int
-	}{{atMesh, anna, 3}, {atMesh, many, 10}, {atAdmin, anna, maxNameFailures}, {atAdmin, many, maxHostFailures}} {
-		withGateway(t, func(t *testing.T, g testGateway) {
-			g.addUser("anna", api.RoleAdmin)
-			for i := range c.limit {
-				refused(t, c.guess(g, c.name(i), "falsch"), fault.Unauthenticated, "name or password")
-			}
-			refused(t, atAdmin(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
-			refused(t, atMesh(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
-			must(t, g.join(elsewhere, "anna", password))
-			time.Sleep(lockout)
-			must(t, errors.Join(atMesh(g, "anna", password), atAdmin(g, "anna", password)))
+	}{
+		{name: "one name at the mesh port", guess: atMesh, user: anna, limit: 3},
+		{name: "many names at the mesh port", guess: atMesh, user: many, limit: 10},
+		{name: "one name at the admin port", guess: atAdmin, user: anna, limit: maxNameFailures},
+		{name: "many names at the admin port", guess: atAdmin, user: many, limit: maxHostFailures},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			withGateway(t, func(t *testing.T, g testGateway) {
+				g.addUser("anna", api.RoleAdmin)
+				for i := range c.limit {
+					refused(t, c.guess(g, c.user(i), "falsch"), fault.Unauthenticated, "name or password")
+				}
+				refused(t, atAdmin(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
+				refused(t, atMesh(g, "anna", password), fault.TooMany, "locked for another 10 minutes")
+				must(t, g.join(elsewhere, "anna", password))
+				time.Sleep(lockout)
+				must(t, errors.Join(atMesh(g, "anna", password), atAdmin(g, "anna", password)))
+			})
 		})
 	}
 }
@@ -72,7 +81,7 @@ func TestGuessesAtTheMeshPortAreSlow(t *testing.T) {
 				}
 			})
 		}
-		time.Sleep(1500 * time.Millisecond)
+		time.Sleep(1500 * time.Millisecond) // the guesses are queued, and the first have been checked
 		began := time.Now()
 		g.logInAs("anna")
 		if waited := time.Since(began); waited > 0 {
@@ -81,7 +90,7 @@ func TestGuessesAtTheMeshPortAreSlow(t *testing.T) {
 		must(t, g.join("192.0.2.1", "anna", password))
 		guessers.Wait()
 		if most := int64(maxWait/time.Second) + 1; checked.Load() > most || checked.Load() < most/2 {
-			t.Errorf("%d of 200 guesses were checked, at most %d may be", checked.Load(), most)
+			t.Errorf("%d of 200 guesses were checked, want %d to %d", checked.Load(), most/2, most)
 		}
 	})
 }

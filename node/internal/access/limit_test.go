@@ -23,7 +23,8 @@ func flood(t *testing.T, l *limits, addresses int, during func()) float64 {
 	var g sync.WaitGroup
 	var hashes, running atomic.Int64
 	wrong := func() error {
-		if hashes.Add(1); running.Add(1) > 1 {
+		hashes.Add(1)
+		if running.Add(1) > 1 {
 			t.Error("two hashes at once")
 		}
 		defer running.Add(-1)
@@ -52,58 +53,73 @@ func TestFloodLocksNobodyOut(t *testing.T) {
 				began := time.Now()
 				err := l.try(t.Context(), a, l.hashes, func() error { time.Sleep(hashTime); return nil })
 				t.Logf("%d addresses, %+v: %v", addresses, a, time.Since(began))
-				if err != nil || time.Since(began) > within {
-					t.Errorf("%d addresses, %+v: %v after %v", addresses, a, err, time.Since(began))
+				if err != nil {
+					t.Errorf("during a flood from %d addresses, the login %+v fails: %v", addresses, a, err)
+				}
+				if took := time.Since(began); took > within {
+					t.Errorf("during a flood from %d addresses, the login %+v takes %v, want at most %v", addresses, a, took, within)
 				}
 			}
 			share := flood(t, l, addresses, func() {
-				time.Sleep(time.Second) // most addresses have not shown yet what they are
+				time.Sleep(time.Second) // most addresses of the flood have had no failure yet
 				logIn(attempt{name: "anna", host: "home"}, 5*time.Second)
 				time.Sleep(10 * time.Second)
 				logIn(attempt{name: "anna", host: "home"}, time.Second)
 				logIn(attempt{name: "anna", host: "bad0", browser: "known"}, time.Second)
 			})
 			if cores := 2 * share; cores > 0.55 {
-				t.Errorf("%d addresses take %.2f cores", addresses, cores)
+				t.Errorf("a flood from %d addresses takes %.2f cores, want at most 0.55", addresses, cores)
 			}
 		})
 	}
 }
 
+// Only wrong passwords count, and a lockout is confined to one name at one host, or to one browser.
 func TestLockout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		const tries = 40
 		l := newLimits(time.Now)
-		checked := func(a attempt, n int, result error) (checks int) {
+		// try makes n attempts whose check has the given result, and returns how many were checked.
+		try := func(a attempt, n int, result error) (checks int) {
 			for range n {
 				_ = l.try(t.Context(), a, l.hashes, func() error { checks++; return result })
 			}
 			return checks
 		}
-		for i, c := range []struct {
-			attempt
-			result error
-			want   int
+		anna := attempt{name: "anna", host: "x"}
+		known := attempt{name: "anna", host: "x", browser: "known"}
+		stolen := attempt{name: "anna", host: "x", browser: "stolen"}
+		for _, step := range []struct {
+			name    string
+			attempt attempt
+			result  error
+			want    int
 		}{
-			{attempt{"anna", "x", ""}, errors.New("the directory is down"), 40},
-			{attempt{"anna", "x", ""}, nil, 40},
-			{attempt{"anna", "x", ""}, errWrongPassword, maxNameFailures},
-			{attempt{"ANNA", "x", ""}, nil, 0}, // the same person, to a directory
-			{attempt{"bob", "x", ""}, nil, 40},
-			{attempt{"anna", "x", "known"}, nil, 40},
-			{attempt{"anna", "x", "stolen"}, errWrongPassword, maxNameFailures},
-			{attempt{"anna", "x", "known"}, nil, 40},
+			{name: "an outage", attempt: anna, result: errors.New("the directory is down"), want: tries},
+			{name: "the right password", attempt: anna, want: tries},
+			{name: "a wrong password", attempt: anna, result: errWrongPassword, want: maxNameFailures},
+			{name: "the name in capitals, which a directory accepts", attempt: attempt{name: "ANNA", host: "x"}, want: 0},
+			{name: "another name", attempt: attempt{name: "bob", host: "x"}, want: tries},
+			{name: "a known browser", attempt: known, want: tries},
+			{name: "a stolen cookie", attempt: stolen, result: errWrongPassword, want: maxNameFailures},
+			{name: "the known browser again", attempt: known, want: tries},
 		} {
-			if got := checked(c.attempt, 40, c.result); got != c.want {
-				t.Errorf("case %d: %d were checked, want %d", i, got, c.want)
+			if got := try(step.attempt, tries, step.result); got != step.want {
+				t.Errorf("%s: %d of %d attempts were checked, want %d", step.name, got, tries, step.want)
 			}
 		}
+
 		sprayed := 0
 		for i := range 100 {
-			sprayed += checked(attempt{name: fmt.Sprint(i), host: "y"}, 1, errWrongPassword)
+			sprayed += try(attempt{name: fmt.Sprint(i), host: "y"}, 1, errWrongPassword)
 		}
+		if sprayed != maxHostFailures {
+			t.Errorf("%d names were checked for one host, want %d", sprayed, maxHostFailures)
+		}
+
 		time.Sleep(lockout)
-		if later := checked(attempt{name: "anna", host: "x"}, 1, nil); sprayed != maxHostFailures || later != 1 {
-			t.Errorf("%d names were tried from one address; %d later", sprayed, later)
+		if try(anna, 1, nil) != 1 {
+			t.Error("the lockout has not ended")
 		}
 	})
 }
@@ -126,8 +142,14 @@ func TestQueueKeepsItsSlots(t *testing.T) {
 		}
 		g.Wait()
 		synctest.Wait()
-		if q.free != 2 || len(q.waiting) != 0 || busy.Load() < maxWaiting/2 {
-			t.Errorf("%d slots are free, %d wait, %d were refused", q.free, len(q.waiting), busy.Load())
+		if q.free != 2 {
+			t.Errorf("%d slots are free, want 2", q.free)
+		}
+		if len(q.waiting) != 0 {
+			t.Errorf("%d requests wait, want none", len(q.waiting))
+		}
+		if n := busy.Load(); n < maxWaiting/2 {
+			t.Errorf("%d requests were refused, want at least %d", n, maxWaiting/2)
 		}
 	})
 }

@@ -36,7 +36,8 @@ func TestGroupsHaveNoGracePeriod(t *testing.T) {
 		p := g.newProvider()
 		p.addOwners("anna", "bob", "carl")
 		p.wantInOps(all)
-		p.answers["anna"], p.answers["bob"] = directory.ErrGone, &directory.Fault{}
+		p.answers["anna"] = directory.ErrGone
+		p.answers["bob"] = &directory.Fault{}
 		p.logIn("carl", "") // without a refresh token, the groups last as long as the login
 		p.round(all)
 		p.wantInOps("bob carl")
@@ -60,7 +61,7 @@ func TestSuspendedDirectoryEndsNoGroups(t *testing.T) {
 		must(t, g.recheckAll(g.ctx, g.cfg.Now()))
 		p.wantInOps("anna")
 		if checks := g.CheckDirectories(); len(checks) != 1 || !strings.Contains(checks[0].Text, "settings are ignored") {
-			t.Errorf("%+v", checks)
+			t.Errorf("CheckDirectories() = %+v, want one problem that the settings are ignored", checks)
 		}
 	})
 }
@@ -86,8 +87,11 @@ func TestGroupsOfRulesAreStoredFirst(t *testing.T) {
 		must(t, err)
 		must(t, g.store.ChangeRules(g.ctx, model.RuleChange{Put: []model.Rule{rule}}))
 		got := g.boundedGroups(api.ByOIDC, groups)
-		if len(strings.Join(got, "")) > maxGroupBytes || !slices.Contains(got, "team-1999") {
-			t.Errorf("%d groups, the last is %s", len(got), got[len(got)-1])
+		if size := len(strings.Join(got, "")); size > maxGroupBytes {
+			t.Errorf("boundedGroups returns %d bytes, want at most %d", size, maxGroupBytes)
+		}
+		if !slices.Contains(got, "team-1999") {
+			t.Error("boundedGroups omits the group that a rule names")
 		}
 	})
 }

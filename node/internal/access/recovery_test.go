@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/api"
 )
 
+// A recovery code replaces a one-time code once, and new recovery codes void the old codes.
 func TestRecoveryCodes(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		g.addUser("anna", api.RoleAdmin)
@@ -33,14 +34,16 @@ func TestRecoveryCodes(t *testing.T) {
 		}
 		first := switchOn()
 		refused(t, logIn("falsch", first[0]), fault.Unauthenticated, "wrong name or password")
-		for g.writes.take(own.ID, loginWrites, time.Now()) == nil {
+		for g.writes.take(own.ID, loginWrites, time.Now()) == nil { // use up her budget of logins
 		}
 		refused(t, logIn(password, first[0]), fault.TooMany, "too many logins") // and spends no code
 		clear(g.writes.buckets)
 		must(t, logIn(password, strings.ToUpper(first[0])))
 		refused(t, logIn(password, first[0]), fault.NeedsCode, "used before")
-		if c, err := g.Authenticate(g.ctx, own.Token); err != nil || c.RecoveryCodes != cluster.RecoveryCodes-1 {
-			t.Errorf("%+v, %v", c, err)
+		c, err := g.Authenticate(g.ctx, own.Token)
+		must(t, err)
+		if want := cluster.RecoveryCodes - 1; c.RecoveryCodes != want {
+			t.Errorf("%d recovery codes are left, want %d", c.RecoveryCodes, want)
 		}
 
 		_, err = g.RenewOwnRecoveryCodes(anna, api.Confirmation{Password: password})

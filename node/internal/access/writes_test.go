@@ -45,7 +45,7 @@ func TestWritesPerPersonAreLimited(t *testing.T) {
 				err = write()
 			}
 			if codeOf(err) != fault.TooMany {
-				t.Errorf("%s, 100 times: %v", what, err)
+				t.Errorf("%s, 100 times: got %v, want a refusal as too many", what, err)
 			}
 			g.skip(time.Minute)
 			if err := write(); err != nil {
