@@ -132,7 +132,10 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 	if ctx.Err() == nil {
 		m.log.Info("drained", "left", len(left))
 		m.cfg.Publish(api.Event{
-			Kind: api.EventDrained, GatewayID: m.self.String(), Count: len(left), Text: "devices left",
+			Kind:      api.EventDrained,
+			GatewayID: m.self.String(),
+			Count:     len(left),
+			Text:      "devices left",
 		})
 	}
 	return left

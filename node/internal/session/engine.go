@@ -37,10 +37,17 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 		mappings = append(mappings, vpn.Mapping(n))
 	}
 	return vpn.Device{
-		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second, MTU: int(a.MTU),
-		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
-		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
-		DownloadLimit: uint64(a.Download.Speed), UploadLimit: uint64(a.Upload.Speed),
+		Key:           k,
+		PresharedKey:  a.PresharedKey,
+		Keepalive:     time.Duration(a.Keepalive) * time.Second,
+		MTU:           int(a.MTU),
+		Addresses:     append(slices.Clip(a.Addresses), branch.Networks...),
+		Mappings:      mappings,
+		ClockReset:    received.Reset,
+		Received:      received.Timestamp,
+		Sent:          sent,
+		DownloadLimit: uint64(a.Download.Speed),
+		UploadLimit:   uint64(a.Upload.Speed),
 	}, true
 }
 
@@ -232,7 +239,8 @@ func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 func (m *Manager) probeNetwork(ctx context.Context, toward []netip.Addr) {
 	began := time.Now()
 	works := m.cfg.Probe(ctx, toward)
-	if m.probing.Store(false); works {
+	m.probing.Store(false)
+	if works {
 		m.step(core.NetworkProbed(began))
 	}
 }

@@ -30,16 +30,28 @@ func (m *Manager) Heartbeat() []byte {
 	address, _ := m.publicAddress()
 	r := peers.Report{
 		Load: m.spreadLoad(peers.Load{
-			Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving(),
+			Sessions: sessions,
+			Capacity: capacity,
+			Standby:  standby,
+			Arriving: m.arriving(),
 		}),
-		Probes:  m.cfg.Probes(fenced),
-		Backlog: m.engine.HasBacklog(),
-		Serving: m.Ready(), Draining: m.Has(Draining), Stopping: m.Has(closing), Full: m.Has(full),
-		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly,
-		Clock:   m.cfg.Now().UnixMicro(),
-		Address: address, Virtual: m.cfg.Virtual.Heartbeat(), Overflow: placement.Overflow(m.heartbeat.overflow.Load()),
-		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
-		SoleRelays: m.SoleRelays(m.self),
+		Probes:      m.cfg.Probes(fenced),
+		Backlog:     m.engine.HasBacklog(),
+		Serving:     m.Ready(),
+		Draining:    m.Has(Draining),
+		Stopping:    m.Has(closing),
+		Full:        m.Has(full),
+		Incarnation: m.engine.Incarnation(),
+		Port:        m.engine.Port(),
+		ReadOnly:    m.store.Room().ReadOnly,
+		Clock:       m.cfg.Now().UnixMicro(),
+		Address:     address,
+		Virtual:     m.cfg.Virtual.Heartbeat(),
+		Overflow:    placement.Overflow(m.heartbeat.overflow.Load()),
+		Host:        m.cfg.Host,
+		Rx:          traffic.RxBytes,
+		Tx:          traffic.TxBytes,
+		SoleRelays:  m.SoleRelays(m.self),
 	}
 	if m.heartbeat.sent.isOutdatedBy(r, time.Now(), m.mesh.Slack()) {
 		m.mesh.SendToAll()

@@ -118,9 +118,18 @@ type Manager struct {
 func New(cfg Config) *Manager {
 	wake := func() chan struct{} { return make(chan struct{}, 1) }
 	m := &Manager{
-		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, log: cfg.Log,
-		table: placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(),
+		cfg:            cfg,
+		self:           cfg.Self,
+		store:          cfg.Store,
+		peers:          cfg.Peers,
+		log:            cfg.Log,
+		table:          placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
+		beat:           wake(),
+		changed:        wake(),
+		synced:         wake(),
+		rowWritten:     wake(),
+		newSuccessors:  wake(),
+		jobsReady:      wake(),
 		keysRetired:    wake(),
 		addrsChanged:   wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
@@ -138,7 +147,12 @@ func New(cfg Config) *Manager {
 	m.announcements.last = whileStarting
 	gateways := cfg.Store.Gateways()
 	m.core = core.New(core.Config{
-		Self: m.self, Table: m.table, Read: m.readers(), Peers: len(gateways) - 1, Seed: cfg.Store.Stamp(), Log: m.log,
+		Self:  m.self,
+		Table: m.table,
+		Read:  m.readers(),
+		Peers: len(gateways) - 1,
+		Seed:  cfg.Store.Stamp(),
+		Log:   m.log,
 	}, time.Now())
 	return m
 }
@@ -291,7 +305,11 @@ func (m *Manager) world() core.World {
 	own.Address, own.Sources = m.publicAddress()
 	own.Relievable = own.Evacuates() && m.cfg.Virtual.Relievable()
 	return core.World{
-		Wall: m.store.Now(), Own: own, Peers: m.peers.View(), Virtual: m.cfg.Virtual.All(), Settings: m.settings.Load(),
+		Wall:     m.store.Now(),
+		Own:      own,
+		Peers:    m.peers.View(),
+		Virtual:  m.cfg.Virtual.All(),
+		Settings: m.settings.Load(),
 	}
 }
 
@@ -321,8 +339,9 @@ func (m *Manager) readers() core.Readers {
 		Traffic: func() core.Traffic {
 			s := m.engine.Stats()
 			return core.Traffic{
-				Received: s.RxPackets + s.InitiationsReceived + s.ResponsesReceived,
-				Unknown:  s.UnknownIndex + s.PassedToOwners, Initiations: s.InitiationsSent,
+				Received:    s.RxPackets + s.InitiationsReceived + s.ResponsesReceived,
+				Unknown:     s.UnknownIndex + s.PassedToOwners,
+				Initiations: s.InitiationsSent,
 			}
 		},
 		Backlog:         func() bool { return m.engine.HasBacklog() },
@@ -347,16 +366,22 @@ func (m *Manager) report(r core.Report) {
 	case core.Steered:
 		if r.Outcome == core.PassedOn {
 			m.cfg.Publish(api.Event{
-				Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: model.KeyString(r.Device),
+				Kind:      api.EventSteered,
+				GatewayID: r.To.String(),
+				DeviceID:  model.KeyString(r.Device),
 			})
 		}
 	case core.Confirmed:
 		m.cfg.Publish(api.Event{
-			Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: model.KeyString(r.Device),
+			Kind:      api.EventConnected,
+			GatewayID: m.self.String(),
+			DeviceID:  model.KeyString(r.Device),
 		})
 	case core.TakenOver:
 		m.cfg.Publish(api.Event{
-			Kind: api.EventTakenOver, GatewayID: r.Sessions[0].Owner.String(), Count: len(r.Sessions),
+			Kind:      api.EventTakenOver,
+			GatewayID: r.Sessions[0].Owner.String(),
+			Count:     len(r.Sessions),
 		})
 	}
 }

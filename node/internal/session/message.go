@@ -104,11 +104,19 @@ func (i *steeredInitiation) Valid() bool {
 // sendInitiation sends an initiation, with this gateway's load, to another gateway. It does not block.
 func (m *Manager) sendInitiation(e core.SendInitiation) error {
 	i := steeredInitiation{
-		From: e.From.Addr, Local: e.From.Local, Initiation: e.Message, Device: e.Device, Returned: e.Returned,
+		From:       e.From.Addr,
+		Local:      e.From.Local,
+		Initiation: e.Message,
+		Device:     e.Device,
+		Returned:   e.Returned,
 	}
 	if e.Proxy {
 		i.Channel = m.openChannel(vpn.Channel{
-			Device: e.Device, Addr: i.From, Local: i.Local, Partner: e.To, AtProxy: true,
+			Device:  e.Device,
+			Addr:    i.From,
+			Local:   i.Local,
+			Partner: e.To,
+			AtProxy: true,
 		}, 0)
 	}
 	if !m.cfg.GossipLoadOnly {
@@ -121,9 +129,14 @@ func (m *Manager) onInitiation(from gateway.ID, i steeredInitiation) error {
 	defer clear(i.Initiation)
 	m.step(core.SteeredInitiation{
 		Initiation: core.Initiation{
-			Device: i.Device, From: vpn.Route{Addr: i.From, Local: i.Local}, Message: i.Initiation,
+			Device:  i.Device,
+			From:    vpn.Route{Addr: i.From, Local: i.Local},
+			Message: i.Initiation,
 		},
-		Sender: from, Returned: i.Returned, Channel: i.Channel, Load: i.Load,
+		Sender:   from,
+		Returned: i.Returned,
+		Channel:  i.Channel,
+		Load:     i.Load,
 	})
 	return nil
 }
@@ -257,13 +270,17 @@ func (m *Manager) reportPaths(ctx context.Context, e core.ReportPaths) core.Path
 	for paths, first := e.Paths, e.First; first || len(paths) > 0; first = false {
 		n := min(len(paths), reportSize)
 		reply, err := kindPaths.Call(ctx, m.mesh, e.To, pathReport{
-			Paths: paths[:n], First: first, Restarted: first && e.Restarted,
+			Paths:     paths[:n],
+			First:     first,
+			Restarted: first && e.Restarted,
 		})
-		if result.Failed = err != nil; result.Failed {
+		result.Failed = err != nil
+		if result.Failed {
 			m.log.Debug("cannot report NAT mappings", "to", e.To, "err", err)
 			break
 		}
-		if paths = paths[n:]; first && e.Restarted {
+		paths = paths[n:]
+		if first && e.Restarted {
 			result.Former = reply.Paths
 		}
 	}

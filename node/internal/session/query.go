@@ -96,9 +96,15 @@ func (m *Manager) Gateways() []Gateway {
 	capacity, _ := m.cfg.Offer()
 	traffic := m.engine.Stats()
 	all := []Gateway{{
-		Node: m.self, Host: m.cfg.Host, Takes: m.Ready() && !m.Has(Draining) && !m.cfg.Silenced(),
-		Sessions: m.Count(m.self), Capacity: capacity,
-		Run: m.engine.Incarnation(), Rx: traffic.RxBytes, Tx: traffic.TxBytes, At: time.Now(),
+		Node:     m.self,
+		Host:     m.cfg.Host,
+		Takes:    m.Ready() && !m.Has(Draining) && !m.cfg.Silenced(),
+		Sessions: m.Count(m.self),
+		Capacity: capacity,
+		Run:      m.engine.Incarnation(),
+		Rx:       traffic.RxBytes,
+		Tx:       traffic.TxBytes,
+		At:       time.Now(),
 	}}
 	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
 		r := g.Report

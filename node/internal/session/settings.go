@@ -48,11 +48,13 @@ func (m *Manager) readSettings() error {
 	}
 	names := m.store.DNS(nil)
 	next := &core.Settings{
-		Policy: setting(model.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
-		Rebalance:  setting(model.SettingRebalance) == "on",
-		AnyAddress: setting(model.SettingSteeringAddresses) == model.AnyAddress,
-		Balancers:  findBalancers(members, setting(model.SettingLoadBalancer)),
-		Members:    map[gateway.ID]model.Gateway{},
+		Policy:      setting(model.SettingPolicy),
+		Preferences: preferences,
+		PublicName:  names.PublicName,
+		Rebalance:   setting(model.SettingRebalance) == "on",
+		AnyAddress:  setting(model.SettingSteeringAddresses) == model.AnyAddress,
+		Balancers:   findBalancers(members, setting(model.SettingLoadBalancer)),
+		Members:     map[gateway.ID]model.Gateway{},
 	}
 	next.ClientBalancers, _ = model.ParseBalancers(setting(model.SettingClientBalancers)) // checked when it was set
 	for _, n := range networks {

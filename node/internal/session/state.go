@@ -230,7 +230,8 @@ func (m *Manager) announce() {
 		return
 	}
 	e := api.Event{
-		Kind: api.EventReady, GatewayID: m.self.String(),
+		Kind:      api.EventReady,
+		GatewayID: m.self.String(),
 		Isolation: cause == Isolated || (reason == "" && a.lastCause == Isolated),
 	}
 	a.last = reason
@@ -266,7 +267,10 @@ func (m *Manager) unready() (reason string, cause Condition) {
 func (m *Manager) Fitness() vip.Fitness {
 	p := m.partition.Load()
 	s := vip.Fitness{
-		Priority: vip.Active, Split: p.Split, Yields: p.Outranked, Unsure: p.Outnumbered || p.HoldsBack,
+		Priority: vip.Active,
+		Split:    p.Split,
+		Yields:   p.Outranked,
+		Unsure:   p.Outnumbered || p.HoldsBack,
 		Isolated: p.Isolated,
 	}
 	switch _, standby := m.cfg.Offer(); {

@@ -321,9 +321,13 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 	p := &c.partition
 	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
 	f := presenceFacts{
-		age: c.now.Sub(n.at), waited: n.waited, booted: n.boot != 0, outranked: p.outranked,
-		fixed: hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Owner) && c.lives(c.entryOf(row)),
-		held:  p.holdsBack(row.Owner), awaitsLast: c.awaitsLastPath(d, row),
+		age:        c.now.Sub(n.at),
+		waited:     n.waited,
+		booted:     n.boot != 0,
+		outranked:  p.outranked,
+		fixed:      hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Owner) && c.lives(c.entryOf(row)),
+		held:       p.holdsBack(row.Owner),
+		awaitsLast: c.awaitsLastPath(d, row),
 	}
 	if f.booted { // both timestamps are of the device's clock
 		received, _ := c.table.Timestamps(d.key)

@@ -122,14 +122,21 @@ type reviewed struct {
 // New returns a Core that knows no sessions. The time is on the monotonic clock, like that of [Core.Step].
 func New(cfg Config, now time.Time) *Core {
 	c := &Core{
-		self: cfg.Self, table: cfg.Table, read: cfg.Read, rnd: rand.New(rand.NewPCG(cfg.Seed, 0)), log: cfg.Log,
-		now: now, world: World{Settings: new(Settings)},
-		devices: map[model.Key]*device{}, byEndpoint: map[netip.AddrPort]*device{}, gateways: map[gateway.ID]*peer{},
-		steering: steering{placer: placement.NewPlacer(cfg.Self)},
-		failover: failover{planned: deviceQueue{bit: inPlanned}},
-		copies:   copies{queue: deviceQueue{bit: inCopies}, paced: now},
-		moves:    moves{unsettled: deviceQueue{bit: inUnsettled}},
-		toDial:   deviceQueue{bit: inDial},
+		self:       cfg.Self,
+		table:      cfg.Table,
+		read:       cfg.Read,
+		rnd:        rand.New(rand.NewPCG(cfg.Seed, 0)),
+		log:        cfg.Log,
+		now:        now,
+		world:      World{Settings: new(Settings)},
+		devices:    map[model.Key]*device{},
+		byEndpoint: map[netip.AddrPort]*device{},
+		gateways:   map[gateway.ID]*peer{},
+		steering:   steering{placer: placement.NewPlacer(cfg.Self)},
+		failover:   failover{planned: deviceQueue{bit: inPlanned}},
+		copies:     copies{queue: deviceQueue{bit: inCopies}, paced: now},
+		moves:      moves{unsettled: deviceQueue{bit: inUnsettled}},
+		toDial:     deviceQueue{bit: inDial},
 	}
 	c.partition.partition = partition{started: now, peers: cfg.Peers}
 	return c

@@ -126,7 +126,8 @@ func (c *Core) setEndpoint(d *device, at netip.AddrPort) {
 	if other := c.byEndpoint[at]; other != nil {
 		other.endpoint = netip.AddrPort{}
 	}
-	if d.endpoint = at; at.IsValid() {
+	d.endpoint = at
+	if at.IsValid() {
 		c.byEndpoint[at] = d
 	}
 }
@@ -184,7 +185,8 @@ func (q *deviceQueue) add(d *device) {
 func (q *deviceQueue) take(n int) []*device {
 	n = min(n, len(q.devices))
 	taken := q.devices[:n:n]
-	if q.devices = q.devices[n:]; len(q.devices) == 0 {
+	q.devices = q.devices[n:]
+	if len(q.devices) == 0 {
 		q.devices = nil
 	}
 	for _, d := range taken {

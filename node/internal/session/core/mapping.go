@@ -212,7 +212,9 @@ func (c *Core) reportPaths(p *peer) {
 		return
 	}
 	r := ReportPaths{
-		To: p.id, First: backlog.all, Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife,
+		To:        p.id,
+		First:     backlog.all,
+		Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife,
 	}
 	if backlog.all {
 		r.Paths = c.pathsOf(c.self)

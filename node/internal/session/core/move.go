@@ -165,7 +165,9 @@ func (c *Core) bestOf(d *device, own placement.Session, candidates []Successor) 
 // gateway's room, because other gateways may give devices to the same gateway concurrently.
 func (c *Core) newRound(balanced map[*device]Successor) *round {
 	r := &round{
-		linked: LinkedSuccessors(c.world.Peers), standby: map[gateway.ID]int{}, prefer: map[gateway.ID]int{},
+		linked:   LinkedSuccessors(c.world.Peers),
+		standby:  map[gateway.ID]int{},
+		prefer:   map[gateway.ID]int{},
 		balanced: balanced,
 	}
 	for _, s := range r.linked {

@@ -276,7 +276,11 @@ func (c *Core) peerLoads() []placement.Load {
 func (c *Core) ownLoad() placement.Load {
 	own := &c.world.Own
 	return placement.Load{
-		Node: c.self, Sessions: own.Sessions, Capacity: own.Capacity, Standby: own.Standby, Draining: !c.takes(),
+		Node:     c.self,
+		Sessions: own.Sessions,
+		Capacity: own.Capacity,
+		Standby:  own.Standby,
+		Draining: !c.takes(),
 	}
 }
 

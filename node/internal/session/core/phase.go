@@ -196,7 +196,8 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 		// A handshake or a takeover has begun since the Drop, or a takeover since the expiry.
 		superseded := (e.Dropped && d.dropped && d.phase != None) ||
 			(d.phase == Claimed && c.read.Activity(d.key).Confirmed)
-		if d.dropped = false; !superseded || d.phase == Initiating {
+		d.dropped = false
+		if !superseded || d.phase == Initiating {
 			c.table.Put(row)
 		}
 		if !superseded {

@@ -220,7 +220,8 @@ func (c *Core) reviewProxies() {
 		p.proxies = Successor{}
 		i := slices.IndexFunc(successors, func(s Successor) bool { return s.Node == g.ID })
 		if i >= 0 && g.CanProxy(c.now) {
-			if p.proxies = successors[i]; p.proxies != was {
+			p.proxies = successors[i]
+			if p.proxies != was {
 				fresh = append(fresh, g.ID)
 			}
 		}

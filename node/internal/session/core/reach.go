@@ -334,8 +334,12 @@ type Outlook struct {
 // Outlook returns the outlook of the row's device. The caller owns the slices, except Virtual.Next.
 func (c *Core) Outlook(row placement.Session) Outlook {
 	return Outlook{
-		Entry: c.entryOf(row), Virtual: c.virtualOf(row), Balancer: c.balancerOf(row), Shared: c.sharesAddress(row),
-		Mappings: c.liveMappings(c.peek(row.Device)), Trusted: c.trustedMappings(row),
+		Entry:    c.entryOf(row),
+		Virtual:  c.virtualOf(row),
+		Balancer: c.balancerOf(row),
+		Shared:   c.sharesAddress(row),
+		Mappings: c.liveMappings(c.peek(row.Device)),
+		Trusted:  c.trustedMappings(row),
 	}
 }
 

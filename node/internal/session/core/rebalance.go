@@ -220,7 +220,10 @@ func (c *Core) possibleMove(
 	route, ok := c.reachOf(d, row, to).route()
 	a := c.read.Activity(d.key)
 	return placement.Transfer{
-		Device: d.key, To: to.Node, Route: route, Traffic: a.RxBytes + a.TxBytes,
+		Device:  d.key,
+		To:      to.Node,
+		Route:   route,
+		Traffic: a.RxBytes + a.TxBytes,
 	}, ok && a.Confirmed
 }
 
@@ -246,12 +249,18 @@ type targetReach struct {
 func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) targetReach {
 	mapped := len(d.paths.open) > 0
 	return targetReach{
-		roaming: row.Roaming, isEntry: c.entryOf(row) == to.Node, balanced: c.isBalanced(row),
+		roaming:    row.Roaming,
+		isEntry:    c.entryOf(row) == to.Node,
+		balanced:   c.isBalanced(row),
 		nonRoaming: c.nonRoaming(row),
-		allowed:    c.maySendDirectly(to.Node, row), hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
-		elsewhere: mapped && !model.IsPrivate(row.Endpoint.Addr()), unopened: !mapped && c.fileNames(d.key, to.Node),
-		unnamed: !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false), onePeer: !mapped,
-		newcomer: to.newcomer, proxied: to.proxied,
+		allowed:    c.maySendDirectly(to.Node, row),
+		hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
+		elsewhere:  mapped && !model.IsPrivate(row.Endpoint.Addr()),
+		unopened:   !mapped && c.fileNames(d.key, to.Node),
+		unnamed:    !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false),
+		onePeer:    !mapped,
+		newcomer:   to.newcomer,
+		proxied:    to.proxied,
 	}
 }
 

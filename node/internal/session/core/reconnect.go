@@ -68,7 +68,9 @@ func (c *Core) advanceReconnection() {
 }
 
 func (c *Core) endAttempt(r *reconnection) {
-	if r.rows, r.attempt = nil, r.attempt+1; r.attempt < quickReconnects {
+	r.rows = nil
+	r.attempt++
+	if r.attempt < quickReconnects {
 		c.setTimer(timerReconnect, dialRetry)
 	} else {
 		c.setTimer(timerReconnect, slowDialRetry)
@@ -186,7 +188,9 @@ func (c *Core) testAbsent(r *reconnection) {
 		c.setTimer(timerReconnect, failoverInterval)
 		return
 	}
-	if r.test, r.trusted = nil, result == peerTestPassed; r.trusted {
+	r.test = nil
+	r.trusted = result == peerTestPassed
+	if r.trusted {
 		c.startContact(r)
 		return
 	}
@@ -218,7 +222,8 @@ func (c *Core) contact(r *reconnection) {
 			c.dialUnserved(c.device(row.Device), Restarted, vpn.Route{Addr: row.Endpoint, Local: row.Local})
 		}
 	}
-	if r.rows = r.rows[n:]; len(r.rows) > 0 {
+	r.rows = r.rows[n:]
+	if len(r.rows) > 0 {
 		c.setTimer(timerReconnect, reconnectInterval)
 	} else {
 		c.endAttempt(r)

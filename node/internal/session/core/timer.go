@@ -175,7 +175,8 @@ func (c *Core) stop(owner *timers, kind timerKind) {
 		return
 	}
 	heap.Remove(&c.heap, t.index)
-	if *owner = slices.DeleteFunc(*owner, func(o *timer) bool { return o == t }); len(*owner) == 0 {
+	*owner = slices.DeleteFunc(*owner, func(o *timer) bool { return o == t })
+	if len(*owner) == 0 {
 		*owner = nil
 	}
 }

@@ -65,7 +65,8 @@ func (c *Core) nextBatch(p *peer) {
 	t := p.transfer
 	own := &c.world.Own
 	n := min(len(t.waiting), transferSize)
-	if t.batch, t.waiting = t.waiting[:n], t.waiting[n:]; n > 0 {
+	t.batch, t.waiting = t.waiting[:n], t.waiting[n:]
+	if n > 0 {
 		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) ||
 			(t.batch[0].why == LeavesStandby && !own.Standby)
 		if !undone {

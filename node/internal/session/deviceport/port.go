@@ -172,8 +172,10 @@ func (p *Port) newServer(ctx context.Context, handlers *sync.RWMutex) *http.Serv
 			}
 			p.mux.ServeHTTP(w, r)
 		}), maxBody),
-		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, MaxHeaderBytes: maxHeader,
-		BaseContext: func(net.Listener) context.Context { return ctx },
+		ReadTimeout:    readTimeout,
+		WriteTimeout:   writeTimeout,
+		MaxHeaderBytes: maxHeader,
+		BaseContext:    func(net.Listener) context.Context { return ctx },
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
 		},
@@ -201,9 +203,11 @@ func PinOf(secret [32]byte) control.Pin {
 func newCertificate(secret [32]byte) (*tls.Certificate, error) {
 	key := tlsKey(secret)
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), NotBefore: time.Unix(0, 0),
-		NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		SerialNumber: big.NewInt(1),
+		NotBefore:    time.Unix(0, 0),
+		NotAfter:     time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
+		KeyUsage:     x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
 	template.Subject.CommonName = "gatemesh"
 	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key) // Ed25519 needs no randomness
@@ -296,7 +300,9 @@ type conn struct {
 
 func limit(l net.Listener) *listener {
 	return &listener{
-		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst),
+		Listener:        l,
+		seed:            maphash.MakeSeed(),
+		shared:          rate.NewLimiter(sharedRate, sharedBurst),
 		unauthenticated: map[netip.Prefix][]*conn{},
 	}
 }

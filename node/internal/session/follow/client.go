@@ -60,8 +60,10 @@ type client struct {
 
 func newClient(k model.Key) *client {
 	return &client{
-		key: k, pings: rate.NewLimiter(requestRate, requestBurst), fetches: rate.NewLimiter(requestRate, requestBurst),
-		saves: rate.NewLimiter(rate.Every(saveInterval), saveBurst),
+		key:     k,
+		pings:   rate.NewLimiter(requestRate, requestBurst),
+		fetches: rate.NewLimiter(requestRate, requestBurst),
+		saves:   rate.NewLimiter(rate.Every(saveInterval), saveBurst),
 	}
 }
 
@@ -100,8 +102,12 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
 	if r != nil && saved != nil && *r == (control.Report{
-		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned,
-		Degraded: saved.Degraded, FileKey: saved.FileKey,
+		Version:  saved.Version,
+		OS:       saved.OS,
+		Hostname: saved.Hostname,
+		Assigned: saved.Assigned,
+		Degraded: saved.Degraded,
+		FileKey:  saved.FileKey,
 	}) {
 		r = nil
 	}
@@ -161,7 +167,10 @@ func (c *client) record() (_ *model.Client, unsaved bool) {
 		return nil, false
 	case c.report != nil:
 		r = model.Client{
-			Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned,
+			Version:  c.report.Version,
+			OS:       c.report.OS,
+			Hostname: c.report.Hostname,
+			Assigned: c.report.Assigned,
 			Degraded: c.report.Degraded,
 			FileKey:  c.report.FileKey,
 		}
