@@ -159,7 +159,8 @@ type sighting struct {
 // add records a frame. It starts a new series after a pause, or if the host differs.
 func (s *sighting) add(from MAC, now time.Time, pause time.Duration) {
 	if from != s.from || !s.within(pause, now) {
-		s.from, s.first = from, now
+		s.from = from
+		s.first = now
 	}
 	s.last = now
 }
@@ -174,7 +175,8 @@ func (e *election) hear(f Frame, now time.Time) {
 		e.defend = e.own.Holds
 		e.prober.add(MAC{}, now, 2*patrolInterval) // treat all probing gateways as one host
 	case Announcement:
-		e.held, e.insist = now, now.Add(leftover)
+		e.held = now
+		e.insist = now.Add(leftover)
 		e.rival.add(f.From, now, objectionTime)
 		if bytes.Compare(f.From[:], e.mac[:]) < 0 {
 			e.senior.add(MAC{}, now, objectionTime) // treat all senior rivals as one host
@@ -199,7 +201,8 @@ func (e *election) hear(f Frame, now time.Time) {
 // the claims. While the hurried method returns true, it is also called every hurriedStep.
 func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.stepped) > stallGap || now.Sub(v.heartbeat) > stallGap {
-		e.doubt, e.probing = now.Add(doubtTime), time.Time{}
+		e.doubt = now.Add(doubtTime)
+		e.probing = time.Time{}
 	}
 	e.stepped = now
 	if now.Sub(e.needed) < neededTime {
@@ -209,11 +212,18 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	if v.Isolated || (v.Cedes && e.isWanted(now)) {
 		e.own.Priority = Unfit
 	}
-	all, term, claimed, contested := claims{e.self: e.own}, e.own.Term, false, false
+
+	all := claims{e.self: e.own}
+	term := e.own.Term // the highest of all claims
+	claimed := false   // another gateway holds the address
+	contested := false // another gateway holds the address, and is not leaving
 	for n, c := range v.peers {
-		all[n], term = c, max(term, c.Term)
+		all[n] = c
+		term = max(term, c.Term)
 		if c.Holds {
-			e.held, claimed, contested = now, true, contested || c.Priority != Leaving
+			e.held = now
+			claimed = true
+			contested = contested || c.Priority != Leaving
 		}
 	}
 	e.latest = max(e.latest, term)
@@ -221,24 +231,38 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	case !e.own.Holds:
 		do.taken = e.mayTake(s, v, now)
 	case s.Holder != e.self && e.own.Priority == Leaving:
-		e.own.Holds, e.linger = false, now.Add(lingerTime)
+		e.own.Holds = false
+		e.linger = now.Add(lingerTime)
 	case s.Holder != e.self, e.own.Priority == Unfit,
 		now.Sub(e.renewed) > Lifetime, e.outranked(claimed, v.Fitness, now):
-		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
+		e.own.Holds = false
+		e.linger = now
+		e.overslept = now.Before(e.doubt)
 		// hosts may still send here, and another holder that does not know that must announce the address again
 		do.probe = true
 	case now.Before(e.doubt):
 	default: // retake the address if another gateway held it meanwhile: hosts may still send there
 		do.taken = !contested && (e.contested || term > e.own.Term)
 	}
-	e.contested, e.overslept = contested, e.overslept && !claimed && !do.taken
+	e.contested = contested
+	e.overslept = e.overslept && !claimed && !do.taken
 	if do.taken {
-		e.own.Holds, e.own.Term = true, min(e.latest, math.MaxUint32-1)+1
-		e.senior = sighting{} // the former holder
-		e.insist, e.probing, e.linger = now.Add(leftover), time.Time{}, time.Time{}
-		e.renewed, e.announced, e.probed = time.Time{}, time.Time{}, now
+		e.take(now)
 	}
 	return e.withPeriodic(do, v.Fitness, now)
+}
+
+// take makes this gateway the holder in a new term. A renewal and an announcement are then due at once.
+func (e *election) take(now time.Time) {
+	e.own.Holds = true
+	e.own.Term = min(e.latest, math.MaxUint32-1) + 1
+	e.senior = sighting{} // the former holder
+	e.insist = now.Add(leftover)
+	e.probing = time.Time{}
+	e.linger = time.Time{}
+	e.renewed = time.Time{}
+	e.announced = time.Time{}
+	e.probed = now
 }
 
 // isWanted reports whether another gateway tries to take the address, or holds it and patrols. A single probe does not
@@ -255,7 +279,8 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 		return first && v.peers[s.Holder].Priority == Leaving && e.own.Priority > Leaving
 	}
 	if e.probing.IsZero() {
-		e.probing, e.probed = now, time.Time{}
+		e.probing = now
+		e.probed = time.Time{}
 	}
 	wait := probeWait
 	if e.overslept {
@@ -290,7 +315,8 @@ func (e *election) withPeriodic(do actions, s Fitness, now time.Time) actions {
 		return true
 	}
 	if !e.linger.IsZero() && !now.Before(e.linger) {
-		do.remove, e.linger = true, time.Time{}
+		do.remove = true
+		e.linger = time.Time{}
 	}
 	if !e.own.Holds || now.Before(e.doubt) {
 		do.probe = do.probe || ((e.own.Holds || !e.probing.IsZero()) && due(&e.probed, repeatInterval))

@@ -41,7 +41,8 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		return Link{}, fault.Hintf("choose an address on the LAN",
 			"virtual address %s: %s is not an Ethernet interface", addr, card.Name)
 	}
-	h, s := systemHost{card.Name, addr}, &systemSegment{name: card.Name, addr: addr, source: source}
+	h := systemHost{card.Name, addr}
+	s := &systemSegment{name: card.Name, addr: addr, source: source}
 	conn, err := s.open(card)
 	if err == nil {
 		err = errors.Join(conn.Close(), h.Remove())

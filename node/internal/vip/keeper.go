@@ -312,9 +312,11 @@ func (k *Keeper) listen(ctx context.Context, a *address) {
 func (k *Keeper) keep(ctx context.Context, a *address, hooks *errgroup.Group) {
 	e := &a.election
 	*e = election{self: k.cfg.Self, mac: a.link.MAC, own: Claim{Addr: a.addr}}
-	stopHook, begin := func() {}, time.Now()
+	stopHook := func() {}
+	begin := time.Now()
 	for a.wait(ctx) {
-		held, v := e.own.Holds, a.limit(k.view(a.addr), time.Now())
+		held := e.own.Holds
+		v := a.limit(k.view(a.addr), time.Now())
 		v.Unsure = v.Unsure || (k.routed() && time.Since(begin) < linkTime)
 		do := e.step(v, time.Now())
 		k.perform(a, do)
@@ -356,7 +358,8 @@ func (a *address) wait(ctx context.Context) bool {
 // limit lowers the priority while the host or the hook fails.
 func (a *address) limit(v view, now time.Time) view {
 	if now.Sub(a.checked) >= repeatInterval {
-		a.carrier, a.checked = a.link.Carrier(), now
+		a.carrier = a.link.Carrier()
+		a.checked = now
 	}
 	if now.Sub(a.refused) >= refusalTime {
 		a.refusal = nil
@@ -474,7 +477,8 @@ func runCommand(ctx context.Context, limit time.Duration, words []string) error 
 	var output tail
 	cmd := exec.CommandContext(ctx, words[0], words[1:]...)
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "GATEMESH_") })
-	cmd.Stderr, cmd.WaitDelay = &output, time.Second
+	cmd.Stderr = &output
+	cmd.WaitDelay = time.Second
 	killWithChildren(cmd)
 	switch err := cmd.Run(); {
 	case err == nil, errors.Is(err, exec.ErrWaitDelay):

@@ -158,8 +158,11 @@ func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
 	}
 	icmp.SetChecksum(header.ICMPv6Checksum(header.ICMPv6ChecksumParams{Header: icmp, Src: src, Dst: dst}))
 	p.Encode(&header.IPv6Fields{
-		PayloadLength: size, TransportProtocol: header.ICMPv6ProtocolNumber, HopLimit: header.NDPHopLimit, SrcAddr: src,
-		DstAddr: dst,
+		PayloadLength:     size,
+		TransportProtocol: header.ICMPv6ProtocolNumber,
+		HopLimit:          header.NDPHopLimit,
+		SrcAddr:           src,
+		DstAddr:           dst,
 	})
 	return p, MAC([]byte(header.EthernetAddressFromMulticastIPv6Address(dst)))
 }
