@@ -60,7 +60,8 @@ func (e Observed) update(g *Gateway, now time.Time) {
 		g.Contact = Contact{ID: g.ID}
 	case e.Kind == mesh.Left: // an evicted gateway that was down already keeps its status in the mesh
 		g.Contact = contactOf(e.Member)
-		g.Presence, g.Since = Left, now
+		g.Presence = Left
+		g.Since = now
 	default:
 		g.Contact = contactOf(e.Member)
 	}
@@ -79,7 +80,8 @@ func (e Observed) update(g *Gateway, now time.Time) {
 		// Gossip does not carry the handshakes in progress. Those that have not become sessions may still do so.
 		arriving := max(g.Load.Arriving-max(g.gossiped.Sessions-g.Load.Sessions, 0), 0)
 		g.Load = g.gossiped
-		g.Load.Arriving, g.Load.At = arriving, now
+		g.Load.Arriving = arriving
+		g.Load.At = now
 	}
 	g.forgotten = e.Kind == mesh.Forgotten
 }
@@ -99,7 +101,9 @@ func (e Observed) record(g *Gateway, now time.Time) {
 		g.Load = r.Load
 	}
 	g.Load.At = now.Add(-g.RTT / 2)
-	g.Report, g.Reported, g.Steered = r, now, e.Member.Counter
+	g.Report = r
+	g.Reported = now
+	g.Steered = e.Member.Counter
 	g.SteadyRTT = steadyRTT(g.SteadyRTT, g.RTT)
 	g.movePort(r.Port)
 	if r.Clock != 0 {
@@ -112,14 +116,23 @@ func (e Observed) record(g *Gateway, now time.Time) {
 func (g *Gateway) movePort(port uint16) {
 	at := netip.AddrPortFrom(g.Addr.Addr().Unmap(), port)
 	if port != 0 && at != g.Port.Addr {
-		g.Port.Addr, g.Port.Answered = at, time.Time{}
+		g.Port.Addr = at
+		g.Port.Answered = time.Time{}
 	}
 }
 
 func contactOf(m mesh.Member) Contact {
 	return Contact{
-		ID: m.ID, Name: m.Name, Addr: m.Addr, Presence: presenceOf(m), Since: m.Since,
-		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched,
+		ID:          m.ID,
+		Name:        m.Name,
+		Addr:        m.Addr,
+		Presence:    presenceOf(m),
+		Since:       m.Since,
+		Relay:       m.Relay,
+		Protocol:    m.Protocol,
+		RTT:         m.RTT,
+		Heard:       m.Heard,
+		Unwatched:   m.Unwatched,
 		InTrunk:     m.InTrunk,
 		Distance:    m.Distance,
 		Overloaded:  m.Overloaded,

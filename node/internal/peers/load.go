@@ -55,8 +55,10 @@ func (l Load) Tags() map[string]string {
 		role = roleStandby
 	}
 	return map[string]string{
-		tagRole: role, tagSessions: strconv.Itoa(l.Sessions), tagCapacity: strconv.Itoa(l.Capacity),
-		tagVersion: strconv.FormatUint(l.Version, 10),
+		tagRole:     role,
+		tagSessions: strconv.Itoa(l.Sessions),
+		tagCapacity: strconv.Itoa(l.Capacity),
+		tagVersion:  strconv.FormatUint(l.Version, 10),
 	}
 }
 
