@@ -69,7 +69,8 @@ var (
 
 func declare(k Kind) *Kind {
 	k.Quiet = k.Quiet || k.Probed // nothing would confirm that the problem has ended
-	kinds, byCode[k.Code] = append(kinds, &k), &k
+	kinds = append(kinds, &k)
+	byCode[k.Code] = &k
 	return &k
 }
 

@@ -106,8 +106,11 @@ func (r result) youngerThan(age time.Duration) ([]api.Check, bool) {
 // New returns a Table without checks.
 func New(cfg Config) *Table {
 	return &Table{
-		cfg: cfg, board: mesh.NewBoard[rows](cfg.Self), wake: make(chan struct{}, 1),
-		checks: map[Scope][]Check{}, refreshed: make(chan struct{}),
+		cfg:       cfg,
+		board:     mesh.NewBoard[rows](cfg.Self),
+		wake:      make(chan struct{}, 1),
+		checks:    map[Scope][]Check{},
+		refreshed: make(chan struct{}),
 		diskFault: func() []api.Check { return nil },
 	}
 }
@@ -189,7 +192,8 @@ func (t *Table) Refresh() []api.Check {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	close(t.refreshed)
-	t.own, t.refreshed = result{found, time.Now()}, make(chan struct{})
+	t.refreshed = make(chan struct{})
+	t.own = result{found, time.Now()}
 	return found
 }
 
@@ -231,7 +235,8 @@ func (t *Table) Checks(depth Depth) []api.Check {
 
 func (t *Table) checkCluster(depth Depth) []api.Check {
 	t.mu.Lock()
-	checks, costly := t.checks[Cluster], t.costly
+	checks := t.checks[Cluster]
+	costly := t.costly
 	costs, usable := t.costs.youngerThan(costlyAge)
 	t.mu.Unlock()
 	if depth == Fresh || !usable {
@@ -302,7 +307,8 @@ func (t *Table) advise(checks []api.Check) []api.Check {
 // a power cut has set back the clocks of a whole site. A problem without a declared kind becomes CheckFailed, so that
 // it still has an alert rule.
 func normalize(checks []api.Check) (all []api.Check) {
-	count, summary := map[*Kind]int{}, map[*Kind]int{}
+	count := map[*Kind]int{}
+	summary := map[*Kind]int{} // the index of the kind's last row, which the count may replace
 	for _, c := range checks {
 		if c.Result == api.OK {
 			all = append(all, c)
@@ -314,7 +320,8 @@ func normalize(checks []api.Check) (all []api.Check) {
 		k := KindOf(c)
 		count[k]++
 		if count[k] <= maxOfKind+1 {
-			summary[k], all = len(all), append(all, bounded(c))
+			summary[k] = len(all)
+			all = append(all, bounded(c))
 			continue
 		}
 		text := fmt.Sprintf("%d more problems of this kind: %s", count[k]-maxOfKind, k.Summary)
