@@ -68,7 +68,8 @@ func (g *expiryGroup) add(e expiry) {
 }
 
 func (g expiryGroup) String() string {
-	name, at := g.first.name, api.ExpiryText(g.first.at)
+	name := g.first.name
+	at := api.ExpiryText(g.first.at)
 	switch {
 	case g.count == 0:
 		return ""
@@ -108,8 +109,10 @@ type Tracker struct {
 // New returns a Tracker. Until it runs, it judges by the clock alone.
 func New(cfg Config) *Tracker {
 	return &Tracker{
-		cfg: cfg, changed: loop.NewPending[model.Key](), newsWakeup: make(chan struct{}, 1),
-		all: map[model.Key]expiry{},
+		cfg:        cfg,
+		changed:    loop.NewPending[model.Key](),
+		newsWakeup: make(chan struct{}, 1),
+		all:        map[model.Key]expiry{},
 	}
 }
 
@@ -128,7 +131,8 @@ func (x *Tracker) set(k model.Key, d *model.DeviceRecord) {
 		e.stage = old.stage
 	}
 	if !e.at.IsZero() && e != old {
-		x.all[k], x.next = e, time.Time{}
+		x.all[k] = e
+		x.next = time.Time{}
 	} else if e.at.IsZero() && known {
 		delete(x.all, k)
 		x.next = time.Time{}
@@ -144,7 +148,8 @@ func (x *Tracker) advance(now, started time.Time) (ended []model.Key, wait time.
 	if now.Before(x.next) {
 		return nil, x.next.Sub(now)
 	}
-	x.next, x.soon = now.AddDate(100, 0, 0), expiryGroup{}
+	x.next = now.AddDate(100, 0, 0)
+	x.soon = expiryGroup{}
 	for k, e := range x.all {
 		was := e.stage
 		for e.stage < expired && !now.Before(e.due()) {
@@ -177,12 +182,14 @@ func (x *Tracker) followClock(now time.Time) {
 		}
 		return
 	}
-	x.last, x.next = now, time.Time{}
+	x.last = now
+	x.next = time.Time{}
 	for k, e := range x.all {
 		if !now.Before(e.at) {
 			continue
 		}
-		if e.stage = min(e.stage, expiring); now.Before(e.at.Add(-model.ExpiryWarning)) {
+		e.stage = min(e.stage, expiring)
+		if now.Before(e.at.Add(-model.ExpiryWarning)) {
 			e.stage = valid
 		}
 		x.all[k] = e
@@ -268,7 +275,8 @@ func (x *Tracker) announce(ctx context.Context) error {
 			return nil
 		}
 		x.mu.Lock()
-		news, soon := x.news, x.soon
+		news := x.news
+		soon := x.soon
 		clear(x.news[:])
 		x.mu.Unlock()
 		if g := news[expiring]; g.count > 0 {
