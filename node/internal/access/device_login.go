@@ -93,15 +93,22 @@ func (m *Manager) LogInDevice(ctx context.Context, d model.Device, lifetime time
 		return err
 	}
 	g := cluster.Grant{
-		Kind: cluster.GrantDeviceLogin, ID: cluster.GrantIDOf(newSecret("")), Name: page.Name, Method: page.Method,
-		Person: page.Person,
-		From:   c.Address.String(), Created: m.cfg.Now().UTC().Truncate(time.Second), GrantState: page.GrantState,
-		Details: map[string]string{cluster.DetailDeviceKey: model.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
+		Kind:       cluster.GrantDeviceLogin,
+		ID:         cluster.GrantIDOf(newSecret("")),
+		Name:       page.Name,
+		Method:     page.Method,
+		Person:     page.Person,
+		From:       c.Address.String(),
+		Created:    m.cfg.Now().UTC().Truncate(time.Second),
+		GrantState: page.GrantState,
+		Details:    map[string]string{cluster.DetailDeviceKey: model.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
 	}
 	g.Expires = g.Created.Add(lifetime)
 	status := directoryStatusOf(page)
 	if page.Method != api.ByPassword {
-		status.Handle, status.AllGroups = "", nil // only the role is needed; the refresh token must not be copied
+		// Only the role is needed. The refresh token must not be copied.
+		status.Handle = ""
+		status.AllGroups = nil
 		g.Secret = status.encode()
 	}
 	m.granting.Lock()
@@ -170,7 +177,11 @@ func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 		key, malformed := model.ParseKey(g.Details[cluster.DetailDeviceKey])
 		if err == nil && malformed == nil && !c.TOTPMissing {
 			valid = append(valid, cluster.DeviceLogin{
-				ID: g.ID, Device: key, OwnerID: c.ID, Created: g.Created, Expires: g.Expires,
+				ID:      g.ID,
+				Device:  key,
+				OwnerID: c.ID,
+				Created: g.Created,
+				Expires: g.Expires,
 			})
 		}
 	}

@@ -281,9 +281,14 @@ func (m *Manager) storeDirectoryLogin(
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name, Details: loginDetails(p)}
 	status := directoryStatus{
-		Source: from.Source(), Groups: p.Groups, Handle: p.Handle, AllGroups: m.boundedGroups(method, p.AllGroups),
+		Source:    from.Source(),
+		Groups:    p.Groups,
+		Handle:    p.Handle,
+		AllGroups: m.boundedGroups(method, p.AllGroups),
 	}
-	g.Role, g.Seal, g.Secret = directory.Role(roles, p.Groups), seal, status.encode()
+	g.Role = directory.Role(roles, p.Groups)
+	g.Seal = seal
+	g.Secret = status.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
 	} else {

@@ -90,7 +90,8 @@ func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
 	r.grace = hours * roundsPerHour
 	var fault error
 	if r.server != nil {
-		r.source, fault = r.server.Source(), r.server.Probe(ctx)
+		r.source = r.server.Source()
+		fault = r.server.Probe(ctx)
 	}
 	if fault == nil && rechecker(m.recheckers(), r.start) == m.cfg.Self && m.store.Refusal() == nil {
 		fault = m.askAll(ctx, r)
@@ -156,7 +157,11 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 	for _, g := range logins {
 		if s := directoryStatusOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
 			byLogin[g.ID] = recheckQuery{
-				method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s,
+				method:          g.Method,
+				person:          g.Person,
+				name:            g.Name,
+				login:           g.ID,
+				directoryStatus: s,
 			}
 		}
 	}
@@ -168,13 +173,19 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 		q, loggedIn := byLogin[id]
 		if !loggedIn {
 			q = recheckQuery{
-				method: o.Method, person: o.Person, name: o.Name, login: id, directoryStatus: s.directoryStatus,
+				method:          o.Method,
+				person:          o.Person,
+				name:            o.Name,
+				login:           id,
+				directoryStatus: s.directoryStatus,
 			}
 		}
 		switch h, holds := resources[o.ID]; {
 		case !m.mayAsk(r, s.LoggedIn):
 		case holds || loggedIn:
-			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
+			q.verify = !o.Disabled
+			q.isolated = slices.Contains(isolated, o.ID)
+			q.devices = h.Devices
 			byLogin[id] = q
 		case s.Handle != "" && r.method == api.ByOIDC &&
 			m.store.EarliestNow().Sub(s.LoggedIn) >= tokenRetention && err == nil:
@@ -239,14 +250,17 @@ func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (d
 	case errors.Is(err, directory.ErrGone):
 		return s, unconfirmed
 	case errors.Is(err, directory.ErrUnconfirmed):
-		if s.Failures = min(s.Failures+1, maxFailures); s.Failures == maxFailures {
+		s.Failures = min(s.Failures+1, maxFailures)
+		if s.Failures == maxFailures {
 			return s, unconfirmed
 		}
 		return s, undecided
 	case err != nil:
 		return s, undecided
 	}
-	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
+	s.Groups = p.Groups
+	s.Failures = 0
+	if p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
 		return s, unconfirmed
 	}
 	s.AllGroups = p.AllGroups
@@ -300,7 +314,8 @@ func (m *Manager) updateLogin(
 		err = m.store.RevokeGrants(ctx, cluster.GrantLogin, q.login)
 	default:
 		err = m.store.ChangeGrant(ctx, cluster.GrantLogin, q.login, func(state *cluster.GrantState) error {
-			state.Role, state.Secret = directory.Role(r.roles, next.Groups), next.encode()
+			state.Role = directory.Role(r.roles, next.Groups)
+			state.Secret = next.encode()
 			return nil
 		})
 	}
@@ -416,7 +431,10 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 		next.Issued = g.Created
 	}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
-		o.Name, o.Disabled, o.Secret, o.Groups = g.Name, false, next.encode(), next.AllGroups
+		o.Name = g.Name
+		o.Disabled = false
+		o.Secret = next.encode()
+		o.Groups = next.AllGroups
 	})
 }
 

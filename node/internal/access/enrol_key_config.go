@@ -20,9 +20,13 @@ func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range all {
 		out = append(out, api.ConfigEnrolKey{
-			Name: g.Name, Expires: g.Expires.Format(time.RFC3339), Uses: &g.Enrol.Uses,
-			Tags:    append([]string{}, g.Enrol.Tags.List()...),
-			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral, Stateless: &g.Enrol.Stateless,
+			Name:      g.Name,
+			Expires:   g.Expires.Format(time.RFC3339),
+			Uses:      &g.Enrol.Uses,
+			Tags:      append([]string{}, g.Enrol.Tags.List()...),
+			Approve:   &g.Enrol.Approve,
+			Ephemeral: &g.Enrol.Ephemeral,
+			Stateless: &g.Enrol.Stateless,
 		})
 	}
 	slices.SortStableFunc(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
@@ -45,9 +49,11 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 	if err != nil {
 		return plan, err
 	}
-	omitted, nameOf := map[string][]cluster.Grant{}, map[model.GrantID]string{}
+	omitted := map[string][]cluster.Grant{} // by name; the keys that the document has not named so far
+	nameOf := map[model.GrantID]string{}
 	for _, g := range all {
-		omitted[g.Name], nameOf[g.ID] = append(omitted[g.Name], g), g.Name
+		omitted[g.Name] = append(omitted[g.Name], g)
+		nameOf[g.ID] = g.Name
 	}
 	for _, w := range want {
 		id := cluster.GrantIDOf(w.Secret)
@@ -65,7 +71,8 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 	}
 	for _, g := range all {
 		if omitted[g.Name] != nil && !merge {
-			plan.Revoke, plan.Removed = append(plan.Revoke, g.ID), append(plan.Removed, g.Name)
+			plan.Revoke = append(plan.Revoke, g.ID)
+			plan.Removed = append(plan.Removed, g.Name)
 			plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "enrol key " + g.Name})
 		}
 	}
@@ -88,7 +95,8 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 	base := old
 	// an evicted gateway may have written the terms, so a replacement inherits only the restriction
 	if kept < 0 && old.Void {
-		base.Expires, base.Enrol = time.Time{}, cluster.EnrolTerms{Uses: 1, Approve: old.Enrol.Approve}
+		base.Expires = time.Time{}
+		base.Enrol = cluster.EnrolTerms{Uses: 1, Approve: old.Enrol.Approve}
 	}
 	g, err := m.withConfig(base, w)
 	if err != nil {
@@ -119,7 +127,12 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		}
 		created := m.cfg.Now().UTC().Truncate(time.Millisecond)
 		plan.Add = append(plan.Add, cluster.Grant{
-			Kind: g.Kind, ID: id, Name: g.Name, Created: created, Expires: g.Expires, Enrol: g.Enrol,
+			Kind:    g.Kind,
+			ID:      id,
+			Name:    g.Name,
+			Created: created,
+			Expires: g.Expires,
+			Enrol:   g.Enrol,
 		})
 	}
 	replaced := slices.DeleteFunc(slices.Clone(named), matches)
@@ -127,7 +140,8 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		plan.Revoke = append(plan.Revoke, g.ID)
 	}
 	if len(named) == 0 {
-		change.What, change.Fields = api.Added, nil
+		change.What = api.Added
+		change.Fields = nil
 	} else if len(replaced) > 0 {
 		change.Fields = append(change.Fields, "secret")
 	} else if len(change.Fields) == 0 {
@@ -148,7 +162,8 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 		g.Expires = at.UTC().Truncate(time.Second)
 	}
 	if c.Uses != nil {
-		if g.Enrol.Uses = *c.Uses; *c.Uses < 1 || *c.Uses > api.MaxEnrolUses {
+		g.Enrol.Uses = *c.Uses
+		if *c.Uses < 1 || *c.Uses > api.MaxEnrolUses {
 			return g, fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses),
 				"it cannot have %d uses", *c.Uses)
 		}

@@ -79,7 +79,8 @@ func (c *FailureCounter) oldest() (source string) {
 	var last time.Time
 	for k, f := range c.bySource {
 		if last.IsZero() || f.last.Before(last) {
-			source, last = k, f.last
+			source = k
+			last = f.last
 		}
 	}
 	return source

@@ -103,9 +103,11 @@ func restAfterDirectory(took time.Duration) time.Duration { return 250*time.Mill
 // rank counts an attempt, regardless of its outcome, and returns a function that computes the attempt's queue priority.
 // The lowest value is served first.
 func (l *limits) rank(a attempt) func() int {
-	source, lead := a.host, 0
+	source := a.host
+	lead := 0
 	if a.browser != "" {
-		source, lead = "browser of "+strings.ToLower(a.name), browserLead // all cookies of a name share one count
+		source = "browser of " + strings.ToLower(a.name) // all cookies of a name share one count
+		lead = browserLead
 	}
 	l.arrivals.Begin(source, l.now())
 	return func() int { return l.arrivals.Failures(source, l.now()) - lead }
@@ -114,10 +116,12 @@ func (l *limits) rank(a attempt) func() int {
 // try runs the check function through the queue, unless the source is locked out. If check returns errWrongPassword,
 // that counts as a failure of the source.
 func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error) error {
-	now, name := l.now(), a.browser
+	now := l.now()
+	name := a.browser
 	// no cookie, or it is locked out (maybe stolen): count by address
 	if a.browser == "" || l.names.Begin(name, now) > 0 {
-		a.browser, name = "", a.host+" "+strings.ToLower(a.name)
+		a.browser = ""
+		name = a.host + " " + strings.ToLower(a.name)
 	}
 	rank := l.rank(a)
 	if a.browser == "" {
@@ -236,7 +240,8 @@ func (q *queue) enter(rank func() int) *waiter {
 		w.turn <- true
 		return w
 	}
-	if q.waiting = append(q.waiting, w); len(q.waiting) > maxWaiting {
+	q.waiting = append(q.waiting, w)
+	if len(q.waiting) > maxWaiting {
 		last := slices.MaxFunc(q.waiting, byRank)
 		q.remove(last)
 		last.turn <- false

@@ -35,7 +35,9 @@ func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, err
 func (m *Manager) storeLogin(
 	ctx context.Context, g cluster.Grant, token string, ttl time.Duration,
 ) (api.NewLogin, error) {
-	g.Kind, g.Name, g.From = cluster.GrantLogin, printable.Text(g.Name), api.CallerOf(ctx).Address.String()
+	g.Kind = cluster.GrantLogin
+	g.Name = printable.Text(g.Name)
+	g.From = api.CallerOf(ctx).Address.String()
 	if err := m.writes.take(cluster.PersonID(g.Method, g.Person), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
 	}
@@ -124,9 +126,14 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 			return nil, err
 		}
 		out = append(out, api.Login{
-			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Credential(), Address: g.From,
+			ID:      c.Login,
+			Name:    c.Name,
+			Role:    c.Role,
+			Method:  c.Credential(),
+			Address: g.From,
 			Device:  g.Details[cluster.DetailDeviceName],
-			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+			Created: g.Created.Truncate(time.Second),
+			Expires: g.Expires,
 		})
 	}
 	return out, err
@@ -230,7 +237,11 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User, details map[string]string) (api.NewLogin, error) {
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
 	return m.logIn(ctx, cluster.Grant{
-		Method: api.ByPassword, Person: u.ID, Name: u.Name, Details: details, GrantState: state,
+		Method:     api.ByPassword,
+		Person:     u.ID,
+		Name:       u.Name,
+		Details:    details,
+		GrantState: state,
 	})
 }
 
@@ -389,10 +400,13 @@ func (m *Manager) SetupLink(ctx context.Context, origin string) (api.Link, error
 	if err := m.store.RecordAudit(ctx, "add", "setup link"); err != nil {
 		return api.Link{}, err
 	}
-	s, code := &m.setup, newSecret(setupPrefix)
+	code := newSecret(setupPrefix)
+	s := &m.setup
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.id, s.spent, s.expires = cluster.GrantIDOf(code), false, m.setupEnd()
+	s.id = cluster.GrantIDOf(code)
+	s.spent = false
+	s.expires = m.setupEnd()
 	return api.Link{URL: origin + "/#/setup/" + code, Expires: s.expires}, nil
 }
 
@@ -421,7 +435,9 @@ func (s *setup) spend(code, login model.GrantID, until time.Time) bool {
 	if s.spent || s.id != code || s.expires.IsZero() {
 		return false
 	}
-	s.id, s.spent, s.expires = login, true, until
+	s.id = login
+	s.spent = true
+	s.expires = until
 	return true
 }
 
@@ -429,13 +445,18 @@ func (s *setup) spend(code, login model.GrantID, until time.Time) bool {
 func (m *Manager) setupCaller(id model.GrantID) (api.Caller, bool) {
 	s := &m.setup
 	s.mu.Lock()
-	is, expires := s.spent && s.id == id, s.expires
+	is := s.spent && s.id == id
+	expires := s.expires
 	s.mu.Unlock()
 	if !is || !m.endSetupIfDone() {
 		return api.Caller{}, false
 	}
 	return api.Caller{
-		ID: id.String(), Name: "setup", Role: api.RoleAdmin, Method: api.BySetupLink, Login: id.String(),
+		ID:      id.String(),
+		Name:    "setup",
+		Role:    api.RoleAdmin,
+		Method:  api.BySetupLink,
+		Login:   id.String(),
 		Expires: expires,
 	}, true
 }

@@ -35,10 +35,13 @@ func (m *Manager) CreateLoginLink(ctx context.Context, name, origin string) (api
 	if err := m.store.RecordAudit(ctx, "add", "login link for "+u.Name); err != nil {
 		return api.Link{}, err
 	}
-	l, code := &m.loginLink, newSecret(loginLinkPrefix)
+	code := newSecret(loginLinkPrefix)
+	l := &m.loginLink
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.id, l.user, l.expires = cluster.GrantIDOf(code), u, m.setupEnd()
+	l.id = cluster.GrantIDOf(code)
+	l.user = u
+	l.expires = m.setupEnd()
 	return api.Link{URL: origin + "/#/login/" + code, Expires: l.expires}, nil
 }
 

@@ -41,7 +41,8 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 			own.InviterRole, err = m.inviterRole(i)
 		}
 		isOwn = func(d model.Device) bool { return isInvited(i, d) }
-		own.Limit, own.Invited = 1, i.Name
+		own.Limit = 1
+		own.Invited = i.Name
 		own.OnlyRenews = i.Details[detailRenews] != ""
 		if i.Added != "" {
 			own.UsedSince = c.Expires.Add(-invitedTime)

@@ -45,7 +45,8 @@ func (m *Manager) Parent(ctx context.Context) (cluster.Parent, error) {
 
 // setParent records the caller as the parent of a new grant. It returns a *fault.Error if the grant would not work.
 func (m *Manager) setParent(ctx context.Context, g *cluster.Grant) (err error) {
-	g.From, g.Role = creator(ctx), cmp.Or(g.Role, api.CallerOf(ctx).Role, api.RoleAdmin)
+	g.From = creator(ctx)
+	g.Role = cmp.Or(g.Role, api.CallerOf(ctx).Role, api.RoleAdmin)
 	if g.Parent, err = m.Parent(ctx); err != nil {
 		return err
 	}
@@ -91,9 +92,11 @@ func (m *Manager) limitRole(role string, parent cluster.Parent) (string, error) 
 		case !m.isOpen(token):
 			return "", suspension("it depends on the API token " + token.Name + ", which has expired or is suspended")
 		}
-		role, parent = lesserRole(role, token.Role), token.Parent
+		role = lesserRole(role, token.Role)
+		parent = token.Parent
 	}
-	creator, limit := "", api.RoleAdmin
+	creator := ""
+	limit := api.RoleAdmin
 	if parent.Person != "" {
 		o, err := m.store.Owner(parent.Person)
 		switch {

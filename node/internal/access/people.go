@@ -28,7 +28,10 @@ func (m *Manager) People() (model.People, error) {
 		id := cluster.PersonID(g.Method, g.Person)
 		if _, known := people[id]; !known && m.isDirectoryLogin(d, g) {
 			people[id] = cluster.Owner{
-				ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups,
+				ID:     id,
+				Method: g.Method,
+				Name:   g.Name,
+				Groups: directoryStatusOf(g).AllGroups,
 			}.AsPerson()
 		}
 	}
@@ -119,7 +122,8 @@ func (m *Manager) boundedGroups(method string, groups []string) []string {
 func fitting(groups []string) []string {
 	size := 0
 	for i, name := range groups {
-		if size += len(name) + len(`"",`); size > maxGroupBytes {
+		size += len(name) + len(`"",`)
+		if size > maxGroupBytes {
 			return groups[:i]
 		}
 	}

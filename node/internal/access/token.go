@@ -110,7 +110,8 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 		return slices.Compact(out)
 	}
 	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
-	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
+	tokens = names(cluster.GrantAPIToken, unused)
+	invitations = names(cluster.GrantInvitation, unused)
 	people = names(cluster.GrantLogin, func(g cluster.Grant) bool {
 		return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != ""
 	})
@@ -143,8 +144,13 @@ func (m *Manager) RevokeAPIToken(ctx context.Context, w cluster.Writer, ref stri
 
 func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 	t := api.APIToken{
-		ID: g.ID.String(), Name: g.Name, Role: g.Role, State: api.TokenOpen, CreatedBy: g.From,
-		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+		ID:        g.ID.String(),
+		Name:      g.Name,
+		Role:      g.Role,
+		State:     api.TokenOpen,
+		CreatedBy: g.From,
+		Created:   g.Created.Truncate(time.Second),
+		Expires:   g.Expires,
 	}
 	switch role, err := m.roleOf(g); {
 	case !g.Void && m.expired(g):
@@ -179,9 +185,14 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 	}
 	secret = newSecret("")
 	g := cluster.Grant{
-		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
+		Kind: cluster.GrantEnrolKey,
+		Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
 		Enrol: cluster.EnrolTerms{
-			Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, Stateless: k.Stateless,
+			Uses:      cmp.Or(k.Uses, 1),
+			Tags:      tags,
+			Approve:   k.Approve,
+			Ephemeral: k.Ephemeral,
+			Stateless: k.Stateless,
 		},
 	}
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
@@ -221,10 +232,18 @@ func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 
 func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {
 	k := api.EnrolKey{
-		ID: g.ID.String(), Name: g.Name, State: api.TokenOpen, Uses: g.Enrol.Uses, Spent: g.Used,
-		Tags:    g.Enrol.Tags.List(),
-		Approve: g.Enrol.Approve, Ephemeral: g.Enrol.Ephemeral, Stateless: g.Enrol.Stateless,
-		CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+		ID:        g.ID.String(),
+		Name:      g.Name,
+		State:     api.TokenOpen,
+		Uses:      g.Enrol.Uses,
+		Spent:     g.Used,
+		Tags:      g.Enrol.Tags.List(),
+		Approve:   g.Enrol.Approve,
+		Ephemeral: g.Enrol.Ephemeral,
+		Stateless: g.Enrol.Stateless,
+		CreatedBy: g.From,
+		Created:   g.Created.Truncate(time.Second),
+		Expires:   g.Expires,
 	}
 	switch _, err := m.CheckEnrolKey(g); {
 	case errors.Is(err, cluster.ErrRevoked):
@@ -332,8 +351,12 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 			continue
 		}
 		i := api.Invitation{
-			ID: g.ID.String(), Device: g.Name, State: state, CreatedBy: g.From,
-			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+			ID:        g.ID.String(),
+			Device:    g.Name,
+			State:     state,
+			CreatedBy: g.From,
+			Created:   g.Created.Truncate(time.Second),
+			Expires:   g.Expires,
 		}
 		i.Renew = g.Details[detailRenews] != ""
 		_, i.Owner = model.SplitOwner(g.Details[model.DetailOwner])
@@ -380,7 +403,9 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 		return api.NewLogin{}, err
 	}
 	g := cluster.Grant{
-		Method: api.ByInvitation, Person: i.ID.String(), Name: i.Name,
+		Method:     api.ByInvitation,
+		Person:     i.ID.String(),
+		Name:       i.Name,
 		GrantState: cluster.GrantState{Role: api.RoleUser},
 	}
 	return m.storeLogin(ctx, g, token, invitedTime)

@@ -43,7 +43,8 @@ func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)
 // matchCode returns the time step nearest to now that matches code, or 0. The error is nil only if the code is valid
 // now.
 func matchCode(secret, code string, now time.Time) (step uint64, err error) {
-	code, present := strings.ReplaceAll(code, " ", ""), stepAt(now)
+	code = strings.ReplaceAll(code, " ", "")
+	present := stepAt(now)
 	for off := range uint64(farSteps + 1) {
 		for _, step := range []uint64{present - off, present + off} {
 			if !hotp.Validate(code, step, secret) {
@@ -74,7 +75,8 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, k
 	if code == "" {
 		return errNoCode
 	}
-	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
+	now := m.cfg.Now()
+	source := fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
 		return fault.Errorf(fault.TooMany,
 			"if you did not enter those codes, somebody knows your password: have your password changed",
@@ -270,7 +272,8 @@ func newRecoveryCodes() (codes api.RecoveryCodes, hashes [][]byte) {
 		c := strings.ToLower(rand.Text())
 		code := c[:4] + "-" + c[4:8] + "-" + c[8:12] + "-" + c[12:recoveryCodeLength]
 		hash, _ := hashRecoveryCode(code)
-		codes.Codes, hashes = append(codes.Codes, code), append(hashes, hash)
+		codes.Codes = append(codes.Codes, code)
+		hashes = append(hashes, hash)
 	}
 	return codes, hashes
 }
