@@ -110,7 +110,10 @@ func (s *Source) describeOperation(op *api.Operation, params []*huma.Param, sche
 		"application/problem+json": {Schema: schemas.Schema(reflect.TypeFor[api.ErrorResponse](), true, "")},
 	}}
 	out := &huma.Operation{
-		OperationID: lowerFirst(name), Method: op.Method, Path: op.Path, Summary: op.Summary,
+		OperationID: lowerFirst(name),
+		Method:      op.Method,
+		Path:        op.Path,
+		Summary:     op.Summary,
 		Description: s.translate(s.comments[name], op.Input.Name()),
 		Tags:        []string{strings.Split(op.Path, "/")[2]},
 		Parameters:  params,
@@ -118,7 +121,8 @@ func (s *Source) describeOperation(op *api.Operation, params []*huma.Param, sche
 		Responses:   map[string]*huma.Response{"default": refused},
 	}
 	if op.Audience == api.Anybody {
-		roles, out.Security = append(roles, "anybody"), []map[string][]string{{}}
+		roles = append(roles, "anybody")
+		out.Security = []map[string][]string{{}}
 	}
 	out.Extensions = map[string]any{"x-roles": roles}
 	if op.In != nil {
@@ -149,11 +153,19 @@ func (s *Source) describeOperation(op *api.Operation, params []*huma.Param, sche
 func (s *Source) parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param, err error) {
 	text := &huma.Schema{Type: huma.TypeString}
 	if op.HasRef {
-		all = append(all, &huma.Param{Name: "ref", In: "path", Required: true, Description: "name or ID", Schema: text})
+		all = append(all, &huma.Param{
+			Name:        "ref",
+			In:          "path",
+			Required:    true,
+			Description: "name or ID",
+			Schema:      text,
+		})
 	}
 	if op.Idempotent {
 		all = append(all, &huma.Param{
-			Name: rpc.IdempotencyHeader, In: "header", Schema: text,
+			Name:   rpc.IdempotencyHeader,
+			In:     "header",
+			Schema: text,
 			Description: "up to 64 bytes; a retry at the same gateway within a day " +
 				"gets the first response and changes nothing",
 		})
@@ -163,8 +175,11 @@ func (s *Source) parameters(op *api.Operation, schemas huma.Registry) (all []*hu
 		// An option of the operation may have added the parameter.
 		err = errors.Join(err, s.describeField(schema, f, ownerOf(op.Input, f.Name), "Page", "expectQuery"))
 		all = append(all, &huma.Param{
-			Name: f.Tag.Get("query"), In: "query", Description: schema.Description, Required: isRequired(f),
-			Schema: schema,
+			Name:        f.Tag.Get("query"),
+			In:          "query",
+			Description: schema.Description,
+			Required:    isRequired(f),
+			Schema:      schema,
 		})
 		schema.Description = ""
 	}
@@ -210,7 +225,8 @@ func (s *Source) describeStruct(schema *huma.Schema, t reflect.Type, inRequest b
 			continue
 		}
 		if inRequest && isRequired(f) {
-			schema.Required, p.Nullable = append(schema.Required, name), false
+			schema.Required = append(schema.Required, name)
+			p.Nullable = false
 		}
 		owner := ownerOf(t, f.Name)
 		creation := "New" + strings.TrimPrefix(strings.TrimSuffix(owner, "Change"), "Config")
@@ -244,7 +260,8 @@ func (s *Source) describeField(schema *huma.Schema, f reflect.StructField, struc
 	if t.Kind() == reflect.Pointer || t.Kind() == reflect.Slice {
 		t = t.Elem()
 	}
-	if schema.Description = s.translate(s.comments[t.Name()], t.Name()); schema.Description == "" {
+	schema.Description = s.translate(s.comments[t.Name()], t.Name())
+	if schema.Description == "" {
 		return fmt.Errorf("%s.%s needs a comment", structs[0], f.Name)
 	}
 	return nil

@@ -54,8 +54,10 @@ func Read(root string) (*Source, error) {
 
 func newSource() *Source {
 	return &Source{
-		comments: map[string]string{}, wire: map[string]string{"nil": "null", "Nil": "Null"},
-		lists: map[string][]string{}, operations: map[string]string{},
+		comments:   map[string]string{},
+		wire:       map[string]string{"nil": "null", "Nil": "Null"},
+		lists:      map[string][]string{},
+		operations: map[string]string{},
 	}
 }
 
@@ -109,7 +111,8 @@ func (s *Source) addType(spec *ast.TypeSpec, block *ast.GenDecl) {
 		if f.Tag == nil || len(f.Names) == 0 {
 			continue
 		}
-		key, tag := spec.Name.Name+"."+f.Names[0].Name, reflect.StructTag(strings.Trim(f.Tag.Value, "`"))
+		key := spec.Name.Name + "." + f.Names[0].Name
+		tag := reflect.StructTag(strings.Trim(f.Tag.Value, "`"))
 		s.wire[key] = "`" + wireName(tag) + "`"
 		s.comments[key] = strings.Trim(helpText(tag)+"; "+commentText(f.Doc, f.Comment), "; ")
 	}
@@ -139,7 +142,8 @@ func helpText(tag reflect.StructTag) string {
 func (s *Source) addValue(spec *ast.ValueSpec, block *ast.GenDecl) {
 	name := spec.Names[0].Name
 	if block.Tok == token.CONST {
-		s.comments[name], s.wire[name] = commentText(spec.Doc, spec.Comment), constantText(spec.Values[0])
+		s.comments[name] = commentText(spec.Doc, spec.Comment)
+		s.wire[name] = constantText(spec.Values[0])
 		for _, other := range block.Specs {
 			s.lists[name] = append(s.lists[name], other.(*ast.ValueSpec).Names[0].Name)
 		}
@@ -155,7 +159,8 @@ func (s *Source) addValue(spec *ast.ValueSpec, block *ast.GenDecl) {
 			return
 		}
 		if pattern := strings.Trim(constantText(v.Args[0]), `"`); strings.Contains(pattern, " /v1/") {
-			s.operations[pattern], s.wire[name] = name, "`"+lowerFirst(name)+"`"
+			s.operations[pattern] = name
+			s.wire[name] = "`" + lowerFirst(name) + "`"
 			s.comments[name] = commentText(block.Doc, spec.Doc)
 		}
 	}
@@ -214,7 +219,9 @@ var (
 func (s *Source) describe(text, owner string) (description string, values []string, err error) {
 	var items []string
 	for _, m := range enumItem.FindAllStringSubmatch(enumClause.FindString(text), -1) {
-		if name, wholeBlock := m[1], m[2] != ""; s.lists[name] != nil && (wholeBlock || s.wire[name] == "") {
+		name := m[1]
+		wholeBlock := m[2] != ""
+		if s.lists[name] != nil && (wholeBlock || s.wire[name] == "") {
 			items = append(items, s.lists[name]...)
 		} else {
 			items = append(items, name)

@@ -28,22 +28,68 @@ func TestDescribe(t *testing.T) {
 	s := newSource()
 	s.addFile(file)
 	for _, c := range []struct {
-		comment, want string
-		values        []string
+		name       string
+		comment    string
+		want       string
+		wantValues []string
+		wantErr    bool
 	}{
-		{"LastSeen is nil after Wait", "`last_seen` is null after 48 hours", nil},
-		{"ID of a [Link]; see [AddLink] and Link.ID", "ID of a Link; see `addLink` and `Link.id`", nil},
-		{`HOST[:PORT] or "Up"`, `HOST[:PORT] or "Up"`, nil},
-		{"one of these", "one of these", nil},
-		{"one of Up, …", `one of "up", "down"` + "\n" + `- "up": it works`, []string{"up", "down"}},
-		{`one of Down or "x"; "": Up`, `one of "down", "x"; "": "up"`, []string{"down", "x", ""}},
-		{"one of States", `one of "down", "gone"`, []string{"down", "gone"}},
-		{"one of Dwon", "", nil},
+		{
+			name:    "a field, nil and a duration",
+			comment: "LastSeen is nil after Wait",
+			want:    "`last_seen` is null after 48 hours",
+		},
+		{
+			name:    "links",
+			comment: "ID of a [Link]; see [AddLink] and Link.ID",
+			want:    "ID of a Link; see `addLink` and `Link.id`",
+		},
+		{
+			name:    "placeholders and quotations stay",
+			comment: `HOST[:PORT] or "Up"`,
+			want:    `HOST[:PORT] or "Up"`,
+		},
+		{
+			name:    "no enum",
+			comment: "one of these",
+			want:    "one of these",
+		},
+		{
+			name:       "a block of constants",
+			comment:    "one of Up, …",
+			want:       `one of "up", "down"` + "\n" + `- "up": it works`,
+			wantValues: []string{"up", "down"},
+		},
+		{
+			name:       "a constant, a string and the empty string",
+			comment:    `one of Down or "x"; "": Up`,
+			want:       `one of "down", "x"; "": "up"`,
+			wantValues: []string{"down", "x", ""},
+		},
+		{
+			name:       "a list",
+			comment:    "one of States",
+			want:       `one of "down", "gone"`,
+			wantValues: []string{"down", "gone"},
+		},
+		{
+			name:    "a misspelled constant",
+			comment: "one of Dwon",
+			wantErr: true,
+		},
 	} {
-		got, values, err := s.describe(c.comment, "Link")
-		if got != c.want || !slices.Equal(values, c.values) || (err != nil) != (c.want == "") {
-			t.Errorf("%s: %q, %q, %v", c.comment, got, values, err)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			got, values, err := s.describe(c.comment, "Link")
+			if (err != nil) != c.wantErr {
+				t.Errorf("describe(%q) returns the error %v, want an error: %v", c.comment, err, c.wantErr)
+			}
+			if got != c.want {
+				t.Errorf("describe(%q) = %q, want %q", c.comment, got, c.want)
+			}
+			if !slices.Equal(values, c.wantValues) {
+				t.Errorf("describe(%q) returns the values %q, want %q", c.comment, values, c.wantValues)
+			}
+		})
 	}
 }
 
@@ -53,7 +99,8 @@ func TestFieldNeedsAComment(t *testing.T) {
 		t.Fatal(err)
 	}
 	delete(s.comments, "User.Created")
-	if _, err := s.OpenAPI(); err == nil || err.Error() != "User.Created needs a comment" {
-		t.Errorf("got %v", err)
+	const want = "User.Created needs a comment"
+	if _, err := s.OpenAPI(); err == nil || err.Error() != want {
+		t.Errorf("OpenAPI = %v, want the error %q", err, want)
 	}
 }

@@ -23,7 +23,7 @@ import (
 
 const domain = "gw.example.com"
 
-// startPebble starts Let's Encrypt's test authority. For it every name leads to loopback, and port is 443.
+// startPebble starts Let's Encrypt's test authority. It resolves every name to loopback, and connects to port instead of 443.
 func startPebble(t *testing.T, port int) (*httptest.Server, *ca.CAImpl) {
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0") // each costs a second
@@ -36,7 +36,8 @@ func startPebble(t *testing.T, port int) (*httptest.Server, *ca.CAImpl) {
 		}
 		_ = w.WriteMsg(answer)
 	}))
-	quiet, store := log.New(io.Discard, "", 0), db.NewMemoryStore()
+	quiet := log.New(io.Discard, "", 0)
+	store := db.NewMemoryStore()
 	issuer := ca.New(quiet, store, "", "ecdsa", 0, 1, map[string]ca.Profile{"default": {ValidityPeriod: 90 * 24 * 3600}})
 	front := wfe.New(quiet, store, va.New(quiet, 0, port, true, names.Addr().String(), store), issuer, nil, true, false, 1, 1)
 	server := httptest.NewTLSServer(front.Handler())
@@ -44,12 +45,14 @@ func startPebble(t *testing.T, port int) (*httptest.Server, *ca.CAImpl) {
 	return server, issuer
 }
 
+// TestACME follows a certificate from its first order through a restart and a renewal to its expiry.
 func TestACME(t *testing.T) {
 	l := must(net.Listen("tcp", "127.0.0.1:0"))
 	pebble, issuer := startPebble(t, l.Addr().(*net.TCPAddr).Port)
 	root := issuer.GetRootCert(0).Cert
 	start := func(g *testGateway) *Keeper {
-		g.Domain, g.Directory = domain, pebble.URL+wfe.DirectoryPath
+		g.Domain = domain
+		g.Directory = pebble.URL + wfe.DirectoryPath
 		k := g.start()
 		k.acme.client.HTTPClient = pebble.Client()
 		return k
@@ -57,64 +60,83 @@ func TestACME(t *testing.T) {
 	g := newGateway(t)
 	k := start(g)
 	url := k.URL("192.0.2.1", 7443, g.own)
-	if p := k.Describe(url); p.URL != "https://"+domain || p.Issuer != api.IssuerCluster {
-		t.Errorf("before the first order: %+v", p)
+	before := k.Describe(url)
+	if before.URL != "https://"+domain {
+		t.Errorf("the URL is %s, want https://%s", before.URL, domain)
+	}
+	if before.Issuer != api.IssuerCluster {
+		t.Errorf("before the first order, the issuer is %q, want %q", before.Issuer, api.IssuerCluster)
 	}
 	server := &http.Server{TLSConfig: k.TLS(), ErrorLog: log.New(io.Discard, "", 0), ReadHeaderTimeout: time.Minute}
 	go server.ServeTLS(l, "", "")
 	defer server.Close()
 
-	// run lets the Keeper work until it has got something else than it had.
+	// run lets the Keeper work until an order has succeeded or failed.
 	run := func(k *Keeper) {
 		ctx, stop := context.WithCancel(t.Context())
 		was := k.acme.is.Load()
 		go func() {
 			for end := time.Now().Add(time.Minute); k.acme.is.Load() == was && time.Now().Before(end); {
-				time.Sleep(10 * time.Millisecond)
+				time.Sleep(10 * time.Millisecond) // a Keeper does not signal the end of an order
 			}
 			stop()
 		}()
 		k.Run(ctx)
 	}
+
+	// The first order.
 	run(k)
 	wantProblem(t, k, "")
 	conn := must(tls.Dial("tcp", l.Addr().String(), &tls.Config{ServerName: domain, InsecureSkipVerify: true}))
 	leaf := conn.ConnectionState().PeerCertificates[0]
 	_ = conn.Close()
 	first := *k.Describe(url)
-	if err := verify(presented(k, domain), root, domain, g.Now()); err != nil || first.Fingerprint != fingerprint(leaf.Raw) {
-		t.Fatalf("%+v: %v", first, err)
+	if err := verify(presented(k, domain), root, domain, g.Now()); err != nil {
+		t.Fatalf("verify the domain under Pebble's CA: %v", err)
+	}
+	if got := fingerprint(leaf.Raw); got != first.Fingerprint {
+		t.Fatalf("the server presents the certificate %s, want %s as Describe says", got, first.Fingerprint)
+	}
+	if first.Issuer != api.IssuerACME {
+		t.Errorf("after the first order, the issuer is %q, want %q", first.Issuer, api.IssuerACME)
 	}
 	if err := verify(presented(k, "192.0.2.1"), rootOf(k), "192.0.2.1", g.Now()); err != nil {
-		t.Errorf("under its address: %v", err)
+		t.Errorf("verify the address under the cluster's CA: %v", err)
 	}
-	if again := *start(g).Describe(url); again != first || first.Issuer != api.IssuerACME {
-		t.Errorf("%+v, after a restart %+v", first, again)
+	if again := *start(g).Describe(url); again != first {
+		t.Errorf("after a restart, Describe = %+v, want %+v", again, first)
 	}
 
-	other := newGateway(t) // the name does not lead to it
+	// A gateway to which the domain does not lead keeps the cluster's certificate.
+	other := newGateway(t)
 	other.Identity = append([]byte{1}, other.Identity[1:]...)
 	second := start(other)
 	run(second)
 	wantProblem(t, second, "prove the domain")
 	if err := verify(presented(second, domain), rootOf(second), domain, g.Now()); err != nil {
-		t.Errorf("without ACME: %v", err)
+		t.Errorf("after a failed order, verify the domain under the cluster's CA: %v", err)
 	}
 
+	// A renewal, with less than a third of the 90 days left.
 	g.ahead.Store(int64(61 * day))
 	run(k)
 	renewed := *k.Describe(url)
-	if wantProblem(t, k, ""); renewed.Fingerprint == first.Fingerprint {
-		t.Error("not renewed")
+	wantProblem(t, k, "")
+	if renewed.Fingerprint == first.Fingerprint {
+		t.Error("after 61 days the first certificate is served, want a new certificate")
 	}
+
+	// Renewals fail, until the certificate expires.
 	pebble.Close()
 	run(k)
-	if wantProblem(t, k, "was not renewed"); *k.Describe(url) != renewed {
-		t.Error("a failure has ended the certificate")
+	wantProblem(t, k, "was not renewed")
+	if got := *k.Describe(url); got != renewed {
+		t.Errorf("after a failed renewal, Describe = %+v, want %+v", got, renewed)
 	}
 	g.ahead.Store(int64(91 * day))
-	if wantProblem(t, k, "no ACME certificate could be obtained"); k.Describe(url).Issuer != api.IssuerCluster {
-		t.Error("an expired certificate is served")
+	wantProblem(t, k, "no ACME certificate could be obtained")
+	if got := k.Describe(url).Issuer; got != api.IssuerCluster {
+		t.Errorf("after the expiry, the issuer is %q, want %q", got, api.IssuerCluster)
 	}
 }
 
@@ -124,8 +146,9 @@ func TestACMEResponseIsBounded(t *testing.T) {
 	}))
 	defer server.Close()
 	g := newGateway(t)
-	g.Domain, g.Directory = domain, server.URL
+	g.Domain = domain
+	g.Directory = server.URL
 	if _, err := g.start().acme.client.Discover(t.Context()); err == nil || !strings.Contains(err.Error(), "too large") {
-		t.Errorf("got %v", err)
+		t.Errorf("Discover = %v, want an error that the response is too large", err)
 	}
 }

@@ -58,10 +58,14 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 		return a, fmt.Errorf("encode authority's key: %w", err)
 	}
 	template := &x509.Certificate{
-		Subject:   pkix.Name{CommonName: "gatemesh cluster " + fingerprint(spki)[:8]},
-		NotBefore: authorityBegins, NotAfter: authorityEnds,
-		IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true,
-		KeyUsage: x509.KeyUsageCertSign, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		Subject:               pkix.Name{CommonName: "gatemesh cluster " + fingerprint(spki)[:8]},
+		NotBefore:             authorityBegins,
+		NotAfter:              authorityEnds,
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		MaxPathLenZero:        true,
+		KeyUsage:              x509.KeyUsageCertSign,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
 	a.names, a.left = constrain(template, names)
 	template.SerialNumber = serial(spki, a.names)
@@ -76,7 +80,8 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	c.PermittedDNSDomainsCritical = true
 	// A name type without a constraint would be unrestricted. RFC 2606 reserves the domain "invalid".
-	c.PermittedEmailAddresses, c.PermittedURIDomains = []string{"invalid"}, []string{"invalid"}
+	c.PermittedEmailAddresses = []string{"invalid"}
+	c.PermittedURIDomains = []string{"invalid"}
 	for _, name := range names {
 		addr, err := netip.ParseAddr(name)
 		zone, isZone := strings.CutPrefix(name, "*.")
@@ -111,9 +116,11 @@ func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) 
 	template := &x509.Certificate{
 		SerialNumber: serial(a.cert.RawSubjectPublicKeyInfo, public, names, from.Unix()),
 		// Not a host name, which OpenSSL would check against the constraints.
-		Subject:   pkix.Name{CommonName: "gatemesh gateway"},
-		NotBefore: from.Add(-clockMargin), NotAfter: from.Add(period + clockMargin - time.Second),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		Subject:               pkix.Name{CommonName: "gatemesh gateway"},
+		NotBefore:             from.Add(-clockMargin),
+		NotAfter:              from.Add(period + clockMargin - time.Second),
+		KeyUsage:              x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
 	}
 	for _, name := range names {
@@ -142,7 +149,9 @@ func (a authority) sign(template, parent *x509.Certificate, subject *ecdsa.Priva
 func (a authority) describe() api.Authority {
 	return api.Authority{
 		Certificate: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.cert.Raw})),
-		Fingerprint: fingerprint(a.cert.RawSubjectPublicKeyInfo), Names: a.names, Expires: a.cert.NotAfter,
+		Fingerprint: fingerprint(a.cert.RawSubjectPublicKeyInfo),
+		Names:       a.names,
+		Expires:     a.cert.NotAfter,
 	}
 }
 
@@ -221,7 +230,8 @@ func readNames(store *cluster.Store, own model.Gateway) (n names, err error) {
 			n.shared = append(n.shared, a.String())
 		}
 	}
-	n.own, n.shared = sorted(namesOf(own), loopback), sorted(n.shared)
+	n.own = sorted(namesOf(own), loopback)
+	n.shared = sorted(n.shared)
 	n.all = sorted(n.all, n.own, n.shared)
 	return n, nil
 }

@@ -25,7 +25,12 @@ func authorityFor(names ...string) authority {
 
 // verify does what a client does that trusts root alone.
 func verify(c *tls.Certificate, root *x509.Certificate, name string, now time.Time) error {
-	o := x509.VerifyOptions{DNSName: name, Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: now}
+	o := x509.VerifyOptions{
+		DNSName:       name,
+		Roots:         x509.NewCertPool(),
+		Intermediates: x509.NewCertPool(),
+		CurrentTime:   now,
+	}
 	o.Roots.AddCert(root)
 	for _, der := range c.Certificate[1:] {
 		o.Intermediates.AddCert(must(x509.ParseCertificate(der)))
@@ -34,53 +39,90 @@ func verify(c *tls.Certificate, root *x509.Certificate, name string, now time.Ti
 	return err
 }
 
-// Who has the authority's key can pose as the cluster, and as no other site.
+// A thief of the authority's key can pose as the cluster, and as no other site.
 func TestAuthoritySignsForNoOtherSite(t *testing.T) {
-	for _, c := range []struct{ names, own, others []string }{
-		{nil, loopback, []string{"example.com", "a.localhost", "192.0.2.1", "127.0.0.2", "2001:db8::1"}},
+	for _, c := range []struct {
+		name     string
+		names    []string // of the cluster
+		accepted []string
+		rejected []string
+	}{
 		{
-			[]string{"dev", "example.com", "192.0.2.1", "2001:db8::1"},
-			[]string{"dev", "example.com", "192.0.2.1", "2001:db8::1"},
-			[]string{"go.dev", "*.dev", "www.example.com", "*.example.com", "*.com", "badexample.com", "192.0.2.2", "2001:db8::2"},
+			name:     "only loopback",
+			accepted: loopback,
+			rejected: []string{"example.com", "a.localhost", "192.0.2.1", "127.0.0.2", "2001:db8::1"},
 		},
 		{
-			[]string{"com", "example.com", "vpn.example.com"},
-			[]string{"vpn.example.com"},
-			[]string{"bank.com", "example.com", "mail.example.com", "*.example.com", "a.vpn.example.com"},
+			name:     "names and addresses",
+			names:    []string{"dev", "example.com", "192.0.2.1", "2001:db8::1"},
+			accepted: []string{"dev", "example.com", "192.0.2.1", "2001:db8::1"},
+			rejected: []string{"go.dev", "*.dev", "www.example.com", "*.example.com", "*.com", "badexample.com", "192.0.2.2", "2001:db8::2"},
 		},
 		{
-			[]string{"example.com", "*.vpn.example.com", "vpn.example.com", "a.vpn.example.com"},
-			[]string{"vpn.example.com", "a.vpn.example.com", "b.vpn.example.com", "*.vpn.example.com"},
-			[]string{"example.com", "mail.example.com", "myvpn.example.com"},
+			name:     "a name and its parents",
+			names:    []string{"com", "example.com", "vpn.example.com"},
+			accepted: []string{"vpn.example.com"},
+			rejected: []string{"bank.com", "example.com", "mail.example.com", "*.example.com", "a.vpn.example.com"},
+		},
+		{
+			name:     "a wildcard",
+			names:    []string{"example.com", "*.vpn.example.com", "vpn.example.com", "a.vpn.example.com"},
+			accepted: []string{"vpn.example.com", "a.vpn.example.com", "b.vpn.example.com", "*.vpn.example.com"},
+			rejected: []string{"example.com", "mail.example.com", "myvpn.example.com"},
 		},
 	} {
-		a := authorityFor(c.names...)
-		// The thief may also present an authority of the same key and subject without constraints.
-		free := &x509.Certificate{
-			SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: a.cert.Subject.CommonName},
-			NotAfter: authorityEnds, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-		}
-		forged := authority{key: a.key, cert: must(a.sign(free, free, a.key))}
-		for _, name := range slices.Concat(c.own, c.others) {
-			for _, signer := range []authority{a, forged} {
-				cert := must(signer.issue(must(deriveKey([]byte("thief"), "")), []string{name}, today))
-				if err := verify(cert, a.cert, "", today); (err == nil) != slices.Contains(c.own, name) {
-					t.Errorf("authority for %v, certificate for %s: %v", c.names, name, err)
+		t.Run(c.name, func(t *testing.T) {
+			a := authorityFor(c.names...)
+			for kind, signer := range map[string]authority{"real": a, "unconstrained": withoutConstraints(a)} {
+				try := func(name string) error {
+					cert := must(signer.issue(must(deriveKey([]byte("thief"), "")), []string{name}, today))
+					return verify(cert, a.cert, "", today)
+				}
+				for _, name := range c.accepted {
+					if err := try(name); err != nil {
+						t.Errorf("a certificate for %s from the %s CA is rejected: %v", name, kind, err)
+					}
+				}
+				for _, name := range c.rejected {
+					if try(name) == nil {
+						t.Errorf("a certificate for %s from the %s CA is accepted, want it rejected", name, kind)
+					}
 				}
 			}
-		}
-		serverOnly := slices.Equal(a.cert.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth})
-		if !a.cert.PermittedDNSDomainsCritical || !a.cert.MaxPathLenZero || !serverOnly {
-			t.Errorf("authority for %v: %+v", c.names, a.cert)
-		}
+			if !a.cert.PermittedDNSDomainsCritical {
+				t.Error("the name constraints are not critical")
+			}
+			if !a.cert.MaxPathLenZero {
+				t.Error("the CA may sign other CAs, want a path length of 0")
+			}
+			if got := a.cert.ExtKeyUsage; !slices.Equal(got, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}) {
+				t.Errorf("ExtKeyUsage = %v, want only server authentication", got)
+			}
+		})
 	}
 }
 
-// Browsers and scripts hold what follows from a secret, so no version may change it.
+// withoutConstraints returns an authority with the same key and subject, as a thief may present it.
+func withoutConstraints(a authority) authority {
+	template := &x509.Certificate{
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: a.cert.Subject.CommonName},
+		NotAfter:              authorityEnds,
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageCertSign,
+	}
+	return authority{key: a.key, cert: must(a.sign(template, template, a.key))}
+}
+
+// Browsers and scripts pin the fingerprints that follow from a secret, so no version may change them.
 func TestAuthorityIsStable(t *testing.T) {
 	a := authorityFor("vpn.example.com")
 	leaf := must(a.issue(must(deriveKey([]byte("gateway"), "")), loopback, today)).Leaf
-	if got := a.describe().Fingerprint[:16] + " " + fingerprint(leaf.Raw)[:16]; got != "0788df8bcaa6b9be 7897c2755902bc22" {
-		t.Errorf("fingerprints %s", got)
+	if got, want := a.describe().Fingerprint[:16], "0788df8bcaa6b9be"; got != want {
+		t.Errorf("the CA's fingerprint begins with %s, want %s", got, want)
+	}
+	if got, want := fingerprint(leaf.Raw)[:16], "7897c2755902bc22"; got != want {
+		t.Errorf("the gateway's fingerprint begins with %s, want %s", got, want)
 	}
 }

@@ -116,6 +116,7 @@ func (f *fromFiles) start(now time.Time) error {
 func (f *fromFiles) reload(now time.Time) {
 	cert, err := f.load(now)
 	was := f.is.Load()
+	// A new certificate that is not valid yet does not replace a certificate that is still valid.
 	if err == nil && now.Before(cert.Leaf.NotBefore) &&
 		!cert.Leaf.Equal(was.cert.Leaf) && now.Before(was.cert.Leaf.NotAfter) {
 		err = fmt.Errorf("the certificate in %s is not valid before %s", f.Cert, dateOf(cert.Leaf.NotBefore))
@@ -126,7 +127,7 @@ func (f *fromFiles) reload(now time.Time) {
 			f.log.Warn("certificate files are not usable; keeping the last certificate", "err", err)
 		}
 	}
-	f.is.Store(&externalCert{cert, err})
+	f.is.Store(&externalCert{cert: cert, failure: err})
 }
 
 func (f *fromFiles) problems(now time.Time) []api.Check {
@@ -199,12 +200,17 @@ func newACME(cfg Config) (*fromACME, error) {
 	client := &http.Client{Transport: outbound.LimitResponses(http.DefaultTransport, maxACMEResponse)}
 	a := &fromACME{
 		domain: cfg.Domain,
-		client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh", HTTPClient: client},
-		file:   filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
-		now:    cfg.Now,
-		log:    cfg.Log,
+		client: &acme.Client{
+			Key:          account,
+			DirectoryURL: directory,
+			UserAgent:    "gatemesh",
+			HTTPClient:   client,
+		},
+		file: filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
+		now:  cfg.Now,
+		log:  cfg.Log,
 	}
-	cert, _ := Files{a.file, a.file}.load(a.now()) // a missing, damaged or expired certificate is ordered again
+	cert, _ := Files{Cert: a.file, Key: a.file}.load(a.now()) // a missing, damaged or expired certificate is ordered again
 	a.is.Store(&externalCert{cert: cert})
 	return a, nil
 }
@@ -225,7 +231,7 @@ func (a *fromACME) run(ctx context.Context) {
 			a.renew(ctx)
 			// back off even after a success: with a wrong clock, renewal always seems due
 			wait = orderBackoff.Doubled(orders)
-			orders = orders + 1
+			orders++
 		} else {
 			orders = 0
 		}
@@ -259,7 +265,7 @@ func (a *fromACME) renew(ctx context.Context) {
 		a.is.Store(&externalCert{cert: &cert})
 		a.log.Info("certificate received by ACME", "domain", a.domain, "expires", cert.Leaf.NotAfter)
 	case ctx.Err() == nil:
-		a.is.Store(&externalCert{a.is.Load().cert, err})
+		a.is.Store(&externalCert{cert: a.is.Load().cert, failure: err})
 		a.log.Warn("cannot obtain a certificate by ACME", "domain", a.domain, "err", err)
 	}
 }

@@ -93,7 +93,8 @@ func (k *Keeper) Run(ctx context.Context) {
 func (k *Keeper) URL(host string, port uint16, own model.Gateway) string {
 	switch {
 	case k.acme != nil:
-		host, port = k.acme.domain, 443
+		host = k.acme.domain
+		port = 443
 	case k.files != nil:
 		public, _, _ := net.SplitHostPort(own.Public)
 		host = hostIn(k.files.is.Load().cert.Leaf, []string{host, public, own.Hostname})
@@ -112,7 +113,8 @@ func (k *Keeper) Update(ctx context.Context, own model.Gateway) error {
 	is := &issued{}
 	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrNotMember) ||
 		errors.Is(err, cluster.ErrAwaitingEpoch) {
-		is.stopgap, key = err, cluster.SharedKey{Secret: [32]byte(k.cfg.Identity.Seed()), Made: authorityBegins}
+		is.stopgap = err
+		key = cluster.SharedKey{Secret: [32]byte(k.cfg.Identity.Seed()), Made: authorityBegins}
 	} else if err != nil {
 		return fmt.Errorf("read authority's key: %w", err)
 	}
@@ -197,7 +199,10 @@ func (k *Keeper) choose(host string) (*tls.Certificate, string) {
 func (k *Keeper) Describe(address string) *api.AdminPort {
 	cert, issuer := k.choose(hostOf(address))
 	p := &api.AdminPort{
-		URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter,
+		URL:         address,
+		Issuer:      issuer,
+		Fingerprint: fingerprint(cert.Leaf.Raw),
+		Expires:     cert.Leaf.NotAfter,
 	}
 	if issuer == api.IssuerCluster {
 		p.Authority = fingerprint(k.issued.Load().authority.cert.RawSubjectPublicKeyInfo)

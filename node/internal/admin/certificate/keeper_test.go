@@ -33,18 +33,26 @@ type testGateway struct {
 func newGateway(t *testing.T) *testGateway {
 	g := &testGateway{t: t, own: model.Gateway{Public: "gw.example.com:51820", Admin: "https://192.0.2.1:7443"}}
 	g.Config = Config{
-		Identity: ed25519.NewKeyFromSeed(make([]byte, 32)), Data: t.TempDir(), Log: slog.New(slog.DiscardHandler),
-		Now: func() time.Time { return time.Now().Add(time.Duration(g.ahead.Load())) },
+		Identity: ed25519.NewKeyFromSeed(make([]byte, 32)),
+		Data:     t.TempDir(),
+		Log:      slog.New(slog.DiscardHandler),
+		Now:      func() time.Time { return time.Now().Add(time.Duration(g.ahead.Load())) },
 	}
 	g.Store = must(cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: g.Log}))
-	background(t, func(ctx context.Context) { _ = g.Store.Run(ctx); _ = g.Store.Close() })
+	background(t, func(ctx context.Context) {
+		_ = g.Store.Run(ctx)
+		_ = g.Store.Close()
+	})
 	return g
 }
 
 // background runs f until the test ends.
 func background(t *testing.T, f func(context.Context)) {
 	done := make(chan struct{})
-	go func() { defer close(done); f(t.Context()) }()
+	go func() {
+		defer close(done)
+		f(t.Context())
+	}()
 	t.Cleanup(func() { <-done })
 }
 
@@ -58,10 +66,18 @@ func (g *testGateway) update(k *Keeper) *Keeper {
 	return k
 }
 
+// wantProblem fails unless the Keeper has exactly one problem, which contains the text. For "" it wants no problem.
 func wantProblem(t *testing.T, k *Keeper, text string) {
 	t.Helper()
-	if all := k.Problems(); len(all) != min(1, len(text)) || (text != "" && !strings.Contains(all[0].Text, text)) {
-		t.Errorf("problems %v, want %q", all, text)
+	all := k.Problems()
+	if text == "" {
+		if len(all) > 0 {
+			t.Errorf("Problems() = %v, want none", all)
+		}
+		return
+	}
+	if len(all) != 1 || !strings.Contains(all[0].Text, text) {
+		t.Errorf("Problems() = %v, want one with %q", all, text)
 	}
 }
 
@@ -88,10 +104,12 @@ func rootOf(k *Keeper) *x509.Certificate {
 	return must(x509.ParseCertificate(block.Bytes))
 }
 
+// The cluster gets new names. A client that trusts the old CA certificate still accepts the old names, and only those.
 func TestNewNamesKeepOldTrust(t *testing.T) {
 	g := newGateway(t)
 	k := g.start()
-	old, before := rootOf(k), *k.Describe(g.own.Admin)
+	old := rootOf(k)
+	before := *k.Describe(g.own.Admin)
 	g.own.Virtual = []netip.Addr{netip.MustParseAddr("192.0.2.100")}
 	names := []byte("vpn.example.com,example.com,*.vpn.example.org")
 	if err := g.Store.SetSettings(t.Context(), map[string][]byte{model.SettingAdminNames: names}); err != nil {
@@ -103,14 +121,17 @@ func TestNewNamesKeepOldTrust(t *testing.T) {
 		"VPN.example.com": false, "a.vpn.example.org": false, "vpn.example.org": false, "192.0.2.100": false,
 	} {
 		if err := verify(presented(k, name), rootOf(k), name, g.Now()); err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("verify %s under the new CA certificate: %v", name, err)
 		}
 		if err := verify(presented(k, name), old, name, g.Now()); (err == nil) != known {
-			t.Errorf("%s under the old certificate: %v", name, err)
+			t.Errorf("verify %s under the old CA certificate = %v, want success: %v", name, err, known)
 		}
 	}
-	if after := *k.Describe(g.own.Admin); after != before || old.SerialNumber.Cmp(rootOf(k).SerialNumber) == 0 {
-		t.Errorf("%v became %v, or the serial number stayed", before, after)
+	if after := *k.Describe(g.own.Admin); after != before {
+		t.Errorf("with new names Describe = %+v, want %+v as before", after, before)
+	}
+	if old.SerialNumber.Cmp(rootOf(k).SerialNumber) == 0 {
+		t.Error("the new CA certificate has the old serial number, want another")
 	}
 	wantProblem(t, k, "does not cover example.com")
 }
@@ -124,34 +145,42 @@ func TestRenewal(t *testing.T) {
 		g.ahead.Store(int64(at))
 		cert := presented(g.update(k), "192.0.2.1")
 		seen[fingerprint(cert.Leaf.Raw)] = true
-		if got := g.start().Describe(g.own.Admin); got.Fingerprint != fingerprint(cert.Leaf.Raw) || lifetime(cert.Leaf) >= 397*day {
-			t.Errorf("after %v: %v, lifetime %v", at, got, lifetime(cert.Leaf))
+		if got, want := g.start().Describe(g.own.Admin).Fingerprint, fingerprint(cert.Leaf.Raw); got != want {
+			t.Errorf("after %v, a restart gives the fingerprint %s, want %s", at, got, want)
+		}
+		if got := lifetime(cert.Leaf); got >= 397*day {
+			t.Errorf("after %v, the certificate's lifetime is %v, want less than 397 days", at, got)
 		}
 		for _, off := range []time.Duration{-28 * day, 28 * day} {
 			if err := verify(cert, rootOf(k), "192.0.2.1", g.Now().Add(off)); err != nil {
-				t.Errorf("after %v: %v", at, err)
+				t.Errorf("after %v, verify with a clock that is off by %v: %v", at, off, err)
 			}
 		}
 	}
 	if len(seen) != 5 {
-		t.Errorf("%d certificates in five periods", len(seen))
+		t.Errorf("%d certificates in five periods, want 5", len(seen))
 	}
 }
 
+// A gateway that cannot store the CA's secret serves a provisional certificate. Once the secret is stored, a full disk
+// changes nothing.
 func TestFullDisk(t *testing.T) {
 	g := newGateway(t)
 	full := cluster.ReadOnlyReason("", "the disk is full")
 	g.Store.SetReadOnly(full)
 	k := g.start()
 	wantProblem(t, k, "provisional")
-	if _, err := k.Authority(); err == nil || presented(k, "localhost").Leaf.VerifyHostname("localhost") != nil {
-		t.Error("a provisional authority is handed out, or signs nothing")
+	if _, err := k.Authority(); err == nil {
+		t.Error("Authority() returns the provisional CA, want an error")
+	}
+	if err := presented(k, "localhost").Leaf.VerifyHostname("localhost"); err != nil {
+		t.Errorf("the provisional certificate is not for localhost: %v", err)
 	}
 	g.Store.ClearReadOnly(full)
 	wantProblem(t, g.update(k), "")
 	g.Store.SetReadOnly(full)
 	if was, is := *k.Describe(g.own.Admin), *g.start().Describe(g.own.Admin); was != is {
-		t.Errorf("%v became %v", was, is)
+		t.Errorf("after a restart with a full disk, Describe = %+v, want %+v", is, was)
 	}
 }
 
@@ -162,58 +191,89 @@ func pemOf(name string, from time.Time) (cert, key string) {
 		string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(c.PrivateKey))}))
 }
 
-func TestFiles(t *testing.T) {
+// newGatewayWithFiles returns a gateway whose certificate files do not exist yet.
+func newGatewayWithFiles(t *testing.T) *testGateway {
 	g := newGateway(t)
-	g.Files = Files{filepath.Join(g.Data, "cert"), filepath.Join(g.Data, "key")}
-	write := func(cert, key string) {
-		for path, text := range map[string]string{g.Files.Cert: cert, g.Files.Key: key} {
-			if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-				t.Fatal(err)
-			}
+	g.Files = Files{Cert: filepath.Join(g.Data, "cert"), Key: filepath.Join(g.Data, "key")}
+	return g
+}
+
+func (g *testGateway) writeFiles(cert, key string) {
+	g.t.Helper()
+	for path, text := range map[string]string{g.Files.Cert: cert, g.Files.Key: key} {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			g.t.Fatal(err)
 		}
 	}
-	refused := func(text string) {
+}
+
+func TestUnusableFilesAreRefused(t *testing.T) {
+	g := newGatewayWithFiles(t)
+	wantRefusal := func(t *testing.T, text string) {
 		t.Helper()
 		if _, err := New(g.Config); err == nil || !strings.Contains(err.Error(), text) {
-			t.Errorf("got %v, want %q", err, text)
+			t.Errorf("New = %v, want an error with %q", err, text)
 		}
 	}
-	refused("cannot read the certificate")
+	wantRefusal(t, "cannot read the certificate")
+
+	cert, key := pemOf("admin.example.com", g.Now())
+	_, otherKey := pemOf("admin.example.com", g.Now().Add(300*day))
+	old, oldKey := pemOf("admin.example.com", g.Now().Add(-400*day))
+	const encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"
+	for _, c := range []struct{ name, cert, key, want string }{
+		{name: "another key", cert: cert, key: otherKey, want: "does not match"},
+		{name: "swapped files", cert: key, key: cert, want: "holds no certificate"},
+		{name: "empty key", cert: cert, want: "holds no private key"},
+		{name: "expired", cert: old, key: oldKey, want: "expired on"},
+		{name: "truncated", cert: cert[:100], key: key, want: "not a valid certificate"},
+		{name: "too large", cert: cert, key: strings.Repeat(key, 5000), want: "not a regular file"},
+		{name: "encrypted key", cert: cert, key: encrypted, want: "has a passphrase"},
+	} {
+		g.writeFiles(c.cert, c.key)
+		t.Run(c.name, func(t *testing.T) { wantRefusal(t, c.want) })
+	}
+}
+
+// A running gateway keeps its certificate, and reports a problem, until the files hold a usable new certificate.
+func TestFilesAreReloaded(t *testing.T) {
+	g := newGatewayWithFiles(t)
 	cert, key := pemOf("admin.example.com", g.Now())
 	next, nextKey := pemOf("admin.example.com", g.Now().Add(300*day))
-	old, oldKey := pemOf("admin.example.com", g.Now().Add(-400*day))
-	for text, files := range map[string][2]string{
-		"does not match": {cert, nextKey}, "holds no certificate": {key, cert}, "holds no private key": {cert, ""},
-		"expired on": {old, oldKey}, "not a valid certificate": {cert[:100], key}, "not a regular file": {cert, strings.Repeat(key, 5000)},
-		"has a passphrase": {cert, "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"},
-	} {
-		write(files[0], files[1])
-		refused(text)
-	}
-
-	write(cert, key)
+	g.writeFiles(cert, key)
 	k := g.start()
 	first := *k.Describe(k.URL("192.0.2.1", 443, g.own))
-	if first.URL != "https://admin.example.com" || first.Issuer != api.IssuerFile || first.Authority != "" {
-		t.Errorf("%+v", first)
+	want := api.AdminPort{
+		URL:         "https://admin.example.com",
+		Issuer:      api.IssuerFile,
+		Fingerprint: first.Fingerprint,
+		Expires:     first.Expires,
 	}
-	step := func(problem string, renewed bool) {
+	if first != want {
+		t.Errorf("Describe = %+v, want %+v", first, want)
+	}
+	served := func() string { return fingerprint(presented(k, "192.0.2.1").Leaf.Raw) }
+	wantKept := func(problem string) {
 		t.Helper()
 		wantProblem(t, g.update(k), problem)
-		if is := fingerprint(presented(k, "192.0.2.1").Leaf.Raw); (is != first.Fingerprint) != renewed {
-			t.Errorf("%q: certificate %s", problem, is)
+		if got := served(); got != first.Fingerprint {
+			t.Errorf("the certificate %s is served, want the first, %s", got, first.Fingerprint)
 		}
 	}
-	step("", false)
-	write(next, nextKey)
-	step("not valid before", false)
-	write(cert, key)
+	wantKept("")
+	g.writeFiles(next, nextKey)
+	wantKept("not valid before")
+	g.writeFiles(cert, key)
 	g.ahead.Store(int64(340 * day))
-	step("expires on", false)
-	write(next, key)
-	step("does not match", false)
+	wantKept("expires on")
+	g.writeFiles(next, key)
+	wantKept("does not match")
 	g.ahead.Store(int64(370 * day))
-	step("expired on", false)
-	write(next, nextKey)
-	step("", true)
+	wantKept("expired on")
+
+	g.writeFiles(next, nextKey)
+	wantProblem(t, g.update(k), "")
+	if served() == first.Fingerprint {
+		t.Error("the first certificate is still served, want the next")
+	}
 }

@@ -69,8 +69,13 @@ func generate() (map[string][]byte, error) {
 		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team), uqr (© Project Nayuki, " +
 			"Anthony Fu), uPlot (© Leon Sorokin), MiniSearch (© Luca Ongaro) or stemmer (© Titus Wormer), " +
 			"under the MIT licence: node/internal/admin/web/third_party */"},
-		Bundle: true, Format: esbuild.FormatESModule, Target: esbuild.ES2022, Charset: esbuild.CharsetUTF8,
-		MinifyWhitespace: true, MinifyIdentifiers: true, MinifySyntax: true,
+		Bundle:            true,
+		Format:            esbuild.FormatESModule,
+		Target:            esbuild.ES2022,
+		Charset:           esbuild.CharsetUTF8,
+		MinifyWhitespace:  true,
+		MinifyIdentifiers: true,
+		MinifySyntax:      true,
 	})
 	if faults := append(built.Errors, built.Warnings...); len(faults) > 0 {
 		return nil, errors.New(strings.Join(esbuild.FormatMessages(faults, esbuild.FormatMessagesOptions{}), ""))
