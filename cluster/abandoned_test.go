@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"time"
 )
@@ -15,12 +14,8 @@ func TestAbandonedWrite(t *testing.T) {
 	begun := 0
 	for range 100 {
 		time.Sleep(time.Millisecond) // the committer waits for work
-		if err := s.update(ctx, func(*tx) error { begun++; return nil }); !errors.Is(err, context.Canceled) {
-			t.Errorf("write: %v", err)
-		}
+		wantErrorIs(t, "a cancelled write", s.update(ctx, func(*tx) error { begun++; return nil }), context.Canceled)
 		check(t, s.Barrier(context.Background()))
 	}
-	if begun > 0 {
-		t.Errorf("%d of 100 writes were begun", begun)
-	}
+	wantEqual(t, "writes that were begun", begun, 0)
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"testing"
 	"time"
 
@@ -11,9 +10,9 @@ import (
 // A gateway that left is not a member on any replica, is not admitted again, and is not waited for.
 func TestLeave(t *testing.T) {
 	ctx := t.Context()
-	if err := openReplica(t, 0).Leave(ctx); !errors.Is(err, model.ErrNotFound) {
-		t.Errorf("left without having been admitted: %v", err)
-	}
+	wantErrorIs(t, "Leave without an admission", openReplica(t, 0).Leave(ctx), model.ErrNotFound)
+
+	// A tombstone waits for a member that does not answer.
 	c := newCrew(t, 3)
 	a, b, gone := c.all[0], c.all[1], c.all[2]
 	add(t, a, "laptop", testKey(0))
@@ -21,29 +20,25 @@ func TestLeave(t *testing.T) {
 	c.remove(b, 0)
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is a member", 1, 1, 0)
+	c.want("while the silent gateway is a member", 1, 1, 0)
+
 	check(t, gone.Leave(ctx))
 	check(t, gone.Leave(ctx)) // once more
 	converge(t, a, gone)      // the only write is its departure
 	c.round(a, b)
 	c.round(a, b)
 	for _, s := range []*Store{a, b} {
-		all := s.Admissions()
-		left := s.Departed(gone.node)
-		if len(all) != 2 || !left {
-			t.Errorf("%v, %v", all, left)
-		}
+		wantLen(t, "Admissions", s.Admissions(), 2)
+		wantEqual(t, "Departed of the gateway that left", s.Departed(gone.node), true)
 	}
 	again := memberAdmission(2)
 	again.At = wallStart.Add(time.Hour)
 	check(t, a.Admit(ctx, again))
 	if _, ok := a.Admitted(gone.node); ok {
-		t.Errorf("admitted again")
+		t.Error("a later admission has made the gateway a member again")
 	}
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is none", 0, 0, 0)
-	if a.Departed(a.node) {
-		t.Errorf("the other has left, too")
-	}
+	c.want("after it has left", 0, 0, 0)
+	wantEqual(t, "Departed of a gateway that stays", a.Departed(a.node), false)
 }

@@ -31,26 +31,25 @@ func TestSearchAudit(t *testing.T) {
 	_, err := a.CutAudit(ctx, 24*time.Hour, 24*time.Hour)
 	check(t, err)
 	pull(t, storeState{a}, storeState{b})
-	var all []AuditRecord
-	for r, err := range a.AuditRecords() {
-		check(t, err)
-		all = append(all, r)
-	}
-	if len(all) != 11*2+12 {
-		t.Fatalf("%d records", len(all))
-	}
+	all := records(t, a)
+	wantLen(t, "records", all, 11*2+12) // CutAudit has deleted the first of a's twelve rounds
 	slices.SortStableFunc(all, func(a, b AuditRecord) int { return a.Time.Compare(b.Time) })
 	limit := rapid.OneOf(rapid.Just(time.Time{}), rapid.Map(rapid.Int64Range(0, 11), at))
 	rapid.Check(t, func(t *rapid.T) {
-		q := AuditQuery{limit.Draw(t, "since"), limit.Draw(t, "until"), rapid.Bool().Draw(t, "security"), rapid.IntRange(0, 20).Draw(t, "last")}
+		q := AuditQuery{
+			Since:    limit.Draw(t, "since"),
+			Until:    limit.Draw(t, "until"),
+			Security: rapid.Bool().Draw(t, "security"),
+			Last:     rapid.IntRange(0, 20).Draw(t, "last"),
+		}
 		want := filter(all, func(r AuditRecord) bool {
 			return !r.Time.Before(q.Since) && (q.Until.IsZero() || !r.Time.After(q.Until)) && (!q.Security || r.Level == model.AuditSecurity)
 		})
 		if q.Last > 0 {
 			want = want[max(0, len(want)-q.Last):]
 		}
-		if got, err := a.SearchAudit(q); err != nil || (len(got)+len(want) > 0 && !reflect.DeepEqual(got, want)) {
-			t.Fatalf("got %v, %v, want %v", got, err, want)
+		if got := must(a.SearchAudit(q)); len(got)+len(want) > 0 && !reflect.DeepEqual(got, want) {
+			t.Fatalf("SearchAudit(%+v) = %v, want %v", q, got, want)
 		}
 	})
 }

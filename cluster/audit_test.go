@@ -3,7 +3,6 @@ package cluster
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -13,6 +12,7 @@ import (
 	"gatemesh/cluster/model"
 )
 
+// by returns the context of a request of the named administrator.
 func by(name string) context.Context {
 	return WithActor(context.Background(), Actor{Name: name, Source: "test"})
 }
@@ -27,6 +27,7 @@ func records(t testing.TB, s *Store) (all []AuditRecord) {
 	return all
 }
 
+// story returns audit records as text, one in each line.
 func story(rs []AuditRecord) string {
 	var b strings.Builder
 	for _, r := range rs {
@@ -39,13 +40,13 @@ func story(rs []AuditRecord) string {
 	return b.String()
 }
 
+// verified checks that VerifyAudit finds want records and no fault.
 func verified(t testing.TB, s *Store, want int) {
 	t.Helper()
 	n, faults, err := s.VerifyAudit()
 	check(t, err)
-	if n != want || len(faults) > 0 {
-		t.Errorf("%d records, want %d; faults %v", n, want, faults)
-	}
+	wantEqual(t, "records that VerifyAudit counts", n, want)
+	wantEqual(t, "faults that VerifyAudit finds", fmt.Sprint(faults), "[]")
 }
 
 func TestAudit(t *testing.T) {
@@ -71,16 +72,13 @@ security anna change: setting audit-level; value "" "all"
 security anna remove: %[5]s; blocked "" "yes"; created %[2]q ""; ip4 %[3]q ""; ip6 %[4]q ""; name "notebook" ""; psk "set" ""
 security anna show: cluster key
 `, model.KeyString(testKey(0)), d[0].After, d[1].After, d[2].After, id)
-	if got := story(rs); got != want {
-		t.Errorf("got\n%swant\n%s", got, want)
-	}
+	wantEqual(t, "audit log", story(rs), want)
 	verified(t, a, 8)
 	converge(t, a, b)
 	verified(t, b, 8)
-	if got := story(records(t, b)); got != want {
-		t.Errorf("the other gateway has\n%s", got)
-	}
+	wantEqual(t, "audit log at the other gateway", story(records(t, b)), want)
 
+	// At the level security, the change of the level and the addition are logged, but not the rename.
 	check(t, a.SetSettings(anna, map[string][]byte{model.SettingAuditLevel: []byte(model.AuditSecurity)}))
 	_, err = a.AddDevice(anna, "phone", testKey(1))
 	check(t, err)
@@ -95,11 +93,9 @@ security anna show: cluster key
 // TestAuditRefused: refused changes are not logged, and one transaction gives one record per entity.
 func TestAuditRefused(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/16")
-	if err := s.RemoveDevice(by("anna"), testKey(0)); !errors.Is(err, model.ErrNotFound) {
-		t.Fatal(err)
-	}
+	wantErrorIs(t, "RemoveDevice of an unknown device", s.RemoveDevice(by("anna"), testKey(0)), model.ErrNotFound)
 	if _, err := s.AddDevice(by("anna"), "-", testKey(0)); err == nil {
-		t.Fatal("a bad name was taken")
+		t.Fatal(`AddDevice accepts the name "-"`)
 	}
 	verified(t, s, 0)
 }
@@ -118,10 +114,8 @@ security anna resolve: conflict ID
 all bob rename: device right KEY; name "phone" "right"
 `
 	converge(t, a, b)
-	told := strings.NewReplacer(model.KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
-	if told != want {
-		t.Errorf("got\n%swant\n%s", told, want)
-	}
+	got := strings.NewReplacer(model.KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
+	wantEqual(t, "audit log", got, want)
 }
 
 // TestAuditChains restarts a gateway, cuts its records and goes on.
@@ -143,21 +137,15 @@ func TestAuditChains(t *testing.T) {
 	}
 	verified(t, s, 12)
 	const never = 100 * 365 * 24 * time.Hour
-	if n, err := s.CutAudit(t.Context(), 90*time.Minute, never); err != nil || n != 9 {
-		t.Fatalf("cut %d: %v", n, err)
-	}
+	wantEqual(t, "own records that CutAudit deletes", must(s.CutAudit(t.Context(), 90*time.Minute, never)), 9)
 	check(t, s.RecordAudit(by("anna"), "show", "more"))
 	verified(t, s, 4)
 	sound(t, s)
 	other := open(t, Config{Node: testNode(1), Now: clock.now})
 	converge(t, s, other)
 	verified(t, other, 4)
-	if n, err := other.CutAudit(t.Context(), 0, never); err != nil || n != 0 {
-		t.Fatalf("cut %d of another gateway: %v", n, err)
-	}
-	if n, err := other.CutAudit(t.Context(), never, time.Minute); err != nil || n != 3 {
-		t.Fatalf("cut %d of another gateway: %v", n, err)
-	}
+	wantEqual(t, "foreign records deleted by the age for own records", must(other.CutAudit(t.Context(), 0, never)), 0)
+	wantEqual(t, "foreign records deleted by the age for foreign records", must(other.CutAudit(t.Context(), never, time.Minute)), 3)
 	verified(t, other, 1)
 }
 
@@ -178,9 +166,11 @@ func TestAuditTampered(t *testing.T) {
 		t.Helper()
 		_, faults, err := s.VerifyAudit()
 		check(t, err)
-		if len(faults) != 1 || faults[0].Seq != seq || faults[0].Run != a.Incarnation() || faults[0].Origin != testNode(0) || faults[0].Reason != reason {
-			t.Errorf("%s: %v", what, faults)
-		}
+		got := only(t, what+": faults", faults)
+		wantEqual(t, what+": number of the record", got.Seq, seq)
+		wantEqual(t, what+": run", got.Run, a.Incarnation())
+		wantEqual(t, what+": gateway", got.Origin, testNode(0))
+		wantEqual(t, what+": reason", got.Reason, reason)
 	}
 	e, err := crdt.DecodeEntity(good)
 	check(t, err)
@@ -199,11 +189,7 @@ func TestAuditTampered(t *testing.T) {
 
 	// Rewritten with a matching hash.
 	forged := AuditRecord{Time: time.Unix(1e9, 0), Action: "show", Object: "nothing", Level: model.AuditAll}
-	forged.Before, err = func() ([32]byte, error) {
-		r, err := decodeAuditRecord(auditRef(a, 3).ID(), value)
-		return r.Before, err
-	}()
-	check(t, err)
+	forged.Before = must(decodeAuditRecord(auditRef(a, 3).ID(), value)).Before
 	c := *e.Get(fieldRecord)
 	c.Value, err = forged.encode(auditRef(a, 3).ID())
 	check(t, err)
@@ -242,9 +228,9 @@ func FuzzRecord(f *testing.F) {
 		again, err := r.encode(id)
 		check(t, err)
 		back, err := decodeAuditRecord(id, again)
-		if err != nil || back.Object != brief(r.Object) || len(back.Changes) != len(r.Changes) {
-			t.Fatalf("%+v became %+v: %v", r, back, err)
-		}
+		check(t, err)
+		wantEqual(t, "object after a round trip", back.Object, brief(r.Object))
+		wantLen(t, "changes after a round trip", back.Changes, len(r.Changes))
 	})
 }
 
@@ -256,11 +242,9 @@ func TestAuditSize(t *testing.T) {
 		check(t, s.RecordAudit(ctx, "show", strings.Repeat("x", 200)))
 	}
 	if grown := must(s.AuditSize()) - before; grown < 2000 || grown > 6000 {
-		t.Errorf("ten records of 200 bytes take %d bytes", grown)
+		t.Errorf("ten records of 200 bytes take %d bytes, want 2000 to 6000", grown)
 	}
 	c.clock.move(time.Minute)
 	must(s.CutAudit(ctx, 0, 0))
-	if size := must(s.AuditSize()); size != 0 {
-		t.Errorf("deleted records take %d bytes", size)
-	}
+	wantEqual(t, "AuditSize after deleting all records", must(s.AuditSize()), 0)
 }

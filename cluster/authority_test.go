@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"testing"
 )
 
@@ -13,6 +12,7 @@ func authorityOf(t *testing.T, s *Store) SharedKey {
 	return k
 }
 
+// All members agree on one key for the certificate authority, which no evicted gateway knows or has chosen.
 func TestAuthorityKey(t *testing.T) {
 	c := newCrew(t, 4)
 	c.keyed()
@@ -24,19 +24,21 @@ func TestAuthorityKey(t *testing.T) {
 		converge(t, some...)
 		k := authorityOf(t, some[0])
 		for _, s := range some {
-			list, err := s.Conflicts()
-			if got := authorityOf(t, s); got.Secret != k.Secret || len(list) > 0 || err != nil {
-				t.Fatalf("%s: keys %s and %s, conflicts %v, %v", when, k.ID, got.ID, list, err)
+			wantLen(t, when+": conflicts", must(s.Conflicts()), 0)
+			if got := authorityOf(t, s); got.Secret != k.Secret {
+				t.Fatalf("%s: the replicas have the keys %s and %s, want one key", when, k.ID, got.ID)
 			}
 		}
 		return k
 	}
 
-	known[authorityOf(t, a).ID], known[authorityOf(t, b).ID] = true, true
+	known[authorityOf(t, a).ID] = true
+	known[authorityOf(t, b).ID] = true
 	first := agree("made in a partition", c.all...)
-	if r := ring(t, a); len(known) != 2 || !known[first.ID] || r.Rotated() || len(r.Keys) != 2 {
-		t.Errorf("key %s of %v, ring %v", first.ID, known, r.Keys)
-	}
+	wantEqual(t, "keys made in the partition", len(known), 2)
+	wantEqual(t, "the agreed key is one of the two", known[first.ID], true)
+	wantEqual(t, "Rotated", ring(t, a).Rotated(), false)
+	wantLen(t, "keys in the keyring", ring(t, a).Keys, 2)
 	_, err := a.RotateKey(ctx, GossipKey, false)
 	check(t, err)
 	if agree("rotation", c.all...).ID != first.ID {
@@ -48,9 +50,8 @@ func TestAuthorityKey(t *testing.T) {
 	check(t, b.Evict(ctx, memberNode(3)))
 	for _, side := range [][]*Store{{y, a}, {x, b}} {
 		k := agree("eviction", side...)
-		if known[k.ID] || k.By != side[1].node {
-			t.Errorf("after an eviction the key is %s, by %s", k.ID, k.By)
-		}
+		wantEqual(t, "the key after an eviction is an earlier key", known[k.ID], false)
+		wantEqual(t, "creator of the key after an eviction", k.By, side[1].node)
 		known[k.ID] = true
 	}
 	converge(t, a, b)
@@ -66,7 +67,8 @@ func TestAuthorityKey(t *testing.T) {
 	check(t, x.update(ctx, func(t *tx) error {
 		k := last
 		k.Secret[0]++
-		k.ID, k.Made = KeyIDOf(authorityKey, k.Secret), k.Made.AddDate(-1, 0, 0)
+		k.ID = KeyIDOf(authorityKey, k.Secret)
+		k.Made = k.Made.AddDate(-1, 0, 0)
 		return t.addKey(&k)
 	}))
 	pull(t, storeState{a}, storeState{x})
@@ -75,7 +77,5 @@ func TestAuthorityKey(t *testing.T) {
 	}
 	check(t, a.Evict(ctx, memberNode(1)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if _, err := b.AuthorityKey(ctx); !errors.Is(err, ErrNotMember) {
-		t.Errorf("an evicted gateway makes a key: %v", err)
-	}
+	wantErrorIs(t, "AuthorityKey at an evicted gateway", second(b.AuthorityKey(ctx)), ErrNotMember)
 }

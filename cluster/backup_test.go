@@ -6,9 +6,9 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
-	"reflect"
 	"strings"
 	"testing"
+	"testing/iotest"
 	"time"
 
 	"gatemesh/cluster/crdt"
@@ -22,9 +22,7 @@ func backupOf(t testing.TB, s *Store) []byte {
 	check(t, err)
 	read, err := ReadBackup(bytes.NewReader(b.Bytes()), nil)
 	check(t, err)
-	if !reflect.DeepEqual(read, made) {
-		t.Fatalf("read %+v, made %+v", read, made)
-	}
+	wantEqual(t, "header that ReadBackup returns", read, made)
 	return b.Bytes()
 }
 
@@ -48,16 +46,11 @@ func TestBackup(t *testing.T) {
 	to := openReplica(t, 1)
 	got, err := to.Restore(t.Context(), bytes.NewReader(b))
 	check(t, err)
-	if got.Devices != 19 || got.Cluster != [16]byte{7} {
-		t.Errorf("restored %+v", got)
-	}
-	if !bytes.Equal(s.Digest(), to.Digest()) {
-		t.Error("the states differ")
-	}
+	wantEqual(t, "devices in the backup", got.Devices, 19)
+	wantEqual(t, "cluster of the backup", got.Cluster, [16]byte{7})
+	wantEqual(t, "Digest after Restore", to.Digest(), s.Digest())
 	sound(t, to)
-	if a, err := to.Access(testKey(1)); err != nil || a.Received != (model.Received{}) {
-		t.Errorf("the clock of one disk came along: %v %v", a.Received, err)
-	}
+	wantEqual(t, "handshake timestamp, which belongs to one disk", must(to.Access(testKey(1))).Received, model.Received{})
 }
 
 // TestRestoreOld restores an old backup into a store that has changed since.
@@ -79,12 +72,8 @@ func TestRestoreOld(t *testing.T) {
 	for _, d := range s.Devices() {
 		got = append(got, d.Name)
 	}
-	if strings.Join(got, " ") != "kept new newname" {
-		t.Errorf("devices after an old backup: %s", got)
-	}
-	if !bytes.Equal(before, s.Digest()) {
-		t.Error("an old backup changed the state")
-	}
+	wantEqual(t, "devices after Restore", strings.Join(got, " "), "kept new newname")
+	wantEqual(t, "Digest after Restore", s.Digest(), before)
 }
 
 // TestRestoreLost restores a device that no replica has any more, and replicates it.
@@ -100,7 +89,7 @@ func TestRestoreLost(t *testing.T) {
 	select {
 	case <-b.Changed():
 	default:
-		t.Error("a restore is not pushed")
+		t.Error("Changed does not fire after Restore")
 	}
 }
 
@@ -111,16 +100,11 @@ func TestBadBackup(t *testing.T) {
 	good := backupOf(t, s)
 	refused := func(b []byte, what string) *BackupError {
 		t.Helper()
-		_, err := ReadBackup(bytes.NewReader(b), nil)
-		var bad *BackupError
-		if !errors.As(err, &bad) {
-			t.Fatalf("%s: %v", what, err)
-		}
-		return bad
+		return wantErrorAs[*BackupError](t, "ReadBackup, "+what, second(ReadBackup(bytes.NewReader(b), nil)))
 	}
 	for i := range good {
 		if e := refused(good[:i], "cut"); e.Reason != "is cut short" || e.Offset > int64(i) {
-			t.Fatalf("cut at %d: %v", i, e)
+			t.Fatalf("ReadBackup of the first %d bytes = %v, want that it is cut short within them", i, e)
 		}
 		b := bytes.Clone(good)
 		b[i] ^= 0x10
@@ -130,32 +114,23 @@ func TestBadBackup(t *testing.T) {
 	newer := bytes.Clone(good)
 	at := bytes.Index(newer, []byte{0xa4, 1, backupFormat, 2})
 	newer[at+2] = backupFormat + 1
-	if e := refused(newer, "newer"); !e.Newer || e.Error() != "backup has format 8, this version knows formats up to 7, at byte 16" {
-		t.Errorf("newer format: %+v", e)
-	}
+	e := refused(newer, "newer")
+	wantEqual(t, "Newer", e.Newer, true)
+	wantEqual(t, "the error", e.Error(), "backup has format 8, this version knows formats up to 7, at byte 16")
 	older := bytes.Clone(good)
 	older[at+2] = backupFormat - 1
-	if _, err := ReadBackup(bytes.NewReader(older), nil); !errors.Is(err, ErrOldBackup) {
-		t.Errorf("older format: %v", err)
-	}
+	wantErrorIs(t, "ReadBackup of an older format", second(ReadBackup(bytes.NewReader(older), nil)), ErrOldBackup)
 	cut := errors.New("unplugged")
-	if _, err := ReadBackup(io.MultiReader(bytes.NewReader(good[:40]), failing{cut}), nil); !errors.Is(err, cut) {
-		t.Errorf("an error of the reader became %v", err)
-	}
+	_, err := ReadBackup(io.MultiReader(bytes.NewReader(good[:40]), iotest.ErrReader(cut)), nil)
+	wantErrorIs(t, "ReadBackup from a failing reader", err, cut)
 }
-
-type failing struct{ err error }
-
-func (f failing) Read([]byte) (int, error) { return 0, f.err }
 
 // TestRestoreEnds cancels a restore.
 func TestRestoreEnds(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/16")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(io.ErrClosedPipe)
-	if _, err := s.Restore(ctx, bytes.NewReader(backupOf(t, s))); !errors.Is(err, io.ErrClosedPipe) {
-		t.Errorf("restore with a context that is done: %v", err)
-	}
+	wantErrorIs(t, "a cancelled Restore", second(s.Restore(ctx, bytes.NewReader(backupOf(t, s)))), io.ErrClosedPipe)
 }
 
 func FuzzReadBackup(f *testing.F) {
@@ -173,12 +148,11 @@ func FuzzReadBackup(f *testing.F) {
 			_, err := crdt.DecodePart(part)
 			return err
 		})
-		var bad *BackupError
-		if err != nil && !errors.As(err, &bad) {
-			t.Fatalf("unknown kind of error: %v", err)
+		if err != nil {
+			wantErrorAs[*BackupError](t, "ReadBackup", err)
 		}
 		if n > len(b) {
-			t.Fatalf("%d bytes of parts from %d", n, len(b))
+			t.Fatalf("ReadBackup delivered %d bytes of parts from a file of %d", n, len(b))
 		}
 	})
 }

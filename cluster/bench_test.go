@@ -51,7 +51,7 @@ func BenchmarkDevice(b *testing.B) {
 	}
 }
 
-// BenchmarkPut is the rate of durable writes: one at a time, and of so many who each wait for theirs.
+// BenchmarkPut measures the rate of durable writes, with one writer and with many that each wait for their write.
 func BenchmarkPut(b *testing.B) {
 	for _, writers := range []int{1, 16, 128} {
 		b.Run(fmt.Sprint(writers, " writers"), func(b *testing.B) {

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -14,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
+// setBehind sets the networks behind a device.
 func setBehind(t *testing.T, s *Store, device int, networks string) error {
 	return s.ChangeDevices(t.Context(), []model.Key{testKey(device)}, DeviceChange{Networks: append([]model.BranchNetwork{}, splitNetworks([]byte(networks))...)})
 }
@@ -65,19 +65,19 @@ func TestBranchRefusals(t *testing.T) {
 		"192.0.2.0/24":                "192.0.2.1, an address of gateway gw",
 		"fd01::/64":                   "fd01::1, an address of gateway gw",
 	} {
-		if err := setBehind(t, s, 2, "10.31.0.0/24 "+network); !errors.As(err, new(*BranchError)) || !strings.Contains(err.Error(), reason) {
-			t.Errorf("%s: %v, want %q", network, err, reason)
-		}
+		err := setBehind(t, s, 2, "10.31.0.0/24 "+network)
+		wantErrorAs[*BranchError](t, "setting "+network, err)
+		wantErrorText(t, "setting "+network, err, reason)
 	}
-	servers.Name, servers.Prefixes = "late", splitPrefixes([]byte("10.20.0.0/16"))
-	for _, err := range []error{setPool(t, s, "10.20.0.0/16"), s.AddNetwork(t.Context(), servers)} {
-		if !strings.Contains(fmt.Sprint(err), `10.20.0.0/16 behind device "br1"`) {
-			t.Errorf("taking a part of a branch: %v", err)
-		}
-	}
+	servers.Name = "late"
+	servers.Prefixes = splitPrefixes([]byte("10.20.0.0/16"))
+	const taken = `10.20.0.0/16 behind device "br1"`
+	wantErrorText(t, "a pool with a branch's prefix", setPool(t, s, "10.20.0.0/16"), taken)
+	wantErrorText(t, "a network with a branch's prefix", s.AddNetwork(t.Context(), servers), taken)
 	wantBranches(t, "br1 10.20.0.0/16 fd20::/48", s)
 }
 
+// Of several devices that are added at once with the same network, only one is accepted.
 func TestOneOfManyGetsNetwork(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	var wg sync.WaitGroup
@@ -86,9 +86,9 @@ func TestOneOfManyGetsNetwork(t *testing.T) {
 			_, _ = s.AddDeviceWithFile(t.Context(), fmt.Sprint("br", i), testKey(i), model.DeviceFile{}, nil, netip.MustParsePrefix("10.20.0.0/16"))
 		})
 	}
-	if wg.Wait(); s.CountDevices() != 1 || len(s.Branches()) != 1 {
-		t.Errorf("%d devices were added: %v", s.CountDevices(), s.Branches())
-	}
+	wg.Wait()
+	wantEqual(t, "CountDevices", s.CountDevices(), 1)
+	wantLen(t, "Branches", s.Branches(), 1)
 }
 
 func TestOlderBranchWins(t *testing.T) {
@@ -130,9 +130,7 @@ func TestLostBranchNetworksAreListed(t *testing.T) {
 	check(t, setBehind(t, a, 1, "10.20.0.0/16"))
 	check(t, setBehind(t, b, 1, "10.21.0.0/16"))
 	converge(t, a, b)
-	if lost := sameConflicts(t, a, b); len(lost) != 1 {
-		t.Errorf("conflicts: %+v", lost)
-	}
+	wantLen(t, "conflicts", sameConflicts(t, a, b), 1)
 }
 
 func TestBranchYieldsToCluster(t *testing.T) {
@@ -161,14 +159,11 @@ func TestBranchesOfPlans(t *testing.T) {
 			w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte(text))}
 			edits = append(edits, DeviceEdit{&d, &w, imported})
 		}
-		err := s.Apply(t.Context(), Change{Devices: edits})
-		return err
+		return s.Apply(t.Context(), Change{Devices: edits})
 	}
 	check(t, apply(false, "10.1.0.0/16", "10.2.0.0/16"))
 	check(t, apply(false, "10.2.0.0/16", "10.1.0.0/16"))
-	if err := apply(false, "10.3.0.0/16", "10.3.0.0/16"); !errors.As(err, new(*BranchError)) {
-		t.Errorf("overlap within a plan: %v", err)
-	}
+	wantErrorAs[*BranchError](t, "Apply with an overlap within the plan", apply(false, "10.3.0.0/16", "10.3.0.0/16"))
 	check(t, apply(true, "0.0.0.0/0 10.2.0.1/16"))
 	check(t, apply(false, "0.0.0.0/0 10.2.0.1/16", "10.4.0.0/16"))
 	stop()
@@ -217,7 +212,7 @@ func TestLongestPrefixWins(t *testing.T) {
 }
 
 func TestDefaultRouteLacksGateways(t *testing.T) {
-	s, addr := twoRouters(t, openReplica(t, 0)), netip.MustParseAddr
+	s := twoRouters(t, openReplica(t, 0))
 	addNetwork(t, s, "all", "0.0.0.0/0 ::/0")
 	check(t, s.PutGateway(t.Context(), model.Gateway{
 		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
@@ -258,12 +253,10 @@ func TestNetworkThatABranchNeeds(t *testing.T) {
 	change := func(prefix string) error {
 		return s.EditNetwork(t.Context(), "lan", func(n *model.Network) error { n.Prefixes = splitPrefixes([]byte(prefix)); return nil })
 	}
-	const want = `"lan" must still contain the gateway's address: otherwise 172.16.0.0/12 of device "br1"`
-	for _, err := range []error{s.RemoveNetwork(t.Context(), "lan", false), change("172.16.0.0/25"), change("172.0.0.0/8")} {
-		if !isInvalid(err, "network "+want) {
-			t.Errorf("got %v", err)
-		}
-	}
+	const want = `network "lan" must still contain the gateway's address: otherwise 172.16.0.0/12 of device "br1"`
+	wantInvalid(t, "RemoveNetwork", s.RemoveNetwork(t.Context(), "lan", false), want)
+	wantInvalid(t, "EditNetwork to a prefix without the gateway", change("172.16.0.0/25"), want)
+	wantInvalid(t, "EditNetwork to a prefix wider than the branch", change("172.0.0.0/8"), want)
 	wantHolders(t, s, map[string]string{"172.16.0.200": "lan", "172.17.0.1": "br1"})
 	check(t, change("172.16.0.128/25"))
 	check(t, s.RemoveNetwork(t.Context(), "lan", true))
@@ -277,12 +270,10 @@ func TestLimitsOfMappings(t *testing.T) {
 		networks += fmt.Sprintf("10.77.%d.0/24=192.168.%d.0/24 ", i, i)
 	}
 	check(t, setBehind(t, s, 1, networks))
-	if err := setBehind(t, s, 1, networks+"10.78.0.0/24=172.16.0.0/24"); !strings.Contains(fmt.Sprint(err), "more than 16 mapped") {
-		t.Errorf("one more: %v", err)
-	}
+	wantErrorText(t, "one mapping more", setBehind(t, s, 1, networks+"10.78.0.0/24=172.16.0.0/24"), "more than 16 mapped")
 	for _, pool := range []string{"192.168.0.0/16", "192.168.1.0/25"} {
-		if err := setPool(t, s, pool); !errors.As(err, new(*model.PoolError)) || !strings.Contains(err.Error(), `behind device "br1"`) {
-			t.Errorf("the pool %s over a mapped LAN: %v", pool, err)
-		}
+		err := setPool(t, s, pool)
+		wantErrorAs[*model.PoolError](t, "the pool "+pool+" over a mapped LAN", err)
+		wantErrorText(t, "the pool "+pool+" over a mapped LAN", err, `behind device "br1"`)
 	}
 }

@@ -22,7 +22,7 @@ func TestLastPartIsSplit(t *testing.T) {
 	check(t, s.View(func(txn snapshot) error {
 		for _, name := range names {
 			if value, _, err := readSetting(txn, name); err != nil || len(value) != 4<<10 {
-				t.Errorf("%s has %d bytes: %v", name, len(value), err)
+				t.Errorf("readSetting(%s) = %d bytes, %v, want 4 KiB", name, len(value), err)
 			}
 		}
 		return nil

@@ -61,12 +61,12 @@ func TestWrongDateDelaysNoChange(t *testing.T) {
 			before := shownState(t, a, key)
 			check(t, edit(t.Context(), fast, key))
 			converge(t, fast, a, b)
-			if got, want := shownState(t, b, key), shownState(t, fast, key); got != want || got == before {
-				t.Errorf("shows %q, want %q; before: %q", got, want, before)
+			got := shownState(t, b, key)
+			wantEqual(t, "state at a gateway with the right date", got, shownState(t, fast, key))
+			if got == before {
+				t.Errorf("the state is still %q, want the edit in effect", got)
 			}
-			if list := sameConflicts(t, a, b); len(list) > 0 {
-				t.Errorf("conflicts: %+v", list)
-			}
+			wantLen(t, "conflicts", sameConflicts(t, a, b), 0)
 			same(t, fast, a, b)
 			sound(t, a)
 		})
@@ -87,14 +87,12 @@ func TestEditsBeatTheFuture(t *testing.T) {
 		check(t, s.RenameDevice(ctx, key, name))
 		check(t, s.EnableDevice(ctx, key, true))
 		converge(t, fast, a, b)
-		if got, want := shownState(t, fast, key), name+", "+name+" true 2, 1 in all"; got != want {
-			t.Errorf("shows %q, want %q", got, want)
-		}
+		wantEqual(t, "state at the gateway with the wrong date", shownState(t, fast, key), name+", "+name+" true 2, 1 in all")
 	}
 	check(t, a.Each(kindDevice, func(_ []byte, e *entity) error {
 		for _, c := range e.Cells {
 			if c.Stamp.WallTime().After(wall.now().Add(time.Minute)) {
-				t.Errorf("%s is stamped %v", c.Field, c.Stamp.WallTime())
+				t.Errorf("%s is stamped %v, want about %v", c.Field, c.Stamp.WallTime(), wall.now())
 			}
 		}
 		return nil

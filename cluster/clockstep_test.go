@@ -2,8 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -26,12 +24,11 @@ func TestTokensExpireWhenTheClockJumpsBack(t *testing.T) {
 		}
 		old := mint()
 		step.Store(int64(-24 * time.Hour))
-		time.Sleep(expiryLeeway + 2*time.Second)
-		for id, want := range map[TokenID]error{old: ErrExpired, mint(): nil} {
-			if _, err := s.SpendToken(t.Context(), id, [32]byte{}, testNode(1)); !errors.Is(err, want) {
-				t.Errorf("got %v, want %v", err, want)
-			}
-		}
+		time.Sleep(expiryLeeway + 2*time.Second) // the old token expires
+		spend := func(id TokenID) error { return second(s.SpendToken(t.Context(), id, [32]byte{}, testNode(1))) }
+		fresh := mint()
+		wantErrorIs(t, "SpendToken of the old token", spend(old), ErrExpired)
+		wantErrorIs(t, "SpendToken of a new token", spend(fresh), nil)
 	})
 }
 
@@ -71,13 +68,11 @@ func TestWrongDateDeletesNothing(t *testing.T) {
 			off.Store(int64(d))
 			truth.move(time.Hour)
 			if left := cleanUp(t, s); left != [2]int{2, 2} {
-				t.Errorf("after a date off by %v, now by %v: %v records and devices are left", wrong, d, left)
+				t.Errorf("after a date off by %v, now by %v: %v records and devices are left, want 2 of each", wrong, d, left)
 			}
 		}
 		truth.move(2 * oneYear)
-		if left := cleanUp(t, s); left != [2]int{} {
-			t.Errorf("two years later %v records and devices are left", left)
-		}
+		wantEqual(t, "records and devices two years later", cleanUp(t, s), [2]int{})
 	}
 }
 
@@ -92,9 +87,7 @@ func TestRestoreUnderAWrongDateDeletesNothing(t *testing.T) {
 		t.Errorf("merging a backup has set the trusted date back to %v", now)
 	}
 	check(t, s.DistrustAfter(t.Context(), b.Made))
-	if left := cleanUp(t, s); left != [2]int{1, 1} {
-		t.Errorf("%v records and devices are left", left)
-	}
+	wantEqual(t, "records and devices after the clean-up", cleanUp(t, s), [2]int{1, 1})
 }
 
 // A wrong date that outlasts its probation deletes records. Verification reports that, at every gateway with the right date.
@@ -107,7 +100,6 @@ func TestVerifyAuditFindsAnEarlyCut(t *testing.T) {
 	other := open(t, Config{Node: testNode(1), Now: truth.now})
 	converge(t, s, other)
 	_, faults, err := other.VerifyAudit()
-	if err != nil || len(faults) != 1 || !strings.Contains(faults[0].Reason, "deleted early") {
-		t.Errorf("faults %v, error %v", faults, err)
-	}
+	check(t, err)
+	wantContains(t, "reason of the fault", only(t, "faults", faults).Reason, "deleted early")
 }

@@ -42,7 +42,7 @@ func TestMain(m *testing.M) {
 
 var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 
-// testNode returns the i-th node.
+// testNode returns the ID of the i-th gateway. It belongs to no identity key, unlike memberNode.
 func testNode(i int) gateway.ID {
 	var n gateway.ID
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
@@ -138,7 +138,7 @@ func start(t testing.TB, cfg Config) (s *Store, stop func()) {
 	}
 }
 
-// openReplica opens the store of the i-th node, in memory.
+// openReplica opens the store of the i-th gateway, in memory.
 func openReplica(t testing.TB, i int) *Store {
 	t.Helper()
 	return open(t, Config{Node: testNode(i)})
@@ -160,6 +160,7 @@ func check(t testing.TB, err error) {
 	}
 }
 
+// add adds a device.
 func add(t testing.TB, s *Store, name string, key model.Key) model.Device {
 	t.Helper()
 	d, err := s.AddDevice(context.Background(), name, key)
@@ -174,7 +175,7 @@ func parts(t testing.TB, from state, digest []byte) [][]byte {
 	for p, err := range from.Delta(digest) {
 		check(t, err)
 		if len(p) > 256<<10 {
-			t.Fatalf("part of %d bytes", len(p))
+			t.Fatalf("Delta returned a part of %d bytes, want at most 256 KiB", len(p))
 		}
 		all = append(all, p)
 	}
@@ -194,7 +195,7 @@ type storeState struct{ *Store }
 
 func (s storeState) Delta(d []byte) func(func([]byte, error) bool) { return s.Store.Delta(d) }
 
-// pull sends to what it lacks and from has.
+// pull merges into the replica to the writes that it lacks and the replica from has.
 func pull(t testing.TB, to, from state) (behind bool) {
 	t.Helper()
 	for _, p := range parts(t, from, to.Digest()) {
@@ -244,6 +245,19 @@ func settled(all []*Store) bool {
 	return true
 }
 
+// isLocalKey reports whether replicas with the same state may differ in a key of the database.
+func isLocalKey(k []byte) bool {
+	switch k[0] {
+	case crdt.AtHead, crdt.AtEpoch, atFirstSeen, crdt.AtDisplaced, crdt.AtReceived:
+		return true
+	}
+	local := [][]byte{
+		crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
+		crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion, metaSyntheticPart,
+	}
+	return slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) })
+}
+
 // contents returns everything that replicas must have in common.
 func contents(t testing.TB, s *Store) map[string][]byte {
 	t.Helper()
@@ -257,11 +271,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			if err != nil {
 				return err
 			}
-			local := [][]byte{
-				crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
-				crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion, metaSyntheticPart,
-			}
-			if k[0] == crdt.AtHead || k[0] == crdt.AtEpoch || k[0] == atFirstSeen || k[0] == crdt.AtDisplaced || k[0] == crdt.AtReceived || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			if isLocalKey(k) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {
@@ -287,7 +297,7 @@ func same(t testing.TB, all ...*Store) {
 			}
 			for k := range got {
 				if _, ok := want[k]; !ok {
-					t.Errorf("replica %d: %q is too much", i+1, k)
+					t.Errorf("replica %d has the key %q, which replica 0 lacks", i+1, k)
 				}
 			}
 			t.FailNow()
@@ -301,11 +311,13 @@ func sound(t testing.TB, s *Store) {
 	soundTable(t, s)
 	soundSnapshot(t, s)
 	got := contents(t, s)
+	// Compute every derived key from the entities alone.
 	want := map[string][]byte{}
 	cells := map[crdt.ReplicaID]uint64{}
-	var print, checksum uint64
+	var stateHash, checksum uint64
 	lists := map[string]idList{}
-	devices, conflicts, dropped := uint64(0), uint64(0), map[bool]uint64{}
+	var devices, conflicts uint64
+	dropped := map[bool]uint64{} // by whether the write revokes access
 	for k, v := range got {
 		if k[0] != crdt.AtEntity {
 			continue
@@ -322,9 +334,9 @@ func sound(t testing.TB, s *Store) {
 				want[string(crdt.TombstoneKey(r))] = []byte{}
 			}
 			cells[c.Stamp.Replica]++
-			print ^= c.Hash(r)
+			stateHash ^= c.Hash(r)
 			if c.Field != "" && c.Generation < e.Generation() && !c.IsLasting() {
-				t.Errorf("%q has a cell of a life that is over", k)
+				t.Errorf("%q has a cell of generation %d, want only generation %d", k, c.Generation, e.Generation())
 			}
 		}
 		if r.Kind() == crdt.KindConflict && e.Alive() {
@@ -365,8 +377,8 @@ func sound(t testing.TB, s *Store) {
 	}
 	want[string(crdt.MetaFormat)] = crdt.Number(crdt.Format)
 	if got[string(crdt.MetaStateHash)] != nil {
-		want[string(crdt.MetaStateHash)] = crdt.Number(print)
-		want[string(crdt.MetaChecksum)] = crdt.Number(print ^ checksum)
+		want[string(crdt.MetaStateHash)] = crdt.Number(stateHash)
+		want[string(crdt.MetaChecksum)] = crdt.Number(stateHash ^ checksum)
 	}
 	if got[string(metaDevices)] != nil {
 		want[string(metaDevices)] = crdt.Number(devices)
@@ -374,8 +386,10 @@ func sound(t testing.TB, s *Store) {
 	if got[string(crdt.MetaConflicts)] != nil || conflicts > 0 {
 		want[string(crdt.MetaConflicts)] = crdt.Number(conflicts)
 	}
+
+	// Compare with what the store has maintained incrementally.
 	if len(got) != len(want) {
-		t.Errorf("%d keys, want %d", len(got), len(want))
+		t.Errorf("the database has %d keys, want %d", len(got), len(want))
 	}
 	for k, v := range want {
 		if g, ok := got[k]; !ok || !bytes.Equal(g, v) {

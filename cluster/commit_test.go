@@ -61,17 +61,16 @@ func TestPipeline(t *testing.T) {
 		a := h.put("a", "b", false)
 		b := h.put("b", "a", true)
 		c := h.put("c", "b", true)
-		if len(h.sent) != 1 || len(a)+len(b)+len(c) != 0 {
-			t.Fatalf("%d groups sent, %d writes answered, while the first is on its way", len(h.sent), len(a)+len(b)+len(c))
-		}
+		wantEqual(t, "groups sent during the first commit", len(h.sent), 1)
+		wantEqual(t, "writes answered during the first commit", len(a)+len(b)+len(c), 0)
 		if _, ok := h.Setting("a"); ok {
 			t.Error("a write is seen before it is durable")
 		}
 		h.fate <- nil
 		synctest.Wait()
-		if len(h.sent) != 2 || len(a) != 1 || len(b)+len(c) != 0 {
-			t.Fatalf("%d groups sent, %d and %d writes answered, after the first landed", len(h.sent), len(a), len(b)+len(c))
-		}
+		wantEqual(t, "groups sent after the first commit", len(h.sent), 2)
+		wantEqual(t, "answers to the first group", len(a), 1)
+		wantEqual(t, "answers to the second group", len(b)+len(c), 0)
 		d := h.put("d", "c", true)
 		h.fate <- nil
 		synctest.Wait()
@@ -105,16 +104,10 @@ func TestPipelineFails(t *testing.T) {
 			t.Error(err)
 		}
 		for _, done := range []<-chan error{b, c} {
-			if err := <-done; !errors.Is(err, broken) {
-				t.Errorf("a write on top of one that failed: %v", err)
-			}
+			wantErrorIs(t, "a write in or on top of the failed commit", <-done, broken)
 		}
-		if err := <-h.put("d", "a", true); !errors.Is(err, broken) {
-			t.Errorf("after a failure: %v", err)
-		}
-		if told != 1 {
-			t.Errorf("subscribers heard of %d writes, one was durable", told)
-		}
+		wantErrorIs(t, "a write after the failure", <-h.put("d", "a", true), broken)
+		wantEqual(t, "writes that subscribers heard of", told, 1)
 		if len(ran) > 0 {
 			t.Error("the committer has ended")
 		}
@@ -138,7 +131,7 @@ func TestPipelineSplits(t *testing.T) {
 	wg.Wait()
 	for i := range 64 {
 		if v, _ := s.Setting(fmt.Sprint(i)); len(v) != MaxValue {
-			t.Errorf("setting %d has %d bytes", i, len(v))
+			t.Errorf("setting %d has %d bytes, want %d", i, len(v), MaxValue)
 		}
 	}
 	sound(t, s)

@@ -52,95 +52,68 @@ func split(t testing.TB) (a, b, c *Store, key model.Key) {
 
 func TestConflicts(t *testing.T) {
 	ctx := context.Background()
-	psk := model.Key{1}
+	type edit func(*Store, model.Key) error
+	rename := func(names ...string) edit {
+		return func(s *Store, k model.Key) (err error) {
+			for _, name := range names {
+				err = errors.Join(err, s.RenameDevice(ctx, k, name))
+			}
+			return err
+		}
+	}
+	setPSK := func(psk model.Key) edit {
+		return func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, psk) }
+	}
+	setHosts := func(value string) edit {
+		return func(s *Store, _ model.Key) error {
+			return s.SetSettings(ctx, map[string][]byte{model.SettingJoinHosts: []byte(value)})
+		}
+	}
+	addDevice := func(name string, key int) edit {
+		return func(s *Store, _ model.Key) error { return second(s.AddDevice(ctx, name, testKey(key))) }
+	}
+	remove := func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) }
+	disable := func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) }
+	rekey := func(s *Store, k model.Key) error { return second(s.RekeyDevice(ctx, k, testKey(9))) }
+
 	for _, tt := range []struct {
 		name string
-		a, b func(s *Store, k model.Key) error
+		a, b edit // on the two sides of a partition; b is later
 		want []string
 	}{
+		{name: "rename", a: rename("left"), b: rename("right"), want: []string{"overwritten device right name: right, not left"}},
+		{name: "the same on both sides", a: rename("left"), b: rename("left")},
+		{name: "different fields", a: rename("left"), b: setPSK(model.Key{1})},
 		{
-			"rename", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "right") },
-			[]string{"overwritten device right name: right, not left"},
+			name: "a preshared key is not shown",
+			a:    setPSK(model.Key{2}),
+			b:    setPSK(model.Key{1}),
+			want: []string{"overwritten device phone psk: , not "},
+		},
+		{name: "edit and deletion", a: rename("left"), b: remove, want: []string{"deleted device left name: deleted, not left"}},
+		{name: "disabling and deletion", a: disable, b: remove, want: []string{"deleted device  enabled: deleted, not false"}},
+		{name: "disabling and a new key", a: disable, b: rekey},
+		{name: "two deletions", a: remove, b: remove},
+		{name: "two disablings", a: disable, b: disable},
+		{name: "a setting", a: setHosts("a"), b: setHosts("b"), want: []string{"overwritten setting  value: b, not a"}},
+		{
+			name: "one name for two devices",
+			a:    addDevice("new", 1),
+			b:    addDevice("new", 2),
+			want: []string{"same name device new name: , not "},
 		},
 		{
-			"the same on both sides", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
-			nil,
+			name: "one key enrolled twice",
+			a:    addDevice("one", 1),
+			b:    addDevice("two", 1),
+			want: []string{"overwritten device two name: two, not one"},
 		},
+		{name: "more than one write on each side, and the last ones agree", a: rename("l1", "both"), b: rename("r1", "both")},
 		{
-			"different fields", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, psk) },
-			nil,
-		},
-		{
-			"a preshared key is not told", func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, model.Key{2}) },
-			func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, psk) },
-			[]string{"overwritten device phone psk: , not "},
-		},
-		{
-			"edit and deletion", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
-			[]string{"deleted device left name: deleted, not left"},
-		},
-		{
-			"disabling and deletion", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
-			[]string{"deleted device  enabled: deleted, not false"},
-		},
-		{
-			"disabling and a new key", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k model.Key) error { _, err := s.RekeyDevice(ctx, k, testKey(9)); return err },
-			nil,
-		},
-		{
-			"two deletions", func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
-			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) }, nil,
-		},
-		{
-			"two disablings", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) }, nil,
-		},
-		{
-			"a setting", func(s *Store, _ model.Key) error {
-				return s.SetSettings(ctx, map[string][]byte{model.SettingJoinHosts: []byte("a")})
-			},
-			func(s *Store, _ model.Key) error {
-				return s.SetSettings(ctx, map[string][]byte{model.SettingJoinHosts: []byte("b")})
-			},
-			[]string{"overwritten setting  value: b, not a"},
-		},
-		{
-			"one name for two devices",
-			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "new", testKey(1)); return err },
-			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "new", testKey(2)); return err },
-			[]string{"same name device new name: , not "},
-		},
-		{
-			"one key enrolled twice",
-			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "one", testKey(1)); return err },
-			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "two", testKey(1)); return err },
-			[]string{"overwritten device two name: two, not one"},
-		},
-		{
-			"more than one write on each side, and the last ones agree",
-			func(s *Store, k model.Key) error {
-				return errors.Join(s.RenameDevice(ctx, k, "l1"), s.RenameDevice(ctx, k, "both"))
-			},
-			func(s *Store, k model.Key) error {
-				return errors.Join(s.RenameDevice(ctx, k, "r1"), s.RenameDevice(ctx, k, "both"))
-			},
-			nil,
-		},
-		{
-			"more than one write on each side",
-			func(s *Store, k model.Key) error {
-				return errors.Join(s.RenameDevice(ctx, k, "l1"), s.RenameDevice(ctx, k, "l2"))
-			},
-			func(s *Store, k model.Key) error {
-				return errors.Join(s.RenameDevice(ctx, k, "r1"), s.RenameDevice(ctx, k, "r2"))
-			},
-			[]string{"overwritten device r2 name: r2, not l2"},
+			name: "more than one write on each side",
+			a:    rename("l1", "l2"),
+			b:    rename("r1", "r2"),
+			want: []string{"overwritten device r2 name: r2, not l2"},
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -149,9 +122,7 @@ func TestConflicts(t *testing.T) {
 			check(t, tt.b(b, key))
 			converge(t, a, b, c)
 			sameConflicts(t, a, b, c)
-			if got := conflictsOf(t, c); !reflect.DeepEqual(got, tt.want) {
-				t.Errorf("got  %q\nwant %q", got, tt.want)
-			}
+			wantEqual(t, "conflicts", conflictsOf(t, c), tt.want)
 			same(t, a, b, c)
 			sound(t, a)
 		})
@@ -168,14 +139,14 @@ func TestConflictOfAChain(t *testing.T) {
 	pull(t, storeState{c}, storeState{b})
 	check(t, c.RenameDevice(ctx, key, "r2"))
 	pull(t, storeState{a}, storeState{c}) // r1 never arrives here
-	if got := conflictsOf(t, a); len(got) != 1 || !strings.HasSuffix(got[0], "r2, not left") {
-		t.Errorf("got %q", got)
+	if got := only(t, "conflicts", conflictsOf(t, a)); !strings.HasSuffix(got, "r2, not left") {
+		t.Errorf("conflict = %q, want r2 to win over left", got)
 	}
 	check(t, a.RenameDevice(ctx, key, "after")) // a later edit does not end the conflict
 	converge(t, a, b, c)
-	if got := sameConflicts(t, a, b, c); len(got) != 1 || got[0].Stands.Text != "after" || got[0].Other.Text != "left" {
-		t.Errorf("got %+v", got)
-	}
+	got := only(t, "conflicts after the edit", sameConflicts(t, a, b, c))
+	wantEqual(t, "current name", got.Stands.Text, "after")
+	wantEqual(t, "lost name", got.Other.Text, "left")
 }
 
 func TestResolveConflict(t *testing.T) {
@@ -188,28 +159,21 @@ func TestResolveConflict(t *testing.T) {
 			check(t, a.EnableDevice(ctx, key, false))
 			converge(t, a, b, c)
 			id := sameConflicts(t, a, b, c)[0].ID
-			if _, err := c.ResolveConflict(ctx, id[:5], other); !errors.Is(err, model.ErrNotFound) {
-				t.Error(err)
-			}
+			wantErrorIs(t, "ResolveConflict with too short a prefix", second(c.ResolveConflict(ctx, id[:5], other)), model.ErrNotFound)
 			_, err := c.ResolveConflict(ctx, id[:8], other)
 			check(t, err)
 			converge(t, a, b, c)
-			if left := sameConflicts(t, a, b, c); len(left) > 0 {
-				t.Errorf("still %+v", left)
-			}
+			wantLen(t, "conflicts after ResolveConflict", sameConflicts(t, a, b, c), 0)
 			d, err := a.Device(key)
 			check(t, err)
-			if want := map[bool]string{false: "right", true: "left"}[other]; d.Name != want || d.Enabled {
-				t.Errorf("got %+v, want %s", d, want)
-			}
-			if _, err := a.ResolveConflict(ctx, id, other); !errors.Is(err, model.ErrNotFound) {
-				t.Error(err)
-			}
+			wantEqual(t, "name", d.Name, map[bool]string{false: "right", true: "left"}[other])
+			wantEqual(t, "Enabled", d.Enabled, false)
+			wantErrorIs(t, "a second ResolveConflict", second(a.ResolveConflict(ctx, id, other)), model.ErrNotFound)
 			same(t, a, b, c)
 			sound(t, b)
 		})
 	}
-	t.Run("otherwise on two sides", func(t *testing.T) {
+	t.Run("resolved differently on two sides", func(t *testing.T) {
 		a, b, c, key := split(t)
 		check(t, a.RenameDevice(ctx, key, "left"))
 		check(t, b.RenameDevice(ctx, key, "right"))
@@ -220,9 +184,7 @@ func TestResolveConflict(t *testing.T) {
 		_, err = b.ResolveConflict(ctx, id, false)
 		check(t, err)
 		converge(t, a, b, c)
-		if got := sameConflicts(t, a, b, c); len(got) != 1 {
-			t.Errorf("got %+v", got)
-		}
+		wantLen(t, "conflicts", sameConflicts(t, a, b, c), 1)
 	})
 	t.Run("a taken name", func(t *testing.T) {
 		a, b, _, key := split(t)
@@ -230,10 +192,7 @@ func TestResolveConflict(t *testing.T) {
 		check(t, b.RenameDevice(ctx, key, "right"))
 		converge(t, a, b)
 		add(t, a, "left", testKey(5))
-		var exists *ExistsError
-		if _, err := a.ResolveConflict(ctx, sameConflicts(t, a)[0].ID, true); !errors.As(err, &exists) {
-			t.Error(err)
-		}
+		wantErrorAs[*ExistsError](t, "ResolveConflict", second(a.ResolveConflict(ctx, sameConflicts(t, a)[0].ID, true)))
 	})
 	t.Run("no choice", func(t *testing.T) {
 		a, b, _, key := split(t)
@@ -245,14 +204,12 @@ func TestResolveConflict(t *testing.T) {
 		for _, c := range sameConflicts(t, a, b) {
 			_, err := a.ResolveConflict(ctx, c.ID, true)
 			if !isInvalid(err, "the device was deleted") && !isInvalid(err, "neither side can be chosen") {
-				t.Errorf("%s: %v", c.Reason, err)
+				t.Errorf("ResolveConflict of %q = %v, want a refusal that says why", c.Reason, err)
 			}
 		}
 		check(t, b.RenameDevice(ctx, testKey(2), "newer"))
 		converge(t, a, b)
-		if got := sameConflicts(t, a, b); len(got) != 1 || got[0].Reason != Deleted {
-			t.Errorf("got %+v", got)
-		}
+		wantEqual(t, "reason of the remaining conflict", only(t, "conflicts", sameConflicts(t, a, b)).Reason, Deleted)
 	})
 }
 
@@ -274,19 +231,18 @@ func TestReaddressed(t *testing.T) {
 		check(t, err)
 		d, err := a.Device(k)
 		check(t, err)
-		if c.Reason != Readdressed || len(d.Addresses) == 0 || c.Stands.Text != d.Addresses[0].String() || c.Other.Text == c.Stands.Text {
-			t.Errorf("got %+v of %+v", c, d)
+		wantEqual(t, "reason", c.Reason, Readdressed)
+		wantLen(t, "addresses of "+d.Name, d.Addresses, 2)
+		wantEqual(t, "current address of "+d.Name, c.Stands.Text, d.Addresses[0].String())
+		if c.Other.Text == c.Stands.Text {
+			t.Errorf("the former address of %s is listed as %s, which is the current one", d.Name, c.Other.Text)
 		}
 		_, err = a.ResolveConflict(context.Background(), c.ID, false)
 		check(t, err)
 	}
 	converge(t, a, b)
-	if left := sameConflicts(t, a, b); len(left) > 0 {
-		t.Errorf("still %+v", left)
-	}
-	if cs, err := a.AddressConflicts(); err != nil || len(cs) > 0 {
-		t.Error(cs, err)
-	}
+	wantLen(t, "conflicts after ResolveConflict", sameConflicts(t, a, b), 0)
+	wantLen(t, "AddressConflicts", must(a.AddressConflicts()), 0)
 }
 
 // TestConflictsAreBounded: all replicas drop the same oldest conflicts.
@@ -305,12 +261,12 @@ func TestConflictsAreBounded(t *testing.T) {
 	converge(t, a, b)
 	list := sameConflicts(t, a, b)
 	if len(list) != crdt.MaxConflicts {
-		t.Fatalf("%d listed", len(list))
+		t.Fatalf("%d conflicts are listed, want %d", len(list), crdt.MaxConflicts)
 	}
 	for _, c := range list {
 		var i int
 		if _, err := fmt.Sscan(c.Ref.ID, &i); err != nil || i < extra {
-			t.Errorf("setting %s is listed, an old one", c.Ref.ID)
+			t.Errorf("setting %s is listed, want the oldest %d dropped", c.Ref.ID, extra)
 		}
 	}
 	same(t, a, b)
@@ -355,7 +311,7 @@ func TestNoLossIsSilent(t *testing.T) {
 			was, other := value(i), value(j)
 			pull(t, storeState{all[i]}, storeState{all[j]})
 			meet(was, other)
-			if is := value(i); is != was { // an unseen loss stays one
+			if is := value(i); is != was { // the replica knows only what the winner's writer had seen
 				knows[i] = map[string]bool{is: true}
 				for o := range history[is] {
 					knows[i][o] = true
@@ -381,7 +337,7 @@ func TestNoLossIsSilent(t *testing.T) {
 		}
 		for v := range history {
 			if v != stands && !listed[v] && !seenBySomebody(v, history) {
-				t.Errorf("seed %d: %s was lost in silence", seed, v)
+				t.Errorf("seed %d: %s was overwritten unseen, and is not listed", seed, v)
 			}
 		}
 		same(t, all...)
@@ -412,9 +368,7 @@ func TestSeenIsNoConflict(t *testing.T) {
 	pull(t, storeState{a}, storeState{b})
 	check(t, a.RemoveDevice(ctx, key))
 	converge(t, a, b, c)
-	if list := sameConflicts(t, a, b, c); len(list) > 0 {
-		t.Errorf("got %+v", list)
-	}
+	wantLen(t, "conflicts", sameConflicts(t, a, b, c), 0)
 }
 
 // FuzzLoss decodes random conflicts and tokens.

@@ -195,9 +195,7 @@ func TestDamagedStorePassesNothingOn(t *testing.T) {
 
 	check(t, peer.SetSettings(t.Context(), change))
 	pull(t, storeState{s}, storeState{peer})
-	if got := s.AdminSetting(model.SettingJoins); got != "off" {
-		t.Errorf("the peer's change is not in effect: %q", got)
-	}
+	wantEqual(t, "the setting that the peer changed", s.AdminSetting(model.SettingJoins), "off")
 	if _, err := s.Access(testKey(50)); err != nil {
 		t.Errorf("the device is no longer served: %v", err)
 	}
@@ -243,9 +241,7 @@ func TestStateHashIsChecked(t *testing.T) {
 		wantDamaged(t, "a later read", s.View(func(snapshot) error { return nil }))
 		stop()
 		_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet})
-		if _, ok := errors.AsType[*DamageError](err); !ok {
-			t.Errorf("Open returns %v", err)
-		}
+		wantErrorAs[*DamageError](t, "Open", err)
 	}
 }
 
@@ -304,7 +300,5 @@ func TestLostAppendToManifest(t *testing.T) {
 
 	check(t, os.Truncate(filepath.Join(running, badger.ManifestFilename), size))
 	_, err := Open(Config{Dir: running, Node: testNode(0), Log: quiet})
-	if damage, ok := errors.AsType[*DamageError](err); !ok || damage.File != badger.ManifestFilename {
-		t.Errorf("Open returns %v", err)
-	}
+	wantEqual(t, "damaged file", wantErrorAs[*DamageError](t, "Open", err).File, badger.ManifestFilename)
 }

@@ -77,9 +77,7 @@ func TestUnknownKinds(t *testing.T) {
 	pull(t, storeState{middle}, storeState{newer})
 	pull(t, storeState{last}, storeState{middle})
 	same(t, newer, middle, last)
-	if want := []Ref{{"hologram", "78"}}; !slices.Equal(seen, want) {
-		t.Errorf("got %v, want %v", seen, want)
-	}
+	wantEqual(t, "changes that the subscriber got", seen, []Ref{{"hologram", "78"}})
 }
 
 // TestFarFuture: a cell from a clock that is a year ahead is stored and forwarded, an edit that saw it wins, and no
@@ -96,10 +94,10 @@ func TestFarFuture(t *testing.T) {
 	check(t, b.SetSettings(ctx, map[string][]byte{"x": []byte("now"), "y": nil}))
 	pull(t, storeState{a}, storeState{b})
 	if v, _ := a.Setting("x"); string(v) != "now" {
-		t.Errorf("the edit that saw the value lost: %q", v)
+		t.Errorf(`the setting is %q, want the later edit "now"`, v)
 	}
 	if n := a.Stamp(); n > crdt.WallTime(c.at.Add(crdt.MaxOffset))+10 {
-		t.Error("a fast clock spread")
+		t.Error("the stamps of a gateway follow another gateway's fast clock")
 	}
 }
 

@@ -2,9 +2,7 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -18,8 +16,9 @@ import (
 func soundTable(t testing.TB, s *Store) {
 	t.Helper()
 	all := s.Devices()
-	if len(all) != s.CountDevices() || !slices.IsSortedFunc(all, compareRecords) {
-		t.Errorf("%d of %d devices are listed, or they are out of order", len(all), s.CountDevices())
+	wantEqual(t, "CountDevices, compared with Devices", s.CountDevices(), len(all))
+	if !slices.IsSortedFunc(all, compareRecords) {
+		t.Error("Devices is not sorted")
 	}
 	check(t, s.View(func(txn snapshot) error {
 		for _, got := range all {
@@ -27,9 +26,14 @@ func soundTable(t testing.TB, s *Store) {
 			check(t, err)
 			want := must(deviceOf(txn, r, e))
 			want.Enabled = want.Enabled && must(txn.Get(sharedKeyKey(got.Key))) == nil
-			if !e.Alive() || got != must(s.DeviceRecord(got.Key)) || fmt.Sprint(got.Device) != fmt.Sprint(want) || !reflect.DeepEqual(*got.File, fileOf(e)) {
-				t.Errorf("the table has %v with %v, the database %v with %v", got.Device, got.File, want, fileOf(e))
+			if !e.Alive() {
+				t.Errorf("the table has %s, which the database has deleted", got.Name)
 			}
+			if got != must(s.DeviceRecord(got.Key)) {
+				t.Errorf("Devices and DeviceRecord return different records of %s", got.Name)
+			}
+			wantEqual(t, "device in the table, compared with the database", fmt.Sprint(got.Device), fmt.Sprint(want))
+			wantEqual(t, "file in the table, compared with the database", *got.File, fileOf(e))
 			received := decodeReceived(must(txn.Get(timestampKey(got.Key))))
 			if c := e.Get(fieldClockReset); c != nil {
 				received = received.Max(model.Received{Reset: c.Rank})
@@ -54,9 +58,10 @@ func TestTableIsLoaded(t *testing.T) {
 	want := must(s.Access(testKey(0)))
 	check(t, s.Close())
 	s = open(t, cfg)
-	if got := must(s.Access(testKey(0))); !reflect.DeepEqual(got, want) || got.MTU != 1300 || s.CountDevices() != 1 {
-		t.Errorf("%d devices, the first with %+v, want %+v", s.CountDevices(), got, want)
-	}
+	got := must(s.Access(testKey(0)))
+	wantEqual(t, "Access after reopening", got, want)
+	wantEqual(t, "MTU", got.MTU, 1300)
+	wantEqual(t, "CountDevices", s.CountDevices(), 1)
 	soundTable(t, s)
 }
 
@@ -71,23 +76,19 @@ func TestAccessFollowsChanges(t *testing.T) {
 	soundTable(t, s)
 
 	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(5)}}))
-	if a := must(s.Access(k)); a.Received != taiOf(5) {
-		t.Errorf("after a handshake: %+v", a)
-	}
+	wantEqual(t, "Received after a handshake", must(s.Access(k)).Received, taiOf(5))
 	check(t, s.ChangeDevices(ctx, []model.Key{k}, DeviceChange{ResetClock: true}))
-	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
-		t.Errorf("after a reset: %+v", seen)
+	if seen.Received.Reset == 0 {
+		t.Error("the subscriber sees no reset of the clock")
 	}
+	wantEqual(t, "timestamp after the reset", seen.Received.Timestamp, [12]byte{})
 	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(6)}})) // from before the reset
 	soundTable(t, s)
 	check(t, s.SetDeviceFile(ctx, k, model.DeviceFile{Endpoint: "a:1", Backups: []model.BackupGateway{{Node: testNode(1), Endpoint: "b:1"}}}))
-	if !slices.Equal(seen.Backups, []gateway.ID{testNode(1)}) || !seen.Enabled {
-		t.Errorf("with a new file: %+v", seen)
-	}
+	wantEqual(t, "Backups with a new file", seen.Backups, []gateway.ID{testNode(1)})
+	wantEqual(t, "Enabled with a new file", seen.Enabled, true)
 	check(t, s.RemoveDevice(ctx, k))
-	if !errors.Is(seenErr, model.ErrNotFound) {
-		t.Errorf("after its removal: %+v, %v", seen, seenErr)
-	}
+	wantErrorIs(t, "Access after the removal", seenErr, model.ErrNotFound)
 }
 
 // TestTimestampsFollowUncommittedWrites saves timestamps of devices that are in the table, but about to change.
@@ -105,7 +106,7 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 			check(t, t1.saveContact(k, model.Contact{Received: taiOf(5)}, &c, time.Now()))
 		}
 		if len(mine) != 0 {
-			t.Errorf("written: %q", mine)
+			t.Errorf("saveContact wrote %q, want nothing", mine)
 		}
 	}
 }
@@ -116,7 +117,7 @@ func TestClockResetFromAFastClock(t *testing.T) {
 	check(t, fast.ChangeDevices(t.Context(), []model.Key{key}, DeviceChange{ResetClock: true}))
 	pull(t, storeState{a}, storeState{fast})
 	if got, want := must(a.Access(key)).Received.Reset, must(fast.Access(key)).Received.Reset; got != want || want == 0 {
-		t.Errorf("reset %d, want %d", got, want)
+		t.Errorf("Reset = %d, want %d as at the author, and not 0", got, want)
 	}
 	soundTable(t, a)
 }

@@ -38,16 +38,16 @@ func apply(t testing.TB, s *Store, want []DesiredDevice) {
 	check(t, s.Apply(t.Context(), Change{Devices: edits}))
 	left, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
-	if len(left) > 0 || s.CountDevices() != len(want) {
-		t.Fatalf("%d devices of %d, %d edits left: %+v", s.CountDevices(), len(want), len(left), left)
-	}
+	wantLen(t, "edits that a second plan needs", left, 0)
+	wantEqual(t, "CountDevices", s.CountDevices(), len(want))
 }
 
 // TestDesired: whatever devices there are, applying the desired ones once gives them, even if names and addresses are
 // swapped. Applying them again changes nothing.
 func TestDesired(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), testPool.String())
-	keys, unused := []int{0, 1, 2, 3, 4, 5}, 6
+	keys := []int{0, 1, 2, 3, 4, 5}
+	unused := len(keys)
 	rapid.Check(t, func(r *rapid.T) {
 		var want []DesiredDevice
 		names := rapid.Permutation([]string{"a", "b", "c", "d", "e", "f"}).Draw(r, "names")
@@ -72,11 +72,14 @@ func TestDesired(t *testing.T) {
 			i := slices.IndexFunc(want, func(d DesiredDevice) bool { return d.Name == taken.Device })
 			want[i].Addresses = nil
 		}
-		for _, d := range devices(t, s) { // a key that is replaced or blocked now is not used again: no file brings it back enabled
-			hasKey, hasName := func(w DesiredDevice) bool { return w.Key == d.Key }, func(w DesiredDevice) bool { return w.Name == d.Name }
+		// A key that is replaced or blocked now is not used again: no file brings it back enabled.
+		for _, d := range devices(t, s) {
+			hasKey := func(w DesiredDevice) bool { return w.Key == d.Key }
+			hasName := func(w DesiredDevice) bool { return w.Name == d.Name }
 			i := slices.IndexFunc(keys, func(k int) bool { return testKey(k) == d.Key })
 			if i >= 0 && !slices.ContainsFunc(want, hasKey) && (d.Disabled || slices.ContainsFunc(want, hasName)) {
-				keys[i], unused = unused, unused+1
+				keys[i] = unused
+				unused++
 			}
 		}
 		apply(t, s, want)
@@ -94,8 +97,9 @@ func TestDesiredMany(t *testing.T) {
 	apply(t, s, want)
 	seen := map[netip.Addr]bool{}
 	for _, d := range devices(t, s) {
-		if len(d.Addresses) != 2 || seen[d.Addresses[0]] {
-			t.Fatalf("addresses of %s: %v", d.Name, d.Addresses)
+		wantLen(t, "addresses of "+d.Name, d.Addresses, 2)
+		if seen[d.Addresses[0]] {
+			t.Fatalf("%s has %s, which another device has too", d.Name, d.Addresses[0])
 		}
 		seen[d.Addresses[0]] = true
 	}
@@ -132,9 +136,8 @@ func TestDesiredAddresses(t *testing.T) {
 		t.Errorf("%d transactions, want 1", after-before)
 	}
 	sound(t, s)
-	if err := s.Apply(t.Context(), Change{Devices: []DeviceEdit{{New: &DesiredDevice{Name: "d5", Key: testKey(5)}}}}); !errors.Is(err, ErrPoolFull) {
-		t.Errorf("a sixth device: %v", err)
-	}
+	err = s.Apply(t.Context(), Change{Devices: []DeviceEdit{{New: &DesiredDevice{Name: "d5", Key: testKey(5)}}}})
+	wantErrorIs(t, "Apply of a sixth device", err, ErrPoolFull)
 }
 
 func TestPlanRefuses(t *testing.T) {
@@ -163,9 +166,8 @@ func TestPlanRefuses(t *testing.T) {
 		model.CheckName("-").Error():                                                       with(func(d *DesiredDevice) { d.Name = "-" }),
 		`device "b": invalid public key: point of low order`:                               with(func(d *DesiredDevice) { d.Key = model.Key{} }),
 	} {
-		if _, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool)); err == nil || err.Error() != text {
-			t.Errorf("got %v, want %s", err, text)
-		}
+		_, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool))
+		wantEqual(t, "error of PlanDevices", fmt.Sprint(err), text)
 	}
 }
 
@@ -192,9 +194,7 @@ func TestChangedMeanwhile(t *testing.T) {
 			Name: "c", Key: testKey(2), Addresses: devices(t, s)[0].Addresses,
 		}),
 	} {
-		if err := s.Apply(t.Context(), Change{Devices: edits}); !errors.Is(err, ErrDevicesChanged) {
-			t.Errorf("%s: %v", what, err)
-		}
+		wantErrorIs(t, "Apply, "+what, s.Apply(t.Context(), Change{Devices: edits}), ErrDevicesChanged)
 	}
 	if string(s.Digest()) != digest {
 		t.Error("something of a refused plan was written")
@@ -215,15 +215,14 @@ func TestApplyManyAdditions(t *testing.T) {
 		return s.Apply(t.Context(), Change{Devices: edits, Settings: map[string][]byte{"round": fmt.Append(nil, from)}})
 	}
 	digest := string(s.Digest())
-	if err := apply(s, 0, room+1); !errors.Is(err, ErrPoolFull) || string(s.Digest()) != digest {
-		t.Fatalf("%d devices after %v", s.CountDevices(), err)
-	}
+	wantErrorIs(t, "Apply of one device too many", apply(s, 0, room+1), ErrPoolFull)
+	wantEqual(t, "Digest after the refusal", string(s.Digest()), digest)
 	check(t, errors.Join(apply(s, 0, room), apply(other, 0, room))) // in a pool so full, any other order gives other addresses
 	if !slices.EqualFunc(devices(t, s), devices(t, other), func(a, b model.Device) bool { return a.Key == b.Key && a.Addresses[0] == b.Addresses[0] }) {
 		t.Error("one file gives two clusters different devices or addresses")
 	}
-	if err := apply(s, 10_000, room); err != nil || s.CountDevices() != room || devices(t, s)[0].Name != "d10000" {
-		t.Fatalf("%d devices: %v", s.CountDevices(), err)
-	}
+	check(t, apply(s, 10_000, room))
+	wantEqual(t, "CountDevices after replacing all", s.CountDevices(), room)
+	wantEqual(t, "first device after replacing all", devices(t, s)[0].Name, "d10000")
 	sound(t, s)
 }

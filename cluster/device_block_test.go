@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -80,9 +81,9 @@ func TestRemovalLeavesABlock(t *testing.T) {
 			acknowledgeAll(t, a, b)
 			for range 2 { // a further removal changes nothing
 				f.enrol(t, b)
-				if d := b.Devices()[0]; d.Blocked != tt.blocked || d.Enabled == tt.blocked {
-					t.Fatalf("after enrolment %d: blocked %v, enabled %v", f.boots, d.Blocked, d.Enabled)
-				}
+				d := b.Devices()[0]
+				wantEqual(t, fmt.Sprint("Blocked after enrolment ", f.boots), d.Blocked, tt.blocked)
+				wantEqual(t, fmt.Sprint("Enabled after enrolment ", f.boots), d.Enabled, !tt.blocked)
 				byOperator(t, b)
 			}
 			inTurn(f.enrol, enable, removingPhone, f.enrol)(t, b)
@@ -104,9 +105,7 @@ func TestBlockOutlastsAConcurrentEnrolment(t *testing.T) {
 	inTurn(changing(DeviceChange{Enabled: new(false)}), removingPhone)(t, a)
 	inTurn(removingPhone, f.enrol)(t, b)
 	converge(t, a, b)
-	if all := a.Devices(); len(all) != 1 || all[0].Enabled {
-		t.Errorf("%+v", all)
-	}
+	wantEqual(t, "Enabled", only(t, "devices", a.Devices()).Enabled, false)
 }
 
 func TestBlockOfAKey(t *testing.T) {
@@ -137,9 +136,7 @@ func TestOtherDevicesLiftNoBlock(t *testing.T) {
 	block := inTurn(adding("phone", 0), changing(DeviceChange{Enabled: new(false)}), removingPhone)
 	wantRefused := func(from, to int) func(*testing.T, *Store) {
 		return func(t *testing.T, s *Store) {
-			if _, err := s.RekeyDevice(t.Context(), testKey(from), testKey(to)); !errors.Is(err, ErrBlocked) {
-				t.Errorf("from key %d to key %d: %v", from, to, err)
-			}
+			wantErrorIs(t, fmt.Sprintf("RekeyDevice from key %d to key %d", from, to), second(s.RekeyDevice(t.Context(), testKey(from), testKey(to))), ErrBlocked)
 		}
 	}
 	removingOwn := func(t *testing.T, s *Store) { check(t, s.RemoveDevices(t.Context(), []model.Key{testKey(0)})) }

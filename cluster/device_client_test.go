@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"slices"
 	"testing"
 
 	"gatemesh/cluster/model"
@@ -10,20 +9,23 @@ import (
 )
 
 func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
-	ctx, s, k := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16"), testKey(0)
+	ctx := t.Context()
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/16")
+	k := testKey(0)
 	check(t, second(s.AddDeviceWithFile(ctx, "laptop", k, testFile, nil)))
 	has := func(client bool, backup gateway.ID) {
 		t.Helper()
-		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []gateway.ID{backup}) {
-			t.Errorf("%+v, %v; want client: %v, backup %v", a, err, client, backup)
-		}
+		a := must(s.Access(k))
+		wantEqual(t, "HasClient", a.HasClient, client)
+		wantEqual(t, "Backups", a.Backups, []gateway.ID{backup})
 	}
 	has(false, testNode(2))
 	clients := map[model.Key]*model.Client{k: {OS: "linux", Backups: []model.BackupGateway{{Node: testNode(3), Endpoint: "c.example:1"}}}, testKey(1): {}}
 	check(t, s.SetClients(ctx, clients))
 	has(true, testNode(3))
 	before := s.Digest()
-	if check(t, s.SetClients(ctx, clients)); !bytes.Equal(before, s.Digest()) {
+	check(t, s.SetClients(ctx, clients))
+	if !bytes.Equal(before, s.Digest()) {
 		t.Error("the same record was written again")
 	}
 	check(t, s.SetDeviceFile(ctx, k, testFile))

@@ -24,22 +24,21 @@ func TestSaveTimestamps(t *testing.T) {
 	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{testKey(0): {Received: taiOf(4)}}))
 	check(t, s.SaveContacts(ctx, nil))
 	if !bytes.Equal(digest, s.Digest()) {
-		t.Error("clocks are replicated")
+		t.Error("SaveContacts has changed the digest, want timestamps to stay local")
 	}
 	stop()
 	s = open(t, cfg)
 	want := func(device int, n byte) {
 		t.Helper()
 		if a, _ := s.Access(testKey(device)); a.Received != taiOf(n) {
-			t.Errorf("device %d: %x, want %d", device, a.Received, n)
+			t.Errorf("timestamp of device %d = %x, want %x", device, a.Received, taiOf(n))
 		}
 	}
 	want(0, 5)
 	want(1, 6)
 	want(2, 0) // never added
-	if s.LastSeen(testKey(0)).IsZero() || !s.LastSeen(testKey(2)).IsZero() {
-		t.Errorf("after a restart, last seen at %v and %v", s.LastSeen(testKey(0)), s.LastSeen(testKey(2)))
-	}
+	wantEqual(t, "LastSeen of a device is zero after a restart", s.LastSeen(testKey(0)).IsZero(), false)
+	wantEqual(t, "LastSeen of an unknown key is zero", s.LastSeen(testKey(2)).IsZero(), true)
 	check(t, s.RemoveDevice(ctx, testKey(1)))
 	want(1, 0)
 	want(0, 5)
@@ -56,9 +55,7 @@ func taiOf(n byte) (b model.Received) {
 
 func TestTimestampOfEarlierVersion(t *testing.T) {
 	want := taiOf(5)
-	if got := decodeReceived(want.Timestamp[:]); got != want {
-		t.Errorf("got %v, want %v", got, want)
-	}
+	wantEqual(t, "decodeReceived of a bare timestamp", decodeReceived(want.Timestamp[:]), want)
 }
 
 // A route is written only if it has changed or is an hour old. It survives a restart, and goes with its session or its device.
@@ -66,25 +63,29 @@ func TestSaveRoutes(t *testing.T) {
 	cfg := Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet}
 	s, stop := start(t, cfg)
 	withPool(t, s, "10.0.0.0/24")
-	route := model.LastRoute{Endpoint: netip.MustParseAddrPort("[2001:db8::1]:7"), Local: netip.MustParseAddr("2001:db8::2"), Entry: testNode(1), Handshake: time.Unix(1e9, 0)}
+	route := model.LastRoute{
+		Endpoint:  netip.MustParseAddrPort("[2001:db8::1]:7"),
+		Local:     netip.MustParseAddr("2001:db8::2"),
+		Entry:     testNode(1),
+		Handshake: time.Unix(1e9, 0),
+	}
 	for i := range 3 {
 		add(t, s, fmt.Sprint("d", i), testKey(i))
 	}
 	for i := range 4 {
 		check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(i): {Route: route}}))
 	}
-	writes := func(c model.Contact) bool {
+	save := func(c model.Contact) (committed bool) {
 		_, before := s.Usage()
 		check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(0): c}))
 		_, after := s.Usage()
 		return after != before
 	}
-	if route.Handshake = route.Handshake.Add(routeRefresh / 2); writes(model.Contact{Route: route}) || writes(model.Contact{}) {
-		t.Error("an unchanged route was written")
-	}
-	if route.Handshake = route.Handshake.Add(routeRefresh / 2); !writes(model.Contact{Route: route}) {
-		t.Error("an old route was not refreshed")
-	}
+	route.Handshake = route.Handshake.Add(routeRefresh / 2)
+	wantEqual(t, "an unchanged route is written", save(model.Contact{Route: route}), false)
+	wantEqual(t, "a contact without a route is written", save(model.Contact{}), false)
+	route.Handshake = route.Handshake.Add(routeRefresh / 2)
+	wantEqual(t, "an old route is refreshed", save(model.Contact{Route: route}), true)
 	check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(1): {Ended: true}}))
 	check(t, s.RemoveDevice(t.Context(), testKey(2)))
 	stop()

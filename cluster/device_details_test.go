@@ -21,12 +21,11 @@ func TestExpiryInTheStore(t *testing.T) {
 	add(t, s, "guest", key)
 	for _, expires := range []string{"2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z", ""} {
 		check(t, setDetail(t, s, model.DetailExpires, expires))
-		if d := must(s.Device(key)); !d.Enabled || d.ExpiredAt(time.Now()) != strings.HasPrefix(expires, "200") {
-			t.Errorf("expiry %q: device %+v", expires, d)
-		}
-		if found := s.DevicesWhere(func(d *model.DeviceRecord) bool { return !d.Expires.IsZero() }); slices.Contains(found, key) != (expires != "") {
-			t.Errorf("expiry %q: found %v", expires, found)
-		}
+		d := must(s.Device(key))
+		wantEqual(t, "Enabled with the expiry "+expires, d.Enabled, true)
+		wantEqual(t, "ExpiredAt with the expiry "+expires, d.ExpiredAt(time.Now()), strings.HasPrefix(expires, "2001"))
+		found := s.DevicesWhere(func(d *model.DeviceRecord) bool { return !d.Expires.IsZero() })
+		wantEqual(t, "found with the expiry "+expires, slices.Contains(found, key), expires != "")
 	}
 	sound(t, s)
 }
@@ -39,9 +38,8 @@ func TestExpiriesAreBounded(t *testing.T) {
 	for year := 2030; year < 2040; year++ {
 		changing(DeviceChange{Details: map[string]string{model.DetailExpires: fmt.Sprint(year, "-01-01T00:00:00Z")}})(t, s)
 	}
-	if n := len(must(readEntityOf(s, deviceRef(testKey(0)))).Cells); n != before+1 || must(s.Device(testKey(0))).Expires.Year() != 2039 {
-		t.Errorf("%d cells, %d before: %s", n, before, mergedState(t, s))
-	}
+	wantLen(t, "cells after ten expiries", must(readEntityOf(s, deviceRef(testKey(0)))).Cells, before+1)
+	wantEqual(t, "year of the expiry", must(s.Device(testKey(0))).Expires.Year(), 2039)
 }
 
 // Removed elements stay until all members have acknowledged them. However many there are, access can be taken away.
@@ -72,24 +70,23 @@ func TestInvalidDetailsInConflict(t *testing.T) {
 	check(t, b.update(t.Context(), func(t *tx) error {
 		return errors.Join(t.Put(deviceRef(testKey(0)), model.DetailNote, []byte("\x1b[2J")), t.Add(deviceRef(testKey(0)), model.DetailExpires, "soon"))
 	}))
-	if d := must(b.Device(testKey(0))); d.Note != "" || !d.ExpiredAt(time.Now()) {
-		t.Errorf("read as %+v", d.Details)
-	}
+	d := must(b.Device(testKey(0)))
+	wantEqual(t, "a note with control characters", d.Note, "")
+	wantEqual(t, "ExpiredAt with a malformed expiry", d.ExpiredAt(time.Now()), true)
 	converge(t, a, b)
-	all := must(a.Conflicts())
-	if len(all) != 1 || all[0].Field != "note" || min(all[0].Stands.Text, all[0].Other.Text) != "Büro Süd" ||
-		max(all[0].Stands.Text, all[0].Other.Text) != "invalid" {
-		t.Errorf("conflicts: %+v", all)
-	}
+	conflict := only(t, "conflicts", must(a.Conflicts()))
+	wantEqual(t, "field of the conflict", conflict.Field, "note")
+	sides := []string{conflict.Stands.Text, conflict.Other.Text}
+	slices.Sort(sides)
+	wantEqual(t, "sides of the conflict", sides, []string{"Büro Süd", "invalid"})
 }
 
+// AddDevices can be repeated after it has added only some devices.
 func TestAddDevicesAddsTheRest(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/29")
 	want := []DesiredDevice{{Name: "a", Key: testKey(0)}, {Name: "b", Key: testKey(1)}}
 	check(t, s.ChooseAddresses(want))
 	check(t, s.AddDevices(t.Context(), want[:1]))
 	check(t, s.AddDevices(t.Context(), want))
-	if d := must(s.FindDevice("b")); !slices.Equal(d.Addresses, want[1].Addresses) {
-		t.Errorf("b has %v, its file %v", d.Addresses, want[1].Addresses)
-	}
+	wantEqual(t, "addresses of b", must(s.FindDevice("b")).Addresses, want[1].Addresses)
 }

@@ -2,9 +2,7 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
 	"net/netip"
-	"reflect"
 	"strings"
 	"testing"
 
@@ -12,8 +10,13 @@ import (
 )
 
 var testFile = model.DeviceFile{
-	ClusterKey: model.Key{1}, Endpoint: "a.example:1", Gateway: testNode(1), Backups: []model.BackupGateway{{Node: testNode(2), Endpoint: "b.example:1"}},
-	AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}, MTU: 1300, IPv4Only: true,
+	ClusterKey: model.Key{1},
+	Endpoint:   "a.example:1",
+	Gateway:    testNode(1),
+	Backups:    []model.BackupGateway{{Node: testNode(2), Endpoint: "b.example:1"}},
+	AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")},
+	MTU:        1300,
+	IPv4Only:   true,
 }
 
 func TestDeviceFile(t *testing.T) {
@@ -21,14 +24,11 @@ func TestDeviceFile(t *testing.T) {
 	has := func(s *Store, k model.Key, want model.DeviceFile) {
 		t.Helper()
 		want.KeyInUse = want.ClusterKey
-		if got := s.DeviceFile(k); !reflect.DeepEqual(got, want) {
-			t.Errorf("file %+v; want %+v", got, want)
-		}
+		wantEqual(t, "DeviceFile", s.DeviceFile(k), want)
 	}
 	huge := model.DeviceFile{Endpoint: strings.Repeat("x", MaxValue)}
-	if _, err := s.AddDeviceWithFile(ctx, "laptop", testKey(0), huge, nil); !errors.Is(err, ErrTooLarge) || s.CountDevices() != 0 {
-		t.Fatalf("a file that cannot be stored: %v, %d devices", err, s.CountDevices())
-	}
+	wantErrorIs(t, "AddDeviceWithFile with a huge file", second(s.AddDeviceWithFile(ctx, "laptop", testKey(0), huge, nil)), ErrTooLarge)
+	wantEqual(t, "CountDevices after the refusal", s.CountDevices(), 0)
 	check(t, second(s.AddDeviceWithFile(ctx, "laptop", testKey(0), testFile, nil)))
 	before := s.Digest()
 	check(t, s.SetDeviceFile(ctx, testKey(0), testFile))
@@ -42,9 +42,7 @@ func TestDeviceFile(t *testing.T) {
 	next := model.DeviceFile{Endpoint: "c.example:1"}
 	check(t, second(s.RekeyDeviceWithFile(ctx, testKey(0), testKey(1), nil, next)))
 	has(s, testKey(1), next)
-	if err := s.SetDeviceFile(ctx, testKey(0), next); !errors.Is(err, model.ErrNotFound) {
-		t.Errorf("file of a removed device: %v", err)
-	}
+	wantErrorIs(t, "SetDeviceFile with the former key", s.SetDeviceFile(ctx, testKey(0), next), model.ErrNotFound)
 	add(t, s, "again", testKey(0))
 	has(s, testKey(0), model.DeviceFile{})
 }
@@ -55,8 +53,9 @@ func FuzzDeviceFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		file := decodeDeviceFile(b)
 		again := decodeDeviceFile(must(encoder.Marshal(file)))
-		if len(file.Backups) > model.MaxBackups || fileEndpoints(again) != fileEndpoints(file) {
-			t.Errorf("%+v became %+v", file, again)
+		if len(file.Backups) > model.MaxBackups {
+			t.Errorf("decodeDeviceFile returns %d backups, want at most %d", len(file.Backups), model.MaxBackups)
 		}
+		wantEqual(t, "endpoints after a round trip", fileEndpoints(again), fileEndpoints(file))
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"gatemesh/cluster/model"
 )
 
+// A machine that enrols or boots with new keys on both sides of a partition stays one device.
 func TestIdentityInMerges(t *testing.T) {
 	applicant := func(key int) Applicant {
 		return Applicant{Key: testKey(key), PresharedKey: testKey(key + 100), Client: model.Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, model.DeviceID{7}}}
@@ -51,9 +52,9 @@ func TestIdentityInMerges(t *testing.T) {
 			}
 			if len(enabled) > 0 {
 				returning(9)(t, a)
-				if d := must(a.Device(testKey(9))); d.PresharedKey != applicant(9).PresharedKey || d.Enabled != enabled[0] {
-					t.Errorf("after a further boot: %+v", d)
-				}
+				d := must(a.Device(testKey(9)))
+				wantEqual(t, "preshared key after a further boot", d.PresharedKey, applicant(9).PresharedKey)
+				wantEqual(t, "Enabled after a further boot", d.Enabled, enabled[0])
 			}
 			sound(t, a)
 		})

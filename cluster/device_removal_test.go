@@ -2,7 +2,7 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
+	"fmt"
 	"net/netip"
 	"strings"
 	"testing"
@@ -42,26 +42,23 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 		acknowledgeAll(t, c.all...)
 		c.want(name, 0, 0, 0)
 		restoringAll(t, c.all[2])
-		if c.equal(); mergedState(t, c.all[0]) != tt.want {
-			t.Errorf("%s: got %q, want %q", name, mergedState(t, c.all[0]), tt.want)
-		}
+		c.equal()
+		wantEqual(t, name+": the restored device", mergedState(t, c.all[0]), tt.want)
 	}
 }
 
 func TestRemovalIsForgotten(t *testing.T) {
-	c, expiry := newCrew(t, 2), map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}
+	c := newCrew(t, 2)
+	expiry := map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}
 	a, b := c.all[0], c.all[1]
 	inTurn(adding("phone", 0), changing(DeviceChange{Details: expiry, Tag: []string{"a"}}), removingRestorably)(t, a)
 	converge(t, a, b)
 	removed := must(b.RemovedDevices())
 	c.clock.move(UndoTime + time.Second)
-	if all := must(b.RemovedDevices()); len(removed) != 1 || len(all) != 0 {
-		t.Errorf("%d devices are listed at first, and %d in the end", len(removed), len(all))
-	}
+	wantLen(t, "RemovedDevices at first", removed, 1)
+	wantLen(t, "RemovedDevices after UndoTime", must(b.RemovedDevices()), 0)
 	check(t, b.ForgetRemovedDevices(t.Context()))
-	if err := b.RestoreDevices(t.Context(), removed); !errors.Is(err, model.ErrNotFound) {
-		t.Errorf("restored: %v", err)
-	}
+	wantErrorIs(t, "RestoreDevices after UndoTime", b.RestoreDevices(t.Context(), removed), model.ErrNotFound)
 	converge(t, a, b)
 	c.clock.move(time.Hour)
 	acknowledgeAll(t, a, b)
@@ -79,13 +76,14 @@ func TestIncompleteAndForgedRecords(t *testing.T) {
 	key := testKey(0)
 	at := removalKind.ref(key[:])
 	check(t, s.submit(t.Context(), func(t *tx) error { return t.Create(at) }))
-	if check(t, s.ForgetRemovedDevices(t.Context())); !must(readEntityOf(s, at)).Alive() {
+	check(t, s.ForgetRemovedDevices(t.Context()))
+	if !must(readEntityOf(s, at)).Alive() {
 		t.Error("a record was deleted before its value arrived")
 	}
 	state := deviceState{Fields: map[string][]byte{fieldName: []byte("a"), fieldKey: key[:]}, Removed: 1 << 60}
 	check(t, s.submit(t.Context(), func(t *tx) error { return t.Put(at, fieldValue, must(encoder.Marshal(state))) }))
 	if all := must(s.RemovedDevices()); all != nil {
-		t.Errorf("listed with the time %v", all[0].Removed)
+		t.Errorf("RemovedDevices lists a record with the forged time %v", all[0].Removed)
 	}
 }
 
@@ -102,9 +100,9 @@ func TestConcurrentRestores(t *testing.T) {
 			restoringAll(t, s)
 		}
 		restrict(t, c.all[restricting])
-		if c.equal(); mergedState(t, c.all[0]) != "phone key0 [b] disabled" || must(c.all[0].RemovedDevices()) != nil {
-			t.Errorf("restricted at gateway %d: got %q", restricting, mergedState(t, c.all[0]))
-		}
+		c.equal()
+		wantEqual(t, fmt.Sprint("the device, restricted at gateway ", restricting), mergedState(t, c.all[0]), "phone key0 [b] disabled")
+		wantEqual(t, "RemovedDevices", must(c.all[0].RemovedDevices()), nil)
 	}
 }
 
@@ -129,9 +127,8 @@ func TestBackupRevivesNoRemoval(t *testing.T) {
 			}
 			return nil
 		}))
-		if s.CountDevices() != 0 || records != wantRemoved {
-			t.Errorf("%d devices and %d records, want 0 and %d", s.CountDevices(), records, wantRemoved)
-		}
+		wantEqual(t, "CountDevices", s.CountDevices(), 0)
+		wantEqual(t, "removal records", records, wantRemoved)
 	}
 	c.clock.move(time.Hour)
 	merge(1)
@@ -145,12 +142,9 @@ func TestBackupRevivesNoRemoval(t *testing.T) {
 func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
 	a, _, _ := concurrently(t, inTurn(), inTurn(), time.Second)
 	inTurn(removingRestorably, adding("phone", 0))(t, a)
-	if all := must(a.RemovedDevices()); len(all) != 0 {
-		t.Errorf("listed although its key is in use: %+v", all)
-	}
-	if inTurn(changing(DeviceChange{Tag: []string{"c"}}), removingRestorably, restoringAll)(t, a); mergedState(t, a) != "phone key0 [c]" {
-		t.Errorf("got %q", mergedState(t, a))
-	}
+	wantLen(t, "RemovedDevices while the key is in use", must(a.RemovedDevices()), 0)
+	inTurn(changing(DeviceChange{Tag: []string{"c"}}), removingRestorably, restoringAll)(t, a)
+	wantEqual(t, "the restored device", mergedState(t, a), "phone key0 [c]")
 }
 
 func TestRestoredDeviceOfAFormerUserIsDisabled(t *testing.T) {
@@ -163,8 +157,10 @@ func TestRestoredDeviceOfAFormerUserIsDisabled(t *testing.T) {
 	if must(s.Device(testKey(0))).Enabled {
 		t.Error("the device is enabled")
 	}
-	if all := must(s.SearchAudit(AuditQuery{})); len(all) != 1 || all[0].Action != "restore" || !strings.HasPrefix(all[0].Object, "device phone") {
-		t.Errorf("the audit log has %+v", all)
+	record := only(t, "audit records", must(s.SearchAudit(AuditQuery{})))
+	wantEqual(t, "audited action", record.Action, "restore")
+	if !strings.HasPrefix(record.Object, "device phone") {
+		t.Errorf("audited object = %q, want device phone", record.Object)
 	}
 }
 
@@ -175,15 +171,19 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 		tags   model.Tags
 		want   string
 	}{
-		{IdentityMachine, "till", "phone key1 [till] disabled"},
-		{IdentityTPM, "guest", "phone key1 [till] disabled"},
-		{IdentityMachine, "guest", "second key1 [guest] disabled"},
+		{source: IdentityMachine, tags: "till", want: "phone key1 [till] disabled"},
+		{source: IdentityTPM, tags: "guest", want: "phone key1 [till] disabled"},
+		{source: IdentityMachine, tags: "guest", want: "second key1 [guest] disabled"},
 	} {
 		c := newCrew(t, 1)
 		s := c.all[0]
 		enrol := func(name string, key int, tags model.Tags) {
 			g := Grant{
-				Kind: GrantEnrolKey, ID: GrantIDOf(name), Name: name, Expires: wallStart.Add(time.Hour), Enrol: EnrolTerms{Uses: 1, Tags: tags, Stateless: true},
+				Kind:    GrantEnrolKey,
+				ID:      GrantIDOf(name),
+				Name:    name,
+				Expires: wallStart.Add(time.Hour),
+				Enrol:   EnrolTerms{Uses: 1, Tags: tags, Stateless: true},
 			}
 			check(t, s.AddGrant(t.Context(), g))
 			must(s.EnrolDevice(t.Context(), g.ID, Applicant{Key: testKey(key), Client: model.Client{Hostname: name}, Identity: Identity{tt.source, model.DeviceID{7}}}))
@@ -192,7 +192,9 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 		enrol("phone", 0, "till")
 		inTurn(changing(DeviceChange{Enabled: new(false)}), removingRestorably)(t, s)
 		enrol("second", 1, tt.tags)
-		if restoringAll(t, s); !strings.HasPrefix(mergedState(t, s), tt.want+" 1 uses") || must(s.Device(testKey(1))).NamedBy != NamedByDevice {
+		restoringAll(t, s)
+		wantEqual(t, "NamedBy", must(s.Device(testKey(1))).NamedBy, NamedByDevice)
+		if !strings.HasPrefix(mergedState(t, s), tt.want+" 1 uses") {
 			t.Errorf("%s with %s: got %q, want %q", tt.source, tt.tags, mergedState(t, s), tt.want)
 		}
 		sound(t, s)
@@ -204,9 +206,8 @@ func TestForgedRecordPreventsNoRemoval(t *testing.T) {
 	id := add(t, s, "phone", testKey(0)).ID
 	plant(t, s, removalKind.ref(id[:]), existence, "", crdt.MaxCount/2-1)
 	removingRestorably(t, s)
-	if check(t, s.ForgetRemovedDevices(t.Context())); s.CountDevices() != 0 {
-		t.Error("the device is still there")
-	}
+	check(t, s.ForgetRemovedDevices(t.Context()))
+	wantEqual(t, "CountDevices after the removal", s.CountDevices(), 0)
 }
 
 func FuzzRemovalRecord(f *testing.F) {
@@ -216,12 +217,20 @@ func FuzzRemovalRecord(f *testing.F) {
 	})))
 	f.Fuzz(func(t *testing.T, value []byte) {
 		state, ok := decodeRemoval(&entity{Cells: []cell{{Generation: 1}, {Field: fieldValue, Generation: 1, Value: value}}})
-		if d := state.removedDevice(model.DeviceID{}, &entity{}); ok && (d.Name == "" || d.Key == model.Key{} || (d.Enabled && len(state.Sets[fieldOff]) > 0)) {
-			t.Errorf("got %+v", d.Device)
+		d := state.removedDevice(model.DeviceID{}, &entity{})
+		if !ok {
+			return
+		}
+		if d.Name == "" || d.Key == (model.Key{}) {
+			t.Errorf("decodeRemoval accepts %+v, want a name and a key", d.Device)
+		}
+		if d.Enabled && len(state.Sets[fieldOff]) > 0 {
+			t.Errorf("%+v is enabled, although its record disables it", d.Device)
 		}
 	})
 }
 
+// MissingObjects lists what a backup has and the store lacks, in a form that Apply can restore.
 func TestMissingObjects(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	s := c.all[0]
@@ -239,17 +248,21 @@ func TestMissingObjects(t *testing.T) {
 	inTurn(changing(DeviceChange{Untag: []string{"b"}}), removingRestorably)(t, s)
 	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Remove: []string{"lan"}}, Rules: model.RuleChange{Remove: []string{rule.ID}}}))
 	check(t, s.Evict(ctx, memberNode(1)))
-	if m := missing(); len(m.Devices) != 1 || m.Devices[0].Tags != "a" || !m.Devices[0].Enabled {
-		t.Errorf("the removal record does not win over the backup: %+v", m.Devices)
-	}
+	// While the removal record exists, it wins over the backup.
+	removed := only(t, "missing devices", missing().Devices)
+	wantEqual(t, "tags of the missing device", removed.Tags, "a")
+	wantEqual(t, "the missing device is enabled", removed.Enabled, true)
 
+	// Afterwards the device comes from the backup, and is disabled.
 	c.clock.move(UndoTime + time.Hour)
 	check(t, s.ForgetRemovedDevices(ctx))
 	m := missing()
 	check(t, s.Apply(ctx, Change{Restore: m.Devices, Networks: NetworkEdits{Put: m.Networks}, Rules: model.RuleChange{Put: m.Rules}}))
-	if d := must(s.Device(testKey(0))); d.Enabled || d.Tags != "a,b" || len(must(s.Networks())) != 1 || len(must(s.Rulebook()).Rules) != 1 {
-		t.Errorf("restored %+v as %+v", m, d)
-	}
+	restored := must(s.Device(testKey(0)))
+	wantEqual(t, "the restored device is enabled", restored.Enabled, false)
+	wantEqual(t, "tags of the restored device", restored.Tags, "a,b")
+	wantLen(t, "networks", must(s.Networks()), 1)
+	wantLen(t, "rules", must(s.Rulebook()).Rules, 1)
 	if m := missing(); len(m.Devices)+len(m.Networks)+len(m.Rules) > 0 {
 		t.Errorf("still missing: %+v", m)
 	}

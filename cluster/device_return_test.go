@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"testing"
 	"time"
 
@@ -59,9 +58,7 @@ func TestHowLongARemovalIsRemembered(t *testing.T) {
 			c.clock.move(time.Minute)
 			acknowledgeAll(t, a, b)
 			listingPhone(tt.key)(t, b)
-			if d := must(b.FindDevice("phone")); d.Enabled == tt.blocked {
-				t.Errorf("enabled is %v", d.Enabled)
-			}
+			wantEqual(t, "Enabled after a file has listed the device", must(b.FindDevice("phone")).Enabled, !tt.blocked)
 			sound(t, b)
 		})
 	}
@@ -114,9 +111,7 @@ func TestRemovalByHandBetweenPlanAndApply(t *testing.T) {
 	inTurn(adding("phone", 0), omittingPhone)(t, s)
 	revert := planPhone(s, 0)
 	inTurn(restoringAll, removingPhone)(t, s)
-	if err := s.Apply(t.Context(), revert); !errors.Is(err, ErrDevicesChanged) {
-		t.Errorf("got %v, want ErrDevicesChanged", err)
-	}
+	wantErrorIs(t, "Apply", s.Apply(t.Context(), revert), ErrDevicesChanged)
 }
 
 func TestRemovedUserIsBlockedForGood(t *testing.T) {

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -15,77 +14,76 @@ import (
 	"gatemesh/cluster/model"
 )
 
-func TestDevices(t *testing.T) {
+func TestAddDevice(t *testing.T) {
 	ctx := context.Background()
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	d := add(t, s, "phone", testKey(0))
-	if len(d.Addresses) != 2 || !d.Addresses[0].Is4() || !d.Addresses[1].Is6() || !d.Enabled || d.Created.IsZero() {
-		t.Errorf("got %+v", d)
+	wantLen(t, "addresses", d.Addresses, 2)
+	if !d.Addresses[0].Is4() || !d.Addresses[1].Is6() {
+		t.Errorf("addresses = %v, want IPv4 and then IPv6", d.Addresses)
 	}
-	got, err := s.Device(d.Key)
-	check(t, err)
-	if fmt.Sprint(got) != fmt.Sprint(d) {
-		t.Errorf("got %v, want %v", got, d)
+	wantEqual(t, "Enabled", d.Enabled, true)
+	if d.Created.IsZero() {
+		t.Error("the new device has no time of creation")
 	}
+	wantEqual(t, "Device", must(s.Device(d.Key)), d)
 	for _, a := range d.Addresses {
-		if got, err := s.DeviceAt(a); err != nil || got.Key != d.Key {
-			t.Errorf("device of %s is %v, %v", a, got, err)
-		}
+		wantEqual(t, "key of the device at "+a.String(), must(s.DeviceAt(a)).Key, d.Key)
 	}
-	var exists *ExistsError
-	if _, err := s.AddDevice(ctx, "phone", testKey(1)); !errors.As(err, &exists) || exists.Field != "name" || exists.ID != model.KeyString(d.Key) {
-		t.Error(err)
-	}
-	if _, err := s.AddDevice(ctx, "other", d.Key); !errors.As(err, &exists) || exists.Field != "key" {
-		t.Error(err)
-	}
-	if _, err := s.AddDevice(ctx, "zero", model.Key{}); !errors.Is(err, model.ErrInvalidKey) {
-		t.Error(err)
-	}
+
+	exists := wantErrorAs[*ExistsError](t, "AddDevice with a taken name", second(s.AddDevice(ctx, "phone", testKey(1))))
+	wantEqual(t, "field of the error", exists.Field, "name")
+	wantEqual(t, "ID of the error", exists.ID, model.KeyString(d.Key))
+	exists = wantErrorAs[*ExistsError](t, "AddDevice with a taken key", second(s.AddDevice(ctx, "other", d.Key)))
+	wantEqual(t, "field of the error", exists.Field, "key")
+	wantErrorIs(t, "AddDevice with the zero key", second(s.AddDevice(ctx, "zero", model.Key{})), model.ErrInvalidKey)
+}
+
+func TestChangeAndRemoveDevice(t *testing.T) {
+	ctx := context.Background()
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	d := add(t, s, "phone", testKey(0))
 	psk := model.Key{1, 2, 3}
 	check(t, s.SetPresharedKey(ctx, d.Key, psk))
 	check(t, s.RenameDevice(ctx, d.Key, "tablet"))
-	if got, _ := s.Device(d.Key); got.Name != "tablet" || got.PresharedKey != psk {
-		t.Errorf("got %+v", got)
-	}
+	wantEqual(t, "name", must(s.Device(d.Key)).Name, "tablet")
+	wantEqual(t, "preshared key", must(s.Device(d.Key)).PresharedKey, psk)
 	check(t, s.SetPresharedKey(ctx, d.Key, model.Key{}))
-	if got, _ := s.Device(d.Key); got.PresharedKey != (model.Key{}) {
-		t.Error("preshared key still there")
-	}
+	wantEqual(t, "preshared key after its removal", must(s.Device(d.Key)).PresharedKey, model.Key{})
+
+	// The former name is free for another device.
 	add(t, s, "phone", testKey(1))
-	if err := s.RenameDevice(ctx, d.Key, "phone"); !errors.As(err, &exists) {
-		t.Error(err)
-	}
+	wantErrorAs[*ExistsError](t, "RenameDevice to a taken name", s.RenameDevice(ctx, d.Key, "phone"))
+
 	check(t, s.RemoveDevice(ctx, d.Key))
-	for _, err := range []error{
-		s.RemoveDevice(ctx, d.Key), s.RenameDevice(ctx, d.Key, "x"), s.EnableDevice(ctx, d.Key, true),
-		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.DeviceAt(d.Addresses[0])),
-		second(s.FindDevice("tablet")), second(s.RekeyDevice(ctx, d.Key, testKey(5))),
+	for call, err := range map[string]error{
+		"RemoveDevice":    s.RemoveDevice(ctx, d.Key),
+		"RenameDevice":    s.RenameDevice(ctx, d.Key, "x"),
+		"EnableDevice":    s.EnableDevice(ctx, d.Key, true),
+		"SetPresharedKey": s.SetPresharedKey(ctx, d.Key, psk),
+		"Device":          second(s.Device(d.Key)),
+		"DeviceAt":        second(s.DeviceAt(d.Addresses[0])),
+		"FindDevice":      second(s.FindDevice("tablet")),
+		"RekeyDevice":     second(s.RekeyDevice(ctx, d.Key, testKey(5))),
 	} {
-		if !errors.Is(err, model.ErrNotFound) {
-			t.Error(err)
-		}
+		wantErrorIs(t, call+" of a removed device", err, model.ErrNotFound)
 	}
-	if s.CountDevices() != 1 {
-		t.Errorf("%d devices", s.CountDevices())
-	}
+	wantEqual(t, "CountDevices", s.CountDevices(), 1)
 	sound(t, s)
 }
 
 func second[T any](_ T, err error) error { return err }
 
 func TestNames(t *testing.T) {
-	for name, ok := range map[string]bool{
-		"a": true, "A-1_b.c": true, "9": true, strings.Repeat("x", 63): true,
-		"": false, "-a": false, "a-": false, ".": false, "a b": false, "ü": false, "a/b": false, "a\x00": false,
-		strings.Repeat("x", 64): false,
-	} {
-		if err := model.CheckName(name); (err == nil) != ok || (err != nil && !isInvalid(err, "use 1 to 63 letters")) {
-			t.Errorf("%q: %v", name, err)
-		}
+	for _, name := range []string{"a", "A-1_b.c", "9", strings.Repeat("x", 63)} {
+		wantErrorIs(t, fmt.Sprintf("CheckName(%q)", name), model.CheckName(name), nil)
+	}
+	for _, name := range []string{"", "-a", "a-", ".", "a b", "ü", "a/b", "a\x00", strings.Repeat("x", 64)} {
+		wantInvalid(t, fmt.Sprintf("CheckName(%q)", name), model.CheckName(name), "use 1 to 63 letters")
 	}
 }
 
+// No device can be added until both pools are valid. Each row changes the settings that the rows before have left.
 func TestNoPool(t *testing.T) {
 	ctx := context.Background()
 	s := openReplica(t, 0)
@@ -97,9 +95,7 @@ func TestNoPool(t *testing.T) {
 		{"ula": []byte("fd00::/64"), "pool": []byte("10.0.0.0/31")},
 	} {
 		check(t, s.SetSettings(ctx, set))
-		if _, err := s.AddDevice(ctx, "a", testKey(0)); !errors.Is(err, ErrNoPool) {
-			t.Errorf("%v: %v", set, err)
-		}
+		wantErrorIs(t, fmt.Sprintf("AddDevice after setting %q", set), second(s.AddDevice(ctx, "a", testKey(0))), ErrNoPool)
 	}
 }
 
@@ -112,17 +108,16 @@ func TestPoolFull(t *testing.T) {
 	}
 	for _, a := range []string{"10.0.0.10", "10.0.0.11", "10.0.0.12", "10.0.0.13", "10.0.0.14"} {
 		if !seen[a] {
-			t.Errorf("%s was not given", a)
+			t.Errorf("no device got the address %s", a)
 		}
 	}
-	if _, err := s.AddDevice(ctx, "more", testKey(9)); !errors.Is(err, ErrPoolFull) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "AddDevice to a full pool", second(s.AddDevice(ctx, "more", testKey(9))), ErrPoolFull)
 	check(t, s.RemoveDevice(ctx, testKey(2)))
 	add(t, s, "more", testKey(9))
 	sound(t, s)
 }
 
+// Devices are listed by name, and found by name, key or a prefix of the key.
 func TestOrderAndFind(t *testing.T) {
 	ctx := context.Background()
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/16"), openReplica(t, 1)
@@ -136,19 +131,15 @@ func TestOrderAndFind(t *testing.T) {
 	for _, d := range a.Devices() {
 		got = append(got, d.Name)
 	}
-	if !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
+	wantEqual(t, "names of Devices", got, want)
 	full := model.KeyString(testKey(3))
 	for _, text := range []string{"z.z", full, full[:6], full[:11], full[:43]} {
 		if d, err := a.FindDevice(text); err != nil || d.Key != testKey(3) {
-			t.Errorf("%q: %v, %v", text, d, err)
+			t.Errorf("FindDevice(%q) = %v, %v, want z.z", text, d, err)
 		}
 	}
 	for _, text := range []string{"", full[:5], "nobody", "AAAAAAAA", full + "=", "!!!!!!!!", strings.Repeat("A", 64)} {
-		if _, err := a.FindDevice(text); !errors.Is(err, model.ErrNotFound) {
-			t.Errorf("%q: %v", text, err)
-		}
+		wantErrorIs(t, fmt.Sprintf("FindDevice(%q)", text), second(a.FindDevice(text)), model.ErrNotFound)
 	}
 	// Two devices may get one name during a partition. Then the name is ambiguous.
 	add(t, a, "same", testKey(20))
@@ -157,16 +148,14 @@ func TestOrderAndFind(t *testing.T) {
 	same(t, a, b)
 	ids := []string{model.KeyString(testKey(20)), model.KeyString(testKey(21))}
 	slices.Sort(ids)
-	var ambiguous *AmbiguousError
-	if _, err := b.FindDevice("same"); !errors.As(err, &ambiguous) || !slices.Equal(ambiguous.IDs, ids) || ambiguous.Name != "same" {
-		t.Error(err)
-	}
+	ambiguous := wantErrorAs[*AmbiguousError](t, "FindDevice of a shared name", second(b.FindDevice("same")))
+	wantEqual(t, "IDs of the error", ambiguous.IDs, ids)
+	wantEqual(t, "name of the error", ambiguous.Name, "same")
 	check(t, b.RenameDevice(ctx, testKey(20), "other"))
-	if d, err := b.FindDevice("same"); err != nil || d.Key != testKey(21) {
-		t.Error(d, err)
-	}
+	wantEqual(t, "key that FindDevice finds after the rename", must(b.FindDevice("same")).Key, testKey(21))
 }
 
+// A device keeps its addresses, preshared key and restrictions when it gets a new key.
 func TestRekey(t *testing.T) {
 	ctx := context.Background()
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
@@ -176,153 +165,122 @@ func TestRekey(t *testing.T) {
 	got, err := a.RekeyDevice(ctx, testKey(0), testKey(1))
 	check(t, err)
 	want := d
-	want.Key, want.PresharedKey, want.Enabled, want.Disabled = testKey(1), model.Key{7}, false, true
-	if fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
+	want.Key = testKey(1)
+	want.PresharedKey = model.Key{7}
+	want.Enabled = false
+	want.Disabled = true
+	wantEqual(t, "RekeyDevice", got, want)
 	pull(t, storeState{b}, storeState{a})
-	got, err = b.Device(testKey(1))
-	check(t, err)
-	if fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
+	wantEqual(t, "the device at another replica", must(b.Device(testKey(1))), want)
 	// The old key, added again, gets new addresses.
 	again := add(t, a, "again", testKey(0))
 	if again.Addresses[0] == got.Addresses[0] || again.Addresses[1] == got.Addresses[1] {
-		t.Errorf("addresses %v twice", again.Addresses)
+		t.Errorf("the new device has %v, want none of %v", again.Addresses, got.Addresses)
 	}
-	var exists *ExistsError
-	if _, err := a.RekeyDevice(ctx, testKey(0), testKey(1)); !errors.As(err, &exists) {
-		t.Error(err)
-	}
+	wantErrorAs[*ExistsError](t, "RekeyDevice to a taken key", second(a.RekeyDevice(ctx, testKey(0), testKey(1))))
 	converge(t, a, b)
 	same(t, a, b)
 	sound(t, a)
 }
 
+// twoWithPhone returns two replicas that have a device "phone", and the device's key.
+func twoWithPhone(t *testing.T) (a, b *Store, k model.Key) {
+	t.Helper()
+	a, b = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
+	k = add(t, a, "phone", testKey(0)).Key
+	converge(t, a, b)
+	return a, b, k
+}
+
 // TestDisabling: a device stays disabled until an enable that has seen the disable.
 func TestDisabling(t *testing.T) {
 	ctx := context.Background()
-	setup := func() (a, b *Store, k model.Key) {
-		a, b = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
-		k = add(t, a, "phone", testKey(0)).Key
-		converge(t, a, b)
-		return a, b, k
-	}
-	on := func(s *Store, k model.Key) bool {
-		d, err := s.Device(k)
-		check(t, err)
-		return d.Enabled
-	}
+	enabled := func(s *Store, k model.Key) bool { return must(s.Device(k)).Enabled }
 	t.Run("disable and enable elsewhere", func(t *testing.T) {
-		a, b, k := setup()
+		a, b, k := twoWithPhone(t)
 		check(t, a.EnableDevice(ctx, k, false))
 		converge(t, a, b)
-		if on(b, k) {
-			t.Error("enabled")
-		}
+		wantEqual(t, "enabled at b after a has disabled", enabled(b, k), false)
 		check(t, b.EnableDevice(ctx, k, true))
 		converge(t, a, b)
-		if !on(a, k) || !on(b, k) {
-			t.Error("an enabling that saw the disabling has no effect")
-		}
+		wantEqual(t, "enabled at a after b has enabled", enabled(a, k), true)
+		wantEqual(t, "enabled at b after b has enabled", enabled(b, k), true)
 	})
 	t.Run("disabled on both sides, enabled on one", func(t *testing.T) {
-		a, b, k := setup()
+		a, b, k := twoWithPhone(t)
 		check(t, a.EnableDevice(ctx, k, false))
 		check(t, b.EnableDevice(ctx, k, false))
 		check(t, b.EnableDevice(ctx, k, true))
 		converge(t, a, b)
-		if on(a, k) || on(b, k) {
-			t.Error("the disabling that nobody lifted is gone")
-		}
+		wantEqual(t, "enabled at a", enabled(a, k), false)
+		wantEqual(t, "enabled at b", enabled(b, k), false)
 		check(t, b.EnableDevice(ctx, k, true))
 		converge(t, a, b)
-		if !on(a, k) {
-			t.Error("still disabled")
-		}
+		wantEqual(t, "enabled after an enable that has seen both disables", enabled(a, k), true)
 	})
 	t.Run("disabled again while enabled elsewhere", func(t *testing.T) {
-		a, b, k := setup()
+		a, b, k := twoWithPhone(t)
 		check(t, a.EnableDevice(ctx, k, false))
 		converge(t, a, b)
 		check(t, b.EnableDevice(ctx, k, true))
 		check(t, a.EnableDevice(ctx, k, false))
 		converge(t, a, b)
-		if on(a, k) || on(b, k) {
-			t.Error("the second disabling is gone")
-		}
+		wantEqual(t, "enabled at a", enabled(a, k), false)
+		wantEqual(t, "enabled at b", enabled(b, k), false)
 	})
-	t.Run("a new life is disabled too", func(t *testing.T) {
-		a, b, k := setup()
+	t.Run("removed and added again", func(t *testing.T) {
+		a, b, k := twoWithPhone(t)
 		check(t, a.EnableDevice(ctx, k, false))
 		check(t, a.RemoveDevice(ctx, k))
 		add(t, a, "phone", k)
 		converge(t, a, b)
-		if on(a, k) || on(b, k) {
-			t.Error("enabled")
-		}
+		wantEqual(t, "enabled at a", enabled(a, k), false)
+		wantEqual(t, "enabled at b", enabled(b, k), false)
 	})
 }
 
 // TestDeletion merges edits and deletions from both sides of a partition.
 func TestDeletion(t *testing.T) {
 	ctx := context.Background()
-	setup := func() (a, b *Store, k model.Key) {
-		a, b = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
-		k = add(t, a, "phone", testKey(0)).Key
-		converge(t, a, b)
-		return a, b, k
-	}
-	t.Run("an edit does not bring it back", func(t *testing.T) {
-		a, b, k := setup()
+	t.Run("an edit does not bring the device back", func(t *testing.T) {
+		a, b, k := twoWithPhone(t)
 		check(t, a.RemoveDevice(ctx, k))
 		check(t, b.RenameDevice(ctx, k, "later"))
 		check(t, b.SetPresharedKey(ctx, k, model.Key{9}))
 		converge(t, a, b)
 		same(t, a, b)
-		if _, err := b.Device(k); !errors.Is(err, model.ErrNotFound) {
-			t.Error(err)
-		}
-		e, err := readEntityOf(b, deviceRef(k))
-		check(t, err)
-		if len(e.Cells) != 1 {
-			t.Errorf("%d cells of a deleted device are kept", len(e.Cells))
-		}
+		wantErrorIs(t, "Device", second(b.Device(k)), model.ErrNotFound)
+		wantLen(t, "cells of the deleted device", must(readEntityOf(b, deviceRef(k))).Cells, 1)
 	})
-	t.Run("enrolled again it lives", func(t *testing.T) {
-		a, b, k := setup()
+	t.Run("added again, the device exists", func(t *testing.T) {
+		a, b, k := twoWithPhone(t)
 		check(t, a.RemoveDevice(ctx, k))
 		check(t, b.RemoveDevice(ctx, k))
 		add(t, b, "again", k)
 		converge(t, a, b)
 		same(t, a, b)
-		if d, err := a.Device(k); err != nil || d.Name != "again" {
-			t.Error(d, err)
-		}
+		wantEqual(t, "name", must(a.Device(k)).Name, "again")
 	})
-	t.Run("an edit of the old life does not reach the new one", func(t *testing.T) {
-		a, b, k := setup()
+	t.Run("an edit of the old generation does not reach the new", func(t *testing.T) {
+		a, b, k := twoWithPhone(t)
 		check(t, a.RemoveDevice(ctx, k))
 		add(t, a, "new", k)
 		check(t, b.RenameDevice(ctx, k, "old"))
 		check(t, b.SetPresharedKey(ctx, k, model.Key{9}))
 		converge(t, a, b)
 		same(t, a, b)
-		if d, err := b.Device(k); err != nil || d.Name != "new" || d.PresharedKey != (model.Key{}) {
-			t.Error(d, err)
-		}
+		d := must(b.Device(k))
+		wantEqual(t, "name", d.Name, "new")
+		wantEqual(t, "preshared key", d.PresharedKey, model.Key{})
 	})
-	t.Run("born on both sides it is one", func(t *testing.T) {
-		a, b, _ := setup()
+	t.Run("a key added on both sides is one device", func(t *testing.T) {
+		a, b, _ := twoWithPhone(t)
 		add(t, a, "mine", testKey(5))
 		add(t, b, "yours", testKey(5))
 		check(t, b.RenameDevice(ctx, testKey(5), "ours"))
 		converge(t, a, b)
 		same(t, a, b)
-		if a.CountDevices() != 2 {
-			t.Errorf("%d devices", a.CountDevices())
-		}
+		wantEqual(t, "CountDevices, with the phone", a.CountDevices(), 2)
 	})
 }
 
@@ -334,12 +292,16 @@ func readEntityOf(s *Store, r ref) (e *entity, err error) {
 	return e, err
 }
 
-// TestNewLife: a new generation is odd and above the old one and all earlier tombstones.
-func TestNewLife(t *testing.T) {
+// A new generation is odd and above the old one and all earlier tombstones.
+func TestNextGeneration(t *testing.T) {
 	for _, old := range []uint64{0, 1, 2, 3, 1000, 1001} {
 		for _, now := range []uint64{0, 1, 4, 1000} {
-			if l := (&entity{Cells: []cell{{Generation: old}}}).NextGeneration(now); l%2 != 1 || l <= old || l < now {
-				t.Errorf("after %d at %d: %d", old, now, l)
+			got := (&entity{Cells: []cell{{Generation: old}}}).NextGeneration(now)
+			if got%2 != 1 {
+				t.Errorf("NextGeneration(%d) after %d = %d, want an odd number", now, old, got)
+			}
+			if least := max(old+1, now); got < least {
+				t.Errorf("NextGeneration(%d) after %d = %d, want at least %d", now, old, got, least)
 			}
 		}
 	}
@@ -359,7 +321,7 @@ func testAddressConflict(t *testing.T) {
 	for i := range 10 {
 		older[testKey(i)] = fmt.Sprint(add(t, a, fmt.Sprint("a", i), testKey(i)).Addresses)
 	}
-	time.Sleep(time.Second)
+	time.Sleep(time.Second) // the devices of b are younger
 	for i := range 10 {
 		add(t, b, fmt.Sprint("b", i), testKey(100+i))
 	}
@@ -385,6 +347,7 @@ func testAddressConflict(t *testing.T) {
 			t.Errorf("subscribers were not told that %s lost its address", d.Name)
 		}
 	}
+	// Until the conflict is resolved, the younger device has no IPv4 address.
 	contested := 0
 	for _, d := range c.Devices() {
 		if want, ok := older[d.Key]; ok && fmt.Sprint(d.Addresses) != want {
@@ -400,30 +363,35 @@ func testAddressConflict(t *testing.T) {
 	v, err := c.ExpandDigest(c.Digest())
 	check(t, err)
 	if v[c.Replica()] != 0 {
-		t.Error("a gateway that gave none of the addresses settled at once")
+		t.Error("a gateway that assigned none of the addresses has replaced some at once")
 	}
+
+	// When b learns of the conflicts, it assigns new addresses.
 	converge(t, a, b, c)
 	same(t, a, b, c)
 	seen := map[string]bool{}
 	for _, d := range a.Devices() {
 		if len(d.Addresses) != 2 {
-			t.Fatalf("%s has %v", d.Name, d.Addresses)
+			t.Fatalf("%s has %v, want two addresses", d.Name, d.Addresses)
 		}
 		for _, x := range d.Addresses {
 			if seen[x.String()] {
-				t.Errorf("%s twice", x)
+				t.Errorf("two devices have the address %s", x)
 			}
 			seen[x.String()] = true
 			if by, err := b.DeviceAt(x); err != nil || by.Key != d.Key {
-				t.Errorf("device of %s is %v, %v", x, by.Name, err)
+				t.Errorf("DeviceAt(%s) = %v, %v, want %s", x, by.Name, err, d.Name)
 			}
 		}
 		if want, ok := older[d.Key]; ok && fmt.Sprint(d.Addresses) != want {
 			t.Errorf("%s has %v, want %v", d.Name, d.Addresses, want)
 		}
 	}
-	if v, _ := a.ExpandDigest(a.Digest()); v[c.Replica()] != 0 || v[a.Replica()] != 11 || v[b.Replica()] <= 10 {
-		t.Error("somebody else settled than who gave the addresses")
+	writes := must(a.ExpandDigest(a.Digest()))
+	wantEqual(t, "writes of c", writes[c.Replica()], 0)
+	wantEqual(t, "writes of a (the pool and ten devices)", writes[a.Replica()], 11)
+	if got := writes[b.Replica()]; got <= 10 {
+		t.Errorf("b made %d writes, want more than its ten devices", got)
 	}
 	t.Logf("%d of 20 devices got another address", contested)
 	sound(t, a)
@@ -437,11 +405,11 @@ func TestAddressConflictOfTheDead(t *testing.T) {
 		converge(t, a, dead, c, d)
 		for i := range 2 {
 			add(t, a, fmt.Sprint("a", i), testKey(i))
-			time.Sleep(time.Second)
+			time.Sleep(time.Second) // the dead gateway's device is younger
 			add(t, dead, fmt.Sprint("b", i), testKey(100+i))
 		}
 		pull(t, storeState{c}, storeState{dead})
-		for range 40 {
+		for range 40 { // seconds, enough for the other gateways' delay to end
 			for _, x := range []*Store{a, c, d} {
 				for _, y := range []*Store{a, c, d} {
 					if x != y {
@@ -455,8 +423,9 @@ func TestAddressConflictOfTheDead(t *testing.T) {
 		seen := map[string]bool{}
 		for _, n := range names(t, c) {
 			address := n[strings.IndexByte(n, ' '):]
-			if !strings.Contains(address, "10.0.0.") || seen[address] {
-				t.Errorf("%s", n)
+			wantContains(t, "device", n, "10.0.0.")
+			if seen[address] {
+				t.Errorf("device %s shares its addresses with another", n)
 			}
 			seen[address] = true
 		}
@@ -485,11 +454,9 @@ func TestAddressConflictAcrossRestart(t *testing.T) {
 		}
 		s, stop = start(t, Config{Dir: dir, Node: testNode(5)})
 		defer stop()
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // longer than the store waits for the gateway that assigned the address
 		for _, n := range names(t, s) {
-			if !strings.Contains(n, "10.0.0.") {
-				t.Errorf("%s", n)
-			}
+			wantContains(t, "device", n, "10.0.0.")
 		}
 	})
 }

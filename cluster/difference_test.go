@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
@@ -27,18 +26,17 @@ func TestDifferences(t *testing.T) {
 	}
 	var got []string
 	for _, d := range must(a.Differences(b.Digest())) {
-		got = append(got, fmt.Sprint(d.Kind, " ", d.Name, " ", d.Change, " ", d.Fields, " ", d.Revokes, d.By == a.node))
+		got = append(got, fmt.Sprint(d.Kind, " ", d.Name, " ", d.Change, " ", d.Fields, " revokes: ", d.Revokes))
+		wantEqual(t, "author of the change of "+d.Name, d.By, a.node)
 	}
 	want := []string{
-		"device blocked changed [disabled] true true", "device gone removed [] true true",
-		"device new added [] false true", "device noted changed [keepalive note] false true",
+		"device blocked changed [disabled] revokes: true",
+		"device gone removed [] revokes: true",
+		"device new added [] revokes: false",
+		"device noted changed [keepalive note] revokes: false",
 	}
-	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
-	}
-	if all := must(b.Differences(a.Digest())); all != nil {
-		t.Errorf("a lacks %+v", all)
-	}
+	wantEqual(t, "Differences", got, want)
+	wantEqual(t, "Differences at the replica that is behind", must(b.Differences(a.Digest())), nil)
 }
 
 // Cells are replicated unchecked, and the result is printed on terminals.
@@ -49,8 +47,8 @@ func TestDifferencesArePrintable(t *testing.T) {
 	created := s.Digest()
 	check(t, s.submit(t.Context(), func(t *tx) error { return t.Put(deviceRef(key), "two\nlines", nil) }))
 	for _, digest := range [][]byte{before, created} {
-		if all := must(s.Differences(digest)); len(all) != 1 || !all[0].Valid() {
-			t.Errorf("got %+v", all)
+		if d := only(t, "Differences", must(s.Differences(digest))); !d.Valid() {
+			t.Errorf("Differences returns %+v, which is not valid", d)
 		}
 	}
 	if (Difference{Name: "two\nlines"}).Valid() {

@@ -127,10 +127,8 @@ func TestDamage(t *testing.T) {
 					check(t, s.Close())
 					return
 				}
-				var damage *DamageError
-				if !errors.As(err, &damage) || damage.File != name || strings.Contains(err.Error(), "\n") {
-					t.Errorf("%T: %v", err, err)
-				}
+				wantEqual(t, "damaged file", wantErrorAs[*DamageError](t, "Open", err).File, name)
+				wantOmits(t, "the error", err.Error(), "\n")
 				if !maps.Equal(filesOf(t, dir), before) {
 					t.Error("the store was changed")
 				}
@@ -143,9 +141,7 @@ func TestDamage(t *testing.T) {
 func TestTornLog(t *testing.T) {
 	src := crashed(t, 200)
 	logs, _ := filepath.Glob(filepath.Join(src, "*.mem"))
-	if len(logs) != 1 {
-		t.Fatal(logs)
-	}
+	wantLen(t, "logs", logs, 1)
 	b, err := os.ReadFile(logs[0])
 	check(t, err)
 	end := len(strings.TrimRight(string(b), "\x00"))
@@ -201,7 +197,7 @@ func TestTornManifest(t *testing.T) {
 		}
 		var damage *DamageError
 		if s, err := Open(Config{Dir: lost, Node: testNode(0), Log: quiet}); !errors.As(err, &damage) {
-			t.Errorf("record torn after %d bytes, and no log: %v", cut, err)
+			t.Errorf("Open with a record torn after %d bytes, and no log = %v, want a DamageError", cut, err)
 			if err == nil {
 				_ = s.Close()
 			}

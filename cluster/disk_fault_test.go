@@ -147,7 +147,7 @@ func TestHangingDisk(t *testing.T) {
 		f.wantEqual("during the commit", false)
 		f.receive("queued behind the commit")
 		if took := time.Since(began); took != disk.StallLimit {
-			t.Errorf("the merge has ended after %v", took)
+			t.Errorf("the merge has ended after %v, want %v", took, disk.StallLimit)
 		}
 		wantFault(t, <-refused, true)
 		wantFault(t, f.set("refused"), true)
@@ -172,9 +172,9 @@ func TestVerySlowDisk(t *testing.T) {
 		wantFault(t, f.set("refused"), true)
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
 			f.receive(name)
-			time.Sleep(3 * time.Second)
+			time.Sleep(3 * time.Second) // the changes arrive faster than the disk takes them
 		}
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // the disk catches up
 		f.wantEqual("at rest", false)
 		f.restart()
 		f.wantEqual("after a restart", false)
@@ -197,7 +197,7 @@ func TestFailedDisk(t *testing.T) {
 		wantFault(t, f.set("refused"), false)
 		f.sync.set(0, nil)
 		f.receive("later")
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // time for a retry, which must not happen
 		wantFault(t, f.set("refused"), false)
 		f.wantEqual("after the error", true)
 		f.restart()
@@ -231,15 +231,13 @@ func TestHangingCommitter(t *testing.T) {
 func TestDroppedCommitKeepsItsDots(t *testing.T) {
 	withFaultyStore(t, func(t *testing.T, f *faultyStore) {
 		check(t, f.SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("off")}))
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // the other replica's write is later
 		check(t, f.other.SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("on")}))
 		answer := f.sync.hang()
 		defer answer()
 		wantFault(t, f.set("dropped"), true)
 		converge(t, f.Store, f.other)
-		if n := len(must(f.other.Conflicts())); n != 1 {
-			t.Fatalf("%d conflicts", n)
-		}
+		wantLen(t, "conflicts", must(f.other.Conflicts()), 1)
 
 		crashed := t.TempDir()
 		copyStore(t, crashed, f.cfg.Dir)
@@ -276,7 +274,7 @@ func TestUndoFitsOneTransaction(t *testing.T) {
 		writers.Wait()
 		f.sync.set(0, nil)
 		answer()
-		time.Sleep(2 * time.Second)
+		time.Sleep(2 * time.Second) // the slow commit ends, and is undone
 		check(t, f.set("after"))
 		f.restart()
 		for i := range count {

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -42,41 +41,34 @@ func TestReadOnly(t *testing.T) {
 
 		d.free.Store(10 << 20)
 		err := set("now") // free space was not checked since
-		var full *ReadOnlyError
-		if !errors.As(err, &full) || !errors.Is(err, ErrReadOnly) || full.Free != 10<<20 || full.Needed <= 10<<20 {
-			t.Fatalf("write on a full disk: %v", err)
+		full := wantErrorAs[*ReadOnlyError](t, "a write on a full disk", err)
+		wantErrorIs(t, "a write on a full disk", err, ErrReadOnly)
+		wantEqual(t, "free bytes in the error", full.Free, 10<<20)
+		if full.Needed <= full.Free {
+			t.Errorf("the error asks for %d bytes, want more than the %d that are free", full.Needed, full.Free)
 		}
-		if err := set("again"); !errors.Is(err, ErrReadOnly) || !s.Room().ReadOnly {
-			t.Fatalf("write on a full disk: %v, %+v", err, s.Room())
-		}
-		if err := s.RestorePart(delta[0]); !errors.Is(err, ErrReadOnly) {
-			t.Errorf("restore on a full disk: %v", err)
-		}
+		wantErrorIs(t, "a second write", set("again"), ErrReadOnly)
+		wantEqual(t, "Room.ReadOnly", s.Room().ReadOnly, true)
+		wantErrorIs(t, "RestorePart on a full disk", s.RestorePart(delta[0]), ErrReadOnly)
 		first, second := s.Stamp(), s.Stamp()
 		if first >= second {
-			t.Errorf("stamp %d, then %d", first, second)
+			t.Errorf("Stamp = %d and then %d, want growing stamps", first, second)
 		}
 		for name, want := range map[string]bool{"before": true, "now": false, "again": false} {
-			if _, ok := s.Setting(name); ok != want {
-				t.Errorf("setting %s: %v, %v", name, ok, err)
-			}
+			_, ok := s.Setting(name)
+			wantEqual(t, "the setting "+name+" is stored", ok, want)
 		}
 
+		// Writing resumes only well above the limit. The sleeps let the store measure the disk again.
 		low := disk.MinFree(200 << 20)
 		d.free.Store(low + 1)
 		time.Sleep(3 * time.Second)
-		if err := set("between"); !errors.Is(err, ErrReadOnly) {
-			t.Errorf("write between the marks: %v", err)
-		}
+		wantErrorIs(t, "a write just above the limit", set("between"), ErrReadOnly)
 		d.free.Store(2 * low)
 		time.Sleep(3 * time.Second)
-		if s.Room().ReadOnly {
-			t.Error("still read-only")
-		}
+		wantEqual(t, "Room.ReadOnly at twice the limit", s.Room().ReadOnly, false)
 		check(t, set("after"))
-		if behind, err := s.Merge(delta[0]); behind || err != nil {
-			t.Error(behind, err)
-		}
+		wantEqual(t, "behind after Merge", must(s.Merge(delta[0])), false)
 	})
 }
 
@@ -147,20 +139,17 @@ func TestBallast(t *testing.T) {
 	}
 	s, stop = start(t, cfg)
 	if !s.Room().ReadOnly {
-		t.Error("takes writes on a full disk")
+		t.Error("the store is not read-only on a full disk")
 	}
 	if left := size(); left >= int64(want) || left < int64(want/2) {
-		t.Errorf("ballast of %d bytes after an opening of a full disk, of %d", left, want)
+		t.Errorf("the ballast has %d bytes after opening on a full disk, want less than %d, but at least half", left, want)
 	}
 	if _, ok := s.Setting("a"); !ok {
-		t.Error(ok)
+		t.Error("the setting cannot be read on a full disk")
 	}
 	stop()
 
 	check(t, os.Remove(path))
 	cfg.Disk = newFakeDisk(100).measure
-	var full *ReadOnlyError
-	if _, err := Open(cfg); !errors.As(err, &full) {
-		t.Errorf("opened without any room: %v", err)
-	}
+	wantErrorAs[*ReadOnlyError](t, "Open without any room", second(Open(cfg)))
 }

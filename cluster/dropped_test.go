@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -54,6 +53,7 @@ func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *crew {
 	return c
 }
 
+// Writes that a renewal drops are listed, until they are dismissed, applied, or sent again by their author.
 func TestDroppedWritesAreKeptAside(t *testing.T) {
 	const listed = "device added added, device disabled enabled: false!, device removed removed!, device renamed name: other"
 	ctx, psk := t.Context(), model.Key{'s', 'e', 'c', 'r', 'e', 't'}
@@ -64,8 +64,11 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 	}
 	lacked := func(s *Store) {
 		add(t, s, "added", testKey(3))
-		check(t, errors.Join(s.EnableDevice(ctx, testKey(0), false), s.EnableDevice(ctx, testKey(1), false), s.RemoveDevices(ctx, []model.Key{testKey(1)}),
-			s.RenameDevice(ctx, testKey(2), "other"), s.SetPresharedKey(ctx, testKey(3), psk)))
+		check(t, s.EnableDevice(ctx, testKey(0), false))
+		check(t, s.EnableDevice(ctx, testKey(1), false))
+		check(t, s.RemoveDevices(ctx, []model.Key{testKey(1)}))
+		check(t, s.RenameDevice(ctx, testKey(2), "other"))
+		check(t, s.SetPresharedKey(ctx, testKey(3), psk))
 	}
 	for name, x := range map[string]struct {
 		then    func(*crew)
@@ -74,35 +77,32 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		"dismissed": {func(c *crew) { resolveAll(t, c.all[0], false) }, "disabled removed renamed"},
 		"applied": {func(c *crew) {
 			resolveAll(t, c.all[0], true)
-			added, removed := must(c.all[0].Device(testKey(3))), must(c.all[0].RemovedDevices())
-			if !reflect.DeepEqual(added, must(c.all[3].Device(testKey(3)))) || len(removed) != 1 || removed[0].Enabled {
-				t.Errorf("added %+v, removed %+v", added, removed)
-			}
+			wantEqual(t, "the added device, compared with its author's", must(c.all[0].Device(testKey(3))), must(c.all[3].Device(testKey(3))))
+			wantEqual(t, "the removed device is enabled", only(t, "RemovedDevices", must(c.all[0].RemovedDevices())).Enabled, false)
 		}, "added disabled(off) other"},
 		"sent again": {func(c *crew) {
 			converge(t, c.all...)
 			check(t, c.all[0].ForgetResentWrites(ctx))
 			if count := contents(t, c.all[0])[string(droppedCountKey(true))]; count != nil {
-				t.Errorf("records are left: %x", count)
+				t.Errorf("the count of dropped revocations is %x, want none", count)
 			}
 		}, "added disabled(off) other"},
 	} {
 		c := renewalWithout(t, 4, before, lacked)
 		a := c.all[0]
 		check(t, a.ForgetResentWrites(ctx))
-		all, review := sameConflicts(t, c.all[:3]...), must(a.Review(a.Renewals()[0], time.Time{}))
-		if got := droppedList(a); got != listed || len(review.Dropped) != 4 || deviceStates(a) != "disabled removed renamed" {
-			t.Fatalf("listed: %s; review: %+v; devices: %s", got, review.Dropped, deviceStates(a))
-		}
-		if text := fmt.Sprint(all); !strings.Contains(text, "psk: (secret)") || strings.Contains(text, model.KeyString(psk)) {
-			t.Errorf("the preshared key: %s", text)
-		}
+		conflicts := fmt.Sprint(sameConflicts(t, c.all[:3]...))
+		wantEqual(t, "dropped writes", droppedList(a), listed)
+		wantLen(t, "dropped writes in the review", must(a.Review(a.Renewals()[0], time.Time{})).Dropped, 4)
+		wantEqual(t, "devices", deviceStates(a), "disabled removed renamed")
+		wantContains(t, "conflicts", conflicts, "psk: (secret)")
+		wantOmits(t, "conflicts", conflicts, model.KeyString(psk))
 		x.then(c)
 		converge(t, c.all[:3]...)
 		for _, s := range c.all[:3] {
-			if sound(t, s); deviceStates(s) != x.devices || len(must(s.Conflicts())) > 0 {
-				t.Errorf("%s: devices %s, conflicts %+v", name, deviceStates(s), must(s.Conflicts()))
-			}
+			sound(t, s)
+			wantEqual(t, name+": devices", deviceStates(s), x.devices)
+			wantLen(t, name+": conflicts", must(s.Conflicts()), 0)
 		}
 	}
 }
@@ -125,13 +125,10 @@ func TestPurgedDeletionsAreListed(t *testing.T) {
 	c.want("purged without the absent member", 0, 0, 0)
 	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, away, a)
-	if got := droppedList(away); got != "device removed removed!, device untagged tags: remove ops!" {
-		t.Fatalf("listed: %s", got)
-	}
+	wantEqual(t, "dropped writes", droppedList(away), "device removed removed!, device untagged tags: remove ops!")
 	resolveAll(t, away, true)
-	if got := deviceStates(away); got != "unchanged untagged" || must(away.Device(testKey(1))).Tags != "" {
-		t.Errorf("devices: %s", got)
-	}
+	wantEqual(t, "devices", deviceStates(away), "unchanged untagged")
+	wantEqual(t, "tags", must(away.Device(testKey(1))).Tags, "")
 }
 
 // A removal is listed if its author has purged it before the addition, which the base lacked too, was sent again.
@@ -159,9 +156,7 @@ func TestRemovalPurgedAfterRenewalIsListed(t *testing.T) {
 		pull(t, storeState{adder}, storeState{remover})
 	}
 	c.equal()
-	if got := droppedList(issuer); got != "device laptop tags: remove ops!" {
-		t.Errorf("listed: %q", got)
-	}
+	wantEqual(t, "dropped writes", droppedList(issuer), "device laptop tags: remove ops!")
 }
 
 // A dropped departure is listed, whatever is left of it.
@@ -185,10 +180,10 @@ func TestDroppedDeparturesAreListed(t *testing.T) {
 		depart(c, a, gone)
 		check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
 		converge(t, away, a)
-		if all := must(away.Conflicts()); len(all) != 1 || all[0].Revokes != (name == "forgotten") {
-			t.Fatalf("%s: listed: %s", name, droppedList(away))
-		}
-		if resolveAll(t, away, true); !away.Departed(gone.node) {
+		conflict := only(t, name+": conflicts", must(away.Conflicts()))
+		wantEqual(t, name+": Revokes", conflict.Revokes, name == "forgotten")
+		resolveAll(t, away, true)
+		if !away.Departed(gone.node) {
 			t.Errorf("%s: the gateway is a member again", name)
 		}
 	}
@@ -199,8 +194,9 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 	ctx, k := t.Context(), testKey(0)
 	before := func(s *Store) {
 		add(t, s, "laptop", k)
-		check(t, errors.Join(s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil), s.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"),
-			s.Admit(ctx, memberAdmission(7))))
+		check(t, s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil))
+		check(t, s.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"))
+		check(t, s.Admit(ctx, memberAdmission(7)))
 		for range 2 {
 			check(t, s.BeginEpoch(ctx, EpochRequest{WireGuard: true}))
 		}
@@ -251,13 +247,14 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 			},
 		},
 	} {
-		a := renewalWithout(t, 3, before, func(s *Store) { check(t, x.revoke(s)) }).all[0]
-		if !strings.Contains(droppedList(a), "!") || x.revoked(a) {
-			t.Errorf("%s: listed: %s", name, droppedList(a))
-		}
-		if resolveAll(t, a, true); !x.revoked(a) || droppedList(a) != "" {
-			t.Errorf("%s is not applied; listed: %s", name, droppedList(a))
-		}
+		t.Run(name, func(t *testing.T) {
+			a := renewalWithout(t, 3, before, func(s *Store) { check(t, x.revoke(s)) }).all[0]
+			wantContains(t, "dropped writes", droppedList(a), "!")
+			wantEqual(t, "revoked while the write is dropped", x.revoked(a), false)
+			resolveAll(t, a, true)
+			wantEqual(t, "revoked after applying the write", x.revoked(a), true)
+			wantEqual(t, "dropped writes after applying", droppedList(a), "")
+		})
 	}
 }
 
@@ -271,9 +268,7 @@ func TestDroppedRemovalOfAResentDevice(t *testing.T) {
 	converge(t, b, author)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, a, b)
-	if got := droppedList(a); got != "device laptop removed!" {
-		t.Errorf("listed: %s; devices: %s", got, deviceStates(a))
-	}
+	wantEqual(t, "dropped writes", droppedList(a), "device laptop removed!")
 }
 
 // The base has never heard of a device that was disabled and removed. The block that the removal has left must be listed.
@@ -282,13 +277,10 @@ func TestDroppedBlock(t *testing.T) {
 		add(t, s, "stolen", testKey(0))
 		check(t, errors.Join(s.EnableDevice(t.Context(), testKey(0), false), s.RemoveDevices(t.Context(), []model.Key{testKey(0)})))
 	}).all[0]
-	if !strings.Contains(droppedList(a), "!") {
-		t.Errorf("listed: %s", droppedList(a))
-	}
+	wantContains(t, "dropped writes", droppedList(a), "!")
 	resolveAll(t, a, true)
-	if add(t, a, "stolen", testKey(0)); deviceStates(a) != "stolen(off)" {
-		t.Error(deviceStates(a))
-	}
+	add(t, a, "stolen", testKey(0))
+	wantEqual(t, "the device, added again", deviceStates(a), "stolen(off)")
 }
 
 // The member that made a record leaves too, and a further renewal lacks the record.
@@ -300,14 +292,13 @@ func TestRecordOutlastsAFurtherRenewal(t *testing.T) {
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, a, b)
 	converge(t, recorder, b)
-	if droppedList(a) != "" || droppedList(b) == "" {
-		t.Fatalf("listed at the issuer: %q, at the member: %q", droppedList(a), droppedList(b))
+	wantEqual(t, "dropped writes at the issuer", droppedList(a), "")
+	if droppedList(b) == "" {
+		t.Fatal("the member lists no dropped write, want the laptop")
 	}
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, a, b)
-	if got := droppedList(a); got != "device laptop added" {
-		t.Errorf("listed: %q", got)
-	}
+	wantEqual(t, "dropped writes after the second renewal", droppedList(a), "device laptop added")
 }
 
 // A third gateway's write has lost to a concurrent write. Its conflict is dropped, too.
@@ -322,9 +313,7 @@ func TestDroppedConflictStaysListed(t *testing.T) {
 	converge(t, b, author)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, a, b)
-	if got := droppedList(a); got != "device later name: earlier" {
-		t.Errorf("listed: %q", got)
-	}
+	wantEqual(t, "dropped writes", droppedList(a), "device later name: earlier")
 }
 
 // Other writes neither crowd out a revocation, nor keep a member from entering the renewal.
@@ -343,14 +332,14 @@ func TestDroppedWritesAreBounded(t *testing.T) {
 	size := 0
 	check(t, a.Each(kindDropped, func(_ []byte, e *entity) error { size += len(e.Value(fieldValue)); return nil }))
 	review := must(a.Review(a.Renewals()[0], time.Time{}))
-	if size > (maxDropped+100)*droppedUnit || !review.MoreDropped || !strings.Contains(droppedList(a), "user anna removed!") {
-		t.Errorf("%d bytes, more: %v, listed: %.300s", size, review.MoreDropped, droppedList(a))
+	if limit := (maxDropped + 100) * droppedUnit; size > limit {
+		t.Errorf("the records take %d bytes, want at most %d", size, limit)
 	}
+	wantEqual(t, "MoreDropped", review.MoreDropped, true)
+	wantContains(t, "dropped writes", droppedList(a), "user anna removed!")
 	all := must(a.Conflicts())
 	more := all[slices.IndexFunc(all, func(c Conflict) bool { return c.Ref.Kind == kindEpoch })]
-	if _, err := a.ResolveConflict(ctx, more.ID, true); !isInvalid(err, "no room to keep") {
-		t.Errorf("applying what was not kept: %v", err)
-	}
+	wantInvalid(t, "applying what was not kept", second(a.ResolveConflict(ctx, more.ID, true)), "no room to keep")
 }
 
 // plantRecord stores a forged record of the given cells, and returns its conflict.
@@ -370,8 +359,11 @@ func storedEntity(t *testing.T, s *Store, r ref) (e *entity) {
 	return e
 }
 
+// A record may be forged. Applying it must do what the administrator was shown, and nothing else.
 func TestApplyingWritesWhatIsListed(t *testing.T) {
-	ctx, k, long := t.Context(), testKey(0), strings.Repeat("a", 300)+"z"
+	ctx := t.Context()
+	k := testKey(0)
+	long := strings.Repeat("a", 300) + "z"
 	r := refOfDevice(model.DeviceID(k))
 	element := func(set, value string) cell { return cell{Field: set + "#1", Rank: 1, Value: []byte(value)} }
 	for name, x := range map[string]struct {
@@ -431,10 +423,9 @@ func TestApplyingWritesWhatIsListed(t *testing.T) {
 		add(t, s, "laptop", k)
 		check(t, s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil))
 		c := plantRecord(t, s, r, x.cells(storedEntity(t, s, r))...)
-		if got := strings.Join(c.Changes, "; "); got != x.listed {
-			t.Errorf("%s: listed: %s", name, got)
-		}
-		if check(t, second(s.ResolveConflict(ctx, c.ID, true))); !x.applied(storedEntity(t, s, r)) {
+		wantEqual(t, name+": listed changes", strings.Join(c.Changes, "; "), x.listed)
+		must(s.ResolveConflict(ctx, c.ID, true))
+		if !x.applied(storedEntity(t, s, r)) {
 			t.Errorf("%s: the device is not as listed", name)
 		}
 	}
@@ -450,13 +441,15 @@ func TestOccupiedRecordIsReportedByEachMember(t *testing.T) {
 	for _, s := range c.all {
 		converge(t, c.all...)
 		check(t, s.Submit(ctx, func(t *crdt.Tx) error { return putDropped(t, epoch.ID{1}, []droppedRecord{d}) }))
-		if got := droppedList(s); !strings.HasPrefix(got, kindEpoch) || len(storedEntity(t, s, at).Cells) != 1 {
-			t.Errorf("listed: %q", got)
+		if got := droppedList(s); !strings.HasPrefix(got, kindEpoch) {
+			t.Errorf("dropped writes = %q, want a report about the epoch", got)
 		}
+		wantLen(t, "cells of the occupied entity", storedEntity(t, s, at).Cells, 1)
 		resolveAll(t, s, false)
 	}
 }
 
+// Passwords, one-time codes and grants end with a renewal, so dropping them loses nothing.
 func TestEndedCredentialsAreNotListed(t *testing.T) {
 	ctx, person := t.Context(), Account{Name: "bob", Person: memberNode(9).String()}
 	setCodes := func(s *Store, secret string) error {
@@ -468,13 +461,11 @@ func TestEndedCredentialsAreNotListed(t *testing.T) {
 		check(t, errors.Join(s.AddUser(ctx, "anna", model.RoleAdmin, "v"), setCodes(s, "first")))
 	}
 	a := renewalWithout(t, 3, before, func(s *Store) {
-		verifier := "dropped"
-		check(t, errors.Join(s.ChangeUser(ctx, "anna", UserChange{Verifier: &verifier}), setCodes(s, "dropped"),
-			s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: model.GrantID{1}, Name: "fleet"})))
+		check(t, s.ChangeUser(ctx, "anna", UserChange{Verifier: new("dropped")}))
+		check(t, setCodes(s, "dropped"))
+		check(t, s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: model.GrantID{1}, Name: "fleet"}))
 	}).all[0]
-	if got := droppedList(a); got != "" {
-		t.Errorf("listed: %s", got)
-	}
+	wantEqual(t, "dropped writes", droppedList(a), "")
 }
 
 // The settings lack the renewal's mark, so they would replace working settings by void ones.
@@ -482,14 +473,9 @@ func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
 	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
 		check(t, s.SetOpaqueSettings(t.Context(), map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("x")}}))
 	}).all[0]
-	conflicts := must(a.Conflicts())
-	if len(conflicts) != 1 {
-		t.Fatalf("conflicts %+v", conflicts)
-	}
-	err := a.update(t.Context(), func(t *tx) error { return a.resolveDropped(t, conflicts[0], true) })
-	if !isInvalid(err, "have ended these settings") {
-		t.Errorf("applying the settings: %v", err)
-	}
+	conflict := only(t, "conflicts", must(a.Conflicts()))
+	err := a.update(t.Context(), func(t *tx) error { return a.resolveDropped(t, conflict, true) })
+	wantInvalid(t, "applying the settings", err, "have ended these settings")
 }
 
 // A record that changes nothing is deleted, but not while an absent member may have a write that makes the record matter.
@@ -515,16 +501,16 @@ func TestHiddenRecordIsDeletedOnceAcknowledged(t *testing.T) {
 		converge(t, all...)
 		check(t, a.ForgetResentWrites(ctx))
 	}
-	if cleanUp(a, b); droppedList(a) != "" || contents(t, a)[string(droppedCountKey(true))] == nil {
-		t.Fatalf("want only hidden records; listed: %s", droppedList(a))
+	cleanUp(a, b)
+	wantEqual(t, "dropped writes while a member is absent", droppedList(a), "")
+	if contents(t, a)[string(droppedCountKey(true))] == nil {
+		t.Fatal("no hidden record is kept while a member is absent")
 	}
 	converge(t, a, b, absent)
 	check(t, a.RemoveDevice(ctx, testKey(1)))
 	cleanUp(a, b, absent)
 	check(t, a.EnableDevice(ctx, testKey(0), true))
-	if got := droppedList(a); got != "device late removed!" {
-		t.Errorf("listed: %s", got)
-	}
+	wantEqual(t, "dropped writes after the member's return", droppedList(a), "device late removed!")
 }
 
 // A record may be forged. Listing and applying it must be safe.
@@ -543,7 +529,7 @@ func FuzzDroppedRecord(f *testing.F) {
 		}
 		for _, c := range must(s.Conflicts()) {
 			if text := strings.Join(c.Changes, "") + c.Name + c.Field; !model.IsPrintable(text) {
-				t.Errorf("%q", text)
+				t.Errorf("the conflict shows %q, want only printable text", text)
 			}
 			_, _ = s.ResolveConflict(t.Context(), c.ID, true)
 		}
@@ -555,9 +541,8 @@ func TestIncludes(t *testing.T) {
 	a, b := c.all[0], c.all[1]
 	want := func(when string, ab, ba bool) {
 		t.Helper()
-		if a.Includes(b.Digest()) != ab || b.Includes(a.Digest()) != ba {
-			t.Errorf("%s: %v and %v", when, a.Includes(b.Digest()), b.Includes(a.Digest()))
-		}
+		wantEqual(t, when+": a includes b", a.Includes(b.Digest()), ab)
+		wantEqual(t, when+": b includes a", b.Includes(a.Digest()), ba)
 	}
 	want("equal", true, true)
 	add(t, a, "laptop", testKey(0))
@@ -566,7 +551,6 @@ func TestIncludes(t *testing.T) {
 	want("after an epoch", false, false)
 	converge(t, a, b)
 	want("after an exchange", true, true)
-	if a.Includes(nil) || a.Includes([]byte("malformed")) {
-		t.Error("an empty or malformed digest is included")
-	}
+	wantEqual(t, "Includes of an empty digest", a.Includes(nil), false)
+	wantEqual(t, "Includes of a malformed digest", a.Includes([]byte("malformed")), false)
 }

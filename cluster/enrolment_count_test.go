@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"crypto/ed25519"
-	"errors"
 	"testing"
 	"time"
 
@@ -46,14 +45,8 @@ func TestCountersOfDepartedGatewaysAreFolded(t *testing.T) {
 		c.round(a, b)
 	}
 	c.want("the removed counters are purged", 0, 0)
-	if got, want := cells(), before-foldBatch+3; got != want { // the sum, and the counters of a and b
-		t.Errorf("%d cells, want %d", got, want)
-	}
-	if used := must(b.Grant(g.Kind, g.ID)).Used; used != 3*departed+2 {
-		t.Errorf("%d uses, want %d", used, 3*departed+2)
-	}
+	wantEqual(t, "cells of the enrol key", cells(), before-foldBatch+3) // the sum, and the counters of a and b
+	wantEqual(t, "Used", must(b.Grant(g.Kind, g.ID)).Used, 3*departed+2)
 	check(t, enrol(a, 3))
-	if err := enrol(a, 4); !errors.Is(err, ErrSpent) {
-		t.Errorf("one use too many: %v", err)
-	}
+	wantErrorIs(t, "one enrolment too many", enrol(a, 4), ErrSpent)
 }

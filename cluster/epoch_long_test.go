@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -54,6 +53,7 @@ func deltaOf(t *testing.T, s *Store, digest []byte) (parts [][]byte) {
 	return parts
 }
 
+// A chain that is larger than a part of a delta reaches new gateways, backups and absent members, and is pruned in the store.
 func TestLongChain(t *testing.T) {
 	c, ctx := crewWithKeys(t, 4), t.Context()
 	a, away, current := c.all[0], c.all[1], c.all[2]
@@ -70,31 +70,33 @@ func TestLongChain(t *testing.T) {
 	if size := len(chain.Encode()); size < part {
 		t.Fatalf("the chain of %d bytes fits into one part", size)
 	}
-	if keys := a.WireGuardKeys(); len(keys) != 2 || epoch.Key(keys[0].Public) != chain.WireGuardKeys()[0] {
-		t.Errorf("%d WireGuard keys, or the current key is not the announced key", len(keys))
+	keys := a.WireGuardKeys()
+	wantLen(t, "WireGuard keys", keys, 2)
+	wantEqual(t, "the announced WireGuard key", chain.WireGuardKeys()[0], epoch.Key(keys[0].Public))
+	if got := liveEntities(t, a, kindEpoch); got > 2*keptRenewals {
+		t.Errorf("%d entities of epochs, want at most %d", got, 2*keptRenewals)
 	}
-	if epochs, keys := liveEntities(t, a, kindEpoch), liveEntities(t, a, kindKey); epochs > 2*keptRenewals || keys > 4*keptFormerKeys {
-		t.Errorf("%d entities of epochs, and %d of keys", epochs, keys)
+	if got := liveEntities(t, a, kindKey); got > 4*keptFormerKeys {
+		t.Errorf("%d entities of keys, want at most %d", got, 4*keptFormerKeys)
 	}
-	if r := a.Keyring(); !r.wasRetired(retired.Secret, chain) || r.Former[retired.ID] != "" {
-		t.Error("an old key is not pruned, or could be imported")
-	}
+	wantEqual(t, "kind of the pruned key", ring(t, a).Former[retired.ID], "")
+	wantEqual(t, "wasRetired of the pruned key", ring(t, a).wasRetired(retired.Secret, chain), true)
 	follows := func(t *testing.T, s *Store) {
 		t.Helper()
 		_, evicted := s.Evicted(memberNode(3))
-		if st := s.Epochs(); st.Chain.Hash() != chain.Hash() || len(st.Awaited) > 0 || !evicted || len(s.WireGuardKeys()) != 2 {
-			t.Errorf("%d epochs, %d awaited, evicted: %t, %d keys", len(st.Chain.All()), len(st.Awaited), evicted, len(s.WireGuardKeys()))
-		}
+		wantEqual(t, "the third gateway is evicted", evicted, true)
+		wantEqual(t, "hash of the chain", s.Epochs().Chain.Hash(), chain.Hash())
+		wantLen(t, "awaited renewals", s.Epochs().Awaited, 0)
+		wantLen(t, "WireGuard keys", s.WireGuardKeys(), 2)
 	}
 
 	t.Run("join", func(t *testing.T) {
-		s, parts := open(t, Config{Node: memberNode(7), Now: c.clock.now}), deltaOf(t, a, nil)
-		if behind, err := s.Merge(parts[1]); err != nil || !behind || !must(s.IsEmpty()) {
-			t.Errorf("without the first page: behind %t, %v", behind, err)
-		}
-		if _, err := s.Merge(parts[0]); err != nil || !must(s.IsEmpty()) {
-			t.Errorf("a part of the chain is taken: %v", err)
-		}
+		s := open(t, Config{Node: memberNode(7), Now: c.clock.now})
+		parts := deltaOf(t, a, nil)
+		wantEqual(t, "behind after the second page alone", must(s.Merge(parts[1])), true)
+		wantEqual(t, "IsEmpty after the second page alone", must(s.IsEmpty()), true)
+		must(s.Merge(parts[0]))
+		wantEqual(t, "IsEmpty after a part of the chain", must(s.IsEmpty()), true)
 		pull(t, storeState{s}, storeState{a})
 		follows(t, s)
 	})
@@ -118,16 +120,16 @@ func TestLongChain(t *testing.T) {
 	t.Run("absent member", func(t *testing.T) {
 		meet(t, away, a)
 		follows(t, away)
-		if got := deviceStates(a); got != "late" {
-			t.Errorf("devices: %s", got)
-		}
+		wantEqual(t, "devices", deviceStates(a), "late")
 	})
 	t.Run("one more epoch", func(t *testing.T) {
 		meet(t, current, a)
 		check(t, a.BeginEpoch(ctx, EpochRequest{WireGuard: true}))
-		news, back := slices.Concat(deltaOf(t, a, current.Digest())...), slices.Concat(deltaOf(t, current, a.Digest())...)
-		if len(news) > 4<<10 || len(back) > 1<<10 {
-			t.Errorf("%d bytes to a member, and %d back", len(news), len(back))
+		if n := len(slices.Concat(deltaOf(t, a, current.Digest())...)); n > 4<<10 {
+			t.Errorf("the delta for a member has %d bytes, want at most 4 KiB", n)
+		}
+		if n := len(slices.Concat(deltaOf(t, current, a.Digest())...)); n > 1<<10 {
+			t.Errorf("the member's delta has %d bytes, want at most 1 KiB", n)
 		}
 	})
 }
@@ -148,9 +150,9 @@ func TestPrunedEvictionStaysFinished(t *testing.T) {
 	before := a.Digest()
 	check(t, a.FinishEpoch(ctx, func(gateway.ID) bool { return true }))
 	details := storedEntity(t, a, eviction)
-	if !bytes.Equal(a.Digest(), before) || details.Get(fieldFinished) == nil || len(details.Value(fieldVector)) > 0 {
-		t.Errorf("%+v", details)
-	}
+	wantEqual(t, "Digest after FinishEpoch", a.Digest(), before)
+	wantEqual(t, "the eviction is marked as finished", details.Get(fieldFinished) != nil, true)
+	wantLen(t, "bytes of the pruned vector", details.Value(fieldVector), 0)
 }
 
 // A renewal drops the retirement of a key whose entity is pruned already. The key is then valid again, so that must be listed.
@@ -165,19 +167,18 @@ func TestDroppedPrunedKeyIsListed(t *testing.T) {
 		check(t, s.RetireWireGuardKeys(t.Context(), old))
 		check(t, s.update(t.Context(), func(t *tx) error { return t.deleteUncreated(keyRef(old)) }))
 	}).all[0]
-	if !strings.Contains(droppedList(a), "!") {
-		t.Errorf("listed: %s", droppedList(a))
-	}
-	if resolveAll(t, a, true); a.Keyring().Former[old] != WireGuardKey || droppedList(a) != "" {
-		t.Errorf("not applied; listed: %s", droppedList(a))
-	}
+	wantContains(t, "dropped writes", droppedList(a), "!")
+	resolveAll(t, a, true)
+	wantEqual(t, "kind of the former key", a.Keyring().Former[old], WireGuardKey)
+	wantEqual(t, "dropped writes after applying", droppedList(a), "")
 }
 
 func TestOldKeyOutlastsManyRotations(t *testing.T) {
 	const rotations = 2 * maxGenerationStep
 	for epochs, want := range map[uint64]int{1: 1, rotations: 2} {
 		r := Keyring{Keys: []SharedKey{{Kind: WireGuardKey}, {Kind: WireGuardKey, Generation: rotations}}}
-		if r.order(epochs); len(r.Keys) != want {
+		r.order(epochs)
+		if len(r.Keys) != want {
 			t.Errorf("after %d epochs: %d valid keys, want %d", epochs, len(r.Keys), want)
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -24,6 +23,7 @@ func meet(t *testing.T, a, b *Store) {
 	}
 }
 
+// deviceStates returns the sorted names of the devices, with "(off)" after those that are disabled.
 func deviceStates(s *Store) string {
 	var all []string
 	for _, d := range s.Devices() {
@@ -47,19 +47,19 @@ func TestLateWritesOfTheEvicted(t *testing.T) {
 	check(t, away.EnableDevice(ctx, testKey(2), false))
 	converge(t, away, thief)
 	add(t, thief, "backdoor", testKey(4))
-	check(t, errors.Join(thief.RemoveDevice(ctx, testKey(0)), thief.RenameDevice(ctx, testKey(1), "other"),
-		thief.EnableDevice(ctx, testKey(2), true), thief.RemoveDevice(ctx, testKey(3))))
+	check(t, thief.RemoveDevice(ctx, testKey(0)))
+	check(t, thief.RenameDevice(ctx, testKey(1), "other"))
+	check(t, thief.EnableDevice(ctx, testKey(2), true))
+	check(t, thief.RemoveDevice(ctx, testKey(3)))
 	converge(t, away, thief)
 	converge(t, a, away)
 	same(t, a, away)
-	if got := deviceStates(a); got != "deleted own renamed stolen(off)" {
-		t.Error(got)
-	}
-	x, _ := a.Evicted(thief.node)
-	r := must(a.Review(x, time.Time{}))
-	if len(r.Written) != 3 || len(r.Late) != 2 || r.Late[0].By != away.node {
-		t.Errorf("%+v", r)
-	}
+	wantEqual(t, "devices", deviceStates(a), "deleted own renamed stolen(off)")
+	eviction, _ := a.Evicted(thief.node)
+	review := must(a.Review(eviction, time.Time{}))
+	wantLen(t, "writes of the evicted gateway", review.Written, 3)
+	wantLen(t, "late writes", review.Late, 2)
+	wantEqual(t, "author of the first late write", review.Late[0].By, away.node)
 }
 
 // A member that has missed an eviction may be in the thief's hands. Its removals and directories are reported, not kept.
@@ -75,14 +75,12 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	admittedAt(t, map[int]bool{0: true, 2: false}, away)
 	converge(t, a, away)
 	admittedAt(t, map[int]bool{0: true, 1: true}, a, away)
-	d, conflicts := a.OpaqueSetting(model.SettingLDAP), must(a.Conflicts())
-	if string(d.Settings) != "ours" || len(conflicts) != 2 {
-		t.Errorf("%q, conflicts %+v", d.Settings, conflicts)
-	}
+	wantEqual(t, "the directory's settings", string(a.OpaqueSetting(model.SettingLDAP).Settings), "ours")
+	wantLen(t, "conflicts", must(a.Conflicts()), 2)
 }
 
-// Between hearing of an eviction and getting its data, a gateway accepts no old credential, makes no new one, admits nobody and issues no eviction. If the
-// data never comes, it can renew the keys, and then supplies the base itself.
+// Between hearing of an eviction and getting its data, a gateway accepts no old credential, makes no new one, admits
+// nobody and issues no eviction. If the data never comes, it can renew the keys, and then supplies the base itself.
 func TestAwaitingAnEpoch(t *testing.T) {
 	c, ctx := newCrew(t, 4), t.Context()
 	c.keyed()
@@ -91,27 +89,27 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, memberNode(2)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	_, rotate := b.RotateKey(ctx, JoinKey, false)
-	_, authority := b.AuthorityKey(ctx)
-	for _, err := range []error{
-		b.Admit(ctx, memberAdmission(7)), b.Evict(ctx, a.node), rotate, authority,
-		b.AddUser(ctx, "anna", model.RoleAdmin, "v"), b.AddGrant(ctx, Grant{Kind: GrantAPIToken, ID: GrantIDOf("new"), Name: "new"}),
-		b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}),
+	for call, err := range map[string]error{
+		"RotateKey":         second(b.RotateKey(ctx, JoinKey, false)),
+		"AuthorityKey":      second(b.AuthorityKey(ctx)),
+		"Admit":             b.Admit(ctx, memberAdmission(7)),
+		"Evict":             b.Evict(ctx, a.node),
+		"AddUser":           b.AddUser(ctx, "anna", model.RoleAdmin, "v"),
+		"AddGrant":          b.AddGrant(ctx, Grant{Kind: GrantAPIToken, ID: GrantIDOf("new"), Name: "new"}),
+		"SetOpaqueSettings": b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}),
 	} {
-		if !errors.Is(err, ErrAwaitingEpoch) {
-			t.Error(err)
-		}
+		wantErrorIs(t, call, err, ErrAwaitingEpoch)
 	}
-	if valid, keys := validGrants(t, b), ring(t, b).ClusterKeys(); valid != "" || len(keys) > 0 {
-		t.Errorf("still valid: %q, and %d cluster keys", valid, len(keys))
-	}
+	wantEqual(t, "valid grants", validGrants(t, b), "")
+	wantLen(t, "cluster keys", ring(t, b).ClusterKeys(), 0)
+
 	add(t, d, "meanwhile", testKey(0))
 	converge(t, b, d) // revocations still spread among those that wait
 	check(t, b.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, b, d)
-	if st := d.Epochs(); len(st.Awaited) > 0 || deviceStates(b) != "meanwhile" || !ring(t, d).HasSafeKey(JoinKey) {
-		t.Errorf("awaited: %v, devices: %s", st.Awaited, deviceStates(b))
-	}
+	wantLen(t, "awaited renewals", d.Epochs().Awaited, 0)
+	wantEqual(t, "devices", deviceStates(b), "meanwhile")
+	wantEqual(t, "HasSafeKey(JoinKey)", ring(t, d).HasSafeKey(JoinKey), true)
 }
 
 // drafted returns the proposal for a request, and sets the request's nonce.
@@ -132,26 +130,21 @@ func TestOfflineKeyIsNeeded(t *testing.T) {
 	before := contents(t, a)
 	mine := []epoch.Key{epoch.KeyOf(testSigner(9))}
 	for _, r := range []EpochRequest{{Evict: memberNode(2)}, {Renew: true}, {WireGuard: true}, {Offline: mine}} {
-		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrNeedsSignature) {
-			t.Errorf("%+v without a signature: %v", r, err)
-		}
+		wantErrorIs(t, fmt.Sprintf("BeginEpoch(%+v) without a signature", r), a.BeginEpoch(ctx, r), ErrNeedsSignature)
 		other := drafted(t, a, &EpochRequest{Evict: memberNode(0)})
 		proposal := drafted(t, a, &r)
 		r.Signatures = []epoch.Signature{proposal.Sign(testSigner(9)), other.Sign(offlineKey().SigningKey())}
-		if err := a.BeginEpoch(ctx, r); !errors.Is(err, ErrWrongSignature) {
-			t.Errorf("with another key, or the signature of another change: %v", err)
-		}
+		wantErrorIs(t, "BeginEpoch with another key, and the signature of another change", a.BeginEpoch(ctx, r), ErrWrongSignature)
 	}
-	if !reflect.DeepEqual(contents(t, a), before) || len(a.Epochs().Chain.All()) != 2 {
-		t.Error("a refused change has written")
-	}
+	wantEqual(t, "the store after the refusals", contents(t, a), before)
+	wantLen(t, "epochs after the refusals", a.Epochs().Chain.All(), 2)
+
 	check(t, a.Admit(ctx, memberAdmission(7))) // a join needs no key
 	check(t, issue(a, EpochRequest{Evict: memberNode(2)}))
 	converge(t, all[0], a)
 	admittedAt(t, map[int]bool{2: false, 7: true}, all[0])
-	if keys := wireGuardKeys(t, all[0]); !slices.Equal(a.Epochs().Chain.WireGuardKeys(), []epoch.Key{epoch.Key(keys[0].Public)}) {
-		t.Error("the chain does not announce the current WireGuard key")
-	}
+	current := epoch.Key(wireGuardKeys(t, all[0])[0].Public)
+	wantEqual(t, "WireGuard keys that the chain announces", a.Epochs().Chain.WireGuardKeys(), []epoch.Key{current})
 }
 
 // One side takes the key offline while the other evicts with the old key. The eviction spreads once the offline key has signed after it.
@@ -161,15 +154,14 @@ func TestOfflineKeyDuringAPartition(t *testing.T) {
 	check(t, goOffline(a))
 	check(t, b.Evict(t.Context(), memberNode(2)))
 	meet(t, a, b)
-	if ignored := must(a.Ignored()); len(ignored) != 1 || issue(b, EpochRequest{Renew: true}) == nil {
-		t.Fatalf("ignored: %v", ignored)
+	wantLen(t, "ignored epochs", must(a.Ignored()), 1)
+	if issue(b, EpochRequest{Renew: true}) == nil {
+		t.Fatal("the side with the ignored eviction could renew the keys, want a refusal")
 	}
 	check(t, goOffline(b))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{2: false}, a)
-	if ignored := must(a.Ignored()); len(ignored) != 0 {
-		t.Errorf("still ignored: %v", ignored)
-	}
+	wantLen(t, "ignored epochs after the signature", must(a.Ignored()), 0)
 }
 
 // Replacing all keys ends the use of a backup: the authority's key is new, and the backup's cells are refused.
@@ -179,12 +171,12 @@ func TestRenewalEndsABackup(t *testing.T) {
 	authority, backup := authorityOf(t, a), backupOf(t, a)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	for _, k := range append(ring(t, a).Keys, authorityOf(t, a)) {
-		if k.Safe == bytes.Contains(backup, k.Secret[:]) {
-			t.Errorf("%s key: safe is %v", k.Kind, k.Safe)
-		}
+		inBackup := bytes.Contains(backup, k.Secret[:])
+		wantEqual(t, fmt.Sprintf("Safe of a %s key (in the backup: %v)", k.Kind, inBackup), k.Safe, !inBackup)
 	}
-	if _, err := a.Restore(ctx, bytes.NewReader(backup)); !errors.Is(err, ErrOtherEpoch) || authorityOf(t, a).ID == authority.ID {
-		t.Errorf("restore: %v", err)
+	wantErrorIs(t, "Restore", second(a.Restore(ctx, bytes.NewReader(backup))), ErrOtherEpoch)
+	if authorityOf(t, a).ID == authority.ID {
+		t.Error("the authority's key is still the one in the backup")
 	}
 	thief := open(t, Config{Node: memberNode(7)})
 	must(thief.Restore(ctx, bytes.NewReader(backup)))
@@ -219,9 +211,9 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	converge(t, a, b)
 	wantPeople(t, b, "anna[later staff] eve0[] eve1[]")
 	x, _ := b.Evicted(thief.node)
-	if undone := must(b.Review(x, since)).Groups; len(undone) != 1+2*model.MaxGroups || undone[0] != "anna ops" {
-		t.Errorf("undone: %v", undone)
-	}
+	undone := must(b.Review(x, since)).Groups
+	wantLen(t, "undone additions", undone, 1+2*model.MaxGroups)
+	wantEqual(t, "first undone addition", undone[0], "anna ops")
 }
 
 // The vector of a renewal omits early runs if there are many. A member still gets the whole vector with the base, and a group that
@@ -249,6 +241,7 @@ func TestEvictionAfterManyRuns(t *testing.T) {
 	}
 }
 
+// A review lists all writes of the evicted gateway, also if there are more than a thousand.
 func TestReviewIsComplete(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	const n = 1100
@@ -264,7 +257,7 @@ func TestReviewIsComplete(t *testing.T) {
 	check(t, c.all[0].Evict(ctx, memberNode(1)))
 	x, _ := c.all[0].Evicted(memberNode(1))
 	if got := len(must(c.all[0].Review(x, time.Time{})).Written); got != n {
-		t.Errorf("%d of %d entities", got, n)
+		t.Errorf("Review lists %d entities, want %d", got, n)
 	}
 }
 
@@ -272,7 +265,9 @@ func TestReviewIsComplete(t *testing.T) {
 // was entering, it passes nothing on, and enters with the next base.
 func TestCrashDuringAnEpoch(t *testing.T) {
 	w := newWorld(1)
-	w.weather.gateways, w.weather.even, w.over = 3, true, true
+	w.weather.gateways = 3
+	w.weather.even = true
+	w.over = true
 	check(t, w.run(func() {
 		a, b, thief := w.all[0], w.all[1], w.all[2]
 		w.watch()
@@ -283,9 +278,9 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 		}
 		w.pull(b, thief)
 		atEachCommit(a, func() { w.check(a.store.Evict(t.Context(), thief.node)) }, func() {
-			if r := ring(t, a.store); a.refuses(thief) != r.Rotated() || len(r.UnsafeKinds()) > 0 {
-				t.Errorf("evicted: %v, keys: %v", a.refuses(thief), r.Keys)
-			}
+			r := ring(t, a.store)
+			wantEqual(t, "the keys are rotated, which must equal whether the thief is evicted", r.Rotated(), a.refuses(thief))
+			wantLen(t, "UnsafeKinds", r.UnsafeKinds(), 0)
 		})
 		enter := func() { w.pull(b, a); w.pull(b, a) }
 		atEachCommit(b, enter, func() {
@@ -295,9 +290,11 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 			w.pull(a, b)
 			enter()
 			for _, g := range []*testGateway{a, b} {
-				if _, found := g.store.Setting("s99"); found || !ring(t, g.store).HasSafeKey(JoinKey) || !g.refuses(thief) {
-					t.Errorf("gateway %d has the thief's setting: %v", g.i, found)
-				}
+				at := fmt.Sprint("gateway ", g.i)
+				_, found := g.store.Setting("s99")
+				wantEqual(t, at+" has the thief's setting", found, false)
+				wantEqual(t, at+" has a safe cluster key", ring(t, g.store).HasSafeKey(JoinKey), true)
+				wantEqual(t, at+" refuses the thief", g.refuses(thief), true)
 			}
 		})
 	}))
@@ -337,9 +334,7 @@ func TestDisplacedWritesExpire(t *testing.T) {
 		for k := range must(imageOf(a, 1<<64-1)) {
 			kept = kept || k[0] == crdt.AtDisplaced
 		}
-		if kept != want {
-			t.Errorf("kept: %v", kept)
-		}
+		wantEqual(t, "the displaced write is kept", kept, want)
 		c.clock.move(DefaultMaxAbsence + time.Hour)
 	}
 }

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -33,9 +34,8 @@ func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
 	check(t, away.Admit(ctx, memberAdmission(accomplice)))
 	check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	tell(t, a, away)
-	if member, stranger := a.IsProvisional(away.node), a.IsProvisional(memberNode(accomplice)); !member || stranger {
-		t.Errorf("expects the member: %v, the accomplice: %v", member, stranger)
-	}
+	wantEqual(t, "IsProvisional of the member", a.IsProvisional(away.node), true)
+	wantEqual(t, "IsProvisional of the accomplice", a.IsProvisional(memberNode(accomplice)), false)
 }
 
 // The thief evicts a member under a second identity. A member that has taken that epoch reports it, and does not pass it on.
@@ -50,13 +50,14 @@ func TestEpochOfASecondIdentity(t *testing.T) {
 	converge(t, away, thief)
 	meet(t, a, away)
 	must(away.ReplaceUnsafeKeys(ctx))
-	if err := goOffline(away); !errors.Is(err, ErrDisputed) {
-		t.Errorf("taking the key offline on top of the thief's epoch: %v", err)
-	}
+	wantErrorIs(t, "taking the key offline on top of the thief's epoch", goOffline(away), ErrDisputed)
 	meet(t, a, away)
 	admittedAt(t, map[int]bool{3: true, accomplice: false}, a)
-	if away.Epochs().Chain.Disputed() == nil || len(must(a.Ignored())) == 0 {
-		t.Error("the split is not reported on both sides")
+	if away.Epochs().Chain.Disputed() == nil {
+		t.Error("the member that took the thief's epoch does not report the split")
+	}
+	if len(must(a.Ignored())) == 0 {
+		t.Error("the evicting gateway does not report the split")
 	}
 }
 
@@ -73,7 +74,7 @@ func TestForgedDirectory(t *testing.T) {
 		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(model.SettingLDAP), forged, 1) }))
 		converge(t, away, thief)
 		if d := away.OpaqueSetting(model.SettingLDAP); string(d.Settings) != string(loot) {
-			t.Fatalf("not planted: %+v", d)
+			t.Fatalf("the setting is %+v, want the forged value", d)
 		}
 		if when == "before the eviction" {
 			converge(t, a, away)
@@ -88,9 +89,9 @@ func TestForgedDirectory(t *testing.T) {
 		default:
 			converge(t, a, away)
 		}
-		if d := away.OpaqueSetting(model.SettingLDAP); !d.Suspended || d.Settings != nil {
-			t.Errorf("planted %s: %+v", when, d)
-		}
+		d := away.OpaqueSetting(model.SettingLDAP)
+		wantEqual(t, "planted "+when+": Suspended", d.Suspended, true)
+		wantEqual(t, "planted "+when+": Settings", d.Settings, nil)
 	}
 }
 
@@ -104,14 +105,12 @@ func TestDirectoryCodesAfterEviction(t *testing.T) {
 	check(t, a.Evict(ctx, thief.node))
 	check(t, away.ChangeAccount(ctx, anna, UserChange{TOTP: new("")}))
 	converge(t, a, away)
-	if codes := must(a.Codes(anna)); !codes.Stale {
-		t.Errorf("after the eviction: %+v", codes)
-	}
+	wantEqual(t, "Stale after the eviction", must(a.Codes(anna)).Stale, true)
 	for _, secret := range []string{"", "new"} {
 		check(t, a.ChangeAccount(ctx, anna, UserChange{TOTP: &secret}))
-		if codes := must(a.Codes(anna)); codes.Stale || codes.TOTP != secret {
-			t.Errorf("set to %q: %+v", secret, codes)
-		}
+		codes := must(a.Codes(anna))
+		wantEqual(t, "Stale after a change", codes.Stale, false)
+		wantEqual(t, "TOTP secret", codes.TOTP, secret)
 	}
 }
 
@@ -138,14 +137,14 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 			return err
 		})
 	}
+	remove := func(s *Store) error { return s.RemoveDevice(t.Context(), k) }
 	for name, x := range map[string]struct {
 		before, after edit // the thief's edits, before and after the member's
-		tags          string
-		conflicts     int
 	}{
-		"undone": {nothing, undo, "new", 0}, "removed": {nothing, func(s *Store) error { return s.RemoveDevice(t.Context(), k) }, "new", 0},
-		"created again afterwards": {nothing, recreate, "new", 0},
-		"created again before":     {recreate, nothing, "new", 0},
+		"undone":                   {before: nothing, after: undo},
+		"removed":                  {before: nothing, after: remove},
+		"created again afterwards": {before: nothing, after: recreate},
+		"created again before":     {before: recreate, after: nothing},
 	} {
 		c, ctx := newCrew(t, 3), t.Context()
 		a, away, thief := c.all[0], c.all[1], c.all[2]
@@ -160,10 +159,9 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 		converge(t, away, thief)
 		converge(t, a, away)
 		same(t, a, away)
-		conflicts := ordinaryConflicts(a)
-		if got := deviceStates(a); got != "laptop(off)" || string(a.Devices()[0].Tags) != x.tags || len(conflicts) != x.conflicts {
-			t.Errorf("%s: %+v, conflicts %+v", name, a.Devices(), conflicts)
-		}
+		wantEqual(t, name+": devices", deviceStates(a), "laptop(off)")
+		wantEqual(t, name+": tags", a.Devices()[0].Tags, "new")
+		wantLen(t, name+": conflicts", ordinaryConflicts(a), 0)
 	}
 }
 
@@ -183,12 +181,10 @@ func TestThiefSuppliesAnEarlierBase(t *testing.T) {
 	}))
 	meet(t, away, thief)
 	if got := deviceStates(away); got != "" {
-		t.Fatalf("the thief's base has left %s", got)
+		t.Fatalf("devices after the thief's base = %q, want none", got)
 	}
 	converge(t, a, away)
-	if got := deviceStates(a); got != "own" {
-		t.Errorf("devices: %q", got)
-	}
+	wantEqual(t, "devices after the true base", deviceStates(a), "own")
 }
 
 // The memory of a process says nothing about the secrets of its later epochs, and neither does a nonce.
@@ -210,7 +206,8 @@ func TestEachDraftHasItsOwnSecrets(t *testing.T) {
 		t.Error("another process gets the same secrets from the nonce")
 	}
 	r.Signatures = []epoch.Signature{next.Sign(offlineKey().SigningKey())}
-	if check(t, a.BeginEpoch(t.Context(), r)); seedAt(a) == used {
+	check(t, a.BeginEpoch(t.Context(), r))
+	if seedAt(a) == used {
 		t.Error("the nonce gives the next epoch the same secrets")
 	}
 }
@@ -232,9 +229,8 @@ func TestRequestUnderWayVouchesForNobody(t *testing.T) {
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	ctx, _ := away.PinEpoch(t.Context())
 	tell(t, away, a)
-	if _, err := away.VouchForSource(ctx, memberNode(accomplice)); !errors.Is(err, ErrEpochChanged) || away.IsProvisional(memberNode(accomplice)) {
-		t.Errorf("the accomplice is expected: %v", err)
-	}
+	wantErrorIs(t, "VouchForSource", second(away.VouchForSource(ctx, memberNode(accomplice))), ErrEpochChanged)
+	wantEqual(t, "IsProvisional of the accomplice", away.IsProvisional(memberNode(accomplice)), false)
 }
 
 // A member that was away changes the groups of a user that the thief has created again. The change is dropped, but not silently.
@@ -273,9 +269,7 @@ func TestRemovalsOfAnAbsentMember(t *testing.T) {
 	converge(t, a, away)
 	same(t, a, away)
 	wantPeople(t, a, "anna[staff]")
-	if tags := string(a.Devices()[0].Tags); tags != "staff" {
-		t.Errorf("tags: %s", tags)
-	}
+	wantEqual(t, "tags", a.Devices()[0].Tags, "staff")
 }
 
 // plant writes a cell under the gateway's own name, with the given generation, even if that is 0.
@@ -307,9 +301,9 @@ func TestPlantedMembership(t *testing.T) {
 		check(t, a.BeginEpoch(ctx, EpochRequest{Evict: thief.node, Since: wallStart.Add(time.Minute)}))
 		check(t, errors.Join(a.AddUser(ctx, "bob", model.LeastRole, "v"), a.AddUser(ctx, "carl", model.LeastRole, "v")))
 		for _, u := range must(a.Users()) {
-			if len(u.Groups) > 0 || u.Role != model.LeastRole {
-				t.Errorf("generation %d: %s has the role %s and the groups %v", generation, u.Name, u.Role, u.Groups)
-			}
+			what := fmt.Sprintf("planted in generation %d: %s's ", generation, u.Name)
+			wantLen(t, what+"groups", u.Groups, 0)
+			wantEqual(t, what+"role", u.Role, model.LeastRole)
 		}
 	}
 }
@@ -324,14 +318,12 @@ func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
 		check(t, s.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	}
 	tell(t, a, stranger)
-	if ignored := must(a.Ignored()); len(ignored) > 0 {
-		t.Errorf("of a stranger: %v", ignored)
-	}
+	wantLen(t, "reported epochs of a stranger", must(a.Ignored()), 0)
 	tell(t, a, away)
 	tell(t, a, stolen)
-	if ignored := must(a.Ignored()); len(ignored) != 2 || ignored[0].IssuerID() != away.node {
-		t.Errorf("of a member and of the evicted gateway: %v", ignored)
-	}
+	ignored := must(a.Ignored())
+	wantLen(t, "reported epochs of a member and of the evicted gateway", ignored, 2)
+	wantEqual(t, "issuer of the first", ignored[0].IssuerID(), away.node)
 }
 
 // A request that began before an eviction writes and reads nothing afterwards, at the evicting gateway or at a member that was away.
@@ -348,13 +340,14 @@ func TestRequestUnderWayDuringAnEviction(t *testing.T) {
 		} else {
 			converge(t, a, away)
 		}
-		for i, err := range []error{
-			s.AddUser(ctx, "eve", model.RoleAdmin, "v"), s.AddGrant(ctx, Grant{Kind: GrantLogin, ID: GrantIDOf("eve")}),
-			s.Admit(ctx, memberAdmission(accomplice)), s.BeginEpoch(ctx, EpochRequest{Renew: true}), sameEpoch(),
+		for call, err := range map[string]error{
+			"AddUser":                s.AddUser(ctx, "eve", model.RoleAdmin, "v"),
+			"AddGrant":               s.AddGrant(ctx, Grant{Kind: GrantLogin, ID: GrantIDOf("eve")}),
+			"Admit":                  s.Admit(ctx, memberAdmission(accomplice)),
+			"BeginEpoch":             s.BeginEpoch(ctx, EpochRequest{Renew: true}),
+			"the check after a read": sameEpoch(),
 		} {
-			if !errors.Is(err, ErrEpochChanged) {
-				t.Errorf("step %d: %v", i, err)
-			}
+			wantErrorIs(t, call, err, ErrEpochChanged)
 		}
 	}
 }
@@ -382,9 +375,9 @@ func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
 	check(t, a.Evict(ctx, thief.node))
 	check(t, a.EnableDevice(ctx, k, false))
 	check(t, a.SetSettings(ctx, map[string][]byte{"x": []byte("ours")}))
-	if v, _ := a.Setting("x"); string(v) != "ours" || must(a.Device(k)).Enabled {
-		t.Errorf("the setting is %q, and the device %v", v, deviceStates(a))
-	}
+	v, _ := a.Setting("x")
+	wantEqual(t, "the setting", string(v), "ours")
+	wantEqual(t, "the device is enabled", must(a.Device(k)).Enabled, false)
 }
 
 // The thief has issued many concurrent epochs before its eviction.
@@ -398,9 +391,7 @@ func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
 		siblings = append(siblings, epoch.Issue(p, epoch.Metadata{}, thief.identity).Record()...)
 	}
 	check(t, a.Learn(thief.node, siblings))
-	if heads := len(a.Epochs().Chain.Heads()); heads != 100 {
-		t.Fatalf("%d heads", heads)
-	}
+	wantLen(t, "heads of the chain", a.Epochs().Chain.Heads(), 100)
 	check(t, a.Evict(t.Context(), thief.node))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: false}, a, b)
@@ -417,8 +408,6 @@ func TestEvictionAfterManyConcurrentRenewals(t *testing.T) {
 	for _, s := range c.all[1:] {
 		converge(t, a, s)
 	}
-	if n := len(a.Epochs().Entered); n != len(c.all) {
-		t.Fatalf("%d renewals are entered", n)
-	}
+	wantLen(t, "entered renewals", a.Epochs().Entered, len(c.all))
 	check(t, a.Evict(t.Context(), memberNode(1)))
 }

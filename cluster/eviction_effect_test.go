@@ -2,9 +2,7 @@ package cluster
 
 import (
 	"context"
-	"errors"
-	"maps"
-	"reflect"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -20,7 +18,7 @@ func admittedAt(t *testing.T, want map[int]bool, at ...*Store) {
 	for i, s := range at {
 		for n, want := range want {
 			if _, ok := s.Admitted(memberNode(n)); ok != want {
-				t.Errorf("at %d: %d admitted: %v", i, n, ok)
+				t.Errorf("replica %d: gateway %d admitted = %v, want %v", i, n, ok, want)
 			}
 		}
 	}
@@ -33,7 +31,7 @@ func holding(t *testing.T, kind KeyKind, all ...*Store) []SharedKey {
 	for _, s := range all[1:] {
 		other := ring(t, s).Of(kind)
 		if !slices.EqualFunc(keys, other, func(a, b SharedKey) bool { return a.ID == b.ID }) {
-			t.Errorf("%s keys %v and %v", kind, keys, other)
+			t.Errorf("the replicas disagree on the %s keys: %v and %v", kind, keys, other)
 		}
 	}
 	if len(keys) == 0 {
@@ -53,48 +51,42 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	c.keyed()
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
-	made := map[string][2]SharedKey{}
-	both := func(name string, s *Store) {
+	type keyPair struct{ gossip, join SharedKey }
+	made := map[string]keyPair{}
+	rotateBoth := func(name string, s *Store) {
 		t.Helper()
 		g, err := s.RotateKey(ctx, GossipKey, false)
 		check(t, err)
 		j, err := s.RotateKey(ctx, JoinKey, false)
 		check(t, err)
-		made[name] = [2]SharedKey{g, j}
+		made[name] = keyPair{g, j}
 	}
-	both("known", e)
+	rotateBoth("by the evicted, known", e)
 	converge(t, c.all...)
-	both("unknown", e) // b gets the keys, a does not
+	const dropped = "by the evicted, unknown" // b gets the keys, a does not
+	rotateBoth(dropped, e)
 	converge(t, b, e)
-	both("unknowing", b) // newer than those that a creates
-	both("unknowing again", b)
+	rotateBoth("by an unaware member", b) // newer than the keys that a creates
+	rotateBoth("by an unaware member again", b)
 	check(t, a.Evict(ctx, memberNode(2)))
 	converge(t, a, b, c.all[3])
 	join := holding(t, JoinKey, a, b, c.all[3])
 	gossip := holding(t, GossipKey, a, b, c.all[3])
-	if len(join) != 1 || !join[0].Urgent || join[0].By != memberNode(0) || gossip[0].By != memberNode(0) {
-		t.Errorf("keys %v and %v", join, gossip)
-	}
+	wantLen(t, "cluster keys", join, 1)
+	wantEqual(t, "the cluster key is urgent", join[0].Urgent, true)
+	wantEqual(t, "creator of the cluster key", join[0].By, memberNode(0))
+	wantEqual(t, "creator of the first gossip key", gossip[0].By, memberNode(0))
 	for name, k := range made {
-		if has(gossip, k[0]) == (name == "unknown") || has(join, k[1]) {
-			t.Errorf("%s: among %v or %v", name, gossip, join)
-		}
-		if was := ring(t, b).Former[k[1].ID] == JoinKey; was == (name == "unknown") {
-			t.Errorf("%s: was a key: %v", name, was)
-		}
+		wantEqual(t, name+": the gossip key is listed", has(gossip, k.gossip), name != dropped)
+		wantEqual(t, name+": the cluster key is valid", has(join, k.join), false)
+		wantEqual(t, name+": the cluster key is a former key", ring(t, b).Former[k.join.ID] == JoinKey, name != dropped)
 	}
-	if made, err := a.ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
-		t.Errorf("made %v, %v", made, err)
-	}
+	wantLen(t, "keys that ReplaceUnsafeKeys made", must(a.ReplaceUnsafeKeys(ctx)), 0)
 	members := []gateway.ID{memberNode(0), memberNode(3)}
 	next := NextRotationStep(ring(t, a), GossipKey, memberNode(0), members, func(gateway.ID) bool { return false })
-	if next.Use != gossip[0].ID {
-		t.Errorf("uses %v", next.Use)
-	}
+	wantEqual(t, "gossip key to use", next.Use, gossip[0].ID)
 	check(t, a.RemoveKeys(ctx, ring(t, a).Undeleted...))
-	if r := ring(t, a); len(r.Undeleted) != 0 {
-		t.Errorf("secrets that stand: %v", r.Undeleted)
-	}
+	wantLen(t, "undeleted secrets", ring(t, a).Undeleted, 0)
 }
 
 // Both sides of a partition evict a gateway that has the other side's keys. When they meet, new keys are created.
@@ -110,24 +102,18 @@ func TestTwoEvictionsApart(t *testing.T) {
 	for _, kind := range KeyKinds {
 		holding(t, kind, a, b)
 	}
-	if kinds := ring(t, a).UnsafeKinds(); len(kinds) != 2 {
-		t.Errorf("uncovered: %v", kinds)
-	}
+	wantLen(t, "UnsafeKinds", ring(t, a).UnsafeKinds(), 2)
 	if keys := ring(t, a).ClusterKeys(); len(keys) > 0 {
 		t.Errorf("%d keys that an evicted gateway knows admit gateways", len(keys))
 	}
-	made, err := b.ReplaceUnsafeKeys(ctx)
-	if err != nil || len(made) != 2 {
-		t.Fatalf("made %v, %v", made, err)
-	}
+	made := must(b.ReplaceUnsafeKeys(ctx))
+	wantLen(t, "keys that ReplaceUnsafeKeys made", made, 2)
 	converge(t, a, b)
-	join := holding(t, JoinKey, a, b)
-	if len(join) != 1 || has(old, join[0]) || !join[0].Urgent || !has(made, holding(t, GossipKey, a, b)[0]) {
-		t.Errorf("keys %v", ring(t, a).Keys)
-	}
-	if made, err := a.ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
-		t.Errorf("made again: %v, %v", made, err)
-	}
+	join := only(t, "cluster keys", holding(t, JoinKey, a, b))
+	wantEqual(t, "the cluster key is an old key", has(old, join), false)
+	wantEqual(t, "the cluster key is urgent", join.Urgent, true)
+	wantEqual(t, "the first gossip key is new", has(made, holding(t, GossipKey, a, b)[0]), true)
+	wantLen(t, "keys that a second ReplaceUnsafeKeys made", must(a.ReplaceUnsafeKeys(ctx)), 0)
 }
 
 // A key whose generation leaves no room for newer ones does not block rotation.
@@ -144,30 +130,21 @@ func TestGenerations(t *testing.T) {
 		k.ID = KeyIDOf(k.Kind, k.Secret)
 		check(t, e.update(ctx, func(t *tx) error { return t.addKey(&k) }))
 		converge(t, c.all...)
-		if keys := holding(t, JoinKey, c.all...); has(keys, k) || keys[0].Generation != uint64(1+i) {
-			t.Errorf("with generation %d: %v", g, keys)
-		}
+		keys := holding(t, JoinKey, c.all...)
+		wantEqual(t, fmt.Sprint("valid: a key of generation ", g), has(keys, k), false)
+		wantEqual(t, fmt.Sprint("newest generation beside ", g), keys[0].Generation, uint64(1+i))
 		made, err := a.RotateKey(ctx, JoinKey, false)
 		check(t, err)
 		converge(t, c.all...)
-		if keys := holding(t, JoinKey, c.all...); keys[0].ID != made.ID {
-			t.Errorf("after generation %d: %v", g, keys)
-		}
+		wantEqual(t, fmt.Sprint("newest key after a rotation beside ", g), holding(t, JoinKey, c.all...)[0].ID, made.ID)
 	}
 	for range 2 { // an ignored key counts if nothing else is left
 		check(t, a.RemoveKeys(ctx, ring(t, a).Of(JoinKey)...))
 	}
-	if keys := ring(t, a).Of(JoinKey); len(keys) != 1 || keys[0].Generation != maxGeneration {
-		t.Fatalf("what is left: %v", keys)
-	}
-	var limit *LimitError
-	if _, err := a.RotateKey(ctx, JoinKey, false); !errors.As(err, &limit) {
-		t.Errorf("beyond the last generation: %v", err)
-	}
+	wantEqual(t, "generation of the last key", only(t, "keys left", ring(t, a).Of(JoinKey)).Generation, maxGeneration)
+	wantErrorAs[*LimitError](t, "RotateKey beyond the last generation", second(a.RotateKey(ctx, JoinKey, false)))
 	check(t, a.Evict(ctx, memberNode(2)))
-	if keys := ring(t, a).Of(JoinKey); len(keys) != 1 || keys[0].By != memberNode(0) {
-		t.Errorf("after the eviction: %v", keys)
-	}
+	wantEqual(t, "creator of the key", only(t, "keys after the eviction", ring(t, a).Of(JoinKey)).By, memberNode(0))
 }
 
 // If all keys of a kind were removed, new ones are created.
@@ -177,13 +154,9 @@ func TestNoKeyIsLeft(t *testing.T) {
 	ctx := context.Background()
 	check(t, c.all[1].RemoveKeys(ctx, ring(t, c.all[1]).Keys...))
 	converge(t, c.all...)
-	made, err := c.all[0].ReplaceUnsafeKeys(ctx)
-	if err != nil || len(made) != 2 {
-		t.Errorf("made %v, %v", made, err)
-	}
-	if made, err = open(t, Config{Node: testNode(1), Now: c.clock.now}).ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
-		t.Errorf("without a cluster: %v, %v", made, err)
-	}
+	wantLen(t, "keys that ReplaceUnsafeKeys made", must(c.all[0].ReplaceUnsafeKeys(ctx)), 2)
+	alone := open(t, Config{Node: testNode(1), Now: c.clock.now})
+	wantLen(t, "keys made without a cluster", must(alone.ReplaceUnsafeKeys(ctx)), 0)
 }
 
 // A member that knows of an eviction ignores the epochs of the evicted gateway, whatever that gateway's clock says. A member that has
@@ -203,9 +176,7 @@ func TestRevenge(t *testing.T) {
 		meet(t, a, s)
 	}
 	must(other.ReplaceUnsafeKeys(ctx))
-	if err := other.BeginEpoch(ctx, EpochRequest{WireGuard: true}); !errors.Is(err, ErrDisputed) {
-		t.Errorf("an epoch on top of the thief's: %v", err)
-	}
+	wantErrorIs(t, "BeginEpoch on top of the thief's epoch", other.BeginEpoch(ctx, EpochRequest{WireGuard: true}), ErrDisputed)
 	meet(t, a, other)
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: true}, a, b)
@@ -229,9 +200,7 @@ func TestEvictorIsEvicted(t *testing.T) {
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
 	converge(t, a, d)
 	admittedAt(t, map[int]bool{0: true, 1: false, 2: true, 3: false}, a, d)
-	if got := deviceStates(a); got != "kept" {
-		t.Error(got)
-	}
+	wantEqual(t, "devices", deviceStates(a), "kept")
 }
 
 // Nothing remains of a gateway that an evicted one has admitted, and its epochs are ignored.
@@ -251,9 +220,9 @@ func TestBroughtAlong(t *testing.T) {
 	pull(t, storeState{b}, storeState{x})
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 7: false}, a, b)
-	if _, err := b.User("eve"); !errors.Is(err, model.ErrNotFound) || has(ring(t, b).Keys, made) || len(b.Evictions()) != 1 {
-		t.Errorf("eve: %v, keys %v", err, ring(t, b).Keys)
-	}
+	wantErrorIs(t, "User that the accomplice added", second(b.User("eve")), model.ErrNotFound)
+	wantEqual(t, "the accomplice's key is listed", has(ring(t, b).Keys, made), false)
+	wantLen(t, "Evictions", b.Evictions(), 1)
 }
 
 // Two gateways that only admitted each other are not members.
@@ -299,7 +268,7 @@ func TestLifeOfAnAdmission(t *testing.T) {
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true}, three...)
 	for i, s := range three {
 		if _, ok := s.Evicted(memberNode(2)); !ok {
-			t.Errorf("at %d: evicted %v", i, ok)
+			t.Errorf("replica %d has forgotten the eviction", i)
 		}
 	}
 }
@@ -342,9 +311,7 @@ func TestAdmittedByItself(t *testing.T) {
 	all := []*Store{a, b, c.all[3], y}
 	admittedAt(t, map[int]bool{0: true, 1: true, 3: true, 5: true, 6: true}, all...)
 	admittedAt(t, map[int]bool{2: false, 7: false, 8: false, 9: false}, all...)
-	if list := a.Suspended(); len(list) != 0 { // their admissions are gone
-		t.Errorf("suspended: %v", list)
-	}
+	wantLen(t, "Suspended", a.Suspended(), 0) // their admissions are gone
 	check(t, b.Admit(ctx, memberAdmission(7)))
 	converge(t, all...)
 	admittedAt(t, map[int]bool{7: true, 8: false, 9: false}, all...) // each needs its own admission
@@ -375,24 +342,18 @@ func TestUsersOfTheEvicted(t *testing.T) {
 		out := map[string]string{}
 		for _, u := range users {
 			out[u.Name] = map[bool]string{true: "stale"}[u.Stale]
-			if one, err := a.User(u.Name); err != nil || !reflect.DeepEqual(one, u) {
-				t.Errorf("%+v, %+v, %v", u, one, err)
-			}
+			wantEqual(t, "User, compared with Users", must(a.User(u.Name)), u)
 		}
 		return out
 	}
 	want := map[string]string{"anna": "stale", "bob": "stale", "carl": "", "dora": ""}
-	if got := states(); !maps.Equal(got, want) {
-		t.Errorf("got %v", got)
-	}
+	wantEqual(t, "users after the eviction", states(), want)
 	c.clock.move(-time.Hour) // the result must not depend on the clock
 	for name := range want {
 		check(t, a.SetPassword(ctx, name, "newest"))
 	}
 	want = map[string]string{"anna": "", "bob": "", "carl": "", "dora": ""}
-	if got := states(); !maps.Equal(got, want) {
-		t.Errorf("with new passwords: %v", got)
-	}
+	wantEqual(t, "users with new passwords", states(), want)
 }
 
 // A reader of a commit gets the effects of the evictions in it, even before the committer has processed it. Otherwise the keys
@@ -400,7 +361,7 @@ func TestUsersOfTheEvicted(t *testing.T) {
 func TestEffectsOfTheStateRead(t *testing.T) {
 	s, err := Open(Config{Node: memberNode(0), Identity: testSigner(0), Log: quiet})
 	check(t, err)
-	read, told := make(chan struct{}), make(chan struct{})
+	written, checked := make(chan struct{}), make(chan struct{})
 	evicting := false
 	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
 		if evicting && s.Departed(memberNode(1)) {
@@ -408,8 +369,8 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 		}
 		err := hooks(s).Overwrite(o)
 		if evicting {
-			close(read)
-			<-told
+			close(written)
+			<-checked
 			evicting = false
 		}
 		done <- err
@@ -430,13 +391,13 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 			return err
 		})
 	}()
-	<-read
+	<-written
 	parts(t, storeState{s}, openReplica(t, 2).Digest()) // reads the commit, to send it
 	admittedAt(t, map[int]bool{0: true, 1: false}, s)
 	if _, ok := s.Evicted(memberNode(1)); !ok {
 		t.Error("the gateway is not evicted")
 	}
-	close(told)
+	close(checked)
 	check(t, <-done)
 	admittedAt(t, map[int]bool{0: true, 1: false}, s)
 	check(t, s.Close())
@@ -502,20 +463,16 @@ func TestEvictionSince(t *testing.T) {
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
 	for _, setting := range []string{model.SettingLDAP, model.SettingOIDC} {
-		if d := b.OpaqueSetting(setting); !d.Suspended {
-			t.Errorf("%s: %+v", setting, d)
-		}
+		wantEqual(t, setting+" is suspended", b.OpaqueSetting(setting).Suspended, true)
 	}
 	admit(b, 4, c.clock.now())
 	check(t, b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{4: true, 5: false}, a, b)
-	if d := a.OpaqueSetting(model.SettingOIDC); d.Suspended {
-		t.Errorf("set again: %+v", d)
-	}
+	wantEqual(t, "suspended after it was set again", a.OpaqueSetting(model.SettingOIDC).Suspended, false)
 
 	check(t, evicting.BeginEpoch(ctx, EpochRequest{Evict: memberNode(2), Since: since}))
-	admittedAt(t, map[int]bool{0: false, 4: false, 5: false, 6: true}, evicting) // it is too young to tell
+	admittedAt(t, map[int]bool{0: false, 4: false, 5: false, 6: true}, evicting) // it saw all admissions after that time
 }
 
 // A member that has not heard of an eviction accepts the stolen key. The gateway that joins there is suspended.
@@ -529,7 +486,7 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
 	if d := a.OpaqueSetting(model.SettingOIDC); len(d.Settings) > 0 {
-		t.Errorf("a directory that was set there: %+v", d)
+		t.Errorf("the unaware member's setting is %q, want it dropped", d.Settings)
 	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))
 	converge(t, a, b)
@@ -548,7 +505,5 @@ func TestEvictSuspendedGateway(t *testing.T) {
 	converge(t, a, thief)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(time.Minute)}))
 	check(t, a.Evict(ctx, memberNode(2)))
-	if d := a.OpaqueSetting(AlertPrefix + "receiver"); !d.Suspended {
-		t.Errorf("%+v", d)
-	}
+	wantEqual(t, "the receiver is suspended", a.OpaqueSetting(AlertPrefix+"receiver").Suspended, true)
 }

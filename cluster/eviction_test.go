@@ -34,13 +34,16 @@ func ring(t *testing.T, s *Store) *Keyring {
 func TestRotateKeys(t *testing.T) {
 	c := newCrew(t, 3)
 	ctx := context.Background()
-	if r := ring(t, c.all[0]); r.Rotated() || len(r.Keys) != 0 {
-		t.Errorf("a ring before there are keys: %v", r)
-	}
+	r := ring(t, c.all[0])
+	wantEqual(t, "Rotated before there are keys", r.Rotated(), false)
+	wantLen(t, "keys at first", r.Keys, 0)
 	c.keyed()
-	if r := ring(t, c.all[1]); r.Rotated() || len(r.Of(GossipKey)) != 1 || r.Keys[0].Secret[0]+r.Keys[1].Secret[0] != 3 {
-		t.Errorf("first keys: %v", r)
-	}
+	r = ring(t, c.all[1])
+	wantEqual(t, "Rotated with the first keys", r.Rotated(), false)
+	wantLen(t, "first gossip keys", r.Of(GossipKey), 1)
+	wantEqual(t, "sum of the first bytes of both keys", r.Keys[0].Secret[0]+r.Keys[1].Secret[0], 1+2)
+
+	// Two gateways rotate at once.
 	a, err := c.all[0].RotateKey(ctx, GossipKey, false)
 	check(t, err)
 	b, err := c.all[1].RotateKey(ctx, GossipKey, false, memberNode(2))
@@ -50,42 +53,39 @@ func TestRotateKeys(t *testing.T) {
 	for _, s := range c.all {
 		r := ring(t, s)
 		keys := r.Of(GossipKey)
-		if len(keys) != 3 || keys[2].Generation != 0 || !keys[0].newer(&keys[1]) || keys[0].Generation != keys[1].Generation {
-			t.Fatalf("keys after two rotations at once: %v", keys)
-		}
-		if got := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]; !slices.Equal(got.Skipped, []gateway.ID{memberNode(2)}) {
-			t.Errorf("left behind: %v", got.Skipped)
-		}
-		if h := r.Status[memberNode(0)][GossipKey]; h.Uses != a.ID || len(h.Accepts) != 2 || !r.Rotated() {
-			t.Errorf("held: %v", h)
-		}
+		wantLen(t, "keys after two rotations at once", keys, 3)
+		wantEqual(t, "generation of the oldest key", keys[2].Generation, 0)
+		wantEqual(t, "the newest key is first", keys[0].newer(&keys[1]), true)
+		wantEqual(t, "generation of the second new key", keys[1].Generation, keys[0].Generation)
+		keyOfB := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]
+		wantEqual(t, "skipped gateways", keyOfB.Skipped, []gateway.ID{memberNode(2)})
+		status := r.Status[memberNode(0)][GossipKey]
+		wantEqual(t, "the key reported as used", status.Uses, a.ID)
+		wantLen(t, "keys reported as accepted", status.Accepts, 2)
+		wantEqual(t, "Rotated", r.Rotated(), true)
 	}
+
+	// Two gateways remove the old keys at once.
 	old := ring(t, c.all[0]).Of(GossipKey)[1:]
 	check(t, c.all[0].RemoveKeys(ctx, old...))
 	check(t, c.all[2].RemoveKeys(ctx, old...))
 	converge(t, c.all...)
 	for _, s := range c.all {
 		r := ring(t, s)
-		if keys := r.Of(GossipKey); len(keys) != 1 || len(r.Former) != 2 || r.Former[old[1].ID] != GossipKey {
-			t.Errorf("keys after the removal: %v, former %v", keys, r.Former)
-		}
-		if v, _ := s.Setting("gossip"); len(v) != 0 {
-			t.Errorf("the first key still stands: %x, %v", v, err)
-		}
-		if list, err := s.Conflicts(); err != nil || len(list) != 0 {
-			t.Errorf("conflicts %v, %v", list, err)
-		}
+		wantLen(t, "keys after the removal", r.Of(GossipKey), 1)
+		wantEqual(t, "number of former keys", len(r.Former), 2)
+		wantEqual(t, "kind of the former first key", r.Former[old[1].ID], GossipKey)
+		secret, _ := s.Setting("gossip")
+		wantLen(t, "bytes of the first key's secret", secret, 0)
+		wantLen(t, "conflicts", must(s.Conflicts()), 0)
 	}
-	if _, err := c.all[0].RotateKey(ctx, GossipKey, false); err != nil {
-		t.Error(err)
-	}
+
+	// The number of keys is limited.
+	must(c.all[0].RotateKey(ctx, GossipKey, false))
 	for range MaxKeys {
 		_, err = c.all[0].RotateKey(ctx, GossipKey, false)
 	}
-	var limit *LimitError
-	if !errors.As(err, &limit) {
-		t.Errorf("more keys than %d: %v", MaxKeys, err)
-	}
+	wantErrorAs[*LimitError](t, "RotateKey beyond MaxKeys", err)
 }
 
 // An evicted gateway is not a member on any replica. Its earlier writes stay and are listed. A gateway that it admitted
@@ -95,57 +95,44 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	c.keyed()
 	ctx := WithActor(context.Background(), Actor{Name: "root"})
 	a, b, e := c.all[0], c.all[1], c.all[2]
-	put(t, e, "known", 10)
+	add(t, e, "known", testKey(10))
 	converge(t, c.all...)
 	check(t, e.Admit(ctx, memberAdmission(8)))
 	converge(t, a, e)
 	check(t, e.Admit(ctx, memberAdmission(9))) // only b knows of it before the eviction
-	put(t, e, "beyond", 11)
+	add(t, e, "beyond", testKey(11))
 	converge(t, b, e)
 	check(t, a.Evict(ctx, memberNode(2)))
-	if err := a.Evict(ctx, memberNode(2)); !errors.Is(err, ErrEvicted) {
-		t.Errorf("evicted twice: %v", err)
-	}
+	wantErrorIs(t, "a second Evict", a.Evict(ctx, memberNode(2)), ErrEvicted)
 	converge(t, a, b, c.all[3])
 	for i, s := range []*Store{a, b, c.all[3]} {
-		for n, want := range map[int]bool{0: true, 1: true, 2: false, 3: true, 8: true, 9: false} {
-			if _, ok := s.Admitted(memberNode(n)); ok != want {
-				t.Errorf("at %d: %d admitted: %v", i, n, ok)
-			}
-		}
-		if as := s.Admissions(); len(as) != 4 {
-			t.Errorf("at %d: %d admissions", i, len(as))
-		}
-		if list := s.Suspended(); len(list) != 0 {
-			t.Errorf("at %d: suspended %v", i, list)
-		}
-		v := s.Evictions()
-		if len(v) != 1 || v[0].Node != memberNode(2) || v[0].By != memberNode(0) || !v[0].At.Equal(wallStart) {
-			t.Errorf("at %d: evictions %v", i, v)
-		}
+		at := fmt.Sprintf("replica %d: ", i)
+		admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 8: true, 9: false}, s)
+		wantLen(t, at+"Admissions", s.Admissions(), 4)
+		wantLen(t, at+"Suspended", s.Suspended(), 0)
+		eviction := only(t, at+"Evictions", s.Evictions())
+		wantEqual(t, at+"evicted gateway", eviction.Node, memberNode(2))
+		wantEqual(t, at+"evicting gateway", eviction.By, memberNode(0))
+		wantSameTime(t, at+"time of the eviction", eviction.At, wallStart)
 		r := ring(t, s)
-		if join := r.Of(JoinKey); len(join) != 1 || !join[0].Urgent || len(r.Of(GossipKey)) != 2 {
-			t.Errorf("at %d: keys %v", i, r.Keys)
-		}
-		if r, err := s.Review(v[0], wallStart.Add(-time.Hour)); err != nil || len(r.Written) != 2 || deviceStates(s) != "known" {
-			t.Errorf("at %d: %+v, %v", i, r, err)
-		}
-		if err := s.Admit(ctx, memberAdmission(2)); !errors.Is(err, ErrEvicted) {
-			t.Errorf("at %d: admitted again: %v", i, err)
-		}
+		wantEqual(t, at+"the cluster key is urgent", only(t, at+"cluster keys", r.Of(JoinKey)).Urgent, true)
+		wantLen(t, at+"gossip keys", r.Of(GossipKey), 2)
+		wantLen(t, at+"writes to review", must(s.Review(eviction, wallStart.Add(-time.Hour))).Written, 2)
+		wantEqual(t, at+"devices", deviceStates(s), "known")
+		wantErrorIs(t, at+"Admit of the evicted gateway", s.Admit(ctx, memberAdmission(2)), ErrEvicted)
 	}
 	check(t, b.Admit(ctx, memberAdmission(9)))
 	converge(t, a, b)
-	if _, ok := a.Admitted(memberNode(9)); !ok {
-		t.Errorf("admitted by another: %v", ok)
-	}
-	said := map[string]bool{}
+	admittedAt(t, map[int]bool{9: true}, a)
+	audited := map[string]bool{}
 	for r, err := range a.AuditRecords() {
 		check(t, err)
-		said[r.Action+" "+strings.Fields(r.Object)[0]] = true
+		audited[r.Action+" "+strings.Fields(r.Object)[0]] = true
 	}
-	if !said["evict gateway"] || !said["rotate cluster"] || !said["replace all"] {
-		t.Errorf("audit: %v", said)
+	for _, want := range []string{"evict gateway", "rotate cluster", "replace all"} {
+		if !audited[want] {
+			t.Errorf("the audit log has %v, want %q too", audited, want)
+		}
 	}
 }
 
@@ -164,18 +151,18 @@ func FuzzKeyring(f *testing.F) {
 		e := &entity{Cells: []cell{{Field: fieldKeyStatus, Value: b}, {Field: fieldSecret, Value: b}}}
 		k, gone, ok := decodeSharedKey(make([]byte, 16), e)
 		if ok && (gone || k.ID != KeyIDOf(k.Kind, k.Secret)) {
-			t.Errorf("read %v", k)
+			t.Errorf("decodeSharedKey = %v, deleted %v, want a key with the ID of its secret", k, gone)
 		}
 		decodeKeyStatus(e)
 	})
 }
 
-// Different secrets and kinds have different IDs.
+// One secret has different IDs as different kinds of key.
 func TestKeyIDs(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a := [32]byte(rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "secret"))
 		if KeyIDOf(GossipKey, a) == KeyIDOf(JoinKey, a) {
-			t.Error("one name for two kinds")
+			t.Error("KeyIDOf is the same for a gossip key and a cluster key")
 		}
 	})
 }
@@ -261,7 +248,6 @@ func TestEvictWithManyKeys(t *testing.T) {
 	converge(t, c.all...)
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	r := ring(t, a)
-	if join := r.Of(JoinKey); len(join) != 1 || join[0].By != memberNode(0) || len(r.Undeleted) != 0 {
-		t.Errorf("%d keys, %d spent", len(join), len(r.Undeleted))
-	}
+	wantEqual(t, "creator of the cluster key", only(t, "cluster keys", r.Of(JoinKey)).By, memberNode(0))
+	wantLen(t, "undeleted secrets", r.Undeleted, 0)
 }

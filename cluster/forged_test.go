@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"testing"
 
@@ -17,7 +16,8 @@ func forgeNumbers(t *testing.T, thief *Store, r ref, set func(c *cell, greatest 
 	check(t, thief.submit(t.Context(), func(t *tx) error {
 		greatest := must(hooks(thief).Limit(t)) - 1
 		for _, c := range must(t.Entity(r)).Clone().Cells {
-			c.Stamp, c.Seq = crdt.Stamp{Time: t.Time, Replica: crdt.NewReplicaID(thief.node, t.Time)}, 1
+			c.Stamp = crdt.Stamp{Time: t.Time, Replica: crdt.NewReplicaID(thief.node, t.Time)}
+			c.Seq = 1
 			set(&c, greatest)
 			if err := hooks(thief).Forge(t.Tx, r, c.Encoded(), 1); err != nil {
 				return err
@@ -39,10 +39,16 @@ var forgeries = map[string]func(c *cell, greatest uint64){
 			c.Generation += 2
 		}
 	},
-	"ranks":            func(c *cell, greatest uint64) { c.Rank = greatest - (1 - c.Rank%2) },
-	"stamps":           func(c *cell, greatest uint64) { c.Stamp.Time = greatest },
-	"ranks and stamps": func(c *cell, greatest uint64) { c.Rank, c.Stamp.Time = greatest-(1-c.Rank%2), greatest },
-	"beyond the limit": func(c *cell, _ uint64) { c.Generation, c.Stamp.Time = crdt.MaxCount-1, crdt.MaxCount-1 },
+	"ranks":  func(c *cell, greatest uint64) { c.Rank = greatest - (1 - c.Rank%2) },
+	"stamps": func(c *cell, greatest uint64) { c.Stamp.Time = greatest },
+	"ranks and stamps": func(c *cell, greatest uint64) {
+		c.Rank = greatest - (1 - c.Rank%2)
+		c.Stamp.Time = greatest
+	},
+	"beyond the limit": func(c *cell, _ uint64) {
+		c.Generation = crdt.MaxCount - 1
+		c.Stamp.Time = crdt.MaxCount - 1
+	},
 }
 
 // Whatever numbers a member has written, a device, a rule and a user can be changed, removed and added again after its eviction.
@@ -67,9 +73,7 @@ func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 				t.Helper()
 				converge(t, a, b)
 				same(t, a, b)
-				if got := fmt.Sprint(mergedState(t, a), "; users: ", len(must(a.Users()))); got != want {
-					t.Errorf("%s: got %q, want %q", when, got, want)
-				}
+				wantEqual(t, when, fmt.Sprint(mergedState(t, a), "; users: ", len(must(a.Users()))), want)
 			}
 			for _, conflict := range must(b.Conflicts()) {
 				must(b.ResolveConflict(ctx, conflict.ID, false))
@@ -95,8 +99,7 @@ func TestForgedNumbersRefuseAChange(t *testing.T) {
 		check(t, thief.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 		forgeNumbers(t, thief, userRef("anna"), forgeries[name])
 		converge(t, a, thief)
-		if err := a.RemoveUser(t.Context(), "anna"); !errors.Is(err, ErrForged) || len(must(a.Users())) != 1 {
-			t.Errorf("%s: %v", name, err)
-		}
+		wantErrorIs(t, "RemoveUser with forged "+name, a.RemoveUser(t.Context(), "anna"), ErrForged)
+		wantLen(t, "users after the refusal", must(a.Users()), 1)
 	}
 }

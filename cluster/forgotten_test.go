@@ -35,8 +35,10 @@ func poolNode(i int) gateway.ID { return memberNode(1000 + i) }
 
 // join admits the next gateway, which then writes its record, its key status and its acknowledgement.
 func (p *pool) join(sponsor gateway.ID) (n gateway.ID, run crdt.ReplicaID) {
-	ctx, s := WithActor(p.t.Context(), Actor{Name: "pool"}), p.store
-	key, name := testSigner(1000+p.joined).Public().(ed25519.PublicKey), fmt.Sprint("pool-", p.joined)
+	ctx := WithActor(p.t.Context(), Actor{Name: "pool"})
+	s := p.store
+	key := testSigner(1000 + p.joined).Public().(ed25519.PublicKey)
+	name := fmt.Sprint("pool-", p.joined)
 	n = gateway.IDOf(key)
 	run = crdt.NewReplicaID(n, s.Replica().Incarnation()+1+uint64(p.joined))
 	p.joined++
@@ -44,8 +46,15 @@ func (p *pool) join(sponsor gateway.ID) (n gateway.ID, run crdt.ReplicaID) {
 	check(p.t, s.update(ctx, func(t *tx) error {
 		t.Replica = run
 		err := t.editGateway(n, func(g *model.Gateway) {
-			g.Name, g.Hostname, g.Public, g.Ephemeral, g.Started = name, name, "192.0.2.1:51820", true, s.Now()
-			g.Mesh, g.OS, g.Arch, g.Version = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7946")}, "linux", "amd64", "0.1.0"
+			g.Name = name
+			g.Hostname = name
+			g.Public = "192.0.2.1:51820"
+			g.Ephemeral = true
+			g.Started = s.Now()
+			g.Mesh = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7946")}
+			g.OS = "linux"
+			g.Arch = "amd64"
+			g.Version = "0.1.0"
 		})
 		return errors.Join(err, t.Put(keyStatusRef(n), fieldKeyStatus, make([]byte, 80)),
 			t.Put(crdt.RefOf(crdt.KindAck, n[:]), "have", make([]byte, 7000)))
@@ -108,23 +117,20 @@ func TestDepartedAreForgotten(t *testing.T) {
 	p.tidy()
 	p.tidy()
 	for _, kind := range []string{kindAdmission, kindGateway, kindAuditCut} {
-		if n := countEntities(t, a, kind); n < keptDeparted || n > keptDeparted+forgottenBatch+2 {
-			t.Errorf("%d entities of the kind %s", n, kind)
+		if n, most := countEntities(t, a, kind), keptDeparted+forgottenBatch+2; n < keptDeparted || n > most {
+			t.Errorf("%d entities of the kind %s, want %d to %d", n, kind, keptDeparted, most)
 		}
 	}
-	if acks, statuses := countEntities(t, a, crdt.KindAck), countEntities(t, a, kindKeyStatus); acks != 1 || statuses != 0 {
-		t.Errorf("%d acknowledgements and %d key statuses", acks, statuses)
-	}
-	if _, faults, err := a.VerifyAudit(); err != nil || len(faults) > 0 {
-		t.Error(faults, err)
-	}
-	if names := a.GatewayNames(); names[poolNode(departed-1)] == "" || names[poolNode(0)] != "" {
-		t.Errorf("the names are %v", names)
-	}
-	if n := a.CountDeparted(wallStart, time.Time{}); n != departed {
-		t.Errorf("%d gateways count as departed", n)
-	}
+	wantEqual(t, "acknowledgements", countEntities(t, a, crdt.KindAck), 1)
+	wantEqual(t, "key statuses", countEntities(t, a, kindKeyStatus), 0)
+	_, faults, err := a.VerifyAudit()
+	check(t, err)
+	wantLen(t, "faults of the audit log", faults, 0)
+	wantEqual(t, "name of the last departed gateway", a.GatewayNames()[poolNode(departed-1)], fmt.Sprint("pool-", departed-1))
+	wantEqual(t, "name of the first departed gateway", a.GatewayNames()[poolNode(0)], "")
+	wantEqual(t, "CountDeparted", a.CountDeparted(wallStart, time.Time{}), departed)
 
+	// A new member joins, and writes.
 	check(t, a.Admit(ctx, memberAdmission(1)))
 	b := open(t, Config{Node: memberNode(1), Now: c.clock.now})
 	if pull(t, storeState{b}, storeState{a}) {
@@ -133,10 +139,14 @@ func TestDepartedAreForgotten(t *testing.T) {
 	c.all = append(c.all, b)
 	c.equal()
 	check(t, b.SetSettings(ctx, map[string][]byte{"x": []byte("y")}))
-	if n := deltaSize(t, b, a.Digest()); n > 400 || len(b.Digest()) > 300 {
-		t.Errorf("a write takes %d bytes, and a digest %d", n, len(b.Digest()))
+	if n := deltaSize(t, b, a.Digest()); n > 400 {
+		t.Errorf("a write takes %d bytes, want at most 400", n)
 	}
-	if pull(t, storeState{a}, storeState{b}); !b.Mark().In(a.Digest()) {
+	if n := len(b.Digest()); n > 300 {
+		t.Errorf("a digest takes %d bytes, want at most 300", n)
+	}
+	pull(t, storeState{a}, storeState{b})
+	if !b.Mark().In(a.Digest()) {
 		t.Error("the write does not count as copied")
 	}
 }
@@ -151,18 +161,20 @@ func TestForgottenStaysOut(t *testing.T) {
 	p.replace(keptDeparted + forgottenBatch)
 	c.clock.move(2 * DefaultMaxAbsence)
 	p.tidy()
-	if _, known := a.GatewayNames()[gone]; known || c.counts()[0] > 0 {
-		t.Fatalf("the gateway is known: %t; tombstones: %v", known, c.counts())
+	if _, known := a.GatewayNames()[gone]; known {
+		t.Fatal("the removed gateway is not forgotten")
 	}
+	wantEqual(t, "tombstones", c.counts()[0], 0)
 	check(t, away.Admit(ctx, memberAdmission(2)))
 	converge(t, a, away)
 	for _, s := range []*Store{a, away} {
 		_, member := s.Admitted(gone)
 		_, removed := s.Removed(gone)
 		_, excluded := s.ExclusionOf(gone)
-		if err := s.Admit(ctx, memberAdmission(2)); member || !removed || !excluded || !errors.Is(err, ErrForgotten) {
-			t.Errorf("member %t, removed %t, excluded %t, admitted again: %v", member, removed, excluded, err)
-		}
+		wantEqual(t, "Admitted", member, false)
+		wantEqual(t, "Removed", removed, true)
+		wantEqual(t, "ExclusionOf finds the gateway", excluded, true)
+		wantErrorIs(t, "Admit", s.Admit(ctx, memberAdmission(2)), ErrForgotten)
 	}
 	p.tidy()
 	check(t, a.Evict(ctx, gone))
@@ -182,9 +194,8 @@ func TestLateWriteOfForgottenGateway(t *testing.T) {
 	c.clock.move(time.Second)
 	c.pool(a).replace(100)
 	converge(t, a, away)
-	if _, err := a.FindDevice("laptop"); err != nil || !a.config.Load().isForgotten(gone.node) {
-		t.Errorf("the device: %v", err)
-	}
+	wantEqual(t, "the author is forgotten", a.config.Load().isForgotten(gone.node), true)
+	wantErrorIs(t, "FindDevice", second(a.FindDevice("laptop")), nil)
 }
 
 // The admissions that lead from a gateway that an absent member knows to the present members are kept until that member is back.
@@ -203,13 +214,14 @@ func TestSponsorsAreKeptForAbsentMember(t *testing.T) {
 		c.clock.move(time.Minute)
 	}
 	p.tidy()
-	if n := len(a.GatewayNames()); n != generations+2 || len(a.Forgotten()) == 0 {
-		t.Fatalf("%d admissions are kept, and %d gateways forgotten", n, len(a.Forgotten()))
+	wantEqual(t, "admissions kept for the absent member", len(a.GatewayNames()), generations+2)
+	if len(a.Forgotten()) == 0 {
+		t.Fatal("no gateway is forgotten")
 	}
 	check(t, a.RemoveGateway(ctx, memberNode(1)))
 	p.tidy()
-	if n := len(a.GatewayNames()); n > keptDeparted+forgottenBatch+2+int(lineageMargin/time.Minute) {
-		t.Errorf("%d admissions are kept for nobody", n)
+	if n, most := len(a.GatewayNames()), keptDeparted+forgottenBatch+2+int(lineageMargin/time.Minute); n > most {
+		t.Errorf("%d admissions are kept when no member is absent, want at most %d", n, most)
 	}
 }
 
@@ -230,8 +242,8 @@ func TestForgettingEndsWithRenewal(t *testing.T) {
 	}
 	converge(t, issuer, misled, honest)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: true, 3: false}, issuer, misled, honest)
-	if conflicts := must(issuer.Conflicts()); len(conflicts) > keptDeparted+forgottenBatch+1 {
-		t.Errorf("%d conflicts", len(conflicts))
+	if n, most := len(must(issuer.Conflicts())), keptDeparted+forgottenBatch+1; n > most {
+		t.Errorf("%d conflicts, want at most %d", n, most)
 	}
 }
 
@@ -253,9 +265,9 @@ func TestForgedDeletions(t *testing.T) {
 	check(t, honest.RemoveGateway(ctx, modified.node))
 	c.clock.move(time.Second)
 	c.pool(honest).tidy()
-	if !honest.Departed(poolNode(0)) || !honest.Departed(removed) || c.counts()[0] > 0 {
-		t.Errorf("departed: %t and %t; tombstones: %v", honest.Departed(poolNode(0)), honest.Departed(removed), c.counts())
-	}
+	wantEqual(t, "Departed of a forgotten gateway", honest.Departed(poolNode(0)), true)
+	wantEqual(t, "Departed of a removed gateway", honest.Departed(removed), true)
+	wantEqual(t, "tombstones", c.counts()[0], 0)
 	check(t, honest.PutGateway(ctx, model.Gateway{Node: honest.node, Name: "gw1"}))
 	if _, err := honest.FindGateway("gw1"); err != nil {
 		t.Error(err)
@@ -311,9 +323,8 @@ func TestPurgeDuringInterruptedJoin(t *testing.T) {
 	c.remove(a, 0)
 	c.round(a)
 	c.want("purged", 0)
-	if pull(t, storeState{newcomer}, storeState{a}) || !bytes.Equal(newcomer.Digest(), a.Digest()) {
-		t.Error("the second attempt is not enough")
-	}
+	wantEqual(t, "behind after the second attempt", pull(t, storeState{newcomer}, storeState{a}), false)
+	wantEqual(t, "Digest after the second attempt", newcomer.Digest(), a.Digest())
 	c.all = append(c.all, newcomer)
 	c.gone(0)
 }

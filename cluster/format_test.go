@@ -32,11 +32,11 @@ func TestFormatGate(t *testing.T) {
 		return fault.CodeOf(err) == fault.Unavailable && strings.HasSuffix(err.Error(), "format 2, which is not understood by old")
 	}
 	if err := put(); !refused(err) {
-		t.Errorf("written while a gateway does not understand it: %v", err)
+		t.Errorf("a write while a gateway has no record = %v, want a refusal that names the gateway", err)
 	}
 	check(t, s.PutGateway(ctx, model.Gateway{Node: old, Name: "old", Format: 1}))
 	if err := put(); !refused(err) {
-		t.Errorf("written while a gateway does not understand it: %v", err)
+		t.Errorf("a write while a gateway has format 1 = %v, want a refusal that names the gateway", err)
 	}
 	check(t, s.PutGateway(ctx, model.Gateway{Node: old, Name: "old", Format: 2}))
 	check(t, put())

@@ -19,7 +19,7 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 	c.remove(c.all[0], 0)
 	c.round(c.all...)
 	c.round(c.all...)
-	c.want("all forgot", 0, 0)
+	c.want("all have purged", 0, 0)
 	for range testenv.Size(20, 150) {
 		restored := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 		for _, p := range backup {
@@ -32,7 +32,7 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 			check(t, err)
 		}
 		if requested, _ := hooks(restored).WantsFullSync(); !requested {
-			t.Fatal("it wants no whole delta")
+			t.Fatal("the restored store requests no full sync")
 		}
 		var last [][]byte
 		for _, from := range c.all {
@@ -52,9 +52,8 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 			})
 		}
 		ends.Wait()
-		if _, err := restored.FindDevice("phone"); err != nil || restored.CountDevices() != 1 {
-			t.Fatalf("it has %d devices: %v", restored.CountDevices(), err)
-		}
+		check(t, second(restored.FindDevice("phone")))
+		wantEqual(t, "CountDevices", restored.CountDevices(), 1)
 	}
 }
 
@@ -76,7 +75,5 @@ func TestFullSyncFromStalePeerFirst(t *testing.T) {
 	for _, p := range slow {
 		must(away.Merge(p))
 	}
-	if n := away.CountDevices(); n != 0 {
-		t.Errorf("%d devices", n)
-	}
+	wantEqual(t, "CountDevices", away.CountDevices(), 0)
 }

@@ -68,6 +68,7 @@ func (c *crew) counts() (ns []int) {
 	return ns
 }
 
+// want ends the test unless the members have the given numbers of tombstones.
 func (c *crew) want(what string, ns ...int) {
 	c.t.Helper()
 	settled(c.all)
@@ -76,6 +77,7 @@ func (c *crew) want(what string, ns ...int) {
 	}
 }
 
+// remove removes the device with the i-th key.
 func (c *crew) remove(s *Store, i int) {
 	c.t.Helper()
 	check(c.t, s.RemoveDevice(context.Background(), testKey(i)))
@@ -92,6 +94,7 @@ func (c *crew) gone(i int) {
 	}
 }
 
+// equal lets the members converge, and checks that their stores are equal and consistent.
 func (c *crew) equal() {
 	c.t.Helper()
 	converge(c.t, c.all...)
@@ -112,12 +115,12 @@ func TestCollect(t *testing.T) {
 	c.remove(b, 0)
 	c.round(a, b)
 	c.round(a, b)
-	c.want("one has not heard of it", 1, 1, 0)
+	c.want("a member has not heard of the removal", 1, 1, 0)
 	converge(t, c.all...)
-	c.want("one has not acknowledged it", 1, 1, 1)
+	c.want("a member has not acknowledged the removal", 1, 1, 1)
 	check(t, away.AcknowledgeTombstones(context.Background(), DefaultMaxAbsence))
 	converge(t, c.all...)
-	c.want("all have", 0, 0, 0)
+	c.want("all have acknowledged", 0, 0, 0)
 	c.equal()
 	c.gone(0)
 	digest := a.Digest()
@@ -127,9 +130,7 @@ func TestCollect(t *testing.T) {
 	}
 	add(t, away, "laptop", testKey(0))
 	c.equal()
-	if d, err := a.Device(testKey(0)); err != nil || d.Name != "laptop" {
-		t.Error(d, err)
-	}
+	wantEqual(t, "name of the device, added again", must(a.Device(testKey(0))).Name, "laptop")
 }
 
 // TestCollectedStaysAway: parts that were on their way when a tombstone was purged, and a member that has not purged
@@ -148,15 +149,15 @@ func TestCollectedStaysAway(t *testing.T) {
 	check(t, late.AcknowledgeTombstones(context.Background(), 0))
 	converge(t, a, b)
 	pull(t, storeState{a}, storeState{late})
-	c.want("a knows it of all", 0, 1, 1)
+	c.want("only a has all acknowledgements", 0, 1, 1)
 	for _, p := range append(alive, dead...) {
 		_, err := a.Merge(p)
 		check(t, err)
 	}
 	pull(t, storeState{a}, storeState{late})
-	c.want("it came again", 0, 1, 1)
+	c.want("after the late parts", 0, 1, 1)
 	c.equal()
-	c.want("all know", 0, 0, 0)
+	c.want("all have all acknowledgements", 0, 0, 0)
 	c.gone(0)
 }
 
@@ -177,7 +178,7 @@ func TestNewLifeUnderOldMarker(t *testing.T) {
 	c.equal()
 	c.round(c.all...)
 	c.round(c.all...)
-	c.want("its life is ahead of the others' clocks", 1, 1, 1)
+	c.want("the generation is ahead of the others' clocks", 1, 1, 1)
 	c.clock.set(wallStart.Add(2 * time.Hour))
 	ahead.set(wallStart.Add(3 * time.Hour))
 	for _, s := range c.all {
@@ -185,12 +186,10 @@ func TestNewLifeUnderOldMarker(t *testing.T) {
 	}
 	pull(t, storeState{a}, storeState{b})
 	pull(t, storeState{a}, storeState{fast})
-	c.want("a knows it of all", 0, 1, 1)
+	c.want("only a has all acknowledgements", 0, 1, 1)
 	add(t, a, "laptop", testKey(0))
 	c.equal()
-	if _, err := b.Device(testKey(0)); err != nil {
-		t.Error("the new life was lost:", err)
-	}
+	wantErrorIs(t, "Device, added again", second(b.Device(testKey(0))), nil)
 }
 
 // TestNewcomerAfterCollection: one member has purged a tombstone and admits a new one, which never gets it. Another
@@ -214,13 +213,13 @@ func TestNewcomerAfterCollection(t *testing.T) {
 	}
 	pull(t, storeState{first}, storeState{late})
 	pull(t, storeState{first}, storeState{c.all[2]})
-	c.want("one knows it of all", 0, 1, 1)
+	c.want("only the first member has all acknowledgements", 0, 1, 1)
 	check(t, first.Admit(ctx, memberAdmission(3)))
 	newcomer := open(t, Config{Node: memberNode(3), Now: c.clock.now})
 	pull(t, storeState{newcomer}, storeState{first})
 	c.all = append(c.all, newcomer)
 	pull(t, storeState{late}, storeState{newcomer})
-	c.want("one waits for the newcomer", 0, 1, 1, 0)
+	c.want("the late member waits for the newcomer", 0, 1, 1, 0)
 	for range 2 {
 		for _, s := range c.all {
 			check(t, s.AcknowledgeTombstones(ctx, 0))
@@ -228,7 +227,7 @@ func TestNewcomerAfterCollection(t *testing.T) {
 		pull(t, storeState{late}, storeState{newcomer})
 	}
 	c.equal()
-	c.want("all know", 0, 0, 0, 0)
+	c.want("all have all acknowledgements", 0, 0, 0, 0)
 }
 
 // TestAcknowledgementsAreAwaited: an acknowledgement counts only once everything that its member knew then has
@@ -252,7 +251,7 @@ func TestAcknowledgementsAreAwaited(t *testing.T) {
 		behind, err := b.Merge(p)
 		check(t, err)
 		if !behind {
-			t.Fatal("not behind")
+			t.Fatal("Merge without the first part does not report that the store is behind")
 		}
 	}
 	c.want("somebody may have been admitted", 1, 1)
@@ -267,14 +266,14 @@ func TestEvictedHoldsUpNothing(t *testing.T) {
 	c.remove(b, 0)
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is a member", 1, 1, 0)
+	c.want("while the silent gateway is a member", 1, 1, 0)
 	check(t, a.Evict(context.Background(), memberNode(2)))
 	if _, ok := a.Admitted(memberNode(2)); ok {
-		t.Error("still admitted")
+		t.Error("the evicted gateway is still admitted")
 	}
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is none", 0, 0, 0)
+	c.want("after the eviction", 0, 0, 0)
 }
 
 // TestHorizon: a member returns after 31 days. Devices that were deleted and purged meanwhile do not come back, its
@@ -298,10 +297,8 @@ func TestHorizon(t *testing.T) {
 	c.round(a, b)
 	c.round(a, b)
 	c.want("31 days", 0, 0, 0)
-	pull(t, storeState{a}, storeState{away}) // it synchronizes first
-	if _, err := a.Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
-		t.Fatal("it came back with the member that was away")
-	}
+	pull(t, storeState{a}, storeState{away}) // the absent member's writes arrive first
+	wantErrorIs(t, "Device after the absent member's return", second(a.Device(testKey(0))), model.ErrNotFound)
 	c.equal()
 	c.gone(0)
 	for _, name := range []string{"mine", "new", "d2"} {
@@ -315,7 +312,7 @@ func TestHorizon(t *testing.T) {
 	c.remove(a, 2)
 	c.round(a, b)
 	c.round(a, b)
-	c.want("it is waited for again", 1, 1, 0)
+	c.want("the member is waited for again", 1, 1, 0)
 }
 
 // TestSplitBeyondHorizon: both sides of a partition exclude each other and purge their tombstones; afterwards they
@@ -336,7 +333,7 @@ func TestSplitBeyondHorizon(t *testing.T) {
 		c.round(one...)
 		c.round(two...)
 	}
-	c.want("both have forgotten", 0, 0, 0, 0)
+	c.want("both sides have purged", 0, 0, 0, 0)
 	c.equal()
 	c.gone(0)
 	c.gone(1)
@@ -347,7 +344,7 @@ func TestSplitBeyondHorizon(t *testing.T) {
 	}
 }
 
-// rollback returns a store with the contents of another one, in a new incarnation.
+// rollback copies a store's contents. The returned function opens the copy, in a new incarnation.
 func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Store) {
 	t.Helper()
 	group := crdt.Overlay{}
@@ -384,13 +381,11 @@ func TestRolledBackMember(t *testing.T) {
 	c.equal()
 	c.round(c.all...)
 	c.round(c.all...)
-	c.want("all forgot", 0, 0, 0)
+	c.want("all have purged", 0, 0, 0)
 	c.all[2] = revive()
 	check(t, c.all[2].RenameDevice(context.Background(), testKey(1), "mine"))
 	pull(t, storeState{c.all[0]}, storeState{c.all[2]})
-	if _, err := c.all[0].Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
-		t.Fatal("it came back with the old disk")
-	}
+	wantErrorIs(t, "Device after a sync with the old disk", second(c.all[0].Device(testKey(0))), model.ErrNotFound)
 	c.equal()
 	c.gone(0)
 	if _, err := c.all[1].FindDevice("mine"); err != nil {
@@ -408,7 +403,7 @@ func TestRestoredFromBackup(t *testing.T) {
 	c.remove(c.all[0], 0)
 	c.round(c.all...)
 	c.round(c.all...)
-	c.want("all forgot", 0, 0)
+	c.want("all have purged", 0, 0)
 	restored := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 	for _, p := range backup {
 		_, err := restored.Merge(p)
@@ -422,13 +417,13 @@ func TestRestoredFromBackup(t *testing.T) {
 	c.equal()
 	c.gone(0)
 	if v, _ := c.all[1].Setting("x"); string(v) != "new" {
-		t.Error("what it wrote is lost")
+		t.Errorf(`the restored member's setting is %q, want "new"`, v)
 	}
 	c.round(c.all...)
 	add(t, c.all[0], "phone", testKey(1))
 	pull(t, storeState{restored}, storeState{c.all[0]})
 	if requested, marked := hooks(restored).WantsFullSync(); requested || marked {
-		t.Error("it still wants a whole delta")
+		t.Errorf("WantsFullSync = %v, %v, want neither", requested, marked)
 	}
 }
 
@@ -464,7 +459,8 @@ func collectHistory(t *testing.T, rnd *rand.Rand) {
 		case k == 2:
 			c.clock.move(time.Duration(rnd.IntN(20)) * 24 * time.Hour)
 		case k == 3 && revive == nil:
-			old, revive = i, rollback(t, c.all[i], c.clock.now)
+			old = i
+			revive = rollback(t, c.all[i], c.clock.now)
 		case k == 4 && revive != nil && rnd.IntN(3) == 0:
 			next := (old + 1) % n
 			side[next] = side[old]
@@ -474,7 +470,8 @@ func collectHistory(t *testing.T, rnd *rand.Rand) {
 			if requested, _ := hooks(c.all[next]).WantsFullSync(); requested {
 				continue
 			}
-			c.all[old], revive = revive(), nil
+			c.all[old] = revive()
+			revive = nil
 		case k < 10:
 			check(t, randomWrite(rnd, c.all[i], 6))
 			check(t, journal(c.all[i], written))
@@ -496,7 +493,7 @@ func collectHistory(t *testing.T, rnd *rand.Rand) {
 	for _, s := range c.all {
 		check(t, journal(s, written))
 	}
-	c.want("after quiet", make([]int, n)...)
+	c.want("in the end", make([]int, n)...)
 	joined(t, c.all[0], written)
 }
 
@@ -525,7 +522,7 @@ func joined(t *testing.T, s *Store, written map[crdt.ReplicaID]map[uint64][]crdt
 			}
 			for _, c := range e.Cells {
 				if g := got.Get(c.Field); (g == nil && !c.IsRemoval()) || (g != nil && g.Compare(&c) < 0) {
-					t.Errorf("%q %q is %v, want life %d rank %d %v", r, c.Field, g, c.Generation, c.Rank, c.Value)
+					t.Errorf("%q %q is %v, want generation %d rank %d %v", r, c.Field, g, c.Generation, c.Rank, c.Value)
 				}
 			}
 			if len(e.Cells) == 0 && len(got.Cells) > 0 {

@@ -59,9 +59,7 @@ func TestGolden(t *testing.T) {
 	}
 	want, err := os.ReadFile(goldenState)
 	check(t, err)
-	if got != string(want) {
-		t.Errorf("got\n%s\nwant\n%s", got, want)
-	}
+	wantEqual(t, "the store, compared with "+goldenState, got, string(want))
 	other := open(t, Config{Node: testNode(8), Now: wall.now})
 	pull(t, storeState{other}, storeState{s})
 	same(t, s, other) // and passes it on unchanged

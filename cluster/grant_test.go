@@ -13,7 +13,8 @@ import (
 func addGrant(t *testing.T, s *Store, kind GrantKind, name string) model.GrantID {
 	t.Helper()
 	g := Grant{Kind: kind, ID: GrantIDOf(name), Name: name, Created: wallStart, Expires: wallStart.Add(time.Hour)}
-	g.Role, g.Secret = model.RoleAdmin, []byte("refresh token")
+	g.Role = model.RoleAdmin
+	g.Secret = []byte("refresh token")
 	check(t, s.AddGrant(by("root"), g))
 	return g.ID
 }
@@ -56,16 +57,14 @@ func TestGrantsOfTheEvicted(t *testing.T) {
 	check(t, e.ChangeUser(t.Context(), "anna", UserChange{TOTP: &secret}))
 	converge(t, b, e)
 	converge(t, a, b)
-	if got := validGrants(t, b); got != "new-login new-token" {
-		t.Error(got)
-	}
-	if u, err := a.User("anna"); err != nil || !u.Stale || u.TOTP != "" {
-		t.Errorf("%+v, %v", u, err)
-	}
+	wantEqual(t, "valid grants", validGrants(t, b), "new-login new-token")
+	u := must(a.User("anna"))
+	wantEqual(t, "Stale", u.Stale, true)
+	wantEqual(t, "TOTP secret", u.TOTP, "")
 	check(t, a.SetPassword(t.Context(), "anna", "w"))
-	if u, err := a.User("anna"); err != nil || u.Stale || u.TOTP != "" {
-		t.Errorf("with a new password: %+v, %v", u, err)
-	}
+	u = must(a.User("anna"))
+	wantEqual(t, "Stale with a new password", u.Stale, false)
+	wantEqual(t, "TOTP secret with a new password", u.TOTP, "")
 }
 
 // A backup brings no grant back. A member does, for those that were not revoked.
@@ -76,16 +75,12 @@ func TestRestoreLeavesGrantsOut(t *testing.T) {
 	backup := backupOf(t, a)
 	check(t, a.RevokeGrants(t.Context(), GrantAPIToken, revoked))
 	for s, want := range map[*Store]string{a: "kept", to: ""} {
-		_, err := s.Restore(t.Context(), bytes.NewReader(backup))
-		if got := validGrants(t, s); err != nil || got != want {
-			t.Errorf("%q, want %q; %v", got, want, err)
-		}
+		must(s.Restore(t.Context(), bytes.NewReader(backup)))
+		wantEqual(t, "valid grants after Restore", validGrants(t, s), want)
 	}
 	check(t, to.MarkRestored(t.Context()))
 	converge(t, a, to)
-	if got := validGrants(t, to); got != "kept" {
-		t.Errorf("after meeting a member: %q", got)
-	}
+	wantEqual(t, "valid grants after meeting a member", validGrants(t, to), "kept")
 	same(t, a, to)
 	sound(t, to)
 }
@@ -97,44 +92,38 @@ func TestPurgeGrants(t *testing.T) {
 	addGrant(t, a, GrantLogin, "anna")
 	addGrant(t, b, GrantLogin, "bob")
 	converge(t, a, b)
-	left := func(before time.Duration) int {
+	purge := func(before time.Duration) (left []Grant) {
 		check(t, a.PurgeGrants(by("root"), GrantLogin, wallStart.Add(before)))
-		all, err := a.Grants(GrantLogin)
-		check(t, err)
-		return len(all)
+		return must(a.Grants(GrantLogin))
 	}
-	if early, late := left(time.Minute), left(2*time.Hour); early != 2 || late != 1 {
-		t.Errorf("%d and %d are left", early, late)
-	}
+	wantLen(t, "grants before they expire", purge(time.Minute), 2)
+	wantLen(t, "grants after they have expired", purge(2*time.Hour), 1)
 	check(t, a.Evict(t.Context(), memberNode(1)))
-	if n := left(2 * time.Hour); n != 0 {
-		t.Errorf("%d are left after the eviction", n)
-	}
-	if got := story(records(t, a)); !strings.Contains(got, "security root log in: login anna") || strings.Contains(got, "log out") ||
-		strings.Contains(got, "refresh") {
-		t.Error(got)
-	}
+	wantLen(t, "grants after the eviction", purge(2*time.Hour), 0)
+	log := story(records(t, a))
+	wantContains(t, "audit log", log, "security root log in: login anna")
+	wantOmits(t, "audit log", log, "log out")
+	wantOmits(t, "audit log", log, "refresh")
 }
 
 // One-time codes show neither in the audit log nor in a conflict. Using one is no conflict.
 func TestTOTPInTheStore(t *testing.T) {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
-	root, one, other := by("root"), "SECRET1", "SECRET2"
+	root := by("root")
 	check(t, a.AddUser(root, "anna", model.RoleAdmin, "v"))
 	converge(t, a, b)
-	check(t, a.ChangeUser(root, "anna", UserChange{TOTP: &one}))
-	check(t, b.ChangeUser(root, "anna", UserChange{TOTP: &other}))
+	check(t, a.ChangeUser(root, "anna", UserChange{TOTP: new("SECRET1")}))
+	check(t, b.ChangeUser(root, "anna", UserChange{TOTP: new("SECRET2")}))
 	before := len(records(t, a))
 	check(t, a.UseCode(root, Account{Name: "anna"}, 100, 90))
 	check(t, b.UseCode(root, Account{Name: "anna"}, 101, 90))
-	if got := records(t, a); len(got) != before || strings.Contains(story(got), "SECRET") {
-		t.Error(story(got))
-	}
+	wantLen(t, "audit records after UseCode", records(t, a), before)
+	wantOmits(t, "audit log", story(records(t, a)), "SECRET")
 	converge(t, a, b)
-	if all, err := a.Conflicts(); err != nil || len(all) != 1 || all[0].Other.Text+all[0].Stands.Text != "" || all[0].Field != fieldTOTP {
-		t.Errorf("%+v, %v", all, err)
-	}
+	conflict := only(t, "conflicts", must(a.Conflicts()))
+	wantEqual(t, "field of the conflict", conflict.Field, fieldTOTP)
+	wantEqual(t, "texts of both sides", conflict.Other.Text+conflict.Stands.Text, "")
 }
 
 // The remedy after an eviction, a new password, does not confirm a role that the evicted gateway has given.
@@ -150,8 +139,8 @@ func TestRoleFromTheEvicted(t *testing.T) {
 	converge(t, a, b)
 	for name, want := range map[string]string{"anna": model.RoleAdmin, "eve": "viewer"} {
 		check(t, a.SetPassword(t.Context(), name, "w"))
-		if u, err := a.User(name); err != nil || u.Stale || u.Role != want {
-			t.Errorf("%+v, %v; want the role %s", u, err, want)
-		}
+		u := must(a.User(name))
+		wantEqual(t, "Stale of "+name, u.Stale, false)
+		wantEqual(t, "role of "+name, u.Role, want)
 	}
 }

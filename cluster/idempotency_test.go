@@ -30,9 +30,7 @@ func TestIdempotencyKey(t *testing.T) {
 	check(t, s.RemoveDevice(context.Background(), testKey(0)))
 	repeat := func() {
 		t.Helper()
-		if _, err := add(id, "a", testKey(0)); !errors.Is(err, ErrRepeated) {
-			t.Errorf("repeated: %v", err)
-		}
+		wantErrorIs(t, "a repeated write", second(add(id, "a", testKey(0))), ErrRepeated)
 	}
 	repeat()
 	check(t, s.SaveAnswer(context.Background(), id, []byte("answer")))
@@ -40,19 +38,17 @@ func TestIdempotencyKey(t *testing.T) {
 
 	s, stop = start(t, cfg)
 	repeat()
-	if b, err := s.SavedAnswer(id); err != nil || string(b) != "answer" {
-		t.Errorf("answer %q, %v", b, err)
-	}
-	if b, err := s.SavedAnswer(IdempotencyKey{2}); err != nil || b != nil {
-		t.Errorf("answer to what nobody asked: %q, %v", b, err)
-	}
+	wantEqual(t, "SavedAnswer", string(must(s.SavedAnswer(id))), "answer")
+	wantEqual(t, "SavedAnswer of an unknown key", must(s.SavedAnswer(IdempotencyKey{2})), nil)
+
+	// A refused write does not use its key up.
 	bad := IdempotencyKey{3}
 	if _, err := add(bad, "!", testKey(1)); err == nil {
-		t.Error("a bad name was taken")
+		t.Error(`AddDesiredDevice accepts the name "!"`)
 	}
-	if _, err := add(bad, "good", testKey(1)); err != nil {
-		t.Errorf("after a refusal: %v", err)
-	}
+	wantErrorIs(t, "a write with the key of a refused write", second(add(bad, "good", testKey(1))), nil)
+
+	// Of eight concurrent writes with one key, one runs.
 	var wg sync.WaitGroup
 	errs := make(chan error, 8)
 	for range 8 {
@@ -67,16 +63,15 @@ func TestIdempotencyKey(t *testing.T) {
 		case err == nil && !done:
 			done = true
 		case !errors.Is(err, ErrRepeated):
-			t.Errorf("one of eight: %v", err)
+			t.Errorf("a concurrent write = %v, want %v", err, ErrRepeated)
 		}
 	}
 
+	// Later commits delete the key after a day.
 	hours.Store(25)
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"time": []byte("passes")}))
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"time": []byte("has passed")}))
-	if _, err := add(id, "a", testKey(0)); err != nil {
-		t.Errorf("a day later: %v", err)
-	}
+	wantErrorIs(t, "the write, a day later", second(add(id, "a", testKey(0))), nil)
 	stop()
 }
 
@@ -91,18 +86,14 @@ func TestIdempotencyKeyBound(t *testing.T) {
 		o.note(string(idempotencyKey(id(i))), encodeAnswer(wallStart, nil))
 	}
 	ids := o.expired(wallStart)
-	if len(ids) != 500 || ids[0] != id(0) || ids[499] != id(499) {
-		t.Fatalf("%d are forgotten", len(ids))
-	}
+	wantLen(t, "expired keys", ids, 500)
+	wantEqual(t, "first expired key", ids[0], id(0))
+	wantEqual(t, "last expired key", ids[499], id(499))
 	for _, id := range ids {
 		o.note(string(idempotencyKey(id)), nil)
 	}
-	if again := o.expired(wallStart); len(again) != 0 {
-		t.Errorf("%d more are forgotten", len(again))
-	}
-	if all := o.expired(wallStart.Add(2 * idempotencyTTL)); len(all) != maxExpired {
-		t.Errorf("%d of the old ones are forgotten at a time", len(all))
-	}
+	wantLen(t, "expired keys after their deletion", o.expired(wallStart), 0)
+	wantLen(t, "keys that expire by age at a time", o.expired(wallStart.Add(2*idempotencyTTL)), maxExpired)
 }
 
 // An entity cannot grow beyond what fits in a transaction.
@@ -114,8 +105,6 @@ func TestEntityBound(t *testing.T) {
 			return tx.Put(settingRef("large"), fmt.Sprint("field", i), make([]byte, MaxValue))
 		})
 	}
-	if !errors.Is(err, ErrTooLarge) {
-		t.Errorf("an entity of half a megabyte: %v", err)
-	}
+	wantErrorIs(t, "growing an entity to half a megabyte", err, ErrTooLarge)
 	sound(t, s)
 }

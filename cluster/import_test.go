@@ -23,26 +23,73 @@ func addrsOf(text string) (all []netip.Addr) {
 
 func TestPoolFit(t *testing.T) {
 	first := Pool{Prefixes: splitPrefixes([]byte("100.64.0.0/10")), ULA: netip.MustParsePrefix("fd00::/64")}
-	for _, x := range []struct{ server, peers, want, lost, note string }{
-		{"10.8.0.254/24 fd08::1/112", "10.8.0.1 fd08::2", "[10.8.0.0/24 fd08::/112] [10.8.0.254/24 fd08::1/112]", "", ""},
-		{"10.8.0.1/24", "10.8.0.0 10.8.0.1 10.8.0.255 10.9.0.2", "[10.8.0.0/24 10.9.0.2/32 fd00::/64] [10.8.0.1/24]", "10.8.0.1 10.8.0.255", ""},
-		{"fd08::1/64", "fd08::2 fe80::2", "[100.64.0.0/10 fd08::/64] [fd08::1/64]", "fe80::2", ""},
-		{"10.8.0.1/30", "10.8.0.2", "[10.8.0.0/24 fd00::/64] [10.8.0.1/30]", "", "assuming 10.8.0.0/24"},
-		{"", "10.8.0.2 10.8.1.2", "[10.8.0.0/23 fd00::/64] [10.8.0.1/32]", "", "10.8.0.1 as its own address"},
-		{"192.168.1.5/32", "10.8.0.2", "[10.8.0.0/24 192.168.1.5/32 fd00::/64] [192.168.1.5/32]", "", "assuming 10.8.0.0/24"},
-		{"203.0.113.1/28", "203.0.113.2", "[203.0.113.0/28 fd00::/64] [203.0.113.1/28]", "", ""},
+	for _, tt := range []struct {
+		name          string
+		server, peers string // addresses
+		want          string // the pool's prefixes, and the gateways' own addresses
+		lost, note    string
+	}{
+		{
+			name:   "both families",
+			server: "10.8.0.254/24 fd08::1/112",
+			peers:  "10.8.0.1 fd08::2",
+			want:   "[10.8.0.0/24 fd08::/112] [10.8.0.254/24 fd08::1/112]",
+		},
+		{
+			name:   "peers at the edges and outside",
+			server: "10.8.0.1/24",
+			peers:  "10.8.0.0 10.8.0.1 10.8.0.255 10.9.0.2",
+			want:   "[10.8.0.0/24 10.9.0.2/32 fd00::/64] [10.8.0.1/24]",
+			lost:   "10.8.0.1 10.8.0.255",
+		},
+		{
+			name:   "IPv6 only, with a link-local peer",
+			server: "fd08::1/64",
+			peers:  "fd08::2 fe80::2",
+			want:   "[100.64.0.0/10 fd08::/64] [fd08::1/64]",
+			lost:   "fe80::2",
+		},
+		{
+			name:   "tiny prefix",
+			server: "10.8.0.1/30",
+			peers:  "10.8.0.2",
+			want:   "[10.8.0.0/24 fd00::/64] [10.8.0.1/30]",
+			note:   "assuming 10.8.0.0/24",
+		},
+		{
+			name:  "server without an address",
+			peers: "10.8.0.2 10.8.1.2",
+			want:  "[10.8.0.0/23 fd00::/64] [10.8.0.1/32]",
+			note:  "10.8.0.1 as its own address",
+		},
+		{
+			name:   "server apart from its peers",
+			server: "192.168.1.5/32",
+			peers:  "10.8.0.2",
+			want:   "[10.8.0.0/24 192.168.1.5/32 fd00::/64] [192.168.1.5/32]",
+			note:   "assuming 10.8.0.0/24",
+		},
+		{
+			name:   "public prefix",
+			server: "203.0.113.1/28",
+			peers:  "203.0.113.2",
+			want:   "[203.0.113.0/28 fd00::/64] [203.0.113.1/28]",
+		},
 	} {
-		pool, notes := first.Fit(splitPrefixes([]byte(x.server)), addrsOf(x.peers))
-		var lost []netip.Addr
-		_, misfits := pool.Sort("d", addrsOf(x.peers))
-		for _, m := range misfits {
-			lost = append(lost, m.Address)
-		}
-		note := strings.Join(notes, "; ")
-		if got := fmt.Sprint(pool.All(), pool.Own); got != x.want || !slices.Equal(lost, addrsOf(x.lost)) ||
-			!strings.Contains(note, x.note) || (x.note == "" && note != "") {
-			t.Errorf("%s with %s: %s, lost %v, notes %q; want %s", x.server, x.peers, got, lost, notes, x.want)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			pool, notes := first.Fit(splitPrefixes([]byte(tt.server)), addrsOf(tt.peers))
+			wantEqual(t, "pool", fmt.Sprint(pool.All(), pool.Own), tt.want)
+			var lost []netip.Addr
+			_, misfits := pool.Sort("d", addrsOf(tt.peers))
+			for _, m := range misfits {
+				lost = append(lost, m.Address)
+			}
+			wantEqual(t, "lost addresses", lost, addrsOf(tt.lost))
+			if tt.note == "" {
+				wantLen(t, "notes", notes, 0)
+			}
+			wantContains(t, "notes", strings.Join(notes, "; "), tt.note)
+		})
 	}
 }
 
@@ -53,8 +100,12 @@ func testImport(s *Store, n int) *Import {
 	im.Pool, _ = must(s.Pool()).Fit(splitPrefixes([]byte("10.8.255.254/16")), nil)
 	for i, a := 0, netip.MustParseAddr("10.8.0.1"); i < n; i, a = i+1, a.Next() {
 		im.Devices = append(im.Devices, DesiredDevice{
-			Name: fmt.Sprint("peer", i), Key: testKey(i), Addresses: []netip.Addr{a}, Exact: true, Enabled: true,
-			File: model.DeviceFile{ClusterKey: im.PublicKey},
+			Name:      fmt.Sprint("peer", i),
+			Key:       testKey(i),
+			Addresses: []netip.Addr{a},
+			Exact:     true,
+			Enabled:   true,
+			File:      model.DeviceFile{ClusterKey: im.PublicKey},
 		})
 	}
 	return im
@@ -68,28 +119,23 @@ func TestImport(t *testing.T) {
 	im.Networks = []model.Network{{Name: "eth1", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{a.node}, Routed: true}}
 	check(t, a.Import(t.Context(), im))
 	converge(t, a, b)
-	if all := must(b.Networks()); len(all) != 1 || !all[0].Routed {
-		t.Errorf("networks %v", all)
-	}
+	wantEqual(t, "the network is routed", only(t, "networks", must(b.Networks())).Routed, true)
 
-	keys, pool := b.WireGuardKeys(), must(b.PoolInUse())
-	if len(keys) != 1 || keys[0].Secret != im.PrivateKey || !keys[0].Safe || keys.Index(b.DeviceFile(testKey(0)).KeyInUse) != 0 {
-		t.Errorf("%d keys, or not the server's", len(keys))
-	}
-	if got := fmt.Sprint(pool.Prefixes, pool.Gateway(pool.Prefixes[0])); got != "[10.8.0.0/16] [10.8.255.254/16]" {
-		t.Errorf("pool %s", got)
-	}
+	keys := b.WireGuardKeys()
+	key := only(t, "WireGuard keys", keys)
+	wantEqual(t, "the key is the server's", key.Secret == im.PrivateKey, true)
+	wantEqual(t, "the key is safe", key.Safe, true)
+	wantEqual(t, "index of the key in a device's file", keys.Index(b.DeviceFile(testKey(0)).KeyInUse), 0)
+	pool := must(b.PoolInUse())
+	wantEqual(t, "pool and gateway address", fmt.Sprint(pool.Prefixes, pool.Gateway(pool.Prefixes[0])), "[10.8.0.0/16] [10.8.255.254/16]")
 	for _, w := range im.Devices {
-		if d := must(b.Device(w.Key)); !slices.Equal(d.Addresses, w.Addresses) || !d.Exact {
-			t.Errorf("%s has %v", d.Name, d.Addresses)
-		}
+		d := must(b.Device(w.Key))
+		wantEqual(t, "addresses of "+d.Name, d.Addresses, w.Addresses)
+		wantEqual(t, "Exact of "+d.Name, d.Exact, true)
 	}
-	if d := must(b.RekeyDevice(t.Context(), testKey(0), testKey(7))); !slices.Equal(d.Addresses, addrsOf("10.8.0.1")) {
-		t.Errorf("with a new key: %v", d.Addresses)
-	}
-	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(model.SettingGatewayPort) != "443" {
-		t.Errorf("state %+v", state)
-	}
+	wantEqual(t, "addresses with a new key", must(b.RekeyDevice(t.Context(), testKey(0), testKey(7))).Addresses, addrsOf("10.8.0.1"))
+	wantEqual(t, "ImportState", b.ImportState(), ImportState{im.PublicKey, true})
+	wantEqual(t, "port", b.AdminSetting(model.SettingGatewayPort), "443")
 	if d := b.DNS(nil); !d.Answers() {
 		t.Error("the name server is off, so new devices get no resolver")
 	}
@@ -100,9 +146,7 @@ func TestImportKeepsChosenDNS(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.8.0.0/24")
 	check(t, s.SetSettings(t.Context(), map[string][]byte{model.SettingDNS: []byte(model.DNSOn)}))
 	check(t, s.Import(t.Context(), testImport(s, 1)))
-	if d := s.DNS(nil); !d.Inside {
-		t.Errorf("got %+v", d)
-	}
+	wantEqual(t, "DNS.Inside after the import", s.DNS(nil).Inside, true)
 }
 
 func TestImportRefused(t *testing.T) {
@@ -132,9 +176,13 @@ func TestImportRefused(t *testing.T) {
 		im := testImport(s, 2)
 		x.prepare(s, im)
 		before := s.Mark()
-		if checked, err := s.CheckImport(im), s.Import(t.Context(), im); !x.is(checked) || !x.is(err) || s.Mark() != before {
-			t.Errorf("%s: %v, then %v; changed: %v", name, checked, err, s.Mark() != before)
+		if err := s.CheckImport(im); !x.is(err) {
+			t.Errorf("%s: CheckImport = %v, want the refusal for that case", name, err)
 		}
+		if err := s.Import(t.Context(), im); !x.is(err) {
+			t.Errorf("%s: Import = %v, want the refusal for that case", name, err)
+		}
+		wantEqual(t, name+": Mark after the refusal", s.Mark(), before)
 	}
 }
 
@@ -155,23 +203,29 @@ func TestImportInterrupted(t *testing.T) {
 		cancel()
 		check(t, s.Barrier(t.Context()))
 		if s.ImportState().Done {
-			if commits < 4 || s.CountDevices() != peers {
-				t.Errorf("done after %d commits, with %d devices", commits, s.CountDevices())
+			if commits < 4 {
+				t.Errorf("the import took %d commits, want at least 4 to interrupt", commits)
 			}
+			wantEqual(t, "CountDevices", s.CountDevices(), peers)
 			break
 		}
 		if s.CountDevices() > 0 {
 			without, other := *im, *im
-			without.Devices, other.PublicKey = im.Devices[1:], testKey(999)
-			if s.CheckImport(&without) == nil || s.CheckImport(&other) == nil {
-				t.Errorf("after %d commits: a device that the server lacks would stay", commits)
+			without.Devices = im.Devices[1:]
+			other.PublicKey = testKey(999)
+			if s.CheckImport(&without) == nil {
+				t.Errorf("after %d commits: CheckImport accepts a server that lacks an imported device", commits)
+			}
+			if s.CheckImport(&other) == nil {
+				t.Errorf("after %d commits: CheckImport accepts a server with another key", commits)
 			}
 		}
 		im.Devices[0].Enabled = false
 		check(t, s.Import(t.Context(), im))
-		if must(s.Device(testKey(0))).Enabled || s.CountDevices() != peers || !s.ImportState().Done {
-			t.Errorf("after %d commits: finished with %d devices", commits, s.CountDevices())
-		}
+		when := fmt.Sprintf("repeated after %d commits: ", commits)
+		wantEqual(t, when+"the changed device is enabled", must(s.Device(testKey(0))).Enabled, false)
+		wantEqual(t, when+"CountDevices", s.CountDevices(), peers)
+		wantEqual(t, when+"Done", s.ImportState().Done, true)
 	}
 }
 
@@ -181,21 +235,21 @@ func TestImportOvertaken(t *testing.T) {
 		a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
 		converge(t, a, b)
 		im, other := testImport(a, 1), testImport(b, 1)
-		other.PrivateKey, other.Devices[0].Name, other.Devices[0].Key = model.Key{1: 8}, "other", testKey(9)
+		other.PrivateKey = model.Key{1: 8}
+		other.Devices[0].Name = "other"
+		other.Devices[0].Key = testKey(9)
 		other.PublicKey = PublicKeyOf(other.PrivateKey)
 		if !otherIsLater {
 			check(t, b.Import(t.Context(), other))
-			time.Sleep(10 * time.Millisecond)
+			time.Sleep(10 * time.Millisecond) // orders the stamps
 		}
 		check(t, a.beginImport(t.Context(), im))
 		if otherIsLater {
-			time.Sleep(10 * time.Millisecond)
+			time.Sleep(10 * time.Millisecond) // orders the stamps
 			check(t, b.Import(t.Context(), other))
 		}
 		converge(t, a, b)
-		if err := a.endImport(t.Context(), im); !errors.Is(err, ErrDevicesChanged) {
-			t.Errorf("lost %s: %v", name, err)
-		}
+		wantErrorIs(t, "endImport after losing "+name, a.endImport(t.Context(), im), ErrDevicesChanged)
 	}
 }
 
@@ -213,7 +267,7 @@ func TestImportedIPv6Full(t *testing.T) {
 	check(t, s.AddDevices(t.Context(), want))
 	for _, d := range []model.Device{must(s.Device(testKey(255))), add(t, s, "last", testKey(256))} {
 		if len(d.Addresses) != 1 || !d.Addresses[0].Is4() {
-			t.Errorf("%s has %v", d.Name, d.Addresses)
+			t.Errorf("%s has %v, want one IPv4 address", d.Name, d.Addresses)
 		}
 	}
 	sound(t, s)

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"slices"
 	"strconv"
 	"testing"
@@ -20,21 +19,11 @@ func TestServingAfterASplit(t *testing.T) {
 	first := []Instance{at(0, 0, 3), at(1, 1, 3)}
 	left, right := at(2, 20, 3), at(3, 10, 3) // each side admitted the last one
 	got := Serving(append(first, left, right), 3)
-	if want := []gateway.ID{testNode(0), testNode(1), testNode(3)}; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
-	if got := Serving(append(first, left, right), 4); len(got) != 4 {
-		t.Errorf("raised: got %v", got)
-	}
-	if got := Serving(append(first, right), 1); len(got) != 3 {
-		t.Errorf("lowered: got %v", got)
-	}
-	if got := Serving([]Instance{at(1, 1, 3), left, right}, 3); len(got) != 3 {
-		t.Errorf("after an eviction: got %v", got)
-	}
-	if got := Serving(append(first, left), 0); len(got) != 3 {
-		t.Errorf("without a limit: got %v", got)
-	}
+	wantEqual(t, "Serving after the split", got, []gateway.ID{testNode(0), testNode(1), testNode(3)})
+	wantLen(t, "Serving with a raised limit", Serving(append(first, left, right), 4), 4)
+	wantLen(t, "Serving with a lowered limit", Serving(append(first, right), 1), 3)
+	wantLen(t, "Serving after an eviction", Serving([]Instance{at(1, 1, 3), left, right}, 3), 3)
+	wantLen(t, "Serving without a limit", Serving(append(first, left), 0), 3)
 }
 
 func TestServingLaws(t *testing.T) {
@@ -51,10 +40,10 @@ func TestServingLaws(t *testing.T) {
 		limit := rapid.IntRange(0, 6).Draw(t, "limit")
 		got := Serving(members, limit)
 		if again := Serving(rapid.Permutation(members).Draw(t, "order"), limit); !slices.Equal(again, got) {
-			t.Fatal("the order matters")
+			t.Fatalf("Serving of a permutation = %v, want %v", again, got)
 		}
 		if twice := Serving(append(members, members...), limit); !slices.Equal(twice, got) {
-			t.Fatal("the number matters")
+			t.Fatalf("Serving with each member twice = %v, want %v", twice, got)
 		}
 		lower := rapid.IntRange(1, 6).Draw(t, "lower")
 		if limit != 0 && lower > limit {
@@ -68,7 +57,7 @@ func TestServingLaws(t *testing.T) {
 				known[i].Limit = limit
 			}
 			if slices.Contains(Serving(known, limit), m.Node) && !slices.Contains(Serving(known, lower), m.Node) {
-				t.Fatal("lowering stopped one that served")
+				t.Fatalf("%s serves under the limit %d, but not after lowering it to %d", m.Node, limit, lower)
 			}
 		}
 		greatest := limit
@@ -79,7 +68,7 @@ func TestServingLaws(t *testing.T) {
 			greatest = max(greatest, m.Limit)
 		}
 		if greatest > 0 && len(got) > greatest {
-			t.Fatalf("%d serve, never were more than %d allowed", len(got), greatest)
+			t.Fatalf("%d members serve, want at most the greatest limit, %d", len(got), greatest)
 		}
 	})
 }
@@ -87,22 +76,21 @@ func TestServingLaws(t *testing.T) {
 func TestMaxInstances(t *testing.T) {
 	for _, n := range []int{1, 3, model.MaxInstances} {
 		if got, err := ParseMaxInstances([]byte(strconv.Itoa(n))); got != n || err != nil {
-			t.Error(got, err)
+			t.Errorf("ParseMaxInstances(%d) = %d, %v, want the same number", n, got, err)
 		}
 	}
 	for _, text := range []string{"", "three", "+3", "03", "3 ", "99999999999999999999"} {
 		if _, err := ParseMaxInstances([]byte(text)); err == nil {
-			t.Errorf("%q was taken", text)
+			t.Errorf("ParseMaxInstances(%q) succeeded, want an error", text)
 		}
 	}
-	var limit *LimitError
 	for text, want := range map[string]string{
 		"0":     "max-instances is 0, at least 1 is needed",
 		"-1":    "max-instances is -1, at least 1 is needed",
 		"10001": "max-instances is 10001, at most 10000 is allowed",
 	} {
-		if _, err := ParseMaxInstances([]byte(text)); !errors.As(err, &limit) || err.Error() != want {
-			t.Errorf("%q: %v", text, err)
-		}
+		_, err := ParseMaxInstances([]byte(text))
+		wantErrorAs[*LimitError](t, "ParseMaxInstances of "+text, err)
+		wantEqual(t, "the error", err.Error(), want)
 	}
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"testing"
@@ -25,7 +24,7 @@ func TestInterruptedJoin(t *testing.T) {
 	hooks(a).SetPartSize(1) // one write in each part
 	delta := parts(t, storeState{a}, nil)
 	if len(delta) < devices {
-		t.Fatalf("only %d parts", len(delta))
+		t.Fatalf("the delta has %d parts, want at least %d", len(delta), devices)
 	}
 	for received := range delta {
 		t.Run(fmt.Sprint(received), func(t *testing.T) {
@@ -47,12 +46,9 @@ func TestInterruptedJoin(t *testing.T) {
 			converge(t, newcomer, member)
 			same(t, member, newcomer)
 			sound(t, newcomer)
-			if note, _ := member.Setting("note"); !bytes.Equal(note, []byte("acknowledged")) {
-				t.Errorf("the newcomer's write is %q", note)
-			}
-			if n := len(newcomer.Devices()); n != devices-1 {
-				t.Errorf("%d devices, want %d", n, devices-1)
-			}
+			note, _ := member.Setting("note")
+			wantEqual(t, "the newcomer's write", string(note), "acknowledged")
+			wantLen(t, "devices", newcomer.Devices(), devices-1)
 		})
 	}
 }

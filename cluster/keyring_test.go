@@ -12,7 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// ringOf returns a keyring with keys of the given generations; says and with add to it.
+// ringOf returns a keyring with keys of the given generations, which are also their IDs.
 func ringOf(generations ...uint64) *Keyring {
 	r := &Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
 	for _, g := range generations {
@@ -21,6 +21,7 @@ func ringOf(generations ...uint64) *Keyring {
 	return r
 }
 
+// says adds the status of member i: the generation that it uses, and the generations that it accepts.
 func (r *Keyring) says(i int, uses uint64, holds ...uint64) *Keyring {
 	h := KeyStatus{Uses: KeyID{byte(uses)}}
 	for _, g := range holds {
@@ -30,6 +31,7 @@ func (r *Keyring) says(i int, uses uint64, holds ...uint64) *Keyring {
 	return r
 }
 
+// with changes the i-th key.
 func (r *Keyring) with(i int, change func(*SharedKey)) *Keyring {
 	change(&r.Keys[i])
 	return r
@@ -46,19 +48,85 @@ func TestNextRotationStep(t *testing.T) {
 		remove  []uint64
 		waits   []int
 	}{
-		{"one key", ringOf(1), []int{0, 1, 2}, 1, nil, nil},
-		{"new key, nobody said anything", ringOf(2, 1), []int{0, 1, 2}, 1, nil, []int{0, 1, 2}},
-		{"one lacks it", ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1), []int{0, 1, 2}, 1, nil, []int{0, 1, 2}},
-		{"the one that lacks it is absent", ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1), []int{0, 1}, 2, nil, []int{0, 1, 2}},
-		{"all hold it", ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1, 2), []int{0, 1, 2}, 2, nil, []int{0, 1, 2}},
-		{"never back", ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2), []int{0, 1, 2}, 2, nil, []int{2}},
-		{"all use it", ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2).says(2, 2, 1, 2), []int{0}, 2, []uint64{1}, nil},
-		{"one was left behind", ringOf(2, 1).with(0, behind(2)).says(0, 2, 1, 2).says(1, 2, 1, 2), []int{0, 1}, 2, []uint64{1}, nil},
-		{"left behind, and present: it does not hold up the use", ringOf(2, 1).with(0, behind(2)).says(0, 1, 1, 2).says(1, 1, 1, 2), []int{0, 1, 2}, 2, nil, []int{0, 1}},
-		{"wrong hands", ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2), []int{0, 1}, 2, []uint64{1}, nil},
-		{"wrong hands, and one is present that lacks it", ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2), []int{0, 1, 2}, 2, nil, []int{2}},
-		{"a newer one counts", ringOf(3, 2, 1).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3).says(2, 2, 1, 2), []int{0, 1}, 3, []uint64{1}, nil},
-		{"urgent then ordinary", ringOf(3, 2, 1).with(1, urgent).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3), []int{0, 1}, 3, []uint64{1}, nil},
+		{name: "one key", ring: ringOf(1), present: []int{0, 1, 2}, use: 1},
+		{name: "a new key, and no status", ring: ringOf(2, 1), present: []int{0, 1, 2}, use: 1, waits: []int{0, 1, 2}},
+		{
+			name:    "a present member lacks the new key",
+			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1),
+			present: []int{0, 1, 2},
+			use:     1,
+			waits:   []int{0, 1, 2},
+		},
+		{
+			name:    "an absent member lacks the new key",
+			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1),
+			present: []int{0, 1},
+			use:     2,
+			waits:   []int{0, 1, 2},
+		},
+		{
+			name:    "all accept the new key",
+			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1, 2),
+			present: []int{0, 1, 2},
+			use:     2,
+			waits:   []int{0, 1, 2},
+		},
+		{
+			name:    "a member never returns to the old key",
+			ring:    ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			present: []int{0, 1, 2},
+			use:     2,
+			waits:   []int{2},
+		},
+		{
+			name:    "all use the new key",
+			ring:    ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2).says(2, 2, 1, 2),
+			present: []int{0},
+			use:     2,
+			remove:  []uint64{1},
+		},
+		{
+			name:    "a skipped member does not delay the removal",
+			ring:    ringOf(2, 1).with(0, behind(2)).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			present: []int{0, 1},
+			use:     2,
+			remove:  []uint64{1},
+		},
+		{
+			name:    "a skipped member that is present does not delay the use",
+			ring:    ringOf(2, 1).with(0, behind(2)).says(0, 1, 1, 2).says(1, 1, 1, 2),
+			present: []int{0, 1, 2},
+			use:     2,
+			waits:   []int{0, 1},
+		},
+		{
+			name:    "an urgent key waits for no absent member",
+			ring:    ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			present: []int{0, 1},
+			use:     2,
+			remove:  []uint64{1},
+		},
+		{
+			name:    "an urgent key waits for a present member",
+			ring:    ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			present: []int{0, 1, 2},
+			use:     2,
+			waits:   []int{2},
+		},
+		{
+			name:    "any newer key frees the oldest",
+			ring:    ringOf(3, 2, 1).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3).says(2, 2, 1, 2),
+			present: []int{0, 1},
+			use:     3,
+			remove:  []uint64{1},
+		},
+		{
+			name:    "an urgent key, then an ordinary key",
+			ring:    ringOf(3, 2, 1).with(1, urgent).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3),
+			present: []int{0, 1},
+			use:     3,
+			remove:  []uint64{1},
+		},
 	} {
 		next := NextRotationStep(c.ring, GossipKey, testNode(0), []gateway.ID{testNode(0), testNode(1), testNode(2)},
 			func(n gateway.ID) bool {
@@ -71,9 +139,9 @@ func TestNextRotationStep(t *testing.T) {
 		for _, g := range c.remove {
 			remove = append(remove, KeyID{byte(g)}.String())
 		}
-		if next.Use != (KeyID{byte(c.use)}) || fmt.Sprint(next.Remove) != fmt.Sprint(remove) || fmt.Sprint(next.WaitsFor) != fmt.Sprint(waits) {
-			t.Errorf("%s: use %v, remove %v, waits %v", c.name, next.Use, next.Remove, next.WaitsFor)
-		}
+		wantEqual(t, c.name+": Use", next.Use, KeyID{byte(c.use)})
+		wantEqual(t, c.name+": Remove", fmt.Sprint(next.Remove), fmt.Sprint(remove))
+		wantEqual(t, c.name+": WaitsFor", fmt.Sprint(next.WaitsFor), fmt.Sprint(waits))
 	}
 }
 
@@ -91,7 +159,8 @@ func (a *ringReplica) merge(b *ringReplica) {
 	maps.Copy(a.gone, b.gone)
 	for n, h := range b.held {
 		if b.order[n] > a.order[n] {
-			a.held[n], a.order[n] = h, b.order[n]
+			a.held[n] = h
+			a.order[n] = b.order[n]
 		}
 	}
 	for id, ns := range b.behind {
@@ -135,7 +204,11 @@ func TestKeyringLaws(t *testing.T) {
 		for i := range n {
 			members = append(members, testNode(i))
 			all = append(all, &ringReplica{
-				map[KeyID]SharedKey{first.ID: first}, map[KeyID]bool{}, map[gateway.ID]KeyStatus{}, map[gateway.ID]int{}, map[KeyID]map[gateway.ID]bool{},
+				keys:   map[KeyID]SharedKey{first.ID: first},
+				gone:   map[KeyID]bool{},
+				held:   map[gateway.ID]KeyStatus{},
+				order:  map[gateway.ID]int{},
+				behind: map[KeyID]map[gateway.ID]bool{},
 			})
 		}
 		side := make([]int, n) // side of the partition
@@ -151,7 +224,7 @@ func TestKeyringLaws(t *testing.T) {
 			r := all[i].ring()
 			next := NextRotationStep(r, GossipKey, members[i], members, sees(i))
 			if len(next.Accept) == 0 {
-				t.Fatalf("%d has no key at all", i)
+				t.Fatalf("member %d accepts no key", i)
 			}
 			h := KeyStatus{Uses: next.Use}
 			for _, k := range next.Accept {
@@ -167,7 +240,7 @@ func TestKeyringLaws(t *testing.T) {
 				for j := range n {
 					uses := all[j].keys[truth[j].Uses]
 					if !forced && !uses.newer(&old) {
-						t.Fatalf("%d removes %v, which %d uses", i, id, j)
+						t.Fatalf("member %d removes the key %v, which member %d uses", i, id, j)
 					}
 				}
 				all[i].gone[id] = true
@@ -195,6 +268,8 @@ func TestKeyringLaws(t *testing.T) {
 				step(i)
 			}
 		}
+
+		// The partition ends, and the members finish all rotations.
 		for i := range side {
 			side[i] = 0
 		}
@@ -209,8 +284,15 @@ func TestKeyringLaws(t *testing.T) {
 			}
 		}
 		for i := range n {
-			if r := all[i].ring(); len(r.Keys) != 1 || truth[i].Uses != truth[0].Uses || truth[i].Uses != r.Keys[0].ID || len(truth[i].Accepts) != 1 {
-				t.Fatalf("%d is left with %v and %v", i, r.Keys, truth[i])
+			keys := all[i].ring().Keys
+			if len(keys) != 1 {
+				t.Fatalf("member %d is left with the keys %v, want one", i, keys)
+			}
+			if truth[i].Uses != truth[0].Uses || truth[i].Uses != keys[0].ID {
+				t.Fatalf("member %d has %v and uses %v, want %v as member 0", i, keys[0].ID, truth[i].Uses, truth[0].Uses)
+			}
+			if len(truth[i].Accepts) != 1 {
+				t.Fatalf("member %d accepts %v, want one key", i, truth[i].Accepts)
 			}
 		}
 	})

@@ -74,12 +74,12 @@ func TestKill(t *testing.T) {
 	}
 	s := open(t, Config{Dir: dir, Node: testNode(0)})
 	if got := s.Stamp(); got <= last {
-		t.Errorf("stamp %d after %d", got, last)
+		t.Errorf("Stamp = %d, want more than the killed writer's %d", got, last)
 	}
 	for _, name := range acknowledged {
 		for _, n := range []string{name, "both/" + name} {
 			if v, ok := s.Setting(n); !ok || string(v) != name {
-				t.Fatalf("setting %s is %q, %v", n, v, ok)
+				t.Fatalf("Setting(%q) = %q, %v, want the acknowledged %q", n, v, ok, name)
 			}
 		}
 	}
@@ -111,7 +111,7 @@ func runAndKill(t *testing.T, dir string, last uint64) (names []string, stamp ui
 		switch f[0] {
 		case "stamp":
 			if first, _ := strconv.ParseUint(f[1], 10, 64); first <= last {
-				t.Errorf("stamp %d after %d", first, last)
+				t.Errorf("the writer's first stamp is %d, want more than its predecessor's %d", first, last)
 			}
 		case "ok":
 			names = append(names, f[1])

@@ -54,7 +54,7 @@ func member() bool {
 			go func() {
 				for ctx.Err() == nil {
 					_ = pullFrom(s, memberSocket(root, j))
-					time.Sleep(5 * time.Millisecond)
+					time.Sleep(5 * time.Millisecond) // leaves CPU for the writers
 				}
 			}()
 		}
@@ -204,12 +204,12 @@ func TestKillThree(t *testing.T) {
 	}
 	var acknowledged []string
 	for range rounds {
-		time.Sleep(time.Duration(50+rand.IntN(200)) * time.Millisecond)
+		time.Sleep(time.Duration(50+rand.IntN(200)) * time.Millisecond) // the kill comes at a random moment
 		i := rand.IntN(len(members))
 		acknowledged = append(acknowledged, members[i].kill(t)...)
 		members[i] = startMember(t, root, i)
 	}
-	time.Sleep(300 * time.Millisecond)
+	time.Sleep(300 * time.Millisecond) // the last process gets to write, too
 	for _, m := range members {
 		acknowledged = append(acknowledged, m.kill(t)...)
 	}

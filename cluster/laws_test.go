@@ -19,9 +19,8 @@ func TestDisablingLaw(t *testing.T) {
 		converge(t, all...)
 		lifted := map[int]bool{} // each disable, and whether an enable has seen it
 		saw := make([]map[int]bool, len(all))
-		lifts := make([]map[int]bool, len(all))
 		for i := range saw {
-			saw[i], lifts[i] = map[int]bool{}, map[int]bool{}
+			saw[i] = map[int]bool{}
 		}
 		for step := range 25 {
 			i, j := rnd.IntN(3), rnd.IntN(3)
@@ -33,7 +32,8 @@ func TestDisablingLaw(t *testing.T) {
 				}
 			case rnd.IntN(2) == 0:
 				check(t, all[i].EnableDevice(ctx, key, false))
-				saw[i][step], lifted[step] = true, false
+				saw[i][step] = true
+				lifted[step] = false
 			default:
 				check(t, all[i].EnableDevice(ctx, key, true))
 				for d := range saw[i] {
@@ -72,7 +72,7 @@ func TestTransactionsAreWhole(t *testing.T) {
 			a, _ := s.Setting("a")
 			z, _ := s.Setting("z")
 			if string(a) != string(z) {
-				t.Fatalf("seed %d: %q beside %q", seed, a, z)
+				t.Fatalf("seed %d: the settings are %q and %q, want the values of one transaction", seed, a, z)
 			}
 		}
 		type flight struct { // a part on its way

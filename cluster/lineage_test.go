@@ -3,7 +3,7 @@ package cluster
 import (
 	"bytes"
 	"crypto/ed25519"
-	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -119,22 +119,19 @@ func TestAcceptLineage(t *testing.T) {
 			clear(s.provisional.all)
 			key := tc.lineage.statements[len(tc.lineage.statements)-1].key
 			a, err := s.AcceptLineage(key, tc.lineage.encode())
-			if !errors.Is(err, want) || (a.Key == nil) != (want == invalid) || s.IsProvisional(gateway.IDOf(key)) != (want == nil) {
-				t.Errorf("%s, awaiting %v: admission %v, error %v, want %v", tc.name, s == awaiting, a, err, want)
-			}
+			what := fmt.Sprintf("%s (awaiting: %v): ", tc.name, s == awaiting)
+			wantErrorIs(t, what+"AcceptLineage", err, want)
+			wantEqual(t, what+"an admission is returned", a.Key != nil, want != invalid)
+			wantEqual(t, what+"IsProvisional", s.IsProvisional(gateway.IDOf(key)), want == nil)
 		}
 	}
 
 	valid := signLineage(now, theMember, 21, 20).encode()
-	if _, err := v.AcceptLineage(memberAdmission(22).Key, valid); !errors.Is(err, invalid) {
-		t.Errorf("another gateway's lineage: %v", err)
-	}
+	wantErrorIs(t, "AcceptLineage of another gateway's lineage", second(v.AcceptLineage(memberAdmission(22).Key, valid)), invalid)
 	for i := range valid {
 		bad := slices.Clone(valid)
 		bad[i] ^= 1
-		if _, err := v.AcceptLineage(memberAdmission(20).Key, bad); !errors.Is(err, invalid) {
-			t.Errorf("byte %d flipped: %v", i, err)
-		}
+		wantErrorIs(t, fmt.Sprintf("AcceptLineage with byte %d flipped", i), second(v.AcceptLineage(memberAdmission(20).Key, bad)), invalid)
 	}
 }
 
@@ -157,7 +154,7 @@ func TestLineage(t *testing.T) {
 	want(fourth, MaxLineage, 1, 2, 3, 4)
 	want(fourth, 1, 3, 4)
 	if l := away.Lineage(MaxLineage); l != nil {
-		t.Errorf("the founder's lineage: %x", l)
+		t.Errorf("Lineage of the founder = %x, want none", l)
 	}
 
 	check(t, fourth.BeginEpoch(ctx, EpochRequest{Renew: true}))
@@ -209,9 +206,10 @@ func TestExpectationEnds(t *testing.T) {
 					t.Fatal("the anchor's removal has ended the catch-up")
 				}
 				end(t, v, c.all[1])
-				if err := presents(v, l); err == nil || v.IsProvisional(peer) {
-					t.Errorf("still expected; the lineage: %v", err)
+				if presents(v, l) == nil {
+					t.Error("AcceptLineage still accepts the lineage")
 				}
+				wantEqual(t, "IsProvisional", v.IsProvisional(peer), false)
 			})
 		})
 	}
@@ -227,11 +225,13 @@ func TestLineageAfterCatchUp(t *testing.T) {
 	check(t, presents(v, l))
 	check(t, c.all[2].RemoveGateway(t.Context(), memberNode(1)))
 	converge(t, v, c.all[2])
-	if err := presents(v, l); err == nil || v.IsProvisional(memberNode(20)) {
-		t.Errorf("still expected; the lineage: %v", err)
+	if presents(v, l) == nil {
+		t.Error("AcceptLineage still accepts the lineage")
 	}
+	wantEqual(t, "IsProvisional", v.IsProvisional(memberNode(20)), false)
 }
 
+// NextExpiry returns the ends of the provisional admissions in order, and then the zero time.
 func TestNextExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v, began := newCrew(t, 2).all[0], time.Now()
@@ -241,14 +241,13 @@ func TestNextExpiry(t *testing.T) {
 		}
 		at := began
 		for _, want := range []time.Time{began.Add(CatchUpTime), began.Add(CatchUpTime + time.Minute), {}} {
-			if at = v.NextExpiry(at); !at.Equal(want) {
-				t.Errorf("%v, want %v", at, want)
-			}
+			at = v.NextExpiry(at)
+			wantSameTime(t, "NextExpiry", at, want)
 		}
 	})
 }
 
-// The expectations of a wait never expire. They are limited, and freed after the wait.
+// Provisional admissions do not expire while a renewal is awaited. They are limited, and freed after the wait.
 func TestExpectationsAreBounded(t *testing.T) {
 	c := newCrew(t, 3)
 	member, v := c.all[0], c.all[1]
@@ -257,17 +256,14 @@ func TestExpectationsAreBounded(t *testing.T) {
 	for i := range maxProvisional + 1 {
 		check(t, presents(v, signLineage(renewalsOf(v), 0, 100+i)))
 	}
-	if n := len(v.provisional.all); n != maxProvisional {
-		t.Errorf("%d expectations", n)
-	}
-	if must(v.VouchForSource(t.Context(), memberNode(20))); !v.IsProvisional(memberNode(20)) {
+	wantEqual(t, "provisional admissions", len(v.provisional.all), maxProvisional)
+	must(v.VouchForSource(t.Context(), memberNode(20)))
+	if !v.IsProvisional(memberNode(20)) {
 		t.Error("no room for the gateway that an administrator names")
 	}
 	converge(t, member, v)
 	check(t, presents(v, signLineage(renewalsOf(v), 0, 21)))
-	if n := len(v.provisional.all); n != 1 {
-		t.Errorf("%d expectations after the wait", n)
-	}
+	wantEqual(t, "provisional admissions after the wait", len(v.provisional.all), 1)
 }
 
 // A thief who is an administrator at a member that has missed the eviction gains no link that outlasts the wait.
@@ -276,22 +272,17 @@ func TestAccompliceOfAnAbsentMember(t *testing.T) {
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
 	x := c.admits(away, accomplice)
-	if _, err := a.AcceptLineage(memberAdmission(accomplice).Key, x.Lineage(MaxLineage)); !errors.Is(err, ErrOtherRenewals) {
-		t.Errorf("the accomplice's lineage: %v", err)
-	}
+	_, err := a.AcceptLineage(memberAdmission(accomplice).Key, x.Lineage(MaxLineage))
+	wantErrorIs(t, "AcceptLineage of the accomplice", err, ErrOtherRenewals)
 	named := memberNode(20)
-	if !must(away.VouchForUnknown(ctx, named)) || must(away.VouchForUnknown(ctx, a.node)) {
-		t.Error("the administrator's word must count for an unknown gateway, and for no other")
-	}
+	wantEqual(t, "VouchForUnknown of an unknown gateway", must(away.VouchForUnknown(ctx, named)), true)
+	wantEqual(t, "VouchForUnknown of a member", must(away.VouchForUnknown(ctx, a.node)), false)
 	tell(t, away, a)
-	if away.IsProvisional(named) {
-		t.Error("expected after the eviction is known")
-	}
+	wantEqual(t, "IsProvisional once the eviction is known", away.IsProvisional(named), false)
 	must(away.VouchForSource(ctx, named))
 	converge(t, a, away)
-	if away.CheckEntered() != nil || away.IsProvisional(named) {
-		t.Errorf("expected after the wait: %v", away.CheckEntered())
-	}
+	check(t, away.CheckEntered())
+	wantEqual(t, "IsProvisional after the wait", away.IsProvisional(named), false)
 }
 
 func FuzzDecodeLineage(f *testing.F) {
@@ -305,8 +296,9 @@ func FuzzDecodeLineage(f *testing.F) {
 			return
 		}
 		l.signed()
-		if len(l.statements) == 0 || len(l.statements) > MaxLineage || !bytes.Equal(l.encode(), b) {
-			t.Errorf("%x is read as %x", b, l.encode())
+		if n := len(l.statements); n == 0 || n > MaxLineage {
+			t.Errorf("decodeLineage accepts %d statements, want 1 to %d", n, MaxLineage)
 		}
+		wantEqual(t, "the lineage, encoded again", l.encode(), b)
 	})
 }

@@ -35,9 +35,7 @@ func TestRestrictionOutlastsARemoval(t *testing.T) {
 					if name == "new key" && arrival != "with a wrong clock" { // conflicts depend on stamps
 						want += " (overwritten: key)"
 					}
-					if got := afterReturn(t, tt.restrict, arrival, restores); got != want {
-						t.Errorf("got %q, want %q", got, want)
-					}
+					wantEqual(t, "merged state", afterReturn(t, tt.restrict, arrival, restores), want)
 				})
 			}
 		}
@@ -87,21 +85,15 @@ func TestRemovalEndsWhatItHasSeen(t *testing.T) {
 	a, b := c.all[0], c.all[1]
 	restrict := changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}, Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}})
 	inTurn(adding("phone", 0), restrict, rekeying(0, 1), rekeying(1, 0), removingAndRestoring)(t, a)
-	if got, want := mergedState(t, a), "phone key0 [a] disabled until 2030"; got != want {
-		t.Errorf("restored: got %q, want %q", got, want)
-	}
+	wantEqual(t, "the restored device", mergedState(t, a), "phone key0 [a] disabled until 2030")
 	inTurn(removing, adding("phone", 0))(t, a)
-	if got, want := mergedState(t, a), "phone key0 [] disabled"; got != want {
-		t.Errorf("added again: got %q, want %q", got, want)
-	}
+	wantEqual(t, "the device, added again", mergedState(t, a), "phone key0 [] disabled")
 	inTurn(restrict, changing(DeviceChange{Enabled: new(true)}), removing)(t, a)
 	converge(t, a, b)
 	c.clock.move(time.Hour)
 	acknowledgeAll(t, a, b)
 	c.want("at the end", 0, 0)
-	if e := must(readEntityOf(b, deviceRef(testKey(0)))); len(e.Cells) > 0 {
-		t.Errorf("%d cells are left", len(e.Cells))
-	}
+	wantLen(t, "cells of the device", must(readEntityOf(b, deviceRef(testKey(0)))).Cells, 0)
 }
 
 // A device that has come back with a replaced key works only with another key.
@@ -112,12 +104,9 @@ func TestReplacedKeyCannotBeEnabled(t *testing.T) {
 		"phone key1 [a,b]":                    chooseNew,
 	} {
 		a, _, _ := concurrently(t, rekeying(0, 1), removingAndRestoring, time.Second)
-		if err := a.EnableDevice(t.Context(), testKey(0), true); err == nil || !strings.Contains(err.Error(), "has been replaced") {
-			t.Errorf("enabled: %v", err)
-		}
-		if decide(t, a); mergedState(t, a) != want {
-			t.Errorf("got %q, want %q", mergedState(t, a), want)
-		}
+		wantErrorText(t, "EnableDevice", a.EnableDevice(t.Context(), testKey(0), true), "has been replaced")
+		decide(t, a)
+		wantEqual(t, "state after the decision", mergedState(t, a), want)
 	}
 }
 
@@ -142,9 +131,7 @@ func TestComebackAfterEarlierChanges(t *testing.T) {
 		tt.left(t, a)
 		tt.right(t, b)
 		converge(t, a, b, c)
-		if got := mergedState(t, c); got != tt.want {
-			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
-		}
+		wantEqual(t, tt.name, mergedState(t, c), tt.want)
 	}
 }
 
@@ -152,12 +139,9 @@ func TestFileBringsNoReplacedKeyBack(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	inTurn(adding("phone", 0), rekeying(0, 1), rekeying(1, 2))(t, s)
 	edits := must(PlanDevices([]model.Device{must(s.Device(testKey(2)))}, []DesiredDevice{{Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
-	if err := s.Apply(t.Context(), Change{Devices: edits}); err == nil || !strings.Contains(err.Error(), "has been replaced") {
-		t.Errorf("got %v", err)
-	}
-	if rekeying(2, 0)(t, s); mergedState(t, s) != "phone key0 []" {
-		t.Errorf("got %q", mergedState(t, s))
-	}
+	wantErrorText(t, "Apply with the first key", s.Apply(t.Context(), Change{Devices: edits}), "has been replaced")
+	rekeying(2, 0)(t, s)
+	wantEqual(t, "state after RekeyDevice to the first key", mergedState(t, s), "phone key0 []")
 }
 
 // A user who is added after the merge is another person.
@@ -169,9 +153,10 @@ func TestNewUserInheritsNothing(t *testing.T) {
 	check(t, b.RemoveUser(t.Context(), "anna"))
 	converge(t, a, b)
 	check(t, b.AddUser(t.Context(), "anna", model.RoleAdmin, "hash"))
-	if u := must(b.User("anna")); u.Role != model.RoleAdmin || u.Disabled || u.Groups != nil {
-		t.Errorf("got %+v", u)
-	}
+	u := must(b.User("anna"))
+	wantEqual(t, "role", u.Role, model.RoleAdmin)
+	wantEqual(t, "Disabled", u.Disabled, false)
+	wantEqual(t, "groups", u.Groups, nil)
 }
 
 // Only a file can present the secret of a revoked key again.
@@ -183,7 +168,5 @@ func TestTombstoneOfARandomEnrolKeyIsPurged(t *testing.T) {
 	converge(t, c.all...)
 	acknowledgeAll(t, c.all...)
 	c.want("at the end", 0, 0)
-	if e := must(readEntityOf(c.all[1], grantRef(GrantEnrolKey, key.ID))); len(e.Cells) > 0 {
-		t.Errorf("%d cells are left", len(e.Cells))
-	}
+	wantLen(t, "cells of the enrol key", must(readEntityOf(c.all[1], grantRef(GrantEnrolKey, key.ID))).Cells, 0)
 }

@@ -16,7 +16,7 @@ import (
 type mergeCase struct {
 	name        string
 	left, right func(*testing.T, *Store)
-	want        string // see mergedState
+	want        string // see mergedState; ? stands for any character, and * for any text
 }
 
 // mergedState describes the devices, the lists among the settings, and the conflicts.
@@ -191,7 +191,7 @@ func TestConcurrentChangesMerge(t *testing.T) {
 			for i, order := range [][2]func(*testing.T, *Store){{tt.left, tt.right}, {tt.right, tt.left}} {
 				a, b, c := concurrently(t, order[0], order[1], []time.Duration{48 * time.Hour, time.Second}[i])
 				if got := mergedState(t, c); !pattern.MatchString(got) {
-					t.Errorf("order %d: got %q, want %q", i, got, tt.want)
+					t.Errorf("order %d: merged state = %q, want %q", i, got, tt.want)
 				}
 				same(t, a, b, c)
 				sound(t, a)
@@ -202,16 +202,34 @@ func TestConcurrentChangesMerge(t *testing.T) {
 
 func TestResolveConflictsOfKeysAndLists(t *testing.T) {
 	for _, tt := range []struct {
+		name        string
 		left, right func(*testing.T, *Store)
 		want        []string // after each choice, sorted
 	}{
-		{rekeying(0, 1), rekeying(0, 2), []string{"phone key1 [a,b]", "phone key2 [a,b]"}},
-		{adding("other", 1), rekeying(0, 1), []string{"other key1 []", "phone key1 [a,b]"}},
 		{
-			adding("other", 1), inTurn(rekeying(0, 1), changing(DeviceChange{Enabled: new(false)})),
-			[]string{"other key1 [] disabled", "phone key1 [a,b] disabled"},
+			name:  "two new keys",
+			left:  rekeying(0, 1),
+			right: rekeying(0, 2),
+			want:  []string{"phone key1 [a,b]", "phone key2 [a,b]"},
 		},
-		{preferring("a", "g1"), preferring("a", "g2"), []string{"phone key0 [a,b] a=g1", "phone key0 [a,b] a=g2"}},
+		{
+			name:  "one key for two devices",
+			left:  adding("other", 1),
+			right: rekeying(0, 1),
+			want:  []string{"other key1 []", "phone key1 [a,b]"},
+		},
+		{
+			name:  "one key for two devices, of which one is disabled",
+			left:  adding("other", 1),
+			right: inTurn(rekeying(0, 1), changing(DeviceChange{Enabled: new(false)})),
+			want:  []string{"other key1 [] disabled", "phone key1 [a,b] disabled"},
+		},
+		{
+			name:  "two preferences of one tag",
+			left:  preferring("a", "g1"),
+			right: preferring("a", "g2"),
+			want:  []string{"phone key0 [a,b] a=g1", "phone key0 [a,b] a=g2"},
+		},
 	} {
 		var got []string
 		for _, other := range []bool{false, true} {
@@ -221,24 +239,18 @@ func TestResolveConflictsOfKeysAndLists(t *testing.T) {
 			got = append(got, mergedState(t, a))
 			sound(t, a)
 		}
-		if slices.Sort(got); !slices.Equal(got, tt.want) {
-			t.Errorf("got %q, want %q", got, tt.want)
-		}
+		slices.Sort(got)
+		wantEqual(t, tt.name+": states after each choice", got, tt.want)
 	}
 }
 
 // Nothing lets the device that is not shown connect with a key that was meant to be revoked.
 func TestKeyOfTwoDevices(t *testing.T) {
 	a, _, _ := concurrently(t, adding("other", 1), rekeying(0, 1), time.Second)
-	for _, err := range []error{a.EnableDevice(t.Context(), testKey(1), true), second(a.RekeyDevice(t.Context(), testKey(1), testKey(2)))} {
-		if err == nil || !strings.Contains(err.Error(), "same key") {
-			t.Errorf("got %v", err)
-		}
-	}
+	wantErrorText(t, "EnableDevice", a.EnableDevice(t.Context(), testKey(1), true), "same key")
+	wantErrorText(t, "RekeyDevice", second(a.RekeyDevice(t.Context(), testKey(1), testKey(2))), "same key")
 	check(t, a.RemoveDevice(t.Context(), testKey(1)))
-	if got := mergedState(t, a); got != "" {
-		t.Errorf("after the removal: %q", got)
-	}
+	wantEqual(t, "state after the removal", mergedState(t, a), "")
 	sound(t, a)
 }
 
@@ -248,7 +260,8 @@ func TestMergeExceedsLimits(t *testing.T) {
 		return func(t *testing.T, s *Store) {
 			var tags, requirements []string
 			for i := range model.MaxLoginEntries {
-				tags, requirements = append(tags, fmt.Sprint(prefix, i)), append(requirements, fmt.Sprint("tag:", prefix, i, "=1h"))
+				tags = append(tags, fmt.Sprint(prefix, i))
+				requirements = append(requirements, fmt.Sprint("tag:", prefix, i, "=1h"))
 			}
 			changing(DeviceChange{Tag: tags[:model.MaxTags-2]})(t, s)
 			check(t, s.SetSettings(t.Context(), map[string][]byte{model.SettingRequireLogin: []byte(strings.Join(requirements, " "))}))
@@ -256,12 +269,10 @@ func TestMergeExceedsLimits(t *testing.T) {
 	}
 	a, _, _ := concurrently(t, fill("x"), fill("y"), time.Second)
 	inTurn(changing(DeviceChange{Untag: []string{"a"}}), requiring("x0", 0))(t, a)
-	tags, requirements := must(a.Device(testKey(0))).Tags.List(), must(a.LoginPolicy()).Requirements
-	if len(tags) != 2*model.MaxTags-3 || len(requirements) != 2*model.MaxLoginEntries-1 {
-		t.Errorf("%d tags and %d requirements", len(tags), len(requirements))
-	}
+	wantLen(t, "tags", must(a.Device(testKey(0))).Tags.List(), 2*model.MaxTags-3)
+	wantLen(t, "login requirements", must(a.LoginPolicy()).Requirements, 2*model.MaxLoginEntries-1)
 	if a.ChangeTags(t.Context(), []model.Key{testKey(0)}, []string{"more"}, nil) == nil {
-		t.Error("the list has grown further")
+		t.Error("ChangeTags added a tag to a list that is beyond its limit")
 	}
 }
 
@@ -287,13 +298,9 @@ func TestRemovedElementsArePurged(t *testing.T) {
 		inTurn(changing(DeviceChange{Tag: tag, Enabled: new(false)}), changing(DeviceChange{Untag: tag, Enabled: new(true)}))(t, a)
 	}
 	converge(t, a, b)
-	if n := must(b.CountTombstones()); n != 21 { // disabling reuses one cell
-		t.Errorf("%d tombstones", n)
-	}
+	wantEqual(t, "CountTombstones", must(b.CountTombstones()), 20+1) // disabling reuses one cell
 	acknowledgeAll(t, a, b)
-	if after := cells(); after != before {
-		t.Errorf("%d keys in the database, %d before", after, before)
-	}
+	wantEqual(t, "keys in the database after the purge", cells(), before)
 	same(t, a, b)
 	sound(t, a)
 }
@@ -309,9 +316,8 @@ func TestElementIsAddedAgainAfterAPurge(t *testing.T) {
 	pull(t, storeState{a}, storeState{b})
 	check(t, a.AcknowledgeTombstones(t.Context(), 0))
 	settled([]*Store{a}) // waits for the purge
-	if here, there := must(a.CountTombstones()), must(b.CountTombstones()); here != 0 || there != 1 {
-		t.Fatalf("%d and %d tombstones", here, there)
-	}
+	wantEqual(t, "tombstones at the replica that has purged", must(a.CountTombstones()), 0)
+	wantEqual(t, "tombstones at the other replica", must(b.CountTombstones()), 1)
 	check(t, a.EnableDevice(t.Context(), testKey(0), false))
 	converge(t, a, b)
 	if must(b.Device(testKey(0))).Enabled {
@@ -329,9 +335,7 @@ func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
 	converge(t, all...)
 	acknowledgeAll(t, all...)
 	for _, s := range all {
-		if err := s.Apply(t.Context(), file); !isInvalid(err, "belongs to a key that was revoked") {
-			t.Errorf("got %v", err)
-		}
+		wantInvalid(t, "Apply of the revoked key", s.Apply(t.Context(), file), "belongs to a key that was revoked")
 		sound(t, s)
 	}
 }
@@ -344,9 +348,8 @@ func TestNewKeyEndsAnEphemeralEnrolment(t *testing.T) {
 	check(t, s.update(t.Context(), func(t *tx) error {
 		return t.Put(deviceRef(testKey(0)), fieldEnrolment, []byte(id.String()+ephemeralMark))
 	}))
-	if d := must(s.RekeyDevice(t.Context(), testKey(0), testKey(1))); d.Enrolment != (model.Enrolment{Key: id}) {
-		t.Errorf("got %+v", d.Enrolment)
-	}
+	d := must(s.RekeyDevice(t.Context(), testKey(0), testKey(1)))
+	wantEqual(t, "Enrolment after RekeyDevice", d.Enrolment, model.Enrolment{Key: id})
 }
 
 func TestCodesUsedAtTwoGatewaysStayUsed(t *testing.T) {
@@ -356,9 +359,7 @@ func TestCodesUsedAtTwoGatewaysStayUsed(t *testing.T) {
 	check(t, errors.Join(a.UseCode(t.Context(), Account{Name: "anna"}, 7, 6), b.UseCode(t.Context(), Account{Name: "anna"}, 8, 6)))
 	converge(t, a, b)
 	for _, step := range []uint64{7, 8} {
-		if err := a.UseCode(t.Context(), Account{Name: "anna"}, step, 6); !errors.Is(err, ErrCodeUsed) {
-			t.Errorf("step %d: %v", step, err)
-		}
+		wantErrorIs(t, fmt.Sprint("UseCode of step ", step), a.UseCode(t.Context(), Account{Name: "anna"}, step, 6), ErrCodeUsed)
 	}
 }
 
@@ -373,7 +374,5 @@ func TestGroupsMergeWithoutClocks(t *testing.T) {
 	join(t, a)
 	inTurn(join, leave)(t, b)
 	converge(t, a, b, c)
-	if got := must(c.User("anna")).Groups; !slices.Equal(got, []string{"new"}) {
-		t.Errorf("got %q", got)
-	}
+	wantEqual(t, "groups", must(c.User("anna")).Groups, []string{"new"})
 }

@@ -3,7 +3,6 @@ package cluster
 import (
 	"fmt"
 	"net/netip"
-	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -33,37 +32,24 @@ func TestNetworkRefused(t *testing.T) {
 		"10.1.0.0/16 10.1.2.0/24": "which overlap",
 		"":                        "at least 1",
 	} {
-		if err := s.AddNetwork(t.Context(), testNetwork("other", prefixes, 0)); !strings.Contains(fmt.Sprint(err), want) {
-			t.Errorf("%s: %v, want %s", prefixes, err, want)
-		}
+		wantErrorText(t, "AddNetwork with "+prefixes, s.AddNetwork(t.Context(), testNetwork("other", prefixes, 0)), want)
 	}
 	err := s.SetSettings(t.Context(), map[string][]byte{model.SettingPool: []byte("10.99.0.0/16")})
-	if !strings.Contains(fmt.Sprint(err), `overlaps network "servers"`) {
-		t.Errorf("the pool grows into a network: %v", err)
-	}
+	wantErrorText(t, "a pool that grows into a network", err, `overlaps network "servers"`)
 
+	// One change may move a prefix to another network.
 	moved := NetworkEdits{Put: []model.Network{testNetwork("new", "fd99::/64", 0), testNetwork("servers", "10.99.0.0/24", 0)}}
-	for i, apply := range []func() error{
-		func() error {
-			_, err := s.Evaluate(func(w Writer) error { return w.ApplyNetworks(t.Context(), moved) })
-			return err
-		},
-		func() error { return s.ApplyNetworks(t.Context(), moved) },
-	} {
-		check(t, apply())
-		if all, _ := s.Networks(); len(all) != i+1 {
-			t.Errorf("a prefix passes to another network, step %d: %v", i, all)
-		}
-	}
+	must(s.Evaluate(func(w Writer) error { return w.ApplyNetworks(t.Context(), moved) }))
+	wantLen(t, "networks after the dry run", must(s.Networks()), 1)
+	check(t, s.ApplyNetworks(t.Context(), moved))
+	wantLen(t, "networks after the move", must(s.Networks()), 2)
 }
 
 func TestNetworkViaFormerGateway(t *testing.T) {
 	c := newCrew(t, 2)
 	check(t, c.all[1].Leave(t.Context()))
 	converge(t, c.all...)
-	if err := c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)); !isInvalid(err, "names a gateway that has left") {
-		t.Errorf("got %v", err)
-	}
+	wantInvalid(t, "AddNetwork", c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)), "names a gateway that has left")
 }
 
 func TestNetworksAfterPartition(t *testing.T) {
@@ -86,16 +72,15 @@ func TestNetworksAfterPartition(t *testing.T) {
 			for _, n := range all {
 				got += fmt.Sprintln(n.Name, n.Prefixes, len(n.Via), n.Shadowed)
 			}
-			if got != text {
-				t.Errorf("got\n%swant\n%s", got, text)
-			}
+			wantEqual(t, "networks", got, text)
 		}
 	}
 	const same, pool = "same [10.2.0.0/24] 1 []\n", "{10.77.1.0/24 the address pool 10.77.0.0/16}"
 	want(same + `second [10.98.0.0/24] 1 [{10.99.0.0/24 network "z-first" 10.99.0.0/24} ` + pool + "]\nz-first [10.99.0.0/24] 1 []\n")
-	lost, network := sameConflicts(t, a, b), Ref{KindNetwork, "same"}
-	if len(lost) != 2 || lost[0].Ref != network || lost[1].Ref != network { // prefixes and gateways
-		t.Errorf("conflicts: %+v", lost)
+	lost := sameConflicts(t, a, b)
+	wantLen(t, "conflicts", lost, 2) // prefixes and gateways
+	for _, c := range lost {
+		wantEqual(t, "object of the conflict", c.Ref, Ref{KindNetwork, "same"})
 	}
 
 	check(t, a.EditNetwork(t.Context(), "second", func(n *model.Network) error { n.Routed = true; return nil }))
@@ -132,9 +117,7 @@ func TestNetworkNATEncoding(t *testing.T) {
 	const prefixes = "10.99.0.0/24 fd99::/64"
 	n := testNetwork("n", prefixes, 0)
 	n.NAT = []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
-	if got := decodedAgain(n); !reflect.DeepEqual(got, n) {
-		t.Errorf("%v becomes %v", n, got)
-	}
+	wantEqual(t, "the network after a round trip", decodedAgain(n), n)
 	for words, want := range map[string]string{
 		"nat=10.99.0.250 nat=10.99.0.251": "[10.99.0.250]",
 		"nat=10.98.0.250 nat=fd99::250":   "[fd99::250]",
@@ -155,15 +138,13 @@ func FuzzDecodeNetwork(f *testing.F) {
 	f.Add([]byte("10.99.0.0/24 routed domain=*.CRM.example domain=* to=10.1.0.0/16 synthetic=198.18.4.0/22"))
 	f.Fuzz(func(t *testing.T, value []byte) {
 		n := networkOfWords(string(value))
-		if again := decodedAgain(n); !reflect.DeepEqual(again, n) {
-			t.Errorf("%v becomes %v", n, again)
-		}
+		wantEqual(t, "the network after a round trip", decodedAgain(n), n)
 		if err := checkDomains(n); err != nil {
 			t.Errorf("%v is decoded, although a write would refuse it: %v", n, err)
 		}
 		for _, p := range n.Prefixes {
-			if unfitForNetwork(p) != "" {
-				t.Error(p)
+			if reason := unfitForNetwork(p); reason != "" {
+				t.Errorf("the prefix %s is decoded, although a write would refuse it: %s", p, reason)
 			}
 		}
 	})

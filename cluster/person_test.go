@@ -18,9 +18,7 @@ func wantPeople(t *testing.T, s *Store, want string) {
 		all = append(all, fmt.Sprint(p.Name, p.Groups, map[bool]string{true: "disabled"}[p.Disabled]))
 	}
 	slices.Sort(all)
-	if got := strings.Join(all, " "); got != want {
-		t.Errorf("got %s, want %s", got, want)
-	}
+	wantEqual(t, "people", strings.Join(all, " "), want)
 }
 
 func TestConcurrentGroupChanges(t *testing.T) {
@@ -69,11 +67,13 @@ func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 // A person chooses their name at some providers. No name may be read as the ID of another person, or as ports.
 func TestPeopleSelectorsKeepNames(t *testing.T) {
 	for _, name := range []string{"anna", "oidc/anna@example.org", "oidc/x@" + PersonID("a", "b"), "oidc/a:tcp/22 100%", `ldap/cn=a\,b,dc=c`} {
-		for _, s := range []model.Selector{{Kind: model.SelectGroup, Name: name}, {Kind: model.SelectUser, Name: name}, {Kind: model.SelectUser, Name: name, Person: PersonID("c", "d")}} {
-			got, err := model.ParseSelector(s.String())
-			if err != nil || got.Name != name || got.Person != s.Person || got.Ports != nil || strings.Contains(s.String(), " ") {
-				t.Errorf("%s is read as %#v, %v", s, got, err)
-			}
+		for _, s := range []model.Selector{
+			{Kind: model.SelectGroup, Name: name},
+			{Kind: model.SelectUser, Name: name},
+			{Kind: model.SelectUser, Name: name, Person: PersonID("c", "d")},
+		} {
+			wantOmits(t, "the selector's text", s.String(), " ")
+			wantEqual(t, "ParseSelector of "+s.String(), must(model.ParseSelector(s.String())), s)
 		}
 	}
 }

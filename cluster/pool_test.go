@@ -17,10 +17,7 @@ func setPool(t *testing.T, s *Store, prefix string) error {
 
 func wantInUse(t *testing.T, s *Store, want string) {
 	t.Helper()
-	p, err := s.PoolInUse()
-	if got := joinPrefixes(p.Prefixes, " "); err != nil || got != want {
-		t.Errorf("in use: %s, %v; want %s", got, err, want)
-	}
+	wantEqual(t, "PoolInUse", joinPrefixes(must(s.PoolInUse()).Prefixes, " "), want)
 }
 
 // fillPool adds devices, with keys from the given one on, until the pool is full. It returns their IPv4 addresses.
@@ -82,12 +79,9 @@ func TestPoolPrefixesOverlap(t *testing.T) {
 	fillPool(t, s, 0)
 	check(t, setPool(t, s, "10.0.0.0/27"))
 	if given := fillPool(t, s, 10); len(given) != 32-3-8 {
-		t.Errorf("want all but those of 10.0.0.8/29: %v", given)
+		t.Errorf("devices got %v, want all usable addresses outside 10.0.0.8/29", given)
 	}
-	var bad *model.PoolError
-	if err := setPool(t, s, "10.0.0.16/29"); !errors.As(err, &bad) {
-		t.Errorf("the gateways take the address of a device: %v", err)
-	}
+	wantErrorAs[*model.PoolError](t, "a pool whose gateway address belongs to a device", setPool(t, s, "10.0.0.16/29"))
 }
 
 func TestPoolSparesReservedAddresses(t *testing.T) {
@@ -97,16 +91,12 @@ func TestPoolSparesReservedAddresses(t *testing.T) {
 	check(t, b.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.2/32"), netip.MustParsePrefix("10.0.0.4/31")}))
 	check(t, b.PutGateway(t.Context(), model.Gateway{Node: b.node, Name: "b"}))
 	converge(t, a, b)
-	if given := fillPool(t, a, 0); len(given) != 2 || !given["10.0.0.3"] || !given["10.0.0.6"] {
-		t.Errorf("given: %v", given)
-	}
+	wantEqual(t, "addresses that devices get", fillPool(t, a, 0), map[string]bool{"10.0.0.3": true, "10.0.0.6": true})
 	chosen := []DeviceEdit{{New: &DesiredDevice{Name: "x", Key: testKey(9), Addresses: []netip.Addr{addr("10.0.0.2")}}}}
 	const want = `address 10.0.0.2 of device "x" is needed by the host of gateway b`
-	if err := a.Apply(t.Context(), Change{Devices: chosen}); err == nil || err.Error() != want {
-		t.Errorf("got %v, want %s", err, want)
-	}
+	wantEqual(t, "error of Apply", fmt.Sprint(a.Apply(t.Context(), Change{Devices: chosen})), want)
 	check(t, a.Evict(t.Context(), b.node))
 	if given := fillPool(t, a, 10); len(given) != 3 {
-		t.Errorf("given after the eviction: %v", given)
+		t.Errorf("after the eviction devices got %v, want the three reserved addresses", given)
 	}
 }

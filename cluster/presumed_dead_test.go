@@ -1,20 +1,17 @@
 package cluster
 
 import (
-	"errors"
-	"fmt"
 	"testing"
 
 	"gatemesh/cluster/model"
 )
 
+// Any member can mark another member as presumed dead, once. The marked gateway can clear the mark.
 func TestPresumedDead(t *testing.T) {
 	ctx := t.Context()
 	c := newCrew(t, 3)
 	a, b, absent := c.all[0], c.all[1], c.all[2]
-	if err := a.SetPresumedDead(ctx, memberNode(9), true); !errors.Is(err, model.ErrNotFound) {
-		t.Errorf("a stranger: %v", err)
-	}
+	wantErrorIs(t, "SetPresumedDead of a stranger", a.SetPresumedDead(ctx, memberNode(9), true), model.ErrNotFound)
 	check(t, a.SetPresumedDead(ctx, absent.node, true))
 	first, _ := a.Admitted(absent.node)
 	before := a.Mark()
@@ -23,15 +20,14 @@ func TestPresumedDead(t *testing.T) {
 		t.Error("a second mark was written, which postpones the removal")
 	}
 	converge(t, a, b)
-	if got, member := b.Admitted(absent.node); !member || got.PresumedDead.IsZero() || !got.PresumedDead.Equal(first.PresumedDead) {
-		t.Errorf("member: %v, marked at %v, want %v", member, got.PresumedDead, first.PresumedDead)
-	}
+	got, member := b.Admitted(absent.node)
+	wantEqual(t, "the marked gateway is a member", member, true)
+	wantEqual(t, "the time of the mark is zero", got.PresumedDead.IsZero(), false)
+	wantSameTime(t, "time of the mark", got.PresumedDead, first.PresumedDead)
 	converge(t, c.all...)
 	check(t, absent.SetPresumedDead(ctx, absent.node, false))
 	converge(t, c.all...)
-	if a.PresumedDead(absent.node) {
-		t.Error("the mark stays")
-	}
+	wantEqual(t, "PresumedDead after the gateway's return", a.PresumedDead(absent.node), false)
 }
 
 func TestAmbiguousGatewayListsFewIDs(t *testing.T) {
@@ -40,7 +36,5 @@ func TestAmbiguousGatewayListsFewIDs(t *testing.T) {
 		all = append(all, model.Gateway{Node: [16]byte{byte(i)}, Name: "pool"})
 	}
 	_, err := MatchGateway(all, "pool")
-	if e, ok := errors.AsType[*AmbiguousError](err); !ok || len(e.IDs) != maxAmbiguous {
-		t.Errorf("got %.200s", fmt.Sprint(err))
-	}
+	wantLen(t, "IDs in the error", wantErrorAs[*AmbiguousError](t, "MatchGateway", err).IDs, maxAmbiguous)
 }

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -29,9 +28,7 @@ func TestReadOnlyStoreBarrier(t *testing.T) {
 						begun.Done()
 					}
 					if err != nil {
-						if !errors.Is(err, ErrReadOnly) {
-							t.Error(err)
-						}
+						wantErrorIs(t, "AddDevice", err, ErrReadOnly)
 						return
 					}
 				}
@@ -42,9 +39,12 @@ func TestReadOnlyStoreBarrier(t *testing.T) {
 		check(t, s.Barrier(t.Context()))
 		count := s.CountDevices()
 		g.Wait()
-		if n := int(taken.Load()); n != count || n != s.CountDevices() || n == 0 {
-			t.Fatalf("round %d: %d counted, %d acknowledged, %d there are", round, count, n, s.CountDevices())
+		acknowledged := int(taken.Load())
+		if acknowledged == 0 {
+			t.Fatalf("round %d: no write was acknowledged", round)
 		}
+		wantEqual(t, "devices after Barrier, compared with acknowledged writes", count, acknowledged)
+		wantEqual(t, "devices after all writers have ended", s.CountDevices(), acknowledged)
 		s.ClearReadOnly(sealed)
 	}
 }
@@ -56,12 +56,12 @@ func TestReplaceReadOnlyReason(t *testing.T) {
 	s.SetReadOnly(first)
 	s.SetReadOnly(second)
 	if s.Refusal() != error(first) {
-		t.Errorf("sealed twice: %v", s.Refusal())
+		t.Errorf("Refusal after two SetReadOnly = %v, want %v", s.Refusal(), first)
 	}
 	s.ReplaceReadOnlyReason(second)
 	s.ClearReadOnly(first)
 	if s.Refusal() != error(second) {
-		t.Errorf("sealed again: %v", s.Refusal())
+		t.Errorf("Refusal after ReplaceReadOnlyReason = %v, want %v", s.Refusal(), second)
 	}
 	s.ClearReadOnly(second)
 	check(t, s.Refusal())

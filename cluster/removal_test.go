@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"net/netip"
 	"testing"
 
@@ -12,11 +11,8 @@ import (
 func TestRemoveFounder(t *testing.T) {
 	c := newCrew(t, 4)
 	a, b := c.all[1], c.all[2]
-	for _, n := range []int{1, 9} {
-		if err := a.RemoveGateway(t.Context(), memberNode(n)); !errors.Is(err, model.ErrNotFound) {
-			t.Errorf("remove %d: %v", n, err)
-		}
-	}
+	wantErrorIs(t, "RemoveGateway of itself", a.RemoveGateway(t.Context(), a.node), model.ErrNotFound)
+	wantErrorIs(t, "RemoveGateway of a stranger", a.RemoveGateway(t.Context(), memberNode(9)), model.ErrNotFound)
 	check(t, a.RemoveGateway(t.Context(), memberNode(0)))
 	for _, n := range []int{3, 0} {
 		check(t, a.Evict(t.Context(), memberNode(n)))
@@ -52,7 +48,7 @@ func TestReservationsOfMembersOnly(t *testing.T) {
 	check(t, a.Evict(t.Context(), evicted.node))
 	check(t, evicted.Evict(t.Context(), kept.node))
 	pull(t, storeState{a}, storeState{evicted})
-	if given := fillPool(t, a, 0); given["10.0.0.2"] || !given["10.0.0.130"] {
-		t.Errorf("given of the member: %v, of the removed gateway: %v", given["10.0.0.2"], given["10.0.0.130"])
-	}
+	given := fillPool(t, a, 0)
+	wantEqual(t, "a device got an address that a member reserves", given["10.0.0.2"], false)
+	wantEqual(t, "a device got an address that the removed gateway reserved", given["10.0.0.130"], true)
 }

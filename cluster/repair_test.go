@@ -29,7 +29,7 @@ func repair(t *testing.T, to, from *Store) (pages int) {
 		part, next, err := from.RepairPage(buckets, after)
 		check(t, err)
 		if len(part) > crdt.MaxPart {
-			t.Fatalf("page of %d bytes", len(part))
+			t.Fatalf("RepairPage returned %d bytes, want at most %d", len(part), crdt.MaxPart)
 		}
 		_, err = to.RepairCells(part)
 		check(t, err)
@@ -59,19 +59,17 @@ func TestRepairCells(t *testing.T) {
 	lose(t, b, settingRef("3"))
 	lose(t, b, settingRef("4"))
 	if !SameVector(a.Digest(), b.Digest()) || bytes.Equal(a.Digest(), b.Digest()) {
-		t.Fatal("not the state that cannot be")
+		t.Fatal("want replicas with equal vectors and different contents")
 	}
 	pull(t, storeState{a}, storeState{b})
 	if _, err := a.Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
-		t.Fatal("mended by itself")
+		t.Fatalf("Device after an ordinary delta = %v, want the device still lost", err)
 	}
 	repair(t, a, b)
 	repair(t, b, a)
 	same(t, a, b)
 	sound(t, a)
-	if !bytes.Equal(a.Digest(), b.Digest()) {
-		t.Error("digests differ")
-	}
+	wantEqual(t, "Digest after the repair", a.Digest(), b.Digest())
 	empty := openReplica(t, 2)
 	if n := repair(t, empty, a); n < 3 {
 		t.Errorf("%d pages, want several", n)
@@ -94,22 +92,19 @@ func TestBucketHashesReadTheDisk(t *testing.T) {
 
 func TestMissing(t *testing.T) {
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
-	cells, ahead, err := a.Missing(b.Digest())
-	check(t, err)
-	if cells != 2 || ahead != 0 {
-		t.Errorf("an empty one lacks %d, is ahead %d", cells, ahead)
+	wantMissing := func(what string, s, peer *Store, wantCells, wantAhead int) {
+		t.Helper()
+		cells, ahead, err := s.Missing(peer.Digest())
+		check(t, err)
+		wantEqual(t, "cells that "+what+" lacks", int(cells), wantCells)
+		wantEqual(t, "writes that "+what+" is ahead", int(ahead), wantAhead)
 	}
-	cells, ahead, err = b.Missing(a.Digest())
-	check(t, err)
-	if cells != 0 || ahead != 1 {
-		t.Errorf("a full one lacks %d, is ahead %d", cells, ahead)
-	}
+	wantMissing("the empty replica", a, b, 2, 0)
+	wantMissing("the full replica", b, a, 0, 1)
 	mark := a.Mark()
-	if mark.In(b.Digest()) || !mark.In(a.Digest()) {
-		t.Error("the mark is at the wrong one")
-	}
+	wantEqual(t, "the mark is in the empty replica", mark.In(b.Digest()), false)
+	wantEqual(t, "the mark is in its own replica", mark.In(a.Digest()), true)
 	converge(t, a, b)
-	if cells, ahead, err = a.Missing(b.Digest()); cells != 0 || ahead != 0 || err != nil || !mark.In(b.Digest()) {
-		t.Error(cells, ahead, err)
-	}
+	wantMissing("a replica in sync", a, b, 0, 0)
+	wantEqual(t, "the mark is in the replica in sync", mark.In(b.Digest()), true)
 }

@@ -25,21 +25,18 @@ func TestDroppedRevocationsAreListed(t *testing.T) {
 	check(t, a.Evict(ctx, memberNode(3)))
 	listed := func() (names []string) {
 		for _, w := range must(a.Review(a.Renewals()[0], time.Time{})).Dropped {
-			if names = append(names, w.Name); w.By != author.node {
-				t.Errorf("%+v", w)
-			}
+			names = append(names, w.Name)
+			wantEqual(t, "author of the write to "+w.Name, w.By, author.node)
 		}
 		slices.Sort(names)
 		return slices.Compact(names)
 	}
 	converge(t, a, b)
-	if got := listed(); !slices.Equal(got, []string{"added", "disabled", "removed"}) || deviceStates(b) != "disabled removed renamed" {
-		t.Errorf("listed: %v, devices: %s", got, deviceStates(b))
-	}
+	wantEqual(t, "dropped writes", listed(), []string{"added", "disabled", "removed"})
+	wantEqual(t, "devices", deviceStates(b), "disabled removed renamed")
 	converge(t, a, b, author)
-	if got := listed(); len(got) > 0 || deviceStates(a) != "added disabled(off) renamed" {
-		t.Errorf("after the author's return: %v, devices: %s", got, deviceStates(a))
-	}
+	wantLen(t, "dropped writes after the author's return", listed(), 0)
+	wantEqual(t, "devices after the author's return", deviceStates(a), "added disabled(off) renamed")
 }
 
 // The issuer of a renewal is lost before it has undone the additions to groups. Another member does that, even if the base is lost, too.
@@ -78,9 +75,14 @@ func TestReviewNamesEachFieldOnce(t *testing.T) {
 	check(t, a.Evict(ctx, thief.node))
 	written := must(a.Review(a.Evictions()[0], wallStart)).Written
 	i := slices.IndexFunc(written, func(w WrittenEntity) bool { return w.Name == "laptop" })
-	if i < 0 || !slices.Contains(written[i].Fields, model.DetailTags) || len(slices.Compact(slices.Clone(written[i].Fields))) < len(written[i].Fields) {
-		t.Errorf("%+v", written)
+	if i < 0 {
+		t.Fatalf("the review lists %+v, want the laptop", written)
 	}
+	fields := written[i].Fields
+	if !slices.Contains(fields, model.DetailTags) {
+		t.Errorf("fields = %v, want the tags among them", fields)
+	}
+	wantEqual(t, "fields", fields, slices.Compact(slices.Clone(fields)))
 }
 
 func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
@@ -88,26 +90,21 @@ func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 	a, b := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if _, err := b.Backup(io.Discard, Backup{}); !errors.Is(err, ErrAwaitingEpoch) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "Backup", second(b.Backup(io.Discard, Backup{})), ErrAwaitingEpoch)
 }
 
 // An administrator's word for a gateway holds only for the epochs of that moment, and never for an evicted gateway.
 func TestExpectEndsWithTheNextEpoch(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, later := c.all[0], c.all[1], memberNode(7)
-	if must(b.VouchForSource(t.Context(), later)) {
-		t.Error("expected without a wait")
-	}
+	wantEqual(t, "VouchForSource while no renewal is awaited", must(b.VouchForSource(t.Context(), later)), false)
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if _, err := b.VouchForSource(t.Context(), memberNode(2)); !errors.Is(err, ErrEvicted) || b.IsProvisional(later) || !must(b.VouchForSource(t.Context(), later)) || !b.IsProvisional(later) {
-		t.Errorf("the evicted gateway: %v; the other is provisional: %v", err, b.IsProvisional(later))
-	}
+	wantErrorIs(t, "VouchForSource of the evicted gateway", second(b.VouchForSource(t.Context(), memberNode(2))), ErrEvicted)
+	wantEqual(t, "IsProvisional before VouchForSource", b.IsProvisional(later), false)
+	wantEqual(t, "VouchForSource", must(b.VouchForSource(t.Context(), later)), true)
+	wantEqual(t, "IsProvisional after VouchForSource", b.IsProvisional(later), true)
 	check(t, a.BeginEpoch(t.Context(), EpochRequest{Renew: true}))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
-	if b.IsProvisional(later) {
-		t.Error("still expected")
-	}
+	wantEqual(t, "IsProvisional in the next epoch", b.IsProvisional(later), false)
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"net/netip"
 	"slices"
 	"testing"
@@ -26,14 +25,16 @@ func TestRuleIDStaysWithItsDevice(t *testing.T) {
 		t.Errorf("the device has the ID %q, want %q", d.RuleID, id)
 	}
 	if d := add(t, s, "anna", testKey(0)); d.RuleID != "" {
-		t.Errorf("who takes its old name and key has the ID %q", d.RuleID)
+		t.Errorf("a new device with the old name and key has the ID %q, want none", d.RuleID)
 	}
 	sound(t, s)
 }
 
 // In each round the less strict side writes last.
 func TestPartitionEndsStrict(t *testing.T) {
-	a, b, ctx, keys := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1), t.Context(), []model.Key{testKey(0)}
+	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
+	ctx := t.Context()
+	keys := []model.Key{testKey(0)}
 	add(t, a, "anna", keys[0])
 	check(t, a.ChangeTags(ctx, keys, []string{"admin", "staff"}, nil))
 	converge(t, a, b)
@@ -45,10 +46,11 @@ func TestPartitionEndsStrict(t *testing.T) {
 	check(t, b.ChangeRules(ctx, model.RuleChange{Put: []model.Rule{allowAll("tag:staff")}, Defaults: model.Defaults{Networks: model.Deny}}))
 	converge(t, a, b)
 	for _, s := range []*Store{a, b} {
-		book, tags := must(s.Rulebook()), must(s.Device(keys[0])).Tags
-		if tags != "staff,x,y,z" || book.Defaults != (model.Defaults{Devices: model.Deny, Networks: model.Deny}) || len(book.Rules) != 1 || len(must(s.Conflicts())) > 0 {
-			t.Errorf("tags %q, %+v, conflicts %+v", tags, book, must(s.Conflicts()))
-		}
+		book := must(s.Rulebook())
+		wantEqual(t, "tags", must(s.Device(keys[0])).Tags, "staff,x,y,z")
+		wantEqual(t, "defaults", book.Defaults, model.Defaults{Devices: model.Deny, Networks: model.Deny})
+		wantLen(t, "rules", book.Rules, 1)
+		wantLen(t, "conflicts", must(s.Conflicts()), 0)
 	}
 }
 
@@ -70,15 +72,17 @@ func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
 	set(model.SettingImport, importBegun, model.FirstDefaults)
 }
 
+// A rule with a field of a newer version allows nothing, because the field may narrow the rule.
 func TestRulesBesideOtherVersions(t *testing.T) {
-	s, ctx, old, narrowed := openReplica(t, 0), t.Context(), allowAll("tag:a"), allowAll("tag:b")
+	s, ctx := openReplica(t, 0), t.Context()
+	old, narrowed := allowAll("tag:a"), allowAll("tag:b")
 	check(t, s.ChangeRules(ctx, model.RuleChange{Put: []model.Rule{old, narrowed}}))
 	id := must(gateway.ParseID(narrowed.ID))
 	check(t, s.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(model.KindRule, id[:]), "until", []byte("noon")) }))
 	check(t, s.ChangeRules(ctx, model.RuleChange{Remove: []string{old.ID}}))
-	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {
-		t.Errorf("%+v", b)
-	}
+	book := must(s.Rulebook())
+	wantLen(t, "rules in effect", book.Rules, 0)
+	wantLen(t, "unreadable rules", book.Unreadable, 1)
 }
 
 // Whoever chooses a key chooses the address at which the search for a free one begins.
@@ -91,28 +95,25 @@ func TestAddressesThatRulesNameAreNotGivenOut(t *testing.T) {
 	for _, ends := range [][2]string{
 		{gone.Addresses[0].String(), "any"}, {"devices", gone.Addresses[1].String()}, {"10.0.0.8/30", "any"}, {"10.0.0.0/28", "10.0.0.0/8"},
 	} {
-		from, err1 := model.ParseSelector(ends[0])
-		to, err2 := model.ParseSelector(ends[1])
-		r, err3 := model.NewRule(from, to, "", "")
-		check(t, errors.Join(err1, err2, err3))
-		rules = append(rules, r)
+		rules = append(rules, must(model.NewRule(must(model.ParseSelector(ends[0])), must(model.ParseSelector(ends[1])), "", "")))
 	}
 	check(t, s.ChangeRules(t.Context(), model.RuleChange{Put: rules}))
 	check(t, s.RemoveDevice(t.Context(), gone.Key))
 
 	named := func(a netip.Addr) bool { return slices.Contains(gone.Addresses, a) || rules[2].From.Prefix.Contains(a) }
 	batch := []DesiredDevice{{Name: "batch", Key: gone.Key}}
-	if check(t, s.ChooseAddresses(batch)); slices.ContainsFunc(batch[0].Addresses, named) {
-		t.Errorf("a batch gets %v", batch[0].Addresses)
+	check(t, s.ChooseAddresses(batch))
+	if slices.ContainsFunc(batch[0].Addresses, named) {
+		t.Errorf("ChooseAddresses chose %v, which a rule names", batch[0].Addresses)
 	}
 	stop()
 	s = open(t, cfg)
 	if d := add(t, s, "again", gone.Key); slices.ContainsFunc(d.Addresses, named) {
-		t.Errorf("the same key gets %v", d.Addresses)
+		t.Errorf("the same key got %v, which a rule names", d.Addresses)
 	}
 	for a := range fillPool(t, s, 1) {
 		if named(addr(a)) {
-			t.Errorf("%s is given out", a)
+			t.Errorf("a device got %s, which a rule names", a)
 		}
 	}
 	check(t, s.ChangeRules(t.Context(), model.RuleChange{Remove: []string{rules[0].ID, rules[2].ID}}))
@@ -138,8 +139,12 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 			batch := []DesiredDevice{{Name: "new", Key: testKey(i)}}
 			check(t, s.ChooseAddresses(batch))
 			got := batch[0].Addresses
-			if len(got) != 2 || !within.Contains(got[0]) || got[1].As16()[8] < 0x80 {
-				t.Fatalf("key %d gets %v", i, got)
+			wantLen(t, "addresses", got, 2)
+			if !within.Contains(got[0]) {
+				t.Fatalf("key %d got %v, want an address in %v", i, got[0], within)
+			}
+			if got[1].As16()[8] < 0x80 {
+				t.Fatalf("key %d got %v, want an address in the upper half of the /64", i, got[1])
 			}
 			seen[got[0]], seen[got[1]] = true, true
 		}
@@ -159,9 +164,9 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 		a = lastAddress(p).Next()
 	}
 	if a := allocate6(pool.ULA, testKey(0), named, func(netip.Addr) bool { return false }); a != last {
-		t.Errorf("got %v, want %v", a, last)
+		t.Errorf("allocate6 = %v, want %v", a, last)
 	}
 	if a := allocate6(pool.ULA, testKey(0), named, func(netip.Addr) bool { return true }); a.IsValid() {
-		t.Errorf("got %v from a full prefix", a)
+		t.Errorf("allocate6 in a full prefix = %v, want no address", a)
 	}
 }

@@ -65,7 +65,8 @@ func (g *testGateway) writable() bool { return g.store != nil && !g.full }
 // admit lets a sponsor admit a gateway, and reports whether the sponsor has answered that it has.
 func (w *world) admit(sponsor *testGateway, i int) bool {
 	a := memberAdmission(i)
-	a.Sponsor, a.At = sponsor.node, sponsor.now()
+	a.Sponsor = sponsor.node
+	a.At = sponsor.now()
 	var err error
 	lives := sponsor.risky(func() { err = sponsor.store.Admit(context.Background(), a) })
 	w.note("gateway %d admits %d: %v", sponsor.i, i, err)
@@ -114,7 +115,9 @@ func (w *world) leave(g *testGateway) {
 	}
 	w.note("gateway %d is gone for good", g.i)
 	g.halt()
-	g.dead, g.disk, g.cells = true, image{}, nil
+	g.dead = true
+	g.disk = image{}
+	g.cells = nil
 	w.excuse()
 }
 

@@ -134,7 +134,8 @@ func (g *testGateway) start() {
 		g.w.check(hooks(s).Overwrite(group))
 		g.w.check(errors.Join(hooks(s).Reload(), s.load()))
 	}
-	g.store, g.done = s, make(chan error, 1)
+	g.store = s
+	g.done = make(chan error, 1)
 	go func() { g.done <- s.Run(context.Background()) }()
 	if g.copied {
 		g.w.check(s.MarkRestored(context.Background()))
@@ -149,7 +150,10 @@ func (g *testGateway) halt() {
 		return
 	}
 	err := errors.Join(g.store.Close(), <-g.done)
-	g.store, g.version, g.heard, g.calm = nil, 0, map[int][]byte{}, false
+	g.store = nil
+	g.version = 0
+	g.heard = map[int][]byte{}
+	g.calm = false
 	if err != nil {
 		panic(err)
 	}
@@ -265,7 +269,9 @@ func (g *testGateway) later() {
 // replace gives the gateway another disk.
 func (g *testGateway) replace(m image) {
 	g.halt()
-	g.lives, g.vector, g.departed = map[ref]uint64{}, nil, map[gateway.ID]bool{}
+	g.lives = map[ref]uint64{}
+	g.vector = nil
+	g.departed = map[gateway.ID]bool{}
 	g.take(m)
 	g.w.excuse()
 	g.w.examine(g)
@@ -287,8 +293,15 @@ func (w *world) newGateway() *testGateway {
 	}
 	i := len(w.all)
 	g := &testGateway{
-		w: w, i: i, node: memberNode(i), saved: []image{{}}, calm: true,
-		heard: map[int][]byte{}, asking: map[int]bool{}, lives: map[ref]uint64{}, departed: map[gateway.ID]bool{},
+		w:        w,
+		i:        i,
+		node:     memberNode(i),
+		saved:    []image{{}},
+		calm:     true,
+		heard:    map[int][]byte{},
+		asking:   map[int]bool{},
+		lives:    map[ref]uint64{},
+		departed: map[gateway.ID]bool{},
 	}
 	g.skew.Store(int64(skew))
 	g.rnd = rand.New(rand.NewPCG(w.seed, uint64(2+i)))
@@ -369,7 +382,9 @@ func (w *world) die(g *testGateway) {
 	}
 	w.note("gateway %d is gone for good", g.i)
 	g.halt()
-	g.dead, g.disk, g.cells = true, image{}, nil
+	g.dead = true
+	g.disk = image{}
+	g.cells = nil
 	w.excuse()
 	w.remove(g)
 }

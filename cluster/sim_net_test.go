@@ -127,7 +127,8 @@ func (w *world) pullOnce(g, from *testGateway) {
 func (w *world) quiet() {
 	w.note("quiet")
 	for _, g := range w.all {
-		g.side, g.full = 0, false
+		g.side = 0
+		g.full = false
 		if g.store == nil && !g.dead {
 			g.start()
 		}
@@ -177,9 +178,9 @@ func (w *world) repair() {
 
 // page copies cells of differing buckets.
 func (w *world) page(from, to *testGateway) {
-	theirs, err := from.store.BucketHashes()
-	ours, behind := to.store.BucketHashes()
-	if err != nil || behind != nil {
+	theirs, theirErr := from.store.BucketHashes()
+	ours, err := to.store.BucketHashes()
+	if theirErr != nil || err != nil {
 		return
 	}
 	for part, next := []byte(nil), []byte{}; next != nil; {

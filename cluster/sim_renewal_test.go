@@ -47,9 +47,11 @@ func (w *world) renewals() {
 	w.quiet()
 	w.acked = nil // they are everywhere
 	w.custody = &custody{
-		staying: w.all[:max(min(2, len(w.all)-1), len(w.all)/2)],
-		held:    map[ref]map[uint64]cell{}, deaths: map[uint64]*death{}, departed: map[gateway.ID]bool{},
-		stored: map[storedDeath]bool{},
+		staying:  w.all[:max(min(2, len(w.all)-1), len(w.all)/2)],
+		held:     map[ref]map[uint64]cell{},
+		deaths:   map[uint64]*death{},
+		departed: map[gateway.ID]bool{},
+		stored:   map[storedDeath]bool{},
 	}
 	w.churn = true
 	w.forgetEarly()
@@ -193,7 +195,8 @@ func (g *testGateway) record(c Conflict) droppedRecord {
 }
 
 // reunite ends all faults, and lets the gateways become equal. If the data of a renewal has left with its issuer, a gateway replaces the
-// keys again. So does a gateway that knows both branches of a split, which arises when an issuer has departed on the other side. The result is false if none can, because each has crashed while it took that data: only a backup helps then.
+// keys again. So does a gateway that knows both branches of a split, which arises when an issuer has departed on the other side.
+// The result is false if none can, because each has crashed while it took that data: only a backup helps then.
 func (w *world) reunite() bool {
 	w.heal(nil)
 	first := w.custody.restart(w)

@@ -13,8 +13,16 @@ import (
 // fairWorld is a world without random faults.
 func fairWorld(t *testing.T, seed uint64, gateways int) *world {
 	w := newWorld(seed)
-	w.say, w.over = t.Log, true
-	w.weather = weather{gateways: gateways, even: true, devices: 40, pool: "10.0.0.0/24", part: crdt.MaxPart, delay: 80 * time.Millisecond}
+	w.say = t.Log
+	w.over = true
+	w.weather = weather{
+		gateways: gateways,
+		even:     true,
+		devices:  40,
+		pool:     "10.0.0.0/24",
+		part:     crdt.MaxPart,
+		delay:    80 * time.Millisecond,
+	}
 	return w
 }
 
@@ -99,7 +107,8 @@ func (w *world) olderDisk(of string, alone bool) {
 	case "own":
 		disk = g.disk
 	case "another's":
-		disk, g.copied = w.all[1].disk, true
+		disk = w.all[1].disk
+		g.copied = true
 	}
 	edits(30)
 	w.quiet()
@@ -110,7 +119,7 @@ func (w *world) olderDisk(of string, alone bool) {
 	}
 	g.start()
 	if g.store.Replica() == before {
-		w.fail("the same incarnation")
+		w.fail("the restarted gateway has its former replica ID")
 	}
 	if !alone {
 		w.pull(g, w.all[2])

@@ -88,7 +88,7 @@ func TestSimulatorRepeats(t *testing.T) {
 			sums[i] = w.sum.Sum64()
 		}
 		if sums[0] != sums[1] {
-			t.Errorf("seed %d went two ways", seed)
+			t.Errorf("two runs of seed %d have different histories", seed)
 		}
 	}
 }
@@ -145,11 +145,15 @@ func newWorld(seed uint64) *world {
 	w.journal.init()
 	w.gone = map[ref][]*death{}
 	w.weather = weather{
-		gateways: 2 + w.rnd.IntN(5), steps: 40 + w.rnd.IntN(60), devices: 2 + w.rnd.IntN(6),
-		loss: w.rnd.Float64() * 0.3, double: w.rnd.Float64() * 0.3, tear: w.rnd.Float64() * 0.4,
-		pool:  pick(w, "10.0.0.0/24", "10.0.0.0/28"),
-		part:  pick(w, 1, 400, 400, 2<<10, crdt.MaxPart),
-		delay: pick(w, 5*time.Millisecond, 100*time.Millisecond, 3*time.Second),
+		gateways: 2 + w.rnd.IntN(5),
+		steps:    40 + w.rnd.IntN(60),
+		devices:  2 + w.rnd.IntN(6),
+		loss:     w.rnd.Float64() * 0.3,
+		double:   w.rnd.Float64() * 0.3,
+		tear:     w.rnd.Float64() * 0.4,
+		pool:     pick(w, "10.0.0.0/24", "10.0.0.0/28"),
+		part:     pick(w, 1, 400, 400, 2<<10, crdt.MaxPart),
+		delay:    pick(w, 5*time.Millisecond, 100*time.Millisecond, 3*time.Second),
 	}
 	if w.weather.part == crdt.MaxPart && w.rnd.IntN(4) == 0 {
 		w.weather.value = 50 << 10

@@ -71,7 +71,8 @@ func issueSigned(s *Store, r EpochRequest) (*signedEpoch, error) {
 		return nil, err
 	}
 	if before.OfflineKeys() != nil {
-		r.Nonce, r.Signatures = nonce, []epoch.Signature{proposal.Sign(offlineKey().SigningKey())}
+		r.Nonce = nonce
+		r.Signatures = []epoch.Signature{proposal.Sign(offlineKey().SigningKey())}
 	}
 	return &signedEpoch{before, proposal, r.Signatures}, s.BeginEpoch(context.Background(), r)
 }
@@ -121,8 +122,14 @@ func (w *world) keyed() {
 // watch replaces the invariants of sim_check_test.go, which assume that nobody lies.
 func (w *world) watch() *crime {
 	c := &crime{
-		honest: map[uint64]bool{}, forged: map[uint64]bool{}, created: map[ref][]cell{}, deleted: map[ref]uint64{},
-		removed: map[string]uint64{}, aware: map[*testGateway]bool{}, keys: map[KeyID]bool{}, epochs: map[epoch.ID]bool{},
+		honest:  map[uint64]bool{},
+		forged:  map[uint64]bool{},
+		created: map[ref][]cell{},
+		deleted: map[ref]uint64{},
+		removed: map[string]uint64{},
+		aware:   map[*testGateway]bool{},
+		keys:    map[KeyID]bool{},
+		epochs:  map[epoch.ID]bool{},
 	}
 	w.crime = c
 	for _, g := range w.all {
@@ -176,7 +183,9 @@ func (w *world) theft(offline bool) {
 	}
 	w.busy(4, nil)
 	stolen.halt()
-	stolen.dead, c.evicted, c.disks = true, stolen, append(disks, stolen.disk)
+	stolen.dead = true
+	c.evicted = stolen
+	c.disks = append(disks, stolen.disk)
 	for _, g := range w.living() {
 		if g != by && w.chance(0.5) {
 			w.note("gateway %d is away", g.i)
@@ -248,7 +257,8 @@ func (g *testGateway) admits(i int) bool {
 func (c *crime) restart(w *world) {
 	t := c.thief
 	t.halt()
-	t.disk, t.i = pick(w, c.disks...), pick(w, c.evicted.i, accomplice)
+	t.disk = pick(w, c.disks...)
+	t.i = pick(w, c.evicted.i, accomplice)
 	t.node = memberNode(t.i)
 	t.skew.Store(int64(pick(w, 0, -time.Hour, -farthest, time.Hour, farthest)))
 	t.start()
@@ -346,7 +356,8 @@ func (c *crime) write(w *world, victim *testGateway, offline bool) {
 	case !victim.refuses(c.evicted): // as an administrator of a member that has not heard of the eviction
 		_ = victim.store.Admit(ctx, memberAdmission(accomplice))
 		err := victim.store.BeginEpoch(ctx, pick(w, EpochRequest{Evict: other.node}, EpochRequest{Renew: true}))
-		if c.captured = c.captured || err == nil; err == nil && offline {
+		c.captured = c.captured || err == nil
+		if err == nil && offline {
 			w.fail("gateway %d has issued an epoch without the offline key", victim.i)
 		}
 		victim.look()
@@ -385,11 +396,14 @@ func (c *crime) examine(g *testGateway) {
 			case g == c.thief:
 				c.forged[hash] = true
 			case x.Field == "" && x.Generation%2 == 0:
-				c.honest[hash], c.deleted[r] = true, max(c.deleted[r], x.Generation)
+				c.honest[hash] = true
+				c.deleted[r] = max(c.deleted[r], x.Generation)
 			case x.Field == "":
-				c.honest[hash], c.created[r] = true, append(c.created[r], *x)
+				c.honest[hash] = true
+				c.created[r] = append(c.created[r], *x)
 			case x.IsRemoval():
-				c.honest[hash], c.removed[string(r)+x.Field] = true, max(c.removed[string(r)+x.Field], x.Rank)
+				c.honest[hash] = true
+				c.removed[string(r)+x.Field] = max(c.removed[string(r)+x.Field], x.Rank)
 			default:
 				c.honest[hash] = true
 			}
@@ -425,7 +439,8 @@ func (c *crime) examine(g *testGateway) {
 // says so.
 func (w *world) recover(by *testGateway, all bool) {
 	for _, g := range w.living() {
-		if g.side = 0; g.store == nil {
+		g.side = 0
+		if g.store == nil {
 			g.start()
 		}
 	}

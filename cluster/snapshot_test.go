@@ -48,9 +48,8 @@ func TestEvictionIsPublishedFirst(t *testing.T) {
 		}
 	})
 	check(t, issuer.Evict(t.Context(), evicted))
-	if !notified.Load() || stale.Load() {
-		t.Errorf("a subscriber was notified: %t, and read the old admission: %t", notified.Load(), stale.Load())
-	}
+	wantEqual(t, "the subscriber was notified", notified.Load(), true)
+	wantEqual(t, "the subscriber read the old admission", stale.Load(), false)
 	chain := issuer.Epochs().Chain.Encode()
 	check(t, other.Learn(issuer.node, chain))
 	if _, admitted := other.Admitted(evicted); admitted || !other.Departed(evicted) {
@@ -68,9 +67,10 @@ func TestSnapshotIsNotChangedByItsReaders(t *testing.T) {
 	for range 2 {
 		gateways, members, networks := s.Gateways(), s.Members(), must(s.Networks())
 		pool, _ := s.Setting(model.SettingPool)
-		if gateways[0].Mesh[0] != mesh || members[0].Mesh[0] != mesh || networks[0].Via[0] != s.node || string(pool) != "10.0.0.0/24" {
-			t.Fatalf("read %v, %v, %v and %q", gateways, members, networks, pool)
-		}
+		wantEqual(t, "mesh address from Gateways", gateways[0].Mesh[0], mesh)
+		wantEqual(t, "mesh address from Members", members[0].Mesh[0], mesh)
+		wantEqual(t, "gateway from Networks", networks[0].Via[0], s.node)
+		wantEqual(t, "pool from Setting", string(pool), "10.0.0.0/24")
 		clear(gateways[0].Mesh)
 		clear(members[0].Mesh)
 		clear(networks[0].Via)

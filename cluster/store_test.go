@@ -23,34 +23,31 @@ func TestSettings(t *testing.T) {
 	s := openReplica(t, 0)
 	ctx := context.Background()
 	if _, ok := s.Setting("a"); ok {
-		t.Fatal(ok)
+		t.Fatal("Setting finds a value in an empty store")
 	}
 	check(t, s.SetSettings(ctx, map[string][]byte{"a": []byte("1"), "b": nil}))
 	for name, want := range map[string]string{"a": "1", "b": ""} {
 		if v, ok := s.Setting(name); !ok || string(v) != want {
-			t.Errorf("setting %s is %q, %v", name, v, ok)
+			t.Errorf("Setting(%q) = %q, %v, want %q", name, v, ok, want)
 		}
 	}
 	before := s.Digest()
 	check(t, s.SetSettings(ctx, map[string][]byte{"a": []byte("1")}))
 	if !bytes.Equal(before, s.Digest()) {
-		t.Error("a value that stands was written again")
+		t.Error("SetSettings wrote an unchanged value again")
 	}
 	big := make([]byte, MaxValue+1)
 	err := s.SetSettings(ctx, map[string][]byte{"c": []byte("1"), "d": big})
-	if _, ok := s.Setting("c"); ok || !errors.Is(err, ErrTooLarge) {
-		t.Errorf("half a transaction stands: %v, %v", ok, err)
+	wantErrorIs(t, "SetSettings with one value that is too large", err, ErrTooLarge)
+	if _, ok := s.Setting("c"); ok {
+		t.Error("the refused SetSettings has written its other value")
 	}
 	many := map[string][]byte{}
 	for i := range 4 {
 		many[fmt.Sprint("m", i)] = make([]byte, MaxValue)
 	}
-	if err := s.SetSettings(ctx, many); !errors.Is(err, ErrTooLarge) {
-		t.Error(err)
-	}
-	if err := s.SetSettings(ctx, map[string][]byte{strings.Repeat("n", 129): nil}); !errors.Is(err, ErrTooLarge) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "SetSettings with values that are too large together", s.SetSettings(ctx, many), ErrTooLarge)
+	wantErrorIs(t, "SetSettings with a long name", s.SetSettings(ctx, map[string][]byte{strings.Repeat("n", 129): nil}), ErrTooLarge)
 	sound(t, s)
 }
 
@@ -65,23 +62,15 @@ func TestReopen(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Errorf("second Close: %v", err)
 	}
-	if _, err := s.FindDevice("any"); !errors.Is(err, ErrClosed) {
-		t.Errorf("read after Close: %v", err)
-	}
-	if err := s.RemoveDevice(context.Background(), d.Key); !errors.Is(err, ErrClosed) {
-		t.Errorf("write after Close: %v", err)
-	}
+	wantErrorIs(t, "a read after Close", second(s.FindDevice("any")), ErrClosed)
+	wantErrorIs(t, "a write after Close", s.RemoveDevice(context.Background(), d.Key), ErrClosed)
+
 	s = open(t, Config{Dir: dir, Node: testNode(0)})
-	if !bytes.Equal(digest, s.Digest()) || s.CountDevices() != 1 {
-		t.Error("the store came back with another state")
-	}
-	got, err := s.Device(d.Key)
-	check(t, err)
-	if fmt.Sprint(got) != fmt.Sprint(d) {
-		t.Errorf("got %v, want %v", got, d)
-	}
+	wantEqual(t, "Digest after reopening", s.Digest(), digest)
+	wantEqual(t, "CountDevices after reopening", s.CountDevices(), 1)
+	wantEqual(t, "Device after reopening", must(s.Device(d.Key)), d)
 	if s.Replica() == author {
-		t.Error("the same incarnation again")
+		t.Error("the reopened store has its former replica ID, want a new incarnation")
 	}
 	sound(t, s)
 }
@@ -90,10 +79,9 @@ func TestInUse(t *testing.T) {
 	dir := t.TempDir()
 	open(t, Config{Dir: dir, Node: testNode(0)})
 	_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet})
-	var inUse *InUseError
-	if !errors.As(err, &inUse) || inUse.Dir != dir || inUse.PID != os.Getpid() {
-		t.Fatal(err)
-	}
+	inUse := wantErrorAs[*InUseError](t, "a second Open", err)
+	wantEqual(t, "directory in the error", inUse.Dir, dir)
+	wantEqual(t, "process in the error", inUse.PID, os.Getpid())
 }
 
 // TestEmptyLogs opens a store in which a crash left logs that Badger had truncated but not removed.
@@ -108,7 +96,7 @@ func TestEmptyLogs(t *testing.T) {
 	for range 3 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
 		if v, ok := s.Setting("a"); !ok || string(v) != "1" {
-			t.Fatal(v, ok)
+			t.Fatalf(`Setting("a") = %q, %v, want "1"`, v, ok)
 		}
 		check(t, s.SetSettings(context.Background(), map[string][]byte{"b": []byte(time.Now().String())}))
 		sound(t, s)
@@ -123,20 +111,16 @@ func TestWritesWaitForRun(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	cause := errors.New("waited enough")
 	cancel(cause)
-	if err := s.SetSettings(ctx, map[string][]byte{"a": nil}); !errors.Is(err, cause) {
-		t.Fatal(err)
-	}
+	wantErrorIs(t, "a cancelled write before Run", s.SetSettings(ctx, map[string][]byte{"a": nil}), cause)
 	running, stop := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(running) }()
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": nil}))
 	stop()
 	check(t, <-done)
-	if err := s.SetSettings(context.Background(), map[string][]byte{"b": nil}); !errors.Is(err, ErrClosed) {
-		t.Fatal(err)
-	}
+	wantErrorIs(t, "a write after Run has ended", s.SetSettings(context.Background(), map[string][]byte{"b": nil}), ErrClosed)
 	if _, ok := s.Setting("a"); !ok {
-		t.Fatal("reads need no Run", ok, err)
+		t.Fatal("Setting finds nothing after Run has ended, want reads to work without Run")
 	}
 }
 
@@ -165,8 +149,10 @@ func TestGroups(t *testing.T) {
 		sound(t, s)
 		check(t, s.Close())
 		run.Wait()
-		if len(commits) != 1 || len(commits[0]) != crdt.MaxGroup || !slices.IsSortedFunc(commits[0], compareRefs) {
-			t.Errorf("%d commits: %v", len(commits), commits)
+		refs := only(t, "commits", commits)
+		wantLen(t, "entities of the commit", refs, crdt.MaxGroup)
+		if !slices.IsSortedFunc(refs, compareRefs) {
+			t.Errorf("the subscriber got %v, want a sorted list", refs)
 		}
 	})
 }
@@ -191,7 +177,7 @@ func TestLargeGroup(t *testing.T) {
 	wg.Wait()
 	for i := range rs {
 		if v, ok := s.Setting(fmt.Sprint(i)); !ok || len(v) != MaxValue {
-			t.Fatal(i, ok)
+			t.Fatalf("setting %d has %d bytes (found: %v), want %d", i, len(v), ok, MaxValue)
 		}
 	}
 	sound(t, s)
@@ -214,9 +200,7 @@ func TestFailedRequest(t *testing.T) {
 		wg.Go(func() { _ = s.submit(context.Background(), good) })
 	}
 	wg.Wait()
-	if err := s.submit(context.Background(), bad); !errors.Is(err, boom) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "submit of the failing write", s.submit(context.Background(), bad), boom)
 	if _, ok := s.Setting("bad"); ok {
 		t.Error("a failed request was written")
 	}
@@ -233,17 +217,15 @@ func TestSubscribe(t *testing.T) {
 	d := add(t, a, "laptop", testKey(0))
 	pull(t, storeState{b}, storeState{a})
 	want := []Ref{{"device", model.KeyString(d.Key)}, {"setting", "pool"}, {"setting", "ula"}}
-	if got := <-seen; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
+	wantEqual(t, "changes that the subscriber got", <-seen, want)
 	select {
 	case <-a.Changed():
 	default:
-		t.Error("a local write wants pushing")
+		t.Error("Changed does not fire after a local write")
 	}
 	select {
 	case <-b.Changed():
-		t.Error("a merged write wants no pushing")
+		t.Error("Changed fires after a merge")
 	default:
 	}
 }
@@ -251,20 +233,21 @@ func TestSubscribe(t *testing.T) {
 // TestCeiling restarts a store with its clock set back: stamps continue above the earlier ones.
 func TestCeiling(t *testing.T) {
 	dir := t.TempDir()
-	c := &fakeClock{at: time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)}
+	c := &fakeClock{at: wallStart}
 	var last uint64
 	for range 4 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0), Now: c.now})
 		for range 3 {
 			n := s.Stamp()
 			if n <= last {
-				t.Fatalf("stamp %d after %d", n, last)
+				t.Fatalf("Stamp = %d, want more than the earlier %d", n, last)
 			}
 			last = n
 			check(t, s.Barrier(context.Background()))
 		}
-		if ahead := last>>16 - uint64(c.at.UnixMilli()); int64(ahead) > 4*3_600_000 {
-			t.Fatalf("stamps run away: %d ms ahead", ahead)
+		// A stamp has the milliseconds above 16 bits of counter. The clock is set back by three hours in all.
+		if ahead := last>>16 - uint64(c.at.UnixMilli()); int64(ahead) > (4 * time.Hour).Milliseconds() {
+			t.Fatalf("the stamp is %d ms ahead of the clock, want at most 4 h", ahead)
 		}
 		stop()
 		c.move(-time.Hour)
@@ -275,28 +258,27 @@ func TestCeiling(t *testing.T) {
 // accept.
 func TestRestartStaysInBounds(t *testing.T) {
 	dir := t.TempDir()
-	c := &fakeClock{at: time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)}
+	c := &fakeClock{at: wallStart}
 	for range 5 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0), Now: c.now})
 		n := s.Stamp()
 		check(t, s.Barrier(context.Background()))
 		stop()
 		if ahead := time.Duration(n>>16-uint64(c.at.UnixMilli())) * time.Millisecond; ahead > crdt.MaxOffset {
-			t.Fatalf("stamp is %v ahead of the wall", ahead)
+			t.Fatalf("the stamp is %v ahead of the clock, want at most %v", ahead, crdt.MaxOffset)
 		}
 		c.move(600 * time.Millisecond)
 	}
 }
 
+// StampAfter exceeds a stamp of a fast clock, but later stamps do not follow that clock.
 func TestStampAfter(t *testing.T) {
-	c := &fakeClock{at: time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)}
+	c := &fakeClock{at: wallStart}
 	s := open(t, Config{Node: testNode(0), Now: c.now})
 	far := crdt.WallTime(c.at.Add(time.Hour))
-	if got := s.StampAfter(far); got != far+1 {
-		t.Errorf("got %d, want %d", got, far+1)
-	}
+	wantEqual(t, "StampAfter", s.StampAfter(far), far+1)
 	if got := s.Stamp(); got > crdt.WallTime(c.at.Add(crdt.MaxOffset))+2 {
-		t.Errorf("a fast clock spread: %v ahead", time.UnixMilli(int64(got>>16)).Sub(c.at))
+		t.Errorf("the next Stamp is %v ahead, want at most %v", time.UnixMilli(int64(got>>16)).Sub(c.at), crdt.MaxOffset)
 	}
 }
 
@@ -306,7 +288,7 @@ func TestBubble(t *testing.T) {
 		a := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 		b := openReplica(t, 1)
 		add(t, a, "laptop", testKey(0))
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // lets the store's timers fire
 		converge(t, a, b)
 		same(t, a, b)
 	})

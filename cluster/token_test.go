@@ -3,12 +3,10 @@ package cluster
 import (
 	"context"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"reflect"
 	"strings"
 	"sync"
 	"testing"
@@ -39,43 +37,42 @@ func TestTokens(t *testing.T) {
 	a, b := open(t, Config{Node: testNode(0), Now: wall.now}), open(t, Config{Node: testNode(1), Now: wall.now})
 	id := mint(t, a, 2)
 	converge(t, a, b)
-	if err := spend(a, id, 10); !errors.Is(err, ErrUnconfirmed) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "SpendToken before ConfirmTokens", spend(a, id, 10), ErrUnconfirmed)
 	a.ConfirmTokens()
 	b.ConfirmTokens()
-	var elsewhere *ElsewhereError
-	if err := spend(b, id, 10); !errors.As(err, &elsewhere) || elsewhere.Issuer != testNode(0) || !strings.Contains(err.Error(), testNode(0).String()) {
-		t.Error(err)
-	}
-	if _, err := a.SpendToken(ctx, id, sha256.Sum256([]byte("guess")), testNode(10)); !errors.Is(err, ErrWrongSecret) {
-		t.Error(err)
-	}
-	if err := spend(a, TokenID{1}, 10); !errors.Is(err, model.ErrNotFound) {
-		t.Error(err)
-	}
+	err := spend(b, id, 10)
+	elsewhere := wantErrorAs[*ElsewhereError](t, "SpendToken at another gateway", err)
+	wantEqual(t, "issuer in the error", elsewhere.Issuer, testNode(0))
+	wantContains(t, "the error", err.Error(), testNode(0).String())
+	_, err = a.SpendToken(ctx, id, sha256.Sum256([]byte("guess")), testNode(10))
+	wantErrorIs(t, "SpendToken with a guessed secret", err, ErrWrongSecret)
+	wantErrorIs(t, "SpendToken of an unknown token", spend(a, TokenID{1}, 10), model.ErrNotFound)
+
+	// Two gateways use the token up.
 	check(t, spend(a, id, 10))
 	check(t, spend(a, id, 10)) // a retry
 	check(t, spend(a, id, 11))
-	if err := spend(a, id, 12); !errors.Is(err, ErrSpent) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "SpendToken by a third gateway", spend(a, id, 12), ErrSpent)
 	check(t, spend(a, id, 11))
 	converge(t, a, b)
 	want := Token{
-		ID: id, Issuer: testNode(0), Purpose: "join", Note: "for the branch office", Uses: 2, Spent: 2,
-		UsedBy: []gateway.ID{testNode(10), testNode(11)}, Minted: wallStart, Expires: wallStart.Add(time.Hour),
+		ID:      id,
+		Issuer:  testNode(0),
+		Purpose: "join",
+		Note:    "for the branch office",
+		Uses:    2,
+		Spent:   2,
+		UsedBy:  []gateway.ID{testNode(10), testNode(11)},
+		Minted:  wallStart,
+		Expires: wallStart.Add(time.Hour),
 	}
 	for _, s := range []*Store{a, b} {
-		if got, err := s.Tokens(); err != nil || len(got) != 1 || !reflect.DeepEqual(got[0], want) {
-			t.Errorf("got %+v, %v, want %+v", got, err, want)
-		}
+		wantEqual(t, "Tokens", must(s.Tokens()), []Token{want})
 	}
 
+	// Any gateway can revoke a token that it knows.
 	other := mint(t, a, 5)
-	if err := b.RevokeToken(ctx, other); !errors.Is(err, model.ErrNotFound) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "RevokeToken before the token is replicated", b.RevokeToken(ctx, other), model.ErrNotFound)
 	converge(t, a, b)
 	if err := a.DropToken(ctx, other); err == nil {
 		t.Error("a token that can be used was dropped")
@@ -83,62 +80,54 @@ func TestTokens(t *testing.T) {
 	check(t, b.RevokeToken(ctx, other))
 	check(t, spend(a, other, 20)) // not replicated yet
 	converge(t, a, b)
-	if err := spend(a, other, 20); !errors.Is(err, ErrRevoked) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "SpendToken of a revoked token", spend(a, other, 20), ErrRevoked)
 	check(t, b.DropToken(ctx, other))
 	converge(t, a, b)
-	if all, err := a.Tokens(); err != nil || len(all) != 1 {
-		t.Error(all, err)
-	}
+	wantLen(t, "Tokens after DropToken", must(a.Tokens()), 1)
 
+	// A token expires after a leeway.
 	late := mint(t, a, 1)
 	wall.move(time.Hour + expiryLeeway)
 	check(t, spend(a, late, 1))
 	wall.move(time.Second)
-	if err := spend(a, late, 1); !errors.Is(err, ErrExpired) {
-		t.Error(err)
-	}
+	wantErrorIs(t, "SpendToken after the leeway", spend(a, late, 1), ErrExpired)
 	converge(t, a, b)
 	same(t, a, b)
 	sound(t, a)
 }
 
-func TestTokenLimits(t *testing.T) {
+// An input beyond a limit is refused with a message that names the limit.
+func TestLimitMessages(t *testing.T) {
 	s := openReplica(t, 0)
-	in := wallStart
-	for want, fn := range map[string]func() error{
-		"number of uses is 0, at least 1 is needed":       func() error { _, err := s.MintToken(t.Context(), "", "", 0, in, secretHash); return err },
-		"number of uses is 1001, at most 1000 is allowed": func() error { _, err := s.MintToken(t.Context(), "", "", 1001, in, secretHash); return err },
-		"length of note is 256, at most 255 is allowed": func() error {
-			_, err := s.MintToken(t.Context(), "", strings.Repeat("n", 256), 1, in, secretHash)
-			return err
+	ctx := t.Context()
+	mintToken := func(note string, uses int) error {
+		return second(s.MintToken(ctx, "", note, uses, wallStart, secretHash))
+	}
+	set := func(name string, value []byte) error { return s.SetSettings(ctx, map[string][]byte{name: value}) }
+	long := func(n int) string { return strings.Repeat("n", n) }
+	for _, tt := range []struct {
+		err  error
+		want string
+	}{
+		{mintToken("", 0), "number of uses is 0, at least 1 is needed"},
+		{mintToken("", 1001), "number of uses is 1001, at most 1000 is allowed"},
+		{mintToken(long(256), 1), "length of note is 256, at most 255 is allowed"},
+		{set(long(129), nil), "length of setting name is 129, at most 128 is allowed"},
+		{set("", nil), "setting name is 0, at least 1 is needed"},
+		{set("x", make([]byte, MaxValue+1)), "length of setting x is 65537, at most 65536 is allowed"},
+		{set(model.SettingMaxInstances, []byte("0")), "max-instances is 0, at least 1 is needed"},
+		{
+			s.PutGateway(ctx, model.Gateway{Node: testNode(0), Name: long(4097)}),
+			"length of gateway's name is 4097, at most 4096 is allowed",
 		},
-		"length of setting name is 129, at most 128 is allowed": func() error {
-			return s.SetSettings(t.Context(), map[string][]byte{strings.Repeat("n", 129): nil})
-		},
-		"setting name is 0, at least 1 is needed": func() error { return s.SetSettings(t.Context(), map[string][]byte{"": nil}) },
-		"length of setting x is 65537, at most 65536 is allowed": func() error {
-			return s.SetSettings(t.Context(), map[string][]byte{"x": make([]byte, MaxValue+1)})
-		},
-		"max-instances is 0, at least 1 is needed": func() error {
-			return s.SetSettings(t.Context(), map[string][]byte{model.SettingMaxInstances: []byte("0")})
-		},
-		"length of gateway's name is 4097, at most 4096 is allowed": func() error {
-			return s.PutGateway(t.Context(), model.Gateway{Node: testNode(0), Name: strings.Repeat("n", 4097)})
-		},
-		`name "` + strings.Repeat("n", 64) + `": use 1 to 63 letters, digits, '-', '_' or '.', starting and ending with a letter or digit`: func() error {
-			_, err := s.AddDevice(t.Context(), strings.Repeat("n", 64), testKey(0))
-			return err
+		{
+			second(s.AddDevice(ctx, long(64), testKey(0))),
+			`name "` + long(64) + `": use 1 to 63 letters, digits, '-', '_' or '.', starting and ending with a letter or digit`,
 		},
 	} {
-		if err := fn(); err == nil || err.Error() != want {
-			t.Errorf("got %v, want %s", err, want)
-		}
+		wantEqual(t, "the error", fmt.Sprint(tt.err), tt.want)
 	}
-	if cs, err := s.Tokens(); err != nil || len(cs) > 0 {
-		t.Error(cs, err)
-	}
+	wantLen(t, "Tokens after the refusals", must(s.Tokens()), 0)
 }
 
 // TestTokenRace: many gateways ask for the last uses at once.
@@ -156,13 +145,11 @@ func TestTokenRace(t *testing.T) {
 	for _, err := range errs {
 		if err == nil {
 			granted++
-		} else if !errors.Is(err, ErrSpent) {
-			t.Error(err)
+		} else {
+			wantErrorIs(t, "a refused SpendToken", err, ErrSpent)
 		}
 	}
-	if granted != 5 {
-		t.Errorf("%d of 5 uses", granted)
-	}
+	wantEqual(t, "granted uses", granted, 5)
 }
 
 // TestTokenUses: after any crashes, restarts, restored backups and rolled back disks, no token was used more often
@@ -263,8 +250,6 @@ func TestRollbackIsNoticed(t *testing.T) {
 	s = open(t, Config{Dir: copied, Node: testNode(0)})
 	pull(t, storeState{s}, storeState{peer})
 	s.ConfirmTokens()
-	if err := spend(s, id, 7); !errors.Is(err, ErrNoRights) {
-		t.Errorf("got %v", err)
-	}
+	wantErrorIs(t, "SpendToken on the rolled back disk", spend(s, id, 7), ErrNoRights)
 	check(t, spend(s, mint(t, s, 1), 8)) // new tokens can be used
 }

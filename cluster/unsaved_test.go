@@ -1,8 +1,6 @@
 package cluster
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -38,15 +36,11 @@ func TestMergeOnAFullDisk(t *testing.T) {
 		onDisk := s.Digest()
 		revoked := func(when string, unsaved bool) {
 			t.Helper()
-			if a, err := s.Access(testKey(0)); err != nil || a.Enabled {
-				t.Errorf("%s: the disabled device: %+v, %v", when, a, err)
-			}
-			if _, err := s.Access(testKey(2)); !errors.Is(err, model.ErrNotFound) {
-				t.Errorf("%s: the removed device: %v", when, err)
-			}
-			if got := deviceNames(t, s); got != "disabled kept " || !bytes.Equal(s.Digest(), other.Digest()) || s.Unsaved() != unsaved {
-				t.Errorf("%s: devices %q, unsaved: %v", when, got, s.Unsaved())
-			}
+			wantEqual(t, when+": the disabled device is enabled", must(s.Access(testKey(0))).Enabled, false)
+			wantErrorIs(t, when+": Access of the removed device", second(s.Access(testKey(2))), model.ErrNotFound)
+			wantEqual(t, when+": devices", deviceNames(t, s), "disabled kept ")
+			wantEqual(t, when+": Digest", s.Digest(), other.Digest())
+			wantEqual(t, when+": Unsaved", s.Unsaved(), unsaved)
 			sound(t, s)
 		}
 
@@ -56,19 +50,16 @@ func TestMergeOnAFullDisk(t *testing.T) {
 		check(t, other.RemoveDevice(ctx, testKey(2)))
 		pull(t, storeState{s}, storeState{other})
 		revoked("full", true)
-		if err := s.EnableDevice(ctx, testKey(0), true); !errors.Is(err, ErrReadOnly) {
-			t.Errorf("a local change: %v", err)
-		}
+		wantErrorIs(t, "a local change", s.EnableDevice(ctx, testKey(0), true), ErrReadOnly)
 
 		stop()
-		if s, stop = start(t, cfg); !bytes.Equal(s.Digest(), onDisk) {
-			t.Error("something was written to the full disk")
-		}
+		s, stop = start(t, cfg)
+		wantEqual(t, "Digest of the full disk after a restart", s.Digest(), onDisk)
 		pull(t, storeState{s}, storeState{other})
 		revoked("full, after a restart", true)
 
 		d.free.Store(150 << 20)
-		time.Sleep(3 * time.Second)
+		time.Sleep(3 * time.Second) // the store measures the disk again
 		revoked("with room", false)
 		stop()
 		s, stop = start(t, cfg)
@@ -89,19 +80,17 @@ func TestOutdated(t *testing.T) {
 			check(t, other.SetSettings(t.Context(), map[string][]byte{fmt.Sprint(i): make([]byte, MaxValue)}))
 			_, err = s.Merge(parts(t, storeState{other}, s.Digest())[0])
 		}
-		if !errors.Is(err, ErrReadOnly) || !s.Outdated() || len(s.OutdatedChanged()) != 1 {
-			t.Fatalf("%v; outdated: %v", err, s.Outdated())
-		}
+		wantErrorIs(t, "the last Merge", err, ErrReadOnly)
+		wantEqual(t, "Outdated after the refusal", s.Outdated(), true)
+		wantEqual(t, "notifications of OutdatedChanged", len(s.OutdatedChanged()), 1)
 		sound(t, s)
 		d.free.Store(150 << 20)
-		time.Sleep(3 * time.Second)
-		if !s.Outdated() || s.Unsaved() {
-			t.Error("with room it is unsaved, or up to date before it has caught up")
-		}
+		time.Sleep(3 * time.Second) // the store measures the disk again
+		wantEqual(t, "Outdated with room, before catching up", s.Outdated(), true)
+		wantEqual(t, "Unsaved with room", s.Unsaved(), false)
 		converge(t, s, other)
-		if s.CaughtUp(); s.Outdated() {
-			t.Error("still outdated")
-		}
+		s.CaughtUp()
+		wantEqual(t, "Outdated after CaughtUp", s.Outdated(), false)
 		sound(t, s)
 	})
 }
@@ -125,7 +114,7 @@ func TestReadersNeverLoseUnsavedWrites(t *testing.T) {
 	wg.Go(func() {
 		for i := byte(0); merged.Load() < rounds; i++ {
 			if err := s.SetSettings(t.Context(), map[string][]byte{"local": {i}}); err != nil {
-				time.Sleep(100 * time.Microsecond)
+				time.Sleep(100 * time.Microsecond) // a refusal returns at once; do not spin
 			}
 		}
 	})

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"errors"
-	"reflect"
 	"strings"
 	"testing"
 
@@ -13,44 +12,37 @@ func TestUsers(t *testing.T) {
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	root := by("root")
 	check(t, a.AddUser(root, "anna", model.RoleAdmin, "verifier 1"))
-	var exists *ExistsError
-	if err := a.AddUser(root, "anna", model.RoleAdmin, "verifier 2"); !errors.As(err, &exists) || !strings.Contains(err.Error(), `user "anna"`) {
-		t.Errorf("twice: %v", err)
-	}
-	if err := a.AddUser(root, "no name", model.RoleAdmin, "v"); !isInvalid(err, "use 1 to 63 letters") {
-		t.Errorf("no name: %v", err)
-	}
-	if err := a.AddUser(root, "bob", model.RoleAdmin, strings.Repeat("v", 256)); !errors.Is(err, ErrTooLarge) {
-		t.Errorf("a long verifier: %v", err)
-	}
-	for _, err := range []error{a.SetPassword(root, "bob", "v"), a.RemoveUser(root, "bob"), a.RemoveUser(root, strings.Repeat("b", 500))} {
-		if !errors.Is(err, model.ErrNotFound) {
-			t.Errorf("nobody: %v", err)
-		}
-	}
+	err := a.AddUser(root, "anna", model.RoleAdmin, "verifier 2")
+	wantErrorAs[*ExistsError](t, "AddUser with a taken name", err)
+	wantContains(t, "the error", err.Error(), `user "anna"`)
+	wantInvalid(t, "AddUser with a space in the name", a.AddUser(root, "no name", model.RoleAdmin, "v"), "use 1 to 63 letters")
+	wantErrorIs(t, "AddUser with a long verifier", a.AddUser(root, "bob", model.RoleAdmin, strings.Repeat("v", 256)), ErrTooLarge)
+	wantErrorIs(t, "SetPassword of an unknown user", a.SetPassword(root, "bob", "v"), model.ErrNotFound)
+	wantErrorIs(t, "RemoveUser of an unknown user", a.RemoveUser(root, "bob"), model.ErrNotFound)
+	wantErrorIs(t, "RemoveUser with a long name", a.RemoveUser(root, strings.Repeat("b", 500)), model.ErrNotFound)
+
+	// A new password is replicated, and stays out of the audit log.
 	check(t, a.SetPassword(root, "anna", "verifier 2"))
 	converge(t, a, b)
-	u, err := b.User("anna")
-	if err != nil || u.Role != model.RoleAdmin || u.Verifier != "verifier 2" || u.Created.IsZero() {
-		t.Errorf("%+v, %v", u, err)
+	u := must(b.User("anna"))
+	wantEqual(t, "role", u.Role, model.RoleAdmin)
+	wantEqual(t, "verifier", u.Verifier, "verifier 2")
+	if u.Created.IsZero() {
+		t.Error("the user has no time of creation")
 	}
-	if got := story(records(t, b)); strings.Contains(got, "verifier") || !strings.Contains(got, "security root add: user anna;") {
-		t.Error(got)
-	}
+	log := story(records(t, b))
+	wantOmits(t, "audit log", log, "verifier")
+	wantContains(t, "audit log", log, "security root add: user anna;")
 
 	// Removing a user wins over changes made elsewhere at the same time. A new user of the same name inherits
 	// nothing.
 	check(t, a.RemoveUser(root, "anna"))
 	check(t, b.SetPassword(root, "anna", "verifier 3"))
 	converge(t, a, b)
-	if _, err := b.User("anna"); !errors.Is(err, model.ErrNotFound) {
-		t.Errorf("removed: %v", err)
-	}
+	wantErrorIs(t, "User after the removal", second(b.User("anna")), model.ErrNotFound)
 	check(t, b.AddUser(root, "anna", model.RoleAdmin, "verifier 4"))
 	converge(t, a, b)
-	if all, err := a.Users(); err != nil || len(all) != 1 || all[0].Verifier != "verifier 4" {
-		t.Errorf("%+v, %v", all, err)
-	}
+	wantEqual(t, "verifier of the new user", only(t, "users", must(a.Users())).Verifier, "verifier 4")
 	same(t, a, b)
 }
 
@@ -63,43 +55,37 @@ func TestPasswordConflict(t *testing.T) {
 	check(t, a.SetPassword(root, "anna", "verifier 2"))
 	check(t, b.SetPassword(root, "anna", "verifier 3"))
 	converge(t, a, b)
-	all, err := a.Conflicts()
-	if err != nil || len(all) != 1 {
-		t.Fatalf("%+v, %v", all, err)
-	}
-	c := all[0]
-	if c.Ref != (Ref{"user", "anna"}) || c.Field != "password" || !c.Stands.Secret || !c.Other.Secret || c.Stands.Text+c.Other.Text != "" {
-		t.Errorf("%+v", c)
-	}
-	_, err = a.ResolveConflict(root, c.ID, true)
-	check(t, err)
+	c := only(t, "conflicts", must(a.Conflicts()))
+	wantEqual(t, "object of the conflict", c.Ref, Ref{"user", "anna"})
+	wantEqual(t, "field of the conflict", c.Field, "password")
+	wantEqual(t, "the winner is secret", c.Stands.Secret, true)
+	wantEqual(t, "the loser is secret", c.Other.Secret, true)
+	wantEqual(t, "texts of both sides", c.Stands.Text+c.Other.Text, "")
+	must(a.ResolveConflict(root, c.ID, true))
 	converge(t, a, b)
-	x, _ := a.User("anna")
-	y, _ := b.User("anna")
-	if all, _ := b.Conflicts(); len(all) != 0 || !reflect.DeepEqual(x, y) {
-		t.Errorf("%+v, %+v, %+v", all, x, y)
-	}
+	wantLen(t, "conflicts after ResolveConflict", must(b.Conflicts()), 0)
+	wantEqual(t, "the user at b", must(b.User("anna")), must(a.User("anna")))
 }
 
 // Recovery codes that are used at two gateways are both spent, and those of an evicted gateway do not count.
 func TestRecoveryCodesMerge(t *testing.T) {
 	c := newCrew(t, 3)
-	a, b, evicted, ctx := c.all[0], c.all[1], c.all[2], t.Context()
+	a, b, evicted := c.all[0], c.all[1], c.all[2]
+	ctx := t.Context()
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 	check(t, a.ChangeUser(ctx, "anna", UserChange{TOTP: new("secret"), RecoveryCodes: [][]byte{{1}, {2}, {3}}}))
 	converge(t, c.all...)
-	check(t, errors.Join(a.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{1}), b.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{2})))
+	check(t, a.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{1}))
+	check(t, b.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{2}))
 	converge(t, c.all...)
-	if u, err := b.User("anna"); err != nil || u.RecoveryCodes != 1 {
-		t.Errorf("%d are left, %v", u.RecoveryCodes, err)
-	}
+	wantEqual(t, "recovery codes left", must(b.User("anna")).RecoveryCodes, 1)
 	check(t, a.Evict(ctx, memberNode(2)))
 	check(t, evicted.ChangeUser(ctx, "anna", UserChange{RecoveryCodes: [][]byte{{4}}}))
 	converge(t, b, evicted)
 	converge(t, a, b)
 	for _, hash := range [][]byte{{1}, {2}, {4}, nil} {
 		if err := b.UseRecoveryCode(ctx, Account{Name: "anna"}, hash); !errors.Is(err, ErrNoRecoveryCode) {
-			t.Errorf("%v: %v", hash, err)
+			t.Errorf("UseRecoveryCode(%v) = %v, want %v", hash, err, ErrNoRecoveryCode)
 		}
 	}
 }

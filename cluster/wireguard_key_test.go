@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"maps"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -42,14 +41,17 @@ func TestWireGuardKeysConverge(t *testing.T) {
 		case 0:
 			err := s.BeginEpoch(t.Context(), EpochRequest{WireGuard: true})
 			if (err != nil) != (len(keys) >= MaxKeys) {
-				t.Fatalf("rotate with %d keys: %v", len(keys), err)
-			} else if err == nil {
+				t.Fatalf("BeginEpoch with %d keys = %v, want an error exactly from %d keys on", len(keys), err, MaxKeys)
+			}
+			if err == nil {
 				valid[wireGuardKeys(t, s)[0].Secret] = true
 			}
 		case 1:
-			if err := s.RetireWireGuardKeys(t.Context(), keys[i].ID); errors.Is(err, ErrCurrentKey) != (i == 0) {
-				t.Fatalf("retire key %d: %v", i, err)
-			} else if err == nil {
+			err := s.RetireWireGuardKeys(t.Context(), keys[i].ID)
+			if errors.Is(err, ErrCurrentKey) != (i == 0) {
+				t.Fatalf("RetireWireGuardKeys of key %d = %v, want ErrCurrentKey exactly for key 0", i, err)
+			}
+			if err == nil {
 				delete(valid, keys[i].Secret)
 				retired = append(retired, keys[i].Secret)
 			}
@@ -65,9 +67,8 @@ func TestWireGuardKeysConverge(t *testing.T) {
 		for _, k := range keys {
 			got[k.Secret] = true
 		}
-		if !maps.Equal(got, valid) || keys[0].ID != wireGuardKeys(t, all[0])[0].ID {
-			t.Errorf("%d keys, want %d; the current one is %s", len(got), len(valid), keys[0].ID)
-		}
+		wantEqual(t, "valid keys", got, valid)
+		wantEqual(t, "current key", keys[0].ID, wireGuardKeys(t, all[0])[0].ID)
 		stored := slices.Concat(parts(t, storeState{s}, nil)...)
 		if slices.ContainsFunc(retired, func(k model.Key) bool { return bytes.Contains(stored, k[:]) }) {
 			t.Error("the secret of a retired key is still replicated")
@@ -81,14 +82,17 @@ func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
 	check(t, all[0].Evict(t.Context(), memberNode(3)))
 	check(t, all[1].Evict(t.Context(), memberNode(2)))
 	converge(t, all[0], all[1])
-	if keys := wireGuardKeys(t, all[0]); len(keys) != 3 || keys[0].Safe || keys[0].By == memberNode(3) {
-		t.Fatalf("%d keys; the current one is by %s, safe: %v", len(keys), keys[0].By, keys[0].Safe)
+	keys := wireGuardKeys(t, all[0])
+	wantLen(t, "keys after both evictions", keys, 3)
+	wantEqual(t, "the current key is safe", keys[0].Safe, false)
+	if keys[0].By == memberNode(3) {
+		t.Error("the current key is by an evicted gateway")
 	}
-	_, err := all[0].ReplaceUnsafeKeys(t.Context())
-	check(t, err)
-	if keys := wireGuardKeys(t, all[0]); len(keys) != 4 || !keys[0].Safe || keys[1].Safe {
-		t.Errorf("%d keys; the current one is safe: %v", len(keys), keys[0].Safe)
-	}
+	must(all[0].ReplaceUnsafeKeys(t.Context()))
+	keys = wireGuardKeys(t, all[0])
+	wantLen(t, "keys after ReplaceUnsafeKeys", keys, 4)
+	wantEqual(t, "the new key is safe", keys[0].Safe, true)
+	wantEqual(t, "the former key is safe", keys[1].Safe, false)
 }
 
 // A member that catches up is still linked to the evicted gateway, and passes on each part. So it must not get a new key
@@ -106,8 +110,11 @@ func TestKeysArriveAfterEvictions(t *testing.T) {
 		for i, p := range parts(t, storeState{rotates}, behind.Digest()) {
 			_, err := behind.Merge(p)
 			check(t, err)
-			if _, evicted := behind.Evicted(memberNode(3)); !evicted || bytes.Contains(p, wireGuardKeys(t, rotates)[0].Secret[:]) {
-				t.Errorf("after part %d: %d keys, eviction known: %v", i, len(wireGuardKeys(t, behind)), evicted)
+			if _, evicted := behind.Evicted(memberNode(3)); !evicted {
+				t.Errorf("the eviction is unknown after part %d", i)
+			}
+			if bytes.Contains(p, wireGuardKeys(t, rotates)[0].Secret[:]) {
+				t.Errorf("part %d has the new key, which the member would pass on to the evicted gateway", i)
 			}
 		}
 	}

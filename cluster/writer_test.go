@@ -2,8 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -34,17 +32,20 @@ func TestEvaluate(t *testing.T) {
 		{"restore", func(w Writer) error { return w.RestoreDevices(ctx, must(s.RemovedDevices())) }},
 	} {
 		before := s.Digest()
-		if _, err := s.Evaluate(c.write); err != nil || !bytes.Equal(s.Digest(), before) {
-			t.Fatalf("%s: the dry run has failed or has changed the store: %v", c.name, err)
+		if _, err := s.Evaluate(c.write); err != nil {
+			t.Fatalf("Evaluate of %s: %v", c.name, err)
 		}
-		if err := c.write(s.Writer); err != nil || bytes.Equal(s.Digest(), before) {
-			t.Fatalf("%s: the write has failed or has changed nothing: %v", c.name, err)
+		wantEqual(t, "Digest after the dry run of "+c.name, s.Digest(), before)
+		if err := c.write(s.Writer); err != nil {
+			t.Fatalf("%s: %v", c.name, err)
+		}
+		if bytes.Equal(s.Digest(), before) {
+			t.Fatalf("%s has changed nothing", c.name)
 		}
 	}
 	s.SetReadOnly(ReadOnlyReason("", "leaving"))
-	if _, err := s.Evaluate(add); !errors.Is(err, ErrReadOnly) {
-		t.Errorf("dry run on a read-only store: %v", err)
-	}
+	_, err := s.Evaluate(add)
+	wantErrorIs(t, "Evaluate on a read-only store", err, ErrReadOnly)
 }
 
 // Rules are sorted by age, and then by ID. What a dry run creates must be the youngest, also within one millisecond.
@@ -55,9 +56,7 @@ func TestEvaluateCreatesTheYoungestEntity(t *testing.T) {
 	for i, rule := range rules {
 		add := func(w Writer) error { return w.ChangeRules(t.Context(), model.RuleChange{Put: []model.Rule{rule}}) }
 		outcome := must(s.Evaluate(add))
-		if got := must(outcome.State.Rulebook()).Rules; !reflect.DeepEqual(got, rules[:i+1]) {
-			t.Errorf("the dry run of rule %d leaves the rules %v, want %v", i, got, rules[:i+1])
-		}
+		wantEqual(t, "rules after the dry run", must(outcome.State.Rulebook()).Rules, rules[:i+1])
 		s.Stamp() // so that the writes get both odd and even times
 		check(t, add(s.Writer))
 	}

@@ -7,10 +7,11 @@ import (
 	"pgregory.net/rapid"
 )
 
+// CompareNames sorts the numbers in names by their value, and is a total order.
 func TestCompareNames(t *testing.T) {
 	want := []string{"", "2", "10", "br", "br-1", "br02", "br2", "br2a", "br10", "br10-2", "br10-11", "br99999999999999999999", "bra"}
 	if !slices.IsSortedFunc(want, CompareNames) {
-		t.Errorf("sorted as %q", slices.SortedFunc(slices.Values(want), CompareNames))
+		t.Errorf("CompareNames sorts as %q, want %q", slices.SortedFunc(slices.Values(want), CompareNames), want)
 	}
 	name := rapid.StringMatching(`[019a-]{0,4}`)
 	rapid.Check(t, func(t *rapid.T) {
@@ -18,8 +19,15 @@ func TestCompareNames(t *testing.T) {
 		slices.SortFunc(all, CompareNames)
 		for i, a := range all {
 			for _, b := range all[i:] {
-				if n := CompareNames(a, b); n > 0 || (n == 0) != (a == b) || CompareNames(b, a) != -n {
-					t.Fatalf("%q and %q compare as %d in %q", a, b, n, all)
+				n := CompareNames(a, b)
+				if n > 0 {
+					t.Fatalf("CompareNames(%q, %q) = %d, against their order in the sorted list %q", a, b, n, all)
+				}
+				if (n == 0) != (a == b) {
+					t.Fatalf("CompareNames(%q, %q) = %d, want 0 exactly for equal names", a, b, n)
+				}
+				if reverse := CompareNames(b, a); reverse != -n {
+					t.Fatalf("CompareNames(%q, %q) = %d, want %d", b, a, reverse, -n)
 				}
 			}
 		}

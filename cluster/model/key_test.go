@@ -11,7 +11,7 @@ import (
 func TestParseKey(t *testing.T) {
 	k := basePoint
 	if got, err := ParseKey(KeyString(k)); err != nil || got != k {
-		t.Error(got, err)
+		t.Errorf("ParseKey(%q) = %x, %v, want %x", KeyString(k), got, err, k)
 	}
 	text := KeyString(k)
 	bad := []string{"", "x", text[:43], text + "\n", " " + text, text[:42] + "B=", "_" + text[1:]}
@@ -32,7 +32,7 @@ func TestParseKey(t *testing.T) {
 	}
 	for _, s := range bad {
 		if _, err := ParseKey(s); !errors.Is(err, ErrInvalidKey) {
-			t.Errorf("%q: %v", s, err)
+			t.Errorf("ParseKey(%q) = %v, want %v", s, err, ErrInvalidKey)
 		}
 	}
 }
@@ -74,7 +74,7 @@ func TestValidKeyIsExact(t *testing.T) {
 		}
 	}
 	if refused < 2*len(lowOrder) {
-		t.Errorf("%d keys were refused", refused)
+		t.Errorf("X25519 refused %d keys, want at least %d", refused, 2*len(lowOrder))
 	}
 }
 

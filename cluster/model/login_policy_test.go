@@ -18,8 +18,12 @@ func TestParseLoginRequirements(t *testing.T) {
 		"devices=1h":                        "error",
 	} {
 		all, err := ParseLoginRequirements(text)
-		if got := all.String(); (err != nil && want != "error") || (err == nil && got != want) {
-			t.Errorf("%q: got %q, %v; want %q", text, got, err, want)
+		got := all.String()
+		if err != nil {
+			got = "error"
+		}
+		if got != want {
+			t.Errorf("ParseLoginRequirements(%q) = %q, %v; want %q", text, all, err, want)
 		}
 	}
 }

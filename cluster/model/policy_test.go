@@ -15,12 +15,18 @@ func TestPreferences(t *testing.T) {
 			t.Errorf("%q prefers %q, want %q", tags, got, want)
 		}
 	}
-	if all[0].Includes(Gateway{Name: "berlin"}) || all[1].Includes(Gateway{Site: "gwa"}) || (Preference{}).Includes(Gateway{}) {
-		t.Error("a name is taken for a site, or nothing for something")
+	if all[0].Includes(Gateway{Name: "berlin"}) {
+		t.Error("the preference for the site berlin includes a gateway with that name")
+	}
+	if all[1].Includes(Gateway{Site: "gwa"}) {
+		t.Error("the preference for the gateway gwa includes a site with that name")
+	}
+	if (Preference{}).Includes(Gateway{}) {
+		t.Error("the empty preference includes a gateway")
 	}
 	for _, bad := range []string{"a", "a=", "=b", "A=b", "a=b a=c", "a=site:", "a=site:none", "a=b=c", "a=tag:b"} {
 		if _, err := ParsePreferences(bad); err == nil {
-			t.Errorf("%q is accepted", bad)
+			t.Errorf("ParsePreferences(%q) succeeded, want an error", bad)
 		}
 	}
 }
@@ -29,8 +35,11 @@ func FuzzParsePreferences(f *testing.F) {
 	f.Add("sales=site:berlin, branch=gwa")
 	f.Fuzz(func(t *testing.T, text string) {
 		all, err := ParsePreferences(text)
-		if again, err2 := ParsePreferences(all.String()); err == nil && (err2 != nil || !slices.Equal(all, again)) {
-			t.Errorf("%q becomes %q: %v", all, again, err2)
+		if err != nil {
+			return
+		}
+		if again, err := ParsePreferences(all.String()); err != nil || !slices.Equal(all, again) {
+			t.Errorf("ParsePreferences(%q) = %q, %v, want the same preferences", all, again, err)
 		}
 	})
 }

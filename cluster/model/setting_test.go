@@ -13,7 +13,7 @@ func FuzzParseAdminNames(f *testing.F) {
 		"a.localhost": "", "1.2.3": "", strings.Repeat("a,", maxAdminNames+1): "",
 	} {
 		if got, err := ParseAdminNames(text); strings.Join(got, " ") != want || (err != nil) != (want == "") {
-			f.Errorf("%q: %q, %v", text, got, err)
+			f.Errorf("ParseAdminNames(%q) = %q, %v, want %q", text, got, err, want)
 		}
 		f.Add(text)
 	}

@@ -8,7 +8,7 @@ func FuzzParseSpeed(f *testing.F) {
 		"20": 0, "20MB/s": 0, "99k": 0, "101G": 0, "-1M": 0, "1e3k": 0, "": 0,
 	} {
 		if got, err := ParseSpeed(text); got != want || (err != nil) != (want == 0) {
-			f.Errorf("%q is %d, want %d: %v", text, got, want, err)
+			f.Errorf("ParseSpeed(%q) = %d, %v, want %d", text, got, err, want)
 		}
 		f.Add(text)
 	}
@@ -31,14 +31,14 @@ func TestLowestSpeedLimitApplies(t *testing.T) {
 		tags Tags
 		want SpeedLimit
 	}{
-		{0, "", SpeedLimit{}},
-		{0, "broken,other", SpeedLimit{}},
-		{0, "guest,till", SpeedLimit{2e6, "till"}},
-		{50e6, "guest", SpeedLimit{20e6, "guest"}},
-		{1e6, "guest", SpeedLimit{1e6, ""}},
+		{want: SpeedLimit{}},
+		{tags: "broken,other", want: SpeedLimit{}},
+		{tags: "guest,till", want: SpeedLimit{2e6, "till"}},
+		{own: 50e6, tags: "guest", want: SpeedLimit{20e6, "guest"}},
+		{own: 1e6, tags: "guest", want: SpeedLimit{1e6, ""}},
 	} {
 		if got := all.Lowest(c.own, c.tags); got != c.want {
-			t.Errorf("%+v: got %+v", c, got)
+			t.Errorf("Lowest(%v, %q) = %+v, want %+v", c.own, c.tags, got, c.want)
 		}
 	}
 }
