@@ -67,7 +67,8 @@ func (s *Store) Codes(a Account) (c Codes, err error) {
 		}
 		if c = v.userOf(a.Name, e).Codes(); a.Person != "" && c.TOTP != "" {
 			secret, valid := v.unmarked(c.TOTP)
-			c.TOTP, c.Stale = secret, !valid
+			c.TOTP = secret
+			c.Stale = !valid
 		}
 		return nil
 	})

@@ -105,7 +105,8 @@ func searchStart(
 func firstFree(
 	prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limit int, taken func(netip.Addr) bool,
 ) netip.Addr {
-	a, wrapped := start, false
+	a := start
+	wrapped := false
 	for range limit {
 		if p, is := named.singlesOut(a, prefix); is {
 			a = lastAddress(p)
@@ -116,7 +117,8 @@ func firstFree(
 			break
 		}
 		if !prefix.Contains(a) {
-			a, wrapped = prefix.Addr(), true
+			a = prefix.Addr()
+			wrapped = true
 		}
 	}
 	return netip.Addr{}
@@ -147,7 +149,8 @@ const MaxReserved = 256
 // Reserve replaces the prefixes that this gateway's host needs for itself. While this gateway is a member, no device is
 // allocated an address in them; existing devices keep theirs. Prefixes beyond MaxReserved are ignored.
 func (s *Store) Reserve(ctx context.Context, prefixes []netip.Prefix) error {
-	r, value := gatewayRef(s.node), []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
+	r := gatewayRef(s.node)
+	value := []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
 	return s.update(ctx, func(t *tx) error { return t.PutChanged(r, map[string][]byte{fieldReserved: value}) })
 }
 
@@ -246,7 +249,9 @@ func (s *Store) reassignDue(now time.Time) error {
 		if due.After(now) {
 			continue
 		}
-		all, missing, wait := !due.IsZero(), key[0] == atMissingAddress, conflictDelay
+		all := !due.IsZero()
+		missing := key[0] == atMissingAddress
+		wait := conflictDelay
 		if missing {
 			wait = missingAddressDelay
 		}
@@ -264,7 +269,8 @@ func (s *Store) reassignDue(now time.Time) error {
 // reassign assigns new addresses to the devices affected by one key of addressConflicts, in one transaction per device.
 // For the parameter all, see reassignLoser.
 func (s *Store) reassign(key string, all bool) error {
-	at, more := []byte(key[1:]), true
+	at := []byte(key[1:])
+	more := true
 	for n := 0; more && n < maxReassigned; n++ {
 		err := s.updateNow(func(t *tx) (err error) {
 			if key[0] == atMissingAddress {

@@ -67,7 +67,8 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 	case hasRemoval(is) && !hasRemoval(was):
 		rec.Action = "remove"
 	case was.Get(fieldLeft) == nil && is.Get(fieldLeft) != nil:
-		rec.Action, rec.Object = "leave", "the cluster as "+rec.Object
+		rec.Action = "leave"
+		rec.Object = "the cluster as " + rec.Object
 	case was.Get(fieldAdmission) != nil && !presumedDeadSince(was).Equal(presumedDeadSince(is)):
 		auditPresumedDead(rec, is)
 	default:
@@ -115,9 +116,13 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if err := checkLength("gateway's name", len(a.Name), maxAdmissionName); err != nil {
 		return fmt.Errorf("admit: %w", err)
 	}
-	n, w := gateway.IDOf(a.Key), wireAdmission{
-		Key: a.Key, Name: a.Name, Sponsor: a.Sponsor[:], At: a.At.UnixMilli(),
-		Limit: max(a.Limit, 0), Ephemeral: a.Ephemeral,
+	n := gateway.IDOf(a.Key)
+	w := wireAdmission{
+		Key:     a.Key,
+		Name:    a.Name,
+		Sponsor: a.Sponsor[:],
+		At:      a.At.UnixMilli(),
+		Limit:   max(a.Limit, 0), Ephemeral: a.Ephemeral,
 	}
 	return s.update(ctx, func(t *tx) error {
 		v, err := t.membership()
@@ -341,7 +346,8 @@ func (s *Store) ReplaceGateway(
 		if err != nil {
 			return err
 		}
-		former, name := gatewayOf(old, e), ""
+		former := gatewayOf(old, e)
+		var name string
 		if err := t.editGateway(s.node, func(own *model.Gateway) { edit(own, former); name = own.Name }); err != nil {
 			return err
 		}

@@ -155,7 +155,9 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 		return r, errAuditRecord
 	}
 	a := crdt.ReplicaID(id[:len(crdt.ReplicaID{})])
-	r.Origin, r.Run, r.Seq = a.Node(), a.Incarnation(), binary.BigEndian.Uint64(id[len(a):])
+	r.Origin = a.Node()
+	r.Run = a.Incarnation()
+	r.Seq = binary.BigEndian.Uint64(id[len(a):])
 	if len(value) < len(r.Hash) {
 		return r, errAuditRecord
 	}
@@ -173,8 +175,12 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 			return r, errAuditRecord
 		}
 	}
-	r.Time, r.Before = time.UnixMilli(w.Time).UTC(), [32]byte(w.Before)
-	r.Actor, r.Action, r.Object, r.Level = Actor{w.Actor, w.Source}, w.Action, w.Object, w.Level
+	r.Time = time.UnixMilli(w.Time).UTC()
+	r.Before = [32]byte(w.Before)
+	r.Actor = Actor{w.Actor, w.Source}
+	r.Action = w.Action
+	r.Object = w.Object
+	r.Level = w.Level
 	for _, c := range w.Changes {
 		if max(len(c[0]), len(c[1]), len(c[2])) > maxAuditText {
 			return r, errAuditRecord
@@ -212,7 +218,8 @@ func (t *tx) audit(by Actor) error {
 	for _, r := range t.Changed() {
 		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
 		if t.restored[r] {
-			rec.Action, rec.Level = "restore", model.AuditSecurity
+			rec.Action = "restore"
+			rec.Level = model.AuditSecurity
 		}
 		if rec.Action == "" || (level == model.AuditSecurity && rec.Level != model.AuditSecurity) {
 			continue

@@ -184,7 +184,10 @@ func (v *verifier) fault(r AuditRecord, seq uint64, reason string) {
 func (v *verifier) take(r AuditRecord, sound bool) {
 	if c := (chain{r.Origin, r.Run}); c != v.at {
 		cut, was := v.cuts[c]
-		v.at, v.seq, v.hash, v.known = c, cut.seq, cut.hash, was
+		v.at = c
+		v.seq = cut.seq
+		v.hash = cut.hash
+		v.known = was
 	}
 	if r.Seq <= v.seq {
 		return // the chain was truncated here, but the record's deletion has not arrived yet
@@ -201,7 +204,9 @@ func (v *verifier) take(r AuditRecord, sound bool) {
 	case r.Seq == 1:
 		v.firsts = append(v.firsts, r)
 	}
-	v.seq, v.hash, v.known = r.Seq, r.Hash, sound
+	v.seq = r.Seq
+	v.hash = r.Hash
+	v.known = sound
 	if sound {
 		v.hashes[r.Hash] = r.Origin
 	}
@@ -259,7 +264,8 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Duration) (n int,
 	var kept chain // chain whose remaining records are kept
 	err = s.View(func(txn snapshot) error {
 		return eachAuditRecord(txn, func(r AuditRecord, err error) error {
-			limit, c := others, chain{r.Origin, r.Run}
+			c := chain{r.Origin, r.Run}
+			limit := others
 			if r.Origin == s.node {
 				limit = own
 			}

@@ -75,7 +75,8 @@ func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 	if err := s.CheckEntered(); err != nil {
 		return b, err
 	}
-	b.Cells, b.Devices = 0, 0
+	b.Cells = 0
+	b.Devices = 0
 	bw := &backupWriter{w: w, sum: sha256.New()}
 	bw.raw([]byte(backupMagic))
 	bw.frame(frameHead, must(encoder.Marshal(wireBackupHead{backupFormat, b.Cluster[:], b.Made.Unix(), b.Version})))

@@ -185,7 +185,8 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 			case reason != "":
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, reason})
 			case holder == nil:
-				b.Prefixes, holders[network] = append(b.Prefixes, network), &c
+				b.Prefixes = append(b.Prefixes, network)
+				holders[network] = &c
 				if n.LAN.IsValid() {
 					b.Mapped = append(b.Mapped, model.BranchNetwork{Prefix: network, LAN: n.LAN})
 				}
@@ -377,7 +378,8 @@ func (x *branchIndex) note(key model.Key, is branchClaim) bool {
 // isAffectedBy reports whether a commit may have changed the obstacles of a branch.
 func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
 	return len(x.claims) > 0 && slices.ContainsFunc(changes, func(c crdt.ChangedEntity) bool {
-		r, kind := c.Ref, c.Ref.Kind()
+		r := c.Ref
+		kind := r.Kind()
 		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission ||
 			r == settingRef(model.SettingPool) || r == settingRef(settingULA)
 	})

@@ -19,7 +19,8 @@ import (
 
 var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
 	resolved := rec.Action == "remove"
-	rec.Action, rec.Changes = "resolve", nil
+	rec.Action = "resolve"
+	rec.Changes = nil
 	if !resolved {
 		rec.Action = "" // log only resolutions; the actor did not cause the conflict
 	}
@@ -160,7 +161,8 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 	case l.Cell.IsLasting() && (e.Alive() || by == nil || by.IsRemoval()):
 		return c, false
 	case l.Cell.IsLasting(), l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
-		c.Reason, by = Deleted, e.Get("")
+		c.Reason = Deleted
+		by = e.Get("")
 		if c.Name == "" && l.Cell.Field == fieldName {
 			c.Name = c.Other.Text
 		}
@@ -179,7 +181,8 @@ func sideOf(r ref, c *cell) ConflictSide {
 	s := ConflictSide{Node: c.Stamp.Replica.Node(), At: c.Stamp.WallTime()}
 	switch text, ok := publicText(r, c); {
 	case c.Field != "":
-		s.Text, s.Secret = text, !ok
+		s.Text = text
+		s.Secret = !ok
 	case c.Generation%2 == 0:
 		s.Text = "deleted"
 	default:

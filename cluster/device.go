@@ -100,9 +100,11 @@ func detailFields() (all []field) {
 		f := field{name: name, flags: public | conflicts, text: detailText}
 		switch name {
 		case model.DetailTags:
-			f.flags, f.text = f.flags|revokes|lasting, nil
+			f.flags |= revokes | lasting
+			f.text = nil
 		case model.DetailExpires:
-			f.flags, f.text = f.flags|restricts|lasting, nil
+			f.flags |= restricts | lasting
+			f.text = nil
 		}
 		all = append(all, f)
 	}
@@ -143,14 +145,18 @@ func isDevice(r ref) bool {
 func claimedDevice(r ref, e *entity) model.Device {
 	d := model.Device{ID: model.DeviceID(r.ID()), Key: keyOf(e), Name: string(e.Value(fieldName)), Enabled: enabled(e)}
 	d.Created = parseTime(string(e.Value(fieldCreated)))
-	d.Details, d.RuleID, d.Enrolment = detailsOf(e), ruleIDOf(e), enrolmentOf(e)
+	d.Details = detailsOf(e)
+	d.RuleID = ruleIDOf(e)
+	d.Enrolment = enrolmentOf(e)
 	if psk := e.Value(fieldPSK); len(psk) == len(model.Key{}) {
 		d.PresharedKey = model.Key(psk)
 	}
-	d.NamedBy, d.Blocked = nameSourceOf(e), isBlocked(e)
+	d.NamedBy = nameSourceOf(e)
+	d.Blocked = isBlocked(e)
 	d.Origin = originOf(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
-	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
+	d.Exact = isExact(e)
+	d.Networks = splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d
 }
@@ -346,7 +352,8 @@ func isExact(e *entity) bool {
 // addressCells returns the field values that give a device the desired addresses and networks. The parameter e is the
 // device's current entity, or nil for a new device.
 func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
-	fields, count := map[string][]byte{}, map[string]int{}
+	fields := map[string][]byte{}
+	count := map[string]int{}
 	if w.Exact {
 		for _, field := range append(addressFields(e), families[:]...) {
 			fields[field] = []byte{}
@@ -490,7 +497,8 @@ func (t *tx) reindexAddresses(id model.DeviceID, before, after *entity) error {
 		return nil
 	}
 	for _, a := range slices.Concat(was, is) {
-		update, released := t.addToIndex, !slices.Contains(is, a)
+		update := t.addToIndex
+		released := !slices.Contains(is, a)
 		if released {
 			update = t.removeFromIndex
 		}

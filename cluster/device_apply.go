@@ -65,7 +65,8 @@ func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]Device
 	if err := checkDesired(want, pool); err != nil {
 		return nil, err
 	}
-	matches, kept := MatchDevices(have, want), map[model.Key]bool{}
+	matches := MatchDevices(have, want)
+	kept := map[model.Key]bool{}
 	explicit := map[netip.Addr]string{}
 	for _, w := range want {
 		for _, a := range w.Addresses {
@@ -97,10 +98,12 @@ func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]Device
 
 // MatchDevices returns, for each desired device, the current device that [PlanDevices] changes into it, or nil.
 func MatchDevices(have []model.Device, want []DesiredDevice) []*model.Device {
-	byKey, byName := map[model.Key]*model.Device{}, map[string][]*model.Device{}
+	byKey := map[model.Key]*model.Device{}
+	byName := map[string][]*model.Device{}
 	for i := range have {
 		d := &have[i]
-		byKey[d.Key], byName[d.Name] = d, append(byName[d.Name], d)
+		byKey[d.Key] = d
+		byName[d.Name] = append(byName[d.Name], d)
 	}
 	listed := map[model.Key]bool{}
 	for i := range want {
@@ -149,7 +152,9 @@ func (w *DesiredDevice) differs(d *model.Device) bool {
 
 // checkDesired rejects invalid and duplicate names, keys and addresses.
 func checkDesired(want []DesiredDevice, pool Pool) error {
-	names, keys, addresses := map[string]model.Key{}, map[model.Key]bool{}, map[netip.Addr]string{}
+	names := map[string]model.Key{}
+	keys := map[model.Key]bool{}
+	addresses := map[netip.Addr]string{}
 	for _, w := range want {
 		if err := model.CheckDeviceName(w.Name); err != nil {
 			return err
@@ -166,7 +171,8 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 		if keys[w.Key] {
 			return &ExistsError{Field: "key", Value: model.KeyString(w.Key), ID: model.KeyString(w.Key)}
 		}
-		names[w.Name], keys[w.Key] = w.Key, true
+		names[w.Name] = w.Key
+		keys[w.Key] = true
 		families := map[string]bool{}
 		for i, a := range w.Addresses {
 			reason := pool.checkAddress(a)
@@ -191,7 +197,9 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 // editSteps returns a step for each edit of a plan. The steps never allocate an address automatically if the plan
 // assigns that address explicitly.
 func (s *Store) editSteps(edits []DeviceEdit) []step {
-	devices, addresses, created := map[model.Key]bool{}, map[netip.Addr]struct{}{}, s.now()
+	devices := map[model.Key]bool{}
+	addresses := map[netip.Addr]struct{}{}
+	created := s.now()
 	for _, e := range edits {
 		if e.Old != nil {
 			devices[e.Old.Key] = true
@@ -358,7 +366,8 @@ func (t *tx) addDesired(w DesiredDevice, created time.Time) (d model.Device, err
 // createDesired creates a device with the name, the addresses and the file of w.
 func (t *tx) createDesired(w DesiredDevice, created time.Time) (model.Device, error) {
 	fields := w.addressCells(nil)
-	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(model.FormatTime(created))
+	fields[fieldName] = []byte(w.Name)
+	fields[fieldCreated] = []byte(model.FormatTime(created))
 	d, err := t.createNewDevice(w.Key, w.Key, fields)
 	// a rule of the same change may refer to the device as it was planned
 	if err == nil && d.ID != model.DeviceID(w.Key) {

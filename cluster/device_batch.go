@@ -29,7 +29,8 @@ func (b batchClaims) claim(name string, key model.Key, addresses []netip.Addr) e
 	if b.keys[key] {
 		return &ExistsError{Field: "key", Value: model.KeyString(key), ID: model.KeyString(key)}
 	}
-	b.names[name], b.keys[key] = key, true
+	b.names[name] = key
+	b.keys[key] = true
 	for _, a := range addresses {
 		if other, ok := b.addresses[a]; ok {
 			return &AddressError{name, a, "is also assigned to " + other}
@@ -42,7 +43,9 @@ func (b batchClaims) claim(name string, key model.Key, addresses []netip.Addr) e
 // ChooseAddresses checks new devices, and completes their Addresses with those that they would get now. It writes and
 // reserves nothing. It returns a *BatchError that wraps an *AddressError or an error of AddDesiredDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
-	reserved, batch, edits := map[netip.Addr]struct{}{}, newBatchClaims(), make([]DeviceEdit, len(want))
+	reserved := map[netip.Addr]struct{}{}
+	batch := newBatchClaims()
+	edits := make([]DeviceEdit, len(want))
 	for i, w := range want {
 		for _, a := range w.Addresses {
 			reserved[a] = struct{}{}

@@ -75,7 +75,8 @@ func (s *Store) changedContacts(contacts map[model.Key]model.Contact) (changed [
 // saveContact stores a device's route, and its timestamp followed by the current time.
 func (t *tx) saveContact(k model.Key, c model.Contact, committed *deviceTable, now time.Time) error {
 	committed.mu.RLock()
-	exists, known := committed.byKey[k] != nil, committed.received[k]
+	exists := committed.byKey[k] != nil
+	known := committed.received[k]
 	committed.mu.RUnlock()
 	if t.Uncommitted(keyIndexKey(k)) || t.Uncommitted(timestampKey(k)) {
 		ids, err := t.Get(keyIndexKey(k))
@@ -86,7 +87,8 @@ func (t *tx) saveContact(k model.Key, c model.Contact, committed *deviceTable, n
 		if err != nil {
 			return err
 		}
-		exists, known = ids != nil, decodeReceived(b)
+		exists = ids != nil
+		known = decodeReceived(b)
 	}
 	if !exists {
 		return nil

@@ -305,7 +305,9 @@ var restrictionSets = []string{fieldOff, model.DetailExpires, fieldReplacedKeys,
 // setsAfterRestore returns the sets of a device after a restore, given what is stored under the device's ID. For a
 // machine that has enrolled again, the result omits the sets that describe the enrolment.
 func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
-	sets, tags, restrictions := map[string][]string{}, e.Elements(model.DetailTags), restrictionSets
+	sets := map[string][]string{}
+	tags := e.Elements(model.DetailTags)
+	restrictions := restrictionSets
 	switch {
 	case e.Alive(): // the enrolment may have overwritten a suspended tag
 		tags = filter(s.elements(model.DetailTags), func(tag string) bool { return e.Has(model.DetailTags, tag) })

@@ -218,7 +218,8 @@ func (f *FormerKeys) ReturnOf(key model.Key, identity model.DeviceID) (Return, e
 // restoreDesired restores w.Former under the name and with the addresses of w. It returns ErrDevicesChanged if the
 // removal is no longer the one that was planned with.
 func (t *tx) restoreDesired(w DesiredDevice) (model.Device, error) {
-	d, r := *w.Former, refOfDevice(w.Former.ID)
+	d := *w.Former
+	r := refOfDevice(d.ID)
 	e, err := t.Entity(r)
 	if err != nil {
 		return model.Device{}, err
@@ -243,7 +244,8 @@ func (t *tx) restoreDesired(w DesiredDevice) (model.Device, error) {
 // returningFields returns the fields with which w.Former is restored. The device keeps a former address if w gives no
 // address of that IP family, and if the address is still free.
 func (t *tx) returningFields(w DesiredDevice) (map[string][]byte, error) {
-	fields, kept := maps.Clone(w.Former.state.Fields), w.keeps(&w.Former.Device)
+	fields := maps.Clone(w.Former.state.Fields)
+	kept := w.keeps(&w.Former.Device)
 	for field, value := range fields {
 		a, ok := netip.AddrFromSlice(value)
 		if !ok || !isAddressField(field) {

@@ -101,7 +101,8 @@ func (s *Store) loadDevices(txn snapshot) error {
 // changed, perhaps with repetitions.
 func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []model.Key) {
 	x := &s.devices
-	records, mtu := map[model.DeviceID]*model.DeviceRecord{}, x.defaultMTU
+	records := map[model.DeviceID]*model.DeviceRecord{}
+	mtu := x.defaultMTU
 	down, up := x.downloadLimits, x.uploadLimits
 	for _, c := range changes {
 		switch {
@@ -117,7 +118,8 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.defaultMTU, x.downloadLimits, x.uploadLimits = mtu, down, up
+	x.defaultMTU = mtu
+	x.downloadLimits, x.uploadLimits = down, up
 	for id, d := range records {
 		keys = x.replace(keys, id, d)
 	}
@@ -169,7 +171,8 @@ func (x *deviceTable) setHolders(key model.Key, all []*model.DeviceRecord) {
 	default:
 		shown := *slices.MinFunc(all, func(a, b *model.DeviceRecord) int { return compareIDs(a.ID, b.ID) })
 		shown.Enabled = false
-		x.byKey[key], x.sharedKeys[key] = &shown, all
+		x.byKey[key] = &shown
+		x.sharedKeys[key] = all
 	}
 	if x.changed != nil {
 		x.changed[key] = true
@@ -261,7 +264,8 @@ func (s *Store) Device(key model.Key) (model.Device, error) {
 		return model.Device{}, err
 	}
 	d := record.Device
-	d.Addresses, d.Networks = slices.Clone(d.Addresses), slices.Clone(d.Networks)
+	d.Addresses = slices.Clone(d.Addresses)
+	d.Networks = slices.Clone(d.Networks)
 	return d, nil
 }
 
@@ -360,7 +364,8 @@ func (s *Store) Access(key model.Key) (Access, error) {
 	x := &s.devices
 	x.mu.RLock()
 	d, err := x.record(key)
-	received, defaultMTU := x.received[key], x.defaultMTU
+	received := x.received[key]
+	defaultMTU := x.defaultMTU
 	x.mu.RUnlock()
 	if err != nil {
 		return Access{}, err

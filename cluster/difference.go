@@ -57,7 +57,8 @@ func shortLine(text string) string {
 // of objects are examined.
 func (s *Store) Differences(digest []byte) (all []Difference, err error) {
 	err = s.View(func(txn snapshot) error {
-		missing, cells := map[ref][]string{}, 0
+		missing := map[ref][]string{}
+		cells := 0
 		err := s.EachMissing(txn, digest, func(r ref, _ *entity, c *cell) bool {
 			if isObject(r, c.Field) {
 				missing[r] = append(missing[r], c.Field)
@@ -105,14 +106,16 @@ func differenceOf(txn snapshot, r ref, fields []string) (Difference, error) {
 		d.Fields = append(d.Fields, changeLabel(r, e, field))
 		d.Revokes = d.Revokes || (hasFlag(r, field, revokes) && isRevocation(r, e, c))
 		if !c.Stamp.WallTime().Before(d.At) {
-			d.By, d.At = c.Stamp.Replica.Node(), c.Stamp.WallTime()
+			d.By = c.Stamp.Replica.Node()
+			d.At = c.Stamp.WallTime()
 		}
 	}
 	slices.Sort(d.Fields)
 	d.Fields = slices.Compact(d.Fields)
 	d.Fields = d.Fields[:min(len(d.Fields), maxDifferenceFields)]
 	if slices.Contains(fields, existence) {
-		d.Change, d.Fields = ChangeRemoved, nil
+		d.Change = ChangeRemoved
+		d.Fields = nil
 		if e.Alive() {
 			d.Change = ChangeAdded
 		}

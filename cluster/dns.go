@@ -21,7 +21,8 @@ func (s *configReader) DNS(changes map[string][]byte) (d model.DNS) {
 	}
 	domain, _ := model.ParseDomain(value(model.SettingDNSDomain))
 	mode := cmp.Or(value(model.SettingDNS), model.DNSForward)
-	d.Inside, d.Forward = mode == model.DNSOn, mode == model.DNSForward
+	d.Inside = mode == model.DNSOn
+	d.Forward = mode == model.DNSForward
 	d.Domain = cmp.Or(domain, model.DefaultDNSDomain)
 	d.Resolvers, _ = model.ParseResolvers(value(model.SettingDNSResolvers))
 	d.PublicName, d.PublicPort, _ = model.ParsePublicName(value(model.SettingDNSPublicName))

@@ -91,7 +91,8 @@ func (d droppedRecord) encode() []byte {
 	if value := must(encoder.Marshal(d)); len(value) <= MaxValue {
 		return value
 	}
-	d.Cells, d.Omitted = slices.Clone(d.Cells), true
+	d.Cells = slices.Clone(d.Cells)
+	d.Omitted = true
 	for i := range d.Cells {
 		d.Cells[i].Value = nil
 	}
@@ -230,7 +231,8 @@ func byTransaction(cells []cell) (groups [][]cell) {
 	for _, c := range cells {
 		at := dot{c.Stamp.Replica, c.Seq}
 		if _, ok := index[at]; !ok {
-			index[at], groups = len(groups), append(groups, nil)
+			index[at] = len(groups)
+			groups = append(groups, nil)
 		}
 		groups[index[at]] = append(groups[index[at]], c)
 	}

@@ -29,7 +29,9 @@ func droppedConflicts(txn snapshot) (all []Conflict, err error) {
 		}
 		c := Conflict{ID: hex.EncodeToString(id), Reason: Dropped, renewal: d.Renewal}
 		if len(d.Cells) == 0 {
-			c.Ref, c.Revokes, c.Changes = Ref{kindEpoch, d.Renewal.String()}, d.Revokes, []string{moreDropped}
+			c.Ref = Ref{kindEpoch, d.Renewal.String()}
+			c.Revokes = d.Revokes
+			c.Changes = []string{moreDropped}
 			all = append(all, c)
 			return nil
 		}
@@ -133,7 +135,8 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 // describe completes a conflict from the missing cells of a record. The conflict gets no Changes if there is nothing to
 // show.
 func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
-	r, after := ref(d.Ref), e.Clone()
+	r := ref(d.Ref)
+	after := e.Clone()
 	if !slices.ContainsFunc(cells, func(x cell) bool { return !hasFlag(r, x.Field, unreviewed) }) {
 		return
 	}
@@ -150,7 +153,8 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 			c.order = x.Stamp
 			c.Other = ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
 		}
-		c.Changes, labels = append(c.Changes, lines...), append(labels, shortLine(labelOf(r, x.Field)))
+		c.Changes = append(c.Changes, lines...)
+		labels = append(labels, shortLine(labelOf(r, x.Field)))
 		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if
 		// there is an entity.
 		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || r.Kind() == kindKey ||

@@ -99,7 +99,8 @@ func (w Writer) EnrolDevice(ctx context.Context, id model.GrantID, a Applicant) 
 		if err != nil {
 			return model.Device{}, err
 		}
-		r, enrolment := refOfDevice(d.ID), id.String()
+		r := refOfDevice(d.ID)
+		enrolment := id.String()
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}

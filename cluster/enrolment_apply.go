@@ -107,7 +107,8 @@ func (t *tx) putTerms(r ref, g Grant) error {
 
 // applyChanges completes the terms of a grant with what putTerms has written.
 func (w *wireTerms) applyChanges(e *entity) {
-	w.Expires, w.Enrol.Uses = leastOf(e, fieldExpiries, w.Expires), int(leastOf(e, fieldUseLimits, int64(w.Enrol.Uses)))
+	w.Expires = leastOf(e, fieldExpiries, w.Expires)
+	w.Enrol.Uses = int(leastOf(e, fieldUseLimits, int64(w.Enrol.Uses)))
 	w.Enrol.Tags = tagsOf(e)
 	w.Enrol.Approve = e.Elements(fieldApproval) != nil
 	w.Enrol.Ephemeral = len(e.Value(fieldEphemeral)) > 0

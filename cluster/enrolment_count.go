@@ -56,7 +56,8 @@ func (t *tx) countUse(r ref, step int) error {
 	if err != nil {
 		return err
 	}
-	next, count := cell{Field: counterPrefix + t.Replica.Node().String(), Rank: 1}, 0
+	next := cell{Field: counterPrefix + t.Replica.Node().String(), Rank: 1}
+	count := 0
 	if c := e.Get(next.Field); c != nil {
 		next.Rank = (c.Rank + 1) | 1 // the next odd rank
 		if c.IsAddition() {
@@ -93,7 +94,8 @@ func (t *tx) foldCounters(r ref, v *membership) error {
 		return nil
 	}
 	slices.SortFunc(departed, func(a, b cell) int { return a.Stamp.Compare(b.Stamp) })
-	name, sum := sha256.New(), 0
+	name := sha256.New()
+	sum := 0
 	for _, c := range departed[:foldBatch] {
 		// any later count outranks this removal
 		if err := t.Write(r, cell{Field: c.Field, Rank: c.Rank + 1}); err != nil {

@@ -298,7 +298,8 @@ func (s *Store) beginEpoch(t *tx, r *EpochRequest) (ended []SharedKey, err error
 	if err != nil {
 		return nil, err
 	}
-	metadata, fields := epoch.Metadata{At: s.now().UnixMilli()}, map[string][]byte{fieldBegun: []byte(r.describe())}
+	metadata := epoch.Metadata{At: s.now().UnixMilli()}
+	fields := map[string][]byte{fieldBegun: []byte(r.describe())}
 	if !r.Since.IsZero() {
 		metadata.Since = max(r.Since.UnixMilli(), 1)
 	}
@@ -364,7 +365,8 @@ func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []
 		if err != nil {
 			return nil, err
 		}
-		k.Secret, k.ID = wireGuard, KeyIDOf(WireGuardKey, wireGuard)
+		k.Secret = wireGuard
+		k.ID = KeyIDOf(WireGuardKey, wireGuard)
 		if err := t.addKey(&k); err != nil {
 			return nil, err
 		}

@@ -26,7 +26,8 @@ const (
 // other epochs before the last keptRenewals epochs. An unfinished renewal needs its own vector or a later one, so the
 // result ends before it.
 func outdatedEpochs(s source, chain epoch.Chain) (outdated []*epoch.Epoch, err error) {
-	all, laterRenewals := chain.All(), chain.RenewalCount()
+	all := chain.All()
+	laterRenewals := chain.RenewalCount()
 	for _, e := range all[:max(0, len(all)-keptRenewals)] {
 		if e.Since != 0 {
 			if details, err := s.Entity(epochRef(e.ID)); err != nil || details.Get(fieldFinished) == nil {

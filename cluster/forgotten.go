@@ -331,7 +331,8 @@ func (v *membership) neededSponsors(s source, self gateway.ID) (map[gateway.ID]b
 			if known.IsZero() || sponsor.Key == nil || sponsor.At.Before(known) || needed[a.Sponsor] {
 				break
 			}
-			needed[a.Sponsor], a = true, sponsor
+			needed[a.Sponsor] = true
+			a = sponsor
 		}
 	}
 	return needed, nil

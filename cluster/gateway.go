@@ -211,8 +211,11 @@ func cloneGateways(all []model.Gateway) []model.Gateway {
 	all = slices.Clone(all)
 	for i := range all {
 		g := &all[i]
-		g.Mesh, g.Virtual, g.Further = slices.Clone(g.Mesh), slices.Clone(g.Virtual), slices.Clone(g.Further)
-		g.Links, g.NoNAT = slices.Clone(g.Links), slices.Clone(g.NoNAT)
+		g.Mesh = slices.Clone(g.Mesh)
+		g.Virtual = slices.Clone(g.Virtual)
+		g.Further = slices.Clone(g.Further)
+		g.Links = slices.Clone(g.Links)
+		g.NoNAT = slices.Clone(g.NoNAT)
 	}
 	return all
 }
@@ -265,7 +268,8 @@ func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) model.Gatewa
 	if g.Started.IsZero() { // it has not written its record
 		g.Ephemeral = a.Ephemeral
 	}
-	g.Name, g.Left = cmp.Or(g.Name, a.Name), must(c.departed(c, n))
+	g.Name = cmp.Or(g.Name, a.Name)
+	g.Left = must(c.departed(c, n))
 	return g
 }
 

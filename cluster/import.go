@@ -182,7 +182,8 @@ func (s *Store) installKey(t *tx, secret model.Key) error {
 	if err != nil {
 		return err
 	}
-	k.Secret, k.ID = secret, KeyIDOf(WireGuardKey, secret)
+	k.Secret = secret
+	k.ID = KeyIDOf(WireGuardKey, secret)
 	if r.wasRetired(secret, v.Chain) {
 		return ErrRetiredKey
 	}

@@ -168,9 +168,12 @@ func (r *Keyring) installed(k *SharedKey, self gateway.ID, members []gateway.ID,
 func (r *Keyring) waitingFor(
 	keys []SharedKey, old int, members []gateway.ID, present func(gateway.ID) bool,
 ) (waits []gateway.ID) {
-	urgent, behind := false, []gateway.ID(nil)
+	urgent := false
+	var behind []gateway.ID
 	for _, k := range keys[:old] {
-		urgent, behind = urgent || k.Urgent || (k.Safe && !keys[old].Safe), append(behind, k.Skipped...)
+		replacesUnsafeKey := k.Safe && !keys[old].Safe
+		urgent = urgent || k.Urgent || replacesUnsafeKey
+		behind = append(behind, k.Skipped...)
 	}
 	for _, m := range members {
 		uses := r.Status[m][keys[old].Kind].Uses
@@ -224,11 +227,14 @@ func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
 	case is.Get(fieldSecret) == nil: // pruned
 		rec.Action = ""
 	case gone:
-		rec.Action, rec.Changes = "remove", nil
+		rec.Action = "remove"
+		rec.Changes = nil
 	case was.Get(fieldSecret) != nil:
-		rec.Action, rec.Object = "force", "the rotation of "+rec.Object
+		rec.Action = "force"
+		rec.Object = "the rotation of " + rec.Object
 	default:
-		rec.Action, rec.Changes = "rotate", nil
+		rec.Action = "rotate"
+		rec.Changes = nil
 	}
 }
 
@@ -287,8 +293,12 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 		w.Generation == 0 || w.Generation > maxGeneration {
 		return k, false, false
 	}
-	k.Secret, k.By = [32]byte(w.Secret), gateway.ID(w.By)
-	k.Generation, k.Made, k.Urgent, k.mark = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.Mark
+	k.Secret = [32]byte(w.Secret)
+	k.By = gateway.ID(w.By)
+	k.Generation = w.Generation
+	k.Made = time.UnixMilli(w.Made).UTC()
+	k.Urgent = w.Urgent
+	k.mark = w.Mark
 	for i := range e.Cells {
 		text, cut := strings.CutPrefix(e.Cells[i].Field, fieldSkipped)
 		if n, err := gateway.ParseID(text); cut && err == nil {
@@ -327,7 +337,8 @@ func (s *Store) Keyring() Keyring { return s.config.Load().keyring() }
 // readKeyring reads the valid keys. Once there is a safe cluster key, it ignores unsafe cluster keys.
 func readKeyring(s source, v *membership) (Keyring, error) {
 	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
-	r.Awaiting, r.NeedsAdmin = len(v.awaited) > 0, v.Chain.OfflineKeys() != nil || v.Chain.Disputed() != nil
+	r.Awaiting = len(v.awaited) > 0
+	r.NeedsAdmin = v.Chain.OfflineKeys() != nil || v.Chain.Disputed() != nil
 	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind == authorityKey {

@@ -123,7 +123,8 @@ func decodeLineage(b []byte) (l lineage, ok bool) {
 	if size < statementSize || size > MaxLineage*statementSize || size%statementSize != 0 {
 		return l, false
 	}
-	l.renewals, l.first = renewalsHash(b), b[len(l.renewals):lineageHeader]
+	l.renewals = renewalsHash(b)
+	l.first = b[len(l.renewals):lineageHeader]
 	for st := range slices.Chunk(b[lineageHeader:], statementSize) {
 		key, rest := st[:ed25519.PublicKeySize], st[ed25519.PublicKeySize:]
 		l.statements = append(l.statements, statement{key, int64(binary.BigEndian.Uint64(rest)), rest[8:]})

@@ -44,9 +44,13 @@ func readMembership(s source) (membership, error) {
 
 // membershipUnder is readMembership for a source whose epochs and forgotten gateways are known.
 func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s source) (v membership, err error) {
-	v.Epochs, v.forgotten = epochs, forgotten
-	v.evicted, v.removed, v.marks = v.Chain.Evictions(), map[gateway.ID]crdt.Stamp{}, map[epoch.ID][]byte{}
-	v.entered, v.awaited = v.Entered(), v.Awaited()
+	v.Epochs = epochs
+	v.forgotten = forgotten
+	v.evicted = v.Chain.Evictions()
+	v.removed = map[gateway.ID]crdt.Stamp{}
+	v.marks = map[epoch.ID][]byte{}
+	v.entered = v.Entered()
+	v.awaited = v.Awaited()
 	v.renewals = filter(v.Chain.Renewals(), func(e *epoch.Epoch) bool { return len(e.Parents) > 0 })
 	for _, r := range v.renewals {
 		if secret, ok := v.SecretOf(r); ok {

@@ -141,7 +141,9 @@ func (v *State) networksAfter(edits NetworkEdits) (all []model.Network, pool Poo
 	current := v.config.Load().networks()
 	for _, n := range current {
 		if !slices.Contains(edits.Remove, n.Name) {
-			n.Prefixes, n.Via, n.NAT = slices.Clone(n.Prefixes), slices.Clone(n.Via), slices.Clone(n.NAT)
+			n.Prefixes = slices.Clone(n.Prefixes)
+			n.Via = slices.Clone(n.Via)
+			n.NAT = slices.Clone(n.NAT)
 			n.Domains = slices.Clone(n.Domains)
 			n.ResolvesTo = slices.Clone(n.ResolvesTo)
 			all = append(all, n)
@@ -177,7 +179,8 @@ func route(networks []model.Network, pool Pool, branches *branchTable, gateways 
 	for _, n := range networks {
 		taken = append(taken, n.Prefixes...)
 	}
-	forNamed, elsewhere := model.NewRanges(taken), pool.All()
+	forNamed := model.NewRanges(taken)
+	elsewhere := pool.All()
 	for i, n := range networks {
 		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool {
 			return !model.IsDefaultRoute(p)
@@ -207,7 +210,8 @@ func (v *membership) networks(s source) (all []model.Network, err error) {
 			return nil
 		}
 		n, err := v.networkOf(s, string(id), e)
-		all, created[n.Name] = append(all, n), e.Generation()
+		all = append(all, n)
+		created[n.Name] = e.Generation()
 		return err
 	})
 	slices.SortStableFunc(all, func(a, b model.Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })

@@ -121,7 +121,8 @@ func (s *Store) ChangeOwner(ctx context.Context, method, person string, change f
 			return err
 		}
 		change(&o)
-		o.Method, o.Person = method, person
+		o.Method = method
+		o.Person = person
 		return t.putOwner(o)
 	})
 }
@@ -194,7 +195,9 @@ func (t *tx) checkOwnerEnabled(device *entity) error {
 // auditOwner logs only that an owner was disabled or enabled.
 func auditOwner(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, after := decodeOwner(was), decodeOwner(is)
-	rec.Action, rec.Object, rec.Changes = "enable", "the devices of "+after.Name, nil
+	rec.Action = "enable"
+	rec.Object = "the devices of " + after.Name
+	rec.Changes = nil
 	if before.Disabled == after.Disabled {
 		rec.Action = ""
 	} else if after.Disabled {

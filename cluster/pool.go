@@ -317,7 +317,8 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 		case !forHosts(own.Addr()) || own.Bits() < model.MinPoolBits || len(fit.Own) == maxAddresses:
 			notes = append(notes, fmt.Sprintf("the server's address %s is left out: gateways cannot use it", own))
 		default:
-			fit.Own, fit.Imported = append(fit.Own, own), appendNew(fit.Imported, own.Masked())
+			fit.Own = append(fit.Own, own)
+			fit.Imported = appendNew(fit.Imported, own.Masked())
 		}
 	}
 	peers = filter(peers, forHosts)

@@ -48,7 +48,9 @@ func presumedDeadSince(e *entity) time.Time {
 
 // auditPresumedDead adjusts the audit record of a change that has set or cleared the mark.
 func auditPresumedDead(rec *AuditRecord, is *entity) {
-	rec.Level, rec.Action, rec.Object = model.AuditAll, "mark", "as presumed dead: "+rec.Object
+	rec.Level = model.AuditAll
+	rec.Action = "mark"
+	rec.Object = "as presumed dead: " + rec.Object
 	if presumedDeadSince(is).IsZero() {
 		rec.Action = "unmark"
 	}

@@ -64,7 +64,8 @@ func (v *State) Rulebook() (b model.Rulebook, err error) {
 					return nil
 				}
 				if r, ok := decodeRule(kind, id, e); ok {
-					*into, created[r.ID] = append(*into, r), e.Generation()
+					*into = append(*into, r)
+					created[r.ID] = e.Generation()
 				} else {
 					b.Unreadable = append(b.Unreadable, hex.EncodeToString(id))
 				}

@@ -230,7 +230,8 @@ func (s *configReader) OpaqueSetting(setting string) OpaqueSetting {
 
 func (c *configSnapshot) opaqueSetting(setting string) (d OpaqueSetting) {
 	stored, _ := c.setting(setting)
-	value, valid := string(stored), !isUndone(stored)
+	value := string(stored)
+	valid := !isUndone(stored)
 	if isLoginDirectory(setting) && value != "" {
 		value, valid = c.unmarked(value)
 	}
@@ -246,7 +247,8 @@ func (c *configSnapshot) opaqueSetting(setting string) (d OpaqueSetting) {
 
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
 func (s *Store) AlertSettings() map[string]OpaqueSetting {
-	c, all := s.config.Load(), map[string]OpaqueSetting{}
+	c := s.config.Load()
+	all := map[string]OpaqueSetting{}
 	for r := range c.entities {
 		if r.Kind() != kindSetting {
 			continue

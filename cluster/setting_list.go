@@ -188,7 +188,8 @@ func listConflicts(s source) (all []Conflict, err error) {
 // resolveEntries resolves a conflict from listConflicts. The chosen entry is added again, so that it stays even if
 // another gateway chooses the other entry at the same time.
 func (t *tx) resolveEntries(c Conflict, other bool) error {
-	r, chosen, rejected := settingRef(c.Ref.ID), c.entries[0].cell, c.entries[1].cell
+	r := settingRef(c.Ref.ID)
+	chosen, rejected := c.entries[0].cell, c.entries[1].cell
 	if other {
 		chosen, rejected = rejected, chosen
 	}

@@ -90,7 +90,8 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 			delete(next.values, key)
 			delete(next.entities, changed.Ref)
 		default:
-			next.values[key], next.entities[changed.Ref] = writes[key], changed.Entity
+			next.values[key] = writes[key]
+			next.entities[changed.Ref] = changed.Entity
 		}
 	}
 	forgotten := c.forgotten
@@ -117,7 +118,8 @@ func readConfigSnapshot(txn snapshot) (_ *configSnapshot, err error) {
 	for _, kind := range snapshotKinds {
 		txn.ListRefs(kind, refs)
 	}
-	keys, all := slices.Clone(snapshotKeys), []crdt.ChangedEntity{}
+	keys := slices.Clone(snapshotKeys)
+	all := []crdt.ChangedEntity{}
 	for r := range refs {
 		e, err := txn.Entity(r)
 		if err != nil {

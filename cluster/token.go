@@ -326,12 +326,15 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 func auditToken(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, minted := decodeToken(was)
 	now, there := decodeToken(is)
-	rec.Action, rec.Object, rec.Changes = "use", "join token "+now.Note, nil // the action says it all
+	rec.Action = "use"
+	rec.Object = "join token " + now.Note
+	rec.Changes = nil // the action says it all
 	switch {
 	case !minted:
 		rec.Action = "add"
 	case !there:
-		rec.Action, rec.Object = "remove", "join token "+before.Note
+		rec.Action = "remove"
+		rec.Object = "join token " + before.Note
 	case was.Get(fieldRevoked) == nil && is.Get(fieldRevoked) != nil:
 		rec.Action = "revoke"
 	}

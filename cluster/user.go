@@ -311,8 +311,11 @@ func (s *Store) Users() (all []User, err error) {
 
 func (v *membership) userOf(name string, e *entity) User {
 	u := userTable.decode(e)
-	u.Role, u.Disabled = userRole(e), userDisabled(e)
-	u.Name, u.ID, u.Seal = name, userID(name, e), sealOf(e)
+	u.Role = userRole(e)
+	u.Disabled = userDisabled(e)
+	u.Name = name
+	u.ID = userID(name, e)
+	u.Seal = sealOf(e)
 	u.Blocked = isBlocked(e)
 	var mark string
 	u.Verifier, mark, _ = strings.Cut(u.Verifier, markSeparator)

@@ -151,7 +151,8 @@ func fileOf(e *entity) model.DeviceFile {
 		f.KeyInUse = keyOfText(string(c.Value))
 	}
 	if f.Client = decodeClient(e.Value(fieldClient)); f.Client != nil {
-		f.Backups, f.Kind = f.Client.Backups, ""
+		f.Backups = f.Client.Backups
+		f.Kind = ""
 	}
 	return f
 }

@@ -54,7 +54,9 @@ func (d Device) IsSelfAdded() bool { return d.HasEnrolled() || d.Origin == FromP
 // AsEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from
 // d only in what can limit a device's access.
 func (d Device) AsEnrolled() Device {
-	d.Tags, d.Owner, d.OwnerID, d.RuleID = d.Enrolment.Tags, "", "", ""
+	d.Tags = d.Enrolment.Tags
+	d.OwnerID, d.Owner = "", ""
+	d.RuleID = ""
 	d.DownloadLimit, d.UploadLimit = 0, 0
 	return d
 }

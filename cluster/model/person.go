@@ -80,7 +80,8 @@ func (all People) Find(text string) (found []Person) {
 	enabled := map[string]bool{} // by source
 	for _, p := range all {
 		if p.Name == name && (source == "" || p.Source == source) {
-			found, enabled[p.Source] = append(found, p), enabled[p.Source] || !p.Disabled
+			found = append(found, p)
+			enabled[p.Source] = enabled[p.Source] || !p.Disabled
 		}
 	}
 	slices.SortFunc(found, func(a, b Person) int {

@@ -109,7 +109,8 @@ type RuleChange struct {
 
 // With returns the Rulebook after a change.
 func (b Rulebook) With(c RuleChange) Rulebook {
-	put, removed := map[string]Rule{}, map[string]bool{}
+	put := map[string]Rule{}
+	removed := map[string]bool{}
 	for _, r := range c.Put {
 		put[r.ID] = r
 	}
@@ -123,7 +124,8 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 			continue
 		}
 		if is, ok := put[r.ID]; ok {
-			r, removed[r.ID] = is, true // skip later duplicates
+			removed[r.ID] = true // skip later duplicates
+			r = is
 		}
 		if r.Expect == "" {
 			after.Rules = append(after.Rules, r)

@@ -135,7 +135,8 @@ func parseNamedSelector(kind SelectorKind, name string) (Selector, error) {
 		return parsePeopleSelector(kind, name)
 	}
 	if name, id, bound := strings.Cut(name, "@"); bound && kind == SelectDevice && IsRuleID(id) {
-		s.Name, s.Device = name, id
+		s.Name = name
+		s.Device = id
 	}
 	if CheckName(s.Name) != nil {
 		return s, fmt.Errorf("%.64q cannot be the name of a %s", name, kind)
@@ -150,7 +151,8 @@ var nameEscaper = strings.NewReplacer("%", "%25", " ", "%20", ":", "%3A")
 func parsePeopleSelector(kind SelectorKind, text string) (Selector, error) {
 	s := Selector{Kind: kind}
 	if at := strings.LastIndex(text, "@"); kind == SelectUser && at >= 0 && IsRuleID(text[at+1:]) {
-		text, s.Person = text[:at], text[at+1:]
+		s.Person = text[at+1:]
+		text = text[:at]
 	}
 	s.Name, _ = url.PathUnescape(text) // empty after an error
 	_, name := SplitSource(s.Name)
@@ -164,7 +166,8 @@ func parsePorts(text string) (all []Ports, err error) {
 	numbered := "" // the protocol to which a bare number belongs
 	for item := range strings.SplitSeq(text, ",") {
 		if item == "tcp" || item == "udp" || item == "icmp" {
-			all, numbered = append(all, Ports{item, 0, 65535}), ""
+			all = append(all, Ports{item, 0, 65535})
+			numbered = ""
 			continue
 		}
 		if protocol, rest, ok := strings.Cut(item, "/"); ok {
