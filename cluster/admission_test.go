@@ -13,7 +13,7 @@ func TestLeave(t *testing.T) {
 	wantErrorIs(t, "Leave without an admission", openReplica(t, 0).Leave(ctx), model.ErrNotFound)
 
 	// A tombstone waits for a member that does not answer.
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, gone := c.all[0], c.all[1], c.all[2]
 	add(t, a, "laptop", testKey(0))
 	c.equal()

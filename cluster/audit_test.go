@@ -27,8 +27,8 @@ func records(t testing.TB, s *Store) (all []AuditRecord) {
 	return all
 }
 
-// story returns audit records as text, one in each line.
-func story(rs []AuditRecord) string {
+// auditLines returns audit records as text, one in each line.
+func auditLines(rs []AuditRecord) string {
 	var b strings.Builder
 	for _, r := range rs {
 		fmt.Fprintf(&b, "%s %s %s: %s", r.Level, r.Actor.Name, r.Action, r.Object)
@@ -72,11 +72,11 @@ security anna change: setting audit-level; value "" "all"
 security anna remove: %[5]s; blocked "" "yes"; created %[2]q ""; ip4 %[3]q ""; ip6 %[4]q ""; name "notebook" ""; psk "set" ""
 security anna show: cluster key
 `, model.KeyString(testKey(0)), d[0].After, d[1].After, d[2].After, id)
-	wantEqual(t, "audit log", story(rs), want)
+	wantEqual(t, "audit log", auditLines(rs), want)
 	verified(t, a, 8)
 	converge(t, a, b)
 	verified(t, b, 8)
-	wantEqual(t, "audit log at the other gateway", story(records(t, b)), want)
+	wantEqual(t, "audit log at the other gateway", auditLines(records(t, b)), want)
 
 	// At the level security, the change of the level and the addition are logged, but not the rename.
 	check(t, a.SetSettings(anna, map[string][]byte{model.SettingAuditLevel: []byte(model.AuditSecurity)}))
@@ -114,7 +114,7 @@ security anna resolve: conflict ID
 all bob rename: device right KEY; name "phone" "right"
 `
 	converge(t, a, b)
-	got := strings.NewReplacer(model.KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
+	got := strings.NewReplacer(model.KeyString(key), "KEY", all[0].ID, "ID").Replace(auditLines(records(t, b)))
 	wantEqual(t, "audit log", got, want)
 }
 
@@ -140,7 +140,7 @@ func TestAuditChains(t *testing.T) {
 	wantEqual(t, "own records that CutAudit deletes", must(s.CutAudit(t.Context(), 90*time.Minute, never)), 9)
 	check(t, s.RecordAudit(by("anna"), "show", "more"))
 	verified(t, s, 4)
-	sound(t, s)
+	checkConsistent(t, s)
 	other := open(t, Config{Node: testNode(1), Now: clock.now})
 	converge(t, s, other)
 	verified(t, other, 4)
@@ -235,7 +235,7 @@ func FuzzRecord(f *testing.F) {
 }
 
 func TestAuditSize(t *testing.T) {
-	c := newCrew(t, 1)
+	c := newTestCluster(t, 1)
 	s, ctx := c.all[0], WithActor(t.Context(), Actor{Name: "anna"})
 	before := must(s.AuditSize())
 	for range 10 {

@@ -181,7 +181,7 @@ func (v *verifier) fault(r AuditRecord, seq uint64, reason string) {
 	v.faults = append(v.faults, AuditFault{r.Origin, r.Run, seq, reason})
 }
 
-func (v *verifier) take(r AuditRecord, sound bool) {
+func (v *verifier) take(r AuditRecord, intact bool) {
 	if c := (chain{r.Origin, r.Run}); c != v.at {
 		cut, was := v.cuts[c]
 		v.at = c
@@ -197,7 +197,7 @@ func (v *verifier) take(r AuditRecord, sound bool) {
 		v.known = false
 	}
 	switch {
-	case !sound:
+	case !intact:
 		v.fault(r, r.Seq, errAuditRecord.Error())
 	case v.known && r.Before != v.hash:
 		v.fault(r, r.Seq, "does not match the hash of the previous record")
@@ -206,8 +206,8 @@ func (v *verifier) take(r AuditRecord, sound bool) {
 	}
 	v.seq = r.Seq
 	v.hash = r.Hash
-	v.known = sound
-	if sound {
+	v.known = intact
+	if intact {
 		v.hashes[r.Hash] = r.Origin
 	}
 }

@@ -14,7 +14,7 @@ func authorityOf(t *testing.T, s *Store) SharedKey {
 
 // All members agree on one key for the certificate authority, which no evicted gateway knows or has chosen.
 func TestAuthorityKey(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	c.keyed()
 	ctx := context.Background()
 	a, b, x, y := c.all[0], c.all[1], c.all[2], c.all[3]

@@ -49,7 +49,7 @@ func TestBackup(t *testing.T) {
 	wantEqual(t, "devices in the backup", got.Devices, 19)
 	wantEqual(t, "cluster of the backup", got.Cluster, [16]byte{7})
 	wantEqual(t, "Digest after Restore", to.Digest(), s.Digest())
-	sound(t, to)
+	checkConsistent(t, to)
 	wantEqual(t, "handshake timestamp, which belongs to one disk", must(to.Access(testKey(1))).Received, model.Received{})
 }
 

@@ -68,7 +68,7 @@ func TestWrongDateDelaysNoChange(t *testing.T) {
 			}
 			wantLen(t, "conflicts", sameConflicts(t, a, b), 0)
 			same(t, fast, a, b)
-			sound(t, a)
+			checkConsistent(t, a)
 		})
 	}
 }

@@ -305,11 +305,11 @@ func same(t testing.TB, all ...*Store) {
 	}
 }
 
-// sound fails unless the heads, hashes, counters and indices of a store match its entities.
-func sound(t testing.TB, s *Store) {
+// checkConsistent fails unless the heads, hashes, counters and indices of a store match its entities.
+func checkConsistent(t testing.TB, s *Store) {
 	t.Helper()
-	soundTable(t, s)
-	soundSnapshot(t, s)
+	checkDeviceTable(t, s)
+	checkSnapshot(t, s)
 	got := contents(t, s)
 	// Compute every derived key from the entities alone.
 	want := map[string][]byte{}

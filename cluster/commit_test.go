@@ -80,7 +80,7 @@ func TestPipeline(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		sound(t, h.Store)
+		checkConsistent(t, h.Store)
 		check(t, h.Close())
 		if err := <-ran; err != nil {
 			t.Error(err)
@@ -134,5 +134,5 @@ func TestPipelineSplits(t *testing.T) {
 			t.Errorf("setting %d has %d bytes, want %d", i, len(v), MaxValue)
 		}
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }

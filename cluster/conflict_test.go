@@ -124,7 +124,7 @@ func TestConflicts(t *testing.T) {
 			sameConflicts(t, a, b, c)
 			wantEqual(t, "conflicts", conflictsOf(t, c), tt.want)
 			same(t, a, b, c)
-			sound(t, a)
+			checkConsistent(t, a)
 		})
 	}
 }
@@ -170,7 +170,7 @@ func TestResolveConflict(t *testing.T) {
 			wantEqual(t, "Enabled", d.Enabled, false)
 			wantErrorIs(t, "a second ResolveConflict", second(a.ResolveConflict(ctx, id, other)), model.ErrNotFound)
 			same(t, a, b, c)
-			sound(t, b)
+			checkConsistent(t, b)
 		})
 	}
 	t.Run("resolved differently on two sides", func(t *testing.T) {
@@ -270,7 +270,7 @@ func TestConflictsAreBounded(t *testing.T) {
 		}
 	}
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // TestNoLossIsSilent renames devices at random on replicas that synchronize at random. Each lost name was either seen

@@ -71,8 +71,8 @@ func overwrite(t *testing.T, path string, at int, b []byte) {
 	check(t, errors.Join(err, f.Close()))
 }
 
-// spoil damages a file in a random way, half of the time in the end, where a table has its index.
-func spoil(t *testing.T, random *rand.Rand, path string) {
+// damageAtRandom damages a file in a random way, half of the time in the end, where a table has its index.
+func damageAtRandom(t *testing.T, random *rand.Rand, path string) {
 	t.Helper()
 	b := must(os.ReadFile(path))
 	at := random.IntN(len(b))
@@ -103,7 +103,7 @@ func TestDamagedTableNeverMisleads(t *testing.T) {
 			tables := must(filepath.Glob(filepath.Join(dir, "*.sst")))
 			path := tables[random.IntN(len(tables))]
 			before := must(os.ReadFile(path))
-			spoil(t, random, path)
+			damageAtRandom(t, random, path)
 
 			reads := []func(*testing.T, *Store, map[string]string){checkLookups, checkScans}
 			first := seed % 2

@@ -119,10 +119,10 @@ func FuzzMerge(f *testing.F) {
 			}
 			return
 		}
-		sound(t, s)
+		checkConsistent(t, s)
 		_, _, _ = s.Gateways(), s.Admissions(), s.Keyring() // they decode what was merged
 		other := openReplica(t, 2)
 		pull(t, storeState{other}, storeState{s})
-		sound(t, other)
+		checkConsistent(t, other)
 	})
 }

@@ -12,8 +12,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// soundTable compares the table of devices with the database.
-func soundTable(t testing.TB, s *Store) {
+// checkDeviceTable compares the table of devices with the database.
+func checkDeviceTable(t testing.TB, s *Store) {
 	t.Helper()
 	all := s.Devices()
 	wantEqual(t, "CountDevices, compared with Devices", s.CountDevices(), len(all))
@@ -62,7 +62,7 @@ func TestTableIsLoaded(t *testing.T) {
 	wantEqual(t, "Access after reopening", got, want)
 	wantEqual(t, "MTU", got.MTU, 1300)
 	wantEqual(t, "CountDevices", s.CountDevices(), 1)
-	soundTable(t, s)
+	checkDeviceTable(t, s)
 }
 
 func TestAccessFollowsChanges(t *testing.T) {
@@ -73,7 +73,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	var seen Access // by a subscriber, as the engine is one
 	var seenErr error
 	s.Subscribe(func([]Ref) { seen, seenErr = s.Access(k) })
-	soundTable(t, s)
+	checkDeviceTable(t, s)
 
 	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(5)}}))
 	wantEqual(t, "Received after a handshake", must(s.Access(k)).Received, taiOf(5))
@@ -83,7 +83,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	}
 	wantEqual(t, "timestamp after the reset", seen.Received.Timestamp, [12]byte{})
 	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(6)}})) // from before the reset
-	soundTable(t, s)
+	checkDeviceTable(t, s)
 	check(t, s.SetDeviceFile(ctx, k, model.DeviceFile{Endpoint: "a:1", Backups: []model.BackupGateway{{Node: testNode(1), Endpoint: "b:1"}}}))
 	wantEqual(t, "Backups with a new file", seen.Backups, []gateway.ID{testNode(1)})
 	wantEqual(t, "Enabled with a new file", seen.Enabled, true)
@@ -119,12 +119,12 @@ func TestClockResetFromAFastClock(t *testing.T) {
 	if got, want := must(a.Access(key)).Received.Reset, must(fast.Access(key)).Received.Reset; got != want || want == 0 {
 		t.Errorf("Reset = %d, want %d as at the author, and not 0", got, want)
 	}
-	soundTable(t, a)
+	checkDeviceTable(t, a)
 }
 
 // A device that claims a contested address again loses the address to the other device, also in the table.
 func TestTableFollowsRenewedClaim(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, third := c.all[0], c.all[1], c.all[2]
 	add(t, a, "first", testKey(0))
 	add(t, b, "second", testKey(1))
@@ -138,6 +138,6 @@ func TestTableFollowsRenewedClaim(t *testing.T) {
 			return t.Put(deviceRef(testKey(x.device)), familyOf(address), address.AsSlice())
 		}))
 		pull(t, storeState{third}, storeState{x.at})
-		soundTable(t, third)
+		checkDeviceTable(t, third)
 	}
 }

@@ -83,7 +83,7 @@ func TestDesired(t *testing.T) {
 			}
 		}
 		apply(t, s, want)
-		sound(t, s)
+		checkConsistent(t, s)
 	})
 }
 
@@ -107,7 +107,7 @@ func TestDesiredMany(t *testing.T) {
 		want[i].Name = fmt.Sprintf("d%d", (i+250)%500)
 	}
 	apply(t, s, want)
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // TestDesiredAddresses fills a small pool in one transaction: no address is given twice, so there are no conflicts.
@@ -135,7 +135,7 @@ func TestDesiredAddresses(t *testing.T) {
 	if after := seq(); after != before+1 {
 		t.Errorf("%d transactions, want 1", after-before)
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 	err = s.Apply(t.Context(), Change{Devices: []DeviceEdit{{New: &DesiredDevice{Name: "d5", Key: testKey(5)}}}})
 	wantErrorIs(t, "Apply of a sixth device", err, ErrPoolFull)
 }
@@ -224,5 +224,5 @@ func TestApplyManyAdditions(t *testing.T) {
 	check(t, apply(s, 10_000, room))
 	wantEqual(t, "CountDevices after replacing all", s.CountDevices(), room)
 	wantEqual(t, "first device after replacing all", devices(t, s)[0].Name, "d10000")
-	sound(t, s)
+	checkConsistent(t, s)
 }

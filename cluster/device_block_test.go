@@ -68,7 +68,7 @@ func TestRemovalLeavesABlock(t *testing.T) {
 		"an operator's removal, undone": {inTurn(untag, byOperator, restoringAll, removingPhone), nothing, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, f := newCrew(t, 2), &fleet{}
+			c, f := newTestCluster(t, 2), &fleet{}
 			a, b := c.all[0], c.all[1]
 			f.enrol(t, a)
 			converge(t, a, b)
@@ -91,14 +91,14 @@ func TestRemovalLeavesABlock(t *testing.T) {
 			if !a.Devices()[0].Enabled {
 				t.Error("the block outlasts an enable")
 			}
-			sound(t, a)
+			checkConsistent(t, a)
 		})
 	}
 }
 
 // One side of a split disables and removes a machine. The other side removes it, and it enrols there.
 func TestBlockOutlastsAConcurrentEnrolment(t *testing.T) {
-	c, f := newCrew(t, 2), &fleet{}
+	c, f := newTestCluster(t, 2), &fleet{}
 	a, b := c.all[0], c.all[1]
 	f.enrol(t, a)
 	converge(t, a, b)
@@ -128,7 +128,7 @@ func TestBlockOfAKey(t *testing.T) {
 		if !s.Devices()[0].Enabled {
 			t.Errorf("%s: the block outlasts an enable", name)
 		}
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 }
 
@@ -156,6 +156,6 @@ func TestOtherDevicesLiftNoBlock(t *testing.T) {
 		if must(s.FindDevice("phone")).Enabled {
 			t.Errorf("%s: the block is gone", name)
 		}
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 }

@@ -27,7 +27,7 @@ func TestExpiryInTheStore(t *testing.T) {
 		found := s.DevicesWhere(func(d *model.DeviceRecord) bool { return !d.Expires.IsZero() })
 		wantEqual(t, "found with the expiry "+expires, slices.Contains(found, key), expires != "")
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // A script may renew an expiry for ever, even while a member is away and nothing is purged.

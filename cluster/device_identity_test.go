@@ -56,7 +56,7 @@ func TestIdentityInMerges(t *testing.T) {
 				wantEqual(t, "preshared key after a further boot", d.PresharedKey, applicant(9).PresharedKey)
 				wantEqual(t, "Enabled after a further boot", d.Enabled, enabled[0])
 			}
-			sound(t, a)
+			checkConsistent(t, a)
 		})
 	}
 }

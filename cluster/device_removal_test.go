@@ -30,7 +30,7 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 		"expiry":   {changing(DeviceChange{Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}}), "phone key0 [a,b] until 2030"},
 		"untag":    {changing(DeviceChange{Untag: []string{"a"}}), "phone key0 [b]"},
 	} {
-		c := newCrew(t, 3)
+		c := newTestCluster(t, 3)
 		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 		converge(t, c.all...)
 		inTurn(tt.edit, removingRestorably)(t, c.all[0])
@@ -48,7 +48,7 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 }
 
 func TestRemovalIsForgotten(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	expiry := map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}
 	a, b := c.all[0], c.all[1]
 	inTurn(adding("phone", 0), changing(DeviceChange{Details: expiry, Tag: []string{"a"}}), removingRestorably)(t, a)
@@ -91,7 +91,7 @@ func TestIncompleteAndForgedRecords(t *testing.T) {
 func TestConcurrentRestores(t *testing.T) {
 	restrict := changing(DeviceChange{Enabled: new(false), Untag: []string{"a"}})
 	for restricting := range 2 {
-		c := newCrew(t, 2)
+		c := newTestCluster(t, 2)
 		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 		removingRestorably(t, c.all[0])
 		converge(t, c.all...)
@@ -108,7 +108,7 @@ func TestConcurrentRestores(t *testing.T) {
 
 // A plain restore of a backup revives neither a removed device, nor the record of a removal that was forgotten.
 func TestBackupRevivesNoRemoval(t *testing.T) {
-	c := newCrew(t, 1)
+	c := newTestCluster(t, 1)
 	s := c.all[0]
 	adding("phone", 0)(t, s)
 	withDevice := backupOf(t, s)
@@ -175,7 +175,7 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 		{source: IdentityTPM, tags: "guest", want: "phone key1 [till] disabled"},
 		{source: IdentityMachine, tags: "guest", want: "second key1 [guest] disabled"},
 	} {
-		c := newCrew(t, 1)
+		c := newTestCluster(t, 1)
 		s := c.all[0]
 		enrol := func(name string, key int, tags model.Tags) {
 			g := Grant{
@@ -197,7 +197,7 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 		if !strings.HasPrefix(mergedState(t, s), tt.want+" 1 uses") {
 			t.Errorf("%s with %s: got %q, want %q", tt.source, tt.tags, mergedState(t, s), tt.want)
 		}
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 }
 
@@ -232,7 +232,7 @@ func FuzzRemovalRecord(f *testing.F) {
 
 // MissingObjects lists what a backup has and the store lacks, in a form that Apply can restore.
 func TestMissingObjects(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	s := c.all[0]
 	rule := must(model.NewRule(model.Selector{Kind: model.SelectTag, Name: "a"}, model.Selector{Kind: model.SelectInternet}, "", ""))
 	lan := model.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}
@@ -266,5 +266,5 @@ func TestMissingObjects(t *testing.T) {
 	if m := missing(); len(m.Devices)+len(m.Networks)+len(m.Rules) > 0 {
 		t.Errorf("still missing: %+v", m)
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }

@@ -49,7 +49,7 @@ func TestHowLongARemovalIsRemembered(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newCrew(t, 2)
+			c := newTestCluster(t, 2)
 			a, b := withPool(t, c.all[0], "10.0.0.0/24"), c.all[1]
 			tt.history(t, a)
 			converge(t, a, b)
@@ -59,7 +59,7 @@ func TestHowLongARemovalIsRemembered(t *testing.T) {
 			acknowledgeAll(t, a, b)
 			listingPhone(tt.key)(t, b)
 			wantEqual(t, "Enabled after a file has listed the device", must(b.FindDevice("phone")).Enabled, !tt.blocked)
-			sound(t, b)
+			checkConsistent(t, b)
 		})
 	}
 }
@@ -76,7 +76,7 @@ func TestReplacedKeyReturnsBlocked(t *testing.T) {
 			if must(s.FindDevice("phone")).Enabled {
 				t.Error("the device is enabled")
 			}
-			sound(t, s)
+			checkConsistent(t, s)
 		})
 	}
 }
@@ -89,7 +89,7 @@ func TestRemovalByHandOutlastsAConcurrentApply(t *testing.T) {
 		"removed and reverted": {listingPhone(0), removingPhone, inTurn(omittingPhone, listingPhone(0))},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newCrew(t, 2)
+			c := newTestCluster(t, 2)
 			a, b := withPool(t, c.all[0], "10.0.0.0/24"), c.all[1]
 			tt.before(t, a)
 			converge(t, a, b)
@@ -101,7 +101,7 @@ func TestRemovalByHandOutlastsAConcurrentApply(t *testing.T) {
 			if must(b.FindDevice("phone")).Enabled {
 				t.Error("the device is enabled")
 			}
-			sound(t, b)
+			checkConsistent(t, b)
 		})
 	}
 }
@@ -115,7 +115,7 @@ func TestRemovalByHandBetweenPlanAndApply(t *testing.T) {
 }
 
 func TestRemovedUserIsBlockedForGood(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddUser(ctx, "ben", model.RoleAdmin, "hash"))
 	check(t, a.RemoveUser(ctx, "ben"))
@@ -133,5 +133,5 @@ func TestRemovedUserIsBlockedForGood(t *testing.T) {
 	if !must(b.User("ben")).Disabled {
 		t.Error("the user is enabled")
 	}
-	sound(t, b)
+	checkConsistent(t, b)
 }

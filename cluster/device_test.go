@@ -69,7 +69,7 @@ func TestChangeAndRemoveDevice(t *testing.T) {
 		wantErrorIs(t, call+" of a removed device", err, model.ErrNotFound)
 	}
 	wantEqual(t, "CountDevices", s.CountDevices(), 1)
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 func second[T any](_ T, err error) error { return err }
@@ -114,7 +114,7 @@ func TestPoolFull(t *testing.T) {
 	wantErrorIs(t, "AddDevice to a full pool", second(s.AddDevice(ctx, "more", testKey(9))), ErrPoolFull)
 	check(t, s.RemoveDevice(ctx, testKey(2)))
 	add(t, s, "more", testKey(9))
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // Devices are listed by name, and found by name, key or a prefix of the key.
@@ -180,7 +180,7 @@ func TestRekey(t *testing.T) {
 	wantErrorAs[*ExistsError](t, "RekeyDevice to a taken key", second(a.RekeyDevice(ctx, testKey(0), testKey(1))))
 	converge(t, a, b)
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // twoWithPhone returns two replicas that have a device "phone", and the device's key.
@@ -341,7 +341,7 @@ func testAddressConflict(t *testing.T) {
 	pull(t, storeState{d}, storeState{a})
 	check(t, d.Barrier(context.Background()))
 	same(t, c, d)
-	sound(t, d)
+	checkConsistent(t, d)
 	for _, d := range d.Devices() {
 		if !d.Addresses[0].Is4() && !changed[model.KeyString(d.Key)] {
 			t.Errorf("subscribers were not told that %s lost its address", d.Name)
@@ -394,7 +394,7 @@ func testAddressConflict(t *testing.T) {
 		t.Errorf("b made %d writes, want more than its ten devices", got)
 	}
 	t.Logf("%d of 20 devices got another address", contested)
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // TestAddressConflictOfTheDead: if the gateway that assigned an address is gone for good, another one resolves the
@@ -429,7 +429,7 @@ func TestAddressConflictOfTheDead(t *testing.T) {
 			}
 			seen[address] = true
 		}
-		sound(t, c)
+		checkConsistent(t, c)
 	})
 }
 

@@ -9,7 +9,7 @@ import (
 )
 
 func TestDifferences(t *testing.T) {
-	c, ctx := newCrew(t, 2), by("anna")
+	c, ctx := newTestCluster(t, 2), by("anna")
 	a, b := c.all[0], c.all[1]
 	inTurn(adding("gone", 0), adding("blocked", 1), adding("noted", 2), adding("same", 3))(t, a)
 	converge(t, a, b)

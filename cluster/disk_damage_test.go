@@ -156,7 +156,7 @@ func TestTornLog(t *testing.T) {
 		if n := s.CountDevices(); n != 219 {
 			t.Errorf("%d devices with the last %d bytes lost, want 219", n, cut)
 		}
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 }
 

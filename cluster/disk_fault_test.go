@@ -120,7 +120,7 @@ func (f *faultyStore) wantEqual(when string, unsaved bool) {
 	if f.Outdated() {
 		f.t.Errorf("%s: the store is outdated", when)
 	}
-	sound(f.t, f.Store)
+	checkConsistent(f.t, f.Store)
 }
 
 func wantFault(t *testing.T, err error, hangs bool) {
@@ -202,7 +202,7 @@ func TestFailedDisk(t *testing.T) {
 		f.wantEqual("after the error", true)
 		f.restart()
 		check(t, f.set("after"))
-		sound(t, f.Store)
+		checkConsistent(t, f.Store)
 	})
 }
 

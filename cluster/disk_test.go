@@ -103,7 +103,7 @@ func TestFillUnderLoad(t *testing.T) {
 		}
 	}
 	d.free.Store(150 << 20)
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // The ballast shrinks by what opening needs, and grows again.

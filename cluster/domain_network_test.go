@@ -28,7 +28,7 @@ func networkNamed(t *testing.T, s *Store, name string) model.Network {
 }
 
 func TestSyntheticRangeAvoidsGateways(t *testing.T) {
-	s := newCrew(t, 1).all[0]
+	s := newTestCluster(t, 1).all[0]
 	check(t, s.AddNetwork(t.Context(), testDomainNetwork("crm", "")))
 	check(t, s.EditGateway(t.Context(), memberNode(0), func(g *model.Gateway) {
 		g.Further = []netip.Addr{netip.MustParseAddr("198.18.255.1")}
@@ -44,7 +44,7 @@ func TestSyntheticRangeAvoidsGateways(t *testing.T) {
 
 // Devices may have cached the addresses of the removed network.
 func TestDomainNetworkGetsItsPrefixBack(t *testing.T) {
-	s := newCrew(t, 1).all[0]
+	s := newTestCluster(t, 1).all[0]
 	check(t, s.AddNetwork(t.Context(), testDomainNetwork("crm", "")))
 	first := networkNamed(t, s, "crm").DomainPrefix()
 	check(t, s.RemoveNetwork(t.Context(), "crm", false))
@@ -56,7 +56,7 @@ func TestDomainNetworkGetsItsPrefixBack(t *testing.T) {
 }
 
 func TestDomainNetworksAfterPartition(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddNetwork(t.Context(), testDomainNetwork("crm", "")))
 	check(t, a.AddNetwork(t.Context(), testDomainNetwork("wide", "198.18.0.0/21")))

@@ -40,9 +40,9 @@ func resolveAll(t *testing.T, s *Store, other bool) {
 	}
 }
 
-// renewalWithout returns a crew whose first gateway has replaced all keys without the writes of the last, which the others had.
-func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *crew {
-	c := newCrew(t, n)
+// renewalWithout returns a cluster whose first gateway has replaced all keys without the writes of the last, which the others had.
+func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *testCluster {
+	c := newTestCluster(t, n)
 	before(c.all[0])
 	converge(t, c.all...)
 	c.clock.move(time.Minute)
@@ -71,16 +71,16 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		check(t, s.SetPresharedKey(ctx, testKey(3), psk))
 	}
 	for name, x := range map[string]struct {
-		then    func(*crew)
+		then    func(*testCluster)
 		devices string
 	}{
-		"dismissed": {func(c *crew) { resolveAll(t, c.all[0], false) }, "disabled removed renamed"},
-		"applied": {func(c *crew) {
+		"dismissed": {func(c *testCluster) { resolveAll(t, c.all[0], false) }, "disabled removed renamed"},
+		"applied": {func(c *testCluster) {
 			resolveAll(t, c.all[0], true)
 			wantEqual(t, "the added device, compared with its author's", must(c.all[0].Device(testKey(3))), must(c.all[3].Device(testKey(3))))
 			wantEqual(t, "the removed device is enabled", only(t, "RemovedDevices", must(c.all[0].RemovedDevices())).Enabled, false)
 		}, "added disabled(off) other"},
-		"sent again": {func(c *crew) {
+		"sent again": {func(c *testCluster) {
 			converge(t, c.all...)
 			check(t, c.all[0].ForgetResentWrites(ctx))
 			if count := contents(t, c.all[0])[string(droppedCountKey(true))]; count != nil {
@@ -100,7 +100,7 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		x.then(c)
 		converge(t, c.all[:3]...)
 		for _, s := range c.all[:3] {
-			sound(t, s)
+			checkConsistent(t, s)
 			wantEqual(t, name+": devices", deviceStates(s), x.devices)
 			wantLen(t, name+": conflicts", must(s.Conflicts()), 0)
 		}
@@ -109,7 +109,7 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 
 // The gateway that replaces the keys has been away for so long that the others have purged the tombstones which it lacks.
 func TestPurgedDeletionsAreListed(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 3)
+	ctx, c := t.Context(), newTestCluster(t, 3)
 	away, a, author := c.all[0], c.all[1], c.all[2]
 	for i, name := range []string{"removed", "untagged", "unchanged"} {
 		add(t, a, name, testKey(i))
@@ -133,7 +133,7 @@ func TestPurgedDeletionsAreListed(t *testing.T) {
 
 // A removal is listed if its author has purged it before the addition, which the base lacked too, was sent again.
 func TestRemovalPurgedAfterRenewalIsListed(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 3)
+	ctx, c := t.Context(), newTestCluster(t, 3)
 	issuer, remover, adder := c.all[0], c.all[1], c.all[2]
 	add(t, issuer, "laptop", testKey(0))
 	c.equal()
@@ -162,12 +162,12 @@ func TestRemovalPurgedAfterRenewalIsListed(t *testing.T) {
 // A dropped departure is listed, whatever is left of it.
 func TestDroppedDeparturesAreListed(t *testing.T) {
 	ctx := t.Context()
-	for name, depart := range map[string]func(c *crew, by, gone *Store){
-		"left": func(_ *crew, by, gone *Store) {
+	for name, depart := range map[string]func(c *testCluster, by, gone *Store){
+		"left": func(_ *testCluster, by, gone *Store) {
 			check(t, gone.Leave(ctx))
 			converge(t, by, gone)
 		},
-		"forgotten": func(c *crew, by, gone *Store) {
+		"forgotten": func(c *testCluster, by, gone *Store) {
 			by.departedLimits = departedLimits{batch: 1}
 			check(t, errors.Join(by.RemoveGateway(ctx, gone.node), by.ForgetDeparted(ctx)))
 			c.clock.move(2 * DefaultMaxAbsence)
@@ -175,7 +175,7 @@ func TestDroppedDeparturesAreListed(t *testing.T) {
 			c.want("purged without the absent member", 0, 0, 0)
 		},
 	} {
-		c := newCrew(t, 3)
+		c := newTestCluster(t, 3)
 		away, a, gone := c.all[0], c.all[1], c.all[2]
 		depart(c, a, gone)
 		check(t, away.BeginEpoch(ctx, EpochRequest{Renew: true}))
@@ -260,7 +260,7 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 
 // A member's own addition returns, although the base has never heard of the device. The removal by a third gateway must be listed.
 func TestDroppedRemovalOfAResentDevice(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, b, author := c.all[0], c.all[1], c.all[2]
 	add(t, b, "laptop", testKey(0))
 	converge(t, b, author)
@@ -285,7 +285,7 @@ func TestDroppedBlock(t *testing.T) {
 
 // The member that made a record leaves too, and a further renewal lacks the record.
 func TestRecordOutlastsAFurtherRenewal(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, b, recorder, author := c.all[0], c.all[1], c.all[2], c.all[3]
 	add(t, author, "laptop", testKey(0))
 	converge(t, recorder, author)
@@ -303,7 +303,7 @@ func TestRecordOutlastsAFurtherRenewal(t *testing.T) {
 
 // A third gateway's write has lost to a concurrent write. Its conflict is dropped, too.
 func TestDroppedConflictStaysListed(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, b, author := c.all[0], c.all[1], c.all[2]
 	add(t, a, "laptop", testKey(0))
 	converge(t, c.all...)
@@ -419,7 +419,7 @@ func TestApplyingWritesWhatIsListed(t *testing.T) {
 			func(e *entity) bool { return !e.Get(fieldName).Saw(&cell{Stamp: crdt.Stamp{Time: 1 << 61}}) },
 		},
 	} {
-		s := newCrew(t, 1).all[0]
+		s := newTestCluster(t, 1).all[0]
 		add(t, s, "laptop", k)
 		check(t, s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil))
 		c := plantRecord(t, s, r, x.cells(storedEntity(t, s, r))...)
@@ -433,7 +433,7 @@ func TestApplyingWritesWhatIsListed(t *testing.T) {
 
 // The entity of a record is occupied. Each member reports that, even after an earlier report was dismissed.
 func TestOccupiedRecordIsReportedByEachMember(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	d := droppedRecord{Ref: []byte(settingRef("x")), Final: true}
 	d.add(cell{Field: fieldValue, Value: []byte("y")})
 	at := crdt.RefOf(kindDropped, droppedID(d.encode()))
@@ -480,7 +480,7 @@ func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
 
 // A record that changes nothing is deleted, but not while an absent member may have a write that makes the record matter.
 func TestHiddenRecordIsDeletedOnceAcknowledged(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, b, absent, author := c.all[0], c.all[1], c.all[2], c.all[3]
 	add(t, a, "twice", testKey(0))
 	add(t, a, "tombstone", testKey(1))
@@ -537,7 +537,7 @@ func FuzzDroppedRecord(f *testing.F) {
 }
 
 func TestIncludes(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	want := func(when string, ab, ba bool) {
 		t.Helper()

@@ -12,7 +12,7 @@ import (
 func TestCountersOfDepartedGatewaysAreFolded(t *testing.T) {
 	const departed = 2 * foldBatch
 	ctx := t.Context()
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	g := Grant{Kind: GrantEnrolKey, ID: model.GrantID{1}, Name: "fleet", Expires: wallStart.Add(time.Hour)}
 	g.Enrol.Uses = 3*departed + 3

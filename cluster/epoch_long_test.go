@@ -27,8 +27,8 @@ func addEpochs(t testing.TB, s *Store, n int) {
 	}
 }
 
-func crewWithKeys(t *testing.T, n int) *crew {
-	c := newCrew(t, n)
+func clusterWithKeys(t *testing.T, n int) *testCluster {
+	c := newTestCluster(t, n)
 	check(t, c.all[0].SetSettings(t.Context(), map[string][]byte{"wireguard": bytes.Repeat([]byte{3}, 32)}))
 	c.keyed()
 	return c
@@ -55,7 +55,7 @@ func deltaOf(t *testing.T, s *Store, digest []byte) (parts [][]byte) {
 
 // A chain that is larger than a part of a delta reaches new gateways, backups and absent members, and is pruned in the store.
 func TestLongChain(t *testing.T) {
-	c, ctx := crewWithKeys(t, 4), t.Context()
+	c, ctx := clusterWithKeys(t, 4), t.Context()
 	a, away, current := c.all[0], c.all[1], c.all[2]
 	add(t, away, "late", testKey(0))
 	check(t, a.Evict(ctx, memberNode(3)))
@@ -136,7 +136,7 @@ func TestLongChain(t *testing.T) {
 
 // FinishEpoch must not undo the changes since a theft again when the details of that eviction are pruned.
 func TestPrunedEvictionStaysFinished(t *testing.T) {
-	c, ctx := crewWithKeys(t, 2), t.Context()
+	c, ctx := clusterWithKeys(t, 2), t.Context()
 	a := c.all[0]
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(-time.Hour)}))
 	eviction := epochRef(a.Evictions()[0].Epoch)

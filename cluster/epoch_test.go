@@ -36,7 +36,7 @@ func deviceStates(s *Store) string {
 // A member that was away has taken the thief's writes, which have overwritten honest ones. It gets back the cluster's values and its
 // own, and its own are listed for review.
 func TestLateWritesOfTheEvicted(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	for i, name := range []string{"deleted", "renamed", "stolen"} {
 		add(t, thief, name, testKey(i))
@@ -64,7 +64,7 @@ func TestLateWritesOfTheEvicted(t *testing.T) {
 
 // A member that has missed an eviction may be in the thief's hands. Its removals and directories are reported, not kept.
 func TestLateWritesThatNeedTheEpoch(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
 	check(t, a.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}))
@@ -82,7 +82,7 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 // Between hearing of an eviction and getting its data, a gateway accepts no old credential, makes no new one, admits
 // nobody and issues no eviction. If the data never comes, it can renew the keys, and then supplies the base itself.
 func TestAwaitingAnEpoch(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	c.keyed()
 	a, b, d := c.all[0], c.all[1], c.all[3]
 	addGrant(t, a, GrantAPIToken, "old")
@@ -123,7 +123,7 @@ func drafted(t *testing.T, s *Store, r *EpochRequest) epoch.Proposal {
 
 // With an offline key, a change without its signature is refused and writes nothing.
 func TestOfflineKeyIsNeeded(t *testing.T) {
-	all, ctx := wireGuardCrew(t, 3), t.Context()
+	all, ctx := membersWithKeys(t, 3), t.Context()
 	a := all[1]
 	check(t, goOffline(all[0]))
 	converge(t, all...)
@@ -149,7 +149,7 @@ func TestOfflineKeyIsNeeded(t *testing.T) {
 
 // One side takes the key offline while the other evicts with the old key. The eviction spreads once the offline key has signed after it.
 func TestOfflineKeyDuringAPartition(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, goOffline(a))
 	check(t, b.Evict(t.Context(), memberNode(2)))
@@ -166,7 +166,7 @@ func TestOfflineKeyDuringAPartition(t *testing.T) {
 
 // Replacing all keys ends the use of a backup: the authority's key is new, and the backup's cells are refused.
 func TestRenewalEndsABackup(t *testing.T) {
-	all, ctx := wireGuardCrew(t, 2), t.Context()
+	all, ctx := membersWithKeys(t, 2), t.Context()
 	a := all[0]
 	authority, backup := authorityOf(t, a), backupOf(t, a)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
@@ -188,7 +188,7 @@ func TestRenewalEndsABackup(t *testing.T) {
 
 // An eviction with a time undoes the additions to groups that arrived since, even backdated ones, and even after a crash.
 func TestEvictionSinceUndoesGroups(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, b := c.all[0], c.all[1]
 	thief := open(t, Config{Node: memberNode(2), Now: func() time.Time { return wallStart }})
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"))
@@ -219,7 +219,7 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 // The vector of a renewal omits early runs if there are many. A member still gets the whole vector with the base, and a group that
 // an omitted run has granted is still undone.
 func TestEvictionAfterManyRuns(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, b, stolen := c.all[0], c.all[1], c.all[2]
 	c.clock.move(time.Hour)
 	check(t, b.AddUser(ctx, "eve", model.RoleAdmin, "v", "ops"))
@@ -243,7 +243,7 @@ func TestEvictionAfterManyRuns(t *testing.T) {
 
 // A review lists all writes of the evicted gateway, also if there are more than a thousand.
 func TestReviewIsComplete(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	const n = 1100
 	for some := range slices.Chunk(make([]int, n), 550) {
 		values := map[string][]byte{}
@@ -265,8 +265,8 @@ func TestReviewIsComplete(t *testing.T) {
 // was entering, it passes nothing on, and enters with the next base.
 func TestCrashDuringAnEpoch(t *testing.T) {
 	w := newWorld(1)
-	w.weather.gateways = 3
-	w.weather.even = true
+	w.params.gateways = 3
+	w.params.even = true
 	w.over = true
 	check(t, w.run(func() {
 		a, b, thief := w.all[0], w.all[1], w.all[2]
@@ -274,7 +274,7 @@ func TestCrashDuringAnEpoch(t *testing.T) {
 		w.check(a.store.SetSettings(t.Context(), map[string][]byte{"gossip": slices.Repeat([]byte{1}, 32), "key": slices.Repeat([]byte{2}, 32)}))
 		w.pull(b, a)
 		for i := range 100 { // more than one transaction of the base
-			w.check(thief.store.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("s", i): loot}))
+			w.check(thief.store.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("s", i): thiefsValue}))
 		}
 		w.pull(b, thief)
 		atEachCommit(a, func() { w.check(a.store.Evict(t.Context(), thief.node)) }, func() {
@@ -322,7 +322,7 @@ func atEachCommit(g *testGateway, change, verify func()) {
 
 // A write that another replica has displaced is kept for DefaultMaxAbsence.
 func TestDisplacedWritesExpire(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	for _, s := range c.all {
 		check(t, s.SetSettings(t.Context(), map[string][]byte{"x": s.node[:]}))

@@ -19,7 +19,7 @@ func tell(t *testing.T, to, from *Store) {
 }
 
 // secondIdentity returns a replica with the data of the stolen gateway, and a key that the thief has made.
-func (c *crew) secondIdentity(stolen *Store) *Store {
+func (c *testCluster) secondIdentity(stolen *Store) *Store {
 	s := open(c.t, Config{Node: memberNode(accomplice), Now: c.clock.now})
 	check(c.t, stolen.Admit(c.t.Context(), memberAdmission(accomplice)))
 	converge(c.t, stolen, s)
@@ -28,7 +28,7 @@ func (c *crew) secondIdentity(stolen *Store) *Store {
 
 // The thief has a member that missed the eviction admit an accomplice and renew the keys. The accomplice presents that renewal.
 func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
 	check(t, away.Admit(ctx, memberAdmission(accomplice)))
@@ -40,7 +40,7 @@ func TestAwaitedRenewalAdmitsNoSuspendedGateway(t *testing.T) {
 
 // The thief evicts a member under a second identity. A member that has taken that epoch reports it, and does not pass it on.
 func TestEpochOfASecondIdentity(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.SetSettings(ctx, map[string][]byte{"wireguard": make([]byte, 32)}))
 	c.keyed()
@@ -64,16 +64,16 @@ func TestEpochOfASecondIdentity(t *testing.T) {
 // A directory under an honest name and an old stamp lets nobody log in after the eviction, whenever and wherever it was planted.
 func TestForgedDirectory(t *testing.T) {
 	for _, when := range []string{"before the eviction", "while the renewal is awaited", "before a union"} {
-		c, ctx := newCrew(t, 3), t.Context()
+		c, ctx := newTestCluster(t, 3), t.Context()
 		a, away, thief := c.all[0], c.all[1], c.all[2]
 		c.clock.move(time.Hour)
 		forged := cell{
-			Field: fieldValue, Rank: 9, Value: encodeOpaqueSetting(OpaqueSetting{Settings: loot}), Seq: 1,
+			Field: fieldValue, Rank: 9, Value: encodeOpaqueSetting(OpaqueSetting{Settings: thiefsValue}), Seq: 1,
 			Stamp: crdt.Stamp{Time: crdt.WallTime(wallStart), Replica: crdt.NewReplicaID(away.node, 7)},
 		}.Encoded()
 		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(model.SettingLDAP), forged, 1) }))
 		converge(t, away, thief)
-		if d := away.OpaqueSetting(model.SettingLDAP); string(d.Settings) != string(loot) {
+		if d := away.OpaqueSetting(model.SettingLDAP); string(d.Settings) != string(thiefsValue) {
 			t.Fatalf("the setting is %+v, want the forged value", d)
 		}
 		if when == "before the eviction" {
@@ -97,7 +97,7 @@ func TestForgedDirectory(t *testing.T) {
 
 // The one-time codes of a person in a directory end with a renewal. Switching them off at a member that has missed it does not count.
 func TestDirectoryCodesAfterEviction(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	anna := Account{Name: "anna", Person: PersonID(model.SourceLDAP, "anna")}
 	check(t, thief.ChangeAccount(ctx, anna, UserChange{TOTP: new("the thief's")}))
@@ -146,7 +146,7 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 		"created again afterwards": {before: nothing, after: recreate},
 		"created again before":     {before: recreate, after: nothing},
 	} {
-		c, ctx := newCrew(t, 3), t.Context()
+		c, ctx := newTestCluster(t, 3), t.Context()
 		a, away, thief := c.all[0], c.all[1], c.all[2]
 		add(t, a, "laptop", k)
 		check(t, a.ChangeTags(ctx, []model.Key{k}, []string{"old"}, nil))
@@ -167,7 +167,7 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 
 // A member has missed two renewals, and the thief supplies the base of the first, with a vector that claims the member's own write.
 func TestThiefSuppliesAnEarlierBase(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	add(t, away, "own", testKey(0))
 	check(t, a.BeginEpoch(ctx, EpochRequest{Renew: true}))
@@ -189,7 +189,7 @@ func TestThiefSuppliesAnEarlierBase(t *testing.T) {
 
 // The memory of a process says nothing about the secrets of its later epochs, and neither does a nonce.
 func TestEachDraftHasItsOwnSecrets(t *testing.T) {
-	all, r := wireGuardCrew(t, 2), EpochRequest{Renew: true}
+	all, r := membersWithKeys(t, 2), EpochRequest{Renew: true}
 	a, b := all[0], all[1]
 	check(t, goOffline(a))
 	converge(t, a, b)
@@ -214,7 +214,7 @@ func TestEachDraftHasItsOwnSecrets(t *testing.T) {
 
 // Until the eviction a thief is an administrator, and can ask for drafts.
 func TestThiefReplacesNoDraft(t *testing.T) {
-	a, r := newCrew(t, 2).all[0], EpochRequest{Evict: memberNode(1)}
+	a, r := newTestCluster(t, 2).all[0], EpochRequest{Evict: memberNode(1)}
 	check(t, goOffline(a))
 	proposal := drafted(t, a, &r)
 	drafted(t, a, &EpochRequest{Evict: r.Evict})
@@ -224,7 +224,7 @@ func TestThiefReplacesNoDraft(t *testing.T) {
 
 // The thief asks a member that has missed the eviction to expect an accomplice, and delivers the eviction while the request is under way.
 func TestRequestUnderWayVouchesForNobody(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	ctx, _ := away.PinEpoch(t.Context())
@@ -235,7 +235,7 @@ func TestRequestUnderWayVouchesForNobody(t *testing.T) {
 
 // A member that was away changes the groups of a user that the thief has created again. The change is dropped, but not silently.
 func TestGroupsOfAnAbsentMember(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 	converge(t, c.all...)
@@ -250,7 +250,7 @@ func TestGroupsOfAnAbsentMember(t *testing.T) {
 
 // The thief removes a tag and a group's member, and adds both again. A member that was away then removes both. The base must not undo that.
 func TestRemovalsOfAnAbsentMember(t *testing.T) {
-	c, ctx, k := newCrew(t, 3), t.Context(), testKey(0)
+	c, ctx, k := newTestCluster(t, 3), t.Context(), testKey(0)
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	change := func(s *Store, added, removed []string) {
 		t.Helper()
@@ -287,7 +287,7 @@ func plant(t *testing.T, thief *Store, r ref, field, value string, generation ui
 // The thief writes cells of no generation, or of a future one. A user who is added later gets none, and an eviction undoes the others.
 func TestPlantedMembership(t *testing.T) {
 	for _, generation := range []uint64{0, crdt.WallTime(wallStart.AddDate(1, 0, 0)) | 1} {
-		c, ctx := newCrew(t, 2), t.Context()
+		c, ctx := newTestCluster(t, 2), t.Context()
 		a, thief := c.all[0], c.all[1]
 		check(t, errors.Join(a.AddUser(ctx, "anna", model.LeastRole, "v"), a.AddUser(ctx, "bob", model.LeastRole, "v"), a.RemoveUser(ctx, "bob")))
 		converge(t, a, thief)
@@ -310,7 +310,7 @@ func TestPlantedMembership(t *testing.T) {
 
 // A stranger with an old key reports no split, and the evicted gateway hides none.
 func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, away, stolen := c.all[0], c.all[1], c.all[2]
 	check(t, errors.Join(goOffline(a), issue(a, EpochRequest{Evict: stolen.node})))
 	stranger := c.secondIdentity(stolen)
@@ -329,7 +329,7 @@ func TestWhoseIgnoredEpochsAreReported(t *testing.T) {
 // A request that began before an eviction writes and reads nothing afterwards, at the evicting gateway or at a member that was away.
 // The eviction's own request goes on.
 func TestRequestUnderWayDuringAnEviction(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, away := c.all[0], c.all[1]
 	for _, s := range []*Store{a, away} {
 		ctx, sameEpoch := s.PinEpoch(t.Context())
@@ -354,7 +354,7 @@ func TestRequestUnderWayDuringAnEviction(t *testing.T) {
 
 // A thief has written cells with a generation where honest gateways write none.
 func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
-	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
+	c, ctx, k := newTestCluster(t, 2), t.Context(), testKey(0)
 	a, thief := c.all[0], c.all[1]
 	add(t, a, "laptop", k)
 	check(t, a.EnableDevice(ctx, k, false))
@@ -382,7 +382,7 @@ func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
 
 // The thief has issued many concurrent epochs before its eviction.
 func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	thief, a, b := c.all[0], c.all[1], c.all[2] // the first epoch lists the thief, whose epochs therefore need no signature
 	chain := a.Epochs().Chain
 	var siblings []byte
@@ -400,7 +400,7 @@ func TestEvictionAfterManyConcurrentEpochs(t *testing.T) {
 // More signing keys are in force than an epoch has room for signatures.
 func TestEvictionAfterManyConcurrentRenewals(t *testing.T) {
 	testenv.SkipUnlessLong(t, "needs 17 replicas")
-	c := newCrew(t, epoch.MaxSignatures+1)
+	c := newTestCluster(t, epoch.MaxSignatures+1)
 	a := c.all[0]
 	for _, s := range c.all {
 		check(t, s.BeginEpoch(t.Context(), EpochRequest{Renew: true}))

@@ -24,8 +24,8 @@ func admittedAt(t *testing.T, want map[int]bool, at ...*Store) {
 	}
 }
 
-// holding returns the valid keys of a kind, and fails unless all replicas agree and there is one.
-func holding(t *testing.T, kind KeyKind, all ...*Store) []SharedKey {
+// agreedKeys returns the valid keys of a kind, and fails unless all replicas agree and there is one.
+func agreedKeys(t *testing.T, kind KeyKind, all ...*Store) []SharedKey {
 	t.Helper()
 	keys := ring(t, all[0]).Of(kind)
 	for _, s := range all[1:] {
@@ -47,7 +47,7 @@ func has(keys []SharedKey, k SharedKey) bool {
 // Cluster keys created before an eviction, or by a member that did not know of it, are not valid. Gossip keys of that
 // sort are the last choice. The evicted gateway's later keys are gone.
 func TestKeysOfTheEvicted(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	c.keyed()
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
@@ -70,8 +70,8 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	rotateBoth("by an unaware member again", b)
 	check(t, a.Evict(ctx, memberNode(2)))
 	converge(t, a, b, c.all[3])
-	join := holding(t, JoinKey, a, b, c.all[3])
-	gossip := holding(t, GossipKey, a, b, c.all[3])
+	join := agreedKeys(t, JoinKey, a, b, c.all[3])
+	gossip := agreedKeys(t, GossipKey, a, b, c.all[3])
 	wantLen(t, "cluster keys", join, 1)
 	wantEqual(t, "the cluster key is urgent", join[0].Urgent, true)
 	wantEqual(t, "creator of the cluster key", join[0].By, memberNode(0))
@@ -91,7 +91,7 @@ func TestKeysOfTheEvicted(t *testing.T) {
 
 // Both sides of a partition evict a gateway that has the other side's keys. When they meet, new keys are created.
 func TestTwoEvictionsApart(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	c.keyed()
 	ctx := context.Background()
 	a, b := c.all[0], c.all[1]
@@ -100,7 +100,7 @@ func TestTwoEvictionsApart(t *testing.T) {
 	old := slices.Concat(ring(t, a).Keys, ring(t, b).Keys)
 	converge(t, a, b)
 	for _, kind := range KeyKinds {
-		holding(t, kind, a, b)
+		agreedKeys(t, kind, a, b)
 	}
 	wantLen(t, "UnsafeKinds", ring(t, a).UnsafeKinds(), 2)
 	if keys := ring(t, a).ClusterKeys(); len(keys) > 0 {
@@ -109,16 +109,16 @@ func TestTwoEvictionsApart(t *testing.T) {
 	made := must(b.ReplaceUnsafeKeys(ctx))
 	wantLen(t, "keys that ReplaceUnsafeKeys made", made, 2)
 	converge(t, a, b)
-	join := only(t, "cluster keys", holding(t, JoinKey, a, b))
+	join := only(t, "cluster keys", agreedKeys(t, JoinKey, a, b))
 	wantEqual(t, "the cluster key is an old key", has(old, join), false)
 	wantEqual(t, "the cluster key is urgent", join.Urgent, true)
-	wantEqual(t, "the first gossip key is new", has(made, holding(t, GossipKey, a, b)[0]), true)
+	wantEqual(t, "the first gossip key is new", has(made, agreedKeys(t, GossipKey, a, b)[0]), true)
 	wantLen(t, "keys that a second ReplaceUnsafeKeys made", must(a.ReplaceUnsafeKeys(ctx)), 0)
 }
 
 // A key whose generation leaves no room for newer ones does not block rotation.
 func TestGenerations(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	c.keyed()
 	ctx := context.Background()
 	a, e := c.all[0], c.all[2]
@@ -130,13 +130,13 @@ func TestGenerations(t *testing.T) {
 		k.ID = KeyIDOf(k.Kind, k.Secret)
 		check(t, e.update(ctx, func(t *tx) error { return t.addKey(&k) }))
 		converge(t, c.all...)
-		keys := holding(t, JoinKey, c.all...)
+		keys := agreedKeys(t, JoinKey, c.all...)
 		wantEqual(t, fmt.Sprint("valid: a key of generation ", g), has(keys, k), false)
 		wantEqual(t, fmt.Sprint("newest generation beside ", g), keys[0].Generation, uint64(1+i))
 		made, err := a.RotateKey(ctx, JoinKey, false)
 		check(t, err)
 		converge(t, c.all...)
-		wantEqual(t, fmt.Sprint("newest key after a rotation beside ", g), holding(t, JoinKey, c.all...)[0].ID, made.ID)
+		wantEqual(t, fmt.Sprint("newest key after a rotation beside ", g), agreedKeys(t, JoinKey, c.all...)[0].ID, made.ID)
 	}
 	for range 2 { // an ignored key counts if nothing else is left
 		check(t, a.RemoveKeys(ctx, ring(t, a).Of(JoinKey)...))
@@ -149,7 +149,7 @@ func TestGenerations(t *testing.T) {
 
 // If all keys of a kind were removed, new ones are created.
 func TestNoKeyIsLeft(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	c.keyed()
 	ctx := context.Background()
 	check(t, c.all[1].RemoveKeys(ctx, ring(t, c.all[1]).Keys...))
@@ -162,7 +162,7 @@ func TestNoKeyIsLeft(t *testing.T) {
 // A member that knows of an eviction ignores the epochs of the evicted gateway, whatever that gateway's clock says. A member that has
 // taken such an epoch first is split off, and does not pass the epoch on.
 func TestRevenge(t *testing.T) {
-	c, ctx := newCrew(t, 5), t.Context()
+	c, ctx := newTestCluster(t, 5), t.Context()
 	a, b, away, other := c.all[0], c.all[1], c.all[3], c.all[4]
 	thief := open(t, Config{Node: memberNode(2), Now: func() time.Time { return wallStart.Add(-time.Hour) }})
 	converge(t, a, thief)
@@ -190,7 +190,7 @@ func TestRevenge(t *testing.T) {
 
 // One gateway evicts a second while a third evicts the first. Both evictions stand once a member that has both renews the keys.
 func TestEvictorIsEvicted(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, b, d := c.all[0], c.all[1], c.all[2]
 	check(t, b.Evict(ctx, memberNode(3)))
 	converge(t, a, b)
@@ -205,7 +205,7 @@ func TestEvictorIsEvicted(t *testing.T) {
 
 // Nothing remains of a gateway that an evicted one has admitted, and its epochs are ignored.
 func TestBroughtAlong(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	c.keyed()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, a.Evict(ctx, memberNode(2)))
@@ -227,7 +227,7 @@ func TestBroughtAlong(t *testing.T) {
 
 // Two gateways that only admitted each other are not members.
 func TestAdmittedByEachOther(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, a.Evict(ctx, memberNode(2)))
@@ -244,7 +244,7 @@ func TestAdmittedByEachOther(t *testing.T) {
 
 // A member cannot undo an eviction with a new generation of the admission, nor declare that others have left.
 func TestLifeOfAnAdmission(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, a.Evict(ctx, memberNode(2)))
@@ -275,7 +275,7 @@ func TestLifeOfAnAdmission(t *testing.T) {
 
 // Evictions made by a gateway that was evicted later count.
 func TestEvictionsBeforeOnesOwn(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	ctx := context.Background()
 	a, b := c.all[0], c.all[1]
 	check(t, b.Evict(ctx, memberNode(2)))
@@ -288,7 +288,7 @@ func TestEvictionsBeforeOnesOwn(t *testing.T) {
 // A gateway that admitted itself is a member only if it founded the cluster, or came back from a backup that had the
 // evictions. A gateway that is not a member cannot admit others.
 func TestAdmittedByItself(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	join := func(i int, by *Store) *Store {
@@ -319,7 +319,7 @@ func TestAdmittedByItself(t *testing.T) {
 
 // A password or user that an evicted gateway wrote afterwards is gone. A password that it may know is stale.
 func TestUsersOfTheEvicted(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	for _, name := range []string{"anna", "bob", "carl"} {
@@ -406,7 +406,7 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 
 // A member whose eviction is ignored is still waited for.
 func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, b.Evict(t.Context(), memberNode(2)))
 	c.clock.move(time.Second)
@@ -426,7 +426,7 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 
 // Gateways that the founder admitted stay members when it has left and another gateway is evicted.
 func TestEvictAfterFounderLeft(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	check(t, c.all[0].Leave(t.Context()))
 	converge(t, c.all...)
 	check(t, c.all[1].Evict(t.Context(), memberNode(3)))
@@ -436,7 +436,7 @@ func TestEvictAfterFounderLeft(t *testing.T) {
 // Gateways that joined since the time that an eviction names are suspended until a member admits them again, also one
 // whose admission the stolen gateway has backdated. The evicting gateway stays a member.
 func TestEvictionSince(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, stolen := c.all[0], c.all[1], c.all[2]
 	ctx := t.Context()
 	admit := func(at *Store, i int, claimed time.Time) {
@@ -477,7 +477,7 @@ func TestEvictionSince(t *testing.T) {
 
 // A member that has not heard of an eviction accepts the stolen key. The gateway that joins there is suspended.
 func TestJoinAtAnUnawareMember(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Admit(t.Context(), memberAdmission(3)))
@@ -495,7 +495,7 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 
 // A receiver that a suspended gateway has written is suspended, also when that gateway is evicted, too.
 func TestEvictSuspendedGateway(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, ctx := c.all[0], t.Context()
 	c.clock.move(time.Hour)
 	thief := open(t, Config{Node: memberNode(2), Now: c.clock.now})

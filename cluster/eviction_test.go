@@ -15,8 +15,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// keyed creates the first keys of a crew.
-func (c *crew) keyed() {
+// keyed creates the first keys of the cluster.
+func (c *testCluster) keyed() {
 	c.t.Helper()
 	check(c.t, c.all[0].SetSettings(context.Background(), map[string][]byte{
 		"gossip": slices.Repeat([]byte{1}, 32), "key": slices.Repeat([]byte{2}, 32),
@@ -32,7 +32,7 @@ func ring(t *testing.T, s *Store) *Keyring {
 
 // A key is replaced step by step, even if two gateways rotate at once and two remove the old keys.
 func TestRotateKeys(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	ctx := context.Background()
 	r := ring(t, c.all[0])
 	wantEqual(t, "Rotated before there are keys", r.Rotated(), false)
@@ -91,7 +91,7 @@ func TestRotateKeys(t *testing.T) {
 // An evicted gateway is not a member on any replica. Its earlier writes stay and are listed. A gateway that it admitted
 // without the evicting one's knowledge is not a member until another one admits it.
 func TestEvictAndRotateKeys(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	c.keyed()
 	ctx := WithActor(context.Background(), Actor{Name: "root"})
 	a, b, e := c.all[0], c.all[1], c.all[2]
@@ -171,7 +171,7 @@ func TestKeyIDs(t *testing.T) {
 // cells of more incarnations than a vector can hold.
 func TestEvictAfterManyStarts(t *testing.T) {
 	for _, cells := range []uint64{0, 1} {
-		c := newCrew(t, 3)
+		c := newTestCluster(t, 3)
 		a, e := c.all[0], c.all[2]
 		check(t, e.Admit(t.Context(), memberAdmission(8)))
 		check(t, e.Admit(t.Context(), memberAdmission(9)))
@@ -189,7 +189,7 @@ func TestEvictAfterManyStarts(t *testing.T) {
 
 // A gateway cannot prevent its eviction by filling its admission.
 func TestEvictFilled(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, e := c.all[0], c.all[2]
 	i := 0
 	for _, size := range []int{60 << 10, 1 << 10, 1} {
@@ -208,7 +208,7 @@ func TestEvictFilled(t *testing.T) {
 
 // A gateway cannot prevent its eviction, or the revocation of its tokens, by filling a token.
 func TestEvictWithFilledToken(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, e := c.all[0], c.all[2]
 	token := must(e.MintToken(t.Context(), "join", "", 1, time.Now().Add(time.Hour), secretHash))
 	i := 0
@@ -230,7 +230,7 @@ func TestEvictWithFilledToken(t *testing.T) {
 
 // A gateway cannot create so many keys that deleting them needs too large a transaction.
 func TestEvictWithManyKeys(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	c.keyed()
 	a, e := c.all[0], c.all[2]
 	for i := range 10 {

@@ -55,7 +55,7 @@ var forgeries = map[string]func(c *cell, greatest uint64){
 func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 	for name, set := range forgeries {
 		t.Run(name, func(t *testing.T) {
-			c, ctx := newCrew(t, 3), t.Context()
+			c, ctx := newTestCluster(t, 3), t.Context()
 			a, b, thief := c.all[0], c.all[1], c.all[2]
 			enable := changing(DeviceChange{Enabled: new(true)})
 			disable := changing(DeviceChange{Enabled: new(false)})
@@ -86,7 +86,7 @@ func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 			expect("removed", "; users: 0")
 			inTurn(restoringAll, puttingRule(false))(t, a)
 			expect("added again", "phone key1 [b] rule disabled: false; users: 0")
-			sound(t, a)
+			checkConsistent(t, a)
 		})
 	}
 }
@@ -94,7 +94,7 @@ func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 // Before the eviction a change may fail. It must not write a cell that other gateways ignore.
 func TestForgedNumbersRefuseAChange(t *testing.T) {
 	for _, name := range []string{"generations", "stamps"} {
-		c := newCrew(t, 2)
+		c := newTestCluster(t, 2)
 		a, thief := c.all[0], c.all[1]
 		check(t, thief.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 		forgeNumbers(t, thief, userRef("anna"), forgeries[name])

@@ -90,7 +90,7 @@ func (p *pool) tidy() {
 	settled([]*Store{p.store})
 }
 
-func (c *crew) pool(s *Store) *pool {
+func (c *testCluster) pool(s *Store) *pool {
 	return &pool{t: c.t, store: s, move: c.clock.move, retention: 90 * 24 * time.Hour}
 }
 
@@ -109,7 +109,7 @@ func deltaSize(t testing.TB, from *Store, digest []byte) (n int) {
 
 // The records of departed gateways do not pile up, and a write takes about as many bytes as in a new cluster.
 func TestDepartedAreForgotten(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 1)
+	ctx, c := t.Context(), newTestCluster(t, 1)
 	a, departed := c.all[0], testenv.Size(100, 2000)
 	p := c.pool(a)
 	p.replace(departed)
@@ -153,7 +153,7 @@ func TestDepartedAreForgotten(t *testing.T) {
 
 // A forgotten gateway is not admitted again, not even by a member that has not heard of its departure. It can still be evicted.
 func TestForgottenStaysOut(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 3)
+	ctx, c := t.Context(), newTestCluster(t, 3)
 	a, away, gone := c.all[0], c.all[1], memberNode(2)
 	check(t, a.RemoveGateway(ctx, gone))
 	c.clock.move(time.Second)
@@ -186,7 +186,7 @@ func TestForgottenStaysOut(t *testing.T) {
 
 // The last write of a forgotten gateway arrives with the only member that had it.
 func TestLateWriteOfForgottenGateway(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 3)
+	ctx, c := t.Context(), newTestCluster(t, 3)
 	a, away, gone := c.all[0], c.all[1], c.all[2]
 	add(t, gone, "laptop", testKey(0))
 	pull(t, storeState{away}, storeState{gone})
@@ -200,7 +200,7 @@ func TestLateWriteOfForgottenGateway(t *testing.T) {
 
 // The admissions that lead from a gateway that an absent member knows to the present members are kept until that member is back.
 func TestSponsorsAreKeptForAbsentMember(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 2)
+	ctx, c := t.Context(), newTestCluster(t, 2)
 	a, p := c.all[0], c.pool(c.all[0])
 	const generations = 2 * (keptDeparted + forgottenBatch)
 	c.clock.move(2 * lineageMargin)
@@ -227,7 +227,7 @@ func TestSponsorsAreKeptForAbsentMember(t *testing.T) {
 
 // A member that has missed an eviction may have forgotten honest gateways, because the thief had forged their removals.
 func TestForgettingEndsWithRenewal(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 4)
+	ctx, c := t.Context(), newTestCluster(t, 4)
 	issuer, misled, honest, thief := c.all[0], c.all[1], c.all[2], c.all[3]
 	check(t, issuer.Evict(ctx, thief.node))
 	check(t, thief.RemoveGateway(ctx, honest.node))
@@ -249,7 +249,7 @@ func TestForgettingEndsWithRenewal(t *testing.T) {
 
 // A modified member can neither erase the lists, nor end a departure by deleting the admission, nor hide the record of a member.
 func TestForgedDeletions(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 2)
+	ctx, c := t.Context(), newTestCluster(t, 2)
 	honest, modified, removed := c.all[0], c.all[1], memberNode(2)
 	c.pool(honest).replace(keptDeparted + forgottenBatch + 10)
 	check(t, errors.Join(honest.Admit(ctx, memberAdmission(2)), honest.RemoveGateway(ctx, removed)))
@@ -276,7 +276,7 @@ func TestForgedDeletions(t *testing.T) {
 
 // A backup that is newer than a purge does not hide that purge from a member that has missed it.
 func TestBackupAfterMissedPurge(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, away := c.all[0], c.all[1]
 	add(t, a, "laptop", testKey(0))
 	c.equal()
@@ -293,7 +293,7 @@ func TestBackupAfterMissedPurge(t *testing.T) {
 
 // A gateway that has joined an absent member is unknown to the members that purge. It still drops what they have deleted.
 func TestNewcomerAtAbsentMember(t *testing.T) {
-	ctx, c := t.Context(), newCrew(t, 2)
+	ctx, c := t.Context(), newTestCluster(t, 2)
 	a, away := c.all[0], c.all[1]
 	add(t, a, "laptop", testKey(0))
 	c.equal()
@@ -311,7 +311,7 @@ func TestNewcomerAtAbsentMember(t *testing.T) {
 
 // A device that is deleted and purged between two attempts of a join does not stay, and the second attempt is the last.
 func TestPurgeDuringInterruptedJoin(t *testing.T) {
-	c := newCrew(t, 1)
+	c := newTestCluster(t, 1)
 	a := c.all[0]
 	add(t, a, "laptop", testKey(0))
 	hooks(a).SetPartSize(1)

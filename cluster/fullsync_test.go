@@ -11,7 +11,7 @@ import (
 // When two full syncs end at once, everything that the members have is kept.
 func TestTwoFullSyncsAtOnce(t *testing.T) {
 	ctx := context.Background()
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	add(t, c.all[0], "laptop", testKey(0))
 	add(t, c.all[0], "phone", testKey(1))
 	c.equal()
@@ -59,7 +59,7 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 
 // A full sync from a peer that has missed the same purge does not void the slower answer of the peer that has purged.
 func TestFullSyncFromStalePeerFirst(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	current, stale, away := c.all[0], c.all[1], c.all[2]
 	add(t, current, "laptop", testKey(0))
 	c.equal()

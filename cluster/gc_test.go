@@ -20,16 +20,16 @@ import (
 	"gatemesh/internal/testenv"
 )
 
-// crew is the members of one cluster with one fake wall clock.
-type crew struct {
+// testCluster is the members of one cluster with one fake wall clock.
+type testCluster struct {
 	t     *testing.T
 	clock *fakeClock
 	all   []*Store
 }
 
-// newCrew returns n members with the same state.
-func newCrew(t *testing.T, n int) *crew {
-	c := &crew{t: t, clock: &fakeClock{at: wallStart}}
+// newTestCluster returns n members with the same state.
+func newTestCluster(t *testing.T, n int) *testCluster {
+	c := &testCluster{t: t, clock: &fakeClock{at: wallStart}}
 	for i := range n {
 		c.all = append(c.all, open(t, Config{Node: memberNode(i), Now: c.clock.now}))
 		check(t, c.all[0].Admit(context.Background(), memberAdmission(i)))
@@ -49,7 +49,7 @@ func memberAdmission(i int) Admission {
 }
 
 // round lets the given members acknowledge and synchronize.
-func (c *crew) round(some ...*Store) {
+func (c *testCluster) round(some ...*Store) {
 	c.t.Helper()
 	for _, s := range some {
 		check(c.t, s.AcknowledgeTombstones(context.Background(), DefaultMaxAbsence))
@@ -58,7 +58,7 @@ func (c *crew) round(some ...*Store) {
 }
 
 // counts returns how many tombstones each member has.
-func (c *crew) counts() (ns []int) {
+func (c *testCluster) counts() (ns []int) {
 	c.t.Helper()
 	for _, s := range c.all {
 		n, err := s.CountTombstones()
@@ -69,7 +69,7 @@ func (c *crew) counts() (ns []int) {
 }
 
 // want ends the test unless the members have the given numbers of tombstones.
-func (c *crew) want(what string, ns ...int) {
+func (c *testCluster) want(what string, ns ...int) {
 	c.t.Helper()
 	settled(c.all)
 	if got := c.counts(); !slices.Equal(got, ns) {
@@ -78,14 +78,14 @@ func (c *crew) want(what string, ns ...int) {
 }
 
 // remove removes the device with the i-th key.
-func (c *crew) remove(s *Store, i int) {
+func (c *testCluster) remove(s *Store, i int) {
 	c.t.Helper()
 	check(c.t, s.RemoveDevice(context.Background(), testKey(i)))
 	c.clock.move(time.Second) // beyond its generation
 }
 
 // gone fails if any member still has the device.
-func (c *crew) gone(i int) {
+func (c *testCluster) gone(i int) {
 	c.t.Helper()
 	for n, s := range c.all {
 		if _, err := s.Device(testKey(i)); !errors.Is(err, model.ErrNotFound) {
@@ -95,19 +95,19 @@ func (c *crew) gone(i int) {
 }
 
 // equal lets the members converge, and checks that their stores are equal and consistent.
-func (c *crew) equal() {
+func (c *testCluster) equal() {
 	c.t.Helper()
 	converge(c.t, c.all...)
 	same(c.t, c.all...)
 	for _, s := range c.all {
-		sound(c.t, s)
+		checkConsistent(c.t, s)
 	}
 }
 
 // TestCollect: a tombstone is purged when the last member has acknowledged it, not before, and the device can be
 // added again.
 func TestCollect(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, away := c.all[0], c.all[1], c.all[2]
 	add(t, a, "laptop", testKey(0))
 	add(t, a, "phone", testKey(1))
@@ -136,7 +136,7 @@ func TestCollect(t *testing.T) {
 // TestCollectedStaysAway: parts that were on their way when a tombstone was purged, and a member that has not purged
 // it yet, do not bring the device back.
 func TestCollectedStaysAway(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, late := c.all[0], c.all[1], c.all[2]
 	add(t, a, "laptop", testKey(0))
 	alive := parts(t, storeState{a}, b.Digest())
@@ -164,7 +164,7 @@ func TestCollectedStaysAway(t *testing.T) {
 // TestNewLifeUnderOldMarker: a device is added again where its tombstone was purged, while another member still has
 // the tombstone, from a clock that was an hour fast.
 func TestNewLifeUnderOldMarker(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	add(t, a, "phone", testKey(1))
 	ahead := &fakeClock{at: wallStart.Add(time.Hour)}
@@ -196,7 +196,7 @@ func TestNewLifeUnderOldMarker(t *testing.T) {
 // still has it and waits for the new member. The writer of the tombstone has no other cells.
 func TestNewcomerAfterCollection(t *testing.T) {
 	ctx := context.Background()
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	dir := t.TempDir()
 	author, stop := start(t, Config{Dir: dir, Node: memberNode(2), Now: c.clock.now})
 	check(t, c.all[0].Admit(ctx, memberAdmission(2)))
@@ -234,7 +234,7 @@ func TestNewcomerAfterCollection(t *testing.T) {
 // arrived.
 func TestAcknowledgementsAreAwaited(t *testing.T) {
 	ctx := context.Background()
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	add(t, a, "laptop", testKey(0))
 	c.equal()
@@ -259,7 +259,7 @@ func TestAcknowledgementsAreAwaited(t *testing.T) {
 
 // TestEvictedHoldsUpNothing: nobody waits for an evicted member.
 func TestEvictedHoldsUpNothing(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b := c.all[0], c.all[1]
 	add(t, a, "laptop", testKey(0))
 	c.equal()
@@ -279,7 +279,7 @@ func TestEvictedHoldsUpNothing(t *testing.T) {
 // TestHorizon: a member returns after 31 days. Devices that were deleted and purged meanwhile do not come back, its
 // own changes are kept, and it is waited for again.
 func TestHorizon(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, away := c.all[0], c.all[1], c.all[2]
 	for i := range 3 {
 		add(t, a, fmt.Sprint("d", i), testKey(i))
@@ -318,7 +318,7 @@ func TestHorizon(t *testing.T) {
 // TestSplitBeyondHorizon: both sides of a partition exclude each other and purge their tombstones; afterwards they
 // are equal.
 func TestSplitBeyondHorizon(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	one, two := c.all[:2], c.all[2:]
 	for i := range 5 {
 		add(t, one[0], fmt.Sprint("d", i), testKey(i))
@@ -372,7 +372,7 @@ func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Stor
 
 // TestRolledBackMember: a member's disk is reset to before a deletion that it had acknowledged and all had purged.
 func TestRolledBackMember(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	add(t, c.all[0], "laptop", testKey(0))
 	add(t, c.all[0], "phone", testKey(1))
 	c.equal()
@@ -396,7 +396,7 @@ func TestRolledBackMember(t *testing.T) {
 // TestRestoredFromBackup: a new member starts from a backup made before a deletion that all have purged.
 func TestRestoredFromBackup(t *testing.T) {
 	ctx := context.Background()
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	add(t, c.all[0], "laptop", testKey(0))
 	c.equal()
 	backup := parts(t, storeState{c.all[0]}, nil)
@@ -441,7 +441,7 @@ func TestCollectHistories(t *testing.T) {
 }
 
 func collectHistory(t *testing.T, rnd *rand.Rand) {
-	c := newCrew(t, 3+rnd.IntN(2))
+	c := newTestCluster(t, 3+rnd.IntN(2))
 	n := len(c.all)
 	written := map[crdt.ReplicaID]map[uint64][]crdt.PlacedCell{}
 	side := make([]int, n)

@@ -52,7 +52,7 @@ func TestGolden(t *testing.T) {
 		}
 	}
 	check(t, lines.Err())
-	sound(t, s)
+	checkConsistent(t, s)
 	got := goldenText(t, s)
 	if os.Getenv("UPDATE") != "" {
 		check(t, os.WriteFile(goldenState, []byte(got), 0o666))

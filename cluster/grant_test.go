@@ -38,7 +38,7 @@ func validGrants(t *testing.T, s *Store) string {
 
 // An eviction ends all earlier grants and whatever the evicted gateway has made or changed, also when that arrives later.
 func TestGrantsOfTheEvicted(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	addGrant(t, a, GrantLogin, "old-login")
 	addGrant(t, a, GrantAPIToken, "token")
@@ -82,12 +82,12 @@ func TestRestoreLeavesGrantsOut(t *testing.T) {
 	converge(t, a, to)
 	wantEqual(t, "valid grants after meeting a member", validGrants(t, to), "kept")
 	same(t, a, to)
-	sound(t, to)
+	checkConsistent(t, to)
 }
 
 // Each gateway purges its own grants and those of departed ones. That is not audited, and no secret is.
 func TestPurgeGrants(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	addGrant(t, a, GrantLogin, "anna")
 	addGrant(t, b, GrantLogin, "bob")
@@ -100,7 +100,7 @@ func TestPurgeGrants(t *testing.T) {
 	wantLen(t, "grants after they have expired", purge(2*time.Hour), 1)
 	check(t, a.Evict(t.Context(), memberNode(1)))
 	wantLen(t, "grants after the eviction", purge(2*time.Hour), 0)
-	log := story(records(t, a))
+	log := auditLines(records(t, a))
 	wantContains(t, "audit log", log, "security root log in: login anna")
 	wantOmits(t, "audit log", log, "log out")
 	wantOmits(t, "audit log", log, "refresh")
@@ -108,7 +108,7 @@ func TestPurgeGrants(t *testing.T) {
 
 // One-time codes show neither in the audit log nor in a conflict. Using one is no conflict.
 func TestTOTPInTheStore(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	root := by("root")
 	check(t, a.AddUser(root, "anna", model.RoleAdmin, "v"))
@@ -119,7 +119,7 @@ func TestTOTPInTheStore(t *testing.T) {
 	check(t, a.UseCode(root, Account{Name: "anna"}, 100, 90))
 	check(t, b.UseCode(root, Account{Name: "anna"}, 101, 90))
 	wantLen(t, "audit records after UseCode", records(t, a), before)
-	wantOmits(t, "audit log", story(records(t, a)), "SECRET")
+	wantOmits(t, "audit log", auditLines(records(t, a)), "SECRET")
 	converge(t, a, b)
 	conflict := only(t, "conflicts", must(a.Conflicts()))
 	wantEqual(t, "field of the conflict", conflict.Field, fieldTOTP)
@@ -128,7 +128,7 @@ func TestTOTPInTheStore(t *testing.T) {
 
 // The remedy after an eviction, a new password, does not confirm a role that the evicted gateway has given.
 func TestRoleFromTheEvicted(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, a.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 	check(t, a.AddUser(t.Context(), "eve", "viewer", "v"))

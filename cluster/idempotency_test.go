@@ -106,5 +106,5 @@ func TestEntityBound(t *testing.T) {
 		})
 	}
 	wantErrorIs(t, "growing an entity to half a megabyte", err, ErrTooLarge)
-	sound(t, s)
+	checkConsistent(t, s)
 }

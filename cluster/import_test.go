@@ -139,7 +139,7 @@ func TestImport(t *testing.T) {
 	if d := b.DNS(nil); !d.Answers() {
 		t.Error("the name server is off, so new devices get no resolver")
 	}
-	sound(t, b)
+	checkConsistent(t, b)
 }
 
 func TestImportKeepsChosenDNS(t *testing.T) {
@@ -270,5 +270,5 @@ func TestImportedIPv6Full(t *testing.T) {
 			t.Errorf("%s has %v, want one IPv4 address", d.Name, d.Addresses)
 		}
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }

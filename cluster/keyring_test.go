@@ -21,8 +21,8 @@ func ringOf(generations ...uint64) *Keyring {
 	return r
 }
 
-// says adds the status of member i: the generation that it uses, and the generations that it accepts.
-func (r *Keyring) says(i int, uses uint64, holds ...uint64) *Keyring {
+// withStatus adds the status of member i: the generation that it uses, and the generations that it accepts.
+func (r *Keyring) withStatus(i int, uses uint64, holds ...uint64) *Keyring {
 	h := KeyStatus{Uses: KeyID{byte(uses)}}
 	for _, g := range holds {
 		h.Accepts = append(h.Accepts, KeyID{byte(g)})
@@ -52,77 +52,77 @@ func TestNextRotationStep(t *testing.T) {
 		{name: "a new key, and no status", ring: ringOf(2, 1), present: []int{0, 1, 2}, use: 1, waits: []int{0, 1, 2}},
 		{
 			name:    "a present member lacks the new key",
-			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1),
+			ring:    ringOf(2, 1).withStatus(0, 1, 1, 2).withStatus(1, 1, 1, 2).withStatus(2, 1, 1),
 			present: []int{0, 1, 2},
 			use:     1,
 			waits:   []int{0, 1, 2},
 		},
 		{
 			name:    "an absent member lacks the new key",
-			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1),
+			ring:    ringOf(2, 1).withStatus(0, 1, 1, 2).withStatus(1, 1, 1, 2).withStatus(2, 1, 1),
 			present: []int{0, 1},
 			use:     2,
 			waits:   []int{0, 1, 2},
 		},
 		{
 			name:    "all accept the new key",
-			ring:    ringOf(2, 1).says(0, 1, 1, 2).says(1, 1, 1, 2).says(2, 1, 1, 2),
+			ring:    ringOf(2, 1).withStatus(0, 1, 1, 2).withStatus(1, 1, 1, 2).withStatus(2, 1, 1, 2),
 			present: []int{0, 1, 2},
 			use:     2,
 			waits:   []int{0, 1, 2},
 		},
 		{
 			name:    "a member never returns to the old key",
-			ring:    ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			ring:    ringOf(2, 1).withStatus(0, 2, 1, 2).withStatus(1, 2, 1, 2),
 			present: []int{0, 1, 2},
 			use:     2,
 			waits:   []int{2},
 		},
 		{
 			name:    "all use the new key",
-			ring:    ringOf(2, 1).says(0, 2, 1, 2).says(1, 2, 1, 2).says(2, 2, 1, 2),
+			ring:    ringOf(2, 1).withStatus(0, 2, 1, 2).withStatus(1, 2, 1, 2).withStatus(2, 2, 1, 2),
 			present: []int{0},
 			use:     2,
 			remove:  []uint64{1},
 		},
 		{
 			name:    "a skipped member does not delay the removal",
-			ring:    ringOf(2, 1).with(0, behind(2)).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			ring:    ringOf(2, 1).with(0, behind(2)).withStatus(0, 2, 1, 2).withStatus(1, 2, 1, 2),
 			present: []int{0, 1},
 			use:     2,
 			remove:  []uint64{1},
 		},
 		{
 			name:    "a skipped member that is present does not delay the use",
-			ring:    ringOf(2, 1).with(0, behind(2)).says(0, 1, 1, 2).says(1, 1, 1, 2),
+			ring:    ringOf(2, 1).with(0, behind(2)).withStatus(0, 1, 1, 2).withStatus(1, 1, 1, 2),
 			present: []int{0, 1, 2},
 			use:     2,
 			waits:   []int{0, 1},
 		},
 		{
 			name:    "an urgent key waits for no absent member",
-			ring:    ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			ring:    ringOf(2, 1).with(0, urgent).withStatus(0, 2, 1, 2).withStatus(1, 2, 1, 2),
 			present: []int{0, 1},
 			use:     2,
 			remove:  []uint64{1},
 		},
 		{
 			name:    "an urgent key waits for a present member",
-			ring:    ringOf(2, 1).with(0, urgent).says(0, 2, 1, 2).says(1, 2, 1, 2),
+			ring:    ringOf(2, 1).with(0, urgent).withStatus(0, 2, 1, 2).withStatus(1, 2, 1, 2),
 			present: []int{0, 1, 2},
 			use:     2,
 			waits:   []int{2},
 		},
 		{
 			name:    "any newer key frees the oldest",
-			ring:    ringOf(3, 2, 1).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3).says(2, 2, 1, 2),
+			ring:    ringOf(3, 2, 1).withStatus(0, 3, 1, 2, 3).withStatus(1, 3, 1, 2, 3).withStatus(2, 2, 1, 2),
 			present: []int{0, 1},
 			use:     3,
 			remove:  []uint64{1},
 		},
 		{
 			name:    "an urgent key, then an ordinary key",
-			ring:    ringOf(3, 2, 1).with(1, urgent).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3),
+			ring:    ringOf(3, 2, 1).with(1, urgent).withStatus(0, 3, 1, 2, 3).withStatus(1, 3, 1, 2, 3),
 			present: []int{0, 1},
 			use:     3,
 			remove:  []uint64{1},

@@ -93,7 +93,7 @@ func TestKill(t *testing.T) {
 		}
 		return nil
 	}))
-	sound(t, s)
+	checkConsistent(t, s)
 	t.Logf("%d acknowledged writes in %d runs, none lost", len(acknowledged), rounds)
 }
 

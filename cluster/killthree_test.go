@@ -224,7 +224,7 @@ func TestKillThree(t *testing.T) {
 	converge(t, stores[:]...)
 	lost := 0
 	for _, s := range stores {
-		sound(t, s)
+		checkConsistent(t, s)
 		for _, name := range acknowledged {
 			v, ok := s.Setting(name)
 			if !ok || string(v) != name {

@@ -32,7 +32,7 @@ func presents(s *Store, l lineage) error {
 }
 
 // admits lets a store admit gateway i, and returns that gateway's store.
-func (c *crew) admits(sponsor *Store, i int) *Store {
+func (c *testCluster) admits(sponsor *Store, i int) *Store {
 	a := memberAdmission(i)
 	a.Sponsor = sponsor.node
 	check(c.t, sponsor.Admit(c.t.Context(), a))
@@ -53,7 +53,7 @@ const (
 )
 
 func TestAcceptLineage(t *testing.T) {
-	c, ctx := newCrew(t, 5), t.Context()
+	c, ctx := newTestCluster(t, 5), t.Context()
 	v, awaiting := c.all[theVerifier], c.all[theMember]
 	old := renewalsOf(v)
 	check(t, c.all[theLeaver].Leave(ctx))
@@ -97,7 +97,7 @@ func TestAcceptLineage(t *testing.T) {
 		{"sponsor has missed the eviction", signLineage(old, theMember, 20), ErrOtherRenewals, ErrOtherRenewals},
 		{"earlier sponsor has missed the eviction", signLineage(old, theMember, 21, 20), invalid, invalid},
 		{"renewals replaced after signing", rebound, invalid, invalid},
-		{"another cluster", signLineage(renewalsOf(newCrew(t, 1).all[0]), theMember, 20), ErrOtherRenewals, ErrOtherRenewals},
+		{"another cluster", signLineage(renewalsOf(newTestCluster(t, 1).all[0]), theMember, 20), ErrOtherRenewals, ErrOtherRenewals},
 		{"evicted sponsor", signLineage(now, theMember, theEvicted, 20), ErrSponsorExcluded, ErrSponsorExcluded},
 		{"through an evicted gateway", signLineage(now, theMember, theEvicted, 21, 20), invalid, invalid},
 		{"evicted", signLineage(now, theMember, theEvicted), invalid, invalid},
@@ -137,7 +137,7 @@ func TestAcceptLineage(t *testing.T) {
 
 // A lineage leads through departed sponsors, back to the last renewal, and ends at a cycle.
 func TestLineage(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	away, first := c.all[0], c.all[1]
 	want := func(s *Store, limit int, gateways ...int) {
 		t.Helper()
@@ -196,7 +196,7 @@ func TestExpectationEnds(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newCrew(t, 3)
+				c := newTestCluster(t, 3)
 				v := c.all[0]
 				l := signLineage(renewalsOf(v), 2, 21, 20)
 				check(t, presents(v, l))
@@ -217,7 +217,7 @@ func TestExpectationEnds(t *testing.T) {
 
 // A gateway that has sent all its data without its admission stays only as long as its anchor does.
 func TestLineageAfterCatchUp(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	v := c.all[0]
 	l := signLineage(renewalsOf(v), 1, 20)
 	check(t, presents(v, l))
@@ -234,7 +234,7 @@ func TestLineageAfterCatchUp(t *testing.T) {
 // NextExpiry returns the ends of the provisional admissions in order, and then the zero time.
 func TestNextExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, began := newCrew(t, 2).all[0], time.Now()
+		v, began := newTestCluster(t, 2).all[0], time.Now()
 		for i := range 2 {
 			check(t, presents(v, signLineage(renewalsOf(v), 1, 20+i)))
 			time.Sleep(time.Minute)
@@ -249,7 +249,7 @@ func TestNextExpiry(t *testing.T) {
 
 // Provisional admissions do not expire while a renewal is awaited. They are limited, and freed after the wait.
 func TestExpectationsAreBounded(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	member, v := c.all[0], c.all[1]
 	check(t, member.Evict(t.Context(), memberNode(2)))
 	tell(t, v, member)
@@ -268,7 +268,7 @@ func TestExpectationsAreBounded(t *testing.T) {
 
 // A thief who is an administrator at a member that has missed the eviction gains no link that outlasts the wait.
 func TestAccompliceOfAnAbsentMember(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
 	x := c.admits(away, accomplice)

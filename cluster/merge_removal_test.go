@@ -44,7 +44,7 @@ func TestRestrictionOutlastsARemoval(t *testing.T) {
 
 // afterReturn returns the mergedState at the end of one case of TestRestrictionOutlastsARemoval.
 func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string, restores bool) string {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 	converge(t, a, b)
@@ -75,13 +75,13 @@ func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string
 	acknowledgeAll(t, a, b)
 	c.want("at the end", 0, 0)
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 	return mergedState(t, a)
 }
 
 // A removal takes along the restrictions and tags that it has seen, and leaves nothing in the end unless the device is disabled.
 func TestRemovalEndsWhatItHasSeen(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a, b := c.all[0], c.all[1]
 	restrict := changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}, Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}})
 	inTurn(adding("phone", 0), restrict, rekeying(0, 1), rekeying(1, 0), removingAndRestoring)(t, a)
@@ -161,7 +161,7 @@ func TestNewUserInheritsNothing(t *testing.T) {
 
 // Only a file can present the secret of a revoked key again.
 func TestTombstoneOfARandomEnrolKeyIsPurged(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	key := Grant{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "job"}
 	check(t, c.all[0].AddGrant(t.Context(), key))
 	check(t, c.all[0].RevokeGrants(t.Context(), GrantEnrolKey, key.ID))

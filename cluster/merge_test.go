@@ -194,7 +194,7 @@ func TestConcurrentChangesMerge(t *testing.T) {
 					t.Errorf("order %d: merged state = %q, want %q", i, got, tt.want)
 				}
 				same(t, a, b, c)
-				sound(t, a)
+				checkConsistent(t, a)
 			}
 		})
 	}
@@ -237,7 +237,7 @@ func TestResolveConflictsOfKeysAndLists(t *testing.T) {
 			must(c.ResolveConflict(t.Context(), sameConflicts(t, a, b, c)[0].ID, other))
 			converge(t, a, b, c)
 			got = append(got, mergedState(t, a))
-			sound(t, a)
+			checkConsistent(t, a)
 		}
 		slices.Sort(got)
 		wantEqual(t, tt.name+": states after each choice", got, tt.want)
@@ -251,7 +251,7 @@ func TestKeyOfTwoDevices(t *testing.T) {
 	wantErrorText(t, "RekeyDevice", second(a.RekeyDevice(t.Context(), testKey(1), testKey(2))), "same key")
 	check(t, a.RemoveDevice(t.Context(), testKey(1)))
 	wantEqual(t, "state after the removal", mergedState(t, a), "")
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // A merge may exceed the limit of a list. The list must then still apply, and be editable.
@@ -287,7 +287,7 @@ func acknowledgeAll(t *testing.T, all ...*Store) {
 }
 
 func TestRemovedElementsArePurged(t *testing.T) {
-	all := newCrew(t, 2).all
+	all := newTestCluster(t, 2).all
 	a, b := withPool(t, all[0], "10.0.0.0/24"), all[1]
 	add(t, a, "phone", testKey(0))
 	cells := func() int { return len(contents(t, b)) }
@@ -302,12 +302,12 @@ func TestRemovedElementsArePurged(t *testing.T) {
 	acknowledgeAll(t, a, b)
 	wantEqual(t, "keys in the database after the purge", cells(), before)
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // An addition after a purge wins at a replica that still has the removal.
 func TestElementIsAddedAgainAfterAPurge(t *testing.T) {
-	all := newCrew(t, 2).all
+	all := newTestCluster(t, 2).all
 	a, b := withPool(t, all[0], "10.0.0.0/24"), all[1]
 	add(t, a, "phone", testKey(0))
 	check(t, errors.Join(a.EnableDevice(t.Context(), testKey(0), false), a.EnableDevice(t.Context(), testKey(0), true)))
@@ -327,7 +327,7 @@ func TestElementIsAddedAgainAfterAPurge(t *testing.T) {
 }
 
 func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
-	all := newCrew(t, 2).all
+	all := newTestCluster(t, 2).all
 	key := Grant{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "fleet"}
 	file := Change{EnrolKeys: EnrolKeyEdits{Add: []Grant{key}}}
 	check(t, all[0].Apply(t.Context(), file))
@@ -336,7 +336,7 @@ func TestRevokedEnrolKeyOutlastsThePurge(t *testing.T) {
 	acknowledgeAll(t, all...)
 	for _, s := range all {
 		wantInvalid(t, "Apply of the revoked key", s.Apply(t.Context(), file), "belongs to a key that was revoked")
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 }
 

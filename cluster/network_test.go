@@ -19,7 +19,7 @@ func testNetwork(name, prefixes string, via ...int) model.Network {
 }
 
 func TestNetworkRefused(t *testing.T) {
-	s := newCrew(t, 1).all[0]
+	s := newTestCluster(t, 1).all[0]
 	check(t, s.AddNetwork(t.Context(), testNetwork("servers", "10.99.0.0/24 fd99::/64", 0)))
 	for prefixes, want := range map[string]string{
 		"10.99.0.0/24":            `overlaps network "servers" (10.99.0.0/24)`,
@@ -46,14 +46,14 @@ func TestNetworkRefused(t *testing.T) {
 }
 
 func TestNetworkViaFormerGateway(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	check(t, c.all[1].Leave(t.Context()))
 	converge(t, c.all...)
 	wantInvalid(t, "AddNetwork", c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)), "names a gateway that has left")
 }
 
 func TestNetworksAfterPartition(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddNetwork(t.Context(), testNetwork("z-first", "10.99.0.0/24", 0, 2)))
 	check(t, a.AddNetwork(t.Context(), testNetwork("same", "10.1.0.0/24", 0)))

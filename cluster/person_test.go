@@ -22,7 +22,7 @@ func wantPeople(t *testing.T, s *Store, want string) {
 }
 
 func TestConcurrentGroupChanges(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "ops", "dev"))
 	converge(t, a, b)
@@ -34,7 +34,7 @@ func TestConcurrentGroupChanges(t *testing.T) {
 }
 
 func TestNamesakeGetsNoConcurrentGroups(t *testing.T) {
-	c, ctx := newCrew(t, 2), t.Context()
+	c, ctx := newTestCluster(t, 2), t.Context()
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "dev"))
 	converge(t, a, b)
@@ -47,7 +47,7 @@ func TestNamesakeGetsNoConcurrentGroups(t *testing.T) {
 }
 
 func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
-	c, ctx := newCrew(t, 3), t.Context()
+	c, ctx := newTestCluster(t, 3), t.Context()
 	a, b, evicted := c.all[0], c.all[1], c.all[2]
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "staff"))
 	check(t, a.AddUser(ctx, "bob", model.RoleAdmin, "old"))

@@ -54,7 +54,7 @@ func TestPoolGrowsOnBothSidesOfSplit(t *testing.T) {
 	check(t, err)
 	for _, s := range []*Store{a, b, restored} {
 		wantInUse(t, s, "10.0.3.0/24 10.0.0.0/24 10.0.1.0/24 10.0.2.0/24")
-		sound(t, s)
+		checkConsistent(t, s)
 	}
 	check(t, a.RemoveDevice(t.Context(), testKey(1)))
 	wantInUse(t, a, "10.0.3.0/24 10.0.0.0/24 10.0.2.0/24")

@@ -9,7 +9,7 @@ import (
 // Any member can mark another member as presumed dead, once. The marked gateway can clear the mark.
 func TestPresumedDead(t *testing.T) {
 	ctx := t.Context()
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, absent := c.all[0], c.all[1], c.all[2]
 	wantErrorIs(t, "SetPresumedDead of a stranger", a.SetPresumedDead(ctx, memberNode(9), true), model.ErrNotFound)
 	check(t, a.SetPresumedDead(ctx, absent.node, true))

@@ -9,7 +9,7 @@ import (
 
 // Gateways that a removed gateway admitted stay members, also when another gateway is evicted, and then itself.
 func TestRemoveFounder(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	a, b := c.all[1], c.all[2]
 	wantErrorIs(t, "RemoveGateway of itself", a.RemoveGateway(t.Context(), a.node), model.ErrNotFound)
 	wantErrorIs(t, "RemoveGateway of a stranger", a.RemoveGateway(t.Context(), memberNode(9)), model.ErrNotFound)
@@ -23,7 +23,7 @@ func TestRemoveFounder(t *testing.T) {
 
 // An evicted gateway can neither remove a member nor undo a removal.
 func TestRemovalByEvicted(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	check(t, a.RemoveGateway(t.Context(), memberNode(3)))
 	converge(t, a, b, e)
@@ -39,7 +39,7 @@ func TestRemovalByEvicted(t *testing.T) {
 
 // Reservations end with the membership: by a removal, and not by an eviction that is ignored.
 func TestReservationsOfMembersOnly(t *testing.T) {
-	c := newCrew(t, 4)
+	c := newTestCluster(t, 4)
 	a, kept, removed, evicted := c.all[0], c.all[1], c.all[2], c.all[3]
 	check(t, kept.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.0/25")}))
 	check(t, removed.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.128/25")}))

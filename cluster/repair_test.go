@@ -68,7 +68,7 @@ func TestRepairCells(t *testing.T) {
 	repair(t, a, b)
 	repair(t, b, a)
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 	wantEqual(t, "Digest after the repair", a.Digest(), b.Digest())
 	empty := openReplica(t, 2)
 	if n := repair(t, empty, a); n < 3 {

@@ -13,7 +13,7 @@ import (
 
 // A member has writes of a third gateway, which the evicting gateway lacks. They are listed until their author sends them again.
 func TestDroppedRevocationsAreListed(t *testing.T) {
-	c, ctx := newCrew(t, 4), t.Context()
+	c, ctx := newTestCluster(t, 4), t.Context()
 	a, b, author := c.all[0], c.all[1], c.all[2]
 	for i, name := range []string{"disabled", "removed", "renamed"} {
 		add(t, a, name, testKey(i))
@@ -42,7 +42,7 @@ func TestDroppedRevocationsAreListed(t *testing.T) {
 // The issuer of a renewal is lost before it has undone the additions to groups. Another member does that, even if the base is lost, too.
 func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
 	for _, baseArrives := range []bool{true, false} {
-		c, ctx := newCrew(t, 3), t.Context()
+		c, ctx := newTestCluster(t, 3), t.Context()
 		a, b := c.all[0], c.all[1]
 		check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"))
 		converge(t, c.all...)
@@ -67,7 +67,7 @@ func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
 
 // Several cells may have one label, such as the elements of a set, or the two addresses of a device.
 func TestReviewNamesEachFieldOnce(t *testing.T) {
-	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
+	c, ctx, k := newTestCluster(t, 2), t.Context(), testKey(0)
 	a, thief := c.all[0], c.all[1]
 	add(t, thief, "laptop", k)
 	check(t, thief.ChangeTags(ctx, []model.Key{k}, []string{"one", "two"}, nil))
@@ -86,7 +86,7 @@ func TestReviewNamesEachFieldOnce(t *testing.T) {
 }
 
 func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Learn(a.node, a.Epochs().Chain.Encode()))
@@ -95,7 +95,7 @@ func TestNoBackupWhileAwaitingAnEpoch(t *testing.T) {
 
 // An administrator's word for a gateway holds only for the epochs of that moment, and never for an evicted gateway.
 func TestExpectEndsWithTheNextEpoch(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, later := c.all[0], c.all[1], memberNode(7)
 	wantEqual(t, "VouchForSource while no renewal is awaited", must(b.VouchForSource(t.Context(), later)), false)
 	check(t, a.Evict(t.Context(), memberNode(2)))

@@ -7,7 +7,7 @@ import (
 )
 
 func TestMissingRevocations(t *testing.T) {
-	s, ctx := newCrew(t, 2).all[0], t.Context()
+	s, ctx := newTestCluster(t, 2).all[0], t.Context()
 	rule, err := model.NewRule(model.Selector{Kind: model.SelectDevices}, model.Selector{Kind: model.SelectInternet}, "", "")
 	check(t, err)
 	addDevice := func() error {

@@ -27,7 +27,7 @@ func TestRuleIDStaysWithItsDevice(t *testing.T) {
 	if d := add(t, s, "anna", testKey(0)); d.RuleID != "" {
 		t.Errorf("a new device with the old name and key has the ID %q, want none", d.RuleID)
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // In each round the less strict side writes last.

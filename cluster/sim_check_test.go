@@ -10,8 +10,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// annals are all cells that any gateway ever wrote to a disk.
-type annals struct {
+// cellJournal holds all cells that any gateway ever wrote to a disk.
+type cellJournal struct {
 	authors []crdt.ReplicaID
 	by      map[crdt.ReplicaID]*authored
 	deaths  []*death // that may not be purged yet
@@ -36,9 +36,9 @@ type authored struct {
 
 type dotRecord struct{ raw []byte }
 
-func (j *annals) init() { j.by = map[crdt.ReplicaID]*authored{} }
+func (j *cellJournal) init() { j.by = map[crdt.ReplicaID]*authored{} }
 
-func (j *annals) of(a crdt.ReplicaID) *authored {
+func (j *cellJournal) of(a crdt.ReplicaID) *authored {
 	if j.by[a] == nil {
 		j.by[a] = &authored{cells: map[uint64][]crdt.PlacedCell{}, dots: map[string]*dotRecord{}}
 		j.authors = append(j.authors, a)
@@ -62,7 +62,7 @@ func (g *testGateway) covers(r *crdt.PlacedCell) bool {
 		return true
 	}
 	c := e.Get(r.Cell.Field)
-	return (c != nil && c.Compare(&r.Cell) >= 0) || (!r.Cell.IsLasting() && g.buried(r.Ref, r.Cell.Generation)) || g.removed(r.Ref, &r.Cell)
+	return (c != nil && c.Compare(&r.Cell) >= 0) || (!r.Cell.IsLasting() && g.knowsDeletion(r.Ref, r.Cell.Generation)) || g.removed(r.Ref, &r.Cell)
 }
 
 // acknowledge checks that an edit is on its writer's disk, and remembers it.
@@ -91,15 +91,15 @@ func (w *world) excuse() {
 
 // examine checks the invariants that must always hold for a gateway.
 func (w *world) examine(g *testGateway) {
-	if w.custody != nil {
-		w.custody.examine(g)
+	if w.retention != nil {
+		w.retention.examine(g)
 	}
-	if w.crime != nil {
-		w.crime.examine(g)
+	if w.theft != nil {
+		w.theft.examine(g)
 		return
 	}
 	w.known(g)
-	w.bury()
+	w.notePurgeable()
 	if w.churn {
 		w.notePurges(g)
 		w.stayDeparted(g)
@@ -113,11 +113,11 @@ func (w *world) examine(g *testGateway) {
 	}
 	for r, d := range g.cells {
 		life := d.entity.Generation()
-		if !d.entity.Alive() && g.buried(r, g.lives[r]) {
+		if !d.entity.Alive() && g.knowsDeletion(r, g.lives[r]) {
 			continue // edits or earlier deletions of a purged entity
 		}
 		// stayDeleted has checked a life that follows a purge.
-		if life < g.lives[r] && !g.buried(r, g.lives[r]) {
+		if life < g.lives[r] && !g.knowsDeletion(r, g.lives[r]) {
 			w.fail("gateway %d: life %d of %q after %d", g.i, life, r, g.lives[r])
 		}
 		g.lives[r] = life
@@ -224,7 +224,7 @@ func (w *world) equal() {
 		}
 	}
 	for _, s := range stores {
-		sound(reporter{}, s)
+		checkConsistent(reporter{}, s)
 	}
 	same(reporter{}, stores...)
 	w.addresses(left[0])

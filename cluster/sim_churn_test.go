@@ -48,7 +48,7 @@ func (w *world) churning() {
 	w.churn = true
 	w.forgetEarly()
 	for range 1 + w.rnd.IntN(2) {
-		for range w.weather.steps {
+		for range w.params.steps {
 			w.wait(w.gap())
 			w.act(churnActions, w.living())
 		}
@@ -83,7 +83,7 @@ func (w *world) join(sponsor *testGateway) {
 	}
 	g := w.newGateway()
 	g.side = sponsor.side
-	if w.crime != nil || w.chance(0.5) { // a gateway gets the chain before it writes
+	if w.theft != nil || w.chance(0.5) { // a gateway gets the chain before it writes
 		w.pull(g, sponsor)
 		return
 	}

@@ -65,9 +65,9 @@ func (w *world) edit(g *testGateway) {
 // draw chooses a random edit.
 func (w *world) draw(g *testGateway) (what string, wants []want, do func() error) {
 	ctx, s := context.Background(), g.store
-	i, j := w.rnd.IntN(w.weather.devices), w.rnd.IntN(w.weather.devices)
+	i, j := w.rnd.IntN(w.params.devices), w.rnd.IntN(w.params.devices)
 	k, other := testKey(i), testKey(j)
-	name := fmt.Sprint("d", w.rnd.IntN(w.weather.devices))
+	name := fmt.Sprint("d", w.rnd.IntN(w.params.devices))
 	has := func(field string, value []byte) want { return g.wantDevice(k, field, hasValue(field, value)) }
 	life := func(alive bool) want {
 		return g.wantDevice(k, existence, func(e *entity) bool { return e.Alive() == alive })
@@ -129,7 +129,7 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 
 // drawSettings chooses a transaction over two settings.
 func (w *world) drawSettings(s *Store, name string) (what string, wants []want, do func() error) {
-	values := map[string][]byte{name: make([]byte, 2+w.rnd.IntN(w.weather.value+1)), "x": {byte(w.rnd.IntN(99))}}
+	values := map[string][]byte{name: make([]byte, 2+w.rnd.IntN(w.params.value+1)), "x": {byte(w.rnd.IntN(99))}}
 	values[name][0], values[name][1] = byte(w.rnd.IntN(99)), byte(w.rnd.IntN(99))
 	wants = []want{
 		wantValue(settingRef(name), fieldValue, values[name]), wantValue(settingRef("x"), fieldValue, values["x"]),

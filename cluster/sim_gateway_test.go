@@ -124,7 +124,7 @@ func (g *testGateway) start() {
 	})
 	g.w.check(err)
 	hooks(s).SetSerial()
-	hooks(s).SetPartSize(g.w.weather.part)
+	hooks(s).SetPartSize(g.w.params.part)
 	s.departedLimits = cmp.Or(g.w.limits, s.departedLimits)
 	if len(g.disk) > 0 {
 		group := crdt.Overlay{}
@@ -277,8 +277,8 @@ func (g *testGateway) replace(m image) {
 	g.w.examine(g)
 }
 
-// farthest is how far the clock of a gateway with a wrong date may be ahead at its first start.
-const farthest = 400 * 24 * time.Hour
+// maxSkew is how far the clock of a gateway with a wrong date may be ahead at its first start.
+const maxSkew = 400 * 24 * time.Hour
 
 // newGateway starts a further gateway with an empty disk.
 func (w *world) newGateway() *testGateway {
@@ -286,9 +286,9 @@ func (w *world) newGateway() *testGateway {
 		w, 0, 0, 0, 0, w.upTo(20*time.Millisecond), -w.upTo(5*time.Second), w.upTo(time.Hour), -w.upTo(time.Hour),
 	)
 	if w.rnd.IntN(40) == 0 {
-		skew = farthest
+		skew = maxSkew
 	}
-	if w.weather.even {
+	if w.params.even {
 		skew = 0
 	}
 	i := len(w.all)
@@ -313,7 +313,7 @@ func (w *world) newGateway() *testGateway {
 
 // begin starts all gateways, as one cluster.
 func (w *world) begin() {
-	for range w.weather.gateways {
+	for range w.params.gateways {
 		w.newGateway()
 	}
 	ctx := context.Background()
@@ -322,7 +322,7 @@ func (w *world) begin() {
 	}
 	w.check(w.all[0].store.CreateCluster(ctx, nil))
 	w.check(w.all[0].store.SetSettings(ctx, map[string][]byte{
-		model.SettingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
+		model.SettingPool: []byte(w.params.pool), settingULA: []byte("fd00:1:2:3::/64"),
 	}))
 	w.all[0].look()
 	for _, g := range w.all[1:] {
@@ -406,7 +406,7 @@ func (w *world) fill(g *testGateway) {
 
 // jump sets a wall clock.
 func (w *world) jump(g *testGateway) {
-	years := pick(w, farthest, 10*farthest, -20*farthest)
+	years := pick(w, maxSkew, 10*maxSkew, -20*maxSkew)
 	skew := pick(w, 0, 0, w.upTo(10*time.Second), -w.upTo(time.Hour), w.upTo(time.Hour), years)
 	g.skew.Store(int64(skew))
 	g.calm = false

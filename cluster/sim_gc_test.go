@@ -40,9 +40,9 @@ func (w *world) remove(dead *testGateway) {
 
 func isDeath(c *cell) bool { return isDeletion(*c) || c.IsRemoval() }
 
-// bury records the tombstones that may be purged. Without churn those are the tombstones that all disks had at some time. A disk that
+// notePurgeable records the tombstones that may be purged. Without churn those are the tombstones that all disks had at some time. A disk that
 // is rolled back behind one needs a full sync, and the others need not wait for it. With churn the members do not wait for everybody.
-func (w *world) bury() {
+func (w *world) notePurgeable() {
 	w.journal.deaths = slices.DeleteFunc(w.journal.deaths, func(d *death) bool {
 		missing := false
 		for _, g := range w.living() {
@@ -116,8 +116,8 @@ func (w *world) followsFromPurge(g *testGateway, r ref) bool {
 	})
 }
 
-// buried reports whether a disk knows of a deletion that ended a generation, and that may be purged.
-func (g *testGateway) buried(r ref, life uint64) bool {
+// knowsDeletion reports whether a disk knows of a deletion that ended a generation, and that may be purged.
+func (g *testGateway) knowsDeletion(r ref, life uint64) bool {
 	return slices.ContainsFunc(g.w.gone[r], func(d *death) bool { return d.beats(&cell{Generation: life}) && g.knows(&d.Cell) })
 }
 

@@ -8,22 +8,22 @@ import (
 )
 
 func (w *world) linked(a, b *testGateway) bool {
-	return a != b && a.store != nil && b.store != nil && a.side == b.side && (w.crime == nil || !(a.refuses(b) || b.refuses(a)))
+	return a != b && a.store != nil && b.store != nil && a.side == b.side && (w.theft == nil || !(a.refuses(b) || b.refuses(a)))
 }
 
 // lag returns the delay of a message.
 func (w *world) lag() time.Duration {
 	if w.chance(0.1) {
-		return w.upTo(5 * w.weather.delay)
+		return w.upTo(5 * w.params.delay)
 	}
-	return w.upTo(w.weather.delay)
+	return w.upTo(w.params.delay)
 }
 
 // ask sends a gateway's digest to a random other one, which answers with a delta.
 func (w *world) ask(g *testGateway) { w.askOf(g, pick(w, w.all...)) }
 
 func (w *world) askOf(g, of *testGateway) {
-	if !w.linked(g, of) || w.chance(w.weather.loss) {
+	if !w.linked(g, of) || w.chance(w.params.loss) {
 		return
 	}
 	digest := bytes.Clone(g.store.Digest())
@@ -47,13 +47,13 @@ func (w *world) push(g *testGateway) {
 // send sends a delta. The connection may break before its end.
 func (w *world) send(g, to *testGateway, digest []byte) {
 	end := -1
-	if w.chance(w.weather.tear) {
+	if w.chance(w.params.tear) {
 		end = w.rnd.IntN(4)
 	}
 	var lag time.Duration
 	n := 0
 	for part, err := range g.store.Delta(digest) {
-		if len(digest) == 0 && w.crime != nil && errors.Is(err, ErrOtherEpoch) {
+		if len(digest) == 0 && w.theft != nil && errors.Is(err, ErrOtherEpoch) {
 			break // a gateway that has crashed while taking a base serves no empty store
 		}
 		w.check(err)
@@ -70,10 +70,10 @@ func (w *world) send(g, to *testGateway, digest []byte) {
 
 // post sends a part, at random twice, late or never.
 func (w *world) post(g, to *testGateway, part []byte, what string, lag time.Duration) {
-	if w.chance(w.weather.loss / 2) {
+	if w.chance(w.params.loss / 2) {
 		return
 	}
-	if w.chance(w.weather.double) {
+	if w.chance(w.params.double) {
 		w.after(w.lag()*3, func() { w.deliver(g, to, part, what) })
 	}
 	if w.chance(0.1) {
@@ -83,7 +83,7 @@ func (w *world) post(g, to *testGateway, part []byte, what string, lag time.Dura
 }
 
 func (w *world) deliver(from, to *testGateway, part []byte, what string) {
-	if to.store == nil || to.side != from.side || to.full || (w.crime != nil && to.refuses(from)) {
+	if to.store == nil || to.side != from.side || to.full || (w.theft != nil && to.refuses(from)) {
 		return
 	}
 	var behind bool
@@ -95,7 +95,7 @@ func (w *world) deliver(from, to *testGateway, part []byte, what string) {
 	w.note("%d takes %s of %d, behind %v", to.i, what, from.i, behind)
 	// Like package mesh, a gateway asks once for many parts. Otherwise the requests for a base, which has many parts, would multiply.
 	// Histories without epochs and churn keep the random numbers that TestSimulatorPast depends on.
-	if lives && behind && ((w.crime == nil && !w.churn) || !to.asking[from.i]) {
+	if lives && behind && ((w.theft == nil && !w.churn) || !to.asking[from.i]) {
 		to.asking[from.i] = true
 		w.after(w.upTo(2*time.Second), func() {
 			delete(to.asking, from.i)

@@ -21,8 +21,8 @@ import (
 // returns unlisted.
 func TestSimulatorRenewals(t *testing.T) { runSeeds(t, 4, (*world).renewals) }
 
-// custody records which cells the gateways that stay have ever had.
-type custody struct {
+// retention records which cells the gateways that stay have ever had.
+type retention struct {
 	staying  []*testGateway
 	held     map[ref]map[uint64]cell // by Cell.Hash
 	resolved []crdt.PlacedCell       // the cells of the dropped writes that an administrator has applied or dismissed
@@ -39,14 +39,14 @@ type storedDeath struct {
 }
 
 func (w *world) renewals() {
-	for i := range w.weather.devices - 1 { // for the sides of a split to remove
+	for i := range w.params.devices - 1 { // for the sides of a split to remove
 		w.check(second(w.all[0].store.AddDevice(context.Background(), fmt.Sprint("d", i), testKey(i))))
 	}
 	w.all[0].look()
 	w.busy(8, nil)
 	w.quiet()
 	w.acked = nil // they are everywhere
-	w.custody = &custody{
+	w.retention = &retention{
 		staying:  w.all[:max(min(2, len(w.all)-1), len(w.all)/2)],
 		held:     map[ref]map[uint64]cell{},
 		deaths:   map[uint64]*death{},
@@ -56,7 +56,7 @@ func (w *world) renewals() {
 	w.churn = true
 	w.forgetEarly()
 	for _, g := range w.all {
-		w.custody.examine(g)
+		w.retention.examine(g)
 	}
 	w.watch()
 	for range 1 + w.rnd.IntN(3) {
@@ -73,15 +73,15 @@ func (w *world) renewals() {
 		w.busy(10, nil)
 		if w.chance(0.5) {
 			w.heal(nil)
-			w.exchange(w.custody.restart(w))
+			w.exchange(w.retention.restart(w))
 		}
 	}
 	w.over = true
 	if !w.reunite() {
 		return
 	}
-	g := w.custody.staying[0]
-	w.custody.judge(g)
+	g := w.retention.staying[0]
+	w.retention.checkOutcome(g)
 	for range 2 { // an edit may have to wait for the addition of its object
 		for _, c := range must(g.store.Conflicts()) {
 			w.resolve(g, c, true)
@@ -91,7 +91,7 @@ func (w *world) renewals() {
 }
 
 // restart starts the gateways that have crashed, and returns a gateway that stays.
-func (c *custody) restart(w *world) *testGateway {
+func (c *retention) restart(w *world) *testGateway {
 	for _, g := range w.living() {
 		if g.store == nil {
 			g.start()
@@ -110,13 +110,13 @@ func (w *world) spread(from *testGateway) {
 }
 
 // isFounder reports whether every renewal lists the gateway while it lives. The others ignore an epoch of a suspended gateway.
-func (g *testGateway) isFounder() bool { return g.i < g.w.weather.gateways }
+func (g *testGateway) isFounder() bool { return g.i < g.w.params.gateways }
 
 func (w *world) renew(g *testGateway) {
 	if g.store == nil || !g.isFounder() {
 		return
 	}
-	w.custody.bases = append(w.custody.bases, g.heads())
+	w.retention.bases = append(w.retention.bases, g.heads())
 	var err error
 	g.risky(func() { err = g.store.BeginEpoch(context.Background(), EpochRequest{Renew: true}) })
 	w.note("gateway %d replaces all keys: %v", g.i, err)
@@ -127,7 +127,7 @@ func (w *world) renew(g *testGateway) {
 
 // depart stops a gateway for good, unless it is one of those that stay.
 func (w *world) depart(g *testGateway) {
-	if !slices.Contains(w.custody.staying, g) {
+	if !slices.Contains(w.retention.staying, g) {
 		w.leave(g)
 	}
 }
@@ -155,7 +155,7 @@ func (w *world) forgetRecords(g *testGateway) {
 	for at, d := range records {
 		for _, x := range must(d.unsent(g.disk)) {
 			if !g.entity(at).Alive() && inEffect(g.entity(ref(d.Ref)), &x) {
-				w.custody.resolved = append(w.custody.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
+				w.retention.resolved = append(w.retention.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
 			}
 		}
 	}
@@ -178,7 +178,7 @@ func (w *world) resolve(g *testGateway, c Conflict, apply bool) {
 	}
 	w.check(err)
 	for _, x := range d.cells() {
-		w.custody.resolved = append(w.custody.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
+		w.retention.resolved = append(w.retention.resolved, crdt.PlacedCell{Ref: ref(d.Ref), Cell: x})
 	}
 	rest := Conflict{}
 	e := g.entity(ref(d.Ref))
@@ -199,7 +199,7 @@ func (g *testGateway) record(c Conflict) droppedRecord {
 // The result is false if none can, because each has crashed while it took that data: only a backup helps then.
 func (w *world) reunite() bool {
 	w.heal(nil)
-	first := w.custody.restart(w)
+	first := w.retention.restart(w)
 	for n := range 16 {
 		w.exchange(first) // the epochs
 		w.exchange(first) // a base
@@ -217,7 +217,7 @@ func (w *world) reunite() bool {
 			w.renew(slices.MaxFunc(able, func(a, b *testGateway) int { return epochs(a) - epochs(b) }))
 		case !slices.ContainsFunc(left, differs):
 			for _, g := range left {
-				sound(reporter{}, g.store)
+				checkConsistent(reporter{}, g.store)
 			}
 			return true
 		case n >= 8: // the union after concurrent renewals depends on who meets first
@@ -228,7 +228,7 @@ func (w *world) reunite() bool {
 	return false
 }
 
-func (c *custody) examine(g *testGateway) {
+func (c *retention) examine(g *testGateway) {
 	stays := slices.Contains(c.staying, g)
 	for r, d := range g.cells {
 		for _, x := range d.entity.Cells {
@@ -258,16 +258,16 @@ func (c *custody) examine(g *testGateway) {
 	}
 }
 
-func (c *custody) hold(r ref, hash uint64, x cell) {
+func (c *retention) hold(r ref, hash uint64, x cell) {
 	if c.held[r] == nil {
 		c.held[r] = map[uint64]cell{}
 	}
 	c.held[r][hash] = x
 }
 
-// judge checks each acknowledged cell that a staying gateway has had. The cell, or a cell that has replaced it, must be in effect at the
+// checkOutcome checks each acknowledged cell that a staying gateway has had. The cell, or a cell that has replaced it, must be in effect at the
 // given gateway, or be listed there, or have been resolved.
-func (c *custody) judge(g *testGateway) {
+func (c *retention) checkOutcome(g *testGateway) {
 	listed := slices.Clone(c.resolved)
 	for _, conflict := range must(g.store.Conflicts()) {
 		if d := g.record(conflict); conflict.Reason == Dropped {
@@ -311,7 +311,7 @@ func (w *world) addsAgain(a acknowledged) bool {
 }
 
 // staysAnyway reports whether a cell removes an element that also has an addition which nobody has removed. That addition wins.
-func (c *custody) staysAnyway(a acknowledged) bool {
+func (c *retention) staysAnyway(a acknowledged) bool {
 	held := slices.Collect(maps.Values(c.held[a.Ref]))
 	return a.Cell.IsRemoval() && slices.ContainsFunc(held, func(x cell) bool {
 		same := crdt.BaseField(x.Field) == crdt.BaseField(a.Cell.Field) && bytes.Equal(x.Value, a.Cell.Value)
@@ -322,7 +322,7 @@ func (c *custody) staysAnyway(a acknowledged) bool {
 
 // inEffect is like the function inEffect, but allows for the additions that a purged tombstone cannot end: see death.ends, and those
 // that a base lacked and that an author who has missed the tombstone supplies again. SECURITY.md states both limits.
-func (c *custody) inEffect(g *testGateway, r ref, x *cell) bool {
+func (c *retention) inEffect(g *testGateway, r ref, x *cell) bool {
 	d, now := c.deaths[x.Hash(r)], g.entity(r).Get(x.Field)
 	if is := inEffect(g.entity(r), x); is || d == nil || d.least == nil || now == nil {
 		return is

@@ -10,12 +10,12 @@ import (
 	"gatemesh/internal/testenv"
 )
 
-// fairWorld is a world without random faults.
-func fairWorld(t *testing.T, seed uint64, gateways int) *world {
+// faultlessWorld is a world without random faults.
+func faultlessWorld(t *testing.T, seed uint64, gateways int) *world {
 	w := newWorld(seed)
 	w.say = t.Log
 	w.over = true
-	w.weather = weather{
+	w.params = params{
 		gateways: gateways,
 		even:     true,
 		devices:  40,
@@ -31,7 +31,7 @@ func fairWorld(t *testing.T, seed uint64, gateways int) *world {
 // seconds.
 func TestSplitOf48Hours(t *testing.T) {
 	testenv.SkipUnlessLong(t, "two days of edits")
-	w := fairWorld(t, 48, 6)
+	w := faultlessWorld(t, 48, 6)
 	w.say = nil
 	check(t, w.run(func() {
 		for _, g := range w.all {
@@ -85,7 +85,7 @@ func TestOlderDisk(t *testing.T) {
 	for _, of := range []string{"own", "another's", "empty"} {
 		for _, alone := range []bool{false, true} {
 			t.Run(fmt.Sprint(of, ", alone ", alone), func(t *testing.T) {
-				w := fairWorld(t, 7, 3)
+				w := faultlessWorld(t, 7, 3)
 				check(t, w.run(func() { w.olderDisk(of, alone) }))
 			})
 		}

@@ -32,12 +32,12 @@ var (
 // the gateway concerned, and after a quiet period for all.
 func TestSimulator(t *testing.T) { runSeeds(t, 8, (*world).history) }
 
-// runSeeds runs a story with the seeds that the flags name. Without flags a short run has few seeds.
-func runSeeds(t *testing.T, few int, story func(*world)) {
+// runSeeds runs a scenario with the seeds that the flags name. Without flags a short run has few seeds.
+func runSeeds(t *testing.T, few int, scenario func(*world)) {
 	if *simSeed >= 0 {
 		w := newWorld(uint64(*simSeed))
 		w.say = t.Log
-		if err := w.run(func() { story(w) }); err != nil {
+		if err := w.run(func() { scenario(w) }); err != nil {
 			t.Fatal(err)
 		}
 		return
@@ -58,7 +58,7 @@ func runSeeds(t *testing.T, few int, story func(*world)) {
 					t.Logf("%d seeds without a violation", seed-int64(*simFirst))
 				}
 				w := newWorld(uint64(seed))
-				if err := w.run(func() { story(w) }); err != nil {
+				if err := w.run(func() { scenario(w) }); err != nil {
 					failed.Store(true)
 					t.Error(err)
 				}
@@ -113,20 +113,20 @@ type world struct {
 	}
 	say func(...any) // prints each event; may be nil
 
-	over    bool // no gateway is lost any more
-	weather weather
-	limits  departedLimits // zero: the product's
-	all     []*testGateway
-	journal annals
-	crime   *crime   // nil unless a gateway is evicted
-	custody *custody // nil unless the story is world.renewals
-	churn   bool     // gateways come and go, and members exclude those that are absent
-	acked   []acknowledged
-	gone    map[ref][]*death // tombstones that may be purged; see bury
+	over      bool // no gateway is lost any more
+	params    params
+	limits    departedLimits // zero: the product's
+	all       []*testGateway
+	journal   cellJournal
+	theft     *theft     // nil unless a gateway is evicted
+	retention *retention // nil unless the scenario is world.renewals
+	churn     bool       // gateways come and go, and members exclude those that are absent
+	acked     []acknowledged
+	gone      map[ref][]*death // tombstones that may be purged; see notePurgeable
 }
 
-// weather is the parameters of a history.
-type weather struct {
+// params holds the parameters of a history.
+type params struct {
 	gateways int
 	even     bool // all clocks are right
 	steps    int
@@ -144,7 +144,7 @@ func newWorld(seed uint64) *world {
 	w := &world{seed: seed, rnd: rand.New(rand.NewPCG(seed, 1)), sum: fnv.New64a()}
 	w.journal.init()
 	w.gone = map[ref][]*death{}
-	w.weather = weather{
+	w.params = params{
 		gateways: 2 + w.rnd.IntN(5),
 		steps:    40 + w.rnd.IntN(60),
 		devices:  2 + w.rnd.IntN(6),
@@ -155,8 +155,8 @@ func newWorld(seed uint64) *world {
 		part:     pick(w, 1, 400, 400, 2<<10, crdt.MaxPart),
 		delay:    pick(w, 5*time.Millisecond, 100*time.Millisecond, 3*time.Second),
 	}
-	if w.weather.part == crdt.MaxPart && w.rnd.IntN(4) == 0 {
-		w.weather.value = 50 << 10
+	if w.params.part == crdt.MaxPart && w.rnd.IntN(4) == 0 {
+		w.params.value = 50 << 10
 	}
 	return w
 }
@@ -193,8 +193,8 @@ func (w *world) check(err error) {
 // simulate runs the history. An error is a violation with the seed and the last events.
 func (w *world) simulate() error { return w.run(w.history) }
 
-// run runs a story on a new cluster.
-func (w *world) run(story func()) (err error) {
+// run runs a scenario on a new cluster.
+func (w *world) run(scenario func()) (err error) {
 	defer func() {
 		v := recover()
 		for _, g := range w.all {
@@ -210,14 +210,14 @@ func (w *world) run(story func()) (err error) {
 		err = errors.New(strings.Join(append(w.last, fmt.Sprintf("seed %d: %s", w.seed, what)), "\n"))
 	}()
 	w.begin()
-	story()
+	scenario()
 	return nil
 }
 
 // history alternates between faults and quiet.
 func (w *world) history() {
 	for range 1 + w.rnd.IntN(3) {
-		for range w.weather.steps {
+		for range w.params.steps {
 			w.wait(w.gap())
 			w.act(actions, w.all)
 		}
@@ -239,21 +239,21 @@ func (w *world) upTo(d time.Duration) time.Duration {
 	return time.Duration(w.rnd.Int64N(d.Milliseconds()+1)) * time.Millisecond
 }
 
-// happening is a scheduled event.
-type happening struct {
+// scheduledEvent is a scheduled event.
+type scheduledEvent struct {
 	at time.Duration
 	n  int // order of events at the same time
 	do func()
 }
 
-type events []happening
+type events []scheduledEvent
 
 func (e events) Len() int { return len(e) }
 func (e events) Less(i, j int) bool {
 	return e[i].at < e[j].at || (e[i].at == e[j].at && e[i].n < e[j].n)
 }
 func (e events) Swap(i, j int) { e[i], e[j] = e[j], e[i] }
-func (e *events) Push(x any)   { *e = append(*e, x.(happening)) }
+func (e *events) Push(x any)   { *e = append(*e, x.(scheduledEvent)) }
 func (e *events) Pop() any {
 	last := (*e)[len(*e)-1]
 	*e = (*e)[:len(*e)-1]
@@ -263,14 +263,14 @@ func (e *events) Pop() any {
 // after schedules an event.
 func (w *world) after(d time.Duration, do func()) {
 	w.said++
-	heap.Push(&w.soon, happening{at: time.Duration(w.at.Load()) + d, n: w.said, do: do})
+	heap.Push(&w.soon, scheduledEvent{at: time.Duration(w.at.Load()) + d, n: w.said, do: do})
 }
 
 // wait lets time pass and runs the events due.
 func (w *world) wait(d time.Duration) {
 	end := time.Duration(w.at.Load()) + d
 	for len(w.soon) > 0 && w.soon[0].at <= end {
-		e := heap.Pop(&w.soon).(happening)
+		e := heap.Pop(&w.soon).(scheduledEvent)
 		w.at.Store(int64(max(e.at, time.Duration(w.at.Load()))))
 		e.do()
 	}

@@ -22,8 +22,8 @@ import (
 // With an offline key, the honest members converge, keep nothing of the thief's, and keep or report each of their own writes. With
 // the default key, that holds for the members that took no epoch of the thief, and nobody who has seen the eviction takes the thief back.
 func TestSimulatorThief(t *testing.T) {
-	t.Run("offline key", func(t *testing.T) { runSeeds(t, 3, func(w *world) { w.theft(true) }) })
-	t.Run("default key", func(t *testing.T) { runSeeds(t, 3, func(w *world) { w.theft(false) }) })
+	t.Run("offline key", func(t *testing.T) { runSeeds(t, 3, func(w *world) { w.stealGateway(true) }) })
+	t.Run("default key", func(t *testing.T) { runSeeds(t, 3, func(w *world) { w.stealGateway(false) }) })
 }
 
 // TestSimulatorConcurrentEvictions evicts a gateway on each side of a partition. Both evictions stand, and the others converge.
@@ -31,10 +31,10 @@ func TestSimulatorConcurrentEvictions(t *testing.T) { runSeeds(t, 3, (*world).co
 
 const accomplice = 9 // the number of a gateway that the thief admits
 
-var loot = []byte("the thief's") // the value of the thief's settings
+var thiefsValue = []byte("the thief's") // the value of the thief's settings
 
-// crime is the state of a history from an eviction on.
-type crime struct {
+// theft is the state of a history from an eviction on.
+type theft struct {
 	thief   *testGateway // nil if the evicted gateways do nothing
 	disks   []image      // that the thief can start from
 	evicted *testGateway
@@ -95,7 +95,7 @@ func (w *world) busy(steps int, also func()) {
 
 // replaceKeys takes the step that each gateway takes on its own after concurrent renewals.
 func (w *world) replaceKeys(g *testGateway) {
-	if w.crime == nil || g.store == nil {
+	if w.theft == nil || g.store == nil {
 		return
 	}
 	if _, member := g.store.Admitted(g.node); !member {
@@ -103,7 +103,7 @@ func (w *world) replaceKeys(g *testGateway) {
 	}
 	before := g.store.Epochs().Chain.Hash()
 	w.check(second(g.store.ReplaceUnsafeKeys(context.Background())))
-	if c := w.crime; c.thief != nil && !g.refuses(c.evicted) && g.store.Epochs().Chain.Hash() != before {
+	if c := w.theft; c.thief != nil && !g.refuses(c.evicted) && g.store.Epochs().Chain.Hash() != before {
 		c.captured = true
 	}
 	g.look()
@@ -120,8 +120,8 @@ func (w *world) keyed() {
 }
 
 // watch replaces the invariants of sim_check_test.go, which assume that nobody lies.
-func (w *world) watch() *crime {
-	c := &crime{
+func (w *world) watch() *theft {
+	c := &theft{
 		honest:  map[uint64]bool{},
 		forged:  map[uint64]bool{},
 		created: map[ref][]cell{},
@@ -131,7 +131,7 @@ func (w *world) watch() *crime {
 		keys:    map[KeyID]bool{},
 		epochs:  map[epoch.ID]bool{},
 	}
-	w.crime = c
+	w.theft = c
 	for _, g := range w.all {
 		c.examine(g)
 	}
@@ -152,7 +152,7 @@ func (w *world) evict(by, gone *testGateway) {
 	w.note("%d evicts %d", by.i, gone.i)
 }
 
-func (w *world) theft(offline bool) {
+func (w *world) stealGateway(offline bool) {
 	w.keyed()
 	w.busy(8, nil)
 	w.quiet()
@@ -254,13 +254,13 @@ func (g *testGateway) admits(i int) bool {
 }
 
 // restart starts the thief from a stolen disk, with any clock, as the stolen gateway or as the accomplice.
-func (c *crime) restart(w *world) {
+func (c *theft) restart(w *world) {
 	t := c.thief
 	t.halt()
 	t.disk = pick(w, c.disks...)
 	t.i = pick(w, c.evicted.i, accomplice)
 	t.node = memberNode(t.i)
-	t.skew.Store(int64(pick(w, 0, -time.Hour, -farthest, time.Hour, farthest)))
+	t.skew.Store(int64(pick(w, 0, -time.Hour, -maxSkew, time.Hour, maxSkew)))
 	t.start()
 	if t.i == accomplice {
 		_ = t.store.Admit(context.Background(), memberAdmission(accomplice))
@@ -268,7 +268,7 @@ func (c *crime) restart(w *world) {
 }
 
 // act is one step of the thief.
-func (c *crime) act(w *world, offline bool) {
+func (c *theft) act(w *world, offline bool) {
 	t, victim := c.thief, pick(w, w.living()...)
 	if t.store == nil || w.chance(0.1) {
 		c.restart(w)
@@ -314,7 +314,7 @@ func (c *crime) act(w *world, offline bool) {
 }
 
 // noteKeys records that the thief knows the keys of a gateway.
-func (c *crime) noteKeys(g *testGateway) {
+func (c *theft) noteKeys(g *testGateway) {
 	for _, k := range g.store.Keyring().Keys {
 		c.keys[k.ID] = true
 	}
@@ -329,7 +329,7 @@ func everyBucket() *BucketHashes {
 }
 
 // write changes the thief's store. A refusal by that store is of no interest.
-func (c *crime) write(w *world, victim *testGateway, offline bool) {
+func (c *theft) write(w *world, victim *testGateway, offline bool) {
 	ctx, s, other := context.Background(), c.thief.store, pick(w, w.living()...)
 	switch n := w.rnd.IntN(23); {
 	case n < 5:
@@ -347,7 +347,7 @@ func (c *crime) write(w *world, victim *testGateway, offline bool) {
 	case n < 19:
 		_, _ = s.RotateKey(ctx, JoinKey, true)
 	case n < 20:
-		_ = s.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: loot}})
+		_ = s.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: thiefsValue}})
 	case n < 22:
 		theirs := []epoch.Key{epoch.KeyOf(testSigner(accomplice))}
 		if s.BeginEpoch(ctx, pick(w, EpochRequest{Evict: other.node}, EpochRequest{Renew: true}, EpochRequest{Renew: true}, EpochRequest{Offline: theirs})) == nil {
@@ -366,17 +366,17 @@ func (c *crime) write(w *world, victim *testGateway, offline bool) {
 }
 
 // forge returns a cell in the name of any replica, and how far that replica's entry in the vector is raised.
-func (c *crime) forge(w *world, victim *testGateway) (r ref, forged cell, inflate uint64) {
+func (c *theft) forge(w *world, victim *testGateway) (r ref, forged cell, inflate uint64) {
 	writers := []crdt.ReplicaID{victim.store.Replica(), crdt.NewReplicaID(pick(w, w.all...).node, 7)}
 	refs := sortedKeys(c.thief.cells)
 	r = pick(w, refs...)
 	old := pick(w, c.thief.entity(r).Cells...)
-	forged = cell{Field: old.Field, Generation: old.Generation, Rank: old.Rank + uint64(w.rnd.IntN(3)), Value: loot}
+	forged = cell{Field: old.Field, Generation: old.Generation, Rank: old.Rank + uint64(w.rnd.IntN(3)), Value: thiefsValue}
 	if w.chance(0.4) {
-		r, forged = settingRef(pick(w, "x", "d0", "d1")), cell{Field: fieldValue, Value: loot}
+		r, forged = settingRef(pick(w, "x", "d0", "d1")), cell{Field: fieldValue, Value: thiefsValue}
 	}
 	if w.chance(0.05) {
-		r, forged = settingRef(model.SettingOIDC), cell{Field: fieldValue, Value: encodeOpaqueSetting(OpaqueSetting{Settings: loot})}
+		r, forged = settingRef(model.SettingOIDC), cell{Field: fieldValue, Value: encodeOpaqueSetting(OpaqueSetting{Settings: thiefsValue})}
 	}
 	if forged.Field == "" || w.chance(0.1) {
 		forged = cell{Generation: max(1, forged.Generation) + uint64(w.rnd.IntN(3))}
@@ -388,7 +388,7 @@ func (c *crime) forge(w *world, victim *testGateway) (r ref, forged cell, inflat
 }
 
 // examine records where each cell appears first, and checks that nobody takes the thief back.
-func (c *crime) examine(g *testGateway) {
+func (c *theft) examine(g *testGateway) {
 	for r, d := range g.cells {
 		for i := range d.entity.Cells {
 			switch x, hash := &d.entity.Cells[i], d.entity.Cells[i].Hash(r); {
@@ -453,13 +453,13 @@ func (w *world) recover(by *testGateway, all bool) {
 		}
 		ours = w.exchange(by)
 		same := !slices.ContainsFunc(ours, func(g *testGateway) bool { return !bytes.Equal(g.store.Digest(), by.store.Digest()) })
-		if w.crime.captured && n == 4 {
+		if w.theft.captured && n == 4 {
 			return // only the invariants of examine are promised
 		}
 		if same && n > 2 && (!all || len(ours) == len(w.living())) {
 			break
 		}
-		if n >= 8 && w.crime.thief == nil { // the union after concurrent renewals depends on who meets first
+		if n >= 8 && w.theft.thief == nil { // the union after concurrent renewals depends on who meets first
 			w.repair()
 		}
 		if n == 16 {
@@ -467,10 +467,10 @@ func (w *world) recover(by *testGateway, all bool) {
 		}
 	}
 	for _, g := range ours {
-		sound(reporter{}, g.store)
+		checkConsistent(reporter{}, g.store)
 	}
-	if !w.crime.captured {
-		w.crime.judge(by, ours)
+	if !w.theft.captured {
+		w.theft.checkOutcome(by, ours)
 	}
 }
 
@@ -491,15 +491,15 @@ func (w *world) exchange(by *testGateway) (ours []*testGateway) {
 	return ours
 }
 
-// judge checks that a gateway has nothing of the thief's, and has or reports all that the given gateways have acknowledged.
-func (c *crime) judge(g *testGateway, writers []*testGateway) {
+// checkOutcome checks that a gateway has nothing of the thief's, and has or reports all that the given gateways have acknowledged.
+func (c *theft) checkOutcome(g *testGateway, writers []*testGateway) {
 	if slices.ContainsFunc(g.store.Epochs().Chain.All(), func(e *epoch.Epoch) bool { return c.epochs[e.ID] }) {
 		g.w.fail("an epoch of the thief has reached the evicting gateway")
 	}
 	var lost []crdt.LostWrite
 	for r, d := range g.cells {
 		for _, x := range d.entity.Cells {
-			if c.forged[x.Hash(r)] || (r.Kind() == kindSetting && bytes.Equal(x.Value, loot)) {
+			if c.forged[x.Hash(r)] || (r.Kind() == kindSetting && bytes.Equal(x.Value, thiefsValue)) {
 				g.w.fail("the thief's cell %q of %q is left", x.Field, r)
 			}
 		}
@@ -535,4 +535,4 @@ func (c *crime) judge(g *testGateway, writers []*testGateway) {
 }
 
 // wrote reports whether an acknowledged cell is the gateway's own. An edit that changes nothing writes none.
-func (c *crime) wrote(a acknowledged) bool { return a.Cell.Stamp.Replica.Node() == a.by.node }
+func (c *theft) wrote(a acknowledged) bool { return a.Cell.Stamp.Replica.Node() == a.by.node }

@@ -12,8 +12,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// soundSnapshot fails unless the published snapshot is what Badger has.
-func soundSnapshot(t testing.TB, s *Store) {
+// checkSnapshot fails unless the published snapshot is what Badger has.
+func checkSnapshot(t testing.TB, s *Store) {
 	t.Helper()
 	check(t, s.View(func(txn snapshot) error {
 		got := s.config.Load()
@@ -38,7 +38,7 @@ func sameContent(a, b *configSnapshot) bool {
 
 // The snapshot has an eviction before the subscribers hear of it, and so before the write or the merge returns.
 func TestEvictionIsPublishedFirst(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	issuer, other, evicted := c.all[0], c.all[1], memberNode(2)
 	var notified, stale atomic.Bool
 	issuer.Subscribe(func([]Ref) {
@@ -58,7 +58,7 @@ func TestEvictionIsPublishedFirst(t *testing.T) {
 }
 
 func TestSnapshotIsNotChangedByItsReaders(t *testing.T) {
-	s, ctx := newCrew(t, 1).all[0], t.Context()
+	s, ctx := newTestCluster(t, 1).all[0], t.Context()
 	mesh, prefix := netip.MustParseAddrPort("192.0.2.1:7946"), netip.MustParsePrefix("172.16.0.0/24")
 	check(t, errors.Join(
 		s.PutGateway(ctx, model.Gateway{Node: s.node, Name: "a", Mesh: []netip.AddrPort{mesh}}),

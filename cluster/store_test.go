@@ -48,7 +48,7 @@ func TestSettings(t *testing.T) {
 	}
 	wantErrorIs(t, "SetSettings with values that are too large together", s.SetSettings(ctx, many), ErrTooLarge)
 	wantErrorIs(t, "SetSettings with a long name", s.SetSettings(ctx, map[string][]byte{strings.Repeat("n", 129): nil}), ErrTooLarge)
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 func TestReopen(t *testing.T) {
@@ -72,7 +72,7 @@ func TestReopen(t *testing.T) {
 	if s.Replica() == author {
 		t.Error("the reopened store has its former replica ID, want a new incarnation")
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 func TestInUse(t *testing.T) {
@@ -99,7 +99,7 @@ func TestEmptyLogs(t *testing.T) {
 			t.Fatalf(`Setting("a") = %q, %v, want "1"`, v, ok)
 		}
 		check(t, s.SetSettings(context.Background(), map[string][]byte{"b": []byte(time.Now().String())}))
-		sound(t, s)
+		checkConsistent(t, s)
 		stop()
 	}
 }
@@ -146,7 +146,7 @@ func TestGroups(t *testing.T) {
 			}
 		})
 		writers.Wait()
-		sound(t, s)
+		checkConsistent(t, s)
 		check(t, s.Close())
 		run.Wait()
 		refs := only(t, "commits", commits)
@@ -180,7 +180,7 @@ func TestLargeGroup(t *testing.T) {
 			t.Fatalf("setting %d has %d bytes (found: %v), want %d", i, len(v), ok, MaxValue)
 		}
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 // TestFailedRequest: a failed write does not affect others in its commit.
@@ -207,7 +207,7 @@ func TestFailedRequest(t *testing.T) {
 	if _, ok := s.Setting("good"); !ok {
 		t.Error("a good request was not written")
 	}
-	sound(t, s)
+	checkConsistent(t, s)
 }
 
 func TestSubscribe(t *testing.T) {

@@ -38,7 +38,7 @@ func allocate(t *testing.T, s *Store, n model.Network, name string, device int) 
 
 // syntheticHistory is a cluster that splits, merges and gains members, with devices that ask any member.
 type syntheticHistory struct {
-	*crew
+	*testCluster
 	rnd     *rand.Rand
 	network model.Network
 	side    map[*Store]int
@@ -61,12 +61,12 @@ func TestSyntheticAddressKeepsItsName(t *testing.T) {
 	for seed := range uint64(testenv.Size(8, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			h := &syntheticHistory{
-				crew:    newCrew(t, 3),
-				rnd:     rand.New(rand.NewPCG(seed, 1)),
-				network: syntheticNetwork("198.18.0.0/28", "*.crm.example"),
-				side:    map[*Store]int{},
-				inSync:  map[[2]gateway.ID]bool{},
-				cached:  map[netip.Addr]cachedName{},
+				testCluster: newTestCluster(t, 3),
+				rnd:         rand.New(rand.NewPCG(seed, 1)),
+				network:     syntheticNetwork("198.18.0.0/28", "*.crm.example"),
+				side:        map[*Store]int{},
+				inSync:      map[[2]gateway.ID]bool{},
+				cached:      map[netip.Addr]cachedName{},
 			}
 			h.syncSides()
 			for range 250 {
@@ -219,7 +219,7 @@ func (h *syntheticHistory) checkNoneLost() {
 }
 
 func TestSyntheticLimits(t *testing.T) {
-	s := newCrew(t, 1).all[0]
+	s := newTestCluster(t, 1).all[0]
 	openParts(t, s)
 	n := syntheticNetwork("198.18.0.0/26", "*.crm.example", "pay.example")
 	for i := range 63 {
@@ -254,7 +254,7 @@ func TestSyntheticLimits(t *testing.T) {
 }
 
 func TestSyntheticUseIsWrittenOnceADay(t *testing.T) {
-	c := newCrew(t, 1)
+	c := newTestCluster(t, 1)
 	s := c.all[0]
 	openParts(t, s)
 	a, err := allocate(t, s, syntheticNetwork("198.18.0.0/24", "*.crm.example"), "www.crm.example", 0)
@@ -275,7 +275,7 @@ func TestSyntheticUseIsWrittenOnceADay(t *testing.T) {
 }
 
 func TestSyntheticUseOutlastsAReadOnlyStore(t *testing.T) {
-	c := newCrew(t, 1)
+	c := newTestCluster(t, 1)
 	s := c.all[0]
 	openParts(t, s)
 	a, err := allocate(t, s, syntheticNetwork("198.18.0.0/24", "*.crm.example"), "www.crm.example", 0)
@@ -297,7 +297,7 @@ func TestSyntheticUseOutlastsAReadOnlyStore(t *testing.T) {
 
 // A removed gateway may still run on the other side of a split.
 func TestRemovedGatewayKeepsItsSyntheticPart(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	openParts(t, c.all...)
 	check(t, c.all[0].RemoveGateway(t.Context(), memberNode(1)))
 	n := syntheticNetwork("198.18.0.0/26", "*.crm.example")
@@ -318,7 +318,7 @@ func TestRemovedGatewayKeepsItsSyntheticPart(t *testing.T) {
 
 // Only a fault, such as a restored backup, leaves two names at one address.
 func TestSyntheticAddressWithTwoNamesIsClosed(t *testing.T) {
-	c := newCrew(t, 2)
+	c := newTestCluster(t, 2)
 	a := addr("198.18.0.1")
 	for i, s := range c.all {
 		entry := syntheticEntry{name: fmt.Sprintf("host%d.crm.example", i), holder: "00", day: s.dayOfUse()}

@@ -93,7 +93,7 @@ func TestTokens(t *testing.T) {
 	wantErrorIs(t, "SpendToken after the leeway", spend(a, late, 1), ErrExpired)
 	converge(t, a, b)
 	same(t, a, b)
-	sound(t, a)
+	checkConsistent(t, a)
 }
 
 // An input beyond a limit is refused with a message that names the limit.

@@ -41,7 +41,7 @@ func TestMergeOnAFullDisk(t *testing.T) {
 			wantEqual(t, when+": devices", deviceNames(t, s), "disabled kept ")
 			wantEqual(t, when+": Digest", s.Digest(), other.Digest())
 			wantEqual(t, when+": Unsaved", s.Unsaved(), unsaved)
-			sound(t, s)
+			checkConsistent(t, s)
 		}
 
 		d.free.Store(10 << 20)
@@ -83,7 +83,7 @@ func TestOutdated(t *testing.T) {
 		wantErrorIs(t, "the last Merge", err, ErrReadOnly)
 		wantEqual(t, "Outdated after the refusal", s.Outdated(), true)
 		wantEqual(t, "notifications of OutdatedChanged", len(s.OutdatedChanged()), 1)
-		sound(t, s)
+		checkConsistent(t, s)
 		d.free.Store(150 << 20)
 		time.Sleep(3 * time.Second) // the store measures the disk again
 		wantEqual(t, "Outdated with room, before catching up", s.Outdated(), true)
@@ -91,7 +91,7 @@ func TestOutdated(t *testing.T) {
 		converge(t, s, other)
 		s.CaughtUp()
 		wantEqual(t, "Outdated after CaughtUp", s.Outdated(), false)
-		sound(t, s)
+		checkConsistent(t, s)
 	})
 }
 

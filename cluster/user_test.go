@@ -30,7 +30,7 @@ func TestUsers(t *testing.T) {
 	if u.Created.IsZero() {
 		t.Error("the user has no time of creation")
 	}
-	log := story(records(t, b))
+	log := auditLines(records(t, b))
 	wantOmits(t, "audit log", log, "verifier")
 	wantContains(t, "audit log", log, "security root add: user anna;")
 
@@ -69,7 +69,7 @@ func TestPasswordConflict(t *testing.T) {
 
 // Recovery codes that are used at two gateways are both spent, and those of an evicted gateway do not count.
 func TestRecoveryCodesMerge(t *testing.T) {
-	c := newCrew(t, 3)
+	c := newTestCluster(t, 3)
 	a, b, evicted := c.all[0], c.all[1], c.all[2]
 	ctx := t.Context()
 	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))

@@ -12,9 +12,9 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// wireGuardCrew returns n members with all first keys.
-func wireGuardCrew(t *testing.T, n int) []*Store {
-	c := newCrew(t, n)
+// membersWithKeys returns n members with all first keys.
+func membersWithKeys(t *testing.T, n int) []*Store {
+	c := newTestCluster(t, n)
 	check(t, c.all[0].SetSettings(t.Context(), map[string][]byte{"wireguard": slices.Repeat([]byte{3}, 32)}))
 	c.keyed()
 	return c.all
@@ -29,7 +29,7 @@ func wireGuardKeys(t *testing.T, s *Store) WireGuardKeys {
 // However rotations, retirements, merges and restores interleave, all members end with the keys that were made and not
 // retired, in the same order, and with no secret of another.
 func TestWireGuardKeysConverge(t *testing.T) {
-	all, rnd := wireGuardCrew(t, 3), rand.New(rand.NewPCG(1, 2))
+	all, rnd := membersWithKeys(t, 3), rand.New(rand.NewPCG(1, 2))
 	var backup bytes.Buffer
 	_, err := all[0].Backup(&backup, Backup{})
 	check(t, err)
@@ -78,7 +78,7 @@ func TestWireGuardKeysConverge(t *testing.T) {
 
 // Each side of a partition evicts a gateway of the other. The keys of both stay valid, but neither is safe.
 func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
-	all := wireGuardCrew(t, 4)
+	all := membersWithKeys(t, 4)
 	check(t, all[0].Evict(t.Context(), memberNode(3)))
 	check(t, all[1].Evict(t.Context(), memberNode(2)))
 	converge(t, all[0], all[1])
@@ -99,7 +99,7 @@ func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
 // before the eviction, whichever of their writers comes first in a delta.
 func TestKeysArriveAfterEvictions(t *testing.T) {
 	for first := range 2 {
-		all := wireGuardCrew(t, 4)
+		all := membersWithKeys(t, 4)
 		evicts, rotates, behind := all[first], all[1-first], all[2]
 		check(t, evicts.Evict(t.Context(), memberNode(3)))
 		converge(t, evicts, rotates)
