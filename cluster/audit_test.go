@@ -248,3 +248,37 @@ func TestAuditSize(t *testing.T) {
 	must(s.CutAudit(ctx, 0, 0))
 	wantEqual(t, "AuditSize after deleting all records", must(s.AuditSize()), 0)
 }
+
+// One transaction may cut several chains. Each chain needs its own cut, or its remaining records no longer verify.
+func TestCutIsRecordedForEachChain(t *testing.T) {
+	s := openReplica(t, 0)
+	old := []AuditRecord{
+		{Origin: testNode(1), Run: 1, Seq: 1, Hash: [32]byte{1}},
+		{Origin: testNode(1), Run: 1, Seq: 2, Hash: [32]byte{2}},
+		{Origin: testNode(1), Run: 2, Seq: 1, Hash: [32]byte{3}}, // another run of the same gateway
+		{Origin: testNode(2), Run: 2, Seq: 1, Hash: [32]byte{4}}, // another gateway with the same number of the run
+	}
+	check(t, s.submit(t.Context(), func(t *tx) error { return t.cut(old, wallStart) }))
+	for _, last := range old[1:] {
+		replica := crdt.NewReplicaID(last.Origin, last.Run)
+		cut := storedEntity(t, s, crdt.RefOf(kindAuditCut, replica[:]))
+		wantEqual(t, fmt.Sprintf("hash of the cut of %s, run %d", last.Origin, last.Run), cut.Value(fieldCut), last.Hash[:])
+	}
+}
+
+// An epoch notifies the subscribers of the issuer's own admission. The log must not show that as an admission.
+func TestAuditOfMembership(t *testing.T) {
+	s, anna := newTestCluster(t, 1).all[0], by("anna")
+	check(t, s.Admit(anna, memberAdmission(1)))
+	check(t, s.Admit(anna, memberAdmission(2)))
+	check(t, s.RemoveGateway(anna, memberNode(1)))
+	check(t, s.Evict(anna, memberNode(2)))
+	check(t, s.BeginEpoch(anna, EpochRequest{Renew: true}))
+	var actions []string
+	for _, r := range records(t, s) {
+		if strings.HasPrefix(r.Object, "gateway") {
+			actions = append(actions, r.Action)
+		}
+	}
+	wantEqual(t, "audited actions on gateways", actions, []string{"admit", "admit", "remove", "evict"})
+}

@@ -96,6 +96,21 @@ func TestIdempotencyKeyBound(t *testing.T) {
 	wantLen(t, "keys that expire by age at a time", o.expired(wallStart.Add(2*idempotencyTTL)), maxExpired)
 }
 
+// A key that is written again counts from that time. Its first entry neither expires it nor holds up the keys behind.
+func TestIdempotencyKeyWrittenAgain(t *testing.T) {
+	log := idempotencyLog{at: map[IdempotencyKey]uint64{}}
+	write := func(id IdempotencyKey, after time.Duration) {
+		log.note(string(idempotencyKey(id)), encodeAnswer(wallStart.Add(after), nil))
+	}
+	answered, unanswered := IdempotencyKey{1}, IdempotencyKey{2}
+	write(answered, 0)
+	write(unanswered, time.Minute)
+	write(answered, time.Hour)
+	end := wallStart.Add(idempotencyTTL)
+	wantEqual(t, "expired keys before the answer is a day old", log.expired(end.Add(30*time.Minute)), []IdempotencyKey{unanswered})
+	wantEqual(t, "expired keys afterwards", log.expired(end.Add(2*time.Hour)), []IdempotencyKey{answered})
+}
+
 // An entity cannot grow beyond what fits in a transaction.
 func TestEntityBound(t *testing.T) {
 	s := openReplica(t, 0)

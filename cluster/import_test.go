@@ -272,3 +272,27 @@ func TestImportedIPv6Full(t *testing.T) {
 	}
 	checkConsistent(t, s)
 }
+
+// Gateways answer at the server's addresses, and route their prefixes. An address that is unfit for that gets a note.
+func TestPoolFitLeavesOutServerAddresses(t *testing.T) {
+	first := Pool{Prefixes: splitPrefixes([]byte("100.64.0.0/10")), ULA: netip.MustParsePrefix("fd00::/64")}
+	var most []netip.Prefix
+	for i := range maxAddresses {
+		most = append(most, netip.MustParsePrefix(fmt.Sprintf("10.8.%d.1/24", i)))
+	}
+	for _, tt := range []struct {
+		name    string
+		usable  []netip.Prefix
+		leftOut string
+	}{
+		{name: "link-local", usable: most[:1], leftOut: "fe80::1/64"},
+		{name: "prefix too wide", usable: most[:1], leftOut: "10.9.0.1/7"},
+		{name: "one too many", usable: most, leftOut: "10.9.0.1/24"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			pool, notes := first.Fit(append(slices.Clone(tt.usable), netip.MustParsePrefix(tt.leftOut)), nil)
+			wantEqual(t, "the gateways' addresses", pool.Own, tt.usable)
+			wantContains(t, "note", only(t, "notes", notes), tt.leftOut+" is left out")
+		})
+	}
+}
