@@ -120,7 +120,8 @@ func sourceTexts(t *testing.T, dir string) map[token.Position]string {
 			return err
 		}
 		if d.IsDir() && path != dir {
-			if _, noModule := os.Stat(filepath.Join(path, "go.mod")); noModule == nil || notAdvising.MatchString(d.Name()) {
+			_, err := os.Stat(filepath.Join(path, "go.mod"))
+			if isModule := err == nil; isModule || notAdvising.MatchString(d.Name()) {
 				return filepath.SkipDir
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
+// Flags may stand anywhere on the command line. parse moves each flag to the place where package cli expects the flag.
 func TestParse(t *testing.T) {
 	app := newApp(io.Discard, io.Discard)
 	for in, want := range map[string]string{
@@ -36,6 +37,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
+// Each row has the command whose help is asked for, or "" if the word "help" is an argument.
 func TestParseHelp(t *testing.T) {
 	app := newApp(io.Discard, io.Discard)
 	for in, want := range map[string]string{
@@ -69,7 +71,7 @@ func TestMistakesGetTwoLines(t *testing.T) {
 	} {
 		var out strings.Builder
 		if status := Main(strings.Fields(in), &out, &out); status != exitUsage || out.String() != want {
-			t.Errorf("%s: status %d, %q", in, status, &out)
+			t.Errorf("`%s` exits with %d and prints %q, want %d and %q", in, status, &out, exitUsage, want)
 		}
 	}
 }
@@ -80,12 +82,18 @@ func TestEveryCommandIsDescribed(t *testing.T) {
 	check = func(path, commands []*cli.Command) {
 		for _, c := range commands {
 			path := append(path[:len(path):len(path)], c)
-			if c.Usage == "" || (c.Action == nil && len(c.Subcommands) == 0) {
-				t.Errorf("%s: has no description, or nothing to do", name(path))
+			if c.Usage == "" {
+				t.Errorf("%s has no description", name(path))
+			}
+			if c.Action == nil && len(c.Subcommands) == 0 {
+				t.Errorf("%s has neither an action nor subcommands", name(path))
 			}
 			for _, f := range c.Flags {
 				d := f.(cli.DocGenerationFlag)
-				if d.GetUsage() == "" || d.TakesValue() != strings.HasPrefix(d.GetUsage(), "`") {
+				if d.GetUsage() == "" {
+					t.Errorf("%s: --%s has no description", name(path), f.Names()[0])
+				}
+				if d.TakesValue() != strings.HasPrefix(d.GetUsage(), "`") {
 					t.Errorf("%s: --%s: its description does not begin with the name of its value", name(path), f.Names()[0])
 				}
 			}

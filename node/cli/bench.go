@@ -355,7 +355,9 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 
 // readCapacityFlags reads the flags that only `bench capacity` has. The other numbers in cfg must have been read.
 func readCapacityFlags(c *cli.Context, cfg *bench.Config) error {
-	from, rate, loss := c.Int("from"), c.Float64("device-rate"), c.Float64("max-loss")
+	from := c.Int("from")
+	rate := c.Float64("device-rate")
+	loss := c.Float64("max-loss")
 	latency, err := time.ParseDuration(c.String("max-latency"))
 	switch {
 	case err != nil || latency < time.Millisecond || latency > bench.MaxLatency:
@@ -370,7 +372,8 @@ func readCapacityFlags(c *cli.Context, cfg *bench.Config) error {
 	case 1e6*rate*cfg.Duration.Seconds() < float64(8*cfg.Size):
 		return usagef("some devices would send no ping in a trial; raise --device-rate or --duration, or lower --size")
 	}
-	cfg.From, cfg.DeviceRate = from, 1e6*rate
+	cfg.From = from
+	cfg.DeviceRate = 1e6 * rate
 	cfg.Limits = bench.Limits{Loss: loss, Latency: float64(latency) / float64(time.Millisecond)}
 	return nil
 }

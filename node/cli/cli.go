@@ -136,18 +136,22 @@ func report(stderr io.Writer, err error, l commandLine) int {
 
 // explain returns the error of the command at path with its code and hint and without secrets, and the exit status.
 func explain(err error, path []*cli.Command) (e *fault.Error, status int) {
-	e, status = fault.From(err), exitError
+	e = fault.From(err)
+	status = exitError
 	e.Message = api.HideSecrets(e.Message)
 	switch {
 	case errors.Is(err, errEmptyInput):
-		e.Code, e.Hint = fault.Invalid, emptyInputHint
+		e.Code = fault.Invalid
+		e.Hint = emptyInputHint
 	case errors.As(err, new(*fault.Error)): // it has its own hint
 	case errors.Is(err, rpc.ErrNotRunning):
 		e.Hint = notRunningHint(self() + " up")
 	case errors.Is(err, rpc.ErrNotAllowed):
 		e.Hint = "run this as the gateway's user, with sudo for instance"
 	case errors.As(err, new(*usageError)), errors.As(err, new(*command.UsageError)):
-		e.Code, e.Hint, status = fault.Invalid, "see `"+name(path)+" --help`", exitUsage
+		e.Code = fault.Invalid
+		e.Hint = "see `" + name(path) + " --help`"
+		status = exitUsage
 	}
 	switch {
 	case errors.Is(err, rpc.ErrNotRunning):
@@ -206,7 +210,8 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 
 // prepare applies the common settings to c and all its subcommands.
 func prepare(c *cli.Command) {
-	c.OnUsageError, c.HideHelp = flagError, true
+	c.OnUsageError = flagError
+	c.HideHelp = true
 	for _, s := range c.Subcommands {
 		prepare(s)
 	}
@@ -257,7 +262,8 @@ func parse(app *cli.App, args []string) commandLine {
 			name, value, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
 			switch {
 			case name == "help" || name == "h":
-				l.help, rest = true, rest[1:]
+				l.help = true
+				rest = rest[1:]
 				continue
 			case name == "json":
 				on, _ := strconv.ParseBool(value) // package flag reports a malformed value
@@ -266,7 +272,8 @@ func parse(app *cli.App, args []string) commandLine {
 				rest = append([]string{"version"}, rest[1:]...)
 				continue
 			}
-			f, to := findFlag(flags, name), &local
+			f := findFlag(flags, name)
+			to := &local
 			if f == nil || len(l.path) == 0 {
 				if f = findFlag(app.Flags, name); f != nil {
 					to = &global
@@ -281,14 +288,16 @@ func parse(app *cli.App, args []string) commandLine {
 			case f == nil && len(commands) > 0 && l.unknown == "":
 				l.err = usagef("unknown flag --%s", name)
 			}
-			*to, rest = append(*to, rest[:n]...), rest[n:]
+			*to = append(*to, rest[:n]...)
+			rest = rest[n:]
 			continue
 		}
 		rest = rest[1:]
 		if len(words) == 0 && len(commands) > 0 {
 			if i := slices.IndexFunc(commands, func(c *cli.Command) bool { return c.HasName(word) }); i >= 0 {
 				local = append(local, word)
-				l.path, flags, commands = append(l.path, commands[i]), commands[i].Flags, commands[i].Subcommands
+				l.path = append(l.path, commands[i])
+				commands, flags = commands[i].Subcommands, commands[i].Flags
 				continue
 			}
 			if word == "help" {
@@ -302,7 +311,8 @@ func parse(app *cli.App, args []string) commandLine {
 		words = append(words, word)
 	}
 	if len(rest) > 0 { // put "--" first, or package flag treats it as an argument
-		words, rest = append([]string{"--"}, words...), rest[1:]
+		words = append([]string{"--"}, words...)
+		rest = rest[1:]
 	}
 	l.global, l.words = global, words
 	l.args = slices.Concat(args[:min(1, len(args))], global, local, words, rest)

@@ -39,7 +39,8 @@ var settingTable = asTable("No settings.", table.Row{"name", "value", "meaning"}
 })
 
 func clusterSet(c *cli.Context) error {
-	values, args := map[string]string{}, c.Args().Slice()
+	values := map[string]string{}
+	args := c.Args().Slice()
 	if len(args) == 2 && !strings.Contains(args[0], "=") {
 		args = []string{args[0] + "=" + args[1]}
 	}

@@ -171,7 +171,8 @@ func toFile(cfg api.Config) configFile {
 			entry.Expires = *d.Expires
 		}
 		if d.Owner != nil {
-			entry.ConfigDevice.Owner, entry.Owner, entry.OwnerID = nil, &d.Owner.Name, d.Owner.ID
+			entry.Owner, entry.OwnerID = &d.Owner.Name, d.Owner.ID
+			entry.ConfigDevice.Owner = nil
 		}
 		f.Devices = append(f.Devices, entry)
 	}
@@ -200,7 +201,8 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	}
 	var values map[string]any
 	if f.Settings != nil {
-		cfg.Settings, values = map[string]string{}, *f.Settings
+		cfg.Settings = map[string]string{}
+		values = *f.Settings
 	}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(settings, name) {

@@ -16,16 +16,19 @@ func TestSchemaPage(t *testing.T) {
 	const path = "../../docs/reference/" + schemaFile
 	var want strings.Builder
 	if status := Main([]string{"gatemesh", "config", "schema"}, &want, &want); status != exitOK {
-		t.Fatalf("status %d: %s", status, &want)
+		t.Fatalf("`config schema` exits with %d, want %d: %s", status, exitOK, &want)
 	}
 	if *update {
 		if err := os.WriteFile(path, []byte(want.String()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	is, err := os.ReadFile(path)
-	if err != nil || strings.ReplaceAll(string(is), "\r\n", "\n") != want.String() {
-		t.Errorf("%s is not what the program prints (%v); run: go test ./node/cli -run TestSchemaPage -update", path, err)
+	published, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.ReplaceAll(string(published), "\r\n", "\n") != want.String() {
+		t.Errorf("%s is not what the program prints; run: go test ./node/cli -run TestSchemaPage -update", path)
 	}
 }
 
@@ -40,7 +43,7 @@ func TestReferencesAreConfined(t *testing.T) {
 	_ = os.Symlink(up, filepath.Join(dir, "link")) // Windows may refuse
 	for _, text := range []string{"env:GATEMESH_API_TOKEN", "file:" + outside, "file:" + up, "file:link"} {
 		if value, err := resolveReference(text, dir, true); err == nil {
-			t.Errorf("%s is read as %q", text, value)
+			t.Errorf("resolveReference(%q) = %q, want an error", text, value)
 		}
 	}
 }
@@ -50,8 +53,11 @@ func TestExportEscapesReferences(t *testing.T) {
 	for _, stored := range []string{"file:/etc/passwd", "env:PATH", "literal:x", "plain"} {
 		cfg := api.Config{Receivers: []api.ConfigReceiver{{Name: "hook", CA: new(stored)}}}
 		escapeReferences(&cfg)
-		if err := resolveReferences(&cfg, "."); err != nil || *cfg.Receivers[0].CA != stored {
-			t.Errorf("%q is read as %.20q, %v", stored, *cfg.Receivers[0].CA, err)
+		if err := resolveReferences(&cfg, "."); err != nil {
+			t.Fatalf("resolveReferences after an export of %q: %v", stored, err)
+		}
+		if got := *cfg.Receivers[0].CA; got != stored {
+			t.Errorf("an exported value is read as %.20q, want %q", got, stored)
 		}
 	}
 }

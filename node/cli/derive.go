@@ -289,7 +289,8 @@ func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, 
 			out := response.Elem().Interface()
 			o := &output{Context: c, client: s, stdout: stdout, notes: notes}
 			if givenAt(c, "json").Bool("json") {
-				o.stdout, o.notes, o.json = io.Discard, io.Discard, out
+				o.json = out
+				o.stdout, o.notes = io.Discard, io.Discard
 			}
 			if show != nil {
 				err = show(o, out)

@@ -61,7 +61,8 @@ func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions
 				return fmt.Errorf("%s: %w", a.Devices[i].Name, err)
 			}
 		}
-		a.DryRun, s.OnStored = c.Bool("dry-run"), nil
+		a.DryRun = c.Bool("dry-run")
+		s.OnStored = nil
 		for i := 0; i < len(paths) && !a.DryRun; i++ {
 			file := old[i]
 			e, err := api.RenewDeviceFile.Call(c.Context, s, a.Devices[i].ID, withOldFile(options, file))

@@ -55,7 +55,8 @@ func readFilter(c *cli.Context) (api.DeviceQuery, error) {
 
 // selecting completes a command that acts on the devices that its arguments and flags select.
 func selecting(cmd cli.Command, action func(*cli.Context, api.DeviceSelection) error) *cli.Command {
-	cmd.ArgsUsage, cmd.Description = "NAME...", strings.TrimSpace(cmd.Description+"\n\n"+selectionHelp)
+	cmd.ArgsUsage = "NAME..."
+	cmd.Description = strings.TrimSpace(cmd.Description + "\n\n" + selectionHelp)
 	cmd.Flags = slices.Concat(cmd.Flags, []cli.Flag{namesFlag, exceptFlag}, filterFlags)
 	cmd.Action = func(c *cli.Context) error {
 		sel, err := readSelection(c)
@@ -136,8 +137,11 @@ func changeCommand(cmd cli.Command, v verb, change api.DetailChange) *cli.Comman
 }
 
 func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.DetailChange) error {
-	change.Devices, change.Filter, change.Except = sel.Devices, sel.Filter, sel.Except
-	change.Force, change.DryRun = c.Bool("force"), c.Bool("dry-run")
+	change.Devices = sel.Devices
+	change.Filter = sel.Filter
+	change.Except = sel.Except
+	change.Force = c.Bool("force")
+	change.DryRun = c.Bool("dry-run")
 	return ask(c, func(s *rpc.Client) error {
 		a, err := api.SetDetails.Call(c.Context, s, "", change)
 		if err != nil {
@@ -303,7 +307,8 @@ func deviceExportCommand() *cli.Command {
 		},
 	}, deviceExport)
 	exportSome := cmd.Action
-	cmd.ArgsUsage, cmd.Action = "[NAME...]", func(c *cli.Context) error {
+	cmd.ArgsUsage = "[NAME...]"
+	cmd.Action = func(c *cli.Context) error {
 		if filter, err := readFilter(c); err == nil && c.NArg() == 0 && !c.IsSet("file") {
 			return deviceExport(c, api.DeviceSelection{
 				Devices: []string{"*"}, Filter: &filter, Except: c.StringSlice(exceptFlag.Name),

@@ -23,16 +23,15 @@ failover   if b dies, a takes over: this
 failover   if a dies, laptop is cut off: that
            hint: renew laptop
 `
-	if !strings.Contains(got, "\ngateway    b (depends on a)\n") || !strings.HasSuffix(got, end) {
-		t.Error(got)
+	wantText(t, "deviceText", got, "\ngateway    b (depends on a)\n")
+	if !strings.HasSuffix(got, end) {
+		t.Errorf("deviceText =\n%s\nwant at the end%s", got, end)
 	}
 }
 
 func TestShowOfflineDevice(t *testing.T) {
 	got := deviceText(api.Device{Name: "shop", Gateway: "b", Problems: []string{api.DeviceOffline}}, time.Now())
-	if !strings.Contains(got, "\ngateway    b (device offline)\n") {
-		t.Error(got)
-	}
+	wantText(t, "deviceText", got, "\ngateway    b (device offline)\n")
 }
 
 func TestShowTransitions(t *testing.T) {
@@ -52,7 +51,7 @@ The list may be incomplete: no answer from b, d.
 		}},
 	} {
 		if got := deviceText(api.Device{Name: "laptop", Transitions: &transitions}, now); got != plain+want {
-			t.Errorf("got\n%s\nwant at the end\n%s", got, want)
+			t.Errorf("deviceText =\n%s\nwant at the end\n%s", got, want)
 		}
 	}
 }

@@ -161,7 +161,8 @@ func (d deployment) checkConnections() api.Check {
 // checkEndpoint accepts a private address that somebody has chosen, since all devices may be in that network.
 func (d deployment) checkEndpoint() api.Check {
 	const hint = "run `gatemesh gateway set NAME --public HOST:PORT`"
-	st, public := d.overview.Status, ""
+	st := d.overview.Status
+	public := ""
 	for _, g := range d.overview.Gateways {
 		if g.ID == st.ID {
 			public = g.Public

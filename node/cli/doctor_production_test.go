@@ -10,6 +10,7 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
+// readyDeployment returns a deployment that passes every check.
 func readyDeployment() deployment {
 	now := time.Unix(1e9, 0)
 	return deployment{
@@ -26,10 +27,12 @@ func readyDeployment() deployment {
 		signing:   api.SigningKey{OfflineKeys: []string{"5f0c"}},
 		audit:     []api.AuditRecord{{Action: "back up", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
 
-		startsAtBoot: true, bootKnown: true,
+		startsAtBoot: true,
+		bootKnown:    true,
 	}
 }
 
+// Each change to a ready deployment fails at most one check.
 func TestChecklist(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
@@ -59,20 +62,23 @@ func TestChecklist(t *testing.T) {
 		{"no audit log", func(d *deployment) { d.audit, d.settings["audit-level"] = nil, "off" }, "the audit log is off"},
 		{"no service", func(d *deployment) { d.startsAtBoot = false }, "boot: "},
 	} {
-		d := readyDeployment()
-		tt.change(&d)
-		var got []string
-		for _, c := range d.checklist() {
-			if c.Result != api.OK {
-				got = append(got, c.Name+": "+c.Text+"; "+c.Hint)
+		t.Run(tt.name, func(t *testing.T) {
+			d := readyDeployment()
+			tt.change(&d)
+			var failed []string
+			for _, c := range d.checklist() {
+				if c.Result != api.OK {
+					failed = append(failed, c.Name+": "+c.Text+"; "+c.Hint)
+				}
+				if (c.Result == api.Warn) != (c.Hint != "") {
+					t.Errorf("checklist has %+v, want hints for exactly the warnings", c)
+				}
 			}
-			if (c.Result == api.Warn) != (c.Hint != "") {
-				t.Errorf("%s: exactly the warnings must have hints: %+v", tt.name, c)
+			if want := min(len(tt.want), 1); len(failed) != want {
+				t.Fatalf("checklist has the failed checks %q, want %d", failed, want)
 			}
-		}
-		if len(got) != min(len(tt.want), 1) || !strings.Contains(strings.Join(got, ""), tt.want) {
-			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
-		}
+			wantText(t, "the failed check", strings.Join(failed, ""), tt.want)
+		})
 	}
 }
 
@@ -80,7 +86,7 @@ func TestChecklistOmitsUnknownBoot(t *testing.T) {
 	d := readyDeployment()
 	d.startsAtBoot, d.bootKnown = false, false
 	if all := d.checklist(); slices.ContainsFunc(all, func(c api.Check) bool { return c.Name == "boot" }) {
-		t.Errorf("got %+v", all)
+		t.Errorf("checklist = %+v, want no check of the boot", all)
 	}
 }
 
@@ -89,7 +95,7 @@ func TestChecklistAdvisesOnConnections(t *testing.T) {
 	d.overview.Connections = api.ConnectionRedundancy{Text: "they end", Hint: "add a NAT address"}
 	want := api.Check{Name: "connections", Result: api.OK, Text: "they end; to protect more: add a NAT address"}
 	if all := d.checklist(); !slices.Contains(all, want) {
-		t.Errorf("got %+v", all)
+		t.Errorf("checklist = %+v, want it to contain %+v", all, want)
 	}
 }
 
@@ -103,7 +109,7 @@ func TestChecklistToleratesExpiringDevices(t *testing.T) {
 		unmet("backup", "", ""):                  1,
 	} {
 		if got := countBlocking([]api.Check{c}); got != want {
-			t.Errorf("%+v: got %d, want %d", c, got, want)
+			t.Errorf("countBlocking(%+v) = %d, want %d", c, got, want)
 		}
 	}
 }

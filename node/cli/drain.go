@@ -52,7 +52,8 @@ func readDrain(c *cli.Context, d *api.Drain) error {
 		return usagef("--timeout: %v", err)
 	}
 	if c.Bool("wait") {
-		d.CloseExit, d.GraceSeconds = true, uint32(graceOf(timeout))
+		d.CloseExit = true
+		d.GraceSeconds = uint32(graceOf(timeout))
 	}
 	return nil
 }
@@ -104,7 +105,8 @@ func connectionsText(c api.Connections) string {
 // that answer twice in a row, because no gateway counts the connections of a device while the device moves.
 func waitForConnections(o *output, d api.Drained, it string) (err error) {
 	seconds, _ := parseSeconds(o.String("timeout")) // readDrain has checked it
-	began, timeout := time.Now(), time.Duration(seconds)*time.Second
+	timeout := time.Duration(seconds) * time.Second
+	began := time.Now()
 	if d.Connections.Open > 0 {
 		o.notef("New connections leave at other gateways. Flows other than TCP follow in %v.\n",
 			time.Duration(graceOf(seconds))*time.Second)

@@ -20,7 +20,7 @@ func TestDrainWaitsAlthoughDevicesAreLeft(t *testing.T) {
 		o := &output{Context: cli.NewContext(nil, flags, nil), stdout: io.Discard, notes: io.Discard}
 		err := printDrained(o, api.Drained{Left: 1, Connections: api.Connections{Open: 2}})
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("with --wait=%t: %v, want %q", wait, err, want)
+			t.Errorf("printDrained with --wait=%t = %v, want an error with %q", wait, err, want)
 		}
 	}
 }

@@ -23,22 +23,31 @@ func FuzzEscapingWriter(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string, cut uint8) {
 		write := func(b []byte) string {
 			var out bytes.Buffer
-			w, at := &escapingWriter{w: &out}, min(int(cut), len(b))
+			w := &escapingWriter{w: &out}
+			at := min(int(cut), len(b))
 			_, _ = w.Write(b[:at])
 			_, _ = w.Write(b[at:])
 			return out.String()
 		}
 		out := write([]byte(text))
 		if harmless := utf8.ValidString(text) && !strings.ContainsFunc(text, controlsTerminal); harmless && out != text {
-			t.Errorf("%q became %q", text, out)
+			t.Errorf("the harmless text %q is written as %q, want it unchanged", text, out)
 		}
-		if !utf8.ValidString(out) || strings.ContainsAny(out, "\x1b\r\x7f\u009b\u202e") {
-			t.Errorf("%q passed", out)
+		if !utf8.ValidString(out) {
+			t.Errorf("%q is written as %q, want valid UTF-8", text, out)
 		}
+		if strings.ContainsAny(out, "\x1b\r\x7f\u009b\u202e") {
+			t.Errorf("%q is written as %q, want no control character", text, out)
+		}
+
 		var want, got string
 		encoded, _ := json.Marshal(text)
-		if _ = json.Unmarshal(encoded, &want); json.Unmarshal([]byte(write(encoded)), &got) != nil || got != want {
-			t.Errorf("JSON of %q became that of %q", want, got)
+		_ = json.Unmarshal(encoded, &want) // differs from text if text is not valid UTF-8
+		if err := json.Unmarshal([]byte(write(encoded)), &got); err != nil {
+			t.Fatalf("the JSON %s is no longer JSON after it is written: %v", encoded, err)
+		}
+		if got != want {
+			t.Errorf("the written JSON is decoded as %q, want %q", got, want)
 		}
 	})
 }
@@ -70,9 +79,10 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 	for _, command := range []string{"gateway evicted", "cluster sync", "cluster resync other", "device list", "monitor"} {
 		var out bytes.Buffer
 		Main(append([]string{"gatemesh", "--socket", socket}, strings.Fields(command)...), &out, &out)
-		if strings.Contains(out.String(), "\x1b") || !strings.Contains(out.String(), `gw\u001b[1m forged`) {
-			t.Errorf("%s: %q", command, &out)
+		if strings.Contains(out.String(), "\x1b") {
+			t.Errorf("`%s` prints %q, want no escape character", command, &out)
 		}
+		wantText(t, "the output of `"+command+"`", out.String(), `gw\u001b[1m forged`)
 	}
 }
 
@@ -80,7 +90,10 @@ func TestTerminalLogEscapesValues(t *testing.T) {
 	t.Setenv("NO_COLOR", "")
 	var out bytes.Buffer
 	newTerminalLog(&out, slog.LevelInfo).Info("joined", "gateway", "gw\x1b[1m", "err", errors.New("gw\x1b[1m"))
-	if strings.Contains(out.String(), "gw\x1b") || strings.Count(out.String(), `u001b[1m`) != 2 {
-		t.Errorf("%q", &out)
+	if strings.Contains(out.String(), "gw\x1b") {
+		t.Errorf("the log has %q, want no escape character in a value", &out)
+	}
+	if n := strings.Count(out.String(), `u001b[1m`); n != 2 {
+		t.Errorf("the log has %d escaped values, want 2: %q", n, &out)
 	}
 }

@@ -135,8 +135,10 @@ func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
 					return err
 				}
 			}
-			all.Missing, all.Warnings = union(all.Missing, page.Missing), union(all.Warnings, page.Warnings)
-			if all.Damaged = all.Damaged || page.Damaged; page.Next == "" {
+			all.Missing = union(all.Missing, page.Missing)
+			all.Warnings = union(all.Warnings, page.Warnings)
+			all.Damaged = all.Damaged || page.Damaged
+			if page.Next == "" {
 				return buffer.Flush()
 			}
 			q.After = page.Next

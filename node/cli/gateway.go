@@ -198,7 +198,8 @@ func milliseconds(ms *float64, ahead string) string {
 	}
 	v := *ms
 	if v < 0 {
-		v, ahead = -v, strings.Replace(ahead, "ahead of", "behind", 1)
+		v = -v
+		ahead = strings.Replace(ahead, "ahead of", "behind", 1)
 	}
 	format := "%.3g ms %s"
 	if v >= 100 { // avoid exponent notation

@@ -9,17 +9,26 @@ import (
 	"gatemesh/node/internal/membership"
 )
 
-// On a terminal the first start prints the link and the command for the next gateway. The scripts test it without one.
+// On a terminal the first start prints the link and the command for the next gateway. The scripts have no terminal.
 func TestGreetingOnTerminal(t *testing.T) {
 	var out strings.Builder
 	key := membership.NewClusterKey()
 	greeting{out: &out, cfg: &node.Config{}, terminal: true}.print(node.Started{
-		Created: true, Key: key, PrivateEndpoint: true, Admin: &api.AdminPort{},
-		SetupLink: func() (api.Link, error) { return api.Link{URL: "https://link"}, nil },
+		Created:         true,
+		Key:             key,
+		PrivateEndpoint: true,
+		Admin:           &api.AdminPort{},
+		SetupLink:       func() (api.Link, error) { return api.Link{URL: "https://link"}, nil },
 	})
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
-	if len(lines) != 9 || lines[2] != "    https://link" || !strings.HasSuffix(lines[5], " up --key "+key.String()) {
-		t.Errorf("got:\n%s", &out)
+	if len(lines) != 9 {
+		t.Fatalf("the greeting has %d lines, want 9:\n%s", len(lines), &out)
+	}
+	if want := "    https://link"; lines[2] != want {
+		t.Errorf("the greeting's third line is %q, want %q", lines[2], want)
+	}
+	if want := " up --key " + key.String(); !strings.HasSuffix(lines[5], want) {
+		t.Errorf("the greeting's sixth line is %q, want %q at its end", lines[5], want)
 	}
 }
 
@@ -31,9 +40,12 @@ func TestGreetingHasSetupLink(t *testing.T) {
 			Admin:     &api.AdminPort{URL: "https://a:7443", Fingerprint: "f1f2f3"},
 			SetupLink: func() (api.Link, error) { return api.Link{URL: "https://a:7443/#/setup/gms1-x"}, nil },
 		})
-		has := func(s string) bool { return strings.Contains(out.String(), s) }
-		if has("gms1-x") != terminal || has(" setup-link") == terminal || !has("https://a:7443") || !has("f1f2f3") {
-			t.Errorf("terminal %v:\n%s", terminal, &out)
+		wantText(t, "the greeting", out.String(), "https://a:7443", "f1f2f3")
+		if got := strings.Contains(out.String(), "gms1-x"); got != terminal {
+			t.Errorf("terminal %v: the greeting has the link's secret: %v, want %v:\n%s", terminal, got, terminal, &out)
+		}
+		if got := strings.Contains(out.String(), " setup-link"); got == terminal {
+			t.Errorf("terminal %v: the greeting names setup-link: %v, want %v:\n%s", terminal, got, !terminal, &out)
 		}
 	}
 }

@@ -112,9 +112,11 @@ func flagRow(f cli.Flag) [2]string {
 	if !ok {
 		return [2]string{"--" + f.Names()[0]}
 	}
-	text, value := d.GetUsage(), ""
+	text := d.GetUsage()
+	value := ""
 	if before, after, ok := strings.Cut(strings.TrimPrefix(text, "`"), "`"); ok && text[0] == '`' {
-		value, text = " "+before, strings.TrimSpace(after)
+		value = " " + before
+		text = strings.TrimSpace(after)
 	}
 	left := "--" + f.Names()[0] + value
 	for _, short := range f.Names()[1:] {

@@ -62,8 +62,11 @@ func TestCompletions(t *testing.T) {
 	} {
 		var out strings.Builder
 		status := Main(strings.Fields("gatemesh "+typed+" "+completionFlag), &out, &out)
-		if status != exitOK || !slices.Contains(strings.Split(out.String(), "\n"), want) {
-			t.Errorf("after %q: status %d, want %q in:\n%s", typed, status, want, &out)
+		if status != exitOK {
+			t.Errorf("the completion of %q exits with %d, want %d", typed, status, exitOK)
+		}
+		if words := strings.Split(out.String(), "\n"); !slices.Contains(words, want) {
+			t.Errorf("the completions of %q are %q, want %q among them", typed, words, want)
 		}
 	}
 }
@@ -71,39 +74,58 @@ func TestCompletions(t *testing.T) {
 func TestCompletionPrintsThePackagedScripts(t *testing.T) {
 	for _, shell := range []string{"bash", "fish", "zsh"} {
 		want, err := os.ReadFile("../../packaging/completions/gatemesh." + shell)
+		if err != nil {
+			t.Fatal(err)
+		}
 		var out strings.Builder
-		status := Main([]string{"gatemesh", "completion", shell}, &out, &out)
-		if err != nil || status != exitOK || out.String() != string(want) {
-			t.Errorf("%s: status %d, %v:\n%s", shell, status, err, &out)
+		if status := Main([]string{"gatemesh", "completion", shell}, &out, &out); status != exitOK {
+			t.Errorf("`completion %s` exits with %d, want %d", shell, status, exitOK)
+		}
+		if out.String() != string(want) {
+			t.Errorf("`completion %s` prints\n%s\nwant the packaged script", shell, &out)
 		}
 	}
 	if status := Main([]string{"gatemesh", "completion", "csh"}, io.Discard, io.Discard); status != exitUsage {
-		t.Errorf("an unknown shell: status %d", status)
+		t.Errorf("`completion csh` exits with %d, want %d", status, exitUsage)
 	}
 }
 
 func TestErrorsAsJSON(t *testing.T) {
 	for _, c := range []struct {
-		line, code string // without a code, the error is text
-		status     int
+		name   string
+		line   string
+		code   string // "": the error is text
+		status int
 	}{
-		{"device list --json", "unavailable", exitError},
-		{"device list --json=true", "unavailable", exitError},
-		{"device list --json=false", "", exitError},
-		{"device list --gateway --json", "", exitError},
-		{"version -- --json", "", exitUsage},
-		{"device lisst --json", "invalid", exitUsage},
-		{"device list --no\x7f\u009b\U000e0001 --json", "invalid", exitUsage},
-		{"version gma1-secret --json", "invalid", exitUsage},
+		{name: "flag", line: "device list --json", code: "unavailable", status: exitError},
+		{name: "flag is true", line: "device list --json=true", code: "unavailable", status: exitError},
+		{name: "flag is false", line: "device list --json=false", status: exitError},
+		{name: "value of another flag", line: "device list --gateway --json", status: exitError},
+		{name: "argument", line: "version -- --json", status: exitUsage},
+		{name: "unknown command", line: "device lisst --json", code: "invalid", status: exitUsage},
+		{name: "control characters", line: "device list --no\x7f\u009b\U000e0001 --json", code: "invalid", status: exitUsage},
+		{name: "token as an argument", line: "version gma1-secret --json", code: "invalid", status: exitUsage},
 	} {
-		var stdout, stderr strings.Builder
-		status := Main(strings.Fields("gatemesh --socket missing.sock "+c.line), &stdout, &stderr)
-		var e struct{ Detail, Code, Hint string }
-		isJSON := json.Unmarshal([]byte(stderr.String()), &e) == nil && e.Detail != "" && e.Hint != ""
-		leaks := strings.Contains(stderr.String(), "secret")
-		if status != c.status || isJSON != (c.code != "") || e.Code != c.code || stdout.Len() > 0 || leaks {
-			t.Errorf("%q: status %d, stdout %q, stderr %s", c.line, status, &stdout, &stderr)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			var stdout, stderr strings.Builder
+			if status := Main(strings.Fields("gatemesh --socket missing.sock "+c.line), &stdout, &stderr); status != c.status {
+				t.Errorf("%q exits with %d, want %d", c.line, status, c.status)
+			}
+			if stdout.Len() > 0 {
+				t.Errorf("%q prints %q to stdout, want nothing", c.line, &stdout)
+			}
+			if strings.Contains(stderr.String(), "secret") {
+				t.Errorf("%q prints %q, want no secret", c.line, &stderr)
+			}
+			var e struct{ Detail, Code, Hint string }
+			isJSON := json.Unmarshal([]byte(stderr.String()), &e) == nil && e.Detail != "" && e.Hint != ""
+			if want := c.code != ""; isJSON != want {
+				t.Errorf("%q prints %q, want JSON with a detail and a hint: %v", c.line, &stderr, want)
+			}
+			if e.Code != c.code {
+				t.Errorf("%q prints the code %q, want %q", c.line, e.Code, c.code)
+			}
+		})
 	}
 }
 

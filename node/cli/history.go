@@ -51,7 +51,8 @@ func historyCommand() *cli.Command {
 
 func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 	now := time.Now()
-	q.Of, q.Top = c.Args().First(), c.Int("top")
+	q.Of = c.Args().First()
+	q.Top = c.Int("top")
 	if q.Until, err = timeFlag(c, "until", now, now); err != nil {
 		return err
 	}

@@ -253,7 +253,8 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if plan.Capacity > 0 && cfg.Capacity == node.DefaultCapacity {
 		cfg.Capacity, given.saved["capacity"] = plan.Capacity, strconv.Itoa(plan.Capacity)
 	}
-	cfg.Import, given.saved[importName] = &q.Server, source
+	cfg.Import = &q.Server
+	given.saved[importName] = source
 	return true, q.present(given.c, plan)
 }
 
@@ -308,7 +309,8 @@ func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
 		report.Obstacles = append(report.Obstacles, m.Err)
 	}
 	if plan.Obstacle != nil {
-		report.Obstacles, report.Plan.Obstacle = append(report.Obstacles, plan.Obstacle), nil
+		report.Obstacles = append(report.Obstacles, plan.Obstacle)
+		report.Plan.Obstacle = nil
 	}
 	return report
 }
@@ -413,7 +415,8 @@ func (r *importReport) print(w io.Writer, full bool) error {
 }
 
 func (r *importReport) writeServer(b *strings.Builder) {
-	s, files := &r.Server, r.Files
+	s := &r.Server
+	files := r.Files
 	if len(files) > 3 {
 		files = []string{files[0], fmt.Sprintf("and %d more files", len(files)-1)}
 	}

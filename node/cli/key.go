@@ -127,7 +127,8 @@ func rotationText(s api.KeyStatus) string {
 	for _, w := range s.WaitingFor {
 		name := cmp.Or(w.Name, w.ID)
 		if !w.Online {
-			name, away = name+" (offline)", true
+			name += " (offline)"
+			away = true
 		}
 		names = append(names, name)
 	}
@@ -176,7 +177,8 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 	if len(keys) == 0 { // no key is left if the sides of a partition have retired each other's keys
 		return nil
 	}
-	state, devices := "one key", api.DevicesOf(keys)
+	state := "one key"
+	devices := api.DevicesOf(keys)
 	old := count(len(keys)-1, "old key")
 	if len(devices) > 0 {
 		state = fmt.Sprintf("%s, needed by %s; when no device needs it, run `gatemesh key retire wireguard`",

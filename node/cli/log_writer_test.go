@@ -19,6 +19,7 @@ func (w *gatedWriter) Write(p []byte) (int, error) {
 	return w.text.Write(p)
 }
 
+// While the log's file blocks, writers wait only once. Lines beyond the backlog are dropped, and counted.
 func TestLogThatHangsStopsNobody(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		file := &gatedWriter{gate: make(chan struct{})}
@@ -35,7 +36,7 @@ func TestLogThatHangsStopsNobody(t *testing.T) {
 			}
 		}
 		if took := time.Since(began); took != logPatience {
-			t.Errorf("the writers have waited for %v", took)
+			t.Errorf("the writers have waited for %v, want %v", took, logPatience)
 		}
 		close(file.gate)
 		synctest.Wait()

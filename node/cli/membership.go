@@ -141,7 +141,9 @@ func loginFlags() []cli.Flag {
 
 // login returns the credentials for logging in at a member, or nil without --user.
 func login(given upSettings) (*membership.Login, error) {
-	user, join, source := given.forThisStart("user"), given.forThisStart("join"), given.forThisStart(password.flag)
+	user := given.forThisStart("user")
+	join := given.forThisStart("join")
+	source := given.forThisStart(password.flag)
 	switch path, err := password.path(source); {
 	case err != nil:
 		return nil, err

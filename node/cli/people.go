@@ -50,7 +50,8 @@ var groupTable = asTable("No groups.", table.Row{"name", "source", "people", "in
 
 var personTable = asTable("No people.", table.Row{"name", "source", "state", "totp", "devices", "in rules", "groups"},
 	func(p api.Person) table.Row {
-		state, totp := "enabled", "off"
+		state := "enabled"
+		totp := "off"
 		if p.Disabled {
 			state = "disabled"
 		}

@@ -11,8 +11,11 @@ func TestQRWiderThanTerminal(t *testing.T) {
 	for width, warns := range map[int]bool{0: false, 80: true, 120: false} {
 		var warning strings.Builder
 		err := printQR(&tableBuffer{width: width}, &warning, strings.Repeat("Key = value\n", 50))
-		if err != nil || strings.Contains(warning.String(), "columns") != warns {
-			t.Errorf("%d columns: %q, %v", width, warning.String(), err)
+		if err != nil {
+			t.Fatalf("printQR in %d columns: %v", width, err)
+		}
+		if strings.Contains(warning.String(), "columns") != warns {
+			t.Errorf("printQR in %d columns warns %q, want a warning: %v", width, &warning, warns)
 		}
 	}
 }

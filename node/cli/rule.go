@@ -167,12 +167,14 @@ func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
 }
 
 func readRemovedRules(c *cli.Context, change *api.RuleChange) error {
-	change.Remove, change.Force = c.Args().Slice(), c.Bool("force")
+	change.Remove = c.Args().Slice()
+	change.Force = c.Bool("force")
 	return nil
 }
 
 func readDisabledRules(c *cli.Context, change *api.RuleChange) error {
-	change.Disable, change.Force = c.Args().Slice(), c.Bool("force")
+	change.Disable = c.Args().Slice()
+	change.Force = c.Bool("force")
 	return nil
 }
 
@@ -279,7 +281,8 @@ func ruleTest(c *cli.Context) error {
 func verdictText(v api.RuleVerdict) string {
 	var b strings.Builder
 	for _, f := range v.Flows {
-		verdict, more := api.Deny, ""
+		verdict := api.Deny
+		more := ""
 		if f.Allowed {
 			verdict = api.Allow
 		}

@@ -45,7 +45,8 @@ func (r savedFlags) save(dir string) error {
 	if err != nil {
 		return err
 	}
-	path, b := filepath.Join(dir, datadir.FlagsFile), append(b, '\n')
+	b = append(b, '\n')
+	path := filepath.Join(dir, datadir.FlagsFile)
 	if old, err := os.ReadFile(path); err == nil && bytes.Equal(old, b) {
 		return nil
 	}

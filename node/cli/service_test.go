@@ -28,61 +28,93 @@ func TestServiceFlagsHaveVariables(t *testing.T) {
 		name := f.Names()[0]
 		want := env(strings.ToUpper(strings.ReplaceAll(name, "-", "_")))
 		if got := f.(cli.DocGenerationFlag).GetEnvVars(); name != configFlag.Name && !slices.Equal(got, want) {
-			t.Errorf("--%s has the variables %v", name, got)
+			t.Errorf("--%s has the variables %v, want %v", name, got, want)
 		}
 	}
 }
 
+// readServiceSettings returns the settings that `service install` with args gives a service whose data is in data.
+func readServiceSettings(data string, args ...string) (got installer.Settings, err error) {
+	install := &cli.Command{Name: "install", Flags: serviceFlags(), Action: func(c *cli.Context) (err error) {
+		got, err = serviceSettings(c, data)
+		return err
+	}}
+	app := &cli.App{Commands: []*cli.Command{install}, Writer: io.Discard, ErrWriter: io.Discard}
+	err = app.Run(append([]string{"gatemesh", "install"}, args...))
+	return got, err
+}
+
+// A service gets the flags and variables of `service install`, in a form that needs neither the files of the user nor
+// the working directory.
 func TestServiceSettings(t *testing.T) {
-	key, file := membership.NewClusterKey().String(), filepath.Join(t.TempDir(), "key")
-	if err := os.WriteFile(file, []byte(key+"\n"), 0o600); err != nil {
+	key := membership.NewClusterKey().String()
+	unusedKey := membership.NewClusterKey().Unused()
+	keyFile := filepath.Join(t.TempDir(), "key")
+	if err := os.WriteFile(keyFile, []byte(key+"\n"), 0o600); err != nil {
 		t.Fatal(err)
-	}
-	t.Setenv("GATEMESH_SITE", "berlin")
-	data := filepath.Join(t.TempDir(), "data")
-	read := func(args ...string) (got installer.Settings, err error) {
-		install := &cli.Command{Name: "install", Flags: serviceFlags(), Action: func(c *cli.Context) (err error) {
-			got, err = serviceSettings(c, data)
-			return err
-		}}
-		app := &cli.App{Commands: []*cli.Command{install}, Writer: io.Discard, ErrWriter: io.Discard}
-		err = app.Run(append([]string{"gatemesh", "install"}, args...))
-		return got, err
-	}
-	got, err := read("--key", "file:"+file, "--join", "gw1,gw2", "--standby")
-	if want := (installer.Settings{"key": key, "join": "gw1,gw2", "standby": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
-		t.Errorf("got %v, %v", got, err)
-	}
-	unused := membership.NewClusterKey().Unused()
-	if got, err := read("--key", unused); err != nil || got["key"] != unused {
-		t.Errorf("with a key that may create a cluster: got %v, %v", got, err)
 	}
 	program, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Chdir(filepath.Dir(program))
-	got, err = read("--virtual-address", "192.0.2.100/24", "--virtual-address-hook", "./"+filepath.Base(program)+" eu")
-	if hook := got["virtual-address-hook"]; err != nil || hook != program+" eu" {
-		t.Errorf("hook %q, %v", hook, err)
-	}
-	if _, err := read("--dataplane", "paper"); err == nil {
-		t.Error("a bad flag is accepted")
-	}
-	if err := os.Mkdir(data, 0o700); err != nil {
-		t.Fatal(err)
-	}
+	t.Setenv("GATEMESH_SITE", "berlin")
 	earlier := savedFlags{"health": ":8080", "virtual-address": "192.0.2.1/24", "virtual-address-hook": program}
-	if err := earlier.save(data); err != nil {
-		t.Fatal(err)
+	for _, tt := range []struct {
+		name  string
+		saved savedFlags // nil: there is no data directory yet
+		args  []string
+		want  installer.Settings
+	}{
+		{
+			name: "key in a file",
+			args: []string{"--key", "file:" + keyFile, "--join", "gw1,gw2", "--standby"},
+			want: installer.Settings{"key": key, "join": "gw1,gw2", "standby": "true", "site": "berlin"},
+		},
+		{
+			name: "key that may create a cluster",
+			args: []string{"--key", unusedKey},
+			want: installer.Settings{"key": unusedKey, "site": "berlin"},
+		},
+		{
+			name: "hook with a relative path",
+			args: []string{"--virtual-address", "192.0.2.100/24", "--virtual-address-hook", "./" + filepath.Base(program) + " eu"},
+			want: installer.Settings{"virtual-address": "192.0.2.100/24", "virtual-address-hook": program + " eu", "site": "berlin"},
+		},
+		{
+			name:  "flag that needs a saved flag",
+			saved: earlier,
+			args:  []string{"--health-metrics"},
+			want:  installer.Settings{"health-metrics": "true", "site": "berlin"},
+		},
+		{
+			name:  "empty values",
+			saved: earlier,
+			args:  []string{"--site=", "--join=", "--virtual-address=", "--virtual-address-hook="},
+			want:  installer.Settings{"site": "", "join": "", "virtual-address": "", "virtual-address-hook": ""},
+		},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			data := filepath.Join(t.TempDir(), "data")
+			if tt.saved != nil {
+				if err := errors.Join(os.Mkdir(data, 0o700), tt.saved.save(data)); err != nil {
+					t.Fatal(err)
+				}
+			}
+			got, err := readServiceSettings(data, tt.args...)
+			if err != nil {
+				t.Fatalf("serviceSettings(%q): %v", tt.args, err)
+			}
+			if !maps.Equal(got, tt.want) {
+				t.Errorf("serviceSettings(%q) = %v, want %v", tt.args, got, tt.want)
+			}
+		})
 	}
-	got, err = read("--health-metrics")
-	if want := (installer.Settings{"health-metrics": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
-		t.Errorf("with saved flags: got %v, %v", got, err)
-	}
-	got, err = read("--site=", "--join=", "--virtual-address=", "--virtual-address-hook=")
-	if want := (installer.Settings{"site": "", "join": "", "virtual-address": "", "virtual-address-hook": ""}); err != nil || !maps.Equal(got, want) {
-		t.Errorf("with empty values: got %v, %v", got, err)
+}
+
+func TestServiceSettingsRefuseBadFlag(t *testing.T) {
+	if got, err := readServiceSettings(filepath.Join(t.TempDir(), "data"), "--dataplane", "paper"); err == nil {
+		t.Errorf("serviceSettings(--dataplane paper) = %v, want an error", got)
 	}
 }
 
@@ -125,8 +157,11 @@ func TestChangeIsUndoneIfGatewayKeepsStarting(t *testing.T) {
 			if !c.served {
 				s.serves = time.Now().Add(time.Hour)
 			}
-			if _, err := installAndAwait(t.Context(), s, nil, ""); s.undone != c.undone || (err != nil) != c.undone {
-				t.Errorf("%s: undone is %v; %v", c.name, s.undone, err)
+			if _, err := installAndAwait(t.Context(), s, nil, ""); (err != nil) != c.undone {
+				t.Errorf("%s: installAndAwait = %v, want an error: %v", c.name, err, c.undone)
+			}
+			if s.undone != c.undone {
+				t.Errorf("%s: the change is undone: %v, want %v", c.name, s.undone, c.undone)
 			}
 		})
 	}
@@ -157,8 +192,11 @@ func TestEmptyVariableIsNotSet(t *testing.T) {
 				t.Fatal(err)
 			}
 			want := cmp.Or(tc.want, "from the file")
-			if once, value := given.forThisStart(tc.flag), given.value(tc.flag, ""); once != want || value != want {
-				t.Errorf("forThisStart is %q and value is %q, want %q", once, value, want)
+			if got := given.forThisStart(tc.flag); got != want {
+				t.Errorf("forThisStart(%q) = %q, want %q", tc.flag, got, want)
+			}
+			if got := given.value(tc.flag, ""); got != want {
+				t.Errorf("value(%q) = %q, want %q", tc.flag, got, want)
 			}
 			if got := given.saved[tc.flag]; got != tc.want {
 				t.Errorf("saved %q, want %q", got, tc.want)
@@ -167,17 +205,16 @@ func TestEmptyVariableIsNotSet(t *testing.T) {
 	}
 }
 
+// Only root reaches the socket of a service, so the advice names sudo before anything else.
 func TestSudoComesFirst(t *testing.T) {
 	var said strings.Builder
 	err := explainNotRunning(fmt.Errorf("%w: dial unix /home/anna", rpc.ErrNotRunning), "sudo gatemesh service install", true)
 	report(&said, err, commandLine{})
-	if !errors.Is(err, rpc.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
-		t.Errorf("without sudo:\n%s", &said)
+	if !errors.Is(err, rpc.ErrNotRunning) {
+		t.Errorf("explainNotRunning = %v, want it to wrap %v", err, rpc.ErrNotRunning)
 	}
-	text := installedText(new(installer.Installer), "active", nil)
-	if !strings.Contains(text, "`"+asAdministrator+"gatemesh status`") {
-		t.Errorf("after the installation:\n%s", text)
-	}
+	wantText(t, "the error without sudo", said.String(), "for this user\nhint: use sudo")
+	wantText(t, "installedText", installedText(new(installer.Installer), "active", nil), "`"+asAdministrator+"gatemesh status`")
 }
 
 func TestServiceSaysWhatGatewayWaitsFor(t *testing.T) {
@@ -187,7 +224,7 @@ func TestServiceSaysWhatGatewayWaitsFor(t *testing.T) {
 		"the gateway waits for the network of 192.0.2.1":                   "starting: the gateway waits for the network of 192.0.2.1",
 	} {
 		if got := startingText(why); got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("startingText(%q) = %q, want %q", why, got, want)
 		}
 	}
 }

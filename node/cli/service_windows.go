@@ -33,7 +33,8 @@ func underServiceManager(up *cli.Command) *cli.Command {
 			return run(c)
 		}
 		return installer.WindowsService.Run(func(ctx context.Context, log io.Writer) error {
-			c.Context, c.App.Writer, c.App.ErrWriter = ctx, io.Discard, log
+			c.Context = ctx
+			c.App.Writer, c.App.ErrWriter = io.Discard, log
 			err := run(c)
 			if err != nil {
 				var text strings.Builder

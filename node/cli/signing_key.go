@@ -140,7 +140,8 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 	var keys []ed25519.PrivateKey
 	for range paths {
 		_, key, _ := ed25519.GenerateKey(rand.Reader) // never fails, crypto/rand
-		keys, r.OfflineKeys = append(keys, key), append(r.OfflineKeys, publicText(key))
+		keys = append(keys, key)
+		r.OfflineKeys = append(r.OfflineKeys, publicText(key))
 	}
 	change := api.EpochChange{Keys: api.KeySigning, Since: r.Since, OfflineKeys: r.OfflineKeys, Skip: r.Skip}
 	if r.Signatures, r.Nonce, err = signChange(c, change); err != nil {

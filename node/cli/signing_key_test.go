@@ -32,8 +32,9 @@ func TestDraftMustBeTheChange(t *testing.T) {
 		proposal := epoch.Proposal{Parents: []epoch.ID{{1}}, Renewal: epoch.Hash{1}, Evicts: []gateway.ID{{1}}}
 		proposal.Members = []gateway.ID{proposal.IssuerID()}
 		c.edit(&proposal)
-		if _, err := checkDraft(api.EpochDraft{Proposal: hex.EncodeToString(proposal.Encode())}, c.change); (err == nil) != c.signed {
-			t.Errorf("%s: %v", name, err)
+		draft := api.EpochDraft{Proposal: hex.EncodeToString(proposal.Encode())}
+		if _, err := checkDraft(draft, c.change); (err == nil) != c.signed {
+			t.Errorf("%s: checkDraft = %v, want success: %v", name, err, c.signed)
 		}
 	}
 }

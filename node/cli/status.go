@@ -456,7 +456,8 @@ func diagnostics(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	content, listing := a.Zip, c.App.Writer
+	listing := c.App.Writer
+	content := a.Zip
 	a.Zip = nil
 	if path == "-" {
 		listing = c.App.ErrWriter

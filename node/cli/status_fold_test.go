@@ -21,7 +21,7 @@ func TestRepeatedProblemsArePrintedOnceWithAllNames(t *testing.T) {
 		}
 		for _, text := range []string{statusText(api.Status{}, overview, false), checksText(down)} {
 			if got := strings.Count(text, "hint:"); got != tt.hints {
-				t.Errorf("got %d hints, want %d:\n%s", got, tt.hints, text)
+				t.Errorf("the text for %d gateways has %d hints, want %d:\n%s", tt.gateways, got, tt.hints, text)
 			}
 			for _, c := range down {
 				if !strings.Contains(text, c.Subject) {
@@ -39,6 +39,6 @@ func TestProblemsWithDifferentHintsAreNotFolded(t *testing.T) {
 		all = append(all, api.GatewayProblem{Check: blocked, Gateway: fmt.Sprint("gw", i)})
 	}
 	if got := len(foldProblems(all)); got != len(all) {
-		t.Errorf("got %d problems, want %d", got, len(all))
+		t.Errorf("foldProblems returns %d problems, want %d", got, len(all))
 	}
 }

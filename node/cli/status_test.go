@@ -15,14 +15,9 @@ func TestStatusListsProblemsOfAllGateways(t *testing.T) {
 			{Check: problem.CPU.New("it is busy", ""), Gateway: "a"},
 		},
 	}, false)
-	for _, want := range []string{
+	wantText(t, "statusText", text,
 		"failover   it is unknown whether you can lose a gateway, because c has not reported its problems\n",
-		"critical   at b: the disk is full [disk-full]\n           hint: free space\nwarning    it is busy [cpu]\n",
-	} {
-		if !strings.Contains(text, want) {
-			t.Errorf("%q is missing in:\n%s", want, text)
-		}
-	}
+		"critical   at b: the disk is full [disk-full]\n           hint: free space\nwarning    it is busy [cpu]\n")
 }
 
 func TestStatusCallsOnlyExitedGatewaysFailed(t *testing.T) {
@@ -42,8 +37,9 @@ func TestHealthyStatusGivesNoAdvice(t *testing.T) {
 		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionRedundancy{Text: "connections end", Hint: "do more"},
 	}, false)
 	const want = "\nfailover   you can lose any one gateway: b has room\n           connections end\ndevices "
-	if !strings.Contains(text, want) || strings.Contains(text, "do more") {
-		t.Errorf("got:\n%s", text)
+	wantText(t, "statusText", text, want)
+	if strings.Contains(text, "do more") {
+		t.Errorf("statusText has a hint, want none:\n%s", text)
 	}
 }
 
@@ -77,26 +73,18 @@ devices    5
 sessions   4
 `
 	if got := statusText(st, overview, false); got != short {
-		t.Errorf("got:\n%swant:\n%s", got, short)
+		t.Errorf("statusText =\n%swant:\n%s", got, short)
 	}
-	verbose := statusText(st, overview, true)
-	for _, want := range []string{
-		short, "c0ffee", "role       active", "berlin", "100.64.0.0/12", "tun", "no BPF", "https://a:7443", "f00d", "beef", "v1.2.3",
-	} {
-		if !strings.Contains(verbose, want) {
-			t.Errorf("%q is missing in:\n%s", want, verbose)
-		}
-	}
+	wantText(t, "the verbose statusText", statusText(st, overview, true),
+		short, "c0ffee", "role       active", "berlin", "100.64.0.0/12", "tun", "no BPF", "https://a:7443", "f00d", "beef", "v1.2.3")
 	st.Older = []string{"b"}
-	if got := statusText(st, overview, false); !strings.Contains(got, "older: b") {
-		t.Errorf("the older gateway is missing in:\n%s", got)
-	}
+	wantText(t, "statusText with an older gateway", statusText(st, overview, false), "older: b")
 }
 
 func TestHealthCheckFailsWhileFirewallBlocks(t *testing.T) {
 	st := api.Status{Ready: true, Problems: []api.Check{problem.CPU.New("the host is busy", "")}}
 	if err := checkHealth(st); err != nil {
-		t.Errorf("with another problem: %v", err)
+		t.Errorf("checkHealth with a busy host = %v, want nil", err)
 	}
 	st.Problems = append(st.Problems, problem.FirewallBlocks.New("the firewall blocks", "open the firewall"))
 	if checkHealth(st) == nil {

@@ -37,11 +37,11 @@ func FuzzSettingsFile(f *testing.F) {
 		s := upSettings{c: &cli.Context{Command: up}, file: map[string]string{}}
 		err := s.read(b, "FILE")
 		if err != nil && !strings.HasPrefix(err.Error(), "FILE:") {
-			t.Fatalf("no place in %q", err)
+			t.Fatalf("the error %q does not begin with the file's name", err)
 		}
 		for key := range s.file {
 			if err == nil && !slices.Contains(settingKeys(up), key) {
-				t.Fatalf("took %q", key)
+				t.Fatalf("read accepted the unknown key %q", key)
 			}
 		}
 	})
@@ -60,7 +60,7 @@ func FuzzConfigFile(f *testing.F) {
 		if err != nil {
 			var hint *fault.Error
 			if !strings.HasPrefix(err.Error(), "FILE:") && !errors.As(err, &hint) {
-				t.Fatalf("no place in %q", err)
+				t.Fatalf("the error %q does not begin with the file's name", err)
 			}
 			return
 		}
@@ -69,8 +69,11 @@ func FuzzConfigFile(f *testing.F) {
 			t.Fatal(err)
 		}
 		back, err := fromFile(again, "FILE", known)
-		if err != nil || !slices.EqualFunc(cfg.Devices, back.Devices, sameDevice) {
-			t.Fatalf("%+v became %+v: %v\n%s", cfg, back, err, again)
+		if err != nil {
+			t.Fatalf("fromFile refuses what toFile has written: %v\n%s", err, again)
+		}
+		if !slices.EqualFunc(cfg.Devices, back.Devices, sameDevice) {
+			t.Fatalf("fromFile = %+v, want %+v; the file:\n%s", back, cfg, again)
 		}
 	})
 }
@@ -91,7 +94,7 @@ func TestDetailsInFile(t *testing.T) {
 			got = fmt.Sprint(cfg.Devices[0].Texts())
 		}
 		if got != want {
-			t.Errorf("%q: %s, want %s", line, got, want)
+			t.Errorf("fromFile reads %q as %s, want %s", line, got, want)
 		}
 	}
 }
@@ -99,17 +102,25 @@ func TestDetailsInFile(t *testing.T) {
 // An export keeps its empty sections, and the text of its settings.
 func TestExportIsReadBack(t *testing.T) {
 	want := api.Config{
-		Settings: map[string]string{"a": "", "b": "007"},
-		Networks: []api.ConfigNetwork{}, Devices: []api.ConfigDevice{},
-		Rules: &api.ConfigRules{}, Users: []api.ConfigUser{}, Receivers: []api.ConfigReceiver{},
-		EnrolKeys: []api.ConfigEnrolKey{}, DNSRecords: []api.NewDNSRecord{},
+		Settings:   map[string]string{"a": "", "b": "007"},
+		Networks:   []api.ConfigNetwork{},
+		Devices:    []api.ConfigDevice{},
+		Rules:      &api.ConfigRules{},
+		Users:      []api.ConfigUser{},
+		Receivers:  []api.ConfigReceiver{},
+		EnrolKeys:  []api.ConfigEnrolKey{},
+		DNSRecords: []api.NewDNSRecord{},
 	}
 	file, err := toml.Marshal(toFile(want))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := fromFile(file, "FILE", []string{"a", "b"}); err != nil || !reflect.DeepEqual(got, want) {
-		t.Errorf("%s is read as %#v, %v", file, got, err)
+	got, err := fromFile(file, "FILE", []string{"a", "b"})
+	if err != nil {
+		t.Fatalf("fromFile(%q): %v", file, err)
+	}
+	if !reflect.DeepEqual(got, want) {
+		t.Errorf("fromFile(%q) = %#v, want %#v", file, got, want)
 	}
 }
 

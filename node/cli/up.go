@@ -202,12 +202,15 @@ func upConfig(given upSettings, data string, log io.Writer) (cfg node.Config, er
 			return cfg, err
 		}
 	}
-	cfg.Data, cfg.Socket, cfg.Version = data, given.c.String(socketFlag.Name), Version()
+	cfg.Data = data
+	cfg.Socket = given.c.String(socketFlag.Name)
+	cfg.Version = Version()
 	cfg.Container = inContainer()
 	cfg.FlagAdvice = flagAdvice(data, given.c.String(configFlag.Name), cfg.Container)
 	cfg.AdminOptional = given.value("admin", "") == "" // a busy admin port is an error only if --admin was set
 	if given.c.Command.Name == benchGateway {
-		cfg.MDNS, cfg.Demo = node.MDNSOff, true
+		cfg.MDNS = node.MDNSOff
+		cfg.Demo = true
 	}
 	// Config represents "off" and the default ACME URL as an empty field.
 	zeros := map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt}
@@ -281,7 +284,8 @@ func readKey(s string, cfg *node.Config) error {
 		return fault.Hintf("copy the whole key that `gatemesh key show` [at a member] prints: gmk1- and 58 characters",
 			"%s is not a cluster key, or mistyped", where)
 	}
-	cfg.Key, cfg.KeyInUse = &key, !membership.IsUnusedKey(s)
+	cfg.Key = &key
+	cfg.KeyInUse = !membership.IsUnusedKey(s)
 	return nil
 }
 
@@ -334,7 +338,8 @@ func (g greeting) print(s node.Started) {
 // printJoin prints the command that adds a gateway. me is the program's name, and ask the command prefix that targets
 // this gateway.
 func (g greeting) printJoin(w io.Writer, s node.Started, me, ask string) {
-	join, key := "ADDRESS", "KEY    ("+ask+" key show prints KEY)"
+	join := "ADDRESS"
+	key := "KEY    (" + ask + " key show prints KEY)"
 	if s.Mesh.Addr().IsGlobalUnicast() {
 		join = s.Mesh.String()
 	}

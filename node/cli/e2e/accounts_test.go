@@ -14,14 +14,35 @@ import (
 	"gatemesh/node/api"
 )
 
-// command runs the program at the gateway's control socket, and returns all its output.
-func (g *httpsGateway) command(wantOK bool, args ...string) string {
+// command runs the program at the gateway's control socket, and returns all its output. The command must succeed.
+func (g *httpsGateway) command(args ...string) string {
 	g.t.Helper()
-	out, err := exec.Command("gatemesh", append([]string{"--socket", g.socket}, args...)...).CombinedOutput()
-	if wantOK != (err == nil) {
-		g.t.Fatalf("%v: %v\n%s", args, err, out)
+	out, err := g.program(args).CombinedOutput()
+	if err != nil {
+		g.t.Fatalf("gatemesh %v: %v\n%s", args, err, out)
 	}
 	return string(out)
+}
+
+// refusedCommand is like command for a command that must fail.
+func (g *httpsGateway) refusedCommand(args ...string) string {
+	g.t.Helper()
+	out, err := g.program(args).CombinedOutput()
+	if err == nil {
+		g.t.Fatalf("gatemesh %v succeeded, want a refusal:\n%s", args, out)
+	}
+	return string(out)
+}
+
+func (g *httpsGateway) program(args []string) *exec.Cmd {
+	return exec.Command("gatemesh", append([]string{"--socket", g.socket}, args...)...)
+}
+
+func wantOutput(t *testing.T, out, part string) {
+	t.Helper()
+	if !strings.Contains(out, part) {
+		t.Errorf("the command's output lacks %q:\n%s", part, out)
+	}
 }
 
 // call sends a request to the API, and fails unless the answer has a status.
@@ -42,16 +63,12 @@ func TestUserRemoveAsksFirst(t *testing.T) {
 	t.Parallel()
 	g := startHTTPS(t)
 	g.call(200, g.login(api.RoleUser), "POST", "/me/devices", api.NewOwnDevice{Name: "pc", PublicKey: randomKey()})
-	if out := g.command(false, "user", "remove", "user"); !strings.Contains(out, "disables 1 device of user: user.pc") {
-		t.Error(out)
-	}
-	g.command(true, "device", "enable", "user.pc")
-	g.command(true, "user", "remove", "--yes", "user")
-	if out := g.command(false, "device", "enable", "user.pc"); !strings.Contains(out, "device set --no-owner user.pc") {
-		t.Error(out)
-	}
-	g.command(true, "device", "set", "--no-owner", "user.pc")
-	g.command(true, "device", "enable", "user.pc")
+	wantOutput(t, g.refusedCommand("user", "remove", "user"), "disables 1 device of user: user.pc")
+	g.command("device", "enable", "user.pc")
+	g.command("user", "remove", "--yes", "user")
+	wantOutput(t, g.refusedCommand("device", "enable", "user.pc"), "device set --no-owner user.pc")
+	g.command("device", "set", "--no-owner", "user.pc")
+	g.command("device", "enable", "user.pc")
 }
 
 // A user whose role requires one-time codes can do nothing but set them up, also in a login from before the setting.
@@ -59,8 +76,8 @@ func TestRoleRequiresOneTimeCodes(t *testing.T) {
 	t.Parallel()
 	g := startHTTPS(t)
 	admin, viewer := g.login(api.RoleAdmin), g.login(api.RoleViewer)
-	g.command(false, "cluster", "set", "totp-roles", "admins")
-	g.command(true, "cluster", "set", "totp-roles", "admin,operator")
+	g.refusedCommand("cluster", "set", "totp-roles", "admins")
+	g.command("cluster", "set", "totp-roles", "admin,operator")
 	var d openAPI
 	if err := json.Unmarshal(g.call(200, viewer, "GET", "/openapi.json", nil), &d); err != nil {
 		t.Fatal(err)
@@ -73,22 +90,23 @@ func TestRoleRequiresOneTimeCodes(t *testing.T) {
 		}
 	}
 	if resp, _ := g.request(admin, "GET", "/metrics", ""); resp.StatusCode != http.StatusForbidden {
-		t.Errorf("/metrics: %s", resp.Status)
+		t.Errorf("GET /metrics without one-time codes: %s, want 403", resp.Status)
 	}
 	g.call(200, viewer, "GET", "/status", nil)
-	if out := g.command(true, "user", "list"); !strings.Contains(out, "missing") {
-		t.Error(out)
-	}
+	wantOutput(t, g.command("user", "list"), "missing")
 
+	// With codes set up, the same login works again.
 	var s api.TOTPSecret
 	_ = json.Unmarshal(g.call(200, admin, "POST", "/me/totp", nil), &s) // without a secret the next call fails
 	code, _ := totp.GenerateCode(s.Secret, time.Now())
 	g.call(200, admin, "PUT", "/me/totp", api.TOTPChange{Password: testPassword, Secret: s.Secret, Code: code})
 	g.call(200, admin, "GET", "/users", nil)
 
-	recovery := strings.Fields(g.command(true, "user", "recovery-codes", "admin"))[0]
+	recovery := strings.Fields(g.command("user", "recovery-codes", "admin"))[0]
 	g.call(200, "", "POST", "/login", api.Credentials{Name: "admin", Password: testPassword, Code: recovery})
-	if out := g.command(true, "audit", "list", "--json"); !strings.Contains(out, "recovery code") || strings.Contains(out, recovery) {
-		t.Error(out)
+	audit := g.command("audit", "list", "--json")
+	wantOutput(t, audit, "recovery code")
+	if strings.Contains(audit, recovery) {
+		t.Errorf("the audit log shows the recovery code:\n%s", audit)
 	}
 }

@@ -51,9 +51,7 @@ func startHTTPS(t *testing.T) *httpsGateway {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = up.Process.Kill(); _ = up.Wait() })
-	for i := 0; i < 1500 && status(g.socket, io.Discard, io.Discard) != 0; i++ {
-		time.Sleep(20 * time.Millisecond)
-	}
+	awaitSocket(g.socket)
 	return g
 }
 
@@ -145,12 +143,13 @@ type schema struct {
 
 func (op *operation) String() string { return op.method + " " + op.path }
 
-// operations returns them by path.
+// operations returns the document's operations, sorted by path.
 func (d *openAPI) operations() (all []*operation) {
 	for _, path := range slices.Sorted(maps.Keys(d.Paths)) {
 		for _, method := range []string{"get", "post", "put", "patch", "delete"} {
 			if op := d.Paths[path][method]; op != nil {
-				op.method, op.path = strings.ToUpper(method), path
+				op.method = strings.ToUpper(method)
+				op.path = path
 				all = append(all, op)
 			}
 		}
@@ -305,7 +304,9 @@ func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in i
 	fail := func(why string) { g.t.Errorf("%s as %s, %s: %s: %s %.300s", op, role, in.what, why, resp.Status, body) }
 	var p api.ErrorResponse
 	if resp.StatusCode >= 400 {
-		if resp.Header.Get("Content-Type") != "application/problem+json" || json.Unmarshal(body, &p) != nil || p.Detail == "" {
+		if resp.Header.Get("Content-Type") != "application/problem+json" {
+			fail("not the content type of problem details")
+		} else if json.Unmarshal(body, &p) != nil || p.Detail == "" {
 			fail("no problem details")
 		}
 		if bytes.Contains(body, []byte(canary)) {
@@ -361,33 +362,15 @@ func TestAuthorisation(t *testing.T) {
 	for _, role := range api.Roles {
 		tokens[role] = g.login(role)
 	}
-	var d openAPI
-	if _, body := g.request(tokens[api.RoleViewer], http.MethodGet, "/api/v1/openapi.json", ""); json.Unmarshal(body, &d) != nil || d.OpenAPI != "3.1.0" {
-		t.Fatalf("no OpenAPI 3.1 document: %.200s", body)
+	d := decode[openAPI](t, g.call(200, tokens[api.RoleViewer], http.MethodGet, "/openapi.json", nil))
+	if d.OpenAPI != "3.1.0" {
+		t.Fatalf("the document has the OpenAPI version %q, want 3.1.0", d.OpenAPI)
 	}
 	all := d.operations()
 	checkAPIPage(t, all)
-	for path, want := range map[string]int{
-		"/": 200, "/healthz": 200, "/api/v1/openapi.json": 401, "/api/v1/nothing": 404, "/v1/status": 404, "/web/dist/": 404, "/debug/pprof/": 404,
-		"/metrics": 401,
-	} {
-		if resp, _ := g.request("", http.MethodGet, path, ""); resp.StatusCode != want {
-			t.Errorf("%s without a login: %s", path, resp.Status)
-		}
-	}
-	resp, body := g.request(tokens[api.RoleViewer], http.MethodGet, "/metrics", "", "Accept", "application/openmetrics-text")
-	if !strings.HasPrefix(resp.Header.Get("Content-Type"), "application/openmetrics-text") || !bytes.HasSuffix(body, []byte("# EOF\n")) {
-		t.Errorf("no OpenMetrics: %s, %v", resp.Status, resp.Header)
-	}
-	for _, path := range []string{"/api/v1/setup-link", "/api/v1/users/admin/login-link"} {
-		if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, path, ""); resp.StatusCode != http.StatusForbidden {
-			t.Errorf("%s over the network: %s", path, resp.Status)
-		}
-	}
-	if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/drain", "{}", "Sec-Fetch-Site", "same-site"); resp.StatusCode != http.StatusForbidden {
-		t.Errorf("a request from another site: %s", resp.Status)
-	}
+	checkOtherPaths(g, tokens)
 
+	// Good input succeeds for exactly the roles of the document.
 	callers := []string{"nobody", "a forger", api.RoleUser, api.RoleViewer, api.RoleOperator, api.RoleAdmin}
 	calls := 0
 	for _, role := range callers {
@@ -408,7 +391,9 @@ func TestAuthorisation(t *testing.T) {
 		}
 	}
 	checkAudit(g)
-	for _, role := range callers { // after the good ones, since wrong passwords lock
+
+	// Bad input comes second, since wrong passwords lock an account.
+	for _, role := range callers {
 		for _, op := range all {
 			for _, in := range d.badInputs(op) {
 				d.check(g, op, role, tokens[role], in)
@@ -416,7 +401,9 @@ func TestAuthorisation(t *testing.T) {
 			}
 		}
 	}
-	for _, role := range callers[2:5] {
+
+	// The operations that end a login or the gateway come last.
+	for _, role := range []string{api.RoleUser, api.RoleViewer, api.RoleOperator} {
 		logout, me := d.Paths["/v1/login"]["delete"], d.Paths["/v1/me"]["get"]
 		if status, _ := d.check(g, logout, role, tokens[role], input{}); status != http.StatusOK {
 			t.Errorf("%s cannot log out", role)
@@ -424,9 +411,44 @@ func TestAuthorisation(t *testing.T) {
 		d.check(g, me, "logged out", tokens[role], input{})
 	}
 	if status, body := d.check(g, d.Paths["/v1/reset"]["post"], api.RoleAdmin, tokens[api.RoleAdmin], input{body: "{}"}); status != http.StatusOK {
-		t.Errorf("reset: %s", body)
+		t.Errorf("POST /v1/reset as admin: %d, want 200: %s", status, body)
 	}
 	t.Logf("%d operations, %d requests", len(all), calls)
+}
+
+// checkOtherPaths checks the requests that the OpenAPI document does not describe. tokens has a login for each role.
+func checkOtherPaths(g *httpsGateway, tokens map[string]string) {
+	for path, want := range map[string]int{
+		"/":                    200,
+		"/healthz":             200,
+		"/metrics":             401,
+		"/api/v1/openapi.json": 401,
+		"/api/v1/nothing":      404,
+		"/v1/status":           404,
+		"/web/dist/":           404,
+		"/debug/pprof/":        404,
+	} {
+		if resp, _ := g.request("", http.MethodGet, path, ""); resp.StatusCode != want {
+			g.t.Errorf("GET %s without a login: %s, want %d", path, resp.Status, want)
+		}
+	}
+	const openMetrics = "application/openmetrics-text"
+	resp, body := g.request(tokens[api.RoleViewer], http.MethodGet, "/metrics", "", "Accept", openMetrics)
+	if got := resp.Header.Get("Content-Type"); !strings.HasPrefix(got, openMetrics) {
+		g.t.Errorf("GET /metrics: %s with the content type %q, want %s", resp.Status, got, openMetrics)
+	}
+	if !bytes.HasSuffix(body, []byte("# EOF\n")) {
+		g.t.Errorf("GET /metrics: %s without the last line of OpenMetrics", resp.Status)
+	}
+	for _, path := range []string{"/api/v1/setup-link", "/api/v1/users/admin/login-link"} {
+		if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, path, ""); resp.StatusCode != http.StatusForbidden {
+			g.t.Errorf("POST %s over the network: %s, want 403", path, resp.Status)
+		}
+	}
+	resp, _ = g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/drain", "{}", "Sec-Fetch-Site", "same-site")
+	if resp.StatusCode != http.StatusForbidden {
+		g.t.Errorf("a request from another site: %s, want 403", resp.Status)
+	}
 }
 
 // atTheEnd stands for the status of an operation that ends the login or the gateway.
@@ -435,7 +457,9 @@ const atTheEnd = 0
 // goodInputs returns, for one caller, a well-formed request for each operation and the status that it gets if it is
 // allowed. A gateway that is alone, with devices and without a directory, must refuse some of them.
 func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
-	socket, ctx, me := rpc.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
+	ctx := g.t.Context()
+	me := strings.ReplaceAll(role, " ", "") // begins the names of this caller's objects
+	socket := rpc.NewClient(g.socket)
 	defer socket.Close()
 	var backup bytes.Buffer
 	for _, name := range []string{me + "-kept", me + "-gone"} {
@@ -463,7 +487,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	device := func(name string) string {
 		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
 	}
-	own, password := randomKey(), marshal(testPassword)
+	own := randomKey()
+	password := marshal(testPassword)
 	known := map[string]struct {
 		ref, body string
 		status    int
@@ -591,8 +616,11 @@ func checkAudit(g *httpsGateway) {
 		}
 	}
 	for _, r := range records {
-		if (r.Actor == "unknown" && strings.HasPrefix(r.Source, "https")) || strings.Contains(marshal(r), testPassword) {
-			g.t.Errorf("audit record %+v", r)
+		if r.Actor == "unknown" && strings.HasPrefix(r.Source, "https") {
+			g.t.Errorf("an audit record of an HTTPS request names no actor: %+v", r)
+		}
+		if strings.Contains(marshal(r), testPassword) {
+			g.t.Errorf("an audit record has a password: %+v", r)
 		}
 	}
 }

@@ -59,7 +59,8 @@ func collections() map[string]collection {
 func TestCollections(t *testing.T) {
 	t.Parallel()
 	g := startHTTPS(t)
-	admin, known := g.login(api.RoleAdmin), collections()
+	admin := g.login(api.RoleAdmin)
+	known := collections()
 	d := decode[*openAPI](t, g.call(200, admin, "GET", "/openapi.json", nil))
 	for path := range d.Paths {
 		parent, _, hasRef := strings.Cut(strings.TrimPrefix(path, "/v1"), "/{ref}")
@@ -85,7 +86,7 @@ func TestCollections(t *testing.T) {
 func decode[T any](t *testing.T, body []byte) (v T) {
 	t.Helper()
 	if err := json.Unmarshal(body, &v); err != nil {
-		t.Fatalf("%v: %.200s", err, body)
+		t.Fatalf("decode %.200s as %T: %v", body, v, err)
 	}
 	return v
 }
@@ -113,7 +114,8 @@ func (d *openAPI) checkUpdate(g *httpsGateway, token, path string, c collection)
 
 // checkObjects reads each listed object at its own path.
 func (d *openAPI) checkObjects(g *httpsGateway, token, path string, c collection) {
-	listPath, key := cmp.Or(c.list, path), cmp.Or(c.ref, "name")
+	listPath := cmp.Or(c.list, path)
+	key := cmp.Or(c.ref, "name")
 	show := d.Paths["/v1"+path+"/{ref}"]["get"]
 	if show == nil || !slices.Equal(show.Roles, d.Paths["/v1"+listPath]["get"].Roles) {
 		g.t.Errorf("the objects of %s cannot be read by exactly the roles that can list them", path)
@@ -130,8 +132,11 @@ func (d *openAPI) checkObjects(g *httpsGateway, token, path string, c collection
 	for _, listed := range objects {
 		body := g.call(200, token, "GET", path+"/"+url.PathEscape(fmt.Sprint(listed[key])), nil)
 		shown := decode[map[string]any](g.t, body)
-		if at := d.mismatch(show.Responses["200"].json(), shown, "answer"); at != "" || shown[key] != listed[key] {
-			g.t.Errorf("%s/%s is another object, or %q is not as described: %s", path, listed[key], at, body)
+		if shown[key] != listed[key] {
+			g.t.Errorf("GET %s/%s returns another object: %s", path, listed[key], body)
+		}
+		if at := d.mismatch(show.Responses["200"].json(), shown, "answer"); at != "" {
+			g.t.Errorf("GET %s/%s: %s is not as described: %s", path, listed[key], at, body)
 		}
 		if secretInBody.Match(body) {
 			g.t.Errorf("%s/%s has a secret: %s", path, listed[key], body)

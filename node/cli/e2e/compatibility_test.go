@@ -90,13 +90,15 @@ func TestPublishedReleaseIsKept(t *testing.T) {
 		mkdir -p "$0/0.1.0" "$0/0.2.0"; touch "$0/0.1.0/file" "$0/0.2.0/file"`, compatibilityDir)
 	setup.Dir = checkout
 	if out, err := setup.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("make a checkout with a tag: %v: %s", err, out)
 	}
 	for version, refused := range map[string]bool{"0.1.0": true, "0.1.0/": true, "0.2.0": false} {
-		_, err := emptyReleaseDir(checkout, version)
-		_, gone := os.Stat(filepath.Join(checkout, compatibilityDir, version, "file"))
-		if (err != nil) != refused || (gone == nil) != refused {
-			t.Errorf("%s: %v; its file: %v", version, err, gone)
+		if _, err := emptyReleaseDir(checkout, version); (err != nil) != refused {
+			t.Errorf("emptyReleaseDir(%q) = %v, want an error: %v", version, err, refused)
+		}
+		_, err := os.Stat(filepath.Join(checkout, compatibilityDir, version, "file"))
+		if kept := err == nil; kept != refused {
+			t.Errorf("emptyReleaseDir(%q) has kept the release's file: %v, want %v", version, kept, refused)
 		}
 	}
 }
@@ -113,7 +115,8 @@ func runReleaseScript(t *testing.T, script, dir string) {
 	params := scriptParams()
 	setup := params.Setup
 	params.Files = []string{filepath.Join(compatibilityDir, script)}
-	params.Cmds["pack"], params.Cmds["unpack"] = pack, unpack
+	params.Cmds["pack"] = pack
+	params.Cmds["unpack"] = unpack
 	params.Setup = func(e *testscript.Env) error {
 		e.Setenv("RELEASE", dir)
 		return setup(e)
@@ -227,7 +230,7 @@ func TestBreakingChanges(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := fmt.Sprint(breakingChanges(&old, &now)); got != c.want {
-			t.Errorf("with %s for %s: %s, want %s", c.to, c.from, got, c.want)
+			t.Errorf("breakingChanges with %s in place of %s = %s, want %s", c.to, c.from, got, c.want)
 		}
 	}
 }

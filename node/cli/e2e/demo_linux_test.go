@@ -74,7 +74,8 @@ func (d *terminalDemo) press(key string) {
 // expect reads the output up to the next match of pattern, and returns the match and its groups.
 func (d *terminalDemo) expect(pattern string) []string {
 	d.t.Helper()
-	re, buffer := regexp.MustCompile(pattern), make([]byte, 4096)
+	re := regexp.MustCompile(pattern)
+	buffer := make([]byte, 4096)
 	d.must(d.keyboard.SetReadDeadline(time.Now().Add(demoPatience)))
 	for !re.Match(d.unread) {
 		n, err := d.keyboard.Read(buffer)

@@ -93,8 +93,8 @@ func sourceFiles(t *testing.T) (files []sourceFile) {
 			return err
 		}
 		if d.IsDir() {
-			_, noModule := os.Stat(filepath.Join(path, "go.mod"))
-			if noModule == nil || strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" {
+			_, err := os.Stat(filepath.Join(path, "go.mod"))
+			if isModule := err == nil; isModule || strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" {
 				return filepath.SkipDir
 			}
 		}
@@ -189,15 +189,15 @@ func TestImportFault(t *testing.T) {
 		inTest   bool
 		allowed  bool
 	}{
-		{"node/internal/monitor/doctor", "node/internal/membership/datadir", false, true},
-		{"node/internal/membership", "node/internal/monitor/doctor", false, false},
-		{"node/internal/membership", "node/internal/monitor/doctor", true, true},
-		{"node/internal/directory", "node/internal/network/dns", false, false},
-		{"node/internal/service/files", "node/internal/service/fleet", false, false},
-		{"node/internal/service/fleet", "node/internal/service", false, false},
-		{"mesh", "vpn/packet", true, false},
-		{"node/cli/importer", "cluster/model", false, false},
-		{"node/cli/e2e", "cluster/disk", true, true},
+		{from: "node/internal/monitor/doctor", to: "node/internal/membership/datadir", allowed: true},
+		{from: "node/internal/membership", to: "node/internal/monitor/doctor"},
+		{from: "node/internal/membership", to: "node/internal/monitor/doctor", inTest: true, allowed: true},
+		{from: "node/internal/directory", to: "node/internal/network/dns"},
+		{from: "node/internal/service/files", to: "node/internal/service/fleet"},
+		{from: "node/internal/service/fleet", to: "node/internal/service"},
+		{from: "mesh", to: "vpn/packet", inTest: true},
+		{from: "node/cli/importer", to: "cluster/model"},
+		{from: "node/cli/e2e", to: "cluster/disk", inTest: true, allowed: true},
 	} {
 		why := importFault(c.from, c.to, c.inTest)
 		if (why == "") != c.allowed {
@@ -324,9 +324,11 @@ var upInString = regexp.MustCompile(`(?m)^[^/\n]*"[^"\n]*\bgatemesh up\b`)
 
 // TestHintsNameCommands fails if a hint, a help text or the documentation names a command that does not exist.
 func TestHintsNameCommands(t *testing.T) {
-	found, exists := 0, map[string]bool{}
+	found := 0
+	exists := map[string]bool{}
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() || strings.HasSuffix(path, "_test.go") || (filepath.Ext(path) != ".go" && filepath.Ext(path) != ".md") {
+		hasHints := filepath.Ext(path) == ".md" || (filepath.Ext(path) == ".go" && !strings.HasSuffix(path, "_test.go"))
+		if err != nil || d.IsDir() || !hasHints {
 			return err
 		}
 		text, err := os.ReadFile(path)
@@ -347,7 +349,10 @@ func TestHintsNameCommands(t *testing.T) {
 		}
 		return err
 	})
-	if err != nil || found < 50 {
-		t.Errorf("%d commands found, %v", found, err)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if found < 50 {
+		t.Errorf("found %d commands in the texts, want at least 50", found)
 	}
 }

@@ -4,8 +4,6 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"crypto/rand"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -52,7 +50,9 @@ func TestMain(m *testing.M) {
 		}
 	}
 	if !testenv.Long() {
-		access.PasswordMemory, agefile.WorkFactor = 64, 10
+		// Hashing passwords at full cost would take most of the tests' time.
+		access.PasswordMemory = 64
+		agefile.WorkFactor = 10
 	}
 	if filepath.Base(os.Args[0]) != "gatemesh" && !slowSystemCalls() {
 		testenv.Oversubscribe()
@@ -192,6 +192,13 @@ func status(socket string, out, errs io.Writer, flags ...string) int {
 
 var asking sync.Mutex
 
+// awaitSocket waits up to 30 s until the gateway behind socket answers. If the gateway does not, the caller's next step fails.
+func awaitSocket(socket string) {
+	for i := 0; i < 1500 && status(socket, io.Discard, io.Discard) != 0; i++ {
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
 // attempts yields for 30 s, with pauses that grow from first to five times as long. Running a command costs CPU time, which the
 // awaited gateway lacks on a busy machine.
 func attempts(first time.Duration) func(yield func() bool) {
@@ -207,11 +214,16 @@ func ready(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 1 || len(args) > 2 {
 		ts.Fatalf("usage: ready SOCKET [TEXT]")
 	}
+	wants := append([]string{`"ready": true`}, args[1:]...)
 	var last string
 	for range attempts(50 * time.Millisecond) {
 		var out, errs bytes.Buffer
-		if status(args[0], &out, &errs) == 0 && (len(args) == 1 || status(args[0], &out, &errs, "--json=false") == 0) &&
-			strings.Contains(out.String(), `"ready": true`) && (len(args) == 1 || strings.Contains(out.String(), args[1])) {
+		answers := status(args[0], &out, &errs) == 0
+		if answers && len(args) == 2 { // TEXT may also be in the status as text
+			answers = status(args[0], &out, &errs, "--json=false") == 0
+		}
+		isMissing := func(want string) bool { return !strings.Contains(out.String(), want) }
+		if answers && !slices.ContainsFunc(wants, isMissing) {
 			return
 		}
 		last = out.String() + errs.String()
@@ -272,7 +284,7 @@ func TestImportSamples(t *testing.T) {
 	}
 	wants, err := filepath.Glob("node/cli/importer/testdata/*/want.txt")
 	if err != nil || len(wants) < 14 {
-		t.Fatalf("%d samples, %v", len(wants), err)
+		t.Fatalf("found %d samples and the error %v, want at least 14 samples", len(wants), err)
 	}
 	for _, file := range wants {
 		text, err := os.ReadFile(file)
@@ -287,7 +299,7 @@ func TestImportSamples(t *testing.T) {
 			want := regexp.MustCompile(`(?m)^peer .*`).FindAllString(block, -1)
 			slices.Sort(want)
 			if got := importedPeers(t, path); !slices.Equal(got, want) {
-				t.Errorf("%s:\n%s\nwant:\n%s", path, strings.Join(got, "\n"), strings.Join(want, "\n"))
+				t.Errorf("the import of %s gives the devices\n%s\nwant:\n%s", path, strings.Join(got, "\n"), strings.Join(want, "\n"))
 			}
 		}
 	}
@@ -303,16 +315,14 @@ func importedPeers(t *testing.T, path string) (lines []string) {
 	}
 	defer up.Wait()
 	defer up.Process.Kill()
-	for i := 0; i < 1500 && status(socket, io.Discard, io.Discard) != 0; i++ {
-		time.Sleep(20 * time.Millisecond)
-	}
+	awaitSocket(socket)
 	var config struct{ Device []map[string]any }
 	out, err := exec.Command("gatemesh", "--socket", socket, "config", "export", "--secrets").Output()
 	if err != nil {
-		t.Fatalf("%s: %v", path, err)
+		t.Fatalf("export after the import of %s: %v", path, err)
 	}
 	if err := toml.Unmarshal(out, &config); err != nil {
-		t.Fatalf("%s: %v", path, err)
+		t.Fatalf("export after the import of %s: %v", path, err)
 	}
 	for _, d := range config.Device {
 		line := fmt.Sprintf("peer %s %.6s %s", d["name"], d["key"], d["addresses"])
@@ -337,17 +347,14 @@ func importedPeers(t *testing.T, path string) (lines []string) {
 func BenchmarkDeviceAddFile(b *testing.B) {
 	b.Chdir(b.TempDir())
 	const socket = "data/gatemesh.sock"
-	port, err := freePort()
-	meshPort, err2 := freePort()
+	port, meshPort := mustFreePort(b), mustFreePort(b)
 	up := exec.Command("gatemesh", "up", "--data", "data", "--dataplane", "userspace", "--listen", ":"+port, "--mesh", "127.0.0.1:"+meshPort)
-	if err := errors.Join(err, err2, up.Start()); err != nil {
+	if err := up.Start(); err != nil {
 		b.Fatal(err)
 	}
 	defer up.Wait()
 	defer up.Process.Kill()
-	for i := 0; i < 1000 && status(socket, io.Discard, io.Discard) != 0; i++ {
-		time.Sleep(20 * time.Millisecond)
-	}
+	awaitSocket(socket)
 	for round := 0; b.Loop(); round++ {
 		var names bytes.Buffer
 		for i := range 2000 {
@@ -356,7 +363,7 @@ func BenchmarkDeviceAddFile(b *testing.B) {
 		add := exec.Command("gatemesh", "--socket", socket, "device", "add", "--file", "-", "--expires", "90d")
 		add.Stdin = &names
 		if out, err := add.CombinedOutput(); err != nil {
-			b.Fatalf("%v: %s", err, out)
+			b.Fatalf("device add: %v: %s", err, out)
 		}
 	}
 }
@@ -365,19 +372,13 @@ func BenchmarkDeviceAddFile(b *testing.B) {
 // Linux it reports the most memory that the process had until then.
 func BenchmarkUpImport(b *testing.B) {
 	b.Chdir(b.TempDir())
-	key := func() string {
-		k := make([]byte, 32)
-		rand.Read(k)
-		return base64.StdEncoding.EncodeToString(k)
-	}
-	port, err := freePort()
-	meshPort, err2 := freePort()
+	port, meshPort := mustFreePort(b), mustFreePort(b)
 	var conf bytes.Buffer
-	fmt.Fprintf(&conf, "[Interface]\nAddress = 10.8.0.1/16, fd08::1/64\nListenPort = %s\nPrivateKey = %s\n", port, key())
+	fmt.Fprintf(&conf, "[Interface]\nAddress = 10.8.0.1/16, fd08::1/64\nListenPort = %s\nPrivateKey = %s\n", port, randomKey())
 	for i := 2; i < 5002; i++ {
-		fmt.Fprintf(&conf, "\n# client %d\n[Peer]\nPublicKey = %s\nPresharedKey = %s\nAllowedIPs = 10.8.%d.%d/32, fd08::%[1]x/128\n", i, key(), key(), i/256, i%256)
+		fmt.Fprintf(&conf, "\n# client %d\n[Peer]\nPublicKey = %s\nPresharedKey = %s\nAllowedIPs = 10.8.%d.%d/32, fd08::%[1]x/128\n", i, randomKey(), randomKey(), i/256, i%256)
 	}
-	if err := errors.Join(err, err2, os.WriteFile("wg0.conf", conf.Bytes(), 0o600)); err != nil {
+	if err := os.WriteFile("wg0.conf", conf.Bytes(), 0o600); err != nil {
 		b.Fatal(err)
 	}
 	for round := 0; b.Loop(); round++ {
@@ -402,8 +403,11 @@ func BenchmarkUpImport(b *testing.B) {
 		}
 		_, _ = io.Copy(io.Discard, log)
 		_ = up.Wait()
-		if !strings.Contains(said, "gateway ready") || !strings.Contains(said, "devices=5000") || !bytes.Contains(list, []byte(" 0/5120 ")) {
-			b.Fatal(said, string(list))
+		if !strings.Contains(said, "gateway ready") || !strings.Contains(said, "devices=5000") {
+			b.Fatalf("the log does not say that the gateway is ready with 5000 devices:\n%s", said)
+		}
+		if !bytes.Contains(list, []byte(" 0/5120 ")) {
+			b.Fatalf("`gateway list` prints\n%s\nwant a capacity of 5120", list)
 		}
 		b.StartTimer()
 	}

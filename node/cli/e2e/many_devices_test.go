@@ -31,7 +31,7 @@ func BenchmarkManyDevices(b *testing.B) {
 	if built := os.Getenv("GATEMESH_PROGRAM"); built != "" {
 		programs[0] = built
 	} else if out, err := exec.Command("go", "build", "-o", programs[0], ".").CombinedOutput(); err != nil {
-		b.Fatalf("%v: %s", err, out)
+		b.Fatalf("go build: %v: %s", err, out)
 	}
 	if *lastBuild != "" {
 		programs = append(programs, *lastBuild)
@@ -147,7 +147,7 @@ func (b *timedBuild) command(data string, args ...string) *exec.Cmd {
 func (b *timedBuild) run(data string, args ...string) []byte {
 	out, err := b.command(data, args...).Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		b.Fatalf("%s: %v: %s", args, err, exit.Stderr)
+		b.Fatalf("gatemesh %s: %v: %s", args, err, exit.Stderr)
 	}
 	return out
 }
@@ -165,11 +165,14 @@ func (b *timedBuild) time(step string, records int, data string, args ...string)
 	err = cmd.Run()
 	b.note(step, time.Since(began))
 	if err != nil {
-		b.Fatalf("%s: %v", step, err)
+		b.Fatalf("%s has failed: %v", step, err)
 	}
 	text, err := os.ReadFile(out.Name())
-	if n := countRecords(text); err != nil || n != records {
-		b.Fatalf("%s: %d records, want %d: %v", step, n, records, err)
+	if err != nil {
+		b.Fatal(err)
+	}
+	if n := countRecords(text); n != records {
+		b.Fatalf("%s prints %d records, want %d", step, n, records)
 	}
 }
 

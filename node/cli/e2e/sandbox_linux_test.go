@@ -94,7 +94,7 @@ func TestGatewaysServeWithoutOptionalSystemCalls(t *testing.T) {
 	restrict(t, bareSandbox)
 	out, err := exec.Command("gatemesh", "bench", "connect", "--devices", "4", "--gateways", "2").CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("`bench connect` in the sandbox: %v: %s", err, out)
 	}
 	if !bytes.Contains(out, []byte("4 of 4 devices served")) {
 		t.Errorf("not all devices were served: %s", out)

@@ -66,10 +66,14 @@ func (w *workspace) link(name, program, relative string) {
 func (w *workspace) run(succeeds bool, want, command string) (output string) {
 	w.t.Helper()
 	cmd := exec.CommandContext(w.t.Context(), "sh", "-c", command)
-	cmd.Dir, cmd.Env = w.dir, w.env
+	cmd.Dir = w.dir
+	cmd.Env = w.env
 	out, err := cmd.CombinedOutput()
-	if (err == nil) != succeeds || !strings.Contains(string(out), want) {
-		w.t.Fatalf("%s: %v, want %q in:\n%s", command, err, want, out)
+	if (err == nil) != succeeds {
+		w.t.Fatalf("%s: %v, want success: %v\n%s", command, err, succeeds, out)
+	}
+	if !strings.Contains(string(out), want) {
+		w.t.Fatalf("%s does not print %q:\n%s", command, want, out)
 	}
 	w.t.Logf("%s: %s", command, want)
 	return string(out)
@@ -103,6 +107,7 @@ func TestToolOpenTofu(t *testing.T) {
 	w.run(true, "initialized", "tofu init -plugin-dir plugins")
 	w.apply("3 added, 0 changed, 0 destroyed")
 
+	// An edit of the file updates the objects in place.
 	changed := strings.NewReplacer("/24", "/16", `["shop"]`, `["berlin", "shop"]`, "viewer", "operator")
 	w.write("main.tf", changed.Replace(w.example("hcl")))
 	w.apply("0 added, 3 changed, 0 destroyed")
@@ -110,6 +115,7 @@ func TestToolOpenTofu(t *testing.T) {
 	w.wantObject("/devices/till", `["berlin","shop"]`)
 	w.wantObject("/users/anna", "operator")
 
+	// The plan notices a change by hand, and replacing the objects undoes the change.
 	w.call(200, w.admin, "PATCH", "/users/anna", api.UserChange{Role: new(api.RoleAdmin)})
 	w.run(true, driftWarning, "tofu plan -no-color")
 
@@ -119,6 +125,7 @@ func TestToolOpenTofu(t *testing.T) {
 	w.wantObject("/devices/till", key)
 	w.wantObject("/users/anna", "operator")
 
+	// A password that the file no longer has stays valid.
 	omitted := strings.NewReplacer(`["shop"]`, "[]", ", password = var.anna_password", "")
 	w.write("main.tf", omitted.Replace(w.example("hcl")))
 	w.apply("0 added, 3 changed, 0 destroyed")

@@ -48,7 +48,11 @@ type peer struct {
 
 func newBuilder(path string, opts Options) *builder {
 	return &builder{
-		opts: opts, path: fileName(path), byKey: map[string]*peer{}, holders: holders{}, contents: map[string][]byte{},
+		opts:     opts,
+		path:     fileName(path),
+		byKey:    map[string]*peer{},
+		holders:  holders{},
+		contents: map[string][]byte{},
 	}
 }
 
@@ -91,7 +95,8 @@ func (b *builder) readFile(path string) ([]byte, error) {
 	if known {
 		return data, nil
 	}
-	r, name := b.opts.Stdin, printable.Text(fileName(path))
+	name := printable.Text(fileName(path))
+	r := b.opts.Stdin
 	if path != "-" || r == nil {
 		f, err := os.Open(path)
 		if err != nil {
@@ -108,7 +113,8 @@ func (b *builder) readFile(path string) ([]byte, error) {
 		return nil, refusef(name, hintServerFile, "larger than %d MiB, too large for a server's configuration",
 			maxFile>>20)
 	}
-	b.contents[path], b.Files = data, append(b.Files, name)
+	b.contents[path] = data
+	b.Files = append(b.Files, name)
 	return data, nil
 }
 
@@ -128,7 +134,8 @@ func unreadable(path string, err error) error {
 // choose returns the index of the interface to import, and records its name.
 func (b *builder) choose(where string, names []string) (int, error) {
 	const hint = "choose one with --interface NAME"
-	i, all := slices.Index(names, b.opts.Interface), strings.Join(names, ", ")
+	i := slices.Index(names, b.opts.Interface)
+	all := strings.Join(names, ", ")
 	switch {
 	case len(names) == 0:
 		return 0, refusef(where, hintServerFile, "no WireGuard server found")
@@ -180,7 +187,8 @@ func (b *builder) add(p peer) error {
 		return nil
 	case known == nil:
 		known = &p
-		b.peers, b.byKey[p.PublicKey] = append(b.peers, known), known
+		b.peers = append(b.peers, known)
+		b.byKey[p.PublicKey] = known
 	case p.Disabled:
 		b.warnf(p.where, warnDisabledKey, &p, known)
 		return nil
@@ -210,7 +218,8 @@ const (
 // replace those of p. For other settings, p keeps its value if the later section has none.
 func (p *peer) merge(later peer) {
 	p.allowed = later.allowed
-	p.Name, p.Note = cmp.Or(p.Name, later.Name), cmp.Or(p.Note, later.Note)
+	p.Name = cmp.Or(p.Name, later.Name)
+	p.Note = cmp.Or(p.Note, later.Note)
 	p.Endpoint = cmp.Or(later.Endpoint, p.Endpoint)
 	if later.PresharedKey != "" || later.lacksPSK != "" {
 		p.PresharedKey, p.lacksPSK = later.PresharedKey, later.lacksPSK
@@ -233,7 +242,8 @@ func (b *builder) finish() (Result, error) {
 	if differ(b.opts.Port, s.Port) {
 		s.FormerPort = s.Port
 	}
-	if s.Port = cmp.Or(b.opts.Port, s.Port); s.Port == 0 {
+	s.Port = cmp.Or(b.opts.Port, s.Port)
+	if s.Port == 0 {
 		b.warnf(b.path, "no port is specified: use --port with the port that the clients send to")
 	}
 	b.assignAddresses()
@@ -244,8 +254,10 @@ func (b *builder) finish() (Result, error) {
 		}
 		s.Peers = append(s.Peers, p.WireGuardPeer)
 	}
-	b.Interface, s.Public = printable.Text(b.Interface), printable.Text(s.Public)
-	s.Interface, s.Container = b.Interface, inContainer.MatchString(s.Kind)
+	b.Interface = printable.Text(b.Interface)
+	s.Interface = b.Interface
+	s.Public = printable.Text(s.Public)
+	s.Container = inContainer.MatchString(s.Kind)
 	b.explainHooks()
 	return b.Result, nil
 }
@@ -302,7 +314,8 @@ func (h holders) of(p *peer) (held []netip.Prefix) {
 	seen := map[netip.Prefix]bool{}
 	for _, prefix := range p.allowed {
 		if masked := prefix.Masked(); h[masked] == p && !seen[masked] {
-			held, seen[masked] = append(held, prefix), true
+			held = append(held, prefix)
+			seen[masked] = true
 		}
 	}
 	return held
@@ -414,8 +427,9 @@ func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
 		holder := b.holders[addr]
-		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) &&
-			(holder == nil || (holder.Disabled && !p.Disabled)) {
+		hasHostBits := prefix != prefix.Masked()
+		available := holder == nil || (holder.Disabled && !p.Disabled)
+		if hasHostBits && available && contains(b.Server.Addresses, prefix.Addr()) {
 			p.allowed = append(p.allowed, addr)
 			b.holders[addr] = p
 		}
@@ -432,7 +446,8 @@ func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []neti
 	}
 	for _, p := range allowed {
 		if a := p.Addr(); inside(p) || (p.IsSingleIP() && usable(a) && !has[a.BitLen()]) {
-			addrs, has[a.BitLen()] = append(addrs, a), true
+			addrs = append(addrs, a)
+			has[a.BitLen()] = true
 		} else {
 			networks = append(networks, p.Masked())
 		}
@@ -580,7 +595,8 @@ func (b *builder) applyRunning(path string) error {
 		return err
 	}
 	if b.scripted {
-		b.Server.PrivateKey, b.Server.PublicKey, b.Server.Port = "", "", 0
+		b.Server.PrivateKey, b.Server.PublicKey = "", ""
+		b.Server.Port = 0
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
 	noPeerInCommon := b.Server.PublicKey == "" && len(b.peers) > 0 && !shared
@@ -623,7 +639,9 @@ func (b *builder) yieldTo(running *builder) {
 	clear(b.holders)
 	for _, p := range b.peers {
 		if q := running.byKey[p.PublicKey]; q != nil {
-			p.allowed, p.PresharedKey, p.Keepalive = q.allowed, q.PresharedKey, q.Keepalive
+			p.allowed = q.allowed
+			p.PresharedKey = q.PresharedKey
+			p.Keepalive = q.Keepalive
 		} else if !p.Disabled {
 			b.warnf(p.where,
 				"%s is imported as disabled: the running server lacks it, perhaps because of a hook or `wg set`", p)

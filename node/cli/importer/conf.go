@@ -154,7 +154,8 @@ func (b *builder) peerLine(p *peer, where string, l wgconf.Line) (err error) {
 		if err != nil && wgconf.Lower(value) != "off" {
 			return refusef(where, hintLikeWG, "PersistentKeepalive is neither off nor a number up to 65535")
 		}
-		p.Keepalive, p.keepaliveOff = uint16(seconds), seconds == 0
+		p.Keepalive = uint16(seconds)
+		p.keepaliveOff = seconds == 0
 	default:
 		return unknownLine(where, l, "in [Peer]")
 	}

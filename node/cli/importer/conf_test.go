@@ -9,17 +9,20 @@ import (
 	"testing"
 )
 
+// keyOf returns a valid key that consists of one letter.
 func keyOf(letter string) string { return strings.Repeat(letter, 42) + "A=" }
 
 // expand writes out a file whose lines end in "¶" and whose keys are "<a>", which want.txt shows as aaaaaa.
 var expand = strings.NewReplacer("¶", "\n", "<0>", zeroKey, "<s>", keyOf("s"), "<own>", ownKey(),
 	"<a>", keyOf("a"), "<b>", keyOf("b"), "<c>", keyOf("c"), "<p>", keyOf("p"), "<q>", keyOf("q")).Replace
 
+// ownKey returns the public key of the server in confHead.
 func ownKey() string {
 	key, _ := parseKey("", "", keyOf("s"))
 	return publicKey(key)
 }
 
+// Parts of files in the notation of expand. wantHead is what confHead is read as.
 const (
 	bareHead = "[Interface]¶PrivateKey=<s>¶ListenPort=51820¶"
 	confHead = bareHead + "Address=10.0.0.1/24¶"
@@ -30,6 +33,7 @@ const (
 	ofClient = "[Interface]¶PrivateKey=<q>¶Address=10.0.0.2/24¶[Peer]¶PublicKey=<own>¶AllowedIPs=10.0.0.0/24¶Endpoint=vpn.example.org:51820¶"
 )
 
+// piped returns options whose standard input has a text in the notation of expand.
 func piped(text string) Options { return Options{Stdin: strings.NewReader(expand(text))} }
 
 // folder makes a directory from pairs of a name and a text.
@@ -47,6 +51,7 @@ func folder(t *testing.T, files ...string) string {
 	return dir
 }
 
+// Each row has a file, and words of the error. No error shows a key or a control character.
 func TestConfRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                                      "neither",
@@ -76,14 +81,21 @@ func TestConfRefused(t *testing.T) {
 		bareHead + "Address=10.0.0.2¶" + peerA + "Endpoint=[::1]:1¶AllowedIPs=10.0.0.1,192.168.0.0/24": "stdin:5 client's",
 	} {
 		expect(t, "-", piped(text), "refused "+want)
-		if _, err := Read("-", piped(text)); strings.Contains(fmt.Sprint(err), "pppp") || unfitToShow.MatchString(fmt.Sprint(err)) {
-			t.Errorf("%q shows too much", err)
+		_, err := Read("-", piped(text))
+		if strings.Contains(fmt.Sprint(err), "pppp") {
+			t.Errorf("Read(%q) = %q, want no part of a key in the error", text, err)
+		}
+		if unfitToShow.MatchString(fmt.Sprint(err)) {
+			t.Errorf("Read(%q) = %q, want an error that is fit to show", text, err)
 		}
 	}
+}
+
+func TestConfLimits(t *testing.T) {
 	expect(t, "-", piped(confHead+strings.Repeat("Table=7¶", maxHooks+1)), "refused hooks")
 	expect(t, "-", piped(confHead+strings.Repeat("Address=::1¶", maxAddresses)), "refused addresses")
 	if _, err := newBuilder("", Options{}).allowedIPs("", strings.Repeat("::,", maxAllowed+1)); err == nil {
-		t.Error("any number of allowed IPs is taken")
+		t.Errorf("allowedIPs accepts more than %d prefixes, want an error", maxAllowed)
 	}
 	huge := filepath.Join(folder(t, "wg0.conf", confHead), "wg0.conf")
 	if err := os.Truncate(huge, 50e6); err != nil {
@@ -154,6 +166,7 @@ func TestConfSiteToSite(t *testing.T) {
 	expect(t, "-", piped(bareHead+"Address=10.10.9.2/30¶"+peerB+"Endpoint=192.0.2.2:51820¶AllowedIPs=0.0.0.0/0"), "refused client's")
 }
 
+// Comments name the peers. Each row has the peers of a file, and their names with any note in parentheses.
 func TestConfNames(t *testing.T) {
 	long := strings.Repeat("x", 70)
 	for text, want := range map[string]string{
@@ -179,7 +192,7 @@ func TestConfNames(t *testing.T) {
 			got = append(got, strings.TrimSuffix(p.Name+"("+p.Note+")", "()"))
 		}
 		if strings.Join(got, " ") != want {
-			t.Errorf("%s: got %q, %v; want %s", text, got, err, want)
+			t.Errorf("Read(%s) has the peers %q, and the error %v; want %s", text, got, err, want)
 		}
 	}
 }
@@ -213,14 +226,23 @@ func TestConfInDirectory(t *testing.T) {
 	expect(t, folder(t, "wg0.conf", confHead, "phone.conf", ofClient, "peers.conf", peerA, "wg0.conf.bak", confHead), Options{}, want)
 	expect(t, folder(t, "phone.conf", ofClient), Options{}, "refused client configuration phone.conf")
 	expect(t, folder(t), Options{}, "refused no server")
+
+	// Of two servers one must be chosen, and a fault in the other does not matter.
 	two := folder(t, "wg0.conf", confHead+"fault", "wg1.conf", confHead)
 	expect(t, two, Options{}, "refused wg0, wg1 --interface")
 	expect(t, two, Options{Interface: "wg1"}, want)
 	expect(t, two, Options{Interface: "wg2"}, "refused wg2")
-	expect(t, folder(t, "wg1.conf", confHead, "params", "SERVER_WG_NIC=wg0¶SERVER_PUB_IP=192.0.2.1"), Options{}, want)
 
+	// An install script's settings for another interface are ignored.
+	expect(t, folder(t, "wg1.conf", confHead, "params", "SERVER_WG_NIC=wg0¶SERVER_PUB_IP=192.0.2.1"), Options{}, want)
+}
+
+func TestConfOfLinuxServerImage(t *testing.T) {
 	config := folder(t, "wg0.conf", bareHead, "wg_confs/wg0.conf", confHead, ".donoteditthisfile", `ORIG_SERVERURL="example.org"¶ORIG_SERVERPORT="443"`)
 	expect(t, config, Options{}, "server ssssss 51820 10.0.0.1/24 public=example.org:443\nwarning --port 443")
+}
+
+func TestConfOfPiVPN(t *testing.T) {
 	etc := folder(t, "wireguard/wg0.conf", confHead+"### begin x ###¶"+peerA, "wireguard/configs/clients.txt", "x <a> 1793693564 1",
 		"pivpn/wireguard/setupVars.conf", `IPv4dev=end0¶pivpnDEV=wg0¶pivpnHOST="[2001:db8::1]"¶pivpnDNS1=9.9.9.9¶pivpnDNS2=¶ALLOWED_IPS="0.0.0.0/0, ::0/0"¶INSTALLED_PACKAGES=(a b)`)
 	r := expect(t, filepath.Join(etc, "wireguard"), Options{},
@@ -239,10 +261,11 @@ func TestConfInDirectory(t *testing.T) {
 	}
 }
 
+// Options supply what a file lacks, but cannot give a server another key.
 func TestOptions(t *testing.T) {
 	bare := folder(t, "wg0.conf", "[Interface]")
 	if r := expect(t, bare, Options{}, "server - 0\nwarning --port"); len(r.Missing) != 1 || r.Missing[0].Secret != PrivateKey {
-		t.Errorf("missing: %v", r.Missing)
+		t.Errorf("Read misses %v, want only the private key", r.Missing)
 	}
 	opts := Options{PrivateKey: keyOf("s") + "\n", Port: 51820, Addresses: []netip.Prefix{netip.MustParsePrefix("10.0.0.1/24")}}
 	if r := expect(t, bare, opts, expand(wantHead)); len(r.Missing)+len(r.Warnings) > 0 {
@@ -251,12 +274,14 @@ func TestOptions(t *testing.T) {
 	expect(t, folder(t, "wg0.conf", confHead), Options{PrivateKey: keyOf("q")}, "refused not this server's")
 }
 
+// whileRunning returns options with text as the output of `wg showconf` for the running server.
 func whileRunning(text string) Options {
 	opts := piped(text)
 	opts.Running = "-"
 	return opts
 }
 
+// The running server supplies what the file lacks. Where both differ, the file wins, with a warning.
 func TestRunning(t *testing.T) {
 	dir := folder(t, "wg0.conf", confHead+"#a¶"+peerA+"AllowedIPs=10.0.0.2¶#b¶#[Peer]¶#PublicKey=<b>¶#Endpoint=example.org:1¶#q¶[Peer]¶PublicKey=<q>")
 	running := bareHead + peerA + "PresharedKey=<p>¶AllowedIPs=10.0.0.9¶Endpoint=192.0.2.1:7¶" + peerB + "Endpoint=192.0.2.2:1¶" + peerC + "AllowedIPs=10.0.0.4"
@@ -273,6 +298,7 @@ func TestRunning(t *testing.T) {
 	expect(t, dir, whileRunning("[Interface]¶PrivateKey=<q>¶"+peerA), "refused not the same server")
 }
 
+// With SaveConfig the running server would overwrite the file, so the running server wins.
 func TestRunningWithSaveConfig(t *testing.T) {
 	dir := folder(t, "wg0.conf", confHead+"SaveConfig=True¶#a¶"+peerA+"PresharedKey=<q>¶AllowedIPs=10.0.0.2¶#b¶"+peerB)
 	expect(t, dir, whileRunning(bareHead+peerA+"PresharedKey=<p>¶AllowedIPs=10.0.0.9"),
@@ -313,7 +339,7 @@ func BenchmarkConf(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				if r, err := Read("-", Options{Stdin: strings.NewReader(string(text))}); len(r.Server.Peers) != n {
-					b.Fatal(len(r.Server.Peers), err)
+					b.Fatalf("Read returned %d peers and the error %v, want %d peers", len(r.Server.Peers), err, n)
 				}
 			}
 		})

@@ -26,6 +26,7 @@ for f in *.conf; do
 done
 wg show wg0`
 
+// oddEndings follow confHead. They probe the borders of what wg and wg-quick accept.
 var oddEndings = []string{
 	"[peer] # x\r¶public KEY = <a>\r¶Allowed IPs = 10.0.0.2 / 032,fd00::2\r", "[ Peer ]¶PublicKey=<a>", "[Peer]", "[Peer]x", "; x", "Name=x",
 	"FwMark=OFF¶FwMark=0xfF", "FwMark=0X1", "FwMark=4294967296", "ListenPort=+051820", "ListenPort=", "ListenPort\u00a0=1",
@@ -70,15 +71,17 @@ func TestLikeWG(t *testing.T) {
 	cmd := isolated(applyAll)
 	cmd.Dir = folder(t, files...)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("apply the files with wg: %v: %s", err, out)
 	}
 	for i, ending := range endings {
-		dump, refused := os.ReadFile(filepath.Join(cmd.Dir, fmt.Sprint(i, ".conf.dump")))
+		dump, err := os.ReadFile(filepath.Join(cmd.Dir, fmt.Sprint(i, ".conf.dump")))
+		wgAccepts := err == nil
 		b := newBuilder("", Options{})
-		if err := b.addConf("", expand(confHead+ending)); (err == nil) != (refused == nil) {
-			t.Errorf("%q: wg takes it: %t; here: %v", ending, refused == nil, err)
-		} else if got, want := enabledPeers(b), dumpedPeers(string(dump)); err == nil && !slices.Equal(got, want) {
-			t.Errorf("%q:\nhere %q\nwg   %q", ending, got, want)
+		err = b.addConf("", expand(confHead+ending))
+		if (err == nil) != wgAccepts {
+			t.Errorf("addConf(%q) = %v, want success as with wg: %t", ending, err, wgAccepts)
+		} else if got, want := enabledPeers(b), dumpedPeers(string(dump)); wgAccepts && !slices.Equal(got, want) {
+			t.Errorf("addConf(%q) has other peers than wg:\ngot  %q\nwant %q", ending, got, want)
 		}
 	}
 }

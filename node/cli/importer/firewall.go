@@ -132,16 +132,19 @@ func (b *builder) noteFirewall(h *Hook, written, command string) {
 	case h.Effect == Unknown: // such as a script or `nft -f`
 		s.NAT4, s.NAT6 = true, true
 	case h.Effect == Masquerades && fits(s.NATRules):
-		h.kind, s.NATRules = api.NATRules, append(s.NATRules, rules...)
+		h.kind = api.NATRules
+		s.NATRules = append(s.NATRules, rules...)
 		s.NATToClients = s.NATToClients || b.appliesToClients(rules, command)
 	case natToClients.MatchString(command):
 		s.NATToClients = true
 	case translates.MatchString(command):
 		for _, r := range rules {
-			s.NAT4, s.NAT6 = s.NAT4 || r.From.Addr().Is4(), s.NAT6 || r.From.Addr().Is6()
+			s.NAT4 = s.NAT4 || r.From.Addr().Is4()
+			s.NAT6 = s.NAT6 || r.From.Addr().Is6()
 		}
 	case forwards.MatchString(command) && fits(s.ForwardRules):
-		h.kind, s.ForwardRules = api.ForwardRules, append(s.ForwardRules, rules...)
+		h.kind = api.ForwardRules
+		s.ForwardRules = append(s.ForwardRules, rules...)
 	}
 }
 

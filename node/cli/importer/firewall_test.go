@@ -1,7 +1,6 @@
 package importer
 
 import (
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -34,9 +33,10 @@ func ruleTexts(rules []api.FirewallRule) string {
 func firewallOf(t rapid.TB, line string) string {
 	r, err := Read("-", piped("[Interface]¶Address=fd00::1/64¶PostUp="+line+"¶"+confHead))
 	if err != nil {
-		t.Fatalf("%s: %v", line, err)
+		t.Fatalf("Read with PostUp=%s: %v", line, err)
 	}
-	s, words := r.Server, []string{string(r.Hooks[0].Effect)}
+	s := r.Server
+	words := []string{string(r.Hooks[0].Effect)}
 	note := func(is bool, text string) {
 		if is {
 			words = append(words, text)
@@ -89,7 +89,7 @@ var firewallCases = map[string]string{
 func TestFirewallRulesInAnyOrder(t *testing.T) {
 	for pattern, want := range firewallCases {
 		if got := firewallOf(t, strings.ReplaceAll(pattern, "|", " ")); got != want {
-			t.Errorf("%s: got %q, want %q", pattern, got, want)
+			t.Errorf("%s is read as %q, want %q", pattern, got, want)
 		}
 	}
 	rapid.Check(t, func(t *rapid.T) {
@@ -98,22 +98,28 @@ func TestFirewallRulesInAnyOrder(t *testing.T) {
 		options := parts[1 : len(parts)-1]
 		copy(options, rapid.Permutation(options).Draw(t, "options"))
 		if got := firewallOf(t, strings.Join(parts, " ")); got != firewallCases[pattern] {
-			t.Errorf("%s: got %q, want %q", parts, got, firewallCases[pattern])
+			t.Errorf("%s is read as %q, want %q", parts, got, firewallCases[pattern])
 		}
 	})
 }
 
 func TestTooManyNATRulesAreUnknown(t *testing.T) {
 	line := strings.Repeat("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE;", api.MaxFirewallRules+1)
-	if got := firewallOf(t, line); strings.Count(got, "eth0") != api.MaxFirewallRules || !strings.HasSuffix(got, "other IPv4") {
-		t.Error(got)
+	got := firewallOf(t, line)
+	if n := strings.Count(got, "eth0"); n != api.MaxFirewallRules {
+		t.Errorf("Read keeps %d rules, want %d", n, api.MaxFirewallRules)
+	}
+	if !strings.HasSuffix(got, "other IPv4") {
+		t.Errorf("the rules are read as %q, want other IPv4 NAT for the last rule", got)
 	}
 }
 
 func TestOverriddenPortIsRemembered(t *testing.T) {
 	opts := piped(confHead)
 	opts.Port = 443
-	if r, err := Read("-", opts); err != nil || fmt.Sprint(r.Server.Port, r.Server.FormerPort) != "443 51820" {
-		t.Errorf("%+v, %v", r.Server, err)
+	r, err := Read("-", opts)
+	must(t, err)
+	if s := r.Server; s.Port != 443 || s.FormerPort != 51820 {
+		t.Errorf("Read has the port %d and the former port %d, want 443 and 51820", s.Port, s.FormerPort)
 	}
 }

@@ -82,7 +82,8 @@ func (b *builder) explainHooks() {
 		if h.words == nil {
 			continue
 		}
-		written, command := strings.Join(h.words, " "), b.normalForm(h.words)
+		written := strings.Join(h.words, " ")
+		command := b.normalForm(h.words)
 		h.explain(explanation(h.Key, command))
 		if !strings.HasSuffix(h.Key, "Down") {
 			b.noteFirewall(h, written, command)

@@ -7,6 +7,8 @@ import (
 	"testing"
 )
 
+// Each row has a line of a file, the effect of each command in the line, and a part of the explanation. The password
+// hunter2 is never shown.
 func TestHooksExplained(t *testing.T) {
 	for _, c := range []struct{ line, effects, says string }{
 		{"PostUp=iptables -A FORWARD -i %i -j ACCEPT && sudo /sbin/ip6tables -w -t nat -I POSTROUTING -o eth+ -j MASQUERADE;", "manual masquerades", "--open-firewall"},
@@ -40,14 +42,26 @@ func TestHooksExplained(t *testing.T) {
 		{"Table=auto¶FwMark=off¶PreUp=¶SaveConfig=false", "", ""},
 	} {
 		r, err := Read("-", piped("[Interface]¶"+c.line+"¶"+confHead))
+		if err != nil {
+			t.Errorf("Read with %s: %v", c.line, err)
+			continue
+		}
 		var effects []string
 		for _, h := range r.Hooks {
 			effects = append(effects, string(h.Effect))
 		}
 		shown := fmt.Sprint(r.Hooks)
-		if err != nil || strings.Join(effects, " ") != c.effects || !strings.Contains(shown, c.says) || strings.Contains(shown, "hunter2") ||
-			(len(r.Server.NATRules) > 0) != slices.Contains(effects, "masquerades") {
-			t.Errorf("%s:\n%s, %v", c.line, shown, err)
+		if got := strings.Join(effects, " "); got != c.effects {
+			t.Errorf("%s has the effects %q, want %q", c.line, got, c.effects)
+		}
+		if !strings.Contains(shown, c.says) {
+			t.Errorf("%s is explained as %s, want %q in it", c.line, shown, c.says)
+		}
+		if strings.Contains(shown, "hunter2") {
+			t.Errorf("%s is explained as %s, want no password in it", c.line, shown)
+		}
+		if want := slices.Contains(effects, "masquerades"); (len(r.Server.NATRules) > 0) != want {
+			t.Errorf("%s gives the NAT rules %v, want some: %v", c.line, r.Server.NATRules, want)
 		}
 	}
 }
@@ -60,10 +74,10 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 	const early = confHead + "PreUp=wg set %i peer <a> preshared-key /a.psk¶#a¶" + peerA
 	const running, want = bareHead + peerA + "PresharedKey=<p>", wantHead + "peer a aaaaaa psk=pppppp¶"
 	for name, c := range map[string]struct {
-		files   []string
+		files   []string // the text of wg0.conf, then pairs of a name and a text
 		opts    Options
 		want    string
-		missing int
+		missing int // secrets
 	}{
 		"keys in files":       {[]string{keys, "wg0.key", "<s>¶", "a.psk", "<p>¶"}, Options{}, want, 0},
 		"no key in the file":  {[]string{keys, "a.psk", "x"}, Options{}, "refused a.psk key", 0},
@@ -80,7 +94,7 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			if r := expect(t, folder(t, append([]string{"wg0.conf"}, c.files...)...), c.opts, expand(c.want)); len(r.Missing) != c.missing {
-				t.Errorf("missing: %v", r.Missing)
+				t.Errorf("Read misses %v, want %d secrets", r.Missing, c.missing)
 			}
 		})
 	}
@@ -101,7 +115,7 @@ func TestUnknownHookMayTranslate(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r.Server.NAT4 != want || r.Server.NAT6 != want {
-			t.Errorf("%s: %v, %v", line, r.Server.NAT4, r.Server.NAT6)
+			t.Errorf("with %s, NAT4 is %v and NAT6 is %v, want both %v", line, r.Server.NAT4, r.Server.NAT6, want)
 		}
 	}
 }

@@ -133,7 +133,8 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	if m.viaConf {
 		for i, key := range keys {
 			if key == m.conf.Server.PublicKey {
-				m.Server.Kind, m.Interface = kind, names[i]
+				m.Server.Kind = kind
+				m.Interface = names[i]
 				return i, nil
 			}
 		}
@@ -165,7 +166,8 @@ func (m *manager) ownConf() bool {
 // crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, the
 // database may be outdated. The server's .conf file must then exist, and any disagreement is an error.
 func (m *manager) crossCheck() error {
-	earlier, where := m.Warnings, fileName(m.database)
+	where := fileName(m.database)
+	earlier := m.Warnings
 	m.Warnings = nil
 	if m.conf != nil {
 		m.compare(m.conf)

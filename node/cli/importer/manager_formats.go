@@ -52,7 +52,9 @@ func (m *manager) readWGEasy14() error {
 	server.check(m.setPrivateKey(server.where, file.Server.PrivateKey))
 	server.addAddresses(file.Server.Address + "/24")
 	if m.ownConf() {
-		m.Server.Port, m.Server.MTU, m.Hooks = m.conf.Server.Port, m.conf.Server.MTU, m.conf.Hooks
+		m.Server.Port = m.conf.Server.Port
+		m.Server.MTU = m.conf.Server.MTU
+		m.Hooks = m.conf.Hooks
 	} else {
 		m.assumePort(server.where, "WG_PORT")
 		m.masquerade(allIPv4, "") // wg-easy's default PostUp enables masquerading
@@ -64,8 +66,12 @@ func (m *manager) readWGEasy14() error {
 		c := file.Clients[id]
 		r := m.record(server.where + ", client " + quote(cmp.Or(c.Name, id)))
 		p := peer{allowed: r.allowed(c.Address)}
-		p.Name, p.PublicKey, p.PresharedKey, p.Disabled = c.Name, c.PublicKey, c.PreSharedKey, !c.Enabled
-		p.Created, p.Expires = parseTime(c.CreatedAt), r.expiry(c.ExpiredAt)
+		p.Name = c.Name
+		p.PublicKey = c.PublicKey
+		p.PresharedKey = c.PreSharedKey
+		p.Disabled = !c.Enabled
+		p.Created = parseTime(c.CreatedAt)
+		p.Expires = r.expiry(c.ExpiredAt)
 		server.check(r.add(p))
 		if server.err != nil {
 			break
@@ -80,7 +86,8 @@ func (m *manager) readWGEasy15(db *sqlite.DB) error {
 		"ipv6_cidr")
 	clients := all.rows(db, "clients_table", "public_key", "pre_shared_key", "ipv4_address", "ipv6_address",
 		"server_allowed_ips", "enabled", "expires_at")
-	configs, hooks := all.rows(db, "user_configs_table"), all.rows(db, "hooks_table")
+	configs := all.rows(db, "user_configs_table")
+	hooks := all.rows(db, "hooks_table")
 	if all.err != nil {
 		return all.err
 	}
@@ -138,9 +145,13 @@ func (m *manager) wgEasyClient(row sqlite.Row) error {
 		own = append(own, row.Get("ipv6_address"))
 	}
 	p := peer{allowed: r.allowed(append(own, r.jsonList(row.Get("server_allowed_ips"))...)...)}
-	p.Name, p.PublicKey, p.PresharedKey = row.Get("name"), row.Get("public_key"), row.Get("pre_shared_key")
-	p.Endpoint, p.Disabled = row.Get("server_endpoint"), row.Get("enabled") != "1"
-	p.Created, p.Expires = parseTime(row.Get("created_at")), r.expiry(row.Get("expires_at"))
+	p.Name = row.Get("name")
+	p.PublicKey = row.Get("public_key")
+	p.PresharedKey = row.Get("pre_shared_key")
+	p.Endpoint = row.Get("server_endpoint")
+	p.Disabled = row.Get("enabled") != "1"
+	p.Created = parseTime(row.Get("created_at"))
+	p.Expires = r.expiry(row.Get("expires_at"))
 	p.Client = r.client(r.jsonList(row.Get("dns")), row.Get("mtu"), r.jsonList(row.Get("allowed_ips"))...)
 	return r.add(p)
 }
@@ -217,10 +228,13 @@ func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 		p.Client = r.client(dns, row.Get("iface_mtu_v"), row.Get("allowed_ips_str_v"))
 	}
 	if endpoint := row.Get("endpoint_v"); differ(row.Get("iface_type"), "client") && endpoint != m.Server.Public {
-		p.Endpoint, p.Keepalive = endpoint, r.keepalive(row.Get("persistent_keep_alive_v"))
+		p.Endpoint = endpoint
+		p.Keepalive = r.keepalive(row.Get("persistent_keep_alive_v"))
 	}
 	p.allowed = append(p.allowed, r.allowed(row.Get("extra_allowed_ips_str"))...)
-	p.Name, p.PublicKey, p.Disabled = row.Get("display_name"), row.Get("public_key"), row.Get("disabled") != ""
+	p.Name = row.Get("display_name")
+	p.PublicKey = row.Get("public_key")
+	p.Disabled = row.Get("disabled") != ""
 	p.PresharedKey, p.lacksPSK = r.portalSecret(row.Get("preshared_key"))
 	p.Created, p.Expires = parseTime(row.Get("created_at")), r.expiry(row.Get("expires_at"))
 	p.Note = joinNote(row.Get("user_identifier"), row.Get("notes"))
@@ -300,7 +314,9 @@ func (m *manager) readWireGuardUI() error {
 		r.check(m.readJSON(r.where, &s))
 		return r
 	}
-	keys, iface, global := read("keypair.json"), read("interfaces.json"), read("global_settings.json")
+	keys := read("keypair.json")
+	iface := read("interfaces.json")
+	global := read("global_settings.json")
 	dir := filepath.Join(m.database, "clients")
 	if !isDir(dir) {
 		return refusef(dir, "copy the whole db directory", "the directory of the clients is missing")
@@ -320,7 +336,8 @@ func (m *manager) readWireGuardUI() error {
 	}
 	keys.check(m.setPrivateKey(keys.where, s.PrivateKey))
 	iface.addAddresses(s.Addresses...)
-	m.Server.Port, m.Server.MTU = iface.number("the port", s.Port), global.mtu(s.MTU)
+	m.Server.Port = iface.number("the port", s.Port)
+	m.Server.MTU = global.mtu(s.MTU)
 	m.hook(iface.where, "PostUp", s.PostUp)
 	m.hook(iface.where, "PreDown", s.PreDown)
 	m.hook(iface.where, "PostDown", s.PostDown)
@@ -346,9 +363,15 @@ func (m *manager) addUIClient(path string, keepalive uint16) error {
 	r := m.record(path)
 	r.check(m.readJSON(path, &c))
 	p := peer{allowed: r.allowed(append(c.Addresses, c.Networks...)...)}
-	p.Name, p.Note, p.Created = c.Name, joinNote(c.Email, c.Notes), parseTime(c.Created)
-	p.PublicKey, p.PresharedKey, p.Disabled = c.PublicKey, c.PresharedKey, !c.Enabled
-	p.Endpoint, p.Keepalive, p.Client = c.Endpoint, keepalive, r.client(nil, "", c.Routes...)
+	p.Name = c.Name
+	p.Note = joinNote(c.Email, c.Notes)
+	p.Created = parseTime(c.Created)
+	p.PublicKey = c.PublicKey
+	p.PresharedKey = c.PresharedKey
+	p.Disabled = !c.Enabled
+	p.Endpoint = c.Endpoint
+	p.Keepalive = keepalive
+	p.Client = r.client(nil, "", c.Routes...)
 	return r.add(p)
 }
 
@@ -374,7 +397,8 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	if err != nil {
 		return true, err
 	}
-	m, dir := &manager{builder: b}, filepath.Dir(path)
+	m := &manager{builder: b}
+	dir := filepath.Dir(path)
 	engine, file := accessStorage(config)
 	if isPortal {
 		engine, file = config.get("database.type").text(), config.get("database.dsn").text()

@@ -36,10 +36,16 @@ func TestManagerDetails(t *testing.T) {
 		must(t, err)
 		p := r.Server.Peers[0]
 		if got := fmt.Sprintf("%s %s, %d warnings: %q %v", r.Server.Kind, r.Interface, len(r.Warnings), p.Note, p.Client); got != want {
-			t.Errorf("got %s, want %s: %v", got, want, r.Warnings)
+			t.Errorf("Read(%s) = %s, want %s; warnings: %v", sample, got, want, r.Warnings)
 		}
-		if p.Created.Format(time.RFC3339Nano) != "2026-11-03T08:12:44Z" || len(r.Server.NATRules) == 0 || strings.Contains(fmt.Sprint(r.Hooks), "{{") {
-			t.Errorf("%s: created %v, hooks %v", sample, p.Created, r.Hooks)
+		if got, want := p.Created.Format(time.RFC3339Nano), "2026-11-03T08:12:44Z"; got != want {
+			t.Errorf("%s: the first peer was created at %s, want %s", sample, got, want)
+		}
+		if len(r.Server.NATRules) == 0 {
+			t.Errorf("Read(%s) has no NAT rule, want one", sample)
+		}
+		if strings.Contains(fmt.Sprint(r.Hooks), "{{") {
+			t.Errorf("Read(%s) has the hooks %v, want their templates filled in", sample, r.Hooks)
 		}
 		for _, clientKey := range []string{"4HYh9VQL", "+K5/dP06", "6N80vxrD", "KClNmkBv"} {
 			if strings.Contains(fmt.Sprint(r), clientKey) {
@@ -194,6 +200,7 @@ func TestAccessServer(t *testing.T) {
 	})
 }
 
+// A database that changes while it is read is read again. A database in the middle of a transaction is refused.
 func TestSnapshot(t *testing.T) {
 	// A checkpoint empties the log after the database was read.
 	readings := []string{"old", "", "", "new", "", "", "new", "", ""}
@@ -204,7 +211,7 @@ func TestSnapshot(t *testing.T) {
 			return data, nil
 		})
 		if string(file) != "new" {
-			t.Errorf("got %q, %v", file, err)
+			t.Errorf("snapshot = %q, %v; want the database after the checkpoint", file, err)
 		}
 		expect(t, dir+"/crash", Options{}, "refused unfinished transaction")
 	})
@@ -218,7 +225,7 @@ func BenchmarkWGPortal(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		if r, err := Read(dir, Options{}); len(r.Server.Peers) != 5006 {
-			b.Fatal(len(r.Server.Peers), err)
+			b.Fatalf("Read returned %d peers and the error %v, want 5006 peers", len(r.Server.Peers), err)
 		}
 	}
 }

@@ -40,7 +40,8 @@ func readNetworkd(b *builder, path string) (found bool, err error) {
 		}
 		name := unit.last("NetDev", "Name").value
 		if unit.last("NetDev", "Kind").value == "wireguard" && !slices.Contains(names, name) {
-			names, paths = append(names, name), append(paths, file)
+			names = append(names, name)
+			paths = append(paths, file)
 		}
 	}
 	if err != nil || (len(names) == 0 && named == "") {
@@ -137,7 +138,9 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	if lacks != "" {
 		r.refusef("the public key %s", lacks)
 	}
-	p.PublicKey, p.Disabled, p.Endpoint = key, s.disabled, unit.last(s.name, "Endpoint").value
+	p.PublicKey = key
+	p.Disabled = s.disabled
+	p.Endpoint = unit.last(s.name, "Endpoint").value
 	p.Name, p.Note = nameInComments(s.comments)
 	if p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey"); p.Disabled && p.lacksPSK != "" {
 		r.refusef("the preshared key %s", p.lacksPSK) // --running cannot supply it for a disabled peer
@@ -227,7 +230,9 @@ func unitMatches(unit ini, name string) (matches bool) {
 			if hit && inverted {
 				return false
 			}
-			matches, wanted, found = true, wanted || !inverted, found || hit
+			matches = true
+			wanted = wanted || !inverted
+			found = found || hit
 		}
 		if wanted && !found {
 			return false
@@ -302,7 +307,8 @@ func (b *builder) readINI(path string) (f ini, err error) {
 	var live, last *section // as in splitSections
 	var comments []wgconf.Line
 	for _, l := range lines {
-		written, disabled := l, l.Code == ""
+		written := l
+		disabled := l.Code == ""
 		if disabled {
 			l.Code, l.Comment = strings.TrimLeft(l.Comment, "#; \t"), ""
 		}
@@ -311,10 +317,13 @@ func (b *builder) readINI(path string) (f ini, err error) {
 			name := l.Code[1 : len(l.Code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
 			last = &section{
-				heading: wgconf.Line{Number: l.Number, Spaced: l.Spaced}, isPeer: isPeer, disabled: disabled,
-				above: comments,
+				heading:  wgconf.Line{Number: l.Number, Spaced: l.Spaced},
+				isPeer:   isPeer,
+				disabled: disabled,
+				above:    comments,
 			}
-			sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name})
+			sections = append(sections, last)
+			f = append(f, iniSection{last, fileName(path), name})
 			if !disabled {
 				live = last
 			}

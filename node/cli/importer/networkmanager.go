@@ -42,13 +42,16 @@ func readNetworkManager(b *builder, path string) (found bool, err error) {
 			return true, refusef(path, "give the path of the active connection's file",
 				"%s has several connections, among them %s", name, filepath.Base(file))
 		}
-		names, connections, taken[name] = append(names, name), append(connections, c), true
+		names = append(names, name)
+		connections = append(connections, c)
+		taken[name] = true
 	}
 	i, err := b.choose(b.path, names)
 	if err != nil {
 		return true, err
 	}
-	b.Server.Kind, b.Files = "NetworkManager", []string{printable.Text(fileName(files[i]))}
+	b.Server.Kind = "NetworkManager"
+	b.Files = []string{printable.Text(fileName(files[i]))}
 	if err := b.addConnection(fileName(files[i]), connections[i]); err != nil {
 		return true, err
 	}
@@ -121,7 +124,8 @@ func (b *builder) addNMPeer(group ini) error {
 	r := b.record(s.where())
 	p := peer{allowed: r.allowed(strings.Split(r.at(group.last(s.name, "allowed-ips")), ";")...)}
 	p.Name, p.Note = nameInComments(s.comments)
-	p.PublicKey, p.Endpoint = strings.TrimPrefix(s.name, nmPeerPrefix), group.last(s.name, "endpoint").value
+	p.PublicKey = strings.TrimPrefix(s.name, nmPeerPrefix)
+	p.Endpoint = group.last(s.name, "endpoint").value
 	p.PresharedKey, p.lacksPSK = r.nmSecret(group, s.name, "preshared-key")
 	p.Keepalive = r.keepalive(r.at(group.last(s.name, "persistent-keepalive")))
 	r.where = s.where()

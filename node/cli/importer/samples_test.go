@@ -22,7 +22,7 @@ import (
 func TestSamples(t *testing.T) {
 	wants, err := filepath.Glob("testdata/*/want.txt")
 	if err != nil || len(wants) < 14 {
-		t.Fatalf("%d samples, %v", len(wants), err)
+		t.Fatalf("found %d samples and the error %v, want at least 14 samples", len(wants), err)
 	}
 	for _, file := range wants {
 		text, err := os.ReadFile(file)
@@ -48,15 +48,12 @@ func expect(t *testing.T, path string, opts Options, want string) Result {
 		switch words := strings.Fields(line); {
 		case len(words) == 0:
 		case words[0] == "refused":
-			var e *fault.Error
-			if !errors.As(err, &e) || e.Hint == "" || !hasWords(e.Message+" "+e.Hint, words[1:]) {
-				t.Errorf("got %v, want %q and a hint", err, words)
-			}
+			wantRefusal(t, path, err, words[1:])
 			return r
 		case words[0] != "warning":
 			lines = append(lines, strings.Join(words, " "))
 		case !slices.ContainsFunc(r.Warnings, func(w Warning) bool { return hasWords(w.String(), words[1:]) }):
-			t.Errorf("no %q among %q", words, r.Warnings)
+			t.Errorf("Read(%s) has the warnings %q, want one with the words %q", path, r.Warnings, words[1:])
 		}
 	}
 	if err != nil {
@@ -64,10 +61,26 @@ func expect(t *testing.T, path string, opts Options, want string) Result {
 	}
 	slices.Sort(lines)
 	if diff := gocmp.Diff(lines, wantLines(r.Server)); diff != "" {
-		t.Errorf("-want +got:\n%s", diff)
+		t.Errorf("Read(%s) (-want +got):\n%s", path, diff)
 	}
 	checkPromises(t, r)
 	return r
+}
+
+// wantRefusal fails unless the error of reading path has a hint, and all the words.
+func wantRefusal(t *testing.T, path string, err error, words []string) {
+	t.Helper()
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok {
+		t.Errorf("Read(%s) = %v, want a refusal with the words %q", path, err, words)
+		return
+	}
+	if e.Hint == "" {
+		t.Errorf("Read(%s) = %v, want a hint", path, err)
+	}
+	if text := e.Message + " " + e.Hint; !hasWords(text, words) {
+		t.Errorf("Read(%s) is refused with %q, want the words %q", path, text, words)
+	}
 }
 
 func hasWords(text string, words []string) bool {
@@ -115,13 +128,16 @@ func checkPromises(t *testing.T, r Result) {
 	}
 	for _, p := range r.Server.Peers {
 		shown += " " + p.Note + " " + p.Endpoint
-		if !validName.MatchString(p.Name) || len(p.Note) > maxNote {
-			t.Errorf("name %q, note %q", p.Name, p.Note)
+		if !validName.MatchString(p.Name) {
+			t.Errorf("a peer has the invalid name %q", p.Name)
+		}
+		if len(p.Note) > maxNote {
+			t.Errorf("%s has a note of %d bytes, want at most %d", p.Name, len(p.Note), maxNote)
 		}
 		own := strings.FieldsFunc(fmt.Sprint(p.Addresses, p.Networks), func(r rune) bool { return strings.ContainsRune("[ ]", r) })
 		for _, thing := range append(own, "name "+strings.ToLower(p.Name), p.PublicKey) {
 			if taken[thing] {
-				t.Errorf("%s shares %s", p.Name, thing)
+				t.Errorf("%s shares %s with the server or another peer", p.Name, thing)
 			}
 			taken[thing] = true
 		}

@@ -214,7 +214,8 @@ func assignNames(peers []*peer) {
 	}
 	repeats := map[string]int{}
 	for i, p := range peers {
-		name, stem := names[i], cutName(names[i], maxName-len("-999999"))
+		name := names[i]
+		stem := cutName(names[i], maxName-len("-999999"))
 		for cmp.Or(owners[strings.ToLower(name)], p) != p {
 			repeats[strings.ToLower(stem)]++
 			name = stem + "-" + strconv.Itoa(1+repeats[strings.ToLower(stem)])
@@ -223,7 +224,8 @@ func assignNames(peers []*peer) {
 		if former := strings.TrimSpace(p.Name); former != name && !strings.Contains(p.Note, former) {
 			p.Note = strings.TrimSuffix(former+"; "+p.Note, "; ")
 		}
-		p.Name, p.Note = name, shorten(sanitize(p.Note), maxNote)
+		p.Name = name
+		p.Note = shorten(sanitize(p.Note), maxNote)
 	}
 }
 
@@ -375,7 +377,8 @@ func (b *builder) setPublicAddress(text string) {
 // client returns those client settings that differ from the server's defaults. An invalid setting is dropped with a
 // warning. It is not an error, because the server works without these settings.
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
-	lines, defaults := r.b.record(r.where), r.b.Server.Defaults
+	lines := r.b.record(r.where)
+	defaults := r.b.Server.Defaults
 	if dns = wgconf.List(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
 		c.DNS = dns
 	}

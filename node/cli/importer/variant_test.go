@@ -25,6 +25,7 @@ type variant struct {
 	urgent  string   // the key of the one hook that restricts clients
 }
 
+// An edit changes the copy of a sample in dir.
 type edit func(t testing.TB, dir string)
 
 func must(t testing.TB, err error) {
@@ -44,7 +45,7 @@ func written(name, text string) edit {
 func substitute(t testing.TB, text, pattern, with string) string {
 	re := regexp.MustCompile(pattern)
 	if !re.MatchString(text) {
-		t.Fatalf("no %q", pattern)
+		t.Fatalf("the sample has no match of %q", pattern)
 	}
 	return re.ReplaceAllString(text, with)
 }
@@ -80,11 +81,12 @@ func sql(name string, statements ...string) edit {
 		}
 		cmd.Dir = dir
 		if out, err := cmd.CombinedOutput(); err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("sqlite3: %v: %s", err, out)
 		}
 	}
 }
 
+// edited returns a temporary copy of a sample, after the edits.
 func edited(t testing.TB, sample string, edits ...edit) (dir string) {
 	dir = t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", sample))))
@@ -106,6 +108,7 @@ func contentsOf(t testing.TB, dir string) map[string]string {
 
 var firstServer = regexp.MustCompile(`(?m)^server (.+\n)+`)
 
+// testVariants reads each variant of a sample. Reading must show no secret and change no file.
 func testVariants(t *testing.T, sample string, variants map[string]variant) {
 	for name, v := range variants {
 		t.Run(name, func(t *testing.T) {
@@ -116,17 +119,21 @@ func testVariants(t *testing.T, sample string, variants map[string]variant) {
 				want = substitute(t, want, v.differs[i], v.differs[i+1])
 			}
 			r := expect(t, filepath.Clean(v.read), v.opts, expand(v.want+"¶"+want))
-			missing, urgent := fmt.Sprint(r.Missing), ""
-			if len(r.Missing) != min(1, len(v.missing)) || !hasWords(missing, strings.Fields(v.missing)) {
-				t.Errorf("missing %s, want %q", missing, v.missing)
+			missing := fmt.Sprint(r.Missing)
+			if want := min(1, len(v.missing)); len(r.Missing) != want {
+				t.Errorf("Read misses %s, want %d secrets", missing, want)
 			}
+			if !hasWords(missing, strings.Fields(v.missing)) {
+				t.Errorf("Read misses %s, want the words %q", missing, v.missing)
+			}
+			urgent := ""
 			for _, h := range r.Hooks {
 				if h.Urgent() {
 					urgent += h.Key
 				}
 			}
 			if urgent != v.urgent {
-				t.Errorf("hooks %v, want %q urgent", r.Hooks, v.urgent)
+				t.Errorf("the urgent hooks are %q, want %q; all hooks: %v", urgent, v.urgent, r.Hooks)
 			}
 			if _, err := Read(filepath.Clean(v.read), v.opts); strings.Contains(fmt.Sprint(err, missing, r.Warnings), "ppppp") {
 				t.Errorf("a secret in %v %s %v", err, missing, r.Warnings)
@@ -148,7 +155,8 @@ func FuzzManagers(f *testing.F) {
 	var dirs []string
 	for i, file := range files {
 		sample, name, _ := strings.Cut(file, "/")
-		files[i], dirs = name, append(dirs, edited(f, sample))
+		files[i] = name
+		dirs = append(dirs, edited(f, sample))
 		f.Add(uint8(i), contentsOf(f, dirs[i])[name])
 	}
 	f.Fuzz(func(t *testing.T, n uint8, text string) {
@@ -156,7 +164,7 @@ func FuzzManagers(f *testing.F) {
 		written(files[i], text)(t, dirs[i])
 		r, err := Read(dirs[i], Options{Interface: "wg0", Passphrase: "x"})
 		if unfitToShow.MatchString(fmt.Sprint(err, r.Missing)) {
-			t.Errorf("%q %q", err, r.Missing)
+			t.Errorf("Read returned the error %q and misses %q, want texts that are fit to show", err, r.Missing)
 		}
 		checkPromises(t, r)
 	})

@@ -5,6 +5,7 @@ package installer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"maps"
 	"os"
@@ -13,6 +14,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
+
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/packaging"
 )
@@ -20,6 +23,13 @@ import (
 const (
 	secret       = "gmt1-secret"
 	identityPath = unixData + "/" + datadir.IdentityFile
+)
+
+// Permissions by which fakeHost.files selects.
+const (
+	anyMode         fs.FileMode = 0
+	worldReadable   fs.FileMode = 0o004
+	worldExecutable fs.FileMode = 0o001
 )
 
 // fakeHost has files in a temporary directory, and a service manager whose command number failAt fails.
@@ -33,7 +43,8 @@ type fakeHost struct {
 
 func newFakeHost(t *testing.T) *fakeHost {
 	h := &fakeHost{writes: datadir.IdentityFile}
-	h.root, h.program = t.TempDir(), filepath.Join(t.TempDir(), "gatemesh")
+	h.root = t.TempDir()
+	h.program = filepath.Join(t.TempDir(), "gatemesh")
 	if err := errors.Join(os.WriteFile(h.program, []byte("new"), 0o700), writeFile(h.root+unitProgram, []byte("old"), 0o755)); err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +86,36 @@ func (h *fakeHost) files(t *testing.T, mode fs.FileMode) map[string]string {
 	return all
 }
 
+// wantFiles fails unless the host has exactly the files of want after a step.
+func (h *fakeHost) wantFiles(t *testing.T, step string, want map[string]string) {
+	t.Helper()
+	if diff := cmp.Diff(want, h.files(t, anyMode)); diff != "" {
+		t.Errorf("the files after %s (-want +got):\n%s", step, diff)
+	}
+}
+
+// wantLoaded fails unless the service manager has loaded or unloaded the service after a step.
+func (h *fakeHost) wantLoaded(t *testing.T, step string, want bool) {
+	t.Helper()
+	if h.loaded != want {
+		t.Errorf("after %s the service is loaded: %v, want %v", step, h.loaded, want)
+	}
+}
+
+// uninstall removes the service, and fails unless the installer then finds none.
+func uninstall(t *testing.T, in *Installer) {
+	t.Helper()
+	if err := in.Uninstall(t.Context()); err != nil {
+		t.Errorf("Uninstall: %v", err)
+	}
+	if state, _ := in.State(t.Context()); state != NotInstalled {
+		t.Errorf("State after Uninstall = %s, want %s", state, NotInstalled)
+	}
+}
+
+// started and ended are the two outcomes of Install's wait for the gateway.
 func started(context.Context) error { return nil }
+func ended(context.Context) error   { return errors.New("the gateway has ended") }
 
 var managers = map[string]struct {
 	new                  func(host) *Installer
@@ -98,19 +138,30 @@ func TestInstall(t *testing.T) {
 					t.Errorf("the service does not use %s", path)
 				}
 			}
-			installed, public := h.files(t, 0), h.files(t, 0o004)
-			if h.files(t, 0o001)[m.program] != "new" || !strings.Contains(installed[in.Settings], secret) {
-				t.Errorf("program or settings are missing: %v", installed)
+			installed := h.files(t, anyMode)
+			if got := h.files(t, worldExecutable)[m.program]; got != "new" {
+				t.Errorf("the executable %s has %q, want the new program", m.program, got)
 			}
-			if strings.Contains(strings.Join(slices.AppendSeq(h.commands, maps.Values(public)), ""), secret) {
+			if got := installed[in.Settings]; !strings.Contains(got, secret) {
+				t.Errorf("%s has %q, want the join token in it", in.Settings, got)
+			}
+			public := slices.AppendSeq(h.commands, maps.Values(h.files(t, worldReadable)))
+			if strings.Contains(strings.Join(public, ""), secret) {
 				t.Error("every user can read the secret")
 			}
-			if err := in.Install(t.Context(), nil, started); (err == nil) != (name == "systemd") || !maps.Equal(installed, h.files(t, 0)) || !h.loaded {
-				t.Errorf("over a running service: %v", err)
+
+			// Only systemd can install over a running service.
+			err := in.Install(t.Context(), nil, started)
+			if want := name == "systemd"; (err == nil) != want {
+				t.Errorf("a second Install = %v, want success: %v", err, want)
 			}
-			err := in.Uninstall(t.Context())
-			if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || h.loaded || h.exists(in.Settings) {
-				t.Errorf("uninstalled: %s, %v", state, err)
+			h.wantFiles(t, "a second Install", installed)
+			h.wantLoaded(t, "a second Install", true)
+
+			uninstall(t, in)
+			h.wantLoaded(t, "Uninstall", false)
+			if h.exists(in.Settings) {
+				t.Errorf("Uninstall has left %s", in.Settings)
 			}
 			if !h.exists(identityPath) {
 				t.Error("the data is gone")
@@ -125,53 +176,77 @@ func TestInstallUsesPackage(t *testing.T) {
 	if err := writeFile(h.root+packageUnit, []byte(packaging.SystemdUnit), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	in, want := newSystemd(h.host), h.files(t, 0)
+	in := newSystemd(h.host)
 	settings := Settings{"join": secret}
-	err := in.Install(t.Context(), settings, started)
-	want[identityPath], want[unitSettings] = "by the service", environmentFile("", settings)
-	if got := h.files(t, 0); err != nil || !h.loaded || !maps.Equal(got, want) {
-		t.Fatalf("installed: %v; files: %v", err, slices.Collect(maps.Keys(got)))
+	want := h.files(t, anyMode)
+	want[identityPath] = "by the service"
+	want[unitSettings] = environmentFile("", settings)
+	if err := in.Install(t.Context(), settings, started); err != nil {
+		t.Fatalf("Install: %v", err)
 	}
-	if err := in.Install(t.Context(), nil, started); err != nil || !maps.Equal(h.files(t, 0), want) {
-		t.Errorf("installed again: %v; files: %v", err, slices.Collect(maps.Keys(h.files(t, 0))))
+	h.wantLoaded(t, "Install", true)
+	h.wantFiles(t, "Install", want)
+
+	if err := in.Install(t.Context(), nil, started); err != nil {
+		t.Errorf("a second Install: %v", err)
 	}
-	err = in.Uninstall(t.Context())
+	h.wantFiles(t, "a second Install", want)
+
+	uninstall(t, in)
 	delete(want, unitSettings)
-	if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || !maps.Equal(h.files(t, 0), want) {
-		t.Errorf("uninstalled: %s, %v; files: %v", state, err, slices.Collect(maps.Keys(h.files(t, 0))))
-	}
+	h.wantFiles(t, "Uninstall", want)
 }
 
+// A second installation restarts the service only for a change, and keeps the settings that were added by hand.
 func TestSecondInstall(t *testing.T) {
 	const restart = "systemctl restart " + unitName
 	h := newFakeHost(t)
 	in := newSystemd(h.host)
-	install := func(s Settings, await func(context.Context) error) (restarts int, err error) {
+	install := func(s Settings, await func(context.Context) error) error {
 		h.commands = nil
-		err = in.Install(t.Context(), s, await)
-		return strings.Count(strings.Join(h.commands, "\n"), restart), err
+		return in.Install(t.Context(), s, await)
+	}
+	wantRestarts := func(step string, want int) {
+		t.Helper()
+		if got := strings.Count(strings.Join(h.commands, "\n"), restart); got != want {
+			t.Errorf("%s restarts the service %d times, want %d", step, got, want)
+		}
 	}
 	first := Settings{"join": secret, "site": "berlin", "name": "gw1"}
-	if _, err := install(first, started); err != nil {
-		t.Fatal(err)
+	for range 2 {
+		if err := install(first, started); err != nil {
+			t.Fatalf("Install: %v", err)
+		}
 	}
-	if restarts, err := install(first, started); err != nil || restarts != 0 {
-		t.Errorf("without a change: %d restarts, %v", restarts, err)
-	}
+	wantRestarts("Install without a change", 0)
 
-	edited := h.files(t, 0)[unitSettings] + "HTTPS_PROXY=proxy\n"
+	// A change with which the gateway does not start is undone.
+	edited := h.files(t, anyMode)[unitSettings] + "HTTPS_PROXY=proxy\n"
 	if err := errors.Join(writeFile(h.root+unitSettings, []byte(edited), 0o600), os.WriteFile(h.program, []byte("newer"), 0o700)); err != nil {
 		t.Fatal(err)
 	}
-	before, change := h.files(t, 0), Settings{"site": "paris", "key": "k"}
-	if restarts, err := install(change, ended); err == nil || restarts != 2 || !maps.Equal(before, h.files(t, 0)) {
-		t.Errorf("a failed change: %d restarts, %v; files: %v", restarts, err, h.files(t, 0))
+	before := h.files(t, anyMode)
+	change := Settings{"site": "paris", "key": "k"}
+	if install(change, ended) == nil {
+		t.Error("Install succeeded although the gateway has ended")
 	}
-	restarts, err := install(change, started)
-	_, got, _ := strings.Cut(h.files(t, 0)[unitSettings], "\n")
-	want := "GATEMESH_NAME=\"gw1\"\nGATEMESH_SITE=\"paris\"\nHTTPS_PROXY=proxy\nGATEMESH_KEY=\"k\"\n"
-	if err != nil || restarts != 1 || got != want || h.files(t, 0o001)[unitProgram] != "newer" || h.files(t, 0o004)[unitSettings] != "" {
-		t.Errorf("a change: %d restarts, %v; files: %v", restarts, err, h.files(t, 0))
+	wantRestarts("a failed change", 2)
+	h.wantFiles(t, "a failed change", before)
+
+	// The same change succeeds.
+	if err := install(change, started); err != nil {
+		t.Fatalf("Install with a change: %v", err)
+	}
+	wantRestarts("a change", 1)
+	_, got, _ := strings.Cut(h.files(t, anyMode)[unitSettings], "\n")
+	if want := "GATEMESH_NAME=\"gw1\"\nGATEMESH_SITE=\"paris\"\nHTTPS_PROXY=proxy\nGATEMESH_KEY=\"k\"\n"; got != want {
+		t.Errorf("%s has %q, want %q", unitSettings, got, want)
+	}
+	if got := h.files(t, worldExecutable)[unitProgram]; got != "newer" {
+		t.Errorf("the executable %s has %q, want the newer program", unitProgram, got)
+	}
+	if h.files(t, worldReadable)[unitSettings] != "" {
+		t.Errorf("every user can read %s", unitSettings)
 	}
 }
 
@@ -180,20 +255,22 @@ func TestFailedInstallIsUndone(t *testing.T) {
 	for name, m := range managers {
 		for failAt := range 7 {
 			h := newFakeHost(t)
-			h.failAt, h.writes = failAt, "lock"
-			before := h.files(t, 0)
+			h.failAt = failAt
+			h.writes = "lock"
+			before := h.files(t, anyMode)
 			err := m.new(h.host).Install(t.Context(), Settings{"join": secret}, func(context.Context) error {
 				h.failAt = 0
 				return errors.New("the gateway has ended")
 			})
-			if after := h.files(t, 0); err == nil || h.loaded || !maps.Equal(before, after) {
-				t.Errorf("%s, command %d: %v; loaded: %v; files: %v", name, failAt, err, h.loaded, slices.Collect(maps.Keys(after)))
+			step := fmt.Sprintf("Install with %s, whose command %d fails,", name, failAt)
+			if err == nil {
+				t.Errorf("%s succeeded, want an error", step)
 			}
+			h.wantLoaded(t, step, false)
+			h.wantFiles(t, step, before)
 		}
 	}
 }
-
-func ended(context.Context) error { return errors.New("the gateway has ended") }
 
 // A gateway that fails may have been admitted already.
 func TestFailedInstallKeepsIdentity(t *testing.T) {
@@ -201,15 +278,23 @@ func TestFailedInstallKeepsIdentity(t *testing.T) {
 		h := newFakeHost(t)
 		in := m.new(h.host)
 		err := in.Install(t.Context(), nil, ended)
-		if !h.exists(identityPath) || err == nil || !strings.Contains(err.Error(), in.Data) || h.loaded || h.exists(in.Settings) {
-			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		if err == nil || !strings.Contains(err.Error(), in.Data) {
+			t.Errorf("%s: Install = %v, want an error that names %s", name, err, in.Data)
 		}
+		if !h.exists(identityPath) {
+			t.Errorf("%s: the identity is deleted", name)
+		}
+		if h.exists(in.Settings) {
+			t.Errorf("%s: the failed Install has left %s", name, in.Settings)
+		}
+		h.wantLoaded(t, "a failed Install with "+name, false)
 		if slices.Contains(h.commands, "userdel "+unitUser) {
 			t.Errorf("%s: the owner of the data is deleted", name)
 		}
 	}
 }
 
+// A service that cannot be stopped still needs its files.
 func TestUndoEndsIfStopFails(t *testing.T) {
 	for name, m := range managers {
 		h := newFakeHost(t)
@@ -222,12 +307,13 @@ func TestUndoEndsIfStopFails(t *testing.T) {
 		}
 		var running map[string]string
 		err := m.new(h.host).Install(t.Context(), nil, func(ctx context.Context) error {
-			running = h.files(t, 0)
+			running = h.files(t, anyMode)
 			return ended(ctx)
 		})
-		if err == nil || !strings.Contains(err.Error(), "it does not stop") || !maps.Equal(running, h.files(t, 0)) {
-			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		if err == nil || !strings.Contains(err.Error(), "it does not stop") {
+			t.Errorf("%s: Install = %v, want the error of the command that stops the service", name, err)
 		}
+		h.wantFiles(t, "a failed stop with "+name, running)
 	}
 }
 
@@ -239,20 +325,22 @@ func TestUndoRestoresSavedFlags(t *testing.T) {
 		if err := writeFile(h.root+unixData+"/"+file, []byte("by root"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		before := h.files(t, 0)
-		if err := newSystemd(h.host).Install(t.Context(), nil, ended); err == nil || !maps.Equal(before, h.files(t, 0)) {
-			t.Errorf("with %s: %v; files: %v", file, err, h.files(t, 0))
+		before := h.files(t, anyMode)
+		if err := newSystemd(h.host).Install(t.Context(), nil, ended); err == nil {
+			t.Errorf("with %s: Install succeeded although the gateway has ended", file)
 		}
+		h.wantFiles(t, "a failed Install over "+file, before)
 	}
 }
 
 func TestEnvironmentFile(t *testing.T) {
 	_, got, _ := strings.Cut(environmentFile("", Settings{"virtual-address-hook": `a "b" $c \d`}), "\n")
 	if want := `GATEMESH_VIRTUAL_ADDRESS_HOOK="a \"b\" \$c \\d"` + "\n"; got != want {
-		t.Errorf("got %s", got)
+		t.Errorf("environmentFile = %s, want %s", got, want)
 	}
 }
 
+// A join token replaces the settings of a join by key, and a key replaces a join token.
 func TestEnvironmentFileLeadsToOneCluster(t *testing.T) {
 	const byKey = "GATEMESH_KEY=old\n GATEMESH_JOIN=gw1\nGATEMESH_BOOTSTRAP_EXPECT=3\n"
 	for _, c := range []struct {
@@ -265,7 +353,7 @@ func TestEnvironmentFileLeadsToOneCluster(t *testing.T) {
 		{" GATEMESH_JOIN=" + secret + "\n", Settings{"key": "new"}, "GATEMESH_KEY=\"new\"\n"},
 	} {
 		if got := environmentFile(c.old, c.s); got != c.want {
-			t.Errorf("%q with %v: got %q", c.old, c.s, got)
+			t.Errorf("environmentFile(%q, %v) = %q, want %q", c.old, c.s, got, c.want)
 		}
 	}
 }
@@ -287,7 +375,7 @@ func TestRunsIn(t *testing.T) {
 			return "LoadState=loaded\nActiveState=" + tt.state + "\n", nil
 		}
 		if got := newSystemd(h.host).RunsIn(t.Context(), h.root+tt.dir); got != tt.want {
-			t.Errorf("%+v: got %v", tt, got)
+			t.Errorf("RunsIn(%q) with the unit %s = %v, want %v", tt.dir, tt.state, got, tt.want)
 		}
 	}
 }
@@ -296,7 +384,7 @@ func TestStartsAtBoot(t *testing.T) {
 	for state, want := range map[string]bool{"enabled": true, "enabled-runtime": false, "disabled": false} {
 		h := host{run: func(context.Context, ...string) (string, error) { return "UnitFileState=" + state + "\n", nil }}
 		if starts, known := newSystemd(h).StartsAtBoot(t.Context()); starts != want || !known {
-			t.Errorf("%s: starts is %v, known is %v", state, starts, known)
+			t.Errorf("StartsAtBoot with the unit %s = %v, %v; want %v, true", state, starts, known, want)
 		}
 		if _, known := newLaunchd(h).StartsAtBoot(t.Context()); known {
 			t.Error("launchd was not asked, and the answer is known")

@@ -273,10 +273,12 @@ func environmentFile(old string, s Settings) string {
 		return s["key"] != "" && ends("join") && strings.Contains(line, joinTokenPrefix)
 	})
 	for _, name := range slices.Sorted(maps.Keys(s)) {
-		wanted, found := assignment(name)+`"`+quote.Replace(s[name])+`"`, false
+		wanted := assignment(name) + `"` + quote.Replace(s[name]) + `"`
+		found := false
 		for i, line := range lines {
 			if strings.HasPrefix(strings.TrimSpace(line), assignment(name)) {
-				lines[i], found = wanted, true
+				lines[i] = wanted
+				found = true
 			}
 		}
 		if !found {

@@ -21,7 +21,7 @@ func written(t testing.TB, script string) (file, log []byte) {
 	cmd.Stdin = strings.NewReader("PRAGMA synchronous=OFF;" + script + "\n.system mkdir copy && cp db* copy\n")
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("sqlite3: %v: %s", err, out)
 	}
 	file, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db"))
 	log, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db-wal"))
@@ -55,20 +55,24 @@ BEGIN; UPDATE t SET a = 'second'; INSERT INTO u VALUES (1); COMMIT;`
 
 func TestLogEndsAtLastWholeCommit(t *testing.T) {
 	file, log := written(t, twoCommits)
-	if got := listed(file, log, "a"); got != "1|second\n" {
-		t.Fatal(got)
+	if got, want := listed(file, log, "a"), "1|second\n"; got != want {
+		t.Fatalf("with the whole log the rows are %q, want %q", got, want)
 	}
+	const firstCommitEnd = 32 + 24 + 512 // the log's header, a frame's header, and a page
 	for i := 0; i < len(log); i += 200 {
 		want := "1|first\n"
-		if i < 32+24+512 {
+		if i < firstCommitEnd {
 			want = "1|file\n"
 		}
 		flipped := bytes.Clone(log)
 		flipped[i] ^= 1
 		for _, log := range [][]byte{log[:i], flipped} {
-			db, _ := Open(file, log)
-			if got := listed(file, log, "a"); got != want || db.LacksLog != (want == "1|file\n") {
-				t.Fatalf("fault at byte %d of %d: got %q, want %q; LacksLog: %v", i, len(log), got, want, db.LacksLog)
+			if got := listed(file, log, "a"); got != want {
+				t.Fatalf("with a fault at byte %d of %d the rows are %q, want %q", i, len(log), got, want)
+			}
+			db, _ := Open(file, log) // listed has opened the same files
+			if want := i < firstCommitEnd; db.LacksLog != want {
+				t.Fatalf("with a fault at byte %d of %d LacksLog = %v, want %v", i, len(log), db.LacksLog, want)
 			}
 		}
 	}
@@ -82,7 +86,7 @@ func TestRefused(t *testing.T) {
 	} {
 		file, _ := written(t, script)
 		if got := listed(file, nil, "a"); !strings.Contains(got, want) {
-			t.Errorf("%s: got %q, want %q", script, got, want)
+			t.Errorf("after %s Rows returns %q, want an error with %q", script, got, want)
 		}
 	}
 }
@@ -109,7 +113,7 @@ func TestLimits(t *testing.T) {
 		c.lower(&db.limits)
 		rows, err := db.Rows("t", "a")
 		if got := fmt.Sprintf("%d rows, %v", len(rows), err); !strings.Contains(got, c.want) {
-			t.Errorf("limit %s: got %q, want %q", c.limit, got, c.want)
+			t.Errorf("with the limit %s lowered, Rows returns %q, want %q in it", c.limit, got, c.want)
 		}
 	}
 }
@@ -126,7 +130,7 @@ func TestDamaged(t *testing.T) {
 	}
 	for _, file := range files {
 		if got := listed(file, nil, "a"); !strings.Contains(got, "damaged") {
-			t.Errorf("%d bytes: %.80q", len(file), got)
+			t.Errorf("a damaged file of %d bytes is read as %.80q, want an error that says so", len(file), got)
 		}
 	}
 }
