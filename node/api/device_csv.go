@@ -171,7 +171,9 @@ func (d *BatchDevice) readRow(header, row []string) error {
 		cells[header[i]] = cell
 	}
 	list := func(column string) []string { return strings.Fields(strings.ReplaceAll(cells[column], ",", " ")) }
-	d.Name, d.PublicKey, d.Addresses = cells["name"], cells["public_key"], list("addresses")
+	d.Name = cells["name"]
+	d.PublicKey = cells["public_key"]
+	d.Addresses = list("addresses")
 	if tags := list("tags"); len(tags) > 0 {
 		d.Tags = tags
 	}

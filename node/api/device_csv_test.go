@@ -22,11 +22,37 @@ func TestReadDeviceCSV(t *testing.T) {
 	for _, r := range strings.ReplaceAll(text, ",", "\t") {
 		utf16 = append(utf16, byte(r), 0)
 	}
-	for _, text := range []string{text, "\ufeff" + strings.ReplaceAll(text, ",", ";"), string(utf16)} {
-		if got, err := ReadDeviceCSV(strings.NewReader(text), "f"); err != nil || !reflect.DeepEqual(got, want) {
-			t.Errorf("%q: %+v, %v", text, got, err)
-		}
+	for name, text := range map[string]string{
+		"commas":                           text,
+		"semicolons and a byte order mark": "\ufeff" + strings.ReplaceAll(text, ",", ";"),
+		"tabs in UTF-16":                   string(utf16),
+	} {
+		t.Run(name, func(t *testing.T) {
+			got, err := ReadDeviceCSV(strings.NewReader(text), "f")
+			if err != nil {
+				t.Fatalf("ReadDeviceCSV(%q): %v", text, err)
+			}
+			if !reflect.DeepEqual(got, want) {
+				t.Errorf("ReadDeviceCSV(%q) = %+v, want %+v", text, got, want)
+			}
+		})
 	}
+}
+
+// wantHint fails unless err is an error of ReadDeviceCSV with a hint, and returns the error's message.
+func wantHint(t *testing.T, err error) (message string) {
+	t.Helper()
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok {
+		t.Fatalf("ReadDeviceCSV returns the error %#v, want a *fault.Error", err)
+	}
+	if e.Hint == "" {
+		t.Errorf("ReadDeviceCSV returns the error %q without a hint", err)
+	}
+	return e.Message
+}
+
+func TestReadDeviceCSVRefuses(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                             "f has no devices",
 		"PrivateKey = secret\n":        "f:1: column 1 has an unknown heading",
@@ -39,8 +65,11 @@ func TestReadDeviceCSV(t *testing.T) {
 		"name,owner\na,anna":           "f:2: an owner needs an owner_id",
 	} {
 		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
-		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Message != want || e.Hint == "" || devices != nil {
-			t.Errorf("%q: %v, want %q", text, err, want)
+		if devices != nil {
+			t.Errorf("ReadDeviceCSV(%q) = %+v, want no devices", text, devices)
+		}
+		if got := wantHint(t, err); got != want {
+			t.Errorf("ReadDeviceCSV(%q) returns the error %q, want %q", text, got, want)
 		}
 	}
 }
@@ -52,10 +81,13 @@ func FuzzReadDeviceCSV(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
 		if (err == nil) != (len(devices) > 0) {
-			t.Fatalf("%d devices, and the error %v", len(devices), err)
+			t.Fatalf("ReadDeviceCSV returns %d devices and the error %v, want either devices or an error", len(devices), err)
 		}
-		if e, ok := errors.AsType[*fault.Error](err); err != nil && (!ok || e.Hint == "" || strings.Contains(e.Message, "\n")) {
-			t.Errorf("%q is not one line with a hint", err)
+		if err == nil {
+			return
+		}
+		if message := wantHint(t, err); strings.Contains(message, "\n") {
+			t.Errorf("ReadDeviceCSV returns the error %q, want one line", message)
 		}
 	})
 }
@@ -90,8 +122,11 @@ func FuzzWriteDeviceCSV(f *testing.F) {
 		d.Details.Expires = new("2030-01-02T03:04:05Z")
 		want := BatchDevice{Where: "f:2", Name: "a", PublicKey: d.ID, Addresses: d.Addresses, Details: d.Details, Disabled: true}
 		got, err := ReadDeviceCSV(strings.NewReader(text.String()), "f")
-		if err != nil || !slices.ContainsFunc(got, func(d BatchDevice) bool { return reflect.DeepEqual(d, want) }) {
-			t.Errorf("%q was read as %+v, %v", text.String(), got, err)
+		if err != nil {
+			t.Fatalf("ReadDeviceCSV(%q): %v", &text, err)
+		}
+		if !slices.ContainsFunc(got, func(d BatchDevice) bool { return reflect.DeepEqual(d, want) }) {
+			t.Errorf("ReadDeviceCSV(%q) = %+v, want %+v", &text, got, want)
 		}
 	})
 }

@@ -80,7 +80,8 @@ var DetailFields = func() map[string]reflect.StructField {
 
 // Texts returns the non-nil fields by name, in the store's text form. Lists are comma-separated.
 func (d Details) Texts() map[string]string {
-	texts, v := map[string]string{}, reflect.ValueOf(d)
+	texts := map[string]string{}
+	v := reflect.ValueOf(d)
 	for name, f := range DetailFields {
 		field := v.FieldByIndex(f.Index)
 		if field.IsNil() {
@@ -231,7 +232,8 @@ func (p DevicePlan) hasSecret() bool {
 
 // FileContents returns the FileContents of the batch's device at index i.
 func (p DevicePlan) FileContents(i int) FileContents {
-	e, d := p.Common, p.Batch.Devices[i]
+	e := p.Common
+	d := p.Batch.Devices[i]
 	if own, ok := p.Branches[d.Name]; ok {
 		e = own
 	}

@@ -18,8 +18,12 @@ func TestExcessiveWorkFactorNeedsNoMemory(t *testing.T) {
 	to, _ := age.NewScryptRecipient("passphrase")
 	to.SetWorkFactor(10)
 	var file bytes.Buffer
-	if w, err := age.Encrypt(&file, to); err != nil || w.Close() != nil {
-		t.Fatalf("cannot encrypt: %v", err)
+	w, err := age.Encrypt(&file, to)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
 	}
 	excessive := bytes.NewReader(bytes.Replace(file.Bytes(), []byte(" 10\n"), []byte(" 19\n"), 1))
 	id, _ := age.NewScryptIdentity("passphrase")
@@ -31,7 +35,7 @@ func TestExcessiveWorkFactorNeedsNoMemory(t *testing.T) {
 			return err
 		})
 		if !errors.Is(err, ErrTooMuchWork) {
-			t.Errorf("got %v, want ErrTooMuchWork", err)
+			t.Errorf("Decrypt with the work factor 19 = %v, want ErrTooMuchWork", err)
 		}
 	})
 }

@@ -1,9 +1,7 @@
 package rpc
 
 import (
-	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -11,6 +9,7 @@ import (
 	"gatemesh/node/api"
 )
 
+// advising is a Service that has advice for a flag, and whose status fails with a hint about that flag.
 type advising struct{}
 
 func (advising) FlagAdvice() api.FlagAdvice { return api.FlagAdvice{"--admin": "advice"} }
@@ -22,9 +21,8 @@ func (advising) Routes(r *Router) {
 }
 
 func TestErrorsGetFlagAdvice(t *testing.T) {
-	w := httptest.NewRecorder()
-	Handler(advising{}, slog.New(slog.DiscardHandler)).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/v1/status", nil))
-	if !strings.Contains(w.Body.String(), `"start it with --admin :7443 (advice)"`) {
-		t.Error(w.Body)
+	w := serve(advising{}, http.MethodGet, "/v1/status", "")
+	if want := `"start it with --admin :7443 (advice)"`; !strings.Contains(w.Body.String(), want) {
+		t.Errorf("GET /v1/status returns %s, want the hint %s", w.Body, want)
 	}
 }

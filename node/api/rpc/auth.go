@@ -112,7 +112,8 @@ func authorize(
 			return
 		}
 		from, _ := netip.ParseAddrPort(r.RemoteAddr) // cannot fail over TCP
-		c.Address, c.Origin = from.Addr().Unmap(), cmp.Or(pageURL(r.Context()), "https://"+r.Host)
+		c.Address = from.Addr().Unmap()
+		c.Origin = cmp.Or(pageURL(r.Context()), "https://"+r.Host)
 		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 			c.Local, _ = netip.ParseAddrPort(at.String())
 		}

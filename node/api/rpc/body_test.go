@@ -13,8 +13,11 @@ import (
 func TestNeedlessBodyIsRead(t *testing.T) {
 	body := strings.NewReader("{}")
 	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), api.DefaultMaxBody, new(api.None))
-	if err != nil || body.Len() > 0 {
-		t.Errorf("%d bytes are unread; error: %v", body.Len(), err)
+	if err != nil {
+		t.Fatalf("readBody: %v", err)
+	}
+	if body.Len() > 0 {
+		t.Errorf("readBody leaves %d bytes unread, want none", body.Len())
 	}
 }
 
@@ -23,13 +26,13 @@ func TestMapKeyInErrorIsBounded(t *testing.T) {
 	body := strings.NewReader(`{"` + strings.Repeat("k", 1000) + `":1}`)
 	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", body), api.DefaultMaxBody, new(map[string]string))
 	if err == nil || len(err.Error()) > 200 {
-		t.Errorf("got %v, want a short error", err)
+		t.Errorf("readBody = %v, want a short error", err)
 	}
 }
 
 func TestMalformedBase64IsNamed(t *testing.T) {
 	err := readBody(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`"!"`)), api.DefaultMaxBody, new([]byte))
 	if err == nil || !strings.Contains(err.Error(), "base64") {
-		t.Errorf("got %v, want an error about base64", err)
+		t.Errorf("readBody = %v, want an error about base64", err)
 	}
 }

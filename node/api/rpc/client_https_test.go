@@ -20,7 +20,9 @@ func certify(t *testing.T, issuer *signedKey) *signedKey {
 	public, key, _ := ed25519.GenerateKey(nil)
 	c := &x509.Certificate{Subject: pkix.Name{CommonName: "gateway"}, NotAfter: time.Now().Add(time.Hour), BasicConstraintsValid: true}
 	if issuer == nil {
-		c.IsCA, c.Subject.CommonName, issuer = true, "authority", &signedKey{c, key}
+		c.IsCA = true
+		c.Subject.CommonName = "authority"
+		issuer = &signedKey{c, key}
 	}
 	der, err := x509.CreateCertificate(rand.Reader, c, issuer.Certificate, public, issuer.key)
 	if err == nil {
@@ -53,7 +55,7 @@ func TestFingerprintPinsTheChain(t *testing.T) {
 		}
 		pin := sha256.Sum256(c.pinned)
 		if err := verifyPinned(chain, pin[:]); (err == nil) != c.ok {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: verifyPinned = %v, want success: %v", name, err, c.ok)
 		}
 	}
 }

@@ -23,25 +23,31 @@ import (
 	"gatemesh/node/api"
 )
 
+// A request whose caller has given up is not begun. A deadline counts only if it is by this host's clock.
 func TestDeadline(t *testing.T) {
 	if _, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err != nil {
 		testenv.Missing(t, "this test needs the kernel's boot ID: %v", err)
 	}
-	in := func(d time.Duration) string {
+	headerIn := func(d time.Duration) string {
 		ctx, cancel := context.WithTimeout(t.Context(), d)
 		defer cancel()
 		r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil)
 		setDeadline(r)
 		return r.Header.Get(deadlineHeader)
 	}
-	for header, want := range map[string]bool{in(time.Hour): true, in(-time.Second): false, "another-host 1": true, "": true} {
+	for header, want := range map[string]bool{
+		headerIn(time.Hour):    true,
+		headerIn(-time.Second): false,
+		"another-host 1":       true,
+		"":                     true,
+	} {
 		begun := false
 		r := httptest.NewRequest(http.MethodPost, "/", nil)
 		r.Header.Set(deadlineHeader, header)
 		dropAbandoned(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { begun = true }), slog.New(slog.DiscardHandler)).
 			ServeHTTP(httptest.NewRecorder(), r)
 		if begun != want {
-			t.Errorf("deadline %q: begun %v", header, begun)
+			t.Errorf("a request with the deadline %q is begun: %v, want %v", header, begun, want)
 		}
 	}
 }
@@ -52,7 +58,7 @@ func FuzzDeadline(f *testing.F) {
 	f.Add("x 99999999999999999999")
 	f.Fuzz(func(t *testing.T, header string) {
 		if pastDeadline(header) && !strings.Contains(header, clock) {
-			t.Errorf("%q is past", header)
+			t.Errorf("pastDeadline(%q) = true, want false for another host's clock", header)
 		}
 	})
 }
@@ -96,8 +102,11 @@ func TestCallerGoes(t *testing.T) {
 		after = r.Context().Err()
 	}), slog.New(slog.DiscardHandler)).
 		ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(WithConn(t.Context(), conn), http.MethodPost, "/", nil))
-	if before != nil || after == nil {
-		t.Errorf("before it went: %v; after: %v", before, after)
+	if before != nil {
+		t.Errorf("while the caller is connected, the context's error is %v, want nil", before)
+	}
+	if after == nil {
+		t.Error("the request's context has not ended after the caller has gone")
 	}
 }
 
@@ -126,11 +135,18 @@ func TestFilteredPort(t *testing.T) {
 
 	err = api.RemoveDevice.Do(t.Context(), c, "phone", nil)
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || !strings.HasPrefix(e.Message, "no gateway answers at ") || !strings.Contains(e.Hint, "a rule must list") {
-		t.Errorf("%#v", err)
+	if !ok {
+		t.Fatalf("RemoveDevice = %#v, want a *fault.Error", err)
+	}
+	if want := "no gateway answers at "; !strings.HasPrefix(e.Message, want) {
+		t.Errorf("RemoveDevice = %q, want an error that begins with %q", e.Message, want)
+	}
+	if want := "a rule must list"; !strings.Contains(e.Hint, want) {
+		t.Errorf("the hint is %q, want %q in it", e.Hint, want)
 	}
 }
 
+// A gateway that accepts the connection and never answers may have made the change.
 func TestClientGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewClient("frozen")
@@ -138,10 +154,16 @@ func TestClientGivesUp(t *testing.T) {
 			conn, _ := net.Pipe()
 			return conn, nil
 		}}
-		var e *fault.Error
-		if err := api.RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
-			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "check whether the change was made") {
-			t.Errorf("%#v", err)
+		err := api.RemoveDevice.Do(t.Context(), c, "phone", nil)
+		e, ok := errors.AsType[*fault.Error](err)
+		if !ok {
+			t.Fatalf("RemoveDevice = %#v, want a *fault.Error", err)
+		}
+		if want := "no answer from the gateway at frozen: gave up after 30s"; e.Message != want {
+			t.Errorf("RemoveDevice = %q, want %q", e.Message, want)
+		}
+		if want := "check whether the change was made"; !strings.Contains(e.Hint, want) {
+			t.Errorf("the hint is %q, want %q in it", e.Hint, want)
 		}
 	})
 }

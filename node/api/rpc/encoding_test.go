@@ -38,8 +38,11 @@ func TestResponsesCarryAdvice(t *testing.T) {
 		}
 		plain, _ := json.Marshal(c.response)
 		advice := []byte(drainAdvice)
-		if bytes.Count(got, advice) != c.advised || !bytes.Equal(bytes.ReplaceAll(got, advice, nil), plain) {
-			t.Errorf("got %s, want %s with advice in %d places", got, plain, c.advised)
+		if n := bytes.Count(got, advice); n != c.advised {
+			t.Errorf("marshal(%T) has advice in %d places, want %d: %s", c.response, n, c.advised, got)
+		}
+		if rest := bytes.ReplaceAll(got, advice, nil); !bytes.Equal(rest, plain) {
+			t.Errorf("marshal(%T) without its advice = %s, want %s", c.response, rest, plain)
 		}
 	}
 }
@@ -48,7 +51,7 @@ func TestRefusalCarriesAdvice(t *testing.T) {
 	w := httptest.NewRecorder()
 	Refuse(w, fault.Errorf(fault.Invalid, drainHint, "no"))
 	if !strings.Contains(w.Body.String(), drainAdvice) {
-		t.Errorf("got %s", w.Body)
+		t.Errorf("Refuse writes %s, want %s in it", w.Body, drainAdvice)
 	}
 }
 

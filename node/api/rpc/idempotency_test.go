@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// counting is a gateway that adds devices and remembers answers.
+// counting is a gateway that adds devices and remembers answers. The Keepalive of an answer counts the added devices.
 type counting struct {
 	mu      sync.Mutex // guards the fields below
 	added   int
@@ -57,46 +57,73 @@ func (c *counting) ApplyConfig(_ context.Context, _ string, a api.ConfigApply) (
 	return api.ConfigApplied{Changes: make([]api.ConfigChange, len(a.Config.Devices))}, nil
 }
 
+// post sends a request to add a device, with an idempotency key.
+func (c *counting) post(key, body string) (status int, answer string) {
+	r := httptest.NewRequest(http.MethodPost, "/v1/devices", strings.NewReader(body))
+	r.Header.Set(rpc.IdempotencyHeader, key)
+	w := httptest.NewRecorder()
+	rpc.Handler(c, slog.New(slog.DiscardHandler)).ServeHTTP(w, r)
+	return w.Code, w.Body.String()
+}
+
+const deviceA, deviceB = `{"name":"a"}`, `{"name":"b"}`
+
+// A second request gets the first request's answer only if both the key and the body are the same.
 func TestRepeatedRequest(t *testing.T) {
+	for _, tt := range []struct {
+		name      string
+		key, body string
+		wantAdded int
+	}{
+		{name: "the same request", key: "1", body: deviceA, wantAdded: 1},
+		{name: "another body", key: "1", body: deviceB, wantAdded: 2},
+		{name: "another key", key: "2", body: deviceA, wantAdded: 2},
+		{name: "no key", body: deviceA, wantAdded: 2},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			s := &counting{known: map[rpc.Request][]byte{}}
+			status, first := s.post("1", deviceA)
+			if status != http.StatusOK {
+				t.Fatalf("the first request gets %d %s, want 200", status, first)
+			}
+			status, second := s.post(tt.key, tt.body)
+			if status != http.StatusOK {
+				t.Errorf("the second request gets %d %s, want 200", status, second)
+			}
+			if s.added != tt.wantAdded {
+				t.Errorf("two requests have added %d devices, want %d", s.added, tt.wantAdded)
+			}
+			if wantSame := tt.wantAdded == 1; (second == first) != wantSame {
+				t.Errorf("the answers are %s and %s, want them equal: %v", first, second, wantSame)
+			}
+		})
+	}
+}
+
+func TestRememberedRequestIsBounded(t *testing.T) {
 	s := &counting{known: map[rpc.Request][]byte{}}
-	h := rpc.Handler(s, slog.New(slog.DiscardHandler))
-	post := func(key, body string) (int, string) {
-		r := httptest.NewRequest(http.MethodPost, "/v1/devices", strings.NewReader(body))
-		r.Header.Set(rpc.IdempotencyHeader, key)
-		w := httptest.NewRecorder()
-		h.ServeHTTP(w, r)
-		return w.Code, w.Body.String()
+	status, answer := s.post(strings.Repeat("k", 65), deviceA)
+	if status != http.StatusBadRequest || !strings.Contains(answer, "64") {
+		t.Errorf("a key of 65 bytes gets %d %s, want 400 and the limit of 64", status, answer)
 	}
-	const a, b = `{"name":"a"}`, `{"name":"b"}`
-	status, first := post("1", a)
-	if status != http.StatusOK || s.added != 1 {
-		t.Fatal(status, first, s.added)
+	if status, answer := s.post("1", strings.Repeat("x", 100<<10)); status != http.StatusBadRequest {
+		t.Errorf("a body of 100 KiB gets %d %s, want 400", status, answer)
 	}
-	if status, again := post("1", a); status != http.StatusOK || again != first || s.added != 1 {
-		t.Errorf("repeated: %d %s, carried out %d times", status, again, s.added)
-	}
-	if _, other := post("1", b); other == first || s.added != 2 {
-		t.Errorf("another request under the same key: %s", other)
-	}
-	if _, other := post("2", a); other == first || s.added != 3 {
-		t.Errorf("the same request under another key: %s", other)
-	}
-	if _, other := post("", a); other == first || s.added != 4 {
-		t.Errorf("without a key: %s", other)
-	}
-	if status, text := post(strings.Repeat("k", 65), a); status != http.StatusBadRequest || !strings.Contains(text, "64") {
-		t.Errorf("a long key: %d %s", status, text)
-	}
-	if status, text := post("3", strings.Repeat("x", 100<<10)); status != http.StatusBadRequest {
-		t.Errorf("a long body: %d %s", status, text)
-	}
+}
+
+func TestRefusalIsNotRemembered(t *testing.T) {
+	s := &counting{known: map[rpc.Request][]byte{}}
 	s.refuses = fmt.Errorf("write: %w", fault.Errorf(fault.Unavailable, "make some", "no room"))
-	if status, text := post("4", a); status != http.StatusServiceUnavailable || !strings.Contains(text, `"hint":"make some"`) {
-		t.Errorf("refused: %d %s", status, text)
+	status, answer := s.post("1", deviceA)
+	if status != http.StatusServiceUnavailable {
+		t.Errorf("a refused request gets %d %s, want 503", status, answer)
+	}
+	if want := `"hint":"make some"`; !strings.Contains(answer, want) {
+		t.Errorf("a refused request gets %s, want %s in it", answer, want)
 	}
 	s.refuses = nil
-	if status, text := post("4", a); status != http.StatusOK {
-		t.Errorf("a refusal was remembered: %d %s", status, text)
+	if status, answer := s.post("1", deviceA); status != http.StatusOK {
+		t.Errorf("the repeated request gets %d %s, want 200", status, answer)
 	}
 }
 
@@ -142,8 +169,14 @@ func answering(t *testing.T, s rpc.Service, broken int) *rpc.Client {
 func TestBrokenConnection(t *testing.T) {
 	s := &counting{known: map[rpc.Request][]byte{}}
 	e, err := api.AddDevice.Call(context.Background(), answering(t, s, 1), "", api.NewDevice{Name: "a"})
-	if err != nil || e.Keepalive != 1 || s.added != 1 {
-		t.Errorf("%+v, %v, carried out %d times", e, err, s.added)
+	if err != nil {
+		t.Fatalf("AddDevice: %v", err)
+	}
+	if e.Keepalive != 1 {
+		t.Errorf("AddDevice returns answer number %d, want the first", e.Keepalive)
+	}
+	if s.added != 1 {
+		t.Errorf("AddDevice has added %d devices, want 1", s.added)
 	}
 }
 
@@ -152,7 +185,10 @@ func TestLargeConfig(t *testing.T) {
 	c := answering(t, &counting{known: map[rpc.Request][]byte{}}, 0)
 	devices := make([]api.ConfigDevice, 10_000)
 	out, err := api.ApplyConfig.Call(context.Background(), c, "", api.ConfigApply{Config: api.Config{Devices: devices}})
-	if err != nil || len(out.Changes) != len(devices) {
-		t.Errorf("%d changes, %v", len(out.Changes), err)
+	if err != nil {
+		t.Fatalf("ApplyConfig: %v", err)
+	}
+	if len(out.Changes) != len(devices) {
+		t.Errorf("ApplyConfig returns %d changes, want %d", len(out.Changes), len(devices))
 	}
 }

@@ -27,6 +27,7 @@ func (s harmfulService) Routes(r *Router) {
 	})
 }
 
+// A client that can ask shows the warnings before the change is stored. Other clients show the warnings afterwards.
 func TestClientConfirmsImpact(t *testing.T) {
 	service := harmfulService{make(chan string, 8)}
 	server := httptest.NewServer(Handler(service, slog.New(slog.DiscardHandler)))
@@ -52,11 +53,12 @@ func TestClientConfirmsImpact(t *testing.T) {
 			steps = append(steps, <-service.steps)
 		}
 		if got := strings.Join(steps, " "); got != want {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("ChangeRules takes the steps %q, want %q", got, want)
 		}
 	}
 }
 
+// A warning is in the past tense only if the change was made.
 func TestTenseOfImpact(t *testing.T) {
 	for _, tt := range []struct {
 		name    string

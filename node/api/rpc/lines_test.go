@@ -10,6 +10,7 @@ import (
 	"gatemesh/node/api"
 )
 
+// Every string of a response loses its line breaks, however deep the string is. Files and certificates keep theirs.
 func TestJoinLines(t *testing.T) {
 	type embedded struct{ Inner string }
 	type all struct {
@@ -27,13 +28,18 @@ func TestJoinLines(t *testing.T) {
 		return all{
 			embedded:     embedded{text},
 			FileContents: api.FileContents{Endpoint: text, DNS: []string{text}, Text: lines},
-			Name:         &text, Groups: map[string][]string{text: {text}}, Any: []any{text, nil},
-			LDAP: &api.LDAP{URL: text, CA: lines}, Root: api.Authority{Certificate: lines}, Zip: []byte(lines),
+			Name:         &text,
+			Groups:       map[string][]string{text: {text}},
+			Any:          []any{text, nil},
+			LDAP:         &api.LDAP{URL: text, CA: lines},
+			Root:         api.Authority{Certificate: lines},
+			Zip:          []byte(lines),
 		}
 	}
 	got := build("a\nb")
-	if joinLines(&got); !reflect.DeepEqual(got, build("a b")) {
-		t.Errorf("%+v", got)
+	joinLines(&got)
+	if want := build("a b"); !reflect.DeepEqual(got, want) {
+		t.Errorf("joinLines gives %+v, want %+v", got, want)
 	}
 }
 
@@ -42,7 +48,7 @@ func TestAnswerJoinsLinesInEverySpelling(t *testing.T) {
 		var got string
 		err := answer(&http.Response{Body: io.NopCloser(strings.NewReader(body))}, &got)
 		if err != nil || got != "a b" {
-			t.Errorf("%s is decoded as %q, %v", body, got, err)
+			t.Errorf("answer(%s) = %q, %v; want %q", body, got, err, "a b")
 		}
 	}
 }

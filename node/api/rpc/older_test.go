@@ -2,22 +2,19 @@ package rpc
 
 import (
 	"errors"
-	"log/slog"
 	"net/http"
-	"net/http/httptest"
-	"strings"
 	"testing"
 
 	"gatemesh/internal/fault"
 )
 
+// An unknown path or field means that the client is newer than the gateway.
 func TestOlderGatewayGetsAHint(t *testing.T) {
 	for path, body := range map[string]string{"/v1/next-command": "", "/v1/devices": `{"next_field":1}`} {
-		answer := httptest.NewRecorder()
-		Handler(newThreeUsers(), slog.New(slog.DiscardHandler)).ServeHTTP(answer, httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)))
+		answer := serve(newThreeUsers(), http.MethodPost, path, body)
 		_, err := NewClient("socket").accept(answer.Result(), nil)
 		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Hint != olderGateway {
-			t.Errorf("%s: %#v", path, err)
+			t.Errorf("POST %s returns %#v, want the hint %q", path, err, olderGateway)
 		}
 	}
 }

@@ -70,7 +70,8 @@ func selectPage(items any, p api.Page) (page any, total int, err error) {
 			return nil, 0, fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(names, ", "),
 				"this list cannot be sorted by %.40q", name)
 		}
-		at, compare := sortable[i].Index, comparer(sortable[i].Type)
+		at := sortable[i].Index
+		compare := comparer(sortable[i].Type)
 		slices.SortStableFunc(matches, func(a, b reflect.Value) int {
 			return compare(a.FieldByIndex(at), b.FieldByIndex(at))
 		})
@@ -120,7 +121,8 @@ func decodeQuery(values url.Values, q any) (err error) {
 	v := reflect.ValueOf(q).Elem()
 	for _, f := range reflect.VisibleFields(v.Type()) {
 		name := f.Tag.Get("query")
-		text, want := values.Get(name), ""
+		text := values.Get(name)
+		want := ""
 		if name == "" || text == "" {
 			continue
 		}
@@ -152,9 +154,11 @@ func decodeQuery(values url.Values, q any) (err error) {
 
 // encodeQuery is the reverse of decodeQuery.
 func encodeQuery(q any) string {
-	values, v := url.Values{}, reflect.ValueOf(q)
+	values := url.Values{}
+	v := reflect.ValueOf(q)
 	for _, f := range reflect.VisibleFields(v.Type()) {
-		name, field := f.Tag.Get("query"), v.FieldByIndex(f.Index)
+		name := f.Tag.Get("query")
+		field := v.FieldByIndex(f.Index)
 		if name == "" || field.IsZero() {
 			continue
 		}

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -52,6 +53,7 @@ func serve(s Service, method, target, body string) *httptest.ResponseRecorder {
 	return w
 }
 
+// Each row has a query, and either the total with the page's names, or the status of a refusal.
 func TestListsArePaged(t *testing.T) {
 	for query, want := range map[string]string{
 		"":        "3: anna Bernd carla",
@@ -76,7 +78,7 @@ func TestListsArePaged(t *testing.T) {
 			}
 		}
 		if got != want {
-			t.Errorf("?%s: %q, want %q", query, got, want)
+			t.Errorf("GET /v1/users?%s = %q, want %q", query, got, want)
 		}
 	}
 }
@@ -85,26 +87,34 @@ func TestSecondEditorSeesBothValues(t *testing.T) {
 	s := newThreeUsers()
 	target := "/v1/users/anna?expect=" + url.QueryEscape(`{"role":"viewer"}`)
 	if w := serve(s, http.MethodPatch, target, `{"role":"operator"}`); w.Code != http.StatusOK {
-		t.Fatalf("first edit: %s", w.Body)
+		t.Fatalf("the first edit gets %d %s, want 200", w.Code, w.Body)
 	}
 	_, err := NewClient("").accept(serve(s, http.MethodPatch, target, `{"role":"admin"}`).Result(), nil)
 	e, ok := errors.AsType[*fault.Error](err)
-	if !ok || e.Code != fault.Stale || len(e.Fields) != 1 || e.Fields[0] != (fault.StaleField{Field: "role", Expected: api.RoleViewer, Current: api.RoleOperator}) {
-		t.Errorf("second edit: %+v", e)
+	if !ok || e.Code != fault.Stale {
+		t.Fatalf("the second edit returns %#v, want the code %s", err, fault.Stale)
+	}
+	want := []fault.StaleField{{Field: "role", Expected: api.RoleViewer, Current: api.RoleOperator}}
+	if !slices.Equal(e.Fields, want) {
+		t.Errorf("the second edit's stale fields are %+v, want %+v", e.Fields, want)
 	}
 	if s.all[0].Role != api.RoleOperator {
 		t.Errorf("the second edit has made the role %s", s.all[0].Role)
 	}
 }
 
+// A malformed value may be a secret. Here 31337 stands for the secret.
 func TestMalformedBodyIsNotQuoted(t *testing.T) {
 	for _, body := range []string{
 		`{"name":31337e999}`, `{"file":{"mtu":313373133731337313373133731337}}`, `{"file":{"allowed_ips":["31337"]}}`, `31337`,
 		`{"gma1-31337":1}`,
 	} {
 		w := serve(newThreeUsers(), http.MethodPost, "/v1/devices", body)
-		if w.Code != http.StatusBadRequest || strings.Contains(w.Body.String(), "31337") {
-			t.Errorf("%s: %d %s", body, w.Code, w.Body)
+		if w.Code != http.StatusBadRequest {
+			t.Errorf("the body %s gets the status %d, want 400", body, w.Code)
+		}
+		if strings.Contains(w.Body.String(), "31337") {
+			t.Errorf("the body %s gets an answer that quotes the body: %s", body, w.Body)
 		}
 	}
 }
@@ -122,8 +132,15 @@ func FuzzQuery(f *testing.F) {
 		if err := decodeQuery(values, &again); err != nil || again != q {
 			t.Errorf("%+v came back as %+v, %v", q, again, err)
 		}
-		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page.([]api.User)) > total || total > 3) {
-			t.Errorf("%v of %d", page, total)
+		page, total, err := selectPage(newThreeUsers().all, q.Page)
+		if err != nil {
+			return
+		}
+		if total > 3 {
+			t.Errorf("selectPage(%+v) counts %d of three users", q.Page, total)
+		}
+		if n := len(page.([]api.User)); n > total {
+			t.Errorf("selectPage(%+v) returns %d users, want at most the total of %d", q.Page, n, total)
 		}
 	})
 }

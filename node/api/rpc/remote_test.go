@@ -3,6 +3,7 @@ package rpc
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -70,8 +71,13 @@ func TestRequestDoesNotOutlastItsLogin(t *testing.T) {
 				slow := io.MultiReader(strings.NewReader(body[:sent]), pause(func() { s.ended = ends }), strings.NewReader(body[sent:]))
 				r := httptest.NewRequest(http.MethodPost, "/v1/users", slow)
 				r.Header.Set(IdempotencyHeader, key)
-				if status, _ := s.serve(r); s.added == ends || (ends && status != http.StatusUnauthorized) {
-					t.Errorf("key %q, login ends after %d bytes: %v; status %d, user added: %v", key, sent, ends, status, s.added)
+				status, _ := s.serve(r)
+				request := fmt.Sprintf("the request with the key %q that pauses after %d bytes", key, sent)
+				if s.added == ends {
+					t.Errorf("%s adds the user: %v; its login ends meanwhile: %v", request, s.added, ends)
+				}
+				if ends && status != http.StatusUnauthorized {
+					t.Errorf("%s gets %d after its login has ended, want 401", request, status)
 				}
 			}
 		}
@@ -83,7 +89,7 @@ func TestStrangerWhoHangsUpIsNotLogged(t *testing.T) {
 	hangUp()
 	for method, path := range map[string]string{http.MethodPost: "/v1/login", http.MethodGet: "/v1/login/oidc"} {
 		if _, logged := new(oneLogin).serve(httptest.NewRequestWithContext(gone, method, path, nil)); logged != "" {
-			t.Error(logged)
+			t.Errorf("%s %s logs %q, want nothing", method, path, logged)
 		}
 	}
 }

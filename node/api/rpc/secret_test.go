@@ -35,8 +35,11 @@ func TestSecretIsNotCached(t *testing.T) {
 		r.Header.Set(rpc.IdempotencyHeader, "1")
 		w := httptest.NewRecorder()
 		rpc.Handler(s, slog.New(slog.DiscardHandler)).ServeHTTP(w, r)
-		if w.Code != http.StatusOK || len(s.known) != want {
-			t.Errorf("%s: status %d, %d cached responses, want %d", body, w.Code, len(s.known), want)
+		if w.Code != http.StatusOK {
+			t.Errorf("the request %s gets the status %d, want 200", body, w.Code)
+		}
+		if len(s.known) != want {
+			t.Errorf("the request %s leaves %d cached responses, want %d", body, len(s.known), want)
 		}
 	}
 }

@@ -19,8 +19,15 @@ func TestCertificateErrorsNameTheirRemedy(t *testing.T) {
 		"`gatemesh status --verbose` [at the gateway] shows": x509.UnknownAuthorityError{},
 	} {
 		err := new(Client).explainRemote(&tls.CertificateVerificationError{Err: cause})
-		if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.HasPrefix(e.Hint, want) || !strings.Contains(e.Hint, "gatemesh cluster certificate") {
-			t.Errorf("%v: got %+v, want a hint that begins with %q", cause, e, want)
+		e, ok := errors.AsType[*fault.Error](err)
+		if !ok {
+			t.Fatalf("explainRemote(%v) = %#v, want a *fault.Error", cause, err)
+		}
+		if !strings.HasPrefix(e.Hint, want) {
+			t.Errorf("explainRemote(%v) has the hint %q, want %q at its beginning", cause, e.Hint, want)
+		}
+		if want := "gatemesh cluster certificate"; !strings.Contains(e.Hint, want) {
+			t.Errorf("explainRemote(%v) has the hint %q, want %q in it", cause, e.Hint, want)
 		}
 	}
 }

@@ -20,10 +20,15 @@ func TestFilesByKind(t *testing.T) {
 	var all strings.Builder
 	for _, kind := range []string{"android", "openwrt", "mikrotik", "opnsense"} {
 		e := testContents
-		e.For, e.DNS, e.Device.Addresses = kind, []string{"10.0.0.1", "vpn.internal"}, []string{"10.0.0.2", "fd00::2"}
+		e.For = kind
+		e.DNS = []string{"10.0.0.1", "vpn.internal"}
+		e.Device.Addresses = []string{"10.0.0.2", "fd00::2"}
 		all.WriteString("==== " + kind + "\n" + Text(e, WithKey(testKey)))
 
-		e.DNS, e.Backups, e.Endpoint, e.AllowedIPs = nil, nil, "[2001:db8::1]:1", parsePrefixes("10.0.0.0/16, fd00::/64")
+		e.DNS = nil
+		e.Backups = nil
+		e.Endpoint = "[2001:db8::1]:1"
+		e.AllowedIPs = parsePrefixes("10.0.0.0/16, fd00::/64")
 		e.Device.Networks = []api.BranchNetwork{{Prefix: netip.MustParsePrefix("10.20.0.0/24")}}
 		all.WriteString("==== " + kind + ": a branch of a lone gateway, without the private key\n" + Text(e, File{}))
 	}
@@ -33,8 +38,12 @@ func TestFilesByKind(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if want, err := os.ReadFile(path); err != nil || strings.ReplaceAll(string(want), "\r\n", "\n") != all.String() {
-		t.Errorf("the files differ from %s (%v); run the test with -update, and review the difference", path, err)
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.ReplaceAll(string(want), "\r\n", "\n") != all.String() {
+		t.Errorf("the files differ from %s; run the test with -update, and review the difference", path)
 	}
 }
 
@@ -44,9 +53,12 @@ func TestChangeOfKindKeepsKey(t *testing.T) {
 		e := testContents
 		e.For = from
 		old, err := Parse(Text(e, WithKey(testKey)))
+		if err != nil {
+			t.Fatalf("Parse of a file for %s: %v", from, err)
+		}
 		for _, e.For = range clientkind.Names() {
-			if got, want := Text(e, old), Text(e, WithKey(testKey)); err != nil || !sameLines(got, want) {
-				t.Errorf("from %s to %s: error %v, file:\n%s", from, e.For, err, got)
+			if got, want := Text(e, old), Text(e, WithKey(testKey)); !sameLines(got, want) {
+				t.Errorf("a file for %s, renewed for %s:\n%s\nwant the lines of:\n%s", from, e.For, got, want)
 			}
 		}
 	}
@@ -60,18 +72,26 @@ func sameLines(a, b string) bool {
 func TestReplicatedTextAddsNoCommand(t *testing.T) {
 	for _, kind := range []string{"openwrt", "mikrotik", "opnsense"} {
 		for _, special := range []string{"\n", "\r", "'", `"`, ";", "$", "`", " ", "{", `\`} {
-			e, text := testContents, "x"+special+"reboot"
-			e.For, e.Device.Name, e.Device.ID, e.PublicKey, e.PresharedKey, e.Endpoint = kind, text, text, text, text, text+":"+text
+			text := "x" + special + "reboot"
+			e := testContents
+			e.For = kind
+			e.Device.Name, e.Device.ID = text, text
+			e.PublicKey, e.PresharedKey = text, text
+			e.Endpoint = text + ":" + text
 			e.Backups = []api.BackupGateway{{Name: text, PublicKey: text, Endpoint: e.Endpoint}}
 			if file := Text(e, File{}); strings.Contains(file, text) {
-				t.Errorf("%q", file)
+				t.Errorf("the file for %s has %q unchanged: %q", kind, text, file)
 			}
 		}
 	}
 }
 
 func TestCompact(t *testing.T) {
-	if got := Compact("# x\n[Interface]\nPrivateKey = a=\n\nDNS = 10.0.0.1, example.org # y\n"); got != "[Interface]\nPrivateKey=a=\nDNS=10.0.0.1,example.org" {
-		t.Errorf("%q", got)
+	const (
+		file = "# x\n[Interface]\nPrivateKey = a=\n\nDNS = 10.0.0.1, example.org # y\n"
+		want = "[Interface]\nPrivateKey=a=\nDNS=10.0.0.1,example.org"
+	)
+	if got := Compact(file); got != want {
+		t.Errorf("Compact(%q) = %q, want %q", file, got, want)
 	}
 }

@@ -128,7 +128,8 @@ func Parse(text string) (f File, err error) {
 // file. Of that file, Text keeps e.KeptLines and the lines that e has no field for. If the previous file has no private
 // key, a comment marks where the user must add the key.
 func Text(e api.FileContents, old File) string {
-	kind, f := clientkind.Of(e.For), renewed(e, old)
+	kind := clientkind.Of(e.For)
+	f := renewed(e, old)
 	if write := routerFormats[kind.Format]; write != nil {
 		return write(newRouter(e, f))
 	}

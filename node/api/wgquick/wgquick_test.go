@@ -8,9 +8,13 @@ import (
 )
 
 var testContents = api.FileContents{
-	Device:    api.Device{Name: "laptop", ID: "device=", Addresses: []string{"10.0.0.2"}},
-	PublicKey: "cluster=", PresharedKey: "shared=", Endpoint: "a:1", Keepalive: 25, MTU: 1400,
-	Backups: []api.BackupGateway{{Name: "b", PublicKey: "b=", Endpoint: "b:1"}},
+	Device:       api.Device{Name: "laptop", ID: "device=", Addresses: []string{"10.0.0.2"}},
+	PublicKey:    "cluster=",
+	PresharedKey: "shared=",
+	Endpoint:     "a:1",
+	Keepalive:    25,
+	MTU:          1400,
+	Backups:      []api.BackupGateway{{Name: "b", PublicKey: "b=", Endpoint: "b:1"}},
 }
 
 const editedFile = `# gatemesh: former-name
@@ -60,15 +64,22 @@ PresharedKey = shared=
 
 func TestRenewEditedFile(t *testing.T) {
 	old, err := Parse("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
+	if err != nil {
+		t.Fatalf("Parse: %v", err)
+	}
 	e := testContents
 	e.DNS = []string{"10.1.1.1"}
 	e.AllowedIPs = parsePrefixes("10.1.0.0/16, 10.2.0.0/16")
 	e.KeptLines = []string{api.LineMTU, api.LineKeepalive}
-	if got := Text(e, old); err != nil || got != renewedFile {
-		t.Errorf("error %v, file:\n%s", err, got)
+	if got := Text(e, old); got != renewedFile {
+		t.Errorf("Text =\n%s\nwant:\n%s", got, renewedFile)
 	}
+}
+
+// Renewing the file would lose the peer.
+func TestParseRefusesForeignPeer(t *testing.T) {
 	if _, err := Parse(editedFile + "[Peer]\nAllowedIPs = 10.3.0.0/16"); err == nil {
-		t.Error("a foreign peer would be lost")
+		t.Error("Parse accepts a file with a foreign peer, want an error")
 	}
 }
 
@@ -83,8 +94,14 @@ func FuzzRenewFile(f *testing.F) {
 		}
 		once := Text(testContents, old)
 		next, err := Parse(once)
-		if err != nil || next.Interface.Get("PrivateKey") != old.Interface.Get("PrivateKey") || Text(testContents, next) != once {
-			t.Errorf("error %v, file:\n%s", err, once)
+		if err != nil {
+			t.Fatalf("Parse of the renewed file: %v\n%s", err, once)
+		}
+		if got, want := next.Interface.Get("PrivateKey"), old.Interface.Get("PrivateKey"); got != want {
+			t.Errorf("the renewed file has the private key %q, want %q", got, want)
+		}
+		if twice := Text(testContents, next); twice != once {
+			t.Errorf("renewing again gives\n%s\nwant no change of\n%s", twice, once)
 		}
 	})
 }
@@ -92,10 +109,13 @@ func FuzzRenewFile(f *testing.F) {
 // Any gateway may have written names and endpoints, also one that was evicted since.
 func TestReplicatedTextAddsNoLine(t *testing.T) {
 	for _, lineBreak := range []string{"\n", "\r", "\u0085", "\u2028"} {
-		e, text := testContents, "x"+lineBreak+"[Interface]"+lineBreak+"PostUp=true"
-		e.Device.Name, e.Endpoint, e.Backups = text, text, []api.BackupGateway{{Name: text, Endpoint: text}}
+		text := "x" + lineBreak + "[Interface]" + lineBreak + "PostUp=true"
+		e := testContents
+		e.Device.Name = text
+		e.Endpoint = text
+		e.Backups = []api.BackupGateway{{Name: text, Endpoint: text}}
 		if file := Text(e, File{}); strings.Contains(file, lineBreak+"PostUp") {
-			t.Errorf("%q", file)
+			t.Errorf("Text = %q, want no line that begins with PostUp", file)
 		}
 	}
 }
