@@ -379,7 +379,8 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 		return fault.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices",
 			cfg.Target)
 	case takesOne:
-		room, without = room-largest, " once one of them is gone"
+		room -= largest
+		without = " once one of them is gone"
 	}
 	if cfg.Devices > room {
 		return fault.Hintf("use fewer devices, or raise the capacity with `gatemesh gateway set NAME --capacity N`",

@@ -86,7 +86,8 @@ func search(sizes []int, try func(devices int) (Trial, error)) (trials []Trial, 
 		}
 		trials = append(trials, t)
 		if t.Failure == "" {
-			sizes, failures = sizes[1:], 0
+			sizes = sizes[1:]
+			failures = 0
 		} else {
 			failures++
 		}
@@ -111,7 +112,8 @@ func (r *run) capacity(ctx context.Context) error {
 		return err
 	}
 	r.result = conclude(trials, err == nil, r.limit)
-	r.result.Title, r.result.Events = title, r.eventsFrom(began)
+	r.result.Title = title
+	r.result.Events = r.eventsFrom(began)
 	if err == nil && lastPassed(trials) < 0 {
 		return fault.Hintf("lower --from or --device-rate, or raise --max-loss or --max-latency",
 			"no trial has passed")
@@ -139,8 +141,11 @@ func (r *run) try(ctx context.Context, devices int) (Trial, error) {
 		return Trial{}, err
 	}
 	t.Rate = float64(p.sent.Load()) * float64(8*r.Size) / max(r.Duration.Seconds(), r.result.Seconds)
-	t.Loss, t.P99 = p.loss(), r.result.Times[0].P99
-	t.result, t.Generator, t.Busiest = r.result, r.result.Generator, r.result.busiest()
+	t.Loss = p.loss()
+	t.P99 = r.result.Times[0].P99
+	t.result = r.result
+	t.Generator = r.result.Generator
+	t.Busiest = r.result.busiest()
 	t.Failure = r.Limits.failure(t)
 	r.Progress.say("%s", t)
 	return t, nil
@@ -204,9 +209,11 @@ func typicalFailure(failed []Trial) Trial {
 // passed, or else of the first trial, with the reason why the search has ended.
 func conclude(trials []Trial, finished bool, limit roomLimit) Result {
 	best := lastPassed(trials)
-	shown, failed := trials[max(best, 0)], trials[best+1:]
+	shown := trials[max(best, 0)]
+	failed := trials[best+1:]
 	res := shown.result
-	res.Trials, res.Timelines = trials, nil
+	res.Trials = trials
+	res.Timelines = nil
 	res.Summary = fmt.Sprintf("No trial stayed within %s.", res.Limits)
 	capacity := 0
 	if best >= 0 {

@@ -2,29 +2,30 @@ package bench
 
 import (
 	"context"
-	"slices"
 	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
 )
 
+// The trials run from the smallest to the largest fleet, and each is at most a third larger than the trial before.
 func TestFleetSizes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		largest := rapid.IntRange(1, MaxDevices).Draw(t, "largest")
 		smallest := rapid.IntRange(max(1, largest/searchRange), largest).Draw(t, "smallest")
 		sizes := fleetSizes(smallest, largest)
 		if sizes[0] != smallest || sizes[len(sizes)-1] != largest {
-			t.Fatalf("%v has the wrong ends", sizes)
+			t.Fatalf("fleetSizes(%d, %d) = %v, want those numbers at its ends", smallest, largest, sizes)
 		}
 		for i, n := range sizes[1:] {
 			if n <= sizes[i] || n > sizes[i]*4/3+2 {
-				t.Fatalf("%d follows %d", n, sizes[i])
+				t.Fatalf("fleetSizes has %d after %d, want growth by at most a third", n, sizes[i])
 			}
 		}
 	})
 }
 
+// The search tries 10, 20 and 30 devices, and repeats a trial that fails. Each row has the trials' outcomes in order.
 func TestSearch(t *testing.T) {
 	limits := Limits{Loss: 1, Latency: 50}
 	var (
@@ -62,19 +63,26 @@ func TestSearch(t *testing.T) {
 				}
 				trial := left[0]
 				left = left[1:]
-				trial.Devices, trial.Failure = devices, limits.failure(trial)
+				trial.Failure = limits.failure(trial)
+				trial.Devices = devices
 				trial.result = Result{Limits: limits, Generator: trial.Generator}
 				return trial, nil
 			})
 			res := conclude(trials, err == nil, noLimit)
-			if len(left) > 0 || res.Figures[0].value != c.capacity || res.LimitedBy != c.limitedBy {
-				t.Errorf("%v devices, limited by %q, after %v", res.Figures[0].value, res.LimitedBy, trials)
+			if len(left) > 0 {
+				t.Errorf("search ends after %v, want %d more trials", trials, len(left))
+			}
+			if got := res.Figures[0].value; got != c.capacity {
+				t.Errorf("the capacity is %v devices, want %v", got, c.capacity)
+			}
+			if res.LimitedBy != c.limitedBy {
+				t.Errorf("LimitedBy = %q, want %q", res.LimitedBy, c.limitedBy)
 			}
 			if !strings.Contains(res.Summary, c.summary) {
-				t.Errorf("%q lacks %q", res.Summary, c.summary)
+				t.Errorf("Summary = %q, want %q in it", res.Summary, c.summary)
 			}
-			if (res.Generator.Bottleneck != "") != (c.limitedBy == "generator") {
-				t.Errorf("the bottleneck is %q", res.Generator.Bottleneck)
+			if want := c.limitedBy == "generator"; (res.Generator.Bottleneck != "") != want {
+				t.Errorf("the generator's bottleneck is %q, want one: %v", res.Generator.Bottleneck, want)
 			}
 		})
 	}
@@ -85,8 +93,9 @@ func TestPlotOfTrials(t *testing.T) {
 	trials := []Trial{{Devices: 400, Loss: 1}, {Devices: 440, Loss: 90, Failure: "loss"}}
 	p.trials("loss", trials, 1, func(t Trial) float64 { return t.Loss })
 	// The axes show 395 to 440 devices, and 0 to 4 percent.
-	want := []string{"event x1=56 x2=836 y1=145.0", "passed cx=142.7 cy=145.0", "failed cx=836.0 cy=10.0"}
-	if slices.ContainsFunc(want, func(s string) bool { return !strings.Contains(p.String(), s) }) {
-		t.Errorf("want %q in\n%s", want, p.String())
+	for _, want := range []string{"event x1=56 x2=836 y1=145.0", "passed cx=142.7 cy=145.0", "failed cx=836.0 cy=10.0"} {
+		if !strings.Contains(p.String(), want) {
+			t.Errorf("the plot lacks %q:\n%s", want, p.String())
+		}
 	}
 }

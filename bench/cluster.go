@@ -183,7 +183,8 @@ func (c *caller) awaitCopies(ctx context.Context) error {
 func (r *run) watch(ctx context.Context) {
 	c := r.cluster.newCaller()
 	defer c.close()
-	states, answers := map[string]string{}, true
+	states := map[string]string{}
+	answers := true
 	for _, g := range r.members {
 		states[g.ID] = g.State
 	}
@@ -341,7 +342,8 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 	for i := range setup.Gateways {
 		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[3*i], env: env}
 		p.data = filepath.Join(ps.dir, p.name)
-		listen, admin := ":"+ports[3*i+1], "off"
+		listen := ":" + ports[3*i+1]
+		admin := "off"
 		if setup.Pages {
 			admin = "127.0.0.1:" + ports[3*i+2]
 		}
@@ -372,8 +374,10 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 
 // start starts the gateway, for the first time or after it has exited.
 func (p *process) start() error {
-	cmd, ended := exec.Command(p.args[0], p.args[1:]...), make(chan struct{})
-	cmd.Env, cmd.Stderr = p.env, &p.log
+	ended := make(chan struct{})
+	cmd := exec.Command(p.args[0], p.args[1:]...)
+	cmd.Env = p.env
+	cmd.Stderr = &p.log
 	cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
 	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the
 	// gateway.
@@ -384,7 +388,9 @@ func (p *process) start() error {
 	if err != nil {
 		return fmt.Errorf("start gateway %s: %w", p.name, err)
 	}
-	p.cmd, p.ended, p.killed = cmd, ended, false
+	p.cmd = cmd
+	p.ended = ended
+	p.killed = false
 	go func() {
 		_ = cmd.Wait() // the log has the reason
 		close(ended)
@@ -458,7 +464,8 @@ func freePorts(n int) (ports []string, err error) {
 		defer l.Close()
 		var c net.PacketConn
 		if c, err = net.ListenPacket("udp", ":"+port); err == nil {
-			ports, err = append(ports, port), c.Close()
+			ports = append(ports, port)
+			err = c.Close()
 		}
 	}
 	if len(ports) < n {

@@ -15,6 +15,6 @@ func TestStartRetriesOnlyForTakenPort(t *testing.T) {
 	setup := Setup{Command: []string{"sh", "-c", gateway, filepath.Join(t.TempDir(), "started")}, Gateways: 1}
 	_, err := Start(t.Context(), setup, NewProgress(io.Discard, 0))
 	if err == nil || !strings.Contains(err.Error(), "second start") {
-		t.Errorf("got %v, want the error of the second start", err)
+		t.Errorf("Start = %v, want the error of the second start", err)
 	}
 }

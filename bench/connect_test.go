@@ -29,11 +29,20 @@ func gateways(b *testing.B, n int) []*node.Node {
 	join := ""
 	for i := range n {
 		lan.Host(meshtest.Addr(i + 1))
-		started, ready := make(chan node.Started, 1), make(chan struct{})
+		started := make(chan node.Started, 1)
+		ready := make(chan struct{})
 		g, err := node.New(node.Config{
-			Data: b.TempDir(), Name: fmt.Sprintf("g%d", i+1), Listen: ":0", Mesh: "127.0.0.1:0", Key: &key, Join: join,
-			Dataplane: node.DataplaneUserspace, Hooks: node.Hooks{LAN: lan.LAN(meshtest.Addr(i + 1))}, Socket: b.TempDir() + "/s",
-			Started: func(s node.Started) { started <- s }, Ready: func() { close(ready) },
+			Data:      b.TempDir(),
+			Name:      fmt.Sprintf("g%d", i+1),
+			Listen:    ":0",
+			Mesh:      "127.0.0.1:0",
+			Key:       &key,
+			Join:      join,
+			Dataplane: node.DataplaneUserspace,
+			Hooks:     node.Hooks{LAN: lan.LAN(meshtest.Addr(i + 1))},
+			Socket:    b.TempDir() + "/s",
+			Started:   func(s node.Started) { started <- s },
+			Ready:     func() { close(ready) },
 		})
 		if err != nil {
 			b.Fatal(err)
@@ -99,7 +108,9 @@ func BenchmarkConnect(b *testing.B) {
 				private, public := vpntest.NewKey()
 				at := time.Now()
 				e, err := first.Fleet.AddDevice(ctx, api.NewDevice{
-					Name: fmt.Sprintf("d%d", devices), PublicKey: base64.StdEncoding.EncodeToString(public[:]), NoPresharedKey: true,
+					Name:           fmt.Sprintf("d%d", devices),
+					PublicKey:      base64.StdEncoding.EncodeToString(public[:]),
+					NoPresharedKey: true,
 				})
 				if err != nil {
 					b.Fatal(err)
@@ -128,8 +139,11 @@ func connect(b *testing.B, private [32]byte, e api.FileContents) time.Duration {
 		b.Fatal(err)
 	}
 	c := vpntest.NewClient(b, vpntest.ClientConfig{
-		Bind: conn.NewStdNetBind(), PrivateKey: private, PeerKey: [32]byte(server),
-		Endpoint: netip.MustParseAddrPort(e.Endpoint), Addresses: []netip.Addr{netip.MustParseAddr(e.Device.Addresses[0])},
+		Bind:       conn.NewStdNetBind(),
+		PrivateKey: private,
+		PeerKey:    [32]byte(server),
+		Endpoint:   netip.MustParseAddrPort(e.Endpoint),
+		Addresses:  []netip.Addr{netip.MustParseAddr(e.Device.Addresses[0])},
 	})
 	took, ok := c.RoundTrip(inner, 20*time.Second)
 	if !ok {

@@ -51,7 +51,8 @@ func farewell(program string) []string {
 func eventLines(at time.Time, lines []string) (all []string) {
 	prefix := text.Faint.Sprint(at.Format(time.TimeOnly))
 	for _, line := range lines {
-		all, prefix = append(all, prefix+"  "+line), strings.Repeat(" ", len(time.TimeOnly))
+		all = append(all, prefix+"  "+line)
+		prefix = strings.Repeat(" ", len(time.TimeOnly))
 	}
 	return all
 }
@@ -95,7 +96,8 @@ func outageLines(o outage, before, after map[string]string) []string {
 	for _, name := range slices.Sorted(maps.Keys(moved)) {
 		targets = append(targets, fmt.Sprint(moved[name], " by ", printable.Text(name)))
 	}
-	served, colour := share(o.gaps.Count, o.moved, "device")+" served again", text.FgGreen
+	served := share(o.gaps.Count, o.moved, "device") + " served again"
+	colour := text.FgGreen
 	if o.gaps.Count < o.moved {
 		colour = text.FgRed
 	}
@@ -198,7 +200,8 @@ func (p *panel) row(gateway string, silent map[string]bool) string {
 			dots.WriteString(p.colour(p.first[id]).Sprint("●"))
 		}
 	}
-	state, colour := p.states[gateway], text.FgRed
+	state := p.states[gateway]
+	colour := text.FgRed
 	switch state {
 	case api.Alive:
 		colour = text.FgGreen

@@ -52,7 +52,8 @@ func (w *wire) Open(uint16) ([]conn.ReceiveFunc, uint16, error) {
 		select {
 		case batch := <-w.in:
 			for i, m := range batch {
-				sizes[i], eps[i] = copy(bufs[i], m), outer
+				sizes[i] = copy(bufs[i], m)
+				eps[i] = outer
 			}
 			return len(batch), nil
 		case <-closed:
@@ -155,7 +156,7 @@ func (c *counter) wait(b *testing.B) {
 	select {
 	case <-c.reached:
 	case <-time.After(patience):
-		b.Fatalf("%d of %d do not come", c.target.Load()-c.n.Load(), c.target.Load())
+		b.Fatalf("%d of %d expected packets have not arrived", c.target.Load()-c.n.Load(), c.target.Load())
 	}
 }
 

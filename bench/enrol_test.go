@@ -22,10 +22,11 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// fakeGateway keeps devices, and fails in ways that a real one cannot be made to at the right moment.
+// fakeGateway stores devices, and fails at moments that a test cannot hit with a real gateway. With each batch it also
+// stores the device "stranger", which looks like a device of the run and must not be removed.
 type fakeGateway struct {
 	adding   func() // is called before a batch is stored
-	removing func() // and instead of a removal, which is acknowledged all the same; nil: it is made
+	removing func() // is called instead of a removal, which is still acknowledged; nil: the device is removed
 	draining func(undo bool) (ok bool)
 
 	mu      sync.Mutex
@@ -37,7 +38,8 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 	handle := func(pattern string, f func(*http.Request, api.DeviceBatch) any) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			var b api.DeviceBatch
-			if _ = json.NewDecoder(r.Body).Decode(&b); r.URL.Path == "/v1/batch" {
+			_ = json.NewDecoder(r.Body).Decode(&b) // other requests have no batch
+			if r.URL.Path == "/v1/batch" {
 				g.adding()
 			}
 			g.mu.Lock()
@@ -92,6 +94,7 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 	return socket
 }
 
+// run runs a benchmark against the gateway, and returns the IDs of the devices that are left afterwards.
 func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left []string, err error) {
 	g.devices = map[string]api.Device{}
 	socket := g.listen(t)
@@ -105,9 +108,22 @@ func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left 
 	return slices.Collect(maps.Keys(g.devices)), err
 }
 
+// wantCleanInterrupt fails unless a run has ended as interrupted, and has removed exactly its own devices.
+func wantCleanInterrupt(t *testing.T, left []string, err error) {
+	t.Helper()
+	if !errors.Is(err, errInterrupted) {
+		t.Errorf("Run = %v, want %v", err, errInterrupted)
+	}
+	if !slices.Equal(left, []string{"stranger"}) {
+		t.Errorf("Run leaves %d devices, want only the stranger", len(left))
+	}
+}
+
+// An interrupted run waits for the batch that it has sent, removes that batch, and sends no other.
 func TestInterruptWhileAdding(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
-	batches, stored := 0, make(chan struct{})
+	batches := 0
+	stored := make(chan struct{})
 	g := &fakeGateway{adding: func() {
 		batches++
 		interrupt()
@@ -116,8 +132,9 @@ func TestInterruptWhileAdding(t *testing.T) {
 	}}
 	left, err := g.run(ctx, t, perBatch+1)
 	<-stored
-	if !errors.Is(err, errInterrupted) || batches != 1 || !slices.Equal(left, []string{"stranger"}) {
-		t.Errorf("%v, %d batches, %d devices are left, want only the stranger", err, batches, len(left))
+	wantCleanInterrupt(t, left, err)
+	if batches != 1 {
+		t.Errorf("Run has sent %d batches, want 1", batches)
 	}
 }
 
@@ -125,22 +142,22 @@ func TestLostRemovalIsRepeated(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	g := &fakeGateway{adding: interrupt}
 	g.removing = func() { g.removing = nil }
-	if left, err := g.run(ctx, t, 3); !errors.Is(err, errInterrupted) || !slices.Equal(left, []string{"stranger"}) {
-		t.Errorf("%v, %v are left", err, left)
-	}
+	left, err := g.run(ctx, t, 3)
+	wantCleanInterrupt(t, left, err)
 }
 
+// A run gives up on a gateway that acknowledges removals and keeps listing the devices.
 func TestRemovalsThatNeverHoldEnd(t *testing.T) {
 	defer func(was time.Duration) { retryFor = was }(retryFor)
 	retryFor = retryGap
 	ctx, interrupt := context.WithCancel(t.Context())
 	g := &fakeGateway{adding: interrupt, removing: func() {}}
 	if _, err := g.run(ctx, t, 3); !errors.Is(err, errListed) {
-		t.Error(err)
+		t.Errorf("Run = %v, want %v", err, errListed)
 	}
 }
 
-// TestInterruptedDrain has a drain fail once it is undone, and the next undoing fail at both servers.
+// The interrupted drain fails as soon as the first undo arrives. The next undo fails at both servers, and must be repeated.
 func TestInterruptedDrain(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	var drains, undos atomic.Int32
@@ -162,15 +179,28 @@ func TestInterruptedDrain(t *testing.T) {
 	r := &run{Config: Config{Progress: NewProgress(io.Discard, 0)}, cluster: c, api: c.newCaller()}
 	defer r.api.close()
 	_, _ = r.askDrain(ctx, api.Gateway{})
-	if err := r.undrain(t.Context(), api.Gateway{}, nil); err != nil || drains.Load() != 1 || undos.Load() != 4 {
-		t.Errorf("%v after %d drains and %d undoings", err, drains.Load(), undos.Load())
+	if err := r.undrain(t.Context(), api.Gateway{}, nil); err != nil {
+		t.Errorf("undrain: %v", err)
+	}
+	if got := drains.Load(); got != 1 {
+		t.Errorf("the gateway got %d requests to drain, want 1", got)
+	}
+	if got := undos.Load(); got != 4 {
+		t.Errorf("the gateway got %d requests to undo the drain, want 4", got)
 	}
 }
 
 func TestUnansweredBatchIsReported(t *testing.T) {
 	g := &fakeGateway{adding: func() { panic(http.ErrAbortHandler) }}
 	_, err := g.run(t.Context(), t, 3)
-	if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Message, "gwa stopped responding") || !strings.Contains(e.Hint, "bench clean bench-") {
-		t.Error(err)
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok {
+		t.Fatalf("Run = %#v, want a *fault.Error", err)
+	}
+	if want := "gwa stopped responding"; !strings.Contains(e.Message, want) {
+		t.Errorf("Run = %q, want %q in it", e.Message, want)
+	}
+	if want := "bench clean bench-"; !strings.Contains(e.Hint, want) {
+		t.Errorf("the hint is %q, want %q in it", e.Hint, want)
 	}
 }

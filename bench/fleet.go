@@ -150,7 +150,9 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr, 
 			endpoints[p.Endpoint] = netip.AddrPortFrom(at.AddrPort().Addr().Unmap(), at.AddrPort().Port())
 		}
 	}
-	f.endpoint, f.target, f.devices = endpoints[files[0].Endpoint], target, make([]*fleetDevice, len(files))
+	f.endpoint = endpoints[files[0].Endpoint]
+	f.target = target
+	f.devices = make([]*fleetDevice, len(files))
 	for i, file := range files {
 		awaited := liveBackups(file.Backups, members)
 		f.devices[i] = &fleetDevice{id: file.Device.ID, awaited: awaited, hasBackups: len(awaited) > 0}
@@ -225,7 +227,9 @@ func parseKey(text string) ([32]byte, error) {
 // ping writes the device's next echo request into packet, which must be all zeros after pingHead.
 func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	clear(packet[:pingHead])
-	ip, icmp, number := header.IPv4(packet), header.ICMPv4(packet[header.IPv4MinimumSize:pingHead]), d.sent.Add(1)
+	number := d.sent.Add(1)
+	ip := header.IPv4(packet)
+	icmp := header.ICMPv4(packet[header.IPv4MinimumSize:pingHead])
 	ip.Encode(&header.IPv4Fields{
 		TotalLength: uint16(len(packet)), TTL: 64, Protocol: uint8(header.ICMPv4ProtocolNumber),
 		Flags:   header.IPv4FlagDontFragment,
@@ -274,7 +278,8 @@ func (f *fleet) receive(d *fleetDevice, packet []byte) {
 		p.answers.add(now)
 		p.answered.Add(1)
 	}
-	d.heard, d.answered = now, max(d.answered, sent)
+	d.heard = now
+	d.answered = max(d.answered, sent)
 }
 
 // onHandshake counts a handshake that the device has completed with the peer of the given index.
@@ -452,7 +457,8 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, error) {
 	var removed atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("removing devices: %d so far", removed.Load()) })
-	ids, most := r.ids, len(r.ids)
+	ids := r.ids
+	most := len(r.ids)
 	var advanced time.Time
 	for fewest, done := math.MaxInt, -1; ; {
 		failure := r.cluster.removeEach(ctx, ids, &removed)
@@ -472,14 +478,16 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 				return int(removed.Load()), nil
 			}
 			if len(ids) < fewest {
-				advanced, fewest = time.Now(), len(ids)
+				fewest = len(ids)
+				advanced = time.Now()
 			}
 		}
 		// A removal that was lost is repeated, so the count of removals can exceed the number of devices. Cap the
 		// count, so that repeated removals do not count as progress forever.
 		most = max(most, len(ids))
 		if n := min(int(removed.Load()), most); n > done {
-			advanced, done = time.Now(), n
+			done = n
+			advanced = time.Now()
 		}
 		if failure == nil {
 			failure = err

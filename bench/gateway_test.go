@@ -48,7 +48,8 @@ func newEngine(b *testing.B, start func(*testing.B, *engine, [32]byte, [][32]byt
 		if err != nil {
 			b.Fatal(err)
 		}
-		e.devices, publics = append(e.devices, d), append(publics, public)
+		e.devices = append(e.devices, d)
+		publics = append(publics, public)
 	}
 	start(b, e, private, publics)
 	return e
@@ -61,8 +62,10 @@ func startOurs(b *testing.B, e *engine, private [32]byte, publics [][32]byte) {
 		enrolled[public] = vpn.Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(a, 32)}}
 	}
 	ours, err := vpn.New(vpn.Config{
-		PrivateKey: private, Bind: e.wire, TUN: e.network,
-		Lookup: func(k vpn.Key) (vpn.Device, bool) { d, ok := enrolled[k]; return d, ok },
+		PrivateKey: private,
+		Bind:       e.wire,
+		TUN:        e.network,
+		Lookup:     func(k vpn.Key) (vpn.Device, bool) { d, ok := enrolled[k]; return d, ok },
 	})
 	if err != nil {
 		b.Fatal(err)
@@ -117,7 +120,7 @@ func (e *engine) connect(b *testing.B, i int) *vpntest.Session {
 	}
 	response := make(chan []byte, 1)
 	e.onSent(func(messages [][]byte) {
-		if m := messages[0]; m[0] == 2 {
+		if m := messages[0]; m[0] == device.MessageResponseType {
 			response <- append([]byte(nil), m...)
 		}
 	})
@@ -203,7 +206,7 @@ func down(b *testing.B, e *engine, s *vpntest.Session, size int) {
 	e.packet = vpntest.Packet(netip.MustParseAddr("192.0.2.1"), innerOf(0), 17, make([]byte, size-20))
 	var sent counter
 	e.onSent(func(messages [][]byte) {
-		if messages[0][0] == 4 && len(messages[0]) > vpntest.SealedSize(0) {
+		if messages[0][0] == device.MessageTransportType && len(messages[0]) > vpntest.SealedSize(0) {
 			sent.add(len(messages))
 		}
 	})
@@ -230,7 +233,8 @@ func BenchmarkGatewaySessions(b *testing.B) {
 				e.connect(b, 0) // now the receiver has its buffers
 				e.wanted <- 0
 				e.wanted <- 0 // and the transmitter: it has read the first one
-				before, goroutines := inUse(), runtime.NumGoroutine()
+				before := inUse()
+				goroutines := runtime.NumGoroutine()
 				e.enrol(1, n+1)
 				for i := range n {
 					e.connect(b, i+1)

@@ -5,6 +5,8 @@ package bench
 import (
 	"testing"
 	"time"
+
+	"golang.zx2c4.com/wireguard/device"
 )
 
 // BenchmarkHandshakeResponder answers initiations of 1,000 devices, 64 at once. The initiations are made beforehand;
@@ -15,7 +17,8 @@ func BenchmarkHandshakeResponder(b *testing.B) {
 		b.Run("engine="+kind.name, func(b *testing.B) {
 			e := newEngine(b, kind.start, n)
 			e.enrol(0, n)
-			initiations, now := make([][]byte, b.N), time.Now()
+			now := time.Now()
+			initiations := make([][]byte, b.N)
 			for i := range initiations {
 				var err error
 				at := now.Add(time.Duration(i/n) * time.Second) // later timestamps for each device
@@ -27,7 +30,7 @@ func BenchmarkHandshakeResponder(b *testing.B) {
 			var answered counter
 			e.onSent(func(messages [][]byte) {
 				for _, m := range messages {
-					if m[0] != 2 {
+					if m[0] != device.MessageResponseType {
 						b.Errorf("a message of type %d instead of a response", m[0])
 					}
 					<-room

@@ -55,7 +55,8 @@ type gatewayUsage struct {
 // function from newSender, and calls that function with the number of the send. There is one worker per two cores,
 // which leaves the other cores for replies. If maySkip is true, sends delayed by more than tooLate are skipped.
 func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool, newSender func() func(i int64)) {
-	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
+	began := time.Now()
+	workers := int64(max(1, runtime.GOMAXPROCS(0)/2))
 	var all sync.WaitGroup
 	for first := range workers {
 		all.Go(func() {
@@ -201,7 +202,8 @@ func longWait(before, after *metrics.Float64Histogram) time.Duration {
 // bottleneck returns a note if the result was limited by the generator or its machine rather than by the gateways, and
 // otherwise "".
 func bottleneck(r *Result) string {
-	g, all := r.Generator, r.Generator.CPU
+	g := r.Generator
+	all := g.CPU
 	for _, gateway := range r.Gateways {
 		if r.Own && gateway.CPU != nil {
 			all += *gateway.CPU
@@ -269,7 +271,8 @@ func (h *histogram) add(d time.Duration) {
 		h.min = d
 	}
 	h.counts[bucketOf(d)]++
-	h.count, h.max = h.count+1, max(h.max, d)
+	h.count++
+	h.max = max(h.max, d)
 }
 
 // quantile returns the q-quantile. It overestimates by at most 1 % or one microsecond.
@@ -292,7 +295,9 @@ func (h *histogram) summary(key, label string) Distribution {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	d.Count, d.Min, d.Max, d.Histogram = h.count, milliseconds(h.min), milliseconds(h.max), []Bin{}
+	d.Count = h.count
+	d.Min, d.Max = milliseconds(h.min), milliseconds(h.max)
+	d.Histogram = []Bin{}
 	// Use the finest scale that fits on a screen. All steps are bucket boundaries.
 	scales := [][]time.Duration{{10, 12, 15, 20, 25, 30, 40, 50, 60, 80}, {10, 15, 20, 30, 50, 70}, {10, 20, 50}}
 	for _, steps := range scales {
@@ -306,12 +311,14 @@ func (h *histogram) summary(key, label string) Distribution {
 // bins returns bins that cover the range from the shortest to the longest duration. Each bin edge, in microseconds, is
 // an element of steps multiplied by a power of ten.
 func (h *histogram) bins(steps []time.Duration) []Bin {
-	all, from := []Bin{}, time.Duration(0)
+	all := []Bin{}
+	var from time.Duration
 	for i, unit, left := 0, time.Microsecond, h.count; left > 0; i++ {
 		if i == len(steps) {
 			i, unit = 0, 10*unit
 		}
-		to, n := steps[i]*unit, 0
+		to := steps[i] * unit
+		n := 0
 		end := bucketOf(to)
 		if to > h.max {
 			end = buckets
@@ -357,7 +364,8 @@ func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond 
 	counts := make([]int32, max(0, end-first))
 	copy(counts, t.counts[min(first, len(t.counts)):])
 	ticks := len(counts)/maxPoints + 1
-	step, perSecond = time.Duration(ticks)*tick, []float64{}
+	step = time.Duration(ticks) * tick
+	perSecond = []float64{}
 	for some := range slices.Chunk(counts[:len(counts)/ticks*ticks], ticks) {
 		sum := 0.0
 		for _, n := range some {

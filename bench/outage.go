@@ -205,7 +205,8 @@ func (r *run) outage(
 	if err != nil {
 		return o, err
 	}
-	f, interval := &r.fleet, r.interval(len(devices))
+	f := &r.fleet
+	interval := r.interval(len(devices))
 	r.begin(ctx)
 	o.pings = f.countPings()
 	pinging, stop := context.WithCancel(ctx)

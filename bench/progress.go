@@ -82,7 +82,9 @@ func (p *Progress) show(status func() string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.erase()
-	p.status, p.panel, p.lines, p.since = status, nil, 0, time.Now()
+	p.status, p.panel = status, nil
+	p.lines = 0
+	p.since = time.Now()
 	p.draw()
 }
 

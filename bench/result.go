@@ -342,7 +342,8 @@ func wrap(paragraph string) (lines string) {
 	line := ""
 	for word := range strings.SplitSeq(glueUnits(printable.Text(paragraph)), " ") {
 		if word = strings.ReplaceAll(word, noBreak, " "); line != "" && len(line)+len(word) >= textWidth {
-			lines, line = lines+line+"\n", ""
+			lines += line + "\n"
+			line = ""
 		}
 		line = strings.TrimPrefix(line+" "+word, " ")
 	}

@@ -36,7 +36,7 @@ func TestCapacityLeavesRoom(t *testing.T) {
 			cluster := &Cluster{members: c.gateways, status: api.Status{Devices: c.devices, Pool: c.pool}}
 			cfg, limit := cluster.fit(Config{Kind: Capacity, Devices: c.asked, From: c.asked})
 			if cfg.Devices != c.want {
-				t.Errorf("%d devices, want %d", cfg.Devices, c.want)
+				t.Errorf("fit allows %d devices, want %d", cfg.Devices, c.want)
 			}
 			if cfg.From != c.want {
 				t.Errorf("the first trial has %d devices, want %d", cfg.From, c.want)
@@ -61,7 +61,7 @@ func TestOnlyRunningCapacityIsLowered(t *testing.T) {
 func TestResultNamesTheRoomLimit(t *testing.T) {
 	res := conclude([]Trial{{Devices: 90}}, true, poolLimit)
 	if res.LimitedBy != "pool" {
-		t.Errorf("limited by %q", res.LimitedBy)
+		t.Errorf("LimitedBy = %q, want pool", res.LimitedBy)
 	}
 	if strings.Contains(res.Summary, "--devices") {
 		t.Errorf("the summary advises more devices: %s", res.Summary)

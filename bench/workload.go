@@ -28,7 +28,8 @@ const (
 
 // connect measures a burst of handshakes, until the devices are served and protected.
 func (r *run) connect(ctx context.Context) error {
-	f, res := &r.fleet, &r.result
+	f := &r.fleet
+	res := &r.result
 	r.begin(ctx)
 	if err := r.burst(ctx, 0, r.Devices, r.Window); err != nil {
 		return err
@@ -55,7 +56,8 @@ func (r *run) connect(ctx context.Context) error {
 	var cookies, retries int
 	for _, d := range f.devices {
 		s := d.Stats()
-		cookies, retries = cookies+min(s.Cookies, 1), retries+min(s.Retries, 1)
+		cookies += min(s.Cookies, 1)
+		retries += min(s.Retries, 1)
 	}
 	res.figure("initiation_span_s", "from the first initiation to the last",
 		f.initiationSpan().Seconds(), span(f.initiationSpan()))
@@ -68,7 +70,8 @@ func (r *run) connect(ctx context.Context) error {
 // reportStage adds to the result how many of the expected devices have reached a stage of connecting, and how soon.
 // The function reached returns the time at which a device has reached the stage.
 func (r *run) reportStage(stage string, expected int, h *histogram, t *timeline, reached func(record) time.Duration) {
-	f, res := &r.fleet, &r.result
+	f := &r.fleet
+	res := &r.result
 	times := h.summary("until_"+stage, "time until "+stage)
 	sentence := share(times.Count, expected, "device") + " " + stage
 	res.figure(stage, stage, float64(times.Count), fmt.Sprintf("%d of %d", times.Count, expected))
@@ -94,7 +97,8 @@ func (r *run) reportStage(stage string, expected int, h *histogram, t *timeline,
 // awaitBackups waits until no served device lacks a backup gateway. It fails after backupTimeouts times the run's
 // timeout, or when ctx is done.
 func (r *run) awaitBackups(ctx context.Context) error {
-	f, within := &r.fleet, backupTimeouts*r.Timeout
+	f := &r.fleet
+	within := backupTimeouts * r.Timeout
 	unprotected := func() string { return share(int(f.unprotected.Load()), int(f.served.Load()), "device") }
 	r.Progress.show(func() string {
 		return fmt.Sprintf("waiting up to %s for the backup gateways of %s", span(within), unprotected())
@@ -109,7 +113,8 @@ func (r *run) awaitBackups(ctx context.Context) error {
 // burst starts the devices [from:to] of the fleet, spread evenly over window. The earlier devices must have been
 // started. It returns when all are served or have timed out, and fails only if there is nothing to measure.
 func (r *run) burst(ctx context.Context, from, to int, window time.Duration) error {
-	f, began := &r.fleet, time.Now()
+	f := &r.fleet
+	began := time.Now()
 	r.Progress.show(func() string { return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), to) })
 	bursting, stop := context.WithCancel(ctx)
 	var initiator sync.WaitGroup
@@ -120,7 +125,8 @@ func (r *run) burst(ctx context.Context, from, to int, window time.Duration) err
 		r.initiate(bursting, f.devices[from:to], window)
 		_ = loop.Sleep(bursting, r.Timeout) // the burst ends on timeout or cancellation
 	})
-	packet, heard := make([]byte, MinSize), false
+	packet := make([]byte, MinSize)
+	heard := false
 	for bursting.Err() == nil {
 		if until(bursting, pingAgain, func() bool { return int(f.served.Load()) == to }) {
 			return nil
@@ -287,7 +293,9 @@ func (r *run) traffic(ctx context.Context) error {
 // load has the devices together send rate bits per second for r.Duration, and replaces r.result with the measurement.
 // It returns the pings, and the time at which they stopped.
 func (r *run) load(ctx context.Context, devices []*fleetDevice, rate float64) (*pings, time.Duration) {
-	f, res, bits := &r.fleet, &r.result, float64(8*r.Size)
+	f := &r.fleet
+	res := &r.result
+	bits := float64(8 * r.Size)
 	gap := 1e9 * bits / rate
 	r.begin(ctx)
 	p := f.countPings()
@@ -342,7 +350,8 @@ func (r *run) idle(ctx context.Context) error {
 	if err := r.rest(ctx, "settling", min(r.Duration, RekeyCycle)/10); err != nil {
 		return err
 	}
-	f, res := &r.fleet, &r.result
+	f := &r.fleet
+	res := &r.result
 	r.begin(ctx)
 	_ = r.rest(ctx, "idling", r.Duration) // an interrupted run reports what it has measured
 	r.end(ctx)

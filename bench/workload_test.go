@@ -46,12 +46,17 @@ func (s memorySocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, erro
 // withRun calls test on a fake clock with a run of one device, whose main peer and two backup peers are wireguard-go.
 func withRun(t *testing.T, cfg Config, test func(*testing.T, *run, *vpntest.Internet)) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg.Devices, cfg.Timeout, cfg.Progress = 1, 30*time.Second, NewProgress(io.Discard, 0)
+		cfg.Devices = 1
+		cfg.Timeout = 30 * time.Second
+		cfg.Progress = NewProgress(io.Discard, 0)
 		r := &run{Config: cfg, cluster: &Cluster{}}
 		r.api = r.cluster.newCaller()
 		d := &fleetDevice{awaited: []int{1, 2}, hasBackups: true}
 		r.fleet = fleet{
-			origin: time.Now(), target: netip.MustParseAddr("10.0.0.1"), devices: []*fleetDevice{d}, withBackups: 1,
+			origin:      time.Now(),
+			target:      netip.MustParseAddr("10.0.0.1"),
+			devices:     []*fleetDevice{d},
+			withBackups: 1,
 		}
 		internet := vpntest.NewInternet(1)
 		internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})
@@ -60,16 +65,22 @@ func withRun(t *testing.T, cfg Config, test func(*testing.T, *run, *vpntest.Inte
 		for _, at := range []netip.AddrPort{mainAt, firstBackupAt, lastBackupAt} {
 			private, public := vpntest.NewKey()
 			defer vpntest.NewClient(t, vpntest.ClientConfig{
-				Bind: internet.Bind(at.Addr()), Port: at.Port(), PrivateKey: private, PeerKey: deviceKey.Public,
-				Addresses: []netip.Addr{r.fleet.target},
+				Bind:       internet.Bind(at.Addr()),
+				Port:       at.Port(),
+				PrivateKey: private,
+				PeerKey:    deviceKey.Public,
+				Addresses:  []netip.Addr{r.fleet.target},
 			}).Close()
 			endpoints[at.String()] = at
 			peers = append(peers,
 				api.BackupGateway{PublicKey: base64.StdEncoding.EncodeToString(public[:]), Endpoint: at.String()})
 		}
 		contents := api.FileContents{
-			Device: api.Device{Addresses: []string{"10.0.0.2"}}, Keepalive: 25,
-			PublicKey: peers[0].PublicKey, Endpoint: peers[0].Endpoint, Backups: peers[1:],
+			Device:    api.Device{Addresses: []string{"10.0.0.2"}},
+			Keepalive: 25,
+			PublicKey: peers[0].PublicKey,
+			Endpoint:  peers[0].Endpoint,
+			Backups:   peers[1:],
 		}
 		bind := internet.Bind(deviceAt.Addr())
 		receive, _, err := bind.Open(deviceAt.Port())
@@ -101,11 +112,23 @@ func TestConnectWaitsForBackups(t *testing.T) {
 			defer time.AfterFunc(c.silentFor, func() { internet.Down(c.peer.Addr(), false) }).Stop()
 			err := r.connect(t.Context())
 			served, protected := r.result.Times[0], r.result.Times[1]
-			if served.Count != 1 || protected.Count != c.protected || (err == nil) != (c.protected == 1) {
-				t.Errorf("%s: %s Error: %v", c.name, r.result.Summary, err)
+			if want := c.protected == 1; (err == nil) != want {
+				t.Errorf("%s: connect = %v, want success: %v", c.name, err, want)
 			}
-			if c.protected == 1 && (protected.Min < milliseconds(c.silentFor) || r.result.Handshakes != 3) {
-				t.Errorf("%s: protected after %v ms and %d handshakes", c.name, protected.Min, r.result.Handshakes)
+			if served.Count != 1 {
+				t.Errorf("%s: %d devices are served, want 1", c.name, served.Count)
+			}
+			if protected.Count != c.protected {
+				t.Errorf("%s: %d devices are protected, want %d", c.name, protected.Count, c.protected)
+			}
+			if c.protected == 0 {
+				return
+			}
+			if protected.Min < milliseconds(c.silentFor) {
+				t.Errorf("%s: the device is protected after %v ms, want at least %v", c.name, protected.Min, c.silentFor)
+			}
+			if r.result.Handshakes != 3 {
+				t.Errorf("%s: connect counts %d handshakes, want one with each of 3 peers", c.name, r.result.Handshakes)
 			}
 		})
 	}
@@ -119,8 +142,11 @@ func TestConnectCountsInitiationAfterLastHandshake(t *testing.T) {
 		}
 		initiation, _, _ := gateway.Initiate(1, time.Now())
 		time.AfterFunc(500*time.Millisecond, func() { internet.Send(mainAt, deviceAt, initiation) })
-		if err := r.connect(t.Context()); err != nil || r.result.Initiations != 1 {
-			t.Errorf("%d initiations, error %v", r.result.Initiations, err)
+		if err := r.connect(t.Context()); err != nil {
+			t.Fatalf("connect: %v", err)
+		}
+		if r.result.Initiations != 1 {
+			t.Errorf("connect counts %d initiations by gateways, want 1", r.result.Initiations)
 		}
 	})
 }
@@ -128,14 +154,20 @@ func TestConnectCountsInitiationAfterLastHandshake(t *testing.T) {
 func TestDeadBackupIsNotAwaited(t *testing.T) {
 	members := []api.Gateway{{Name: "a", State: api.Failed}, {Name: "b", State: api.Alive}}
 	if peers := liveBackups([]api.BackupGateway{{Name: "a"}, {Name: "b"}}, members); !slices.Equal(peers, []int{2}) {
-		t.Errorf("the run waits for the peers %v", peers)
+		t.Errorf("liveBackups = %v, want only the second backup peer", peers)
 	}
 }
 
 func TestIdleMeasuresOneRekeyOfEachPeer(t *testing.T) {
 	withRun(t, Config{Kind: Idle, Duration: RekeyCycle}, func(t *testing.T, r *run, _ *vpntest.Internet) {
-		if err := r.idle(t.Context()); err != nil || r.result.Handshakes != 3 || len(r.result.Notes) > 0 {
-			t.Errorf("error %v, result:\n%s", err, r.result.Text())
+		if err := r.idle(t.Context()); err != nil {
+			t.Fatalf("idle: %v", err)
+		}
+		if r.result.Handshakes != 3 {
+			t.Errorf("idle counts %d handshakes, want one with each of 3 peers", r.result.Handshakes)
+		}
+		if len(r.result.Notes) > 0 {
+			t.Errorf("idle adds the notes %q, want none", r.result.Notes)
 		}
 	})
 }
@@ -144,7 +176,7 @@ func TestIdleNoticesLostDevice(t *testing.T) {
 	withRun(t, Config{Kind: Idle, Duration: time.Minute}, func(t *testing.T, r *run, internet *vpntest.Internet) {
 		time.AfterFunc(30*time.Second, func() { internet.Down(mainAt.Addr(), true) })
 		if err := r.idle(t.Context()); err == nil || !strings.Contains(err.Error(), "still without answers") {
-			t.Errorf("error %v", err)
+			t.Errorf("idle = %v, want an error about a device without answers", err)
 		}
 	})
 }
@@ -153,7 +185,7 @@ func TestIdleSummaryNamesMissingGateways(t *testing.T) {
 	res := &Result{Seconds: 100, Gateways: []Gateway{{CPU: new(2.0), Memory: 60e6}, {CPU: new(3.0), Memory: 70e6}, {}}}
 	const want = "With 9 idle devices, 2 of 3 gateways used 5 % of a core and 130 MB in all."
 	if got := idleSummary(res, 9); got != want {
-		t.Error(got)
+		t.Errorf("idleSummary = %q, want %q", got, want)
 	}
 }
 
@@ -161,11 +193,18 @@ func TestIdleSummaryNamesMissingGateways(t *testing.T) {
 func TestCapacityAppliesLimit(t *testing.T) {
 	for latency, want := range map[float64]string{1: "too much latency", 3: ""} {
 		cfg := Config{
-			Kind: Capacity, Duration: time.Second, DeviceRate: 1e4, Size: MinSize, Limits: Limits{Latency: latency},
+			Kind:       Capacity,
+			Duration:   time.Second,
+			DeviceRate: 1e4,
+			Size:       MinSize,
+			Limits:     Limits{Latency: latency},
 		}
 		withRun(t, cfg, func(t *testing.T, r *run, _ *vpntest.Internet) {
-			if err := r.capacity(t.Context()); (err == nil) != (want == "") || r.result.Trials[0].Failure != want {
-				t.Errorf("limit of %v ms: %v, error %v", latency, r.result.Trials, err)
+			if err := r.capacity(t.Context()); (err == nil) != (want == "") {
+				t.Errorf("capacity with a limit of %v ms = %v, want success: %v", latency, err, want == "")
+			}
+			if got := r.result.Trials[0].Failure; got != want {
+				t.Errorf("with a limit of %v ms the first trial's failure is %q, want %q", latency, got, want)
 			}
 		})
 	}

@@ -112,7 +112,8 @@ func (l *lab) connectEcho() (client, server net.Conn, err error) {
 
 // echoes returns the times of echoes in milliseconds.
 func echoes(c net.Conn, length time.Duration) (times []float64, err error) {
-	end, b := time.Now().Add(length), make([]byte, echoSize)
+	end := time.Now().Add(length)
+	b := make([]byte, echoSize)
 	err = c.SetDeadline(end.Add(readyLimit))
 	for ; err == nil && time.Now().Before(end); time.Sleep(echoPause) {
 		begin := time.Now()

@@ -145,14 +145,17 @@ func interactivePhases(players []player, j job) ([]func() (outcome, error), erro
 // pings, and Waits has the round trip of each answered ping.
 func pingAll(devices []connectedDevice, inner netip.Addr, length time.Duration) (outcome, error) {
 	var group errgroup.Group
-	begin, count, waits := time.Now(), int(length/interactiveGap), make([][]float64, len(devices))
+	begin := time.Now()
+	count := int(length / interactiveGap)
+	waits := make([][]float64, len(devices))
 	for i, d := range devices {
 		group.Go(func() (err error) { waits[i], err = d.replies(begin, count, length+lateReply); return err })
 	}
 	group.Go(func() error {
 		for n := range count * len(devices) {
 			time.Sleep(time.Until(begin.Add(time.Duration(n) * interactiveGap / time.Duration(len(devices)))))
-			d, sent := devices[n%len(devices)], binary.BigEndian.AppendUint64(nil, uint64(time.Now().UnixNano()))
+			d := devices[n%len(devices)]
+			sent := binary.BigEndian.AppendUint64(nil, uint64(time.Now().UnixNano()))
 			ping := vpntest.EchoRequest(d.Address, inner, 1, uint16(n), sent)
 			if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, ping), d.To); err != nil {
 				return err
@@ -196,7 +199,8 @@ func (g *generator) flood(f flood, length time.Duration) (got outcome, err error
 	}
 	before, err := g.delivered()
 	for begin := time.Now(); err == nil && got.Seconds < length.Seconds(); got.Seconds = time.Since(begin).Seconds() {
-		got.Sent, err = got.Sent+linkBatch, burst()
+		got.Sent += linkBatch
+		err = burst()
 	}
 	if err != nil {
 		return got, err
@@ -210,7 +214,8 @@ func (g *generator) flood(f flood, length time.Duration) (got outcome, err error
 // burst returns a function that sends linkBatch packets of a flood. The packets of a device belong to different flows,
 // so that a gateway cannot merge them after decryption.
 func (g *generator) burst(f flood) (func() error, error) {
-	d, packets := &g.devices[0], [linkBatch][]byte{}
+	d := &g.devices[0]
+	var packets [linkBatch][]byte
 	for i := range packets {
 		packets[i] = udpPacket(netip.AddrPortFrom(d.Address, d.inner.Port()+uint16(i)), g.serverAddr, floodSize)
 		if f.down {
@@ -229,9 +234,11 @@ func (g *generator) burst(f flood) (func() error, error) {
 			return g.link.flush()
 		}, nil
 	}
-	conn, to, size := d.conn, d.To, vpntest.SealedSize(floodSize)
+	conn, to := d.conn, d.To
+	size := vpntest.SealedSize(floodSize)
 	if f.down {
-		conn, to, size = g.server, d.translated, floodSize-udpHeaders
+		conn, to = g.server, d.translated
+		size = floodSize - udpHeaders
 	}
 	b := make([]byte, linkBatch*size)
 	return func() error {

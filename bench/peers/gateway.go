@@ -263,7 +263,8 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 	if files := l.enrolled[data]; files != nil {
 		return files, nil
 	}
-	client, files := clientOf(data), make([]api.FileContents, len(devices))
+	files := make([]api.FileContents, len(devices))
+	client := clientOf(data)
 	defer client.Close()
 	group, ctx := errgroup.WithContext(l.ctx)
 	group.SetLimit(128)

@@ -114,7 +114,8 @@ func setMAC(links []cardLink, address string) error {
 func (g *generator) roundTrips(devices, n int) (got outcome, err error) {
 	devices = min(devices, len(g.devices))
 	for i := range n {
-		d, begin := &g.devices[i%devices], time.Now()
+		d := &g.devices[i%devices]
+		begin := time.Now()
 		if err := d.exchange(g.server, g.serverAddr); err != nil {
 			return got, fmt.Errorf("round trip of device %d: %w", i%devices, err)
 		}
@@ -138,7 +139,8 @@ func newGenerator(players []player, j job) (g *generator, err error) {
 	handshakes.SetLimit(window)
 	for i, p := range players {
 		d := &g.devices[i]
-		d.player, d.outer = p, netip.AddrPortFrom(netip.MustParseAddr(clientOuter), uint16(clientPort+i))
+		d.player = p
+		d.outer = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), uint16(clientPort+i))
 		d.inner = netip.AddrPortFrom(p.Address, uint16(20000+i))
 		handshakes.Go(func() error { return d.handshake(j.Server, uint32(i)) })
 	}
@@ -235,7 +237,8 @@ func (g *generator) preparePackets() {
 func (g *generator) run(load fleetLoad) (got outcome, err error) {
 	before, err := g.received()
 	random := rand.New(rand.NewPCG(1, 2)) // every gateway gets the same sequence
-	lost, lastSent := 0, time.Now()
+	lost := 0
+	lastSent := time.Now()
 	for begin := time.Now(); err == nil && time.Since(begin) < load.Length; {
 		due := got.Sent + linkBatch
 		if load.Rate > 0 {
@@ -259,7 +262,8 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 				g.link.add(d.down[k], &g.toServerSide)
 			}
 		}
-		lastSent, err = time.Now(), errors.Join(err, g.link.flush())
+		lastSent = time.Now()
+		err = errors.Join(err, g.link.flush())
 	}
 	last := -1
 	for err == nil && last != got.Delivered && got.Delivered < got.Sent && time.Since(lastSent) < time.Second {
@@ -385,7 +389,8 @@ func openLink() (*link, error) {
 	l := &link{fd: fd}
 	for i := range l.messages {
 		m := &l.messages[i]
-		m.Namelen, m.Iov = unix.SizeofSockaddrLinklayer, &l.vectors[i]
+		m.Namelen = unix.SizeofSockaddrLinklayer
+		m.Iov = &l.vectors[i]
 		m.SetIovlen(1)
 	}
 	return l, nil

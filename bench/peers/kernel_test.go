@@ -32,7 +32,7 @@ func TestAccountsInterrupts(t *testing.T) {
 		"": false,
 	} {
 		if got := accountsInterrupts(stat); got != want {
-			t.Errorf("%q: got %v, want %v", stat, got, want)
+			t.Errorf("accountsInterrupts(%q) = %v, want %v", stat, got, want)
 		}
 	}
 }

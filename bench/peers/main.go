@@ -105,7 +105,9 @@ func parse() (o options) {
 		o.named = true
 	}
 	if *short {
-		o.rounds, o.seconds, o.handshakes = 1, 1, 2000
+		o.rounds = 1
+		o.seconds = 1
+		o.handshakes = 2000
 	}
 	return o
 }

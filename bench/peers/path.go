@@ -62,7 +62,8 @@ func (l *lab) onPath(c candidate, p path, n line, measure func(g *gateway, clien
 }
 
 func (l *lab) startPath(c candidate, p path) (g *gateway, client *process, err error) {
-	data, devices := filepath.Join(l.dir, c.name+"-"+p.name), l.devicesOf(1)
+	data := filepath.Join(l.dir, c.name+"-"+p.name)
+	devices := l.devicesOf(1)
 	if err := os.MkdirAll(data, 0o700); err != nil {
 		return nil, nil, err
 	}
@@ -86,7 +87,8 @@ func (l *lab) startPath(c candidate, p path) (g *gateway, client *process, err e
 	if err != nil {
 		return nil, nil, err
 	}
-	g.public, g.address = parseKey(files[0].PublicKey), addressOf(files[0])
+	g.public = parseKey(files[0].PublicKey)
+	g.address = addressOf(files[0])
 	if !p.ownClient {
 		return g, nil, l.connect(g, devices[0])
 	}

@@ -66,7 +66,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	if len(j.Fleet) > 0 {
 		return fleetPhases(players, j)
 	}
-	now, made := time.Now(), 0
+	now := time.Now()
+	made := 0
 	prepare := func(p player, server backup) preparedInitiation {
 		k := preparedInitiation{to: server.To, index: uint32(made)}
 		var failed error
@@ -74,7 +75,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 			k.initiation, k.handshake, failed = k.initiator.Initiate(k.index,
 				now.Add(time.Duration(made/len(players))*timestampGap))
 		}
-		made, err = made+1, errors.Join(err, failed)
+		made++
+		err = errors.Join(err, failed)
 		return k
 	}
 	for _, n := range j.Phases {
@@ -182,11 +184,12 @@ func (p player) connect(
 		}
 	}
 	var (
-		took, main = retryAfter, prepared[0].index
-		session    *vpntest.Session // with the cluster
-		gateway    netip.AddrPort   // that it was heard from
-		ping       []byte           // nil: a keepalive
-		buf        = make([]byte, 256)
+		took    = retryAfter
+		main    = prepared[0].index
+		session *vpntest.Session // with the cluster
+		gateway netip.AddrPort   // that it was heard from
+		ping    []byte           // nil: a keepalive
+		buf     = make([]byte, 256)
 	)
 	if inner.IsValid() {
 		ping = vpntest.EchoRequest(p.Address, inner, 1, 1, nil)
@@ -210,14 +213,16 @@ func (p player) connect(
 			if i < 0 { // a repeated response
 				continue
 			}
-			s, content := open[i].handshake.Finish(m), []byte(nil)
+			s := open[i].handshake.Finish(m)
+			var content []byte
 			open = slices.Delete(open, i, i+1)
 			if s == nil {
 				return 0, errors.New("a response does not authenticate")
 			}
 			count.responses.Add(1)
 			if index == main {
-				session, gateway, content = s, from, ping
+				session, gateway = s, from
+				content = ping
 			} else {
 				prepared[slices.IndexFunc(prepared, func(k preparedInitiation) bool {
 					return k.index == index

@@ -2,6 +2,7 @@ package main
 
 import (
 	"math"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -12,28 +13,32 @@ func TestMedian(t *testing.T) {
 		want float64
 	}{{[]float64{3, 1, 2}, 2}, {[]float64{4, 1}, 2.5}, {[]float64{5, 1, 2, 9}, 3.5}} {
 		if got := median(c.of); got != c.want {
-			t.Errorf("median of %v: %v", c.of, got)
+			t.Errorf("median(%v) = %v, want %v", c.of, got, c.want)
 		}
 	}
-	if !math.IsNaN(median(nil)) {
-		t.Error("there is a median of nothing")
+	if got := median(nil); !math.IsNaN(got) {
+		t.Errorf("median(nil) = %v, want NaN", got)
 	}
 }
 
-// TestRatios are those within a round; one in which a figure is missing does not count.
+// Ratios compare figures of the same round. A round in which a figure is missing does not count.
 func TestRatios(t *testing.T) {
 	r := &result{Rounds: 3, Gateways: []string{"a", "b"}}
 	for _, s := range []sample{
-		{"a", "x", 0, 1, 0}, {"b", "x", 0, 2, 0}, {"b", "x", 1, 4, 0}, {"b", "x", 2, 1, 0}, {"a", "x", 2, 3, 0},
+		{Round: 0, Gateway: "a", Value: 1},
+		{Round: 0, Gateway: "b", Value: 2},
+		{Round: 1, Gateway: "b", Value: 4},
+		{Round: 2, Gateway: "b", Value: 1},
+		{Round: 2, Gateway: "a", Value: 3},
 	} {
-		r.add(s.Gateway, s.Metric, s.Round, s.Value)
+		r.add(s.Gateway, "x", s.Round, s.Value)
 	}
-	if got := r.ratios("x", "b"); len(got) != 2 || got[0] != .5 || got[1] != 3 {
-		t.Errorf("ratios %v", got)
+	if got, want := r.ratios("x", "b"), []float64{0.5, 3}; !slices.Equal(got, want) {
+		t.Errorf("ratios = %v, want %v", got, want)
 	}
 	var out strings.Builder
 	r.table(&out)
-	if !strings.Contains(out.String(), "1.75 [0.50–3.00]") {
-		t.Error(out.String())
+	if want := "1.75 [0.50–3.00]"; !strings.Contains(out.String(), want) {
+		t.Errorf("the table lacks %q:\n%s", want, &out)
 	}
 }
