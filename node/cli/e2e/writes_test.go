@@ -17,7 +17,7 @@ var otherWrites = strings.Fields(`
 	AddGrant ChangeGrant PurgeGrants RevokeGrants RefundIfReplaced UseCode UseRecoveryCode
 	DropToken MintToken RevokeToken RevokeTokensOf SpendToken
 	AuthorityKey RemoveKeys ReplaceUnsafeKeys ReportKeys RetireWireGuardKeys RotateKey SkipMembers
-	Expect ExpectUnknown FinishEpoch PinEpoch
+	FinishEpoch PinEpoch VouchForSource VouchForUnknown
 	CutAudit ForgetRemovedDevices ForgetResentWrites PutNext RecordAudit RecordReplacedStore SaveAnswer SaveContacts`)
 
 // directWrites lists who may write the configuration without change.Committer.Commit. A place is a file or a folder.
