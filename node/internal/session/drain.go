@@ -152,8 +152,9 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 			fewest = left
 			since = time.Now()
 		}
-		if left == kept || !m.Has(Draining) || time.Since(since) >= stall ||
-			len(core.LinkedSuccessors(m.peers.View())) == 0 {
+		done := left == kept || !m.Has(Draining)
+		stalled := time.Since(since) >= stall
+		if done || stalled || len(core.LinkedSuccessors(m.peers.View())) == 0 {
 			return
 		}
 		if !loop.Wait(ctx, nil, tick) {

@@ -173,7 +173,7 @@ func (m *Manager) refreshHeartbeat() {
 func (m *Manager) catchUpAfterSleep() {
 	if m.singleGateway() && m.gate.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
-		time.Sleep(20 * time.Millisecond)
+		time.Sleep(20 * time.Millisecond) // HeartbeatNow does not wait for the heartbeat
 	}
 }
 

@@ -100,11 +100,20 @@ type Manager struct {
 	silent        atomic.Pointer[silentCounts] // see Count; nil: not counted yet
 	probing       atomic.Bool                  // Config.Probe is running
 
-	// The ways in which goroutines that must not wait reach the loops.
-	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired, addrsChanged chan struct{}
-	misrouted                                                                              chan core.Input
-	changedDevices                                                                         *loop.Pending[model.Key]
-	portsDue                                                                               chan struct{}
+	// Queues from goroutines that must not wait to the loops.
+	misrouted      chan core.Input
+	changedDevices *loop.Pending[model.Key]
+
+	// Wake-up channels of capacity 1.
+	beat          chan struct{} // for coreLoop: a heartbeat was made
+	changed       chan struct{} // for coreLoop: see Changed
+	jobsReady     chan struct{} // for coreLoop: see startJob
+	keysRetired   chan struct{} // for coreLoop: see OnRestore
+	addrsChanged  chan struct{} // for coreLoop: see OnAddrsChanged
+	synced        chan struct{} // for WaitSynced
+	rowWritten    chan struct{} // for contactLoop
+	portsDue      chan struct{} // for portLoop
+	newSuccessors chan struct{} // see core.SuccessorsChanged
 
 	mu      sync.Mutex // guards the fields below, and orders the effects
 	core    *core.Core
@@ -191,7 +200,7 @@ func (m *Manager) Run(ctx context.Context) error {
 // deviceBatch is the number of changed devices per step.
 const deviceBatch = 256
 
-// coreLoop passes the inputs on whose sources must not wait, and starts the jobs in g.
+// coreLoop gives the core the inputs from sources that must not wait, and starts the jobs in g.
 func (m *Manager) coreLoop(ctx context.Context, g *errgroup.Group) error {
 	m.DevicesChanged(m.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Endpoint != "" }))
 	for {

@@ -137,7 +137,10 @@ func (c *client) countPush(now time.Time) {
 }
 
 // restartPushes resets the push schedule, so that a needed push is sent at once.
-func (c *client) restartPushes() { c.pushesLeft, c.nextPush = maxPushes, time.Time{} }
+func (c *client) restartPushes() {
+	c.pushesLeft = maxPushes
+	c.nextPush = time.Time{}
+}
 
 // onServing counts a handshake or takeover, and restarts the pushes unless the client is up to date.
 func (c *client) onServing(now time.Time) {
