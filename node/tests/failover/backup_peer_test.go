@@ -25,9 +25,10 @@ func killUnnoticed(f *nodetest.Fleet, g *nodetest.Gateway) {
 
 // callsIn returns how many of the initiations came from gateways.
 func callsIn(seen *nodetest.Tap) int {
-	return len(slices.DeleteFunc(seen.Take(1), func(d vpntest.Datagram) bool { return d.To.Port() == nodetest.DevicePort }))
+	return len(slices.DeleteFunc(seen.Take(typeInitiation), func(d vpntest.Datagram) bool { return d.To.Port() == nodetest.DevicePort }))
 }
 
+// A device behind a NAT can be steered to another gateway, because its backup peers open the NAT to that gateway.
 func TestBackupPeerSteering(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "a crowd boots at once", 3, 0, func(f *nodetest.Fleet) {
@@ -36,7 +37,8 @@ func TestBackupPeerSteering(t *testing.T) {
 		for i := range n {
 			boots = append(boots, f.AtHome(i+1, []vpntest.NAT{vpntest.Symmetric, vpntest.PortKept}[i%2], f.Gateways...))
 		}
-		seen, count := nodetest.NewTap(f.World), map[*nodetest.Gateway]int{}
+		seen := nodetest.NewTap(f.World)
+		count := map[*nodetest.Gateway]int{}
 		for _, boot := range boots {
 			f.Devices = append(f.Devices, boot())
 		}
@@ -46,12 +48,12 @@ func TestBackupPeerSteering(t *testing.T) {
 		}
 		for _, g := range f.Gateways {
 			if count[g] < n/3-2 || count[g] > n/3+2 {
-				f.T.Errorf("%s has %d of %d devices", g.Name, count[g], n)
+				f.T.Errorf("%s has %d of %d devices, want a third, give or take 2", g.Name, count[g], n)
 			}
 		}
 		time.Sleep(3 * time.Second)
 		if calls := callsIn(seen); calls > 0 {
-			f.T.Errorf("%d calls crossed the devices' own handshakes", calls)
+			f.T.Errorf("%d initiations of gateways crossed the devices' own handshakes, want none", calls)
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
 	})
@@ -78,17 +80,16 @@ func TestBackupPeerSteering(t *testing.T) {
 	})
 }
 
+// A successor reaches a device behind a NAT through the mapping of the device's backup peer.
 func TestBackupPeerFailover(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "killed, then drained", 3, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(3, f.Gateways...)
 		killUnnoticed(f, f.Gateways[0])
 		stop := nodetest.PingSteadily(f.Devices)
-		out, err := f.Gateways[1].API().Gateways.Drain(f.T.Context(), api.Drain{})
+		wantEqual(f.T, "Left of the drain", drain(f.T, f.Gateways[1]).Left, 0)
 		time.Sleep(500 * time.Millisecond)
-		if lost, _ := stop(); err != nil || out.Left > 0 || lost > 0 {
-			f.T.Errorf("drain: %+v, %v, %d pings lost", out, err, lost)
-		}
+		wantNoLoss(f.T, stop)
 		nodetest.AtRest(f.T, f.Devices, f.Last())
 	})
 	nodetest.WithLongFleet(t, "the only successor with a path has restarted", 4, 0, func(f *nodetest.Fleet) {
@@ -110,7 +111,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		f.WaitReady(15*time.Second, f.Gateways...)
 		time.Sleep(3 * time.Second)
 		f.Devices[0].Router.Restart()
-		time.Sleep(26 * time.Second)
+		time.Sleep(26 * time.Second) // until the next keepalive
 		killUnnoticed(f, a)
 	})
 	nodetest.WithFleet(t, "the router forgets while the successor restarts", 2, 0, func(f *nodetest.Fleet) {
@@ -121,7 +122,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		time.Sleep(time.Second)
 		b.Start()
 		f.WaitReady(15*time.Second, f.Gateways...)
-		time.Sleep(26 * time.Second)
+		time.Sleep(26 * time.Second) // until the next keepalive
 		killUnnoticed(f, a)
 	})
 	nodetest.WithLongFleet(t, "a drain tries every path", 4, 0, func(f *nodetest.Fleet) {
@@ -130,10 +131,8 @@ func TestBackupPeerFailover(t *testing.T) {
 			f.Internet.Cut(f.Devices[0].Addr, g.Addr, true)
 		}
 		stop := nodetest.PingSteadily(f.Devices)
-		out, err := f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})
-		if stop(); err != nil || out.Left > 0 {
-			f.T.Errorf("drain: %+v, %v", out, err)
-		}
+		wantEqual(f.T, "Left of the drain", drain(f.T, f.Gateways[0]).Left, 0)
+		stop()
 		nodetest.AtRest(f.T, f.Devices, f.Last())
 	})
 	nodetest.WithLongFleet(t, "the router forgets just before", 2, 0, func(f *nodetest.Fleet) {
@@ -146,6 +145,7 @@ func TestBackupPeerFailover(t *testing.T) {
 	})
 }
 
+// A gateway that hears a backup peer starts a handshake only if the device needs one, and only one gateway does so.
 func TestBackupPeerInitiation(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "lost": (*nodetest.Gateway).Disconnect} {
@@ -154,13 +154,14 @@ func TestBackupPeerInitiation(t *testing.T) {
 				boots := []func() *nodetest.Device{f.AtHome(1, vpntest.Symmetric, f.Gateways...), f.AtHome(2, vpntest.PortKept, f.Gateways...)}
 				end(f.Gateways[0])
 				time.Sleep(3 * time.Second)
-				seen, owners := nodetest.NewTap(f.World), map[*nodetest.Gateway]bool{}
+				seen := nodetest.NewTap(f.World)
+				owners := map[*nodetest.Gateway]bool{}
 				for _, boot := range slices.Concat(boots, boots) { // the second time, a living owner has dead keys
 					d := f.RepliesWithin(500*time.Millisecond, boot())
 					owners[d.At(f.T, f.Gateways...)] = true
 					callers := map[netip.AddrPort]bool{}
 					time.Sleep(200 * time.Millisecond)
-					for _, m := range seen.Take(1) {
+					for _, m := range seen.Take(typeInitiation) {
 						if m.To.Addr() == d.Addr {
 							callers[m.From] = true
 						}
@@ -171,7 +172,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 					d.Close()
 				}
 				if len(owners) != n-1 {
-					f.T.Errorf("%d of %d gateways got a device", len(owners), n-1)
+					f.T.Errorf("%d gateways got a device, want all %d that run", len(owners), n-1)
 				}
 			})
 		}
@@ -182,7 +183,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 		seen := nodetest.NewTap(f.World)
 		time.Sleep(155 * time.Second)
 		if calls := callsIn(seen); calls > 0 {
-			f.T.Errorf("%d calls", calls)
+			f.T.Errorf("the gateways sent %d initiations, want none", calls)
 		}
 		killUnnoticed(f, f.Gateways[0])
 	})
@@ -195,14 +196,13 @@ func TestBackupPeerInitiation(t *testing.T) {
 		nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
 	})
 	nodetest.WithFleet(t, "two machines with one file behind one router", 2, 0, func(f *nodetest.Fleet) {
-		boot, seen := f.AtHome(1, vpntest.Symmetric, f.Gateways...), nodetest.NewTap(f.World)
+		boot := f.AtHome(1, vpntest.Symmetric, f.Gateways...)
+		seen := nodetest.NewTap(f.World)
 		first := boot()
 		time.Sleep(3 * time.Second)
 		nodetest.LongestSilence([]*nodetest.Device{first, boot()}, 65*time.Second)
 		wantMarks(f.T, f.Gateways, api.UsedTwice)
-		if n := len(seen.TakeInitiations()); n > 20 {
-			f.T.Errorf("%d initiations in a minute", n)
-		}
+		wantAtMost(f.T, "the number of initiations in a minute", len(seen.TakeInitiations()), 20)
 	})
 }
 
@@ -244,9 +244,9 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 			f.T.Fatalf("want a proxied device behind a router: %+v", row)
 		}
 		f.WantAssessment(false, "would be cut off (anna)")
-		if got, err := a.API().Fleet.ShowDevice(f.T.Context(), "anna"); err != nil || len(got.Reach.NATMappings) == 0 || !got.Reach.Dependent {
-			f.T.Errorf("want a dependent device with a NAT mapping: %+v, %v", got.Reach, err)
-		}
+		reach := nodetest.Must(a.API().Fleet.ShowDevice(f.T.Context(), "anna")).Reach
+		wantAtLeast(f.T, "the number of the device's NAT mappings", len(reach.NATMappings), 1)
+		wantEqual(f.T, "Dependent of the device", reach.Dependent, true)
 	}, nodetest.AsStandby)
 }
 
@@ -273,9 +273,8 @@ func TestRestartDoesNotRestoreStaleMapping(t *testing.T) {
 			b.Start()
 			f.WaitReady(15*time.Second, f.Gateways...)
 			time.Sleep(3 * time.Second)
-			if got, err := a.API().Fleet.ShowDevice(f.T.Context(), "anna"); err != nil || slices.Contains(got.Reach.NATMappings, b.Name) == loaded {
-				f.T.Errorf("after the restart of %s: %+v, %v", b.Name, got.Reach, err)
-			}
+			reach := nodetest.Must(a.API().Fleet.ShowDevice(f.T.Context(), "anna")).Reach
+			wantEqual(f.T, "whether b has a NAT mapping after its restart", slices.Contains(reach.NATMappings, b.Name), !loaded)
 		})
 	}
 }

@@ -73,7 +73,9 @@ func (b *balancer) listen(port uint16, handle func(from netip.AddrPort, datagram
 	}
 	b.f.T.Cleanup(func() { socket.Close() })
 	go func() {
-		buffers, sizes, sources := [][]byte{make([]byte, 2048)}, []int{0}, []conn.Endpoint{nil}
+		buffers := [][]byte{make([]byte, 2048)}
+		sizes := []int{0}
+		sources := []conn.Endpoint{nil}
 		for {
 			if _, err := receivers[0](buffers, sizes, sources); err != nil {
 				return
@@ -86,9 +88,15 @@ func (b *balancer) listen(port uint16, handle func(from netip.AddrPort, datagram
 	return socket
 }
 
+// hasForgotten reports whether the next datagram of a flow leaves from a new port.
+func (b *balancer) hasForgotten(flow *balancerFlow) bool {
+	expired := b.timeout > 0 && time.Since(flow.used) > b.timeout
+	return expired || (flow.backend == nil && !b.keepPort)
+}
+
 func (b *balancer) fromDevice(device netip.AddrPort, datagram []byte) {
 	flow := b.flows[device]
-	if flow == nil || (b.timeout > 0 && time.Since(flow.used) > b.timeout) || (flow.backend == nil && !b.keepPort) {
+	if flow == nil || b.hasForgotten(flow) {
 		flow = &balancerFlow{}
 		flow.socket = b.listen(0, func(from netip.AddrPort, answer []byte) {
 			switch {
@@ -101,8 +109,10 @@ func (b *balancer) fromDevice(device netip.AddrPort, datagram []byte) {
 		})
 		b.flows[device] = flow
 	}
-	if flow.used = time.Now(); flow.backend == nil {
-		flow.backend, b.turn = b.backends[b.turn%len(b.backends)], b.turn+1
+	flow.used = time.Now()
+	if flow.backend == nil {
+		flow.backend = b.backends[b.turn%len(b.backends)]
+		b.turn++
 	}
 	b.f.Internet.Send(flow.socket.Local(), netip.AddrPortFrom(flow.backend.Addr, nodetest.DevicePort), datagram)
 }
@@ -116,7 +126,8 @@ func (b *balancer) change(f func()) {
 // leaveOut ends the flows of a gateway, as after a failed health check. New flows go to backends; none: to all others.
 func (b *balancer) leaveOut(g *nodetest.Gateway, backends ...*nodetest.Gateway) {
 	b.change(func() {
-		if b.backends = backends; len(backends) == 0 {
+		b.backends = backends
+		if len(backends) == 0 {
 			b.backends = slices.DeleteFunc(slices.Clone(b.f.Gateways), func(o *nodetest.Gateway) bool { return o == g })
 		}
 		for _, flow := range b.flows {
@@ -136,6 +147,7 @@ func (b *balancer) wantNoDirectAnswers() {
 	})
 }
 
+// A gateway that stops waits until the balancer has moved its flows, so a rolling update loses no ping.
 func TestBalancerStop(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestBalancerDrain")
 	t.Parallel()
@@ -143,63 +155,57 @@ func TestBalancerStop(t *testing.T) {
 		f.Net.Latency(3*time.Millisecond, 0) // answers overtake the requests for their channels
 		stop := nodetest.PingSteadily(f.Devices)
 		for i, delay := range []time.Duration{8 * time.Second, 505 * time.Millisecond, 1505 * time.Millisecond} {
-			g, begin := f.Gateways[i], time.Now()
+			g := f.Gateways[i]
+			begin := time.Now()
 			time.AfterFunc(delay, func() { b.leaveOut(g) })
 			g.Stop()
 			if took := time.Since(begin); took < delay || took > delay+4*time.Second {
-				f.T.Errorf("%s stopped after %v, and the balancer took %v", g.Name, took, delay)
+				f.T.Errorf("%s stopped after %v, want within 4s after the balancer's %v", g.Name, took, delay)
 			}
 			g.Start(behindBalancer)
 			f.WaitReady(15*time.Second, f.Gateways...)
 			b.leaveOut(nil)
 		}
-		if lost, _ := stop(); lost > 0 {
-			f.T.Errorf("%d pings lost", lost)
-		}
+		wantNoLoss(f.T, stop)
 		b.wantNoDirectAnswers()
 	})
 }
 
+// A drain counts a device as left while the balancer still sends that device's flow to the gateway.
 func TestBalancerDrain(t *testing.T) {
 	t.Parallel()
 	withBalancer(t, "waits for the balancer", "health-checked", 2, 2, func(f *nodetest.Fleet, b *balancer) {
 		f.Devices[1].Close()
 		stop := nodetest.PingSteadily(f.Devices[:1])
 		defer stop()
-		a, begin := f.Gateways[0], time.Now()
-		d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{}))
-		if took := time.Since(begin); d.Left != 1 || !strings.Contains(d.LeftBehind[0].Reason, "load balancer") || took > 31*time.Second {
-			f.T.Errorf("while the balancer moves nothing: %+v after %v", d, took)
+		a := f.Gateways[0]
+		begin := time.Now()
+		d := drain(f.T, a)
+		wantAtMost(f.T, "the duration of the drain", time.Since(begin), 31*time.Second)
+		if d.Left != 1 || !strings.Contains(d.LeftBehind[0].Reason, "load balancer") {
+			f.T.Errorf("while the balancer moves nothing, Drain = %+v, want one device left because of the balancer", d)
 		}
 		time.AfterFunc(6*time.Second, func() { b.leaveOut(a) })
-		if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 || d.Moved != 1 {
-			f.T.Errorf("when the balancer moves the flow: %+v", d)
-		}
+		wantDrained(f.T, drain(f.T, a), 1, 0)
 	})
 	if testenv.Long() {
 		withBalancer(t, "a quiet device", "health-checked", 2, 1, func(f *nodetest.Fleet, b *balancer) {
 			a := f.Gateways[0]
-			if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 1 {
-				f.T.Errorf("while the balancer moves nothing: %+v", d)
-			}
+			wantEqual(f.T, "Left while the balancer moves nothing", drain(f.T, a).Left, 1)
 			b.leaveOut(a)
-			if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
-				f.T.Errorf("when the balancer moves the flow: %+v", d)
-			}
+			wantEqual(f.T, "Left when the balancer moves the flow", drain(f.T, a).Left, 0)
 		})
 		withBalancer(t, "a device that is offline is not blamed on a NAT", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
 			a := f.Gateways[0]
 			f.Devices[0].Close()
 			d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 			if d.Left != 1 || strings.Contains(d.LeftBehind[0].Reason, "NAT") {
-				f.T.Errorf("%+v", d)
+				f.T.Errorf("Drain = %+v, want one device left, for another reason than a NAT", d)
 			}
 		})
 		withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
 			time.AfterFunc(time.Second, f.Devices[0].Close)
-			if d := nodetest.Must(f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
-				f.T.Errorf("%+v", d)
-			}
+			wantEqual(f.T, "Left of the drain", drain(f.T, f.Gateways[0]).Left, 0)
 		})
 	}
 }
@@ -218,7 +224,7 @@ func TestBalancerSpread(t *testing.T) {
 			}
 		}
 		if n < 3 {
-			f.T.Errorf("the new gateway serves %d of 12 devices", n)
+			f.T.Errorf("the new gateway serves %d of 12 devices, want at least 3", n)
 		}
 		b.wantNoDirectAnswers()
 	})
@@ -232,13 +238,14 @@ func TestBalancerFailover(t *testing.T) {
 		delay    time.Duration // of the health check
 		keepPort bool
 	}{
-		{"new port after the renewal has left", 2, 3500 * time.Millisecond, false},
-		{"claim outlasts a slow health check", 3, 8 * time.Second, false},
-		{"address is kept", 3, 3500 * time.Millisecond, true},
+		{name: "new port after the renewal has left", gateways: 2, delay: 3500 * time.Millisecond},
+		{name: "claim outlasts a slow health check", gateways: 3, delay: 8 * time.Second},
+		{name: "address is kept", gateways: 3, delay: 3500 * time.Millisecond, keepPort: true},
 	}[:testenv.Size(1, 3)] {
 		withBalancer(t, c.name, "health-checked", c.gateways, 1, func(f *nodetest.Fleet, b *balancer) {
 			f.WantAssessment(true, "health check")
-			a, next := f.Gateways[0], f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor
+			a := f.Gateways[0]
+			next := f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor
 			to := f.Gateways[1] // not the successor, if there is a choice
 			if to.Name == next {
 				to = f.Last()
@@ -255,7 +262,7 @@ func TestBalancerFailover(t *testing.T) {
 				time.Sleep(2 * time.Second)
 			})
 			if n := f.Logged(`msg="took over"`); n != 1 {
-				f.T.Errorf("the device was taken over %d times", n)
+				f.T.Errorf("the device was taken over %d times, want once", n)
 			}
 			b.wantNoDirectAnswers()
 			a.Kill()
@@ -272,7 +279,7 @@ func TestBalancerFailover(t *testing.T) {
 				other.Disconnect()
 				time.Sleep(6 * time.Second)
 				if role, why := survivor.Node.Health().State(); role != "active" {
-					f.T.Errorf("the survivor is %s: %s", role, why)
+					f.T.Errorf("the survivor is %s (%s), want active", role, why)
 				}
 				b.leaveOut(a, survivor)
 				time.Sleep(5 * time.Second)
@@ -282,7 +289,8 @@ func TestBalancerFailover(t *testing.T) {
 		})
 		withBalancer(t, "the successor has no keys", "health-checked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
 			b.change(func() { b.keepPort = true })
-			a, next := f.Gateways[0], f.Gateways[f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor[0]-'a']
+			a := f.Gateways[0]
+			next := gatewayNamed(f, f.Shown(f.Last(), f.Devices[0]).Reach.Failures[0].Successor)
 			f.Suffer(a, 3*time.Second, 3*time.Second, func() {
 				a.Kill()
 				next.Kill()
@@ -297,6 +305,7 @@ func TestBalancerFailover(t *testing.T) {
 	}
 }
 
+// Behind a balancer without a health check, a device depends on one gateway, even if the device has survived a failure.
 func TestBalancerWithoutHealthCheck(t *testing.T) {
 	t.Parallel()
 	withBalancer(t, "assessment", "unchecked", 3, 1, func(f *nodetest.Fleet, b *balancer) {
@@ -308,19 +317,26 @@ func TestBalancerWithoutHealthCheck(t *testing.T) {
 		f.Wait("the device is served again", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
 		time.Sleep(4 * time.Second)
 		f.WantAssessment(false, "would be cut off (d1)", f.Gateways[1:]...)
-		r := f.Shown(f.Last(), d).Reach
-		if last := r.Failures[len(r.Failures)-1]; r.Balancer != balancerAddr.String() || !r.Dependent || !strings.Contains(last.Hint, "/readyz") {
-			f.T.Errorf("%+v", r)
+		reach := f.Shown(f.Last(), d).Reach
+		wantEqual(f.T, "Balancer of the device", reach.Balancer, balancerAddr.String())
+		wantEqual(f.T, "Dependent of the device", reach.Dependent, true)
+		if hint := reach.Failures[len(reach.Failures)-1].Hint; !strings.Contains(hint, "/readyz") {
+			f.T.Errorf("the hint is %q, want it to name /readyz", hint)
 		}
 	})
 }
 
+// Doctor warns of a balancer that forgets a flow between two keepalives.
 func TestBalancerForgetsFlows(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		setting  string
 		gateways int
-	}{"known balancer": {"unchecked", 2}, "no setting": {"", 2}, "one gateway": {"", 1}} {
+	}{
+		"known balancer": {setting: "unchecked", gateways: 2},
+		"no setting":     {gateways: 2},
+		"one gateway":    {gateways: 1},
+	} {
 		withBalancer(t, name, c.setting, c.gateways, 1, func(f *nodetest.Fleet, b *balancer) {
 			warned := func() bool {
 				return slices.ContainsFunc(nodetest.Must(f.Last().API().Report.Doctor(f.T.Context())), func(c api.Check) bool {
@@ -331,13 +347,15 @@ func TestBalancerForgetsFlows(t *testing.T) {
 				f.T.Error("doctor warns while the balancer keeps its flows")
 			}
 			b.change(func() { b.timeout = 3 * time.Second })
-			if time.Sleep(90 * time.Second); !warned() {
+			time.Sleep(90 * time.Second) // several keepalives
+			if !warned() {
 				f.T.Error("doctor does not name the balancer")
 			}
 		})
 	}
 }
 
+// A public address that gateways share causes a warning, but counts as a balancer only if the setting says so.
 func TestBalancerIsNotAssumed(t *testing.T) {
 	t.Parallel()
 	withBalancer(t, "shared address", "", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
@@ -346,9 +364,8 @@ func TestBalancerIsNotAssumed(t *testing.T) {
 			warned := slices.ContainsFunc(nodetest.Must(a.API().Report.Doctor(f.T.Context())), func(c api.Check) bool {
 				return c.Name == "balancer-unchecked" && c.Result == api.Warn && strings.Contains(c.Hint, "unchecked")
 			})
-			if at := f.Shown(a, f.Devices[0]).Reach.Balancer; warned != warning || at != "" {
-				f.T.Errorf("%s: doctor warns: %v; the device's balancer is %q", when, warned, at)
-			}
+			wantEqual(f.T, when+": whether doctor warns", warned, warning)
+			wantEqual(f.T, when+": Balancer of the device", f.Shown(a, f.Devices[0]).Reach.Balancer, "")
 		}
 		want("not told", true)
 		nodetest.ChangeSettings(f.T, a, map[string]string{"load-balancer": "absent"})
@@ -378,7 +395,7 @@ func TestBalancerIsBypassed(t *testing.T) {
 		a := f.Gateways[0]
 		d := bypassing(f, 1, a)
 		if at := f.Shown(a, d).Reach.Balancer; at != "" {
-			f.T.Errorf("the device is said to send to %s", at)
+			f.T.Errorf("the device is said to send to the balancer %s, want no balancer", at)
 		}
 		a.Kill()
 		time.Sleep(2 * time.Second)

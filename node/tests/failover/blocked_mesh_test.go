@@ -33,7 +33,7 @@ func wantLinksInTrunks(f *nodetest.Fleet, g *nodetest.Gateway) {
 		f.T.Errorf("%s reaches %d gateways through their trunks, want %d", g.Name, got, want)
 	}
 	if n := f.Logged("peer gone"); n > 0 {
-		f.T.Errorf("%d verdicts, want none", n)
+		f.T.Errorf("a gateway was given up %d times, want never", n)
 	}
 }
 
@@ -48,8 +48,8 @@ func TestBlockedMeshPort(t *testing.T) {
 		run(t, way, testenv.Size(2, 6), testenv.Size(2, 8), func(f *nodetest.Fleet) {
 			g := f.Last()
 			f.Suffer(g, nodetest.Unharmed, nodetest.Unharmed, func() {
-				it, others := f.Sides(g)
-				block(f, it, others)
+				blocked, others := f.Sides(g)
+				block(f, blocked, others)
 				time.Sleep(testenv.Size(3*time.Second, 5*time.Minute))
 			})
 			wantLinksInTrunks(f, g)

@@ -15,8 +15,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// split starts three gateways with devices. Until stop, a host behind the last gateway sends a packet to each of its
-// devices every 50 ms.
+// split is a cluster of three gateways with devices. Until stop, a host behind the last gateway sends a packet to each of
+// that gateway's devices every 50 ms.
 type split struct {
 	all     []*nodetest.Gateway
 	devices []*nodetest.Device
@@ -89,9 +89,8 @@ func (s *split) rest(t *testing.T, w *nodetest.World) {
 	t.Helper()
 	s.stop()
 	s.heal(w)
-	if seen := nodetest.Watch(t, s.devices, 5*time.Second, s.all...); seen.Gap > 300*time.Millisecond {
-		t.Errorf("a device was silent for %v after the healing", seen.Gap)
-	}
+	seen := nodetest.Watch(t, s.devices, 5*time.Second, s.all...)
+	wantAtMost(t, "the longest silence after the healing", seen.Gap, 300*time.Millisecond)
 	w.WaitReady(15*time.Second, s.all...)
 	nodetest.AtRest(t, s.devices, s.all...)
 }
@@ -116,9 +115,8 @@ func TestCutOff(t *testing.T) {
 				t.Errorf("%s changed its gateway %d times, want %d", d.Name, n, want)
 			}
 		}
-		if seen.Gap > 300*time.Millisecond || seen.Lost > 15*len(s.devices) {
-			t.Errorf("a device was silent for %v, %d pings lost", seen.Gap, seen.Lost)
-		}
+		wantAtMost(t, "the longest silence", seen.Gap, 300*time.Millisecond)
+		wantAtMost(t, "the number of lost pings", seen.Lost, 15*len(s.devices))
 		s.rest(t, w)
 	})
 }
@@ -138,13 +136,10 @@ func TestKeysMadeAfterTheCut(t *testing.T) {
 		}
 		seen := nodetest.Watch(t, s.mine, 50*time.Second, s.all...)
 		t.Logf("longest gap %v, %d pings lost, moves %v", seen.Gap, seen.Lost, seen.Moves)
-		if seen.Gap > time.Second || seen.Lost > 50*len(s.mine) { // a second each
-			t.Errorf("a device was silent for %v, %d pings lost", seen.Gap, seen.Lost)
-		}
+		wantAtMost(t, "the longest silence", seen.Gap, time.Second)
+		wantAtMost(t, "the number of lost pings", seen.Lost, 50*len(s.mine)) // a second each
 		for _, d := range s.mine {
-			if n := seen.Moves[d.Name]; n > 6 {
-				t.Errorf("%s changed its gateway %d times", d.Name, n)
-			}
+			wantAtMost(t, "the number of moves of "+d.Name, seen.Moves[d.Name], 6)
 		}
 		s.rest(t, w)
 	})
@@ -176,10 +171,11 @@ func TestOneWayCut(t *testing.T) {
 			}
 			w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 			after := nodetest.Watch(t, devices, testenv.Size(10*time.Second, 20*time.Second), a, b, c)
-			if len(seen.Moves)+len(after.Moves) > 0 || seen.Lost+after.Lost > 0 {
-				t.Errorf("devices at %v moved: %v, %v after the healing; %d and %d pings lost",
-					before, seen.Moves, after.Moves, seen.Lost, after.Lost)
+			if len(seen.Moves)+len(after.Moves) > 0 {
+				t.Errorf("the devices at %v moved: %v, and %v after the healing; want no move", before, seen.Moves, after.Moves)
 			}
+			wantEqual(t, "the number of pings lost during the cut", seen.Lost, 0)
+			wantEqual(t, "the number of pings lost after the healing", after.Lost, 0)
 			w.WaitReady(5*time.Second, a, b, c)
 			nodetest.AtRest(t, devices, a, b, c)
 		})
@@ -198,18 +194,12 @@ func TestOutgoingCut(t *testing.T) {
 		w.CutOneWay(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		seen := nodetest.Watch(t, devices, 45*time.Second, a, b, c)
 		for name, n := range seen.Moves {
-			if n > 2 {
-				t.Errorf("%s changed its gateway %d times", name, n)
-			}
+			wantAtMost(t, "the number of moves of "+name, n, 2)
 		}
-		if seen.Gap > time.Second {
-			t.Errorf("a device was silent for %v, %d pings lost", seen.Gap, seen.Lost)
-		}
+		wantAtMost(t, "the longest silence", seen.Gap, time.Second)
 		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		after := nodetest.Watch(t, devices, 20*time.Second, a, b, c)
-		if after.Gap > time.Second {
-			t.Errorf("a device was silent for %v after the healing", after.Gap)
-		}
+		wantAtMost(t, "the longest silence after the healing", after.Gap, time.Second)
 		t.Logf("moves %v, then %v; longest gap %v, then %v", seen.Moves, after.Moves, seen.Gap, after.Gap)
 		w.WaitReady(5*time.Second, a, b, c)
 		nodetest.AtRest(t, devices, a, b, c)

@@ -18,7 +18,7 @@ import (
 // breakable gives a gateway a TUN device that the test can remove.
 type breakable struct {
 	current atomic.Pointer[vpntest.TUN]
-	refuse  atomic.Bool // no other one can be had
+	refuse  atomic.Bool // open fails
 	opened  atomic.Int64
 }
 
@@ -51,32 +51,27 @@ func TestTUNVanishes(t *testing.T) {
 		var devices []*nodetest.Device
 		for i := 1; i <= 8; i++ {
 			d := w.Device(i, fmt.Sprintf("d%d", i), a, a)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(t, d)
 			devices = append(devices, d)
 		}
 		before := nodetest.Count(t, devices, a, b)
 		if before["a"] == 0 {
-			t.Fatalf("devices at %v", before)
+			t.Fatalf("the devices are at %v, want some at a", before)
 		}
 
+		// The TUN device vanishes, and opens again.
 		dev.current.Load().Close()
-		if longest := nodetest.LongestSilence(devices, 5*time.Second); longest > 300*time.Millisecond {
-			t.Errorf("silent for %v", longest)
-		}
-		if after := nodetest.Count(t, devices, a, b); after["a"] != before["a"] || dev.opened.Load() != 2 || !a.Ready(2) {
-			t.Errorf("devices were at %v, are at %v", before, after)
-		}
+		wantAtMost(t, "the longest silence", nodetest.LongestSilence(devices, 5*time.Second), 300*time.Millisecond)
+		wantEqual(t, "the number of devices at a", nodetest.Count(t, devices, a, b)["a"], before["a"])
+		wantEqual(t, "the number of opened TUN devices", dev.opened.Load(), 2)
+		wantEqual(t, "a.Ready(2)", a.Ready(2), true)
 
+		// It vanishes, and does not open again.
 		dev.refuse.Store(true)
 		dev.current.Load().Close()
-		if longest := nodetest.LongestSilence(devices, 10*time.Second); longest > 2*time.Second {
-			t.Errorf("silent for %v though another gateway is there", longest)
-		}
-		if after := nodetest.Count(t, devices, b); after["b"] != 8 || a.Ready(2) {
-			t.Errorf("devices at %v", after)
-		}
+		wantAtMost(t, "the longest silence without a TUN device", nodetest.LongestSilence(devices, 10*time.Second), 2*time.Second)
+		wantEqual(t, "the number of devices at b", nodetest.Count(t, devices, b)["b"], 8)
+		wantEqual(t, "a.Ready(2) without a TUN device", a.Ready(2), false)
 		d := w.Device(9, "d9", b, b) // b answers it, and does not pass it on to a
 		if !d.Ping(nodetest.Inner, time.Second) {
 			t.Error("a new device is not served")
@@ -87,17 +82,11 @@ func TestTUNVanishes(t *testing.T) {
 		time.Sleep(time.Second)
 		for i := 10; i < 14; i++ {
 			d := w.Device(i, fmt.Sprintf("d%d", i), b, b)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(t, d)
 			devices = append(devices, d)
 		}
-		if longest := nodetest.LongestSilence(devices, 5*time.Second); longest > 300*time.Millisecond {
-			t.Errorf("silent for %v", longest)
-		}
-		if after := nodetest.Count(t, devices, a); after["a"] != 4 {
-			t.Errorf("the gateway that is back got %v of 4 new devices", after)
-		}
+		wantAtMost(t, "the longest silence after a's return", nodetest.LongestSilence(devices, 5*time.Second), 300*time.Millisecond)
+		wantEqual(t, "the number of new devices at a", nodetest.Count(t, devices, a)["a"], 4)
 	})
 }
 
@@ -112,9 +101,7 @@ func TestSocketFails(t *testing.T) {
 		a.Start(dev.config, func(cfg *node.Config) { cfg.Bind = bind })
 		w.WaitReady(6*time.Second, a)
 		d := w.Device(1, "d1", a, a)
-		if !d.Ping(nodetest.Inner, time.Second) {
-			t.Fatal("no reply")
-		}
+		wantReply(t, d)
 		thief := w.Internet.Bind(a.Addr)
 		for tries := 1; ; tries++ { // the gateway may open its port again first
 			bind.Close()
@@ -127,13 +114,11 @@ func TestSocketFails(t *testing.T) {
 			}
 		}
 		time.Sleep(20 * time.Second)
-		if a.Ready(1) || d.Ping(nodetest.Inner, time.Second) {
-			t.Error("ready without a port")
-		}
+		wantEqual(t, "Ready without a port", a.Ready(1), false)
+		wantEqual(t, "Ping without a port", d.Ping(nodetest.Inner, time.Second), false)
 		thief.Close()
 		time.Sleep(6 * time.Second)
-		if !a.Ready(1) || !d.Ping(nodetest.Inner, time.Second) {
-			t.Error("not back")
-		}
+		wantEqual(t, "Ready after the port is free", a.Ready(1), true)
+		wantReply(t, d)
 	})
 }

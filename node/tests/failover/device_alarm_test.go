@@ -42,7 +42,7 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.FileCo
 		t.Fatal(err)
 	}
 	w.Internet.Tap(func(d vpntest.Datagram) {
-		if d.To == scriptedAddr && d.Type() == 2 {
+		if d.To == scriptedAddr && d.Type() == typeResponse {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			if s.response.Payload == nil { // else it is the copy that goes through the proxy
@@ -55,12 +55,13 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.FileCo
 }
 
 // send returns the response to an initiation; it has no payload if there is none.
-func (s *scripted) send(g *nodetest.Gateway, initiation []byte) (response vpntest.Datagram) {
+func (s *scripted) send(g *nodetest.Gateway, initiation []byte) vpntest.Datagram {
 	s.w.Internet.Send(scriptedAddr, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), initiation)
 	time.Sleep(150 * time.Millisecond)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	response, s.response = s.response, response
+	response := s.response
+	s.response = vpntest.Datagram{}
 	return response
 }
 
@@ -121,9 +122,8 @@ func TestDeviceClockWentBack(t *testing.T) {
 			}
 			time.Sleep(5 * time.Second)
 		}
-		if began, ended := w.Logged("device alarm raised"), w.Logged("device alarm ended"); began != 3 || ended != 3 {
-			t.Errorf("%d alarms were raised and %d ended, want one at each gateway", began, ended)
-		}
+		wantEqual(t, "the number of raised alarms", w.Logged("device alarm raised"), len(all))
+		wantEqual(t, "the number of ended alarms", w.Logged("device alarm ended"), len(all))
 	})
 }
 
@@ -144,7 +144,8 @@ func TestClockResetHolds(t *testing.T) {
 				if last != nil && s.send(g, last).Payload != nil {
 					t.Errorf("%s: %s answers a replay", when, g.Name)
 				}
-				if s.send(g, future); s.send(g, future).Payload != nil {
+				s.send(g, future) // may be answered once
+				if s.send(g, future).Payload != nil {
 					t.Errorf("%s: %s answers the same recording twice", when, g.Name)
 				}
 				var ok bool
@@ -186,9 +187,6 @@ func TestTwoMachinesWithOneFile(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of a case of TestBackupPeerInitiation")
 	t.Parallel()
 	for name, second := range map[string]int{"one gateway": 0, "each reaches another gateway": 1} {
-		if second == 0 && !testenv.Long() {
-			continue
-		}
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := nodetest.New(t, 1252)
@@ -225,7 +223,7 @@ func TestHostClockJumpsBack(t *testing.T) {
 		w := nodetest.New(t, 1253)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
 		var step atomic.Int64
-		a.Start(standby, func(c *node.Config) {
+		a.Start(nodetest.AsStandby, func(c *node.Config) {
 			c.Now = func() time.Time { return time.Now().Add(time.Duration(step.Load())) }
 		})
 		w.WaitReady(10*time.Second, a)
@@ -238,31 +236,25 @@ func TestHostClockJumpsBack(t *testing.T) {
 		if err := b.API().Fleet.RemoveDevice(t.Context(), "d3"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.API().Fleet.ChangeDevice(t.Context(), "d1", api.DeviceChange{Name: ptr("renamed")}); err != nil {
+		if _, err := a.API().Fleet.ChangeDevice(t.Context(), "d1", api.DeviceChange{Name: new("renamed")}); err != nil {
 			t.Fatal(err)
 		}
 		removed, devices := devices[2], devices[:2]
 		devices[0].Name = "renamed"
-		if gap := nodetest.LongestSilence(devices, 2*time.Second); gap > time.Second {
-			t.Errorf("a device was silent for %v", gap)
-		}
+		wantAtMost(t, "the longest silence", nodetest.LongestSilence(devices, 2*time.Second), time.Second)
 		if removed.Ping(nodetest.Inner, time.Second) {
 			t.Error("a removed device is still served")
 		}
-		if x, y := nodetest.NamesAt(t, a), nodetest.NamesAt(t, b); x != y {
-			t.Errorf("the gateways list %q and %q", x, y)
-		}
+		wantEqual(t, "the devices at a, compared with b", nodetest.NamesAt(t, a), nodetest.NamesAt(t, b))
 		time.Sleep(110 * time.Second)
 		if at := nodetest.Count(t, devices, a, b); at["b"] != 2 {
 			t.Errorf("devices have not returned to the active gateway: %v", at)
 		}
 		if n := nodetest.Warning(t, []*nodetest.Gateway{a, b}, "clocks differ by up to 25h"); n != 2 {
-			t.Errorf("%d gateways warn of the clock", n)
+			t.Errorf("%d gateways warn of the clock, want 2", n)
 		}
 		b.Kill()
-		if gap := nodetest.LongestSilence(devices, 5*time.Second); gap > 2*time.Second {
-			t.Errorf("a device was silent for %v in a failover", gap)
-		}
+		wantAtMost(t, "the longest silence in a failover", nodetest.LongestSilence(devices, 5*time.Second), 2*time.Second)
 		nodetest.AtRest(t, devices, a)
 	})
 }

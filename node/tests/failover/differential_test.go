@@ -81,7 +81,9 @@ func (s *story) begin() {
 		startIn(s.Fleet, s.layout)
 	}
 	s.WaitReady(15*time.Second, s.Gateways...)
-	delay, backups, at := []time.Duration{1, 15}[s.IntN(2)]*time.Millisecond, s.IntN(2) == 0, s.anyPlace()
+	delay := []time.Duration{1, 15}[s.IntN(2)] * time.Millisecond
+	backups := s.IntN(2) == 0
+	at := s.anyPlace()
 	s.Internet.SetFaults(vpntest.Faults{Latency: delay, Site: netip.MustParsePrefix("10.0.0.0/24")})
 	others := s.IntN(3) // their load has the phone steered
 	for i := range others {
@@ -102,11 +104,16 @@ func (s *story) startServer(file vpntest.ClientConfig) vpntest.ClientConfig {
 	bind := s.Internet.Bind(host)
 	s.layout.connect(s.World, host)
 	vpntest.NewClient(s.T, vpntest.ClientConfig{
-		Bind: bind, Port: nodetest.DevicePort, PrivateKey: private, PresharedKey: file.PresharedKey,
-		PeerKey:   [32]byte(nodetest.Must(ecdh.X25519().NewPrivateKey(file.PrivateKey[:])).PublicKey().Bytes()),
-		Addresses: []netip.Addr{nodetest.Inner},
+		Bind:         bind,
+		Port:         nodetest.DevicePort,
+		PrivateKey:   private,
+		PresharedKey: file.PresharedKey,
+		PeerKey:      [32]byte(nodetest.Must(ecdh.X25519().NewPrivateKey(file.PrivateKey[:])).PublicKey().Bytes()),
+		Addresses:    []netip.Addr{nodetest.Inner},
 	})
-	file.PeerKey, file.Endpoint, file.Spares = public, s.layout.public(host), nil
+	file.PeerKey = public
+	file.Endpoint = s.layout.public(host)
+	file.Spares = nil
 	return file
 }
 
@@ -149,7 +156,8 @@ func (s *story) step() {
 
 // changeCluster may drain the phone's owner or any gateway, or have a gateway join. It does not wait for the result.
 func (s *story) changeCluster() {
-	switch g, kind := s.Gateways[s.IntN(len(s.Gateways))], s.IntN(4); {
+	g := s.Gateways[s.IntN(len(s.Gateways))]
+	switch kind := s.IntN(4); {
 	case kind == 0:
 	case kind == 1 && len(s.Gateways) < 3:
 		s.tell("a gateway joins")
@@ -157,7 +165,7 @@ func (s *story) changeCluster() {
 		time.Sleep(4 * time.Second)
 	default:
 		if owner := nodetest.Must(s.Gateways[0].API().Fleet.ShowDevice(s.T.Context(), "phone")).Gateway; owner != "" && kind != 1 {
-			g = s.Gateways[owner[0]-'a']
+			g = gatewayNamed(s.Fleet, owner)
 		}
 		if s.drained != nil {
 			nodetest.Must(s.drained.API().Gateways.Drain(s.T.Context(), api.Drain{Undo: true}))
@@ -185,7 +193,8 @@ func (s *story) compare() bool {
 	pings.Wait()
 	s.tell("  back after %v, with one server after %v; %s", back[0], back[1], before)
 	if back[0] > back[1]+allowedLag || back[1] >= stepLimit {
-		s.T.Errorf("story:\n%s\n  then %s", strings.Join(s.told, "\n"), s.describe())
+		s.T.Errorf("the cluster's phone lags by more than %v, or the server's phone is stranded; the story:\n%s\n  then %s",
+			allowedLag, strings.Join(s.told, "\n"), s.describe())
 	}
 	return !s.T.Failed()
 }

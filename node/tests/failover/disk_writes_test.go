@@ -19,9 +19,7 @@ func TestBusyDeviceRarelyWritesToDisk(t *testing.T) {
 		_, before := store.Usage()
 		for end := time.Now().Add(150 * time.Second); time.Now().Before(end); time.Sleep(250 * time.Millisecond) {
 			for range 20 {
-				if !f.Devices[0].Ping(nodetest.Inner, time.Second) {
-					f.T.Fatal("no reply")
-				}
+				wantReply(f.T, f.Devices[0])
 			}
 		}
 		if _, after := store.Usage(); after-before > 2 {
@@ -35,9 +33,7 @@ func TestInitiationsRaiseClockCeiling(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "single gateway", 1, 1, func(f *nodetest.Fleet) {
 		store := f.Last().Store()
-		if !f.Devices[0].Ping(nodetest.Inner, time.Second) {
-			f.T.Fatal("no reply")
-		}
+		wantReply(f.T, f.Devices[0])
 		f.Devices[0].Close() // the reply stays unacknowledged, so after 15 s the gateway sends an initiation every 5 s
 		time.Sleep(12 * time.Second)
 		_, before := store.Usage()

@@ -1,13 +1,11 @@
 package failover
 
 import (
-	"context"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"gatemesh/internal/testenv"
-	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -36,9 +34,8 @@ func TestStopLossy(t *testing.T) {
 			w.Internet.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 			time.Sleep(5 * time.Second)
 			_, gap := stop()
-			if n := c.Node.Components().Engine.Stats().InitiationsSent - before; n > 0 || gap > 3*time.Second {
-				t.Errorf("%d initiations by the gateway that ends, want none; longest gap %v", n, gap)
-			}
+			wantAtMost(t, "the longest gap between replies", gap, 3*time.Second)
+			wantEqual(t, "the number of initiations by the gateway that stops", c.Node.Components().Engine.Stats().InitiationsSent-before, 0)
 			nodetest.AtRest(t, devices, a, b)
 		})
 	}
@@ -63,16 +60,10 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 		stop := nodetest.PingSteadily(own)
 		cut(true)
 		time.AfterFunc(450*time.Millisecond, func() { cut(false) })
-		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
-		if err != nil || out.Moved != len(own) || out.Left != 0 || len(seen.Take(1)) > 0 {
-			t.Errorf("%+v, %v, want %d moved without a handshake", out, err, len(own))
-		}
-		if left := nodetest.Count(t, own, a, b, c)["c"]; left > 0 {
-			t.Errorf("%d devices are left when the drain returns", left)
-		}
-		if _, gap := stop(); gap > 800*time.Millisecond {
-			t.Errorf("longest gap %v", gap)
-		}
+		wantDrained(t, drain(t, c), len(own), 0)
+		wantEqual(t, "the number of initiations", len(seen.Take(typeInitiation)), 0)
+		wantEqual(t, "the number of devices at c when the drain returns", nodetest.Count(t, own, a, b, c)["c"], 0)
+		wantGapAtMost(t, stop, 800*time.Millisecond)
 		nodetest.AtRest(t, devices, a, b, c)
 	})
 }
@@ -97,23 +88,14 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 		w.Internet.Cut(c.Addr, b.Addr, true)
 		time.Sleep(probesFail)
 		stop := nodetest.PingSteadily(own)
-		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
-		if err != nil || out.Moved != 0 || out.Left != len(own) {
-			t.Errorf("%+v, %v, want %d left", out, err, len(own))
-		}
+		wantDrained(t, drain(t, c), 0, len(own))
 		time.Sleep(5 * time.Second)
-		if _, gap := stop(); gap > 2*time.Second {
-			t.Errorf("longest gap %v", gap)
-		}
+		wantGapAtMost(t, stop, 2*time.Second)
 		cut(false)
 		stop = nodetest.PingSteadily(own)
 		time.Sleep(40 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v, when they could go", lost, gap)
-		}
-		if at := nodetest.Count(t, own, a, b, c); at["c"] > 0 {
-			t.Errorf("devices at %v", at)
-		}
+		wantNoLoss(t, stop)
+		wantEqual(t, "the number of devices at c", nodetest.Count(t, own, a, b, c)["c"], 0)
 		nodetest.AtRest(t, own, a, b, c)
 	})
 }
@@ -127,27 +109,21 @@ func TestDrainInHandshake(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		devices := nodetest.Connected(t, w, 9, a)
 		w.Internet.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
-		shakes := make(chan struct{}, 1)
+		responded := make(chan struct{}, 1)
 		w.Internet.Tap(func(d vpntest.Datagram) {
-			if d.Type() == 2 && d.From.Addr() == c.Addr {
+			if d.Type() == typeResponse && d.From.Addr() == c.Addr {
 				select {
-				case shakes <- struct{}{}:
+				case responded <- struct{}{}:
 				default:
 				}
 			}
 		})
 		stop := nodetest.PingSteadily(devices)
-		<-shakes
-		if out, err := c.API().Gateways.Drain(context.Background(), api.Drain{}); err != nil || out.Moved != 3 || out.Left != 0 {
-			t.Errorf("%+v, %v, want 3 moved", out, err)
-		}
-		if at := nodetest.Count(t, devices, a, b, c); at["c"] > 0 {
-			t.Errorf("devices at %v", at)
-		}
+		<-responded
+		wantDrained(t, drain(t, c), 3, 0)
+		wantEqual(t, "the number of devices at c", nodetest.Count(t, devices, a, b, c)["c"], 0)
 		time.Sleep(5 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
-		}
+		wantNoLoss(t, stop)
 		nodetest.AtRest(t, devices, a, b, c)
 	})
 }
@@ -163,7 +139,7 @@ func TestSuccessorDiesDuringStop(t *testing.T) {
 		devices := nodetest.Connected(t, w, 9, a)
 		own := nodetest.ServedBy(t, devices, c, a, b, c)
 		for _, d := range own {
-			w.Internet.Cut(d.Addr, b.Addr, true) // so it does not hear those that it takes
+			w.Internet.Cut(d.Addr, b.Addr, true) // so b does not hear the devices that it takes
 		}
 		stop := nodetest.PingSteadily(own)
 		seen := nodetest.NewTap(w)
@@ -171,13 +147,11 @@ func TestSuccessorDiesDuringStop(t *testing.T) {
 		c.Stop()
 		for _, d := range seen.TakeInitiations() {
 			if d.From.Addr() == c.Addr {
-				t.Error("a handshake by the gateway that ends")
+				t.Error("the gateway that stops has sent an initiation")
 			}
 		}
 		time.Sleep(5 * time.Second)
-		if _, gap := stop(); gap > 2*time.Second {
-			t.Errorf("longest gap %v", gap)
-		}
+		wantGapAtMost(t, stop, 2*time.Second)
 		nodetest.AtRest(t, own, a)
 	})
 }

@@ -30,7 +30,8 @@ func everyKind(f *nodetest.Fleet) {
 		{"socket", []nodetest.Option{nodetest.Roaming(vpntest.ConnectedSocket)}},
 	} {
 		for i := range 3 {
-			first, single := f.Gateways[0], !strings.HasSuffix(kind.name, "backups")
+			first := f.Gateways[0]
+			single := !strings.HasSuffix(kind.name, "backups")
 			d := f.Device(len(f.Devices)+1, fmt.Sprint(kind.name, i), first, first, kind.options...)
 			if _, err := first.API().Fleet.RenewDeviceFile(f.T.Context(), d.Name, api.FileOptions{NoBackups: &single}); err != nil {
 				f.T.Fatal(err)
@@ -44,7 +45,8 @@ func everyKind(f *nodetest.Fleet) {
 // killAsForetold kills a gateway other than the last one, and compares the fate of each device with what all gateways
 // said before. It returns how often each outcome was foretold.
 func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int {
-	foretold, outcomes := map[*nodetest.Device]api.Failure{}, map[string]int{}
+	foretold := map[*nodetest.Device]api.Failure{}
+	outcomes := map[string]int{}
 	for _, d := range f.Devices {
 		shown := f.Shown(victim, d)
 		for _, g := range f.Gateways {
@@ -63,7 +65,8 @@ func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int 
 	victim.Kill()
 	time.Sleep(2 * time.Second)
 	for _, d := range f.Devices {
-		switch said, works := foretold[d], d.Ping(nodetest.Inner, 200*time.Millisecond); {
+		said := foretold[d]
+		switch works := d.Ping(nodetest.Inner, 200*time.Millisecond); {
 		case said.Outcome == api.Uncertain, said.Outcome == api.Likely && strings.HasPrefix(d.Name, "fixed"):
 		case works == (said.Outcome == api.CutOff):
 			f.T.Errorf("%s works: %v; foretold: %+v", d.Name, works, said)
@@ -74,13 +77,13 @@ func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int 
 	return outcomes
 }
 
+// What the gateways predict for each device is what happens when a gateway dies.
 func TestFailoverOptionsComeTrue(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "the configured gateway dies, and devices with one peer are untested", 3, 0, func(f *nodetest.Fleet) {
 		everyKind(f)
-		if n := killAsForetold(f, f.Gateways[0]); n[api.Uncertain] < 12 {
-			f.T.Errorf("foretold: %v", n)
-		}
+		predicted := killAsForetold(f, f.Gateways[0])
+		wantAtLeast(f.T, "the number of uncertain devices", predicted[api.Uncertain], 12)
 	})
 	nodetest.WithFleet(t, "the configured gateway dies", 3, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
@@ -102,27 +105,27 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "another gateway dies", 3, 0, func(f *nodetest.Fleet) {
 		everyKind(f)
-		if n := killAsForetold(f, f.Gateways[1]); n[api.Survives] == 0 || n[api.CutOff] > 0 {
-			f.T.Errorf("foretold: %v", n)
-		}
+		predicted := killAsForetold(f, f.Gateways[1])
+		wantAtLeast(f.T, "the number of surviving devices", predicted[api.Survives], 1)
+		wantEqual(f.T, "the number of devices that are cut off", predicted[api.CutOff], 0)
 	})
 	withVirtual(t, "the holder of the virtual address dies", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 		time.Sleep(2 * time.Second)
-		warning, virtual := nodetest.FailoverWarning(f.T, holder), f.Shown(holder, f.Devices[0]).Reach.Virtual
-		if n := killAsForetold(f, holder); n[api.Survives] != len(f.Devices) || warning != "" || virtual != nodetest.Virtual.String() {
-			f.T.Errorf("foretold: %v; warning %q; virtual address %q", n, warning, virtual)
-		}
+		wantEqual(f.T, "the warning", nodetest.FailoverWarning(f.T, holder), "")
+		wantEqual(f.T, "Virtual of the device", f.Shown(holder, f.Devices[0]).Reach.Virtual, nodetest.Virtual.String())
+		predicted := killAsForetold(f, holder)
+		wantEqual(f.T, "the number of surviving devices", predicted[api.Survives], len(f.Devices))
 	})
 	nodetest.WithLongFleet(t, "a drain names who is left", 3, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		everyKind(f)
-		drained, err := f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})
+		drained := drain(f.T, f.Gateways[0])
 		var named []string
 		for _, l := range drained.LeftBehind {
 			named = append(named, l.Devices...)
 		}
-		if err != nil || len(named) != drained.Left {
-			f.T.Fatalf("%+v, %v", drained, err)
+		if len(named) != drained.Left {
+			f.T.Fatalf("Drain = %+v, want a name for each device that is left", drained)
 		}
 		f.Gateways[0].Stop()
 		for _, d := range f.Devices {
@@ -131,17 +134,17 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 			}
 		}
 		if f.Logged("devices left behind") == 0 {
-			f.T.Error("the log does not name them")
+			f.T.Error("the log does not name the devices that are left")
 		}
 	})
 	nodetest.WithFleet(t, "a single gateway does not warn", 1, 1, func(f *nodetest.Fleet) {
-		r := f.Shown(f.Last(), f.Devices[0]).Reach
-		if warning := nodetest.FailoverWarning(f.T, f.Last()); warning != "" || r.Failures[0].Outcome != api.CutOff {
-			f.T.Errorf("warning %q, %+v", warning, r)
-		}
+		reach := f.Shown(f.Last(), f.Devices[0]).Reach
+		wantEqual(f.T, "the outcome of a failure", reach.Failures[0].Outcome, api.CutOff)
+		wantEqual(f.T, "the warning", nodetest.FailoverWarning(f.T, f.Last()), "")
 	})
 }
 
+// Doctor warns while UDP between two gateways is blocked, but not during a join.
 func TestDoctorOnProxies(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a gateway joins", 1, 0, func(f *nodetest.Fleet) {
@@ -178,8 +181,9 @@ func TestCapacityIsWeight(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "behind routers", 3, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(20, f.Gateways...)
-		if at := nodetest.Count(f.T, f.Devices, f.Gateways...); at["c"] < 10 || at["a"] < 3 || at["b"] < 3 {
-			f.T.Errorf("devices: %v, want about 4, 4 and 12", at)
-		}
+		at := nodetest.Count(f.T, f.Devices, f.Gateways...) // about 4, 4 and 12
+		wantAtLeast(f.T, "the number of devices at a", at["a"], 3)
+		wantAtLeast(f.T, "the number of devices at b", at["b"], 3)
+		wantAtLeast(f.T, "the number of devices at c", at["c"], 10)
 	}, func(c *node.Config) { c.Capacity = 3 * 1024 })
 }

@@ -32,12 +32,9 @@ func TestKeysAreTakenOver(t *testing.T) {
 		stopLater := nodetest.PingSteadily(devices) // stop waits for lost pings, and devices that pause get a re-handshake
 		lost, gap := stop()
 		t.Logf("%d pings lost, longest gap %v, %d handshakes", lost, gap, handshakes)
-		if gap > 300*time.Millisecond || handshakes > 0 {
-			t.Errorf("longest gap %v, %d handshakes, want at most 300 ms and none", gap, handshakes)
-		}
-		if lost > 5 {
-			t.Errorf("%d pings lost", lost)
-		}
+		wantAtMost(t, "the longest gap between replies", gap, 300*time.Millisecond)
+		wantAtMost(t, "the number of lost pings", lost, 5)
+		wantEqual(t, "the number of handshakes", handshakes, 0)
 		time.Sleep(10 * time.Second)
 		if lost, _ := stopLater(); lost > 0 {
 			t.Errorf("%d pings lost while keys were made again", lost)
@@ -69,15 +66,11 @@ func TestFailureRightAfterRekey(t *testing.T) {
 				time.Sleep(200 * time.Millisecond)
 			}
 			time.Sleep(100 * time.Millisecond)
-			if waits := f.Row(d).Index == old.Index; waits != idle {
-				f.T.Errorf("the row waits for a batch: %v", waits)
-			}
+			wantEqual(f.T, "whether the row waits for a batch", f.Row(d).Index == old.Index, idle)
 			fail(a)
 			silence := nodetest.LongestSilence(f.Devices, 5*time.Second)
 			f.T.Logf("silent for %v", silence)
-			if silence > 2*time.Second {
-				f.T.Error("want at most 2 s")
-			}
+			wantAtMost(f.T, "the longest silence", silence, 2*time.Second)
 		}
 	}
 	nodetest.WithFleet(t, "idle, killed", 2, 0, test(true, (*nodetest.Gateway).Kill), nodetest.AsStandby)
@@ -96,33 +89,30 @@ func TestDrain(t *testing.T) {
 		stop := nodetest.PingSteadily(devices)
 		time.Sleep(200 * time.Millisecond)
 		begin := time.Now()
-		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		out := drain(t, c)
 		t.Logf("drained in %v: %+v", time.Since(begin), out)
 		time.Sleep(time.Until(begin.Add(900 * time.Millisecond))) // before the paced rekey
 		if n := len(seen.TakeInitiations()); n > 0 {
-			t.Errorf("%d handshakes while draining", n)
+			t.Errorf("%d handshakes during the drain, want none", n)
 		}
 		time.Sleep(10 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
-		}
-		if out.Moved != 3 || nodetest.Count(t, devices, c)["c"] != 0 {
-			t.Errorf("%+v, still at c: %v", out, nodetest.Count(t, devices, c))
-		}
+		wantNoLoss(t, stop)
+		wantEqual(t, "Moved of the drain", out.Moved, 3)
+		wantEqual(t, "the number of devices at c", nodetest.Count(t, devices, c)["c"], 0)
 		nodetest.AtRest(t, devices, a, b, c)
 		late := w.Device(10, "late", a, c)
-		if !late.Ping(nodetest.Inner, time.Second) || late.At(t, a, b, c) == c {
-			t.Errorf("a new device is at %v, want another than the one that drains", late.At(t, a, b, c).Name)
+		wantReply(t, late)
+		if late.At(t, a, b, c) == c {
+			t.Error("a new device is at the drained gateway")
 		}
 		if _, err := c.API().Gateways.Drain(context.Background(), api.Drain{Undo: true}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(500 * time.Millisecond)
-		if d := w.Device(11, "later", a, a); !d.Ping(nodetest.Inner, time.Second) || d.At(t, a, b, c) != c {
-			t.Errorf("a new device is not at the gateway that has none")
+		later := w.Device(11, "later", a, a)
+		wantReply(t, later)
+		if later.At(t, a, b, c) != c {
+			t.Error("after the drain is undone, a new device is not at the gateway that has none")
 		}
 	})
 }
@@ -142,9 +132,7 @@ func TestStopDrains(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		b.Stop()
 		time.Sleep(5 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
-		}
+		wantNoLoss(t, stop)
 		nodetest.AtRest(t, devices, a)
 	})
 }
@@ -160,19 +148,13 @@ func TestDrainOfFarAwayDevices(t *testing.T) {
 		w.Internet.SetFaults(vpntest.Faults{Latency: 300 * time.Millisecond})
 		stop := nodetest.PingSteadily(devices)
 		time.Sleep(time.Second)
-		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		out := drain(t, c)
 		time.Sleep(2 * time.Second)
-		if out.Moved != 3 || nodetest.Count(t, devices, c)["c"] != 0 {
-			t.Errorf("%+v, still at c: %v", out, nodetest.Count(t, devices, c))
-		}
+		wantEqual(t, "Moved of the drain", out.Moved, 3)
+		wantEqual(t, "the number of devices at c", nodetest.Count(t, devices, c)["c"], 0)
 		c.Kill()
 		time.Sleep(3 * time.Second)
-		if lost, _ := stop(); lost > 0 {
-			t.Errorf("%d pings lost", lost)
-		}
+		wantNoLoss(t, stop)
 		nodetest.AtRest(t, devices, a, b)
 	})
 }
@@ -198,9 +180,8 @@ func TestDrainDuringHandshake(t *testing.T) {
 		c.Stop()
 		time.Sleep(5 * time.Second)
 		lost, gap := stop()
-		if lost > 3 || gap > 300*time.Millisecond { // one packet of each device may be at the successor when c takes the device back
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
-		}
+		wantAtMost(t, "the number of lost pings", lost, 3) // one packet of each device may be at the successor when c takes the device back
+		wantAtMost(t, "the longest gap between replies", gap, 300*time.Millisecond)
 		nodetest.AtRest(t, devices, a, b)
 	})
 }
@@ -224,7 +205,7 @@ func TestBothSidesConsiderTheOtherDead(t *testing.T) {
 			lost, gap := stop()
 			t.Logf("cut for %v: %d pings lost, longest gap %v", length, lost, gap)
 			if gap > time.Second {
-				t.Errorf("cut for %v: a device was silent for %v", length, gap)
+				t.Errorf("cut for %v: a device was silent for %v, want at most 1s", length, gap)
 			}
 			nodetest.AtRest(t, devices, a, b, c)
 		})
@@ -410,11 +391,14 @@ func TestJoinEndsSingleGatewayMode(t *testing.T) {
 			time.Sleep(time.Second)
 			stop := nodetest.PingSteadily(devices)
 			time.Sleep(7 * time.Second)
-			b.Start(standby)
+			b.Start(nodetest.AsStandby)
 			w.WaitReady(10*time.Second, a, b)
 			time.Sleep(2 * time.Second)
-			if lost, _ := stop(); lost > 0 || w.Logged("process was suspended") > 0 {
-				t.Errorf("alone for %v: %d pings were lost, or the rest was taken for a stall", alone, lost)
+			if lost, _ := stop(); lost > 0 {
+				t.Errorf("alone for %v: %d pings were lost, want none", alone, lost)
+			}
+			if w.Logged("process was suspended") > 0 {
+				t.Errorf("alone for %v: the single-gateway mode was taken for a stall", alone)
 			}
 
 			stop = nodetest.PingSteadily(devices)
@@ -429,7 +413,6 @@ func TestJoinEndsSingleGatewayMode(t *testing.T) {
 		})
 		return gap
 	}
-	if soon, late := failover(0), failover(time.Hour); max(soon, late) > time.Second {
-		t.Errorf("devices waited %v, and %v after an hour alone", soon, late)
-	}
+	wantAtMost(t, "the gap in a failover soon after the start", failover(0), time.Second)
+	wantAtMost(t, "the gap in a failover after an hour alone", failover(time.Hour), time.Second)
 }

@@ -30,7 +30,8 @@ func idleTraffic(t *testing.T, n int) (perSecond, keepalives int) {
 		var all []*nodetest.Gateway
 		for i := 1; i <= n; i++ {
 			all = append(all, w.Gateway(i, fmt.Sprint("g", i)))
-			if all[i-1].Start(); i == 1 {
+			all[i-1].Start()
+			if i == 1 {
 				w.WaitReady(time.Minute, all...)
 			}
 		}
@@ -52,8 +53,10 @@ func idleTraffic(t *testing.T, n int) (perSecond, keepalives int) {
 		seconds := max(n, 30) // every link is polled once
 		before := sent()
 		time.Sleep(time.Duration(seconds) * time.Second)
-		mesh, wireGuard := (sent()-before)/seconds/n, int(datagrams.Load())/seconds/n
-		perSecond, keepalives = mesh+wireGuard, w.Net.Keepalives(all[0].Addr)
+		mesh := (sent() - before) / seconds / n
+		wireGuard := int(datagrams.Load()) / seconds / n
+		perSecond = mesh + wireGuard
+		keepalives = w.Net.Keepalives(all[0].Addr)
 		t.Logf("each of %d gateways: %d B/s from the mesh port, %d B/s from the WireGuard port, at most %d B/s of TCP keepalives",
 			n, mesh, wireGuard, keepalives)
 	})
@@ -72,8 +75,9 @@ func TestIdleTrafficIsFlat(t *testing.T) {
 	}
 	n := *flatGateways
 	many := some + (withKeepalives(idleTraffic(t, n))-some)*(128-16)/(n-16)
-	if t.Logf("among 128: %d B/s, among three %d B/s", many, few); many > 4*few {
-		t.Error("more than four times the traffic among three")
+	t.Logf("among 128: %d B/s, among three %d B/s", many, few)
+	if many > 4*few {
+		t.Errorf("%d B/s among 128, more than four times the %d B/s among three", many, few)
 	}
 }
 
@@ -104,7 +108,7 @@ func TestUnwatchedGateways(t *testing.T) {
 			time.Sleep(time.Second)
 			for _, l := range f.Gateways[0].Node.Components().Sessions.Loads() {
 				if l.Age > time.Second {
-					f.T.Fatalf("a load report is %v old", l.Age)
+					f.T.Fatalf("a load report is %v old, want at most 1s", l.Age)
 				}
 			}
 		}
@@ -129,9 +133,7 @@ func TestUnwatchedGateways(t *testing.T) {
 		f.Split(f.Sides(f.Gateways[:3]...))
 		time.Sleep(5 * time.Second) // each side watches only its own ring again
 		for i, g := range f.Gateways {
-			if got := g.Node.Components().Sessions.Outnumbered(); got != (i < 3) {
-				f.T.Errorf("gateway %d is outnumbered: %v", i, got)
-			}
+			wantEqual(f.T, fmt.Sprint("Outnumbered of gateway ", i), g.Node.Components().Sessions.Outnumbered(), i < 3)
 		}
 	})
 	var cut atomic.Value // the name of a gateway

@@ -111,9 +111,7 @@ func wantSilence(t *testing.T, devices []*nodetest.Device, limit, during time.Du
 	t.Helper()
 	silence := nodetest.LongestSilence(devices, during)
 	t.Log("the longest silence of a device:", silence)
-	if silence > limit {
-		t.Errorf("a device was silent for more than %v", limit)
-	}
+	wantAtMost(t, "the longest silence", silence, limit)
 }
 
 func TestFailuresAmongThirty(t *testing.T) {

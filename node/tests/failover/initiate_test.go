@@ -51,6 +51,14 @@ func wantSent(f *nodetest.Fleet, seen *nodetest.Tap, wait time.Duration, kind, n
 	}
 }
 
+// newEchoTUN gives a gateway a new TUN device at its start, and stores that device in *tun.
+func newEchoTUN(tun **vpntest.TUN) func(*node.Config) {
+	return func(c *node.Config) {
+		*tun = vpntest.NewEchoTUN(0)
+		c.TUN = *tun
+	}
+}
+
 // calledByName connects a device that only answers, by a call at its name.
 func calledByName(f *nodetest.Fleet) *nodetest.Device {
 	d := f.OnePeerDevice(1)(nodetest.OnlyAnswers)
@@ -60,42 +68,48 @@ func calledByName(f *nodetest.Fleet) *nodetest.Device {
 	return d
 }
 
+// A device with call-at only answers, so a gateway initiates the handshakes, at an address or at a name.
 func TestOutgoingHandshakes(t *testing.T) {
 	t.Parallel()
-	const initiation, transport = 1, 4
 	nodetest.WithFleet(t, "one gateway calls, and only the owner sends keepalives", 3, 0, func(f *nodetest.Fleet) {
-		a, seen := f.Gateways[0], nodetest.NewTap(f.World)
+		a := f.Gateways[0]
+		seen := nodetest.NewTap(f.World)
 		d := f.OnePeerDevice(1)(nodetest.OnlyAnswers)
 		setCalls(f, "10.1.0.1:7", "1")
-		wantSent(f, seen, 0, initiation, 1, a)
-		for _, fault := range []func(){func() {}, func() { a.API().Gateways.Drain(f.T.Context(), api.Drain{}) }, func() { d.At(f.T, f.Gateways...).Kill() }} {
+		wantSent(f, seen, 0, typeInitiation, 1, a)
+		for _, fault := range []func(){
+			func() {},
+			func() { a.API().Gateways.Drain(f.T.Context(), api.Drain{}) },
+			func() { d.At(f.T, f.Gateways...).Kill() },
+		} {
 			fault()
 			time.Sleep(5 * time.Second)
 			f.RepliesWithin(20*time.Millisecond, d)
-			seen.Take(0)
-			wantSent(f, seen, 3500*time.Millisecond, transport, 3, d.At(f.T, f.Gateways...))
+			seen.Take(anyType)
+			wantSent(f, seen, 3500*time.Millisecond, typeTransport, 3, d.At(f.T, f.Gateways...))
 		}
 	})
 	nodetest.WithFleet(t, "a keepalive is set and cleared during a session", 1, 1, func(f *nodetest.Fleet) {
 		seen := nodetest.NewTap(f.World)
 		setCalls(f, "", "2")
-		wantSent(f, seen, 6*time.Second, transport, 3, f.Last())
+		wantSent(f, seen, 6*time.Second, typeTransport, 3, f.Last())
 		setCalls(f, "", "")
-		wantSent(f, seen, 6*time.Second, transport, 0, f.Last())
+		wantSent(f, seen, 6*time.Second, typeTransport, 0, f.Last())
 	})
 	var tun *vpntest.TUN
 	nodetest.WithFleet(t, "without a keepalive: three calls, then one for a packet", 1, 0, func(f *nodetest.Fleet) {
-		boot, seen := f.OnePeerDevice(1), nodetest.NewTap(f.World)
+		boot := f.OnePeerDevice(1)
+		seen := nodetest.NewTap(f.World)
 		setCalls(f, "10.1.0.1:7", "")
-		wantSent(f, seen, 2*time.Minute, initiation, 3, f.Last())
+		wantSent(f, seen, 2*time.Minute, typeInitiation, 3, f.Last())
 		d := boot(nodetest.OnlyAnswers)
 		tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 1, nil))
-		wantSent(f, seen, time.Second, initiation, 0, f.Last()) // no rule allows the packet
+		wantSent(f, seen, time.Second, typeInitiation, 0, f.Last()) // no rule allows the packet
 		nodetest.AllowLAN(f.T, f.Last())
 		tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 2, nil))
-		wantSent(f, seen, 50*time.Millisecond, initiation, 1, f.Last())
+		wantSent(f, seen, 50*time.Millisecond, typeInitiation, 1, f.Last())
 		f.RepliesWithin(20*time.Millisecond, d)
-	}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
+	}, newEchoTUN(&tun))
 	nodetest.WithFleet(t, "a name is looked up for each call; a restart calls at once; disabled is not called", 1, 0, func(f *nodetest.Fleet) {
 		d := f.OnePeerDevice(1)(nodetest.OnlyAnswers)
 		setCalls(f, "branch.test:7", "25")
@@ -110,16 +124,16 @@ func TestOutgoingHandshakes(t *testing.T) {
 		f.WaitReady(10*time.Second, f.Last())
 		f.RepliesWithin(20*time.Millisecond, d)
 		changeDevices(f, func(all []api.ConfigDevice) []api.ConfigDevice { all[0].Enabled = new(bool); return all })
-		wantSent(f, nodetest.NewTap(f.World), time.Minute, 0, 0, f.Last())
+		wantSent(f, nodetest.NewTap(f.World), time.Minute, anyType, 0, f.Last())
 	})
 	for name, c := range map[string]struct {
 		traffic  bool
 		gateways int // of two, the first is killed
 		limit    time.Duration
 	}{
-		"with traffic":     {true, 1, 18 * time.Second},
-		"quiet":            {false, 1, 210 * time.Second},
-		"after a failover": {false, 2, 15 * time.Second},
+		"with traffic":     {traffic: true, gateways: 1, limit: 18 * time.Second},
+		"quiet":            {gateways: 1, limit: 210 * time.Second},
+		"after a failover": {gateways: 2, limit: 15 * time.Second},
 	} {
 		var tun *vpntest.TUN
 		nodetest.WithFleet(t, "a name is followed to a new address, "+name, c.gateways, 0, func(f *nodetest.Fleet) {
@@ -134,13 +148,11 @@ func TestOutgoingHandshakes(t *testing.T) {
 				tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 1, nil))
 			}
 			f.Wait("a call at the new address", c.limit, func() bool {
-				return slices.ContainsFunc(seen.Take(initiation), func(g vpntest.Datagram) bool { return g.To.Addr() == d.Addr })
+				return slices.ContainsFunc(seen.Take(typeInitiation), func(g vpntest.Datagram) bool { return g.To.Addr() == d.Addr })
 			})
 			time.Sleep(100 * time.Millisecond)
-			if row := f.Row(d); row.Endpoint.Addr() != d.Addr {
-				f.T.Errorf("the session is at %v", row.Endpoint)
-			}
-		}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
+			wantEqual(f.T, "the address of the session", f.Row(d).Endpoint.Addr(), d.Addr)
+		}, newEchoTUN(&tun))
 	}
 	nodetest.WithLongFleet(t, "a wrong name does not keep a device from its last address", 1, 0, func(f *nodetest.Fleet) {
 		d := calledByName(f)
@@ -169,7 +181,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 		d.Close()
 		f.Gateways[0].Kill()
 		time.Sleep(12 * time.Minute)
-		wantSent(f, nodetest.NewTap(f.World), 2*time.Minute, initiation, 0, f.Last())
+		wantSent(f, nodetest.NewTap(f.World), 2*time.Minute, typeInitiation, 0, f.Last())
 	})
 	nodetest.WithFleet(t, "a crowd is called in batches", 1, 0, func(f *nodetest.Fleet) {
 		const crowd = 200
@@ -178,17 +190,16 @@ func TestOutgoingHandshakes(t *testing.T) {
 			for i := range crowd {
 				_, key := vpntest.NewKey()
 				all = append(all, api.ConfigDevice{
-					Name: fmt.Sprint("d", i), Key: model.KeyString(key),
+					Name:    fmt.Sprint("d", i),
+					Key:     model.KeyString(key),
 					Details: api.Details{CallAt: new(fmt.Sprint("10.1.0.1:", i+1))},
 				})
 			}
 			return all
 		})
-		early := len(seen.Take(initiation))
-		if early > 150 {
-			f.T.Errorf("%d calls in three rounds", early)
-		}
-		wantSent(f, seen, time.Second, initiation, crowd-early, f.Last())
+		early := len(seen.Take(typeInitiation))
+		wantAtMost(f.T, "the number of initiations in three rounds", early, 150)
+		wantSent(f, seen, time.Second, typeInitiation, crowd-early, f.Last())
 	})
 }
 
@@ -198,7 +209,6 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 	for name, leave := range map[string]func(*nodetest.Gateway){"stopped": (*nodetest.Gateway).Stop, "killed": (*nodetest.Gateway).Kill} {
 		var tun *vpntest.TUN
 		nodetest.WithFleet(t, name, 2, 0, func(f *nodetest.Fleet) {
-			const initiation = 1
 			other, g := f.Gateways[0], f.Last()
 			nodetest.AllowLAN(f.T, f.Last())
 			boot := f.OnePeerDevice(1)
@@ -206,7 +216,10 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 			time.Sleep(time.Second)
 			leave(other)
 			time.Sleep(10 * time.Second)
-			withoutKeepalive := func(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Keepalive, c.Port = 0, 7 }
+			withoutKeepalive := func(_ *nodetest.Device, c *vpntest.ClientConfig) {
+				c.Keepalive = 0
+				c.Port = 7
+			}
 			d := f.RepliesWithin(110*time.Millisecond, boot(nodetest.Toward(g.Addr), withoutKeepalive))
 			time.Sleep(15 * time.Second) // the re-handshakes that follow a failure slow down
 
@@ -215,9 +228,9 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 			seen := nodetest.NewTap(f.World)
 			tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 1, nil))
 			f.Wait("a handshake with the rebooted device", 16*time.Second, func() bool {
-				return slices.ContainsFunc(seen.Take(initiation), func(sent vpntest.Datagram) bool { return sent.To.Addr() == d.Addr })
+				return slices.ContainsFunc(seen.Take(typeInitiation), func(sent vpntest.Datagram) bool { return sent.To.Addr() == d.Addr })
 			})
-		}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
+		}, newEchoTUN(&tun))
 	}
 }
 
@@ -229,12 +242,11 @@ func TestAbsentGatewayAndIdleDevice(t *testing.T) {
 		absent int // the device is configured for gateway 0
 		woken  bool
 	}{
-		"another gateway stops":        {(*nodetest.Gateway).Stop, 1, false},
-		"another gateway is killed":    {(*nodetest.Gateway).Kill, 1, true},
-		"its configured gateway stops": {(*nodetest.Gateway).Stop, 0, true},
+		"another gateway stops":        {leave: (*nodetest.Gateway).Stop, absent: 1},
+		"another gateway is killed":    {leave: (*nodetest.Gateway).Kill, absent: 1, woken: true},
+		"its configured gateway stops": {leave: (*nodetest.Gateway).Stop, absent: 0, woken: true},
 	} {
 		nodetest.WithFleet(t, name, 2, 0, func(f *nodetest.Fleet) {
-			const initiation = 1
 			absent, owner := f.Gateways[c.absent], f.Gateways[1-c.absent]
 			boot := f.OnePeerDevice(1)
 			nodetest.Must(absent.API().Gateways.Drain(f.T.Context(), api.Drain{}))
@@ -246,7 +258,7 @@ func TestAbsentGatewayAndIdleDevice(t *testing.T) {
 			time.Sleep(90 * time.Second)
 			seen := nodetest.NewTap(f.World)
 			time.Sleep(65 * time.Second)
-			woken := slices.ContainsFunc(seen.Take(initiation), func(sent vpntest.Datagram) bool { return sent.To.Addr() == d.Addr })
+			woken := slices.ContainsFunc(seen.Take(typeInitiation), func(sent vpntest.Datagram) bool { return sent.To.Addr() == d.Addr })
 			if woken != c.woken {
 				f.T.Errorf("the device got further initiations: %v, want %v", woken, c.woken)
 			}

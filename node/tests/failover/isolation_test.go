@@ -30,10 +30,10 @@ func TestDeafGateway(t *testing.T) {
 				time.Sleep(length)
 				s, _ := f.Last().Status(context.Background())
 				if !slices.ContainsFunc(s.Problems, problem.GatewayIsolated.Is) {
-					f.T.Errorf("status does not say it: %+v", s.Problems)
+					f.T.Errorf("the deaf gateway has the problems %+v, want one that says that it is isolated", s.Problems)
 				}
 				if s.Ready {
-					f.T.Error("status says ready")
+					f.T.Error("the deaf gateway is ready")
 				}
 				f.Heal()
 				time.Sleep(7 * time.Second)
@@ -182,17 +182,19 @@ func TestSplitHistories(t *testing.T) {
 
 func randomSplit(f *nodetest.Fleet, rnd *rand.Rand) {
 	pause := func() { time.Sleep(time.Duration(rnd.IntN([]int{1500, 3000, 7000}[rnd.IntN(3)])) * time.Millisecond) }
-	order, kind, dies := rnd.Perm(len(f.Gateways)), rnd.IntN(6), rnd.IntN(3) == 0
+	order := rnd.Perm(len(f.Gateways))
+	kind := rnd.IntN(6)
+	dies := rnd.IntN(3) == 0
 	g := f.Gateways[order[0]]
-	it, others := f.Sides(g)
+	alone, others := f.Sides(g)
 	f.T.Logf("%s: fault %d of %s (and %s), dies: %v", time.Now().Format("04:05.000"), kind, g.Name, f.Gateways[order[1]].Name, dies)
 	switch kind {
 	case 0:
-		f.Split(it, others)
+		f.Split(alone, others)
 	case 1:
-		f.CutOneWay(it, others)
+		f.CutOneWay(alone, others)
 	case 2:
-		f.CutOneWay(others, it)
+		f.CutOneWay(others, alone)
 	case 3:
 		f.Split(f.Sides(g, f.Gateways[order[1]]))
 	case 4:
@@ -200,14 +202,16 @@ func randomSplit(f *nodetest.Fleet, rnd *rand.Rand) {
 	case 5:
 		g.Disconnect()
 	}
-	if pause(); dies {
+	pause()
+	if dies {
 		f.T.Logf("%s: kill", time.Now().Format("04:05.000"))
 		g.Kill()
 		pause()
 	}
 	f.T.Logf("%s: heal", time.Now().Format("04:05.000"))
 	f.Heal()
-	if g.Reconnect(); dies {
+	g.Reconnect()
+	if dies {
 		g.Start(nodetest.WithoutKey)
 	}
 	f.WaitReady(15*time.Second, f.Gateways...)

@@ -35,6 +35,7 @@ func addOfKind(f *nodetest.Fleet, n int, o api.FileOptions) {
 	time.Sleep(4 * time.Second)
 }
 
+// An Android phone connects with the file of its kind, and survives the death of any gateway.
 func TestAndroid(t *testing.T) {
 	t.Parallel()
 	android := api.FileOptions{For: new("android")}
@@ -71,8 +72,9 @@ func TestIPhone(t *testing.T) {
 		f.WantAssessment(false, "1 device might be cut off (d1)")
 		d.NoticeNetworkChange()
 		ownerOf(f, d).Kill()
-		if time.Sleep(10 * time.Second); d.Ping(nodetest.Inner, time.Second) {
-			f.T.Error("the imitation roams")
+		time.Sleep(10 * time.Second)
+		if d.Ping(nodetest.Inner, time.Second) {
+			f.T.Error("the simulated iPhone roams after a change of its network, unlike a real iPhone")
 		}
 		d.Close()
 		switchOn()
@@ -93,8 +95,9 @@ func TestIPhone(t *testing.T) {
 	if testenv.Long() {
 		withVirtual(t, "survives behind a virtual address", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			file, switchOn := ofKind(f, 20, ios)
-			if strings.Count(file.Text, "[Peer]") != 1 || !strings.Contains(file.Text, "Endpoint = "+nodetest.Virtual.String()) {
-				f.T.Errorf("the file should have only the virtual address:\n%s", file.Text)
+			wantEqual(f.T, "the number of peers in the file", strings.Count(file.Text, "[Peer]"), 1)
+			if !strings.Contains(file.Text, "Endpoint = "+nodetest.Virtual.String()) {
+				f.T.Errorf("the file lacks the virtual address:\n%s", file.Text)
 			}
 			f.Devices = append(f.Devices, switchOn())
 			time.Sleep(4 * time.Second)
@@ -123,7 +126,8 @@ func TestFileWithoutEndpointAfterKeyRotation(t *testing.T) {
 func TestFileWithoutEndpointIsStranded(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "its gateways are replaced", 2, 0, func(f *nodetest.Fleet) {
-		a, b, ctx := f.Gateways[0], f.Gateways[1], f.T.Context()
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		ofKind(f, 1, api.FileOptions{For: new("android")})
 		file, _ := ofKind(f, 2, api.FileOptions{})
 		f.Grow()
@@ -136,13 +140,14 @@ func TestFileWithoutEndpointIsStranded(t *testing.T) {
 		nodetest.Must(c.API().Trust.RemoveGateway(ctx, "b"))
 		nodetest.Must(c.API().Gateways.ChangeGateway(ctx, "c", api.GatewayChange{Public: &file.Endpoint}))
 		time.Sleep(15 * time.Second)
-		got, text := f.Search(c, api.DeviceQuery{State: "stranded"}), f.ProblemNamed(c, "devices-stranded")
-		if got != "d1" || !strings.HasPrefix(text, "1 device cannot connect") {
-			f.T.Errorf("stranded: %q; problem %q", got, text)
+		wantEqual(f.T, "the stranded devices", f.Search(c, api.DeviceQuery{State: "stranded"}), "d1")
+		if text := f.ProblemNamed(c, "devices-stranded"); !strings.HasPrefix(text, "1 device cannot connect") {
+			f.T.Errorf("the problem devices-stranded says %q, want that 1 device cannot connect", text)
 		}
 	})
 }
 
+// A client that routes its traffic to a backup peer has misread its file. The device is marked while that lasts.
 func TestMisreadFile(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a backup peer gets the default route", 2, 0, func(f *nodetest.Fleet) {
@@ -167,14 +172,16 @@ func TestMisreadFile(t *testing.T) {
 		for _, g := range f.Gateways {
 			checks := nodetest.Must(g.API().Report.Doctor(f.T.Context()))
 			i := slices.IndexFunc(checks, problem.DeviceMisreadsFile.Is)
-			if !marked(g) || i < 0 || !strings.Contains(checks[i].Hint, "`gatemesh device file d1 --for KIND`") {
-				f.T.Errorf("%s: marked %v, checks %v", g.Name, marked(g), checks)
+			if want := "`gatemesh device file d1 --for KIND`"; i < 0 || !strings.Contains(checks[i].Hint, want) {
+				f.T.Errorf("doctor at %s reports %v, want a misread file with the hint %s", g.Name, checks, want)
 			}
+			wantEqual(f.T, "whether "+g.Name+" marks the device", marked(g), true)
 		}
 
 		d.Close()
 		switchOn()
-		if time.Sleep(125 * time.Second); slices.ContainsFunc(f.Gateways, marked) {
+		time.Sleep(125 * time.Second)
+		if slices.ContainsFunc(f.Gateways, marked) {
 			f.T.Error("the mark outlasts its cause")
 		}
 	})

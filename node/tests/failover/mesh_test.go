@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"testing"
@@ -34,8 +35,9 @@ func TestSteerAndTakeOver(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			devices = append(devices, d)
 		}
-		if at := nodetest.Count(t, devices, a, b, c); at["a"] != 3 || at["b"] != 3 || at["c"] != 3 {
-			t.Errorf("devices at gateways: %v, want 3 each", at)
+		at := nodetest.Count(t, devices, a, b, c)
+		for _, name := range []string{"a", "b", "c"} {
+			wantEqual(t, "the number of devices at "+name, at[name], 3)
 		}
 		nodetest.WantAgreement(t, devices, a, b, c)
 
@@ -50,7 +52,7 @@ func TestSteerAndTakeOver(t *testing.T) {
 		}
 		t.Logf("all devices answered %v after the kill", time.Since(killed))
 		if at := nodetest.Count(t, devices, a, b); at["a"]+at["b"] != 9 {
-			t.Errorf("devices at the survivors: %v", at)
+			t.Errorf("the survivors serve %v, want all 9 devices", at)
 		}
 	})
 }
@@ -73,9 +75,7 @@ func TestVanish(t *testing.T) {
 		var devices []*nodetest.Device
 		for i := 1; i <= 6; i++ {
 			d := w.Device(i, fmt.Sprintf("d%d", i), a, a)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(t, d)
 			time.Sleep(300 * time.Millisecond)
 			devices = append(devices, d)
 		}
@@ -93,7 +93,7 @@ func TestVanish(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		gone.Reconnect()
 		if longest := nodetest.LongestSilence(devices, 40*time.Second); longest > time.Second {
-			t.Errorf("a device was silent for %v after the host was back", longest)
+			t.Errorf("a device was silent for %v after the host was back, want at most 1s", longest)
 		}
 		w.WaitReady(15*time.Second, a, b, c)
 		nodetest.WantAgreement(t, devices, a, b, c)
@@ -115,9 +115,7 @@ func TestBlink(t *testing.T) {
 		var devices []*nodetest.Device
 		for i := 1; i <= 9; i++ {
 			d := w.Device(i, fmt.Sprintf("d%d", i), a, a)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(t, d)
 			devices = append(devices, d)
 		}
 		for _, g := range all {
@@ -136,12 +134,12 @@ func TestBlink(t *testing.T) {
 			linked <- time.Since(back)
 		}()
 		if longest := nodetest.LongestSilence(devices, 40*time.Second); longest > time.Second {
-			t.Errorf("a device was silent for %v after the networks were back", longest)
+			t.Errorf("a device was silent for %v after the networks were back, want at most 1s", longest)
 		}
 		took := <-linked
 		t.Logf("all links %v after the networks were back", took)
 		if took > time.Second {
-			t.Errorf("the links took %v: devices are called by who has not heard of others yet", took)
+			t.Errorf("the links took %v, want at most 1s: meanwhile gateways take each other's devices", took)
 		}
 		w.WaitReady(time.Second, all...)
 		nodetest.WantAgreement(t, devices, all...)
@@ -162,9 +160,7 @@ func TestHalfAnHour(t *testing.T) {
 		var devices []*nodetest.Device
 		for i := 1; i <= 4; i++ {
 			d := w.Device(i, fmt.Sprintf("d%d", i), a, a)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(t, d)
 			time.Sleep(time.Second)
 			devices = append(devices, d)
 		}
@@ -179,15 +175,13 @@ func TestHalfAnHour(t *testing.T) {
 			}
 		}
 		if lost > 0 {
-			t.Errorf("%d pings lost", lost)
+			t.Errorf("%d pings were lost, want none", lost)
 		}
 		if after := nodetest.Count(t, devices, a, b); after["a"] != before["a"] || after["b"] != before["b"] {
 			t.Errorf("devices moved: %v before, %v after", before, after)
 		}
 		for _, g := range []*nodetest.Gateway{a, b} {
-			if s, err := g.Status(context.Background()); err != nil || s.AuthFailures > 0 {
-				t.Errorf("%s: %d packets did not authenticate, %v", g.Name, s.AuthFailures, err)
-			}
+			wantEqual(t, "AuthFailures of "+g.Name, nodetest.Status(t, g).AuthFailures, 0)
 		}
 	})
 }
@@ -202,15 +196,13 @@ func TestUnreachableTarget(t *testing.T) {
 		b.Start()
 		w.WaitReady(8*time.Second, a, b)
 		first := w.Device(1, "first", a, a)
-		if !first.Ping(nodetest.Inner, time.Second) {
-			t.Fatal("first: no reply")
-		}
+		wantReply(t, first)
 		second := w.Device(2, "second", a, a)
 		w.Internet.Cut(second.Addr, b.Addr, true)
 		begin := time.Now()
 		for !second.Ping(nodetest.Inner, 100*time.Millisecond) {
 			if time.Since(begin) > 12*time.Second {
-				t.Fatal("second: never answered")
+				t.Fatal("the second device gets no reply within 12s")
 			}
 		}
 		if at := second.At(t, a, b); at != a {
@@ -230,20 +222,24 @@ func TestInitiationIsReturned(t *testing.T) {
 		b.Start(func(c *node.Config) { c.Capacity = 1 })
 		w.WaitReady(8*time.Second, a, b)
 		first := w.Device(1, "first", a, a)
-		if !first.Ping(nodetest.Inner, time.Second) {
-			t.Fatal("first: no reply")
-		}
+		wantReply(t, first)
 		key2, e2 := w.Enrol(a, "second")
 		key3, e3 := w.Enrol(a, "third")
 		w.Net.Latency(150*time.Millisecond, 0)
 		time.Sleep(5 * time.Second)
 		second, third := w.Connect(2, key2, e2, a), w.Connect(3, key3, e3, b)
 		took, ok := second.RoundTrip(nodetest.Inner, 2*time.Second)
-		if !ok || second.At(t, a, b) != a || third.At(t, a, b) != b {
-			t.Errorf("second was answered after %v: %v", took, ok)
+		if !ok {
+			t.Error("the second device gets no reply within 2s")
+		}
+		if second.At(t, a, b) != a {
+			t.Error("the second device is not at a")
+		}
+		if third.At(t, a, b) != b {
+			t.Error("the third device is not at b")
 		}
 		if took < 300*time.Millisecond {
-			t.Errorf("answered after %v: it was not sent away at all", took)
+			t.Errorf("the second device got a reply after %v, so its initiation did not travel to b and back", took)
 		}
 	})
 }
@@ -275,8 +271,11 @@ func TestSplit(t *testing.T) {
 		// A name that both sides used is ambiguous; IDs still work.
 		_, err := c.API().Fleet.ShowDevice(context.Background(), "double")
 		var refused *fault.Error
-		if !errors.As(err, &refused) || refused.Code != fault.Ambiguous || strings.Count(refused.Message, "=") != 2 {
-			t.Errorf("a name in use twice: %v, want both ids", err)
+		if !errors.As(err, &refused) || refused.Code != fault.Ambiguous {
+			t.Fatalf("ShowDevice(double) = %v, want an error for an ambiguous name", err)
+		}
+		if strings.Count(refused.Message, "=") != 2 { // each ID ends with one
+			t.Errorf("ShowDevice(double) = %v, want both IDs", err)
 		}
 		for _, d := range []*nodetest.Device{l, r} {
 			if !d.Ping(nodetest.Inner, time.Second) {
@@ -304,8 +303,8 @@ func TestDisable(t *testing.T) {
 			t.Error("a disabled device is answered")
 		}
 		for _, g := range []*nodetest.Gateway{a, b, c} {
-			if s, err := g.Status(ctx); err != nil || s.Sessions != 0 {
-				t.Errorf("%s counts %d sessions, %v", g.Name, s.Sessions, err)
+			if n := nodetest.Status(t, g).Sessions; n != 0 {
+				t.Errorf("%s counts %d sessions, want none", g.Name, n)
 			}
 		}
 		if _, err := b.API().Fleet.ChangeDevice(ctx, "d", api.DeviceChange{Enabled: &on}); err != nil {
@@ -354,18 +353,18 @@ func TestGossipAloneSpreadsDevices(t *testing.T) {
 		f.WaitReady(15*time.Second, f.Gateways...)
 		a := f.Gateways[0]
 		nodetest.Set(f.T, a, model.SettingRebalance, "off") // rebalancing would count the rows of the session table
-		devices, pause := testenv.Size(18, 300), testenv.Size(time.Second, 200*time.Millisecond)
+		devices := testenv.Size(18, 300)
+		pause := testenv.Size(time.Second, 200*time.Millisecond)
 		for i := range devices {
 			next := time.Now().Add(pause)
 			d := f.Device(i+1, fmt.Sprint("d", i+1), a, a)
-			if !d.Ping(nodetest.Inner, time.Second) {
-				f.T.Fatalf("%s: no reply", d.Name)
-			}
+			wantReply(f.T, d)
 			f.Devices = append(f.Devices, d)
 			time.Sleep(time.Until(next))
 		}
 		time.Sleep(time.Second)
-		got, share := f.Sessions(), devices/3
+		got := f.Sessions()
+		share := devices / 3
 		f.T.Logf("the gateways serve %v devices", got)
 		if tolerance := max(share/10, 2); slices.Max(got) > share+tolerance || slices.Min(got) < share-tolerance {
 			f.T.Errorf("the devices are not spread: want %d each, give or take %d", share, tolerance)
@@ -388,22 +387,16 @@ func TestListenPortChanges(t *testing.T) {
 		e := w.Device(2, "d2", a, b)
 		devices := []*nodetest.Device{d, e}
 		for _, d := range devices {
-			if !d.Ping(nodetest.Inner, time.Second) {
-				t.Fatal("no reply")
-			}
+			wantReply(t, d)
 		}
 		a.Stop()
 		a.Start(func(cfg *node.Config) { cfg.Listen = ":51999" })
 		if longest := nodetest.LongestSilence(devices, 10*time.Second); longest > time.Second {
-			t.Errorf("silent for %v", longest)
+			t.Errorf("a device was silent for %v, want at most 1s", longest)
 		}
 		w.WaitReady(6*time.Second, a, b)
 		fresh := w.Device(3, "d3", b, b) // the other one has two
-		if !fresh.Ping(nodetest.Inner, time.Second) {
-			t.Fatal("no reply")
-		}
-		if at := fresh.Peer(t).Endpoint; at.Addr() != a.Addr || at.Port() != 51999 {
-			t.Errorf("served at %v", at)
-		}
+		wantReply(t, fresh)
+		wantEqual(t, "the endpoint of a new device", fresh.Peer(t).Endpoint, netip.AddrPortFrom(a.Addr, 51999))
 	})
 }

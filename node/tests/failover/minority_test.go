@@ -21,9 +21,10 @@ func devicesOf(f *nodetest.Fleet, gateways ...*nodetest.Gateway) []*nodetest.Dev
 
 // calledBy runs a fault, and returns how many of the devices have got a datagram from a gateway meanwhile.
 func calledBy(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, fault func()) int {
-	seen, called := nodetest.NewTap(f.World), map[netip.Addr]bool{}
+	seen := nodetest.NewTap(f.World)
+	called := map[netip.Addr]bool{}
 	fault()
-	for _, m := range seen.Take(0) {
+	for _, m := range seen.Take(anyType) {
 		if m.From.Addr() == g.Addr && slices.ContainsFunc(devices, func(d *nodetest.Device) bool { return d.Addr == m.To.Addr() }) {
 			called[m.To.Addr()] = true
 		}
@@ -40,7 +41,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 			g := f.Last()
 			try := func(length time.Duration) {
 				if n := calledBy(f, g, f.Devices, func() { f.Suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 2 {
-					f.T.Errorf("it has called %d devices", n)
+					f.T.Errorf("the gateway has sent to %d devices, want 2", n)
 				}
 				nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
 			}
@@ -52,7 +53,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 			f.Heal()
 			f.WaitReady(15*time.Second, f.Gateways...)
 			if moves := f.Overview(g).Moves; len(moves) > 0 {
-				f.T.Errorf("moves: %+v", moves)
+				f.T.Errorf("the overview lists the moves %+v, want none", moves)
 			}
 		}, nodetest.AsStandby, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(skew) } })
 	}
@@ -125,7 +126,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 		}
 		time.Sleep(7 * time.Second)
 		if n := f.Logged(takenBack); n > 0 {
-			f.T.Errorf("%d trials have failed", n)
+			f.T.Errorf("%d trials have failed, want none", n)
 		}
 		nodetest.AtRest(f.T, f.Devices, two...)
 	})

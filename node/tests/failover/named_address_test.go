@@ -30,6 +30,7 @@ func wantEndpoint(f *nodetest.Fleet, want netip.Addr) {
 	}
 }
 
+// A device may have no route to an address that its file does not name. So other gateways serve it through a proxy.
 func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "devices with one peer are spread, rekey and lose an owner through their proxy", 3, 0, func(f *nodetest.Fleet) {
@@ -61,7 +62,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		f.AddOnePeerDevices(roams)
 		drainWithoutLoss(f, a, 0, 2)
 		if left := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})).LeftBehind; len(left) != 1 || !strings.Contains(left[0].Hint, "steering-addresses") {
-			f.T.Errorf("left behind: %+v", left)
+			f.T.Errorf("LeftBehind = %+v, want one entry whose hint names steering-addresses", left)
 		}
 		wantEndpoint(f, a.Addr)
 		f.Outlast(nodetest.Unharmed, a.Stop)
@@ -71,7 +72,7 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		f.AddOnePeerDevices(roams)
 		f.Outlast(nodetest.Unharmed, func() { nodetest.Must(f.Gateways[0].API().Trust.ResetGateway(f.T.Context(), api.Reset{Force: true})) })
 		if err := f.Gateways[0].Failure(10 * time.Second); !strings.Contains(err.Error(), "has left") {
-			f.T.Errorf("the gateway ended with %v", err)
+			f.T.Errorf("the gateway ends with %v, want that it has left", err)
 		}
 		wantEndpoint(f, f.Last().Addr)
 	})
@@ -99,7 +100,8 @@ func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 		f.SteerToAnyAddress()
 		f.AddOnePeerDevices(roams)
 		wantServing(f, 1, 1, 1)
-		a, boot := f.Gateways[0], f.OnePeerDevice(4)
+		a := f.Gateways[0]
+		boot := f.OnePeerDevice(4)
 		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "d4", api.FileOptions{For: new("gluetun")}))
 		f.ChangeGateway(a, api.GatewayChange{Capacity: new(1)})
 		f.Devices = []*nodetest.Device{boot(roams)} // it would follow a gateway that tried
@@ -199,7 +201,8 @@ func TestSyncConfAfterFailover(t *testing.T) {
 			startIn(f, mapped, func(c *node.Config) { c.Public = oneLAN.public(f.Last().Addr).String() })
 		}
 		f.WaitReady(15*time.Second, f.Gateways...)
-		a, file := f.Gateways[0], phoneFile(f, "phone", true)
+		a := f.Gateways[0]
+		file := phoneFile(f, "phone", true)
 		file.Endpoint = mapped.public(a.Addr) // a port forward, which the cluster cannot attribute to a gateway
 		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "phone", api.FileOptions{Endpoint: new(file.Endpoint.String())}))
 		time.Sleep(time.Second)
@@ -210,9 +213,7 @@ func TestSyncConfAfterFailover(t *testing.T) {
 		time.Sleep(11 * time.Second) // the session sends a keepalive, so the backup peers are the first to use the new port
 		p.move(officeWiFi)
 		time.Sleep(20 * time.Second)
-		if got := p.Peer(f.T).Endpoint; got != file.Endpoint {
-			f.T.Errorf("the phone has learned %v", got)
-		}
+		wantEqual(f.T, "the phone's endpoint", p.Peer(f.T).Endpoint, file.Endpoint)
 	})
 	nodetest.WithLongFleet(t, "the file sets the port, and the re-handshakes after the failure have ended", 2, 0, func(f *nodetest.Fleet) {
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.AtHome(1, vpntest.PortKept, f.Gateways...)()))

@@ -47,6 +47,7 @@ type natHistory struct {
 	tenants []*tenant
 }
 
+// Devices behind all kinds of NAT go through random faults. Each fault has a limit for the pings that a device may lose.
 func TestNATHistories(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a history takes seconds")
 	t.Parallel()
@@ -85,7 +86,8 @@ func (h *natHistory) populate(gateways int) {
 		r := &tenant{
 			nat:     []vpntest.NAT{"", vpntest.PortKept, vpntest.Symmetric, vpntest.Symmetric}[h.IntN(4)],
 			roaming: []vpntest.Roaming{vpntest.Follows, vpntest.Follows, vpntest.FixedEndpoint, vpntest.ConnectedSocket}[h.IntN(4)],
-			backups: h.IntN(2) == 0, ipv6: !h.virtual && h.IntN(4) == 0,
+			backups: h.IntN(2) == 0,
+			ipv6:    !h.virtual && h.IntN(4) == 0,
 		}
 		r.private, r.file = h.Enrol(h.Gateways[0], fmt.Sprint("d", i))
 		h.tenants = append(h.tenants, r)
@@ -103,7 +105,8 @@ func (h *natHistory) address(r *tenant) netip.Addr {
 
 // boot starts a device's client with a fresh file.
 func (h *natHistory) boot(r *tenant) {
-	addr, single := h.address(r), !r.backups
+	addr := h.address(r)
+	single := !r.backups
 	if r.Device != nil {
 		addr = r.Addr
 		r.Close()
@@ -113,7 +116,10 @@ func (h *natHistory) boot(r *tenant) {
 		h.T.Fatal(err)
 	}
 	time.Sleep(100 * time.Millisecond)
-	at := func(d *nodetest.Device, c *vpntest.ClientConfig) { d.Addr, c.Port = addr, uint16(4000+h.IntN(2)) }
+	at := func(d *nodetest.Device, c *vpntest.ClientConfig) {
+		d.Addr = addr
+		c.Port = uint16(4000 + h.IntN(2))
+	}
 	options := []nodetest.Option{at, nodetest.NewFile, nodetest.Roaming(r.roaming)}
 	if r.nat != "" {
 		options = append(options, nodetest.Behind(r.nat))
@@ -161,8 +167,11 @@ func (h *natHistory) watch(what string, after time.Duration, allowed allowance, 
 	}
 	h.T.Logf("step %s: %s", time.Now().Format("04:05.000"), what)
 	var pings sync.WaitGroup
-	var mu sync.Mutex // guards lost
-	lost, before, begin, end := map[*tenant][]time.Duration{}, map[*tenant]string{}, time.Now(), make(chan struct{})
+	var mu sync.Mutex                     // guards lost
+	lost := map[*tenant][]time.Duration{} // when the lost pings were sent
+	before := map[*tenant]string{}
+	begin := time.Now()
+	end := make(chan struct{})
 	for _, r := range h.tenants {
 		before[r] = h.describe(r)
 		ping := func() {

@@ -176,8 +176,11 @@ func phoneFile(f *nodetest.Fleet, name string, backups bool) vpntest.ClientConfi
 		}
 	}
 	c := vpntest.ClientConfig{
-		PrivateKey: private, PeerKey: key(e.PublicKey), Endpoint: endpoint, Keepalive: e.Keepalive,
-		Addresses: []netip.Addr{netip.MustParseAddr(e.Device.Addresses[0])},
+		PrivateKey: private,
+		PeerKey:    key(e.PublicKey),
+		Endpoint:   endpoint,
+		Keepalive:  e.Keepalive,
+		Addresses:  []netip.Addr{netip.MustParseAddr(e.Device.Addresses[0])},
 	}
 	if e.PresharedKey != "" {
 		c.PresharedKey = key(e.PresharedKey)
@@ -198,7 +201,8 @@ func (p *phone) newFlows() netip.AddrPort {
 	p.ports++
 	p.socket.mu.Lock()
 	defer p.socket.mu.Unlock()
-	p.socket.inside, p.socket.flows = p.at == officeWiFi, map[netip.Addr]time.Time{}
+	p.socket.inside = p.at == officeWiFi
+	p.socket.flows = map[netip.Addr]time.Time{}
 	p.socket.nat = netip.AddrFrom4([4]byte{192, 0, 2, byte(p.ports)})
 	return netip.AddrPortFrom(addr, 4000+p.ports)
 }
@@ -216,7 +220,8 @@ func (p *phone) reload() {
 	}
 	source := p.newFlows()
 	p.socket.Bind = p.f.Internet.Bind(source.Addr())
-	p.config.Bind, p.config.Port = p.socket, source.Port()
+	p.config.Bind = p.socket
+	p.config.Port = source.Port()
 	p.Client = vpntest.NewClient(p.f.T, p.config)
 }
 

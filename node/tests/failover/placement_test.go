@@ -175,6 +175,7 @@ func TestWakeAtLastGateway(t *testing.T) {
 	}
 }
 
+// After a long sleep, a device no longer returns to its last gateway, and so needs no proxy.
 func TestNoProxyAfterLongSleep(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "two hours", 2, 0, func(f *nodetest.Fleet) {
@@ -229,9 +230,7 @@ func TestBackupWaitsForLastGateway(t *testing.T) {
 			}
 			f.Internet.Cut(d.Addr, last.Addr, true)
 			d = boot()
-			if replied := d.Ping(nodetest.Inner, 2*time.Second); replied != drained {
-				f.T.Errorf("a reply within 2 s: %t", replied)
-			}
+			wantEqual(f.T, "a reply within 2s", d.Ping(nodetest.Inner, 2*time.Second), drained)
 			f.Internet.Cut(d.Addr, last.Addr, false)
 			f.RepliesWithin(5*time.Second, d)
 			time.Sleep(time.Second)

@@ -9,7 +9,6 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
-	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -25,13 +24,12 @@ var stubborn = []nodetest.Option{
 // drainWithoutLoss drains a gateway while all devices ping.
 func drainWithoutLoss(f *nodetest.Fleet, g *nodetest.Gateway, moved, left int) {
 	f.T.Helper()
-	stop, begin := nodetest.PingSteadily(f.Devices), time.Now()
-	out, err := g.API().Gateways.Drain(f.T.Context(), api.Drain{})
-	took := time.Since(begin)
+	stop := nodetest.PingSteadily(f.Devices)
+	begin := time.Now()
+	wantDrained(f.T, drain(f.T, g), moved, left)
+	wantAtMost(f.T, "the duration of the drain", time.Since(begin), 4*time.Second)
 	time.Sleep(300 * time.Millisecond)
-	if lost, _ := stop(); err != nil || out.Moved != moved || out.Left != left || lost > 0 || took > 4*time.Second {
-		f.T.Errorf("drain of %s: %+v, %v after %v, %d pings lost; want %d moved, %d left", g.Name, out, err, took, lost, moved, left)
-	}
+	wantNoLoss(f.T, stop)
 }
 
 // recovers checks that a device has a reply to its second ping at the latest.
@@ -52,6 +50,7 @@ func withEitherRule(
 	})
 }
 
+// A device that cannot follow is served through its entry gateway, and no other device is.
 func TestProxySteering(t *testing.T) {
 	t.Parallel()
 	withEitherRule(t, nodetest.WithFleet, "rekeys, and a router that restarts", 2, 0, func(f *nodetest.Fleet) {
@@ -75,7 +74,8 @@ func TestProxySteering(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "pinned is remembered, and ends with a new file", 2, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
-		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.Symmetric)
+		boot := f.OnePeerDevice(2)
+		home := nodetest.Behind(vpntest.Symmetric)
 		f.RepliesWithin(110*time.Millisecond, boot(home)).Close()
 		time.Sleep(2 * time.Second)
 		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home))
@@ -87,7 +87,8 @@ func TestProxySteering(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "a non-roaming device is served by its entry gateway", 2, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
-		boot, home := f.OnePeerDevice(2), nodetest.Behind(vpntest.PortKept)
+		boot := f.OnePeerDevice(2)
+		home := nodetest.Behind(vpntest.PortKept)
 		f.Devices[0] = f.RepliesWithin(110*time.Millisecond, boot(home))
 		f.WantProxied(1)[0].Close()
 		time.Sleep(10 * time.Minute) // its session ends
@@ -100,7 +101,8 @@ func TestProxySteering(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "a lost or slow response pins nobody", 3, 1, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
-		boot, addr := f.OnePeerDevice(2), netip.MustParseAddr("10.1.0.2")
+		boot := f.OnePeerDevice(2)
+		addr := netip.MustParseAddr("10.1.0.2")
 		cut := func(on bool) {
 			f.Internet.Cut(addr, f.Gateways[1].Addr, on)
 			f.Internet.Cut(addr, f.Gateways[2].Addr, on)
@@ -113,9 +115,7 @@ func TestProxySteering(t *testing.T) {
 		f.Devices = []*nodetest.Device{lost, f.RepliesWithin(time.Second, f.OnePeerDevice(3)())}
 		f.WantProxied(0)
 		for _, d := range f.Devices {
-			if r := f.Row(d).Roaming; r != placement.Follows {
-				f.T.Errorf("%s: roaming is %d", d.Name, r)
-			}
+			wantEqual(f.T, "Roaming of "+d.Name, f.Row(d).Roaming, placement.Follows)
 		}
 	})
 	nodetest.WithLongFleet(t, "a firewall between the gateways", 2, 0, func(f *nodetest.Fleet) {
@@ -199,7 +199,8 @@ func TestProxyFailover(t *testing.T) {
 func TestProxyIgnoresReplays(t *testing.T) {
 	t.Parallel()
 	withEitherRule(t, nodetest.WithFleet, "from elsewhere", 2, 0, func(f *nodetest.Fleet) {
-		seen, attacker := nodetest.NewTap(f.World), netip.MustParseAddrPort("198.51.100.66:666")
+		seen := nodetest.NewTap(f.World)
+		attacker := netip.MustParseAddrPort("198.51.100.66:666")
 		f.AddOnePeerDevices(stubborn[0])
 		d := f.WantProxied(1)[0]
 		before := f.Row(d)
@@ -208,22 +209,22 @@ func TestProxyIgnoresReplays(t *testing.T) {
 				f.T.Errorf("%v sent type %#x to the attacker", d.From, d.Type())
 			}
 		})
-		for _, r := range seen.Take(0) {
+		for _, r := range seen.Take(anyType) {
 			for _, g := range f.Gateways {
 				f.Internet.Send(attacker, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), r.Payload)
 			}
 			time.Sleep(50 * time.Millisecond)
 			f.RepliesWithin(20*time.Millisecond, d)
 		}
-		if after := f.Row(d); after != before {
-			f.T.Errorf("row was %+v, is %+v", before, after)
-		}
+		wantEqual(f.T, "the device's row after the replays", f.Row(d), before)
 	})
 }
 
+// Devices that cannot follow meet other faults: firewalls, splits, slow links and restarts.
 func TestNATSeams(t *testing.T) {
 	t.Parallel()
-	home, fixed := nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint)
+	home := nodetest.Behind(vpntest.Symmetric)
+	fixed := nodetest.Roaming(vpntest.FixedEndpoint)
 	nodetest.WithFleet(t, "a firewall comes between proxy and owner", 2, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(home)
 		d := f.WantProxied(1)[0]

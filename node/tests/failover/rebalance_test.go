@@ -37,10 +37,11 @@ func restartInTurn(f *nodetest.Fleet, gateways ...*nodetest.Gateway) {
 // wantNoMove fails the test if a device changes its gateway during the given time, even if the device returns.
 func wantNoMove(f *nodetest.Fleet, during time.Duration) {
 	f.T.Helper()
-	was, takeovers := f.Sessions(), f.Logged("took over")
+	was := f.Sessions()
+	takeovers := f.Logged("took over")
 	time.Sleep(during)
 	if n := f.Logged("took over") - takeovers; n > 0 {
-		f.T.Errorf("gateways took devices over %d times", n)
+		f.T.Errorf("gateways took devices over %d times, want never", n)
 	}
 	f.WantSessions(was...)
 }
@@ -95,7 +96,7 @@ func TestRebalanceAfterRollingUpdate(t *testing.T) {
 		restartInTurn(f, f.Gateways...)
 		begin := time.Now()
 		if f.Sessions()[2] != 0 {
-			f.T.Fatalf("the update left %v devices", f.Sessions())
+			f.T.Fatalf("after the update, the gateways serve %v devices, want none at the last gateway", f.Sessions())
 		}
 		for was := f.Sessions(); slices.Max(was) > share && time.Since(begin) < time.Minute; {
 			time.Sleep(time.Second)
@@ -103,9 +104,8 @@ func TestRebalanceAfterRollingUpdate(t *testing.T) {
 			if !slices.Equal(is, was) {
 				f.T.Logf("%v after %v", is, time.Since(begin))
 			}
-			if is[2] > share || is[2]-was[2] > 40 {
-				f.T.Errorf("from %v to %v devices in one second", was, is)
-			}
+			wantAtMost(f.T, "the number of devices at the last gateway", is[2], share)
+			wantAtMost(f.T, "the number of devices that it got in one second", is[2]-was[2], 40)
 			was = is
 		}
 		wantServing(f, share, share, share)
@@ -147,7 +147,8 @@ func TestRebalanceFollowsFlows(t *testing.T) {
 		send() // now these devices have the most traffic at the first gateway, which speaks against moving them
 		f.WantSessions(6, 0)
 		time.Sleep(stableAndRound)
-		if back := nodetest.ServedBy(f.T, f.Devices, b, f.Gateways...); len(own) != 3 || !slices.Equal(back, own) {
+		wantEqual(f.T, "the number of devices with flows", len(own), 3)
+		if back := nodetest.ServedBy(f.T, f.Devices, b, f.Gateways...); !slices.Equal(back, own) {
 			f.T.Errorf("%d devices had flows, and %d devices have moved, but not the same", len(own), len(back))
 		}
 	})

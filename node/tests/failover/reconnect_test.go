@@ -2,6 +2,7 @@ package failover
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
 	"testing"
 	"time"
@@ -30,6 +31,7 @@ func cutPower(f *nodetest.Fleet) {
 	}
 }
 
+// After a restart, a gateway initiates handshakes with the devices that it has served, so that they need not time out.
 func TestLoneGatewayContactsItsDevices(t *testing.T) {
 	t.Parallel()
 	kinds := []nodetest.Option{nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.ConnectedSocket)}
@@ -56,19 +58,19 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		d := f.Devices[0]
 		d.Close()
 		cutPower(f)
-		seen, stopped := nodetest.NewTap(f.World), time.Now()
+		seen := nodetest.NewTap(f.World)
+		stopped := time.Now()
 		time.Sleep(time.Minute)
 		f.Last().Start()
 		time.Sleep(20 * time.Minute)
-		if n := nodetest.InitiationsTo(seen)[d.Addr]; n != 20 {
-			f.T.Errorf("%d initiations", n)
-		}
+		wantEqual(f.T, "the number of initiations", nodetest.InitiationsTo(seen)[d.Addr], 20)
 		if shown := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), d.Name)); shown.LastHandshake.After(stopped) {
 			f.T.Errorf("last handshake at %v, after the stop at %v", shown.LastHandshake, stopped)
 		}
 	})
 	nodetest.WithLongFleet(t, "not devices that are removed, disabled, expired, or whose session has ended", 1, 5, func(f *nodetest.Fleet) {
-		g, ctx := f.Last(), f.T.Context()
+		ctx := f.T.Context()
+		g := f.Last()
 		f.Devices[0].Close()
 		time.Sleep(10 * time.Minute)
 		nodetest.NoError(f.T, g.API().Fleet.RemoveDevice(ctx, "d2"))
@@ -83,8 +85,9 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		g.Start()
 		time.Sleep(10 * time.Second)
 		got := nodetest.InitiationsTo(seen)
-		if delete(got, g.Addr); len(got) != 1 || got[f.Devices[4].Addr] != 1 {
-			f.T.Errorf("initiations: %v", got)
+		delete(got, g.Addr)
+		if want := (map[netip.Addr]int{f.Devices[4].Addr: 1}); !maps.Equal(got, want) {
+			f.T.Errorf("the initiations by address are %v, want %v", got, want)
 		}
 	})
 	if testenv.Long() {
@@ -96,9 +99,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 			}
 			f.WaitReady(15*time.Second, f.Gateways...)
 			time.Sleep(2 * time.Second)
-			if got := nodetest.InitiationsTo(seen); got[balancerAddr.Addr()] > 0 {
-				f.T.Errorf("initiations: %v", got)
-			}
+			wantEqual(f.T, "the number of initiations to the balancer", nodetest.InitiationsTo(seen)[balancerAddr.Addr()], 0)
 			for end := time.Now().Add(20 * time.Second); time.Now().Before(end); time.Sleep(time.Second) {
 				f.Devices[0].Ping(nodetest.Inner, 100*time.Millisecond) // until the device gives up its keys
 			}
@@ -110,10 +111,11 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		f.Last().Skew(25 * time.Hour)
 		seen := nodetest.NewTap(f.World)
 		f.Last().Start()
-		wantSent(f, seen, 10*time.Second, 1, 0, f.Last())
+		wantSent(f, seen, 10*time.Second, typeInitiation, 0, f.Last())
 	})
 	nodetest.WithLongFleet(t, "a crowd at a limited rate", 1, 0, func(f *nodetest.Fleet) {
-		crowd, contacts := testenv.Size(400, 10_000), map[model.Key]model.Contact{}
+		crowd := testenv.Size(400, 10_000)
+		contacts := map[model.Key]model.Contact{}
 		changeDevices(f, func(all []api.ConfigDevice) []api.ConfigDevice {
 			for i := range crowd {
 				_, key := vpntest.NewKey()
@@ -130,10 +132,8 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		f.Last().Start()
 		time.Sleep(100 * time.Millisecond)
 		early := len(seen.TakeInitiations())
-		if early > 250 {
-			f.T.Errorf("%d initiations in 100 ms", early)
-		}
-		wantSent(f, seen, 5500*time.Millisecond, 1, crowd-early, f.Last())
+		wantAtMost(f.T, "the number of initiations in 100 ms", early, 250)
+		wantSent(f, seen, 5500*time.Millisecond, typeInitiation, crowd-early, f.Last())
 	})
 }
 
@@ -170,22 +170,23 @@ func TestClusterContactsItsDevices(t *testing.T) {
 func TestStartTakesNoDevices(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRestartAll")
 	t.Parallel()
-	restart := func(name string, limit int, cut func(f *nodetest.Fleet, it, others []netip.Addr)) {
+	restart := func(name string, limit int, cut func(f *nodetest.Fleet, alone, others []netip.Addr)) {
 		nodetest.WithFleet(t, name, 3, 9, func(f *nodetest.Fleet) {
 			nodetest.Set(f.T, f.Gateways[0], model.SettingRebalance, "off") // rebalancing would give the gateway devices later
-			g, silence := f.Last(), 300*time.Millisecond+time.Duration(limit)*time.Second/2
+			g := f.Last()
+			silence := 300*time.Millisecond + time.Duration(limit)*time.Second/2
 			var seen *nodetest.Tap
 			f.Suffer(g, silence, silence, func() {
 				g.Kill()
 				time.Sleep(5 * time.Second)
 				seen = nodetest.NewTap(f.World)
-				it, others := f.Sides(g)
-				cut(f, it, others)
+				alone, others := f.Sides(g)
+				cut(f, alone, others)
 				g.Start()
 				time.Sleep(testenv.Size(14*time.Second, 7*time.Minute))
 			})
 			contacted := map[netip.Addr]bool{}
-			for _, d := range seen.Take(1) {
+			for _, d := range seen.Take(typeInitiation) {
 				if d.From.Addr() == g.Addr && netip.MustParsePrefix("10.1.0.0/16").Contains(d.To.Addr()) {
 					contacted[d.To.Addr()] = true
 				}
@@ -196,8 +197,8 @@ func TestStartTakesNoDevices(t *testing.T) {
 		})
 	}
 	restart("linked", 0, func(*nodetest.Fleet, []netip.Addr, []netip.Addr) {})
-	restart("the mesh port is blocked", 0, func(f *nodetest.Fleet, it, others []netip.Addr) { f.Net.Cut(it, others) })
-	restart("the trunks are cut too, so only a test shows that the others run", 4, func(f *nodetest.Fleet, it, others []netip.Addr) {
-		f.Split(it, others)
+	restart("the mesh port is blocked", 0, func(f *nodetest.Fleet, alone, others []netip.Addr) { f.Net.Cut(alone, others) })
+	restart("the trunks are cut too, so only a test shows that the others run", 4, func(f *nodetest.Fleet, alone, others []netip.Addr) {
+		f.Split(alone, others)
 	})
 }

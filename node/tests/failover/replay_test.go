@@ -30,8 +30,8 @@ func TestReplays(t *testing.T) {
 		}
 		var recorded []vpntest.Datagram
 		collect := func() {
-			for _, d := range record.Take(0) {
-				if d.To.Port() == nodetest.DevicePort && d.Type() != 2 {
+			for _, d := range record.Take(anyType) {
+				if d.To.Port() == nodetest.DevicePort && d.Type() != typeResponse {
 					recorded = append(recorded, d)
 				}
 			}
@@ -40,7 +40,7 @@ func TestReplays(t *testing.T) {
 		evil := netip.MustParseAddrPort("10.9.9.9:4242")
 		replay := func(when string, alive []*nodetest.Gateway, limit int) int {
 			t.Helper()
-			record.Take(0)
+			record.Take(anyType)
 			before := 0
 			for _, d := range devices {
 				before += d.Received()
@@ -54,8 +54,8 @@ func TestReplays(t *testing.T) {
 				}
 			}
 			time.Sleep(time.Second)
-			for _, d := range record.Take(0) {
-				if d.To == evil && d.Type() != 1 { // a takeover's own handshake asks a candidate address too
+			for _, d := range record.Take(anyType) {
+				if d.To == evil && d.Type() != typeInitiation { // a takeover's own handshake asks a candidate address too
 					t.Errorf("%s: %v answers a replay with type %d", when, d.From, d.Type())
 					break
 				}
@@ -71,8 +71,8 @@ func TestReplays(t *testing.T) {
 			return accepted
 		}
 		replay("before", gateways, 0)
-		record.Take(0)
-		recorded = slices.DeleteFunc(recorded, func(d vpntest.Datagram) bool { return d.Type() != 1 })
+		record.Take(anyType)
+		recorded = slices.DeleteFunc(recorded, func(d vpntest.Datagram) bool { return d.Type() != typeInitiation })
 		for range 10 { // above the minimum counters that the successors know
 			for _, d := range devices {
 				d.Ping(nodetest.Inner, time.Second)
@@ -83,7 +83,7 @@ func TestReplays(t *testing.T) {
 		time.Sleep(200 * time.Millisecond)
 		accepted := replay("taken over", gateways[:2], 10*len(devices))
 		if again := replay("once more", gateways[:2], 0); accepted == 0 && again == 0 {
-			t.Error("nothing was accepted even once: the test has lost its aim")
+			t.Error("no replayed message was accepted even once, so the test shows nothing")
 		}
 		time.Sleep(5 * time.Second)
 		replay("keys made again", gateways[:2], 0)
@@ -127,7 +127,7 @@ func TestCopyOfLostInitiationDivertsNothing(t *testing.T) {
 		sender := w.Connect(2, key, enrolment, w.Gateway(4, "absent")) // makes the lost initiations, 5 s apart
 		time.Sleep(17 * time.Second)
 		sender.Close()
-		lost := slices.DeleteFunc(record.Take(1), func(d vpntest.Datagram) bool { return d.From.Addr() != sender.Addr })
+		lost := slices.DeleteFunc(record.Take(typeInitiation), func(d vpntest.Datagram) bool { return d.From.Addr() != sender.Addr })
 		entries := []*nodetest.Gateway{a, b, b, c} // b forwards its first copy to a, and answers the apparent retry itself
 		if len(lost) != len(entries) {
 			t.Fatalf("%d lost initiations, want %d", len(lost), len(entries))
@@ -135,26 +135,28 @@ func TestCopyOfLostInitiationDivertsNothing(t *testing.T) {
 
 		attacker := netip.MustParseAddrPort("10.9.9.9:4242")
 		checkAttackerGets := func(when string, wantResponse bool) {
-			got := slices.DeleteFunc(record.Take(0), func(d vpntest.Datagram) bool { return d.To.Addr() != attacker.Addr() })
+			got := slices.DeleteFunc(record.Take(anyType), func(d vpntest.Datagram) bool { return d.To.Addr() != attacker.Addr() })
 			if wantResponse && len(got) == 0 {
 				t.Errorf("%s: no response, so the initiation was not new", when)
 			}
 			for _, d := range got {
-				if d.Type() != 2 {
+				if d.Type() != typeResponse {
 					t.Fatalf("%s: %v sends the attacker a message of type %d", when, d.From, d.Type())
 				}
 			}
 		}
 		for i, g := range entries {
-			when, before := fmt.Sprintf("copy %d, to %s", i, g.Name), laptop.Received()
+			when := fmt.Sprintf("copy %d, to %s", i, g.Name)
+			before := laptop.Received()
 			w.Internet.Send(attacker, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), lost[i].Payload)
 			for range 50 { // the device only listens, because its packets would correct a wrong endpoint
 				tun.Inject(nodetest.DatagramTo(laptop, nodetest.LANAddr))
 				time.Sleep(100 * time.Millisecond)
 			}
 			checkAttackerGets(when, true)
-			if n, at := laptop.Received()-before, laptop.At(t, a, b, c); n != 50 || at != a {
-				t.Errorf("%s: %d of 50 packets arrived; still served by a: %v", when, n, at == a)
+			wantEqual(t, when+": the number of packets that arrived", laptop.Received()-before, 50)
+			if laptop.At(t, a, b, c) != a {
+				t.Errorf("%s: the device has left a", when)
 			}
 		}
 		a.Kill()

@@ -34,10 +34,11 @@ func inOffice(t *testing.T, name string, l layout, at place, backups bool, test 
 func (p *phone) wantBack(watch, limit time.Duration) {
 	p.f.T.Helper()
 	if back := p.outage(watch, stepLimit); back > limit {
-		p.f.T.Fatalf("back after %v, want %v; it sends to %v", back, limit, p.Peer(p.f.T).Endpoint)
+		p.f.T.Fatalf("the phone gets replies again after %v, want at most %v; it sends to %v", back, limit, p.Peer(p.f.T).Endpoint)
 	}
 }
 
+// A phone that has learned a gateway's private address would be stranded when it leaves the office.
 func TestPhoneLeavesOffice(t *testing.T) {
 	t.Parallel()
 	for _, l := range []layout{mapped, twoAddresses}[:testenv.Size(1, 2)] {
@@ -54,7 +55,7 @@ func TestPhoneLeavesOffice(t *testing.T) {
 			for _, want := range []bool{false, true} {
 				time.Sleep(30 * time.Second)
 				if got := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), "phone")).Silent; got != want {
-					f.T.Errorf("at the %s: silent is %t", p.at.name, got)
+					f.T.Errorf("at the %s, Silent = %t, want %t", p.at.name, got, want)
 				}
 				p.move(homeRouter)
 			}
@@ -154,7 +155,10 @@ func TestGatewaysBehindNAT(t *testing.T) {
 		for i, c := range []struct {
 			at    place
 			owner string
-		}{{unfiltered, "a"}, {homeRouter, "b"}} { // the router drops the answer, so the standby answers the retry
+		}{
+			{at: unfiltered, owner: "a"},
+			{at: homeRouter, owner: "b"}, // the router drops the answer, so the standby answers the retry
+		} {
 			file := phoneFile(f, c.owner, false)
 			file.Endpoint = mapped.public(f.Last().Addr)
 			newPhone(f, byte(i+1), mapped, c.at, file).wantBack(time.Second, 6*time.Second)
@@ -171,16 +175,17 @@ func TestPublicNames(t *testing.T) {
 		layout   layout
 		domain   string
 		resolves bool // to the host's private address
-		left     bool
+		left     bool // a drain leaves the phone behind
 	}{
-		"split-horizon DNS":          {mapped, ".example.org", true, true},
-		"a name that has no address": {mapped, ".example.org", false, true},
-		"names of a LAN":             {oneLAN, ".lan", true, false},
+		"split-horizon DNS":          {layout: mapped, domain: ".example.org", resolves: true, left: true},
+		"a name that has no address": {layout: mapped, domain: ".example.org", left: true},
+		"names of a LAN":             {layout: oneLAN, domain: ".lan", resolves: true},
 	} {
 		nodetest.WithFleet(t, name, 0, 0, func(f *nodetest.Fleet) {
 			for _, host := range []string{"a" + c.domain, "b" + c.domain} {
 				startIn(f, c.layout, func(cfg *node.Config) {
-					if cfg.Public = host + ":51820"; c.resolves {
+					cfg.Public = host + ":51820"
+					if c.resolves {
 						f.Names.Store(host, f.Last().Addr)
 					}
 				})
@@ -207,9 +212,7 @@ func TestPublicNames(t *testing.T) {
 		p := newPhone(f, 1, twoAddresses, officeWiFi, file)
 		p.wantBack(2*time.Second, time.Second)
 		drainLeaves(f, false)
-		if got := p.Peer(f.T).Endpoint; got != netip.AddrPortFrom(f.Last().Addr, nodetest.DevicePort) {
-			f.T.Errorf("the phone sends to %v", got)
-		}
+		wantEqual(f.T, "the phone's endpoint", p.Peer(f.T).Endpoint, netip.AddrPortFrom(f.Last().Addr, nodetest.DevicePort))
 	})
 }
 
@@ -256,10 +259,14 @@ func drainAndReturn(f *nodetest.Fleet, g *nodetest.Gateway) {
 	stop()
 }
 
+// gatewayNamed returns a gateway of a fleet whose gateways are called a, b, c and so on, in that order.
+func gatewayNamed(f *nodetest.Fleet, name string) *nodetest.Gateway { return f.Gateways[name[0]-'a'] }
+
 func ownerOf(f *nodetest.Fleet, d *nodetest.Device) *nodetest.Gateway {
-	return f.Gateways[f.Shown(f.Last(), d).Gateway[0]-'a']
+	return gatewayNamed(f, f.Shown(f.Last(), d).Gateway)
 }
 
+// A device that fails to follow once may only have had an outdated NAT mapping. It counts as non-roaming after a second miss.
 func TestOneMissIsNoProof(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "a new port, then drains in turn", 3, 0, func(f *nodetest.Fleet) {
@@ -305,9 +312,9 @@ func TestOneMissIsNoProof(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		drainAndReturn(f, a)
 		for _, want := range []string{api.Uncertain, api.Uncertain, api.CutOff} {
-			if r := f.Shown(a, d).Reach; !r.Dependent || r.Failures[1].Outcome != want {
-				f.T.Errorf("want the outcome %q without the proxy: %+v", want, r)
-			}
+			reach := f.Shown(a, d).Reach
+			wantEqual(f.T, "Dependent of the device", reach.Dependent, true)
+			wantEqual(f.T, "the outcome without the proxy", reach.Failures[1].Outcome, want)
 			time.Sleep(2 * time.Second)
 			f.RepliesWithin(time.Second, d)
 			time.Sleep(24 * time.Second)

@@ -74,7 +74,7 @@ func TestHolderIsNotHeard(t *testing.T) {
 	t.Parallel()
 	withVirtual(t, "it yields to the majority", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 		if outlast(f, 2500*time.Millisecond, func() { f.CutOneWay(f.Sides(holder)) }) == holder {
-			f.T.Error("it has kept the address")
+			f.T.Error("the holder that is not heard has kept the address")
 		}
 	})
 }
@@ -87,8 +87,8 @@ func TestGatewayHearsOnlyDevices(t *testing.T) {
 		roaming := f.RepliesWithin(150*time.Millisecond, f.OnePeerDevice(7)(nodetest.Toward(nodetest.Virtual)))
 		f.Devices = append(f.Devices, roaming)
 		f.Suffer(holder, 2500*time.Millisecond, 2500*time.Millisecond, func() {
-			it, others := f.Sides(holder)
-			f.CutOneWay(others, it)
+			deaf, others := f.Sides(holder)
+			f.CutOneWay(others, deaf)
 			time.Sleep(8 * time.Second)
 		})
 		outlast(f, time.Second, f.Heal)

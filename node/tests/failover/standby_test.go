@@ -15,15 +15,13 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-func standby(c *node.Config) { c.Standby = true }
-
 // twoAndStandby starts two active gateways, a and b, and a standby, s.
 func twoAndStandby(t *testing.T, w *nodetest.World, change ...func(*node.Config)) (a, b, s *nodetest.Gateway) {
 	t.Helper()
 	a, b, s = w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "s")
 	a.Start(change...)
 	b.Start(change...)
-	s.Start(standby)
+	s.Start(nodetest.AsStandby)
 	w.WaitReady(10*time.Second, a, b, s)
 	return a, b, s
 }
@@ -38,35 +36,27 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 		a, b, s := twoAndStandby(t, w)
 		devices := nodetest.Connected(t, w, 12, s)
 		if at := nodetest.Count(t, devices, a, b, s); at["s"] > 0 || at["a"]+at["b"] != 12 {
-			t.Fatalf("devices at %v", at)
+			t.Fatalf("the devices are at %v, want all at a and b", at)
 		}
-		if r := nodetest.Listed(t, a, "s"); r.Role != api.Standby || r.Sessions != 0 || !r.Serving {
-			t.Errorf("%+v", r)
-		}
+		listed := nodetest.Listed(t, a, "s")
+		wantEqual(t, "Role of the standby", listed.Role, api.Standby)
+		wantEqual(t, "Sessions of the standby", listed.Sessions, 0)
+		wantEqual(t, "Serving of the standby", listed.Serving, true)
+
 		stop := nodetest.PingSteadily(devices)
 		a.Kill()
 		b.Kill()
 		time.Sleep(5 * time.Second)
-		if _, gap := stop(); gap > 2*time.Second {
-			t.Errorf("longest gap %v", gap)
-		}
-		if at := nodetest.Count(t, devices, a, b, s); at["s"] != 12 {
-			t.Errorf("devices at %v", at)
-		}
+		wantGapAtMost(t, stop, 2*time.Second)
+		wantEqual(t, "the number of devices at s", nodetest.Count(t, devices, a, b, s)["s"], 12)
 		a.Start()
 		b.Start()
 		w.WaitReady(10*time.Second, a, b, s)
-		if at := nodetest.Count(t, devices, a, b, s); at["s"] != 12 {
-			t.Errorf("devices flap back: %v", at)
-		}
+		wantEqual(t, "the number of devices at s", nodetest.Count(t, devices, a, b, s)["s"], 12)
 		stop = nodetest.PingSteadily(devices)
 		time.Sleep(150 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v, on the way back", lost, gap)
-		}
-		if at := nodetest.Count(t, devices, a, b, s); at["s"] > 0 {
-			t.Errorf("devices at %v", at)
-		}
+		wantNoLoss(t, stop)
+		wantEqual(t, "the number of devices at s after their rekeys", nodetest.Count(t, devices, a, b, s)["s"], 0)
 		nodetest.AtRest(t, devices, a, b, s)
 	})
 }
@@ -80,18 +70,16 @@ func TestStandbyTakesTheOverflow(t *testing.T) {
 		a, b, s := twoAndStandby(t, w, nodetest.Capacity(4))
 		devices := nodetest.Connected(t, w, 12, a)
 		at := nodetest.Count(t, devices, a, b, s)
-		if at["a"] > 4 || at["b"] > 4 || at["s"] < 4 {
-			t.Errorf("devices at %v", at)
-		}
+		wantAtMost(t, "the number of devices at a", at["a"], 4)
+		wantAtMost(t, "the number of devices at b", at["b"], 4)
+		wantAtLeast(t, "the number of devices at s", at["s"], 4)
 		stop := nodetest.PingSteadily(devices)
 		a.Kill()
 		time.Sleep(5 * time.Second)
-		if _, gap := stop(); gap > 2*time.Second {
-			t.Errorf("longest gap %v", gap)
-		}
-		if at := nodetest.Count(t, devices, a, b, s); at["b"] > 4 || at["s"] < 8 {
-			t.Errorf("devices at %v", at)
-		}
+		wantGapAtMost(t, stop, 2*time.Second)
+		at = nodetest.Count(t, devices, a, b, s)
+		wantAtMost(t, "the number of devices at b after a's death", at["b"], 4)
+		wantAtLeast(t, "the number of devices at s after a's death", at["s"], 8)
 		nodetest.AtRest(t, devices, b, s)
 	})
 }
@@ -105,14 +93,13 @@ func TestDemoteAndPromote(t *testing.T) {
 		devices := nodetest.Connected(t, w, 12, a)
 		stop := nodetest.PingSteadily(devices)
 		ctx := context.Background()
-		if r, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Standby}); err != nil || r.Warning != "" ||
-			r.Gateway.Role != api.Standby {
-			t.Fatalf("%+v, %v", r, err)
-		}
+		demoted := nodetest.Must(s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Standby}))
+		wantEqual(t, "Warning of the demotion", demoted.Warning, "")
+		wantEqual(t, "a's role", demoted.Gateway.Role, api.Standby)
 		time.Sleep(5 * time.Second)
-		if at := nodetest.Count(t, devices, a, b, s); at["b"] != 12 {
-			t.Errorf("devices at %v", at)
-		}
+		wantEqual(t, "the number of devices at b", nodetest.Count(t, devices, a, b, s)["b"], 12)
+
+		// The last active gateway is demoted only after another gateway is promoted.
 		if _, err := s.API().Gateways.SetRole(ctx, "b", api.RoleChange{Role: api.Standby}); err == nil {
 			t.Error("the last active gateway was demoted")
 		}
@@ -123,27 +110,23 @@ func TestDemoteAndPromote(t *testing.T) {
 			t.Error(err)
 		}
 		time.Sleep(5 * time.Second)
-		if at := nodetest.Count(t, devices, a, b, s); at["s"] != 12 {
-			t.Errorf("devices at %v", at)
-		}
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
-		}
+		wantEqual(t, "the number of devices at s", nodetest.Count(t, devices, a, b, s)["s"], 12)
+		wantNoLoss(t, stop)
+
+		// A dead gateway is promoted only by force.
 		a.Kill()
 		time.Sleep(5 * time.Second)
 		if _, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Active}); err == nil ||
 			!strings.Contains(err.Error(), "not connected") {
-			t.Errorf("a gateway that is gone was promoted: %v", err)
+			t.Errorf("SetRole of a dead gateway = %v, want a refusal because it is not connected", err)
 		}
-		r, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Active, Force: true})
-		if err != nil || r.Warning == "" {
-			t.Errorf("%+v, %v", r, err)
+		forced := nodetest.Must(s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Active, Force: true}))
+		if forced.Warning == "" {
+			t.Errorf("SetRole with Force = %+v, want a warning", forced)
 		}
 		a.Start()
 		w.WaitReady(10*time.Second, a, b, s)
-		if r := nodetest.Listed(t, b, "a"); r.Role != api.Active {
-			t.Errorf("it came back as %+v", r)
-		}
+		wantEqual(t, "a's role after its return", nodetest.Listed(t, b, "a").Role, api.Active)
 		nodetest.AtRest(t, devices, a, b, s)
 	})
 }
@@ -159,27 +142,26 @@ func TestChangeGateway(t *testing.T) {
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)
 		ctx := context.Background()
-		name, public, n := "berlin", "vpn.example.org:51820", 7
-		g, err := a.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public, Capacity: &n})
-		if err != nil || g.Name != name || g.Public != public || g.Capacity != n {
-			t.Fatalf("%+v, %v", g, err)
-		}
-		check := func(when, name, public string, n int) {
+		name := "berlin"
+		public := "vpn.example.org:51820"
+		n := 7
+		changed := nodetest.Must(a.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public, Capacity: &n}))
+		wantEqual(t, "Name of ChangeGateway", changed.Name, name)
+		wantEqual(t, "Public of ChangeGateway", changed.Public, public)
+		wantEqual(t, "Capacity of ChangeGateway", changed.Capacity, n)
+		check := func(when, name, public string, capacity int) {
 			t.Helper()
-			time.Sleep(time.Second)
-			g := nodetest.Listed(t, a, name)
-			if g.Public != public || g.Capacity != n {
-				t.Errorf("%s: %+v", when, g)
-			}
-			st, err := b.Status(ctx)
-			if err != nil || st.Gateway != name {
-				t.Errorf("%s: it calls itself %q, %v", when, st.Gateway, err)
-			}
+			time.Sleep(time.Second) // for replication
+			listed := nodetest.Listed(t, a, name)
+			wantEqual(t, when+": Public", listed.Public, public)
+			wantEqual(t, when+": Capacity", listed.Capacity, capacity)
+			wantEqual(t, when+": the name in its own status", nodetest.Status(t, b).Gateway, name)
 		}
 		check("at once", name, public, n)
-		if _, e := w.Enrol(b, "laptop"); e.Endpoint != public {
-			t.Errorf("devices are told %s", e.Endpoint)
-		}
+		_, file := w.Enrol(b, "laptop")
+		wantEqual(t, "the endpoint in a new file", file.Endpoint, public)
+
+		// A flag counts only when it changes.
 		restart := func(change ...func(*node.Config)) {
 			b.Stop()
 			b.Start(change...)
@@ -195,26 +177,27 @@ func TestChangeGateway(t *testing.T) {
 		if _, err := b.API().Gateways.ChangeGateway(ctx, "berlin", api.GatewayChange{Capacity: &n}); err != nil {
 			t.Error(err)
 		}
-		restart(nodetest.Capacity(9), func(c *node.Config) { c.Name = "munich"; c.Public = "192.0.2.1:1" })
+		restart(nodetest.Capacity(9), func(c *node.Config) {
+			c.Name = "munich"
+			c.Public = "192.0.2.1:1"
+		})
 		check("told another name and address", "munich", "192.0.2.1:1", 11)
 		restart(nodetest.Capacity(9))
 		check("told nothing of them", "b", fmt.Sprintf("%s:%d", b.Addr, nodetest.DevicePort), 11)
 		for _, bad := range []api.GatewayChange{
-			{Name: ptr("a")},
-			{Name: ptr("")},
-			{Name: ptr("a b")},
-			{Public: ptr("x")},
-			{Public: ptr("")},
+			{Name: new("a")},
+			{Name: new("")},
+			{Name: new("a b")},
+			{Public: new("x")},
+			{Public: new("")},
 			{Capacity: new(int)},
 		} {
 			if _, err := a.API().Gateways.ChangeGateway(ctx, "b", bad); err == nil {
-				t.Errorf("%+v was taken", bad)
+				t.Errorf("ChangeGateway(%+v) succeeds, want an error", bad)
 			}
 		}
 	})
 }
-
-func ptr(s string) *string { return &s }
 
 // A gateway that joins with a standby token is a standby, also after a restart without the token.
 func TestStandbyByToken(t *testing.T) {
@@ -232,12 +215,10 @@ func TestStandbyByToken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.Start(func(c *node.Config) { c.Key, c.Token = nil, &token })
+		s.Start(nodetest.WithoutKey, func(c *node.Config) { c.Token = &token })
 		w.WaitReady(10*time.Second, a, s)
 		for range 2 {
-			if r := nodetest.Listed(t, a, "s"); r.Role != api.Standby {
-				t.Errorf("%+v", r)
-			}
+			wantEqual(t, "the role of s", nodetest.Listed(t, a, "s").Role, api.Standby)
 			s.Stop()
 			s.Start()
 			w.WaitReady(10*time.Second, a, s)

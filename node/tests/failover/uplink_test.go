@@ -76,9 +76,10 @@ func (u *uplinks) start(i int, change ...func(*node.Config)) {
 
 func (u *uplinks) setProbe(name, to, want string) {
 	u.T.Helper()
-	g, err := u.Last().API().Gateways.ChangeGateway(u.T.Context(), name, api.GatewayChange{Probe: &to})
-	if err != nil || g.Probe != to || g.ProbeState != want {
-		u.T.Fatalf("probe %q of %s: %q is %q, %v; want %q", to, name, g.Probe, g.ProbeState, err, want)
+	g := nodetest.Must(u.Last().API().Gateways.ChangeGateway(u.T.Context(), name, api.GatewayChange{Probe: &to}))
+	wantEqual(u.T, "Probe of "+name, g.Probe, to)
+	if g.ProbeState != want {
+		u.T.Fatalf("%s's probe of %s is %q, want %q", name, to, g.ProbeState, want)
 	}
 }
 
@@ -96,16 +97,16 @@ func (u *uplinks) reachWithin(limit time.Duration) {
 		})
 	}
 	all.Wait()
-	if u.T.Log("answered after", took); slices.Max(took) > limit || slices.Max(took) < time.Second {
-		u.T.Errorf("want some device to notice, and none for more than %v", limit)
-	}
+	u.T.Log("answered after", took)
+	wantAtMost(u.T, "the longest wait for the host", slices.Max(took), limit)
+	wantAtLeast(u.T, "the longest wait for the host", slices.Max(took), time.Second) // or else no device has noticed the cut
 }
 
 func (u *uplinks) wantReady(when string, want ...bool) {
 	u.T.Helper()
 	for i, ready := range want {
 		if role, reason := u.Gateways[i].Node.Health().State(); (reason == "") != ready {
-			u.T.Fatalf("%s: %s is %s: %s", when, u.Gateways[i].Name, role, reason)
+			u.T.Fatalf("%s: %s is %s (%q), want ready: %t", when, u.Gateways[i].Name, role, reason, ready)
 		}
 	}
 }
@@ -211,8 +212,9 @@ func TestUplink(t *testing.T) {
 			holder := u.Holder()
 			u.cut[slices.Index(u.Gateways, holder)].Store(true)
 			u.reachWithin(3 * time.Second)
-			if time.Sleep(2 * time.Second); u.Holder() == holder {
-				u.T.Error("it still holds it")
+			time.Sleep(2 * time.Second)
+			if u.Holder() == holder {
+				u.T.Error("the gateway without an uplink still holds the virtual address")
 			}
 		}, nodetest.WithVirtual)
 	}
@@ -230,14 +232,10 @@ func TestUplink(t *testing.T) {
 		u.cut[0].Store(true)
 		u.reachWithin(3 * time.Second)
 		time.Sleep(300 * time.Millisecond) // a device can move before the next heartbeat reports the failure
-		all, err := u.Last().API().Gateways.ListNetworks(u.T.Context())
-		for _, n := range all {
-			if used := n.Exits[0].Rank > 0; used != (n.Name == "office") {
-				u.T.Errorf("%s: exits %+v", n.Name, n.Exits)
-			}
-		}
-		if len(all) != 2 {
-			u.T.Error(all, err)
+		networks := nodetest.Must(u.Last().API().Gateways.ListNetworks(u.T.Context()))
+		wantEqual(u.T, "the number of networks", len(networks), 2)
+		for _, n := range networks { // only a network without another exit still uses a
+			wantEqual(u.T, "whether a is used for "+n.Name, n.Exits[0].Rank > 0, n.Name == "office")
 		}
 	})
 }

@@ -58,7 +58,7 @@ func TestVirtualAddressBelongsToCluster(t *testing.T) {
 		a := f.Last()
 		f.OK(setVirtual(f, virtualEntry))
 		if _, file := f.Enrol(a, "phone"); netip.MustParseAddrPort(file.Endpoint).Addr() != nodetest.Virtual {
-			f.T.Errorf("a file made at once has the endpoint %s", file.Endpoint)
+			f.T.Errorf("a file made at once has the endpoint %s, want the virtual address", file.Endpoint)
 		}
 		wantParticipants(f, a, "a")
 		b := addOnSegment(f, "b", "")
@@ -128,11 +128,11 @@ func TestRemovalOfVirtualAddress(t *testing.T) {
 		none := map[string]string{model.SettingVirtualAddresses: ""}
 		_, err := a.API().Settings.ChangeSettings(api.WithImpact(f.T.Context(), impact), none)
 		if fault.CodeOf(err) != fault.NeedsConfirmation {
-			f.T.Fatalf("the error is %v", err)
+			f.T.Fatalf("ChangeSettings = %v, want a request for confirmation", err)
 		}
 		for _, want := range []string{"no gateway holds: forwarded", "lose failover: phone", "need a new file: phone"} {
 			if !strings.Contains(fmt.Sprint(impact.Warnings), want) {
-				f.T.Errorf("%q lacks %q", impact.Warnings, want)
+				f.T.Errorf("the warnings %q lack %q", impact.Warnings, want)
 			}
 		}
 

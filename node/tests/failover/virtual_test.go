@@ -34,6 +34,7 @@ func outlast(f *nodetest.Fleet, limit time.Duration, fault func()) *nodetest.Gat
 	return f.Holder()
 }
 
+// The virtual address moves when its holder fails, and only then. Devices that reach nothing else hardly notice.
 func TestVirtualAddress(t *testing.T) {
 	t.Parallel()
 	const unnoticed = 150 * time.Millisecond
@@ -47,7 +48,7 @@ func TestVirtualAddress(t *testing.T) {
 	if testenv.Long() {
 		withVirtual(t, "killed with the gateway that has the keys", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			s, _ := holder.Status(f.T.Context())
-			next := f.Gateways[s.Virtual[0].Next[0][0]-'a']
+			next := gatewayNamed(f, s.Virtual[0].Next[0])
 			outlast(f, 1500*time.Millisecond, func() { holder.Kill(); next.Kill() })
 		})
 		withVirtual(t, "killed while devices are silent", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
@@ -55,7 +56,7 @@ func TestVirtualAddress(t *testing.T) {
 			seen := nodetest.NewTap(f.World)
 			holder.Kill()
 			time.Sleep(500 * time.Millisecond)
-			sent := seen.Take(4)
+			sent := seen.Take(typeTransport)
 			for _, d := range f.Devices {
 				if !slices.ContainsFunc(sent, func(m vpntest.Datagram) bool { return m.From.Addr() == nodetest.Virtual && m.To.Addr() == d.Addr }) {
 					f.T.Errorf("%s got nothing from the virtual address", d.Name)
@@ -68,13 +69,15 @@ func TestVirtualAddress(t *testing.T) {
 			time.Sleep(200 * time.Millisecond)
 			holder.Stop()
 			time.Sleep(500 * time.Millisecond)
-			if lost, _ := stop(); lost > 0 || f.Holder() == holder {
-				f.T.Errorf("%d pings lost; %s holds the address", lost, f.Holder().Name)
+			wantNoLoss(f.T, stop)
+			if f.Holder() == holder {
+				f.T.Error("the stopped gateway still holds the address")
 			}
 		})
 	}
 	withVirtual(t, "unplugged", 2, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-		if outlast(f, 1500*time.Millisecond, holder.Disconnect) != outlast(f, unnoticed, holder.Reconnect) {
+		next := outlast(f, 1500*time.Millisecond, holder.Disconnect)
+		if outlast(f, unnoticed, holder.Reconnect) != next {
 			f.T.Error("a gateway that returned took the address back")
 		}
 	})
@@ -90,9 +93,7 @@ func TestVirtualAddress(t *testing.T) {
 			stop := nodetest.PingSteadily(f.Devices)
 			time.Sleep(200 * time.Millisecond)
 			holder.Stop()
-			if lost, _ := stop(); lost > 0 {
-				f.T.Errorf("%d pings lost", lost)
-			}
+			wantNoLoss(f.T, stop)
 		})
 		withVirtual(t, "mesh cut briefly", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
 			f.Devices = slices.DeleteFunc(f.Devices, func(d *nodetest.Device) bool { return !f.Row(d).Proxy.IsZero() })
@@ -102,8 +103,11 @@ func TestVirtualAddress(t *testing.T) {
 			outlast(f, 9*time.Second, func() { f.Internet.Cut(holder.Addr, f.Last().Addr, true); time.Sleep(7 * time.Second) })
 		})
 		withVirtual(t, "mesh cut", 3, func(f *nodetest.Fleet, holder *nodetest.Gateway) {
-			if outlast(f, 1500*time.Millisecond, func() { f.Net.Cut(f.Sides(holder)) }) != holder || outlast(f, time.Second, f.Heal) != holder {
-				f.T.Error("the address moved")
+			if outlast(f, 1500*time.Millisecond, func() { f.Net.Cut(f.Sides(holder)) }) != holder {
+				f.T.Error("the address moved when the mesh was cut")
+			}
+			if outlast(f, time.Second, f.Heal) != holder {
+				f.T.Error("the address moved when the mesh was healed")
 			}
 		})
 	}

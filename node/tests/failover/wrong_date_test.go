@@ -26,7 +26,13 @@ func TestWrongDateStaysOutOfHandshakes(t *testing.T) {
 		gateways  int
 		off       time.Duration
 		corrected bool // before the takeover
-	}{{2, year, true}, {2, year, false}, {3, year, false}, {2, time.Hour, false}, {2, -20 * year, false}} {
+	}{
+		{gateways: 2, off: year, corrected: true},
+		{gateways: 2, off: year},
+		{gateways: 3, off: year},
+		{gateways: 2, off: time.Hour},
+		{gateways: 2, off: -20 * year},
+	} {
 		nodetest.WithLongFleet(t, fmt.Sprintf("%+v", c), c.gateways, 3, func(f *nodetest.Fleet) {
 			first := f.Gateways[0]
 			restartWithDate(f, f.Last(), c.off)
@@ -65,7 +71,7 @@ func TestFailoverAfterAWrongDate(t *testing.T) {
 			f.Gateways[0].Kill()
 			f.AllReplyAfter(2 * time.Second)
 			if text := f.ProblemNamed(f.Last(), "clock-was-ahead"); text != "" {
-				f.T.Errorf("problem: %s", text)
+				f.T.Errorf("the problem clock-was-ahead says %q, want no such problem", text)
 			}
 		})
 	}
@@ -85,7 +91,7 @@ func TestLoneGatewayWithAWrongDate(t *testing.T) {
 		f.AllReplyAfter(0)
 		restartWithDate(f, g, 0)
 		if f.ProblemNamed(g, "clock-was-ahead") == "" {
-			f.T.Error("no problem")
+			f.T.Error("the status lacks the problem clock-was-ahead")
 		}
 		f.Wait("the devices initiate", 30*time.Second, func() bool { return len(f.Unanswered()) == 0 })
 		g.Skew(time.Hour)
@@ -101,7 +107,8 @@ func TestCleanUpUnderAWrongDate(t *testing.T) {
 	t.Parallel()
 	for _, gateways := range []int{1, 2} {
 		nodetest.WithLongFleet(t, fmt.Sprint(gateways, " gateways"), gateways, 0, func(f *nodetest.Fleet) {
-			ctx, first, g := f.T.Context(), f.Gateways[0], f.Last()
+			ctx := f.T.Context()
+			first, g := f.Gateways[0], f.Last()
 			f.Enrol(g, "phone")
 			f.OK(g.API().Fleet.RemoveDevice(ctx, "phone"))
 			nodetest.Must(g.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer, TTL: 86400}))
@@ -114,10 +121,10 @@ func TestCleanUpUnderAWrongDate(t *testing.T) {
 				f.T.Errorf("%d of %d audit records are left", n, records)
 			}
 			if n := len(nodetest.Must(first.Store().RemovedDevices())); n != 1 {
-				f.T.Errorf("%d devices can be restored", n)
+				f.T.Errorf("%d devices can be restored, want 1", n)
 			}
 			if n := len(nodetest.Must(first.API().Accounts.ListAPITokens(ctx))); n != 1 {
-				f.T.Errorf("%d API tokens are left", n)
+				f.T.Errorf("%d API tokens are left, want 1", n)
 			}
 		})
 	}
