@@ -52,7 +52,10 @@ func (l *exitLog) start(g *nodetest.Gateway) {
 			l.record(src, g)
 		}
 	})
-	g.Start(func(c *node.Config) { c.TUN, c.Dataplane = tun, node.DataplaneTUN })
+	g.Start(func(c *node.Config) {
+		c.TUN = tun
+		c.Dataplane = node.DataplaneTUN
+	})
 }
 
 func (l *exitLog) record(device netip.Addr, exit *nodetest.Gateway) {
@@ -79,8 +82,11 @@ func (l *exitLog) wantNoChange(when string) {
 	l.T.Helper()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.changes > 0 || l.arrived == 0 {
-		l.T.Errorf("%s: devices have changed their address %d times in %d flows", when, l.changes, l.arrived)
+	if l.arrived == 0 {
+		l.T.Errorf("%s: no flow has reached the server", when)
+	}
+	if l.changes > 0 {
+		l.T.Errorf("%s: devices have changed their address %d times in %d flows, want never", when, l.changes, l.arrived)
 	}
 	l.changes, l.arrived = 0, 0
 }
@@ -98,12 +104,14 @@ func (l *exitLog) onTrunks(devices []*nodetest.Device) (n int) {
 	return n
 }
 
+// A server may tie a login to the client's address. So a busy device keeps its exit, even if another exit becomes nearer.
 func TestAddressIgnoresRoundTrips(t *testing.T) {
 	t.Parallel()
 	withExitLog(t, "a download", func(l *exitLog) {
 		a := l.Gateways[0]
 		l.Devices = nodetest.Connected(l.T, l.World, 1, a)
-		owner, network := l.Devices[0].At(l.T, l.Gateways...), lanNetwork()
+		owner := l.Devices[0].At(l.T, l.Gateways...)
+		network := lanNetwork()
 		network.Via = nil
 		for _, g := range l.Gateways {
 			if g != owner {
@@ -170,6 +178,7 @@ func (l *exitLog) update(devices []*nodetest.Device) {
 	}
 }
 
+// After a rolling update, busy devices move to their exits, so that their traffic needs no trunk. Then they stay there.
 func TestTrafficReturnsFromTrunks(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a quarter of an hour on the fake clock")
 	t.Parallel()
@@ -192,10 +201,10 @@ func TestTrafficReturnsFromTrunks(t *testing.T) {
 			takeovers := l.Logged("took over")
 			l.work(busy, 2*time.Minute, 30*time.Second)
 			// Idle devices make no room, so a few busy devices may be left if their exit has more than its share.
-			n, moves := l.onTrunks(busy), l.Logged("took over")-takeovers
-			if l.T.Logf("at the end, %d of %d busy devices use a trunk", n, len(busy)); n > idle/3 || moves > 0 {
-				l.T.Errorf("after %v, %d of %d busy devices use a trunk, and there were %d more moves", *afterUpdate, n, len(busy), moves)
-			}
+			n := l.onTrunks(busy)
+			l.T.Logf("at the end, %d of %d busy devices use a trunk", n, len(busy))
+			wantAtMost(l.T, "the number of busy devices that use a trunk", n, idle/3)
+			wantEqual(l.T, "the number of further moves", l.Logged("took over")-takeovers, 0)
 		})
 	}
 }

@@ -167,7 +167,11 @@ func (c *randomCluster) living() []*randomGateway {
 }
 
 func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
-	c := &randomCluster{Fleet: &nodetest.Fleet{World: nodetest.New(t, seed), T: t}, random: rand.New(rand.NewPCG(seed, 31)), nextKind: int(seed) * 5}
+	c := &randomCluster{
+		Fleet:    &nodetest.Fleet{World: nodetest.New(t, seed), T: t},
+		random:   rand.New(rand.NewPCG(seed, 31)),
+		nextKind: int(seed) * 5,
+	}
 	c.plan()
 	for _, g := range c.members {
 		c.start(g)
@@ -196,13 +200,15 @@ func (c *randomCluster) plan() {
 	small := c.chance(25)
 	for i := range 2 + c.random.IntN(5) {
 		g := &randomGateway{Gateway: c.Gateway(i+1, fmt.Sprint("g", i+1)), capacity: 100, standby: i > 0 && c.chance(20)}
-		if g.host = g.Name; i > 0 && c.chance(8) {
+		g.host = g.Name
+		if i > 0 && c.chance(8) {
 			g.host = c.members[i-1].host
 		}
 		if small {
 			g.capacity = 1 + c.random.IntN(3)
 		}
-		c.members, c.Gateways = append(c.members, g), append(c.Gateways, g.Gateway)
+		c.members = append(c.members, g)
+		c.Gateways = append(c.Gateways, g.Gateway)
 	}
 	var holders []*randomGateway
 	if c.chance(30) {
@@ -211,7 +217,8 @@ func (c *randomCluster) plan() {
 	for _, g := range holders {
 		g.virtual = true
 	}
-	if c.public = c.chance(25); c.public {
+	c.public = c.chance(25)
+	if c.public {
 		for _, g := range c.few() {
 			g.nameDNS = true
 		}
@@ -219,13 +226,16 @@ func (c *randomCluster) plan() {
 	for i := range c.random.IntN(3) {
 		lan := randomLAN{server: netip.AddrFrom4([4]byte{10, 99, byte(i), 5}), via: c.few(), routed: c.chance(5)}
 		if len(holders) > 0 && c.chance(50) {
-			lan.via, lan.routed = holders, true
+			lan.via = holders
+			lan.routed = true
 		}
-		if lan.attached = lan.via; len(lan.via) > 1 && !lan.routed && c.chance(25) {
+		lan.attached = lan.via
+		if len(lan.via) > 1 && !lan.routed && c.chance(25) {
 			lan.attached = lan.via[1:]
 		}
 		if first := !slices.ContainsFunc(c.lans, randomLAN.usesVirtual); first && lan.usesVirtual() && len(c.members)%2 == 1 {
-			lan.routed, lan.nat = false, slices.Equal(lan.via, holders)
+			lan.routed = false
+			lan.nat = slices.Equal(lan.via, holders)
 		}
 		c.lans = append(c.lans, lan)
 	}
@@ -236,7 +246,11 @@ func (c *randomCluster) start(g *randomGateway) {
 	tun.Handle(func(packet []byte) { c.answer(g, tun, packet) })
 	g.tun.Store(tun)
 	g.Start(func(cfg *node.Config) {
-		cfg.TUN, cfg.Dataplane, cfg.Host, cfg.Capacity, cfg.Standby = tun, node.DataplaneTUN, g.host, g.capacity, g.standby
+		cfg.TUN = tun
+		cfg.Dataplane = node.DataplaneTUN
+		cfg.Host = g.host
+		cfg.Capacity = g.capacity
+		cfg.Standby = g.standby
 		cfg.ProbeExit = func(_ context.Context, to netip.AddrPort) error { return c.reach(g, to.Addr()) }
 		cfg.Mappings = &g.kernel
 		answersQueries(cfg)
@@ -274,7 +288,8 @@ func (c *randomCluster) answer(g *randomGateway, tun *vpntest.TUN, packet []byte
 		tun.Inject(reply)
 	}
 	for _, lan := range c.lans {
-		reply, back := vpntest.EchoReply(packet, lan.server), tun
+		reply := vpntest.EchoReply(packet, lan.server)
+		back := tun
 		s, isTCP := parseSegment(packet)
 		if isTCP && s.dst.Addr() == lan.server {
 			reply = c.answerSegment(g, lan, s)
@@ -327,13 +342,16 @@ func (c *randomCluster) configure() {
 	nextHop := []netip.Prefix{netip.PrefixFrom(nodetest.Virtual, 32)} // only one network can contain it
 	for i, lan := range c.lans {
 		n := api.NewNetwork{
-			Name: fmt.Sprint("lan", i), Prefixes: []netip.Prefix{netip.PrefixFrom(lan.server, 24).Masked()},
-			Probe: lan.server.String(), Routed: lan.routed,
+			Name:     fmt.Sprint("lan", i),
+			Prefixes: []netip.Prefix{netip.PrefixFrom(lan.server, 24).Masked()},
+			Probe:    lan.server.String(),
+			Routed:   lan.routed,
 		}
 		for _, g := range lan.via {
 			n.Via = append(n.Via, g.Name)
 			if lan.usesVirtual() {
-				n.Prefixes, nextHop = append(n.Prefixes, nextHop...), nil
+				n.Prefixes = append(n.Prefixes, nextHop...)
+				nextHop = nil
 			}
 		}
 		if lan.nat {
@@ -341,9 +359,11 @@ func (c *randomCluster) configure() {
 		}
 		nodetest.Must(c.Last().API().Gateways.AddNetwork(c.T.Context(), n))
 		c.T.Logf("network %+v, %d gateways attached", n, len(lan.attached))
-		c.servers, places = append(c.servers, lan.server), append(places, lan.server, lan.server)
+		c.servers = append(c.servers, lan.server)
+		places = append(places, lan.server, lan.server) // twice, to be chosen more often
 	}
-	if c.resolvers = c.chance(35) && len(places) > 0; c.resolvers {
+	c.resolvers = c.chance(35) && len(places) > 0
+	if c.resolvers {
 		first, second := places[c.random.IntN(len(places))], places[c.random.IntN(len(places))]
 		list := strings.Join(slices.Compact([]string{first.String(), second.String()}), ",")
 		nodetest.ChangeSettings(c.T, c.Last(), map[string]string{"dns": "on", "dns-resolvers": list})
@@ -356,7 +376,8 @@ func (c *randomCluster) configure() {
 
 // addDevice connects a stock client of the next kind: with or without a router, backup gateways, and a network behind it.
 func (c *randomCluster) addDevice(i int) {
-	first, name := c.some(1)[0], fmt.Sprint("d", i)
+	first := c.some(1)[0]
+	name := fmt.Sprint("d", i)
 	kind := clientkind.All[c.nextKind%len(clientkind.All)].Name
 	c.nextKind++
 	isNew := c.chance(75)
@@ -387,7 +408,8 @@ func (c *randomCluster) kill(gateways []*randomGateway) {
 	silently := c.chance(30)
 	for _, g := range gateways {
 		c.T.Logf("killing %s; silently: %v", g.Name, silently)
-		if g.tun.Store(nil); silently {
+		g.tun.Store(nil)
+		if silently {
 			g.Disconnect()
 		}
 	}
@@ -456,7 +478,8 @@ func (c *randomCluster) publicNameWorks() bool {
 
 // missing probes until all of want works, at most for limit. It returns what does not work then.
 func (c *randomCluster) missing(want reachability, limit time.Duration) []string {
-	for end, pause := time.Now().Add(limit), time.Second; ; pause = min(2*pause, time.Until(end)) {
+	end := time.Now().Add(limit)
+	for pause := time.Second; ; pause = min(2*pause, time.Until(end)) {
 		time.Sleep(pause)
 		works := c.probe()
 		lost := slices.DeleteFunc(slices.Sorted(maps.Keys(want)), func(what string) bool { return works[what] })
@@ -568,13 +591,15 @@ func (c *randomCluster) scoreConnections(s *assessmentScore, open map[*tcpClient
 		switch {
 		case slices.Contains(lost, fmt.Sprint(conn.device.Name, " reaches ", nodetest.Inner)):
 		case protected:
-			if s.Protected++; !conn.works() {
+			s.Protected++
+			if !conn.works() {
 				c.T.Errorf("wrong yes: the connection from %s to %s has ended", conn.device.Name, conn.remote)
 			}
 		case conn.works():
 			s.Unprotected++
 		default:
-			s.Unprotected, s.Ended = s.Unprotected+1, s.Ended+1
+			s.Unprotected++
+			s.Ended++
 		}
 	}
 }
@@ -586,10 +611,12 @@ func (c *randomCluster) score(s *assessmentScore, said api.GatewayLoss, lost []s
 	} else if strings.Contains(said.Reason, "might") && !strings.Contains(said.Reason, "would") {
 		all, wrong = &s.Might, &s.WrongMight
 	}
-	if *all++; said.Safe == (len(lost) == 0) {
+	*all++
+	if said.Safe == (len(lost) == 0) {
 		return
 	}
-	if *wrong++; said.Safe {
+	*wrong++
+	if said.Safe {
 		c.T.Errorf("wrong yes: without %s these have failed: %q", said.Gateway, lost)
 	} else {
 		c.T.Logf("wrong no: nothing has failed, despite %q", said.Reason)

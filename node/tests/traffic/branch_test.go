@@ -37,19 +37,21 @@ func wantLAN(f *nodetest.Fleet, when string, reached bool, router, laptop *nodet
 	f.T.Helper()
 	for _, a := range nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), laptop.Name)).Addresses {
 		if got := router.Ping(netip.MustParseAddr(a), 100*time.Millisecond); got != reached {
-			f.T.Errorf("%s: the LAN reaches %s: %v", when, a, got)
+			f.T.Errorf("%s: the LAN reaches %s: %t, want %t", when, a, got, reached)
 		}
 	}
 }
 
+// A branch is a device with networks behind it. It may send only from these networks, and they follow it between gateways.
 func TestBranch(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "its LAN follows it", 4, 1, func(f *nodetest.Fleet) {
 		openBetweenDevices(f)
-		laptop, router := f.Devices[0], f.Device(9, "br1", f.Last(), f.Last(), speaksForLAN)
+		laptop := f.Devices[0]
+		router := f.Device(9, "br1", f.Last(), f.Last(), speaksForLAN)
 		time.Sleep(3 * time.Second)
 		if router.At(f.T, f.Gateways...) == laptop.At(f.T, f.Gateways...) {
-			f.T.Fatal("one gateway serves both")
+			f.T.Fatal("one gateway serves both devices, so the test shows nothing")
 		}
 		wantLAN(f, "without networks", false, router, laptop)
 		setBehind(f, "br1", branchLANs...)
@@ -78,7 +80,7 @@ func TestBranch(t *testing.T) {
 		f.Internet.Down(router.Addr, false)
 		time.Sleep(time.Minute)
 		if router.At(f.T, f.Gateways...) != nil {
-			f.T.Fatal("it was called unasked")
+			f.T.Fatal("a gateway has connected to the branch before there was a packet for its LAN")
 		}
 		f.Devices[0].Ping(branchHosts[0], time.Second)
 		wantLAN(f, "after the call", true, router, f.Devices[0])
@@ -98,7 +100,8 @@ func TestBranch(t *testing.T) {
 		openBetweenDevices(f)
 		var routers []*nodetest.Device
 		for i, mapped := range [][2]string{{"10.71.0.0/16", "fd71::/48"}, {"10.72.0.0/16", "fd72::/48"}} {
-			name, networks := "shop"+mapped[1][2:4], nodetest.BranchNetworks(netip.MustParsePrefix(mapped[0]), netip.MustParsePrefix(mapped[1]))
+			name := "shop" + mapped[1][2:4]
+			networks := nodetest.BranchNetworks(netip.MustParsePrefix(mapped[0]), netip.MustParsePrefix(mapped[1]))
 			routers = append(routers, f.Device(8+i, name, f.Last(), f.Last(), speaksForLAN))
 			networks[0].LAN, networks[1].LAN = branchLANs[0], branchLANs[1]
 			nodetest.Must(f.Last().API().Fleet.ChangeDevice(f.T.Context(), name, api.DeviceChange{Networks: networks}))
@@ -113,12 +116,13 @@ func TestBranch(t *testing.T) {
 		}
 	})
 	nodetest.WithFleet(t, "only administrators make one", 1, 1, func(f *nodetest.Fleet) {
-		ctx, g := api.WithCaller(f.T.Context(), api.Caller{Role: api.RoleOperator}), f.Last()
+		ctx := api.WithCaller(f.T.Context(), api.Caller{Role: api.RoleOperator})
+		g := f.Last()
 		_, added := g.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: nodetest.NewPublicKey(), Networks: nodetest.BranchNetworks(branchLANs...)})
 		_, changed := g.API().Fleet.ChangeDevice(ctx, f.Devices[0].Name, api.DeviceChange{Networks: nodetest.BranchNetworks(branchLANs...)})
-		for _, err := range []error{added, changed} {
-			if e := (*fault.Error)(nil); !errors.As(err, &e) || e.Code != fault.Forbidden {
-				f.T.Errorf("an operator gets %v", err)
+		for call, err := range map[string]error{"AddDevice": added, "ChangeDevice": changed} {
+			if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Forbidden {
+				f.T.Errorf("an operator's %s with networks = %v, want it forbidden", call, err)
 			}
 		}
 	})

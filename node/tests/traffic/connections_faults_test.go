@@ -216,12 +216,13 @@ func TestNATAddressInTheConfiguration(t *testing.T) {
 	withOffice(t, "set, kept and removed", lanNetwork(), nodetest.WithVirtual, func(o *office) {
 		address := nodetest.Virtual.String()
 		for _, step := range []struct {
+			name      string
 			nat, want []string
 		}{
-			{[]string{address}, []string{"nat-addresses: none → " + address}},
-			{[]string{address}, nil},
-			{nil, nil},
-			{[]string{}, []string{"nat-addresses: " + address + " → none"}},
+			{name: "set", nat: []string{address}, want: []string{"nat-addresses: none → " + address}},
+			{name: "set again", nat: []string{address}},
+			{name: "left out"},
+			{name: "empty", nat: []string{}, want: []string{"nat-addresses: " + address + " → none"}},
 		} {
 			networks := []api.ConfigNetwork{{Name: lanNetwork().Name, NATAddresses: step.nat}}
 			apply := api.ConfigApply{Config: api.Config{Networks: networks}, Merge: true}
@@ -230,7 +231,7 @@ func TestNATAddressInTheConfiguration(t *testing.T) {
 				got = append(got, c.Fields...)
 			}
 			if !slices.Equal(got, step.want) {
-				o.T.Errorf("the changes are %q, want %q", got, step.want)
+				o.T.Errorf("%s: the changes are %q, want %q", step.name, got, step.want)
 			}
 		}
 	})

@@ -56,7 +56,8 @@ func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(
 			o.natAddress.Store(len(network.NATAddresses) > 0)
 		}
 		f.Devices = nodetest.Connected(f.T, f.World, 1, f.Gateways[0])
-		if o.exit = o.owner(); o.natAddress.Load() {
+		o.exit = o.owner()
+		if o.natAddress.Load() {
 			o.exit = f.Holder()
 		}
 		o.other = f.Gateways[(slices.Index(f.Gateways, o.exit)+1)%3]
@@ -69,7 +70,8 @@ func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(
 func (o *office) owner() *nodetest.Gateway { return o.Devices[0].At(o.T, o.Gateways...) }
 
 func (o *office) start(g *nodetest.Gateway) {
-	h, tun := o.hosts[g], vpntest.NewTUN(0)
+	h := o.hosts[g]
+	tun := vpntest.NewTUN(0)
 	tun.Handle(func(packet []byte) {
 		if reply := vpntest.EchoReply(packet, nodetest.Inner, officeServer); reply != nil {
 			tun.Inject(reply)
@@ -79,7 +81,11 @@ func (o *office) start(g *nodetest.Gateway) {
 	})
 	h.tun.Store(tun)
 	g.Start(func(c *node.Config) {
-		if c.TUN, c.Dataplane, c.Mappings, c.Inbound = tun, node.DataplaneTUN, h, h; o.change != nil {
+		c.TUN = tun
+		c.Dataplane = node.DataplaneTUN
+		c.Mappings = h
+		c.Inbound = h
+		if o.change != nil {
 			o.change(c)
 		}
 	})
@@ -137,21 +143,27 @@ func (o *office) wantReset(earliest, latest time.Duration) {
 	o.T.Helper()
 	began := time.Now()
 	time.Sleep(latest)
-	if _, reset := o.conn.state(); reset.IsZero() || reset.Sub(began) < earliest {
-		o.T.Errorf("the connection was reset: %v, after %v; want after %v to %v", !reset.IsZero(), reset.Sub(began), earliest, latest)
+	_, reset := o.conn.state()
+	if reset.IsZero() {
+		o.T.Errorf("the connection was not reset within %v", latest)
+		return
 	}
+	wantAtLeast(o.T, "the time until the reset", reset.Sub(began), earliest)
 }
 
 func (o *office) wantOpen(at *nodetest.Gateway, want int) {
 	o.T.Helper()
-	if got := nodetest.Must(o.other.API().Gateways.Connections(o.T.Context(), at.Name)); got.Open != want || len(got.Unanswered) > 0 {
-		o.T.Errorf("connections at %s: %+v, want %d", at.Name, got, want)
-	}
+	got := nodetest.Must(o.other.API().Gateways.Connections(o.T.Context(), at.Name))
+	wantEqual(o.T, "the number of open connections at "+at.Name, got.Open, want)
+	wantLen(o.T, "the gateways that have not answered", got.Unanswered, 0)
 }
 
 func lanNetwork(natAddresses ...string) *api.NewNetwork {
 	return &api.NewNetwork{
-		Name: "servers", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.192/26")}, Via: []string{"a", "b", "c"}, NATAddresses: natAddresses,
+		Name:         "servers",
+		Prefixes:     []netip.Prefix{netip.MustParsePrefix("10.0.0.192/26")},
+		Via:          []string{"a", "b", "c"},
+		NATAddresses: natAddresses,
 	}
 }
 
@@ -198,6 +210,7 @@ func TestSleepingDeviceKeepsItsExit(t *testing.T) {
 	})
 }
 
+// A connection whose exit is lost for good gets a reset, so that the application need not wait for a timeout.
 func TestLostConnectionsEnd(t *testing.T) {
 	t.Parallel()
 	withOffice(t, "power off", nil, nil, func(o *office) {
@@ -228,9 +241,9 @@ func TestDrainCountsConnections(t *testing.T) {
 		forgotten, closed := o.open(), o.open()
 		time.Sleep(50 * time.Millisecond) // a connection counts from its last ACK, which is still on its way
 		forgotten.forget()
-		if got := nodetest.Must(o.other.API().Gateways.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name, CloseExit: true})); got.Moved != 1 || got.Connections.Open != 3 {
-			o.T.Errorf("the drain says %+v", got)
-		}
+		drained := nodetest.Must(o.other.API().Gateways.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name, CloseExit: true}))
+		wantEqual(o.T, "Moved of the drain", drained.Moved, 1)
+		wantEqual(o.T, "the number of open connections at the drain", drained.Connections.Open, 3)
 		o.wantWorks("after the drain")
 		o.open()
 		time.Sleep(time.Second)
@@ -246,11 +259,13 @@ func TestDrainCountsConnections(t *testing.T) {
 func (o *office) wantVerdict(protected bool, hint string) {
 	o.T.Helper()
 	time.Sleep(time.Second) // the overview is cached
-	if v := o.Overview(o.other).Connections; slices.Contains(v.Protected, "servers") != protected || !strings.Contains(v.Hint, hint) || v.Survive {
-		o.T.Errorf("the verdict is %+v; want protected %v, and a hint with %q", v, protected, hint)
-	}
+	connections := o.Overview(o.other).Connections
+	wantEqual(o.T, "whether the network is protected", slices.Contains(connections.Protected, "servers"), protected)
+	wantContains(o.T, "the hint on connections", connections.Hint, hint)
+	wantEqual(o.T, "whether all connections survive", connections.Survive, false)
 }
 
+// Connections that are translated to a virtual address survive the loss of its holder.
 func TestNATAddress(t *testing.T) {
 	t.Parallel()
 	network := lanNetwork(nodetest.Virtual.String())
@@ -288,8 +303,9 @@ func TestNATAddress(t *testing.T) {
 			o.wantWorks("with a full table at a peer")
 			o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
 			time.Sleep(100 * time.Millisecond) // for the problem to replicate
-			if alarms := o.Overview(o.exit).Problems; !slices.ContainsFunc(alarms, func(a api.GatewayProblem) bool { return a.Name == "nat-not-copied" && a.Gateway == o.other.Name }) {
-				o.T.Errorf("alarms: %+v", alarms)
+			notCopied := func(p api.GatewayProblem) bool { return p.Name == "nat-not-copied" && p.Gateway == o.other.Name }
+			if problems := o.Overview(o.exit).Problems; !slices.ContainsFunc(problems, notCopied) {
+				o.T.Errorf("the overview has the problems %+v, want nat-not-copied at %s", problems, o.other.Name)
 			}
 		})
 	}
@@ -309,7 +325,7 @@ func TestNATAddress(t *testing.T) {
 			`"10.0.0.250/24" is not a NAT address`:    set("10.0.0.0/24", "10.0.0.250/24"),
 		} {
 			if err == nil || !strings.Contains(err.Error(), want) {
-				o.T.Errorf("got %v, want an error that says %q", err, want)
+				o.T.Errorf("ChangeNetwork = %v, want an error that says %q", err, want)
 			}
 		}
 		if err := set("10.0.0.192/26", "10.0.0.250"); err != nil {
@@ -326,7 +342,9 @@ func TestInboundConnectionSurvivesItsExit(t *testing.T) {
 	withOffice(t, "power off", lanNetwork(), nodetest.WithVirtual, func(o *office) {
 		o.ChangeRules(o.other, api.RuleChange{Add: []api.NewRule{{From: officeServer.String(), To: "devices"}}})
 		time.Sleep(time.Second)
-		holder, screen, viewer := o.Holder(), netip.AddrPortFrom(o.Devices[0].Inner, 5900), netip.AddrPortFrom(officeServer, 40000)
+		holder := o.Holder()
+		screen := netip.AddrPortFrom(o.Devices[0].Inner, 5900)
+		viewer := netip.AddrPortFrom(officeServer, 40000)
 		o.Devices[0].TUN.Handle(func([]byte) {})
 		o.OK(o.hosts[holder].Track([]conntrack.Inbound{{Protocol: conntrack.TCP, Remote: viewer, Device: screen}}))
 		o.hosts[holder].tun.Load().Inject(segment{viewer, screen, flagSYN}.packet())
@@ -381,7 +399,7 @@ func TestNATAddressMarksNoFile(t *testing.T) {
 		wantNoMark := func(name string) {
 			time.Sleep(5 * time.Second)
 			if d := nodetest.Must(g.API().Fleet.ShowDevice(o.T.Context(), name)); len(d.FileReasons) > 0 {
-				o.T.Errorf("%s: %q", name, d.FileReasons)
+				o.T.Errorf("%s needs a new file because of %q, want no reason", name, d.FileReasons)
 			}
 		}
 		translate := func(to []string) {

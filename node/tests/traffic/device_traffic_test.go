@@ -3,7 +3,6 @@ package traffic
 import (
 	"math"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -13,10 +12,13 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// Any gateway shows a device's round trip, loss and MTU. A failover does not count as loss.
 func TestDeviceQuality(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a failover, loss and a small MTU", 3, 1, func(f *nodetest.Fleet) {
-		ctx, d := f.T.Context(), f.Devices[0]
+		t := f.T
+		ctx := t.Context()
+		d := f.Devices[0]
 		send := func(n int) {
 			for range n {
 				d.TUN.Inject(vpntest.EchoRequest(d.Inner, nodetest.Inner, 9, 9, nil))
@@ -26,7 +28,9 @@ func TestDeviceQuality(t *testing.T) {
 		line := func(at *nodetest.Gateway) (sum api.Line) {
 			for _, s := range f.History(at, d.Name).Traffic {
 				if s.Line != nil {
-					sum.Packets, sum.Lost, sum.RoundTrip = sum.Packets+s.Line.Packets, sum.Lost+s.Line.Lost, max(sum.RoundTrip, s.Line.RoundTrip)
+					sum.Packets += s.Line.Packets
+					sum.Lost += s.Line.Lost
+					sum.RoundTrip = max(sum.RoundTrip, s.Line.RoundTrip)
 				}
 			}
 			return sum
@@ -38,13 +42,21 @@ func TestDeviceQuality(t *testing.T) {
 		send(300)
 		owner := d.At(f.T, f.Gateways...)
 		other := f.Gateways[slices.IndexFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g != dead && g != owner })]
-		if q := nodetest.Must(other.API().Fleet.ShowDevice(ctx, d.Name)).Quality; q.Lost != 0 || q.Packets == 0 || q.RoundTrip != 30 || q.MTU != 1420 || line(other).Lost != 0 {
-			f.T.Errorf("after a failover: %+v; in the history %+v", q, line(other))
-		}
-		if p := nodetest.Must(other.API().Fleet.PingDevice(ctx, d.Name)); len(p.RoundTrips) != p.Sent || p.RoundTrips[0] != 30 || p.Largest != 1420 || p.Gateway != owner.Name || p.Finding != "" {
-			f.T.Errorf("ping of a good line: %+v", p)
-		}
+		quality := nodetest.Must(other.API().Fleet.ShowDevice(ctx, d.Name)).Quality
+		wantEqual(t, "Lost after a failover", quality.Lost, 0)
+		wantAtLeast(t, "Packets after a failover", quality.Packets, 1)
+		wantEqual(t, "RoundTrip after a failover", quality.RoundTrip, 30)
+		wantEqual(t, "MTU after a failover", quality.MTU, 1420)
+		wantEqual(t, "Lost in the history after a failover", line(other).Lost, 0)
 
+		good := nodetest.Must(other.API().Fleet.PingDevice(ctx, d.Name))
+		wantLen(t, "RoundTrips of the ping", good.RoundTrips, good.Sent)
+		wantEqual(t, "the ping's first round trip", good.RoundTrips[0], 30)
+		wantEqual(t, "Largest of the ping", good.Largest, 1420)
+		wantEqual(t, "Gateway of the ping", good.Gateway, owner.Name)
+		wantEqual(t, "Finding of the ping", good.Finding, "")
+
+		// The line loses 20 packets.
 		for range 20 {
 			f.Internet.CutOneWay(d.Addr, owner.Addr, true)
 			send(1)
@@ -53,51 +65,66 @@ func TestDeviceQuality(t *testing.T) {
 		}
 		send(200)
 		shown := nodetest.Must(other.API().Fleet.ShowDevice(ctx, d.Name))
-		if shown.Quality.Lost != 20 || !slices.Contains(shown.Problems, api.PacketLoss) || line(other).Lost != 20 || line(other).RoundTrip < 30 {
-			f.T.Errorf("with loss: %+v %v; in the history %+v", shown.Quality, shown.Problems, line(other))
+		wantEqual(t, "Lost", shown.Quality.Lost, 20)
+		if !slices.Contains(shown.Problems, api.PacketLoss) {
+			t.Errorf("the device has the problems %q, want %q", shown.Problems, api.PacketLoss)
 		}
+		wantEqual(t, "Lost in the history", line(other).Lost, 20)
+		wantAtLeast(t, "RoundTrip in the history", line(other).RoundTrip, 30)
 
+		// The line carries packets of at most 1350 bytes, and WireGuard adds 32.
 		f.Internet.LimitSize(d.Addr, owner.Addr, 1350+32)
-		if p := nodetest.Must(owner.API().Fleet.PingDevice(ctx, d.Name)); p.Largest != 1340 || !strings.Contains(p.Hint, "--mtu 1340") {
-			f.T.Errorf("ping of a narrow line: %+v", p)
-		}
+		narrow := nodetest.Must(owner.API().Fleet.PingDevice(ctx, d.Name))
+		wantEqual(t, "Largest of the ping on a narrow line", narrow.Largest, 1340)
+		wantContains(t, "Hint of the ping on a narrow line", narrow.Hint, "--mtu 1340")
 	})
 }
 
+// The gateways' counts of a device's traffic agree with the client's own, also after a move and with a new key.
 func TestDeviceTraffic(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "rate, last seen, totals and the busiest device", 2, 2, func(f *nodetest.Fleet) {
-		ctx, busy := f.T.Context(), f.Devices[1]
+		t := f.T
+		ctx := t.Context()
+		busy := f.Devices[1]
 		owner, other := f.Gateways[0], f.Gateways[1]
 		if busy.At(f.T, other) == other {
 			owner, other = other, owner
 		}
 		time.Sleep(30 * time.Second)
-		before, began := busy.Peer(f.T), time.Now()
+		before := busy.Peer(f.T)
+		began := time.Now()
 		for range 100 {
 			f.RepliesWithin(time.Second, busy)
 			time.Sleep(50 * time.Millisecond)
 		}
 		rate := float64(busy.Peer(f.T).TxBytes-before.TxBytes) / time.Since(began).Seconds()
 		list, _, err := other.API().Fleet.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
-		if f.OK(err); list[0].Name != busy.Name || math.Abs(float64(list[0].Rate.Rx)/rate-1) > 0.05 || time.Since(*list[0].LastSeen) > 2*time.Second {
-			f.T.Errorf("first by rate: %s with %+v, want %.0f; seen at %v", list[0].Name, list[0].Rate, rate, list[0].LastSeen)
+		f.OK(err)
+		wantEqual(t, "the first device by rate", list[0].Name, busy.Name)
+		if got := float64(list[0].Rate.Rx); math.Abs(got/rate-1) > 0.05 {
+			t.Errorf("the device's rate is %.0f B/s, want %.0f within 5 %%", got, rate)
 		}
+		wantAtMost(t, "the time since LastSeen", time.Since(*list[0].LastSeen), 2*time.Second)
 
 		owner.Stop()
 		time.Sleep(10 * time.Second)
 		f.RepliesWithin(time.Second, busy)
-		client, shown := busy.Peer(f.T), nodetest.Must(other.API().Fleet.ShowDevice(ctx, busy.Name))
-		if math.Abs(float64(shown.RxBytes+shown.TxBytes)/float64(client.RxBytes+client.TxBytes)-1) > 0.02 || float64(shown.Rate.Rx) > rate/10 {
-			f.T.Errorf("after a move: %d and %d bytes at %+v; the client has %+v", shown.RxBytes, shown.TxBytes, shown.Rate, client)
+		client := busy.Peer(f.T)
+		shown := nodetest.Must(other.API().Fleet.ShowDevice(ctx, busy.Name))
+		if got, want := float64(shown.RxBytes+shown.TxBytes), float64(client.RxBytes+client.TxBytes); math.Abs(got/want-1) > 0.02 {
+			t.Errorf("after a move, the device has %.0f bytes, want the client's %.0f within 2 %%", got, want)
 		}
+		wantAtMost(t, "the rate of the idle device", float64(shown.Rate.Rx), rate/10)
 
 		nodetest.Must(other.API().Fleet.RekeyDevice(ctx, busy.Name, api.NewKey{PublicKey: nodetest.NewPublicKey()}))
 		time.Sleep(5 * time.Second)
-		rekeyed, top := nodetest.Must(other.API().Fleet.ShowDevice(ctx, busy.Name)), nodetest.Must(other.API().Activity.History(ctx, api.HistoryQuery{Top: 5})).Busiest
-		if len(top) != 2 || top[0].Name != busy.Name || top[0].Rx != rekeyed.RxBytes || rekeyed.RxBytes < shown.RxBytes*99/100 {
-			f.T.Errorf("with a new key: %d bytes; busiest %+v", rekeyed.RxBytes, top)
-		}
+		rekeyed := nodetest.Must(other.API().Fleet.ShowDevice(ctx, busy.Name))
+		wantAtLeast(t, "RxBytes with a new key", rekeyed.RxBytes, shown.RxBytes*99/100)
+		busiest := nodetest.Must(other.API().Activity.History(ctx, api.HistoryQuery{Top: 5})).Busiest
+		wantLen(t, "the busiest devices", busiest, 2)
+		wantEqual(t, "the busiest device", busiest[0].Name, busy.Name)
+		wantEqual(t, "Rx of the busiest device", busiest[0].Rx, rekeyed.RxBytes)
 		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.History(ctx, api.HistoryQuery{Top: 101})), "101 busiest")
 	})
 }
@@ -105,7 +132,8 @@ func TestDeviceTraffic(t *testing.T) {
 func TestSpeedLimitFollowsTheDevice(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a tag, a failover, a restart and its own limit", 2, 1, func(f *nodetest.Fleet) {
-		d, ctx := f.Devices[0], f.T.Context()
+		ctx := f.T.Context()
+		d := f.Devices[0]
 		first, second := f.Gateways[0], f.Gateways[1]
 		if d.At(f.T, second) == second {
 			first, second = second, first
@@ -119,9 +147,11 @@ func TestSpeedLimitFollowsTheDevice(t *testing.T) {
 				pings.Go(func() { d.Ping(nodetest.Inner, 2*time.Second) })
 			}
 			pings.Wait()
-			if took := time.Since(began); (took > 200*time.Millisecond) != want || took > time.Second {
-				f.T.Errorf("%s, the pings took %v", when, took)
+			took := time.Since(began)
+			if limited := took > 200*time.Millisecond; limited != want {
+				f.T.Errorf("%s, the pings took %v, want them slowed down: %t", when, took, want)
 			}
+			wantAtMost(f.T, when+", the duration of the pings", took, time.Second)
 		}
 		nodetest.Must(second.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d.Name}, Tag: []string{"guest"}}))
 		wantLimited("without a limit", false)

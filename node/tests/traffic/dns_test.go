@@ -85,7 +85,8 @@ func answersQueries(c *node.Config) {
 	c.DialDNS = func(_ context.Context, _, address string) (net.Conn, error) {
 		near, far := net.Pipe()
 		go func() {
-			b, q := make([]byte, 512), new(dns.Msg)
+			b := make([]byte, 512)
+			q := new(dns.Msg)
 			if n, _ := far.Read(b); q.Unpack(b[:n]) == nil {
 				m := new(dns.Msg).SetReply(q)
 				rr, _ := dns.NewRR(q.Question[0].Name + " A " + netip.MustParseAddrPort(address).Addr().String())
@@ -101,11 +102,13 @@ func answersQueries(c *node.Config) {
 func TestDNSInside(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "names follow the store", 2, 1, func(f *nodetest.Fleet) {
-		t, a, b, d := f.T, f.Gateways[0], f.Gateways[1], f.Devices[0]
+		t := f.T
+		a, b := f.Gateways[0], f.Gateways[1]
+		d := f.Devices[0]
 		want := func(name, want string) {
 			t.Helper()
 			if got := lookUpInside(d, name); got != want {
-				t.Errorf("%s: %s, want %s", name, got, want)
+				t.Errorf("the lookup of %s = %s, want %s", name, got, want)
 			}
 		}
 		want("d1.gatemesh.internal", "SERVFAIL") // it is forwarded
@@ -137,37 +140,33 @@ func TestDNSInside(t *testing.T) {
 
 	// Only the last gateway has a route to the resolver.
 	nodetest.WithFleet(t, "a resolver behind another gateway", 2, 1, func(f *nodetest.Fleet) {
-		t, a, d := f.T, f.Gateways[0], f.Devices[0]
+		t := f.T
+		a := f.Gateways[0]
+		d := f.Devices[0]
 		nodetest.ChangeSettings(t, a, map[string]string{"dns": "on", "dns-resolvers": "corp.example=10.99.0.53"})
-		if got := lookUpInside(d, "wiki.corp.example"); got != "SERVFAIL" || d.At(t, a) == nil {
-			t.Errorf("without the network: %s", got)
-		}
+		wantEqual(t, "a lookup without the network", lookUpInside(d, "wiki.corp.example"), "SERVFAIL")
+		wantEqual(t, "whether a serves the device", d.At(t, a) != nil, true)
 		servers := api.NewNetwork{Name: "servers", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"b"}}
 		if _, err := a.API().Gateways.AddNetwork(t.Context(), servers); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond)
-		if got := lookUpInside(d, "wiki.corp.example"); got != "10.99.0.53" {
-			t.Errorf("with the network: %s", got)
-		}
+		wantEqual(t, "a lookup with the network", lookUpInside(d, "wiki.corp.example"), "10.99.0.53")
 
 		// The update of a PTR record takes the same way.
 		nodetest.ChangeSettings(t, a, map[string]string{"dns-resolvers": "in-addr.arpa=10.99.0.53"})
 		owner, _ := dns.ReverseAddr(d.Inner.String())
 		update := new(dns.Msg).SetUpdate("in-addr.arpa.")
 		update.Insert([]dns.RR{&dns.PTR{Hdr: dns.RR_Header{Name: owner, Rrtype: dns.TypePTR}, Ptr: "d1.corp.example."}})
-		if got := askInside(d, nodetest.Must(update.Pack())); got != "10.99.0.53" {
-			t.Errorf("update: %s", got)
-		}
+		wantEqual(t, "the answer to an update", askInside(d, nodetest.Must(update.Pack())), "10.99.0.53")
 
 		// Without the network, a gateway that only forwards still finds the gateway whose resolvers work.
 		if err := a.API().Gateways.RemoveNetwork(t.Context(), "servers", true); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.ChangeSettings(t, a, map[string]string{"dns": "forward", "dns-resolvers": "10.99.0.54"})
-		if got := lookUpInside(d, "www.example.org"); got != "10.99.0.54" || d.At(t, a) == nil {
-			t.Errorf("through the other gateway: %s", got)
-		}
+		wantEqual(t, "a lookup through the other gateway", lookUpInside(d, "www.example.org"), "10.99.0.54")
+		wantEqual(t, "whether a still serves the device", d.At(t, a) != nil, true)
 		_, atA := f.Enrol(a, "at-a")
 		_, atB := f.Enrol(f.Gateways[1], "at-b")
 		if len(atA.DNS) > 0 {
@@ -182,14 +181,9 @@ func TestDNSInside(t *testing.T) {
 func TestDNSOutside(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "the public name follows health and load", 3, 1, func(f *nodetest.Fleet) {
-		t, a, b, c := f.T, f.Gateways[0], f.Gateways[1], f.Gateways[2]
-		must := func(_ any, err error) {
-			if t.Helper(); err != nil {
-				t.Fatal(err)
-			}
-		}
-		socket, err := f.Net.Host(meshtest.Addr(200)).ListenPacket(":4000")
-		must(socket, err)
+		t := f.T
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		socket := nodetest.Must(f.Net.Host(meshtest.Addr(200)).ListenPacket(":4000"))
 		defer socket.Close()
 		want := func(when string, addresses ...any) {
 			t.Helper()
@@ -198,30 +192,30 @@ func TestDNSOutside(t *testing.T) {
 			_, err1 := socket.WriteTo(dnsQuery("vpn.example.org", 100), net.UDPAddrFromAddrPort(netip.AddrPortFrom(c.Addr, 53)))
 			n, _, err2 := socket.ReadFrom(answer)
 			if got, want := dnsSummary(answer[:n]), strings.TrimSpace(fmt.Sprintln(addresses...)); got != want {
-				t.Errorf("%s: %s, want %s; %v", when, got, want, errors.Join(err1, err2))
+				t.Errorf("%s: the answer is %s, want %s; errors of the socket: %v", when, got, want, errors.Join(err1, err2))
 			}
 		}
 		want("without a name", "REFUSED")
 		nodetest.ChangeSettings(t, a, map[string]string{"dns-public-name": "vpn.example.org"})
-		if _, e := f.Enrol(b, "anna"); e.Endpoint != "vpn.example.org:51820" || len(e.Backups) != 3 {
-			t.Errorf("file: %s, %v", e.Endpoint, e.Backups)
-		}
-		must(a.API().Gateways.SetRole(t.Context(), "c", api.RoleChange{Role: api.Standby}))
+		_, file := f.Enrol(b, "anna")
+		wantEqual(t, "the file's endpoint", file.Endpoint, "vpn.example.org:51820")
+		wantLen(t, "the file's backup gateways", file.Backups, 3)
+		nodetest.Must(a.API().Gateways.SetRole(t.Context(), "c", api.RoleChange{Role: api.Standby}))
 		want("one standby", b.Addr)
 
 		elsewhere := netip.MustParseAddr("203.0.113.2")
 		f.Names.Store("b.example.net", elsewhere)
-		must(a.API().Gateways.ChangeGateway(t.Context(), "b", api.GatewayChange{Public: new("b.example.net:51820")}))
+		nodetest.Must(a.API().Gateways.ChangeGateway(t.Context(), "b", api.GatewayChange{Public: new("b.example.net:51820")}))
 		want("a host name", elsewhere)
 		b.Kill()
 		want("one is dead", a.Addr)
-		must(a.API().Gateways.Drain(t.Context(), api.Drain{}))
+		nodetest.Must(a.API().Gateways.Drain(t.Context(), api.Drain{}))
 		want("one is drained", c.Addr)
 		c.Kill()
 		time.Sleep(2 * time.Second)
 		checks, err := a.API().Report.Doctor(t.Context())
 		if !slices.ContainsFunc(checks, func(c api.Check) bool { return strings.HasPrefix(c.Text, "no running gateway answers for") }) {
-			t.Errorf("doctor: %v, %v", checks, err)
+			t.Errorf("Doctor = %v, %v, want a check that no running gateway answers for the name", checks, err)
 		}
 	}, func(c *node.Config) { c.DNS = ":53" })
 }
@@ -237,21 +231,26 @@ func confirmName(t *testing.T, g *nodetest.Gateway, name string) {
 	nodetest.Must(g.API().Fleet.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
 }
 
+// A name that a device or an operator has chosen must not hide a host of the company, until an administrator confirms it.
 func TestChosenNamesInDNS(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "shared and own domain", 1, 1, func(f *nodetest.Fleet) {
-		t, ctx, g := f.T, f.T.Context(), f.Last()
+		t := f.T
+		ctx := t.Context()
+		g := f.Last()
 		want := func(name, want string) {
 			t.Helper()
 			time.Sleep(100 * time.Millisecond)
 			if got := lookUpInside(f.Devices[0], name); got != want {
-				t.Errorf("%s: %s, want %s", name, got, want)
+				t.Errorf("the lookup of %s = %s, want %s", name, got, want)
 			}
 		}
 		const company = "10.99.0.5" // the resolver answers with its own address
 		nodetest.ChangeSettings(t, g, map[string]string{"dns": "on", "dns-domain": "corp.example", "dns-resolvers": "corp.example=" + company})
-		key, operator := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Uses: 9}), api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
-		intranet, early := enrolAs(t, g, key, "intranet"), enrolAs(t, g, key, "help-desk")
+		key := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Uses: 9})
+		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
+		intranet := enrolAs(t, g, key, "intranet")
+		early := enrolAs(t, g, key, "help-desk")
 		enrolAs(t, g, key, "wpad")
 		desk := nodetest.Must(g.API().Fleet.AddDevice(operator, api.NewDevice{Name: "help.desk", PublicKey: nodetest.NewPublicKey()})).Device
 		nodetest.Must(g.API().Fleet.RekeyDevice(ctx, "wpad", api.NewKey{PublicKey: nodetest.NewPublicKey()})) // confirms no name
@@ -287,13 +286,14 @@ func TestLocalProbesAndResolversAreRefused(t *testing.T) {
 	t.Parallel()
 	var reached sync.Map // by b
 	nodetest.WithFleet(t, "when set and when used", 2, 0, func(f *nodetest.Fleet) {
-		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
+		ctx := f.T.Context()
+		a, b := f.Gateways[0], f.Gateways[1]
 		for _, address := range []string{"127.0.0.1:5432", "[::ffff:127.0.0.1]:5432", "[::1]:5432", "[fd00:ec2::254]:80"} {
 			if _, err := b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Probe: &address}); !wantsLocalFlag(err) {
-				f.T.Errorf("probe %s: %v", address, err)
+				f.T.Errorf("ChangeGateway with the probe %s = %v, want a refusal that names --allow-local-servers", address, err)
 			}
 			if _, err := b.API().Settings.ChangeSettings(ctx, map[string]string{"dns-resolvers": address}); !wantsLocalFlag(err) {
-				f.T.Errorf("resolver %s: %v", address, err)
+				f.T.Errorf("ChangeSettings with the resolver %s = %v, want a refusal that names --allow-local-servers", address, err)
 			}
 		}
 		nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("169.254.0.1")}))
@@ -310,7 +310,7 @@ func TestLocalProbesAndResolversAreRefused(t *testing.T) {
 			"probe 169.254.0.1:0": true, "probe 127.0.0.1:5432": false, "resolver 127.0.0.1:53": true, "resolver 127.0.0.1:5432": false,
 		} {
 			if _, got := reached.Load(what); got != want {
-				f.T.Errorf("%s is reached: %v", what, got)
+				f.T.Errorf("%s is reached: %t, want %t", what, got, want)
 			}
 		}
 	}, func(cfg *node.Config) {

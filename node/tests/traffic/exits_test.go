@@ -30,7 +30,9 @@ func (e *testExit) start() {
 	tun := vpntest.NewTUN(0)
 	tun.Handle(func([]byte) { e.arrived <- e })
 	e.Start(func(c *node.Config) {
-		c.TUN, c.Standby, c.Site = tun, true, e.site
+		c.TUN = tun
+		c.Standby = true
+		c.Site = e.site
 		c.ProbeExit = func(ctx context.Context, _ netip.AddrPort) error {
 			if !e.cutOff.Load() {
 				return nil
@@ -41,10 +43,12 @@ func (e *testExit) start() {
 	})
 }
 
+// A flow changes its exit only if that exit dies, closes, or fails a probe that another exit passes.
 func TestFlowsKeepTheirExit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, arrived := nodetest.New(t, 16), make(chan *testExit, 16)
+		w := nodetest.New(t, 16)
+		arrived := make(chan *testExit, 16)
 		a := w.Gateway(1, "a")
 		a.Start(func(c *node.Config) { c.Site = "berlin" }) // so that b is the nearest exit, whatever the round trips are
 		first := &testExit{Gateway: w.Gateway(2, "b"), site: "berlin", arrived: arrived}
@@ -54,11 +58,14 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		w.WaitReady(15*time.Second, a, first.Gateway, second.Gateway)
 		d := w.Device(1, "anna", a, a)
 		server := netip.MustParseAddr("10.99.0.5")
-		_, err := a.API().Gateways.AddNetwork(t.Context(), api.NewNetwork{
-			Name: "servers", Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()}, Via: []string{"b", "c"}, Probe: server.String(),
-		})
-		if err != nil || !d.Ping(nodetest.Inner, time.Second) {
-			t.Fatal("no network or no device:", err)
+		nodetest.Must(a.API().Gateways.AddNetwork(t.Context(), api.NewNetwork{
+			Name:     "servers",
+			Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()},
+			Via:      []string{"b", "c"},
+			Probe:    server.String(),
+		}))
+		if !d.Ping(nodetest.Inner, time.Second) {
+			t.Fatal("the device does not connect")
 		}
 		exitOf := func(port uint16) *testExit {
 			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, append(binary.BigEndian.AppendUint16(nil, port), 0, 7, 0, 8, 0, 0)))
@@ -80,7 +87,7 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 			}
 			status, err := a.Status(t.Context())
 			if got := slices.DeleteFunc(status.Problems, func(c api.Check) bool { return !strings.HasPrefix(c.Name, "network-") }); len(got) != problems {
-				t.Errorf("%s: problems %v, %v", when, got, err)
+				t.Errorf("%s: the problems of networks are %v, %v, want %d of them", when, got, err, problems)
 			}
 		}
 		stays := func(when string, at *testExit) {
@@ -134,7 +141,8 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 func TestDefaultRouteHasNoFallback(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "its only exit dies", 2, 1, func(f *nodetest.Fleet) {
-		d, internet := f.Devices[0], netip.MustParseAddr("198.51.100.77")
+		d := f.Devices[0]
+		internet := netip.MustParseAddr("198.51.100.77")
 		own, exit := f.Gateways[0], f.Gateways[1]
 		if d.At(f.T, f.Gateways...) == exit {
 			own, exit = exit, own
@@ -147,11 +155,10 @@ func TestDefaultRouteHasNoFallback(t *testing.T) {
 		}
 		exit.Kill()
 		time.Sleep(3 * time.Second)
-		if outside, inner := d.Ping(internet, time.Second), d.Ping(nodetest.Inner, time.Second); outside || !inner {
-			f.T.Errorf("without the exit the internet answers: %v, the gateway: %v", outside, inner)
-		}
-		if got := nodetest.Must(own.API().Gateways.ShowNetwork(f.T.Context(), "egress")).Problems; len(got) != 1 || got[0].Result != api.Fail {
-			f.T.Errorf("problems: %v", got)
-		}
+		wantEqual(f.T, "Ping of the internet without the exit", d.Ping(internet, time.Second), false)
+		wantEqual(f.T, "Ping of the gateway without the exit", d.Ping(nodetest.Inner, time.Second), true)
+		problems := nodetest.Must(own.API().Gateways.ShowNetwork(f.T.Context(), "egress")).Problems
+		wantLen(f.T, "the network's problems", problems, 1)
+		wantEqual(f.T, "Result of the network's problem", problems[0].Result, api.Fail)
 	})
 }

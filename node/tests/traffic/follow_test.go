@@ -31,7 +31,10 @@ type follower struct {
 func newFollower(f *nodetest.Fleet, d *nodetest.Device, source netip.Addr, report control.Report) *follower {
 	c := &follower{device: d, f: f}
 	c.Client = control.NewClient(control.ClientConfig{
-		Source: source, Report: report, Send: func(p []byte) { d.TUN.Inject(p) }, Changed: func() { c.pushes.Add(1) },
+		Source:  source,
+		Report:  report,
+		Send:    func(p []byte) { d.TUN.Inject(p) },
+		Changed: func() { c.pushes.Add(1) },
 	})
 	d.TUN.Handle(func(p []byte) { c.Receive(p) })
 	return c
@@ -80,19 +83,24 @@ func gatewayNamesOf(c control.Config, onlyBackups bool) (names []string) {
 	return names
 }
 
+// Each change that would need a new file causes a push, after which the client fetches what the file would say.
 func TestClientFollowsTheCluster(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "settings, routes and the key", 1, 1, func(f *nodetest.Fleet) {
-		t, ctx, g, d := f.T, f.T.Context(), f.Last(), f.Devices[0]
+		t := f.T
+		ctx := t.Context()
+		g := f.Last()
+		d := f.Devices[0]
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}})
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		config := c.fetch()
-		if got := fmt.Sprint(config.Name, config.Routes, gatewayNamesOf(config, false)); got != d.Name+"[0.0.0.0/0 ::/0] [a]" {
-			t.Errorf("at first: %s", got)
-		}
-		if pong, err := c.ping(1420); err != nil || pong.Gateway != "a" || pong.Version != config.Version {
-			t.Errorf("pong %+v, %v", pong, err)
-		}
+		wantEqual(t, "the name", config.Name, d.Name)
+		wantEqual(t, "the routes", fmt.Sprint(config.Routes), "[0.0.0.0/0 ::/0]")
+		wantEqual(t, "the gateways", fmt.Sprint(gatewayNamesOf(config, false)), "[a]")
+		pong := nodetest.Must(c.ping(1420))
+		wantEqual(t, "Gateway of the pong", pong.Gateway, "a")
+		wantEqual(t, "Version of the pong", pong.Version, config.Version)
+
 		c = newFollower(f, d, config.Addresses[1].Addr(), nodetest.Report) // IPv6
 		c.fetch()
 		c.after("settings", time.Second, func() {
@@ -104,21 +112,20 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		config = c.after("a tag", time.Second, func() {
 			nodetest.Must(g.API().Fleet.ChangeDevice(ctx, d.Name, api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}}))
 		})
-		if config.Preferred != "lb.example.org:1" || !slices.Equal(gatewayNamesOf(config, false), []string{"a", "vpn.example.org:51820"}) {
-			t.Errorf("preferred %q, gateways %v", config.Preferred, config.Gateways)
-		}
+		wantEqual(t, "the preferred endpoint", config.Preferred, "lb.example.org:1")
+		wantEqual(t, "the gateways with a public name", fmt.Sprint(gatewayNamesOf(config, false)), "[a vpn.example.org:51820]")
 		config = c.after("a branch", time.Second, func() {
 			nodetest.Must(g.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: nodetest.NewPublicKey(), Networks: nodetest.BranchNetworks(branchLANs...)}))
 		})
 		if !slices.Contains(config.Routes, branchLANs[0]) {
-			t.Errorf("routes %v", config.Routes)
+			t.Errorf("the routes are %v, want the branch's %v among them", config.Routes, branchLANs[0])
 		}
 		c.after("a rule that opens DNS", time.Second, func() {
 			f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: "devices", To: "gateways:udp/53"}}})
 		})
 		config = c.after("a new key", time.Second, func() { nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})) })
 		if got := c.shown(g).Problems; !slices.Equal(got, []string{api.FileOldKey}) {
-			t.Errorf("before a handshake with the new key: %q", got)
+			t.Errorf("before a handshake with the new key, the device has the problems %q, want only %q", got, api.FileOldKey)
 		}
 		var e api.FileContents
 		c.after("a new file", time.Second, func() { e = nodetest.RenewedFile(t, g, d.Name) })
@@ -132,12 +139,16 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		config = c.after("other options", time.Second, func() {
 			nodetest.Must(g.API().Fleet.RenewDeviceFile(ctx, d.Name, api.FileOptions{IPv4Only: new(true)}))
 		})
-		if len(config.Addresses) != 1 || len(config.DNS) != 1 || strings.Contains(fmt.Sprint(config.Routes), ":") {
-			t.Errorf("with IPv4 only: %+v", config)
+		wantLen(t, "the addresses with IPv4 only", config.Addresses, 1)
+		wantLen(t, "the resolvers with IPv4 only", config.DNS, 1)
+		if strings.Contains(fmt.Sprint(config.Routes), ":") {
+			t.Errorf("the routes with IPv4 only are %v, want no IPv6 route", config.Routes)
 		}
 	})
 	nodetest.WithFleet(t, "gateways", 1, 1, func(f *nodetest.Fleet) {
-		t, a, d := f.T, f.Last(), f.Devices[0]
+		t := f.T
+		a := f.Last()
+		d := f.Devices[0]
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		c.fetch()
 		b, third := f.Gateway(2, "b"), f.Gateway(3, "c")
@@ -145,46 +156,57 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		third.Start()
 		f.WaitReady(15*time.Second, a, b, third)
 		config := c.fetch()
-		if c.pushes.Load() == 0 || len(gatewayNamesOf(config, true)) != 3 {
-			t.Errorf("%d pushes, gateways %v", c.pushes.Load(), config.Gateways)
+		wantAtLeast(t, "the number of pushes after two joins", c.pushes.Load(), 1)
+		wantLen(t, "the client's backup gateways", gatewayNamesOf(config, true), 3)
+		shown := c.shown(b)
+		wantLen(t, "the device's problems", shown.Problems, 0)
+		wantLen(t, "the backup gateways on record", shown.File.Backups, 3)
+		if shown.Client == nil || shown.Client.Hostname != "kiosk-7" {
+			t.Errorf("the client on record is %+v, want the host name kiosk-7", shown.Client)
 		}
-		if shown := c.shown(b); len(shown.Problems) > 0 || len(shown.File.Backups) != 3 || shown.Client == nil || shown.Client.Hostname != "kiosk-7" {
-			t.Errorf("shown as %+v with %+v", shown, shown.File)
-		}
+
 		owner := d.At(t, a, b, third)
 		config = c.after("the death of its gateway", 2*time.Second, owner.Kill)
 		if names := gatewayNamesOf(config, false); len(names) != 2 || slices.Contains(names, owner.Name) {
-			t.Errorf("without %s: %v", owner.Name, names)
+			t.Errorf("after the death of %s, the client has the gateways %v, want the other two", owner.Name, names)
 		}
 		owner = d.At(t, a, b, third)
 		if got := c.shown(owner).File.Backups; len(got) != 3 { // no living gateway can replace the dead one
-			t.Errorf("backups on record: %v", got)
+			t.Errorf("the backup gateways on record are %v, want still 3", got)
 		}
 		nodetest.Must(owner.API().Gateways.Drain(t.Context(), api.Drain{}))
-		if pong, err := c.ping(0); err != nil || pong.Gateway == owner.Name || pong.Version != config.Version {
-			t.Errorf("after a drain: %+v, %v; want version %d", pong, err, config.Version)
+		pong := nodetest.Must(c.ping(0))
+		if pong.Gateway == owner.Name {
+			t.Errorf("the pong comes from the drained gateway %s", owner.Name)
 		}
+		wantEqual(t, "Version of the pong after a drain", pong.Version, config.Version)
 	})
 }
 
+// The record of a device's client lasts only as long as that client runs.
 func TestDeviceGoesBackToStockWireGuard(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "and returns", 1, 1, func(f *nodetest.Fleet) {
-		t, g, d := f.T, f.Last(), f.Devices[0]
+		t := f.T
+		g := f.Last()
+		d := f.Devices[0]
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		c.fetch()
 		for range 14 {
 			time.Sleep(30 * time.Second)
-			if nodetest.Must(c.ping(0)); c.shown(g).Client == nil {
+			nodetest.Must(c.ping(0))
+			if c.shown(g).Client == nil {
 				t.Fatal("a running client has no record")
 			}
 		}
 		d.TUN.Handle(func([]byte) {})
-		if time.Sleep(8 * time.Minute); c.shown(g).Client != nil {
+		time.Sleep(8 * time.Minute)
+		if c.shown(g).Client != nil {
 			t.Error("the record has outlived the client")
 		}
 		c = newFollower(f, d, d.Inner, nodetest.Report)
-		if c.fetch(); c.shown(g).Client == nil {
+		c.fetch()
+		if c.shown(g).Client == nil {
 			t.Error("the client has not reported again")
 		}
 	})
@@ -209,7 +231,7 @@ func TestHostsBehindABranchCannotAsk(t *testing.T) {
 		}
 		forger := newFollower(f, d, d.Inner.Next(), nodetest.Report) // or the router, from a former address
 		if _, err := forger.ping(0); err != nil {
-			f.T.Errorf("from the pool: %v", err)
+			f.T.Errorf("a ping from another address of the pool = %v, want nil", err)
 		}
 		forger.fetch()
 		time.Sleep(time.Second)
@@ -217,7 +239,7 @@ func TestHostsBehindABranchCannotAsk(t *testing.T) {
 			f.T.Errorf("a report from another address was recorded: %+v", client)
 		}
 		if got := newFollower(f, d, d.Inner, nodetest.Report).fetch().Networks; !slices.Equal(got, branchLANs) {
-			f.T.Errorf("networks %v", got)
+			f.T.Errorf("the router fetches the networks %v, want %v", got, branchLANs)
 		}
 	})
 }
@@ -233,17 +255,19 @@ func TestLANCannotPush(t *testing.T) {
 		}
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		h.tun.Inject(control.Push(d.Inner, 0))
-		if time.Sleep(time.Second); c.pushes.Load() > 0 {
+		time.Sleep(time.Second)
+		if c.pushes.Load() > 0 {
 			f.T.Error("the client got a push from the LAN")
 		}
-	}, func(c *node.Config) { h.behind(c); c.Standby = false })
+	}, h.behind, func(c *node.Config) { c.Standby = false })
 }
 
 // An idle client pings every 25 s, so a push has to outlast a short outage.
 func TestPushOutlastsAnOutage(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "of 5 s", 1, 1, func(f *nodetest.Fleet) {
-		g, d := f.Last(), f.Devices[0]
+		g := f.Last()
+		d := f.Devices[0]
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		c.fetch()
 		c.after("an outage", 4*time.Second, func() {
@@ -258,7 +282,9 @@ func TestPushOutlastsAnOutage(t *testing.T) {
 func TestClientsAreRateLimited(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "requests and writes", 1, 1, func(f *nodetest.Fleet) {
-		t, g, d := f.T, f.Last(), f.Devices[0]
+		t := f.T
+		g := f.Last()
+		d := f.Devices[0]
 		c := newFollower(f, d, d.Inner, nodetest.Report)
 		c.fetch()
 		var answered atomic.Int64
@@ -270,8 +296,9 @@ func TestClientsAreRateLimited(t *testing.T) {
 				}
 			})
 		}
-		if pings.Wait(); answered.Load() < 100 || answered.Load() > 220 {
-			t.Errorf("%d of 300 pings were answered", answered.Load())
+		pings.Wait()
+		if n := answered.Load(); n < 100 || n > 220 {
+			t.Errorf("%d of 300 pings were answered, want 100 to 220", n)
 		}
 		var recorded []string
 		for i := range 12 {
@@ -279,12 +306,14 @@ func TestClientsAreRateLimited(t *testing.T) {
 			c.fetch()
 			recorded = append(recorded, c.shown(g).Client.Hostname)
 		}
-		if recorded = slices.Compact(recorded); len(recorded) < 6 || len(recorded) > 8 {
-			t.Errorf("recorded: %v", recorded)
+		recorded = slices.Compact(recorded)
+		if len(recorded) < 6 || len(recorded) > 8 {
+			t.Errorf("the recorded host names are %v, want 6 to 8 of the 12", recorded)
 		}
-		if time.Sleep(time.Minute); c.shown(g).Client.Hostname != "host-11" {
-			t.Error("the last report was not recorded")
-		}
+		time.Sleep(time.Minute)
+		wantEqual(t, "the recorded host name a minute later", c.shown(g).Client.Hostname, "host-11")
+
+		// Reports stay out of the audit log.
 		root := cluster.WithActor(t.Context(), cluster.Actor{Name: "root"})
 		nodetest.Must(g.API().Fleet.RenewDeviceFile(root, d.Name, api.FileOptions{MTU: new(1300)})) // removes the record
 		records := nodetest.Must(g.API().Audit.ListAudit(t.Context(), api.AuditQuery{}))
@@ -293,7 +322,7 @@ func TestClientsAreRateLimited(t *testing.T) {
 		}
 		for _, r := range records {
 			if strings.Contains(fmt.Sprint(r), "client") {
-				t.Errorf("audit record %+v", r)
+				t.Errorf("the audit log has a client's report: %+v", r)
 			}
 		}
 	})

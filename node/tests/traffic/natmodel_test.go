@@ -21,7 +21,11 @@ import (
 // A segment has ports and flags only. A server answers each segment, but silently drops one whose source has changed.
 
 const (
-	flagFIN, flagSYN, flagRST, flagPSH, flagACK = 1, 2, 4, 8, 16
+	flagFIN = 1
+	flagSYN = 2
+	flagRST = 4
+	flagPSH = 8
+	flagACK = 16
 
 	serverPort = 22
 )
@@ -35,7 +39,8 @@ func (s segment) packet() []byte {
 	b := make([]byte, 20)
 	binary.BigEndian.PutUint16(b, s.src.Port())
 	binary.BigEndian.PutUint16(b[2:], s.dst.Port())
-	b[12], b[13] = 5<<4, s.flags
+	b[12] = 5 << 4 // the header has five words
+	b[13] = s.flags
 	return vpntest.Packet(s.src.Addr(), s.dst.Addr(), conntrack.TCP, b)
 }
 
@@ -69,7 +74,8 @@ func (h *natHost) translate(s segment, address netip.Addr) (netip.AddrPort, bool
 	defer h.mu.Unlock()
 	if s.flags == flagSYN {
 		m := conntrack.Mapping{Protocol: conntrack.TCP, Device: s.src, Remote: s.dst, NAT: netip.AddrPortFrom(address, s.src.Port())}
-		if h.put(m); h.visit != nil && address == nodetest.Virtual {
+		h.put(m)
+		if h.visit != nil && address == nodetest.Virtual {
 			h.visit(conntrack.Change{Mapping: m})
 		}
 	}
@@ -167,11 +173,13 @@ type tcpClient struct {
 func (t *tcpClients) dial(d *nodetest.Device, server netip.Addr) *tcpClient {
 	t.mu.Lock()
 	if t.byPort == nil {
-		t.byPort, t.devices = map[uint16]*tcpClient{}, map[*nodetest.Device]bool{}
+		t.byPort = map[uint16]*tcpClient{}
+		t.devices = map[*nodetest.Device]bool{}
 	}
 	port := conntrack.OrdinaryPorts.First + uint16(len(t.byPort))
 	c := &tcpClient{all: t, device: d, local: netip.AddrPortFrom(d.Inner, port), remote: netip.AddrPortFrom(server, serverPort)}
-	if t.byPort[port] = c; !t.devices[d] {
+	t.byPort[port] = c
+	if !t.devices[d] {
 		t.devices[d] = true
 		var others func([]byte)
 		others = d.TUN.Handle(func(packet []byte) {

@@ -36,18 +36,19 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 	t.Parallel()
 	for name, gateways := range map[string]int{"alone": 1, "in a cluster": 3} {
 		nodetest.WithFleet(t, name, gateways, 6, func(f *nodetest.Fleet) {
-			g, seen := f.Gateways[0], nodetest.NewTap(f.World)
+			g := f.Gateways[0]
+			seen := nodetest.NewTap(f.World)
 			time.Sleep(12 * time.Second)
 			f.AllReplyAfter(0)
 			before := sendingKeys(g, seen.Take(0))
 
 			stop := nodetest.PingSteadily(f.Devices)
 			g.Skew(time.Minute)
-			f.Wait("a sign", 3100*time.Millisecond, func() bool { return f.Logged("replacing all session keys") == 1 })
+			f.Wait("the gateway notices the step", 3100*time.Millisecond, func() bool { return f.Logged("replacing all session keys") == 1 })
 			seen.Take(0)
 			time.Sleep(3 * time.Second)
 			if _, gap := stop(); gap > time.Second {
-				f.T.Errorf("a device was silent for %v", gap)
+				f.T.Errorf("a device was silent for %v, want at most 1s", gap)
 			}
 			after := sendingKeys(g, seen.Take(0))
 			for k := range after {
@@ -55,9 +56,9 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 					f.T.Errorf("%v still gets messages under an old key", k.to)
 				}
 			}
-			if len(before) < 2 || len(after) < 2 || f.Logged("gateway down") > 0 {
-				f.T.Errorf("%d keys before, %d after, and %d gateways went down", len(before), len(after), f.Logged("gateway down"))
-			}
+			wantAtLeast(f.T, "the number of keys before the step", len(before), 2)
+			wantAtLeast(f.T, "the number of keys after the step", len(after), 2)
+			wantEqual(f.T, "the number of gateways that went down", f.Logged("gateway down"), 0)
 			if gateways == 1 {
 				return
 			}
@@ -82,7 +83,7 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 		time.Sleep(3100 * time.Millisecond)
 		got := nodetest.InitiationsTo(seen)
 		if slices.ContainsFunc(f.Devices, func(d *nodetest.Device) bool { return got[d.Addr] != 1 }) {
-			f.T.Errorf("initiations: %v", got)
+			f.T.Errorf("the initiations by address are %v, want one for each device", got)
 		}
 	})
 }
@@ -102,21 +103,25 @@ func TestClockStepKeepsConnections(t *testing.T) {
 		for _, d := range phones[:6] {
 			conns = append(conns, o.clients.dial(d, officeServer))
 		}
+		if slices.Contains(conns, nil) {
+			o.T.Fatal("a new connection fails")
+		}
 		for i, g := range o.Gateways {
-			if slices.Contains(conns, nil) || nodetest.Status(o.T, g).Sessions == 0 {
-				o.T.Fatalf("a connection has failed, or %s serves no device", g.Name)
+			if nodetest.Status(o.T, g).Sessions == 0 {
+				o.T.Fatalf("%s serves no device", g.Name)
 			}
 			stop := nodetest.PingSteadily(phones)
 			g.Skew(time.Minute)
 			time.Sleep(1500 * time.Millisecond)
 			_, gap := stop()
 			o.T.Logf("longest silence at the step of %s: %v", g.Name, gap)
-			if gap > time.Second || o.Logged("replacing all session keys") != i+1 {
-				o.T.Errorf("step at %s: a device was silent for %v; keys were replaced %d times", g.Name, gap, o.Logged("replacing all session keys"))
+			wantAtMost(o.T, "the longest silence at the step of "+g.Name, gap, time.Second)
+			wantEqual(o.T, "the number of gateways that have replaced their keys", o.Logged("replacing all session keys"), i+1)
+			if slices.ContainsFunc(conns, func(c *tcpClient) bool { return !c.works() }) {
+				o.T.Errorf("after the step at %s, a connection does not work", g.Name)
 			}
-			if slices.ContainsFunc(conns, func(c *tcpClient) bool { return !c.works() }) ||
-				slices.ContainsFunc(phones, func(d *nodetest.Device) bool { return !d.Ping(nodetest.Inner, 50*time.Millisecond) }) {
-				o.T.Errorf("step at %s: a connection or a device does not work", g.Name)
+			if slices.ContainsFunc(phones, func(d *nodetest.Device) bool { return !d.Ping(nodetest.Inner, 50*time.Millisecond) }) {
+				o.T.Errorf("after the step at %s, a device gets no reply", g.Name)
 			}
 		}
 	})

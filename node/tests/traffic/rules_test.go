@@ -23,7 +23,8 @@ func TestRules(t *testing.T) {
 	t.Parallel()
 	// The pings of a client have one identifier, so they are one flow.
 	nodetest.WithFleet(t, "hold at other gateways, for standing flows", 3, 2, func(f *nodetest.Fleet) {
-		ctx, from, to := f.T.Context(), f.Devices[0], f.Devices[1]
+		ctx := f.T.Context()
+		from, to := f.Devices[0], f.Devices[1]
 		var writer *nodetest.Gateway
 		for _, g := range f.Gateways {
 			if g != from.At(f.T, f.Gateways...) && g != to.At(f.T, f.Gateways...) {
@@ -34,7 +35,7 @@ func TestRules(t *testing.T) {
 			f.T.Helper()
 			time.Sleep(300 * time.Millisecond)
 			if got := from.Ping(to.Inner, time.Second); got != want {
-				f.T.Fatalf("%s: ping answered: %v", when, got)
+				f.T.Fatalf("%s: Ping = %t, want %t", when, got, want)
 			}
 			for _, q := range []api.AccessQuery{{From: from.Name}, {To: to.Name}} {
 				list := nodetest.Must(writer.API().Rulebook.ListAccess(ctx, q))
@@ -112,11 +113,11 @@ func TestRules(t *testing.T) {
 		ctx := api.WithCaller(f.T.Context(), api.Caller{Address: f.Devices[0].Inner, Local: netip.AddrPortFrom(nodetest.Inner, 8443)})
 		change := api.RuleChange{Remove: []string{rule.ID}}
 		if _, err := g.API().Rulebook.ChangeRules(ctx, change); err == nil || !strings.Contains(err.Error(), "lock you out") {
-			f.T.Errorf("without force: %v", err)
+			f.T.Errorf("ChangeRules without Force = %v, want a warning of the lock-out", err)
 		}
 		change.Force = true
 		if _, err := g.API().Rulebook.ChangeRules(ctx, change); err != nil {
-			f.T.Errorf("with force: %v", err)
+			f.T.Errorf("ChangeRules with Force = %v, want nil", err)
 		}
 	})
 }
@@ -140,7 +141,7 @@ func TestGatewayLinksAreNoInternet(t *testing.T) {
 		} {
 			for _, g := range []*nodetest.Gateway{f.Gateways[0], far} {
 				if v := nodetest.Must(g.API().Rulebook.TestRules(f.T.Context(), api.RuleTest{From: "d1", To: to})); v.Allowed != want {
-					f.T.Errorf("at %s: %+v", g.Name, v.Flows)
+					f.T.Errorf("TestRules(%s) at %s = %+v, want allowed: %t", to, g.Name, v.Flows, want)
 				}
 			}
 		}
@@ -169,16 +170,18 @@ func TestNobodyConnectsToADeviceUninvited(t *testing.T) {
 	t.Parallel()
 	var h lanHost
 	nodetest.WithFleet(t, "only a routed network or a rule opens it", 2, 1, func(f *nodetest.Fleet) {
-		ctx, g, neighbour := f.T.Context(), f.Last(), netip.MustParseAddr("192.0.2.66")
+		ctx := f.T.Context()
+		g := f.Last()
+		neighbour := netip.MustParseAddr("192.0.2.66")
 		expect := func(when string, open ...netip.Addr) {
 			f.T.Helper()
 			for _, from := range []netip.Addr{nodetest.LANAddr, neighbour, nodetest.Inner} {
 				want := len(open) > 0 && open[0] == from
 				if got := h.reaches(from, f.Devices[0]); got != want {
-					f.T.Errorf("%s: %v reaches the device: %v", when, from, got)
+					f.T.Errorf("%s: %v reaches the device: %t, want %t", when, from, got, want)
 				}
 				if v := nodetest.Must(g.API().Rulebook.TestRules(ctx, api.RuleTest{From: from.String(), To: "d1:udp/7"})); v.Allowed != want {
-					f.T.Errorf("%s: rule test says %+v", when, v)
+					f.T.Errorf("%s: TestRules from %v = %+v, want allowed: %t", when, from, v, want)
 				}
 			}
 		}
@@ -202,7 +205,8 @@ func TestNobodyConnectsToADeviceUninvited(t *testing.T) {
 // Only the device may begin flows, and it sends nothing after the move: the successor knows its flows from the copy.
 func TestAnswersPassAfterAMove(t *testing.T) {
 	t.Parallel()
-	ctx, server := context.Background(), netip.MustParseAddr("10.99.0.5")
+	ctx := context.Background()
+	server := netip.MustParseAddr("10.99.0.5")
 	for name, move := range map[string]func(*nodetest.Gateway){
 		"kill": func(g *nodetest.Gateway) {
 			time.Sleep(1100 * time.Millisecond)
@@ -244,7 +248,8 @@ func TestAnswersPassAfterAMove(t *testing.T) {
 					before := d.Received()
 					lans[successor].Inject(udp(server, d.Inner, 5, flow))
 					lans[successor].Inject(vpntest.EchoReply(ping(flow)))
-					if time.Sleep(time.Second); d.Received()-before != want {
+					time.Sleep(time.Second)
+					if d.Received()-before != want {
 						t.Errorf("%d answers of flows %d have arrived, want %d", d.Received()-before, flow, want)
 					}
 				}
@@ -276,6 +281,7 @@ func retry(f *nodetest.Fleet) {
 	time.Sleep(500 * time.Millisecond)
 }
 
+// A device loses access at its expiry. No failover, restart or small step of the clock gives the access back.
 func TestExpiry(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "proxied, with backup peers, in a failover, after a restart", 2, 0, func(f *nodetest.Fleet) {
@@ -295,7 +301,7 @@ func TestExpiry(t *testing.T) {
 		retry(f)
 		f.WantServed(false, "after a restart")
 		if n := len(seen.Take(2)); n > 0 {
-			f.T.Errorf("%d handshakes were answered", n)
+			f.T.Errorf("%d handshakes of expired devices were answered, want none", n)
 		}
 		expireIn(f, time.Hour)
 		retry(f)
@@ -326,9 +332,8 @@ func TestExpiry(t *testing.T) {
 		retry(f)
 		f.WantServed(false, "after a small step back")
 		wantWarning(0)
-		if soon, ended := f.Logged("devices expire soon"), f.Logged("devices expired"); soon != 1 || ended != 1 {
-			f.T.Errorf("the warning was logged %d times, the expiry %d times", soon, ended)
-		}
+		wantEqual(f.T, "the number of logged warnings", f.Logged("devices expire soon"), 1)
+		wantEqual(f.T, "the number of logged expiries", f.Logged("devices expired"), 1)
 		step.Store(0)
 		retry(f)
 		f.WantServed(true, "after the date was corrected")

@@ -14,18 +14,23 @@ import (
 func TestTrace(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "names the first step that fails", 2, 2, func(f *nodetest.Fleet) {
-		ctx, from, to, g := f.T.Context(), f.Devices[0], f.Devices[1], f.Gateways[0]
+		ctx := f.T.Context()
+		from, to := f.Devices[0], f.Devices[1]
+		g := f.Gateways[0]
 		want := func(destination, result, step, text string) (trace api.Trace) {
 			f.T.Helper()
 			time.Sleep(300 * time.Millisecond)
 			for _, g := range f.Gateways {
 				trace = nodetest.Must(g.API().Trace.TraceDevice(ctx, from.Name, api.TraceRequest{To: destination}))
+				if trace.Result != result || trace.Step != step {
+					f.T.Fatalf("TraceDevice(%s) at %s = %+v, want %s at the step %q", destination, g.Name, trace, result, step)
+				}
 				found := false
 				for _, s := range trace.Steps {
 					found = found || ((step == "" || s.Name == step) && strings.Contains(s.Text, text))
 				}
-				if trace.Result != result || trace.Step != step || !found {
-					f.T.Fatalf("to %s at %s: %+v\nwant %s at %q with %q", destination, g.Name, trace, result, step, text)
+				if !found {
+					f.T.Fatalf("TraceDevice(%s) at %s = %+v, want %q in the step %q", destination, g.Name, trace, text, step)
 				}
 			}
 			return trace
@@ -35,9 +40,10 @@ func TestTrace(t *testing.T) {
 		from.Ping(to.Inner, 100*time.Millisecond)
 		received := to.Received()
 		denied := want(to.Name+":22", api.Fail, "rule", "default between devices").Denied
-		if len(denied) != 1 || denied[0].To != to.Inner.String()+":icmp" || denied[0].Packets != 1 || to.Received() != received {
-			f.T.Errorf("denied flows: %+v; the destination got %d packets", denied, to.Received()-received)
-		}
+		wantLen(f.T, "the denied flows", denied, 1)
+		wantEqual(f.T, "To of the denied flow", denied[0].To, to.Inner.String()+":icmp")
+		wantEqual(f.T, "Packets of the denied flow", denied[0].Packets, 1)
+		wantEqual(f.T, "the number of packets that the destination got", to.Received()-received, 0)
 
 		f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: from.Name, To: to.Name}}})
 		received = from.Received()
@@ -54,16 +60,14 @@ func TestTrace(t *testing.T) {
 		want(to.Name+".gatemesh.internal", api.OK, "", "resolves "+to.Name+".gatemesh.internal to "+to.Inner.String())
 		want("nobody.gatemesh.internal", api.Fail, "dns", "knows no address")
 		if n := from.Received() - received; n != 0 {
-			f.T.Errorf("the device got %d replies to probes", n)
+			f.T.Errorf("the device got %d replies to probes, want none", n)
 		}
 
 		want("10.99.0.5:443", api.Fail, "file", "no route")
 		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		nodetest.Must(g.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
 		trace := want("10.99.0.5:443", api.Fail, "file", "no route")
-		if exit := trace.Steps[5]; !strings.Contains(exit.Text, "exits are "+g.Name+": ") {
-			f.T.Errorf("the exit is described as %+v", exit)
-		}
+		wantContains(f.T, "the step of the exit", trace.Steps[5].Text, "exits are "+g.Name+": ")
 		renew(to.Name, api.FileOptions{AllowedIPs: servers, DNS: new("none")})
 		want(to.Name, api.Fail, "exit", "has no route to "+from.Inner.String())
 
@@ -81,16 +85,16 @@ func TestTrace(t *testing.T) {
 			}
 		}
 		f.OK(g.API().Fleet.RemoveDevice(ctx, to.Name))
-		if _, err := g.API().Trace.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name}); !nodetest.Refused(err, "was removed") {
-			f.T.Errorf("the trace of a removed device: %v", err)
-		}
+		f.WantRefusal(nodetest.ErrorOf(g.API().Trace.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name})), "was removed")
 	})
 }
 
 func TestFlowLog(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "off, on, between devices, roles, and a gateway that is down", 2, 3, func(f *nodetest.Fleet) {
-		ctx, d := f.T.Context(), f.Devices[0]
+		t := f.T
+		ctx := t.Context()
+		d := f.Devices[0]
 		owner, other := f.Gateways[0], f.Gateways[1]
 		if d.At(f.T, other) == other {
 			owner, other = other, owner
@@ -100,22 +104,26 @@ func TestFlowLog(t *testing.T) {
 			return nodetest.Must(other.API().Activity.ListFlows(ctx, q))
 		}
 		f.RepliesWithin(time.Second, d)
-		if found := search(api.FlowQuery{}); found.On || len(found.Flows) > 0 {
-			f.T.Errorf("by default: %+v", found)
-		}
+		byDefault := search(api.FlowQuery{})
+		wantEqual(t, "On by default", byDefault.On, false)
+		wantLen(t, "the flows by default", byDefault.Flows, 0)
 
 		nodetest.Must(other.API().Settings.ChangeSettings(ctx, map[string]string{"flow-log": "on"}))
 		time.Sleep(time.Second)
 		f.RepliesWithin(time.Second, d)
 		found := search(api.FlowQuery{Device: d.Name, To: nodetest.Inner.String()})
-		if len(found.Flows) != 1 || len(found.Missing) > 0 {
-			f.T.Fatalf("after a ping: %+v", found)
-		}
-		if x := found.Flows[0]; x.Gateway != owner.Name || x.State != api.FlowOpen || x.Protocol != "icmp" || x.From.Device != d.Name ||
-			x.From.Packets != 1 || x.To.Bytes != x.From.Bytes || x.Rule != "built in" {
-			f.T.Errorf("after a ping: %+v", x)
-		}
+		wantLen(t, "the missing gateways", found.Missing, 0)
+		wantLen(t, "the flows after a ping", found.Flows, 1)
+		flow := found.Flows[0]
+		wantEqual(t, "Gateway of the flow", flow.Gateway, owner.Name)
+		wantEqual(t, "State of the flow", flow.State, api.FlowOpen)
+		wantEqual(t, "Protocol of the flow", flow.Protocol, "icmp")
+		wantEqual(t, "Rule of the flow", flow.Rule, "built in")
+		wantEqual(t, "the flow's source", flow.From.Device, d.Name)
+		wantEqual(t, "the number of the source's packets", flow.From.Packets, 1)
+		wantEqual(t, "the size of the reply", flow.To.Bytes, flow.From.Bytes)
 
+		// A flow between two devices is listed once.
 		nodetest.Must(other.API().Rulebook.ChangeRules(ctx, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}}))
 		time.Sleep(time.Minute)
 		for i, from := range f.Devices { // in both orders of addresses, and at one gateway and at two
@@ -124,15 +132,19 @@ func TestFlowLog(t *testing.T) {
 				f.T.Fatalf("%s does not reach %s", from.Name, to.Name)
 			}
 			all := search(api.FlowQuery{To: to.Inner.String()}).Flows
-			if len(all) != 1 || all[0].From.Device != from.Name || all[0].To.Device != to.Name || all[0].From.Packets != 1 || all[0].To.Packets != 1 {
-				f.T.Errorf("from %s to %s: %+v", from.Name, to.Name, all)
-			}
+			wantLen(t, "the flows to "+to.Name, all, 1)
+			wantEqual(t, "the source of the flow to "+to.Name, all[0].From.Device, from.Name)
+			wantEqual(t, "the destination of the flow to "+to.Name, all[0].To.Device, to.Name)
+			wantEqual(t, "the number of packets to "+to.Name, all[0].From.Packets, 1)
+			wantEqual(t, "the number of packets from "+to.Name, all[0].To.Packets, 1)
 		}
 		first := search(api.FlowQuery{Limit: 3})
-		if rest := search(api.FlowQuery{After: first.Next}); len(first.Flows) != 3 || len(rest.Flows) != 1 || rest.Next != "" {
-			f.T.Errorf("pages: %+v, %+v", first, rest)
-		}
+		wantLen(t, "the flows of the first page", first.Flows, 3)
+		rest := search(api.FlowQuery{After: first.Next})
+		wantLen(t, "the flows of the last page", rest.Flows, 1)
+		wantEqual(t, "Next of the last page", rest.Next, "")
 
+		// Only the roles of the setting may read the log.
 		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
 		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.ListFlows(operator, api.FlowQuery{})), "may not read")
 		nodetest.Must(other.API().Settings.ChangeSettings(ctx, map[string]string{"flow-log-roles": "operator"}))
@@ -143,7 +155,7 @@ func TestFlowLog(t *testing.T) {
 		f.RepliesWithin(time.Second, d)
 		owner.Stop()
 		if missing := search(api.FlowQuery{}).Missing; !slices.Equal(missing, []string{owner.Name}) {
-			f.T.Errorf("missing: %q", missing)
+			f.T.Errorf("the missing gateways are %q, want the stopped %s", missing, owner.Name)
 		}
 		owner.Start()
 		f.WaitReady(time.Minute, f.Gateways...)
@@ -151,8 +163,6 @@ func TestFlowLog(t *testing.T) {
 		for _, x := range search(api.FlowQuery{Device: d.Name, To: nodetest.Inner.String()}).Flows {
 			states = append(states, x.State)
 		}
-		if strings.Join(states, " ") != "interrupted ended" {
-			f.T.Errorf("after a restart: %q", states)
-		}
+		wantEqual(t, "the states of the flows after a restart", strings.Join(states, " "), "interrupted ended")
 	})
 }

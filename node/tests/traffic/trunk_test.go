@@ -27,13 +27,14 @@ func (h *lanHost) behind(c *node.Config) {
 	h.tun = vpntest.NewTUN(0)
 	h.tun.Handle(func(p []byte) {
 		switch _, _, protocol, icmp, _ := vpntest.Parse(p); {
-		case protocol == 1 && icmp[0] == 0:
+		case protocol == 1 && icmp[0] == 0: // echo reply
 			h.replies.Add(1)
-		case protocol == 1 && icmp[0] == 3:
+		case protocol == 1 && icmp[0] == 3: // destination unreachable
 			h.errors.Add(1)
 		}
 	})
-	c.TUN, c.Standby = h.tun, true
+	c.TUN = h.tun
+	c.Standby = true
 }
 
 const lanPause = 20 * time.Millisecond
@@ -43,7 +44,8 @@ const lanPause = 20 * time.Millisecond
 func (h *lanHost) ping(f *nodetest.Fleet, what string, limit time.Duration, change func()) {
 	f.T.Helper()
 	h.replies.Store(0)
-	stop, sent := make(chan struct{}), make(chan int64)
+	stop := make(chan struct{})
+	sent := make(chan int64)
 	go func() {
 		for n := int64(0); ; time.Sleep(lanPause) {
 			select {
@@ -66,27 +68,23 @@ func (h *lanHost) ping(f *nodetest.Fleet, what string, limit time.Duration, chan
 	time.Sleep(time.Second / 2)
 	lost := n - h.replies.Load()
 	f.T.Logf("%s: %d of %d pings lost", what, lost, n)
-	if lost < 0 || lost > int64(len(f.Devices))*int64(limit/lanPause) || h.errors.Load() > 0 {
-		f.T.Errorf("%s: %d of %d pings lost, %d ICMP errors", what, lost, n, h.errors.Load())
-	}
+	wantAtMost(f.T, what+": the number of replies", n-lost, n)
+	wantAtMost(f.T, what+": the number of lost pings", lost, int64(len(f.Devices))*int64(limit/lanPause))
+	wantEqual(f.T, what+": the number of ICMP errors", h.errors.Load(), 0)
 }
 
 // wantTrunk checks what the last gateway says of its trunk to another one.
 func wantTrunk(f *nodetest.Fleet, to *nodetest.Gateway, state string) api.Trunk {
 	f.T.Helper()
-	all, err1 := f.Last().API().Gateways.ListGateways(f.T.Context())
-	checks, err2 := f.Last().API().Report.Doctor(f.T.Context())
-	i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == to.Name })
-	if err1 != nil || err2 != nil || i < 0 {
-		f.T.Fatal(all, err1, err2)
-	}
+	trunk := nodetest.Listed(f.T, f.Last(), to.Name).Trunk
+	wantEqual(f.T, "the state of the trunk to "+to.Name, trunk.State, state)
+	checks := nodetest.Must(f.Last().API().Report.Doctor(f.T.Context()))
 	warns := slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "trunk-fallback" })
-	if all[i].Trunk.State != state || warns != (state == api.TrunkMesh) {
-		f.T.Errorf("trunk to %s: %+v, doctor warns: %v; want %s", to.Name, all[i].Trunk, warns, state)
-	}
-	return all[i].Trunk
+	wantEqual(f.T, "whether doctor warns of the fallback", warns, state == api.TrunkMesh)
+	return trunk
 }
 
+// A host behind one gateway reaches the devices of all gateways, also while the devices move.
 func TestAddressesFollowDevices(t *testing.T) {
 	t.Parallel()
 	var h lanHost
@@ -123,9 +121,8 @@ func TestAddressesFollowDevices(t *testing.T) {
 			a.Stop()
 		})
 		f.WantSessions(0, 4, 0)
-		if s := wantTrunk(f, b, api.TrunkDirect); s.MeshBytes > s.TxBytes/10 {
-			f.T.Errorf("much took the mesh: %+v", s)
-		}
+		trunk := wantTrunk(f, b, api.TrunkDirect)
+		wantAtMost(f.T, "MeshBytes of the direct trunk", trunk.MeshBytes, trunk.TxBytes/10)
 	}, h.behind)
 }
 
@@ -160,7 +157,8 @@ func TestTrunkOverTheMesh(t *testing.T) {
 	var h lanHost
 	nodetest.WithFleet(t, "until UDP passes", 2, 1, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
-		public, other := "a.example.org:51820", netip.MustParseAddr("203.0.113.1")
+		public := "a.example.org:51820"
+		other := netip.MustParseAddr("203.0.113.1")
 		f.Names.Store("a.example.org", other)
 		if _, err := a.API().Gateways.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
 			f.T.Fatal(err)
@@ -169,9 +167,9 @@ func TestTrunkOverTheMesh(t *testing.T) {
 		seen := nodetest.NewTap(f.World)
 		f.Internet.Cut(a.Addr, f.Last().Addr, true)
 		h.ping(f, "without UDP", 0, func() { time.Sleep(8 * time.Second) })
-		if s := wantTrunk(f, a, api.TrunkMesh); s.MeshBytes != s.TxBytes || s.RxBytes != s.TxBytes {
-			f.T.Errorf("%+v", s)
-		}
+		trunk := wantTrunk(f, a, api.TrunkMesh)
+		wantEqual(f.T, "MeshBytes of the trunk", trunk.MeshBytes, trunk.TxBytes)
+		wantEqual(f.T, "RxBytes of the trunk", trunk.RxBytes, trunk.TxBytes)
 		if !slices.ContainsFunc(seen.Take(1), func(d vpntest.Datagram) bool { return d.To.Addr() == other }) {
 			f.T.Error("the public address was not tried")
 		}
@@ -188,20 +186,21 @@ func TestEvictionEndsTrunk(t *testing.T) {
 		nodetest.AllowLAN(f.T, f.Last())
 		h.ping(f, "as a member", 0, func() {})
 		f.Net.CutOneWay(f.Sides(f.Gateways[0]))
-		it, others := f.Sides(f.Last())
-		f.Net.CutOneWay(it, others)
+		f.Net.CutOneWay(f.Sides(f.Last()))
 		if _, err := f.Gateways[0].API().Trust.EvictGateway(f.T.Context(), f.Last().Name, api.EvictOptions{}); err != nil {
 			f.T.Fatal(err)
 		}
 		time.Sleep(10 * time.Millisecond)
-		d, seen := f.Devices[0], nodetest.NewTap(f.World)
+		d := f.Devices[0]
+		seen := nodetest.NewTap(f.World)
 		before := d.Received()
 		h.tun.Inject(vpntest.Packet(nodetest.LANAddr, d.Inner, 17, make([]byte, 500)))
 		time.Sleep(50 * time.Millisecond)
 		sent := slices.ContainsFunc(seen.Take(4), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Last().Addr && len(m.Payload) > 500 })
-		if !sent || d.Received() != before {
-			f.T.Errorf("the evicted gateway has sent: %v; the device got %d packets", sent, d.Received()-before)
+		if !sent {
+			f.T.Error("the evicted gateway has sent nothing, so the test shows nothing")
 		}
+		wantEqual(f.T, "the number of packets that the device got", d.Received()-before, 0)
 	}, h.behind)
 }
 
@@ -254,19 +253,21 @@ const linkMeasured = time.Minute + 7*time.Second
 // wantMTUCheck checks what doctor says of the size of packets.
 func wantMTUCheck(f *nodetest.Fleet, g *nodetest.Gateway, result, text string) {
 	f.T.Helper()
-	checks, err := g.API().Report.Doctor(f.T.Context())
-	if err != nil || !slices.ContainsFunc(checks, func(c api.Check) bool {
+	checks := nodetest.Must(g.API().Report.Doctor(f.T.Context()))
+	if !slices.ContainsFunc(checks, func(c api.Check) bool {
 		return (c.Name == "MTU" || problem.PathMTU.Is(c)) && c.Result == result && strings.Contains(c.Text, text)
 	}) {
-		f.T.Errorf("doctor: %v, %v; want %s: %s", checks, err, result, text)
+		f.T.Errorf("Doctor = %v, want a check of the MTU with %s: %s", checks, result, text)
 	}
 }
 
+// Gateways measure the link between them. A trunk then still carries packets of any size, and a proxy is given up.
 func TestLinkLosesLargePackets(t *testing.T) {
 	t.Parallel()
 	var h lanHost
 	nodetest.WithFleet(t, "trunk", 2, 1, func(f *nodetest.Fleet) {
-		a, d := f.Gateways[0], f.Devices[0]
+		a := f.Gateways[0]
+		d := f.Devices[0]
 		nodetest.AllowLAN(f.T, f.Last())
 		wantMTUCheck(f, f.Last(), api.OK, "1420 bytes pass to and from a")
 		f.Internet.LimitSize(a.Addr, f.Last().Addr, smallLink)
@@ -274,17 +275,17 @@ func TestLinkLosesLargePackets(t *testing.T) {
 		for _, size := range []int{100, 1312, 1313, 1420, 1420} {
 			before := h.replies.Load()
 			h.tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 1, make([]byte, size-28)))
-			if time.Sleep(100 * time.Millisecond); h.replies.Load() != before+1 {
-				t.Errorf("a ping of %d bytes is not answered", size)
+			time.Sleep(100 * time.Millisecond)
+			if h.replies.Load() != before+1 {
+				f.T.Errorf("a ping of %d bytes is not answered", size)
 			}
 		}
 		var mss atomic.Uint32
 		d.TUN.Handle(func(p []byte) { mss.Store(uint32(binary.BigEndian.Uint16(p[42:]))) })
 		syn := []byte{0, 1, 0, 2, 12: 6 << 4, 13: 0x02, 20: 2, 4, 1380 >> 8, 1380 & 0xff}
 		h.tun.Inject(vpntest.Packet(nodetest.LANAddr, d.Inner, 6, syn))
-		if time.Sleep(100 * time.Millisecond); mss.Load() != 1312-40 {
-			t.Errorf("MSS %d", mss.Load())
-		}
+		time.Sleep(100 * time.Millisecond)
+		wantEqual(f.T, "the MSS of a SYN that has crossed the trunk", mss.Load(), 1312-40)
 		wantMTUCheck(f, f.Last(), api.Warn, "packets of 1312 bytes pass")
 		f.Internet.LimitSize(a.Addr, f.Last().Addr, 0)
 		wantMTUCheck(f, f.Last(), api.OK, "1420 bytes pass to and from a")
