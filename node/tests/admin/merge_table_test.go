@@ -106,8 +106,8 @@ func inFile(section, fields string) string {
 
 func subjects() []subject {
 	return []subject{
-		deviceSubject(), userSubject(), networkSubject(), ruleSubject(), tagSubject(), enrolKeySubject(), alertRuleSubject(),
-		gatewaySubject(), clusterSubject(),
+		deviceSubject(), userSubject(), networkSubject(), domainNetworkSubject(), ruleSubject(), tagSubject(), enrolKeySubject(),
+		alertRuleSubject(), gatewaySubject(), clusterSubject(),
 	}
 }
 
@@ -179,6 +179,20 @@ func networkSubject() subject {
 		changes(change, "$name", `{"via":["a","b"]}`),
 		changes(change, "$name", `{"name":"$name","probe":"$host"}`),
 		lifts(change, "$name", `{"routed":false,"nat_addresses":[]}`), // these gateways have no kernel, so they can do neither
+		restricts(api.RemoveNetwork.Operation, "$name", "", removal),
+	}}
+}
+
+func domainNetworkSubject() subject {
+	change := api.ChangeNetwork.Operation
+	setUp := func(s side, i instance) string {
+		s.must(changes(api.AddNetwork.Operation, "", `{"name":"$name","domains":["$name.example.org"],"via":["a"]}`), i)
+		return "network " + i.name
+	}
+	return subject{"domain network", 16, setUp, []edit{
+		changes(change, "$name", `{"domains":["$name.example.org","$side.$name.example.org"]}`),
+		changes(change, "$name", `{"resolves_to":["$prefix"]}`),
+		changes(change, "$name", `{"synthetic_prefix":"$synthetic"}`),
 		restricts(api.RemoveNetwork.Operation, "$name", "", removal),
 	}}
 }

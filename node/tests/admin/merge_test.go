@@ -51,6 +51,7 @@ func (i instance) expand(text, side string) string {
 		"$name", i.name,
 		"$n", fmt.Sprint(i.n),
 		"$side", side,
+		"$synthetic", fmt.Sprintf("198.18.%d.0/24", 255-i.n%128), // above the prefixes that the cluster chooses
 		"$key", key,
 		"$prefix", network+"0/24",
 		"$host", network+"5",
