@@ -23,8 +23,8 @@ func killUnnoticed(f *nodetest.Fleet, g *nodetest.Gateway) {
 	})
 }
 
-// callsIn returns how many of the initiations came from gateways.
-func callsIn(seen *nodetest.Tap) int {
+// initiationsOfGateways returns how many of the initiations came from gateways.
+func initiationsOfGateways(seen *nodetest.Tap) int {
 	return len(slices.DeleteFunc(seen.Take(typeInitiation), func(d vpntest.Datagram) bool { return d.To.Port() == nodetest.DevicePort }))
 }
 
@@ -52,7 +52,7 @@ func TestBackupPeerSteering(t *testing.T) {
 			}
 		}
 		time.Sleep(3 * time.Second)
-		if calls := callsIn(seen); calls > 0 {
+		if calls := initiationsOfGateways(seen); calls > 0 {
 			f.T.Errorf("%d initiations of gateways crossed the devices' own handshakes, want none", calls)
 		}
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
@@ -182,7 +182,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 		nodetest.AtRest(f.T, f.Devices, f.Gateways...) // the cluster's peer gets out of step with the others
 		seen := nodetest.NewTap(f.World)
 		time.Sleep(155 * time.Second)
-		if calls := callsIn(seen); calls > 0 {
+		if calls := initiationsOfGateways(seen); calls > 0 {
 			f.T.Errorf("the gateways sent %d initiations, want none", calls)
 		}
 		killUnnoticed(f, f.Gateways[0])

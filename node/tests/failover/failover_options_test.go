@@ -42,10 +42,10 @@ func everyKind(f *nodetest.Fleet) {
 	time.Sleep(5 * time.Second)
 }
 
-// killAsForetold kills a gateway other than the last one, and compares the fate of each device with what all gateways
-// said before. It returns how often each outcome was foretold.
-func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int {
-	foretold := map[*nodetest.Device]api.Failure{}
+// killAsPredicted kills a gateway other than the last one, and compares the fate of each device with what all gateways
+// said before. It returns how often each outcome was predicted.
+func killAsPredicted(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int {
+	predicted := map[*nodetest.Device]api.Failure{}
 	outcomes := map[string]int{}
 	for _, d := range f.Devices {
 		shown := f.Shown(victim, d)
@@ -54,10 +54,10 @@ func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int 
 				f.T.Errorf("%s: %s says %+v, %s says %+v", d.Name, g.Name, other, victim.Name, shown.Reach)
 			}
 		}
-		foretold[d] = api.Failure{Outcome: api.Survives, Successor: shown.Gateway}
+		predicted[d] = api.Failure{Outcome: api.Survives, Successor: shown.Gateway}
 		for _, failure := range shown.Reach.Failures {
 			if failure.Gateway == victim.Name {
-				foretold[d] = failure
+				predicted[d] = failure
 				outcomes[failure.Outcome]++
 			}
 		}
@@ -65,13 +65,13 @@ func killAsForetold(f *nodetest.Fleet, victim *nodetest.Gateway) map[string]int 
 	victim.Kill()
 	time.Sleep(2 * time.Second)
 	for _, d := range f.Devices {
-		said := foretold[d]
+		said := predicted[d]
 		switch works := d.Ping(nodetest.Inner, 200*time.Millisecond); {
 		case said.Outcome == api.Uncertain, said.Outcome == api.Likely && strings.HasPrefix(d.Name, "fixed"):
 		case works == (said.Outcome == api.CutOff):
-			f.T.Errorf("%s works: %v; foretold: %+v", d.Name, works, said)
+			f.T.Errorf("%s works: %v; predicted: %+v", d.Name, works, said)
 		case works && f.Shown(f.Last(), d).Gateway != said.Successor:
-			f.T.Errorf("%s is at %s; foretold: %+v", d.Name, f.Shown(f.Last(), d).Gateway, said)
+			f.T.Errorf("%s is at %s; predicted: %+v", d.Name, f.Shown(f.Last(), d).Gateway, said)
 		}
 	}
 	return outcomes
@@ -82,7 +82,7 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 	t.Parallel()
 	nodetest.WithLongFleet(t, "the configured gateway dies, and devices with one peer are untested", 3, 0, func(f *nodetest.Fleet) {
 		everyKind(f)
-		predicted := killAsForetold(f, f.Gateways[0])
+		predicted := killAsPredicted(f, f.Gateways[0])
 		wantAtLeast(f.T, "the number of uncertain devices", predicted[api.Uncertain], 12)
 	})
 	nodetest.WithFleet(t, "the configured gateway dies", 3, 0, func(f *nodetest.Fleet) {
@@ -90,7 +90,7 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 		everyKind(f)
 		warning := nodetest.FailoverWarning(f.T, f.Last())
 		shown, _ := nodetest.Metric(f.T, api.MetricsQuery{}, "dependent_devices", f.Last())
-		n := killAsForetold(f, f.Gateways[0])
+		n := killAsPredicted(f, f.Gateways[0])
 		if int(shown) != n[api.CutOff] {
 			f.T.Errorf("the metric had %v dependent devices, want %d", shown, n[api.CutOff])
 		}
@@ -105,7 +105,7 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 	})
 	nodetest.WithLongFleet(t, "another gateway dies", 3, 0, func(f *nodetest.Fleet) {
 		everyKind(f)
-		predicted := killAsForetold(f, f.Gateways[1])
+		predicted := killAsPredicted(f, f.Gateways[1])
 		wantAtLeast(f.T, "the number of surviving devices", predicted[api.Survives], 1)
 		wantEqual(f.T, "the number of devices that are cut off", predicted[api.CutOff], 0)
 	})
@@ -113,7 +113,7 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		wantEqual(f.T, "the warning", nodetest.FailoverWarning(f.T, holder), "")
 		wantEqual(f.T, "Virtual of the device", f.Shown(holder, f.Devices[0]).Reach.Virtual, nodetest.Virtual.String())
-		predicted := killAsForetold(f, holder)
+		predicted := killAsPredicted(f, holder)
 		wantEqual(f.T, "the number of surviving devices", predicted[api.Survives], len(f.Devices))
 	})
 	nodetest.WithLongFleet(t, "a drain names who is left", 3, 0, func(f *nodetest.Fleet) {

@@ -19,8 +19,8 @@ func devicesOf(f *nodetest.Fleet, gateways ...*nodetest.Gateway) []*nodetest.Dev
 	return slices.DeleteFunc(slices.Clone(f.Devices), func(d *nodetest.Device) bool { return d.At(f.T, gateways...) == nil })
 }
 
-// calledBy runs a fault, and returns how many of the devices have got a datagram from a gateway meanwhile.
-func calledBy(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, fault func()) int {
+// countContacted runs a fault, and returns how many of the devices have got a datagram from a gateway meanwhile.
+func countContacted(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, fault func()) int {
 	seen := nodetest.NewTap(f.World)
 	called := map[netip.Addr]bool{}
 	fault()
@@ -40,7 +40,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 		nodetest.WithFleet(t, fmt.Sprint("clock ahead by ", skew), 3, 4, func(f *nodetest.Fleet) {
 			g := f.Last()
 			try := func(length time.Duration) {
-				if n := calledBy(f, g, f.Devices, func() { f.Suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 2 {
+				if n := countContacted(f, g, f.Devices, func() { f.Suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 2 {
 					f.T.Errorf("the gateway has sent to %d devices, want 2", n)
 				}
 				nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)

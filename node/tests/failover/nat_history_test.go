@@ -27,8 +27,8 @@ const (
 	forever   = time.Hour
 )
 
-// tenant is a device of a history, which outlives its clients.
-type tenant struct {
+// historyDevice is a device of a history, which outlives its clients.
+type historyDevice struct {
 	*nodetest.Device
 	nat     vpntest.NAT // "": no router
 	roaming vpntest.Roaming
@@ -44,7 +44,7 @@ type natHistory struct {
 	*rand.Rand
 	virtual bool
 	trip    time.Duration // between a device and a gateway, and back
-	tenants []*tenant
+	devices []*historyDevice
 }
 
 // Devices behind all kinds of NAT go through random faults. Each fault has a limit for the pings that a device may lose.
@@ -83,20 +83,20 @@ func (h *natHistory) populate(gateways int) {
 	h.Net.Latency(time.Millisecond, 0)
 	h.setLoss(0)
 	for i := range 8 {
-		r := &tenant{
+		r := &historyDevice{
 			nat:     []vpntest.NAT{"", vpntest.PortKept, vpntest.Symmetric, vpntest.Symmetric}[h.IntN(4)],
 			roaming: []vpntest.Roaming{vpntest.Follows, vpntest.Follows, vpntest.FixedEndpoint, vpntest.ConnectedSocket}[h.IntN(4)],
 			backups: h.IntN(2) == 0,
 			ipv6:    !h.virtual && h.IntN(4) == 0,
 		}
 		r.private, r.file = h.Enrol(h.Gateways[0], fmt.Sprint("d", i))
-		h.tenants = append(h.tenants, r)
+		h.devices = append(h.devices, r)
 		h.boot(r)
 	}
 	time.Sleep(3 * time.Second)
 }
 
-func (h *natHistory) address(r *tenant) netip.Addr {
+func (h *natHistory) address(r *historyDevice) netip.Addr {
 	if r.ipv6 {
 		return netip.MustParseAddr(fmt.Sprintf("2001:db8:%x::1", h.IntN(1<<16)))
 	}
@@ -104,7 +104,7 @@ func (h *natHistory) address(r *tenant) netip.Addr {
 }
 
 // boot starts a device's client with a fresh file.
-func (h *natHistory) boot(r *tenant) {
+func (h *natHistory) boot(r *historyDevice) {
 	addr := h.address(r)
 	single := !r.backups
 	if r.Device != nil {
@@ -133,7 +133,7 @@ func (h *natHistory) boot(r *tenant) {
 	}
 }
 
-func (h *natHistory) describe(r *tenant) string {
+func (h *natHistory) describe(r *historyDevice) string {
 	s := fmt.Sprintf("%s (router %q, client %d, backups %t, trip %v) sends to %v;", r.Name, r.nat, r.roaming, r.backups, h.trip, r.Peer(h.T).Endpoint.Addr())
 	k, _ := model.ParseKey(r.ID)
 	for _, g := range h.Gateways {
@@ -146,13 +146,13 @@ func (h *natHistory) describe(r *tenant) string {
 }
 
 // An allowance says for how long a device may lose pings.
-type allowance func(*tenant) time.Duration
+type allowance func(*historyDevice) time.Duration
 
-func within(d time.Duration) allowance { return func(*tenant) time.Duration { return d } }
+func within(d time.Duration) allowance { return func(*historyDevice) time.Duration { return d } }
 
 // without allows d, and any loss to the devices that can reach only g.
 func (h *natHistory) without(g *nodetest.Gateway, d time.Duration) allowance {
-	return func(r *tenant) time.Duration {
+	return func(r *historyDevice) time.Duration {
 		if g != h.Gateways[0] || h.virtual || (r.roaming == vpntest.Follows && (r.nat == "" || r.backups)) {
 			return d
 		}
@@ -167,12 +167,12 @@ func (h *natHistory) watch(what string, after time.Duration, allowed allowance, 
 	}
 	h.T.Logf("step %s: %s", time.Now().Format("04:05.000"), what)
 	var pings sync.WaitGroup
-	var mu sync.Mutex                     // guards lost
-	lost := map[*tenant][]time.Duration{} // when the lost pings were sent
-	before := map[*tenant]string{}
+	var mu sync.Mutex                            // guards lost
+	lost := map[*historyDevice][]time.Duration{} // when the lost pings were sent
+	before := map[*historyDevice]string{}
 	begin := time.Now()
 	end := make(chan struct{})
-	for _, r := range h.tenants {
+	for _, r := range h.devices {
 		before[r] = h.describe(r)
 		ping := func() {
 			if sent := time.Since(begin); !r.Ping(nodetest.Inner, 200*time.Millisecond+4*h.trip) {
@@ -216,7 +216,7 @@ func (h *natHistory) start(g *nodetest.Gateway) {
 
 func (h *natHistory) kill(g *nodetest.Gateway) {
 	allowed := h.without(g, 400*time.Millisecond)
-	for _, r := range h.tenants {
+	for _, r := range h.devices {
 		outcome := api.Survives
 		for _, failure := range h.Shown(g, r.Device).Reach.Failures {
 			if failure.Gateway == g.Name {
@@ -224,7 +224,7 @@ func (h *natHistory) kill(g *nodetest.Gateway) {
 			}
 		}
 		if cut := allowed(r) == forever; (cut && outcome == api.Survives) || (!cut && outcome == api.CutOff) {
-			h.T.Errorf("kill %s: %q is foretold of %s", g.Name, outcome, h.describe(r))
+			h.T.Errorf("kill %s: %q is predicted of %s", g.Name, outcome, h.describe(r))
 		}
 	}
 	h.watch("kill "+g.Name, 4*time.Second, allowed, g.Kill)
@@ -245,7 +245,7 @@ func (h *natHistory) unplug(g *nodetest.Gateway) {
 }
 
 func (h *natHistory) drain(g *nodetest.Gateway) {
-	allowed := func(r *tenant) time.Duration {
+	allowed := func(r *historyDevice) time.Duration {
 		if r.roaming == vpntest.FixedEndpoint && r.backups && !h.virtual { // each of its paths is tried
 			return 2 * pingPause
 		}
@@ -284,7 +284,7 @@ const reopen = 27 * time.Second
 
 func (h *natHistory) restartRouters(*nodetest.Gateway) {
 	h.watch("routers restart", 2*time.Second, within(2*pingPause), func() {
-		for _, r := range h.tenants {
+		for _, r := range h.devices {
 			if r.Router != nil {
 				r.Router.Restart()
 			}
@@ -295,7 +295,7 @@ func (h *natHistory) restartRouters(*nodetest.Gateway) {
 
 func (h *natHistory) move(*nodetest.Gateway) {
 	h.watch("devices move", 2*time.Second, within(2*pingPause), func() {
-		for _, r := range h.tenants {
+		for _, r := range h.devices {
 			r.Move(h.address(r), r.nat)
 		}
 	})
@@ -304,8 +304,8 @@ func (h *natHistory) move(*nodetest.Gateway) {
 
 func (h *natHistory) reboot(*nodetest.Gateway) {
 	h.T.Log("step: reboot")
-	for _, i := range h.Perm(len(h.tenants))[:4] {
-		h.boot(h.tenants[i])
+	for _, i := range h.Perm(len(h.devices))[:4] {
+		h.boot(h.devices[i])
 	}
 	time.Sleep(2 * time.Second)
 }

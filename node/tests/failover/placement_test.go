@@ -54,7 +54,7 @@ func TestSites(t *testing.T) {
 	nodetest.WithFleet(t, "devices stay at their site, and fail over within it and then beyond", 3, 0, func(f *nodetest.Fleet) {
 		atSites(f, 8, "berlin", "berlin", "munich")
 		wantServing(f, 4, 4, 0)
-		killAsForetold(f, f.Gateways[0])
+		killAsPredicted(f, f.Gateways[0])
 		wantServing(f, 0, 8, 0)
 		killUnnoticed(f, f.Gateways[1])
 		wantServing(f, 0, 0, 8)

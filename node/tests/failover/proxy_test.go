@@ -16,8 +16,8 @@ import (
 // probesFail is when gateways know that they do not reach each other's WireGuard port any more.
 const probesFail = 6 * time.Second
 
-// stubborn has one of each kind of device that does not follow.
-var stubborn = []nodetest.Option{
+// nonRoaming has one of each kind of device that does not follow.
+var nonRoaming = []nodetest.Option{
 	nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint), nodetest.Roaming(vpntest.ConnectedSocket),
 }
 
@@ -54,7 +54,7 @@ func withEitherRule(
 func TestProxySteering(t *testing.T) {
 	t.Parallel()
 	withEitherRule(t, nodetest.WithFleet, "rekeys, and a router that restarts", 2, 0, func(f *nodetest.Fleet) {
-		f.AddOnePeerDevices(stubborn...)
+		f.AddOnePeerDevices(nonRoaming...)
 		time.Sleep(7 * time.Second) // longer than an unused channel lives
 		proxied := f.WantProxied(3)
 		stop := nodetest.PingSteadily(f.Devices)
@@ -121,7 +121,7 @@ func TestProxySteering(t *testing.T) {
 	nodetest.WithLongFleet(t, "a firewall between the gateways", 2, 0, func(f *nodetest.Fleet) {
 		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)
 		time.Sleep(probesFail)
-		f.AddOnePeerDevices(stubborn...)
+		f.AddOnePeerDevices(nonRoaming...)
 		f.WantProxied(0)
 	})
 }
@@ -129,7 +129,7 @@ func TestProxySteering(t *testing.T) {
 func TestProxyFailover(t *testing.T) {
 	t.Parallel()
 	withEitherRule(t, nodetest.WithLongFleet, "owners drain and die", 3, 0, func(f *nodetest.Fleet) {
-		f.AddOnePeerDevices(stubborn...)
+		f.AddOnePeerDevices(nonRoaming...)
 		f.WantProxied(6)
 		drainWithoutLoss(f, f.Gateways[1], 3, 0)
 		f.WantProxied(3)
@@ -140,7 +140,7 @@ func TestProxyFailover(t *testing.T) {
 		nodetest.AtRest(f.T, f.Devices, f.Gateways[0])
 	})
 	withEitherRule(t, nodetest.WithLongFleet, "the proxy drains, then an owner, then the proxy restarts", 3, 0, func(f *nodetest.Fleet) {
-		f.AddOnePeerDevices(stubborn[:2]...)
+		f.AddOnePeerDevices(nonRoaming[:2]...)
 		drainWithoutLoss(f, f.Gateways[0], 0, 6)
 		f.WantProxied(6)
 		f.Suffer(f.Gateways[0], nodetest.Unharmed, 0, f.Gateways[1].Stop)
@@ -152,7 +152,7 @@ func TestProxyFailover(t *testing.T) {
 		}
 	})
 	withEitherRule(t, nodetest.WithFleet, "the gateway of a pinned device is killed and returns", 2, 0, func(f *nodetest.Fleet) {
-		f.AddOnePeerDevices(stubborn[0])
+		f.AddOnePeerDevices(nonRoaming[0])
 		d := f.WantProxied(1)[0]
 		drainWithoutLoss(f, f.Last(), 1, 0)
 		f.Last().Stop()
@@ -201,7 +201,7 @@ func TestProxyIgnoresReplays(t *testing.T) {
 	withEitherRule(t, nodetest.WithFleet, "from elsewhere", 2, 0, func(f *nodetest.Fleet) {
 		seen := nodetest.NewTap(f.World)
 		attacker := netip.MustParseAddrPort("198.51.100.66:666")
-		f.AddOnePeerDevices(stubborn[0])
+		f.AddOnePeerDevices(nonRoaming[0])
 		d := f.WantProxied(1)[0]
 		before := f.Row(d)
 		f.Internet.Tap(func(d vpntest.Datagram) {

@@ -52,7 +52,7 @@ const stableAndRound = 34 * time.Second
 func TestRebalanceToNewcomer(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "gateways that join get their shares, and no packet is lost", 1, 6, func(f *nodetest.Fleet) {
-		f.AddOnePeerDevices(slices.Repeat(stubborn, 2)...)
+		f.AddOnePeerDevices(slices.Repeat(nonRoaming, 2)...)
 		for _, want := range [][]int{{6, 6}, {4, 4, 4}} {
 			f.Grow()
 			f.Suffer(f.Last(), 0, 110*time.Millisecond, func() { time.Sleep(5 * time.Second) })
@@ -207,7 +207,7 @@ func TestRebalanceHoldsBack(t *testing.T) {
 	nodetest.WithFleet(t, "the gateway does not reach the devices", 2, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress() // otherwise the devices would move through a proxy, without a test
 		f.Last().Stop()
-		f.AddOnePeerDevices(stubborn...)
+		f.AddOnePeerDevices(nonRoaming...)
 		time.Sleep(20 * time.Second)
 		f.Last().Start()
 		f.WaitReady(15*time.Second, f.Gateways...)

@@ -230,7 +230,7 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 		p.sleep()
 		seen := nodetest.NewTap(f.World)
 		go func() { _, _ = f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{}) }() // it waits for the phone
-		for end := time.Now().Add(5 * time.Second); callsIn(seen) == 0; time.Sleep(time.Millisecond) {
+		for end := time.Now().Add(5 * time.Second); initiationsOfGateways(seen) == 0; time.Sleep(time.Millisecond) {
 			if time.Now().After(end) {
 				f.T.Fatal("the successor has not called the phone")
 			}

@@ -144,7 +144,7 @@ func TestUplink(t *testing.T) {
 	withUplinks(t, "one is cut, with devices that answer only to it", func(u *uplinks) {
 		a := u.Gateways[0]
 		u.Devices = nodetest.Connected(u.T, u.World, 3, a)
-		u.AddOnePeerDevices(stubborn...)
+		u.AddOnePeerDevices(nonRoaming...)
 		u.Devices = append(u.Devices, u.RepliesWithin(time.Second, u.AtHome(15, vpntest.Symmetric, u.Gateways...)()))
 		time.Sleep(2 * time.Second)
 		u.cut[0].Store(true)

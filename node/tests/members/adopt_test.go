@@ -260,13 +260,13 @@ func TestTokenForAnother(t *testing.T) {
 	})
 }
 
-// watched is a network that calls dials before each dial.
-type watched struct {
+// dialHook is a network that calls dials before each dial.
+type dialHook struct {
 	mesh.Network
 	dials func()
 }
 
-func (p watched) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+func (p dialHook) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	p.dials()
 	return p.Network.Dial(ctx, to)
 }
@@ -283,7 +283,7 @@ func TestDeviceAddedDuringAdoption(t *testing.T) {
 		var adopting, added bool
 		x.Start(func(c *node.Config) {
 			c.Key = nil
-			c.Network = watched{c.Network, func() {
+			c.Network = dialHook{c.Network, func() {
 				if adopting && !added {
 					added = true
 					w.Enrol(x, "phone")

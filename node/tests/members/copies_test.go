@@ -31,8 +31,8 @@ func bothAddresses(original, second *nodetest.Gateway) string {
 	return "at " + original.Addr.String() + ":7946, and as a refused copy at " + second.Addr.String() + ":7946"
 }
 
-// staysAlone fails the test unless the copy sends no datagram and no gateway goes down for a while.
-func staysAlone(f *nodetest.Fleet, second *nodetest.Gateway, during time.Duration) {
+// wantCopyStaysAlone fails the test unless the copy sends no datagram and no gateway goes down for a while.
+func wantCopyStaysAlone(f *nodetest.Fleet, second *nodetest.Gateway, during time.Duration) {
 	f.T.Helper()
 	seen := nodetest.NewTap(f.World)
 	downs := f.Logged("gateway down")
@@ -55,7 +55,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		second.Skew(-time.Hour)
 		f.Outlast(nodetest.Unharmed, func() {
 			second.Start()
-			staysAlone(f, second, 7*time.Second)
+			wantCopyStaysAlone(f, second, 7*time.Second)
 		})
 		nodetest.WaitWarning(f.T, 0, 4, append(f.Gateways, second), bothAddresses(c, second))
 		hint := nodetest.Checked(f.T, a, "gateway-copied").Hint
@@ -70,7 +70,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		time.Sleep(6 * time.Second)
 		c.Start()
 		f.WaitReady(10*time.Second, f.Gateways...)
-		staysAlone(f, second, 4*time.Second)
+		wantCopyStaysAlone(f, second, 4*time.Second)
 		nodetest.WaitWarning(f.T, 3*time.Second, 3, f.Gateways, bothAddresses(c, second))
 
 		// A copy that restarts while the original is off takes the original's place.
@@ -99,7 +99,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		f.Heal()
 		f.WaitReady(10*time.Second, a, b, c)
 		time.Sleep(5 * time.Second)
-		staysAlone(f, second, 5*time.Second)
+		wantCopyStaysAlone(f, second, 5*time.Second)
 		for _, g := range f.Gateways {
 			if public := nodetest.Listed(f.T, g, "c").Public; !strings.HasPrefix(public, c.Addr.String()+":") {
 				f.T.Errorf("%s lists c at %s, want the original's address %s", g.Name, public, c.Addr)
@@ -125,7 +125,7 @@ func TestCopyWaitsForItsOriginal(t *testing.T) {
 		time.Sleep(40 * time.Second)
 		second.Skew(-time.Hour)
 		second.Start()
-		staysAlone(f, second, 70*time.Second)
+		wantCopyStaysAlone(f, second, 70*time.Second)
 		nodetest.WaitWarning(f.T, 0, 2, f.Gateways, bothAddresses(b, second))
 
 		b.Stop()

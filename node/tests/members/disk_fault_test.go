@@ -112,8 +112,8 @@ func wantReadOnly(f *nodetest.Fleet, g *nodetest.Gateway) {
 	}
 }
 
-// wantOut checks that a disabled device gets no reply.
-func wantOut(f *nodetest.Fleet, d *nodetest.Device) {
+// wantNotServed checks that a disabled device gets no reply.
+func wantNotServed(f *nodetest.Fleet, d *nodetest.Device) {
 	f.T.Helper()
 	if d.Ping(nodetest.Inner, 200*time.Millisecond) {
 		f.T.Error("the disabled device is served")
@@ -131,7 +131,7 @@ func revokeDuringFault(f *nodetest.Fleet, fault func()) *nodetest.Device {
 		fault()
 		f.OK(disable(f, a, stolen))
 		time.Sleep(5100 * time.Millisecond)
-		wantOut(f, stolen)
+		wantNotServed(f, stolen)
 		time.Sleep(3 * time.Second)
 	})
 	for _, d := range f.Devices {
@@ -161,7 +161,7 @@ func TestRevocationOnAFaultyDisk(t *testing.T) {
 		if got := failingEndpoints(c); got != "" {
 			f.T.Errorf("after the disk has answered, %s fail", got)
 		}
-		wantOut(f, stolen)
+		wantNotServed(f, stolen)
 		f.OK(disable(f, c, f.Devices[0]))
 	}, hanging.use)
 
@@ -187,7 +187,7 @@ func TestRevocationOnAFaultyDisk(t *testing.T) {
 		f.Wait("the devices return", time.Minute, func() bool { return len(f.Unanswered()) == 0 })
 		wantFaultShown(f, b, "/healthz")
 		stolen.Handshake(f.T)
-		wantOut(f, stolen)
+		wantNotServed(f, stolen)
 	}, last.use)
 }
 

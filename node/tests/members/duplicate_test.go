@@ -75,7 +75,7 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			c.Start()
 			w.WaitReady(6*time.Second, c)
 			w.Enrol(a, "phone")
-			was := oneOf(t, c)
+			was := commonCluster(t, c)
 			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			wantEnded(t, c, 2*time.Minute, membership.ErrReset)
 			if gone {
@@ -84,43 +84,43 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			c.Start(func(cfg *node.Config) { *cfg = cfg.Reset() })
 			if !gone {
 				w.WaitReady(10*time.Second, a, b, c)
-				if got := oneOf(t, a, b, c); got == "" || got == was {
+				if got := commonCluster(t, a, b, c); got == "" || got == was {
 					t.Errorf("the common cluster is %q, want the older cluster, not %q", got, was)
 				}
 				return
 			}
 			c.RestartAfterReset() // after two minutes
-			w.Wait("c is back in its own cluster", 10*time.Second, func() bool { return oneOf(t, c) == was })
+			w.Wait("c is back in its own cluster", 10*time.Second, func() bool { return commonCluster(t, c) == was })
 			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			time.Sleep(testenv.Size(3*time.Minute, 10*time.Minute))
-			wantEqual(t, "the cluster of c, which must not try again", oneOf(t, c), was)
+			wantEqual(t, "the cluster of c, which must not try again", commonCluster(t, c), was)
 			wantReady(t, 2, a)
 		})
 	}
 }
 
-// tail is a network that calls closed after a connection that was dialled is closed.
-type tail struct {
+// closeHook is a network that calls closed after a connection that was dialled is closed.
+type closeHook struct {
 	mesh.Network
 	closed func()
 }
 
-type tailConn struct {
+type closeHookConn struct {
 	net.Conn
 	closed func()
 }
 
-func (c tailConn) Close() error {
+func (c closeHookConn) Close() error {
 	defer c.closed()
 	return c.Conn.Close()
 }
 
-func (n tail) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+func (n closeHook) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	conn, err := n.Network.Dial(ctx, to)
 	if err != nil {
 		return nil, err
 	}
-	return tailConn{conn, n.closed}, nil
+	return closeHookConn{conn, n.closed}, nil
 }
 
 // A device that is acknowledged at the last moment, once the older cluster has answered, keeps the younger one.
@@ -135,7 +135,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		var met, added atomic.Bool
 		c.Start(func(cfg *node.Config) {
 			now := cfg.Now
-			cfg.Network = tail{cfg.Network, func() { met.Store(true) }}
+			cfg.Network = closeHook{cfg.Network, func() { met.Store(true) }}
 			cfg.Now = func() time.Time { // the clock is read when the reset is recorded
 				if met.CompareAndSwap(true, false) && added.CompareAndSwap(false, true) {
 					_, public := vpntest.NewKey()

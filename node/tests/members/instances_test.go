@@ -383,13 +383,13 @@ func TestManyAtOnce(t *testing.T) {
 			g.Start()
 			time.Sleep(time.Second / 16)
 		}
-		took := w.Wait("one cluster of all gateways", 9*time.Second, func() bool { return oneOf(t, all...) != "" })
+		took := w.Wait("one cluster of all gateways", 9*time.Second, func() bool { return commonCluster(t, all...) != "" })
 		t.Logf("one cluster of %d %v after the last start", len(all), took)
 	})
 }
 
-// oneOf returns the cluster that all gateways are in; "" if they are in several, or not all ready.
-func oneOf(t *testing.T, all ...*nodetest.Gateway) string {
+// commonCluster returns the cluster that all gateways are in; "" if they are in several, or not all ready.
+func commonCluster(t *testing.T, all ...*nodetest.Gateway) string {
 	t.Helper()
 	name := ""
 	for _, g := range all {
@@ -417,7 +417,7 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 			sides[i%2] = append(sides[i%2], g)
 		}
 		w.Wait("two clusters", 9*time.Second, func() bool {
-			return oneOf(t, sides[0]...) != "" && oneOf(t, sides[1]...) != ""
+			return commonCluster(t, sides[0]...) != "" && commonCluster(t, sides[1]...) != ""
 		})
 		time.Sleep(testenv.Size(70*time.Second, 5*time.Minute))
 		for _, side := range sides {
@@ -425,7 +425,7 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 				wantLen(t, "the gateways at "+g.Name, nodetest.Must(g.API().Gateways.ListGateways(t.Context())), len(side))
 			}
 		}
-		if oneOf(t, sides[0]...) == oneOf(t, sides[1]...) {
+		if commonCluster(t, sides[0]...) == commonCluster(t, sides[1]...) {
 			t.Error("gateways with different keys are in one cluster")
 		}
 	})

@@ -138,8 +138,8 @@ func TestJoinClusterRefused(t *testing.T) {
 	})
 }
 
-// isBack fails unless x gives up its join, returns to its old cluster, and says why, also after a restart.
-func isBack(f *nodetest.Fleet, x *nodetest.Gateway, was gateway.ID, why string) {
+// wantBackInOldCluster fails unless x gives up its join, returns to its old cluster, and says why, also after a restart.
+func wantBackInOldCluster(f *nodetest.Fleet, x *nodetest.Gateway, was gateway.ID, why string) {
 	f.T.Helper()
 	wantEnded(f.T, x, 15*time.Minute, membership.ErrReset)
 	for range 2 {
@@ -167,7 +167,7 @@ func TestJoinClusterInterrupted(t *testing.T) {
 			nodetest.Must(x.API().Trust.JoinCluster(ctx, j))
 			a.Kill()
 			x.RestartAfterReset()
-			isBack(f, x, was, "no gateway of the other cluster answered")
+			wantBackInOldCluster(f, x, was, "no gateway of the other cluster answered")
 		})
 	}
 	// The gateway dies before the member has answered: its disk is put back to what it was then.
@@ -180,7 +180,7 @@ func TestJoinClusterInterrupted(t *testing.T) {
 		x.Stop()
 		x.Start(func(c *node.Config) {
 			c.Key = nil
-			c.Network = watched{c.Network, func() {
+			c.Network = dialHook{c.Network, func() {
 				if b, err := os.ReadFile(path); asking && err == nil && strings.Contains(string(b), `"resetting"`) {
 					reset = b
 					giveUp()
@@ -209,7 +209,7 @@ func TestJoinClusterInterrupted(t *testing.T) {
 	withNewcomer(t, "a crash, with a wrong key", func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
 		was := nodetest.IDOf(x)
 		crash(f, x, api.Join{Key: membership.NewClusterKey().String(), Address: a.Addr.String()})
-		isBack(f, x, was, "has another key")
+		wantBackInOldCluster(f, x, was, "has another key")
 	})
 }
 

@@ -11,8 +11,8 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-// noComplaints fails the test if doctor finds fault with the other gateways.
-func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
+// wantNoPeerProblems fails the test if doctor finds fault with the other gateways.
+func wantNoPeerProblems(t *testing.T, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	for _, g := range gateways {
 		all, err := g.API().Report.Doctor(t.Context())
@@ -48,10 +48,10 @@ func TestDoctorAfterEviction(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond) // for b to hear of it
-		noComplaints(t, a, b)
+		wantNoPeerProblems(t, a, b)
 		c.Start()
 		t.Log(c.Failure(time.Minute))
-		noComplaints(t, a, b)
+		wantNoPeerProblems(t, a, b)
 	})
 }
 
@@ -96,7 +96,7 @@ func TestRemoveGateway(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Log("rotation ends after", w.Wait("the rotation ends", time.Second, func() bool { return oneKey(t, b, c) }))
-		noComplaints(t, b, c)
+		wantNoPeerProblems(t, b, c)
 		time.Sleep(50 * time.Second)
 		if n := syncOf(t, c).Deletions; n != 0 {
 			t.Errorf("%d deletions are still kept", n)
@@ -144,7 +144,7 @@ func TestRemovedGatewayReturns(t *testing.T) {
 		c.Reconnect()
 		wantFailure(t, c, 30*time.Second, removed)
 		w.WaitReady(time.Second, a, next)
-		noComplaints(t, a, next)
+		wantNoPeerProblems(t, a, next)
 	})
 }
 

@@ -41,8 +41,8 @@ func replicationProblems(t *testing.T, gateways ...*nodetest.Gateway) (found []a
 	return found
 }
 
-// inStep reports whether a gateway sees all others in sync.
-func inStep(t *testing.T, gateways ...*nodetest.Gateway) bool {
+// allInSync reports whether a gateway sees all others in sync.
+func allInSync(t *testing.T, gateways ...*nodetest.Gateway) bool {
 	for _, g := range gateways {
 		for _, p := range syncOf(t, g).Peers {
 			if !p.InSync || p.Behind > 0 || p.Ahead > 0 || p.Differs {
@@ -68,7 +68,7 @@ func TestSyncStatus(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 41)
 		a, b, c := nodetest.Three(t, w)
-		w.Wait("in step", 10*time.Second, func() bool { return inStep(t, a, b, c) })
+		w.Wait("in step", 10*time.Second, func() bool { return allInSync(t, a, b, c) })
 		before := a.API().Position()
 		w.Enrol(a, "laptop")
 		stored, changed := a.API().Stored(ctx, before)
@@ -87,7 +87,7 @@ func TestSyncStatus(t *testing.T) {
 			t.Error("Resync of a with itself succeeds, want an error")
 		}
 
-		w.Wait("c has reported the laptop", 10*time.Second, func() bool { return inStep(t, a) })
+		w.Wait("c has reported the laptop", 10*time.Second, func() bool { return allInSync(t, a) })
 		c.Disconnect()
 		time.Sleep(5 * time.Second)
 		w.Enrol(a, "phone")
@@ -107,7 +107,7 @@ func TestSyncStatus(t *testing.T) {
 			t.Error("Resync with an offline gateway succeeds, want an error")
 		}
 		c.Reconnect()
-		w.Wait("in step again", 30*time.Second, func() bool { return inStep(t, a, b, c) })
+		w.Wait("in step again", 30*time.Second, func() bool { return allInSync(t, a, b, c) })
 		time.Sleep(5 * time.Second)
 		if found := replicationProblems(t, a); found != nil {
 			t.Errorf("after c has caught up, a has the problems %+v, want none", found)
@@ -178,7 +178,7 @@ func TestDeletionsForgotten(t *testing.T) {
 			t.Fatalf("the gateways keep %v deletions, want one each", got)
 		}
 		w.Wait("all have forgotten d0", 2*time.Minute, func() bool { return slices.Equal(deletions(gateways...), []int{0, 0, 0}) })
-		w.Wait("in step", 10*time.Second, func() bool { return inStep(t, gateways...) })
+		w.Wait("in step", 10*time.Second, func() bool { return allInSync(t, gateways...) })
 
 		// Gateway c is offline for longer than the horizon.
 		c.Disconnect()
@@ -196,7 +196,7 @@ func TestDeletionsForgotten(t *testing.T) {
 		}
 		w.Wait("forgotten without c", 2*time.Minute, func() bool { return slices.Equal(deletions(a, b), []int{0, 0}) })
 		c.Reconnect()
-		w.Wait("in step again", time.Minute, func() bool { return inStep(t, gateways...) })
+		w.Wait("in step again", time.Minute, func() bool { return allInSync(t, gateways...) })
 		for _, g := range gateways {
 			if _, err := g.API().Fleet.ShowDevice(ctx, "d1"); err == nil {
 				t.Errorf("%s: d1 came back", g.Name)

@@ -20,8 +20,8 @@ func awaitReplies(w *nodetest.World, what string, devices ...*nodetest.Device) {
 	}
 }
 
-// needOldKeys fails unless exactly these devices need an old WireGuard key, once the gateway has had time to learn it.
-func needOldKeys(t *testing.T, g *nodetest.Gateway, want ...string) {
+// wantOldKeyUsers fails unless exactly these devices need an old WireGuard key, once the gateway has had time to learn it.
+func wantOldKeyUsers(t *testing.T, g *nodetest.Gateway, want ...string) {
 	t.Helper()
 	time.Sleep(time.Second)
 	if got := api.DevicesOf(ringAt(t, g).WireGuard); !slices.Equal(got, want) {
@@ -52,7 +52,7 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		fresh := w.Device(3, "fresh", b, a)
 		awaitReplies(w, "at first", stays, moves, fresh)
 		file = nodetest.RenewedFile(t, a, "moves")
-		needOldKeys(t, c, "moves", "stays") // a file that is not loaded changes nothing
+		wantOldKeyUsers(t, c, "moves", "stays") // a file that is not loaded changes nothing
 
 		a.Stop()
 		b.Stop()
@@ -67,7 +67,7 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		time.Sleep(time.Second)
 		moves = w.Connect(2, private, file, a, nodetest.NewFile)
 		awaitReplies(w, "with its new file", moves)
-		needOldKeys(t, b, "stays")
+		wantOldKeyUsers(t, b, "stays")
 
 		if _, err := b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
 			t.Errorf("RetireKey of a key in use = %v, want a refusal that names the device stays", err)

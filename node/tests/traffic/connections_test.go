@@ -256,7 +256,7 @@ func TestDrainCountsConnections(t *testing.T) {
 	})
 }
 
-func (o *office) wantVerdict(protected bool, hint string) {
+func (o *office) wantProtected(protected bool, hint string) {
 	o.T.Helper()
 	time.Sleep(time.Second) // the overview is cached
 	connections := o.Overview(o.other).Connections
@@ -270,7 +270,7 @@ func TestNATAddress(t *testing.T) {
 	t.Parallel()
 	network := lanNetwork(nodetest.Virtual.String())
 	withOffice(t, "each holder is powered off", network, nodetest.WithVirtual, func(o *office) {
-		o.wantVerdict(true, "")
+		o.wantProtected(true, "")
 		o.wantOpen(o.exit, 0)
 		for range testenv.Size(1, 3) {
 			holder := o.Holder()
@@ -301,7 +301,7 @@ func TestNATAddress(t *testing.T) {
 			h.mu.Unlock()
 			o.conn = o.open()
 			o.wantWorks("with a full table at a peer")
-			o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
+			o.wantProtected(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
 			time.Sleep(100 * time.Millisecond) // for the problem to replicate
 			notCopied := func(p api.GatewayProblem) bool { return p.Name == "nat-not-copied" && p.Gateway == o.other.Name }
 			if problems := o.Overview(o.exit).Problems; !slices.ContainsFunc(problems, notCopied) {
@@ -310,7 +310,7 @@ func TestNATAddress(t *testing.T) {
 		})
 	}
 	withOffice(t, "the setting", lanNetwork(), nodetest.WithVirtual, func(o *office) {
-		o.wantVerdict(false, "run `gatemesh network set servers --nat-address 10.0.0.250`")
+		o.wantProtected(false, "run `gatemesh network set servers --nat-address 10.0.0.250`")
 		set := func(prefix string, addresses ...string) error {
 			_, err := o.other.API().Gateways.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{
 				Prefixes: &[]netip.Prefix{netip.MustParsePrefix(prefix)}, NATAddresses: &addresses,
@@ -331,7 +331,7 @@ func TestNATAddress(t *testing.T) {
 		if err := set("10.0.0.192/26", "10.0.0.250"); err != nil {
 			o.T.Fatal(err)
 		}
-		o.wantVerdict(true, "")
+		o.wantProtected(true, "")
 		o.wantWorks("a connection that is older than the setting")
 	})
 }
@@ -378,7 +378,7 @@ func TestVirtualAddressInConfigFile(t *testing.T) {
 			NATAddresses: []string{nodetest.Virtual.String()},
 		}}))
 		time.Sleep(2 * time.Second)
-		o.wantVerdict(true, "")
+		o.wantProtected(true, "")
 		holder := o.Holder()
 
 		none := map[string]string{"virtual-addresses": ""}
