@@ -112,7 +112,8 @@ func (x *Exits) read() error {
 	gateways := x.cfg.Store.Gateways()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.networks, x.gateways = networks, map[gateway.ID]model.Gateway{}
+	x.networks = networks
+	x.gateways = map[gateway.ID]model.Gateway{}
 	for _, g := range gateways {
 		x.gateways[g.Node] = g
 	}
@@ -135,7 +136,8 @@ func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 		clear(x.waits)
 	}
 	was := x.gateway(x.cfg.Self)
-	x.own.Fitness, x.own.CutOff = f, cutOff
+	x.own.Fitness = f
+	x.own.CutOff = cutOff
 	x.updateDeadline(was, x.gateway(x.cfg.Self))
 	x.publish()
 	return x.own
@@ -150,7 +152,8 @@ func (x *Exits) OnPeers() {
 
 // followView applies the changes of the view since the last call. The caller holds x.mu.
 func (x *Exits) followView() {
-	view, changed := x.cfg.Peers.View(), false
+	view := x.cfg.Peers.View()
+	changed := false
 	for was, is := range view.Changes(x.view) {
 		a, b := was.Report, is.Report
 		downChanged := was.Down() != is.Down() || (is.Down() && was.Presence != is.Presence)
@@ -350,7 +353,8 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 	for _, n := range x.networks {
 		if slices.Contains(n.NAT, a) {
 			suited := func(c candidate) bool { return c.node == x.cfg.Self && !c.masquerades }
-			isNAT, unsuited = true, unsuited || !slices.ContainsFunc(orderExits(x.candidates(n)), suited)
+			isNAT = true
+			unsuited = unsuited || !slices.ContainsFunc(orderExits(x.candidates(n)), suited)
 		}
 	}
 	return isNAT, unsuited || shouldLeave(x.natTrials(a))
@@ -360,19 +364,26 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 func (x *Exits) candidates(n model.Network) []candidate {
 	all := make([]candidate, len(n.Via))
 	for i, id := range n.Via {
-		g, peer, distance := x.gateways[id], x.gateway(id), 2
+		g := x.gateways[id]
+		peer := x.gateway(id)
+		distance := 2
 		if id == x.cfg.Self {
 			distance = 0
 		} else if g.Site != "" && g.Site == x.gateways[x.cfg.Self].Site {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness,
+			node:         id,
+			alive:        peer.HasReport(),
+			fitness:      peer.Report.Fitness,
 			reachability: probe.ReachabilityOf(peer.Report.Probes, n.Name),
-			distance:     distance, rtt: peer.SteadyRTT, mesh: g.Mesh,
-			masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
-			source:      probe.SourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
-			noLink: !n.Probe.IsValid() && peer.Report.Networks[probe.NameHash(n.Name)].State == peers.ProbeFailing,
+			distance:     distance,
+			rtt:          peer.SteadyRTT,
+			mesh:         g.Mesh,
+			masquerades:  (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
+			source:       probe.SourceOf(peer.Report.Probes, n.Name),
+			routed:       n.Routed,
+			noLink:       !n.Probe.IsValid() && peer.Report.Networks[probe.NameHash(n.Name)].State == peers.ProbeFailing,
 		}
 	}
 	return all
@@ -384,7 +395,8 @@ func (x *Exits) Describe(n model.Network) []api.Exit {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	all := x.candidates(n)
-	exits, out := orderExits(all), make([]api.Exit, len(all))
+	exits := orderExits(all)
+	out := make([]api.Exit, len(all))
 	if len(n.NAT) > 0 {
 		exits = inOrderOf(x.holders(n)[cmp.Or(n.ProbedNAT(), n.NAT[0])], exits)
 	}
@@ -495,7 +507,8 @@ func routesOf(n model.Network, exits []candidate, holders map[netip.Addr][]gatew
 		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode, Name: n.Name}
 		for address, gateways := range holders {
 			if address.Is4() == p.Addr().Is4() {
-				route.Exits, route.Mode = nil, vpn.SharedNAT
+				route.Exits = nil
+				route.Mode = vpn.SharedNAT
 				for _, id := range gateways {
 					route.Exits = append(route.Exits, id)
 				}

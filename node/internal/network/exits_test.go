@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -20,34 +21,72 @@ import (
 )
 
 func TestOrderExits(t *testing.T) {
-	for want, all := range map[string][]candidate{
-		"dcba": {{fitness: peers.Fit, distance: 2, rtt: 9}, {fitness: peers.Fit, distance: 2, rtt: 5}, {fitness: peers.Fit, distance: 1, rtt: 7}, {fitness: peers.Fit}},
-		"cab":  {{fitness: peers.Reluctant}, {fitness: peers.Fit, reachability: peers.ProbeDoubtful}, {fitness: peers.Fit, distance: 2}, {fitness: peers.Fit, reachability: peers.ProbeFailing}, {}},
-		"ba":   {{fitness: peers.Fit, masquerades: true}, {fitness: peers.Fit, distance: 2}},
-		"ab":   {{fitness: peers.Fit, reachability: peers.ProbeFailing}, {fitness: peers.Fit, reachability: peers.ProbeFailing}, {reachability: peers.ProbeAnswered}},
+	for name, c := range map[string]struct {
+		exits []candidate // their probes are answered, unless they say otherwise
+		want  []int       // indexes
+	}{
+		"by distance, then by round trip": {
+			exits: []candidate{
+				{fitness: peers.Fit, distance: 2, rtt: 9},
+				{fitness: peers.Fit, distance: 2, rtt: 5},
+				{fitness: peers.Fit, distance: 1, rtt: 7},
+				{fitness: peers.Fit},
+			},
+			want: []int{3, 2, 1, 0},
+		},
+		"health before distance": {
+			exits: []candidate{
+				{fitness: peers.Reluctant},
+				{fitness: peers.Fit, reachability: peers.ProbeDoubtful},
+				{fitness: peers.Fit, distance: 2},
+				{fitness: peers.Fit, reachability: peers.ProbeFailing},
+				{fitness: peers.Unfit},
+			},
+			want: []int{2, 0, 1},
+		},
+		"an exit that masquerades comes last": {
+			exits: []candidate{{fitness: peers.Fit, masquerades: true}, {fitness: peers.Fit, distance: 2}},
+			want:  []int{1, 0},
+		},
+		"the probe fails at all fit exits": {
+			exits: []candidate{
+				{fitness: peers.Fit, reachability: peers.ProbeFailing},
+				{fitness: peers.Fit, reachability: peers.ProbeFailing},
+				{fitness: peers.Unfit},
+			},
+			want: []int{0, 1},
+		},
 	} {
-		for i := range all {
-			all[i].reachability = cmp.Or(all[i].reachability, peers.ProbeAnswered)
-			all[i].node[0] = byte('a' + i)
+		for i := range c.exits {
+			c.exits[i].reachability = cmp.Or(c.exits[i].reachability, peers.ProbeAnswered)
+			c.exits[i].node[0] = byte(i)
 		}
-		var got []byte
-		for _, c := range orderExits(all) {
-			got = append(got, c.node[0])
-		}
-		if string(got) != want {
-			t.Errorf("%s, want %s", got, want)
+		if got := numbersOf(orderExits(c.exits)); !slices.Equal(got, c.want) {
+			t.Errorf("%s: orderExits = %v, want %v", name, got, c.want)
 		}
 	}
 }
 
+// An exit's own address in a network is reached only through that exit.
 func TestExitsOwnAddress(t *testing.T) {
-	mesh := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")}
-	routes := routesOf(model.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}, []candidate{{}, {node: gateway.ID{2}, mesh: mesh}}, nil)
-	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
-		t.Error(routes)
+	exit := candidate{
+		node: gateway.ID{2},
+		mesh: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")},
+	}
+	lan := model.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}
+	routes := routesOf(lan, []candidate{{}, exit}, nil)
+	if len(routes) != 2 {
+		t.Fatalf("routesOf = %v, want routes to the network and to the exit", routes)
+	}
+	if got := routes[1].Prefix.String(); got != "10.99.0.2/32" {
+		t.Errorf("the second route leads to %s, want 10.99.0.2/32", got)
+	}
+	if got := routes[1].Exits; len(got) != 1 || got[0] != exit.node {
+		t.Errorf("the second route has the exits %v, want only %v", got, exit.node)
 	}
 }
 
+// The host keeps the parts of a branch that it uses itself, and warns of them. Each step starts from the plan before.
 func TestPlanBranches(t *testing.T) {
 	uses := func(text string) (all []kernel.Use) {
 		for f := range strings.FieldsSeq(text) {
@@ -60,18 +99,21 @@ func TestPlanBranches(t *testing.T) {
 	branches := []cluster.Branch{{Name: "br1", Prefixes: lan, Networks: lan}}
 	var plan hostPlan
 	for _, step := range []struct{ what, local, remote, peers, kept string }{
-		{"a peer from before", "", "10.0.0.0/8", "10.20.0.7/32", "[10.20.0.7/32]"},
-		{"a peer through the tunnel", "", "", "10.20.0.7/32 10.20.0.8/32", "[10.20.0.7/32]"},
-		{"it has hung up", "192.0.2.0/24", "", "10.20.0.8/32", "[]"},
-		{"parts", "10.20.0.53/32", "10.20.7.0/24", "", "[10.20.0.53/32 10.20.7.0/24]"},
-		{"the same route", "", "10.20.0.0/16", "", "[10.20.0.0/16]"},
-		{"announced by another gateway", "", "ospf:10.20.0.0/16", "", "[]"},
-		{"a learned part", "", "ospf:10.20.7.0/24", "", "[10.20.7.0/24]"},
-		{"the host's LAN", "10.0.0.0/8 10.20.0.1/32", "", "", "[10.20.0.0/16]"},
+		{what: "a peer from before", remote: "10.0.0.0/8", peers: "10.20.0.7/32", kept: "[10.20.0.7/32]"},
+		{what: "a peer through the tunnel", peers: "10.20.0.7/32 10.20.0.8/32", kept: "[10.20.0.7/32]"},
+		{what: "the first peer has disconnected", local: "192.0.2.0/24", peers: "10.20.0.8/32", kept: "[]"},
+		{what: "parts", local: "10.20.0.53/32", remote: "10.20.7.0/24", kept: "[10.20.0.53/32 10.20.7.0/24]"},
+		{what: "the same route", remote: "10.20.0.0/16", kept: "[10.20.0.0/16]"},
+		{what: "announced by another gateway", remote: "ospf:10.20.0.0/16", kept: "[]"},
+		{what: "a learned part", remote: "ospf:10.20.7.0/24", kept: "[10.20.7.0/24]"},
+		{what: "the host's LAN", local: "10.0.0.0/8 10.20.0.1/32", kept: "[10.20.0.0/16]"},
 	} {
 		plan = planBranches(branches, kernel.HostUse{Local: uses(step.local), Remote: uses(step.remote), Peers: uses(step.peers)}, plan)
-		if fmt.Sprint(plan.Kept) != step.kept || (plan.check(nil) == nil) != (step.kept == "[]") {
-			t.Errorf("%s: the host keeps %v, and says %v", step.what, plan.Kept, plan.check(nil))
+		if fmt.Sprint(plan.Kept) != step.kept {
+			t.Errorf("%s: the host keeps %v, want %s", step.what, plan.Kept, step.kept)
+		}
+		if got, wantWarning := plan.check(nil), step.kept != "[]"; (got != nil) != wantWarning {
+			t.Errorf("%s: check = %v, want a warning: %t", step.what, got, wantWarning)
 		}
 	}
 }
@@ -98,32 +140,36 @@ func TestExitStates(t *testing.T) {
 		return peers.Gateway{Contact: peers.Contact{Presence: peers.Up}, Report: peers.Report{Probes: r}}
 	}
 	down := func(p peers.Presence) peers.Gateway { return peers.Gateway{Contact: peers.Contact{Presence: p}} }
-	fit, unfit := reporting(peers.Probes{Fitness: peers.Fit}), reporting(peers.Probes{})
-	cutOff, closing := reporting(peers.Probes{Fitness: peers.Reluctant, CutOff: true}), reporting(peers.Probes{Fitness: peers.Closing})
+	fit := reporting(peers.Probes{Fitness: peers.Fit})
+	unfit := reporting(peers.Probes{})
+	cutOff := reporting(peers.Probes{Fitness: peers.Reluctant, CutOff: true})
+	closing := reporting(peers.Probes{Fitness: peers.Closing})
 	silent, exited, stopped := down(peers.Silent), down(peers.Refused), down(peers.Stopped)
 	for name, c := range map[string]struct {
 		changes         []peers.Gateway
 		userspace       bool
-		waits, newWaits time.Duration
+		waits, newWaits time.Duration // how long existing flows, and new flows, wait for the exit
 	}{
-		"silent":                   {[]peers.Gateway{silent}, false, silenceWait, 0},
-		"exited":                   {[]peers.Gateway{exited}, false, restartWait, 0},
-		"exited in userspace":      {[]peers.Gateway{exited}, true, 0, 0},
-		"silent in userspace":      {[]peers.Gateway{silent}, true, silenceWait, 0},
-		"silent, then exited":      {[]peers.Gateway{silent, exited}, false, restartWait, 0},
-		"unfit":                    {[]peers.Gateway{unfit}, false, silenceWait, 0},
-		"back, but unfit":          {[]peers.Gateway{exited, unfit}, false, restartWait, 0},
-		"cut off":                  {[]peers.Gateway{cutOff}, false, 0, 0},
-		"exited when it was lost":  {[]peers.Gateway{cutOff, exited}, false, 0, 0},
-		"stopped":                  {[]peers.Gateway{stopped}, false, restartWait, newFlowWait},
-		"stopped, and starting":    {[]peers.Gateway{stopped, unfit}, false, restartWait, newFlowWait},
-		"stopped in userspace":     {[]peers.Gateway{stopped}, true, 0, 0},
-		"stopped after closing":    {[]peers.Gateway{closing, stopped}, false, restartWait, 0},
-		"restarted, and then dead": {[]peers.Gateway{stopped, fit, exited}, false, restartWait, 0},
+		"silent":                   {changes: []peers.Gateway{silent}, waits: silenceWait},
+		"exited":                   {changes: []peers.Gateway{exited}, waits: restartWait},
+		"exited in userspace":      {changes: []peers.Gateway{exited}, userspace: true},
+		"silent in userspace":      {changes: []peers.Gateway{silent}, userspace: true, waits: silenceWait},
+		"silent, then exited":      {changes: []peers.Gateway{silent, exited}, waits: restartWait},
+		"unfit":                    {changes: []peers.Gateway{unfit}, waits: silenceWait},
+		"back, but unfit":          {changes: []peers.Gateway{exited, unfit}, waits: restartWait},
+		"cut off":                  {changes: []peers.Gateway{cutOff}},
+		"cut off, then exited":     {changes: []peers.Gateway{cutOff, exited}},
+		"stopped":                  {changes: []peers.Gateway{stopped}, waits: restartWait, newWaits: newFlowWait},
+		"stopped, and starting":    {changes: []peers.Gateway{stopped, unfit}, waits: restartWait, newWaits: newFlowWait},
+		"stopped in userspace":     {changes: []peers.Gateway{stopped}, userspace: true},
+		"stopped after closing":    {changes: []peers.Gateway{closing, stopped}, waits: restartWait},
+		"restarted, and then dead": {changes: []peers.Gateway{stopped, fit, exited}, waits: restartWait},
 	} {
-		g, d := fit, deadlines{}
+		g := fit
+		var d deadlines
 		for _, next := range c.changes {
-			g, d = next, nextDeadlines(d, g, next, !c.userspace, now)
+			d = nextDeadlines(d, g, next, !c.userspace, now)
+			g = next
 		}
 		for _, after := range []time.Duration{0, max(c.newWaits-1, 0), c.newWaits, max(c.waits-1, 0), c.waits} {
 			want := vpn.ExitLost
@@ -160,7 +206,7 @@ func TestIsDistant(t *testing.T) {
 		"equal LANs, two sites": {at("a", "10.1.0.0/24"), at("b", "10.1.0.0/24"), true},
 	} {
 		if got := isDistant(c.self, c.other); got != c.want {
-			t.Errorf("%s: %t", name, got)
+			t.Errorf("%s: isDistant = %t, want %t", name, got, c.want)
 		}
 	}
 }
@@ -171,7 +217,8 @@ func TestExitFollowsLateRefusal(t *testing.T) {
 		member := mesh.Member{ID: gateway.ID{2}, Key: make([]byte, 32), Status: mesh.Failed}
 		var state vpn.ExitState
 		x := NewExits(ExitsConfig{Self: gateway.ID{1}, Peers: new(peers.Tracker)})
-		x.set, x.setNAT = func(e vpn.Exits) { state = e.Gateways[member.ID].State }, func([]natsync.Address) {}
+		x.set = func(e vpn.Exits) { state = e.Gateways[member.ID].State }
+		x.setNAT = func([]natsync.Address) {}
 		x.gateways = map[gateway.ID]model.Gateway{member.ID: {Dataplane: "userspace"}} // its mappings end with its process
 		for _, want := range []vpn.ExitState{vpn.ExitAway, vpn.ExitLost} {
 			x.cfg.Peers.Apply(peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: member}})

@@ -14,13 +14,19 @@ func TestFallbackAdaptsToLink(t *testing.T) {
 	for _, link := range []struct {
 		rate, least int // bytes per second: of the link, and to arrive
 		roundTrip   time.Duration
-	}{{125_000, 75_000, 20 * time.Millisecond}, {100_000_000, 2_500_000, 20 * time.Millisecond}} {
+	}{
+		{rate: 125_000, least: 75_000, roundTrip: 20 * time.Millisecond},
+		{rate: 100_000_000, least: 2_500_000, roundTrip: 20 * time.Millisecond},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			var arrived atomic.Int64
 			d := newMeshFallback(func(_ context.Context, batch []byte) error {
 				busy := time.Duration(len(batch)) * time.Second / time.Duration(link.rate)
-				if _, err := splitBatch(batch); err != nil || busy > 150*time.Millisecond {
-					t.Errorf("a batch takes the link for %v: %v", busy, err)
+				if _, err := splitBatch(batch); err != nil {
+					t.Errorf("splitBatch: %v", err)
+				}
+				if limit := 150 * time.Millisecond; busy > limit {
+					t.Errorf("a batch takes the link for %v, want at most %v", busy, limit)
 				}
 				time.Sleep(busy + link.roundTrip)
 				arrived.Add(int64(len(batch)))
@@ -28,7 +34,7 @@ func TestFallbackAdaptsToLink(t *testing.T) {
 			})
 			go d.run(t.Context())
 			packet := make([]byte, 1400)
-			for range 300 {
+			for range 300 { // 3 s
 				for n := 0; d.put(packet); n++ {
 					if n > 2*fallbackQueue/len(packet) {
 						t.Fatal("the queue has no end")
@@ -37,9 +43,9 @@ func TestFallbackAdaptsToLink(t *testing.T) {
 				time.Sleep(10 * time.Millisecond)
 			}
 			if rate := int(arrived.Load() / 3); rate < link.least {
-				t.Errorf("%d of %d bytes per second arrive", rate, link.rate)
+				t.Errorf("%d of %d bytes per second arrive, want at least %d", rate, link.rate, link.least)
 			}
-			time.Sleep(5 * time.Second)
+			time.Sleep(5 * time.Second) // until the queue is empty
 		})
 	}
 }

@@ -113,7 +113,8 @@ func (h *Host) update(starting bool) {
 		if !h.applied || !plan.Equal(h.plan.Networks) {
 			err = h.kernel.SetNetworks(plan.Networks)
 		}
-		h.plan, h.applied = plan, err == nil
+		h.plan = plan
+		h.applied = err == nil
 		h.announcement.follow(h.kernel, plan.Networks)
 	}
 	if errors.Is(err, os.ErrClosed) || errors.Is(err, cluster.ErrClosed) {
@@ -153,7 +154,8 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	returns := h.store.AdminSetting(model.SettingReturnRoutes)
 	plan.addRouted(networks, h.self, len(own.Virtual) > 0 || returns != model.ReturnStatic)
 	plan.addAnnounced(own, balancer, returns, h.announcement.routes.Load())
-	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
+	plan.NoNAT = own.NoNAT
+	plan.NATAddresses = natAddresses(networks, own)
 	plan.NameServer = h.names
 	return plan, nil
 }
@@ -259,7 +261,8 @@ func (p *hostPlan) keep(c clash) {
 		part = c.network
 	}
 	if !slices.ContainsFunc(p.Kept, func(q netip.Prefix) bool { return q.Bits() <= part.Bits() && q.Overlaps(part) }) {
-		p.Kept, p.clashes = append(p.Kept, part), append(p.clashes, c)
+		p.Kept = append(p.Kept, part)
+		p.clashes = append(p.clashes, c)
 	}
 }
 

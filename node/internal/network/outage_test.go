@@ -9,10 +9,12 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
+// While a network has no exit, flows wait for the exits that it had. Once an exit is back, they wait for the others
+// only for restartWait.
 func TestOutage(t *testing.T) {
 	type step struct {
 		after    time.Duration
-		gateways string // a capital letter is a gateway that is down
+		gateways string // a letter for each exit; a capital letter if the exit is down
 		awaited  string
 	}
 	for name, steps := range map[string][]step{

@@ -88,7 +88,8 @@ type routeChanges struct{ removed, added []vpn.Owner }
 // update applies all pending changes: first for cached devices, then for devices that must be read from the store.
 func (o *Owners) update() {
 	o.mu.Lock()
-	edited, gateways := o.edited, o.gateways
+	edited := o.edited
+	gateways := o.gateways
 	o.edited = nil
 	o.mu.Unlock()
 	var c routeChanges
@@ -170,13 +171,15 @@ func (o *Owners) route(c *routeChanges, d *ownedDevice) {
 	case !slices.Contains(o.routable, d.owner):
 		c.remove(d)
 	case d.via != d.owner:
-		d.via, c.added = d.owner, append(c.added, vpn.Owner{Prefixes: d.prefixes, Gateway: d.owner})
+		d.via = d.owner
+		c.added = append(c.added, vpn.Owner{Prefixes: d.prefixes, Gateway: d.owner})
 	}
 }
 
 func (c *routeChanges) remove(d *ownedDevice) {
 	if !d.via.IsZero() {
-		d.via, c.removed = gateway.ID{}, append(c.removed, vpn.Owner{Prefixes: d.prefixes})
+		d.via = gateway.ID{}
+		c.removed = append(c.removed, vpn.Owner{Prefixes: d.prefixes})
 	}
 }
 

@@ -14,59 +14,71 @@ import (
 )
 
 func TestOwnersFollowTableAndStore(t *testing.T) {
-	// The table writes only rows of its own gateway, so that one plays the other.
-	other, anna, ben := gateway.ID{2}, model.Key{8}, model.Key{9}
-	one, two := netip.MustParsePrefix("100.64.0.2/32"), netip.MustParsePrefix("10.20.0.0/16")
-	table, lookups := placement.NewTable(other, 1, nil), 0
-	stored := map[model.Key][]netip.Prefix{anna: {one, two}, ben: {two}}
+	other := gateway.ID{2}
+	anna, ben := model.Key{8}, model.Key{9}
+	address := netip.MustParsePrefix("100.64.0.2/32")
+	branch := netip.MustParsePrefix("10.20.0.0/16")
+	table := placement.NewTable(other, 1, nil) // a table writes only rows of its own gateway
+	lookups := 0
+	stored := map[model.Key][]netip.Prefix{anna: {address, branch}, ben: {branch}}
 	routes := map[netip.Prefix]bool{}
 	o := NewOwners(OwnersConfig{
-		Self: gateway.ID{1}, Table: table,
-		Lookup: func(k vpn.Key) (vpn.Device, bool) { lookups++; return vpn.Device{Addresses: stored[k]}, true },
+		Self:  gateway.ID{1},
+		Table: table,
+		Lookup: func(k vpn.Key) (vpn.Device, bool) {
+			lookups++
+			return vpn.Device{Addresses: stored[k]}, true
+		},
 		Set: func(changes ...vpn.Owner) {
 			for _, c := range changes {
 				for _, p := range c.Prefixes {
-					if routes[p] = true; c.Gateway != other {
+					if c.Gateway == other {
+						routes[p] = true
+					} else {
 						delete(routes, p)
 					}
 				}
 			}
 		},
 	})
-	want := func(when string, reads int, prefixes ...netip.Prefix) {
+	update := func(when string, wantLookups int, wantRoutes ...netip.Prefix) {
 		t.Helper()
 		lookups = 0
 		o.update()
 		wanted := map[netip.Prefix]bool{}
-		for _, p := range prefixes {
+		for _, p := range wantRoutes {
 			wanted[p] = true
 		}
-		if !maps.Equal(routes, wanted) || lookups != reads {
-			t.Errorf("%s: %v after %d lookups, want %v after %d", when, routes, lookups, prefixes, reads)
+		if !maps.Equal(routes, wanted) {
+			t.Errorf("%s: the routes are %v, want %v", when, routes, wantRoutes)
+		}
+		if lookups != wantLookups {
+			t.Errorf("%s: update looks up %d devices, want %d", when, lookups, wantLookups)
 		}
 	}
 	now := time.Now()
 	table.Confirm(placement.Session{Device: anna, Handshake: now}, 1)
 	table.WatchMoves()
-	want("the owner has no trunk", 0)
+	update("the owner has no trunk", 0)
 	o.SetRoutable([]gateway.ID{other})
-	want("it has one", 1, one, two)
+	update("the owner has a trunk", 1, address, branch)
 	table.Confirm(placement.Session{Device: anna, Handshake: now}, 2)
-	want("new keys", 0, one, two)
+	update("new keys", 0, address, branch)
 	o.SetRoutable(nil)
-	want("it is dead", 0)
+	update("the owner is dead", 0)
 	o.SetRoutable([]gateway.ID{other})
-	want("it is back", 0, one, two)
+	update("the owner is back", 0, address, branch)
 
 	table.Confirm(placement.Session{Device: ben, Handshake: now}, 3)
-	want("ben connects with a network that was anna's", 1, one, two)
-	stored[anna] = []netip.Prefix{one}
+	update("ben connects with a network that was anna's", 1, address, branch)
+	stored[anna] = []netip.Prefix{address}
 	o.OnChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(anna)}})
-	want("the news of her loss comes late", 1, one, two)
+	update("the news of her loss comes late", 1, address, branch)
 	table.Put(placement.Session{Device: ben, Handshake: now, Released: true})
-	want("ben is released", 0, one)
+	update("ben is released", 0, address)
 	table.Expire(now.Add(time.Hour))
-	if want("the rows expire", 0); len(o.devices) != 0 {
+	update("the rows expire", 0)
+	if len(o.devices) != 0 {
 		t.Errorf("%d devices are remembered", len(o.devices))
 	}
 }

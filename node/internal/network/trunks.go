@@ -255,7 +255,8 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 		if g.Alive() {
 			routable = append(routable, id)
 		} else if left := time.Until(g.Since.Add(downGrace)); g.Down() && left > 0 {
-			routable, wait = append(routable, id), min(wait, left)
+			routable = append(routable, id)
+			wait = min(wait, left)
 		}
 	}
 	t.mu.Unlock()
@@ -436,7 +437,8 @@ func splitBatch(batch []byte) (packets [][]byte, err error) {
 		if end < 2+shortest || end > len(batch) {
 			break
 		}
-		packets, batch = append(packets, batch[2:end]), batch[end:]
+		packets = append(packets, batch[2:end])
+		batch = batch[end:]
 	}
 	if len(batch) > 0 {
 		return nil, errMalformedBatch

@@ -13,14 +13,14 @@ func TestTrunkSecrets(t *testing.T) {
 		name                            string
 		valid, reported, previous, want []byte // each byte stands for a key
 	}{
-		{"no key", nil, nil, nil, nil},
-		{"the first key, which no member reports", []byte{1}, nil, nil, []byte{1}},
-		{"the member has not reported the new key", []byte{2, 1}, nil, nil, []byte{1, 2}},
-		{"the member has reported only the old key", []byte{3, 2}, []byte{2}, []byte{2}, []byte{2, 3}},
-		{"the member has the new key", []byte{2, 1}, []byte{1, 2}, []byte{1, 2}, []byte{2, 1}},
-		{"the old key is removed", []byte{2}, []byte{2}, []byte{1, 2}, []byte{2}},
-		{"the member has missed the removal", []byte{3}, []byte{1}, []byte{1, 2}, []byte{1, 3}},
-		{"the member has a key that is unknown here", []byte{1}, []byte{1, 2}, []byte{1}, []byte{1}},
+		{name: "no key"},
+		{name: "the first key, which no member reports", valid: []byte{1}, want: []byte{1}},
+		{name: "the member has not reported the new key", valid: []byte{2, 1}, want: []byte{1, 2}},
+		{name: "the member has reported only the old key", valid: []byte{3, 2}, reported: []byte{2}, previous: []byte{2}, want: []byte{2, 3}},
+		{name: "the member has the new key", valid: []byte{2, 1}, reported: []byte{1, 2}, previous: []byte{1, 2}, want: []byte{2, 1}},
+		{name: "the old key is removed", valid: []byte{2}, reported: []byte{2}, previous: []byte{1, 2}, want: []byte{2}},
+		{name: "the member has missed the removal", valid: []byte{3}, reported: []byte{1}, previous: []byte{1, 2}, want: []byte{1, 3}},
+		{name: "the member has a key that is unknown here", valid: []byte{1}, reported: []byte{1, 2}, previous: []byte{1}, want: []byte{1}},
 	} {
 		var keys []cluster.SharedKey
 		for _, n := range c.valid {
@@ -39,7 +39,7 @@ func TestTrunkSecrets(t *testing.T) {
 			got = append(got, secret[0])
 		}
 		if !slices.Equal(got, c.want) {
-			t.Errorf("%s: secrets %v, want %v", c.name, got, c.want)
+			t.Errorf("%s: trunkSecrets = %v, want %v", c.name, got, c.want)
 		}
 	}
 }

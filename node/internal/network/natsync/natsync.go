@@ -132,7 +132,8 @@ func (s *Syncer) Run(ctx context.Context) error {
 		if addresses := s.updateQueues(ctx, &g); !slices.Equal(addresses, watched) {
 			stopWatching()
 			watching, stop := context.WithCancel(ctx)
-			watched, stopWatching = addresses, stop
+			watched = addresses
+			stopWatching = stop
 			g.Go(func() error { s.watch(watching, addresses); return nil })
 		}
 		loop.Wake(s.dump)
@@ -195,8 +196,10 @@ func (s *Syncer) dumpLoop(ctx context.Context) {
 	var again <-chan time.Time
 	for loop.Wait(ctx, s.dump, again) {
 		s.mu.Lock()
-		addresses, taken := s.addresses, s.taken
-		s.taken, again = map[netip.Addr]bool{}, nil
+		again = nil
+		addresses := s.addresses
+		taken := s.taken
+		s.taken = map[netip.Addr]bool{}
 		s.mu.Unlock()
 		for _, a := range addresses {
 			if a.Holds {

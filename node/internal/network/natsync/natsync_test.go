@@ -26,8 +26,10 @@ var natAddress = netip.MustParseAddr("10.99.0.250")
 
 func nthMapping(i int) conntrack.Mapping {
 	return conntrack.Mapping{
-		Protocol: conntrack.TCP, Device: netip.AddrPortFrom(netip.AddrFrom4([4]byte{100, 64, 1, byte(i >> 16)}), uint16(i)),
-		NAT: netip.AddrPortFrom(natAddress, conntrack.OrdinaryPorts.First|uint16(i)), Remote: netip.MustParseAddrPort("10.99.0.5:22"),
+		Protocol: conntrack.TCP,
+		Device:   netip.AddrPortFrom(netip.AddrFrom4([4]byte{100, 64, 1, byte(i >> 16)}), uint16(i)),
+		NAT:      netip.AddrPortFrom(natAddress, conntrack.OrdinaryPorts.First|uint16(i)),
+		Remote:   netip.MustParseAddrPort("10.99.0.5:22"),
 	}
 }
 
@@ -58,7 +60,8 @@ func withNATCluster(t *testing.T, test func(t *testing.T, c natCluster)) {
 		c := make(natCluster, 3)
 		for i := range c {
 			g := &natGateway{id: gateway.ID{byte(i + 1)}, all: c, entries: map[conntrack.Mapping]time.Time{}}
-			c[i], g.Syncer = g, New(Config{Table: g, Mesh: g, Log: slog.New(slog.DiscardHandler)})
+			g.Syncer = New(Config{Table: g, Mesh: g, Log: slog.New(slog.DiscardHandler)})
+			c[i] = g
 			running.Go(func() error { return g.Run(t.Context()) })
 		}
 		t.Cleanup(func() { _ = running.Wait() })
@@ -89,7 +92,8 @@ func (g *natGateway) locked(f func()) {
 func (g *natGateway) fail(f natFaults) { g.locked(func() { g.faults = f }) }
 
 func (g *natGateway) Watch(ctx context.Context, _ []netip.Addr, visit func(conntrack.Change), missed func()) (err error) {
-	if g.locked(func() { err = g.faults.watch }); err != nil {
+	g.locked(func() { err = g.faults.watch })
+	if err != nil {
 		return err
 	}
 	g.locked(func() { g.visit, g.missed = visit, missed })
@@ -135,7 +139,10 @@ func (g *natGateway) Apply(changes []conntrack.Change, holds func(netip.Addr) bo
 
 func (g *natGateway) Call(ctx context.Context, to gateway.ID, _ string, payload []byte) (_ []byte, err error) {
 	peer := g.all[to[0]-1]
-	peer.locked(func() { err, peer.received = peer.faults.call, peer.received+len(payload) })
+	peer.locked(func() {
+		err = peer.faults.call
+		peer.received += len(payload)
+	})
 	if errors.Is(err, context.DeadlineExceeded) {
 		<-ctx.Done()
 	}
@@ -151,7 +158,9 @@ func (g *natGateway) traffic(first, end int, ended bool) {
 		c := conntrack.Change{Mapping: nthMapping(i), Ended: ended}
 		var visit func(conntrack.Change)
 		g.locked(func() {
-			if visit, g.entries[c.Mapping] = g.visit, (time.Time{}); ended {
+			visit = g.visit
+			g.entries[c.Mapping] = time.Time{}
+			if ended {
 				delete(g.entries, c.Mapping)
 			}
 		})
@@ -164,7 +173,7 @@ func (g *natGateway) traffic(first, end int, ended bool) {
 func (g *natGateway) open(first, end int)  { g.traffic(first, end, false) }
 func (g *natGateway) close(first, end int) { g.traffic(first, end, true) }
 
-// has returns how many of those connections the gateway's kernel has.
+// has returns how many of the connections from first up to end the gateway's kernel has.
 func (g *natGateway) has(first, end int) (n int) {
 	synctest.Wait()
 	g.mu.Lock()
@@ -189,8 +198,15 @@ func (g *natGateway) expectCheck(t *testing.T, when, words string) {
 	t.Helper()
 	synctest.Wait()
 	got := g.Check()
-	if (len(got) == 0) != (words == "") || (len(got) > 0 && (got[0].Result != api.Warn || !strings.Contains(got[0].Text+got[0].Hint, words))) {
-		t.Errorf("%s: gateway %d reports %v, want %q", when, g.id[0], got, words)
+	switch {
+	case words == "":
+		if len(got) > 0 {
+			t.Errorf("%s: gateway %d reports %v, want nothing", when, g.id[0], got)
+		}
+	case len(got) == 0:
+		t.Errorf("%s: gateway %d reports nothing, want %q", when, g.id[0], words)
+	case got[0].Result != api.Warn || !strings.Contains(got[0].Text+got[0].Hint, words):
+		t.Errorf("%s: gateway %d reports %v, want a warning with %q", when, g.id[0], got, words)
 	}
 }
 
@@ -309,19 +325,21 @@ func TestNATSyncUnderFlood(t *testing.T) {
 		elect(c[0], c[1])
 		c[0].open(0, idle)
 		time.Sleep(natSettle)
-		next, backlog := idle, 0
+		next := idle
+		backlog := 0
 		c[1].locked(func() { c[1].received = 0 })
 		for i := range flood / natPause {
 			c[0].open(next, next+step)
 			c[0].close(next, next+step)
-			if next += step; i == 1500*time.Millisecond/natPause { // the queue is full by now
+			next += step
+			if i == 1500*time.Millisecond/natPause { // the queue is full by now
 				c[1].locked(func() { clear(c[1].entries) })
 			}
 			c[0].Syncer.mu.Lock()
 			q := c[0].queues[c[1].id]
 			backlog = max(backlog, len(q.order), len(q.ended))
 			if len(q.dumps) > 2 {
-				t.Errorf("%d dumps wait", len(q.dumps))
+				t.Errorf("%d dumps wait, want at most 2", len(q.dumps))
 			}
 			c[0].Syncer.mu.Unlock()
 			time.Sleep(natPause)
@@ -332,7 +350,7 @@ func TestNATSyncUnderFlood(t *testing.T) {
 		}
 		c[1].locked(func() {
 			if rate := float64(c[1].received) / flood.Seconds(); rate > 1.5e6 {
-				t.Errorf("%.0f bytes a second", rate)
+				t.Errorf("the peer receives %.0f bytes a second, want at most 1.5 million", rate)
 			}
 		})
 		c[0].open(next, next+step) // some do not fit into the queue
@@ -396,8 +414,12 @@ func FuzzDecodeChanges(f *testing.F) {
 		{Mapping: conntrack.Mapping{Protocol: conntrack.UDP, Device: at("[fd00::2]:1"), NAT: at("[fd99::250]:40000"), Remote: at("[fd99::5]:7")}, Ended: true},
 	}
 	b := encodeChanges(want)
-	if got, err := decodeChanges(b); err != nil || !slices.Equal(got, want) {
-		f.Fatalf("%v decodes to %v, %v", want, got, err)
+	got, err := decodeChanges(b)
+	if err != nil {
+		f.Fatalf("decodeChanges(%x): %v", b, err)
+	}
+	if !slices.Equal(got, want) {
+		f.Fatalf("decodeChanges(%x) = %v, want %v", b, got, want)
 	}
 	for _, seed := range [][]byte{b, b[1:], bytes.Repeat(b, natBatch), make([]byte, changeSize), append([]byte{2}, b[1:]...)} {
 		f.Add(seed)
@@ -407,9 +429,16 @@ func FuzzDecodeChanges(f *testing.F) {
 		if err != nil {
 			return
 		}
-		invalid := slices.ContainsFunc(changes, func(c conntrack.Change) bool { return !c.Valid() })
-		if invalid || len(changes) > natBatch || !bytes.Equal(encodeChanges(changes), b) {
-			t.Errorf("%x decodes to %v", b, changes)
+		for _, c := range changes {
+			if !c.Valid() {
+				t.Errorf("decodeChanges(%x) returns the invalid change %v", b, c)
+			}
+		}
+		if len(changes) > natBatch {
+			t.Errorf("decodeChanges returns %d changes, want at most %d", len(changes), natBatch)
+		}
+		if again := encodeChanges(changes); !bytes.Equal(again, b) {
+			t.Errorf("the changes of %x are encoded as %x", b, again)
 		}
 	})
 }

@@ -62,7 +62,8 @@ func (e *Evacuation) state(c cause) evacuationState {
 func (e *Evacuation) decide(c cause, own History, others []witness, why string) (away bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	was, is := e.states[c], e.states[c].next(own, others, time.Now())
+	was := e.states[c]
+	is := was.next(own, others, time.Now())
 	e.states[c] = is
 	switch {
 	case is.away && !was.away:

@@ -77,7 +77,8 @@ func (p prober) run(ctx context.Context) (s sample) {
 		if attempt > 0 && p.control != nil {
 			start(controlAnswered, func() bool { return p.control(ctx) })
 		}
-		due, timeout := time.Now().Add(attemptInterval), time.After(attemptInterval)
+		due := time.Now().Add(attemptInterval)
+		timeout := time.After(attemptInterval)
 		for waiting := true; waiting; {
 			select {
 			case size := <-answers:
@@ -92,7 +93,8 @@ func (p prober) run(ctx context.Context) (s sample) {
 					return s
 				}
 			case <-timeout:
-				waiting, s.late = false, s.late || time.Since(due) > maxTimerDelay
+				waiting = false
+				s.late = s.late || time.Since(due) > maxTimerDelay
 			case <-ctx.Done():
 				return s
 			}
@@ -171,7 +173,8 @@ func (p path) after(s sample, full int, began time.Time) path {
 		}
 		return p
 	}
-	p.misses, p.mtu = was.misses+1, was.mtu
+	p.misses = was.misses + 1
+	p.mtu = was.mtu
 	if s.size == 0 {
 		p.empty = was.empty + 1
 	} else if s.size == was.size && (s.size >= minLinkMTU || !p.isLink()) {
@@ -290,7 +293,8 @@ func (p path) blockingChain(host kernel.Status) string {
 // that have never answered any ping, unless the firewall blocks IPv4.
 func (p path) explained(explain func(kernel.Path) string) path {
 	if p.firewall != "" && (p.proven || p.control || p.To.Is4()) {
-		p.cause, p.certain = "chain "+p.firewall+" of the host's firewall drops them", true
+		p.cause = "chain " + p.firewall + " of the host's firewall drops them"
+		p.certain = true
 		return p
 	}
 	if !p.proven && !p.isBlocked() {
@@ -373,7 +377,8 @@ func assessPaths(all []path) (v pathAssessment) {
 		case unanswered:
 			// An unanswered neighbour alone does not clear v.passing. The neighbour may be a faulty gateway, which can
 			// evacuate its devices only if this gateway reports passing networks.
-			doubted, unfit = doubted || p.Kind != kernel.ToNeighbour, unfit || !forwards
+			doubted = doubted || p.Kind != kernel.ToNeighbour
+			unfit = unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
 				v.passing = append(v.passing, p.network)
@@ -436,7 +441,8 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 		}
 		c, ok := checkPath(p, findingOf(p, all), mtu, isOutage(all, evacuation.away), evacuation.away)
 		if key := p.via + " " + c.Result + c.Hint; ok && !reported[key] {
-			checks, reported[key] = append(checks, c), true
+			checks = append(checks, c)
+			reported[key] = true
 		}
 	}
 	switch {
@@ -495,7 +501,8 @@ func checkLinks(all []path, mtu int) []api.Check {
 		switch {
 		case !p.isLink() || p.isDown():
 		case p.mtu != 0:
-			narrow, least = append(narrow, p.name), min(least, p.mtu)
+			narrow = append(narrow, p.name)
+			least = min(least, p.mtu)
 		case p.isFull(mtu):
 			fit = append(fit, p.name)
 		}

@@ -16,6 +16,6 @@ func TestPassedMTUCheckNamesFewGateways(t *testing.T) {
 	}
 	const want = "packets of 1420 bytes pass to and from g00, g01, g02, g03, g04, …"
 	if got := checkLinks(links, 1420)[0].Text; got != want {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("checkLinks says %q, want %q", got, want)
 	}
 }

@@ -206,7 +206,8 @@ func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all
 	missed, answered := false, false
 	for i, s := range samples {
 		if s != nil && !paths[i].isLink() {
-			missed, answered = missed || s.size < p.cfg.MTU, answered || s.size == p.cfg.MTU
+			missed = missed || s.size < p.cfg.MTU
+			answered = answered || s.size == p.cfg.MTU
 		}
 	}
 	if kernel != nil && missed && !answered && kernel.Overruns() != overruns {
@@ -220,7 +221,8 @@ func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all
 }
 
 func (p *Paths) proberOf(to path) prober {
-	engine, mtu := p.cfg.Engine, p.cfg.MTU
+	engine := p.cfg.Engine
+	mtu := p.cfg.MTU
 	if to.isLink() {
 		echo := func(ctx context.Context, size int) bool { return engine.EchoPartner(ctx, to.gateway, size) }
 		return prober{echo: echo, full: mtu, smaller: linkSizes}
@@ -278,7 +280,8 @@ func (p *Paths) findPaths(
 	if own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])
 	}
-	query, names := kernel.PathQuery{Taken: TakenIn(p.cfg.Store)}, map[netip.Addr]string{}
+	query := kernel.PathQuery{Taken: TakenIn(p.cfg.Store)}
+	names := map[netip.Addr]string{}
 	for _, g := range gateways {
 		if g.Node == p.cfg.Self && g.Probe.IsValid() {
 			query.Hosts = append(query.Hosts, g.Probe.Addr())
@@ -286,7 +289,8 @@ func (p *Paths) findPaths(
 		if addresses, ok := alive[g.Node]; ok {
 			paths = append(paths, path{gateway: g.Node, name: g.Name})
 			for _, a := range addresses {
-				query.Neighbours, names[a] = append(query.Neighbours, a), g.Name
+				query.Neighbours = append(query.Neighbours, a)
+				names[a] = g.Name
 			}
 		}
 	}
@@ -332,7 +336,8 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	p.applyLinks()
 	v := assessPaths(paths)
 	if conclusive {
-		p.history, p.assessment = p.history.after(uplinkRules, v.fault == "", began), v
+		p.history = p.history.after(uplinkRules, v.fault == "", began)
+		p.assessment = v
 	}
 	shown := &shownPaths{pathAssessment: v, history: p.history}
 	for _, s := range p.subnets[:min(len(p.subnets), peers.MaxAddresses)] {
@@ -357,7 +362,8 @@ func (p *Paths) applyLinks() {
 	for g := range p.cfg.Peers.View().All() {
 		found := peers.Measured{ID: g.ID}
 		if i := slices.IndexFunc(p.paths, func(q path) bool { return q.gateway == g.ID }); i >= 0 {
-			found.MTU, found.Blocked = p.paths[i].mtu, p.paths[i].isDown()
+			found.MTU = p.paths[i].mtu
+			found.Blocked = p.paths[i].isDown()
 		}
 		if found.MTU == g.Port.MTU && found.Blocked == g.Port.Blocked {
 			continue
@@ -402,7 +408,8 @@ func (p *Paths) Report(r *peers.Probes) {
 		r.Forwarding.Missed = len(host.Blocking4) > 0 // the first round will fail
 		return
 	}
-	r.Addresses, r.Forwarding = s.addresses, peers.Probe{Missed: s.history.misses > 0}
+	r.Addresses = s.addresses
+	r.Forwarding = peers.Probe{Missed: s.history.misses > 0}
 	if s.vouches {
 		r.Forwarding, r.Passing = s.history.report(time.Now()), s.passing[:min(len(s.passing), peers.MaxPassing)]
 	}

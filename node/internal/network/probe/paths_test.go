@@ -27,8 +27,12 @@ import (
 // fakeHost is a gateway whose host has the tunnel and a router.
 type fakeHost struct {
 	*Paths
-	drops, routerSilent, overloaded, away, hasLeft atomic.Bool // drops: forwarding is off on eth0
-	overruns, echoes                               atomic.Uint64
+	drops            atomic.Bool // forwarding is off on eth0
+	routerSilent     atomic.Bool
+	overloaded       atomic.Bool // the TUN drops all packets
+	away             atomic.Bool // the gateway has evacuated its devices
+	hasLeft          atomic.Bool // away has been set or cleared
+	overruns, echoes atomic.Uint64
 
 	extra    atomic.Pointer[kernel.Path] // a third path
 	filtered atomic.Pointer[netip.Addr]  // the firewall drops the pings of devices for this address
@@ -36,7 +40,7 @@ type fakeHost struct {
 	host     atomic.Pointer[kernel.Status]
 	busy     atomic.Bool   // the TUN drops other packets
 	steady   atomic.Bool   // the host reports no changes
-	fullSize atomic.Uint64 // such echoes to the router
+	fullSize atomic.Uint64 // counts the full-size echoes to the router
 
 	neighbour atomic.Pointer[kernel.Path] // a fourth path
 	silent    atomic.Pointer[netip.Addr]  // answers nobody
@@ -51,7 +55,8 @@ func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, size int) bool 
 	if size > vpn.MinEchoSize && to == fakeRouter {
 		h.fullSize.Add(1)
 	}
-	if h.echoes.Add(1); h.overloaded.Load() || h.busy.Load() {
+	h.echoes.Add(1)
+	if h.overloaded.Load() || h.busy.Load() {
 		h.overruns.Add(1)
 	}
 	switch filtered := h.filtered.Load(); {
@@ -100,11 +105,20 @@ func (k fakeKernel) Explain(p kernel.Path) string {
 
 func (k fakeKernel) Overruns() uint64 { return k.overruns.Load() }
 
+// Whether a gateway has evacuated its devices.
+const stays, leaves = false, true
+
 // want checks the result of the first check, and whether the gateway has left.
 func (h *fakeHost) want(t *testing.T, result, text string, away bool) {
 	t.Helper()
-	if c := h.Check(); len(c) == 0 || c[0].Result != result || !strings.Contains(c[0].Text, text) || h.away.Load() != away {
-		t.Errorf("%v, away %v; want %s: %s, away %v", c, h.away.Load(), result, text, away)
+	if got := h.away.Load(); got != away {
+		t.Errorf("the gateway is away: %v, want %v", got, away)
+	}
+	checks := h.Check()
+	if len(checks) == 0 {
+		t.Errorf("Check returns nothing, want %s with %q", result, text)
+	} else if c := checks[0]; c.Result != result || !strings.Contains(c.Text, text) {
+		t.Errorf("Check = %v, want first %s with %q", checks, result, text)
 	}
 }
 
@@ -119,7 +133,12 @@ func newFakeHost(store *cluster.Store, self gateway.ID) *fakeHost {
 	h := new(fakeHost)
 	h.host.Store(new(kernel.Status))
 	h.Paths = NewPaths(PathsConfig{
-		Self: self, Store: store, Peers: new(peers.Tracker), Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
+		Self:        self,
+		Store:       store,
+		Peers:       new(peers.Tracker),
+		Engine:      h,
+		MTU:         1420,
+		Log:         slog.New(slog.DiscardHandler),
 		Kernel:      func() (PathKernel, kernel.Status) { return fakeKernel{h}, *h.host.Load() },
 		HostChanged: func() bool { return !h.steady.Load() },
 		Evacuation:  NewEvacuation(func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) }, slog.New(slog.DiscardHandler)),
@@ -180,21 +199,22 @@ func TestProbesAreSmall(t *testing.T) {
 	})
 }
 
+// A gateway whose host forwards nothing leaves only if a witness, here the other gateway, shows that its own host works.
 func TestPaths(t *testing.T) {
 	const settled = 10 * time.Second
 	withTwoHosts(t, "one host breaks, then the other", func(t *testing.T, a, b *fakeHost) {
 		if c := a.Check(); len(c) > 0 {
-			t.Errorf("before any probe: %v", c)
+			t.Errorf("before any probe, Check = %v, want nothing", c)
 		}
 		time.Sleep(settled)
-		a.want(t, api.OK, "router 192.0.2.254 on eth0", false)
+		a.want(t, api.OK, "router 192.0.2.254 on eth0", stays)
 		a.drops.Store(true)
 		time.Sleep(settled)
-		a.want(t, api.Fail, "forwarding is off", true)
+		a.want(t, api.Fail, "forwarding is off", leaves)
 		b.drops.Store(true)
 		time.Sleep(settled)
-		a.want(t, api.Fail, "forwarding is off", false)
-		b.want(t, api.Fail, "forwarding is off", false)
+		a.want(t, api.Fail, "forwarding is off", stays)
+		b.want(t, api.Fail, "forwarding is off", stays)
 	})
 	withTwoHosts(t, "it returns after the repair", func(t *testing.T, a, _ *fakeHost) {
 		time.Sleep(settled)
@@ -202,17 +222,18 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		a.drops.Store(false)
 		time.Sleep(settled / 2)
-		a.want(t, api.Warn, "this host succeed again", true)
+		a.want(t, api.Warn, "this host succeed again", leaves)
 		time.Sleep(recoverFor + settled/2)
-		a.want(t, api.OK, "", false)
+		a.want(t, api.OK, "", stays)
 	})
 	withTwoHosts(t, "both break", func(t *testing.T, a, b *fakeHost) {
 		time.Sleep(settled)
 		a.drops.Store(true)
 		b.drops.Store(true)
 		a.Probe(t.Context())
-		a.want(t, api.Fail, "forwarding is off", false)
-		if time.Sleep(time.Minute); a.hasLeft.Load() || b.hasLeft.Load() {
+		a.want(t, api.Fail, "forwarding is off", stays)
+		time.Sleep(time.Minute)
+		if a.hasLeft.Load() || b.hasLeft.Load() {
 			t.Error("a gateway has left")
 		}
 	})
@@ -221,8 +242,8 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		b.drops.Store(true)
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "forwarding is off", false)
-		b.want(t, api.Fail, "forwarding is off", false)
+		a.want(t, api.Warn, "forwarding is off", stays)
+		b.want(t, api.Fail, "forwarding is off", stays)
 	})
 	withTwoHosts(t, "silent routers", func(t *testing.T, a, b *fakeHost) {
 		a.routerSilent.Store(true)
@@ -230,21 +251,24 @@ func TestPaths(t *testing.T) {
 		b.routerSilent.Store(true)
 		before := a.echoes.Load()
 		time.Sleep(time.Minute)
-		a.want(t, api.OK, "answered by this gateway at 100.64.0.1", false)
-		b.want(t, api.Warn, "has stopped answering", false)
+		a.want(t, api.OK, "answered by this gateway at 100.64.0.1", stays)
+		b.want(t, api.Warn, "has stopped answering", stays)
 		if n := a.echoes.Load() - before; n > 45 {
-			t.Errorf("%d echoes in a minute", n)
+			t.Errorf("%d echoes in a minute, want at most 45", n)
 		}
 	})
 	withTwoHosts(t, "overload", func(t *testing.T, a, _ *fakeHost) {
 		time.Sleep(settled)
 		a.overloaded.Store(true)
 		time.Sleep(time.Minute)
-		if c := a.Check(); len(c) > 0 || a.hasLeft.Load() {
-			t.Errorf("%v, has left %v; want neither ok nor a problem", c, a.hasLeft.Load())
+		if c := a.Check(); len(c) > 0 {
+			t.Errorf("Check = %v, want neither ok nor a problem", c)
+		}
+		if a.hasLeft.Load() {
+			t.Error("the overloaded gateway has left")
 		}
 		if c := a.Probe(t.Context()); len(c) != 1 || c[0].Result != api.Warn {
-			t.Errorf("doctor says %v", c)
+			t.Errorf("Probe = %v, want one warning", c)
 		}
 	})
 	withTwoHosts(t, "an outage under load", func(t *testing.T, a, _ *fakeHost) {
@@ -252,7 +276,7 @@ func TestPaths(t *testing.T) {
 		a.busy.Store(true)
 		a.drops.Store(true)
 		time.Sleep(settled)
-		a.want(t, api.Fail, "forwarding is off", true)
+		a.want(t, api.Fail, "forwarding is off", leaves)
 	})
 	withTwoHosts(t, "IPv6 is prohibited", func(t *testing.T, a, b *fakeHost) {
 		a.addRouter("2001:db8::1", "eth0")
@@ -260,17 +284,17 @@ func TestPaths(t *testing.T) {
 		a.filtered.Store(&a.extra.Load().To)
 		a.host.Store(&kernel.Status{Blocking: []string{"six"}, Blocking6: []string{"six"}})
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "chain six", false)
+		a.want(t, api.Warn, "chain six", stays)
 		a.filtered.Store(&fakeRouter)
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "drops forwarded packets", true) // the chain is not the cause for IPv4, and now nothing is forwarded
+		a.want(t, api.Warn, "drops forwarded packets", leaves) // the chain is not the cause for IPv4, and now nothing is forwarded
 	})
 	withTwoHosts(t, "a chain begins to drop IPv6, and the witness has no IPv6", func(t *testing.T, a, _ *fakeHost) {
 		a.addRouter("2001:db8::1", "eth0")
 		time.Sleep(settled)
 		a.host.Store(&kernel.Status{Blocking: []string{"six"}, Blocking6: []string{"six"}})
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "chain six", false)
+		a.want(t, api.Warn, "chain six", stays)
 	})
 	for _, silent := range []bool{false, true} {
 		withTwoHosts(t, fmt.Sprint("a chain forwards only pings; silent routers: ", silent), func(t *testing.T, a, b *fakeHost) {
@@ -278,18 +302,18 @@ func TestPaths(t *testing.T) {
 			b.routerSilent.Store(silent)
 			a.host.Store(&kernel.Status{Blocking: []string{"ufw"}, Blocking4: []string{"ufw"}})
 			time.Sleep(2 * settled)
-			a.want(t, api.Fail, "chain ufw", true)
+			a.want(t, api.Fail, "chain ufw", leaves)
 			b.host.Store(a.host.Load())
 			time.Sleep(2 * settled)
-			a.want(t, api.Fail, "chain ufw", false)
-			b.want(t, api.Fail, "chain ufw", false)
+			a.want(t, api.Fail, "chain ufw", stays)
+			b.want(t, api.Fail, "chain ufw", stays)
 		})
 	}
 	withTwoHosts(t, "a chain drops all", func(t *testing.T, a, _ *fakeHost) {
 		a.filtered.Store(&fakeRouter)
 		a.host.Store(&kernel.Status{Blocking: []string{"four"}, Blocking4: []string{"four"}})
 		time.Sleep(2 * settled)
-		a.want(t, api.Fail, "chain four", true)
+		a.want(t, api.Fail, "chain four", leaves)
 	})
 	for router, result := range map[string]string{"10.0.1.2": api.Fail, "10.0.2.1": api.Warn} {
 		withTwoHosts(t, "a second interface is lost, and the witness reaches "+router, func(t *testing.T, a, b *fakeHost) {
@@ -298,8 +322,10 @@ func TestPaths(t *testing.T) {
 			time.Sleep(settled)
 			a.down.Store(new("eth1"))
 			time.Sleep(settled)
-			if a.want(t, result, "eth1 is down", result == api.Fail); slices.ContainsFunc(a.Check(), problem.PathFails.Is) != (result == api.Fail) {
-				t.Errorf("fails: %v", slices.ContainsFunc(a.Check(), problem.PathFails.Is))
+			wantFailure := result == api.Fail
+			a.want(t, result, "eth1 is down", wantFailure)
+			if got := slices.ContainsFunc(a.Check(), problem.PathFails.Is); got != wantFailure {
+				t.Errorf("the health check fails: %v, want %v", got, wantFailure)
 			}
 		})
 	}
@@ -309,7 +335,7 @@ func TestPaths(t *testing.T) {
 		a.filtered.Store(&fakeInner)
 		a.down.Store(new("gatemesh0"))
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "gatemesh0 is down", false)
+		a.want(t, api.Warn, "gatemesh0 is down", stays)
 	})
 	withTwoHosts(t, "the witness probes the interface that is lost", func(t *testing.T, a, b *fakeHost) {
 		a.addRouter("10.0.1.1", "eth1")
@@ -320,8 +346,8 @@ func TestPaths(t *testing.T) {
 		a.down.Store(new("eth1"))
 		b.silent.Store(&addressOfA)
 		time.Sleep(2 * settled)
-		a.want(t, api.Fail, "eth1 is down", true)
-		b.want(t, api.Warn, "has stopped answering", false)
+		a.want(t, api.Fail, "eth1 is down", leaves)
+		b.want(t, api.Warn, "has stopped answering", stays)
 	})
 	withTwoHosts(t, "the witness misses one round, then forwards nothing", func(t *testing.T, a, b *fakeHost) {
 		time.Sleep(settled)
@@ -333,13 +359,14 @@ func TestPaths(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 		b.routerSilent.Store(false)
-		if time.Sleep(settled); a.hasLeft.Load() {
+		time.Sleep(settled)
+		if a.hasLeft.Load() {
 			t.Error("the broken gateway has taken devices again")
 		}
-		a.want(t, api.Fail, "forwarding is off", true)
+		a.want(t, api.Fail, "forwarding is off", leaves)
 		b.routerSilent.Store(true)
 		time.Sleep(2 * settled)
-		a.want(t, api.Fail, "forwarding is off", false)
+		a.want(t, api.Fail, "forwarding is off", stays)
 	})
 	withTwoHosts(t, "the witness loses one of two routers, then breaks", func(t *testing.T, a, b *fakeHost) {
 		b.addRouter("10.0.1.1", "eth1")
@@ -348,11 +375,11 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		b.silent.Store(&b.extra.Load().To)
 		time.Sleep(time.Minute)
-		a.want(t, api.Fail, "forwarding is off", true)
+		a.want(t, api.Fail, "forwarding is off", leaves)
 		b.drops.Store(true)
 		time.Sleep(2 * settled)
-		a.want(t, api.Fail, "forwarding is off", false)
-		b.want(t, api.Fail, "forwarding is off", false)
+		a.want(t, api.Fail, "forwarding is off", stays)
+		b.want(t, api.Fail, "forwarding is off", stays)
 	})
 	withTwoHosts(t, "nobody leaves for a witness with a silent router", func(t *testing.T, a, b *fakeHost) {
 		b.addRouter("10.0.1.1", "eth1")
@@ -361,14 +388,15 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		a.drops.Store(true)
 		time.Sleep(time.Minute)
-		a.want(t, api.Fail, "forwarding is off", false)
+		a.want(t, api.Fail, "forwarding is off", stays)
 	})
 	for _, to := range []netip.Addr{fakeInner, fakeRouter} {
 		withTwoHosts(t, "ICMP is filtered for "+to.String(), func(t *testing.T, a, _ *fakeHost) {
 			time.Sleep(settled)
 			a.filtered.Store(&to)
 			time.Sleep(time.Minute)
-			if a.want(t, api.Warn, "firewall", false); slices.ContainsFunc(a.Check(), problem.PathFails.Is) {
+			a.want(t, api.Warn, "firewall", stays)
+			if slices.ContainsFunc(a.Check(), problem.PathFails.Is) {
 				t.Error("the health check fails")
 			}
 		})
@@ -380,10 +408,10 @@ func TestPaths(t *testing.T) {
 		a.extra.Store(&kernel.Path{Kind: kernel.ToHost, To: lan.To, Interface: "eth0"}) // where a stranger would answer
 		a.down.Store(new("eth1"))
 		time.Sleep(settled)
-		a.want(t, api.Warn, "eth1 is down", false)
+		a.want(t, api.Warn, "eth1 is down", stays)
 		a.extra.Store(&kernel.Path{Kind: kernel.ToHost, To: lan.To, Interface: "bond0", Subnet: lan.Subnet})
 		time.Sleep(settled)
-		a.want(t, api.OK, "10.0.1.1 on bond0", false)
+		a.want(t, api.OK, "10.0.1.1 on bond0", stays)
 	})
 	withTwoHosts(t, "a cancelled round", func(t *testing.T, a, _ *fakeHost) {
 		h := newFakeHost(a.cfg.Store, gateway.ID{3})
@@ -393,8 +421,9 @@ func TestPaths(t *testing.T) {
 		defer cancel()
 		h.cfg.Kernel = func() (PathKernel, kernel.Status) { cancel(); return nil, kernel.Status{} }
 		h.Probe(ctx)
-		if h.Probe(t.Context()); len(h.Check()) > 0 {
-			t.Errorf("without a kernel: %v", h.Check())
+		h.Probe(t.Context())
+		if c := h.Check(); len(c) > 0 {
+			t.Errorf("without a kernel, Check = %v, want nothing", c)
 		}
 	})
 }
@@ -405,17 +434,21 @@ func TestSubnetBehindAPolicyRouteIsProbed(t *testing.T) {
 	for size, want := range map[int]int{1420: 0, 0: 1} {
 		all := []path{neighbour.after(sample{size: size}, 1420, time.Time{})}
 		if c := checkUnprobed(all, []kernel.Path{subnet}, func(kernel.Path) string { return "routed to eth2" }); len(c) != want {
-			t.Errorf("after a reply of %d bytes: %v", size, c)
+			t.Errorf("after a reply of %d bytes, checkUnprobed = %v, want %d checks", size, c, want)
 		}
 	}
 }
 
 func TestLinkMTUNeedsAgreement(t *testing.T) {
-	for _, c := range []struct{ first, second, want int }{{1312, 1312, 1312}, {1312, 1216, 0}, {64, 64, 0}} {
+	for name, c := range map[string]struct{ first, second, want int }{
+		"equal sizes":       {first: 1312, second: 1312, want: 1312},
+		"different sizes":   {first: 1312, second: 1216},
+		"only small echoes": {first: 64, second: 64},
+	} {
 		link := path{gateway: gateway.ID{1}}
 		link = link.after(sample{size: c.first}, 1420, time.Time{}).after(sample{size: c.second}, 1420, time.Time{})
 		if link.mtu != c.want {
-			t.Errorf("%+v: MTU %d", c, link.mtu)
+			t.Errorf("%s: the MTU is %d, want %d", name, link.mtu, c.want)
 		}
 	}
 }
@@ -431,8 +464,11 @@ func TestSizesAreSearchedOnlyAfterAReply(t *testing.T) {
 				time.Sleep(900 * time.Millisecond)
 				return size <= mtu
 			}
-			if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != want || searched.Load() != (mtu > 0) {
-				t.Errorf("MTU %d: found %d; searched: %t", mtu, s.size, searched.Load())
+			if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != want {
+				t.Errorf("with the MTU %d, run finds the size %d, want %d", mtu, s.size, want)
+			}
+			if got, want := searched.Load(), mtu > 0; got != want {
+				t.Errorf("with the MTU %d, run tries other sizes: %t, want %t", mtu, got, want)
 			}
 		})
 	}
@@ -449,7 +485,7 @@ func TestLateReplyCounts(t *testing.T) {
 			}
 		}
 		if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != 1420 {
-			t.Errorf("%+v", s)
+			t.Errorf("run = %+v, want the size 1420", s)
 		}
 	})
 }

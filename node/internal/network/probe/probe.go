@@ -144,7 +144,8 @@ func (p *Prober) probeLoop(ctx context.Context, t target, running *probe) {
 			return
 		}
 		p.mu.Lock()
-		was, is := running.History, running.History.after(rules, err == nil, began)
+		was := running.History
+		is := was.after(rules, err == nil, began)
 		running.History = is
 		if err != nil {
 			running.Err = err
@@ -227,7 +228,8 @@ type History struct {
 func (h History) after(rules probeRules, answered bool, began time.Time) History {
 	isFirst := h.last.IsZero()
 	if isFirst || answered == (h.misses > 0) {
-		h.first, h.answers, h.misses = began, 0, 0
+		h.first = began
+		h.answers, h.misses = 0, 0
 	}
 	h.last = began
 	if answered {
@@ -241,7 +243,8 @@ func (h History) after(rules probeRules, answered bool, began time.Time) History
 	case h.misses >= rules.missesToDoubt:
 		h.State = max(h.State, peers.ProbeDoubtful)
 	case answered && h.State == peers.ProbeFailing:
-		h.State, h.back = peers.ProbeDoubtful, began
+		h.State = peers.ProbeDoubtful
+		h.back = began
 	case (isFirst || h.answers >= rules.answersToTrust) && h.answeredFor(rules.recoverFor):
 		h.State = peers.ProbeAnswered
 	}

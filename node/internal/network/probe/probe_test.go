@@ -2,7 +2,6 @@ package probe
 
 import (
 	"context"
-	"fmt"
 	"net"
 	"net/netip"
 	"strings"
@@ -14,14 +13,24 @@ import (
 )
 
 func TestProbeHistory(t *testing.T) {
-	for answers, want := range map[string]string{"+-+--+-+++": "0000111110", "-----+----+++": "1112211112110"} {
-		h, got := History{State: peers.ProbeUnknown}, ""
-		for _, a := range answers {
-			h = h.after(networkRules, a == '+', time.Now())
-			got += fmt.Sprint(int(ReachabilityOf(peers.Probes{Fitness: peers.Fit, Networks: map[uint32]peers.Probe{NameHash("n"): {State: h.State}}}, "n") - peers.ProbeAnswered))
+	letters := map[peers.ProbeState]string{peers.ProbeAnswered: "a", peers.ProbeDoubtful: "d", peers.ProbeFailing: "f"}
+	for _, c := range []struct {
+		name   string
+		probes string // + is answered, - is missed
+		want   string // the first letter of the state after each probe
+	}{
+		{name: "a few misses", probes: "+-+--+-+++", want: "aaaaddddda"},
+		{name: "two outages", probes: "-----+----+++", want: "dddffddddfdda"},
+	} {
+		h := History{State: peers.ProbeUnknown}
+		got := ""
+		for _, probe := range c.probes {
+			h = h.after(networkRules, probe == '+', time.Now())
+			report := peers.Probes{Fitness: peers.Fit, Networks: map[uint32]peers.Probe{NameHash("lan"): {State: h.State}}}
+			got += letters[ReachabilityOf(report, "lan")]
 		}
-		if got != want {
-			t.Errorf("%s: %s, want %s", answers, got, want)
+		if got != c.want {
+			t.Errorf("%s: the probes %s give the states %s, want %s", c.name, c.probes, got, c.want)
 		}
 	}
 }
@@ -34,13 +43,16 @@ func TestProbe(t *testing.T) {
 		t.Fatal(err)
 	}
 	to := netip.MustParseAddrPort(l.Addr().String())
-	open := Send(ctx, to)
-	if l.Close(); open != nil || Send(ctx, to) == nil {
-		t.Errorf("an open port: %v; or a closed one passes", open)
+	if err := Send(ctx, to); err != nil {
+		t.Errorf("Send to an open port: %v", err)
+	}
+	l.Close()
+	if Send(ctx, to) == nil {
+		t.Error("Send to a closed port succeeds")
 	}
 	if err := Send(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "not permitted to ping") {
 		testenv.Missing(t, "this test needs to send pings: %v", err)
 	} else if err != nil {
-		t.Error(err)
+		t.Errorf("Send of a ping: %v", err)
 	}
 }

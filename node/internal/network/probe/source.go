@@ -171,7 +171,8 @@ func (p *SourceProber) round(ctx context.Context, networks []model.Network) int 
 
 // probe returns the next history of a target.
 func (p *SourceProber) probe(ctx context.Context, n model.Network, t sourceTarget) SourceHistory {
-	h, began := p.OfNetwork(n), time.Now()
+	h := p.OfNetwork(n)
+	began := time.Now()
 	if t.nat.IsValid() {
 		if holder, _ := p.cfg.Holders(t.nat); holder != p.cfg.Self {
 			g := p.cfg.Peers.Of(holder)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"net/netip"
 	"strings"
 	"testing"
@@ -37,27 +38,32 @@ func historyAfter(events string, mayGiveUp bool) (h SourceHistory) {
 }
 
 func TestSourceHistory(t *testing.T) {
-	failed, long := strings.Repeat("-", sourceRules.missesToFail), strings.Repeat("w", int(natPenalty/time.Minute))
+	failed := strings.Repeat("-", sourceRules.missesToFail)
+	long := strings.Repeat("w", int(natPenalty/time.Minute))
 	for _, c := range []struct {
 		name, events  string
 		hook, givesUp bool
 		want          peers.ProbeState
 	}{
-		{"works", "+", false, false, peers.ProbeAnswered},
-		{"three misses", "---", false, false, peers.ProbeDoubtful},
-		{"a failover of the next hop", "+----", false, false, peers.ProbeDoubtful},
-		{"has never worked here", failed, false, true, peers.ProbeFailing},
-		{"has worked here", "+" + failed, false, false, peers.ProbeFailing},
-		{"has worked here in an earlier term", "+w" + failed, false, true, peers.ProbeFailing},
-		{"a slow hook", failed, true, false, peers.ProbeFailing},
-		{"a slow hook, and a new holder", failed + "f", true, false, peers.NoProbe},
-		{"repaired", failed + "+++", false, false, peers.ProbeAnswered},
-		{"works nowhere", failed + strings.Repeat("f", 100), false, true, peers.ProbeFailing},
-		{"has worked elsewhere briefly", failed + long + "f" + long, false, true, peers.ProbeFailing},
-		{"has worked elsewhere for long", failed + long + "w", false, false, peers.NoProbe},
+		{name: "works", events: "+", want: peers.ProbeAnswered},
+		{name: "three misses", events: "---", want: peers.ProbeDoubtful},
+		{name: "a failover of the next hop", events: "+----", want: peers.ProbeDoubtful},
+		{name: "has never worked here", events: failed, givesUp: true, want: peers.ProbeFailing},
+		{name: "has worked here", events: "+" + failed, want: peers.ProbeFailing},
+		{name: "has worked here in an earlier term", events: "+w" + failed, givesUp: true, want: peers.ProbeFailing},
+		{name: "a slow hook", events: failed, hook: true, want: peers.ProbeFailing},
+		{name: "a slow hook, and a new holder", events: failed + "f", hook: true, want: peers.NoProbe},
+		{name: "repaired", events: failed + "+++", want: peers.ProbeAnswered},
+		{name: "works nowhere", events: failed + strings.Repeat("f", 100), givesUp: true, want: peers.ProbeFailing},
+		{name: "has worked elsewhere briefly", events: failed + long + "f" + long, givesUp: true, want: peers.ProbeFailing},
+		{name: "has worked elsewhere for long", events: failed + long + "w", want: peers.NoProbe},
 	} {
-		if h := historyAfter(c.events, !c.hook); h.State != c.want || h.GivesUp != c.givesUp {
-			t.Errorf("%s: state %q and givesUp %t, want %q and %t", c.name, h.State, h.GivesUp, c.want, c.givesUp)
+		h := historyAfter(c.events, !c.hook)
+		if h.State != c.want {
+			t.Errorf("%s: the state is %q, want %q", c.name, h.State, c.want)
+		}
+		if h.GivesUp != c.givesUp {
+			t.Errorf("%s: GivesUp = %t, want %t", c.name, h.GivesUp, c.givesUp)
 		}
 	}
 }
@@ -111,16 +117,22 @@ func TestPoolProbeIsAnsweredThroughAnyGateway(t *testing.T) {
 		for _, nextHop := range []gateway.ID{{1}, {2}, {3}} {
 			for host, want := range map[netip.Addr]bool{to.Addr(): true, to.Addr().Next(): false} {
 				synctest.Test(t, func(t *testing.T) {
-					l, result := newRoutedLAN(to), make(chan error)
+					l := newRoutedLAN(to)
+					result := make(chan error)
 					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 					defer cancel()
 					go func() { result <- l.probers[gateway.ID{1}].Probe(ctx, from, to) }()
 					synctest.Wait()
-					taken := l.probers[nextHop].Take(answerTo(l.written[0], host))
-					err, wasReset := <-result, len(l.written) > 1
-					if taken != want || (err == nil) != want || wasReset != (want && to.Port() != 0) {
-						t.Errorf("probe of %s, answer of %s at gateway %d: taken %t, reset %t, error %v",
-							to, host, nextHop[0], taken, wasReset, err)
+					when := fmt.Sprintf("probe of %s, answer of %s at gateway %d", to, host, nextHop[0])
+					if taken := l.probers[nextHop].Take(answerTo(l.written[0], host)); taken != want {
+						t.Errorf("%s: Take = %t, want %t", when, taken, want)
+					}
+					if err := <-result; (err == nil) != want {
+						t.Errorf("%s: Probe = %v, want success: %t", when, err, want)
+					}
+					wasReset := len(l.written) > 1
+					if wantReset := want && to.Port() != 0; wasReset != wantReset {
+						t.Errorf("%s: a reset is sent: %t, want %t", when, wasReset, wantReset)
 					}
 				})
 			}
@@ -135,17 +147,21 @@ func TestPoolProberLeavesOtherPackets(t *testing.T) {
 		reply := func(id uint32) []byte {
 			return answerTo(packet.EchoRequest(device, to.Addr(), id, vpn.MinEchoSize, 0), to.Addr())
 		}
-		if p.Take(reply(9<<24)) || p.Take(packet.EchoRequest(to.Addr(), device, 1<<24, vpn.MinEchoSize, 0)) {
-			t.Error("a reply for a device, or a request, counts as an answer")
+		const ofExit, ofStranger = 1 << 24, 9 << 24 // a probe's ID begins with the first byte of its gateway's ID
+		if p.Take(reply(ofStranger)) {
+			t.Error("a reply for a device counts as an answer")
+		}
+		if p.Take(packet.EchoRequest(to.Addr(), device, ofExit, vpn.MinEchoSize, 0)) {
+			t.Error("a request counts as an answer")
 		}
 		taken := 0
 		for range 2 * maxProbeAnswers {
-			if p.Take(reply(1 << 24)) {
+			if p.Take(reply(ofExit)) {
 				taken++
 			}
 		}
 		if taken != maxProbeAnswers {
-			t.Errorf("%d answers of a flood are passed on", taken)
+			t.Errorf("%d answers of a flood are passed on, want %d", taken, maxProbeAnswers)
 		}
 	})
 }

@@ -88,7 +88,8 @@ func (u *Uplink) OnPeers() {
 
 // decide starts or ends an evacuation, and reports changes. The caller holds u.mu.
 func (u *Uplink) decide() {
-	own, away := u.History, u.cfg.Evacuation.state(byUplink).away
+	own := u.History
+	away := u.cfg.Evacuation.state(byUplink).away
 	if away || own.State == peers.ProbeFailing {
 		var others []witness
 		for g := range u.cfg.Peers.View().All() {
@@ -158,7 +159,8 @@ func (u *Uplink) State(g model.Gateway) string {
 func (u *Uplink) Check() []api.Check {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	to, evacuation := cluster.ProbeText(u.to), u.cfg.Evacuation.state(byUplink)
+	to := cluster.ProbeText(u.to)
+	evacuation := u.cfg.Evacuation.state(byUplink)
 	c := problem.ProbeFails.New(fmt.Sprintf("the probe of %s fails (%v); ", to, u.Err),
 		"check that host and the route to it, or correct the address with `gatemesh gateway set NAME --probe`")
 	switch fails, away := u.History.State == peers.ProbeFailing, evacuation.away; {

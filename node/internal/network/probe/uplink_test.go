@@ -15,9 +15,10 @@ func simulateUplinks(scripts ...string) (away []string) {
 	type gateway struct {
 		history    History
 		evacuation evacuationState
-		is         byte
+		event      byte // the current character of its script
 	}
-	all, now := make([]gateway, len(scripts)), time.Unix(1e9, 0)
+	all := make([]gateway, len(scripts))
+	now := time.Unix(1e9, 0)
 	away = make([]string, len(scripts))
 	for i := range all {
 		all[i].history.State = peers.ProbeUnknown
@@ -26,17 +27,19 @@ func simulateUplinks(scripts ...string) (away []string) {
 		for i := range all {
 			now = now.Add(uplinkInterval / time.Duration(len(all)))
 			g := &all[i]
-			g.is = scripts[i][step]
-			g.history = g.history.after(uplinkRules, g.is != 'x', now)
+			g.event = scripts[i][step]
+			g.history = g.history.after(uplinkRules, g.event != 'x', now)
 			var others []witness
 			for j, o := range all {
-				if j != i && o.is != '-' && o.is != 'n' {
+				if j != i && o.event != '-' && o.event != 'n' {
 					w := witnessOf(peers.Gateway{Reported: now}, o.history.report(now))
-					w.takes, w.full = !o.evacuation.away && o.is != 'd', o.is == 'f'
+					w.takes = !o.evacuation.away && o.event != 'd'
+					w.full = o.event == 'f'
 					others = append(others, w)
 				}
 			}
-			if g.evacuation = g.evacuation.next(g.history, others, now); g.evacuation.away {
+			g.evacuation = g.evacuation.next(g.history, others, now)
+			if g.evacuation.away {
 				away[i] += "A"
 			} else {
 				away[i] += " "
@@ -73,8 +76,11 @@ func TestUplinkEvacuation(t *testing.T) {
 		{"it flaps fast", ".xxxx" + r("....xxx", 10), r(".", 75), "    " + r("A", 71)},
 	} {
 		got := simulateUplinks(c.own, c.other)
-		if strings.TrimRight(got[0], " ") != c.away || strings.Contains(got[1], "A") {
-			t.Errorf("%s:\nprobes %q\naway   %q\nwant   %q\nother  %q", c.name, c.own, got[0], c.away, got[1])
+		if strings.TrimRight(got[0], " ") != c.away {
+			t.Errorf("%s:\nprobes %q\naway   %q\nwant   %q", c.name, c.own, got[0], c.away)
+		}
+		if strings.Contains(got[1], "A") {
+			t.Errorf("%s: the other gateway is away at %q, want never", c.name, got[1])
 		}
 	}
 }
@@ -93,7 +99,11 @@ func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 func TestAgesOfAProbe(t *testing.T) {
 	now := time.Unix(1e9, 0)
 	h := History{State: peers.ProbeAnswered, answers: 7200, first: now.Add(-time.Hour), last: now.Add(-time.Second)}
-	if w := witnessOf(peers.Gateway{Reported: now}, h.report(now)); now.Sub(w.first) != maxAge || now.Sub(w.last) != time.Second {
-		t.Errorf("%+v", w)
+	w := witnessOf(peers.Gateway{Reported: now}, h.report(now))
+	if age := now.Sub(w.first); age != maxAge {
+		t.Errorf("the first answer is reported as %v old, want the limit of %v", age, maxAge)
+	}
+	if age := now.Sub(w.last); age != time.Second {
+		t.Errorf("the last answer is reported as %v old, want 1s", age)
 	}
 }
