@@ -259,7 +259,8 @@ func (c *Comparison) subjectOf(d *model.Device, routes *netipx.IPSet) *subject {
 }
 
 // Losses returns what the first device of a group loses, together with the hosts behind it. Only addresses in routes
-// count; nil stands for all addresses. A name is repeated if several rules have allowed it.
+// count; nil stands for all addresses. A name is repeated if several rules have allowed it, or if the rules tell apart
+// several addresses that lose it.
 func (c *Comparison) Losses(device *model.Device, routes *netipx.IPSet) (all []Loss) {
 	s := c.subjectOf(device, routes)
 	for _, own := range s.addresses {
