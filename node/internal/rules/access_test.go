@@ -30,8 +30,13 @@ func TestAccessAgreesWithFilter(t *testing.T) {
 		{Key: model.Key{2}, Name: "anna", Addresses: []netip.Addr{addr("100.64.0.7")}},
 	}
 	subjects := map[string][]string{
-		"anna": {"100.64.0.7"}, "shop": {"100.64.0.9", "10.20.0.0", "10.20.3.4"}, "network:dmz": {"9.9.9.1", "9.9.9.9", "9.9.9.200"},
-		"internet": {"8.8.8.8", "9.1.1.1"}, "gateways": {"100.64.0.1", "203.0.113.2"}, "10.0.0.2": {"10.0.0.2"}, "10.1.1.1": {"10.1.1.1"},
+		"anna":        {"100.64.0.7"},
+		"shop":        {"100.64.0.9", "10.20.0.0", "10.20.3.4"},
+		"network:dmz": {"9.9.9.1", "9.9.9.9", "9.9.9.200"},
+		"internet":    {"8.8.8.8", "9.1.1.1"},
+		"gateways":    {"100.64.0.1", "203.0.113.2"},
+		"10.0.0.2":    {"10.0.0.2"},
+		"10.1.1.1":    {"10.1.1.1"},
 	}
 	flows := []model.Ports{{Protocol: "icmp"}, {Protocol: "udp", First: 53}, {Protocol: "udp", First: 54}}
 	for _, port := range []uint16{53, 399, 400, 443, 500, 501, 8443, 8444, 65535} {
@@ -40,7 +45,8 @@ func TestAccessAgreesWithFilter(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		s := ruleState(t, model.Defaults{Devices: verdicts.Draw(rt, "devices"), Networks: verdicts.Draw(rt, "networks")},
 			rapid.SliceOfN(rules, 0, 6).Draw(rt, "rules")...)
-		c, inbound := s.Compile(), rapid.Bool().Draw(rt, "inbound")
+		c := s.Compile()
+		inbound := rapid.Bool().Draw(rt, "inbound")
 		for name, own := range subjects {
 			subject := mustSelector(t, name)
 			list, err := c.Access(t.Context(), subject, inbound, devices)
@@ -102,12 +108,15 @@ func TestAccessOmitsHostsWithoutFurtherPorts(t *testing.T) {
 	s := ruleState(t, closed, "100.64.0.7 network:dmz:tcp/443", "100.64.0.7 9.9.9.9:tcp/22", "100.64.0.7 9.9.9.8:tcp/443", "100.64.0.7 internet")
 	s.Rules[3].Disabled = true
 	list, err := s.Compile().Access(t.Context(), mustSelector(t, "100.64.0.7"), false, nil)
+	if err != nil {
+		t.Fatalf("Access: %v", err)
+	}
 	var got []string
 	for _, a := range list {
 		got = append(got, fmt.Sprint(a.To.Owner, " ", model.FormatPorts(a.Ports)))
 	}
-	if want := []string{"network:dmz tcp/443", "9.9.9.9 tcp/22,443", "gateways icmp,tcp/53,udp/53"}; err != nil || !slices.Equal(got, want) {
-		t.Errorf("got %q, %v; want %q", got, err, want)
+	if want := []string{"network:dmz tcp/443", "9.9.9.9 tcp/22,443", "gateways icmp,tcp/53,udp/53"}; !slices.Equal(got, want) {
+		t.Errorf("Access = %q, want %q", got, want)
 	}
 }
 
@@ -119,6 +128,6 @@ func TestAccessRefusesTooManyPairs(t *testing.T) {
 	}
 	s = s.WithNetworks(cluster.NetworkEdits{Put: []model.Network{{Name: "hosts", Prefixes: hosts}}})
 	if _, err := s.Compile().Access(t.Context(), mustSelector(t, "network:hosts"), true, nil); !errors.Is(err, ErrTooMuchAccess) {
-		t.Errorf("got %v, want %v", err, ErrTooMuchAccess)
+		t.Errorf("Access gets the error %v, want %v", err, ErrTooMuchAccess)
 	}
 }

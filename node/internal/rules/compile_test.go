@@ -44,29 +44,36 @@ var changeKinds = []string{"device", "logins", "time", "removal", "person", "req
 
 // randomChange changes s. It records the changes of devices in the map, too.
 func randomChange(t *rapid.T, kind string, s State, devices map[model.Key]model.Device) State {
-	key, owner := oneOf(t, "key", someKeys...), oneOf(t, "owner", someOwners...)
+	key := oneOf(t, "key", someKeys...)
+	owner := oneOf(t, "owner", someOwners...)
 	at := loginEpoch.Add(oneOf[time.Duration](t, "minutes", 0, 30, 90, 200) * time.Minute)
 	switch kind {
 	case "device", "removal":
 		d := model.Device{Key: key}
 		if kind == "device" {
 			d.Addresses = rapid.SliceOfN(rapid.SampledFrom(someAddresses[:3]), 1, 2).Draw(t, "addresses")
-			d.Tags, d.OwnerID = oneOf[model.Tags](t, "tags", "a", "", "a,b", "b"), owner
+			d.Tags = oneOf[model.Tags](t, "tags", "a", "", "a,b", "b")
+			d.OwnerID = owner
 			d.RuleID = oneOf(t, "rule ID", "", "id")
 		}
 		devices[key] = d
 		s, _ = s.WithDevices(d)
 	case "logins":
 		login := cluster.DeviceLogin{
-			Device: key, OwnerID: devices[key].OwnerID, Created: at, Expires: at.AddDate(0, 0, 1),
+			Device:  key,
+			OwnerID: devices[key].OwnerID,
+			Created: at,
+			Expires: at.AddDate(0, 0, 1),
 		}
 		s.DeviceLogins = append([]cluster.DeviceLogin{login}, s.DeviceLogins[:min(1, len(s.DeviceLogins))]...)
 	case "time":
 		s.Now = at
 	case "person":
 		s = s.WithPerson(model.Person{
-			ID: oneOf(t, "person", "anna", "ben"), Source: model.SourceLocal,
-			Groups: oneOf(t, "groups", []string{"ops"}, nil), Disabled: rapid.Bool().Draw(t, "disabled"),
+			ID:       oneOf(t, "person", "anna", "ben"),
+			Source:   model.SourceLocal,
+			Groups:   oneOf(t, "groups", []string{"ops"}, nil),
+			Disabled: rapid.Bool().Draw(t, "disabled"),
 		})
 	case "requirement":
 		s.LoginPolicy.Destinations = []model.Selector{oneOf(t, "destination", someEnds...)}
@@ -105,13 +112,15 @@ func TestRecompileEqualsCompile(t *testing.T) {
 	first, _ := ruleState(t, model.FirstDefaults).WithDevices(model.Device{Key: model.Key{1}})
 	first.Expectations = []model.Rule{{From: someEnds[0], To: mustSelector(t, "100.64.0.8:icmp"), Expect: model.Deny}}
 	rapid.Check(t, func(t *rapid.T) {
-		s, devices := first, map[model.Key]model.Device{}
+		s := first
+		devices := map[model.Key]model.Device{}
 		for _, kind := range changeKinds {
 			s = randomChange(t, kind, s, devices)
 		}
 		c := s.Compile()
 		for range 12 {
-			earlier, before := c, answers(c)
+			earlier := c
+			before := answers(c)
 			for range oneOf(t, "changes", 1, 3) {
 				s = randomChange(t, oneOf(t, "kind", changeKinds...), s, devices)
 			}
@@ -124,7 +133,10 @@ func TestRecompileEqualsCompile(t *testing.T) {
 			if got, want := answers(c), answers(full); !same(got, want) {
 				t.Fatalf("recompiled:\n%v, want\n%v", got, want)
 			}
-			if at := full.logins.change; c.logins.changeDue(s.Now) || (!at.IsZero() && !c.logins.changeDue(at)) {
+			if c.logins.changeDue(s.Now) {
+				t.Fatalf("at %v, Recompile leaves a change of a login due since %v", s.Now, c.logins.change)
+			}
+			if at := full.logins.change; !at.IsZero() && !c.logins.changeDue(at) {
 				t.Fatalf("at %v, the next change of a login is due at %v, want %v", s.Now, c.logins.change, at)
 			}
 			if !same(answers(earlier), before) {
@@ -185,7 +197,8 @@ func TestChangeCostsTheSameInLargeFleet(t *testing.T) {
 func BenchmarkRulesCompile(b *testing.B) {
 	s := fleetState(b, 20_000)
 	b.Run("remove a rule", func(b *testing.B) {
-		c, changed := s.Compile(), s
+		c := s.Compile()
+		changed := s
 		changed.Rules = s.Rules[1:]
 		for b.Loop() {
 			c.Recompile(changed)

@@ -17,6 +17,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
+// Reading the host's routes may take long. Here the second read never ends.
 func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		check := func(err error) {
@@ -37,8 +38,11 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 		var current atomic.Pointer[filter.Filter]
 		var asked atomic.Int32
 		rules, err := NewEnforcer(Config{
-			Changed: func() {},
-			Store:   store, Log: log, Now: time.Now, SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
+			Changed:   func() {},
+			Store:     store,
+			Log:       log,
+			Now:       time.Now,
+			SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
 			Host: func() (OwnHost, error) {
 				if asked.Add(1) > 1 {
 					<-ctx.Done()
@@ -51,11 +55,16 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 		allowed := func() bool {
 			return current.Load().Explain(netip.MustParseAddr("100.64.0.9"), netip.MustParseAddr("10.9.0.5"), filter.TCP, 22).Allowed
 		}
-		if time.Sleep(2 * rulesHostInterval); asked.Load() != 2 || !allowed() {
-			t.Fatalf("the host was asked %d times; allowed: %v", asked.Load(), allowed())
+		time.Sleep(2 * rulesHostInterval)
+		if n := asked.Load(); n != 2 {
+			t.Fatalf("the host was read %d times, want 2", n)
+		}
+		if !allowed() {
+			t.Fatal("the flow is denied before the revocation")
 		}
 		check(store.ChangeRules(ctx, model.RuleChange{Defaults: model.Defaults{Networks: model.Deny}}))
-		if time.Sleep(time.Second); allowed() {
+		time.Sleep(time.Second) // longer than the pause between updates
+		if allowed() {
 			t.Error("the revocation waits for the host")
 		}
 	})

@@ -19,7 +19,8 @@ import (
 )
 
 func TestLoginStates(t *testing.T) {
-	now, device := time.Unix(1e9, 0), model.Key{1}
+	now := time.Unix(1e9, 0)
+	device := model.Key{1}
 	group := func(name string, lifetime time.Duration) model.LoginRequirement {
 		return model.LoginRequirement{Devices: model.Selector{Kind: model.SelectGroup, Name: name}, Lifetime: lifetime}
 	}
@@ -36,26 +37,32 @@ func TestLoginStates(t *testing.T) {
 		age                  time.Duration // of the login
 		required, locked     bool
 	}{
-		{"logged in", "member", "member", 2 * time.Hour, true, false},
-		{"login has ended", "member", "member", 12 * time.Hour, true, true},
-		{"the shortest lifetime applies", "both", "both", 2 * time.Hour, true, true},
-		{"login of a former owner", "member", "outsider", 0, true, true},
-		{"login from a slightly fast clock", "member", "member", -time.Minute, true, false},
-		{"login from the future", "member", "member", -time.Hour, true, true},
-		{"in another group", "outsider", "", 0, false, true},
-		{"local user", "local", "", 0, false, true},
-		{"disabled member", "disabled", "", 0, true, true},
-		{"no known group", "groupless", "", 0, true, true},
-		{"unknown person", "stranger", "", 0, true, true},
+		{name: "logged in", owner: "member", loginOf: "member", age: 2 * time.Hour, required: true},
+		{name: "login has ended", owner: "member", loginOf: "member", age: 12 * time.Hour, required: true, locked: true},
+		{name: "the shortest lifetime applies", owner: "both", loginOf: "both", age: 2 * time.Hour, required: true, locked: true},
+		{name: "login of a former owner", owner: "member", loginOf: "outsider", required: true, locked: true},
+		{name: "login from a slightly fast clock", owner: "member", loginOf: "member", age: -time.Minute, required: true},
+		{name: "login from the future", owner: "member", loginOf: "member", age: -time.Hour, required: true, locked: true},
+		{name: "in another group", owner: "outsider", locked: true},
+		{name: "local user", owner: "local", locked: true},
+		{name: "disabled member", owner: "disabled", required: true, locked: true},
+		{name: "no known group", owner: "groupless", required: true, locked: true},
+		{name: "unknown person", owner: "stranger", required: true, locked: true},
 	} {
 		created := now.Add(-c.age)
 		s := State{
-			Now: now, People: people, selectable: deviceIndex{}.with(device, &Selectable{OwnerID: c.owner}),
+			Now:          now,
+			People:       people,
+			selectable:   deviceIndex{}.with(device, &Selectable{OwnerID: c.owner}),
 			LoginPolicy:  model.LoginPolicy{Requirements: model.LoginRequirements{group("oidc/ops", 12*time.Hour), group("oidc/admins", time.Hour)}},
 			DeviceLogins: []cluster.DeviceLogin{{Device: device, OwnerID: c.loginOf, Created: created, Expires: created.Add(12 * time.Hour)}},
 		}
-		if state, required := s.Compile().Login(device); required != c.required || state.Locked() != c.locked {
-			t.Errorf("%s: required: %v, %+v", c.name, required, state)
+		state, required := s.Compile().Login(device)
+		if required != c.required {
+			t.Errorf("%s: a login is required: %v, want %v", c.name, required, c.required)
+		}
+		if state.Locked() != c.locked {
+			t.Errorf("%s: Login = %+v, want locked: %v", c.name, state, c.locked)
 		}
 	}
 }
@@ -75,13 +82,16 @@ func TestAccessOfLockedDevice(t *testing.T) {
 			Destinations: []model.Selector{mustSelector(t, "9.9.9.9:tcp/443")},
 		}
 		list, err := s.Compile().Access(t.Context(), mustSelector(t, "shop"), false, []model.Device{shop})
+		if err != nil {
+			t.Fatalf("Access: %v", err)
+		}
 		var got []string
 		for _, a := range list {
 			got = append(got, fmt.Sprintf("%s %s now [%s]", a.To.Prefix, model.FormatPorts(a.Ports), model.FormatPorts(a.OpenNow)))
 		}
 		for _, row := range want {
 			if !slices.Contains(got, row) {
-				t.Errorf("defaults %v: %q is not in %q, %v", defaults, row, got, err)
+				t.Errorf("with the defaults %v, Access = %q, want the row %q", defaults, got, row)
 			}
 		}
 	}
@@ -94,7 +104,8 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	key, log := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public().(ed25519.PublicKey), slog.New(slog.DiscardHandler)
+	log := slog.New(slog.DiscardHandler)
+	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public().(ed25519.PublicKey)
 	self := gateway.IDOf(key)
 	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
 	check(err)
@@ -105,9 +116,13 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 	check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
 	check(store.Admit(ctx, cluster.Admission{Key: key, Name: "a", Sponsor: self, At: time.Unix(1e9, 0)}))
 	rules, err := NewEnforcer(Config{
-		Changed: func() {},
-		Store:   store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
-		Host: func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
+		Changed:   func() {},
+		Store:     store,
+		Self:      self,
+		Log:       log,
+		Now:       time.Now,
+		SetFilter: func(*filter.Filter, bool) {},
+		Host:      func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
 	})
 	check(err)
 	publish := func(id gateway.ID, admin string) *Compiled {
@@ -120,8 +135,11 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 		t.Errorf("no member serves the page, but these ports are open: %v", c.Pages)
 	}
 	c := publish(self, "https://192.0.2.1:7443")
-	if c.InnerPage.String() != "100.64.0.1:7443" || !slices.Contains(c.Pages, netip.MustParseAddrPort("192.0.2.1:7443")) {
-		t.Errorf("inner page %v, pages %v", c.InnerPage, c.Pages)
+	if want := "100.64.0.1:7443"; c.InnerPage.String() != want {
+		t.Errorf("InnerPage = %v, want %s", c.InnerPage, want)
+	}
+	if want := netip.MustParseAddrPort("192.0.2.1:7443"); !slices.Contains(c.Pages, want) {
+		t.Errorf("Pages = %v, want %v among them", c.Pages, want)
 	}
 
 	rules.updating.Lock() // a list of devices calls Latest for each device, and must not wait for updates

@@ -36,11 +36,11 @@ func TestMayResolve(t *testing.T) {
 		c := s.Compile()
 		for _, from := range []netip.Addr{addresses[0], addresses[1], netip.MustParseAddr("10.20.3.4")} {
 			if got := c.MayResolve(from, resolvers); got != want {
-				t.Errorf("%s: %s may resolve: %v", rule, from, got)
+				t.Errorf("with the rule %s, MayResolve(%s) = %v, want %v", rule, from, got, want)
 			}
 		}
 		if n := testing.AllocsPerRun(10, func() { c.MayResolve(addresses[0], resolvers) }); n > 0 {
-			t.Errorf("%s: %v allocations", rule, n)
+			t.Errorf("with the rule %s, MayResolve allocates %v times, want never", rule, n)
 		}
 	}
 }
@@ -54,12 +54,12 @@ func TestLockedDeviceResolvesWhatItsLoginNeeds(t *testing.T) {
 		external    bool
 		page, other bool // which names resolve
 	}{
-		{model.FirstDefaults, numeric, false, false, false},
-		{model.FirstDefaults, named, false, true, true},
-		{model.FirstDefaults, numeric, true, true, true},
-		{closed, numeric, false, false, false},
-		{closed, named, false, true, false},
-		{closed, named, true, true, false},
+		{defaults: model.FirstDefaults, url: numeric},
+		{defaults: model.FirstDefaults, url: named, page: true, other: true},
+		{defaults: model.FirstDefaults, url: numeric, external: true, page: true, other: true},
+		{defaults: closed, url: numeric},
+		{defaults: closed, url: named, page: true},
+		{defaults: closed, url: named, external: true, page: true},
 	} {
 		s := ruleState(t, c.defaults)
 		s.LoginPolicy.Requirements = model.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
@@ -68,7 +68,7 @@ func TestLockedDeviceResolvesWhatItsLoginNeeds(t *testing.T) {
 		rules := s.Compile()
 		for name, want := range map[string]bool{"vpn.example.org.": c.page, "id.example.net.": c.other} {
 			if got := rules.MayResolveName(netip.MustParseAddr("100.64.0.9"), name, nil); got != want {
-				t.Errorf("%+v: the locked device resolves %s: %v", c, name, got)
+				t.Errorf("%+v: the locked device resolves %s: %v, want %v", c, name, got, want)
 			}
 			if got := rules.MayResolveName(netip.MustParseAddr("100.64.0.7"), name, nil); got != (c.defaults != closed) {
 				t.Errorf("%+v: a device that needs no login resolves %s: %v", c, name, got)

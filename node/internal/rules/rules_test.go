@@ -13,7 +13,12 @@ import (
 
 var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
 
-// ruleState has a gateway, a network, and a branch with the tag branch. Each rule is "FROM TO".
+// ruleState returns a state with these parts, and with rules that are each given as "FROM TO":
+//
+//   - this gateway, at 100.64.0.1, 172.17.0.1 and 169.254.3.3, with the admin port 8443
+//   - another gateway at 203.0.113.2, with the mesh port 7946, the health port 8080, and the page at port 443
+//   - the network dmz, 9.9.9.0/24
+//   - the device 100.64.0.9 with the tag branch, and 10.20.0.0/16 behind it
 func ruleState(tb testing.TB, d model.Defaults, rules ...string) State {
 	other := model.Gateway{HealthPort: 8080, Mesh: []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7946")}, Admin: "https://vpn.example.org"}
 	own := OwnHost{Addresses: []netip.Addr{netip.MustParseAddr("172.17.0.1"), netip.MustParseAddr("169.254.3.3")}, Ports: []uint16{8443}}
@@ -39,32 +44,53 @@ func mustSelector(tb testing.TB, text string) model.Selector {
 }
 
 func TestRulePolicy(t *testing.T) {
-	open, closed := model.Defaults{Devices: model.Allow, Networks: model.Allow}, model.Defaults{Devices: model.Deny, Networks: model.Deny}
-	for _, c := range []struct {
-		defaults           model.Defaults
-		to, allows, denies string
+	open := model.Defaults{Devices: model.Allow, Networks: model.Allow}
+	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
+	for name, c := range map[string]struct {
+		defaults       model.Defaults
+		to             string // the destination of a rule for all devices
+		allows, denies string // destinations
 	}{
-		{model.Defaults{}, "any", "100.64.0.9:icmp 100.64.0.1:tcp/8443 203.0.113.2:tcp/7946", "169.254.169.254:tcp/80"},
-		{model.FirstDefaults, "tag:nobody", "8.8.8.8:udp/53 172.17.0.1:tcp/22", "100.64.0.9:icmp 10.20.0.1:icmp"},
-		{open, "any:tcp/8443,7946,443,80", "172.17.0.1:tcp/443", "172.17.0.1:tcp/8443 127.0.0.1:tcp/8443 203.0.113.2:tcp/443 " +
-			"203.0.113.2:udp/7946 100.64.0.1:tcp/7946 169.254.169.254:tcp/80"},
-		{open, "gateways:tcp/8000-9000,7946", "203.0.113.2:tcp/7946", "100.64.0.1:tcp/8443 203.0.113.2:udp/7946"},
-		{open, "any", "203.0.113.2:tcp/8081", "203.0.113.2:tcp/8080"},
-		{open, "172.17.0.0/24:tcp/8443", "172.17.0.2:tcp/8443", "172.17.0.1:tcp/8443"},
-		{open, "172.17.0.1:tcp/8443", "172.17.0.1:tcp/8443", "100.64.0.1:tcp/8443"},
-		{open, "169.254.0.0/16", "169.254.169.254:tcp/80 169.254.3.3:icmp", "169.254.3.3:tcp/8443"},
-		{open, "168.63.129.16:tcp/80", "168.63.129.16:tcp/80", "168.63.129.16:tcp/32526"},
-		{open, "169.0.0.0/8", "169.1.1.1:icmp", "169.254.169.254:tcp/80"},
-		{closed, "tag:branch:udp/53", "100.64.0.9:udp/53 10.20.3.4:udp/53", "100.64.0.8:udp/53 100.64.0.9:tcp/53"},
-		{closed, "internet", "8.8.8.8:icmp", "9.9.9.9:icmp 10.1.1.1:icmp 203.0.113.2:tcp/22 100.64.0.9:icmp"},
-		{closed, "network:dmz", "9.9.9.9:icmp", "8.8.8.8:icmp"},
-		{closed, "network:gone", "100.64.0.1:icmp", "9.9.9.9:icmp"},
+		"no defaults": {
+			to:     "any",
+			allows: "100.64.0.9:icmp 100.64.0.1:tcp/8443 203.0.113.2:tcp/7946",
+			denies: "169.254.169.254:tcp/80",
+		},
+		"first defaults": {
+			defaults: model.FirstDefaults,
+			to:       "tag:nobody",
+			allows:   "8.8.8.8:udp/53 172.17.0.1:tcp/22",
+			denies:   "100.64.0.9:icmp 10.20.0.1:icmp",
+		},
+		"any opens no guarded port": {
+			defaults: open,
+			to:       "any:tcp/8443,7946,443,80",
+			allows:   "172.17.0.1:tcp/443",
+			denies: "172.17.0.1:tcp/8443 127.0.0.1:tcp/8443 203.0.113.2:tcp/443 " +
+				"203.0.113.2:udp/7946 100.64.0.1:tcp/7946 169.254.169.254:tcp/80",
+		},
+		"a range opens no guarded port": {
+			defaults: open,
+			to:       "gateways:tcp/8000-9000,7946",
+			allows:   "203.0.113.2:tcp/7946",
+			denies:   "100.64.0.1:tcp/8443 203.0.113.2:udp/7946",
+		},
+		"health port":              {open, "any", "203.0.113.2:tcp/8081", "203.0.113.2:tcp/8080"},
+		"prefix around a gateway":  {open, "172.17.0.0/24:tcp/8443", "172.17.0.2:tcp/8443", "172.17.0.1:tcp/8443"},
+		"address of a gateway":     {open, "172.17.0.1:tcp/8443", "172.17.0.1:tcp/8443", "100.64.0.1:tcp/8443"},
+		"link-local prefix":        {open, "169.254.0.0/16", "169.254.169.254:tcp/80 169.254.3.3:icmp", "169.254.3.3:tcp/8443"},
+		"Azure's host address":     {open, "168.63.129.16:tcp/80", "168.63.129.16:tcp/80", "168.63.129.16:tcp/32526"},
+		"prefix around link-local": {open, "169.0.0.0/8", "169.1.1.1:icmp", "169.254.169.254:tcp/80"},
+		"tag of a branch":          {closed, "tag:branch:udp/53", "100.64.0.9:udp/53 10.20.3.4:udp/53", "100.64.0.8:udp/53 100.64.0.9:tcp/53"},
+		"internet":                 {closed, "internet", "8.8.8.8:icmp", "9.9.9.9:icmp 10.1.1.1:icmp 203.0.113.2:tcp/22 100.64.0.9:icmp"},
+		"network":                  {closed, "network:dmz", "9.9.9.9:icmp", "8.8.8.8:icmp"},
+		"removed network":          {closed, "network:gone", "100.64.0.1:icmp", "9.9.9.9:icmp"},
 	} {
 		rules := ruleState(t, c.defaults, "devices "+c.to).Compile()
 		for want, flows := range map[bool]string{true: c.allows, false: c.denies} {
 			for to := range strings.FieldsSeq(flows) {
 				if got := rules.Test(mustSelector(t, "100.64.0.7"), mustSelector(t, to)); len(got) != 1 || got[0].Allowed != want {
-					t.Errorf("%+v and a rule to %s: to %s: %+v", c.defaults, c.to, to, got)
+					t.Errorf("%s: Test to %s = %+v, want one outcome with Allowed = %v", name, to, got, want)
 				}
 			}
 		}
@@ -83,11 +109,11 @@ func TestInboundConnections(t *testing.T) {
 			for _, to := range []string{"100.64.0.9:22", "10.20.0.1:22"} {
 				want := strings.Contains(open, from)
 				if got := rules.Allows(netip.MustParseAddr(from), netip.MustParseAddrPort(to)); got != want {
-					t.Errorf("%+v: from %s to %s: allowed %v", defaults, from, to, got)
+					t.Errorf("%+v: Allows(%s, %s) = %v, want %v", defaults, from, to, got, want)
 				}
 				rule := model.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")}
 				if got := rules.Effect(rule); (got == AllowedAnyway) != want {
-					t.Errorf("%+v: a rule from %s has effect %d", defaults, from, got)
+					t.Errorf("%+v: Effect of a rule from %s = %d, want AllowedAnyway: %v", defaults, from, got, want)
 				}
 			}
 		}
@@ -106,8 +132,11 @@ func TestGatewaysAreNoPartOfARoutedNetwork(t *testing.T) {
 		for from := range strings.FieldsSeq("10.99.0.1 10.99.0.2 10.99.0.3 10.99.0.4") {
 			want := s.Unset() || from == "10.99.0.4"
 			effect := rules.Effect(model.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")})
-			if got := rules.Allows(addr(from), netip.MustParseAddrPort("100.64.0.9:22")); got != want || (effect == AllowedAnyway) != want {
-				t.Errorf("%+v: from %s: allowed %v, and a rule has effect %d", defaults, from, got, effect)
+			if (effect == AllowedAnyway) != want {
+				t.Errorf("%+v: Effect of a rule from %s = %d, want AllowedAnyway: %v", defaults, from, effect, want)
+			}
+			if got := rules.Allows(addr(from), netip.MustParseAddrPort("100.64.0.9:22")); got != want {
+				t.Errorf("%+v: Allows from %s = %v, want %v", defaults, from, got, want)
 			}
 		}
 	}
@@ -122,12 +151,20 @@ func TestAdvertisedLinksAreBounded(t *testing.T) {
 	}
 	h := HostWith([]netip.Prefix{netip.MustParsePrefix("2a00:1::5/128"), netip.MustParsePrefix("10.1.0.1/24")}, routes)
 	links := publishedLinks(h.Links, rulesPool)
-	if slices.Contains(h.Links, wide.Masked()) || !slices.Contains(links, lan) || !slices.Contains(links, netip.MustParsePrefix("10.1.0.0/24")) {
-		t.Errorf("published: %v", links)
+	if slices.Contains(h.Links, wide.Masked()) {
+		t.Errorf("HostWith takes the wide route %v for a link", wide)
+	}
+	for _, own := range []netip.Prefix{lan, netip.MustParsePrefix("10.1.0.0/24")} {
+		if !slices.Contains(links, own) {
+			t.Errorf("publishedLinks = %v, want %v among them", links, own)
+		}
 	}
 	received := layoutOf(rulesPool, []model.Gateway{{Links: routes}}, OwnHost{}).Links
-	if slices.Contains(received, wide) || len(received) != maxPublished {
-		t.Errorf("%d links of another gateway count: %v", len(received), received)
+	if slices.Contains(received, wide) {
+		t.Errorf("layoutOf accepts the wide link %v of another gateway", wide)
+	}
+	if len(received) != maxPublished {
+		t.Errorf("layoutOf accepts %d links of another gateway, want %d", len(received), maxPublished)
 	}
 }
 
@@ -143,22 +180,30 @@ func TestLinksOfAHost(t *testing.T) {
 		parse("0.0.0.0/0 128.0.0.0/1 2000::/3 10.1.0.0/24 10.2.0.7/32 2001:db8::/64"),
 	)
 	links := publishedLinks(h.Links, rulesPool)
-	if got := fmt.Sprint(links); got != "[198.51.100.0/31 2001:db8::1/128 2001:db8::/64 10.1.0.0/24]" {
-		t.Errorf("links: %s", got)
+	if got, want := fmt.Sprint(links), "[198.51.100.0/31 2001:db8::1/128 2001:db8::/64 10.1.0.0/24]"; got != want {
+		t.Errorf("publishedLinks = %s, want %s", got, want)
 	}
-	if got := fmt.Sprint(sharedAddresses(links)); got != "[2001:db8:: 10.1.0.0 10.1.0.255]" {
-		t.Errorf("shared addresses: %s", got)
+	if got, want := fmt.Sprint(sharedAddresses(links)), "[2001:db8:: 10.1.0.0 10.1.0.255]"; got != want {
+		t.Errorf("sharedAddresses = %s, want %s", got, want)
 	}
 }
 
 func TestRulesIgnoreUntaggedDevices(t *testing.T) {
-	s, d := ruleState(t, model.FirstDefaults), model.Device{Key: model.Key{2}, Name: "new"}
-	if _, differs := s.WithDevices(d); differs {
+	s := ruleState(t, model.FirstDefaults)
+	if _, differs := s.WithDevices(model.Device{Key: model.Key{2}, Name: "new"}); differs {
 		t.Error("an untagged device changes the state")
 	}
+
+	// The only tagged device loses its tag.
 	after, differs := s.WithDevices(model.Device{Key: model.Key{1}})
-	if !differs || after.selectable != (deviceIndex{}) || s.selectable.byKey.Len() != 1 {
-		t.Errorf("removal: %v; before %v, after %v", differs, s.selectable, after.selectable)
+	if !differs {
+		t.Error("WithDevices reports no difference for a removed tag")
+	}
+	if after.selectable != (deviceIndex{}) {
+		t.Errorf("the index is %v, want it empty", after.selectable)
+	}
+	if n := s.selectable.byKey.Len(); n != 1 {
+		t.Errorf("the earlier state has %d devices, want still 1", n)
 	}
 }
 
@@ -178,14 +223,18 @@ func TestRulesOfNestedRanges(t *testing.T) {
 	}
 	const hosts = "10.1.0.1 10.5.0.1 10.6.0.1 10.20.0.1 10.20.6.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9 " +
 		"192.168.5.5 172.17.0.1 203.0.113.2" // in no network, and gateways
-	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(model.FirstDefaults)
+	device := netip.MustParseAddr("100.64.0.7")
 	for to, open := range map[string]string{
-		"network:corp": "10.1.0.1", "tag:branch": "10.20.0.1", "network:lab": "10.20.9.1", "network:egress": "8.8.8.8", "internet": "8.8.8.8",
+		"network:corp":   "10.1.0.1",
+		"tag:branch":     "10.20.0.1",
+		"network:lab":    "10.20.9.1",
+		"network:egress": "8.8.8.8",
+		"internet":       "8.8.8.8",
 	} {
 		rules := nested(model.Defaults{Devices: model.Deny, Networks: model.Deny}, "devices "+to)
 		for host := range strings.FieldsSeq(hosts) {
 			if got := rules.Allows(device, netip.MustParseAddrPort(host+":22")); got != (host == open) {
-				t.Errorf("a rule to %s: %s is open: %v", to, host, got)
+				t.Errorf("a rule to %s: %s is open: %v, want only %s open", to, host, got, open)
 			}
 		}
 	}
@@ -193,14 +242,15 @@ func TestRulesOfNestedRanges(t *testing.T) {
 	if rules.Allows(netip.MustParseAddr("fd00::7"), netip.MustParseAddrPort("[2600::1]:22")) {
 		t.Error("a rule for the default route of IPv4 opens IPv6")
 	}
+	inbound := nested(model.FirstDefaults)
 	for host := range strings.FieldsSeq(hosts) {
 		if got := inbound.Allows(netip.MustParseAddr(host), netip.AddrPortFrom(device, 22)); got != (host == "10.1.0.1") {
-			t.Errorf("%s connects to a device: %v", host, got)
+			t.Errorf("%s connects to a device: %v, want that only 10.1.0.1 does", host, got)
 		}
 	}
 }
 
-// The branch has 10.20.0.0/16 and the tag branch.
+// Peers says which of three devices have flows with the branch of ruleState. The third device has 10.30.0.0/16 behind it.
 func TestPeers(t *testing.T) {
 	device := func(key byte, address string) model.Device {
 		return model.Device{Key: model.Key{key}, Addresses: []netip.Addr{netip.MustParseAddr(address)}}
@@ -229,7 +279,7 @@ func TestPeers(t *testing.T) {
 			got = append(got, peers(&d, netip.MustParsePrefix("10.20.0.0/16")))
 		}
 		if fmt.Sprint(got) != want {
-			t.Errorf("rule %q: %v, want %s", rule, got, want)
+			t.Errorf("with the rule %q, Peers = %v, want %s", rule, got, want)
 		}
 	}
 }
@@ -238,19 +288,20 @@ func TestInboundSources(t *testing.T) {
 	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	device := netip.MustParseAddr("100.64.0.9")
 	for _, c := range []struct {
-		defaults               model.Defaults
-		rule, reaching, others string // others are in no prefix
+		defaults         model.Defaults
+		rule             string
+		reaching, others string // addresses that InboundSources must list, and must not list
 	}{
-		{model.FirstDefaults, "devices any", "10.5.0.1", "9.9.9.9 100.64.0.1 8.8.8.8"},
-		{closed, "devices devices", "", "10.5.0.1 9.9.9.9 100.64.0.1"},
-		{closed, "gateways devices", "100.64.0.1 fd00::1 172.17.0.1", "10.5.0.1"},
-		{closed, "network:dmz tag:branch:icmp", "9.9.9.9", "10.5.0.1"},
-		{closed, "10.1.1.53 100.64.0.0/24:udp/7", "10.1.1.53", "10.1.1.54"},
-		{closed, "10.1.1.53 any:tcp/22", "10.1.1.53", "10.1.1.54"},
-		{closed, "internet devices", "8.8.8.8", ""},
-		{closed, "any internet", "", "8.8.8.8 10.1.1.53"},
-		{closed, "10.1.1.53 10.20.0.0/16", "", "10.1.1.53"},
-		{model.Defaults{}, "devices any", "8.8.8.8 100.64.0.1", ""},
+		{defaults: model.FirstDefaults, rule: "devices any", reaching: "10.5.0.1", others: "9.9.9.9 100.64.0.1 8.8.8.8"},
+		{defaults: closed, rule: "devices devices", others: "10.5.0.1 9.9.9.9 100.64.0.1"},
+		{defaults: closed, rule: "gateways devices", reaching: "100.64.0.1 fd00::1 172.17.0.1", others: "10.5.0.1"},
+		{defaults: closed, rule: "network:dmz tag:branch:icmp", reaching: "9.9.9.9", others: "10.5.0.1"},
+		{defaults: closed, rule: "10.1.1.53 100.64.0.0/24:udp/7", reaching: "10.1.1.53", others: "10.1.1.54"},
+		{defaults: closed, rule: "10.1.1.53 any:tcp/22", reaching: "10.1.1.53", others: "10.1.1.54"},
+		{defaults: closed, rule: "internet devices", reaching: "8.8.8.8"},
+		{defaults: closed, rule: "any internet", others: "8.8.8.8 10.1.1.53"},
+		{defaults: closed, rule: "10.1.1.53 10.20.0.0/16", others: "10.1.1.53"},
+		{defaults: model.Defaults{}, rule: "devices any", reaching: "8.8.8.8 100.64.0.1"},
 	} {
 		office := model.Network{Name: "office", Routed: true, Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16")}}
 		s := ruleState(t, c.defaults, c.rule).WithNetworks(cluster.NetworkEdits{Put: []model.Network{office}})
@@ -259,12 +310,16 @@ func TestInboundSources(t *testing.T) {
 			for text := range strings.FieldsSeq(addresses) {
 				a := netip.MustParseAddr(text)
 				listed := slices.ContainsFunc(rules.InboundSources(), func(p netip.Prefix) bool { return p.Contains(a) })
-				if reaches := rules.Reaches(a, device); listed != want || reaches != want {
-					t.Errorf("%+v and %s: %s is listed: %v, and reaches the device: %v", c.defaults, c.rule, a, listed, reaches)
+				if listed != want {
+					t.Errorf("%+v and %s: InboundSources lists %s: %v, want %v", c.defaults, c.rule, a, listed, want)
+				}
+				if got := rules.Reaches(a, device); got != want {
+					t.Errorf("%+v and %s: Reaches(%s, %s) = %v, want %v", c.defaults, c.rule, a, device, got, want)
 				}
 			}
 		}
-		if s.Rules[0].Disabled = true; c.defaults == closed && len(s.Compile().InboundSources()) > 0 {
+		s.Rules[0].Disabled = true
+		if c.defaults == closed && len(s.Compile().InboundSources()) > 0 {
 			t.Errorf("%s counts although it is disabled", c.rule)
 		}
 	}

@@ -12,21 +12,24 @@ import (
 // WithNetworks returns the state after networks were edited.
 func (s State) WithNetworks(edits cluster.NetworkEdits) State {
 	for _, name := range edits.Remove {
-		s.Networks, s.Routed = withEntry(s.Networks, name, nil), withEntry(s.Routed, name, nil)
+		s.Networks = withEntry(s.Networks, name, nil)
+		s.Routed = withEntry(s.Routed, name, nil)
 	}
 	for _, n := range edits.Put {
 		var routed []netip.Prefix
 		if n.Routed {
 			routed = n.Prefixes
 		}
-		s.Networks, s.Routed = withEntry(s.Networks, n.Name, n.Prefixes), withEntry(s.Routed, n.Name, routed)
+		s.Networks = withEntry(s.Networks, n.Name, n.Prefixes)
+		s.Routed = withEntry(s.Routed, n.Name, routed)
 	}
 	return s
 }
 
 // WithBranch returns the state with the networks behind a device replaced. It assumes that all of them are usable.
 func (s State) WithBranch(key model.Key, prefixes []netip.Prefix) State {
-	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
+	s.Branches = withEntry(s.Branches, key, prefixes)
+	s.Reserved = withEntry(s.Reserved, key, nil)
 	return s
 }
 
