@@ -3,6 +3,7 @@ package dns
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -27,7 +28,8 @@ type upstream struct {
 	asked []string // network, address and name; without probes
 }
 
-// connect has serve answer all that s asks, with any number of messages. For an address that ends in .9 there is no route.
+// connect replaces the resolvers of s by serve, which may answer a query with any number of messages. Addresses that end in .9
+// have no route.
 func connect(s *Server, serve func(network, address string, q *dns.Msg) []*dns.Msg) *upstream {
 	u := new(upstream)
 	s.cfg.Dial = func(_ context.Context, network, address string) (net.Conn, error) {
@@ -52,7 +54,8 @@ func connect(s *Server, serve func(network, address string, q *dns.Msg) []*dns.M
 				u.mu.Unlock()
 			}
 			for _, m := range serve(network, address, q) {
-				if b, _ = m.Pack(); network == "udp" {
+				b, _ = m.Pack()
+				if network == "udp" {
 					_, _ = far.Write(b)
 				} else {
 					_ = writeMessage(far, b)
@@ -69,7 +72,7 @@ func (u *upstream) want(t *testing.T, asked ...string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if !slices.Equal(u.asked, asked) {
-		t.Errorf("asked %q, want %q", u.asked, asked)
+		t.Errorf("the resolvers were asked %q, want %q", u.asked, asked)
 	}
 	u.asked = nil
 }
@@ -80,6 +83,7 @@ func answerWith(q *dns.Msg, addresses ...string) *dns.Msg {
 	return m
 }
 
+// wantAnswer asks as a device for the IPv4 address of a name. It checks the summary of the answer, and the delay on the fake clock.
 func wantAnswer(t *testing.T, s *Server, name, want string, took time.Duration) *dns.Msg {
 	t.Helper()
 	begin := time.Now()
@@ -88,8 +92,11 @@ func wantAnswer(t *testing.T, s *Server, name, want string, took time.Duration) 
 		t.Fatal(err)
 	}
 	m.Compress = true
-	if got := summary(pack(m, dns.MinMsgSize)); got != want || time.Since(begin) != took {
-		t.Errorf("%s: %s after %v, want %s after %v", name, got, time.Since(begin), want, took)
+	if got := summary(pack(m, dns.MinMsgSize)); got != want {
+		t.Errorf("the answer for %s is %s, want %s", name, got, want)
+	}
+	if got := time.Since(begin); got != took {
+		t.Errorf("the answer for %s took %v, want %v", name, got, took)
 	}
 	return m
 }
@@ -105,37 +112,46 @@ func TestForward(t *testing.T) {
 			case name == "refused.corp.test.":
 				m.Rcode = dns.RcodeRefused
 			case name == "old.corp.test." && q.IsEdns0() != nil:
-				m.Rcode, m.Question, m.Answer = dns.RcodeFormatError, nil, nil
+				m.Rcode = dns.RcodeFormatError
+				m.Question, m.Answer = nil, nil
 			case name == "forged.corp.test.":
-				id, other := answerWith(q, "6.6.6.6"), answerWith(q, "6.6.6.6")
-				id.Id, other.Question[0].Name = q.Id+1, "other.test."
-				return []*dns.Msg{id, other, q, m}
+				wrongID := answerWith(q, "6.6.6.6")
+				wrongID.Id = q.Id + 1
+				wrongName := answerWith(q, "6.6.6.6")
+				wrongName.Question[0].Name = "other.test."
+				return []*dns.Msg{wrongID, wrongName, q, m}
 			case name == "long.corp.test.":
 				m = answerWith(q, slices.Repeat([]string{"192.0.2.7"}, 100)...) // over UDP, too
 			}
 			return []*dns.Msg{m}
 		})
 		const found = "NOERROR 192.0.2.7"
+
+		// The first resolver has no route and the second is silent. Later queries begin with the third.
 		wantAnswer(t, s, "a.test.", found, attemptWait+probeWait)
 		wantAnswer(t, s, "notcorp.test.", found, 0)
 		u.want(t, "udp 10.0.0.1 a.test.", "udp 10.0.0.2 a.test.", "udp 10.0.0.2 notcorp.test.")
 
+		// The cache answers in the query's spelling, until the TTL ends.
 		time.Sleep((ttl - 1) * time.Second)
 		if h := wantAnswer(t, s, "A.test.", found, 0).Answer[0].Header(); h.Ttl != 1 || h.Name != "A.test." {
-			t.Errorf("from the cache: %v", h)
+			t.Errorf("the cached record is %v, want A.test. with the TTL 1", h)
 		}
 		u.want(t)
 		time.Sleep(time.Second)
 		wantAnswer(t, s, "a.test.", found, 0)
 		u.want(t, "udp 10.0.0.2 a.test.")
 
+		// The longest domain chooses the resolver, and forged answers are ignored.
 		wantAnswer(t, s, "x.Lab.corp.test.", found, 0)
 		wantAnswer(t, s, "refused.corp.test.", "SERVFAIL", 0)
 		wantAnswer(t, s, "forged.corp.test.", found, 0)
 		u.want(t, "udp 10.0.2.1:5353 x.lab.corp.test.", "udp 10.0.1.1 refused.corp.test.", "udp 10.0.1.1 forged.corp.test.")
+
+		// A query is repeated without EDNS, or over TCP.
 		wantAnswer(t, s, "old.corp.test.", found, 0)
 		if m := wantAnswer(t, s, "long.corp.test.", "NOERROR truncated", 0); len(m.Answer) != 100 {
-			t.Errorf("%d records of 100", len(m.Answer))
+			t.Errorf("the long answer has %d records, want 100", len(m.Answer))
 		}
 		u.want(t, "udp 10.0.1.1 old.corp.test.", "udp 10.0.1.1 old.corp.test.", "udp 10.0.1.1 long.corp.test.", "tcp 10.0.1.1 long.corp.test.")
 		wantAnswer(t, s, "x.dead.test.", "SERVFAIL", forwardWait)
@@ -240,12 +256,12 @@ func TestBurstWaitsForSockets(t *testing.T) {
 		synctest.Wait()
 		u.mu.Lock()
 		if len(u.asked) != maxSocketsOfEach {
-			t.Errorf("%d sockets are open", len(u.asked))
+			t.Errorf("%d sockets are open, want %d", len(u.asked), maxSocketsOfEach)
 		}
 		u.mu.Unlock()
 		wg.Wait()
-		if got := s.Counters(); got != (Counters{Forwarded: maxWaitingOfEach, Busy: 3}) {
-			t.Errorf("counted %+v", got)
+		if got, want := s.Counters(), (Counters{Forwarded: maxWaitingOfEach, Busy: 3}); got != want {
+			t.Errorf("Counters = %+v, want %+v", got, want)
 		}
 	})
 }
@@ -268,7 +284,7 @@ func TestRecordsPassUnchanged(t *testing.T) {
 			})
 			b := s.answerInside(t.Context(), ip("100.64.0.4"), parse(query("a.test.", kind)))
 			if !bytes.HasSuffix(b, []byte(data)) {
-				t.Errorf("%s: the answer is %q", dns.Type(kind), b)
+				t.Errorf("%s: the answer is %q, want it to end in %q", dns.Type(kind), b, data)
 			}
 		})
 	}
@@ -281,7 +297,7 @@ func TestCacheIsBounded(t *testing.T) {
 		f.remember(q, answerWith(q.message(), "192.0.2.7"))
 	}
 	if len(f.cache) != maxCached {
-		t.Errorf("%d answers are kept", len(f.cache))
+		t.Errorf("%d answers are kept, want %d", len(f.cache), maxCached)
 	}
 	if life := lifetime(answerWith(question{name: "test."}.message())); life != 0 {
 		t.Errorf("an empty answer without SOA is kept for %v", life)
@@ -315,29 +331,29 @@ func TestLoop(t *testing.T) {
 		wantAnswer(t, s, "c.test.", "SERVFAIL", 0)
 		u.want(t, "udp 127.0.0.53 a.test.")
 		if checks := append(s.Probe(t.Context()), s.Check()...); len(checks) != 1 || !strings.Contains(checks[0].Text, "127.0.0.53 of this host passes") {
-			t.Errorf("checks: %v", checks)
+			t.Errorf("Probe and Check = %v, want only a report of the loop", checks)
 		}
 		if n := strings.Count(log.String(), "DNS loop"); n != 1 {
-			t.Errorf("logged %d times:\n%s", n, &log)
+			t.Errorf("the loop is logged %d times, want once:\n%s", n, &log)
 		}
 		time.Sleep(healthLife)
 		wantAnswer(t, s, "a.test.", "NOERROR 192.0.2.7", 0)
 		if checks := s.Check(); len(checks) != 0 {
-			t.Errorf("after the loop was ended: %v", checks)
+			t.Errorf("after the loop has ended, Check = %v, want nothing", checks)
 		}
 	})
 }
 
 func TestHiddenZoneIsReported(t *testing.T) {
 	const company = "mesh.test. SOA ns.mesh.test. admin.mesh.test. 1 2 3 4 5"
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		resolvers, record string
 		want              bool
 	}{
-		{"10.0.0.2", company, true},
-		{"10.0.0.2", "", false},
-		{"10.0.0.2", soa("mesh.test.").String(), false}, // it forwards the domain to the cluster
-		{"10.0.0.2,mesh.test=10.0.0.2", company, false},
+		"the resolver has a zone of its own":   {resolvers: "10.0.0.2", record: company, want: true},
+		"the resolver has no zone":             {resolvers: "10.0.0.2"},
+		"the resolver forwards to the cluster": {resolvers: "10.0.0.2", record: soa("mesh.test.").String()},
+		"the domain is shared":                 {resolvers: "10.0.0.2,mesh.test=10.0.0.2", record: company},
 	} {
 		s := testServer(c.resolvers)
 		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
@@ -348,7 +364,7 @@ func TestHiddenZoneIsReported(t *testing.T) {
 			return []*dns.Msg{m}
 		})
 		if checks := s.Probe(t.Context()); strings.Contains(fmt.Sprint(checks), "add mesh.test=10.0.0.2 to") != c.want {
-			t.Errorf("%+v: %v", c, checks)
+			t.Errorf("%s: Probe = %v, want the advice to share the domain: %v", name, checks, c.want)
 		}
 	}
 }
@@ -358,20 +374,27 @@ func TestOtherGatewaysAskChosenResolversOnly(t *testing.T) {
 	connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
 	for address, want := range map[string]string{"10.0.0.2:53": "NOERROR 192.0.2.7", "169.254.169.254:80": "none", "": "none"} {
 		if b, _ := s.onQuery(t.Context(), [16]byte{}, append([]byte(address+" "), query("a.test.", dns.TypeA)...)); summary(b) != want {
-			t.Errorf("%q: %s", address, summary(b))
+			t.Errorf("onQuery for the resolver %q = %s, want %s", address, summary(b), want)
 		}
 	}
 }
 
+// A resolver is refused if its queries would come back to a gateway's own name server.
 func TestCheckResolver(t *testing.T) {
 	gateways := []model.Gateway{{Public: "192.0.2.1:51820", DNS: ":53"}, {Public: "192.0.2.2:51820", DNS: "10.0.0.2:5353"}, {Public: "192.0.2.3:1"}}
 	for text, ok := range map[string]bool{
-		"100.64.0.1": false, "192.0.2.1": false, "10.0.0.2:5353": false, "x.mesh.test=10.0.0.53": true,
-		"192.0.2.1:153": true, "192.0.2.2:5353": true, "192.0.2.3": true, "vpn.example.org=192.0.2.1": true,
+		"100.64.0.1":                false,
+		"192.0.2.1":                 false,
+		"10.0.0.2:5353":             false,
+		"x.mesh.test=10.0.0.53":     true,
+		"192.0.2.1:153":             true,
+		"192.0.2.2:5353":            true,
+		"192.0.2.3":                 true,
+		"vpn.example.org=192.0.2.1": true,
 	} {
 		r, _ := model.ParseResolvers(text)
 		if err := checkResolver(r[0], model.DNS{Domain: "mesh.test", PublicName: "vpn.example.org"}, ips("100.64.0.1"), gateways); (err == nil) != ok {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("checkResolver(%s) = %v, want success: %v", text, err, ok)
 		}
 	}
 }
@@ -385,8 +408,11 @@ func FuzzResolversAnswer(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m := answerTo(asked, b); m != nil {
 			b = pack(r.forwarded(m, lifetime(m)), r.datagramSize())
-			if len(b) < headerSize || len(b) > dns.MinMsgSize || uint16(b[0])<<8|uint16(b[1]) != r.Id {
-				t.Fatalf("%x", b)
+			if len(b) < headerSize || len(b) > dns.MinMsgSize {
+				t.Fatalf("the answer has %d bytes, want %d to %d", len(b), headerSize, dns.MinMsgSize)
+			}
+			if id := binary.BigEndian.Uint16(b); id != r.Id {
+				t.Fatalf("the answer has the ID %d, want %d", id, r.Id)
 			}
 		}
 	})
@@ -401,8 +427,12 @@ func TestQueryMayCarryOnlyEDNS(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if r := parse(b); r.fault != want || (want != 0 && len(r.Extra) > 0) {
-			t.Errorf("additional records %v: rcode %d, want %d; parsed %v", m.Extra, r.fault, want, r.Extra)
+		r := parse(b)
+		if r.fault != want {
+			t.Errorf("parse with the additional records %v gives the code %d, want %d", m.Extra, r.fault, want)
+		}
+		if want != 0 && len(r.Extra) > 0 {
+			t.Errorf("parse has decoded the refused records %v", r.Extra)
 		}
 	}
 }

@@ -31,6 +31,8 @@ func answerLikeStub(q *dns.Msg) []*dns.Msg {
 	return []*dns.Msg{m}
 }
 
+// Where systemd-resolved fails or answers from /etc/hosts, the server asks the stub's own resolver, unless that would
+// bypass the stub's settings.
 func TestBehindStub(t *testing.T) {
 	const fromLAN, failure = "NOERROR 10.0.0.7", "SERVFAIL"
 	for _, c := range []struct {
@@ -38,18 +40,18 @@ func TestBehindStub(t *testing.T) {
 		kind           uint16
 		want           string
 	}{
-		{"", "www.example.org.", dns.TypeA, "NOERROR 192.0.2.53"},
-		{"", "broken.example.org.", dns.TypeA, failure},
-		{"", "loopback.example.org.", dns.TypeA, "NOERROR 127.0.0.1"},
-		{"", "localhost.", dns.TypeA, "NOERROR 127.0.1.1"},
-		{"", "vpn.example.org.", dns.TypeA, fromLAN},
-		{"", "vpn.example.org.", dns.TypeAAAA, fromLAN},
-		{"#DNSOverTLS=yes", "nas.", dns.TypeA, fromLAN},
-		{"Domains=~.", "files.corp.local.", dns.TypeA, fromLAN},
-		{"", "multicast.local.", dns.TypeA, fromLAN},
-		{"Domains=lan ~Corp.local", "files.corp.local.", dns.TypeA, failure},
-		{"DNSOverTLS=yes", "nas.", dns.TypeA, failure},
-		{"DNSOverTLS = true", "vpn.example.org.", dns.TypeA, failure},
+		{name: "www.example.org.", kind: dns.TypeA, want: "NOERROR 192.0.2.53"},
+		{name: "broken.example.org.", kind: dns.TypeA, want: failure},
+		{name: "loopback.example.org.", kind: dns.TypeA, want: "NOERROR 127.0.0.1"},
+		{name: "localhost.", kind: dns.TypeA, want: "NOERROR 127.0.1.1"},
+		{name: "vpn.example.org.", kind: dns.TypeA, want: fromLAN},
+		{name: "vpn.example.org.", kind: dns.TypeAAAA, want: fromLAN},
+		{settings: "#DNSOverTLS=yes", name: "nas.", kind: dns.TypeA, want: fromLAN},
+		{settings: "Domains=~.", name: "files.corp.local.", kind: dns.TypeA, want: fromLAN},
+		{name: "multicast.local.", kind: dns.TypeA, want: fromLAN},
+		{settings: "Domains=lan ~Corp.local", name: "files.corp.local.", kind: dns.TypeA, want: failure},
+		{settings: "DNSOverTLS=yes", name: "nas.", kind: dns.TypeA, want: failure},
+		{settings: "DNSOverTLS = true", name: "vpn.example.org.", kind: dns.TypeA, want: failure},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := testServer("")
@@ -65,10 +67,10 @@ func TestBehindStub(t *testing.T) {
 				return []*dns.Msg{answerWith(q, "10.0.0.7")}
 			})
 			if got := summary(s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(c.name, c.kind)))); got != c.want {
-				t.Errorf("%+v: %s", c, got)
+				t.Errorf("with %q, the answer for %s %s is %s, want %s", c.settings, c.name, dns.Type(c.kind), got, c.want)
 			}
 			if got := s.Host().Resolvers; !slices.Equal(got, []netip.AddrPort{ipPort("10.0.0.1:53")}) {
-				t.Errorf("the rules are checked against %v", got)
+				t.Errorf("the rules are checked against %v, want the stub's resolver 10.0.0.1:53", got)
 			}
 		})
 	}

@@ -33,18 +33,24 @@ func ips(all ...string) (out []netip.Addr) {
 // testServer returns an inside server without a store. Resolvers are given as in the setting.
 func testServer(resolvers string) *Server {
 	s := &Server{
-		cfg: Config{Log: slog.New(slog.DiscardHandler), Rules: func() Rules { return testRules{} }}, limits: newLimits(noBranch),
-		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
+		cfg:      Config{Log: slog.New(slog.DiscardHandler), Rules: func() Rules { return testRules{} }},
+		limits:   newLimits(noBranch),
+		queries:  make(chan waitingQuery, maxWaiting),
+		segments: make(chan []byte, segmentQueue),
 	}
 	s.host.files = fstest.MapFS{}
 	v := &view{inside: insideZone{
-		domain: "mesh.test.", public: "vpn.mesh.test.", inner: ips("100.64.0.1", "fd00::1"), hosts: new(hosts),
-		pool: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd00::/64")},
+		domain: "mesh.test.",
+		public: "vpn.mesh.test.",
+		inner:  ips("100.64.0.1", "fd00::1"),
+		hosts:  new(hosts),
+		pool:   []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd00::/64")},
 	}}
 	v.Inside = true
 	v.Resolvers, _ = model.ParseResolvers(resolvers)
 	v.Domain = "mesh.test"
-	v.forwarder, v.inside.shared = s.newForwarder(v.Resolvers), sharedDomains(v.DNS)
+	v.forwarder = s.newForwarder(v.Resolvers)
+	v.inside.shared = sharedDomains(v.DNS)
 	v.inside.delegated = reverseDomains(v.DNS)
 	for i, d := range []model.Device{
 		{Name: "GWA", Addresses: ips("100.64.0.2")},
@@ -56,7 +62,8 @@ func testServer(resolvers string) *Server {
 		{Name: "bare"},
 		{Name: "vpn", Addresses: ips("100.64.0.9")},
 	} {
-		d.Key, d.Created = model.Key{31: byte(100 - i)}, time.Unix(int64(i), 0)
+		d.Key = model.Key{31: byte(100 - i)} // in the opposite order to the age
+		d.Created = time.Unix(int64(i), 0)
 		v.inside.hosts.set(d.Key, deviceHost(d))
 	}
 	g := model.Gateway{Node: gateway.ID{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
@@ -161,15 +168,41 @@ func TestOwnNames(t *testing.T) {
 			}
 		}
 	}
-	var m dns.Msg
+}
+
+func TestHeaderAndSpellingOfAnAnswer(t *testing.T) {
 	const mixed = "GwA.mESh.tEst."
-	if err := m.Unpack(askAtOnce(s, "100.64.0.4", query(mixed, dns.TypeA, withEDNS))); err != nil || len(m.Answer) != 1 ||
-		m.Question[0].Name != mixed || m.Answer[0].Header().Name != mixed || m.IsEdns0() == nil || !m.Authoritative || !m.RecursionAvailable {
-		t.Errorf("%v, %v", &m, err)
+	var m dns.Msg
+	if err := m.Unpack(askAtOnce(testServer(""), "100.64.0.4", query(mixed, dns.TypeA, withEDNS))); err != nil {
+		t.Fatalf("unpack the answer: %v", err)
 	}
-	s.view.Load().inside.hosts.set(model.Key{31: 98}, nil)
-	if got := summary(askAtOnce(s, "100.64.0.4", query("anna-laptop.mesh.test.", dns.TypeA))); got != "NOERROR 100.64.0.5" {
-		t.Errorf("after the older one was removed: %s", got)
+	if len(m.Answer) != 1 {
+		t.Fatalf("the answer has the records %v, want one", m.Answer)
+	}
+	if got := m.Question[0].Name; got != mixed {
+		t.Errorf("the question is spelt %s, want %s", got, mixed)
+	}
+	if got := m.Answer[0].Header().Name; got != mixed {
+		t.Errorf("the record is spelt %s, want %s", got, mixed)
+	}
+	if m.IsEdns0() == nil {
+		t.Error("the answer lacks EDNS")
+	}
+	if !m.Authoritative {
+		t.Error("the answer is not authoritative")
+	}
+	if !m.RecursionAvailable {
+		t.Error("the answer offers no recursion")
+	}
+}
+
+func TestNamePassesToTheYoungerDevice(t *testing.T) {
+	s := testServer("")
+	older := model.Key{31: 98} // Anna.Laptop
+	s.view.Load().inside.hosts.set(older, nil)
+	const want = "NOERROR 100.64.0.5"
+	if got := summary(askAtOnce(s, "100.64.0.4", query("anna-laptop.mesh.test.", dns.TypeA))); got != want {
+		t.Errorf("after the removal of the older device, the answer is %s, want %s", got, want)
 	}
 }
 
@@ -202,7 +235,8 @@ func TestSharedDomain(t *testing.T) {
 }
 
 func TestWaitingIsBounded(t *testing.T) {
-	s, q := testServer(""), query("example.org.", dns.TypeA)
+	s := testServer("")
+	q := query("example.org.", dns.TypeA)
 	const devices = 200
 	var admitted []int // of each device; the limit falls as the queue fills
 	for device := range devices {
@@ -212,17 +246,23 @@ func TestWaitingIsBounded(t *testing.T) {
 		}
 		admitted = append(admitted, n)
 	}
-	if admitted[0] != maxWaitingOfEach || admitted[maxWaiting/maxWaitingOfEach] == 0 || len(s.queries) != maxWaiting {
-		t.Fatalf("%d queries wait: %v", len(s.queries), admitted)
+	if admitted[0] != maxWaitingOfEach {
+		t.Errorf("%d queries of the first device wait, want %d", admitted[0], maxWaitingOfEach)
+	}
+	if late := maxWaiting / maxWaitingOfEach; admitted[late] == 0 {
+		t.Errorf("%d devices have filled the queue, want room for more; queries by device: %v", late, admitted)
+	}
+	if len(s.queries) != maxWaiting {
+		t.Fatalf("%d queries wait, want %d", len(s.queries), maxWaiting)
 	}
 	if got := summary(askAtOnce(s, "100.64.2.1", q)); got != "SERVFAIL" {
-		t.Errorf("beyond the limit of all: %s", got)
+		t.Errorf("with a full queue, another device gets %s, want SERVFAIL", got)
 	}
 	if got := summary(askAtOnce(s, "100.64.1.0", query("gwa.mesh.test.", dns.TypeA))); got != "NOERROR 192.0.2.1" {
-		t.Errorf("own name meanwhile: %s", got)
+		t.Errorf("with a full queue, the answer for a gateway's name is %s, want its address", got)
 	}
-	if got := s.Counters(); got != (Counters{Own: 1, Busy: devices + 1}) {
-		t.Errorf("counted %+v", got)
+	if got, want := s.Counters(), (Counters{Own: 1, Busy: devices + 1}); got != want {
+		t.Errorf("Counters = %+v, want %+v", got, want)
 	}
 }
 
@@ -258,9 +298,20 @@ func FuzzPacket(f *testing.F) {
 		_, asked := parsePacket(packet)
 		_, d := parsePacket(b[4:])
 		var m dns.Msg
-		if err := m.Unpack(d.payload); err != nil || !m.Response || string(b[:4]) != "head" || len(b[4:]) > header.IPv6MinimumMTU ||
-			d.from != asked.to || d.to != asked.from {
-			t.Fatalf("%x: %v", b, err)
+		if err := m.Unpack(d.payload); err != nil {
+			t.Fatalf("unpack the answer %x: %v", d.payload, err)
+		}
+		if !m.Response {
+			t.Errorf("the answer %x is no response", d.payload)
+		}
+		if head := string(b[:4]); head != "head" {
+			t.Errorf("the buffer begins with %q, want its earlier content", head)
+		}
+		if size := len(b[4:]); size > header.IPv6MinimumMTU {
+			t.Errorf("the packet has %d bytes, want at most %d", size, header.IPv6MinimumMTU)
+		}
+		if d.from != asked.to || d.to != asked.from {
+			t.Errorf("the answer goes from %v to %v, want from %v to %v", d.from, d.to, asked.to, asked.from)
 		}
 		udp := header.UDP(b[len(b)-len(d.payload)-header.UDPMinimumSize:])
 		if !udp.IsChecksumValid(toStack(d.from.Addr()), toStack(d.to.Addr()), checksum.Checksum(d.payload, 0)) {
@@ -270,7 +321,9 @@ func FuzzPacket(f *testing.F) {
 }
 
 func BenchmarkOwnName(b *testing.B) {
-	s, packet, room := testServer(""), packetOf("100.64.0.4", query("gwa.mesh.test.", dns.TypeA, withEDNS)), make([]byte, 0, 2048)
+	s := testServer("")
+	packet := packetOf("100.64.0.4", query("gwa.mesh.test.", dns.TypeA, withEDNS))
+	room := make([]byte, 0, 2048)
 	for b.Loop() {
 		s.query(room, packet)
 	}

@@ -79,7 +79,7 @@ func TestNetworksGetOnlyOwnNames(t *testing.T) {
 	}
 	s.view.Load().Inside = false
 	if got := ask(office, anna); got != refused {
-		t.Errorf("without names: %s", got)
+		t.Errorf("with names switched off, the answer is %s, want %s", got, refused)
 	}
 }
 
@@ -125,7 +125,8 @@ func TestNetworkSockets(t *testing.T) {
 		{why: "both", sources: "10.0.0.0/8 fd99::/64", want: "[100.64.0.1 fd00::1] true <nil>"},
 		{why: "no names", sources: "10.0.0.0/8 fd99::/64", off: true, want: "[] true <nil>"},
 	} {
-		h.sources, h.failures = nil, map[netip.Addr]error{ip("fd00::1"): c.failure6}
+		h.failures = map[netip.Addr]error{ip("fd00::1"): c.failure6}
+		h.sources = nil
 		for p := range strings.FieldsSeq(c.sources) {
 			h.sources = append(h.sources, netip.MustParsePrefix(p))
 		}
@@ -169,8 +170,14 @@ func TestNetworkAnswersDoNotAmplify(t *testing.T) {
 	} {
 		client := dns.Client{Net: c.at.Network(), Timeout: listenRetry}
 		m, _, err := client.Exchange(new(dns.Msg).SetQuestion(c.name, dns.TypeANY), c.at.String())
-		if err != nil || len(m.Answer) != c.records || m.Truncated != (c.records == 0) {
-			t.Errorf("%s over %s: %v, %v", c.name, client.Net, m, err)
+		if err != nil {
+			t.Fatalf("ask for %s over %s: %v", c.name, client.Net, err)
+		}
+		if len(m.Answer) != c.records {
+			t.Errorf("%s over %s has %d records, want %d", c.name, client.Net, len(m.Answer), c.records)
+		}
+		if want := c.records == 0; m.Truncated != want {
+			t.Errorf("%s over %s is truncated: %v, want %v", c.name, client.Net, m.Truncated, want)
 		}
 	}
 }

@@ -22,7 +22,8 @@ import (
 
 func testZone(name string) *publicZone {
 	return &publicZone{
-		name: name, addresses: ips("192.0.2.1", "2001:db8::1", "192.0.2.2", "192.0.2.3"),
+		name:      name,
+		addresses: ips("192.0.2.1", "2001:db8::1", "192.0.2.2", "192.0.2.3"),
 		servers: nameServers(name, []model.Gateway{
 			{Public: "192.0.2.1:51820", DNS: "10.0.0.1:53"},
 			{Public: "192.0.2.2:51820", DNS: "[2001:db8::2]:53"},
@@ -60,19 +61,32 @@ func TestPublicZone(t *testing.T) {
 		{query(name, dns.TypeTXT, func(m *dns.Msg) { m.Question[0].Qclass = dns.ClassCHAOS }), "REFUSED", "REFUSED"},
 	} {
 		r := parse(c.query)
-		if udp, tcp := summary(z.answerDatagram(c.query)), summary(pack(z.answer(r), dns.MaxMsgSize)); udp != c.udp || tcp != c.tcp {
-			t.Errorf("%v: %q and over TCP %q, want %q and %q", r.Question, udp, tcp, c.udp, c.tcp)
+		if got := summary(z.answerDatagram(c.query)); got != c.udp {
+			t.Errorf("the answer to %v over UDP is %q, want %q", r.Question, got, c.udp)
+		}
+		if got := summary(pack(z.answer(r), dns.MaxMsgSize)); got != c.tcp {
+			t.Errorf("the answer to %v over TCP is %q, want %q", r.Question, got, c.tcp)
 		}
 	}
 }
 
+// checkDatagram returns the answer to a datagram, and checks that the answer is of no use for a reflection attack.
 func checkDatagram(t interface{ Fatalf(string, ...any) }, z *publicZone, q []byte) (m dns.Msg) {
 	b := z.answerDatagram(q)
 	if b == nil {
 		return m
 	}
-	if err := m.Unpack(b); err != nil || len(b) > 3*len(q) || m.RecursionAvailable || z.answerDatagram(b) != nil {
-		t.Fatalf("%x (%d bytes) is answered by %x (%d): %v", q, len(q), b, len(b), err)
+	if err := m.Unpack(b); err != nil {
+		t.Fatalf("unpack the answer %x to %x: %v", b, q, err)
+	}
+	if len(b) > 3*len(q) {
+		t.Fatalf("the %d bytes %x are answered by %d bytes, want at most three times as many", len(q), q, len(b))
+	}
+	if m.RecursionAvailable {
+		t.Fatalf("the answer to %x offers recursion", q)
+	}
+	if z.answerDatagram(b) != nil {
+		t.Fatalf("the answer to %x is answered again", q)
 	}
 	return m
 }
@@ -107,7 +121,7 @@ func TestPublicNameAvoidsIdleOffice(t *testing.T) {
 		office.Node: {netip.MustParseAddr("192.168.1.3")},
 	}
 	if got := rankAddresses([]placement.Load{cloud, office}, addresses); !slices.Equal(got, addresses[cloud.Node]) {
-		t.Errorf("got %v, want only the public address", got)
+		t.Errorf("rankAddresses = %v, want only the public address", got)
 	}
 }
 
@@ -125,7 +139,7 @@ func TestRankAddresses(t *testing.T) {
 			loads[i].Node = gateway.ID{byte(i)}
 		}
 		if got := fmt.Sprint(rankAddresses(loads, addresses)); got != want {
-			t.Errorf("%s, want %s", got, want)
+			t.Errorf("rankAddresses(%+v) = %s, want %s", loads, got, want)
 		}
 	}
 }
@@ -139,7 +153,8 @@ func TestAnswersFromTheAddressAsked(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, done := testServer(""), make(chan struct{})
+	s := testServer("")
+	done := make(chan struct{})
 	s.cfg.Loads = func() []placement.Load { return nil }
 	go func() { defer close(done); s.serveUDP(t.Context(), socket) }()
 	t.Cleanup(func() { <-done })
@@ -153,7 +168,7 @@ func TestAnswersFromTheAddressAsked(t *testing.T) {
 		_ = c.SetDeadline(time.Now().Add(10 * time.Second))
 		_, _ = c.Write(query("example.org.", dns.TypeA))
 		if b, err := readDatagram(c); summary(b) != "REFUSED" {
-			t.Errorf("%s: %s, %v", a, summary(b), err)
+			t.Errorf("the answer from %s is %s, %v; want REFUSED", a, summary(b), err)
 		}
 	}
 }
@@ -163,7 +178,8 @@ func TestConnectionsAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	z, done := testZone("vpn.example.org."), make(chan struct{})
+	z := testZone("vpn.example.org.")
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		serveTCP(t.Context(), l, subscriber, noBranch, packed(func(_ context.Context, _ netip.Addr, r *request) *dns.Msg { return z.answer(r) }))
@@ -181,6 +197,6 @@ func TestConnectionsAreBounded(t *testing.T) {
 		answered = append(answered, err == nil)
 	}
 	if i := slices.Index(answered, false); i != maxConnsOfEach {
-		t.Errorf("answered: %v", answered)
+		t.Errorf("the connections are answered: %v, want only the first %d", answered, maxConnsOfEach)
 	}
 }

@@ -60,7 +60,7 @@ func TestTunnelResolverIsAskedAsTheDevice(t *testing.T) {
 			{"100.64.0.4", "wiki.corp.test.", "NOERROR 192.0.2.7"},
 		} {
 			if got := summary(s.answerInside(t.Context(), ip(c.from), parse(query(c.name, dns.TypeA)))); got != c.want {
-				t.Errorf("%+v: %s", c, got)
+				t.Errorf("%s asks for %s and gets %s, want %s", c.from, c.name, got, c.want)
 			}
 		}
 	})
@@ -86,22 +86,22 @@ func TestTunnelResolverComesAndGoes(t *testing.T) {
 				code         int
 				found, works bool
 			}{
-				{"behind a firewall", -1, false, !off},
-				{"refuses devices", dns.RcodeRefused, false, !off},
-				{"has never worked", dns.RcodeServerFailure, false, !off},
-				{"works", dns.RcodeNameError, true, true},
-				{"has lost its upstream", dns.RcodeServerFailure, true, off},
-				{"has stopped", -1, false, !off},
+				{what: "behind a firewall", code: -1, works: !off},
+				{what: "refuses devices", code: dns.RcodeRefused, works: !off},
+				{what: "has never worked", code: dns.RcodeServerFailure, works: !off},
+				{what: "works", code: dns.RcodeNameError, found: true, works: true},
+				{what: "has lost its upstream", code: dns.RcodeServerFailure, found: true, works: off},
+				{what: "has stopped", code: -1, works: !off},
 			} {
 				program.code = step.code
 				if works := s.retest(t.Context(), v); works != step.works {
-					t.Errorf("off %v, %s: the resolvers work: %v", off, step.what, works)
+					t.Errorf("off %v, %s: retest = %v, want %v", off, step.what, works, step.works)
 				}
 				if found := s.Host().AtTunnel; found != step.found {
-					t.Errorf("off %v, %s: found: %v", off, step.what, found)
+					t.Errorf("off %v, %s: AtTunnel = %v, want %v", off, step.what, found, step.found)
 				}
 				if problems := s.Check(); (len(problems) == 0) != step.found {
-					t.Errorf("off %v, %s: problems: %v", off, step.what, problems)
+					t.Errorf("off %v, %s: Check = %v, want a problem: %v", off, step.what, problems, !step.found)
 				}
 			}
 		})

@@ -35,6 +35,7 @@ func updateOf(records ...string) []byte {
 	return b
 }
 
+// A device's update of its own reverse name is relayed byte for byte to the zone's resolver. No other update is.
 func TestUpdates(t *testing.T) {
 	const zone, device, relayed = "64.100.in-addr.arpa=", "100.64.0.4", ""
 	own, other := reverse(device)+" PTR anna.corp.test.", reverse("100.64.0.6")+" PTR anna.corp.test."
@@ -73,11 +74,20 @@ func TestUpdates(t *testing.T) {
 				return near, nil
 			}
 			got := s.answerInside(t.Context(), ip(c.from), parse(c.update))
-			if c.want == relayed && (!bytes.Equal(received, c.update) || !bytes.Equal(got, response)) {
-				t.Errorf("%s: the resolver got %x, and the device %x", c.why, received, got)
+			if c.want == relayed {
+				if !bytes.Equal(received, c.update) {
+					t.Errorf("%s: the resolver got %x, want %x", c.why, received, c.update)
+				}
+				if !bytes.Equal(got, response) {
+					t.Errorf("%s: the device got %x, want %x", c.why, got, response)
+				}
+				return
 			}
-			if c.want != relayed && (summary(got) != c.want || received != nil) {
-				t.Errorf("%s: %s, want %s; the resolver got %x", c.why, summary(got), c.want, received)
+			if summary(got) != c.want {
+				t.Errorf("%s: the answer is %s, want %s", c.why, summary(got), c.want)
+			}
+			if received != nil {
+				t.Errorf("%s: the resolver got %x, want nothing", c.why, received)
 			}
 		})
 	}

@@ -38,7 +38,7 @@ func TestOnlyForwards(t *testing.T) {
 		}
 		for _, name := range []string{"www.example.org.", "uncached.example.org."} {
 			if got := summary(askAtOnce(s, "100.64.0.66", query(name, dns.TypeA))); got != "REFUSED" {
-				t.Errorf("%s for a device without access to the internet: %s", name, got)
+				t.Errorf("%s for a device without access to the internet is %s, want REFUSED", name, got)
 			}
 		}
 	})
@@ -75,13 +75,13 @@ func TestResolverTest(t *testing.T) {
 		code       int // of the answer; -1: none
 		works      bool
 	}{
-		{"answers", "nameserver 10.0.0.1", dns.RcodeNameError, true},
-		{"serves some domains", "nameserver 10.0.0.1", dns.RcodeRefused, true},
-		{"the second answers", "nameserver 10.0.0.9\nnameserver 10.0.0.1", dns.RcodeNameError, true},
-		{"stub without upstream", "nameserver 127.0.0.53", dns.RcodeServerFailure, false},
-		{"silent", "nameserver 10.0.0.1", -1, false},
-		{"no route", "nameserver 10.0.0.9", dns.RcodeNameError, false},
-		{"none", "", dns.RcodeNameError, false},
+		{name: "answers", conf: "nameserver 10.0.0.1", code: dns.RcodeNameError, works: true},
+		{name: "serves some domains", conf: "nameserver 10.0.0.1", code: dns.RcodeRefused, works: true},
+		{name: "the second answers", conf: "nameserver 10.0.0.9\nnameserver 10.0.0.1", code: dns.RcodeNameError, works: true},
+		{name: "stub without upstream", conf: "nameserver 127.0.0.53", code: dns.RcodeServerFailure},
+		{name: "silent", conf: "nameserver 10.0.0.1", code: -1},
+		{name: "no route", conf: "nameserver 10.0.0.9", code: dns.RcodeNameError},
+		{name: "none", code: dns.RcodeNameError},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := forwardingServer(tt.conf)
@@ -91,8 +91,11 @@ func TestResolverTest(t *testing.T) {
 				}
 				return []*dns.Msg{new(dns.Msg).SetRcode(q, tt.code)}
 			})
-			if works := s.ResolversWork(); works != tt.works || s.ResolversFail() == works {
-				t.Errorf("%s: work %v, fail %v", tt.name, works, s.ResolversFail())
+			if got := s.ResolversWork(); got != tt.works {
+				t.Errorf("%s: ResolversWork = %v, want %v", tt.name, got, tt.works)
+			}
+			if got := s.ResolversFail(); got == tt.works {
+				t.Errorf("%s: ResolversFail = %v, want %v", tt.name, got, !tt.works)
 			}
 			if problems := s.Check(); len(problems) > 0 {
 				t.Errorf("%s: no device has asked, but %v", tt.name, problems)
@@ -112,19 +115,26 @@ func TestResolverFailsAndReturns(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go func() { _ = s.watchLoop(ctx) }()
-		want := func(fails bool, changed int32) {
+		const works, fails = false, true
+		afterRetest := func(wantFailure bool, wantChanges int32) {
 			t.Helper()
 			time.Sleep(retestPeriod + time.Second)
-			if s.ResolversFail() != fails || (len(s.Check()) > 0) != fails || changes.Load() != changed {
-				t.Errorf("fails %v after %d changes, problems %v", s.ResolversFail(), changes.Load(), s.Check())
+			if got := s.ResolversFail(); got != wantFailure {
+				t.Errorf("ResolversFail = %v, want %v", got, wantFailure)
+			}
+			if got := s.Check(); (len(got) > 0) != wantFailure {
+				t.Errorf("Check = %v, want a problem: %v", got, wantFailure)
+			}
+			if got := changes.Load(); got != wantChanges {
+				t.Errorf("Changed was called %d times, want %d", got, wantChanges)
 			}
 		}
-		want(false, 0)
+		afterRetest(works, 0)
 		code.Store(dns.RcodeServerFailure)
 		wantAnswer(t, s, "www.example.org.", "SERVFAIL", 0)
-		want(true, 1)
+		afterRetest(fails, 1)
 		wantAnswer(t, s, defaultCheck, "SERVFAIL", 0)
 		code.Store(dns.RcodeNameError)
-		want(false, 2)
+		afterRetest(works, 2)
 	})
 }
