@@ -27,10 +27,13 @@ const (
 const kindAdmission = "admission" // the ID is the gateway's
 
 var _ = declare(kind{
-	name: kindAdmission, automatic: true,
+	name:      kindAdmission,
+	automatic: true,
 	Kind: crdt.Kind{
-		Membership: true, NoFutureStamps: true, Rejects: isUnauthorized,
-		NeedsEpoch: func(id []byte, c *cell) bool { return isRemoval(c) || isFinalDeletion(id, c) },
+		Membership:     true,
+		NoFutureStamps: true,
+		Rejects:        isUnauthorized,
+		NeedsEpoch:     func(id []byte, c *cell) bool { return isRemoval(c) || isFinalDeletion(id, c) },
 	},
 	fields: []field{
 		{name: existence}, // see ForgetDeparted
@@ -41,7 +44,9 @@ var _ = declare(kind{
 		{name: "*", flags: revokes},
 	},
 	title: admissionTitle,
-	noun:  kindGateway, audit: auditAdmission, index: (*tx).indexAdmission,
+	noun:  kindGateway,
+	audit: auditAdmission,
+	index: (*tx).indexAdmission,
 })
 
 // maxAdmissionName is the maximum length of a gateway's name in an admission, in bytes.
@@ -118,11 +123,12 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	}
 	n := gateway.IDOf(a.Key)
 	w := wireAdmission{
-		Key:     a.Key,
-		Name:    a.Name,
-		Sponsor: a.Sponsor[:],
-		At:      a.At.UnixMilli(),
-		Limit:   max(a.Limit, 0), Ephemeral: a.Ephemeral,
+		Key:       a.Key,
+		Name:      a.Name,
+		Sponsor:   a.Sponsor[:],
+		At:        a.At.UnixMilli(),
+		Limit:     max(a.Limit, 0),
+		Ephemeral: a.Ephemeral,
 	}
 	return s.update(ctx, func(t *tx) error {
 		v, err := t.membership()
@@ -261,9 +267,15 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 		return Admission{}, false
 	}
 	return Admission{
-		Key: w.Key, Name: w.Name, Sponsor: gateway.ID(w.Sponsor),
-		At: time.UnixMilli(w.At).UTC(), Limit: max(w.Limit, 0),
-		Ephemeral: w.Ephemeral, PresumedDead: presumedDeadSince(e), statement: w.Statement, marks: w.Marks,
+		Key:          w.Key,
+		Name:         w.Name,
+		Sponsor:      gateway.ID(w.Sponsor),
+		At:           time.UnixMilli(w.At).UTC(),
+		Limit:        max(w.Limit, 0),
+		Ephemeral:    w.Ephemeral,
+		PresumedDead: presumedDeadSince(e),
+		statement:    w.Statement,
+		marks:        w.Marks,
 	}, true
 }
 

@@ -102,8 +102,11 @@ const (
 var (
 	_ = declare(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
 	_ = declare(kind{
-		name: kindAuditCut, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed,
-		automatic: true, silent: true,
+		name:      kindAuditCut,
+		Kind:      crdt.Kind{NeedsEpoch: isFinalDeletion},
+		flags:     unaudited | unreviewed,
+		automatic: true,
+		silent:    true,
 	})
 )
 
@@ -122,8 +125,13 @@ func auditHash(id, body []byte) [32]byte {
 // encode returns the value of a record's cell, and sets the record's hash.
 func (r *AuditRecord) encode(id []byte) ([]byte, error) {
 	w := wireAudit{
-		Time: r.Time.UnixMilli(), Actor: brief(r.Actor.Name), Source: brief(r.Actor.Source),
-		Action: brief(r.Action), Object: brief(r.Object), Level: r.Level, Before: r.Before[:],
+		Time:   r.Time.UnixMilli(),
+		Actor:  brief(r.Actor.Name),
+		Source: brief(r.Actor.Source),
+		Action: brief(r.Action),
+		Object: brief(r.Object),
+		Level:  r.Level,
+		Before: r.Before[:],
 	}
 	for _, c := range r.Changes[:min(len(r.Changes), maxAuditChanges)] {
 		w.Changes = append(w.Changes, [3]string{brief(c.Field), brief(c.Before), brief(c.After)})

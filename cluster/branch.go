@@ -478,7 +478,9 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 	for _, e := range claiming {
 		if n := len(e.New.Networks); n > MaxNetworks {
 			return &LimitError{
-				What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks,
+				What: fmt.Sprintf("number of networks of device %q", e.New.Name),
+				Got:  n,
+				Max:  MaxNetworks,
 			}
 		}
 		for _, network := range e.New.Networks {

@@ -151,8 +151,13 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 // lost value equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
 	c = Conflict{
-		ID: id, Reason: Overwritten, Ref: currentRef(l.Ref, e), Name: titleOf(l.Ref, e),
-		Field: labelOf(l.Ref, l.Cell.Field), Other: sideOf(l.Ref, &l.Cell), order: l.Cell.Stamp,
+		ID:     id,
+		Reason: Overwritten,
+		Ref:    currentRef(l.Ref, e),
+		Name:   titleOf(l.Ref, e),
+		Field:  labelOf(l.Ref, l.Cell.Field),
+		Other:  sideOf(l.Ref, &l.Cell),
+		order:  l.Cell.Stamp,
 	}
 	c.Other.Omitted = l.Omitted
 	by := e.Get(l.Cell.Field)
@@ -211,7 +216,11 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		}
 		name := string(it.Item().Key()[1:])
 		c := Conflict{
-			ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName,
+			ID:     derivedID(SameName, name),
+			Reason: SameName,
+			Ref:    Ref{kindDevice, name},
+			Name:   name,
+			Field:  fieldName,
 		}
 		for _, id := range decodeIDs(b) {
 			e, err := crdt.ReadEntity(txn, refOfDevice(id))

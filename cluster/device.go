@@ -56,9 +56,12 @@ const minPrefix = 6
 const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
-	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice,
-	index: (*tx).reindex,
+	name:      kindDevice,
+	Kind:      crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
+	idText:    keyID,
+	currentID: func(e *entity) string { return KeyText(keyOf(e)) },
+	audit:     auditDevice,
+	index:     (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
 		{name: fieldName, flags: public | conflicts},
@@ -75,12 +78,14 @@ var _ = declare(kind{
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
 		{
-			name: fieldNetworks, flags: public | conflicts | revokes,
-			text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) },
+			name:  fieldNetworks,
+			flags: public | conflicts | revokes,
+			text:  func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) },
 		},
 		{
-			name: fieldFile, flags: public,
-			text: func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) },
+			name:  fieldFile,
+			flags: public,
+			text:  func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) },
 		},
 		{name: fieldClient, flags: unaudited},
 		{name: fieldCreated, flags: public},

@@ -307,7 +307,9 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 			return nil, err
 		}
 		c := Conflict{
-			Reason: SameKey, Ref: Ref{kindDevice, model.KeyString(key)}, Field: fieldKey,
+			Reason:  SameKey,
+			Ref:     Ref{kindDevice, model.KeyString(key)},
+			Field:   fieldKey,
 			holders: ids[:min(len(ids), 2)],
 		}
 		c.ID = derivedID(SameKey, string(c.holders.encode()))

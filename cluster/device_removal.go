@@ -26,8 +26,11 @@ const UndoTime = 30 * 24 * time.Hour
 const kindRemoval = "removed-device"
 
 var removalKind = declare(kind{
-	name: kindRemoval, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true}, flags: unaudited,
-	silent: true, idText: keyID,
+	name:   kindRemoval,
+	Kind:   crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true},
+	flags:  unaudited,
+	silent: true,
+	idText: keyID,
 	fields: []field{{name: fieldValue, flags: crdt.Unbounded}, {name: fieldByHand, flags: crdt.Unbounded | lasting}},
 	title: func(_ []byte, e *entity) string {
 		state, _ := decodeRemoval(e)
@@ -399,7 +402,8 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[model.Key]bool) error {
 		return &ExistsError{Field: "name", Value: d.Name, ID: model.KeyString(holders[i])}
 	}
 	wanted := model.Device{
-		Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil }),
+		Name:      d.Name,
+		Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil }),
 	}
 	if e.Alive() {
 		return t.checkAddressesFree(wanted)

@@ -371,9 +371,13 @@ func (s *Store) Access(key model.Key) (Access, error) {
 		return Access{}, err
 	}
 	a := Access{
-		PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled,
-		HasClient: d.File.Client != nil,
-		Received:  received.Max(model.Received{Reset: d.ClockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
+		PresharedKey: d.PresharedKey,
+		Expires:      d.Expires,
+		Keepalive:    d.Keepalive,
+		Enabled:      d.Enabled,
+		HasClient:    d.File.Client != nil,
+		Received:     received.Max(model.Received{Reset: d.ClockReset}),
+		Addresses:    make([]netip.Prefix, len(d.Addresses)),
 	}
 	a.Download, a.Upload = s.SpeedLimits(&d.Details)
 	for i, addr := range d.Addresses {

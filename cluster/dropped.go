@@ -22,10 +22,13 @@ import (
 const kindDropped = crdt.KindDropped
 
 var _ = declare(kind{
-	name: kindDropped, Kind: crdt.Kind{NoFutureStamps: true}, noun: "dropped change", automatic: true,
-	index:  (*tx).indexDropped,
-	fields: []field{{name: "*", flags: unreviewed | crdt.Unbounded}},
-	audit:  func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Action, rec.Changes = "resolve", nil },
+	name:      kindDropped,
+	Kind:      crdt.Kind{NoFutureStamps: true},
+	noun:      "dropped change",
+	automatic: true,
+	index:     (*tx).indexDropped,
+	fields:    []field{{name: "*", flags: unreviewed | crdt.Unbounded}},
+	audit:     func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Action, rec.Changes = "resolve", nil },
 })
 
 // A thief can cause any number of dropped writes. Revocations have a limit of their own, so that other writes cannot
@@ -69,18 +72,27 @@ type droppedCell struct {
 
 func (d *droppedRecord) add(c cell) {
 	d.Cells = append(d.Cells, droppedCell{
-		Field: c.Field, Generation: c.Generation, Rank: c.Rank, Time: c.Stamp.Time, Seq: c.Seq,
-		Replica: c.Stamp.Replica,
-		Value:   c.Value, Suspended: c.Suspended,
+		Field:      c.Field,
+		Generation: c.Generation,
+		Rank:       c.Rank,
+		Time:       c.Stamp.Time,
+		Seq:        c.Seq,
+		Replica:    c.Stamp.Replica,
+		Value:      c.Value,
+		Suspended:  c.Suspended,
 	})
 }
 
 func (d *droppedRecord) cells() (all []cell) {
 	for _, c := range d.Cells {
 		all = append(all, cell{
-			Field: c.Field, Generation: c.Generation, Rank: c.Rank, Stamp: crdt.Stamp{Time: c.Time, Replica: c.Replica},
-			Seq:   c.Seq,
-			Value: c.Value, Suspended: c.Suspended,
+			Field:      c.Field,
+			Generation: c.Generation,
+			Rank:       c.Rank,
+			Stamp:      crdt.Stamp{Time: c.Time, Replica: c.Replica},
+			Seq:        c.Seq,
+			Value:      c.Value,
+			Suspended:  c.Suspended,
 		})
 	}
 	return all

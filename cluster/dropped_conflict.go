@@ -229,7 +229,11 @@ func (r *Review) droppedBy(txn snapshot, renewal epoch.ID) error {
 			r.MoreDropped = true
 		default:
 			r.Dropped = append(r.Dropped, WrittenEntity{
-				Ref: c.Ref, Name: c.Name, Fields: strings.Split(c.Field, " "), By: c.Other.Node, At: c.Other.At,
+				Ref:    c.Ref,
+				Name:   c.Name,
+				Fields: strings.Split(c.Field, " "),
+				By:     c.Other.Node,
+				At:     c.Other.At,
 			})
 		}
 	}

@@ -46,7 +46,11 @@ func enrolmentOf(e *entity) model.Enrolment {
 	id, _ := ParseGrantID(text)
 	source, tags := identityOf(e)
 	return model.Enrolment{
-		Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags,
+		Key:       id,
+		Ephemeral: ephemeral,
+		Pending:   e.Has(fieldOff, offUnapproved),
+		Identity:  source,
+		Tags:      tags,
 	}
 }
 
@@ -193,8 +197,9 @@ func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.T
 		return d, err
 	} else if d.ID != a.Identity.ID {
 		return d, &ExistsError{
-			Field: "identity", Value: model.KeyString(a.Identity.ID),
-			ID: model.KeyString(keyOf(t.Stored(refOfDevice(a.Identity.ID)))),
+			Field: "identity",
+			Value: model.KeyString(a.Identity.ID),
+			ID:    model.KeyString(keyOf(t.Stored(refOfDevice(a.Identity.ID)))),
 		}
 	}
 	return d, t.PutElements(refOfDevice(d.ID), fieldIdentity, a.Identity.Source+" "+string(terms.Tags))

@@ -33,8 +33,10 @@ const (
 const maxFullForRotation = 75
 
 var _ = declare(kind{
-	name: kindEpoch, flags: unreviewed, automatic: true,
-	fields: []field{{name: fieldBegun, flags: public | revokes}, {name: "*", flags: crdt.Unbounded}},
+	name:      kindEpoch,
+	flags:     unreviewed,
+	automatic: true,
+	fields:    []field{{name: fieldBegun, flags: public | revokes}, {name: "*", flags: crdt.Unbounded}},
 	audit: func(rec *AuditRecord, _ []byte, was, is *entity) {
 		rec.Action, rec.Object, _ = strings.Cut(string(is.Value(fieldBegun)), " ")
 		rec.Changes = nil
@@ -118,7 +120,9 @@ func (s *Store) CreateCluster(ctx context.Context, settings map[string][]byte) e
 		var none epoch.Chain
 		secret := randomSecret(s.random)
 		proposal := epoch.Proposal{
-			Issuer: epoch.KeyOf(s.identity), Renewal: secret.Commitment(), Members: []gateway.ID{s.node},
+			Issuer:  epoch.KeyOf(s.identity),
+			Renewal: secret.Commitment(),
+			Members: []gateway.ID{s.node},
 		}
 		return t.Begin(epoch.Issue(none.Draft(proposal, secret), epoch.Metadata{At: s.now().UnixMilli()}, s.identity),
 			secret)

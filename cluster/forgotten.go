@@ -33,8 +33,10 @@ const (
 // what it has forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes
 // entities.
 var _ = declare(kind{
-	name: kindForgotten, flags: unaudited | unreviewed, automatic: true,
-	Kind: crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
+	name:      kindForgotten,
+	flags:     unaudited | unreviewed,
+	automatic: true,
+	Kind:      crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
 })
 
 func forgottenID(value []byte) []byte {

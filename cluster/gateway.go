@@ -28,9 +28,11 @@ func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
 
 var gatewayTable = declareTable(
 	kind{
-		name: kindGateway, Kind: crdt.Kind{IDSize: len(gateway.ID{}), NeedsEpoch: isFinalDeletion}, automatic: true,
-		fields: []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
-		audit:  auditGateway,
+		name:      kindGateway,
+		Kind:      crdt.Kind{IDSize: len(gateway.ID{}), NeedsEpoch: isFinalDeletion},
+		automatic: true,
+		fields:    []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
+		audit:     auditGateway,
 	},
 	columnOf(fieldName, public|conflicts, asText, func(g *model.Gateway) *string { return &g.Name }),
 	columnOf("public", public|conflicts, asText, func(g *model.Gateway) *string { return &g.Public }),

@@ -40,10 +40,16 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
 	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey), noun: "enrol key", fields: termFields}, revokes),
 	GrantDeviceLogin: declareGrant(kind{
-		name: string(GrantDeviceLogin), noun: "a device of", flags: unreviewed, automatic: true,
+		name:      string(GrantDeviceLogin),
+		noun:      "a device of",
+		flags:     unreviewed,
+		automatic: true,
 	}, revokes),
 	GrantPersonalKey: declareGrant(kind{
-		name: string(GrantPersonalKey), noun: "personal enrol key for", flags: unreviewed, automatic: true,
+		name:      string(GrantPersonalKey),
+		noun:      "personal enrol key for",
+		flags:     unreviewed,
+		automatic: true,
 	}, 0),
 }
 
@@ -306,10 +312,20 @@ func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 
 func (v *membership) grantOf(kind GrantKind, id model.GrantID, w *wireTerms, e *entity) Grant {
 	return Grant{
-		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person),
-		Parent: w.Parent, From: w.From,
-		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
-		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Mark, v.mark()), Enrol: w.Enrol, Used: usesOf(e),
+		Kind:       kind,
+		ID:         id,
+		Name:       string(e.Value(fieldName)),
+		Method:     w.Method,
+		Person:     string(w.Person),
+		Parent:     w.Parent,
+		From:       w.From,
+		Details:    w.Details,
+		Created:    time.UnixMilli(w.Created).UTC(),
+		Expires:    time.UnixMilli(w.Expires).UTC(),
+		GrantState: grantTables[kind].decode(e),
+		Void:       !bytes.Equal(w.Mark, v.mark()),
+		Enrol:      w.Enrol,
+		Used:       usesOf(e),
 	}
 }
 

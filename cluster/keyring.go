@@ -210,13 +210,18 @@ const (
 
 var (
 	_ = declare(kind{
-		name: kindKey, Kind: crdt.Kind{NotSetAside: true}, automatic: true, audit: auditKey,
+		name:      kindKey,
+		Kind:      crdt.Kind{NotSetAside: true},
+		automatic: true,
+		audit:     auditKey,
 		fields: []field{
 			{name: existence, flags: revokes}, {name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"},
 		},
 	})
 	_ = declare(kind{
-		name: kindKeyStatus, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed,
+		name:      kindKeyStatus,
+		Kind:      crdt.Kind{NeedsEpoch: isFinalDeletion},
+		flags:     unaudited | unreviewed,
 		automatic: true,
 	})
 )
@@ -540,7 +545,9 @@ func (s *Store) newKey(v *membership, r *Keyring, kind KeyKind, urgent bool) (Sh
 	}
 	if k.Generation > maxGeneration {
 		return k, &LimitError{
-			What: "generation of " + string(kind) + " keys", Got: maxGeneration + 1, Max: maxGeneration,
+			What: "generation of " + string(kind) + " keys",
+			Got:  maxGeneration + 1,
+			Max:  maxGeneration,
 		}
 	}
 	k.Secret = randomSecret(s.random)
@@ -550,8 +557,13 @@ func (s *Store) newKey(v *membership, r *Keyring, kind KeyKind, urgent bool) (Sh
 
 func (t *tx) addKey(k *SharedKey) error {
 	value, err := encoder.Marshal(wireKey{
-		Kind: string(k.Kind), Secret: k.Secret[:], Generation: k.Generation, Made: k.Made.UnixMilli(), By: k.By[:],
-		Urgent: k.Urgent, Mark: k.mark,
+		Kind:       string(k.Kind),
+		Secret:     k.Secret[:],
+		Generation: k.Generation,
+		Made:       k.Made.UnixMilli(),
+		By:         k.By[:],
+		Urgent:     k.Urgent,
+		Mark:       k.mark,
 	})
 	if err != nil {
 		return fmt.Errorf("encode key: %w", err)

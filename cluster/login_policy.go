@@ -43,7 +43,9 @@ func (s *configReader) LoginPolicy() (p model.LoginPolicy, err error) {
 		if a, err := netip.ParseAddr(item); err == nil { // the other items are search domains
 			ports := []model.Ports{{Protocol: "tcp", First: 53, Last: 53}, {Protocol: "udp", First: 53, Last: 53}}
 			p.Destinations = append(p.Destinations, model.Selector{
-				Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports,
+				Kind:   model.SelectPrefix,
+				Prefix: netip.PrefixFrom(a, a.BitLen()),
+				Ports:  ports,
 			})
 		}
 	}

@@ -20,7 +20,8 @@ import (
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
-	name: KindNetwork, idText: nameID,
+	name:   KindNetwork,
+	idText: nameID,
 	fields: []field{
 		{name: fieldPrefixes, flags: networkFlags},
 		{name: fieldVia, flags: networkFlags},

@@ -22,7 +22,11 @@ func (v *State) People() (model.People, error) {
 			}
 			id := PersonID(MethodPassword, userID(string(name), e))
 			all[id] = model.Person{
-				ID: id, Source: model.SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e),
+				ID:       id,
+				Source:   model.SourceLocal,
+				Name:     string(name),
+				Groups:   groupsOf(e),
+				Disabled: userDisabled(e),
 			}
 			return nil
 		})

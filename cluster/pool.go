@@ -260,7 +260,8 @@ func (t *tx) growPool(value string) error {
 	}
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
 		return &model.PoolError{
-			Pool: value, Reason: fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes),
+			Pool:   value,
+			Reason: fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes),
 		}
 	}
 	o, found, err := t.overlappingNetwork(prefix)
@@ -279,7 +280,8 @@ func (t *tx) growPool(value string) error {
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
 			return &model.PoolError{
-				Pool: value, Reason: fmt.Sprintf("would reserve %s, which is the address of device %q", a, name),
+				Pool:   value,
+				Reason: fmt.Sprintf("would reserve %s, which is the address of device %q", a, name),
 			}
 		} else if !errors.Is(err, model.ErrNotFound) {
 			return err

@@ -143,7 +143,8 @@ func (t *tx) putRule(r model.Rule) error {
 		return err
 	}
 	err = t.PutChanged(at, map[string][]byte{
-		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), model.DetailNote: []byte(r.Note),
+		fieldEnds:   fmt.Append(nil, r.From, r.To),
+		fieldExpect: []byte(r.Expect), model.DetailNote: []byte(r.Note),
 	})
 	if err != nil || r.Expect != "" {
 		return err
@@ -229,7 +230,8 @@ func (t *tx) putDefaults(set model.Defaults) error {
 		return nil
 	}
 	return t.setSettings(map[string][]byte{
-		settingDefaultDevices: []byte(is.Devices), settingDefaultNetworks: []byte(is.Networks),
+		settingDefaultDevices:  []byte(is.Devices),
+		settingDefaultNetworks: []byte(is.Networks),
 	})
 }
 

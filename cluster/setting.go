@@ -18,9 +18,12 @@ const (
 var _ = declare(kind{
 	name: kindSetting,
 	Kind: crdt.Kind{
-		NoFutureStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) },
+		NoFutureStamps: true,
+		NeedsEpoch:     func(id []byte, _ *cell) bool { return isDirectory(string(id)) },
 	},
-	idText: nameID, flagsOf: settingFlags, audit: auditSetting,
+	idText:  nameID,
+	flagsOf: settingFlags,
+	audit:   auditSetting,
 	fields: []field{
 		{name: fieldValue, flags: conflicts | crdt.Unbounded, text: settingText},
 		{name: fieldPrefix + "*"},

@@ -28,18 +28,33 @@ var listSettings = map[string]listSetting{
 	settingDNSRecords:        {split: strings.Fields, separator: " ", key: recordKey, stricter: strings.Compare, unordered: true},
 	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: tagOfEntry},
 	model.SettingRequireLogin: {
-		split: model.SelectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes,
+		split:     model.SelectorItems,
+		separator: " ",
+		key:       requirementKey,
+		stricter:  compareLifetimes,
 	},
 	model.SettingTagRoles: {
-		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true,
+		split:     model.SplitList,
+		separator: ",",
+		key:       tagOfEntry,
+		stricter:  compareTagRoles,
+		unordered: true,
 	},
 	model.SettingFlowLogRoles: {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
 	model.SettingTOTPRoles:    {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
 	model.SettingDownloadLimits: {
-		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true,
+		split:     model.SplitList,
+		separator: ",",
+		key:       tagOfEntry,
+		stricter:  compareTagLimits,
+		unordered: true,
 	},
 	model.SettingUploadLimits: {
-		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true,
+		split:     model.SplitList,
+		separator: ",",
+		key:       tagOfEntry,
+		stricter:  compareTagLimits,
+		unordered: true,
 	},
 	model.SettingVirtualAddresses: {split: model.SplitList, separator: ",", key: virtualKey, unordered: true},
 	settingFormerVirtual:          {split: strings.Fields, separator: " ", key: strings.Clone},
@@ -54,7 +69,8 @@ func tagOfEntry(entry string) string {
 
 // defaultVerdict is a list of one entry, of which "allow" is the least strict.
 var defaultVerdict = listSetting{
-	split: strings.Fields, key: func(string) string { return "" },
+	split: strings.Fields,
+	key:   func(string) string { return "" },
 	stricter: func(a, b string) int {
 		return strings.Compare(flagText(a == string(model.Allow)), flagText(b == string(model.Allow)))
 	},
@@ -175,9 +191,13 @@ func listConflicts(s source) (all []Conflict, err error) {
 				continue
 			}
 			all = append(all, Conflict{
-				ID: derivedID(Overwritten, string(r)+string(other.cell.Raw)), Reason: Overwritten, Ref: publicRef(r),
-				Field:  fieldValue,
-				Stands: sideOf(r, stands.cell), Other: sideOf(r, other.cell), order: other.cell.Stamp,
+				ID:      derivedID(Overwritten, string(r)+string(other.cell.Raw)),
+				Reason:  Overwritten,
+				Ref:     publicRef(r),
+				Field:   fieldValue,
+				Stands:  sideOf(r, stands.cell),
+				Other:   sideOf(r, other.cell),
+				order:   other.cell.Stamp,
 				entries: []listEntry{stands, other},
 			})
 		}

@@ -95,7 +95,8 @@ type wireMint struct {
 }
 
 var tokenKind = declare(kind{
-	name: kindToken, audit: auditToken,
+	name:   kindToken,
+	audit:  auditToken,
 	fields: []field{{name: fieldMint}, {name: fieldUsed + "*"}, {name: fieldRevoked, flags: revokes | crdt.Unbounded}},
 })
 
@@ -125,8 +126,13 @@ func (s *Store) MintToken(
 		s.tokenLeadsMu.Unlock()
 	}
 	w := wireMint{
-		Issuer: s.node[:], Hash: hash[:], Uses: uint64(uses), Minted: s.now().UnixMilli(),
-		Expires: expires.UnixMilli(), Purpose: purpose, Note: note,
+		Issuer:  s.node[:],
+		Hash:    hash[:],
+		Uses:    uint64(uses),
+		Minted:  s.now().UnixMilli(),
+		Expires: expires.UnixMilli(),
+		Purpose: purpose,
+		Note:    note,
 	}
 	err := s.update(ctx, func(t *tx) error {
 		disk, err := t.disk()
@@ -355,8 +361,13 @@ func readToken(s source, id TokenID) (wireMint, *entity, error) {
 
 func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	tok := Token{
-		ID: id, Issuer: gateway.ID(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
-		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
+		ID:      id,
+		Issuer:  gateway.ID(w.Issuer),
+		Purpose: w.Purpose,
+		Note:    w.Note,
+		Uses:    int(w.Uses),
+		Minted:  time.UnixMilli(w.Minted).UTC(),
+		Expires: time.UnixMilli(w.Expires).UTC(),
 		Revoked: e.Get(fieldRevoked) != nil,
 	}
 	for i := range e.Cells {

@@ -52,7 +52,10 @@ type User struct {
 
 var userTable = declareTable(
 	kind{
-		name: kindUser, idText: nameID, audit: auditUser, index: (*tx).indexGroups,
+		name:   kindUser,
+		idText: nameID,
+		audit:  auditUser,
+		index:  (*tx).indexGroups,
 		fields: append(userRestrictions, []field{
 			{name: fieldUsedTOTP, flags: unaudited | unreviewed},
 			{name: fieldGroup + "*", flags: public | revokes | crdt.Unbounded},

@@ -37,7 +37,7 @@ func TestEvaluate(t *testing.T) {
 		}
 		wantEqual(t, "Digest after the dry run of "+c.name, s.Digest(), before)
 		if err := c.write(s.Writer); err != nil {
-			t.Fatalf("%s: %v", c.name, err)
+			t.Fatalf("the write %q has failed: %v", c.name, err)
 		}
 		if bytes.Equal(s.Digest(), before) {
 			t.Fatalf("%s has changed nothing", c.name)

@@ -44,7 +44,11 @@ func FuzzParseDNSRecord(f *testing.F) {
 			return
 		}
 		again, err := ParseDNSRecord(r.String())
-		if err != nil || again.Key() != r.Key() || len(strings.Fields(r.String())) != 1 {
+		check(t, err)
+		if len(strings.Fields(r.String())) != 1 {
+			t.Errorf("the record is stored as %q, want one word", r)
+		}
+		if again.Key() != r.Key() {
 			t.Fatalf("ParseDNSRecord(%q) = %q, which reads back as %q, %v", text, r, again, err)
 		}
 	})
