@@ -41,6 +41,11 @@ func TestApplyingAnExportRevertsChanges(t *testing.T) {
 		BeforeExport: []manualChange{{Noun: "device", Number: 1, Edit: `"note":"n"`}},
 		AfterExport:  []manualChange{{Noun: "device", Number: 1, Edit: "remove"}, {Noun: "device", Number: 2, Edit: "enrol"}},
 	}))
+	// or give a device an owner whom the export lacks, and then remove the device
+	noError(t, reverts.run(t, history{
+		BeforeExport: []manualChange{{Noun: "device", Number: 1, Edit: `"note":"n"`}},
+		AfterExport:  []manualChange{{Noun: "device", Number: 1, Edit: "own"}, {Noun: "device", Number: 1, Edit: "remove"}},
+	}))
 	changes := rapid.SliceOfN(manualChanges(), 4, 30)
 	histories := rapid.Custom(func(t *rapid.T) history {
 		return history{BeforeExport: changes.Draw(t, "before the export"), AfterExport: changes.Draw(t, "after the export")}

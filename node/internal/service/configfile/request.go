@@ -278,8 +278,11 @@ func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
 	object := "device " + w.Name
 	former := w.Former
 	if former != nil {
+		returnsDisabled := w.Blocked || former.Blocked || former.Disabled
 		resetOmitted(w, &former.Device, func(field string) bool {
-			if a.protections.needDetail(&former.Device, field) {
+			// A device that stays disabled needs no owner who is gone afterwards. The next apply would reset that owner.
+			isObsolete := field == model.DetailOwner && returnsDisabled && a.removesUser(former.Owner)
+			if a.protections.needDetail(&former.Device, field) && !isObsolete {
 				a.leave(object, "keeps its "+field+", which the file omits")
 				return false
 			}
@@ -294,6 +297,12 @@ func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
 	case former != nil && former.Disabled && w.KeepState:
 		a.leave(object, staysDisabled)
 	}
+}
+
+// removesUser reports whether the document omits a user of the cluster.
+func (a *configRequest) removesUser(name string) bool {
+	isListed := slices.ContainsFunc(a.Config.Users, func(u api.ConfigUser) bool { return u.Name == name })
+	return a.protections.leavers[name] && !isListed
 }
 
 // resetOmitted calls resets for each field that the device "old" has and w omits. If the result is true, w gets the
