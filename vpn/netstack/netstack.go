@@ -164,7 +164,7 @@ func New(c Config) (*Stack, error) {
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
-	first, err := newQueue()
+	first, err := newQueue(c.Resolve)
 	if err != nil {
 		return nil, fmt.Errorf("new userspace stack: %w", err)
 	}

@@ -10,6 +10,7 @@ import (
 // poller lets the reader of a queue wait for many UDP sockets, so that a datagram wakes no goroutine of its own. Only
 // the reader may call poll, wait and receive.
 type poller struct {
+	plain   *channelPoller // if it is set, the poller takes no sockets, and has no other field
 	set     *poll.Set
 	backlog bool           // a socket has had more datagrams than receive took from it
 	batch   *datagramBatch // allocated on first use
@@ -18,7 +19,10 @@ type poller struct {
 	sockets map[int]*udpSocket // by descriptor
 }
 
-func newPoller() (*poller, error) {
+func newPoller(withSockets bool) (*poller, error) {
+	if !withSockets {
+		return &poller{plain: newChannelPoller()}, nil
+	}
 	set, err := poll.NewSet()
 	if err != nil {
 		return nil, err
@@ -27,7 +31,13 @@ func newPoller() (*poller, error) {
 }
 
 // close makes poll and wait return os.ErrClosed.
-func (p *poller) close() { p.set.Close() }
+func (p *poller) close() {
+	if p.plain != nil {
+		p.plain.close()
+		return
+	}
+	p.set.Close()
+}
 
 // add watches a socket, which has the given descriptor.
 func (p *poller) add(fd int, s *udpSocket) error {
@@ -50,6 +60,9 @@ func (p *poller) remove(fd int) {
 
 // poll looks for readable sockets.
 func (p *poller) poll() error {
+	if p.plain != nil {
+		return p.plain.poll()
+	}
 	if p.set.Poll() != nil {
 		return os.ErrClosed
 	}
@@ -58,6 +71,9 @@ func (p *poller) poll() error {
 
 // wait waits until a socket is readable or interrupt is called.
 func (p *poller) wait() error {
+	if p.plain != nil {
+		return p.plain.wait()
+	}
 	if p.set.Wait() != nil {
 		return os.ErrClosed
 	}
@@ -65,10 +81,19 @@ func (p *poller) wait() error {
 }
 
 // interrupt ends the current call of wait, or else the next call.
-func (p *poller) interrupt() { p.set.Interrupt() }
+func (p *poller) interrupt() {
+	if p.plain != nil {
+		p.plain.interrupt()
+		return
+	}
+	p.set.Interrupt()
+}
 
 // receive delivers some datagrams of the next readable socket. It returns false if no socket is known to be readable.
 func (p *poller) receive() bool {
+	if p.plain != nil {
+		return p.plain.receive()
+	}
 	fd, ok := p.set.Next()
 	if !ok && p.backlog && p.poll() == nil {
 		p.backlog = false

@@ -35,8 +35,10 @@ type queue struct {
 	datagrams []byte     // IP packets, back to back
 }
 
-func newQueue() (*queue, error) {
-	p, err := newPoller()
+// newQueue returns a queue for a stack with the given Config.Resolve. If that is set, each socket has its own goroutine,
+// and newQueue cannot fail.
+func newQueue(resolve ResolveFunc) (*queue, error) {
+	p, err := newPoller(resolve == nil)
 	if err != nil {
 		return nil, err
 	}
@@ -166,7 +168,7 @@ func (u *Stack) Readers(n int) (readers []tun.Reader) {
 	defer u.mu.Unlock()
 	queues := *u.queues.Load()
 	for len(queues) < n && !u.closed {
-		q, err := newQueue()
+		q, err := newQueue(u.resolve)
 		if err != nil {
 			u.log.Debug("userspace data plane has fewer queues than processors", "error", err)
 			break
