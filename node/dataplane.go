@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"os"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -23,6 +24,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/synthetic"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
@@ -45,6 +47,8 @@ type dataplane struct {
 	kernel    atomic.Pointer[kernel.Dataplane] // the current kernel TUN device; nil: none
 	userspace atomic.Pointer[netstack.Stack]   // the current userspace stack; nil: none
 	reported  kernel.Status                    // the state last passed to onHost
+
+	domains *synthetic.Exit // carries the flows of domain networks, in either kind of data plane
 
 	translated  netstack.TranslationFunc // see reportTranslations
 	hostChanged atomic.Bool              // onHost has been called since the prober of paths last asked
@@ -116,21 +120,32 @@ func (d *dataplane) deviceBehind(from, to netip.AddrPort) (netip.AddrPort, bool)
 	return netip.AddrPort{}, false
 }
 
+// stacks returns the userspace stacks that exist now.
+func (d *dataplane) stacks() []*netstack.Stack {
+	all := []*netstack.Stack{d.userspace.Load(), d.domains.Stack()}
+	return slices.DeleteFunc(all, func(u *netstack.Stack) bool { return u == nil })
+}
+
 // limited implements doctor.Parts.Limited.
-func (d *dataplane) limited() []netip.Addr {
-	if u := d.userspace.Load(); u != nil {
-		return u.Limited()
+func (d *dataplane) limited() (all []netip.Addr) {
+	for _, u := range d.stacks() {
+		all = append(all, u.Limited()...)
 	}
-	return nil
+	slices.SortFunc(all, netip.Addr.Compare)
+	return slices.Compact(all)
 }
 
 // resetLinger is the time that the engine gets to send the resets of resetConnections.
 const resetLinger = 200 * time.Millisecond
 
-// resetConnections ends the TCP connections of the userspace stack, which cannot outlast the process. The engine must
+// resetConnections ends the TCP connections of the userspace stacks, which cannot outlast the process. The engine must
 // still run, so that the devices get the resets.
 func (d *dataplane) resetConnections(ctx context.Context) {
-	if u := d.userspace.Load(); u != nil && u.ResetConnections() > 0 {
+	reset := 0
+	for _, u := range d.stacks() {
+		reset += u.ResetConnections()
+	}
+	if reset > 0 {
 		_ = loop.Sleep(ctx, resetLinger)
 	}
 }

@@ -55,6 +55,8 @@ type Hooks struct {
 	Resolve    func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	DialDNS    func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
 	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
+	// dials the servers of domain networks
+	DialServers func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // setDefaults fills in the real system for the hooks that are used without a check for nil.

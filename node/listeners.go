@@ -355,6 +355,7 @@ func (n *Node) openDNS(
 		Log:         n.log.With("component", "dns"),
 		Networks:    networks,
 		Rules:       func() dns.Rules { return n.rules.Latest() },
+		Domains:     n.domainConfig(),
 		ProbeSource: probeSource,
 		Asker:       func(from netip.Addr) dns.Asker { return n.dnsAsker(engine, from) },
 		Changed:     n.clients.GatewaysChanged,

@@ -48,6 +48,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
+	"gatemesh/node/internal/network/synthetic"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -90,13 +91,14 @@ type Node struct {
 	virtualFollower *vip.Follower
 
 	// The way of the devices' packets.
-	plane   *dataplane
-	pool    *poolRouter
-	host    *network.Host
-	exits   *network.Exits
-	trunks  *network.Trunks
-	natSync *natsync.Syncer
-	rules   *rules.Enforcer
+	plane     *dataplane
+	pool      *poolRouter
+	host      *network.Host
+	exits     *network.Exits
+	trunks    *network.Trunks
+	natSync   *natsync.Syncer
+	allocator *synthetic.Allocator
+	rules     *rules.Enforcer
 
 	// Probes of that way.
 	prober     *probe.Prober

@@ -214,6 +214,7 @@ func (n *Node) openEngine(s *startup) error {
 	if err != nil {
 		return err
 	}
+	plane.domains = n.newDomainExit(s)
 	n.plane = plane
 	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
 	engineConfig := n.engineConfig(s, keys)
@@ -264,6 +265,7 @@ func (n *Node) engineConfig(s *startup, clusterKeys []vpn.ClusterKey) vpn.Config
 		Segment:         func(from vpn.PartnerID, segment []byte) { s.trunkTCP.Receive(from, segment) },
 		TrunkSource:     s.mesh.SourceFor,
 		Track:           n.newInbound(s.mesh, n.plane).Track,
+		DomainExit:      n.plane.domains.Write,
 		Undelivered:     func(b []byte) bool { return n.poolProber.Take(b) },
 	}
 }
@@ -320,6 +322,7 @@ func (n *Node) openServers(ctx context.Context, s *startup) (err error) {
 	if s.web, err = n.openAdmin(ctx, s.mesh, n.plane.kind); err != nil {
 		return err
 	}
+	n.allocator = n.newAllocator(s.mesh)
 	s.dns, err = n.openDNS(ctx, s.outsideDNS, s.engine, s.mesh)
 	return err
 }
@@ -410,6 +413,7 @@ func (n *Node) attachMonitoring(s *startup) {
 		n.host.Check,
 		n.natSync.Check,
 		s.dns.Check,
+		n.allocator.CheckRefusals,
 		s.web.check,
 		s.devicePort.check,
 		n.access.CheckDirectories,
@@ -422,7 +426,7 @@ func (n *Node) attachMonitoring(s *startup) {
 		s.flows.Check,
 		func() []api.Check { return n.checkRestart(s.setup) },
 	)
-	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
+	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes, n.allocator.CheckRoom)
 }
 
 // startService serves all operations, and records the start in the history.
@@ -470,6 +474,8 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 		g.Go(func() error { return run(ctx) })
 	}
 	g.Go(func() error { return s.dns.Run(ctx) })
+	g.Go(func() error { return n.allocator.Run(ctx) })
+	g.Go(func() error { return n.plane.domains.Run(ctx, s.engine.ReadDomainExit) })
 	g.Go(func() error { return n.clients.Run(ctx, s.engine, n.api.Files.ClientConfigs()) })
 	g.Go(func() error { return s.devicePort.Run(ctx) })
 	g.Go(func() error { return n.alerts.Run(ctx) })

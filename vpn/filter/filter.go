@@ -206,6 +206,16 @@ func (f *Filter) Reaches(src, dst netip.Addr) bool {
 	})
 }
 
+// MayConnect reports whether src may open a TCP or UDP flow to any port of dst. Unlike Reaches, it regards Policy.Login.
+func (f *Filter) MayConnect(src, dst netip.Addr) bool {
+	if f == nil {
+		return true
+	}
+	from := f.classOf(src)
+	to := end{f.classOf(dst), &dst}
+	return f.decide(from, to, TCP, somePort).Allowed || f.decide(from, to, UDP, somePort).Allowed
+}
+
 // Resolves reports whether a device's address is the source of a rule with Rule.Resolves, or Policy.WithNetworks is
 // set. It disregards Policy.Login.
 func (f *Filter) Resolves(src netip.Addr) bool {

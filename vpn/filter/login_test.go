@@ -55,6 +55,16 @@ func TestLockedDevice(t *testing.T) {
 	}
 }
 
+func TestLockedDeviceMayNotConnect(t *testing.T) {
+	for _, f := range families {
+		for _, locked := range []bool{false, true} {
+			if got := Compile(loginPolicy(locked)).MayConnect(f.anna, f.router); got == locked {
+				t.Errorf("locked %v: MayConnect(%v, %v) = %v, want %v", locked, f.anna, f.router, got, !locked)
+			}
+		}
+	}
+}
+
 func TestLockEndsOpenFlows(t *testing.T) {
 	locked, unlocked := Compile(loginPolicy(true)), Compile(loginPolicy(false))
 	for _, f := range families {

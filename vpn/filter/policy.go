@@ -114,6 +114,16 @@ func IsLinkLocal(p netip.Prefix) bool {
 	return slices.ContainsFunc(linkLocal, covers) || slices.ContainsFunc(metadata, covers)
 }
 
+// IsSpecial reports whether an address may lead to a gateway's own host, to a metadata service or to a NAT64 translator.
+func IsSpecial(a netip.Addr) bool { return isIn(a, anyHost, linkLocal, metadata, nat64) }
+
+// IsPublic reports whether an address is neither private nor special.
+func IsPublic(a netip.Addr) bool { return isIn(a, public) && !isIn(a, private) && !IsSpecial(a) }
+
+func isIn(a netip.Addr, lists ...[]netip.Prefix) bool {
+	return slices.ContainsFunc(slices.Concat(lists...), func(p netip.Prefix) bool { return p.Contains(a) })
+}
+
 // ruleSet has one bit for each rule of a policy.
 type ruleSet struct {
 	used  uint64 // bit i%64 is set if words[i] is not 0

@@ -504,7 +504,7 @@ func routesOf(n model.Network, exits []candidate, holders map[netip.Addr][]gatew
 		ids[i] = vpn.PartnerID(e.node)
 	}
 	for _, p := range n.Routes {
-		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode, Name: n.Name}
+		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode, Name: n.Name, Synthetic: n.HasDomains()}
 		for address, gateways := range holders {
 			if address.Is4() == p.Addr().Is4() {
 				route.Exits = nil

@@ -292,6 +292,14 @@ var (
 		Code: "dns-networks", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
 		Summary: "networks cannot look up the names of devices at this gateway",
 	})
+	SyntheticFull = declare(Kind{
+		Code: "synthetic-addresses-full", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a network that is named by domains has no address left for new names",
+	})
+	SyntheticRefused = declare(Kind{
+		Code: "synthetic-address-refused", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
+		Summary: "a device got no address for a new name in a network that is named by domains",
+	})
 	DNSPublicName = declare(Kind{
 		Code: "dns-public-name", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
 		Summary: "the cluster's public name does not lead to all gateways, or lacks name servers",

@@ -209,6 +209,7 @@ func TestRuleTestTakesAName(t *testing.T) {
 			allowing("full", "network:crm:tcp/443,icmp"),
 			allowing("old", "network:crm"),
 		)
+		must(f.Rulebook.AddDNSRecord(t.Context(), api.NewDNSRecord{Name: "wiki.crm.example", Targets: []string{"10.0.0.5"}}))
 		f.tryAll() // lets the name server read the changes
 		for _, c := range []struct {
 			name     string
@@ -221,6 +222,7 @@ func TestRuleTestTakesAName(t *testing.T) {
 			{"another port", "full", "app.crm.example:22", false, "is deny; the name is in the network crm"},
 			{"ping", "full", "app.crm.example:icmp", false, "only TCP and UDP; the name is in the network crm"},
 			{"no rule", "phone", "app.crm.example:443", false, "because no rule lets it reach the network"},
+			{"a record", "full", "wiki.crm.example:443", true, "because the name is one of the cluster's own names or records"},
 			{"an old file", "old", "app.crm.example:443", true, "because its file does not route " + must(f.Gateways.ShowNetwork(t.Context(), "crm")).SyntheticPrefix},
 		} {
 			v := must(f.Rulebook.TestRules(t.Context(), api.RuleTest{From: c.from, To: c.to}))

@@ -34,17 +34,18 @@ type lagTable struct {
 
 // lag is the replication progress of one member.
 type lag struct {
-	linked       bool
-	digest       []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
-	saved        []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
-	lastSeen     time.Time // when the last digest arrived
-	failures     uint64    // number of failed exchanges since the link came up
-	oldFailures  uint64    // the value of the failures field when the member was last in sync
-	inSync       bool
-	behind       bool      // the member is known to lack changes that this gateway has
-	since        time.Time // when inSync or behind last changed
-	sameVector   bool      // the member has our version vector, but other data
-	differsSince time.Time // when sameVector first held on this link since the member was in sync; else zero
+	linked        bool
+	digest        []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
+	saved         []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
+	lastSeen      time.Time // when the last digest arrived
+	failures      uint64    // number of failed exchanges since the link came up
+	oldFailures   uint64    // the value of the failures field when the member was last in sync
+	inSync        bool
+	hasBeenInSync bool      // at any time since this process started
+	behind        bool      // the member is known to lack changes that this gateway has
+	since         time.Time // when inSync or behind last changed
+	sameVector    bool      // the member has our version vector, but other data
+	differsSince  time.Time // when sameVector first held on this link since the member was in sync; else zero
 
 	broken   bool      // exchanges kept failing, and the member has not been in sync since
 	repaired time.Time // when broken was last cleared; zero: never
@@ -69,6 +70,7 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 		l.digest = l.saved
 	}
 	l.inSync = linked && !l.lastSeen.IsZero() && bytes.Equal(l.digest, ours)
+	l.hasBeenInSync = l.hasBeenInSync || l.inSync
 	l.behind = !l.inSync && !l.lastSeen.IsZero() && isBehind(l.digest)
 	if l.since.IsZero() || wasInSync != l.inSync || wasBehind != l.behind {
 		l.since = now
@@ -160,6 +162,15 @@ func (t *lagTable) update(
 	}
 	t.peers = peers
 	return out
+}
+
+// HasBeenInSync reports whether a measurement since this process started has found a member's store equal to this
+// gateway's. It does not block.
+func (m *Monitor) HasBeenInSync(member gateway.ID) bool {
+	m.lags.mu.Lock()
+	defer m.lags.mu.Unlock()
+	l := m.lags.peers[member]
+	return l != nil && l.hasBeenInSync
 }
 
 // FindingKind says what a [Finding] is about.

@@ -88,7 +88,7 @@ func (d *Doctor) checkHost() []api.Check {
 		flows = checkFlows(d.nameSources(kernel.LimitedSources(h.Interface)), dropped)
 	}
 	return slices.Concat([]api.Check{CheckForwarding(h)}, firewall, checkStateful(h), checkBypass(h), flows,
-		checkTransit(h.DroppedTransit()))
+		checkTransit(h.DroppedTransit()), d.checkLimited())
 }
 
 // checkTransit warns if the gateway has dropped packets that the host would route between other interfaces.
@@ -152,7 +152,7 @@ func checkBypass(h kernel.Status) []api.Check {
 		"the host needs policy routing (`ip rule`); where /proc/sys is read-only, set net.ipv4.conf.all.rp_filter=2")}
 }
 
-// checkLimited warns if the userspace data plane has recently refused connections or flows at a limit.
+// checkLimited warns if a userspace stack has recently refused connections or flows at a limit.
 func (d *Doctor) checkLimited() []api.Check {
 	names := d.nameSources(d.parts.Limited())
 	return problem.FlowLimit.If(len(names) > 0, netstack.LimitHint,

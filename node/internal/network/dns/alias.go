@@ -81,6 +81,9 @@ func (s *Server) followAliases(v *view, from netip.Addr, r *request, m *dns.Msg,
 				splice(m, chain[:i+1], end)
 				return m
 			}
+			if _, ok := s.domainNetwork(from, dns.CanonicalName(link.Target)); ok && !s.IsRequired(from, r.name) {
+				return spliceResolved(m, chain[:i+1], resolve(r.about(link.Target)))
+			}
 		}
 		last := r.about(chain[len(chain)-1].Target)
 		if hops == maxHops || hasData(r, m) || !s.hasOtherResolver(v, from, last.name, asked) {
@@ -124,6 +127,18 @@ func splice(m *dns.Msg, chain []*dns.CNAME, end *dns.Msg) {
 	m.Extra = end.Extra
 	m.Rcode = end.Rcode
 	m.AuthenticatedData = false
+}
+
+// spliceResolved is like splice, for the result of a resolveFunc. It returns nil if end is nil, and otherwise m, which is
+// unchanged if the device may not ask for the chain's last target.
+func spliceResolved(m *dns.Msg, chain []*dns.CNAME, end *dns.Msg) *dns.Msg {
+	if end == nil {
+		return nil
+	}
+	if end.Rcode != dns.RcodeRefused {
+		splice(m, chain, end)
+	}
+	return m
 }
 
 // flatten replaces the chain in m by the data at its end, under the name of the request. The data lives no longer than

@@ -16,7 +16,6 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
-	"gatemesh/vpn/netstack"
 )
 
 // kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and
@@ -163,13 +162,11 @@ func (s *Server) relay(ctx context.Context, v *view, from netip.Addr, q question
 	}
 	ctx, cancel := context.WithTimeout(ctx, forwardWait)
 	defer cancel()
-	for _, quota := range []*netstack.Quota{s.limits.relays, s.limits.calls} {
-		release := await(ctx, quota, from)
-		if release == nil {
-			return nil, errBusy
-		}
-		defer release()
+	release := s.reserveCall(ctx, from)
+	if release == nil {
+		return nil, errBusy
 	}
+	defer release()
 	others := s.otherExits(v)
 	first := s.watch.first.Load()
 	for i := range uint32(min(len(others), maxAsked)) {
@@ -187,6 +184,23 @@ func (s *Server) relay(ctx context.Context, v *view, from netip.Addr, q question
 		}
 	}
 	return nil, errNoAnswer
+}
+
+// reserveCall waits until a device may have one more call to another gateway. It returns nil if that takes too long.
+func (s *Server) reserveCall(ctx context.Context, from netip.Addr) (release func()) {
+	releaseShare := await(ctx, s.limits.relays, from)
+	if releaseShare == nil {
+		return nil
+	}
+	releaseCall := await(ctx, s.limits.calls, from)
+	if releaseCall == nil {
+		releaseShare()
+		return nil
+	}
+	return func() {
+		releaseCall()
+		releaseShare()
+	}
 }
 
 // otherExits returns the other live gateways at which queries may leave, in a stable order.

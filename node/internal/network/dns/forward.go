@@ -71,10 +71,11 @@ type question struct {
 	kind      uint16
 	dnssec    bool // DO: signatures are wanted
 	unchecked bool // CD: skip signature validation
+	asExit    bool // for a domain network; the cache must not give it an answer that another gateway has relayed
 }
 
 func (r *request) question() question {
-	return question{r.name, r.kind, r.edns != nil && r.edns.Do(), r.CheckingDisabled}
+	return question{name: r.name, kind: r.kind, dnssec: r.edns != nil && r.edns.Do(), unchecked: r.CheckingDisabled}
 }
 
 // message returns a query with a random ID.
@@ -91,13 +92,21 @@ type cachedAnswer struct {
 
 // cached returns the reply from the cache, or nil.
 func (f *forwarder) cached(r *request) *dns.Msg {
-	f.mu.Lock()
-	c := f.cache[r.question()]
-	f.mu.Unlock()
-	if now := time.Now(); now.Before(c.until) {
-		return r.forwarded(c.answer, now.Sub(c.from))
+	if m, age := f.lookUp(r.question()); m != nil {
+		return r.forwarded(m, age)
 	}
 	return nil
+}
+
+// lookUp returns the cached answer, which is read only, and its age; or nil.
+func (f *forwarder) lookUp(q question) (*dns.Msg, time.Duration) {
+	f.mu.Lock()
+	c := f.cache[q]
+	f.mu.Unlock()
+	if now := time.Now(); now.Before(c.until) {
+		return c.answer, now.Sub(c.from)
+	}
+	return nil, 0
 }
 
 func (f *forwarder) remember(q question, m *dns.Msg) {

@@ -36,8 +36,17 @@ func (s *Server) Counters() Counters {
 	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
 }
 
-// forward queries the resolvers and counts the outcome.
+// forward queries the resolvers, or an exit of the name's domain network, and counts the outcome.
 func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	if n, ok := s.domainNetwork(from, r.name); ok {
+		if m := s.answerDomain(ctx, n, from, r); m != nil {
+			return m
+		}
+	}
+	// The query may have been admitted only for a domain network.
+	if s.cfg.Domains != nil && !s.mayResolve(s.view.Load(), from, r.name) {
+		return r.withoutRecords(dns.RcodeRefused)
+	}
 	s.awaitFirstSearch(ctx)
 	m, err := s.resolve(ctx, s.view.Load(), from, r.question())
 	switch {
@@ -176,7 +185,8 @@ func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
 		if s.usesTunnel(v, r.name) {
 			return nil
 		}
-		if m = s.withAliases(v, from, r, v.forwarder.cached); m != nil {
+		cached := func(r *request) *dns.Msg { return s.cached(v, from, r) }
+		if m = s.withAliases(v, from, r, cached); m != nil {
 			s.count.cached.Add(1)
 		}
 		return m
@@ -184,6 +194,14 @@ func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
 	s.count.own.Add(1)
 	m.RecursionAvailable = true
 	return m
+}
+
+// cached returns the reply that forward would give, if it is known without a query, or else nil.
+func (s *Server) cached(v *view, from netip.Addr, r *request) *dns.Msg {
+	if n, ok := s.domainNetwork(from, r.name); ok {
+		return s.answerKnown(n, r)
+	}
+	return v.forwarder.cached(r)
 }
 
 // The label clientCheck begins the name with which our client tests its resolver. Without a search domain, that name is
@@ -198,8 +216,10 @@ func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
 	if m := s.answerLocally(v, from, r); m != nil {
 		return m
 	}
-	rules := s.cfg.Rules()
-	allowed := rules.MayResolveName(from, r.name, s.upstreams(v.forwarder.chosenFor(r.name)))
+	if n, ok := s.domainNetwork(from, r.name); ok {
+		return s.answerKnown(n, r)
+	}
+	allowed := s.mayResolve(v, from, r.name)
 	switch {
 	case allowed && r.name == defaultCheck && (v.Inside || !v.forwarder.fails()):
 		return r.reply(dns.RcodeNameError)
@@ -209,6 +229,11 @@ func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
 		return r.reply(dns.RcodeNameError)
 	}
 	return r.reply(dns.RcodeRefused)
+}
+
+// mayResolve reports whether the rules let an address have a name forwarded to its resolvers.
+func (s *Server) mayResolve(v *view, from netip.Addr, name string) bool {
+	return s.cfg.Rules().MayResolveName(from, name, s.upstreams(v.forwarder.chosenFor(name)))
 }
 
 // answerLocally returns the answer from the records or the hosts, which every device gets, or nil if they have none.

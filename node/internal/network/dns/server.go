@@ -3,6 +3,7 @@
 //
 //	device ─► engine ─► query ─┬─ UDP ───────────┬─┬─ records, and hosts: devices and gateways, from memory
 //	                           └─ TCP: tcpStack ─┘ └─ rules ─┬─ forwarder ─► configured resolvers, or the host's
+//	                                                         ├─ a domain network: its exit, and a synthetic address
 //	                                                         ├─ tunnelResolver: such as Pi-hole, asked as the device
 //	                                                         └─ relay ─► another gateway, such as the internet's exit
 //
@@ -64,7 +65,7 @@ type Rules interface {
 	MayResolveName(from netip.Addr, name string, resolvers []netip.AddrPort) bool
 }
 
-// Config configures a Server. All fields but Outside, Networks, Dial, ProbeSource and Asker are required.
+// Config configures a Server. All fields but Outside, Networks, Domains, Dial, ProbeSource and Asker are required.
 type Config struct {
 	Self     gateway.ID
 	Store    *cluster.Store
@@ -72,6 +73,7 @@ type Config struct {
 	Mesh     Mesh                    // must not run yet
 	Outside  *Sockets                // Run closes them; nil: there is no outside server
 	Networks *NetworkConfig          // nil: there is no server for networks
+	Domains  *DomainConfig           // nil: no name gets a synthetic address
 	Rules    func() Rules            // must not block
 	Loads    func() []placement.Load // returns the loads of all live gateways
 	Resolve  func(ctx context.Context, network, host string) ([]netip.Addr, error)
@@ -98,6 +100,8 @@ type Server struct {
 	networks networkServer
 	count    counters
 	watch    resolverWatch
+
+	firstExit atomic.Uint32 // selects the exit of a domain network that is asked first; grows with each failure
 
 	limits   limits
 	queries  chan waitingQuery
@@ -145,6 +149,7 @@ func New(cfg Config) (*Server, error) {
 	s.view.Store(new(view))
 	kindQuery.Handle(cfg.Mesh, s.onQuery)
 	kindForward.Handle(cfg.Mesh, s.onForward)
+	kindAskExit.Handle(cfg.Mesh, s.onAskExit)
 	kindUpdate.Handle(cfg.Mesh, s.onUpdate)
 	cfg.Store.Subscribe(s.onChange)
 	loop.Follow(cfg.Store.Subscribe, changesSources, s.networks.wakeup)

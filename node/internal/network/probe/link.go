@@ -97,7 +97,7 @@ func (p *LinkProber) round(now time.Time) (settled bool) {
 	links := map[string]link{}
 	for _, n := range networks {
 		if !n.Probe.IsValid() && slices.Contains(n.Via, p.cfg.Self) {
-			links[n.Name] = before[n.Name].afterCheck(p.cfg.Host, n.Prefixes, now)
+			links[n.Name] = before[n.Name].afterCheck(p.cfg.Host, destinationsOf(n), now)
 		}
 	}
 	p.mu.Lock()
@@ -112,6 +112,15 @@ func (p *LinkProber) round(now time.Time) (settled bool) {
 		settled = settled && l.History.State == peers.ProbeAnswered
 	}
 	return settled
+}
+
+// destinationsOf returns the prefixes to which the exits of a network send. For a domain network without ResolvesTo, the
+// synthetic prefix stands for the default route.
+func destinationsOf(n model.Network) []netip.Prefix {
+	if len(n.ResolvesTo) > 0 {
+		return n.ResolvesTo
+	}
+	return n.Prefixes
 }
 
 func (p *LinkProber) logLink(network string, was peers.ProbeState, is Result) {

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"cmp"
 	"net/netip"
 
 	"gatemesh/cluster/model"
@@ -13,8 +14,7 @@ func (s *Service) ObstacleToName(d *model.DeviceRecord, from netip.Addr, name st
 	if err != nil {
 		return "", err
 	}
-	why := state.WhyBypassed(d, from, n)
-
+	why := cmp.Or(s.cfg.DNS.WhyReserved(from, name+"."), state.WhyBypassed(d, from, n))
 	if why == "" {
 		return "", nil
 	}
