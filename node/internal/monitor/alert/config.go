@@ -75,7 +75,8 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, o PlanOptions) (Recei
 		old := receiver{Added: m.cfg.Now().UTC()}
 		change := api.ConfigChange{What: api.Added, Object: "receiver " + w.Name}
 		if i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == w.Name }); i >= 0 {
-			old, change.What = s.receivers[i], api.Changed
+			old = s.receivers[i]
+			change.What = api.Changed
 		} else if w.Kind == nil && slices.Contains(s.suspended, w.Name) {
 			continue
 		} else {

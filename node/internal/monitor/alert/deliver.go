@@ -121,13 +121,16 @@ func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *ala
 
 // nextGroup updates an outbox and returns the alerts for its next message, or nil if none is due.
 func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
-	items, byAlert, now := map[notification]*item{}, map[*entry]notification{}, m.cfg.Now()
+	items := map[notification]*item{}
+	byAlert := map[*entry]notification{}
+	now := m.cfg.Now()
 	all := m.notificationLog.sorted(func(e *entry) bool {
 		n, ok := m.pendingFor(r, e, now)
 		if !ok {
 			return false
 		}
-		items[n], byAlert[e] = cmp.Or(o.items[n], &item{due: next.now}), n
+		items[n] = cmp.Or(o.items[n], &item{due: next.now})
+		byAlert[e] = n
 		return next.now.Sub(items[n].due) < giveUp
 	})
 	o.items = items
@@ -229,7 +232,8 @@ func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard
 	o.busy = false
 	m.count(r, o, err)
 	for _, a := range alerts {
-		it, e := o.items[notification{a.ID, heard.Resolved}], m.notificationLog.entries[a.ID]
+		it := o.items[notification{a.ID, heard.Resolved}]
+		e := m.notificationLog.entries[a.ID]
 		switch {
 		case it == nil && r.Kind == api.ToAlertmanager: // only a refresh
 		case err != nil && it != nil:
@@ -305,8 +309,10 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 		Text: "this is a test; nothing is wrong",
 	}
 	resolved := firing
-	firing.Alerts, a.Resolved = []api.ClusterAlert{a}, &firing.Time
-	resolved.Status, resolved.Alerts = notify.Resolved, []api.ClusterAlert{a}
+	firing.Alerts = []api.ClusterAlert{a}
+	a.Resolved = &firing.Time
+	resolved.Status = notify.Resolved
+	resolved.Alerts = []api.ClusterAlert{a}
 	checks := make([]api.Check, len(all))
 	var tasks sync.WaitGroup
 	for i, r := range all {
@@ -321,7 +327,8 @@ func (m *Manager) reached(key string) {
 	if o := m.outboxes[key]; o != nil {
 		o.failure = nil
 		for _, it := range o.items {
-			it.retry, it.due = time.Time{}, time.Now()
+			it.retry = time.Time{}
+			it.due = time.Now()
 		}
 	}
 	loop.Wake(m.wakeup)

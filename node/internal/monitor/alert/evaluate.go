@@ -54,7 +54,9 @@ type goodbye struct {
 func (m *Manager) pollIfDue() {
 	m.mu.Lock()
 	doubt := m.cutOff || time.Now().Before(m.doubtEnds)
-	due, all, shared := !time.Now().Before(m.nextPoll), m.settings.rules, m.rank(gateway.ID{}) == 0
+	due := !time.Now().Before(m.nextPoll)
+	all := m.settings.rules
+	shared := m.rank(gateway.ID{}) == 0
 	if due {
 		m.nextPoll = time.Now().Add(pollPeriod)
 		if last := m.doubtEnds.Add(-gatherTime); time.Now().Before(last) {
@@ -75,7 +77,8 @@ func (m *Manager) pollIfDue() {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.polled, m.shared = found, shared
+	m.polled = found
+	m.shared = shared
 	m.notificationLog.prune(m.cfg.EarliestNow())
 }
 
@@ -100,7 +103,8 @@ func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]finding {
 			k.Gateway = self
 		}
 		if p, ok := found[k]; ok {
-			c.Text, c.Hint = p.text+"; "+c.Text, cmp.Or(p.hint, c.Hint)
+			c.Text = p.text + "; " + c.Text
+			c.Hint = cmp.Or(p.hint, c.Hint)
 		}
 		found[k] = finding{text: printable.Line(c.Text, maxText), hint: printable.Line(c.Hint, maxText)}
 	}
@@ -116,7 +120,8 @@ func (m *Manager) problems() map[key]finding {
 		}
 	}
 	for id, name := range m.settings.members {
-		down, absent := key{Rule: ruleDown, Gateway: id}, key{Rule: ruleAbsent, Gateway: id}
+		down := key{Rule: ruleDown, Gateway: id}
+		absent := key{Rule: ruleAbsent, Gateway: id}
 		remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %s`", name)
 		d, died := m.deaths[id]
 		switch p := m.peers[id]; {
@@ -145,7 +150,8 @@ func (m *Manager) problems() map[key]finding {
 
 // evaluate raises alerts for problems that have persisted, and resolves alerts whose problem is gone.
 func (m *Manager) evaluate(next *alarmClock) {
-	found, waiting := m.problems(), map[key]finding{}
+	found := m.problems()
+	waiting := map[key]finding{}
 	doubt := m.evaluateCutOff(found, next)
 	for k, p := range found {
 		r := m.settings.rules.named(k.Rule)
@@ -288,7 +294,8 @@ func (m *Manager) resolve(e *entry) {
 // death will mention the problem. That requires that the problem began within gatherTime of the death, and that the
 // alert about the death is not silenced.
 func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
-	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
+	r := m.settings.rules.named(k.Rule)
+	after := since.Sub(cause.since())
 	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
 		return false
 	}
@@ -392,7 +399,8 @@ func (m *Manager) unreached() (names []string, since time.Time) {
 // evaluateCutOff adds a problem to found if this gateway is cut off. It reports whether this gateway's view of the
 // cluster is unreliable.
 func (m *Manager) evaluateCutOff(found map[key]finding, next *alarmClock) (doubt bool) {
-	k, living := key{Rule: ruleCutOff, Gateway: m.cfg.Self}, len(m.living())
+	k := key{Rule: ruleCutOff, Gateway: m.cfg.Self}
+	living := len(m.living())
 	names, since := m.unreached()
 	was := m.cutOff
 	switch m.cutOff = len(names) > living; {

@@ -16,16 +16,20 @@ func TestPollIsRepeatedBeforeDoubtEnds(t *testing.T) {
 		found := []api.Check{problem.NetworkUnreachable.About("lan", "is unreachable", "")}
 		cfg := Config{Now: time.Now, EarliestNow: time.Now, Checks: func(problem.Depth) []api.Check { return found }}
 		m := &Manager{
-			cfg: cfg, settings: &settings{rules: catalogue}, notificationLog: newNotificationLog(cfg.Cluster),
-			doubtEnds: time.Now().Add(rejoinTime),
+			cfg:             cfg,
+			settings:        &settings{rules: catalogue},
+			notificationLog: newNotificationLog(cfg.Cluster),
+			doubtEnds:       time.Now().Add(rejoinTime),
 		}
-		if m.pollIfDue(); len(m.polled) != 1 {
-			t.Fatalf("the first poll has found %v", m.polled)
+		m.pollIfDue()
+		if len(m.polled) != 1 {
+			t.Fatalf("the first poll has found %v, want one problem", m.polled)
 		}
 		found = nil
 		time.Sleep(rejoinTime)
-		if m.pollIfDue(); len(m.polled) != 0 {
-			t.Errorf("when the doubt ends, the last poll has found %v", m.polled)
+		m.pollIfDue()
+		if len(m.polled) != 0 {
+			t.Errorf("when the doubt ends, the last poll has found %v, want nothing", m.polled)
 		}
 	})
 }

@@ -194,14 +194,18 @@ func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 		if len(l.entries) >= maxEntries {
 			return nil, false
 		}
-		e, changed = &entry{Key: in.Key, Episode: in.Episode, Raised: in.Raised, id: id}, true
+		changed = true
+		e = &entry{Key: in.Key, Episode: in.Episode, Raised: in.Raised, id: id}
 		l.entries[id] = e
 	}
 	if a, b := in.Raised, e.Raised; cmp.Or(cmp.Compare(a.Since, b.Since), compareNodes(a.By, b.By)) < 0 {
-		e.Raised, changed = a, true
+		e.Raised = a
+		changed = true
 	}
 	if in.Resolved > e.Resolved || (in.Moot && !e.Moot) {
-		e.Resolved, e.Moot, changed = max(e.Resolved, in.Resolved), e.Moot || in.Moot, true
+		e.Resolved = max(e.Resolved, in.Resolved)
+		e.Moot = e.Moot || in.Moot
+		changed = true
 	}
 	for receiver, t := range in.Deliveries {
 		changed = e.markDelivered(receiver, t) || changed
@@ -309,7 +313,9 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	case mesh.Up, mesh.Synced: // also after a link was replaced: the peer may have restarted
 		fresh := &peer{unsent: map[string]bool{}}
 		if p != nil {
-			fresh.answered, fresh.heard, fresh.run = p.answered, p.heard, p.run
+			fresh.answered = p.answered
+			fresh.heard = p.heard
+			fresh.run = p.run
 		}
 		m.peers[id] = fresh
 		for id := range m.notificationLog.entries {
@@ -377,20 +383,24 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 		if p.busy || (p.greeted && len(p.unsent)+len(p.reached) == 0) || !next.reached(p.retry) {
 			continue
 		}
-		u, size := update{Run: m.run, Reached: p.reached}, 0
+		size := 0
+		u := update{Run: m.run, Reached: p.reached}
 		p.reached = nil
 		var ids []string
 		for id := range p.unsent {
 			if e := m.notificationLog.entries[id]; e != nil {
 				b := encode(e)
-				u.Entries, ids, size = append(u.Entries, b), append(ids, id), size+len(b)
+				u.Entries = append(u.Entries, b)
+				ids = append(ids, id)
+				size += len(b)
 			}
 			delete(p.unsent, id)
 			if size > maxUpdate {
 				break
 			}
 		}
-		u.More, p.busy = len(p.unsent) > 0, true
+		u.More = len(p.unsent) > 0
+		p.busy = true
 		tasks.Go(func() { m.call(ctx, id, p, u, ids) })
 	}
 }
@@ -404,7 +414,9 @@ func (m *Manager) call(ctx context.Context, to gateway.ID, p *peer, u update, id
 	defer loop.Wake(m.wakeup)
 	p.busy = false
 	if err == nil {
-		p.greeted, p.answered, p.run = true, true, u.Run
+		p.greeted = true
+		p.answered = true
+		p.run = u.Run
 		return
 	}
 	p.retry = time.Now().Add(callRetry)

@@ -20,50 +20,72 @@ func raisedAt(at time.Time, by byte) raised {
 }
 
 func TestCopiesMergeInAnyOrder(t *testing.T) {
-	k, now := key{Rule: "disk-full"}, time.Now()
+	k := key{Rule: "disk-full"}
+	now := time.Now()
 	copies := []entry{
 		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Deliveries: map[string]delivery{"a": {Messages: "y"}}},
 		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Resolved: 5},
 		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Resolved: 7, Moot: true},
 		{Key: k, Episode: 2, Raised: raisedAt(now, 3)},
 	}
-	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Resolved: 7, Moot: true, Deliveries: map[string]delivery{"a": {"y z", false}, "b": {Messages: "z"}}}
+	want := entry{
+		Key:        k,
+		Episode:    1,
+		Raised:     raisedAt(now, 1),
+		Resolved:   7,
+		Moot:       true,
+		Deliveries: map[string]delivery{"a": {Messages: "y z"}, "b": {Messages: "z"}},
+	}
 	for range 50 {
 		rand.Shuffle(len(copies), reflect.Swapper(copies))
 		l := newNotificationLog("c")
 		for i, e := range slices.Concat(copies, copies) {
 			if _, changed := l.merge(e); changed && i >= len(copies) {
-				t.Fatalf("%+v is news twice", e)
+				t.Fatalf("a second merge of %+v reports a change", e)
 			}
 		}
-		if want.id = l.idOf(k, 1); !reflect.DeepEqual(*l.entries[want.id], want) || l.firing(k).Episode != 2 {
-			t.Fatalf("%+v after %+v", l.entries[want.id], copies)
+		want.id = l.idOf(k, 1)
+		if got := *l.entries[want.id]; !reflect.DeepEqual(got, want) {
+			t.Fatalf("merging %+v\ngives %+v\nwant  %+v", copies, got, want)
+		}
+		if got := l.firing(k).Episode; got != 2 {
+			t.Fatalf("after merging %+v, episode %d fires, want 2", copies, got)
 		}
 	}
 }
 
 func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
-	l, ids, now := newNotificationLog("c"), map[string]bool{}, time.Now()
+	l := newNotificationLog("c")
+	ids := map[string]bool{}
+	now := time.Now()
 	for i := range 600 {
-		if now = now.Add(time.Minute); i%400 == 0 {
+		now = now.Add(time.Minute)
+		if i%400 == 0 { // the log forgets all earlier episodes
 			now = now.Add(2 * retention)
 		}
 		l.prune(now)
-		k, r := key{Rule: "disk-full"}, raisedAt(now, 1)
+		k := key{Rule: "disk-full"}
+		r := raisedAt(now, 1)
 		e, _ := l.merge(entry{Key: k, Episode: l.nextEpisode(k, r), Raised: r})
-		if e.resolve(now); ids[e.id] || len(l.entries) > keptResolved+1 {
-			t.Fatalf("episode %d: ID %s, %d entries", i, e.id, len(l.entries))
+		e.resolve(now)
+		if ids[e.id] {
+			t.Fatalf("episode %d repeats the ID %s", i, e.id)
+		}
+		if len(l.entries) > keptResolved+1 {
+			t.Fatalf("after episode %d the log has %d entries, want at most %d", i, len(l.entries), keptResolved+1)
 		}
 		ids[e.id] = true
 	}
 }
 
+// An alert flaps from its third occurrence on, also if the numbers of the episodes have gaps.
 func TestFlapsWithSkippedEpisodes(t *testing.T) {
-	l, now := newNotificationLog("c"), time.Now()
+	l := newNotificationLog("c")
+	now := time.Now()
 	for i, episode := range []uint64{1, 3, 4} {
 		e, _ := l.merge(entry{Key: key{Rule: ruleDown}, Episode: episode, Raised: raisedAt(now, 1)})
-		if got := l.flaps(e, now); got != (i == 2) {
-			t.Errorf("occurrence %d flaps: %v", i+1, got)
+		if got, want := l.flaps(e, now), i == 2; got != want {
+			t.Errorf("flaps at occurrence %d = %v, want %v", i+1, got, want)
 		}
 		if l.flaps(e, now.Add(time.Hour)) {
 			t.Errorf("occurrence %d still flaps after an hour", i+1)
@@ -90,11 +112,20 @@ func TestEveryProblemHasARule(t *testing.T) {
 		{Rule: "device-locked-out", Thing: "x"}:                  {text: "locked out"},
 	}
 	if !reflect.DeepEqual(found, want) {
-		t.Errorf("%+v", found)
+		t.Errorf("faultsOf = %+v, want %+v", found, want)
 	}
+}
+
+func TestDefaultRulesAreValid(t *testing.T) {
 	for _, r := range catalogue {
-		if changed, err := r.with(api.AlertRuleChange{}); err != nil || changed.Changed || checkCategory(r.Category) != nil {
-			t.Errorf("%+v: %v", r, err)
+		if err := checkCategory(r.Category); err != nil {
+			t.Errorf("the category of the rule %s: %v", r.Name, err)
+		}
+		after, err := r.with(api.AlertRuleChange{})
+		if err != nil {
+			t.Errorf("an empty change of the rule %s: %v", r.Name, err)
+		} else if after.Changed {
+			t.Errorf("an empty change marks the rule %s as changed", r.Name)
 		}
 	}
 }
@@ -106,25 +137,35 @@ func FuzzUpdate(f *testing.F) {
 		u, _ := mesh.Decode[update](b)
 		l := newNotificationLog("c")
 		for _, in := range u.validEntries() {
-			if e, _ := l.merge(in); e != nil && (!e.valid() || len(encode(e)) > 32<<10-maxUpdate) {
-				t.Errorf("%+v", e)
+			e, _ := l.merge(in)
+			if e == nil {
+				continue
+			}
+			if !e.valid() {
+				t.Errorf("valid entries merge to the invalid entry %+v", e)
+			}
+			if size, limit := len(encode(e)), 32<<10-maxUpdate; size > limit {
+				t.Errorf("a merged entry has %d bytes, want at most %d", size, limit)
 			}
 		}
 	})
 }
 
+// A death raises no alert if another gateway has already raised and resolved an alert about the same run.
 func TestDeathThatOthersHaveReported(t *testing.T) {
 	dead := gateway.ID{2}
 	m := &Manager{
-		notificationLog: newNotificationLog("c"), deaths: map[gateway.ID]death{dead: {run: 7}},
-		settings: &settings{rules: catalogue, members: map[gateway.ID]string{dead: "b"}},
+		notificationLog: newNotificationLog("c"),
+		deaths:          map[gateway.ID]death{dead: {run: 7}},
+		settings:        &settings{rules: catalogue, members: map[gateway.ID]string{dead: "b"}},
 	}
 	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Resolved: 1}
 	for _, run := range []uint64{5, 7} {
-		e.Episode, e.Raised.Run = e.Episode+1, run
+		e.Episode++
+		e.Raised.Run = run
 		m.merge(e)
 		if _, raises := m.problems()[e.Key]; raises != (run != 7) {
-			t.Errorf("after a resolved alert about run %d, the death of run 7 raises one: %v", run, raises)
+			t.Errorf("after a resolved alert about run %d, the death of run 7 raises an alert: %v, want %v", run, raises, !raises)
 		}
 	}
 }

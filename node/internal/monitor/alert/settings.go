@@ -217,7 +217,8 @@ func (m *Manager) ChangeRule(
 		if err := checkRule(name); err != nil {
 			return nil, err
 		}
-		was, usual := s.rules.named(name), rules(catalogue).named(name)
+		was := s.rules.named(name)
+		usual := rules(catalogue).named(name)
 		if c.Reset {
 			was = usual
 		}

@@ -26,7 +26,7 @@ func TestStoredSecretsGoToNoNewAddress(t *testing.T) {
 		"another URL without secret": {path, api.ReceiverChange{URL: new("https://new.example.com/new")}, true},
 	} {
 		if err := checkKeptSecrets(c.was, c.change); (err == nil) != c.ok {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: checkKeptSecrets = %v, want success: %v", name, err, c.ok)
 		}
 	}
 }

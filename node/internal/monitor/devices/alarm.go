@@ -72,7 +72,8 @@ func (s *symptoms) expire(now time.Time) {
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.refusals, func(_ model.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
 	maps.DeleteFunc(s.alternation, func(_ model.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
-	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
+	s.refusals = shrunk(s.refusals)
+	s.alternation = shrunk(s.alternation)
 }
 
 // shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after
@@ -115,7 +116,8 @@ func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 
 // Attach connects the AlarmMonitor to the engine and the mesh, before either runs.
 func (m *AlarmMonitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
-	m.engine, m.mesh = engine, network
+	m.engine = engine
+	m.mesh = network
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
 	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
 	m.cfg.Table.Subscribe(func(row placement.Session) {
@@ -317,7 +319,9 @@ func (r *refusals) observe(clock, now time.Time) bool {
 	case gap > maxRetryGap || clock.Sub(r.clock.Add(gap)).Abs() >= retryJitter:
 		r.n = 0
 	}
-	r.n, r.at, r.clock = r.n+1, now, clock
+	r.n++
+	r.at = now
+	r.clock = clock
 	return r.n >= lockoutRefusals
 }
 
@@ -343,7 +347,9 @@ func (t *alternation) observe(row placement.Session, now time.Time) bool {
 		return false
 	}
 	moved := row.Entry() != t.entry
-	t.entry, t.index, t.at = row.Entry(), row.Index, now
+	t.entry = row.Entry()
+	t.index = row.Index
+	t.at = now
 	switch {
 	case row.Endpoint == t.last:
 		return false
@@ -397,7 +403,8 @@ func (m *AlarmMonitor) ForgottenFlows() (devices int, sources []netip.Addr) {
 	defer s.mu.Unlock()
 	for _, c := range s.portChanges {
 		if c.inARow >= forgottenAfter && time.Since(c.at) < forgottenFor {
-			devices, sources = devices+1, append(sources, c.source)
+			devices++
+			sources = append(sources, c.source)
 		}
 	}
 	slices.SortFunc(sources, netip.Addr.Compare)

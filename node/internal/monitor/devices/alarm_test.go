@@ -14,52 +14,77 @@ import (
 	"gatemesh/node/api"
 )
 
+// Three refused initiations mean a locked-out device only if they look like a live device's retries: 5 s apart, both on
+// arrival and by their timestamps. Replayed initiations must raise no alarm.
 func TestRefusals(t *testing.T) {
 	for name, tt := range map[string]struct {
-		gap, clockGap int64 // seconds
-		want          bool
+		gap      int64 // seconds between arrivals
+		clockGap int64 // seconds between the initiations' timestamps
+		want     bool
 	}{
-		"retries":                       {5, 5, true},
-		"one recording":                 {5, 0, false},
-		"one recording each second":     {1, 0, false},
-		"recorded rekeys":               {5, 120, false},
-		"recorded rekeys at their pace": {120, 120, false},
-		"recorded retries at once":      {0, 5, false},
+		"retries":                       {gap: 5, clockGap: 5, want: true},
+		"one recording":                 {gap: 5},
+		"one recording each second":     {gap: 1},
+		"recorded rekeys":               {gap: 5, clockGap: 120},
+		"recorded rekeys at their pace": {gap: 120, clockGap: 120},
+		"recorded retries at once":      {clockGap: 5},
 	} {
-		var r refusals
-		for i := range int64(5) {
-			if got := r.observe(time.Unix(i*tt.clockGap, 0), time.Unix(1e9+i*tt.gap, 0)); got != (tt.want && i >= 2) {
-				t.Errorf("%s: %v at refusal %d", name, got, i+1)
+		t.Run(name, func(t *testing.T) {
+			var r refusals
+			for i := range int64(5) {
+				got := r.observe(time.Unix(i*tt.clockGap, 0), time.Unix(1e9+i*tt.gap, 0))
+				if want := tt.want && i >= 2; got != want {
+					t.Errorf("observe at refusal %d = %v, want %v", i+1, got, want)
+				}
 			}
-		}
+		})
 	}
 }
 
+// One key is in use on two machines if its handshakes alternate quickly between two endpoints.
 func TestAlternation(t *testing.T) {
+	const (
+		home      = "192.0.2.1:1"
+		homePort2 = "192.0.2.1:2"
+		homePort3 = "192.0.2.1:3"
+		homePort4 = "192.0.2.1:4"
+		office    = "198.51.100.1:1"
+	)
 	for name, tt := range map[string]struct {
-		rows string // each: gateway, host, port, keys
-		gap  int64  // seconds
-		want bool
+		endpoints   []string      // of the device, in the successive rows of the session table
+		gap         time.Duration // between the rows
+		twoGateways bool          // every second row has another owner
+		sameKeys    bool          // the rows come from one handshake
+		want        bool
 	}{
-		"two machines":        {"ax11 ay12 ax13 ay14", 15, true},
-		"at two gateways":     {"ax11 by12 ax13 by14", 15, true},
-		"behind one NAT":      {"ax11 ax22 ax13 ax24", 15, true},
-		"there and back":      {"ax11 ay12 ax13 ax14", 15, false},
-		"slowly":              {"ax11 ay12 ax13 ay14 ax15", 31, false},
-		"roaming":             {"ax11 ay11 ax11 ay11", 1, false},
-		"always another port": {"ax11 ax22 ax33 ax44", 1, false},
-		"symmetric NAT":       {"ax11 bx22 ax13 bx24", 1, false},
+		"two machines":        {endpoints: []string{home, office, home, office}, gap: 15 * time.Second, want: true},
+		"at two gateways":     {endpoints: []string{home, office, home, office}, gap: 15 * time.Second, twoGateways: true, want: true},
+		"behind one NAT":      {endpoints: []string{home, homePort2, home, homePort2}, gap: 15 * time.Second, want: true},
+		"there and back":      {endpoints: []string{home, office, home, home}, gap: 15 * time.Second},
+		"slowly":              {endpoints: []string{home, office, home, office, home}, gap: 31 * time.Second},
+		"roaming":             {endpoints: []string{home, office, home, office}, gap: time.Second, sameKeys: true},
+		"always another port": {endpoints: []string{home, homePort2, homePort3, homePort4}, gap: time.Second},
+		"symmetric NAT":       {endpoints: []string{home, homePort2, home, homePort2}, gap: time.Second, twoGateways: true},
 	} {
-		var seen alternation
-		got := false
-		for i, r := range strings.Fields(tt.rows) {
-			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{r[1]}), uint16(r[2]))
-			row := placement.Session{Owner: gateway.ID{r[0]}, Endpoint: at, Index: uint32(r[3])}
-			got = seen.observe(row, time.Unix(int64(i)*tt.gap, 0)) || got
-		}
-		if got != tt.want {
-			t.Errorf("%s: %v", name, got)
-		}
+		t.Run(name, func(t *testing.T) {
+			var seen alternation
+			got := false
+			for i, endpoint := range tt.endpoints {
+				row := placement.Session{Owner: gateway.ID{1}, Endpoint: netip.MustParseAddrPort(endpoint), Index: 1}
+				if tt.twoGateways && i%2 == 1 {
+					row.Owner = gateway.ID{2}
+				}
+				if !tt.sameKeys {
+					row.Index += uint32(i)
+				}
+				if seen.observe(row, time.Unix(0, 0).Add(time.Duration(i)*tt.gap)) {
+					got = true
+				}
+			}
+			if got != tt.want {
+				t.Errorf("observe reports two machines: %v, want %v", got, tt.want)
+			}
+		})
 	}
 }
 

@@ -283,7 +283,8 @@ func (c *counters) served(a *Migration) {
 		return
 	}
 	gap := time.Since(a.heard)
-	c.GapCount, c.GapSum = c.GapCount+1, c.GapSum+gap
+	c.GapCount++
+	c.GapSum += gap
 	for i, bound := range GapBounds {
 		if gap <= bound {
 			c.Gaps[i]++
@@ -297,6 +298,7 @@ func (c *Collector) Counters() Counters {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	out := n.Counters
-	out.Losses, out.Taken = maps.Clone(n.Losses), maps.Clone(n.Taken)
+	out.Losses = maps.Clone(n.Losses)
+	out.Taken = maps.Clone(n.Taken)
 	return out
 }

@@ -113,7 +113,8 @@ func (f *finder) find(all []sighting, least int, now time.Time) {
 			found = append(found, o)
 		}
 	}
-	f.outages, f.searched = found, now
+	f.outages = found
+	f.searched = now
 }
 
 // isCurrent reports whether a burst is new, or was an outage at the last search. An old burst must not become an outage
@@ -153,9 +154,14 @@ func burst(members []*sighting, least int, now time.Time) (Outage, bool) {
 		for silent[first].silent.Sub(silent[lead].silent) > leadTime {
 			lead++
 		}
-		n, later, age := last+1-first, heard+len(silent)-last-1, now.Sub(s.silent)
-		if age >= reportAfter && age <= outageLife && n >= max(least, len(best), burstShare*later) && n > first-lead {
-			best, of = silent[first:last+1], n+later
+		n := last + 1 - first
+		later := heard + len(silent) - last - 1
+		age := now.Sub(s.silent)
+		reportable := age >= reportAfter && age <= outageLife
+		largeEnough := n >= max(least, len(best), burstShare*later) && n > first-lead
+		if reportable && largeEnough {
+			best = silent[first : last+1]
+			of = n + later
 		}
 	}
 	if best == nil {
@@ -163,7 +169,9 @@ func burst(members []*sighting, least int, now time.Time) (Outage, bool) {
 	}
 	o := Outage{Shared: best[0].OutageGroup, Devices: make(map[model.Key]time.Time, len(best)), Of: of}
 	for _, s := range best {
-		o.Shared, o.At, o.Devices[s.device] = o.Shared.common(s.OutageGroup), s.silent, s.silent
+		o.Shared = o.Shared.common(s.OutageGroup)
+		o.At = s.silent
+		o.Devices[s.device] = s.silent
 	}
 	return o, true
 }

@@ -1,6 +1,7 @@
 package devices
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -13,13 +14,16 @@ import (
 	"gatemesh/internal/testenv"
 )
 
+// least is the smallest number of devices that can be an outage.
 const least = 5
 
 var monday = time.Date(2030, 1, 7, 0, 0, 0, 0, time.UTC)
 
+// place returns the group of a device at a gateway, from a numbered source network. Gateways 1 and 2 are the site s1.
 func place(gw, network int) OutageGroup {
 	return OutageGroup{
-		Site: fmt.Sprint("s", (gw+1)/2), Gateway: gateway.ID{byte(gw)},
+		Site:    fmt.Sprint("s", (gw+1)/2),
+		Gateway: gateway.ID{byte(gw)},
 		Network: sourceNetwork(netip.AddrFrom4([4]byte{10, byte(network >> 8), byte(network), 1})),
 	}
 }
@@ -46,46 +50,80 @@ func sightingsOf(crowds ...crowd) (all []sighting) {
 	return all
 }
 
+// An outage is a burst of devices that fall silent together. It is reported for the widest group that it affects.
 func TestFind(t *testing.T) {
 	const s, m = time.Second, time.Minute
+	// Devices that are cut off together were last heard within one keepalive interval.
+	cutOff := func(c crowd) crowd {
+		c.ago = cmp.Or(c.ago, m)
+		c.spread = 25 * s
+		return c
+	}
+	everywhere := []OutageGroup{{}}
 	for name, tt := range map[string]struct {
 		crowds []crowd
 		want   []OutageGroup
 	}{
-		"all":                    {[]crowd{{3, 1, 0, m, 25 * s}, {3, 3, 0, m, 25 * s}}, []OutageGroup{{}}},
-		"all, reported once":     {[]crowd{{30, 1, 1, m, 25 * s}, {30, 3, 2, m, 25 * s}}, []OutageGroup{{}}},
-		"too few":                {[]crowd{{4, 1, 0, m, 25 * s}}, nil},
-		"one lost keepalive":     {[]crowd{{30, 1, 0, 45 * s, 5 * s}}, nil},
-		"a site":                 {[]crowd{{9, 1, 0, m, 25 * s}, {9, 2, 0, m, 25 * s}, {50, 3, 0, 0, 0}}, []OutageGroup{{Site: "s1"}}},
-		"a gateway":              {[]crowd{{9, 1, 0, m, 25 * s}, {50, 2, 0, 0, 0}}, []OutageGroup{{Gateway: gateway.ID{1}}}},
-		"a network":              {[]crowd{{10, 1, 7, m, 25 * s}, {50, 1, 0, 0, 0}}, []OutageGroup{{Network: place(1, 7).Network}}},
-		"a small shop closes":    {[]crowd{{9, 1, 7, m, 25 * s}, {50, 1, 0, 0, 0}}, nil},
-		"a meeting ends":         {[]crowd{{20, 1, 1, m, 25 * s}, {20, 1, 1, 0, 0}}, nil},
-		"the last people leave":  {[]crowd{{6, 1, 1, m, 25 * s}, {10, 1, 1, 3 * m, 8 * m}}, nil},
-		"the late shift":         {[]crowd{{6, 1, 1, m, 25 * s}, {200, 1, 1, 60 * m, 60 * m}}, []OutageGroup{{}}},
-		"the sessions have gone": {[]crowd{{30, 1, 0, 600 * m, 25 * s}}, []OutageGroup{{}}},
-		"half are back":          {[]crowd{{15, 1, 0, 5 * m, 25 * s}, {15, 1, 0, 0, 0}}, nil},
-		"gone for good":          {[]crowd{{30, 1, 0, outageLife + m, 25 * s}}, nil},
+		"all": {
+			crowds: []crowd{cutOff(crowd{n: 3, gateway: 1}), cutOff(crowd{n: 3, gateway: 3})},
+			want:   everywhere,
+		},
+		"all, reported once": {
+			crowds: []crowd{cutOff(crowd{n: 30, gateway: 1, network: 1}), cutOff(crowd{n: 30, gateway: 3, network: 2})},
+			want:   everywhere,
+		},
+		"a site": {
+			crowds: []crowd{cutOff(crowd{n: 9, gateway: 1}), cutOff(crowd{n: 9, gateway: 2}), {n: 50, gateway: 3}},
+			want:   []OutageGroup{{Site: "s1"}},
+		},
+		"a gateway": {
+			crowds: []crowd{cutOff(crowd{n: 9, gateway: 1}), {n: 50, gateway: 2}},
+			want:   []OutageGroup{{Gateway: gateway.ID{1}}},
+		},
+		"a network": {
+			crowds: []crowd{cutOff(crowd{n: 10, gateway: 1, network: 7}), {n: 50, gateway: 1}},
+			want:   []OutageGroup{{Network: place(1, 7).Network}},
+		},
+		"the late shift": {
+			crowds: []crowd{cutOff(crowd{n: 6, gateway: 1, network: 1}), {n: 200, gateway: 1, network: 1, ago: 60 * m, spread: 60 * m}},
+			want:   everywhere,
+		},
+		"the sessions have gone": {
+			crowds: []crowd{cutOff(crowd{n: 30, gateway: 1, ago: 600 * m})},
+			want:   everywhere,
+		},
+		"too few":             {crowds: []crowd{cutOff(crowd{n: 4, gateway: 1})}},
+		"one lost keepalive":  {crowds: []crowd{{n: 30, gateway: 1, ago: 45 * s, spread: 5 * s}}},
+		"a small shop closes": {crowds: []crowd{cutOff(crowd{n: 9, gateway: 1, network: 7}), {n: 50, gateway: 1}}},
+		"a meeting ends":      {crowds: []crowd{cutOff(crowd{n: 20, gateway: 1, network: 1}), {n: 20, gateway: 1, network: 1}}},
+		"half are back":       {crowds: []crowd{cutOff(crowd{n: 15, gateway: 1, ago: 5 * m}), {n: 15, gateway: 1}}},
+		"gone for good":       {crowds: []crowd{cutOff(crowd{n: 30, gateway: 1, ago: outageLife + m})}},
+		"the last people leave": {
+			crowds: []crowd{cutOff(crowd{n: 6, gateway: 1, network: 1}), {n: 10, gateway: 1, network: 1, ago: 3 * m, spread: 8 * m}},
+		},
 	} {
-		var f finder
-		f.find(sightingsOf(tt.crowds...), least, monday)
-		var got []OutageGroup
-		for _, o := range f.outages {
-			got = append(got, o.Group)
-		}
-		if !slices.Equal(got, tt.want) {
-			t.Errorf("%s: outages of %v, want %v", name, got, tt.want)
-		}
+		t.Run(name, func(t *testing.T) {
+			var f finder
+			f.find(sightingsOf(tt.crowds...), least, monday)
+			var got []OutageGroup
+			for _, o := range f.outages {
+				got = append(got, o.Group)
+			}
+			if !slices.Equal(got, tt.want) {
+				t.Errorf("find reports outages of %v, want %v", got, tt.want)
+			}
+		})
 	}
 }
 
+// A drain leaves a gateway with only the devices that left together an hour ago. That is no outage of the gateway.
 func TestOldBurstStaysHarmless(t *testing.T) {
 	var f finder
-	left := crowd{5, 1, 0, time.Hour, time.Second}
+	left := crowd{n: 5, gateway: 1, ago: time.Hour, spread: time.Second}
 	f.find(sightingsOf(left, crowd{n: 50, gateway: 1}), least, monday)
 	f.find(sightingsOf(left, crowd{n: 50, gateway: 2}), least, monday.Add(time.Minute))
 	if len(f.outages) > 0 {
-		t.Errorf("after a drain: %+v", f.outages)
+		t.Errorf("after a drain, find reports %+v, want no outage", f.outages)
 	}
 }
 
@@ -100,10 +138,14 @@ func newOffice(r *rand.Rand) (all []worker) {
 	minutes := func(m float64) time.Duration { return time.Duration(m * float64(time.Minute)) }
 	for i := range 420 {
 		w := worker{sighting: sighting{device: model.Key{byte(i), byte(i >> 8)}, OutageGroup: place(1+r.IntN(3), 1+i/200)}}
-		days, begin, end := 5, func() float64 { return 510 + 30*r.NormFloat64() }, func() float64 { return 1020 + 30*r.NormFloat64() }
+		days := 5
+		begin := func() float64 { return 510 + 30*r.NormFloat64() } // minutes since midnight
+		end := func() float64 { return 1020 + 30*r.NormFloat64() }
 		switch {
 		case i >= 300:
-			w.OutageGroup, days, end = place(1+r.IntN(3), 10+i%20), 6, func() float64 { return 1200 + 3*r.ExpFloat64() }
+			w.OutageGroup = place(1+r.IntN(3), 10+i%20)
+			days = 6
+			end = func() float64 { return 1200 + 3*r.ExpFloat64() }
 		case i >= 200:
 			end = func() float64 { return 960 + 2*r.ExpFloat64() }
 		}
@@ -134,7 +176,8 @@ func sight(office []worker, now, cut time.Time) (all []sighting, connected int) 
 		case n == 0:
 			continue
 		case n%2 == 1:
-			if connected++; !cut.IsZero() {
+			connected++
+			if !cut.IsZero() {
 				w.silent = cut.Add(-time.Duration(i%25) * time.Second)
 			}
 		case now.Sub(w.switches[n-1]) >= recordAfter:
@@ -145,6 +188,7 @@ func sight(office []worker, now, cut time.Time) (all []sighting, connected int) 
 	return all, connected
 }
 
+// An ordinary week has no outage. If all devices are cut off at some time of Tuesday, that is an outage.
 func TestOfficeWeek(t *testing.T) {
 	t.Parallel()
 	cuts, missed := 0, 0
@@ -153,7 +197,8 @@ func TestOfficeWeek(t *testing.T) {
 		var f finder
 		for now := monday; now.Before(monday.AddDate(0, 0, 7)); now = now.Add(testenv.Size(61*time.Minute, 30*time.Second)) {
 			all, connected := sight(office, now, time.Time{})
-			if f.find(all, least, now); len(f.outages) > 0 {
+			f.find(all, least, now)
+			if len(f.outages) > 0 {
 				t.Fatalf("seed %d: at %v, an outage of %d devices in %v", seed, now, len(f.outages[0].Devices), f.outages[0].Group)
 			}
 			if connected < least || now.Weekday() != time.Tuesday {
@@ -162,8 +207,10 @@ func TestOfficeWeek(t *testing.T) {
 			cutOff := f
 			all, _ = sight(office, now.Add(reportAfter), now)
 			cutOff.find(all, least, now.Add(reportAfter))
-			if cuts++; len(cutOff.outages) == 0 {
-				if missed++; now.Hour() < 20 { // while the shops close, more devices have just left than remain
+			cuts++
+			if len(cutOff.outages) == 0 {
+				missed++
+				if now.Hour() < 20 { // while the shops close, more devices have just left than remain
 					t.Errorf("seed %d: no outage if all %d devices are cut off at %v", seed, connected, now)
 				}
 			}

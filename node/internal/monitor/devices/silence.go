@@ -85,7 +85,8 @@ func (m *SilenceMonitor) Run(ctx context.Context, engine SilenceEngine) error {
 // record writes the silences of this gateway's devices to the session table, and returns them for the next call. It
 // starts a handshake with each silent device that is always on, because that device may merely send no keepalives.
 func (m *SilenceMonitor) record(engine SilenceEngine, before map[vpn.Key]time.Duration) map[vpn.Key]time.Duration {
-	silent, now := engine.Silences(recordAfter), m.cfg.Store.Now()
+	silent := engine.Silences(recordAfter)
+	now := m.cfg.Store.Now()
 	for k := range before {
 		// otherwise the session has ended
 		if _, still := silent[k]; !still && engine.Activity(k).Silence < recordAfter {
@@ -165,7 +166,8 @@ func (r SilenceReport) OutageOf(k model.Key) time.Time {
 
 // Report returns the present state.
 func (m *SilenceMonitor) Report() SilenceReport {
-	r, now := SilenceReport{Outages: m.Outages(), Offline: map[model.Key]time.Time{}}, m.cfg.Store.Now()
+	r := SilenceReport{Outages: m.Outages(), Offline: map[model.Key]time.Time{}}
+	now := m.cfg.Store.Now()
 	m.mu.Lock()
 	absent := m.absent
 	m.mu.Unlock()

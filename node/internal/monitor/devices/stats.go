@@ -53,7 +53,8 @@ func NewCollector(cfg CollectorConfig) *Collector {
 
 // Attach connects the Collector to the engine and the mesh, before either runs.
 func (c *Collector) Attach(engine *vpn.Engine, network *mesh.Mesh) {
-	c.engine, c.mesh = engine, network
+	c.engine = engine
+	c.mesh = network
 	kindSessionStats.Handle(network, c.onStatsRequest)
 	kindTransitions.Handle(network, c.onTransitionsRequest)
 }
@@ -138,7 +139,8 @@ func (c *Collector) problems() map[model.Key][]string {
 
 // Connected returns the rows of the connected devices, according to the session table.
 func (c *Collector) Connected() map[model.Key]placement.Session {
-	rows, now := map[model.Key]placement.Session{}, c.cfg.Store.Now()
+	rows := map[model.Key]placement.Session{}
+	now := c.cfg.Store.Now()
 	for row := range c.table.Owned() {
 		if c.IsConnected(row, now) {
 			rows[row.Device] = row
@@ -223,13 +225,17 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 	if stats.reused {
 		connected, s.Endpoint = owned && c.IsConnected(owner, c.cfg.Store.Now()), owner.Endpoint
 	} else if !connected && owned && !stats.answered[owner.Owner] && c.cfg.Peers.Of(owner.Owner).Alive() {
-		connected, s.Endpoint = true, owner.Endpoint
+		connected = true
+		s.Endpoint = owner.Endpoint
 	}
 	d.CutOff = connected && owned && !c.routeLives(owner)
 	if connected && owned && !d.CutOff && !c.cfg.Sessions.MayHaveLeft(owner) {
-		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
+		d.Connected = true
+		d.Gateway = owner.Owner
+		d.Endpoint = s.Endpoint
 		d.Silent = s.Silent && s.gateway == owner.Owner
-		if d.Measured = s.gateway == owner.Owner; d.Measured {
+		d.Measured = s.gateway == owner.Owner
+		if d.Measured {
 			d.RxRate, d.TxRate = s.RxRate, s.TxRate
 		}
 		if d.Measured && s.Since > 0 {

@@ -36,24 +36,33 @@ func FuzzTransitions(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if q, err := mesh.Decode[transitionRequest](b); err == nil && (len(q) == 0 || len(q) > api.MaxTransitionDevices) {
-			t.Errorf("a request for %d devices", len(q)) // to the core, no device means all devices
+			t.Errorf("Decode accepts a request for %d devices", len(q)) // to the core, no device means all devices
 		}
 		list, _ := mesh.Decode[transitionList](b)
 		if len(list) > maxTransitions {
-			t.Errorf("%d transitions", len(list))
+			t.Errorf("Decode accepts %d transitions, want at most %d", len(list), maxTransitions)
 		}
 		for _, x := range list {
 			shown := x.Describe(gateway.ID.String)
-			_, err := json.Marshal(shown)
-			if err != nil || shown.Repeats < 0 || len(x.Reason) > maxText || strings.ContainsFunc(shown.Phase+shown.Reason, unicode.IsControl) {
-				t.Errorf("%#v: %v", shown, err)
+			if _, err := json.Marshal(shown); err != nil {
+				t.Errorf("json.Marshal(%#v): %v", shown, err)
+			}
+			if shown.Repeats < 0 {
+				t.Errorf("Decode accepts %d repeats", shown.Repeats)
+			}
+			if len(x.Reason) > maxText {
+				t.Errorf("Decode accepts a reason of %d bytes, want at most %d", len(x.Reason), maxText)
+			}
+			if strings.ContainsFunc(shown.Phase+shown.Reason, unicode.IsControl) {
+				t.Errorf("Describe = %#v, want no control character", shown)
 			}
 		}
 	})
 }
 
 func TestDescribeTransition(t *testing.T) {
-	c, b := &Collector{cfg: CollectorConfig{Self: gateway.ID{'a'}}}, gateway.ID{'b'}
+	c := &Collector{cfg: CollectorConfig{Self: gateway.ID{'a'}}}
+	b := gateway.ID{'b'}
 	for _, test := range []struct {
 		core.Transition
 		reason, proxy string
@@ -65,14 +74,15 @@ func TestDescribeTransition(t *testing.T) {
 	} {
 		got := c.export([]core.Transition{test.Transition})[0].Describe(func(id gateway.ID) string { return string(id[:1]) })
 		if want := (api.Transition{Gateway: "a", Phase: "none", Reason: test.reason, Proxy: test.proxy, Repeats: test.Repeats}); got != want {
-			t.Errorf("got %+v, want %+v", got, want)
+			t.Errorf("Describe = %+v, want %+v", got, want)
 		}
 	}
 }
 
 func TestNewestTransitionsAreKept(t *testing.T) {
 	at := func(second int64) core.Transition { return core.Transition{Time: time.Unix(second, 0)} }
-	if got := newest([]core.Transition{at(3), at(1), at(4), at(2)}, 2); !slices.Equal(got, []core.Transition{at(3), at(4)}) {
-		t.Error(got)
+	got := newest([]core.Transition{at(3), at(1), at(4), at(2)}, 2)
+	if want := []core.Transition{at(3), at(4)}; !slices.Equal(got, want) {
+		t.Errorf("newest = %v, want %v", got, want)
 	}
 }

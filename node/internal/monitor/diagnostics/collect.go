@@ -311,7 +311,8 @@ func decodeReport(report []byte) (files []reportFile, err error) {
 			return nil, errReport
 		}
 		f.Problem = printable.Text(shorten(f.Problem))
-		files, seen[f.Name] = append(files, f), true
+		files = append(files, f)
+		seen[f.Name] = true
 	}
 	if _, err := d.Token(); err != nil {
 		return nil, errReport

@@ -3,6 +3,7 @@ package diagnostics
 import (
 	"archive/zip"
 	"bytes"
+	"cmp"
 	"compress/gzip"
 	"context"
 	"crypto/rand"
@@ -22,13 +23,17 @@ import (
 	"gatemesh/node/api"
 )
 
+// pseudonyms matches a pseudonym. Its group is the kind, which is all that a test can predict.
 var pseudonyms = regexp.MustCompile(`\b(name|host|ipv4|ipv6|key|hidden|bytes|interface)-[a-z2-7]{8}\b`)
 
 var known = Known{Secrets: []string{"s3cr3t-word"}, Names: []string{"Anna Maier", "annas-laptop", "berlin"}, Public: []string{"berlin"}}
 
 func TestScrub(t *testing.T) {
 	s := newScrubber(options{}, known)
-	for _, c := range [][2]string{
+	for _, c := range []struct {
+		text string
+		want string // "": the text is unchanged
+	}{
 		{"berlin at 10.0.0.1:7946, [fd00::1]:53, fe80::1%eth0, 100.64.0.0/10, 0.0.0.0/0 and ::/0", ""},
 		{"at 2026-12-26T06:15:59Z v0.0.0-20261226061559-e107f73abcde+dirty read /var/lib/gatemesh/node.key", ""},
 		{"from 93.184.216.34:51820 to [2a01:4f8::7]:443.", "from ipv4:51820 to [ipv6]:443."},
@@ -45,20 +50,41 @@ func TestScrub(t *testing.T) {
 		{"bad -----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----", "bad key"},
 		{"raw \xff\x00", "bytes"},
 	} {
-		if got := pseudonyms.ReplaceAllString(s.text(c[0]), "$1"); got != c[1] && (c[1] != "" || got != c[0]) {
-			t.Errorf("%s\n got %s\nwant %s", c[0], got, c[1])
+		got := pseudonyms.ReplaceAllString(s.text(c.text), "$1")
+		if want := cmp.Or(c.want, c.text); got != want {
+			t.Errorf("text(%q)\n got %s\nwant %s", c.text, got, want)
 		}
 	}
-	other := newScrubber(options{Key: [32]byte{1}}, known)
-	if anna := s.text("anna"); anna != s.name("Anna") || anna == s.text("maier") || anna == other.text("anna") {
-		t.Error("a pseudonym must be that of one name in one archive")
+}
+
+func TestPseudonymStandsForOneNameInOneArchive(t *testing.T) {
+	s := newScrubber(options{}, known)
+	anna := s.text("anna")
+	if got := s.name("Anna"); got != anna {
+		t.Errorf("name(Anna) = %s, want %s as in a text", got, anna)
 	}
-	if got, _ := s.render(api.RuleDefaults{Devices: api.Allow}); !strings.Contains(got, `"devices": "allow"`) {
-		t.Error(got)
+	if s.text("maier") == anna {
+		t.Errorf("two names have the pseudonym %s", anna)
+	}
+	if other := newScrubber(options{Key: [32]byte{1}}, known); other.text("anna") == anna {
+		t.Errorf("two archives have the pseudonym %s", anna)
+	}
+}
+
+// Rendering keeps fixed words and public names, and replaces other names.
+func TestRender(t *testing.T) {
+	s := newScrubber(options{}, known)
+	got, _ := s.render(api.RuleDefaults{Devices: api.Allow})
+	if want := `"devices": "allow"`; !strings.Contains(got, want) {
+		t.Errorf("render(RuleDefaults) = %s, want %s in it", got, want)
 	}
 	got, err := s.render(Metrics("# HELP up Whether.\nup{gateway=\"berlin\",device=\"gone\",le=\"0.5\"} 1\n"))
-	if got = pseudonyms.ReplaceAllString(got, "$1"); err != nil || !strings.HasSuffix(got, "up{gateway=\"berlin\",device=\"name\",le=\"0.5\"} 1\n") {
-		t.Error(got, err)
+	if err != nil {
+		t.Fatalf("render(Metrics): %v", err)
+	}
+	got = pseudonyms.ReplaceAllString(got, "$1")
+	if want := "up{gateway=\"berlin\",device=\"name\",le=\"0.5\"} 1\n"; !strings.HasSuffix(got, want) {
+		t.Errorf("render(Metrics) = %q, want %q at its end", got, want)
 	}
 }
 
@@ -67,7 +93,7 @@ func FuzzScrub(f *testing.F) {
 	s := newScrubber(options{KeepNames: true}, known)
 	f.Fuzz(func(t *testing.T, before, after string) {
 		if got := s.text(before + known.Secrets[0] + after); strings.Contains(got, known.Secrets[0]) {
-			t.Error(got)
+			t.Errorf("text leaves the secret in %q", got)
 		}
 	})
 }
@@ -77,6 +103,7 @@ func logText(t *testing.T, l *Log) string {
 	return newScrubber(options{}, known).file("log.txt", e, err).Content
 }
 
+// The log keeps the last hour without debug lines. A flood stays within the log's size, and displaces no rare line.
 func TestLog(t *testing.T) {
 	now := time.Unix(0, 0)
 	l := NewLog(func() time.Time { return now })
@@ -87,9 +114,10 @@ func TestLog(t *testing.T) {
 	log.With("component", "mesh").Warn("rare", "count", 3, "err", errors.New("no way"), "new", "text", "user", "hunter2", "name", "bob")
 	want := `1970-01-01T01:00:01.000Z WARN rare component=mesh count=3 err="no way" new=hidden user=hidden name=name` + "\n"
 	if got := pseudonyms.ReplaceAllString(logText(t, l), "$1"); got != want {
-		t.Errorf("got %s", got)
+		t.Errorf("the log is %q, want %q", got, want)
 	}
 
+	// A flood of one message.
 	const flood = 3000
 	for i := range flood {
 		log.Warn("flood", "i", i, "new", strings.Repeat("word ", 1000))
@@ -97,20 +125,30 @@ func TestLog(t *testing.T) {
 	got := logText(t, l)
 	dropped := flood - strings.Count(got, "WARN flood")
 	for _, text := range []string{"WARN rare", fmt.Sprintf("# %d lines were dropped", dropped), fmt.Sprint("dropped_before=", dropped), "i=2999 "} {
-		if !strings.Contains(got, text) || l.size > logSize {
-			t.Errorf("%d bytes, without %q: %.300s", l.size, text, got)
+		if !strings.Contains(got, text) {
+			t.Errorf("after a flood the log lacks %q: %.300s", text, got)
 		}
 	}
+	if l.size > logSize {
+		t.Errorf("after a flood of one message the log has %d bytes, want at most %d", l.size, logSize)
+	}
+
+	// A flood of different messages.
 	for i := range flood {
 		log.Warn(fmt.Sprint(i, strings.Repeat(" word", 100)))
 	}
-	if e, _ := l.Read(t.Context()); l.size > logSize || len(e.(excerpt).lines)+e.(excerpt).dropped != 2*flood+1 {
-		t.Errorf("%d bytes, %d lines, %d dropped", l.size, len(e.(excerpt).lines), e.(excerpt).dropped)
+	read, _ := l.Read(t.Context())
+	if l.size > logSize {
+		t.Errorf("after a flood of different messages the log has %d bytes, want at most %d", l.size, logSize)
+	}
+	if e := read.(excerpt); len(e.lines)+e.dropped != 2*flood+1 {
+		t.Errorf("the log has %d lines and has dropped %d, want %d in all", len(e.lines), e.dropped, 2*flood+1)
 	}
 }
 
 func BenchmarkLogFlood(b *testing.B) {
-	log, err := NewLog(time.Now).Tee(slog.New(slog.DiscardHandler)), errors.New("connection refused")
+	log := NewLog(time.Now).Tee(slog.New(slog.DiscardHandler))
+	err := errors.New("connection refused")
 	for b.Loop() {
 		log.Warn("flood", "from", "192.0.2.1", "count", 7, "err", err)
 	}
@@ -141,7 +179,8 @@ func TestCollect(t *testing.T) {
 		for range 4000 {
 			long.WriteString(rand.Text() + "\n")
 		}
-		stuck, pieces := make(chan struct{}), 0
+		pieces := 0
+		stuck := make(chan struct{})
 		defer close(stuck)
 		hello := textPart("hello.txt", "hello anna")
 		own := collector(readKnown, hello)
@@ -166,14 +205,17 @@ func TestCollect(t *testing.T) {
 			{"silent", func(ctx context.Context, _ Request) ([]byte, error) {
 				_, err := own.Collect(ctx, nil, false)
 				if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.TooMany {
-					t.Errorf("a second collection: %v", err)
+					t.Errorf("a second Collect at the same time = %v, want the code %s", err, fault.TooMany)
 				}
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}},
 		}, false)
-		z, err2 := zip.NewReader(bytes.NewReader(a.Zip), int64(len(a.Zip)))
-		if err := errors.Join(err, err2); err != nil {
+		if err != nil {
+			t.Fatalf("Collect: %v", err)
+		}
+		z, err := zip.NewReader(bytes.NewReader(a.Zip), int64(len(a.Zip)))
+		if err != nil {
 			t.Fatal(err)
 		}
 		read := func(name string) string { b, _ := fs.ReadFile(z, top+name); return string(b) }
@@ -183,18 +225,37 @@ func TestCollect(t *testing.T) {
 			"texts are hidden",
 		} {
 			if !strings.Contains(read("README.txt"), text) {
-				t.Errorf("no %q in\n%s", text, read("README.txt"))
+				t.Errorf("README.txt lacks %q:\n%s", text, read("README.txt"))
 			}
 		}
-		if read("large/long.txt") != long.String() || pieces < 2 || len(large.offered) > 0 {
-			t.Errorf("%d of %d bytes in %d pieces; %d reports are left", len(read("large/long.txt")), long.Len(), pieces, len(large.offered))
+
+		// A large report comes in pieces, and its gateway then forgets the report.
+		if got := read("large/long.txt"); got != long.String() {
+			t.Errorf("large/long.txt has %d bytes, want the part's %d bytes unchanged", len(got), long.Len())
 		}
-		if hello := read("own/hello.txt"); !strings.HasPrefix(hello, "hello name-") || read("slow/hello.txt") != hello {
-			t.Errorf("%q here, %q there", hello, read("slow/hello.txt"))
+		if pieces < 2 {
+			t.Errorf("the large report came in %d pieces, want several", pieces)
 		}
-		if hello, stacks := read("locked/hello.txt"), read("locked/stacks.txt"); strings.Contains(hello, "anna") ||
-			!regexp.MustCompile(`\tgatemesh/node/internal/monitor/diagnostics.TestCollect\S* diagnostics_test.go:\d+\n`).MatchString(stacks) {
-			t.Errorf("of a gateway whose store hangs: %s%s", hello, stacks)
+		if len(large.offered) > 0 {
+			t.Errorf("the gateway still offers %d reports, want none", len(large.offered))
+		}
+
+		// All gateways use the same pseudonyms, and a slow part does not hold up the other parts.
+		ownHello := read("own/hello.txt")
+		if !strings.HasPrefix(ownHello, "hello name-") {
+			t.Errorf("own/hello.txt = %q, want a pseudonym for the name", ownHello)
+		}
+		if got := read("slow/hello.txt"); got != ownHello {
+			t.Errorf("slow/hello.txt = %q, want %q", got, ownHello)
+		}
+
+		// A gateway whose store hangs does not know the names. It hides its texts, and still sends its stacks.
+		if got := read("locked/hello.txt"); strings.Contains(got, "anna") {
+			t.Errorf("locked/hello.txt = %q, want no name", got)
+		}
+		frame := regexp.MustCompile(`\tgatemesh/node/internal/monitor/diagnostics.TestCollect\S* diagnostics_test.go:\d+\n`)
+		if got := read("locked/stacks.txt"); !frame.MatchString(got) {
+			t.Errorf("locked/stacks.txt lacks this test's frame:\n%s", got)
 		}
 	})
 }
@@ -207,12 +268,15 @@ func FuzzReport(f *testing.F) {
 			t.Skip(err) // a name that is too long for zip
 		}
 		z, err := zip.NewReader(bytes.NewReader(a.Zip), int64(len(a.Zip)))
-		if err != nil || strings.Contains(a.Listing(), "\x1b") {
-			t.Fatal(err, a.Listing())
+		if err != nil {
+			t.Fatalf("read the archive: %v", err)
+		}
+		if strings.Contains(a.Listing(), "\x1b") {
+			t.Errorf("Listing = %q, want no escape character", a.Listing())
 		}
 		for _, f := range z.File {
 			if !fs.ValidPath(f.Name) {
-				t.Error(f.Name)
+				t.Errorf("the archive has the unsafe path %q", f.Name)
 			}
 		}
 	})
@@ -228,7 +292,7 @@ func FuzzHandle(f *testing.F) {
 				continue
 			}
 			if piece, _ := c.Handle(t.Context(), gateway.ID{}, q); len(piece) > pieceSize {
-				t.Error(len(piece))
+				t.Errorf("Handle returns %d bytes, want at most %d", len(piece), pieceSize)
 			}
 		}
 	})

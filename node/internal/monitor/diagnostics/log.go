@@ -71,13 +71,16 @@ func (l *Log) add(x line) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.count++
-	x.number, x.time = l.count, l.now()
+	x.number = l.count
+	x.time = l.now()
 	m := l.messages[x.message]
 	if m == nil {
 		m = &sameMessage{}
 		l.messages[x.message] = m
 	}
-	m.lines, m.size, l.size = append(m.lines, x), m.size+x.size(), l.size+x.size()
+	m.lines = append(m.lines, x)
+	m.size += x.size()
+	l.size += x.size()
 	l.expire(m, x.time)
 	for l.size > logSize {
 		largest := &sameMessage{}
@@ -109,7 +112,9 @@ func (l *Log) expire(m *sameMessage, now time.Time) {
 func (l *Log) shift(m *sameMessage) line {
 	x := m.lines[0]
 	m.lines[0] = line{}
-	m.lines, m.size, l.size = m.lines[1:], m.size-x.size(), l.size-x.size()
+	m.lines = m.lines[1:]
+	m.size -= x.size()
+	l.size -= x.size()
 	if len(m.lines) == 0 {
 		delete(l.messages, x.message)
 	}
@@ -125,11 +130,13 @@ type excerpt struct {
 // Read implements Part.Read for the log.
 func (l *Log) Read(context.Context) (any, error) {
 	l.mu.Lock()
-	e, now := excerpt{dropped: l.lost}, l.now()
+	e := excerpt{dropped: l.lost}
+	now := l.now()
 	for _, m := range l.messages {
 		l.expire(m, now)
 		if len(m.lines) > 0 {
-			e.lines, e.dropped = append(e.lines, m.lines...), e.dropped+m.lines[0].dropped
+			e.lines = append(e.lines, m.lines...)
+			e.dropped += m.lines[0].dropped
 		}
 	}
 	l.mu.Unlock()

@@ -271,7 +271,8 @@ var personal = strings.Fields("device owner user by note comment")
 // values scrubs the string values of a document. Keys and numbers come from the program and are kept.
 func (s *scrubber) values(pattern *regexp.Regexp, document string) string {
 	return pattern.ReplaceAllStringFunc(document, func(match string) string {
-		m, scrub := pattern.FindStringSubmatch(match), s.text
+		m := pattern.FindStringSubmatch(match)
+		scrub := s.text
 		if slices.Contains(personal, m[2]) {
 			scrub = s.name
 		}

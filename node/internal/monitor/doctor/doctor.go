@@ -95,7 +95,9 @@ func New(cfg Config) *Doctor {
 
 // Attach registers the other checks, and the mesh handlers. The mesh must not be running yet.
 func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
-	d.engine, d.mesh, d.parts = engine, links, parts
+	d.engine = engine
+	d.mesh = links
+	d.parts = parts
 	kindReach.Handle(links, d.onReach)
 	kindMalformed.Handle(links, d.onMalformed)
 	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkCorrection, d.checkRelays,

@@ -8,6 +8,7 @@ import (
 	"gatemesh/vpn/kernel"
 )
 
+// The hints offer --open-firewall only for a chain to which the gateway can add rules.
 func TestFirewallHints(t *testing.T) {
 	for chain, canOpen := range map[string]bool{
 		"inet firewalld filter_FORWARD":             false,
@@ -31,7 +32,7 @@ func TestFirewallHints(t *testing.T) {
 				}
 			}
 			if c := checkFirewallBeforeStart(blocking, true, ports); problem.FirewallBlocks.Is(c) == canOpen {
-				t.Errorf("before a start with --open-firewall: %v", c)
+				t.Errorf("checkFirewallBeforeStart with --open-firewall = %v, want a blocking firewall: %v", c, !canOpen)
 			}
 		})
 	}

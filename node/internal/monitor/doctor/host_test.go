@@ -16,10 +16,10 @@ import (
 
 func TestDoctorWarnsOfDroppedFlows(t *testing.T) {
 	if got := checkFlows(nil, 0); got != nil {
-		t.Errorf("without drops: %v", got)
+		t.Errorf("checkFlows without drops = %v, want nothing", got)
 	}
 	if got := checkFlows([]string{"laptop (100.64.0.2)"}, 3); len(got) != 1 || got[0].Result != api.Warn {
-		t.Errorf("with drops: %v", got)
+		t.Errorf("checkFlows with drops = %v, want one warning", got)
 	}
 }
 
@@ -57,12 +57,18 @@ func TestDoctorWarnsOfSlowCipher(t *testing.T) {
 	t.Cleanup(func() { cpu.X86 = actual })
 	cpu.X86.HasSSSE3, cpu.X86.HasAVX2, cpu.X86.HasBMI2 = true, true, true
 	if got := checkCipher(); got != nil {
-		t.Errorf("with all extensions: %v", got)
+		t.Errorf("checkCipher with all extensions = %v, want nothing", got)
 	}
 	cpu.X86.HasAVX2, cpu.X86.HasBMI2 = false, false
 	all := CheckHost("", false, nil)
 	i := slices.IndexFunc(all, problem.SlowCipher.Is)
-	if i < 0 || all[i].Result != api.Warn || !strings.Contains(all[i].Text, "lacks AVX2 and BMI2,") {
-		t.Errorf("without AVX2 and BMI2: %v", all)
+	if i < 0 {
+		t.Fatalf("CheckHost without AVX2 and BMI2 = %v, want a slow cipher among them", all)
+	}
+	if all[i].Result != api.Warn {
+		t.Errorf("a slow cipher has the result %v, want %v", all[i].Result, api.Warn)
+	}
+	if want := "lacks AVX2 and BMI2,"; !strings.Contains(all[i].Text, want) {
+		t.Errorf("a slow cipher has the text %q, want %q in it", all[i].Text, want)
 	}
 }

@@ -59,7 +59,8 @@ func (d *Doctor) checkFormerGateways() (all []api.Check) {
 		if !keepsDialing(r, time.Now()) {
 			continue
 		}
-		id, host := r.ID.String(), r.Addr.Addr()
+		id := r.ID.String()
+		host := r.Addr.Addr()
 		fate := "is no longer a member"
 		hint := fmt.Sprintf("stop the gateway at %s; if that host is not yours, run `gatemesh gateway evict %s`", host, id)
 		if _, evicted := d.cfg.Store.Evicted(r.ID); evicted {
@@ -199,7 +200,8 @@ const correctionShown = 7 * 24 * time.Hour
 
 // checkCorrection reports that this gateway has sent initiations with timestamps in the future.
 func (d *Doctor) checkCorrection() []api.Check {
-	c, now := d.cfg.Store.LastCorrection(), d.cfg.Store.Now()
+	c := d.cfg.Store.LastCorrection()
+	now := d.cfg.Store.Now()
 	return problem.ClockWasAhead.If(now.Before(c.From) && now.Sub(c.To) < correctionShown,
 		"restart the tunnels of the devices that were connected then; this warning ends after a week",
 		"until %s this gateway dated handshakes as late as %s; a device that accepted one may ignore the gateways' handshakes, "+

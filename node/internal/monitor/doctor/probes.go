@@ -227,7 +227,8 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 		return problem.MulticastFails.If(true, "new gateways cannot find the cluster with --key alone; start them with --join",
 			"no multicast DNS: %v", err)
 	}
-	others, foreign := map[gateway.ID]string{}, map[netip.AddrPort]bool{}
+	others := map[gateway.ID]string{}
+	foreign := map[netip.AddrPort]bool{}
 	var duplicates []string
 	for _, g := range seen {
 		a, admitted := d.cfg.Store.Admitted(g.ID)

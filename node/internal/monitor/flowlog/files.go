@@ -67,7 +67,9 @@ func (f *files) store(frames []byte, now time.Time) error {
 	now = now.UTC().Truncate(time.Millisecond)
 	flag := 0
 	if age := now.Sub(f.segment); age < 0 || age >= segmentSpan || (f.segmentSize >= segmentBytes && age > 0) {
-		f.segment, f.segmentSize, flag = now, 0, os.O_EXCL
+		f.segment = now
+		f.segmentSize = 0
+		flag = os.O_EXCL
 	}
 	if err := appendFile(filepath.Join(f.dir, f.segment.Format(segmentLayout)), frames, flag); err != nil {
 		f.segment = time.Time{}
@@ -130,7 +132,8 @@ func (f *files) replaceJournal(frames []byte) (err error) {
 func (f *files) abandoned(now time.Time) (all []Record, err error) {
 	atomicfile.RemoveLeftovers(f.journalPath())
 	b, err := os.ReadFile(f.journalPath())
-	last, written := map[Position]Record{}, int64(0)
+	last := map[Position]Record{}
+	var written int64
 	for r, damage := range records(b) {
 		if damage != nil {
 			err = damage
@@ -142,7 +145,8 @@ func (f *files) abandoned(now time.Time) (all []Record, err error) {
 	}
 	for _, r := range last {
 		if r.State == Open {
-			r.State, r.End = Interrupted, max(r.End, min(now.UnixMilli(), written+checkpointPeriod.Milliseconds()))
+			r.State = Interrupted
+			r.End = max(r.End, min(now.UnixMilli(), written+checkpointPeriod.Milliseconds()))
 		}
 		all = append(all, r)
 	}

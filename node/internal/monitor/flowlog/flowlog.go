@@ -166,7 +166,8 @@ func (l *Log) Run(ctx context.Context) error {
 }
 
 func (l *Log) apply(s Settings) {
-	l.settings, l.pruned = s, time.Time{}
+	l.settings = s
+	l.pruned = time.Time{}
 	l.export.setReceiver(s.Syslog)
 	if s.On {
 		l.cfg.Engine.CountFlows(l.table.count)
@@ -222,7 +223,8 @@ func (l *Log) pass() {
 	var journal []byte
 	l.mu.Lock()
 	for _, s := range samples {
-		r, was := s.record, l.open[s.flow]
+		r := s.record
+		was := l.open[s.flow]
 		r.update(s.from, &s.seen, now, clock)
 		if s.over && r.State == Open {
 			r.finish(!l.settings.On && !s.seen.expired(s.protocol, clock), &s.seen, now, clock)
@@ -237,7 +239,8 @@ func (l *Log) pass() {
 				journal = done.appendTo(journal)
 			}
 		case rewrite || !s.journaled || r.State != was.State || r.Translated != was.Translated:
-			journal, s.journaled = r.appendTo(journal), true
+			journal = r.appendTo(journal)
+			s.journaled = true
 		}
 		if r.State == Open && !s.announced && clock-s.seen.first >= checkpointPeriod {
 			s.announced = true
@@ -286,9 +289,13 @@ func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []s
 			if !s.seen.spoke && (rule == "" || from == filter.FromDevice) {
 				continue
 			}
-			s.from, s.record = from, &Record{
+			s.from = from
+			s.record = &Record{
 				Position: Position{now.Add(s.seen.first - clock).UnixMilli(), rand.Uint64()},
-				Protocol: uint8(s.protocol), From: endOf(s.end(from)), To: endOf(s.end(from ^ 1)), Rule: clip(rule),
+				Protocol: uint8(s.protocol),
+				From:     endOf(s.end(from)),
+				To:       endOf(s.end(from ^ 1)),
+				Rule:     clip(rule),
 			}
 			s.record.Name, _ = l.cfg.HostName(s.record.To.Addr.Addr())
 		}
@@ -354,8 +361,10 @@ func (r *Record) update(from filter.Direction, m *meter, now time.Time, clock ti
 }
 
 func (r *Record) finish(interrupted bool, m *meter, now time.Time, clock time.Duration) {
-	if r.State = Interrupted; !interrupted {
-		r.State, r.End = Ended, max(r.Start, now.Add(m.last-clock).UnixMilli())
+	r.State = Interrupted
+	if !interrupted {
+		r.State = Ended
+		r.End = max(r.Start, now.Add(m.last-clock).UnixMilli())
 	}
 }
 
@@ -377,7 +386,8 @@ func (l *Log) write(final []Record, journal []byte, rewrite bool, now time.Time)
 		unjournaled = errDiskFull
 	case rewrite:
 		unjournaled = l.files.replaceJournal(journal)
-		l.checkpoint, l.checkpointSize = now, l.files.journalSize
+		l.checkpoint = now
+		l.checkpointSize = l.files.journalSize
 	case len(journal) > 0:
 		unjournaled = l.files.journal(journal)
 	}
@@ -403,7 +413,8 @@ func (l *Log) store(final []Record, now time.Time) error {
 	if len(final) == 0 {
 		return nil
 	}
-	frames, err := framesOf(final), errDiskFull
+	frames := framesOf(final)
+	err := errDiskFull
 	if l.cfg.Spare() >= int64(len(frames)) {
 		err = l.files.store(frames, now)
 	}
@@ -424,7 +435,9 @@ func (l *Log) drop(n uint64, since int64, now time.Time) {
 		nobody := End{Addr: netip.AddrPortFrom(netip.IPv4Unspecified(), 0)}
 		l.gap = Record{Position: Position{Start: since}, State: lost, From: nobody, To: nobody}
 	}
-	l.gap.Start, l.gap.End, l.gap.From.Packets = min(l.gap.Start, since), now.UnixMilli(), l.gap.From.Packets+n
+	l.gap.Start = min(l.gap.Start, since)
+	l.gap.End = now.UnixMilli()
+	l.gap.From.Packets += n
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastDrop = now

@@ -30,7 +30,14 @@ var (
 	exit   = netip.MustParseAddr("10.0.0.1")
 )
 
-const fin, syn, ack = 0x01, 0x02, 0x10
+// The flags of TCP. For world.send, no flag means a UDP packet.
+const (
+	udp = 0
+	fin = 0x01
+	syn = 0x02
+	rst = 0x04
+	ack = 0x10
+)
 
 // world is a Log whose passes the test makes by hand. The laptop may reach everything, and nothing may reach the laptop.
 type world struct {
@@ -53,13 +60,19 @@ func newWorld(t testing.TB) *world {
 	return w
 }
 
-// start replaces the Log without stopping it, as a crash and a restart do.
+// start replaces the Log without stopping it, as a crash and a restart do. Its NAT adds 1000 to the laptop's port.
 func (w *world) start(dir string) {
 	w.Log = New(Config{
-		Dir: dir, Engine: w, Settings: func() Settings { return w.settings }, Spare: func() int64 { return w.spare },
-		Name: func() string { return "gw" }, Now: w.now, EarliestNow: w.now, Log: slog.New(slog.DiscardHandler),
-		Identify: func(a netip.Addr) Identity { return map[netip.Addr]Identity{laptop: {7, "laptop", "anna"}}[a] },
-		HostName: func(a netip.Addr) (string, bool) { return w.serverName, a == server.Addr() && w.serverName != "" },
+		Dir:         dir,
+		Engine:      w,
+		Settings:    func() Settings { return w.settings },
+		Spare:       func() int64 { return w.spare },
+		Name:        func() string { return "gw" },
+		Now:         w.now,
+		EarliestNow: w.now,
+		Log:         slog.New(slog.DiscardHandler),
+		Identify:    func(a netip.Addr) Identity { return map[netip.Addr]Identity{laptop: {7, "laptop", "anna"}}[a] },
+		HostName:    func(a netip.Addr) (string, bool) { return w.serverName, a == server.Addr() && w.serverName != "" },
 		Grant: func(from netip.Addr, _ netip.AddrPort, _ uint8) string {
 			return map[netip.Addr]string{laptop: "default"}[from]
 		},
@@ -74,15 +87,17 @@ func (w *world) start(dir string) {
 	w.recover()
 }
 
-// send counts a packet of 100 bytes between a port of the laptop and the server. Flags of 0 mean UDP.
+// send counts a packet of 100 bytes between a port of the laptop and the server.
 func (w *world) send(d filter.Direction, port uint16, flags byte) {
 	from, to := netip.AddrPortFrom(laptop, port), server
 	if d == filter.ToDevice {
 		from, to = to, from
 	}
-	header, protocol := make([]byte, 20), byte(filter.UDP)
+	header := make([]byte, 20)
 	binary.BigEndian.PutUint32(header, uint32(from.Port())<<16|uint32(to.Port()))
-	if header[13] = flags; flags != 0 {
+	header[13] = flags
+	protocol := byte(filter.UDP)
+	if flags != udp {
 		protocol = filter.TCP
 	}
 	var p filter.Packet
@@ -101,6 +116,7 @@ func (w *world) disconnect(port uint16) {
 	w.send(filter.ToDevice, port, fin|ack)
 }
 
+// after moves the clock on, and makes a pass.
 func (w *world) after(d time.Duration) { w.clock += d; w.pass() }
 
 func (w *world) find(q Query) []Record {
@@ -109,19 +125,51 @@ func (w *world) find(q Query) []Record {
 		q.Limit = api.MaxFlows
 	}
 	a, err := w.Search(w.t.Context(), q)
-	if err != nil || !a.Valid() {
-		w.t.Fatalf("search: %v", err)
+	if err != nil {
+		w.t.Fatalf("Search(%+v): %v", q, err)
+	}
+	if !a.Valid() {
+		w.t.Fatalf("Search(%+v) returns an invalid answer", q)
 	}
 	return a.Records()
 }
 
-func (w *world) only(state State) Record {
+// wantRecords fails unless the log has n records, and returns the records.
+func (w *world) wantRecords(n int) []Record {
 	w.t.Helper()
 	all := w.find(Query{})
-	if len(all) != 1 || all[0].State != state {
-		w.t.Fatalf("want one record in state %d: %+v", state, all)
+	if len(all) != n {
+		w.t.Fatalf("the log has the records %+v, want %d", all, n)
 	}
-	return all[0]
+	return all
+}
+
+// only fails unless the log has one record, in a state, and returns that record.
+func (w *world) only(state State) Record {
+	w.t.Helper()
+	r := w.wantRecords(1)[0]
+	if r.State != state {
+		w.t.Fatalf("the log has the record %+v, want the state %d", r, state)
+	}
+	return r
+}
+
+// wantWarnings fails unless a search has n warnings, and returns the last warning.
+func (w *world) wantWarnings(q Query, n int) string {
+	w.t.Helper()
+	a, _ := w.Search(w.t.Context(), q)
+	if len(a.Warnings) != n {
+		w.t.Fatalf("Search(%+v) has the warnings %q, want %d", q, a.Warnings, n)
+	}
+	return a.Warnings[n-1]
+}
+
+// wantProblem fails unless Check reports one problem, whose text has a part.
+func (w *world) wantProblem(part string) {
+	w.t.Helper()
+	if got := w.Check(); len(got) != 1 || !strings.Contains(got[0].Text, part) {
+		w.t.Errorf("Check = %+v, want one problem with %q", got, part)
+	}
 }
 
 func TestConnectionHasOneRecord(t *testing.T) {
@@ -131,8 +179,12 @@ func TestConnectionHasOneRecord(t *testing.T) {
 	w.after(time.Second)
 	w.after(time.Hour)
 	w.send(filter.ToDevice, 5000, ack)
-	if r := w.only(Open); r.End != w.now().UnixMilli() || r.To.Bytes != 200 {
-		t.Errorf("open: %+v", r)
+	open := w.only(Open)
+	if now := w.now().UnixMilli(); open.End != now {
+		t.Errorf("the open record ends at %d, want now, %d", open.End, now)
+	}
+	if open.To.Bytes != 200 {
+		t.Errorf("the open record has %d bytes from the server, want 200", open.To.Bytes)
 	}
 	w.disconnect(5000)
 	ended := w.now().UnixMilli()
@@ -142,11 +194,17 @@ func TestConnectionHasOneRecord(t *testing.T) {
 	w.start(w.cfg.Dir)
 	r := w.only(Ended)
 	want := Record{
-		Position: Position{began, r.ID}, End: ended, State: Ended, Protocol: filter.TCP, Translated: netip.AddrPortFrom(exit, 6000), Rule: "default",
-		From: End{netip.AddrPortFrom(laptop, 5000), Identity{7, "laptop", "anna"}, 3, 300}, To: End{Addr: server, Packets: 3, Bytes: 300},
+		Position:   Position{began, r.ID},
+		End:        ended,
+		State:      Ended,
+		Protocol:   filter.TCP,
+		Translated: netip.AddrPortFrom(exit, 6000),
+		Rule:       "default",
+		From:       End{Addr: netip.AddrPortFrom(laptop, 5000), Identity: Identity{7, "laptop", "anna"}, Packets: 3, Bytes: 300},
+		To:         End{Addr: server, Packets: 3, Bytes: 300},
 	}
 	if r != want {
-		t.Errorf("got  %+v\nwant %+v", r, want)
+		t.Errorf("the ended record is\n%+v, want\n%+v", r, want)
 	}
 }
 
@@ -172,23 +230,25 @@ func TestReusedPortIsAnotherFlow(t *testing.T) {
 	w.connect(5000)
 	w.disconnect(5000)
 	w.connect(5000)
-	w.send(filter.FromDevice, 5000, 0)
+	w.send(filter.FromDevice, 5000, udp)
 	w.clock += shortIdle
-	w.send(filter.FromDevice, 5000, 0)
-	if w.pass(); len(w.find(Query{})) != 4 || w.Stats().Open != 2 {
-		t.Errorf("%+v: %+v", w.Stats(), w.find(Query{}))
+	w.send(filter.FromDevice, 5000, udp)
+	w.pass()
+	w.wantRecords(4)
+	if got := w.Stats().Open; got != 2 {
+		t.Errorf("%d flows are open, want the second one of TCP and of UDP", got)
 	}
 }
 
 func TestDeniedPacketIsNoFlowOfTheDevice(t *testing.T) {
 	w := newWorld(t)
-	w.send(filter.ToDevice, 5000, 0)
-	if w.after(time.Second); len(w.find(Query{})) != 0 {
-		t.Errorf("recorded: %+v", w.find(Query{}))
-	}
-	w.send(filter.FromDevice, 5000, 0) // so the first packet was a reply
-	if w.after(time.Second); w.only(Open).From.Device != "laptop" {
-		t.Errorf("wrong direction: %+v", w.only(Open))
+	w.send(filter.ToDevice, 5000, udp)
+	w.after(time.Second)
+	w.wantRecords(0)
+	w.send(filter.FromDevice, 5000, udp) // so the first packet was a reply
+	w.after(time.Second)
+	if got := w.only(Open).From; got.Device != "laptop" {
+		t.Errorf("the flow is from %+v, want the laptop", got)
 	}
 }
 
@@ -202,8 +262,9 @@ func TestTranslationOfTheUserspaceStack(t *testing.T) {
 	}
 	w.Translated(filter.TCP, netip.AddrPortFrom(laptop, 5000), server, func() netip.AddrPort { return source })
 	w.after(time.Second)
-	if w.start(w.cfg.Dir); w.only(Interrupted).Translated != source {
-		t.Errorf("%+v", w.only(Interrupted))
+	w.start(w.cfg.Dir)
+	if got := w.only(Interrupted).Translated; got != source {
+		t.Errorf("the flow is translated to %v, want %v", got, source)
 	}
 }
 
@@ -217,8 +278,12 @@ func TestCrashKeepsOpenFlows(t *testing.T) {
 	w.clock += 10 * time.Hour
 	w.start(w.cfg.Dir)
 	w.start(w.cfg.Dir)
-	if r := w.only(Interrupted); r.Translated.Port() != 6000 || r.End < alive || r.End > alive+checkpointPeriod.Milliseconds() {
-		t.Errorf("%+v; the process was alive at %d", r, alive)
+	r := w.only(Interrupted)
+	if r.Translated.Port() != 6000 {
+		t.Errorf("the flow is translated to %v, want port 6000", r.Translated)
+	}
+	if latest := alive + checkpointPeriod.Milliseconds(); r.End < alive || r.End > latest {
+		t.Errorf("the flow ends at %d, want from %d to %d", r.End, alive, latest)
 	}
 }
 
@@ -227,8 +292,15 @@ func TestSwitchingOffEndsFlows(t *testing.T) {
 	w.connect(5000)
 	w.settings.On = false
 	w.apply(w.settings)
-	if w.after(time.Second); w.count != nil || w.only(Interrupted).End != w.now().UnixMilli() || w.Stats().Open != 0 {
-		t.Errorf("%+v", w.Stats())
+	w.after(time.Second)
+	if w.count != nil {
+		t.Error("the engine still counts flows")
+	}
+	if got, now := w.only(Interrupted).End, w.now().UnixMilli(); got != now {
+		t.Errorf("the flow ends at %d, want now, %d", got, now)
+	}
+	if got := w.Stats().Open; got != 0 {
+		t.Errorf("%d flows are open, want none", got)
 	}
 }
 
@@ -236,7 +308,8 @@ func TestSearch(t *testing.T) {
 	w := newWorld(t)
 	began := w.now()
 	for i := range uint16(30) { // ten minutes apart; every third stays open, and the others end within their ten minutes
-		if w.connect(5000 + i); i%3 != 0 {
+		w.connect(5000 + i)
+		if i%3 != 0 {
 			w.disconnect(5000 + i)
 		}
 		w.after(10 * time.Minute)
@@ -268,19 +341,27 @@ func TestSearch(t *testing.T) {
 		{Query{Since: w.now().UnixMilli()}, 4}, // the idle connections that have not expired
 	} {
 		if got := w.find(c.q); len(got) != c.want {
-			t.Errorf("%+v: %d records, want %d", c.q, len(got), c.want)
+			t.Errorf("Search(%+v) finds %d records, want %d", c.q, len(got), c.want)
 		}
 	}
+
+	// Pages of four records add up to the whole list, with the newest record first.
 	var paged []Record
 	for q := (Query{Limit: 4}); len(w.find(q)) > 0; q.After = paged[len(paged)-1].Position {
 		paged = append(paged, w.find(q)...)
 	}
-	if !slices.Equal(paged, w.find(Query{})) || paged[0].From.Addr.Port() != 5029 {
-		t.Errorf("pages: %+v", paged)
+	if all := w.find(Query{}); !slices.Equal(paged, all) {
+		t.Fatalf("the pages have %+v, want %+v", paged, all)
 	}
+	if got := paged[0].From.Addr.Port(); got != 5029 {
+		t.Errorf("the first record has the port %d, want 5029", got)
+	}
+}
+
+func TestParseAddressRefuses(t *testing.T) {
 	for _, bad := range []string{"server", "10.0.0.1:0", "10.0.0.1:65536", "10.0.0.1:", "443"} {
 		if _, ok := ParseAddress(bad); ok {
-			t.Errorf("%q is accepted", bad)
+			t.Errorf("ParseAddress(%q) succeeded, want a refusal", bad)
 		}
 	}
 }
@@ -288,72 +369,91 @@ func TestSearch(t *testing.T) {
 func TestLimitsOfAgeAndSize(t *testing.T) {
 	w := newWorld(t)
 	for i := range uint16(40) {
-		w.send(filter.FromDevice, 5000+i, 0)
+		w.send(filter.FromDevice, 5000+i, udp)
 		w.after(time.Hour)
 	}
 	if n := len(w.find(Query{})); n < 24 || n > 26 {
-		t.Errorf("%d hours are kept", n)
+		t.Errorf("the records of %d hours are kept, want 24 to 26", n)
 	}
-	if a, _ := w.Search(t.Context(), Query{Since: 1, Limit: 1}); len(a.Warnings) != 1 || !strings.Contains(a.Warnings[0], "goes back only to") {
-		t.Errorf("warnings: %q", a.Warnings)
+	if got := w.wantWarnings(Query{Since: 1, Limit: 1}, 1); !strings.Contains(got, "goes back only to") {
+		t.Errorf("a search from before the oldest record warns %q, want how far the log goes back", got)
 	}
+
+	// With half the room, the newer half stays.
 	w.settings.Bytes = w.Stats().Size / 2
 	w.apply(w.settings)
 	w.pass()
-	if all := w.find(Query{}); w.Stats().Size > w.settings.Bytes || len(all) < 12 || len(all) > 13 || all[0].From.Addr.Port() != 5039 {
-		t.Errorf("%+v: %d records", w.Stats(), len(all))
+	if got := w.Stats().Size; got > w.settings.Bytes {
+		t.Errorf("the log has %d bytes, want at most %d", got, w.settings.Bytes)
+	}
+	all := w.find(Query{})
+	if len(all) < 12 || len(all) > 13 {
+		t.Fatalf("%d records are kept, want 12 or 13", len(all))
+	}
+	if got := all[0].From.Addr.Port(); got != 5039 {
+		t.Errorf("the newest record has the port %d, want 5039", got)
 	}
 }
 
+// While the disk fails, ended flows are dropped and counted. Searches warn of the gap, also after a restart.
 func TestFailingDisk(t *testing.T) {
-	for name, set := range map[string]func(w *world, broken bool){
-		"full": func(w *world, broken bool) { w.spare = map[bool]int64{true: -1, false: 1 << 40}[broken] },
-		"unwritable": func(w *world, broken bool) {
-			if os.Remove(w.cfg.Dir); broken {
+	for name, disk := range map[string]struct{ fail, repair func(*world) }{
+		"full": {
+			fail:   func(w *world) { w.spare = -1 },
+			repair: func(w *world) { w.spare = 1 << 40 },
+		},
+		"unwritable": {
+			fail: func(w *world) {
+				_ = os.Remove(w.cfg.Dir)
 				_ = os.WriteFile(w.cfg.Dir, nil, 0o600)
-			}
+			},
+			repair: func(w *world) { _ = os.Remove(w.cfg.Dir) },
 		},
 	} {
-		w := newWorld(t)
-		set(w, true)
-		w.connect(5000)
-		w.send(filter.FromDevice, 5001, 0)
-		if w.after(shortIdle); w.Stats().Dropped != 1 || len(w.Check()) != 1 || !strings.Contains(w.Check()[0].Text, "has stopped") {
-			t.Errorf("%s: %+v, %+v", name, w.Stats(), w.Check())
-		}
-		set(w, false)
-		w.after(time.Second)
-		if a, _ := w.Search(t.Context(), Query{Limit: 1}); len(a.Warnings) != 2 || !strings.Contains(a.Warnings[1], "dropped records until") {
-			t.Errorf("%s, repaired: %q", name, a.Warnings)
-		}
-		w.clock += time.Second
-		w.start(w.cfg.Dir)
-		w.only(Interrupted)
-		if a, _ := w.Search(t.Context(), Query{Limit: 1}); len(a.Warnings) != 1 || !strings.HasSuffix(a.Warnings[0], "UTC: 1") {
-			t.Errorf("%s, after a restart: %q", name, a.Warnings)
-		}
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			disk.fail(w)
+			w.connect(5000)
+			w.send(filter.FromDevice, 5001, udp)
+			w.after(shortIdle)
+			if got := w.Stats().Dropped; got != 1 {
+				t.Errorf("%d records are dropped, want 1", got)
+			}
+			w.wantProblem("has stopped")
+
+			disk.repair(w)
+			w.after(time.Second)
+			if got := w.wantWarnings(Query{Limit: 1}, 2); !strings.Contains(got, "dropped records until") {
+				t.Errorf("after the repair Search warns %q, want the gap", got)
+			}
+
+			w.clock += time.Second
+			w.start(w.cfg.Dir)
+			w.only(Interrupted)
+			if got := w.wantWarnings(Query{Limit: 1}, 1); !strings.HasSuffix(got, "UTC: 1") {
+				t.Errorf("after a restart Search warns %q, want a gap of one record", got)
+			}
+		})
 	}
 }
 
 func TestUnsolicitedSegmentNamesNobody(t *testing.T) {
-	const rst = 0x04
 	w := newWorld(t)
 	w.send(filter.ToDevice, 5000, syn|ack)
 	w.send(filter.ToDevice, 5001, ack)
 	w.send(filter.FromDevice, 5001, rst)
-	if w.after(time.Hour); len(w.find(Query{})) != 0 {
-		t.Errorf("recorded: %+v", w.find(Query{}))
-	}
+	w.after(time.Hour)
+	w.wantRecords(0)
 }
 
+// The device has lost its first connection without a FIN, so its next SYN begins another flow.
 func TestPortReusedAfterPowerCut(t *testing.T) {
 	w := newWorld(t)
 	w.connect(5000)
 	w.after(time.Minute)
 	w.connect(5000)
-	if w.pass(); len(w.find(Query{})) != 2 {
-		t.Errorf("%+v", w.find(Query{}))
-	}
+	w.pass()
+	w.wantRecords(2)
 }
 
 func TestLateTranslationSurvivesCrashOnFullDisk(t *testing.T) {
@@ -365,8 +465,9 @@ func TestLateTranslationSurvivesCrashOnFullDisk(t *testing.T) {
 	w.cfg.Translate = translate
 	w.after(time.Second)
 	w.spare = -1
-	if w.start(w.cfg.Dir); w.only(Interrupted).Translated.Port() != 6000 {
-		t.Errorf("%+v", w.only(Interrupted))
+	w.start(w.cfg.Dir)
+	if got := w.only(Interrupted).Translated; got.Port() != 6000 {
+		t.Errorf("the flow is translated to %v, want port 6000", got)
 	}
 }
 
@@ -377,31 +478,45 @@ func TestOneHostCannotFillTheTable(t *testing.T) {
 		flows.count(&p, filter.FromDevice, 1, 1, 0)
 	}
 	p.Src = netip.MustParseAddr("100.64.0.66") // in the same shard
-	if flows.count(&p, filter.FromDevice, 1, 1, 0); flows.refused.Load() != 3 || flows.size.Load() != maxFlowsPerHost+1 {
-		t.Errorf("%d flows, %d refused", flows.size.Load(), flows.refused.Load())
+	flows.count(&p, filter.FromDevice, 1, 1, 0)
+	if got := flows.refused.Load(); got != 3 {
+		t.Errorf("%d flows are refused, want the first host's last 3", got)
+	}
+	if got := flows.size.Load(); got != maxFlowsPerHost+1 {
+		t.Errorf("the table has %d flows, want %d", got, maxFlowsPerHost+1)
 	}
 }
 
+// Damage to the last record leaves the first record readable. A record that is cut short may still be being written, and
+// causes no warning.
 func TestDamagedSegment(t *testing.T) {
-	for warnings, damage := range []func(b []byte) []byte{
-		func(b []byte) []byte { return b[:len(b)-1] },
-		func(b []byte) []byte { b[len(b)-1]++; return b },
+	for name, c := range map[string]struct {
+		damage   func(b []byte) []byte
+		warnings int
+	}{
+		"cut short":      {damage: func(b []byte) []byte { return b[:len(b)-1] }},
+		"a byte changed": {damage: func(b []byte) []byte { b[len(b)-1]++; return b }, warnings: 1},
 	} {
 		w := newWorld(t)
-		w.send(filter.FromDevice, 5000, 0)
-		w.send(filter.FromDevice, 5001, 0)
+		w.send(filter.FromDevice, 5000, udp)
+		w.send(filter.FromDevice, 5001, udp)
 		w.after(shortIdle)
 		segments, _ := listSegments(w.cfg.Dir)
 		b, _ := os.ReadFile(segments[0].path)
-		if err := os.WriteFile(segments[0].path, damage(b), 0o600); err != nil {
+		if err := os.WriteFile(segments[0].path, c.damage(b), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if a, _ := w.Search(t.Context(), Query{Limit: 9}); len(a.Records()) != 1 || len(a.Warnings) != warnings {
-			t.Errorf("%d records, warnings %q", len(a.Records()), a.Warnings)
+		a, _ := w.Search(t.Context(), Query{Limit: 9})
+		if got := len(a.Records()); got != 1 {
+			t.Errorf("%s: Search finds %d records, want 1", name, got)
+		}
+		if len(a.Warnings) != c.warnings {
+			t.Errorf("%s: Search has the warnings %q, want %d", name, a.Warnings, c.warnings)
 		}
 	}
 }
 
+// Records wait while the receiver refuses them, and are sent at the latest when the gateway stops.
 func TestSyslog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -418,15 +533,14 @@ func TestSyslog(t *testing.T) {
 		}
 		w.settings.Syslog = "siem"
 		w.apply(w.settings)
-		w.send(filter.FromDevice, 5000, 0)
+		w.send(filter.FromDevice, 5000, udp)
 		w.connect(5001)
 		w.clock += shortIdle
 		ctx, stop := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		running.Go(func() { _ = w.Run(ctx) })
-		if time.Sleep(time.Minute); len(w.Check()) != 1 || !strings.Contains(w.Check()[0].Text, "refused") {
-			t.Errorf("%+v", w.Check())
-		}
+		time.Sleep(time.Minute) // several attempts fail
+		w.wantProblem("refused")
 		mu.Lock()
 		failure = nil
 		mu.Unlock()
@@ -440,19 +554,30 @@ func TestSyslog(t *testing.T) {
 				states = append(states, f.State)
 			}
 		}
-		if !slices.Equal(states, []string{api.FlowEnded, api.FlowInterrupted}) || len(w.Check()) != 0 {
-			t.Errorf("sent %q; %+v", got, w.Check())
+		if want := []string{api.FlowEnded, api.FlowInterrupted}; !slices.Equal(states, want) {
+			t.Errorf("syslog has received flows in the states %q, want %q; its lines: %q", states, want, got)
 		}
-		if w.export.add(make([]Record, maxQueued+2)...); w.Stats().Unsent != 2 || len(w.Check()) != 1 {
-			t.Errorf("%+v", w.Stats())
+		if problems := w.Check(); len(problems) != 0 {
+			t.Errorf("after the delivery Check = %+v, want nothing", problems)
 		}
+
+		// The queue is bounded.
+		w.export.add(make([]Record, maxQueued+2)...)
+		if got := w.Stats().Unsent; got != 2 {
+			t.Errorf("%d records count as unsent, want the 2 beyond the queue", got)
+		}
+		w.wantProblem("in time")
 	})
 }
 
 func FuzzRecords(f *testing.F) {
 	r := Record{
-		Position: Position{1_800_000_000_000, 1}, Protocol: filter.TCP, Translated: server, Rule: "default",
-		From: End{netip.MustParseAddrPort("[fd00::2]:9"), Identity{7, "laptop", "anna"}, 1, 2}, To: End{Addr: server},
+		Position:   Position{1_800_000_000_000, 1},
+		Protocol:   filter.TCP,
+		Translated: server,
+		Rule:       "default",
+		From:       End{Addr: netip.MustParseAddrPort("[fd00::2]:9"), Identity: Identity{7, "laptop", "anna"}, Packets: 1, Bytes: 2},
+		To:         End{Addr: server},
 	}
 	f.Add(r.appendTo(nil)[frameHeader:])
 	f.Add(r.appendTo(r.appendTo(nil)))
@@ -487,7 +612,8 @@ func BenchmarkCount(b *testing.B) {
 func BenchmarkSearch(b *testing.B) {
 	w := newWorld(b)
 	for i := range 100_000 {
-		if w.send(filter.FromDevice, uint16(i%10_000), 0); i%10_000 == 9999 {
+		w.send(filter.FromDevice, uint16(i%10_000), udp)
+		if i%10_000 == 9999 {
 			w.after(shortIdle)
 		}
 	}

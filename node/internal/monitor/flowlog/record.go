@@ -193,7 +193,9 @@ type decoder struct {
 func (d *decoder) record(r *Record) bool {
 	r.Start, r.End = int64(d.number(lastTime)), int64(d.number(lastTime))
 	if fixed := d.take(10); fixed != nil {
-		r.ID, r.State, r.Protocol = binary.BigEndian.Uint64(fixed), State(fixed[8]), fixed[9]
+		r.ID = binary.BigEndian.Uint64(fixed)
+		r.State = State(fixed[8])
+		r.Protocol = fixed[9]
 	}
 	for _, e := range [...]*End{&r.From, &r.To} {
 		const unlimited = 1<<64 - 1
@@ -201,9 +203,11 @@ func (d *decoder) record(r *Record) bool {
 		e.Packets = d.number(unlimited)
 		e.Bytes = d.number(unlimited)
 		e.DeviceID = d.number(unlimited)
-		e.Device, e.Person = d.string(), d.string()
+		e.Device = d.string()
+		e.Person = d.string()
 	}
-	r.Translated, r.Rule = d.address(), d.string()
+	r.Translated = d.address()
+	r.Rule = d.string()
 	r.Name = ""
 	if d.at < len(d.b) {
 		r.Name = d.name()

@@ -42,7 +42,9 @@ func (e *exporter) setReceiver(name string) {
 	defer e.mu.Unlock()
 	if e.receiver = name; name == "" {
 		e.unsent.Add(uint64(len(e.queue)))
-		e.queue, e.failure, e.lastDrop = nil, nil, time.Time{}
+		e.queue = nil
+		e.failure = nil
+		e.lastDrop = time.Time{}
 	}
 }
 
@@ -62,7 +64,8 @@ func (e *exporter) add(all ...Record) {
 func (e *exporter) trim() {
 	if excess := len(e.queue) - maxQueued; excess > 0 {
 		e.unsent.Add(uint64(excess))
-		e.queue, e.lastDrop = e.queue[:maxQueued], e.cfg.Now()
+		e.queue = e.queue[:maxQueued]
+		e.lastDrop = e.cfg.Now()
 	}
 }
 
@@ -103,7 +106,9 @@ func (e *exporter) send(ctx context.Context) (int, error) {
 	if n == 0 {
 		return 0, nil
 	}
-	lines, name, now := make([]string, n), e.cfg.Name(), e.cfg.Now()
+	name := e.cfg.Name()
+	now := e.cfg.Now()
+	lines := make([]string, n)
 	for i := range batch {
 		lines[i] = syslogLine(batch[i].Flow(name), now)
 	}

@@ -113,7 +113,8 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 	}
 	k := key{p.Src.As16(), p.Dst.As16(), p.SrcPort, p.DstPort, uint32(p.Protocol)}
 	if d == filter.ToDevice {
-		k.device, k.remote, k.devicePort, k.remotePort = k.remote, k.device, k.remotePort, k.devicePort
+		k.device, k.remote = k.remote, k.device
+		k.devicePort, k.remotePort = k.remotePort, k.devicePort
 	}
 	s := t.shardOf(&k)
 	s.mu.Lock()
@@ -126,7 +127,8 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 		if f = t.add(s, k, f); f == nil {
 			return
 		}
-		f.first, f.opener = now, opener(p, d)
+		f.first = now
+		f.opener = opener(p, d)
 	}
 	f.last = max(f.last, now)
 	f.packets[d] += uint64(packets)
@@ -151,7 +153,8 @@ func (t *table) add(s *shard, k key, old *flow) *flow {
 		return nil
 	}
 	if s.flows == nil {
-		s.flows, s.perHost = map[key]*flow{}, map[[16]byte]int{}
+		s.flows = map[key]*flow{}
+		s.perHost = map[[16]byte]int{}
 	}
 	if old != nil {
 		s.replaced = append(s.replaced, old)
@@ -206,7 +209,8 @@ func (t *table) sweep(now time.Duration, clear bool, due func(*flow) bool) (all 
 				all = append(all, sample{f, f.meter, false})
 			}
 		}
-		if s.replaced = nil; len(s.flows) == 0 { // a map never shrinks
+		s.replaced = nil
+		if len(s.flows) == 0 { // a map never shrinks
 			s.flows, s.perHost = nil, nil
 		}
 		s.mu.Unlock()

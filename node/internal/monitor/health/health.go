@@ -117,7 +117,8 @@ func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 	query := r.URL.Query()
 	excluded := strings.Split(strings.Join(query["exclude"], ","), ",")
 	loops := Check("loops", !h.Live(r.Context()), stuck)
-	a, lines := answer{OK: true}, ""
+	a := answer{OK: true}
+	lines := ""
 	for _, c := range append([]Component{loops}, h.Components(r.Context())...) {
 		switch {
 		case slices.Contains(excluded, c.Name):
@@ -128,7 +129,8 @@ func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 		default:
 			lines += fmt.Sprintf("[-]%s failed: %s\n", c.Name, c.Problem)
 		}
-		a.OK, a.Components = a.OK && c.OK, append(a.Components, c)
+		a.OK = a.OK && c.OK
+		a.Components = append(a.Components, c)
 	}
 	switch {
 	case !a.OK:
@@ -208,7 +210,9 @@ func (l *Liveness) currentRound() *round {
 	if r := l.round; l.ping == nil || (r != nil && (r.ended.IsZero() || time.Since(r.ended) < liveFor)) {
 		return r
 	}
-	r, ping, returned := &round{decided: make(chan struct{})}, l.ping, make(chan struct{})
+	r := &round{decided: make(chan struct{})}
+	ping := l.ping
+	returned := make(chan struct{})
 	go func() {
 		defer close(returned)
 		ping()
@@ -281,7 +285,8 @@ func (s *Systemd) Run(ctx context.Context) {
 	if watchdog > 0 {
 		interval = min(interval, max(watchdog/3, time.Millisecond))
 	}
-	tick, overdue := time.NewTicker(interval), time.Now().Add(readyAnyway)
+	overdue := time.Now().Add(readyAnyway)
+	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for reported, ready := "", false; ; {
 		live, started, status := s.look(ctx)

@@ -27,8 +27,13 @@ func (g gateway) Components(context.Context) []Component {
 }
 
 func TestRoutes(t *testing.T) {
-	well, standby, full := gateway{}, gateway{role: "standby"}, gateway{diskFull: true}
-	drained, hung := gateway{role: "draining", reason: "told to"}, gateway{stuck: true}
+	var (
+		well    = gateway{}
+		standby = gateway{role: "standby"}
+		full    = gateway{diskFull: true}
+		drained = gateway{role: "draining", reason: "told to"}
+		hung    = gateway{stuck: true}
+	)
 	for _, c := range []struct {
 		g    gateway
 		path string
@@ -68,6 +73,7 @@ func TestRoutes(t *testing.T) {
 	}
 }
 
+// All callers share one ping of the gateway's loops. Once the loops count as stuck, callers get that answer at once.
 func TestLiveness(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewLiveness(noLog)
@@ -75,7 +81,7 @@ func TestLiveness(t *testing.T) {
 			t.Helper()
 			begin := time.Now()
 			if got := l.Live(t.Context()); got != live || time.Since(begin) != took {
-				t.Errorf("%s: %t after %v, want %t after %v", when, got, time.Since(begin), live, took)
+				t.Errorf("%s: Live = %t after %v, want %t after %v", when, got, time.Since(begin), live, took)
 			}
 		}
 		want("while it joins", true, 0)
@@ -96,7 +102,7 @@ func TestLiveness(t *testing.T) {
 		time.Sleep(time.Hour)
 		want("still stuck", false, 0)
 		if n := pings.Load(); n != 2 {
-			t.Errorf("%d pings, want 2", n)
+			t.Errorf("the loops were pinged %d times, want 2", n)
 		}
 		close(moves)
 		synctest.Wait()

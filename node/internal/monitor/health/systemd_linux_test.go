@@ -43,6 +43,7 @@ func notifySocket(t *testing.T) func() []string {
 	}
 }
 
+// The watchdog is fed only while the gateway's loops run. A gateway that keeps starting is reported as ready in the end.
 func TestSystemd(t *testing.T) {
 	const dog = "WATCHDOG=1"
 	received := notifySocket(t)
@@ -91,6 +92,6 @@ func TestUnit(t *testing.T) {
 	}
 	out, err := exec.Command("systemd-analyze", "verify", path).CombinedOutput()
 	if err != nil || strings.Contains(string(out), "gatemesh.service") { // an unknown key is only a warning
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("systemd-analyze verify: %v, want no word about the unit: %s", err, out)
 	}
 }

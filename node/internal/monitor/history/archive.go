@@ -313,7 +313,8 @@ func (a *archive) within(gateway gateway.ID, first, last day) []dayFileID {
 func (a *archive) ownInterval(d day, interval int) map[series]total {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	id, all := dayFileID{Day: d, Gateway: a.self}, map[series]total{}
+	id := dayFileID{Day: d, Gateway: a.self}
+	all := map[series]total{}
 	note := func(s series, r row) {
 		// of two records of an interval, the later has more
 		if rx, tx := r.point(interval); rx+tx > all[s].rx+all[s].tx {
@@ -374,7 +375,9 @@ func (j *journal) read() (all []record, err error) {
 			break
 		}
 		records, _ := decodeRecords(b[frameHeader:n]) // yields no records if a later version wrote the frame
-		all, b, j.size = append(all, records...), b[n:], j.size+n
+		all = append(all, records...)
+		b = b[n:]
+		j.size += n
 	}
 	return all, err
 }

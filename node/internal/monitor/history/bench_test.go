@@ -27,7 +27,8 @@ func BenchmarkNinetyDays(b *testing.B) {
 	}
 	keep := g.retention()
 	for d := keep.first; d <= dayOf(time.Now()); d++ {
-		dead, noon := int(d)%3, d.start().Add(12*time.Hour).UnixMilli()
+		dead := int(d) % 3
+		noon := d.start().Add(12 * time.Hour).UnixMilli()
 		records := map[gateway.ID][]record{}
 		add := func(n int, s series, from, to int, events ...Event) {
 			r := row{First: from, Events: events, Points: make([]byte, 0, (to-from)*pointSize)}
@@ -75,7 +76,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 					q.Device = &keys[rand.IntN(len(keys))]
 				}
 				if a, err := g.Read(q); err != nil || a.Traffic[1].Rx == 0 {
-					b.Fatal("no traffic: ", err)
+					b.Fatalf("the query has found no traffic; its error: %v", err)
 				}
 			}
 			b.ReportMetric(float64(g.Size())/1e6, "MB-on-disk")
@@ -92,7 +93,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				if top, err := g.Busiest(b.Context(), Query{Since: time.Now().Add(-span), Until: time.Now()}, keys, 10); err != nil || len(top) == 0 {
-					b.Fatal("no traffic: ", err)
+					b.Fatalf("the query has found no traffic; its error: %v", err)
 				}
 			}
 		})

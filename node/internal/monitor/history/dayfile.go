@@ -172,12 +172,15 @@ func (b *dayFile) source() (source, error) {
 func writeDayFile(to io.Writer, intervals int, sources ...source) (summary, error) {
 	var all []series
 	for _, src := range sources {
-		all, intervals = append(all, src.series...), min(intervals, src.intervals)
+		all = append(all, src.series...)
+		intervals = min(intervals, src.intervals)
 	}
 	slices.Sort(all)
 	all = slices.Compact(all)
 	sum := crc32.New(castagnoli)
-	w, index, size := io.MultiWriter(to, sum), make([]byte, 0, len(all)*entrySize+trailerSize), 0
+	w := io.MultiWriter(to, sum)
+	index := make([]byte, 0, len(all)*entrySize+trailerSize)
+	size := 0
 	for _, s := range all {
 		var merged row
 		for _, src := range sources {

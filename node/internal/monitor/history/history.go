@@ -108,7 +108,8 @@ func New(cfg Config) *History {
 // Attach connects the History to the engine and the mesh. It must be called before the History, the engine or the mesh
 // runs.
 func (h *History) Attach(engine Engine, peers Mesh) {
-	h.recorder.engine, h.mesh = engine, peers
+	h.recorder.engine = engine
+	h.mesh = peers
 	h.pass(false)
 }
 
@@ -272,7 +273,8 @@ func (h *History) tidyLoop(ctx context.Context) error {
 }
 
 func (h *History) retention() retention {
-	l, today := h.cfg.Limits(), dayOf(h.cfg.EarliestNow())
+	l := h.cfg.Limits()
+	today := dayOf(h.cfg.EarliestNow())
 	used, _ := h.archive.usage()
 	return retention{today - day(l.Days), today - day(l.FineDays), max(0, used+min(l.Bytes-used, h.cfg.Spare()))}
 }
@@ -400,7 +402,9 @@ type recorder struct {
 func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	interval := now.Truncate(FineInterval)
 	if r.totals == nil {
-		r.latest, r.passed, r.noted = interval, time.Now(), time.Now()
+		r.latest = interval
+		r.passed = time.Now()
+		r.noted = time.Now()
 		r.begin(interval)
 	}
 	all = all || !interval.Equal(r.interval)
@@ -412,7 +416,8 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	}
 	// a stalled gateway serves nobody
 	r.connected += time.Duration(r.engine.Count()) * min(time.Since(r.passed), 2*idlePeriod)
-	r.carried, r.passed = stats.RxBytes+stats.TxBytes, time.Now()
+	r.carried = stats.RxBytes + stats.TxBytes
+	r.passed = time.Now()
 
 	var sum total
 	for _, u := range r.engine.TakeUsage(least) {
@@ -427,14 +432,16 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 				},
 			}
 		}
-		records, sum = append(records, rec), sum.plus(total{rx: u.RxBytes, tx: u.TxBytes})
+		records = append(records, rec)
+		sum = sum.plus(total{rx: u.RxBytes, tx: u.TxBytes})
 	}
 	if len(records) > 0 {
 		records, r.lastUsage = append(records, r.add(gatewaySeries, sum)), time.Now()
 	}
 	if r.connected >= time.Second && (all || len(records) > 0 || time.Since(r.noted) >= connectedPeriod) {
 		records = append(records, r.add(connectedSeries, total{rx: uint64(r.connected / time.Second)}))
-		r.connected, r.noted = r.connected%time.Second, time.Now()
+		r.connected %= time.Second
+		r.noted = time.Now()
 	}
 	if !interval.Equal(r.interval) {
 		r.begin(interval)
@@ -448,7 +455,8 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 
 // begin starts an interval. After a restart or a backward clock step, it continues from the interval's stored totals.
 func (r *recorder) begin(interval time.Time) {
-	r.interval, r.totals = interval, map[series]total{}
+	r.interval = interval
+	r.totals = map[series]total{}
 	if interval.After(r.latest) {
 		r.latest = interval
 	} else {

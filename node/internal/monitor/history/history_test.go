@@ -2,6 +2,7 @@ package history
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -25,20 +26,22 @@ import (
 // testGateway is a History with a counting engine, on a mesh of function calls.
 type testGateway struct {
 	*History
-	doubted      atomic.Int64 // the part of skew that does not count for deletions
-	t            testing.TB
-	all          *sync.Map // gateway.ID to the *testGateway, while it runs
-	id           gateway.ID
-	dir          string
-	skew, volume atomic.Int64 // of its clock; the bytes that the history may take
-	stop         func()
-	loses        func(kind string) bool // reports whether an outgoing call fails; nil: none does
+	doubted atomic.Int64 // the part of skew that does not count for deletions
+	t       testing.TB
+	all     *sync.Map // gateway.ID to the *testGateway, while it runs
+	id      gateway.ID
+	dir     string
+	skew    atomic.Int64 // of its clock
+	volume  atomic.Int64 // the bytes that the history may take
+	stop    func()
+	loses   func(kind string) bool // reports whether an outgoing call fails; nil: none does
 
 	mu      sync.Mutex // guards the fields below
 	pending []vpn.Usage
 	limits  Limits
 }
 
+// gateways returns n gateways that do not run yet. They keep 90 days, and the fine intervals of 7 days.
 func gateways(t testing.TB, n int) (list []*testGateway) {
 	all := new(sync.Map)
 	for i := range n {
@@ -52,7 +55,10 @@ func gateways(t testing.TB, n int) (list []*testGateway) {
 
 func (g *testGateway) open() {
 	g.History = New(Config{
-		Self: g.id, Dir: g.dir, View: g.view, Log: slog.New(slog.DiscardHandler),
+		Self:   g.id,
+		Dir:    g.dir,
+		View:   g.view,
+		Log:    slog.New(slog.DiscardHandler),
 		Limits: func() Limits { g.mu.Lock(); defer g.mu.Unlock(); return g.limits },
 		Spare:  func() int64 { return g.volume.Load() - g.Size() },
 		Now:    func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
@@ -115,7 +121,7 @@ func (g *testGateway) Call(ctx context.Context, to gateway.ID, kind string, payl
 		return nil, mesh.ErrNotLinked
 	}
 	if len(payload) > mesh.MaxMessage {
-		g.t.Errorf("a message of %d bytes", len(payload))
+		g.t.Errorf("a message %s has %d bytes, want at most %d", kind, len(payload), mesh.MaxMessage)
 	}
 	handlers := mux{}
 	peer.(*testGateway).Handle(handlers)
@@ -148,16 +154,20 @@ func (g *testGateway) carry(devices int) {
 	time.Sleep(2 * idlePeriod)
 }
 
-// has fails the test unless the first device has carried that many times.
+// has fails the test unless the history has the first device's traffic of that many calls of carry.
 func (g *testGateway) has(times uint64, when string) Answer {
 	g.t.Helper()
 	a, err := g.Read(Query{Device: new(deviceKey(0)), Since: time.Now().Add(-20 * dayLength), Until: time.Now().Add(time.Hour), Step: FineInterval})
+	if err != nil {
+		g.t.Errorf("%s, Read at gateway %d: %v", when, g.id[0], err)
+	}
 	var rx, tx uint64
 	for _, s := range a.Traffic {
-		rx, tx = rx+s.Rx, tx+s.Tx
+		rx += s.Rx
+		tx += s.Tx
 	}
-	if err != nil || rx != 100*times || tx != 200*times {
-		g.t.Errorf("%s, gateway %d has %d and %d bytes, want %d and %d; %v", when, g.id[0], rx, tx, 100*times, 200*times, err)
+	if rx != 100*times || tx != 200*times {
+		g.t.Errorf("%s, gateway %d has %d and %d bytes, want %d and %d", when, g.id[0], rx, tx, 100*times, 200*times)
 	}
 	return a
 }
@@ -171,6 +181,7 @@ func skip(d time.Duration, all ...*testGateway) {
 	time.Sleep(2 * idlePeriod)
 }
 
+// inBubble calls test on a fake clock, with n gateways that have run for ten minutes.
 func inBubble(t *testing.T, n int, test func(*testing.T, []*testGateway)) {
 	synctest.Test(t, func(t *testing.T) {
 		all := gateways(t, n)
@@ -191,8 +202,11 @@ func TestIntervalSurvivesRestartsAndClockSteps(t *testing.T) {
 		g.carry(1)
 		g.has(2, "after a stop")
 		g.kill()
+
+		// The kill has left a damaged frame at the end of the journal.
 		journal, _ := os.OpenFile(filepath.Join(g.dir, "journal_"+g.id.String()), os.O_WRONLY|os.O_APPEND, 0)
-		if _, err := journal.Write([]byte{0, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7}); err != nil || journal.Close() != nil {
+		_, err := journal.Write([]byte{0, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7})
+		if err := errors.Join(err, journal.Close()); err != nil {
 			t.Fatal(err)
 		}
 		g.start()
@@ -200,6 +214,8 @@ func TestIntervalSurvivesRestartsAndClockSteps(t *testing.T) {
 		g.kill()
 		g.start()
 		g.has(3, "after two kills and a torn journal")
+
+		// The clock steps back into an interval that already has traffic.
 		time.Sleep(FineInterval)
 		g.carry(1)
 		skip(-FineInterval, g)
@@ -232,13 +248,18 @@ func TestHistoryOutlivesItsGateway(t *testing.T) {
 		time.Sleep(tidyPeriod)
 		for _, g := range all {
 			g.has(2, "in the end")
-			if got, want := g.archive.list(dayFileID{Day: 1 << 20}), a.archive.list(dayFileID{Day: 1 << 20}); !slices.Equal(got, want) || len(got) != 2*len(all) { // two days
-				t.Errorf("blocks differ: %v, %v", got, want)
+			got := g.archive.list(dayFileID{Day: 1 << 20})
+			if want := a.archive.list(dayFileID{Day: 1 << 20}); !slices.Equal(got, want) {
+				t.Errorf("gateway %d has the day files %v, want those of gateway 1: %v", g.id[0], got, want)
+			}
+			if want := 2 * len(all); len(got) != want {
+				t.Errorf("gateway %d has %d day files, want %d: two days of each gateway", g.id[0], len(got), want)
 			}
 		}
 	})
 }
 
+// A link that returns while the last attempt to fetch is failing must cause another attempt.
 func TestReconnectionDuringTheLastRetry(t *testing.T) {
 	inBubble(t, 2, func(t *testing.T, all []*testGateway) {
 		a, b := all[0], all[1]
@@ -249,7 +270,8 @@ func TestReconnectionDuringTheLastRetry(t *testing.T) {
 			if kind != string(kindList) {
 				return false
 			}
-			if calls++; calls == fetchTries {
+			calls++
+			if calls == fetchTries {
 				a.OnMeshEvent(mesh.Event{Kind: mesh.Synced, Member: mesh.Member{ID: b.id}})
 			}
 			return calls <= fetchTries
@@ -272,7 +294,11 @@ func TestDamagedDayFilesAreFetchedAgain(t *testing.T) {
 				skip(0, a, b)
 				b.stop()
 				path := b.archive.path(slices.Collect(maps.Keys(b.archive.dayFiles))[0])
-				if data, err := os.ReadFile(path); err != nil || os.WriteFile(path, damage(data), 0o600) != nil {
+				data, err := os.ReadFile(path)
+				if err != nil {
+					t.Fatal(err)
+				}
+				if err := os.WriteFile(path, damage(data), 0o600); err != nil {
 					t.Fatal(err)
 				}
 				b.start()
@@ -291,15 +317,23 @@ func TestRetention(t *testing.T) {
 		g.carry(1)
 		time.Sleep(FineInterval)
 		g.carry(1)
+
+		// A clock that is 100 days ahead for a moment deletes nothing.
 		g.doubted.Store(int64(100 * dayLength))
 		skip(100*dayLength, g)
 		g.Record(Event{Kind: api.EventReady})
 		skip(time.Second, g)
 		skip(-100*dayLength, g)
 		g.doubted.Store(0)
-		if a := g.has(2, "after a clock was wrong"); a.Step != FineInterval {
-			t.Errorf("steps of %v after a clock was wrong", a.Step)
+		wantStep := func(want time.Duration, when string) {
+			t.Helper()
+			if got := g.has(2, when).Step; got != want {
+				t.Errorf("%s, the traffic has steps of %v, want %v", when, got, want)
+			}
 		}
+		wantStep(FineInterval, "after a clock was wrong")
+
+		// Days that really pass make the traffic coarse, and then delete it.
 		live := func(days int) {
 			for range days {
 				skip(dayLength, g)
@@ -309,23 +343,20 @@ func TestRetention(t *testing.T) {
 			}
 		}
 		live(7)
-		if a := g.has(2, "after a week"); a.Step != FineInterval {
-			t.Errorf("steps of %v after a week", a.Step)
-		}
+		wantStep(FineInterval, "after a week")
 		live(1)
-		if a := g.has(2, "after eight days"); a.Step != CoarseInterval {
-			t.Errorf("steps of %v after eight days", a.Step)
-		}
+		wantStep(CoarseInterval, "after eight days")
 		live(82)
 		g.has(2, "after 90 days")
 		live(1)
 		g.has(0, "after 91 days")
 		if alive, stopped := g.LastRun(); alive.IsZero() || stopped {
-			t.Error("a run whose start is forgotten does not count")
+			t.Errorf("LastRun = %v, %v; want a run that has not stopped, although its start is deleted", alive, stopped)
 		}
 	})
 }
 
+// When the disk fills up, the history deletes its own files, oldest first. With room again it fetches them from a peer.
 func TestHistoryGoesFirst(t *testing.T) {
 	inBubble(t, 2, func(t *testing.T, all []*testGateway) {
 		a, b := all[0], all[1]
@@ -343,15 +374,19 @@ func TestHistoryGoesFirst(t *testing.T) {
 		a.volume.Store(-1)
 		time.Sleep(2 * idlePeriod)
 		a.carry(100)
-		if files, _ := os.ReadDir(a.dir); len(files) > 0 || len(a.Check()) == 0 {
-			t.Errorf("on a full disk: files %v, warnings %v", files, a.Check())
+		if files, _ := os.ReadDir(a.dir); len(files) > 0 {
+			t.Errorf("on a full disk the history keeps the files %v, want none", files)
+		}
+		if len(a.Check()) == 0 {
+			t.Error("Check has no warning about a full disk")
 		}
 		a.has(1, "on a full disk")
 		b.has(5, "elsewhere")
 		a.volume.Store(1e9)
 		time.Sleep(time.Minute)
-		if a.has(5, "with room again"); len(a.Check()) > 0 {
-			t.Errorf("with room again: %v", a.Check())
+		a.has(5, "with room again")
+		if got := a.Check(); len(got) > 0 {
+			t.Errorf("with room again Check = %v, want nothing", got)
 		}
 	})
 }
@@ -360,24 +395,27 @@ func TestUnwritableDirectory(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, all []*testGateway) {
 		g := all[0]
 		g.stop()
-		if os.RemoveAll(g.dir) != nil || os.WriteFile(g.dir, nil, 0o600) != nil {
-			t.Fatal("cannot put a file in its place")
+		if err := errors.Join(os.RemoveAll(g.dir), os.WriteFile(g.dir, nil, 0o600)); err != nil {
+			t.Fatalf("put a file in place of the directory: %v", err)
 		}
 		g.start()
 		g.carry(1)
-		if g.has(1, "in memory"); len(g.Check()) == 0 {
-			t.Error("no warning")
+		g.has(1, "in memory")
+		if len(g.Check()) == 0 {
+			t.Error("Check has no warning about the directory")
 		}
 		_ = os.Remove(g.dir)
 		time.Sleep(2 * retryPeriod)
 		g.kill()
 		g.start()
-		if g.has(1, "after the repair"); len(g.Check()) > 0 {
-			t.Errorf("after the repair: %v", g.Check())
+		g.has(1, "after the repair")
+		if got := g.Check(); len(got) > 0 {
+			t.Errorf("after the repair Check = %v, want nothing", got)
 		}
 	})
 }
 
+// Events that two gateways record at nearly the same time become one, with the sum of their devices and the longer gap.
 func TestViewsAreJoined(t *testing.T) {
 	a, b, c := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
 	at := func(by gateway.ID, events ...Event) dayRow {
@@ -392,11 +430,16 @@ func TestViewsAreJoined(t *testing.T) {
 		at(b, failed(1000), took(1001, 2), failed(5000), took(5001, 0)),
 		at(c, failed(1200), took(1300, 3), failed(5010), failed(65_010)),
 	}) {
-		got = append(got, fmt.Sprint(e.Time, " ", e.Kind, " ", len(e.By), e.Devices, int(e.Gap)))
+		got = append(got, fmt.Sprintf("%d ms: %s, seen by %d, %d devices, gap %d", e.Time, e.Kind, len(e.By), e.Devices, e.Gap))
 	}
-	want := []string{"1000 failed 2 0 0", "1001 failover 2 5 3", "5000 failed 2 0 0", "65010 failed 1 0 0"}
+	want := []string{
+		"1000 ms: failed, seen by 2, 0 devices, gap 0",
+		"1001 ms: failover, seen by 2, 5 devices, gap 3",
+		"5000 ms: failed, seen by 2, 0 devices, gap 0",
+		"65010 ms: failed, seen by 1, 0 devices, gap 0",
+	}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("joinEvents = %q, want %q", got, want)
 	}
 }
 
@@ -411,7 +454,8 @@ func TestOverlappingListsIncludeTheHead(t *testing.T) {
 			t.Errorf("the %s call lists %d day files, want 1; %v", call, len(page), err)
 		}
 	}
-	limits, overlapped := g.cfg.Limits, false
+	limits := g.cfg.Limits
+	overlapped := false
 	g.cfg.Limits = func() Limits { // the first call is about to compact
 		if !overlapped {
 			overlapped = true
@@ -419,7 +463,8 @@ func TestOverlappingListsIncludeTheHead(t *testing.T) {
 		}
 		return limits()
 	}
-	if list("first"); !overlapped {
+	list("first")
+	if !overlapped {
 		t.Error("the calls did not overlap")
 	}
 }
@@ -438,7 +483,8 @@ func TestKillAfterPauseInTrafficLosesOnePass(t *testing.T) {
 			defer g.mu.Unlock()
 			return len(g.pending) == 0
 		}
-		for send(); !recorded(); {
+		send()
+		for !recorded() {
 			time.Sleep(busyPeriod)
 		}
 		time.Sleep(2 * busyPeriod) // passes that find nothing

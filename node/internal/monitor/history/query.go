@@ -121,7 +121,8 @@ func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, 
 	}
 	each := func(rows []dayRow, add func(i int, gateway gateway.ID, t total)) {
 		for _, r := range rows {
-			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.intervals)
+			offset := r.Day.start().Sub(begin)
+			length := dayLength / time.Duration(r.intervals)
 			for interval := r.First; interval < r.end(); interval++ {
 				rx, tx := r.point(interval) // both are zero where the gateway has recorded nothing
 				at := offset + time.Duration(interval)*length
@@ -272,11 +273,14 @@ func joinEvents(rows []dayRow) []Incident {
 		if !ok || e.Kind == api.EventCutOff ||
 			e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() ||
 			slices.Contains(joined[i].By, e.By[0]) {
-			last[s], joined = len(joined), append(joined, e)
+			last[s] = len(joined)
+			joined = append(joined, e)
 			continue
 		}
 		j := &joined[i]
-		j.By, j.Devices, j.Gap = append(j.By, e.By[0]), j.Devices+e.Devices, max(j.Gap, e.Gap)
+		j.By = append(j.By, e.By[0])
+		j.Devices += e.Devices
+		j.Gap = max(j.Gap, e.Gap)
 	}
 	return joined
 }
@@ -403,7 +407,8 @@ func from(all []Incident, time int64) int {
 // all[i]. A was cut off if another gateway B recorded A as failed at about the same time, and A later reconnected to B
 // without a restart of A or B.
 func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
-	began, id := all[i].Time, all[i].By[0]
+	began := all[i].Time
+	id := all[i].By[0]
 	cut = Incident{Event: Event{Time: began, Kind: api.EventCutOff, Gateway: id}}
 	margin := sameEvent.Milliseconds()
 	for j := from(all, began-margin); j < len(all) && all[j].Time <= began+margin; j++ {
@@ -436,16 +441,19 @@ func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	margin := sameEvent.Milliseconds()
 	for i := from(all, cut.Time-margin); i < len(all) && all[i].Time <= cut.Until+2*margin; i++ {
 		e := all[i]
-		l, about := link{e.By[0], e.Gateway}, e.Gateway == cut.Gateway
+		l := link{from: e.By[0], to: e.Gateway}
+		about := e.Gateway == cut.Gateway
 		switch {
 		case replaced[i] ||
 			(back[l] && l.from != l.to && e.Kind != api.EventFiring && e.Kind != api.EventAlertResolved):
 		case e.Kind == api.EventFailed && about, e.Kind == api.EventUnreachable && l.from == cut.Gateway:
 			if e.Time <= cut.Time+sameEvent.Milliseconds() {
-				replaced[i], lost[l] = true, true
+				replaced[i] = true
+				lost[l] = true
 			}
 		case e.Kind == api.EventUp && lost[l]:
-			replaced[i], back[l] = true, true
+			replaced[i] = true
+			back[l] = true
 		case about && e.Isolation: // an alert or a change of readiness that restates the cut-off
 			replaced[i] = true
 		}

@@ -36,7 +36,7 @@ func TestSharesOfIdleAndDeadGateways(t *testing.T) {
 				got = append(got, bytes)
 			}
 			if !slices.Equal(got, want) {
-				t.Errorf("gateway %d: got %v, want %v", g.id[0], got, want)
+				t.Errorf("the shares of gateway %d are %v, want %v", g.id[0], got, want)
 			}
 		}
 	})
@@ -60,6 +60,6 @@ func TestCutOffReplacesMarkedEvents(t *testing.T) {
 		got = append(got, e.Kind+": "+e.Text)
 	}
 	if want := []string{"cut off: ", "firing: a device is cut off"}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("joinEvents = %q, want %q", got, want)
 	}
 }

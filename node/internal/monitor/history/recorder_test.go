@@ -8,43 +8,74 @@ import (
 	"gatemesh/vpn"
 )
 
-// evenEngine has devices that all carry one rate.
+// evenEngine has devices that all send at one rate.
 type evenEngine struct {
 	began time.Time
-	rate  float64 // bytes per second
-	taken []uint64
+	rate  float64  // bytes per second
+	taken []uint64 // for each device, the bytes that TakeUsage has returned
 }
 
-func (e *evenEngine) each() uint64     { return uint64(time.Since(e.began).Seconds() * e.rate) }
+// sent returns the bytes that each device has sent so far.
+func (e *evenEngine) sent() uint64     { return uint64(time.Since(e.began).Seconds() * e.rate) }
 func (e *evenEngine) Count() int       { return len(e.taken) }
-func (e *evenEngine) Stats() vpn.Stats { return vpn.Stats{RxBytes: e.each() * uint64(len(e.taken))} }
+func (e *evenEngine) Stats() vpn.Stats { return vpn.Stats{RxBytes: e.sent() * uint64(len(e.taken))} }
 
 func (e *evenEngine) TakeUsage(least uint64) (all []vpn.Usage) {
-	now := e.each()
+	sent := e.sent()
 	for i, taken := range e.taken {
-		if now-taken >= least {
-			all, e.taken[i] = append(all, vpn.Usage{Device: deviceKey(i), RxBytes: now - taken}), now
+		if sent-taken >= least {
+			all = append(all, vpn.Usage{Device: deviceKey(i), RxBytes: sent - taken})
+			e.taken[i] = sent
 		}
 	}
 	return all
 }
 
-// These are the figures of docs/how-to/monitoring.md: what a kill can lose, and what recording costs.
+// unrecorded returns how many seconds of the first device's traffic a kill would lose now.
+func (e *evenEngine) unrecorded() time.Duration {
+	seconds := float64(e.sent()-e.taken[0]) / e.rate
+	return time.Duration(seconds * float64(time.Second))
+}
+
+// These are the figures of docs/how-to/monitoring.md: what a kill can lose, and what recording costs. With more devices
+// the recorder takes each device's traffic less often, so that it writes a bounded number of records per second.
 func TestWhatIsNotYetRecorded(t *testing.T) {
-	for devices, limit := range map[int]time.Duration{10: busyPeriod, 200: 3 * time.Second, 10_000: 45 * time.Second} {
+	const (
+		warmUp     = time.Minute
+		length     = 4 * time.Minute
+		maxRecords = 300 * int(length/time.Second)
+	)
+	for _, tt := range []struct {
+		devices int
+		maxLost time.Duration
+	}{
+		{devices: 10, maxLost: busyPeriod},
+		{devices: 200, maxLost: 3 * time.Second},
+		{devices: 10_000, maxLost: 45 * time.Second},
+	} {
 		synctest.Test(t, func(t *testing.T) {
-			e := &evenEngine{began: time.Now(), rate: 1e5, taken: make([]uint64, devices)}
+			e := &evenEngine{began: time.Now(), rate: 1e5, taken: make([]uint64, tt.devices)}
 			r := recorder{engine: e, stored: func(day, int) map[series]total { return map[series]total{} }}
-			records, worst := 0, time.Duration(0)
-			for time.Since(e.began) < 4*time.Minute {
-				some, busy := r.pass(time.Now(), false)
-				time.Sleep(map[bool]time.Duration{true: busyPeriod, false: idlePeriod}[busy])
-				if records += len(some); time.Since(e.began) > time.Minute {
-					worst = max(worst, time.Duration(float64(e.each()-e.taken[0])/e.rate*1e9))
+			var records int
+			var lost time.Duration
+			for time.Since(e.began) < length {
+				written, busy := r.pass(time.Now(), false)
+				records += len(written)
+				// Wait as History.Run does. A kill loses most just before the next pass.
+				if busy {
+					time.Sleep(busyPeriod)
+				} else {
+					time.Sleep(idlePeriod)
+				}
+				if time.Since(e.began) > warmUp {
+					lost = max(lost, e.unrecorded())
 				}
 			}
-			if worst > limit+time.Millisecond || records > 240*300 {
-				t.Errorf("%d devices: %v unrecorded, %d records in 4 minutes", devices, worst, records)
+			if lost > tt.maxLost+time.Millisecond { // bytes are rounded
+				t.Errorf("with %d devices a kill can lose %v of traffic, want at most %v", tt.devices, lost, tt.maxLost)
+			}
+			if records > maxRecords {
+				t.Errorf("with %d devices pass writes %d records in %v, want at most %d", tt.devices, records, length, maxRecords)
 			}
 		})
 	}

@@ -179,7 +179,9 @@ func (r row) merge(o row) row {
 	}
 	if len(o.Points) == 0 {
 		if len(r.Points) > 0 {
-			out.First, out.Points, out.Line = r.First, r.Points, r.Line
+			out.First = r.First
+			out.Points = r.Points
+			out.Line = r.Line
 		}
 		return out
 	}
@@ -234,7 +236,8 @@ func (r row) coarse() row {
 		var sumRx, sumTx uint64
 		for i := range n {
 			rx, tx := r.point(hour*n + i)
-			sumRx, sumTx = sumRx+rx, sumTx+tx
+			sumRx += rx
+			sumTx += tx
 		}
 		out.Points = append(out.Points, pointRow(0, sumRx, sumTx).Points...)
 	}

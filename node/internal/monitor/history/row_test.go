@@ -13,20 +13,27 @@ import (
 	"gatemesh/vpn"
 )
 
+// An amount stores a number of bytes in 16 bits. Amounts are ordered, precise to one part in 2048, and have a ceiling.
 func TestAmounts(t *testing.T) {
 	for a := range maxAmount {
-		if amountOf(a.value()) != a || a.value() >= (a+1).value() {
-			t.Fatalf("amount %d is %d, the next %d", a, a.value(), (a + 1).value())
+		if got := amountOf(a.value()); got != a {
+			t.Fatalf("amountOf(%d) = %d, want %d", a.value(), got, a)
+		}
+		if next := (a + 1).value(); a.value() >= next {
+			t.Fatalf("amount %d has the value %d, want less than the next amount's %d", a, a.value(), next)
 		}
 	}
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.Uint64Max(1e15).Draw(t, "n")
 		if got := amountOf(n).value(); math.Abs(float64(got)-float64(n)) > float64(n)/2048 {
-			t.Fatalf("%d became %d", n, got)
+			t.Fatalf("amountOf(%d) has the value %d, want an error of at most one part in 2048", n, got)
 		}
 	})
-	if amountOf(math.MaxUint64) != maxAmount || amount(math.MaxUint16).value() != maxAmount.value() {
-		t.Error("amounts have no ceiling")
+	if got := amountOf(math.MaxUint64); got != maxAmount {
+		t.Errorf("amountOf(MaxUint64) = %d, want %d", got, maxAmount)
+	}
+	if got, want := amount(math.MaxUint16).value(), maxAmount.value(); got != want {
+		t.Errorf("an amount above the ceiling has the value %d, want %d", got, want)
 	}
 }
 
@@ -48,7 +55,7 @@ var anyRow = rapid.Custom(func(t *rapid.T) (r row) {
 	return r
 })
 
-// Equal rows must be equal bytes: else gateways would fetch each other's blocks for ever.
+// Equal rows must be equal bytes: else gateways would fetch each other's day files for ever.
 func TestRowsAreACRDT(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b, c := anyRow.Draw(t, "a"), anyRow.Draw(t, "b"), anyRow.Draw(t, "c")
@@ -60,7 +67,7 @@ func TestRowsAreACRDT(t *testing.T) {
 			"a late part adds nothing to an hour that has it": {a.merge(b).coarse().merge(a.coarse()), a.merge(b).coarse().merge(row{})},
 		} {
 			if !bytes.Equal(encode(sides[0]), encode(sides[1])) {
-				t.Fatalf("not %s: %+v", law, sides)
+				t.Fatalf("merge breaks the law %q: the two sides are %+v", law, sides)
 			}
 		}
 		if !bytes.Equal(before, encode(a)) {
@@ -79,8 +86,11 @@ func FuzzRecords(f *testing.F) {
 		for _, r := range records {
 			merged = merged.merge(r.Row)
 		}
-		if merged.check(fineIntervals) != nil || merged.coarse().check(coarseIntervals) != nil {
-			t.Errorf("records merge to a row that cannot be read again: %+v", merged)
+		if err := merged.check(fineIntervals); err != nil {
+			t.Errorf("records merge to the invalid row %+v: %v", merged, err)
+		}
+		if err := merged.coarse().check(coarseIntervals); err != nil {
+			t.Errorf("the coarse form of the row %+v is invalid: %v", merged, err)
 		}
 		rows := []dayRow{{dayFileID{Gateway: gateway.ID{1}}, fineIntervals, merged}}
 		sumIntervals(Query{Since: time.Unix(0, 0), Until: time.Unix(86400, 0), Step: 6 * CoarseInterval}, rows, nil)
@@ -111,7 +121,7 @@ func FuzzDayFile(f *testing.F) {
 			_, err = b.source()
 		}
 		if err != nil {
-			t.Errorf("a merged block cannot be read: %v", err)
+			t.Errorf("a merged day file cannot be read: %v", err)
 		}
 	})
 }

@@ -37,8 +37,10 @@ func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Ti
 	for n := 0; n < maxKeys && len(wanted) > 0; n++ {
 		var formers []series
 		_ = h.archive.scan(ctx, q, wanted, func(s series, r dayRow) {
-			t, more := &totals[index[s]], r.sum(q)
-			t.Rx, t.Tx = t.Rx+more.rx, t.Tx+more.tx
+			t := &totals[index[s]]
+			more := r.sum(q)
+			t.Rx += more.rx
+			t.Tx += more.tx
 			for _, e := range r.Events {
 				if _, known := index[series(e.Former)]; !known && series(e.Former) > connectedSeries {
 					index[series(e.Former)], formers = index[s], append(formers, series(e.Former))
@@ -54,7 +56,9 @@ func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Ti
 // the traffic at that gateway counts. On error it also returns what it could read. It reads all rows of the period.
 func (h *History) Busiest(ctx context.Context, q Query, devices []model.Key, n int) ([]Total, error) {
 	h.takeQueued()
-	sums, next, keys := map[series]total{}, map[series]series{}, make(map[series]model.Key, len(devices))
+	sums := map[series]total{}
+	next := map[series]series{}
+	keys := make(map[series]model.Key, len(devices))
 	err := h.archive.scan(ctx, q, nil, func(s series, r dayRow) {
 		more := r.sum(q)
 		if s > connectedSeries && more.rx+more.tx > 0 && (q.Gateway.IsZero() || q.Gateway == r.Gateway) {
@@ -92,7 +96,8 @@ func (r dayRow) sum(q Query) (t total) {
 	first, end := q.Since.Sub(r.Day.start())/length, (q.Until.Sub(r.Day.start())+length-1)/length
 	for interval := max(r.First, int(first)); interval < min(r.end(), int(end)); interval++ {
 		rx, tx := r.point(interval)
-		t.rx, t.tx = t.rx+rx, t.tx+tx
+		t.rx += rx
+		t.tx += tx
 	}
 	return t
 }

@@ -24,8 +24,9 @@ func TestTotalsCoverTheirPeriod(t *testing.T) {
 		late := time.Now()
 		for _, where := range []string{"head", "day files"} {
 			for _, some := range [][]model.Key{keys[:3], keys} {
-				if got, want := b.Totals(t.Context(), some, late)[:3], []Total{{keys[0], 200, 400}, {keys[1], 100, 200}, {keys[2], 0, 0}}; !slices.Equal(got, want) {
-					t.Errorf("%s: totals of %d devices: %v", where, len(some), got)
+				want := []Total{{keys[0], 200, 400}, {keys[1], 100, 200}, {keys[2], 0, 0}}
+				if got := b.Totals(t.Context(), some, late)[:3]; !slices.Equal(got, want) {
+					t.Errorf("from the %s, Totals of %d devices begins with %v, want %v", where, len(some), got, want)
 				}
 			}
 			for q, want := range map[Query][]Total{
@@ -34,7 +35,7 @@ func TestTotalsCoverTheirPeriod(t *testing.T) {
 				{Since: early, Until: late, Gateway: b.id}: {{keys[0], 100, 200}},
 			} {
 				if got, err := b.Busiest(t.Context(), q, []model.Key{keys[0], keys[2]}, 2); err != nil || !slices.Equal(got, want) {
-					t.Errorf("%s: busiest of %+v: %v, %v", where, q, got, err)
+					t.Errorf("from the %s, Busiest(%+v) = %v, %v; want %v", where, q, got, err, want)
 				}
 			}
 			b.compact()

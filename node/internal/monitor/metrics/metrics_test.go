@@ -25,9 +25,14 @@ const packaging = "../../../../packaging/"
 // sample returns a snapshot that has every metric.
 func sample() *Snapshot {
 	return &Snapshot{
-		Name: "a", State: session.StateActive, Certificate: time.Unix(1, 0), Store: Store{DiskSize: 1},
-		Checks: []api.Check{problem.DNSPublicName.New("", ""), problem.DNSPublicName.New("", ""), problem.Passed("dns", "")},
-		Logins: map[string]uint64{"refused": 0}, Virtual: map[string]bool{"192.0.2.9": true}, CanLoseOne: new(true),
+		Name:        "a",
+		State:       session.StateActive,
+		Certificate: time.Unix(1, 0),
+		Store:       Store{DiskSize: 1},
+		Checks:      []api.Check{problem.DNSPublicName.New("", ""), problem.DNSPublicName.New("", ""), problem.Passed("dns", "")},
+		Logins:      map[string]uint64{"refused": 0},
+		Virtual:     map[string]bool{"192.0.2.9": true},
+		CanLoseOne:  new(true),
 		Peers: []Peer{
 			{Name: "b", Up: true, RTT: time.Millisecond, ClockKnown: true, ClockOffset: -time.Second / 2, Trunk: vpn.TrunkStats{Up: true}},
 			{Name: "c\xff\"\n", RTT: time.Millisecond},
@@ -63,7 +68,7 @@ func TestEncode(t *testing.T) {
 		`# EOF`:          false,
 	} {
 		if strings.Contains(text, "\n"+line) != want {
-			t.Errorf("%s: want it there: %v", line, want)
+			t.Errorf("Encode writes the line %s: %v, want %v", line, !want, want)
 		}
 	}
 	if !strings.HasSuffix(encode(t, sample(), expfmt.NewFormat(expfmt.TypeOpenMetrics)), "\n# EOF\n") {
@@ -73,7 +78,8 @@ func TestEncode(t *testing.T) {
 
 // TestEveryCounterIsShown fails for a number that a part has begun to count and that is in no metric, or in two.
 func TestEveryCounterIsShown(t *testing.T) {
-	s, names := sample(), map[string]string{}
+	s := sample()
+	names := map[string]string{} // of the fields, by the unique value that each field gets
 	for _, part := range []any{&s.Engine, &s.Peers[0].Trunk, &s.Sessions, &s.DNS, &s.Store, &s.Alerts} {
 		for f, v := range reflect.ValueOf(part).Elem().Fields() {
 			switch n := 700_000 + len(names); {
@@ -95,7 +101,7 @@ func TestEveryCounterIsShown(t *testing.T) {
 	}
 	for value, field := range names {
 		if shown[value] != 1 {
-			t.Errorf("%s is in %d series", field, shown[value])
+			t.Errorf("%s is in %d series, want 1", field, shown[value])
 		}
 	}
 }
@@ -115,7 +121,8 @@ func TestNamedMetricsExist(t *testing.T) {
 			}
 		}
 	}
-	config, guide := read(t, packaging+"prometheus/prometheus.yml"), read(t, page)
+	config := read(t, packaging+"prometheus/prometheus.yml")
+	guide := read(t, page)
 	for line := range strings.Lines(config[strings.Index(config, "rule_files"):]) {
 		if !strings.Contains(guide, strings.TrimSpace(line)) {
 			t.Errorf("the guide lacks a line of the configuration that is tested: %s", line)
@@ -156,7 +163,8 @@ func TestPromtool(t *testing.T) {
 		"check metrics", "check rules --lint-fatal rules.yml", "check config --lint-fatal prometheus.yml", "test rules rules_test.yml",
 	} {
 		cmd := exec.CommandContext(t.Context(), "promtool", strings.Fields(args)...)
-		cmd.Dir, cmd.Stdin = dir, strings.NewReader(encode(t, sample(), ""))
+		cmd.Dir = dir
+		cmd.Stdin = strings.NewReader(encode(t, sample(), ""))
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Errorf("promtool %s: %v\n%s", args, err, out)
 		}

@@ -197,7 +197,8 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 	}
 	for _, id := range o.takers {
 		if survives(id) {
-			f.gateway, f.path = true, f.path || slices.Contains(outlook.Trusted, id)
+			f.gateway = true
+			f.path = f.path || slices.Contains(outlook.Trusted, id)
 			f.backend = f.backend || a.sessions.BalancerOf(id) == f.balancer
 		}
 	}
@@ -283,11 +284,14 @@ func (a *Assessor) successor(row placement.Session, but gateway.ID) gateway.ID {
 
 // LeftBehind groups the given devices by the reason why a drain has not moved them.
 func (a *Assessor) LeftBehind(devices []model.Key) (all []api.LeftBehind) {
-	names, o := map[assessment][]string{}, a.gatewayOutage()
+	names := map[assessment][]string{}
+	o := a.gatewayOutage()
 	for _, k := range devices {
 		row, _ := a.sessions.Table().Latest(k)
-		outlook, candidates := a.sessions.Outlook(row), a.sessions.Prospects(row)
-		f, balanced := a.failoverOptionsOf(row, outlook, o), outlook.Balancer.Address != ""
+		outlook := a.sessions.Outlook(row)
+		candidates := a.sessions.Prospects(row)
+		balanced := outlook.Balancer.Address != ""
+		f := a.failoverOptionsOf(row, outlook, o)
 		p := f.assessment()
 		mustFollow := !f.virtual && !balanced && outlook.Entry == a.self // otherwise the device can keep its endpoint
 		direct := func(p core.Prospect) bool { return p.Direct }

@@ -7,6 +7,7 @@ import (
 	"gatemesh/node/internal/clientkind"
 )
 
+// Each row has the ways to another gateway, and the assessment for each state of roaming.
 func TestAssessment(t *testing.T) {
 	roaming := [...]placement.Roaming{placement.RoamingUnknown, placement.Follows, placement.Filtered, placement.Fixed, placement.Missed}
 	for f, want := range map[failoverOptions][len(roaming)]assessment{
@@ -17,13 +18,16 @@ func TestAssessment(t *testing.T) {
 		{gateway: true, virtual: true}: {byVirtual, byVirtual, byVirtual, byVirtual, byVirtual},
 	} {
 		for i := range roaming {
-			if f.roaming = roaming[i]; f.assessment() != want[i] {
-				t.Errorf("%+v: %v, want %v", f, f.assessment(), want[i])
+			f.roaming = roaming[i]
+			if got := f.assessment(); got != want[i] {
+				t.Errorf("assessment of %+v = %v, want %v", f, got, want[i])
 			}
 		}
 	}
 }
 
+// Each row has a kind of client, and its assessments: without backup peers, with them, and after it has been seen to
+// roam. A virtual address protects every kind.
 func TestAssessmentByKind(t *testing.T) {
 	for name, want := range map[string][3]assessment{
 		"android":  {pinnedByFile, byPath, byRoaming},
@@ -34,12 +38,14 @@ func TestAssessmentByKind(t *testing.T) {
 		"openwrt":  {untried, byPath, byRoaming},
 	} {
 		for i, f := range []failoverOptions{{}, {backups: true, path: true}, {backups: true, path: true, roaming: placement.Follows}} {
-			f.gateway, f.kind = true, clientkind.Of(name)
-			if f.assessment() != want[i] {
-				t.Errorf("%+v: %v, want %v", f, f.assessment(), want[i])
+			f.gateway = true
+			f.kind = clientkind.Of(name)
+			if got := f.assessment(); got != want[i] {
+				t.Errorf("assessment of %+v = %v, want %v", f, got, want[i])
 			}
-			if f.virtual = true; f.assessment() != byVirtual {
-				t.Errorf("%+v: %v", f, f.assessment())
+			f.virtual = true
+			if got := f.assessment(); got != byVirtual {
+				t.Errorf("assessment of %+v = %v, want %v", f, got, byVirtual)
 			}
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
+// dependent returns n devices that may be cut off if the gateway with the number entry fails.
 func dependent(class DeviceClass, n int, entry byte) Dependency {
 	return Dependency{Gateway: gateway.ID{entry}, Class: class, Devices: make([]model.Key, n), Uncertain: true}
 }
@@ -37,10 +38,10 @@ func TestFewPhonesDoNotChangeTheAssessment(t *testing.T) {
 		var o api.Overview
 		Assess(c, &o)
 		if o.CanLoseOne != tt.yes {
-			t.Errorf("%q: the assessment is %v", tt.because, o.CanLoseOne)
+			t.Errorf("%q: CanLoseOne = %v, want %v", tt.because, o.CanLoseOne, tt.yes)
 		}
 		if !strings.Contains(o.Because, tt.because) {
-			t.Errorf("got %q, want %q", o.Because, tt.because)
+			t.Errorf("Because = %q, want %q in it", o.Because, tt.because)
 		}
 		if o.Losses[0].CutOff == 0 {
 			t.Errorf("%q: the loss of the devices' gateway cuts off no device", tt.because)
@@ -62,7 +63,7 @@ func TestClassOf(t *testing.T) {
 		classOf(plain, model.DeviceFile{Kind: "ios", Client: &model.Client{}}),
 	}
 	if want := []DeviceClass{Phones, AlwaysOn, Branches, OtherDevices, OtherDevices}; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
+		t.Errorf("classOf gives %v, want %v", got, want)
 	}
 }
 
@@ -76,7 +77,7 @@ func TestNoCauseHidesAnother(t *testing.T) {
 	got := slices.Sorted(maps.Keys(c.situation().causes()))
 	want := []string{"always-on devices", "capacity", "devices", "health of b", `network "lan"`}
 	if !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("causes = %q, want %q", got, want)
 	}
 }
 
@@ -93,7 +94,7 @@ func TestEachCauseHasItsOwnProblem(t *testing.T) {
 			got = append(got, p.Subject)
 		}
 		if !slices.Equal(got, want) {
-			t.Errorf("got %q, want %q", got, want)
+			t.Errorf("after %d more samples, Check has the subjects %q, want %q", samples, got, want)
 		}
 	}
 	wantAfter(10, "devices")
@@ -126,6 +127,6 @@ func TestEachBranchIsANewCause(t *testing.T) {
 	}
 	want := []string{"always-on devices", "branch f", "branch e", "branch d", "branch c", "further branches"}
 	if !slices.Equal(firing, want) {
-		t.Errorf("got %q, want %q", firing, want)
+		t.Errorf("Check has the subjects %q, want %q", firing, want)
 	}
 }

@@ -20,11 +20,14 @@ type connectionCase struct {
 }
 
 func newConnectionCase() *connectionCase {
-	c, ids := new(connectionCase), []gateway.ID{{1}, {2}}
-	lan, virtual := netip.MustParsePrefix("10.99.0.0/24"), []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
+	c := new(connectionCase)
+	ids := []gateway.ID{{1}, {2}}
+	lan := netip.MustParsePrefix("10.99.0.0/24")
+	virtual := []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
 	for i, name := range []string{"a", "b"} {
 		g := model.Gateway{Node: ids[i], Name: name, Virtual: virtual, Links: []netip.Prefix{lan}}
-		c.Gateways, c.hosts = append(c.Gateways, Member{Alive: true, Gateway: g}), append(c.hosts, host{nodes: ids[i : i+1]})
+		c.Gateways = append(c.Gateways, Member{Alive: true, Gateway: g})
+		c.hosts = append(c.hosts, host{nodes: ids[i : i+1]})
 		c.Virtual = append(c.Virtual, vip.Status{Addr: virtual[i], Holder: ids[0], Next: ids[1:]})
 	}
 	c.Networks = []Network{{
@@ -62,7 +65,8 @@ func TestAssessConnections(t *testing.T) {
 			unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250 --nat-address fd99::250`",
 		},
 		"default routes": {func(c *connectionCase) {
-			c.Networks[0].Prefixes, c.Networks[0].NAT = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}, c.Gateways[0].Virtual
+			c.Networks[0].Prefixes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+			c.Networks[0].NAT = c.Gateways[0].Virtual
 		}, all, ""},
 		"no next holder": {func(c *connectionCase) { c.Virtual[0].Next = nil }, unprotected, "run gateways on two hosts of the LAN of 10.99.0.250"},
 		"one exit":       {func(c *connectionCase) { c.Networks[0].Exits[1] = api.Exit{} }, unprotected, `network "lan" needs working gateways on two hosts`},
@@ -82,8 +86,14 @@ func TestAssessConnections(t *testing.T) {
 			}
 			return c.problems
 		})
-		if got.Text != test.text || !strings.HasPrefix(got.Hint, test.hint) || (got.Hint == "") != (test.hint == "") || got.Survive != (test.text == all) {
-			t.Errorf("%s: got %+v, want the text %q and the hint %q", name, got, test.text, test.hint)
+		if got.Text != test.text {
+			t.Errorf("%s: Text = %q, want %q", name, got.Text, test.text)
+		}
+		if !strings.HasPrefix(got.Hint, test.hint) || (got.Hint == "") != (test.hint == "") {
+			t.Errorf("%s: Hint = %q, want %q", name, got.Hint, test.hint)
+		}
+		if want := test.text == all; got.Survive != want {
+			t.Errorf("%s: Survive = %v, want %v", name, got.Survive, want)
 		}
 	}
 }

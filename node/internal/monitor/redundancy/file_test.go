@@ -1,6 +1,7 @@
 package redundancy
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -34,8 +35,12 @@ func TestOfNewFile(t *testing.T) {
 		{"", 0, Entry{Gateways: 3, Balancer: core.Balancer{Address: "lb:1"}}, "will not fail over: a load balancer without"},
 	} {
 		c, warns := OfNewFile(model.DeviceFile{Kind: tt.kind, Backups: make([]model.BackupGateway, tt.backups)}, tt.entry)
-		if warns != (tt.want != "") || !strings.Contains(c.Text+"; "+c.Hint, tt.want) {
-			t.Errorf("%+v: got %+v", tt, c)
+		call := fmt.Sprintf("OfNewFile(kind %q, %d backups, %+v)", tt.kind, tt.backups, tt.entry)
+		if want := tt.want != ""; warns != want {
+			t.Errorf("%s warns: %v, want %v", call, warns, want)
+		}
+		if got := c.Text + "; " + c.Hint; !strings.Contains(got, tt.want) {
+			t.Errorf("%s = %q, want %q in it", call, got, tt.want)
 		}
 	}
 }

@@ -149,7 +149,8 @@ func (in Infrastructure) resolverNeeds() (all []need) {
 	if !in.Names.Answers() {
 		return nil
 	}
-	providers, independent := map[string][]gateway.ID{}, map[string]bool{}
+	providers := map[string][]gateway.ID{}
+	independent := map[string]bool{}
 	for _, r := range in.Names.Resolvers {
 		nodes, depends := in.providersOf(r.Addr.Addr())
 		providers[r.Domain] = append(providers[r.Domain], nodes...)

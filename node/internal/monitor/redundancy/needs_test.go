@@ -36,12 +36,13 @@ func TestVirtualAddressAsNextHop(t *testing.T) {
 				got = append(got, strings.Trim(name, `"`))
 			}
 		}
-		if slices.Sort(got); !slices.Equal(got, want) {
-			t.Errorf("with the virtual address %s: %q, want %q", virtual, got, want)
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
+			t.Errorf("with the virtual address %s, networkNeeds has the routes back from %q, want %q", virtual, got, want)
 		}
 		in.ReturnRoutesMove = true
 		if needs := in.networkNeeds(); len(needs) != len(in.Networks) {
-			t.Errorf("with return routes that move: %v", needs)
+			t.Errorf("with return routes that move, networkNeeds = %v, want only the networks themselves", needs)
 		}
 	}
 }

@@ -39,7 +39,11 @@ type Cluster struct {
 func Assess(c Cluster, o *api.Overview) {
 	m := c.situation()
 	v := assess(m)
-	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
+	o.CanLoseOne = v.yes
+	o.Unknown = v.unknown
+	o.Because = v.because
+	o.Hint = v.hint
+	o.Losses = v.losses
 	o.Connections = c.assessConnections(m.hosts, c.ProblemsOf)
 }
 
@@ -206,7 +210,10 @@ func assess(m situation) evaluation {
 		}
 	}
 	slices.SortFunc(v.losses, func(a, b api.GatewayLoss) int { return cmp.Compare(a.Gateway, b.Gateway) })
-	v.yes, v.unknown, v.because, v.hint = worst.outcome == fits, worst.outcome == unconfirmed, worst.because, worst.hint
+	v.yes = worst.outcome == fits
+	v.unknown = worst.outcome == unconfirmed
+	v.because = worst.because
+	v.hint = worst.hint
 	var unseen, stopped []string
 	for _, g := range m.absent {
 		if g.Exited() {
@@ -217,7 +224,9 @@ func assess(m situation) evaluation {
 	}
 	i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 })
 	if i >= 0 && worst.outcome < endsService {
-		v.yes, v.unknown, v.because, v.hint = false, false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
+		v.yes, v.unknown = false, false
+		v.because = m.needs[i].subject + " is unreachable now"
+		v.hint = m.needs[i].hint
 	}
 	switch {
 	case len(unseen) > 0:
@@ -237,16 +246,20 @@ func assess(m situation) evaluation {
 
 // without returns the effect of losing m.hosts[index].
 func (m situation) without(index int) hostFailure {
-	h, rest := m.hosts[index], host{}
+	h := m.hosts[index]
+	var rest host
 	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
-		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)
+		rest.gateways = append(rest.gateways, o.gateways...)
+		rest.accepting = append(rest.accepting, o.accepting...)
 		rest.capacity += o.capacity
 		rest.load += o.load
 		rest.defect = cmp.Or(rest.defect, o.defect)
 		rest.unknown = cmp.Or(rest.unknown, o.unknown)
 	}
 	slices.Sort(rest.accepting)
-	dead, accepting, load := api.Listed(h.gateways), api.Listed(rest.accepting), rest.load+h.devices
+	dead := api.Listed(h.gateways)
+	accepting := api.Listed(rest.accepting)
+	load := rest.load + h.devices
 	if len(h.gateways) > 1 {
 		dead = "the host of " + dead
 	}
@@ -254,13 +267,15 @@ func (m situation) without(index int) hostFailure {
 	d.share = float64(load) / float64(max(rest.capacity, 1))
 	switch {
 	case len(rest.accepting) == 0:
-		d.outcome, d.cutOff = endsService, h.devices
+		d.outcome = endsService
+		d.cutOff = h.devices
 		d.cause = causeRedundancy
 		d.because, d.hint = explainOutage(h.gateways, dead, rest.gateways)
 	case d.outcome != fits:
 		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
 	case h.devices > 0 && rest.defect.Gateway != "":
-		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` [at that gateway]")
+		d.outcome = mayCutOff
+		d.hint = cmp.Or(rest.defect.Hint, "see `gatemesh doctor` [at that gateway]")
 		d.cause = "health of " + rest.defect.Gateway
 		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s",
 			dead, rest.defect.Gateway, rest.defect.Text)
@@ -272,7 +287,9 @@ func (m situation) without(index int) hostFailure {
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`",
 			load-rest.capacity)
 	case rest.unknown.Text != "":
-		d.outcome, d.because, d.hint = unconfirmed, rest.unknown.Text, rest.unknown.Hint
+		d.outcome = unconfirmed
+		d.because = rest.unknown.Text
+		d.hint = rest.unknown.Hint
 	default:
 		d.because = explainFit(rest.accepting, load, rest.capacity)
 	}
@@ -320,8 +337,10 @@ func damage(failed []need) (d hostFailure) {
 			if n.uncertain != kind.uncertain {
 				continue
 			}
-			d.outcome, d.hint = max(d.outcome, kind.outcome), cmp.Or(d.hint, n.hint)
-			devices, names = devices+n.devices, append(names, n.names...)
+			d.outcome = max(d.outcome, kind.outcome)
+			d.hint = cmp.Or(d.hint, n.hint)
+			devices += n.devices
+			names = append(names, n.names...)
 			if n.subject != "" {
 				subjects = append(subjects, n.subject)
 			}
@@ -348,7 +367,9 @@ func hostsOf(living []session.Gateway, name func(gateway.ID) string, problemsOf 
 	byID := map[uint64]host{}
 	for _, g := range living {
 		h := byID[g.Host]
-		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
+		h.nodes = append(h.nodes, g.Node)
+		h.gateways = append(h.gateways, name(g.Node))
+		h.devices += g.Sessions
 		if g.Takes {
 			h.accepting = append(h.accepting, name(g.Node))
 			h.capacity += g.Capacity

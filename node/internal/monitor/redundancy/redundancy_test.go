@@ -20,14 +20,21 @@ func nodesOf(names string) (nodes []gateway.ID) {
 
 func TestAssess(t *testing.T) {
 	on := func(names string, devices, capacity int) host {
-		return host{nodes: nodesOf(names), gateways: strings.Fields(names), accepting: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
+		return host{
+			nodes:     nodesOf(names),
+			gateways:  strings.Fields(names),
+			accepting: strings.Fields(names),
+			devices:   devices,
+			load:      devices,
+			capacity:  capacity,
+		}
 	}
 	absent := func(name string, p peers.Presence) (g peers.Gateway) { g.Name, g.Presence = name, p; return g }
 	drained := func(name string, devices int) host { return host{gateways: []string{name}, devices: devices} }
 	for _, c := range []struct {
 		hosts   []host
 		absent  []peers.Gateway
-		unsafe  string // "-": none, but the evaluation is no
+		unsafe  string // the gateways that must not fail; "-": none, but the answer is still no
 		because string
 	}{
 		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},
@@ -53,8 +60,17 @@ func TestAssess(t *testing.T) {
 				unsafe = append(unsafe, l.Gateway)
 			}
 		}
-		if v.because != c.because || v.yes != (c.unsafe == "") || v.yes != (v.hint == "") || strings.Join(unsafe, " ") != strings.Trim(c.unsafe, "-") {
-			t.Errorf("%+v\nwant %q, because %s", v, c.unsafe, c.because)
+		if v.because != c.because {
+			t.Errorf("assess gives the reason %q, want %q", v.because, c.because)
+		}
+		if want := c.unsafe == ""; v.yes != want {
+			t.Errorf("%s: assess answers %v, want %v", c.because, v.yes, want)
+		}
+		if v.yes != (v.hint == "") {
+			t.Errorf("%s: assess answers %v with the hint %q, want a hint exactly for no", c.because, v.yes, v.hint)
+		}
+		if got, want := strings.Join(unsafe, " "), strings.Trim(c.unsafe, "-"); got != want {
+			t.Errorf("%s: the unsafe losses are %q, want %q", c.because, got, want)
 		}
 	}
 }
@@ -93,8 +109,12 @@ func TestAssessNeeds(t *testing.T) {
 			}
 			return []api.Check{problem.PathMTU.New("it is narrow", ""), problem.PathDegraded.New("it is broken", "")}
 		})
-		if v := assess(situation{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
-			t.Errorf("%+v\nwant because %s", v, c.because)
+		v := assess(situation{hosts: hosts, needs: c.needs})
+		if v.because != c.because {
+			t.Errorf("assess gives the reason %q, want %q", v.because, c.because)
+		}
+		if want := strings.Contains(c.because, "%"); v.yes != want { // only the reason for yes names a load
+			t.Errorf("%s: assess answers %v, want %v", c.because, v.yes, want)
 		}
 	}
 }

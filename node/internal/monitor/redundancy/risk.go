@@ -136,7 +136,8 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 			return e.Gateway == d.Gateway && e.Uncertain == d.Uncertain && e.Hint == d.Hint && e.Class == d.Class
 		})
 		if i < 0 {
-			i, all = len(all), append(all, d)
+			i = len(all)
+			all = append(all, d)
 		}
 		all[i].Devices = append(all[i].Devices, k)
 	}
@@ -168,7 +169,8 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 // HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. living
 // must be the result of [session.Manager.Gateways]. ctx bounds the queries of other gateways.
 func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gateway) []Dependency {
-	o, now := outage{hosts: map[gateway.ID]uint64{}}, a.store.Now()
+	now := a.store.Now()
+	o := outage{hosts: map[gateway.ID]uint64{}}
 	for _, g := range living {
 		o.hosts[g.Node] = g.Host
 		if g.Takes {
@@ -198,7 +200,8 @@ func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 
 // CertainDependents returns only the first result of Dependents, and queries no other gateway.
 func (a *Assessor) CertainDependents() (n int) {
-	o, now := a.gatewayOutage(), a.store.Now()
+	o := a.gatewayOutage()
+	now := a.store.Now()
 	for row := range a.sessions.Table().Owned() {
 		p, r := a.riskOf(row, a.sessions.Outlook(row), o)
 		if r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {

@@ -37,6 +37,7 @@ func sampleOf(letter rune, run uint64) Cluster {
 	return c
 }
 
+// A problem needs six samples in a row that say no. A restart begins the count again, but not for ever.
 func TestTrend(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -59,7 +60,7 @@ func TestTrend(t *testing.T) {
 			firing = []string{"devices"}
 		}
 		if reported := len(trend.Check(firing)) > 0; reported != c.firing {
-			t.Errorf("%s: a problem before the first sample: %v", c.name, reported)
+			t.Errorf("%s: Check reports a problem before the first sample: %v, want %v", c.name, reported, c.firing)
 		}
 		var run uint64
 		var got []byte
@@ -71,7 +72,7 @@ func TestTrend(t *testing.T) {
 			got = append(got, ".P"[len(trend.Check(firing))])
 		}
 		if string(got) != c.want {
-			t.Errorf("%s: got %s, want %s", c.name, got, c.want)
+			t.Errorf("%s: the samples %s give the problems %s, want %s", c.name, c.samples, got, c.want)
 		}
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -35,35 +36,51 @@ import (
 
 const secret = "s3cr3t-canary"
 
+// messages returns the two messages about one alert, whose text has characters that several formats must escape.
 func messages() (firing, resolved Message) {
 	now := time.Now().UTC()
 	a := api.ClusterAlert{
-		ID: "00c0ffee", Rule: "gateway-down", Category: "cluster", Severity: api.SeverityCritical, Gateway: "gwa",
-		Text: `gateway gwa is down <!channel> "ä]`, Hint: "start it", Since: now.Add(-time.Minute), Details: []string{"3 devices moved"},
+		ID:       "00c0ffee",
+		Rule:     "gateway-down",
+		Category: "cluster",
+		Severity: api.SeverityCritical,
+		Gateway:  "gwa",
+		Text:     `gateway gwa is down <!channel> "ä]`,
+		Hint:     "start it",
+		Since:    now.Add(-time.Minute),
+		Details:  []string{"3 devices moved"},
 	}
 	firing = Message{ID: a.ID, Status: Firing, Cluster: "c1", Sender: "gwb", Time: now, Alerts: []api.ClusterAlert{a}}
-	resolved, a.Resolved = firing, &now
-	resolved.Status, resolved.Alerts = Resolved, []api.ClusterAlert{a}
+	a.Resolved = &now
+	resolved = firing
+	resolved.Status = Resolved
+	resolved.Alerts = []api.ClusterAlert{a}
 	return firing, resolved
 }
 
-// send fails the test unless the error says want and has a hint; "": unless there is none.
+// send sends a message. If want is "", that must succeed. Otherwise the error must contain want, and have a hint.
 func send(t *testing.T, s Sender, r api.NewReceiver, m Message, want string) {
 	t.Helper()
 	if err := Check(r); err != nil {
-		t.Fatal(err)
+		t.Fatalf("Check(%s): %v", r.URL, err)
 	}
 	err := s.Send(t.Context(), r, m)
-	e, _ := errors.AsType[*fault.Error](err)
-	if (want == "" && err != nil) || (want != "" && (e == nil || !strings.Contains(e.Message, want) || e.Hint == "")) {
-		t.Errorf("%s: %v, want %q", r.URL, err, want)
-	}
 	if strings.Contains(fmt.Sprint(err), secret) {
-		t.Errorf("the secret is in %q", err)
+		t.Errorf("Send(%s) = %q, want no secret in the error", r.URL, err)
+	}
+	switch e, ok := errors.AsType[*fault.Error](err); {
+	case want == "":
+		if err != nil {
+			t.Errorf("Send(%s): %v", r.URL, err)
+		}
+	case !ok || !strings.Contains(e.Message, want):
+		t.Errorf("Send(%s) = %v, want an error with %q", r.URL, err, want)
+	case e.Hint == "":
+		t.Errorf("Send(%s) = %v, want a hint", r.URL, err)
 	}
 }
 
-// certificate returns one for 127.0.0.1, and its authority.
+// certificate returns a server's configuration with a certificate for 127.0.0.1, and the authority in PEM.
 func certificate() (*tls.Config, string) {
 	s := httptest.NewTLSServer(nil)
 	defer s.Close()
@@ -127,33 +144,53 @@ func TestMail(t *testing.T) {
 	got := make(chan *mail.Message, 10)
 	serve := func(implicit, startTLS *tls.Config) string {
 		s := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got}, nil }))
-		s.TLSConfig, s.ErrorLog = startTLS, log.New(io.Discard, "", 0)
+		s.TLSConfig = startTLS
+		s.ErrorLog = log.New(io.Discard, "", 0)
 		ln := listen(t, implicit)
 		go s.Serve(ln)
 		return ln.Addr().String()
 	}
-	plain, starts, implicit, closed := serve(nil, nil), serve(nil, config), serve(config, nil), listen(t, nil)
+	plain := serve(nil, nil)
+	starts := serve(nil, config)
+	implicit := serve(config, nil)
+	closed := listen(t, nil)
 	_ = closed.Close()
 	good := api.NewReceiver{
-		Name: "ops", Kind: api.ToEmail, URL: "smtp://" + starts, User: "vpn", Secret: secret, CA: ca,
-		From: "vpn@example.org", To: []string{"ops@example.org"},
+		Name:   "ops",
+		Kind:   api.ToEmail,
+		URL:    "smtp://" + starts,
+		User:   "vpn",
+		Secret: secret,
+		CA:     ca,
+		From:   "vpn@example.org",
+		To:     []string{"ops@example.org"},
 	}
+
+	// The mails about one alert form a thread.
 	firing, resolved := messages()
 	send(t, local, good, firing, "")
 	send(t, local, good, resolved, "")
 	if len(got) != 2 {
-		t.Fatalf("%d mails", len(got))
+		t.Fatalf("the server has received %d mails, want 2", len(got))
 	}
-	if a, b := (<-got).Header, (<-got).Header; !strings.Contains(a.Get("Message-ID"), firing.ID) || b.Get("In-Reply-To") != a.Get("Message-ID") {
-		t.Errorf("no thread:\n%v\n%v", a, b)
+	id := (<-got).Header.Get("Message-ID")
+	if !strings.Contains(id, firing.ID) {
+		t.Errorf("the first mail's Message-ID is %q, want the alert's ID %s in it", id, firing.ID)
 	}
+	if inReplyTo := (<-got).Header.Get("In-Reply-To"); inReplyTo != id {
+		t.Errorf("the second mail's In-Reply-To is %q, want %q", inReplyTo, id)
+	}
+
+	// Two other ways to connect work, and each mistake is explained.
 	for _, c := range []struct {
 		change func(*api.NewReceiver)
-		want   string
+		want   string // a part of the error
 	}{
 		{func(r *api.NewReceiver) { r.URL = "smtps://" + implicit }, ""},
 		{func(r *api.NewReceiver) {
-			r.URL, r.User, r.Secret, r.From = "smtp+plain://"+plain, "", "", "open@example.org"
+			r.URL = "smtp+plain://" + plain
+			r.User, r.Secret = "", ""
+			r.From = "open@example.org"
 		}, ""},
 		{func(r *api.NewReceiver) { r.URL = "smtp://" + plain }, "offers no STARTTLS"},
 		{func(r *api.NewReceiver) { r.URL = "smtp://" + closed.Addr().String() }, "refused"},
@@ -185,8 +222,9 @@ func TestServerHangs(t *testing.T) {
 			{Kind: api.ToSyslog, URL: "tls://log"},
 		} {
 			began := time.Now()
-			if send(t, deaf, r, firing, "no answer within 10s"); time.Since(began) > Timeout {
-				t.Errorf("%s: %v", r.Kind, time.Since(began))
+			send(t, deaf, r, firing, "no answer within 10s")
+			if took := time.Since(began); took > Timeout {
+				t.Errorf("Send to %s takes %v, want at most %v", r.Kind, took, Timeout)
 			}
 		}
 	})
@@ -210,7 +248,7 @@ func TestWebhooks(t *testing.T) {
 	defer s.Close()
 	_, ca := certificate()
 	firing, resolved := messages()
-	for kind, want := range map[string][2][]string{
+	for kind, want := range map[string][2][]string{ // parts of the requests for firing and for resolved
 		api.ToWebhook:      {{"Bearer " + secret, `"id":"00c0ffee","status":"firing"`, "3 devices moved"}, {`"status":"resolved"`, `"severity":"info"`}},
 		api.ToSlack:        {{`{"text":"[gatemesh] CRITICAL: gateway gwa is down \u0026lt;!channel`}, {"RESOLVED"}},
 		api.ToDiscord:      {{`"allowed_mentions":{"parse":[]},"content":"[gatemesh] CRITICAL`}, {"Resolved after 1m0s"}},
@@ -221,27 +259,31 @@ func TestWebhooks(t *testing.T) {
 		api.ToAlertmanager: {{"/api/v2/alerts Bearer"}, {`"alert_id":"00c0ffee"`}},
 	} {
 		for i, m := range []Message{firing, resolved} {
-			if send(t, local, api.NewReceiver{Kind: kind, URL: s.URL, Secret: secret, CA: ca}, m, ""); len(got) == 0 {
-				t.Fatalf("%s: nothing has come", kind)
+			send(t, local, api.NewReceiver{Kind: kind, URL: s.URL, Secret: secret, CA: ca}, m, "")
+			if len(got) == 0 {
+				t.Fatalf("Send to %s: the server has received no request with a fitting content type", kind)
 			}
 			request := <-got
 			for _, part := range want[i] {
 				if !strings.Contains(request, part) {
-					t.Errorf("%s: no %s in %s", kind, part, request)
+					t.Errorf("the request to %s lacks %s: %s", kind, part, request)
 				}
 			}
 		}
 	}
+
+	// Nothing arrives for an incident that still has open alerts, at a failing server, or behind a redirect.
 	resolved.Open = 1
 	send(t, local, api.NewReceiver{Kind: api.ToPagerDuty, URL: s.URL, Secret: secret, CA: ca}, resolved, "")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/broken/" + secret, CA: ca}, firing, "answers 500")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/moved?" + secret, CA: ca}, firing, "answers 307")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/" + secret}, firing, "certificate is not trusted")
 	if len(got) > 0 {
-		t.Errorf("unwanted: %s", <-got)
+		t.Errorf("the server has received %s, want nothing", <-got)
 	}
 }
 
+// A long message is cut to the limit, is framed by its length, and is valid by RFC 5424.
 func TestSyslog(t *testing.T) {
 	config, ca := certificate()
 	firing, _ := messages()
@@ -252,7 +294,8 @@ func TestSyslog(t *testing.T) {
 			defer close(got)
 			if c, err := ln.Accept(); err == nil {
 				defer c.Close()
-				r, size := bufio.NewReader(c), 0
+				r := bufio.NewReader(c)
+				size := 0
 				_, _ = fmt.Fscanf(r, "%d", &size)
 				if rest, _ := io.ReadAll(r); size <= maxSyslog && len(rest) == 1+size {
 					got <- rest[1:]
@@ -262,10 +305,17 @@ func TestSyslog(t *testing.T) {
 		send(t, local, api.NewReceiver{Kind: api.ToSyslog, URL: scheme + "://" + ln.Addr().String(), CA: ca}, firing, "")
 		parsed, err := rfc5424.NewParser().Parse(<-got)
 		if err != nil {
-			t.Fatal(scheme, err)
+			t.Fatalf("parse the message over %s: %v", scheme, err)
 		}
-		if m := parsed.(*rfc5424.SyslogMessage); *m.Severity != 2 || *m.Hostname != "gwb" || !strings.HasPrefix(*m.Message, "alert=00c0ffee status=firing") {
-			t.Errorf("%s: %s", scheme, *m.Message)
+		m := parsed.(*rfc5424.SyslogMessage)
+		if *m.Severity != 2 {
+			t.Errorf("over %s the severity is %d, want 2 (critical)", scheme, *m.Severity)
+		}
+		if *m.Hostname != "gwb" {
+			t.Errorf("over %s the host name is %q, want gwb", scheme, *m.Hostname)
+		}
+		if want := "alert=00c0ffee status=firing"; !strings.HasPrefix(*m.Message, want) {
+			t.Errorf("over %s the message is %q, want %q at its beginning", scheme, *m.Message, want)
 		}
 	}
 }
@@ -324,14 +374,22 @@ func TestSyslogWithClientCertificateAndNewline(t *testing.T) {
 	ln := listen(t, config)
 	got := serveSyslog(ln)
 	send(t, local, api.NewReceiver{
-		Kind: api.ToSyslog, URL: "tls://" + ln.Addr().String(), CA: ca, Framing: api.FramingNewline,
-		Certificate: ca, Key: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
+		Kind:        api.ToSyslog,
+		URL:         "tls://" + ln.Addr().String(),
+		CA:          ca,
+		Framing:     api.FramingNewline,
+		Certificate: ca,
+		Key:         string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
 	}, firing, "")
 	if t.Failed() {
 		return
 	}
-	if line := <-got; !strings.HasPrefix(line, "<26>1 ") || !strings.HasSuffix(line, "two lines\n") {
-		t.Errorf("%q", line)
+	line := <-got
+	if !strings.HasPrefix(line, "<26>1 ") {
+		t.Errorf("the server has received %q, want no length before the priority <26>", line)
+	}
+	if !strings.HasSuffix(line, "two lines\n") {
+		t.Errorf("the server has received %q, want a line break only at the end", line)
 	}
 }
 
@@ -351,8 +409,12 @@ func TestCheck(t *testing.T) {
 		"framing applies":      {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
 		"not an e-mail":        {Kind: api.ToEmail, URL: "smtp://mail", From: "a@b\r\nBcc: c@d", To: []string{"c@d"}},
 	} {
-		if text := fmt.Sprint(Check(r)); !strings.Contains(text, want) || strings.Contains(text, secret) {
-			t.Errorf("%q, want %q", text, want)
+		text := fmt.Sprint(Check(r))
+		if !strings.Contains(text, want) {
+			t.Errorf("Check(%+v) = %q, want an error with %q", r, text, want)
+		}
+		if strings.Contains(text, secret) {
+			t.Errorf("Check(%+v) = %q, want no secret in the error", r, text)
 		}
 	}
 }
@@ -360,8 +422,10 @@ func TestCheck(t *testing.T) {
 func TestRealAlertmanager(t *testing.T) {
 	const program = "prometheus-alertmanager"
 	testenv.NeedPrograms(t, program)
-	dir, ln := t.TempDir(), listen(t, nil)
-	config, url := filepath.Join(dir, "config.yml"), "http://"+ln.Addr().String()
+	dir := t.TempDir()
+	config := filepath.Join(dir, "config.yml")
+	ln := listen(t, nil)
+	url := "http://" + ln.Addr().String()
 	cmd := exec.CommandContext(t.Context(), program, "--config.file", config, "--storage.path", dir, "--cluster.listen-address=",
 		"--web.listen-address", ln.Addr().String())
 	if err := errors.Join(ln.Close(), os.WriteFile(config, []byte("route: {receiver: a}\nreceivers: [{name: a}]"), 0o600), cmd.Start()); err != nil {
@@ -385,8 +449,19 @@ func TestRealAlertmanager(t *testing.T) {
 	firing, resolved := messages()
 	for i, m := range []Message{firing, firing, resolved} {
 		send(t, local, api.NewReceiver{Kind: api.ToAlertmanager, URL: url}, m, "")
-		if all, err := active(); err != nil || len(all) != 1-i/2 || (i < 2 && all[0].Labels["alert_id"] != m.ID) {
-			t.Errorf("after message %d: %v, %v", i, all, err)
+		all, err := active()
+		if err != nil {
+			t.Fatalf("list the alerts: %v", err)
+		}
+		var got, want []string
+		for _, a := range all {
+			got = append(got, a.Labels["alert_id"])
+		}
+		if m.Status == Firing {
+			want = []string{m.ID}
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("after message %d the active alerts are %q, want %q", i, got, want)
 		}
 	}
 }
