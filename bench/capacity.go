@@ -189,18 +189,18 @@ func lastPassed(trials []Trial) int {
 // typicalFailure returns a failed trial in which the generator has kept up, if it has in most of them, and otherwise a
 // trial in which it has not. Without trials it returns the zero Trial.
 func typicalFailure(failed []Trial) Trial {
-	var sound, distorted Trial
+	var undistorted, distorted Trial
 	keptUp := 0
 	for _, t := range failed {
 		if t.Generator.Bottleneck == "" {
-			sound = t
+			undistorted = t
 			keptUp++
 		} else {
 			distorted = t
 		}
 	}
 	if 2*keptUp > len(failed) {
-		return sound
+		return undistorted
 	}
 	return distorted
 }

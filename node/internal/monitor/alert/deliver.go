@@ -70,7 +70,7 @@ func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notificatio
 	case m.cfg.Silenced():
 		return n, false
 	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries ||
-		(!e.fires() && (e.Moot || e.Resolved < r.Added.UnixMilli())):
+		(!e.fires() && (e.Obsolete || e.Resolved < r.Added.UnixMilli())):
 		return n, false
 	case r.Name == history:
 		return notification{id: e.id}, true

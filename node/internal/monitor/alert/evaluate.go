@@ -282,7 +282,7 @@ func (m *Manager) wasStopped(e *entry) bool {
 }
 
 func (m *Manager) resolve(e *entry) {
-	e.Moot = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
+	e.Obsolete = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
 		m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
 	e.resolve(m.cfg.Now())
 	m.cfg.Log.Info("alert resolved", "alert", e.id, "rule", e.Key.Rule)

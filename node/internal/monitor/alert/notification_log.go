@@ -53,9 +53,9 @@ type entry struct {
 	Episode  uint64 `cbor:"2,keyasint"`
 	Raised   raised `cbor:"3,keyasint"`
 	Resolved int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
-	// Moot is set if the alert no longer needs to be sent to receivers that have not heard of it. That is the case if
+	// Obsolete is set if the alert no longer needs to be sent to receivers that have not heard of it. That is the case if
 	// the alert was resolved while it was suppressed, or if the gateway that it reports as down never died.
-	Moot       bool                `cbor:"5,keyasint,omitempty"`
+	Obsolete   bool                `cbor:"5,keyasint,omitempty"`
 	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
 
 	id string
@@ -202,9 +202,9 @@ func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 		e.Raised = a
 		changed = true
 	}
-	if in.Resolved > e.Resolved || (in.Moot && !e.Moot) {
+	if in.Resolved > e.Resolved || (in.Obsolete && !e.Obsolete) {
 		e.Resolved = max(e.Resolved, in.Resolved)
-		e.Moot = e.Moot || in.Moot
+		e.Obsolete = e.Obsolete || in.Obsolete
 		changed = true
 	}
 	for receiver, t := range in.Deliveries {

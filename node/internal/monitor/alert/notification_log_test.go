@@ -25,7 +25,7 @@ func TestCopiesMergeInAnyOrder(t *testing.T) {
 	copies := []entry{
 		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Deliveries: map[string]delivery{"a": {Messages: "y"}}},
 		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Resolved: 5},
-		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Resolved: 7, Moot: true},
+		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Resolved: 7, Obsolete: true},
 		{Key: k, Episode: 2, Raised: raisedAt(now, 3)},
 	}
 	want := entry{
@@ -33,7 +33,7 @@ func TestCopiesMergeInAnyOrder(t *testing.T) {
 		Episode:    1,
 		Raised:     raisedAt(now, 1),
 		Resolved:   7,
-		Moot:       true,
+		Obsolete:   true,
 		Deliveries: map[string]delivery{"a": {Messages: "y z"}, "b": {Messages: "z"}},
 	}
 	for range 50 {

@@ -40,8 +40,9 @@ func (c *Core) sharesLoadWith(n gateway.ID) bool {
 	return !c.isFar(n)
 }
 
-// isAbroad reports whether a gateway gets its own devices back from this gateway, whatever the loads.
-func (c *Core) isAbroad(n gateway.ID) bool {
+// isRemote reports whether a gateway is at another site or, if it has no site, far away. Such a gateway gets its own
+// devices back from this gateway, whatever the loads.
+func (c *Core) isRemote(n gateway.ID) bool {
 	if site := c.world.Settings.siteOf(n); site != nil {
 		return !site(c.self)
 	}

@@ -29,7 +29,7 @@ type rebalanceTarget struct {
 func (c *Core) rebalance() {
 	c.setTimer(timerRebalance, rebalanceInterval)
 	urgent := c.world.Peers.Any(func(g peers.Gateway) bool {
-		return g.Linked() && c.peer(g.ID).outage.mayBeBrief(c.now) && c.isAbroad(g.ID)
+		return g.Linked() && c.peer(g.ID).outage.mayBeBrief(c.now) && c.isRemote(g.ID)
 	})
 	if urgent {
 		c.setTimer(timerRebalance, roundPause)
@@ -128,7 +128,7 @@ func (c *Core) planReturns(targets, awaited []rebalanceTarget) []placement.Trans
 			homes = append(homes, to)
 		}
 	}
-	homes = slices.DeleteFunc(homes, func(to rebalanceTarget) bool { return !c.isAbroad(to.Node) })
+	homes = slices.DeleteFunc(homes, func(to rebalanceTarget) bool { return !c.isRemote(to.Node) })
 	returns := slices.DeleteFunc(c.possibleMoves(homes, c.belongsAt), func(t placement.Transfer) bool {
 		return t.Route == placement.Proxied
 	})
