@@ -18,6 +18,8 @@ import (
 const (
 	fieldEnds   = "ends"   // Rule.From and Rule.To, separated by a space
 	fieldExpect = "expect" // Rule.Expect
+	// fieldRuleExpires is absent from a permanent rule. The ID covers it, so a rule that has lost it is unreadable.
+	fieldRuleExpires = "expires"
 	// fieldRuleDisabled is a set of restrictions. The rule is disabled unless the set is empty.
 	fieldRuleDisabled = "disabled"
 	// fieldRuleID is written to a device when a rule first names it. It survives a restore. A device that is added
@@ -34,7 +36,9 @@ var ruleFields = []field{
 
 var (
 	_ = declare(kind{name: model.KindRule, fields: append([]field{
-		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | restricts | lasting},
+		{name: existence, flags: revokes},
+		{name: fieldRuleDisabled, flags: public | restricts | lasting},
+		{name: fieldRuleExpires, flags: public},
 	}, ruleFields...)})
 	_ = declare(kind{name: model.KindExpectation, fields: ruleFields})
 )
@@ -106,6 +110,9 @@ func decodeRule(kind string, id []byte, e *entity) (model.Rule, bool) {
 	if err != nil {
 		return model.Rule{}, false
 	}
+	if r, err = r.WithExpiry(string(e.Value(fieldRuleExpires))); err != nil {
+		return model.Rule{}, false
+	}
 	r.Disabled = e.Elements(fieldRuleDisabled) != nil
 	return r, r.Kind() == kind && r.ID == hex.EncodeToString(id)
 }
@@ -142,10 +149,15 @@ func (t *tx) putRule(r model.Rule) error {
 	if err := t.Create(at); err != nil {
 		return err
 	}
-	err = t.PutChanged(at, map[string][]byte{
-		fieldEnds:   fmt.Append(nil, r.From, r.To),
-		fieldExpect: []byte(r.Expect), model.DetailNote: []byte(r.Note),
-	})
+	values := map[string][]byte{
+		fieldEnds:        fmt.Append(nil, r.From, r.To),
+		fieldExpect:      []byte(r.Expect),
+		model.DetailNote: []byte(r.Note),
+	}
+	if !r.Expires.IsZero() {
+		values[fieldRuleExpires] = []byte(r.ExpiresText())
+	}
+	err = t.PutChanged(at, values)
 	if err != nil || r.Expect != "" {
 		return err
 	}

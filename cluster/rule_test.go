@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"encoding/hex"
 	"net/netip"
 	"slices"
 	"testing"
@@ -169,4 +170,28 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 	if a := allocate6(pool.ULA, testKey(0), named, func(netip.Addr) bool { return true }); a.IsValid() {
 		t.Errorf("allocate6 in a full prefix = %v, want no address", a)
 	}
+}
+
+// FuzzRuleExpiry checks that no other value of the field turns a stored rule into one that lasts longer.
+func FuzzRuleExpiry(f *testing.F) {
+	const expires = "2030-01-01T00:00:00Z"
+	for _, text := range []string{expires, "", "2031-01-01T00:00:00Z", "0001-01-01T00:00:00Z", "2030-01-01T01:00:00+01:00"} {
+		f.Add(text)
+	}
+	rule := must(allowAll("tag:a").WithExpiry(expires))
+	f.Fuzz(func(t *testing.T, text string) {
+		s := openReplica(t, 0)
+		check(t, s.ChangeRules(t.Context(), model.RuleChange{Put: []model.Rule{rule}}))
+		check(t, s.Submit(t.Context(), func(t *crdt.Tx) error {
+			at := crdt.RefOf(model.KindRule, must(hex.DecodeString(rule.ID)))
+			return t.PutChanged(at, map[string][]byte{fieldRuleExpires: []byte(text[:min(len(text), 100)])})
+		}))
+		book := must(s.Rulebook())
+		if text == expires && len(book.Rules) != 1 {
+			t.Fatalf("the unchanged rule is read as %+v, want one rule", book)
+		}
+		if len(book.Rules) > 0 && !book.Rules[0].Expires.Equal(rule.Expires) {
+			t.Fatalf("with the field %q the rule expires at %v, want it unreadable", text, book.Rules[0].Expires)
+		}
+	})
 }

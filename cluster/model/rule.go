@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -35,8 +36,8 @@ const (
 // the Rule is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for
 // these flows.
 type Rule struct {
-	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one
-	// rule.
+	// ID is 32 hex digits derived from the two selectors and the expiry. So if two gateways write the same rule, the
+	// result is one rule, and rules with different expiries never merge.
 	ID       string
 	From, To Selector // source and destination; only the destination has ports
 	Note     string
@@ -44,6 +45,11 @@ type Rule struct {
 	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that
 	// it names. An expectation cannot be disabled.
 	Disabled bool
+	// Expires is the time from which the rule allows nothing, in UTC and to the second; zero means never. Set it with
+	// WithExpiry. An expectation cannot expire.
+	Expires time.Time
+	// Expired is not stored. The reader of the rules sets it by its own clock; see ExpiredAt.
+	Expired bool
 }
 
 // NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an
@@ -59,19 +65,71 @@ func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	case expect != "" && expect != Allow && expect != Deny:
 		return r, fmt.Errorf("%.20q is neither allow nor deny", expect)
 	}
-	h := sha256.New()
 	for _, s := range []Selector{from, to} {
 		if (s.Kind == SelectDevice && s.Device == "") || (s.Kind == SelectUser && s.Person == "") {
 			return r, fmt.Errorf("%s %q: %w", s.Kind, s.Name, ErrNotFound)
 		}
+	}
+	r.ID = r.id()
+	return r, nil
+}
+
+func (r Rule) id() string {
+	h := sha256.New()
+	for _, s := range []Selector{r.From, r.To} {
 		if s.Device != "" || s.Person != "" {
 			s.Name = ""
 		}
 		fmt.Fprintln(h, r.Kind(), s)
 	}
-	r.ID = hex.EncodeToString(h.Sum(nil)[:16])
+	if !r.Expires.IsZero() {
+		fmt.Fprintln(h, r.ExpiresText())
+	}
+	return hex.EncodeToString(h.Sum(nil)[:16])
+}
+
+// ParseRuleExpiry reads a time in RFC 3339, and returns it in the form of [Rule.Expires]. The result is never zero.
+func ParseRuleExpiry(text string) (time.Time, error) {
+	t, err := time.Parse(time.RFC3339, text)
+	t = t.UTC().Truncate(time.Second)
+	if err != nil || t.Year() < 1970 || t.Year() > 9999 {
+		return time.Time{}, fmt.Errorf("%.40q is not a time such as 2030-12-31T18:00:00Z", text)
+	}
+	return t, nil
+}
+
+// WithExpiry returns the rule with an expiry in RFC 3339, and so with another ID. The text "" leaves the rule as it is.
+func (r Rule) WithExpiry(text string) (_ Rule, err error) {
+	if text == "" {
+		return r, nil
+	}
+	if r.Expect != "" {
+		return r, errors.New("an expectation cannot expire")
+	}
+	if r.Expires, err = ParseRuleExpiry(text); err != nil {
+		return r, fmt.Errorf("expires: %w", err)
+	}
+	r.ID = r.id()
 	return r, nil
 }
+
+// ExpiresText returns Expires in RFC 3339, or "" for never.
+func (r Rule) ExpiresText() string { return Details{Expires: r.Expires}.expiresText() }
+
+// PermanentID returns the ID that the rule has without its expiry. It is equal for rules that allow the same flows.
+func (r Rule) PermanentID() string {
+	if r.Expires.IsZero() {
+		return r.ID
+	}
+	r.Expires = time.Time{}
+	return r.id()
+}
+
+// ExpiredAt reports whether the rule has expired at a time.
+func (r *Rule) ExpiredAt(now time.Time) bool { return !r.Expires.IsZero() && !now.Before(r.Expires) }
+
+// IsActive reports whether the rule is neither disabled nor expired.
+func (r *Rule) IsActive() bool { return !r.Disabled && !r.Expired }
 
 // Kind returns KindRule or KindExpectation.
 func (r Rule) Kind() string {

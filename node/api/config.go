@@ -63,6 +63,7 @@ type ConfigRule struct {
 	Expect   string  `json:"expect,omitempty"`
 	Note     *string `json:"note,omitempty"`
 	Disabled *bool   `json:"disabled,omitempty"` // nil: unchanged, or false for a new rule
+	Expires  string  `json:"expires,omitempty"`  // a rule whose time has passed is ignored
 }
 
 // ConfigDevice is a device in a [Config].

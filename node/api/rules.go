@@ -48,6 +48,9 @@ type NewRule struct {
 	Expect string `json:"expect,omitempty"`     // one of Allow or Deny; "" for a rule
 	Note   string `json:"note,omitempty"`       // for administrators
 
+	// Expires is the time from which the rule allows nothing, in RFC 3339; "": never. It is part of the rule's identity,
+	// so another time makes another rule. It is not for expectations.
+	Expires string `json:"expires,omitempty"`
 	// Disabled means that the rule is kept, but allows nothing. It is not for expectations. nil means false.
 	Disabled *bool `json:"disabled,omitempty"`
 }
@@ -59,6 +62,7 @@ func (r NewRule) IsDisabled() bool { return r.Disabled != nil && *r.Disabled }
 type Rule struct {
 	ID string `json:"id"` // identifies the rule
 	NewRule
+	Expired bool   `json:"expired,omitempty"` // Expires has passed, by this gateway's clock
 	Problem string `json:"problem,omitempty"` // why the rule has no effect, or why the expectation does not hold
 }
 
@@ -80,6 +84,8 @@ type RuleChange struct {
 type RulesChanged struct {
 	Added    []Rule       `json:"added"` // the rules of Add, Enable and Disable
 	Defaults RuleDefaults `json:"defaults"`
+	// Remaining has the rules that still allow the flows of a rule in Remove or Disable, with another expiry.
+	Remaining []Rule `json:"remaining,omitempty"`
 }
 
 // RuleTest describes flows.

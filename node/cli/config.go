@@ -392,6 +392,7 @@ type ruleTable struct {
 	Note    *string `toml:"note,omitempty"`
 
 	Disabled *bool `toml:"disabled,omitempty"` // only for a rule; nil: unchanged
+	Expires  any   `toml:"expires,omitempty" help:"when the rule stops allowing: a date, or a time in RFC 3339"`
 }
 
 func toRulesTable(rules *api.ConfigRules) *rulesTable {
@@ -400,7 +401,10 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	}
 	t := &rulesTable{Devices: rules.Defaults.Devices, Networks: rules.Defaults.Networks}
 	for _, r := range rules.Rules {
-		row := ruleTable{r.From, r.To, r.Expect, r.Note, r.Disabled}
+		row := ruleTable{From: r.From, To: r.To, Verdict: r.Expect, Note: r.Note, Disabled: r.Disabled}
+		if r.Expires != "" {
+			row.Expires = r.Expires
+		}
 		if r.Expect == "" {
 			t.Allow = append(t.Allow, row)
 		} else {
@@ -422,9 +426,15 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 			return nil, fault.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
 				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
 		}
-		out.Rules = append(out.Rules, api.ConfigRule{
-			From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled,
-		})
+		rule := api.ConfigRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled}
+		expires, ok := expiryInFile(r.Expires)
+		if !ok || r.Expires == "" { // an empty variable in a template must not mean never
+			return nil, fmt.Errorf("%s: from %.80q to %.80q: expires must be a date or a time", where, r.From, r.To)
+		}
+		if expires != nil {
+			rule.Expires = *expires
+		}
+		out.Rules = append(out.Rules, rule)
 	}
 	return out, nil
 }

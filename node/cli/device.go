@@ -492,6 +492,8 @@ func parseDetails(c *cli.Context) (api.Details, error) {
 	return details, nil
 }
 
+var errPastExpiry = errors.New("that time is in the past; `gatemesh device disable` ends access now")
+
 // parseExpiry reads the flag --expires. It returns a time after now in RFC 3339, or "" for never.
 func parseExpiry(text string, now time.Time) (string, error) {
 	if text == "never" {
@@ -508,7 +510,7 @@ func parseExpiry(text string, now time.Time) (string, error) {
 	case err != nil:
 		return "", errors.New("write it like 2030-12-31, 2030-12-31T18:00:00Z, 90d, 12h or never")
 	case !at.After(now):
-		return "", errors.New("that time is in the past; `gatemesh device disable` ends access now")
+		return "", errPastExpiry
 	}
 	return at.UTC().Format(time.RFC3339), nil
 }

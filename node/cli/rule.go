@@ -6,6 +6,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
@@ -47,6 +48,10 @@ func ruleCommand() *cli.Command {
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "from", Usage: "`END` source of the flows"},
 					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` destination of the flows"},
+					&cli.StringFlag{
+						Name:  "expires",
+						Usage: "`WHEN` end the access, also of open flows: after 4h, 0h30m or 7d, after a date, or at a time in RFC 3339",
+					},
 					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag,
 				},
 			},
@@ -56,14 +61,14 @@ func ruleCommand() *cli.Command {
 				Name:  "remove",
 				Usage: "remove rules or expectations; established flows that the rules allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
-			}, readRemovedRules, nil),
+			}, readRemovedRules, warnOfRemainingRules),
 			ruleLoginCommand(),
 			derive(api.ChangeRules, cli.Command{
 				Name:      "disable",
 				Usage:     "switch rules off without removing them; established flows that they allowed are blocked",
 				ArgsUsage: "ID...",
 				Flags:     []cli.Flag{lockOutFlag},
-			}, readDisabledRules, nil),
+			}, readDisabledRules, warnOfRemainingRules),
 			derive(api.ChangeRules, cli.Command{
 				Name: "enable", Usage: "switch disabled rules on again", ArgsUsage: "ID...",
 			}, readEnabledRules, nil),
@@ -136,10 +141,11 @@ func ruleAdd(expect string) cli.ActionFunc {
 		if err != nil {
 			return err
 		}
-		change := api.RuleChange{
-			Add:   []api.NewRule{{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}},
-			Force: givenAt(c, "force").Bool("force"),
+		rule := api.NewRule{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}
+		if rule.Expires, err = ruleExpiry(c); err != nil {
+			return err
 		}
+		change := api.RuleChange{Add: []api.NewRule{rule}, Force: givenAt(c, "force").Bool("force")}
 		return callAndPrint(c, api.ChangeRules, "", change, func(o *output, out api.RulesChanged) error {
 			added := out.Added[0]
 			warnOfRule(c.App.ErrWriter, added, out.Defaults)
@@ -147,6 +153,33 @@ func ruleAdd(expect string) cli.ActionFunc {
 			return o.printf("%s\n", shortRuleID(added))
 		})
 	}
+}
+
+// ruleExpiry reads the flag --expires. It returns "" for never.
+func ruleExpiry(c *cli.Context) (string, error) {
+	if !c.IsSet("expires") {
+		return "", nil
+	}
+	text := c.String("expires")
+	at, err := parseExpiry(text, time.Now())
+	switch {
+	case errors.Is(err, errPastExpiry):
+		return "", usagef("invalid --expires %.40q: that time is in the past", text)
+	case err != nil:
+		return "", usagef("invalid --expires %.40q: write it like 4h, 0h30m, 7d, 2030-12-31 or 2030-12-31T18:00:00Z", text)
+	}
+	return at, nil
+}
+
+func warnOfRemainingRules(o *output, changed api.RulesChanged) error {
+	for _, r := range changed.Remaining {
+		until := ""
+		if r.Expires != "" {
+			until = " until " + r.Expires
+		}
+		fmt.Fprintf(o.notes, "warning: rule %s still allows flows from %s to %s%s\n", shortRuleID(r), r.From, r.To, until)
+	}
+	return nil
 }
 
 func shortRuleID(r api.Rule) string { return r.ID[:min(len(r.ID), 8)] }
@@ -239,21 +272,29 @@ func printRulebook(w io.Writer, b api.Rulebook) error {
 	return err
 }
 
+// printRules has the column of expiries only if a rule expires.
 func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
-	row := func(id, from, to, expect, problem, note string) table.Row {
-		if expectations {
+	anyExpires := slices.ContainsFunc(rules, func(r api.Rule) bool { return r.Expires != "" })
+	row := func(id, from, to, expect, expires, problem, note string) table.Row {
+		switch {
+		case expectations:
 			return table.Row{id, from, to, expect, problem, note}
+		case anyExpires:
+			return table.Row{id, from, to, expires, problem, note}
 		}
 		return table.Row{id, from, to, problem, note}
 	}
 	rows := make([]table.Row, len(rules))
 	for i, r := range rules {
-		if r.IsDisabled() {
+		switch {
+		case r.Expired:
+			r.Problem = "expired"
+		case r.IsDisabled():
 			r.Problem = strings.TrimSuffix("disabled; "+r.Problem, "; ")
 		}
-		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))
+		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Expires), dash(r.Problem), dash(r.Note))
 	}
-	return printTable(w, row("id", "from", "to", "expected", "problem", "note"), rows)
+	return printTable(w, row("id", "from", "to", "expected", "expires", "problem", "note"), rows)
 }
 
 var errDenied = errors.New("the flow is denied")

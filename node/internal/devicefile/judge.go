@@ -119,7 +119,7 @@ func (s *State) prepare() {
 	c.devices = union(s.Routes.Ranges.Remaining(s.Routes.Branches), s.Routes.Pool)
 	c.networks = slices.Clone(s.Routes.Offered)
 	for _, r := range s.rules.Rules {
-		if p := r.To.Prefix; p.Bits() > 0 && !r.Disabled && !c.devices.ContainsPrefix(p) {
+		if p := r.To.Prefix; p.Bits() > 0 && r.IsActive() && !c.devices.ContainsPrefix(p) {
 			c.networks = append(c.networks, p)
 		}
 	}

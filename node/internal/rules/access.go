@@ -191,7 +191,7 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 	}
 	for _, r := range c.Rules {
 		for _, end := range []model.Selector{r.From, r.To} {
-			if end.Kind == model.SelectPrefix && !r.Disabled {
+			if end.Kind == model.SelectPrefix && r.IsActive() {
 				add(anonymous, []netip.Prefix{end.Prefix})
 			}
 		}

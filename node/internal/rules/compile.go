@@ -21,6 +21,7 @@ type Compiled struct {
 	origins  []int               // for each rule of the filter, its index in Rules
 	sets     map[attribute][]int // the filter's sets that contain the devices with an attribute
 	logins   loginTable
+	expiry   time.Time    // the earliest among the rules that have not expired; zero: none
 	branches *branchTable // shared with earlier rules unless the whole filter was compiled again
 }
 
@@ -41,6 +42,7 @@ func (c *Compiled) Recompile(s State) *Compiled {
 	}
 	if !c.canUpdateFilter(s, changed) {
 		next.selected = s.selection()
+		next.expiry = nextExpiry(s.Rules)
 		policy := next.resolve()
 		next.filter = filter.Compile(policy)
 		next.branches = &branchTable{rules: policy.Rules, sets: policy.Sets}
@@ -134,7 +136,7 @@ func (c *Compiled) resolve() filter.Policy {
 		return known[text]
 	}
 	for i, r := range c.Rules {
-		if r.Disabled {
+		if !r.IsActive() {
 			continue
 		}
 		from, to := set(r.From), set(r.To)

@@ -85,9 +85,14 @@ func randomChange(t *rapid.T, kind string, s State, devices map[model.Key]model.
 	case "rules":
 		s.Rules = nil
 		for range 4 {
-			s.Rules = append(s.Rules, model.Rule{From: oneOf(t, "from", someEnds...), To: oneOf(t, "to", someEnds...)})
+			s.Rules = append(s.Rules, model.Rule{
+				From:    oneOf(t, "from", someEnds...),
+				To:      oneOf(t, "to", someEnds...),
+				Expires: oneOf(t, "expiry", time.Time{}, at),
+			})
 		}
 	}
+	s.Rules = markExpired(s.Rules, s.Now)
 	return s
 }
 
@@ -105,7 +110,7 @@ func answers(c *Compiled) (all []any) {
 	for _, end := range someEnds {
 		all = append(all, c.Exists(end), slices.SortedFunc(slices.Values(c.Addresses(end)), netip.Addr.Compare))
 	}
-	return append(all, c.Tags(), c.Broken())
+	return append(all, c.Tags(), c.Broken(), c.expiry)
 }
 
 func TestRecompileEqualsCompile(t *testing.T) {

@@ -23,15 +23,23 @@ func DescribeDefaults(d model.Defaults) api.RuleDefaults {
 
 // Describe converts rules or expectations for the API, each with its problem.
 func Describe(c *Compiled, rules []model.Rule) []api.Rule {
+	active := map[string]bool{}
+	for _, r := range c.Rules {
+		active[r.ID] = r.IsActive()
+	}
 	out := make([]api.Rule, len(rules))
 	for i, r := range rules {
-		out[i] = api.Rule{ID: r.ID, NewRule: writtenRule(c, r), Problem: ruleProblem(c, r)}
+		out[i] = api.Rule{ID: r.ID, NewRule: writtenRule(c, r), Expired: r.Expired, Problem: ruleProblem(c, r)}
+		if id := r.PermanentID(); id != r.ID && active[id] {
+			out[i].Problem = fmt.Sprintf("no effect: rule %s allows the same, and does not expire", id[:ShortID])
+		}
 	}
 	return out
 }
 
 func writtenRule(c *Compiled, r model.Rule) api.NewRule {
 	out := api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
+	out.Expires = r.ExpiresText()
 	if r.Disabled {
 		out.Disabled = new(true)
 	}
@@ -43,7 +51,7 @@ func Text(c *Compiled, r model.Rule) string {
 	if r.Expect != "" {
 		return fmt.Sprintf("expectation %s (%s from %s to %s)", r.ID[:ShortID], r.Expect, c.Text(r.From), c.Text(r.To))
 	}
-	return fmt.Sprintf("rule %s (from %s to %s)", r.ID[:ShortID], c.Text(r.From), c.Text(r.To))
+	return fmt.Sprintf("rule %s (from %s to %s%s)", r.ID[:ShortID], c.Text(r.From), c.Text(r.To), Until(r))
 }
 
 // ruleProblem returns why a rule has no effect or an expectation does not hold, or "" if there is no problem.
@@ -93,6 +101,8 @@ func DestinationText(o Outcome) string {
 // ReasonText says why a tested flow is allowed or denied.
 func ReasonText(c *Compiled, o Outcome) string {
 	switch {
+	case o.Expiring:
+		return "only a rule that expires allows it"
 	case o.Locked:
 		o.Locked = false
 		return ReasonText(c, o) + "; but it is blocked until the device's owner has logged in"

@@ -20,8 +20,6 @@ const (
 	// maxLoginSkew is how far in the future a device login may have been created. It limits the time by which a gateway
 	// with a fast clock can extend a login at the other gateways.
 	maxLoginSkew = 5 * time.Minute
-	// loginPoll is the longest wait for the end of a login. Timers do not follow steps of the wall clock.
-	loginPoll = 500 * time.Millisecond
 )
 
 // LoginState is the state of a device that needs a login of its owner.
@@ -191,16 +189,6 @@ func (r sources) readLogins(s *State, stale staleRules) (differs bool, err error
 		differs = !slices.Equal(was, s.DeviceLogins)
 	}
 	return differs, err
-}
-
-// loginTimer returns a channel that fires no later than when a login state changes by itself. It returns nil if no such
-// change is ahead, or if the last update has failed, because all traffic is dropped then.
-func (r *Enforcer) loginTimer(failed bool) <-chan time.Time {
-	at := r.Latest().logins.change
-	if at.IsZero() || failed {
-		return nil
-	}
-	return time.After(min(at.Sub(r.cfg.Now()), loginPoll))
 }
 
 // Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an

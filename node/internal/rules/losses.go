@@ -122,7 +122,7 @@ func (c *Comparison) findSuccessors() {
 	ends := func(r model.Rule) [2]string { return [2]string{r.From.String(), r.To.String()} }
 	index := map[[2]string]int{}
 	for i, r := range c.after.Rules {
-		if !r.Disabled {
+		if r.IsActive() {
 			index[ends(r)] = i + 1
 		}
 	}
@@ -414,7 +414,7 @@ func (c *Comparison) explainRule(l Loss, i int, p *peer, stays bool) Loss {
 		l.Cause = goneCause
 	case c.successor[i] < 0:
 		l.Cause = "no other rule replaces " + rule
-		l.Remedies = []string{ruleFlags(from, to)}
+		l.Remedies = []string{ruleFlags(from, to) + expiryFlag(r)}
 	case !stays:
 		l.Cause = rule + " no longer selects the device"
 	case !networkExists || c.hasLeft(p):
@@ -450,10 +450,10 @@ func (c *Comparison) keepingRules(m movedEnd) (flags []string) {
 	r := c.before.Rules[m.rule]
 	for _, end := range ends {
 		if m.inbound {
-			flags = append(flags, ruleFlags(end.String(), c.before.Text(r.To)))
+			flags = append(flags, ruleFlags(end.String(), c.before.Text(r.To))+expiryFlag(r))
 		} else {
 			end.Ports = r.To.Ports
-			flags = append(flags, ruleFlags(c.before.Text(r.From), end.String()))
+			flags = append(flags, ruleFlags(c.before.Text(r.From), end.String())+expiryFlag(r))
 		}
 	}
 	c.keeping[m] = flags

@@ -83,7 +83,7 @@ func (c *Compiled) InboundSources() (all []netip.Prefix) {
 		all = slices.Clone(c.inbound(c.selected))
 	}
 	for _, r := range c.Rules {
-		if r.Disabled || selectsOnlyDevices(r.From) || !c.maySelectDevices(r.To) {
+		if !r.IsActive() || selectsOnlyDevices(r.From) || !c.maySelectDevices(r.To) {
 			continue
 		}
 		from := c.set(r.From, c.selected)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
@@ -16,6 +17,8 @@ type Plan struct {
 	*Ends
 	AnyTag, AnyNetwork bool // accept tags and groups, or networks, that do not exist
 	Trust              NameTrust
+	Now                time.Time // see [cluster.Store.LatestNow]
+	Earliest           time.Time // see [cluster.Store.EarliestNow]
 	Change             model.RuleChange
 }
 
@@ -36,6 +39,7 @@ func (p *Plan) AddChange(want api.RuleChange) error {
 	if err := p.SetDisabled(want.Disable, true); err != nil {
 		return err
 	}
+	p.RemoveExpired()
 	return p.CheckLimits()
 }
 
@@ -70,8 +74,15 @@ func (p *Plan) Add(rules []api.NewRule) error {
 			}
 		}
 		r, err := model.NewRule(from, to, w.Note, model.Verdict(w.Expect))
+		if err == nil {
+			r, err = r.WithExpiry(w.Expires)
+		}
 		if err != nil {
 			return fault.Errorf(fault.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
+		}
+		if r.ExpiredAt(p.Now) {
+			return fault.Errorf(fault.Invalid, "choose a later time, or check this gateway's clock",
+				"from %s to %s: %s is in the past", w.From, w.To, r.ExpiresText())
 		}
 		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
 			return errDisabledExpectation
@@ -187,7 +198,7 @@ func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
 		var naming []string
 		names := func(end model.Selector) bool { return end.Kind == model.SelectNetwork && end.Name == name }
 		for _, r := range rules {
-			if names(r.From) || names(r.To) {
+			if !r.Expired && (names(r.From) || names(r.To)) {
 				naming = append(naming, Text(c, r))
 			}
 		}
@@ -215,7 +226,7 @@ func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
 	for _, r := range p.Change.Put {
 		r.From.Device, r.To.Device = "", "" // print the device names used in the file
 		r.From.Person, r.To.Person = "", ""
-		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
+		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s%s", r.From, r.To, Until(r))}
 		if r.Expect != "" {
 			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
 		}
@@ -228,6 +239,9 @@ func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
 		changes = append(changes, change)
 	}
 	for _, id := range p.Change.Remove {
+		if have[id].Expired { // a document says nothing about expired rules
+			continue
+		}
 		removed = append(removed, Text(c, have[id]))
 		changes = append(changes, api.ConfigChange{What: api.Removed, Object: Text(c, have[id])})
 	}

@@ -136,7 +136,7 @@ func (c *Compiled) ConcernsOthers(next State, devices, revoked map[model.Key]boo
 		return toDevices && slices.ContainsFunc(c.attributesOf(end, c.selected), func(a attribute) bool { return lost[a] })
 	}
 	return len(lost) > 0 && slices.ContainsFunc(c.Rules, func(r model.Rule) bool {
-		return !r.Disabled && (leaves(r.From, r.To) || leaves(r.To, r.From))
+		return r.IsActive() && (leaves(r.From, r.To) || leaves(r.To, r.From))
 	})
 }
 

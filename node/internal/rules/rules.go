@@ -162,11 +162,11 @@ func (r *Enforcer) followChanges(ctx context.Context) {
 			return
 		case <-tick:
 			tick = loop.After(rulesHostInterval)
-			if !failed {
+			if !failed && !r.changeDue() { // the clock may have been corrected
 				continue
 			}
-		case <-r.loginTimer(failed):
-			if !r.Latest().logins.changeDue(r.cfg.Now()) {
+		case <-r.changeTimer(failed):
+			if !r.changeDue() {
 				continue
 			}
 		case <-r.wakeup:
@@ -369,7 +369,8 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 	if err != nil {
 		return s, false, err
 	}
-	differs = differs || loginsDiffer || c.logins.changeDue(s.Now)
+	latest := r.cfg.Store.LatestNow()
+	differs = differs || loginsDiffer || c.logins.changeDue(s.Now) || !isMarked(s.Rules, latest)
 	layout, err := r.readLayout()
 	if err != nil {
 		return s, false, err
@@ -380,6 +381,7 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 		s.Records = store.DNSRecords()
 		s.Rulebook, err = store.Rulebook()
 	}
+	s.Rules = markExpired(s.Rules, latest)
 	if err == nil && (stale.all || stale.networks) {
 		err = s.readRanges(store)
 	}
@@ -464,6 +466,7 @@ type Outcome struct {
 	Port     model.Ports // one port, or ICMP
 	Allowed  bool        // by the rules, once the owners have logged in
 	Locked   bool        // the flow is allowed, but blocked until the owner of one of its ends has logged in
+	Expiring bool        // the flow counts as denied, because only a rule that expires allows it
 	Reason   filter.Reason
 	Rule     model.Rule // the first matching rule, if Reason is filter.ByRule
 	Alike    int        // number of other address pairs with the same decision
@@ -546,7 +549,7 @@ func (c *Compiled) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) str
 		return ""
 	case d.Reason == filter.ByRule && d.Rule < len(c.origins):
 		r := c.Rules[c.origins[d.Rule]]
-		return fmt.Sprintf("%.8s: %s to %s", r.ID, c.Text(r.From), c.Text(r.To))
+		return fmt.Sprintf("%.8s: %s to %s%s", r.ID, c.Text(r.From), c.Text(r.To), Until(r))
 	case d.Reason == filter.ByDevices, d.Reason == filter.ByNetworks:
 		return "default"
 	}
@@ -578,15 +581,29 @@ type Breach struct {
 	Outcome
 }
 
+// breaches tests the expectations of an allowed flow without the rules that expire, so that no expiry breaks one.
 func (c *Compiled) breaches() (all []Breach) {
+	permanent := sync.OnceValue(c.withoutExpiring)
 	for _, e := range c.Expectations {
-		outcomes := c.Test(e.From, e.To)
-		breaks := func(o Outcome) bool { return o.Allowed != (e.Expect == model.Allow) }
-		if i := slices.IndexFunc(outcomes, breaks); i >= 0 {
-			all = append(all, Breach{e, outcomes[i]})
+		b, isBroken := c.breach(e)
+		if !isBroken && e.Expect == model.Allow && permanent() != c {
+			b, isBroken = permanent().breach(e)
+			b.Expiring = true
+		}
+		if isBroken {
+			all = append(all, b)
 		}
 	}
 	return all
+}
+
+func (c *Compiled) breach(e model.Rule) (_ Breach, isBroken bool) {
+	for _, o := range c.Test(e.From, e.To) {
+		if o.Allowed != (e.Expect == model.Allow) {
+			return Breach{e, o}, true
+		}
+	}
+	return Breach{}, false
 }
 
 // Effect says what a rule adds to the defaults.

@@ -173,7 +173,11 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		case "domains":
 			return domainsEdit(oneOf("crm", "pay"), list("*.a.example", "a.example *.a.example", "b.example"), flag())
 		case "rule":
-			return ruleEdit(api.NewRule{From: oneOf(sources...), To: oneOf("d2", "tag:a", "internet", "10.99.0.0/24", "198.18.0.0/16:tcp/443")})
+			return ruleEdit(api.NewRule{
+				From:    oneOf(sources...),
+				To:      oneOf("d2", "tag:a", "internet", "10.99.0.0/24", "198.18.0.0/16:tcp/443"),
+				Expires: oneOf("", "", "2040-01-01T00:00:00Z", "2041-01-01T01:00:00+01:00"),
+			})
 		case "expectation":
 			to := oneOf("d2:22", "10.99.0.9:22", "10.20.0.9:22", "198.18.0.9:22")
 			return ruleEdit(api.NewRule{From: oneOf(sources...), To: to, Expect: oneOf(api.Allow, api.Deny)})
@@ -257,11 +261,11 @@ func networkRemoval(name string) pairedEdit {
 
 func ruleEdit(r api.NewRule) pairedEdit {
 	return pairedEdit{
-		name: fmt.Sprint("rule from ", r.From, " to ", r.To, " ", r.Expect),
+		name: fmt.Sprint("rule from ", r.From, " to ", r.To, " ", r.Expect, r.Expires),
 		command: func(ctx context.Context, s *testService) error { // a file may name tags that no device has
 			return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{r}, Force: true}))
 		},
-		file: merging(api.Config{Rules: &api.ConfigRules{Rules: []api.ConfigRule{{From: r.From, To: r.To, Expect: r.Expect}}}}),
+		file: merging(api.Config{Rules: &api.ConfigRules{Rules: []api.ConfigRule{{From: r.From, To: r.To, Expect: r.Expect, Expires: r.Expires}}}}),
 	}
 }
 
@@ -285,7 +289,7 @@ func ruleRemoval(index int) pairedEdit {
 			gone := rules.Exported(choose(s))
 			section := must(s.ConfigFile.Config(s.t.Context(), false)).Rules
 			section.Rules = slices.DeleteFunc(section.Rules, func(r api.ConfigRule) bool {
-				return r.From == gone.From && r.To == gone.To && r.Expect == gone.Expect
+				return r.From == gone.From && r.To == gone.To && r.Expect == gone.Expect && r.Expires == gone.Expires
 			})
 			return api.ConfigApply{Config: api.Config{Rules: section}, Remove: true}
 		},

@@ -107,7 +107,11 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 		sources = append(sources, "group:annas")
 	}
 	for i, from := range sources {
-		w.rules = append(w.rules, api.ConfigRule{From: from, To: fmt.Sprint("10.99.0.", i+1)})
+		r := api.ConfigRule{From: from, To: fmt.Sprint("10.99.0.", i+1)}
+		if withGroup != (i%2 == 0) { // each source has a rule that expires in one of the two worlds
+			r.Expires = "2040-01-01T00:00:00Z"
+		}
+		w.rules = append(w.rules, r)
 	}
 	// A domain network is one more server.
 	crm := api.NewNetwork{Name: "crm", Domains: []string{"*.crm.example"}, Via: []string{"a"}}

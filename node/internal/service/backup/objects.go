@@ -111,7 +111,7 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 		// Without their IDs, the selectors print their names.
 		r.From.Device, r.From.Person = "", ""
 		r.To.Device, r.To.Person = "", ""
-		details := fmt.Sprintf("from %s to %s", r.From, r.To)
+		details := fmt.Sprintf("from %s to %s%s", r.From, r.To, rules.Until(r))
 		if r.Expect != "" {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)
 		}

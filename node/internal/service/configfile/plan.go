@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -152,6 +153,9 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	}
 	out := &api.ConfigRules{Defaults: rules.DescribeDefaults(c.Defaults), Rules: []api.ConfigRule{}}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		if r.Expired {
+			continue
+		}
 		e := rules.Exported(c, r)
 		out.Rules = append(out.Rules, api.ConfigRule{
 			From:     e.From,
@@ -159,10 +163,12 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 			Expect:   e.Expect,
 			Note:     omitZero(e.Note),
 			Disabled: e.Disabled,
+			Expires:  e.Expires,
 		})
 	}
 	slices.SortFunc(out.Rules, func(a, b api.ConfigRule) int {
-		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))
+		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect),
+			cmp.Compare(a.Expires, b.Expires))
 	})
 	return out, nil
 }
@@ -177,12 +183,9 @@ func (s *Service) planConfigRules(
 	if err != nil {
 		return nil, err
 	}
-	p := &rules.Plan{
-		Ends:       s.cfg.Rulebook.Ends(c),
-		AnyTag:     true,
-		AnyNetwork: true,
-		Trust:      rules.TrustOfDocument(c, a.Config),
-	}
+	p := s.cfg.Rulebook.Plan(c, rules.TrustOfDocument(c, a.Config))
+	p.AnyTag = true
+	p.AnyNetwork = true
 	want := a.Config.Rules
 	if want == nil {
 		return p, nil
@@ -197,7 +200,8 @@ func (s *Service) planConfigRules(
 	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
 		return nil, err
 	}
-	if err := p.Add(newRules(want.Rules)); err != nil {
+	listed := withoutExpired(want.Rules, p.Now)
+	if err := p.Add(newRules(listed)); err != nil {
 		return nil, err
 	}
 	have := map[string]model.Rule{}
@@ -207,11 +211,11 @@ func (s *Service) planConfigRules(
 	}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		have[r.ID] = r
-		if !wanted[r.ID] && !a.Merge {
+		if !wanted[r.ID] && !a.Merge && !r.ExpiredAt(p.Now) {
 			p.Change.Remove = append(p.Change.Remove, r.ID)
 		}
 	}
-	for i, w := range want.Rules { // p.Add has put one rule for each
+	for i, w := range listed { // p.Add has put one rule for each
 		r := &p.Change.Put[i]
 		a.completeRule(r, w, have[r.ID])
 	}
@@ -219,13 +223,22 @@ func (s *Service) planConfigRules(
 		old, ok := have[r.ID]
 		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
 	})
+	p.RemoveExpired()
 	return p, p.CheckLimits()
+}
+
+// withoutExpired returns a document's rules that have not expired. The others may name devices that are long gone.
+func withoutExpired(all []api.ConfigRule, now time.Time) []api.ConfigRule {
+	return slices.DeleteFunc(slices.Clone(all), func(r api.ConfigRule) bool {
+		expires, err := model.ParseRuleExpiry(r.Expires) // the plan reports invalid text
+		return err == nil && r.Expect == "" && !now.Before(expires)
+	})
 }
 
 func newRules(all []api.ConfigRule) []api.NewRule {
 	out := make([]api.NewRule, len(all))
 	for i, r := range all {
-		out[i] = api.NewRule{From: r.From, To: r.To, Expect: r.Expect, Disabled: r.Disabled}
+		out[i] = api.NewRule{From: r.From, To: r.To, Expect: r.Expect, Disabled: r.Disabled, Expires: r.Expires}
 		if r.Note != nil {
 			out[i].Note = *r.Note
 		}

@@ -64,7 +64,7 @@ func (s *Service) mayBeOfAdministrator(caller api.Caller, d model.Device, c *rul
 		return d.OwnerID == caller.ID || slices.ContainsFunc(admins, isOwner)
 	}
 	listsPort := func(r model.Rule) bool {
-		return !r.Disabled && slices.Contains(r.To.Ports, model.Ports{Protocol: "tcp", First: port, Last: port})
+		return r.IsActive() && slices.Contains(r.To.Ports, model.Ports{Protocol: "tcp", First: port, Last: port})
 	}
 	if d.Tags != "" || len(d.Networks) > 0 || slices.ContainsFunc(c.Rules, listsPort) {
 		return false

@@ -171,7 +171,7 @@ func grantText(c *rules.Compiled, g rules.Grant) string {
 	switch {
 	case g.Reason == filter.ByRule:
 		r := c.Rules[g.Rule]
-		return fmt.Sprintf("the rule from %s to %s", c.Text(r.From), c.Text(r.To))
+		return fmt.Sprintf("the rule from %s to %s%s", c.Text(r.From), c.Text(r.To), rules.Until(r))
 	case g.Reason == filter.ByPage:
 		return "a device that needs a login may always reach the web page"
 	case g.Reason == filter.ByInner:

@@ -48,9 +48,13 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 // ChangeRules implements [api.ChangeRules].
 func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
 	var planned model.RuleChange
+	var remaining []model.Rule
 	// under the lock, so that enabling a rule cannot undo its concurrent removal
-	plan := sync.OnceValue(func() (err error) {
-		planned, err = s.planChange(want)
+	plan := sync.OnceValue(func() error {
+		p, err := s.planChange(want)
+		if err == nil {
+			planned, remaining = p.Change, p.Remaining()
+		}
 		return err
 	})
 	o := change.Options{Force: want.Force, DryRun: want.DryRun}
@@ -72,22 +76,27 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	}
 	s.log.Info("rules changed", "added", len(planned.Put), "removed", len(planned.Remove),
 		"devices", c.Defaults.Devices, "networks", c.Defaults.Networks)
-	return api.RulesChanged{Added: rules.Describe(c, planned.Put), Defaults: rules.DescribeDefaults(c.Defaults)}, nil
+	return api.RulesChanged{
+		Added:     rules.Describe(c, planned.Put),
+		Defaults:  rules.DescribeDefaults(c.Defaults),
+		Remaining: rules.Describe(c, remaining),
+	}, nil
 }
 
 // planChange checks a change of the rules, and returns it in the store's form.
-func (s *Service) planChange(want api.RuleChange) (model.RuleChange, error) {
+func (s *Service) planChange(want api.RuleChange) (*rules.Plan, error) {
 	c, err := s.Current()
 	if err != nil {
-		return model.RuleChange{}, err
+		return nil, err
 	}
-	p := rules.Plan{
-		Ends:   s.Ends(c),
-		AnyTag: want.Force,
-		Trust:  rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()},
-	}
-	err = p.AddChange(want)
-	return p.Change, err
+	p := s.Plan(c, rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()})
+	p.AnyTag = want.Force
+	return p, p.AddChange(want)
+}
+
+// Plan returns an empty plan for a change of the rules.
+func (s *Service) Plan(c *rules.Compiled, trust rules.NameTrust) *rules.Plan {
+	return &rules.Plan{Ends: s.Ends(c), Trust: trust, Now: s.store.LatestNow(), Earliest: s.store.EarliestNow()}
 }
 
 // checkRules reports unreadable rules and broken expectations.

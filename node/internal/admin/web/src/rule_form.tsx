@@ -1,8 +1,9 @@
 // The dialog that adds or edits a rule or an expectation.
 import { call } from "./api"
 import { Choice, confirm, Field, listOf, type Submission, type Values } from "./form"
+import { localTime } from "./format"
 import { allKinds, Picker } from "./picker"
-import type { Input, Rule, RuleChange } from "./types"
+import type { Input, Rule, RuleChange, RulesChanged } from "./types"
 
 export const changeRules = (change: Input<RuleChange>, s?: Submission) => call("changeRules", { ...change, force: s?.forced })
 
@@ -55,12 +56,37 @@ function Fields({ rule: r }: { rule: Partial<Rule> }) {
           ]}
         />
       )}
+      {!r.expect && (
+        <Field
+          label="Expires"
+          name="expires"
+          type="datetime-local"
+          defaultValue={localTime(r.expires ?? "")}
+          hint="Open flows stop at that time too. Leave it empty for a permanent rule."
+        />
+      )}
       <Field label="Note" name="note" defaultValue={r.note} />
     </>
   )
 }
 
-const entered = (v: Values) => ({ from: v.from, to: joinPorts(v.to, v.ports), expect: v.expect, note: v.note })
+/** An unchanged field keeps the rule's exact time, because the field has no seconds. */
+function expiryOf(field: string | undefined, was?: string) {
+  if (!field) return undefined
+  return field == localTime(was ?? "") ? was : new Date(field).toISOString()
+}
+
+const entered = (v: Values, was?: Rule) => ({
+  from: v.from,
+  to: joinPorts(v.to, v.ports),
+  expect: v.expect,
+  note: v.note,
+  expires: expiryOf(v.expires, was?.expires),
+})
+
+/** Returns a sentence about the rules that still allow the flows of a removed or disabled rule, or "". */
+export const remainingText = ({ remaining }: RulesChanged) =>
+  remaining?.length ? ` Rule ${remaining.map(r => r.id.slice(0, 8)).join(", ")} still allows its flows.` : ""
 
 export const kindOf = (r: Partial<Rule>) => (r.expect ? "expectation" : "rule")
 
@@ -79,7 +105,7 @@ export const editRule = (r: Rule) =>
     force: "Save anyway",
     async run(v, s) {
       const disabled = (await call("listRules")).rules?.find(now => now.id == r.id)?.disabled // it may have changed meanwhile
-      await changeRules({ add: [{ ...entered(v), disabled }], remove: [r.id] }, s)
+      await changeRules({ add: [{ ...entered(v, r), disabled }], remove: [r.id] }, s)
       return `Saved the ${kindOf(r)}.`
     },
   })

@@ -6,10 +6,10 @@ import { asRefusal, call, may, preview, urlOf } from "./api"
 import { LoginRequirements } from "./device_login"
 import { close, Menu, notify, notifyFailure } from "./dialog"
 import { confirm, Effects, Field, Form, Select, type Values } from "./form"
-import { count } from "./format"
+import { count, moment } from "./format"
 import { useRead } from "./live"
 import { route } from "./route"
-import { addRule, changeRules, editRule, kindOf, splitPorts } from "./rule_form"
+import { addRule, changeRules, editRule, kindOf, remainingText, splitPorts } from "./rule_form"
 import type { Rule, RuleDefaults, RuleVerdict } from "./types"
 import { Badge, Card, Checks, Empty, Facts, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Search, Table } from "./ui"
 
@@ -19,7 +19,7 @@ const removeRule = (r: Rule) =>
   confirm(
     `Remove this ${kindOf(r)}?`,
     <>
-      <Facts of={{ From: r.from, To: r.to, Note: r.note }} />
+      <Facts of={{ From: r.from, To: r.to, Expires: r.expires && moment(r.expires), Note: r.note }} />
       <p>{r.expect ? "Changes that break it are no longer refused." : "Flows that nothing else allows stop at once."}</p>
       <Effects of={() => preview("changeRules", { remove: [r.id], force: true, dry_run: true })} />
     </>,
@@ -27,7 +27,7 @@ const removeRule = (r: Rule) =>
       submit: "Remove " + kindOf(r),
       danger: true,
       force: "Remove anyway",
-      run: (_, s) => changeRules({ remove: [r.id] }, s).then(() => `Removed the ${kindOf(r)}.`),
+      run: (_, s) => changeRules({ remove: [r.id] }, s).then(out => `Removed the ${kindOf(r)}.` + remainingText(out)),
     },
   )
 
@@ -36,8 +36,7 @@ async function toggle(r: Rule) {
   const change = { [r.disabled ? "enable" : "disable"]: [r.id] },
     done = `Switched the rule ${r.disabled ? "on" : "off"}.`
   try {
-    await changeRules(change)
-    notify(done)
+    notify(done + remainingText(await changeRules(change)))
   } catch (e) {
     const refusal = asRefusal(e)
     if (!offersForce(refusal)) return notifyFailure(e)
@@ -73,8 +72,9 @@ function RuleTable({ rows, empty }: { rows: Rule[]; empty: string }) {
             cell: r => (
               <div class="rule">
                 {!r.expect && <Switch rule={r} />}
-                <div class={r.disabled ? "soft" : ""}>
+                <div class={r.disabled || r.expired ? "soft" : ""}>
                   {r.from} {r.disabled && <Badge>off</Badge>}
+                  {r.expires && <Badge>{`${r.expired ? "expired" : "until"} ${moment(r.expires)}`}</Badge>}
                   {r.expect && <Badge>must be {r.expect == "allow" ? "allowed" : "denied"}</Badge>}
                   <small>{[r.note, r.id.slice(0, 8)].filter(s => s).join(" · ")}</small>
                 </div>

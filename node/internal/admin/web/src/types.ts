@@ -366,6 +366,7 @@ export interface ConfigRule {
   expect?: string
   note?: string | null
   disabled?: boolean | null
+  expires?: string
 }
 
 export interface ConfigRules {
@@ -1457,6 +1458,7 @@ export interface NewRule {
   to: string
   expect?: string
   note?: string
+  expires?: string
   disabled?: boolean | null
 }
 
@@ -1958,7 +1960,9 @@ export interface Rule {
   to: string
   expect?: string
   note?: string
+  expires?: string
   disabled?: boolean | null
+  expired?: boolean
   problem?: string
 }
 
@@ -1992,6 +1996,7 @@ export interface Rulebook {
 export interface RulesChanged {
   added: Array<Rule> | null
   defaults: RuleDefaults
+  remaining?: Array<Rule> | null
 }
 
 export interface SessionRecord {

@@ -1,0 +1,128 @@
+package rules
+
+import (
+	"slices"
+	"time"
+
+	"gatemesh/cluster/model"
+)
+
+// Nothing is written when a rule expires. Each gateway marks the rule in its own copy of the rules, by its own clock.
+
+const (
+	// clockPoll is the longest wait for the end of a login or a rule. Timers do not follow steps of the wall clock.
+	clockPoll = 500 * time.Millisecond
+	// keepExpired is how long an expired rule stays in the list at least.
+	keepExpired = 30 * 24 * time.Hour
+)
+
+// isMarked reports whether [model.Rule.Expired] is right for a time in all rules.
+func isMarked(rules []model.Rule, now time.Time) bool {
+	for i := range rules {
+		if r := &rules[i]; r.Expired != r.ExpiredAt(now) {
+			return false
+		}
+	}
+	return true
+}
+
+// markExpired returns the rules with [model.Rule.Expired] set for a time. It does not modify the argument.
+func markExpired(rules []model.Rule, now time.Time) []model.Rule {
+	if isMarked(rules, now) {
+		return rules
+	}
+	rules = slices.Clone(rules)
+	for i := range rules {
+		rules[i].Expired = rules[i].ExpiredAt(now)
+	}
+	return rules
+}
+
+// nextExpiry returns when the next rule expires; zero if none does.
+func nextExpiry(rules []model.Rule) (next time.Time) {
+	for _, r := range rules {
+		if !r.Expired && !r.Expires.IsZero() && (next.IsZero() || r.Expires.Before(next)) {
+			next = r.Expires
+		}
+	}
+	return next
+}
+
+// changeDue reports whether a login state or a rule has changed by itself since the last update.
+func (r *Enforcer) changeDue() bool {
+	c := r.Latest()
+	return c.logins.changeDue(r.cfg.Now()) || !isMarked(c.Rules, r.cfg.Store.LatestNow())
+}
+
+// changeTimer returns a channel that fires no later than when a login state or a rule changes by itself. It returns nil
+// if no such change is ahead, or if the last update has failed, because all traffic is dropped then.
+func (r *Enforcer) changeTimer(failed bool) <-chan time.Time {
+	c := r.Latest()
+	if failed || (c.logins.change.IsZero() && c.expiry.IsZero()) {
+		return nil
+	}
+	wait := clockPoll
+	if !c.logins.change.IsZero() {
+		wait = min(wait, c.logins.change.Sub(r.cfg.Now()))
+	}
+	if !c.expiry.IsZero() {
+		wait = min(wait, c.expiry.Sub(r.cfg.Store.LatestNow()))
+	}
+	return time.After(wait)
+}
+
+// withoutExpiring returns the rules as they are once all expiries have passed. That is c if no rule has yet to expire.
+func (c *Compiled) withoutExpiring() *Compiled {
+	if c.expiry.IsZero() {
+		return c
+	}
+	s := c.State
+	s.Rules = slices.DeleteFunc(slices.Clone(s.Rules), func(r model.Rule) bool { return !r.Expires.IsZero() })
+	return c.Recompile(s)
+}
+
+// Until returns the words that follow the destination in the description of a rule: "" unless the rule expires.
+func Until(r model.Rule) string {
+	if r.Expires.IsZero() {
+		return ""
+	}
+	return " until " + r.ExpiresText()
+}
+
+// expiryFlag returns the flag that keeps the replacement of a rule from outlasting the rule, or "".
+func expiryFlag(r model.Rule) string {
+	if r.Expires.IsZero() {
+		return ""
+	}
+	return " --expires " + r.ExpiresText()
+}
+
+// RemoveExpired plans to remove the rules that expired long ago, if the plan writes a rule that expires. Other changes
+// leave them, because a change that removes a rule asks for no confirmation.
+func (p *Plan) RemoveExpired() {
+	if nextExpiry(p.Change.Put).IsZero() {
+		return
+	}
+	for _, r := range p.Compiled.Rules {
+		if r.ExpiredAt(p.Earliest.Add(-keepExpired)) && !p.puts(r.ID) {
+			p.Change.Remove = append(p.Change.Remove, r.ID)
+		}
+	}
+}
+
+// Remaining returns the rules that still allow the flows of a rule that the plan removes or disables. They differ from
+// that rule in their expiry.
+func (p *Plan) Remaining() []model.Rule {
+	after := slices.DeleteFunc(p.Compiled.With(p.Change).Rules, func(r model.Rule) bool { return !r.IsActive() })
+	stays := map[string]bool{}
+	for _, r := range after {
+		stays[r.ID] = true
+	}
+	revoked := map[string]bool{}
+	for _, r := range p.Compiled.Rules {
+		if r.IsActive() && !stays[r.ID] {
+			revoked[r.PermanentID()] = true
+		}
+	}
+	return slices.DeleteFunc(after, func(r model.Rule) bool { return !revoked[r.PermanentID()] || p.puts(r.ID) })
+}
