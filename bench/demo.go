@@ -103,7 +103,7 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 		d.sendPings(ctx, d.devices, math.MaxInt64, float64(demoInterval)/float64(len(d.devices)), demoPingSize)
 		return nil
 	})
-	d.panel = newPanel(d.members, d.owners(ctx, d.devices), d.demo.Keys != nil)
+	d.panel = newPanel(d.members, d.servingGateways(ctx, d.devices), d.demo.Keys != nil)
 	if d.Progress.width > 0 {
 		g.Go(func() error { d.refresh(ctx); return nil })
 	}
@@ -210,19 +210,19 @@ func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 // awaitTarget returns the busiest gateway, and the gateway of each device. The gateway that serves the page is the last
 // choice. On an overloaded machine the gateways lose sight of each other at times, so awaitTarget waits until one can
 // take over.
-func (d *demoRun) awaitTarget(ctx context.Context) (target api.Gateway, owners map[string]string, ok bool) {
+func (d *demoRun) awaitTarget(ctx context.Context) (target api.Gateway, serving map[string]string, ok bool) {
 	ok = until(ctx, d.Timeout, func() bool {
-		owners = d.owners(ctx, d.devices)
+		serving = d.servingGateways(ctx, d.devices)
 		gateways, _ := d.api.gateways(ctx) // the next attempt may get an answer
 		gateways = slices.DeleteFunc(gateways, func(g api.Gateway) bool {
 			p := d.cluster.own.named(g.Name)
 			return p == nil || p.hasExited() || !takesDevices(g)
 		})
 		var err error
-		target, err = chooseTarget(gateways, owners, "", d.page)
+		target, err = chooseTarget(gateways, serving, "", d.page)
 		return err == nil && len(gateways) > 1
 	})
-	return target, owners, ok
+	return target, serving, ok
 }
 
 // killGateway kills a gateway, and prints what its devices have observed. The only running gateway is never killed.
@@ -251,7 +251,7 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	}
 	o := outage{gateway: target.Name, gone: gone, stopped: d.fleet.now()}
 	o.sortDevices(d.devices, before, settling)
-	d.printEvent(outageLines(o, before, d.owners(ctx, d.devices))...)
+	d.printEvent(outageLines(o, before, d.servingGateways(ctx, d.devices))...)
 	if err := d.checkRecovery(o); err != nil {
 		return err
 	}
@@ -311,7 +311,7 @@ func (d *demoRun) reportBalance(ctx context.Context) {
 	if d.restarted.IsZero() {
 		return
 	}
-	if line, even := balanceLine(d.running(), d.owners(ctx, d.devices), len(d.devices)); even {
+	if line, even := balanceLine(d.running(), d.servingGateways(ctx, d.devices), len(d.devices)); even {
 		d.printEvent(line)
 		d.restarted = time.Time{}
 	}

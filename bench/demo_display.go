@@ -70,11 +70,11 @@ func startedLines(gateway string) []string {
 
 // balanceLine describes the loads of the running gateways. The map owners has the gateway of each device. The result
 // even says whether these gateways serve all devices, and no gateway lacks more than one device of its share.
-func balanceLine(gateways []string, owners map[string]string, devices int) (line string, even bool) {
+func balanceLine(gateways []string, serving map[string]string, devices int) (line string, even bool) {
 	var loads []string
 	served := 0
 	for _, name := range gateways {
-		n := servedBy(name, owners)
+		n := servedBy(name, serving)
 		if n < devices/len(gateways)-1 {
 			return "", false
 		}
@@ -128,7 +128,7 @@ type panel struct {
 	states   map[string]string // by gateway name: stateKilled, stateStarting, or a state of an api.Gateway
 	// by device ID: the gateway that served the device first, and gives the device's dot its colour
 	first     map[string]string
-	owners    map[string]string // by device ID: the gateway that serves the device; "" if none does
+	serving   map[string]string // by device ID: the gateway that serves the device; "" if none does
 	next      step              // zero while a step is performed
 	restarted time.Time         // see demoRun; zero while a step is performed
 	keyboard  bool
@@ -140,9 +140,9 @@ type replies struct {
 	silent map[string]bool // IDs of the devices that get no replies
 }
 
-func newPanel(gateways []api.Gateway, owners map[string]string, keyboard bool) panel {
-	p := panel{states: map[string]string{}, first: owners, owners: map[string]string{}, keyboard: keyboard}
-	maps.Copy(p.owners, owners)
+func newPanel(gateways []api.Gateway, serving map[string]string, keyboard bool) panel {
+	p := panel{states: map[string]string{}, first: serving, serving: map[string]string{}, keyboard: keyboard}
+	maps.Copy(p.serving, serving)
 	p.update(gateways, nil)
 	p.gateways = slices.Sorted(maps.Keys(p.states))
 	return p
@@ -156,8 +156,8 @@ func (p *panel) update(gateways []api.Gateway, devices []api.Device) {
 		}
 	}
 	for _, d := range devices {
-		if _, simulated := p.owners[d.ID]; simulated {
-			p.owners[d.ID] = d.Gateway
+		if _, simulated := p.serving[d.ID]; simulated {
+			p.serving[d.ID] = d.Gateway
 		}
 	}
 }
@@ -168,7 +168,7 @@ func (p *panel) lines(r replies, now time.Time) []string {
 		lines = append(lines, p.row(name, r.silent))
 	}
 	lines = append(lines, "", fmt.Sprintf("  %s get replies. Each pings every %s; %d pings answered.",
-		share(len(p.owners)-len(r.silent), len(p.owners), "device"), span(demoInterval), r.pings))
+		share(len(p.serving)-len(r.silent), len(p.serving), "device"), span(demoInterval), r.pings))
 	lines = append(lines, "  "+text.FgYellow.Sprint(p.countdown(now)))
 	if p.keyboard {
 		key := func(key rune, effect string) string { return text.ReverseVideo.Sprintf(" %c ", key) + " " + effect }
@@ -183,8 +183,8 @@ func (p *panel) lines(r replies, now time.Time) []string {
 // row shows a gateway's state and devices. A hollow dot is a device that gets no replies.
 func (p *panel) row(gateway string, silent map[string]bool) string {
 	var ids []string
-	for id, owner := range p.owners {
-		if owner == gateway {
+	for id, serving := range p.serving {
+		if serving == gateway {
 			ids = append(ids, id)
 		}
 	}

@@ -218,7 +218,7 @@ func (r *run) outage(
 	if loop.Sleep(ctx, max(calm, interval)) != nil {
 		return o, ctx.Err()
 	}
-	before := r.owners(ctx, devices)
+	before := r.servingGateways(ctx, devices)
 	gateways, err := r.api.gateways(ctx)
 	if err != nil {
 		return o, err
@@ -248,7 +248,7 @@ func (r *run) outage(
 	o.pings.await()
 	o.sortDevices(devices, before, settling)
 	r.countDevices(before, true)
-	r.countDevices(r.owners(ctx, devices), false)
+	r.countDevices(r.servingGateways(ctx, devices), false)
 	r.result.Title = fmt.Sprintf("%s pinging every %s while %s %s",
 		count(len(devices), "device"), span(interval), o.gateway, verb)
 	r.reportOutage(o, interval)
@@ -275,9 +275,9 @@ func (r *run) awaitRecovery(
 // chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most
 // devices of the run. The gateway used for API calls is the last choice, because the run may have no other gateway
 // through which to remove its devices.
-func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
+func chooseTarget(gateways []api.Gateway, serving map[string]string, named, asked string) (api.Gateway, error) {
 	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
-		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || (named != "" && g.Name != named)
+		return !takesDevices(g) || servedBy(g.Name, serving) == 0 || (named != "" && g.Name != named)
 	})
 	if len(gateways) == 0 {
 		return api.Gateway{}, fault.Hintf("use more --devices, or another --target",
@@ -287,7 +287,7 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 		if g.Name == asked {
 			return 0
 		}
-		return servedBy(g.Name, owners)
+		return servedBy(g.Name, serving)
 	}
 	return slices.MaxFunc(gateways, func(a, b api.Gateway) int { return weight(a) - weight(b) }), nil
 }
@@ -295,11 +295,11 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 // sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other
 // devices. A device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the
 // given time. The second condition uses the time of arrival, because an overloaded gateway replies late.
-func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
+func (o *outage) sortDevices(devices []*fleetDevice, serving map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {
 		h := &others
-		if owners[d.id] == o.gateway {
+		if serving[d.id] == o.gateway {
 			h = &gaps
 			o.moved++
 		}

@@ -189,9 +189,9 @@ func TestDrainedTargetIsRefused(t *testing.T) {
 }
 
 func TestTargetIsNotTheAskedGateway(t *testing.T) {
-	owners := map[string]string{"1": "a", "2": "a", "3": "b", "4": "drained", "5": "drained", "6": "drained"}
+	serving := map[string]string{"1": "a", "2": "a", "3": "b", "4": "drained", "5": "drained", "6": "drained"}
 	for asked, want := range map[string]string{"a": "b", "b": "a"} {
-		if g, err := chooseTarget(mixedGateways, owners, "", asked); g.Name != want {
+		if g, err := chooseTarget(mixedGateways, serving, "", asked); g.Name != want {
 			t.Errorf("chooseTarget when %s is asked = %q, %v; want %q", asked, g.Name, err, want)
 		}
 	}

@@ -63,7 +63,7 @@ func (r *run) connect(ctx context.Context) error {
 		f.initiationSpan().Seconds(), span(f.initiationSpan()))
 	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
 	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
-	r.countDevices(r.owners(ctx, f.devices), false)
+	r.countDevices(r.servingGateways(ctx, f.devices), false)
 	return err
 }
 
@@ -237,38 +237,38 @@ func (c Config) gentleWindow() time.Duration {
 
 // owners returns the name of the gateway that serves each device, keyed by device ID, or nil if the request fails. It
 // retries briefly, since the queried gateway learns of a session shortly after the device has it.
-func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[string]string) {
+func (r *run) servingGateways(ctx context.Context, devices []*fleetDevice) (serving map[string]string) {
 	served := filterDevices(devices, func(d record) bool { return d.served > 0 })
 	until(ctx, time.Second, func() bool {
 		listed, err := r.api.devices(context.WithoutCancel(ctx), r.name)
 		if err != nil {
 			return true
 		}
-		owners = map[string]string{}
+		serving = map[string]string{}
 		for _, d := range listed {
-			owners[d.ID] = d.Gateway
+			serving[d.ID] = d.Gateway
 		}
-		return !slices.ContainsFunc(served, func(d *fleetDevice) bool { return owners[d.id] == "" })
+		return !slices.ContainsFunc(served, func(d *fleetDevice) bool { return serving[d.id] == "" })
 	})
-	return owners
+	return serving
 }
 
 // countDevices stores each gateway's number of devices in the result. It sets Gateway.Before if the argument before is
 // true, and otherwise Gateway.Devices.
-func (r *run) countDevices(owners map[string]string, before bool) {
+func (r *run) countDevices(serving map[string]string, before bool) {
 	for i := range r.result.Gateways {
 		switch g := &r.result.Gateways[i]; {
-		case owners == nil:
+		case serving == nil:
 		case before:
-			g.Before = new(servedBy(g.Name, owners))
+			g.Before = new(servedBy(g.Name, serving))
 		default:
-			g.Devices = new(servedBy(g.Name, owners))
+			g.Devices = new(servedBy(g.Name, serving))
 		}
 	}
 }
 
-func servedBy(gateway string, owners map[string]string) (n int) {
-	for _, name := range owners {
+func servedBy(gateway string, serving map[string]string) (n int) {
+	for _, name := range serving {
 		if name == gateway {
 			n++
 		}
@@ -286,7 +286,7 @@ func (r *run) traffic(ctx context.Context) error {
 		return err
 	}
 	p, stopped := r.load(ctx, devices, r.Rate)
-	r.countDevices(r.owners(ctx, devices), false)
+	r.countDevices(r.servingGateways(ctx, devices), false)
 	return r.checkAnswers(ctx, devices, max(p.from, stopped-linger))
 }
 
@@ -359,7 +359,7 @@ func (r *run) idle(ctx context.Context) error {
 	r.sendPings(ctx, devices, int64(len(devices)), float64(minPingGap), MinSize)
 	p.await()
 	f.pings.Store(nil)
-	r.countDevices(r.owners(ctx, devices), false)
+	r.countDevices(r.servingGateways(ctx, devices), false)
 
 	res.Title = fmt.Sprintf("%s idling for %s", count(len(devices), "device"), ms(1000*res.Seconds))
 	res.Summary = idleSummary(res, len(devices))

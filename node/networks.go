@@ -33,16 +33,16 @@ import (
 // followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The
 // mesh must not be running yet.
 func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(context.Context) error {
-	owners := network.NewOwners(network.OwnersConfig{
+	deviceRoutes := network.NewDeviceRoutes(network.DeviceRoutesConfig{
 		Self:   n.self,
 		Table:  n.sessions.Table(),
 		Lookup: n.sessions.Lookup,
-		Set:    engine.SetOwners,
+		Set:    engine.SetDeviceRoutes,
 	})
-	runOwners := func(ctx context.Context) error {
+	runDeviceRoutes := func(ctx context.Context) error {
 		loop.Wait(ctx, peers.SingleGatewayEnded(), nil) // a single gateway owns all devices
-		n.store.Subscribe(owners.OnChange)
-		return owners.Run(ctx)
+		n.store.Subscribe(deviceRoutes.OnChange)
+		return deviceRoutes.Run(ctx)
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self:     n.self,
@@ -52,11 +52,11 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		Mesh:     peers,
 		Log:      n.log,
 		Resolve:  n.cfg.Resolve,
-		Routable: owners.SetRoutable,
+		Routable: deviceRoutes.SetRoutable,
 		IsCopy:   peers.IsCopy,
 	})
 	return []func(context.Context) error{
-		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.links.Run, n.sources.Run, n.paths.Run, n.host.Run,
+		runDeviceRoutes, n.trunks.Run, n.exits.Run, n.prober.Run, n.links.Run, n.sources.Run, n.paths.Run, n.host.Run,
 		n.host.Announce, n.natSync.Run,
 	}
 }

@@ -328,8 +328,8 @@ func awaitCluster(hosts []*containerHost) {
 	}
 }
 
-// ownerOfLaptop returns the host whose gateway serves the device laptop.
-func ownerOfLaptop(t *testing.T, hosts []*containerHost) *containerHost {
+// hostServingLaptop returns the host whose gateway serves the device laptop.
+func hostServingLaptop(t *testing.T, hosts []*containerHost) *containerHost {
 	t.Helper()
 	var device struct{ Gateway string }
 	if err := hosts[0].ask("gatemesh", "device show laptop", &device); err != nil {
@@ -375,7 +375,7 @@ func testOnEachHost(t *testing.T, e engine) {
 		ping := client.Ping(echo.Addr(), interval)
 		awaitCluster(hosts)
 		lab.Observe(3 * time.Second) // for the copy of the session's keys
-		h := ownerOfLaptop(t, hosts)
+		h := hostServingLaptop(t, hosts)
 		begin := time.Now()
 		h.run("docker kill gatemesh")
 		h.awaitEcho(client, echo)

@@ -63,7 +63,7 @@ func (p *idleProxy) hear(m []byte, from conn.Endpoint) []vpntest.Datagram {
 // passes reports whether a message of the device reaches the owner intact.
 func (p *idleProxy) passes(m []byte) bool {
 	return slices.ContainsFunc(p.hear(m, proxiedAddr), func(d vpntest.Datagram) bool {
-		return d.To == partnerAddr.AddrPort && le.Uint32(d.Payload) == testNumber<<8|toOwner|uint32(m[0]) && bytes.Equal(d.Payload[4:], m[4:])
+		return d.To == partnerAddr.AddrPort && le.Uint32(d.Payload) == testNumber<<8|toServing|uint32(m[0]) && bytes.Equal(d.Payload[4:], m[4:])
 	})
 }
 
@@ -110,7 +110,7 @@ func TestChannelCarriesOneDevice(t *testing.T) {
 		number := uint32(i + 1)
 		p.open(t, Channel{Device: k, Addr: proxiedAddr.AddrPort, Partner: testChannel.Partner}, number)
 		m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
-		le.PutUint32(m, number<<8|toOwner|typeTransport)
+		le.PutUint32(m, number<<8|toServing|typeTransport)
 		p.hear(m, partnerAddr)
 		if moved := device.endpoint.Load().via != nil; moved != (k == device.Key) {
 			t.Errorf("channel %d has changed the device's route: %v, want %v", number, moved, !moved)
@@ -150,8 +150,8 @@ func TestProxyDoesNotAllocate(t *testing.T) {
 	if n != 0 {
 		t.Errorf("passing two messages makes %v allocations, want 0", n)
 	}
-	if s := e.Stats(); s.PassedToOwners < 100 || s.PassedToDevices < 100 {
-		t.Errorf("%d messages were passed to the owner and %d to the device, want at least 100 each", s.PassedToOwners, s.PassedToDevices)
+	if s := e.Stats(); s.PassedToGateways < 100 || s.PassedToDevices < 100 {
+		t.Errorf("%d messages were passed to the owner and %d to the device, want at least 100 each", s.PassedToGateways, s.PassedToDevices)
 	}
 }
 

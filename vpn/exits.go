@@ -293,7 +293,7 @@ func (e *Engine) exitHop(f *policy, from *peer, p *filter.Packet, now time.Durat
 	n := t.networkOf(p.Dst)
 	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
 	if pin.Exit == 0 && n.id != 0 && n.isDeclared() {
-		pin = e.pinToFormerOwner(t, n, flows, p, now)
+		pin = e.pinToFormerGateway(t, n, flows, p, now)
 	}
 	if pin.Exit != 0 && !p.Starts() {
 		switch ex := t.exitOfFlow(n, pin, p.Protocol); {
@@ -335,17 +335,17 @@ func (e *Engine) exitHop(f *policy, from *peer, p *filter.Packet, now time.Durat
 	return ex.hop()
 }
 
-// pinToFormerOwner pins an open TCP connection that has no pin to the device's former gateway, if that is an exit of
+// pinToFormerGateway pins an open TCP connection that has no pin to the device's former gateway, if that is an exit of
 // the masqueraded network n. The device has then come without its flows, as to the other side of a split. Its
 // connections have most likely left at its own gateway, and a server resets a connection that comes from another exit.
 // The result is the new pin, or zero.
-func (e *Engine) pinToFormerOwner(
+func (e *Engine) pinToFormerGateway(
 	t *exitTable, n *network, flows *filter.Flows, p *filter.Packet, now time.Duration,
 ) filter.Pin {
 	if p.Protocol != filter.TCP || p.Starts() || p.IsFragment() {
 		return filter.Pin{}
 	}
-	former := e.routes.owners.lookup(p.Src) // a device's route stays when the device moves here
+	former := e.routes.remote.lookup(p.Src) // a device's route stays when the device moves here
 	if former == nil {
 		return filter.Pin{}
 	}

@@ -238,7 +238,7 @@ func TestConnectionWithoutAPin(t *testing.T) {
 			return
 		}
 		segment := func(port byte) []byte { return tcpPacket(rigDevice, rigServer, port, 22, flagACK) }
-		r.engine.SetOwners(Owner{Prefixes: []netip.Prefix{netip.MustParsePrefix(rigDevice + "/32")}, Gateway: secondExit})
+		r.engine.SetDeviceRoutes(DeviceRoute{Prefixes: []netip.Prefix{netip.MustParsePrefix(rigDevice + "/32")}, Gateway: secondExit})
 		r.want("a new flow", thisExit, r.newFlows()...)
 		r.want("the former owner is up", secondExit, segment(1))
 

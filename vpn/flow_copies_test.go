@@ -13,16 +13,16 @@ import (
 
 var flowDevice, flowServer = benchAddr(64, 1, false), benchAddr(99, 1, false)
 
-// flowOwner is a gateway that serves flowDevice, which may send to anybody and gets only answers.
-type flowOwner struct {
+// flowGateway is a gateway that serves flowDevice, which may send to anybody and gets only answers.
+type flowGateway struct {
 	*Engine
 	device *peer
 	far    *keypair
 	rules  *filter.Filter
 }
 
-func newFlowOwner(tb testing.TB) flowOwner {
-	o := flowOwner{Engine: idle(tb)}
+func newFlowGateway(tb testing.TB) flowGateway {
+	o := flowGateway{Engine: idle(tb)}
 	o.device, o.far = live(tb, o.Engine, flowDevice)
 	discardEdges(o.Engine)
 	o.rules = filter.Compile(filter.Policy{Sets: []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}}}, Rules: []filter.Rule{{To: 1}}})
@@ -30,7 +30,7 @@ func newFlowOwner(tb testing.TB) flowOwner {
 	return o
 }
 
-func (o flowOwner) receive(packet []byte) {
+func (o flowGateway) receive(packet []byte) {
 	b := withRoom(packet)
 	m, _ := sealPacket(o.far, b, len(packet), defaultMTU)
 	r := &receiver{engine: o.Engine}
@@ -38,14 +38,14 @@ func (o flowOwner) receive(packet []byte) {
 	r.flush(o.now())
 }
 
-func (o flowOwner) ping(first, n int) {
+func (o flowGateway) ping(first, n int) {
 	for id := range n {
 		o.receive(vpntest.EchoRequest(flowDevice, flowServer, uint16(first+id), 0, nil))
 	}
 }
 
 // answered counts the pings of the first n whose replies pass by these flows.
-func (o flowOwner) answered(flows *filter.Flows, n int) (count int) {
+func (o flowGateway) answered(flows *filter.Flows, n int) (count int) {
 	for id := range n {
 		var p filter.Packet
 		p.Parse(vpntest.EchoReply(vpntest.EchoRequest(flowDevice, flowServer, uint16(id), 0, nil)))
@@ -57,7 +57,7 @@ func (o flowOwner) answered(flows *filter.Flows, n int) (count int) {
 }
 
 func TestFlowsAreCopiedWhenDue(t *testing.T) {
-	o := newFlowOwner(t)
+	o := newFlowGateway(t)
 	k := o.device.Key
 	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
 	copyTo := func(to *Engine, want int) {
@@ -102,7 +102,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 }
 
 func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
-	o := newFlowOwner(t)
+	o := newFlowGateway(t)
 	successor := idle(t)
 	o.ping(0, 1)
 	o.device.current.Load().created -= RejectAfterTime
@@ -115,7 +115,7 @@ func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
 }
 
 func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
-	o := newFlowOwner(t)
+	o := newFlowGateway(t)
 	o.receive(vpntest.Packet(flowDevice, flowServer, filter.TCP, make([]byte, 20))) // the connection that is quoted
 	for i, about := range []netip.Addr{flowDevice, flowDevice.Next()} {
 		quote := vpntest.Packet(flowServer, about, filter.TCP, make([]byte, 8))
@@ -125,7 +125,7 @@ func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
 }
 
 func FuzzImportFlows(f *testing.F) {
-	o := newFlowOwner(f)
+	o := newFlowGateway(f)
 	o.ping(0, 3)
 	k := Key{1}
 	_ = o.ExportFlows(1, 1000, func(chunk []byte) error {

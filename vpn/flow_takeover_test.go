@@ -58,16 +58,16 @@ func TestCurrentFlowsWinOverStaleFlows(t *testing.T) {
 				c.TUN.Inject(ping(currentFlow))
 				time.Sleep(vpn.RekeyTimeout + time.Second) // so that the next handshake is not too soon
 
-				from, owner := a, b
+				from, serving := a, b
 				if returns {
-					from, owner = b, a
+					from, serving = b, a
 				}
-				if err := from.ExportFlows(owner.Incarnation(), 1000, owner.ImportFlows, c.key); err != nil {
+				if err := from.ExportFlows(serving.Incarnation(), 1000, serving.ImportFlows, c.key); err != nil {
 					t.Fatal(err)
 				}
-				owner.takeover(c)
+				serving.takeover(c)
 				time.Sleep(time.Second)
-				owner.tun.Inject(vpntest.EchoReply(ping(currentFlow)))
+				serving.tun.Inject(vpntest.EchoReply(ping(currentFlow)))
 				time.Sleep(time.Second)
 				if c.Received() != 1 {
 					t.Errorf("%d replies of the current flow have arrived, want 1", c.Received())

@@ -51,7 +51,7 @@ func (e *Engine) deviceHop(dst netip.Addr) hop {
 	p := e.allowed.lookup(dst)
 	// a transferred peer forwards its packets itself, in order
 	if p == nil || (p.paused.Load() && !p.transferred.Load()) {
-		if t := e.routes.owners.lookup(dst); t != nil {
+		if t := e.routes.remote.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
 	}

@@ -33,7 +33,7 @@ func TestNextHop(t *testing.T) {
 	prefix := netip.MustParsePrefix
 	policy := openPolicy()
 	e.SetFilter(filter.Compile(policy), false)
-	e.SetOwners(Owner{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
+	e.SetDeviceRoutes(DeviceRoute{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
 	exits := func(ids ...PartnerID) {
 		e.SetExits(Exits{Self: self, Networks: []Network{{Prefix: prefix("10.99.0.0/24"), Exits: ids}}})
 	}

@@ -25,7 +25,7 @@ type cluster struct {
 	mu       sync.Mutex  // guards the fields below
 	gateways [3]*gateway // written by the history alone
 	chance   *rand.Rand  // of steering
-	owner    map[vpn.Key]vpn.Event
+	serving  map[vpn.Key]vpn.Event
 	at       map[vpn.Key]int
 }
 
@@ -34,8 +34,8 @@ func (cl *cluster) start(i int) {
 	g := cl.w.gateway(fmt.Sprintf("192.0.2.%d", i+1), func(cfg *vpn.Config) {
 		cfg.Steer = func(k vpn.Key, from vpn.Route, initiation []byte) bool {
 			cl.mu.Lock()
-			j, owned := cl.at[k]
-			if !owned || cl.gateways[j] == nil {
+			j, served := cl.at[k]
+			if !served || cl.gateways[j] == nil {
 				j = cl.chance.IntN(len(cl.gateways))
 			}
 			g := cl.gateways[j]
@@ -71,7 +71,7 @@ func (cl *cluster) notify(i int, e vpn.Event) {
 		if e.Kind == vpn.Roamed && cl.at[e.Device] != i {
 			return
 		}
-		cl.owner[e.Device] = e
+		cl.serving[e.Device] = e
 		cl.at[e.Device] = i
 		for j, g := range cl.gateways {
 			if j != i && g != nil {
@@ -95,7 +95,7 @@ func (cl *cluster) kill(i int) {
 	}
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	for k, e := range cl.owner {
+	for k, e := range cl.serving {
 		if cl.at[k] == i {
 			successor.Initiate(k, vpn.Route{Addr: e.Endpoint})
 		}
@@ -118,11 +118,11 @@ func TestHistories(t *testing.T) {
 
 func history(t *testing.T, w *world, seed uint64) {
 	cl := &cluster{
-		w:      w,
-		random: rand.New(rand.NewPCG(seed, 1)),
-		chance: rand.New(rand.NewPCG(seed, 2)),
-		owner:  make(map[vpn.Key]vpn.Event),
-		at:     make(map[vpn.Key]int),
+		w:       w,
+		random:  rand.New(rand.NewPCG(seed, 1)),
+		chance:  rand.New(rand.NewPCG(seed, 2)),
+		serving: make(map[vpn.Key]vpn.Event),
+		at:      make(map[vpn.Key]int),
 	}
 	for i := range cl.gateways {
 		cl.start(i)
@@ -169,14 +169,14 @@ func history(t *testing.T, w *world, seed uint64) {
 		if lost := c.pings(20); lost != 0 {
 			t.Errorf("device %d: %d pings lost after the faults, want 0", i, lost)
 		}
-		owners := 0
+		serving := 0
 		for _, g := range cl.gateways {
 			if s, ok := g.session(c.key); ok && s.Confirmed {
-				owners++
+				serving++
 			}
 		}
-		if owners != 1 {
-			t.Errorf("device %d has a session at %d gateways, want 1", i, owners)
+		if serving != 1 {
+			t.Errorf("device %d has a session at %d gateways, want 1", i, serving)
 		}
 	}
 }

@@ -18,7 +18,7 @@ func TestPortForward(t *testing.T) {
 		peers[a], _ = live(t, e, netip.MustParseAddr(a))
 	}
 	self, far := PartnerID{1}, PartnerID{2}
-	e.SetOwners(Owner{[]netip.Prefix{single(distant)}, far})
+	e.SetDeviceRoutes(DeviceRoute{[]netip.Prefix{single(distant)}, far})
 	policy := openPolicy()
 	policy.BetweenDevices = false
 	policy.Guarded = []netip.AddrPort{netip.MustParseAddrPort(public + ":7443")}

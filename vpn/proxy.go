@@ -17,12 +17,12 @@ import (
 // TURN's ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the receive
 // buffer.
 //
-//	device ── type │ 0 0 0 │ … ──► proxy ── toOwner + type │ number │ … ──► owner
+//	device ── type │ 0 0 0 │ … ──► proxy ── toServing + type │ number │ … ──► owner
 //	device ◄─ type │ 0 0 0 │ … ─── proxy ◄─ toProxy + type │ number │ … ─── owner
 //
 // Initiations from devices travel over the mesh instead, because the proxy steers them.
 const (
-	toOwner       = 0x80
+	toServing     = 0x80
 	toProxy       = 0xc0
 	directionMask = 0xc0
 )
@@ -42,8 +42,8 @@ type proxying struct {
 
 // proxyTarget is where a proxy forwards a message: to a device, or else to owners.
 type proxyTarget struct {
-	device *endpoint
-	owners uplinks
+	device  *endpoint
+	serving uplinks
 }
 
 // channelOf returns the channel through which a message came, or nil.
@@ -56,7 +56,7 @@ func channelOf(from conn.Endpoint) *channel {
 
 // fromPartner handles a datagram that is not a plain WireGuard message, and reports whether another gateway sent it.
 func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) bool {
-	if len(m) < keepaliveSize || m[0]&toOwner == 0 {
+	if len(m) < keepaliveSize || m[0]&toServing == 0 {
 		return false
 	}
 	header := le.Uint32(m)
@@ -105,9 +105,9 @@ func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 	return kp != nil
 }
 
-// passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It
+// passToServing forwards a message on the proxy channels of its source, unless the message is for this gateway. It
 // reports whether the message needs no further handling. m must not be an initiation.
-func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) bool {
+func (r *receiver) passToServing(m []byte, from conn.Endpoint, now time.Duration) bool {
 	e := r.engine
 	x := &r.proxy
 	if !e.channels.proxying.Load() {
@@ -123,12 +123,12 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 	case m[0] == typeResponse && e.backupPeers.addressed(m):
 		return false
 	case m[0] != typeTransport:
-		r.pass(m, proxyTarget{owners: x.uplinks}) // only a handshake worker can tell which gateway the message is for
+		r.pass(m, proxyTarget{serving: x.uplinks}) // only a handshake worker can tell which gateway the message is for
 		return e.awaitingPeer(m) == nil
 	case r.opensHere(m):
 		return false
 	case !e.handleBackupPeerMessage(m, from, now):
-		r.pass(m, proxyTarget{owners: x.uplinks})
+		r.pass(m, proxyTarget{serving: x.uplinks})
 	}
 	return true
 }
@@ -165,12 +165,12 @@ func (r *receiver) sendPassed() {
 		e.count.stripes[r.stripe].passedToDevices.Add(uint64(len(messages)))
 		e.send(messages, to.device)
 	} else {
-		e.count.stripes[r.stripe].passedToOwners.Add(uint64(len(messages)))
+		e.count.stripes[r.stripe].passedToGateways.Add(uint64(len(messages)))
 	}
-	if c := to.owners.inUse; c != nil {
+	if c := to.serving.inUse; c != nil {
 		e.sendThrough(c, messages)
 	}
-	if c := to.owners.newest; c != nil && c != to.owners.inUse {
+	if c := to.serving.newest; c != nil && c != to.serving.inUse {
 		e.sendThrough(c, messages)
 	}
 	r.proxy.passed = messages[:0]
@@ -181,7 +181,7 @@ func (r *receiver) sendPassed() {
 func (e *Engine) sendThrough(c *channel, messages [][]byte) bool {
 	header := c.number<<8 | toProxy
 	if c.AtProxy {
-		header = c.number<<8 | toOwner
+		header = c.number<<8 | toServing
 		c.passed.Store(int64(e.now()))
 	}
 	for _, m := range messages {
@@ -201,10 +201,10 @@ const (
 	// how long an unused channel stays open; after this time a device sends a new initiation anyway
 	channelLinger = RekeyTimeout
 
-	// ownerLinger replaces channelLinger at the owner. The two ends are reviewed at different moments, and the owner's
+	// servingLinger replaces channelLinger at the owner. The two ends are reviewed at different moments, and the owner's
 	// end must close last: if a device's flow returns to a former proxy, that proxy would otherwise forward the
 	// datagrams to a closed end.
-	ownerLinger = channelLinger + 3*time.Second
+	servingLinger = channelLinger + 3*time.Second
 )
 
 // Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the
@@ -373,7 +373,7 @@ func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 		case used:
 			c.needed = now
 			t.link(c, func(u *uplinks) { u.use(c) })
-		case now-c.needed >= ownerLinger, c.AtProxy && now-c.needed >= channelLinger:
+		case now-c.needed >= servingLinger, c.AtProxy && now-c.needed >= channelLinger:
 			t.close(c)
 		}
 		t.mu.Unlock()
@@ -443,7 +443,7 @@ const ProbeTimeout = 2 * probeInterval
 // A probe has the size of a keepalive. It consists of typeProbe or typeProbeAnswer, followed by a random token.
 // EchoPartner appends the echo's ID and padding. The answer repeats everything after the type.
 const (
-	typeProbe       = toOwner
+	typeProbe       = toServing
 	typeProbeAnswer = toProxy
 )
 

@@ -9,41 +9,41 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-var proxyID, ownerID = vpn.PartnerID{1}, vpn.PartnerID{2}
+var proxyID, servingID = vpn.PartnerID{1}, vpn.PartnerID{2}
 
-// proxyAndOwner starts two gateways, of which the first passes every initiation to the second, with a channel.
-func (w *world) proxyAndOwner() (proxy, owner *gateway) {
-	owner = w.gateway("192.0.2.2")
+// proxyAndServing starts two gateways, of which the first passes every initiation to the second, with a channel.
+func (w *world) proxyAndServing() (proxy, serving *gateway) {
+	serving = w.gateway("192.0.2.2")
 	proxy = w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 		cfg.Steer = func(k vpn.Key, from vpn.Route, initiation []byte) bool {
-			number, err := proxy.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: ownerID, AtProxy: true}, 0)
+			number, err := proxy.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: servingID, AtProxy: true}, 0)
 			if err == nil {
-				_, err = owner.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: proxyID}, number)
+				_, err = serving.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: proxyID}, number)
 			}
 			if err != nil {
 				w.t.Error(err)
 			}
-			owner.Inject(k, initiation, vpn.Route{Addr: from.Addr, Proxy: proxyID, Direct: from.Addr})
+			serving.Inject(k, initiation, vpn.Route{Addr: from.Addr, Proxy: proxyID, Direct: from.Addr})
 			return false
 		}
 	})
-	proxy.Probe(ownerID, owner.addr, netip.Addr{})
+	proxy.Probe(servingID, serving.addr, netip.Addr{})
 	time.Sleep(10 * time.Millisecond)
-	if proxy.Reaches(ownerID) {
+	if proxy.Reaches(servingID) {
 		w.t.Error("the probe of a stranger was answered")
 	}
-	owner.Probe(proxyID, proxy.addr, netip.Addr{})
+	serving.Probe(proxyID, proxy.addr, netip.Addr{})
 	time.Sleep(10 * time.Millisecond)
-	if !proxy.Reaches(ownerID) || !owner.Reaches(proxyID) {
+	if !proxy.Reaches(servingID) || !serving.Reaches(proxyID) {
 		w.t.Error("the gateways do not reach each other")
 	}
-	return proxy, owner
+	return proxy, serving
 }
 
 // A device that roams goes straight to the gateway that responds. Other devices are served through the gateway that they dial.
 func TestProxy(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
-		proxy, owner := w.proxyAndOwner()
+		proxy, serving := w.proxyAndServing()
 		for i, kind := range []struct {
 			name   string
 			client vpntest.ClientConfig
@@ -59,10 +59,10 @@ func TestProxy(t *testing.T) {
 				t.Fatalf("%s: no reply within %v", kind.name, kind.within)
 			}
 			time.Sleep(time.Second)
-			owner.Initiate(c.key, vpn.Route{Addr: c.addr, Proxy: proxyID, Direct: c.addr})
+			serving.Initiate(c.key, vpn.Route{Addr: c.addr, Proxy: proxyID, Direct: c.addr})
 			time.Sleep(time.Second)
 			c.ping(t)
-			confirmed := owner.happened(vpn.Confirmed)[2*i:]
+			confirmed := serving.happened(vpn.Confirmed)[2*i:]
 			if len(confirmed) != 2 {
 				t.Fatalf("%s: the confirmed handshakes are %+v, want one of each side", kind.name, confirmed)
 			}
@@ -75,7 +75,7 @@ func TestProxy(t *testing.T) {
 				t.Errorf("%s: the endpoint is %v, want %v", kind.name, got, c.addr)
 			}
 			if kind.via != proxyID {
-				proxy.WantCounters(t, kind.name, vpn.Counters{"PassedToDevices": 0, "PassedToOwners": 0})
+				proxy.WantCounters(t, kind.name, vpn.Counters{"PassedToDevices": 0, "PassedToGateways": 0})
 			}
 		}
 		proxy.nothingRefused(t)
@@ -83,18 +83,18 @@ func TestProxy(t *testing.T) {
 }
 
 // The two ends of a channel are reviewed up to two seconds apart.
-func TestOwnersEndOfChannelClosesLast(t *testing.T) {
+func TestServingEndOfChannelClosesLast(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
-		proxy, owner := w.proxyAndOwner()
+		proxy, serving := w.proxyAndServing()
 		w.client(1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = vpntest.FixedEndpoint }).ping(t)
 		for _, step := range []struct {
 			after time.Duration
 			open  int
 		}{{vpn.RekeyTimeout + 2*time.Second, 1}, {2 * time.Second, 0}} {
 			time.Sleep(step.after)
-			owner.ReviewChannels(func(vpn.Channel) bool { return false })
-			if len(owner.Channels()) != step.open {
-				t.Errorf("%v later: Channels = %v, want %d", step.after, owner.Channels(), step.open)
+			serving.ReviewChannels(func(vpn.Channel) bool { return false })
+			if len(serving.Channels()) != step.open {
+				t.Errorf("%v later: Channels = %v, want %d", step.after, serving.Channels(), step.open)
 			}
 		}
 	})
@@ -102,7 +102,7 @@ func TestOwnersEndOfChannelClosesLast(t *testing.T) {
 
 func TestChannelEndsWhenUnused(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
-		proxy, _ := w.proxyAndOwner()
+		proxy, _ := w.proxyAndServing()
 		c := w.client(1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = vpntest.FixedEndpoint })
 		for _, used := range []bool{true, true, false, false} {
 			c.ping(t)

@@ -124,7 +124,7 @@ func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now tim
 		if !r.fromPartner(m, from, now) {
 			e.count.malformed.Add(1)
 		}
-	case kind != typeInitiation && r.passToOwner(m, from, now):
+	case kind != typeInitiation && r.passToServing(m, from, now):
 	case kind == typeTransport:
 		r.transport(m, from, now)
 	default:

@@ -14,7 +14,7 @@ import (
 // routes holds the packet path's routing state, apart from the devices served here. Readers take no lock.
 type routes struct {
 	policy   atomic.Pointer[policy]
-	owners   prefixTable[trunk] // addresses of devices at other gateways
+	remote   prefixTable[trunk] // addresses of devices at other gateways
 	exits    atomic.Pointer[exitTable]
 	resolver atomic.Pointer[resolver]
 	count    atomic.Pointer[CountFunc] // nil: flows are not counted
@@ -56,20 +56,20 @@ func (e *Engine) Guards(p *filter.Packet) bool {
 }
 
 // Owner says which other gateway serves the addresses of a device, or the networks behind it.
-type Owner struct {
+type DeviceRoute struct {
 	Prefixes []netip.Prefix
 	Gateway  PartnerID // zero: no other gateway
 }
 
-// SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes
-// effect. An unpaused local session takes precedence over these routes. SetOwners sends the packets that have waited
+// SetDeviceRoutes updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes
+// effect. An unpaused local session takes precedence over these routes. SetDeviceRoutes sends the packets that have waited
 // for a route.
-func (e *Engine) SetOwners(changes ...Owner) {
-	e.sendRouted(e.unrouted.takeRouted(e.setOwners(changes)))
+func (e *Engine) SetDeviceRoutes(changes ...DeviceRoute) {
+	e.sendRouted(e.unrouted.takeRouted(e.setDeviceRoutes(changes)))
 }
 
-// setOwners applies the changes, and returns the new trunk of each changed prefix; nil if it has none.
-func (e *Engine) setOwners(changes []Owner) map[netip.Prefix]*trunk {
+// setDeviceRoutes applies the changes, and returns the new trunk of each changed prefix; nil if it has none.
+func (e *Engine) setDeviceRoutes(changes []DeviceRoute) map[netip.Prefix]*trunk {
 	last := make(map[netip.Prefix]*trunk, len(changes))
 	r := &e.routes
 	r.mu.Lock()
@@ -83,7 +83,7 @@ func (e *Engine) setOwners(changes []Owner) map[netip.Prefix]*trunk {
 		}
 	}
 	for prefix, t := range last {
-		r.owners.set(prefix, t)
+		r.remote.set(prefix, t)
 	}
 	return last
 }

@@ -27,9 +27,9 @@ type Stats struct {
 	BackupPeerResponses  uint64 // responses to initiations to the gateway key; not included in the counters above
 	BackupPeerKeepalives uint64 // authenticated and not replayed
 
-	PassedToOwners  uint64 // messages that this gateway forwarded as a proxy
-	PassedToDevices uint64
-	PassedInVain    uint64 // proxied messages whose receiver index does not belong to their device here
+	PassedToGateways uint64 // messages that this gateway forwarded as a proxy
+	PassedToDevices  uint64
+	PassedInVain     uint64 // proxied messages whose receiver index does not belong to their device here
 
 	Malformed uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
 	BadMAC    uint64 // handshake messages whose mac1 is wrong
@@ -97,8 +97,8 @@ type counters struct {
 // traffic holds the counters that grow with each packet. Each goroutine of the packet path has its own, so that cores
 // do not compete for a cache line.
 type traffic struct {
-	rxPackets, rxBytes, txPackets, txBytes     atomic.Uint64
-	passedToOwners, passedToDevices, throttled atomic.Uint64
+	rxPackets, rxBytes, txPackets, txBytes       atomic.Uint64
+	passedToGateways, passedToDevices, throttled atomic.Uint64
 
 	_ [128]byte // the largest cache line
 }
@@ -154,7 +154,7 @@ func (e *Engine) Stats() Stats {
 		s.RxBytes += t.rxBytes.Load()
 		s.TxPackets += t.txPackets.Load()
 		s.TxBytes += t.txBytes.Load()
-		s.PassedToOwners += t.passedToOwners.Load()
+		s.PassedToGateways += t.passedToGateways.Load()
 		s.PassedToDevices += t.passedToDevices.Load()
 		s.Throttled += t.throttled.Load()
 	}

@@ -194,7 +194,7 @@ func TestThirtyOneExports(t *testing.T) {
 	})
 }
 
-func TestDeviceIgnoresTheFormerOwner(t *testing.T) {
+func TestDeviceIgnoresTheFormerGateway(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
@@ -218,9 +218,9 @@ func TestDeviceIgnoresTheFormerOwner(t *testing.T) {
 	})
 }
 
-// TestOldOwnerIsFencedUnderOlderKeys loses the successor's first messages: the device learns of the old keys' new owner
+// TestFormerGatewayIsFencedUnderOlderKeys loses the successor's first messages: the device learns of the old keys' new owner
 // right before it gets new keys from it.
-func TestOldOwnerIsFencedUnderOlderKeys(t *testing.T) {
+func TestFormerGatewayIsFencedUnderOlderKeys(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
@@ -244,7 +244,7 @@ func TestOldOwnerIsFencedUnderOlderKeys(t *testing.T) {
 	})
 }
 
-func TestOwnerReturnsAfterWrongTakeover(t *testing.T) {
+func TestGatewayReturnsAfterWrongTakeover(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)

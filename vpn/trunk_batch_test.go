@@ -21,7 +21,7 @@ var trunkEndpoint = &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.1
 
 // liveTrunk gives e a working trunk to a gateway that serves one address, and returns that gateway's end of the keys.
 func liveTrunk(e *Engine, id byte, address string, fallback func([]byte) bool) (to *trunk, far *keypair) {
-	e.SetOwners(Owner{[]netip.Prefix{netip.MustParsePrefix(address + "/32")}, PartnerID{id}})
+	e.SetDeviceRoutes(DeviceRoute{[]netip.Prefix{netip.MustParsePrefix(address + "/32")}, PartnerID{id}})
 	to = e.trunkTo(PartnerID{id})
 	e.setMember(to, Trunk{Key: Key{9, id}, Alive: true, Fallback: fallback})
 	p := to.member.Load().peer

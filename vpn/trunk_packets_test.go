@@ -100,18 +100,18 @@ func TestExitRefusesIPv6ByTrunk(t *testing.T) {
 	}
 }
 
-// BenchmarkSetOwners is the failover of 10,000 of 20,000 devices.
-func BenchmarkSetOwners(b *testing.B) {
+// BenchmarkSetDeviceRoutes is the failover of 10,000 of 20,000 devices.
+func BenchmarkSetDeviceRoutes(b *testing.B) {
 	e := idle(b)
-	all := make([]Owner, 20_000)
+	all := make([]DeviceRoute, 20_000)
 	for i := range all {
-		all[i] = Owner{[]netip.Prefix{
+		all[i] = DeviceRoute{[]netip.Prefix{
 			netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, byte(i >> 8), byte(i)}), 32),
 			netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)}), 128),
 		}, PartnerID{1}}
 	}
-	e.SetOwners(all...)
+	e.SetDeviceRoutes(all...)
 	for b.Loop() {
-		e.SetOwners(all[:10_000]...)
+		e.SetDeviceRoutes(all[:10_000]...)
 	}
 }

@@ -48,7 +48,7 @@ func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 		addrs = []netip.AddrPort{o.addr}
 	}
 	far := o.Engine
-	s.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
+	s.SetDeviceRoutes(vpn.DeviceRoute{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
 	s.SetTrunks(vpn.Trunk{
 		ID:          o.id,
 		Key:         o.public,
@@ -312,7 +312,7 @@ func TestTrunkTakesNoDatagramOfItsOwn(t *testing.T) {
 		far6 := netip.MustParseAddrPort("[2001:db8::2]:51820")
 		a.meet(b, b.addr, far6)
 		for _, to := range []netip.Addr{b.addr.Addr(), far6.Addr()} {
-			a.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(to, to.BitLen())}, Gateway: b.id})
+			a.SetDeviceRoutes(vpn.DeviceRoute{Prefixes: []netip.Prefix{netip.PrefixFrom(to, to.BitLen())}, Gateway: b.id})
 			a.tun.Inject(vpntest.Packet(to.Prev(), to, 17, []byte{51820 >> 8, 51820 & 255, 51820 >> 8, 51820 & 255, 0, 8, 0, 0}))
 			a.tun.Inject(vpntest.Packet(to.Prev(), to, 17, []byte{51820 >> 8, 51820 & 255, 0, 53, 0, 8, 0, 0}))
 		}

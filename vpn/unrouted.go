@@ -14,7 +14,7 @@ import (
 
 // A device's first packet can overtake the news of its session, so the reply may reach a gateway that has no route to
 // the device yet. That is the packet's exit, any other exit of a routed network, or the gateway of another device. Such
-// a reply waits for SetOwners, as a host's packet waits for ARP. If no route comes, the sender gets its ICMP error late.
+// a reply waits for SetDeviceRoutes, as a host's packet waits for ARP. If no route comes, the sender gets its ICMP error late.
 //
 // No route is derived from a packet, so a sender cannot redirect a device's traffic. A SYN, an echo request and a DNS
 // query are no replies, and get their error at once.
@@ -152,7 +152,7 @@ func (e *Engine) awaitRoute(pkt []byte, from entrance, now time.Duration) bool {
 	}
 	q := &e.unrouted
 	q.mu.Lock()
-	routed := e.routes.owners.lookup(p.Dst) != nil // SetOwners may have run since the packet was routed
+	routed := e.routes.remote.lookup(p.Dst) != nil // SetDeviceRoutes may have run since the packet was routed
 	if !routed {
 		e.count.noSession.Add(q.add(waiting))
 	}

@@ -42,7 +42,7 @@ func (r *unroutedRig) fromHost(pkt []byte) {
 }
 
 func (r *unroutedRig) route(prefix string) {
-	r.engine.SetOwners(Owner{Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Gateway: firstExit})
+	r.engine.SetDeviceRoutes(DeviceRoute{Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Gateway: firstExit})
 }
 
 func (r *unroutedRig) sleep(d time.Duration) {

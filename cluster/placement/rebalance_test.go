@@ -205,11 +205,11 @@ func TestPlanToExitsSettles(t *testing.T) {
 		for i := range exits {
 			exits[i] = i % n
 		}
-		owners := rapid.Permutation(exits).Draw(t, "owners")
-		for turn := 0; !slices.Equal(owners, exits); turn++ {
+		serving := rapid.Permutation(exits).Draw(t, "owners")
+		for turn := 0; !slices.Equal(serving, exits); turn++ {
 			sessions := make([]int, n)
 			possible := make([][]Transfer, n)
-			for i, at := range owners {
+			for i, at := range serving {
 				sessions[at]++
 				if at != exits[i] {
 					possible[at] = append(possible[at], Transfer{Device: testKey(i), To: testNode(exits[i]), FlowsThere: 1})
@@ -222,15 +222,15 @@ func TestPlanToExitsSettles(t *testing.T) {
 					t.Fatalf("in turn %d the loads %v cause a rebalancing, %v, want none", turn, sessions, owed)
 				}
 				if turn > 20*share {
-					t.Fatalf("after %d turns the devices are at %v, want them at their exits %v", turn, owners, exits)
+					t.Fatalf("after %d turns the devices are at %v, want them at their exits %v", turn, serving, exits)
 				}
 				for _, move := range b.PlanToExits(possible[self], turn) {
 					moved[move.Device] = true
 				}
 			}
-			for i := range owners {
+			for i := range serving {
 				if moved[testKey(i)] {
-					owners[i] = exits[i]
+					serving[i] = exits[i]
 				}
 			}
 		}

@@ -55,7 +55,7 @@ func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 // Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its owner.
 func (s Session) Entry() gateway.ID {
 	if s.Proxy.IsZero() {
-		return s.Owner
+		return s.Gateway
 	}
 	return s.Proxy
 }

@@ -18,7 +18,7 @@ import (
 // Session is a row of the Table. It records that a gateway serves, or has served, a device.
 type Session struct {
 	Device   model.Key
-	Owner    gateway.ID
+	Gateway  gateway.ID
 	Term     uint64         // see Store.Stamp; the row with the greatest (Term, Owner) owns the device
 	Claimed  bool           // the device was taken over, and the new owner has received nothing from it yet
 	Released bool           // the owner stopped serving: keys expired, device removed or transferred
@@ -179,7 +179,7 @@ func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 func (t *Table) SetSilent(k model.Key, since time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.owner(k); r != nil && r.Owner == t.self.node && r.Silent.IsZero() != since.IsZero() {
+	if r := t.serving(k); r != nil && r.Gateway == t.self.node && r.Silent.IsZero() != since.IsZero() {
 		s := r.Session
 		s.Silent = toMillisecond(since)
 		t.put(s)
@@ -192,7 +192,7 @@ func (t *Table) SetSilent(k model.Key, since time.Time) {
 func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	best := t.owner(k)
+	best := t.serving(k)
 	if best != nil {
 		return best.Session, true
 	}
@@ -214,7 +214,7 @@ func (t *Table) put(s Session) {
 	s.Since = toMillisecond(s.Since)
 	s.Handshake = toMillisecond(s.Handshake)
 	c := t.writers[t.self]
-	s.Owner = c.node
+	s.Gateway = c.node
 	c.head++
 	t.setRow(c, s, c.head)
 	t.unpublished++
@@ -265,17 +265,17 @@ func toMillisecond(at time.Time) time.Time {
 func (t *Table) Changed() <-chan struct{} { return t.changed }
 
 // Owner returns the session of the gateway that serves a device, and false if there is none.
-func (t *Table) Owner(k model.Key) (Session, bool) {
+func (t *Table) Serving(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.owner(k); r != nil {
+	if r := t.serving(k); r != nil {
 		return r.Session, true
 	}
 	return Session{}, false
 }
 
 // owner returns the row that owns a device, nil if there is none.
-func (t *Table) owner(k model.Key) *row {
+func (t *Table) serving(k model.Key) *row {
 	best := t.latest(k)
 	if best == nil || best.Released {
 		return nil
@@ -293,38 +293,38 @@ func (t *Table) latest(k model.Key) (best *row) {
 }
 
 func (r *row) outranks(o *row) bool {
-	return r.Term > o.Term || (r.Term == o.Term && bytes.Compare(r.Owner[:], o.Owner[:]) > 0)
+	return r.Term > o.Term || (r.Term == o.Term && bytes.Compare(r.Gateway[:], o.Gateway[:]) > 0)
 }
 
-// OwnedBy returns the sessions that a gateway owns, unsorted.
-func (t *Table) OwnedBy(n gateway.ID) []Session {
+// ServedBy returns the sessions that a gateway owns, unsorted.
+func (t *Table) ServedBy(n gateway.ID) []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.newest[n]
 	if c == nil {
 		return nil
 	}
-	owned := make([]Session, 0, t.counts[n])
+	served := make([]Session, 0, t.counts[n])
 	for r := c.first; r != nil; r = r.next {
-		if t.owner(r.Device) == r {
-			owned = append(owned, r.Session)
+		if t.serving(r.Device) == r {
+			served = append(served, r.Session)
 		}
 	}
-	return owned
+	return served
 }
 
 // Owned yields the sessions that are owned when the iteration starts, unsorted.
-func (t *Table) Owned() iter.Seq[Session] {
+func (t *Table) Served() iter.Seq[Session] {
 	return func(yield func(Session) bool) {
 		t.mu.Lock()
-		owned := make([]Session, 0, len(t.devices))
+		served := make([]Session, 0, len(t.devices))
 		for k := range t.devices {
-			if r := t.owner(k); r != nil {
-				owned = append(owned, r.Session)
+			if r := t.serving(k); r != nil {
+				served = append(served, r.Session)
 			}
 		}
 		t.mu.Unlock()
-		slices.Values(owned)(yield)
+		slices.Values(served)(yield)
 	}
 }
 
@@ -427,14 +427,14 @@ func (t *Table) promote(c *writerRows, before func(model.Key)) {
 
 // recount adds n to the device count of the gateway that owns k.
 func (t *Table) recount(k model.Key, n int) {
-	if r := t.owner(k); r != nil {
-		t.counts[r.Owner] += n
+	if r := t.serving(k); r != nil {
+		t.counts[r.Gateway] += n
 	}
 }
 
 // setRow replaces the writer's row of a device.
 func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
-	was := t.owner(s.Device)
+	was := t.serving(s.Device)
 	t.recount(s.Device, -1)
 	defer t.noteContact(s.Device, t.contact(s.Device))
 	r := c.rows[s.Device]
@@ -451,7 +451,7 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	c.link(r)
 	t.addIndices(s)
 	t.recount(s.Device, 1)
-	if t.owner(s.Device) != was {
+	if t.serving(s.Device) != was {
 		t.turnover++
 		t.noteMove(s.Device)
 	}
@@ -567,7 +567,7 @@ func (t *Table) ByIndex(index uint32) (Session, bool) {
 	if !ok {
 		return Session{}, false
 	}
-	r := t.owner(k)
+	r := t.serving(k)
 	if r == nil {
 		return Session{}, false
 	}

@@ -60,8 +60,8 @@ func (t *Table) KeepUnsaved(contacts map[model.Key]model.Contact) {
 
 // Move holds the current owner of a device whose owner may have changed.
 type Move struct {
-	Device model.Key
-	Owner  gateway.ID // zero: nobody
+	Device  model.Key
+	Gateway gateway.ID // zero: nobody
 }
 
 // WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices.
@@ -96,8 +96,8 @@ func (t *Table) TakeMoves() []Move {
 	moves := make([]Move, len(t.moves))
 	for i, k := range t.moves {
 		moves[i].Device = k
-		if r := t.owner(k); r != nil {
-			moves[i].Owner = r.Owner
+		if r := t.serving(k); r != nil {
+			moves[i].Gateway = r.Gateway
 		}
 	}
 	t.moves = nil

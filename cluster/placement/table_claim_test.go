@@ -15,20 +15,20 @@ func TestClaim(t *testing.T) {
 		a.Put(session(i, uint64(100+i)))
 	}
 	converge(t, a, b)
-	rows := b.OwnedBy(testNode(0))
+	rows := b.ServedBy(testNode(0))
 	b.Claim(rows, 500)
 	converge(t, a, b)
 	wantCount(t, a, 1, 2000)
 	wantCount(t, a, 0, 0)
 	for i, term := range map[int]uint64{0: 500, 400: 501, 1900: 2001} {
-		if s := wantOwner(t, a, testKey(i), testNode(1), term); !s.Claimed {
+		if s := wantServing(t, a, testKey(i), testNode(1), term); !s.Claimed {
 			t.Errorf("the row of device %d is not marked as claimed", i)
 		}
 	}
 
-	s, _ := a.Owner(testKey(0))
+	s, _ := a.Serving(testKey(0))
 	a.Confirm(s, 3)
-	if s := wantOwner(t, a, testKey(0), testNode(0), 501); s.Claimed {
+	if s := wantServing(t, a, testKey(0), testNode(0), 501); s.Claimed {
 		t.Error("the row is still marked as claimed after Confirm")
 	}
 
@@ -74,11 +74,11 @@ func TestByIndex(t *testing.T) {
 	find(7, none)
 	find(0, none)
 	// After a takeover the new owner is found by the old one's indices.
-	s, _ := b.Owner(testKey(0))
+	s, _ := b.Serving(testKey(0))
 	b.Claim([]Session{s}, 0)
 	find(9, 0)
-	if s, _ := a.ByIndex(9); s.Owner != testNode(1) {
-		t.Errorf("owner %v, want the claimant", s.Owner)
+	if s, _ := a.ByIndex(9); s.Gateway != testNode(1) {
+		t.Errorf("owner %v, want the claimant", s.Gateway)
 	}
 	// Of two devices with one index, one is found; the other is found once the first has new keys.
 	a.Put(row(1, 9, 0))
@@ -133,7 +133,7 @@ func TestBatchedRows(t *testing.T) {
 		if pushed {
 			<-ours.Changed()
 		}
-		if got, _ := theirs.Owner(model.Key{7}); got.Index != index {
+		if got, _ := theirs.Serving(model.Key{7}); got.Index != index {
 			t.Errorf("%s: the peer has index %d, want %d", when, got.Index, index)
 		}
 	}

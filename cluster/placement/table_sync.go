@@ -303,9 +303,9 @@ func fromMillis(ms int64) time.Time {
 }
 
 // session decodes a row.
-func (w wireRow) session(owner gateway.ID) (Session, error) {
+func (w wireRow) session(serving gateway.ID) (Session, error) {
 	s := Session{
-		Owner:     owner,
+		Gateway:   serving,
 		Term:      w.Term,
 		Released:  w.Released,
 		Since:     fromMillis(w.Since),
@@ -393,7 +393,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 		return false, err
 	}
 	t.mu.Lock()
-	watch := ownerChanges{t: t, before: map[model.Key]Session{}}
+	watch := servingChanges{t: t, before: map[model.Key]Session{}}
 	renamed := false
 	for _, p := range parts {
 		if p.at.node == t.self.node {
@@ -427,7 +427,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 //
 // A gateway's new run replaces the earlier run only when its rows are complete. After [Table.Renew] the gateway's
 // devices would otherwise have no owner between two parts.
-func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
+func (t *Table) mergeRows(p sessionRows, w *servingChanges) (behind bool) {
 	c := t.writerOf(p.at)
 	behind = p.from > c.head
 	if t.isNewer(c) && (t.newest[c.node] == nil || (!behind && !p.more && p.to >= c.head)) {
@@ -475,33 +475,33 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	}
 }
 
-// ownerChanges finds the devices whose owning session changes.
-type ownerChanges struct {
+// servingChanges finds the devices whose owning session changes.
+type servingChanges struct {
 	t      *Table
 	before map[model.Key]Session // zero: no owner
 }
 
-func (w *ownerChanges) note(k model.Key) {
+func (w *servingChanges) note(k model.Key) {
 	if _, ok := w.before[k]; ok {
 		return
 	}
 	var s Session
-	if r := w.t.owner(k); r != nil {
+	if r := w.t.serving(k); r != nil {
 		s = r.Session
 	}
 	w.before[k] = s
 }
 
-func (w *ownerChanges) changes() (changed []Session) {
+func (w *servingChanges) changes() (changed []Session) {
 	for k, was := range w.before {
 		var is Session
-		if r := w.t.owner(k); r != nil {
+		if r := w.t.serving(k); r != nil {
 			is = r.Session
 		}
 		if is == was {
 			continue
 		}
-		if is.Owner.IsZero() {
+		if is.Gateway.IsZero() {
 			is = was
 			if r := w.t.latest(k); r != nil {
 				is = r.Session

@@ -47,15 +47,15 @@ func session(device int, term uint64) Session {
 	}
 }
 
-// wantOwner checks which gateway owns a device and in which term, and returns the owning row.
-func wantOwner(t *testing.T, in *Table, device model.Key, owner gateway.ID, term uint64) Session {
+// wantServing checks which gateway owns a device and in which term, and returns the owning row.
+func wantServing(t *testing.T, in *Table, device model.Key, serving gateway.ID, term uint64) Session {
 	t.Helper()
-	s, ok := in.Owner(device)
+	s, ok := in.Serving(device)
 	if !ok {
-		t.Fatalf("Owner() finds no row, want gateway %v in term %d", owner, term)
+		t.Fatalf("Owner() finds no row, want gateway %v in term %d", serving, term)
 	}
-	if s.Owner != owner || s.Term != term {
-		t.Errorf("Owner() is gateway %v in term %d, want %v in term %d", s.Owner, s.Term, owner, term)
+	if s.Gateway != serving || s.Term != term {
+		t.Errorf("Owner() is gateway %v in term %d, want %v in term %d", s.Gateway, s.Term, serving, term)
 	}
 	return s
 }
@@ -91,14 +91,14 @@ func converge(t testing.TB, all ...*Table) {
 func answers(s *Table, devices, nodes int) string {
 	var b bytes.Buffer
 	for i := range devices {
-		o, ok := s.Owner(testKey(i))
+		o, ok := s.Serving(testKey(i))
 		r, x := s.Timestamps(testKey(i))
-		fmt.Fprintln(&b, i, ok, o.Owner, o.Term, o.Released, o.Handshake, r, x)
+		fmt.Fprintln(&b, i, ok, o.Gateway, o.Term, o.Released, o.Handshake, r, x)
 	}
 	for i := range nodes {
-		fmt.Fprintln(&b, s.Count(testNode(i)), len(s.OwnedBy(testNode(i))))
+		fmt.Fprintln(&b, s.Count(testNode(i)), len(s.ServedBy(testNode(i))))
 	}
-	fmt.Fprintln(&b, len(slices.Collect(s.Owned())))
+	fmt.Fprintln(&b, len(slices.Collect(s.Served())))
 	return b.String()
 }
 
@@ -107,18 +107,18 @@ func checkIndexes(t testing.TB, s *Table) {
 	t.Helper()
 	want := map[gateway.ID]int{}
 	for k := range s.devices {
-		if o, ok := s.Owner(k); ok {
-			want[o.Owner]++
+		if o, ok := s.Serving(k); ok {
+			want[o.Gateway]++
 		}
 	}
 	total := 0
 	for n := range s.newest {
-		if s.Count(n) != want[n] || len(s.OwnedBy(n)) != want[n] {
-			t.Fatalf("node %v: count %d, owned %d, want %d", n, s.Count(n), len(s.OwnedBy(n)), want[n])
+		if s.Count(n) != want[n] || len(s.ServedBy(n)) != want[n] {
+			t.Fatalf("node %v: count %d, owned %d, want %d", n, s.Count(n), len(s.ServedBy(n)), want[n])
 		}
 		total += want[n]
 	}
-	if got := len(slices.Collect(s.Owned())); got != total {
+	if got := len(slices.Collect(s.Served())); got != total {
 		t.Fatalf("%d owned, want %d", got, total)
 	}
 	for i, k := range s.indices {
@@ -161,8 +161,8 @@ func TestSessions(t *testing.T) {
 	}
 	pull(t, b, a)
 	want := s
-	want.Owner = testNode(0)
-	if got, ok := b.Owner(testKey(0)); !ok || got != want {
+	want.Gateway = testNode(0)
+	if got, ok := b.Serving(testKey(0)); !ok || got != want {
 		t.Errorf("at the peer, Owner() = %+v, want %+v", got, want)
 	}
 	if !slices.Equal(told, []Session{want}) {
@@ -171,12 +171,12 @@ func TestSessions(t *testing.T) {
 
 	// With equal terms, the greater ID owns the device. A greater term takes over.
 	b.Put(session(0, 5))
-	wantOwner(t, b, testKey(0), testNode(1), 5)
+	wantServing(t, b, testKey(0), testNode(1), 5)
 	converge(t, a, b)
 	s.Term = 6
 	a.Put(s)
 	converge(t, a, b)
-	wantOwner(t, b, testKey(0), testNode(0), 6)
+	wantServing(t, b, testKey(0), testNode(0), 6)
 	wantCount(t, b, 0, 1)
 	wantCount(t, b, 1, 0)
 
@@ -185,12 +185,12 @@ func TestSessions(t *testing.T) {
 	s.Released = true
 	a.Put(s)
 	converge(t, a, b)
-	if got, ok := b.Owner(testKey(0)); ok {
+	if got, ok := b.Serving(testKey(0)); ok {
 		t.Errorf("after the release, Owner() = %+v, want none", got)
 	}
 	wantCount(t, b, 0, 0)
 	want = s
-	want.Owner = testNode(0)
+	want.Gateway = testNode(0)
 	if !slices.Equal(told, []Session{want}) {
 		t.Errorf("after the release, the subscriber has got %+v, want only %+v", told, want)
 	}
@@ -201,9 +201,9 @@ func TestSessions(t *testing.T) {
 	checkIndexes(t, b)
 }
 
-// TestRestartedOwner: after a restart a gateway owns nothing of its earlier run, on all gateways, even before it has
+// TestRestartedServingGateway: after a restart a gateway owns nothing of its earlier run, on all gateways, even before it has
 // sessions. Handshake timestamps stay.
-func TestRestartedOwner(t *testing.T) {
+func TestRestartedServingGateway(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	for i := range 5 {
 		s := session(i, 5)
@@ -230,7 +230,7 @@ func TestRestartedOwner(t *testing.T) {
 	}
 	a.Put(session(0, 1)) // lower than in the earlier run, which does not count
 	converge(t, a, b, late)
-	wantOwner(t, b, testKey(0), testNode(0), 1)
+	wantServing(t, b, testKey(0), testNode(0), 1)
 }
 
 // TestEarlierRunAhead: a gateway that finds a later run of its own raises its incarnation above it.
@@ -241,10 +241,10 @@ func TestEarlierRunAhead(t *testing.T) {
 	now := table(0, 50)
 	now.Put(session(1, 6))
 	converge(t, now, peer)
-	if o, ok := peer.Owner(testKey(1)); !ok || o.Owner != testNode(0) {
+	if o, ok := peer.Serving(testKey(1)); !ok || o.Gateway != testNode(0) {
 		t.Error("the running process does not own its session")
 	}
-	if _, ok := peer.Owner(testKey(0)); ok {
+	if _, ok := peer.Serving(testKey(0)); ok {
 		t.Error("the process that is gone owns a session")
 	}
 	checkIndexes(t, now)
@@ -261,7 +261,7 @@ func TestRenewAfterRestore(t *testing.T) {
 	restored.Renew(0)
 	restored.Confirm(session(7, 0), 20)
 	converge(t, restored, peer)
-	if _, owned := peer.Owner(session(7, 0).Device); !owned {
+	if _, served := peer.Serving(session(7, 0).Device); !served {
 		t.Error("the peer has ignored the restored gateway's new row")
 	}
 	if answers(peer, 8, 3) != answers(restored, 8, 3) {
@@ -270,29 +270,29 @@ func TestRenewAfterRestore(t *testing.T) {
 }
 
 // The devices of a gateway keep their owner while its renewed rows arrive in parts, also at a gateway that learns them second hand.
-func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
+func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 	const devices = 2*maxRows + 1
-	owner, peer, third := table(1, 5), table(2, 1), table(3, 1)
+	serving, peer, third := table(1, 5), table(2, 1), table(3, 1)
 	for device := range devices {
-		owner.Confirm(session(device, 0), 10)
+		serving.Confirm(session(device, 0), 10)
 	}
-	converge(t, owner, peer, third)
-	owner.Renew(0)
-	for part, err := range owner.Delta(peer.Digest()) {
+	converge(t, serving, peer, third)
+	serving.Renew(0)
+	for part, err := range serving.Delta(peer.Digest()) {
 		check(t, err)
 		_, err = peer.Merge(part)
 		check(t, err)
 		pull(t, peer, third)
 		pull(t, third, peer)
 		for _, s := range []*Table{peer, third} {
-			if n := len(s.OwnedBy(testNode(1))); n != devices {
+			if n := len(s.ServedBy(testNode(1))); n != devices {
 				t.Fatalf("the gateway owns %d devices, want %d", n, devices)
 			}
 			checkIndexes(t, s)
 		}
 	}
-	owner.Confirm(session(devices, 0), 20)
-	converge(t, owner, peer, third)
+	serving.Confirm(session(devices, 0), 20)
+	converge(t, serving, peer, third)
 	if n := third.Count(testNode(1)); n != devices+1 {
 		t.Errorf("in the end the gateway owns %d devices, want %d", n, devices+1)
 	}
@@ -300,14 +300,14 @@ func TestRenewKeepsOwnersBetweenParts(t *testing.T) {
 
 // A gateway dies between two parts of its new run. Another peer has had an earlier state of that run as a whole.
 func TestUnfinishedRunConverges(t *testing.T) {
-	earlier, owner, peer, third := table(1, 5), table(1, 6), table(2, 1), table(3, 1)
+	earlier, serving, peer, third := table(1, 5), table(1, 6), table(2, 1), table(3, 1)
 	earlier.Confirm(session(0, 0), 10)
 	converge(t, earlier, peer, third)
-	converge(t, owner, third)
+	converge(t, serving, third)
 	for device := range maxRows + 1 {
-		owner.Confirm(session(device+1, 0), 20)
+		serving.Confirm(session(device+1, 0), 20)
 	}
-	for part := range owner.Delta(peer.Digest()) {
+	for part := range serving.Delta(peer.Digest()) {
 		if _, err := peer.Merge(part); err != nil {
 			t.Fatal(err)
 		}
@@ -336,8 +336,8 @@ func TestMoreWritersThanADigestHolds(t *testing.T) {
 	steady.Put(session(1, 5))
 	converge(t, steady, peer)
 	for device := range 2 {
-		want, _ := steady.Owner(session(device, 0).Device)
-		if got, ok := peer.Owner(want.Device); !ok || got != want {
+		want, _ := steady.Serving(session(device, 0).Device)
+		if got, ok := peer.Serving(want.Device); !ok || got != want {
 			t.Errorf("device %d has the session %+v, want %+v", device, got, want)
 		}
 	}
@@ -403,7 +403,7 @@ func TestExpireForgetsItsCutoff(t *testing.T) {
 	s.Handshake = wallStart
 	a.Put(s)
 	pull(t, b, a)
-	if _, ok := b.Owner(s.Device); !ok {
+	if _, ok := b.Serving(s.Device); !ok {
 		t.Error("a current row was ignored")
 	}
 }
@@ -623,12 +623,12 @@ func TestConfirmOvertakes(t *testing.T) {
 		t.Fatal("Own() returns another gateway's row")
 	}
 	a.Confirm(Session{Device: k, Handshake: at}, 5)
-	wantOwner(t, a, k, gateway.ID{1}, 1<<40+1)
+	wantServing(t, a, k, gateway.ID{1}, 1<<40+1)
 	if s, ok := a.Own(k); !ok || s.Term != 1<<40+1 {
 		t.Fatalf("Own() = %+v, %t, want a term just above the other gateway's", s, ok)
 	}
 
 	// A stamp that is great enough is the term.
 	a.Confirm(Session{Device: k, Handshake: at}, 1<<41)
-	wantOwner(t, a, k, gateway.ID{1}, 1<<41)
+	wantServing(t, a, k, gateway.ID{1}, 1<<41)
 }

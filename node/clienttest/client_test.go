@@ -127,11 +127,11 @@ func TestCopiesAtSeveralGateways(t *testing.T) {
 		w.start()
 		w.awaitReply("with a round trip of 0.8 s", 1700*time.Millisecond)
 		time.Sleep(10 * time.Second)
-		owner, _ := w.serving()
+		serving, _ := w.serving()
 		for _, g := range w.gateways {
 			d := w.deviceAt(g)
-			if d.Gateway != owner.Name {
-				w.t.Errorf("%s shows the device at gateway %q, want %s", g.Name, d.Gateway, owner.Name)
+			if d.Gateway != serving.Name {
+				w.t.Errorf("%s shows the device at gateway %q, want %s", g.Name, d.Gateway, serving.Name)
 			}
 			if len(d.Problems) > 0 {
 				w.t.Errorf("%s shows the device with the problems %v, want none", g.Name, d.Problems)
@@ -160,8 +160,8 @@ func TestFindsGatewayWhileDNSIsDown(t *testing.T) {
 func TestOwnPathCut(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connect()
-		owner, _ := w.serving()
-		w.Internet.Cut(w.addr, owner.Addr, true)
+		serving, _ := w.serving()
+		w.Internet.Cut(w.addr, serving.Addr, true)
 		w.awaitReply("after the cut", 1500*time.Millisecond)
 		w.wantNoInitiations("after the cut")
 		for start := time.Now(); time.Since(start) < testenv.Size(10*time.Second, 150*time.Second); time.Sleep(2 * time.Second) { // the long form includes new keys
@@ -169,7 +169,7 @@ func TestOwnPathCut(t *testing.T) {
 				w.t.Fatalf("a ping is lost %v after the repair", time.Since(start))
 			}
 		}
-		if last := w.store.State().Last; last == endpoint(owner) {
+		if last := w.store.State().Last; last == endpoint(serving) {
 			w.t.Errorf("the client's default is still %s, want a gateway that it can reach", last)
 		}
 	})
@@ -178,8 +178,8 @@ func TestOwnPathCut(t *testing.T) {
 func TestGatewayKilled(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connect()
-		owner, _ := w.serving()
-		owner.Kill()
+		serving, _ := w.serving()
+		serving.Kill()
 		w.awaitReply("after the kill", 200*time.Millisecond)
 	})
 }

@@ -71,8 +71,8 @@ func TestClientLeavesOutdatedGateway(t *testing.T) {
 		wantServed := func(when string) {
 			w.awaitReply(when, 10*time.Second)
 			time.Sleep(time.Second)
-			if owner, _ := w.serving(); owner != a {
-				w.t.Errorf("%s, %s serves the device, want %s", when, owner.Name, a.Name)
+			if serving, _ := w.serving(); serving != a {
+				w.t.Errorf("%s, %s serves the device, want %s", when, serving.Name, a.Name)
 			}
 		}
 		wantServed("once the other gateway takes devices")

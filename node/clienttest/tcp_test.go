@@ -67,8 +67,8 @@ func (w *world) keepsAnswering(d, gap time.Duration) {
 // shown returns the device as the gateway that serves it shows it.
 func (w *world) shown() api.Device {
 	w.t.Helper()
-	owner, _ := w.serving()
-	return w.deviceAt(owner)
+	serving, _ := w.serving()
+	return w.deviceAt(serving)
 }
 
 // Without UDP the client uses one TCP connection, also while keys change.
@@ -133,8 +133,8 @@ func TestUDPBlockedWhileConnected(t *testing.T) {
 		w.Net.Latency(0, 0)
 		w.awaitReply("after UDP was blocked", 200*time.Millisecond)
 		time.Sleep(3 * time.Second)
-		owner, _ := w.serving()
-		w.blockTCP(owner.Addr)
+		serving, _ := w.serving()
+		w.blockTCP(serving.Addr)
 		w.awaitReply("through a proxy", 1500*time.Millisecond)
 		w.keepsAnswering(3*time.Second, 0)
 		w.expectTransport(client.TransportWebSocket)
@@ -184,8 +184,8 @@ func TestFailoverOverTCP(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
 		for range 2 {
-			owner, _ := w.serving()
-			owner.Kill()
+			serving, _ := w.serving()
+			serving.Kill()
 			w.awaitReply("after a kill", 500*time.Millisecond)
 			w.keepsAnswering(6*time.Second, 200*time.Millisecond)
 		}
@@ -196,8 +196,8 @@ func TestGatewayVanishesOverTCP(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestFailoverOverTCP")
 	inWorld(t, 3, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
-		owner, _ := w.serving()
-		owner.Disconnect()
+		serving, _ := w.serving()
+		serving.Disconnect()
 		w.awaitReply("after a power cut", time.Second)
 	})
 }
@@ -206,8 +206,8 @@ func TestGatewayVanishesOverTCP(t *testing.T) {
 func TestProxiedOverTCP(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
-		owner, others := w.serving()
-		w.blockTCP(owner.Addr)
+		serving, others := w.serving()
+		w.blockTCP(serving.Addr)
 		w.awaitReply("through a proxy", time.Second)
 		w.stop()
 		w.edit(func(s *client.State) { s.Last = endpoint(others[0]) })
@@ -224,7 +224,7 @@ func TestProxiedOverTCP(t *testing.T) {
 			w.t.Fatalf("the client made %d connections while its proxy worked, want none", n)
 		}
 
-		owner.Kill()
+		serving.Kill()
 		w.awaitReply("after the owner was killed", 200*time.Millisecond)
 		time.Sleep(4 * time.Second)
 		for _, g := range others {

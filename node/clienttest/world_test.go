@@ -229,20 +229,20 @@ func (w *world) deviceAt(g *nodetest.Gateway) api.Device {
 }
 
 // serving returns the gateway that serves the device, and the others.
-func (w *world) serving() (owner *nodetest.Gateway, others []*nodetest.Gateway) {
+func (w *world) serving() (serving *nodetest.Gateway, others []*nodetest.Gateway) {
 	w.t.Helper()
 	status := w.status()
 	for _, g := range w.gateways {
 		if g.Name == status.Gateway {
-			owner = g
+			serving = g
 		} else {
 			others = append(others, g)
 		}
 	}
-	if owner == nil {
+	if serving == nil {
 		w.t.Fatalf("no gateway serves the device: %+v", status)
 	}
-	return owner, others
+	return serving, others
 }
 
 func endpoint(g *nodetest.Gateway) string {

@@ -225,14 +225,14 @@ func TestLabDeviceFollowsNewAddress(t *testing.T) {
 				g.WaitReady()
 			}
 			start(entry)
-			owner := entry
+			serving := entry
 			c := lab.Client("device", entry.AddDevice("device", "--no-backup-gateways").Quiet())
 			if role != "alone" {
 				other := lab.Gateway("gw2")
 				start(other, "--key", entry.Key(), "--join", entry.LAN.String())
 				waitOneCluster(lab, []*labtest.Gateway{entry, other})
 				if role == "proxy" {
-					owner = other
+					serving = other
 					entry.CLI("drain")
 				} else {
 					other.CLI("drain")
@@ -241,8 +241,8 @@ func TestLabDeviceFollowsNewAddress(t *testing.T) {
 			}
 			connect(t, lab, []*labtest.Client{c})
 			lab.Observe(time.Second) // the keepalives of the handshake end
-			if at := owner.Devices()[0].Gateway; at != owner.Name {
-				t.Fatalf("the device is served by %s, want %s", at, owner.Name)
+			if at := serving.Devices()[0].Gateway; at != serving.Name {
+				t.Fatalf("the device is served by %s, want %s", at, serving.Name)
 			}
 			if to := c.Endpoint(); to != entry.Public() {
 				t.Fatalf("the device sends to %v, want %v", to, entry.Public())

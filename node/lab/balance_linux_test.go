@@ -25,11 +25,11 @@ func TestLabBalance(t *testing.T) {
 	begin := time.Now()
 	connect(t, lab, clients)
 	took := time.Since(begin)
-	counts, owner := owners(t, gws, clients)
+	counts, serving := servingGateways(t, gws, clients)
 
 	var moved, notOnce, withData int // clients at other gateways; of these, by what gateway 1 has seen
 	for _, c := range clients {
-		if owner[c] == 0 {
+		if serving[c] == 0 {
 			continue
 		}
 		moved++
@@ -45,7 +45,7 @@ func TestLabBalance(t *testing.T) {
 	table.Row("clients", "connected", "gw1/gw2/gw3", "moved", "more than 1 initiation at gw1", "data or response at gw1", "frames missed")
 	table.Row(n, took, counts, moved, notOnce, withData, capture.Missed())
 	t.Log(&table)
-	checkOwners(t, lab, gws, clients, owner)
+	checkServingGateways(t, lab, gws, clients, serving)
 
 	ok := !slices.ContainsFunc(counts, func(c int) bool { return c < n/3-3 || c > n/3+3 })
 	lab.Must(ok, "of %d clients every gateway owns %d ± 3: %v", n, n/3, counts)
@@ -54,13 +54,13 @@ func TestLabBalance(t *testing.T) {
 	lab.Must(withData == 0, "gateway 1 saw no data of clients that moved: %d of %d", withData, moved)
 }
 
-// checkOwners checks that all gateways list each client where wg show on the
+// checkServingGateways checks that all gateways list each client where wg show on the
 // client says it is.
-func checkOwners(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients []*labtest.Client, owner map[*labtest.Client]int) {
+func checkServingGateways(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients []*labtest.Client, serving map[*labtest.Client]int) {
 	t.Helper()
 	want := make(map[string]string)
 	for _, c := range clients {
-		want[c.Name] = gws[owner[c]].Name
+		want[c.Name] = gws[serving[c]].Name
 	}
 	for _, g := range gws {
 		lab.Eventually(recoverLimit, g.Name+" lists the clients where they are", func() bool {
@@ -81,7 +81,7 @@ func TestLabNine(t *testing.T) {
 	for i := range clients {
 		connect(t, lab, clients[i:i+1])
 	}
-	counts, _ := owners(t, gws, clients)
+	counts, _ := servingGateways(t, gws, clients)
 	lab.Must(slices.Equal(counts, []int{3, 3, 3}), "nine clients one by one: 3/3/3: %v", counts)
 
 	direct, steered := firstPings(t, lab, gws, size(5, 10))

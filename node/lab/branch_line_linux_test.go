@@ -41,9 +41,9 @@ func branchSendsFromItsNetwork(t *testing.T, filter string) {
 	answered := func() bool { return answersPing(router, inner.String()) }
 	lab.Eventually(recoverLimit, "the router is connected", answered)
 	lab.Observe(3 * time.Second) // the successor gets the keys
-	owner := ownerNames(gws[0])["br"]
-	i := slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == owner })
-	lab.Must(i >= 0, "a gateway serves the router: %q", owner)
+	serving := servingNames(gws[0])["br"]
+	i := slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == serving })
+	lab.Must(i >= 0, "a gateway serves the router: %q", serving)
 	gws[i].Kill()
 	t.Logf("back after %v", lab.Eventually(recoverLimit, "the router is served again", answered))
 	lab.Observe(2 * time.Second)

@@ -56,18 +56,18 @@ func TestLabKernelBranch(t *testing.T) {
 	gws[1].CLI("drain")
 	gws[2].CLI("drain")
 	office.Branch(*kernelRelease, file)
-	lab.Eventually(recoverLimit, "the router is connected", func() bool { return ownerNames(gws[0])["br1"] != "" })
+	lab.Eventually(recoverLimit, "the router is connected", func() bool { return servingNames(gws[0])["br1"] != "" })
 	gws[1].CLI("drain", "--undo")
 	gws[2].CLI("drain", "--undo")
 	lab.Observe(2 * time.Second) // gw1 learns that the drains have ended
 	laptop := lab.Client("laptop", conf)
 	laptop.Up()
-	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { return ownerNames(gws[0])["laptop"] != "" })
+	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { return servingNames(gws[0])["laptop"] != "" })
 	lab.Observe(3 * time.Second) // successors get the keys
-	owner := ownerNames(gws[0])
-	t.Logf("served by: %v", owner)
-	if owner["br1"] != gws[0].Name || owner["laptop"] == gws[0].Name {
-		t.Fatalf("the devices are served by %v, want br1 at gw1 and laptop at another gateway", owner)
+	serving := servingNames(gws[0])
+	t.Logf("served by: %v", serving)
+	if serving["br1"] != gws[0].Name || serving["laptop"] == gws[0].Name {
+		t.Fatalf("the devices are served by %v, want br1 at gw1 and laptop at another gateway", serving)
 	}
 
 	echo := func(a string) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(a), labtest.EchoPort) }
@@ -101,7 +101,7 @@ func TestLabKernelBranch(t *testing.T) {
 	gws[0].Kill()
 	use("after the kill", standing)
 	use("new connection", connect())
-	t.Logf("served by: %v", ownerNames(gws[1]))
+	t.Logf("served by: %v", servingNames(gws[1]))
 }
 
 // TestLabBranchFiles adds one shop without a summary and one inside it. The laptop loads no file for the second shop.

@@ -133,7 +133,7 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 	}
 	predicted := forecasts(gws[2], victim)
 	happened := make(forecastCounts)
-	owner := ownerNames(victim)
+	serving := servingNames(victim)
 	at := time.Now()
 	if m.drain {
 		drainAsFarAsPossible(t, victim)
@@ -146,7 +146,7 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 		if c.file != fileLast && m.survivable() {
 			c.waitReply(lab, done)
 		}
-		if m.victim == 0 || owner[c.name] == victim.Name {
+		if m.victim == 0 || serving[c.name] == victim.Name {
 			results[c.clientRow][m.name] = results[c.clientRow][m.name].with(c.ping, at)
 		}
 		happened.add(predicted[c.name], c.ping.Answered(done) > 0)
@@ -170,10 +170,10 @@ func connectHomeClients(lab *labtest.Lab, gws []*labtest.Gateway, clients []*hom
 	}
 	gws[2].CLI("drain", "--undo")
 	lab.Observe(2 * time.Second) // successors get the keys
-	owner := ownerNames(gws[0])
+	serving := servingNames(gws[0])
 	for _, c := range clients {
 		column := natKept
-		if owner[c.name] == gws[1].Name {
+		if serving[c.name] == gws[1].Name {
 			column = natSteered
 		}
 		log := c.ping.Log()

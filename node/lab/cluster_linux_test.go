@@ -28,11 +28,11 @@ const (
 func newLab(t *testing.T) *labtest.Lab {
 	t.Helper()
 	labtest.SkipUnlessLong(t, "a lab runs in real time",
-		TestLabZeroConfig, // gateways start and join
-		TestLabStock,      // stock clients connect and roam
-		TestLabBalance,    // steering
-		TestLabKill,       // failover after kill -9
-		TestLabCutOwner,   // a gateway that is cut off stops sending
+		TestLabZeroConfig,        // gateways start and join
+		TestLabStock,             // stock clients connect and roam
+		TestLabBalance,           // steering
+		TestLabKill,              // failover after kill -9
+		TestLabCutServingGateway, // a gateway that is cut off stops sending
 		TestLabDrain,
 		TestLabReplay,
 		TestLabNAT, // failover and drain behind routers
@@ -135,10 +135,10 @@ func connect(t *testing.T, lab *labtest.Lab, clients []*labtest.Client) {
 
 // owners counts, for each gateway, the clients that send to it by wg show. An
 // endpoint that is no gateway's fails the test.
-func owners(t *testing.T, gws []*labtest.Gateway, clients []*labtest.Client) (counts []int, owner map[*labtest.Client]int) {
+func servingGateways(t *testing.T, gws []*labtest.Gateway, clients []*labtest.Client) (counts []int, serving map[*labtest.Client]int) {
 	t.Helper()
 	counts = make([]int, len(gws))
-	owner = make(map[*labtest.Client]int)
+	serving = make(map[*labtest.Client]int)
 	for _, c := range clients {
 		endpoint := c.Endpoint()
 		i := gatewayAt(gws, endpoint)
@@ -146,9 +146,9 @@ func owners(t *testing.T, gws []*labtest.Gateway, clients []*labtest.Client) (co
 			t.Fatalf("%s sends to %v, which is no gateway", c.Name, endpoint)
 		}
 		counts[i]++
-		owner[c] = i
+		serving[c] = i
 	}
-	return counts, owner
+	return counts, serving
 }
 
 // largest returns the index of the largest count.

@@ -134,7 +134,7 @@ func TestLabConnectFleet(t *testing.T) {
 	t.Logf("%d clients enrolled and connected in %v", n, labtest.Round(time.Since(start)))
 	lab.Observe(10 * time.Second)
 	load := map[string]int{}
-	for _, gateway := range ownerNames(gws[0]) {
+	for _, gateway := range servingNames(gws[0]) {
 		load[gateway]++
 	}
 	lab.Must(load["gw1"]+load["gw2"]+load["gw3"] == n, "each client is a device of its own at a running gateway: %v", load)

@@ -63,8 +63,8 @@ func TestLabConnectAsRoot(t *testing.T) {
 	lab.Eventually(recoverLimit, "the laptop reaches the server", reaches(server.LAN))
 	lab.Eventually(recoverLimit, "the laptop resolves its name in the tunnel", resolves)
 	lab.Observe(3 * time.Second) // the successor gets the keys
-	owner := ownerNames(gws[0])["laptop"]
-	gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == owner })].Kill()
+	serving := servingNames(gws[0])["laptop"]
+	gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == serving })].Kill()
 	gap := lab.Eventually(recoverLimit, "the laptop reaches the server without its gateway", reaches(server.LAN))
 	t.Logf("an answer came %v after the gateway was killed; a lost ping costs 1 s", labtest.Round(gap))
 

@@ -46,8 +46,8 @@ func TestLabConnectByName(t *testing.T) {
 	}
 	served := func() map[string]int {
 		counts := map[string]int{}
-		for _, owner := range ownerNames(gws[0]) {
-			counts[owner]++
+		for _, serving := range servingNames(gws[0]) {
+			counts[serving]++
 		}
 		return counts
 	}

@@ -57,14 +57,14 @@ var (
 	// All devices have just been gathered at one gateway, so some will move back by themselves.
 	rebalanceEvent = siteEvent{name: "rebalancing", happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
 		for _, o := range s.others(g) {
-			s.waitOwner(g, o.Name)
+			s.waitServedBy(g, o.Name)
 		}
 		return 0
 	}}
 	joinEvent = siteEvent{
 		name: "a gateway joins, and gets devices",
 		happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
-			s.waitOwner(g, s.addGateway("--capacity", "100000").Name)
+			s.waitServedBy(g, s.addGateway("--capacity", "100000").Name)
 			return 0
 		},
 		undo: func(s *serverSite, _ *labtest.Gateway) {
@@ -167,11 +167,11 @@ func (s *serverSite) startAfter(g *labtest.Gateway, ended time.Time) time.Durati
 	return away
 }
 
-// waitOwner waits until g reports that the named gateway serves a device.
-func (s *serverSite) waitOwner(g *labtest.Gateway, name string) {
+// waitServedBy waits until g reports that the named gateway serves a device.
+func (s *serverSite) waitServedBy(g *labtest.Gateway, name string) {
 	s.lab.Eventually(2*recoverLimit, "a device moves to "+name, func() bool {
 		s.lab.Observe(200 * time.Millisecond)
-		return slices.Contains(s.owners(g), name)
+		return slices.Contains(s.servingGateways(g), name)
 	})
 }
 
@@ -289,7 +289,7 @@ func TestLabConnectionsElsewhere(t *testing.T) {
 	s := newServerSite(t, 3, true)
 	s.addClients()
 	for _, e := range []siteEvent{powerOffEvent, meshLossEvent} {
-		s.playAtAnotherOwner(e)
+		s.playAtAnotherGateway(e)
 	}
 }
 
@@ -305,13 +305,13 @@ func TestLabConnectionsMany(t *testing.T) {
 	s.measureOldestLost()
 }
 
-// playAtAnotherOwner plays an event at the holder of the NAT addresses, while other gateways serve the devices.
-func (s *serverSite) playAtAnotherOwner(e siteEvent) {
+// playAtAnotherGateway plays an event at the holder of the NAT addresses, while other gateways serve the devices.
+func (s *serverSite) playAtAnotherGateway(e siteEvent) {
 	g := s.prepare()
 	e.name += ", devices elsewhere"
 	to := s.others(g)[0]
 	to.CLI("gateway", "policy", "prefer", to.Name, "--tag", "staff")
-	s.waitOwner(g, to.Name)
+	s.waitServedBy(g, to.Name)
 	connections := s.openAt(g)
 	undergo(s, e, g, connections)
 	closeAll(connections)

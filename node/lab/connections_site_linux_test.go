@@ -221,8 +221,8 @@ func (s *serverSite) others(g *labtest.Gateway) []*labtest.Gateway {
 }
 
 // owners returns the names of the gateways that serve devices, as g knows them; "" stands for none.
-func (s *serverSite) owners(g *labtest.Gateway) []string {
-	return slices.Compact(slices.Sorted(maps.Values(ownerNames(g))))
+func (s *serverSite) servingGateways(g *labtest.Gateway) []string {
+	return slices.Compact(slices.Sorted(maps.Values(servingNames(g))))
 }
 
 // holder waits until one gateway has all NAT addresses, and returns that gateway.
@@ -250,7 +250,7 @@ func (s *serverSite) whileDrained(gws []*labtest.Gateway, f func()) {
 func (s *serverSite) gather(g *labtest.Gateway) {
 	s.whileDrained(s.others(g), func() {
 		s.lab.Eventually(recoverLimit, "all devices are at "+g.Name, func() bool {
-			return slices.Equal(s.owners(g), []string{g.Name}) && (!s.nat || s.holder() == g)
+			return slices.Equal(s.servingGateways(g), []string{g.Name}) && (!s.nat || s.holder() == g)
 		})
 	})
 }

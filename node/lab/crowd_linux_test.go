@@ -75,19 +75,19 @@ func (c *crowd) stop() []labtest.PingLog {
 
 // owners returns, for each device, the gateway that it sends to, and how many
 // each gateway has. An endpoint that is no gateway's fails the test.
-func (c *crowd) owners(t *testing.T, gws []*labtest.Gateway) (owner, counts []int) {
+func (c *crowd) servingGateways(t *testing.T, gws []*labtest.Gateway) (serving, counts []int) {
 	t.Helper()
-	owner = make([]int, len(c.devices))
+	serving = make([]int, len(c.devices))
 	counts = make([]int, len(gws))
 	for i, d := range c.devices {
 		endpoint := d.Endpoint()
-		owner[i] = gatewayAt(gws, endpoint)
-		if owner[i] < 0 {
+		serving[i] = gatewayAt(gws, endpoint)
+		if serving[i] < 0 {
 			t.Fatalf("%s sends to %v, which is no gateway", d.Name, endpoint)
 		}
-		counts[owner[i]]++
+		counts[serving[i]]++
 	}
-	return owner, counts
+	return serving, counts
 }
 
 // gatewayAt returns the index of the gateway at an address, or -1.

@@ -42,8 +42,8 @@ func TestLabDiskHangs(t *testing.T) {
 	clients, late := all[:6], all[6:]
 	connect(t, lab, clients)
 	pings := startPings(lab, clients)
-	_, owner := owners(t, gws, clients)
-	disabled := slices.IndexFunc(clients, func(c *labtest.Client) bool { return owner[c] == 0 })
+	_, serving := servingGateways(t, gws, clients)
+	disabled := slices.IndexFunc(clients, func(c *labtest.Client) bool { return serving[c] == 0 })
 	lab.Must(disabled >= 0, "%s serves a device", g.Name)
 
 	thaw := freezeFileSystem(t, disk.storage)

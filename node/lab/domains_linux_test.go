@@ -89,10 +89,10 @@ func (l *domainLab) answer(w dns.ResponseWriter, q *dns.Msg) {
 			m.Rcode = dns.RcodeNameError
 			break
 		}
-		owner := name
+		serving := name
 		name = ""
 		for _, data := range records.([]string) {
-			rr, _ := dns.NewRR(owner + " 1 IN " + data)
+			rr, _ := dns.NewRR(serving + " 1 IN " + data)
 			if alias, ok := rr.(*dns.CNAME); ok {
 				name = alias.Target
 			}
@@ -270,8 +270,8 @@ func TestLabDomains(t *testing.T) {
 			name := fmt.Sprintf("new%d.crm.example", round)
 			l.publish(name, "A "+hostedFirst)
 			l.Observe(3 * time.Second) // the successor gets the session's keys
-			_, owner := owners(t, l.gateways, []*labtest.Client{anna})
-			victim := l.gateways[owner[anna]]
+			_, serving := servingGateways(t, l.gateways, []*labtest.Client{anna})
+			victim := l.gateways[serving[anna]]
 			to := l.synthetic(anna, name)
 			killed := victim.Kill()
 			got := fetchHosted(anna.Node, "tcp", 0, to, recoverLimit)

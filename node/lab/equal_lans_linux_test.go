@@ -69,8 +69,8 @@ func TestLabEqualLANs(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	owner := func() *labtest.Gateway {
-		name := ownerNames(g)["shop1"]
+	serving := func() *labtest.Gateway {
+		name := servingNames(g)["shop1"]
 		return gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == name })]
 	}
 	stands := func(when string) {
@@ -79,14 +79,14 @@ func TestLabEqualLANs(t *testing.T) {
 		reachAll()
 	}
 	stands("at first")
-	drained := owner()
+	drained := serving()
 	drained.CLI("drain")
 	stands("after a drain")
 	lab.Observe(3 * time.Second) // the successor gets the keys
-	lab.Must(owner() != drained, "the drain has moved the shop")
+	lab.Must(serving() != drained, "the drain has moved the shop")
 	drained.CLI("drain", "--undo")
 	lab.Observe(3 * time.Second)
-	owner().Kill()
+	serving().Kill()
 	stands("after a failover")
 }
 

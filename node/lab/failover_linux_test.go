@@ -58,11 +58,11 @@ func killInTurn(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients 
 	table.Row("kill", "gateway", "its clients", "gap p50", "p99", "max", "pings lost", "max gap of the others")
 	var all labtest.Durations
 	for kill := range size(2, 5) {
-		counts, owner := owners(t, gws, clients)
+		counts, serving := servingGateways(t, gws, clients)
 		victim := largest(counts)
 		p := startPings(lab, clients)
 		at := gws[victim].Kill()
-		p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
+		p.waitBack(at, func(c *labtest.Client) bool { return serving[c] == victim })
 		lab.Observe(2 * time.Second) // what comes back stays
 		p.waitBack(time.Now(), everyClient)
 		end := time.Now()
@@ -70,7 +70,7 @@ func killInTurn(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients 
 		lost := 0
 		for i, log := range p.stop() {
 			gap, _ := log.Gap(at, end)
-			if owner[clients[i]] != victim {
+			if serving[clients[i]] != victim {
 				others = append(others, gap)
 				continue
 			}
@@ -79,7 +79,7 @@ func killInTurn(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients 
 		}
 		table.Row(kill+1, gws[victim].Name, len(gaps), gaps.P(.5), gaps.P(.99), gaps.P(1), lost, others.P(1))
 		all = append(all, gaps...)
-		if after, _ := owners(t, gws, clients); after[victim] != 0 {
+		if after, _ := servingGateways(t, gws, clients); after[victim] != 0 {
 			t.Errorf("%d clients still send to the gateway that is dead", after[victim])
 		}
 		gws[victim].Start()
@@ -98,18 +98,18 @@ func TestLabFreeze(t *testing.T) {
 	gws := threeGateways(t, lab)
 	clients := addClients(t, lab, gws[0], size(9, 20))
 	connect(t, lab, clients)
-	counts, owner := owners(t, gws, clients)
+	counts, serving := servingGateways(t, gws, clients)
 	victim := largest(counts)
 	p := startPings(lab, clients)
 
 	frozen := gws[victim].Freeze()
-	p.waitBack(frozen, func(c *labtest.Client) bool { return owner[c] == victim })
+	p.waitBack(frozen, func(c *labtest.Client) bool { return serving[c] == victim })
 	lab.Observe(time.Until(frozen.Add(size(10*time.Second, 30*time.Second))))
 	thawed := gws[victim].Resume()
 	// A client that lost its gateway tries again after 15 s.
 	lab.Observe(size(5*time.Second, 25*time.Second))
 	p.waitBack(time.Now(), everyClient)
-	after, _ := owners(t, gws, clients)
+	after, _ := servingGateways(t, gws, clients)
 	end := time.Now()
 
 	var gaps, since labtest.Durations
@@ -121,7 +121,7 @@ func TestLabFreeze(t *testing.T) {
 		if !back {
 			t.Errorf("%s: no answer after the thaw", clients[i].Name)
 		}
-		if owner[clients[i]] == victim {
+		if serving[clients[i]] == victim {
 			gap, _ := log.Gap(frozen, thawed)
 			gaps = append(gaps, gap)
 		}
@@ -150,7 +150,7 @@ func TestLabStall(t *testing.T) {
 	var all labtest.Durations
 	for _, stall := range size([]time.Duration{800, 1100}, []time.Duration{500, 600, 650, 700, 750, 800, 850, 900, 1000, 1100, 1300, 1500}) {
 		stall *= time.Millisecond
-		counts, owner := owners(t, gws, clients)
+		counts, serving := servingGateways(t, gws, clients)
 		victim := largest(counts)
 		p := startPings(lab, clients)
 		from := gws[victim].Freeze()
@@ -160,12 +160,12 @@ func TestLabStall(t *testing.T) {
 		// A client that was back for a moment only shows now.
 		p.waitBack(time.Now(), everyClient)
 		end := time.Now()
-		_, after := owners(t, gws, clients)
+		_, after := servingGateways(t, gws, clients)
 		var gaps, others labtest.Durations
 		moved := 0
 		for i, log := range p.stop() {
 			gap, _ := log.Gap(from, end)
-			if owner[clients[i]] != victim {
+			if serving[clients[i]] != victim {
 				others = append(others, gap)
 				continue
 			}

@@ -29,17 +29,17 @@ func TestLabFaults(t *testing.T) {
 	}
 	for _, f := range all[:size(2, 4)] {
 		lab.Observe(2 * time.Second)
-		owner, counts := c.owners(t, gws)
+		serving, counts := c.servingGateways(t, gws)
 		victim := largest(counts)
 		g := gws[victim]
 		g.Process.MayEnd()
 		mark := len(g.Process.Log())
 		at := time.Now()
 		f.do(g)
-		out := serving(gws, victim, false, size(2*time.Second, 8*time.Second))
+		out := awaitServing(gws, victim, false, size(2*time.Second, 8*time.Second))
 		lab.Observe(time.Until(at.Add(size(3*time.Second, 10*time.Second))))
 		c.waitAnswers(time.Now())
-		gaps, others, _ := c.gaps(at, time.Now(), func(i int) bool { return owner[i] == victim })
+		gaps, others, _ := c.gaps(at, time.Now(), func(i int) bool { return serving[i] == victim })
 		mended := time.Now()
 		if f.undo != nil {
 			f.undo(g)
@@ -78,9 +78,9 @@ func cardUp(g *labtest.Gateway) {
 	g.Run("ip", "route", "replace", "default", "via", "192.0.2.254")
 }
 
-// serving waits until the other gateways report whether a gateway serves devices, and returns how long that took; 0:
+// awaitServing waits until the other gateways report whether a gateway serves devices, and returns how long that took; 0:
 // longer than limit.
-func serving(gws []*labtest.Gateway, i int, want bool, limit time.Duration) time.Duration {
+func awaitServing(gws []*labtest.Gateway, i int, want bool, limit time.Duration) time.Duration {
 	begin := time.Now()
 	other := gws[(i+1)%len(gws)]
 	for time.Since(begin) < limit {

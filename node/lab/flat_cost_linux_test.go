@@ -111,15 +111,15 @@ var stoppers = [...]func(*labtest.Gateway) time.Time{(*labtest.Gateway).Kill, (*
 func failBusiest(
 	t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients []*labtest.Client, fault func(*labtest.Gateway) time.Time,
 ) (victim int, longest time.Duration) {
-	counts, owner := owners(t, gws, clients)
+	counts, serving := servingGateways(t, gws, clients)
 	victim = largest(counts)
 	p := startPings(lab, clients)
 	lab.Observe(2 * time.Second) // until each gateway watches only three others again
 	at := fault(gws[victim])
-	p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
+	p.waitBack(at, func(c *labtest.Client) bool { return serving[c] == victim })
 	end := time.Now()
 	for c, log := range p.stop() {
-		if gap, _ := log.Gap(at, end); owner[clients[c]] == victim {
+		if gap, _ := log.Gap(at, end); serving[clients[c]] == victim {
 			longest = max(longest, gap)
 		}
 	}

@@ -25,7 +25,7 @@ func TestLabCrowdKill(t *testing.T) {
 	affected, early := 0, 0
 	for kill := range size(1, 5) {
 		lab.Observe(5500 * time.Millisecond) // a peer whose response came at once makes another handshake after 5 s
-		owner, counts := c.owners(t, gws)
+		serving, counts := c.servingGateways(t, gws)
 		victim := largest(counts)
 		before := w.handshakesWithout(victim, gws[victim].Addr)
 		dropped := labtest.Dropped()
@@ -36,13 +36,13 @@ func TestLabCrowdKill(t *testing.T) {
 			handshakes[i] = w.handshakesWithout(victim, gws[victim].Addr) - before
 		}
 		c.waitAnswers(time.Now())
-		gaps, others, lost := c.gaps(at, time.Now(), func(i int) bool { return owner[i] == victim })
+		gaps, others, lost := c.gaps(at, time.Now(), func(i int) bool { return serving[i] == victim })
 		table.Row(kill+1, gws[victim].Name, len(gaps), gaps.P(.5), gaps.P(.99), gaps.P(1), lost, others.P(1),
 			handshakes[0], handshakes[1], handshakes[2], w.missed(), labtest.Dropped()-dropped)
 		all = append(all, gaps...)
 		affected += counts[victim]
 		early += handshakes[0]
-		if _, after := c.owners(t, gws); after[victim] != 0 {
+		if _, after := c.servingGateways(t, gws); after[victim] != 0 {
 			t.Errorf("%d devices still send to the gateway that is dead", after[victim])
 		}
 		gws[victim].Start()
@@ -87,7 +87,7 @@ func TestLabDrain(t *testing.T) {
 	lost := 0
 	for stop := range size(1, 3) {
 		lab.Observe(3 * time.Second)
-		owner, counts := c.owners(t, gws)
+		serving, counts := c.servingGateways(t, gws)
 		victim := largest(counts)
 		before := w.handshakes()
 		dropped := labtest.Dropped()
@@ -99,7 +99,7 @@ func TestLabDrain(t *testing.T) {
 		lab.Observe(time.Until(at.Add(3 * time.Second)))
 		c.waitAnswers(time.Now())
 		until := time.Now()
-		gaps, others, gone := c.gaps(at, until, func(i int) bool { return owner[i] == victim })
+		gaps, others, gone := c.gaps(at, until, func(i int) bool { return serving[i] == victim })
 		_, _, all := c.gaps(at, until, func(int) bool { return true })
 		table.Row(stop+1, gws[victim].Name, len(gaps), took, gaps.P(.5), gaps.P(1), gone, others.P(.5), others.P(1), all-gone, handshakes, labtest.Dropped()-dropped)
 		lost += all

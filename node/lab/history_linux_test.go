@@ -26,7 +26,7 @@ func TestLabHistory(t *testing.T) {
 	for i := range kills + drains {
 		// A kill loses the gateway's last fraction of a second, so the error in percent depends on the time between kills.
 		lab.Observe(12*time.Second + rand.N(time.Second))
-		_, counts := c.owners(t, gws)
+		_, counts := c.servingGateways(t, gws)
 		g := gws[largest(counts)]
 		if i%3 == 1 {
 			g.CLI("drain")

@@ -87,13 +87,13 @@ func waitEnrolled(lab *labtest.Lab, gws []*labtest.Gateway) {
 	})
 }
 
-// ownerNames returns the name of each device's owner as g lists it. A client's endpoint may be that of a proxy.
-func ownerNames(g *labtest.Gateway) map[string]string {
-	owner := make(map[string]string)
+// servingNames returns the name of each device's owner as g lists it. A client's endpoint may be that of a proxy.
+func servingNames(g *labtest.Gateway) map[string]string {
+	serving := make(map[string]string)
 	for _, d := range g.Devices() {
-		owner[d.Name] = d.Gateway
+		serving[d.Name] = d.Gateway
 	}
-	return owner
+	return serving
 }
 
 // drainAsFarAsPossible drains g. The command fails if devices depend on g, which is no fault here.

@@ -103,9 +103,9 @@ func TestLabHostFirewall(t *testing.T) {
 func keepDevices(lab *labtest.Lab, g *labtest.Gateway, clients []*labtest.Client, server *labtest.Host) {
 	moved, failed := 0, 0
 	for end := time.Now().Add(45 * time.Second); time.Now().Before(end); lab.Observe(500 * time.Millisecond) {
-		owners := ownerNames(g)
+		serving := servingNames(g)
 		for _, c := range clients {
-			if owners[c.Name] != g.Name {
+			if serving[c.Name] != g.Name {
 				moved++
 			}
 			if _, err := c.Ask(netip.AddrPortFrom(server.LAN, labtest.EchoPort), 3*time.Second); err != nil {

@@ -112,11 +112,11 @@ func TestLabSetupLost(t *testing.T) {
 			return func() { g.Run("ip", "route", "del", "blackhole", "100.64.0.0/12") }
 		},
 	} {
-		counts, _ := owners(t, gws, clients)
+		counts, _ := servingGateways(t, gws, clients)
 		i := largest(counts)
 		end := begin(gws[i])
 		moved := lab.Eventually(hostLimit, "devices leave: "+reason, func() bool {
-			counts, _ := owners(t, gws, clients)
+			counts, _ := servingGateways(t, gws, clients)
 			return counts[i] == 0
 		})
 		for _, c := range clients {

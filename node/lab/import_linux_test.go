@@ -134,7 +134,7 @@ func TestLabImport(t *testing.T) {
 	for _, ping := range p.running {
 		lost += ping.Log().LostSince(joined)
 	}
-	counts, _ := owners(t, s.gws, p.clients)
+	counts, _ := servingGateways(t, s.gws, p.clients)
 	lab.Must(lost == 0, "the clients send to the gateways %v, and lost no ping on the way: %d", counts, lost)
 	back = p.waitBack(first.Kill(), everyClient)
 	lab.Measure(back.P(1) <= time.Second, "back ≤ 1 s after the first gateway was killed: %v", back)

@@ -92,7 +92,7 @@ func TestLabEvict(t *testing.T) {
 	connect(t, lab, clients)
 	old := gws[0].Key()
 	victim, rest := gws[2], gws[:2]
-	_, owner := owners(t, gws, clients)
+	_, serving := servingGateways(t, gws, clients)
 	p := startPings(lab, clients)
 	lab.Observe(time.Second)
 	victim.Process.MayEnd()
@@ -106,18 +106,18 @@ func TestLabEvict(t *testing.T) {
 		}
 		return true
 	})
-	p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == 2 })
+	p.waitBack(at, func(c *labtest.Client) bool { return serving[c] == 2 })
 	ended := lab.Eventually(recoverLimit, "the evicted gateway has ended", victim.Process.Ended)
 	lab.Observe(time.Second)
 	var gaps labtest.Durations
 	end := time.Now()
 	for i, log := range p.stop() {
-		if gap, _ := log.Gap(at, end); owner[clients[i]] == 2 {
+		if gap, _ := log.Gap(at, end); serving[clients[i]] == 2 {
 			gaps = append(gaps, gap)
 		}
 	}
 	lab.Must(len(gaps) > 0, "the evicted gateway had clients: %d", len(gaps))
-	if after, _ := owners(t, gws, clients); after[2] != 0 {
+	if after, _ := servingGateways(t, gws, clients); after[2] != 0 {
 		t.Errorf("%d clients still send to the evicted gateway", after[2])
 	}
 	lab.Eventually(recoverLimit, "new keys", func() bool { return settled(rest) })

@@ -178,8 +178,8 @@ func (c *conformance) connectAt(column string, g *labtest.Gateway) {
 	var elsewhere []string
 	c.lab.Within(recoverLimit, func() bool {
 		c.lab.Observe(time.Second)
-		owners := ownerNames(first)
-		elsewhere = clientNames(c.clients, func(k *kindClient) bool { return owners[k.name] != g.Name })
+		serving := servingNames(first)
+		elsewhere = clientNames(c.clients, func(k *kindClient) bool { return serving[k.name] != g.Name })
 		return len(elsewhere) == 0
 	})
 	c.lab.Must(len(elsewhere) == 0, "%s: %s serves all devices; it does not serve %q", column, g.Name, elsewhere)

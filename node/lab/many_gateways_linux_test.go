@@ -99,13 +99,13 @@ func (l *manyLab) watch(when string, d time.Duration) {
 
 // kill kills the gateway of some clients, but not the first gateway, which the benchmark uses.
 func (l *manyLab) kill(clients []*labtest.Client) {
-	counts, owner := owners(l.t, l.gws, clients)
+	counts, serving := servingGateways(l.t, l.gws, clients)
 	victim := 1 + largest(counts[1:])
 	p := startPings(l.Lab, clients)
 	l.Observe(5 * time.Second)
 	at := l.gws[victim].Kill()
 	l.gws = slices.Delete(l.gws, victim, victim+1)
-	p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
+	p.waitBack(at, func(c *labtest.Client) bool { return serving[c] == victim })
 	l.Observe(10 * time.Second)
 	end := time.Now()
 	var longest time.Duration

@@ -132,7 +132,7 @@ func TestLabPrometheus(t *testing.T) {
 	devices.up(t, 0, 100*time.Millisecond)
 	await(`sum(up) == 3 and sum(gatemesh_connected_devices) == 6 and sum(gatemesh_peer_up) == 6`)
 
-	_, counts := devices.owners(t, gws)
+	_, counts := devices.servingGateways(t, gws)
 	victim := largest(counts)
 	devices.waitAnswers(gws[victim].Kill())
 	await(`sum(gatemesh_taken_devices_total{cause="failover"}) == %d`, counts[victim])

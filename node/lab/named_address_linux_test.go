@@ -39,12 +39,12 @@ func mustSendTo(lab *labtest.Lab, clients []*labtest.Client, want netip.Addr, wh
 
 // mustAllServe checks that each gateway serves a device.
 func mustAllServe(lab *labtest.Lab, gws []*labtest.Gateway) {
-	var owners []string
+	var serving []string
 	lab.Within(5*time.Second, func() bool {
-		owners = slices.Sorted(maps.Values(ownerNames(gws[0])))
-		return !slices.ContainsFunc(gws, func(g *labtest.Gateway) bool { return !slices.Contains(owners, g.Name) })
+		serving = slices.Sorted(maps.Values(servingNames(gws[0])))
+		return !slices.ContainsFunc(gws, func(g *labtest.Gateway) bool { return !slices.Contains(serving, g.Name) })
 	})
-	lab.Must(len(slices.Compact(slices.Clone(owners))) == len(gws), "each gateway serves devices: %v", owners)
+	lab.Must(len(slices.Compact(slices.Clone(serving))) == len(gws), "each gateway serves devices: %v", serving)
 }
 
 // TestLabFullTunnelRouter runs routers as OpenWrt configures them: the default route leads into the tunnel, and a host route to the

@@ -41,7 +41,7 @@ func TestLabNATChurn(t *testing.T) {
 	}
 	for time.Now().Before(end) {
 		for i := 0; i < 3 && time.Now().Before(end); i++ {
-			c.round(5*time.Second, func(int) *labtest.Gateway { return c.anyOwner() })
+			c.round(5*time.Second, func(int) *labtest.Gateway { return c.anyServingGateway() })
 		}
 		c.calm(min(calmTime, time.Until(end)))
 	}
@@ -94,10 +94,10 @@ func startHomeChurn(t *testing.T, lab *labtest.Lab) *homeChurn {
 	return c
 }
 
-// anyOwner draws a gateway that serves devices.
-func (c *homeChurn) anyOwner() *labtest.Gateway {
-	owners := slices.Collect(maps.Values(ownerNames(c.gws[0])))
-	busy := slices.DeleteFunc(slices.Clone(c.gws), func(g *labtest.Gateway) bool { return !slices.Contains(owners, g.Name) })
+// anyServingGateway draws a gateway that serves devices.
+func (c *homeChurn) anyServingGateway() *labtest.Gateway {
+	serving := slices.Collect(maps.Values(servingNames(c.gws[0])))
+	busy := slices.DeleteFunc(slices.Clone(c.gws), func(g *labtest.Gateway) bool { return !slices.Contains(serving, g.Name) })
 	return busy[rand.N(len(busy))]
 }
 
@@ -155,10 +155,10 @@ func (d *churnDevice) losePaths(how func()) {
 // restart ends a gateway and starts it again. A kill is a fault for the devices that use the gateway, a stop only for
 // those that have no other path.
 func (c *homeChurn) restart(g *labtest.Gateway, kill bool) {
-	owner := ownerNames(g)
+	serving := servingNames(g)
 	at := time.Now()
 	for _, d := range c.all {
-		if uses := owner[d.name] == g.Name || d.Endpoint() == g.Public(); uses && (kill || at.Before(d.stale)) {
+		if uses := serving[d.name] == g.Name || d.Endpoint() == g.Public(); uses && (kill || at.Before(d.stale)) {
 			d.excuse(at, failoverWindow)
 		}
 	}

@@ -13,18 +13,18 @@ import (
 
 // Columns of TestLabNAT. The entry is the gateway that a device is configured for.
 const (
-	natUnsteered    = "connect"
-	natSteered      = "connect, steered"
-	natKept         = "connect, not moved" // it should have been steered, but its entry serves it
-	natEntryKilled  = "killed"
-	natOwnerKilled  = "killed, steered"
-	natEntryDrained = "drained"
-	natOwnerDrained = "drained, steered"
-	natBooted       = "booted, entry dead"
+	natUnsteered      = "connect"
+	natSteered        = "connect, steered"
+	natKept           = "connect, not moved" // it should have been steered, but its entry serves it
+	natEntryKilled    = "killed"
+	natServingKilled  = "killed, steered"
+	natEntryDrained   = "drained"
+	natServingDrained = "drained, steered"
+	natBooted         = "booted, entry dead"
 )
 
 var (
-	natEvents = []string{natUnsteered, natSteered, natKept, natEntryKilled, natOwnerKilled, natEntryDrained, natOwnerDrained, natBooted}
+	natEvents = []string{natUnsteered, natSteered, natKept, natEntryKilled, natServingKilled, natEntryDrained, natServingDrained, natBooted}
 	natDelays = []time.Duration{0, 20 * time.Millisecond}
 )
 
@@ -98,9 +98,9 @@ func (n *natRun) connect(rounds int) {
 
 // noteConnects enters the times in which the devices have connected.
 func (n *natRun) noteConnects(all []*resident) {
-	owner := ownerNames(n.gws[1])
+	serving := servingNames(n.gws[1])
 	for _, r := range all {
-		if owner[r.name] == n.gws[1].Name {
+		if serving[r.name] == n.gws[1].Name {
 			n.served = append(n.served, r)
 			n.note(r, r.Started, natUnsteered, natSteered)
 		} else {
@@ -195,7 +195,7 @@ func (n *natRun) kill() {
 		}
 	}
 	for _, r := range n.served {
-		n.note(r, at, natEntryKilled, natOwnerKilled)
+		n.note(r, at, natEntryKilled, natServingKilled)
 		happened.add(predicted[r.name], r.ping.Answered(dead) > 0)
 	}
 	if n.files[0] != fileLast {
@@ -231,7 +231,7 @@ func (n *natRun) drain(anyAddress bool) {
 		if r.file != fileLast {
 			r.waitReply(n.lab, done)
 		}
-		n.note(r, at, natEntryDrained, natOwnerDrained)
+		n.note(r, at, natEntryDrained, natServingDrained)
 		if lost := r.ping.Log().Lost; len(lost) > 0 && r.file != fileLast {
 			n.t.Logf("%v lost %d pings, the first %v after the command; now at %v", r, len(lost), lost[0].Sub(at), r.Endpoint())
 		}
@@ -276,9 +276,9 @@ func (results natResults) check(lab *labtest.Lab, delay time.Duration) {
 		ratio := steered / unsteered
 		lab.Measure(ratio <= 1.5, "new file, %s: a steered connect takes at most 1.5 times as long: %.2f", router, ratio)
 	}
-	killed := of(fileNew, natEntryKilled, natOwnerKilled).took
+	killed := of(fileNew, natEntryKilled, natServingKilled).took
 	lab.Measure(killed.P(.99) <= 300*time.Millisecond, "new file: back within 300 ms of a kill: %v", killed)
-	drained := of(fileNew, natEntryDrained, natOwnerDrained)
+	drained := of(fileNew, natEntryDrained, natServingDrained)
 	lab.Must(drained.lost == 0, "new file: a drain loses no ping: %d", drained.lost)
 	booted := of(fileNew, natBooted).took
 	lab.Measure(booted.P(1) <= time.Second, "new file: connected within 1 s while the entry is dead: %v", booted)
@@ -329,11 +329,11 @@ func balanceHomes(t *testing.T, f fileKind) (served, sending []int, connect outa
 	}
 	lab.Observe(time.Second)
 	served, sending = make([]int, len(gws)), make([]int, len(gws))
-	owner := ownerNames(gws[0])
+	serving := servingNames(gws[0])
 	for _, r := range all {
 		connect = connect.with(r.ping, r.Started)
 		for i, g := range gws {
-			if owner[r.name] == g.Name {
+			if serving[r.name] == g.Name {
 				served[i]++
 			}
 			if r.Endpoint() == g.Public() {

@@ -34,7 +34,7 @@ func TestLabNATReplay(t *testing.T) {
 			replayHome(t, lab, gws, r, attacker, recording)
 
 			// The failover uses the paths that the attacker has tried to divert.
-			if ownerNames(gws[0])[r.name] == gws[1].Name {
+			if servingNames(gws[0])[r.name] == gws[1].Name {
 				gws[1], gws[2] = gws[2], gws[1]
 			}
 			gws[2].Kill()

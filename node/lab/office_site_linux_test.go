@@ -273,21 +273,21 @@ func (c *officeCluster) addDevice(name string, networks []netip.Prefix) labtest.
 
 // rebalance reduces the share of the devices' gateway to one device. That is the laptop, which prefers the gateway.
 func (c *officeCluster) rebalance() {
-	c.lab.Must(slices.Equal(c.owners(c.first), []string{c.first.Name}), "%s serves all devices", c.first.Name)
+	c.lab.Must(slices.Equal(c.servingGateways(c.first), []string{c.first.Name}), "%s serves all devices", c.first.Name)
 	c.first.CLI("gateway", "set", c.first.Name, "--capacity", "10")
 	c.first.CLI("gateway", "policy", "remove", "--tag", "staff")
 	c.lab.Eventually(2*recoverLimit, "the till and the branch move", func() bool {
 		c.lab.Observe(500 * time.Millisecond)
-		owner := ownerNames(c.first)
-		moved := func(device string) bool { return owner[device] != "" && owner[device] != c.first.Name }
+		serving := servingNames(c.first)
+		moved := func(device string) bool { return serving[device] != "" && serving[device] != c.first.Name }
 		return moved("till") && moved("branch")
 	})
-	c.t.Logf("rebalanced from %s: %v", c.first.Name, ownerNames(c.first))
+	c.t.Logf("rebalanced from %s: %v", c.first.Name, servingNames(c.first))
 }
 
 // update restarts the till's gateway last, so that at least this device ends at another gateway.
 func (c *officeCluster) update() {
-	before := ownerNames(c.first)
+	before := servingNames(c.first)
 	last := c.gws[slices.IndexFunc(c.gws, func(g *labtest.Gateway) bool { return g.Name == before["till"] })]
 	for _, g := range append(c.others(last), last) {
 		g.Stop()
@@ -297,5 +297,5 @@ func (c *officeCluster) update() {
 		c.start(g)
 		c.settle()
 	}
-	c.t.Logf("updated: %v, before: %v", ownerNames(c.first), before)
+	c.t.Logf("updated: %v, before: %v", servingNames(c.first), before)
 }

@@ -60,7 +60,7 @@ func TestLabRelay(t *testing.T) {
 	}
 	c := newCrowd(lab, a, 9)
 	c.up(t, time.Second, pingEvery)
-	if _, counts := c.owners(t, gws); counts[2] == 0 {
+	if _, counts := c.servingGateways(t, gws); counts[2] == 0 {
 		t.Errorf("no device was steered through the relay: %v", counts)
 	}
 

@@ -91,7 +91,7 @@ func (l portForwardLab) followPage(t *testing.T, woken func() bool) {
 // tryEachExit has the client's gateway, the server's gateway and a third gateway translate the packets.
 func (l portForwardLab) tryEachExit() {
 	g := l.gws[0]
-	at := ownerNames(g)
+	at := servingNames(g)
 	l.Must(at["anna"] != at["web"], "different gateways serve the devices: %v", at)
 	g.CLI("network", "add", "public", "192.0.2.0/24", "--via", g.Name)
 	for _, exit := range l.gws {

@@ -14,7 +14,7 @@ import (
 func TestLabProxyCost(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
-	proxy, owner := gws[0], gws[1]
+	proxy, serving := gws[0], gws[1]
 	host := lab.Host("host")
 	home := lab.Home("home", labtest.Symmetric)
 	client := home.Stock(labtest.Module, proxy.AddDevice("device", "--no-backup-gateways"))
@@ -24,8 +24,8 @@ func TestLabProxyCost(t *testing.T) {
 	client.Up()
 	lab.Eventually(30*time.Second, "the device is served through its proxy", func() bool {
 		_, err := home.PingOnce(host.LAN, time.Second)
-		devices := owner.Devices()
-		return err == nil && len(devices) == 1 && devices[0].Gateway == owner.Name && client.Endpoint() == proxy.Public()
+		devices := serving.Devices()
+		return err == nil && len(devices) == 1 && devices[0].Gateway == serving.Name && client.Endpoint() == proxy.Public()
 	})
 	lab.Observe(time.Second) // the owner ends its trial of the direct way
 
@@ -33,9 +33,9 @@ func TestLabProxyCost(t *testing.T) {
 	var table labtest.Table
 	table.Row("stream", "Mb/s", "proxy s/GB", "owner s/GB", "ratio")
 	for name, flags := range map[string][]string{"up": nil, "down": {"-R"}} {
-		var rates, passing, serving []float64
+		var rates, passing, servingCosts []float64
 		for range size(1, 5) {
-			proxyBefore, ownerBefore := proxy.Process.Usage().CPU, owner.Process.Usage().CPU
+			proxyBefore, servingBefore := proxy.Process.Usage().CPU, serving.Process.Usage().CPU
 			s, err := home.Stream(host, 3*time.Second, flags...)
 			if err != nil {
 				t.Fatal(err)
@@ -43,10 +43,10 @@ func TestLabProxyCost(t *testing.T) {
 			gigabytes := float64(s.Bytes) / 1e9
 			rates = append(rates, s.Bits/1e6)
 			passing = append(passing, (proxy.Process.Usage().CPU-proxyBefore).Seconds()/gigabytes)
-			serving = append(serving, (owner.Process.Usage().CPU-ownerBefore).Seconds()/gigabytes)
+			servingCosts = append(servingCosts, (serving.Process.Usage().CPU-servingBefore).Seconds()/gigabytes)
 		}
-		ratio := median(passing) / median(serving)
-		table.Row(name, int(median(rates)), median(passing), median(serving), ratio)
+		ratio := median(passing) / median(servingCosts)
+		table.Row(name, int(median(rates)), median(passing), median(servingCosts), ratio)
 		lab.Report(ratio <= 0.7, "%s: passing on costs at most 0.7 of serving: %.2f", name, ratio)
 	}
 	t.Log(&table)

@@ -50,11 +50,11 @@ func TestLabLoss(t *testing.T) {
 
 	// The owner of the client without loss is killed.
 	good := clients[0]
-	_, owner := owners(t, gws, clients[:1])
+	_, serving := servingGateways(t, gws, clients[:1])
 	p := startPings(lab, clients[:1])
-	p.waitBack(gws[owner[good]].Kill(), everyClient)
+	p.waitBack(gws[serving[good]].Kill(), everyClient)
 	p.stop()
-	gws = slices.Delete(gws, owner[good], owner[good]+1)
+	gws = slices.Delete(gws, serving[good], serving[good]+1)
 	lab.Observe(15 * time.Second) // the new owner counts the packets
 	q := quality(gws[0], good)
 	lab.Measure(q.Lost == 0 && q.Packets > 0, "a failover is no loss: %d of %d", q.Lost, q.Packets)

@@ -48,7 +48,7 @@ func TestLabLastRelease(t *testing.T) {
 	// Each in turn is stopped, is killed, and starts as the other build with the same data.
 	for i, g := range []*labtest.Gateway{old, now, old, now} {
 		lab.Observe(2 * time.Second) // the sessions' keys reach the other gateway
-		counts, _ := owners(t, gws, clients)
+		counts, _ := servingGateways(t, gws, clients)
 		kill := i >= len(gws)
 		at := time.Now()
 		how := "drained"

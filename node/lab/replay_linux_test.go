@@ -48,13 +48,13 @@ func TestLabReplay(t *testing.T) {
 		sum.twice = got.twice
 	}
 	play("before")
-	owner, counts := c.owners(t, gws)
+	serving, counts := c.servingGateways(t, gws)
 	victim := largest(counts)
 	gws[victim].Kill()
 	at := time.Now()
 	r.dead = gws[victim]
 	for i, p := range c.pingers {
-		if owner[i] == victim {
+		if serving[i] == victim {
 			lab.Eventually(recoverLimit, c.devices[i].Name+" is taken over", func() bool { return p.Answered(at) > 0 })
 		}
 	}

@@ -60,7 +60,7 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 		t.Fatal(err)
 	}
 	lost[2].CLI("backup", "--passphrase", "file:"+passphrase, backup)
-	owner, _ := c.owners(t, lost)
+	serving, _ := c.servingGateways(t, lost)
 	for _, g := range lost {
 		g.Kill()
 	}
@@ -94,7 +94,7 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 
 	var took labtest.Durations
 	for i, p := range c.pingers {
-		device := fmt.Sprintf("device%d (%s, file of %s, was at %s)", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name)
+		device := fmt.Sprintf("device%d (%s, file of %s, was at %s)", i+1, homes[i].Router, issuer(i).Name, lost[serving[i]].Name)
 		if !lab.Within(time.Until(began.Add(recoverLimit)), func() bool { return p.Answered(began) > 0 }) {
 			t.Logf("%s stays away", device)
 			continue

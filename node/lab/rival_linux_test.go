@@ -13,10 +13,10 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabCutOwner disconnects the gateway with the most devices from the other gateways, but not from its devices or
+// TestLabCutServingGateway disconnects the gateway with the most devices from the other gateways, but not from its devices or
 // from the LAN, which keeps sending packets for them. The others take over its devices, and a device that was taken
 // over gets nothing more from the old gateway.
-func TestLabCutOwner(t *testing.T) {
+func TestLabCutServingGateway(t *testing.T) {
 	patient(t)
 	r := newRivals(t, size(9, 100))
 	r.run(t, "cut off", size(6*time.Second, 40*time.Second),
@@ -27,9 +27,9 @@ func TestLabCutOwner(t *testing.T) {
 		func(*labtest.Gateway) { r.lab.Heal() })
 }
 
-// TestLabFreezeOwner suspends the gateway with the most devices. When the gateway continues, packets that were queued for
+// TestLabFreezeServingGateway suspends the gateway with the most devices. When the gateway continues, packets that were queued for
 // its devices must not reach them.
-func TestLabFreezeOwner(t *testing.T) {
+func TestLabFreezeServingGateway(t *testing.T) {
 	patient(t)
 	r := newRivals(t, size(9, 200))
 	r.run(t, "frozen", size(4*time.Second, 20*time.Second),
@@ -62,14 +62,14 @@ func newRivals(t *testing.T, n int) *rivals {
 
 // run applies a fault to the gateway with the most devices, and repairs the fault after the time away.
 func (r *rivals) run(t *testing.T, what string, away time.Duration, fault, repair func(*labtest.Gateway)) {
-	owner, counts := r.owners(t, r.gws)
+	serving, counts := r.servingGateways(t, r.gws)
 	victim := largest(counts)
 	old := r.gws[victim]
 	capture := captureAll(r.gws)
 	var mine []*labtest.Device
 	var targets []netip.Addr
 	for i, d := range r.devices {
-		if owner[i] == victim {
+		if serving[i] == victim {
 			mine = append(mine, d)
 			targets = append(targets, d.Inner())
 		}
@@ -105,7 +105,7 @@ func (r *rivals) run(t *testing.T, what string, away time.Duration, fault, repai
 	rest := time.Now()
 	r.agree(t)
 	agreed := time.Since(rest)
-	gaps, others, _ := r.gaps(taken, given, func(i int) bool { return owner[i] == victim })
+	gaps, others, _ := r.gaps(taken, given, func(i int) bool { return serving[i] == victim })
 	logs := r.stop()
 	lost, lostAfter := 0, 0
 	for _, log := range logs {

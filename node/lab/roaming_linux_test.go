@@ -160,8 +160,8 @@ func TestLabPhoneLeavesOffice(t *testing.T) {
 				o.pingAll(phones[i:], 0)
 			}
 			steered := 0
-			for _, owner := range ownerNames(o.gateways[0]) {
-				if owner == "gw2" {
+			for _, serving := range servingNames(o.gateways[0]) {
+				if serving == "gw2" {
 					steered++
 				}
 			}
@@ -189,8 +189,8 @@ func TestLabNeverWorseThanOneServer(t *testing.T) {
 	o.pingAll(phones, time.Second)
 	var lags labtest.Durations
 	for step := range steps {
-		owner := ownerNames(o.gateways[0])[fmt.Sprint("phone", random.IntN(scenarios))]
-		drained := o.gateways[max(0, slices.IndexFunc(o.gateways, func(g *labtest.Gateway) bool { return g.Name == owner }))]
+		serving := servingNames(o.gateways[0])[fmt.Sprint("phone", random.IntN(scenarios))]
+		drained := o.gateways[max(0, slices.IndexFunc(o.gateways, func(g *labtest.Gateway) bool { return g.Name == serving }))]
 		if step == 2 {
 			o.addGateway()
 			o.lab.Observe(7 * time.Second) // it is given devices
@@ -275,12 +275,12 @@ func TestLabRoamingClientKeepsFailover(t *testing.T) {
 		return lab, gws, r
 	}
 	// drain drains the device's owner, undoes that, and returns the new owner.
-	drain := func(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, owner *labtest.Gateway) (next *labtest.Gateway) {
-		drainAsFarAsPossible(t, owner)
-		owner.CLI("drain", "--undo")
+	drain := func(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, serving *labtest.Gateway) (next *labtest.Gateway) {
+		drainAsFarAsPossible(t, serving)
+		serving.CLI("drain", "--undo")
 		waitOneCluster(lab, gws)
 		for _, g := range gws {
-			if g.Name == ownerNames(gws[0])["anna"] {
+			if g.Name == servingNames(gws[0])["anna"] {
 				next = g
 			}
 		}
@@ -293,21 +293,21 @@ func TestLabRoamingClientKeepsFailover(t *testing.T) {
 		lab, gws, r := start(t)
 		r.home.RestartRouter()
 		r.waitReply(lab, time.Now())
-		owner := drain(t, lab, gws, gws[0])
-		owner = drain(t, lab, gws, owner)
+		serving := drain(t, lab, gws, gws[0])
+		serving = drain(t, lab, gws, serving)
 		lab.Observe(27 * time.Second) // the paths open again
-		forecast := forecasts(gws[0], owner)["anna"]
+		forecast := forecasts(gws[0], serving)["anna"]
 		lab.Must(forecast == api.Likely || forecast == api.Survives, "the device is predicted to survive the loss of its owner: %s", forecast)
-		owner.Kill()
+		serving.Kill()
 		r.waitReply(lab, time.Now())
 	})
 	t.Run("the proxy dies, and only a third gateway reaches it", func(t *testing.T) {
 		lab, gws, r := start(t)
 		home := []*labtest.Node{r.home.Outside}
 		lab.Cut(home, []*labtest.Node{gws[1].Node, gws[2].Node})
-		owner := drain(t, lab, gws, gws[0])
+		serving := drain(t, lab, gws, gws[0])
 		lab.Heal()
-		lab.Cut(home, []*labtest.Node{owner.Node})
+		lab.Cut(home, []*labtest.Node{serving.Node})
 		at := gws[0].Kill()
 		r.waitReply(lab, time.Now())
 		lab.Measure(time.Since(at) <= 3*time.Second, "back within 3 s: %v", labtest.Round(time.Since(at)))

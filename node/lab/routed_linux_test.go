@@ -104,9 +104,9 @@ func (r *routedRun) waitHealthy() {
 // clientAt returns a client and its owner. The argument says whether that owner holds the virtual address.
 func (r *routedRun) clientAt(holder bool) (*labtest.Client, *labtest.Gateway) {
 	for {
-		_, owner := owners(r.t, r.gws, r.clients)
+		_, serving := servingGateways(r.t, r.gws, r.clients)
 		for _, c := range r.clients {
-			if g := r.gws[owner[c]]; (g == soleHolder(r.lab, r.gws, virtualLAN)) == holder {
+			if g := r.gws[serving[c]]; (g == soleHolder(r.lab, r.gws, virtualLAN)) == holder {
 				return c, g
 			}
 		}

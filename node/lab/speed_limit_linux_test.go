@@ -36,9 +36,9 @@ func TestLabSpeedLimit(t *testing.T) {
 	lab.Observe(time.Second) // the owner gets the change
 	measure("tag", "cubic", 2, 20)
 
-	_, owner := owners(t, gws, clients)
+	_, serving := servingGateways(t, gws, clients)
 	p := startPings(lab, clients)
-	p.waitBack(gws[owner[c]].Kill(), everyClient)
+	p.waitBack(gws[serving[c]].Kill(), everyClient)
 	p.stop()
 	measure("after a failover", "cubic", 2, 20)
 	measure("after a failover", "", 2, 20)

@@ -103,7 +103,7 @@ func TestLabOneWay(t *testing.T) {
 	c := newCrowd(lab, gws[0], 9)
 	c.up(t, time.Second, pingEvery)
 	lab.Observe(6 * time.Second) // the second handshake of some stock clients
-	owner, _ := c.owners(t, gws)
+	serving, _ := c.servingGateways(t, gws)
 	at := time.Now()
 	lab.CutOneWay(nodesOf(gws[:1]), nodesOf(gws[1:2]))
 	lab.Observe(size(8*time.Second, time.Minute))
@@ -116,15 +116,15 @@ func TestLabOneWay(t *testing.T) {
 	}
 	c.waitAnswers(time.Now())
 	gaps, _, lost := c.gaps(at, time.Now(), func(int) bool { return true })
-	after, _ := c.owners(t, gws)
+	after, _ := c.servingGateways(t, gws)
 	c.stop()
 	deaths := 0
 	for _, g := range gws {
 		deaths += len(goneLine.FindAllString(g.Process.Log(), -1))
 	}
 	moves := 0
-	for i := range owner {
-		if owner[i] != after[i] {
+	for i := range serving {
+		if serving[i] != after[i] {
 			moves++
 		}
 	}
@@ -179,7 +179,7 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	c := newCrowd(lab, gws[0], 8)
 	c.up(t, time.Second, 2*pingEvery)
 	lab.Observe(6 * time.Second) // the second handshake of some stock clients
-	owner, _ := c.owners(t, gws)
+	serving, _ := c.servingGateways(t, gws)
 
 	// The first block.
 	began := time.Now()
@@ -187,9 +187,9 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	heal := blockMesh(blocked, hooks)
 	for time.Since(began) < *blockedFor {
 		lab.Observe(200 * time.Millisecond)
-		now, _ := c.owners(t, gws)
+		now, _ := c.servingGateways(t, gws)
 		for i := range now {
-			if now[i] != owner[i] {
+			if now[i] != serving[i] {
 				moved[i] = true
 			}
 		}

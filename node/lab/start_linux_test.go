@@ -145,7 +145,7 @@ func TestLabRestartAll(t *testing.T) {
 			t.Errorf("%s is in cluster %s, was in %s", g.Name, got, cluster)
 		}
 	}
-	counts, _ := owners(t, gws, clients)
+	counts, _ := servingGateways(t, gws, clients)
 	var table labtest.Table
 	table.Row("down", "ready", "one cluster", "clients back p50", "max", "now at")
 	table.Row(started.Sub(killed), ready, one, back.P(.5), back.P(1), counts)

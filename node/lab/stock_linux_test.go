@@ -30,7 +30,7 @@ func testStockClient(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 		clients[i] = lab.ClientOf(build, name, gws[0].AddDevice(name))
 	}
 	connect(t, lab, clients)
-	counts, owner := owners(t, gws, clients)
+	counts, serving := servingGateways(t, gws, clients)
 	if counts[0] == len(clients) {
 		t.Errorf("no client was steered: %v", counts)
 	}
@@ -51,10 +51,10 @@ func testStockClient(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 
 	var silent, roamed time.Duration
 	if build == labtest.Module || labtest.Full() {
-		silent, roamed = readdress(t, lab, gws[owner[c]], c, ping)
+		silent, roamed = readdress(t, lab, gws[serving[c]], c, ping)
 	}
 
-	killed := gws[owner[c]].Kill()
+	killed := gws[serving[c]].Kill()
 	dead := time.Now()
 	lab.Eventually(recoverLimit, "an answer after the kill", func() bool {
 		_, ok := ping.Log().FirstAfter(dead)
@@ -65,7 +65,7 @@ func testStockClient(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 	log := ping.Stop()
 
 	// The file has no IPv4 endpoint: wireguard-go sends to a wrong address when it changes the family.
-	conf := gws[(owner[c]+1)%len(gws)].AddDevice("six", "--no-backup-gateways")
+	conf := gws[(serving[c]+1)%len(gws)].AddDevice("six", "--no-backup-gateways")
 	for i, g := range gws {
 		if !g.Process.Ended() {
 			addIPv6(t, g, i+1)

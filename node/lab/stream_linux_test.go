@@ -17,8 +17,8 @@ func TestLabLongStream(t *testing.T) {
 	host := lab.Host("host")
 	c := addClients(t, lab, gws[0], 1)[0]
 	connect(t, lab, []*labtest.Client{c})
-	_, owner := owners(t, gws, []*labtest.Client{c})
-	at := gws[owner[c]]
+	_, serving := servingGateways(t, gws, []*labtest.Client{c})
+	at := gws[serving[c]]
 
 	// At full speed: what a gigabyte costs.
 	var table labtest.Table

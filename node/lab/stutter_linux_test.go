@@ -18,7 +18,7 @@ func TestLabStutter(t *testing.T) {
 	clients := addClients(t, lab, gws[0], 6)
 	connect(t, lab, clients)
 	pings := startPings(lab, clients)
-	counts, _ := owners(t, gws, clients)
+	counts, _ := servingGateways(t, gws, clients)
 	i := largest(counts)
 	sick, healthy := gws[i], gws[(i+1)%len(gws)]
 	stutter := func(times int, pause, run time.Duration) {
@@ -33,7 +33,7 @@ func TestLabStutter(t *testing.T) {
 	stutter(20, 250*time.Millisecond, 150*time.Millisecond)
 	began := time.Now()
 	stutter(20, 3*time.Second, 300*time.Millisecond)
-	counts, _ = owners(t, gws, clients)
+	counts, _ = servingGateways(t, gws, clients)
 	lab.Must(counts[i] == 0, "no device uses the gateway that stutters: %v", counts)
 	status := healthy.CLI("status")
 	lab.Must(strings.Contains(status, "[gateway-stutters]"), "status at %s shows the problem:\n%s", healthy.Name, status)
@@ -44,7 +44,7 @@ func TestLabStutter(t *testing.T) {
 			clients[k].Name, percent)
 	}
 	lab.Eventually(2*time.Minute, "devices return", func() bool {
-		counts, _ = owners(t, gws, clients)
+		counts, _ = servingGateways(t, gws, clients)
 		return counts[i] > 0
 	})
 }

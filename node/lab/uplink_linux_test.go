@@ -40,13 +40,13 @@ func TestLabUplink(t *testing.T) {
 	}
 
 	// All gateways are cut off alike, so no device gains by a move.
-	_, before := owners(t, gws, clients)
+	_, before := servingGateways(t, gws, clients)
 	cut(gws...)
 	waitProbes("failing")
 	lab.Observe(size(time.Second, 10*time.Second))
 	lab.Heal()
 	waitProbes("answered")
-	if _, after := owners(t, gws, clients); !maps.Equal(before, after) {
+	if _, after := servingGateways(t, gws, clients); !maps.Equal(before, after) {
 		t.Error("devices have moved while all gateways failed alike")
 	}
 	for _, g := range gws {
@@ -58,7 +58,7 @@ func TestLabUplink(t *testing.T) {
 	// Only the gateway with the most devices is cut off.
 	var gaps labtest.Durations
 	for range size(1, 20) {
-		counts, _ := owners(t, gws, clients)
+		counts, _ := servingGateways(t, gws, clients)
 		i := slices.Index(counts, slices.Max(counts))
 		gaps = append(gaps, longestGap(lab, clients, server.LAN, func() { cut(gws[i]) }))
 		lab.Heal()

@@ -49,7 +49,7 @@ func TestLabUserspace(t *testing.T) {
 
 	var table labtest.Table
 	table.Row("client", "first answer", "served by", "answered after the kill (in turn)")
-	owner := func(c *labtest.Client) int {
+	serving := func(c *labtest.Client) int {
 		return slices.IndexFunc([]int{0, 1, 2}, func(i int) bool { return public(i) == c.Endpoint() })
 	}
 	var clients []*labtest.Client
@@ -65,7 +65,7 @@ func TestLabUserspace(t *testing.T) {
 	victim := -1
 	served := make(map[*labtest.Client]int)
 	for _, c := range clients {
-		served[c] = owner(c)
+		served[c] = serving(c)
 		if served[c] > 0 {
 			victim = served[c]
 		}
@@ -93,7 +93,7 @@ func TestLabUserspace(t *testing.T) {
 			continue
 		}
 		back = append(back, took)
-		if now := owner(c); now < 0 || now == victim {
+		if now := serving(c); now < 0 || now == victim {
 			t.Errorf("%s sends to gateway %d after the kill of gateway %d, want a running gateway", c.Name, now, victim)
 		}
 	}

@@ -74,16 +74,16 @@ func (l *roadLaptop) throughput() (bits [2]float64) {
 func (l *roadLaptop) killGateway(what string, gws []*labtest.Gateway) {
 	l.lab.Observe(4 * time.Second) // the successor gets the keys
 	serving := l.status().Gateway
-	owner := gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == serving })]
+	killed := gws[slices.IndexFunc(gws, func(g *labtest.Gateway) bool { return g.Name == serving })]
 	ping := l.Ping(l.server.LAN, 10*time.Millisecond)
 	l.lab.Observe(time.Second)
-	at := owner.Kill()
+	at := killed.Kill()
 	l.lab.Observe(4 * time.Second)
 	gap, back := ping.Stop().Gap(at, time.Now())
 	l.lab.Must(back, "%s: the laptop comes back after a kill", what)
 	l.lab.Measure(gap <= time.Second, "%s: a kill costs %v (target 1 s)", what, labtest.Round(gap))
-	owner.Start("--name", owner.Name, "--public", owner.Public().String())
-	owner.WaitReady()
+	killed.Start("--name", killed.Name, "--public", killed.Public().String())
+	killed.WaitReady()
 	waitOneCluster(l.lab, gws)
 }
 

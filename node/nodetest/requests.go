@@ -125,7 +125,7 @@ func (f *Fleet) Sessions() []int {
 	for i, g := range f.Gateways {
 		id := IDOf(g)
 		for _, d := range f.Devices {
-			if f.Row(d).Owner == id {
+			if f.Row(d).Gateway == id {
 				counts[i]++
 			}
 		}

@@ -107,21 +107,21 @@ func BenchmarkConnectionMemory(b *testing.B) {
 // Ages are whole seconds, so the later of two copies of an entry can seem to be the older one.
 func TestLaterCopyWinsDespiteRounding(t *testing.T) {
 	const ms = time.Millisecond
-	var owner, successor Flows
+	var serving, successor Flows
 	p := Packet{Src: netip.MustParseAddr("10.0.0.2"), Dst: netip.MustParseAddr("192.0.2.9"), SrcPort: 1, DstPort: 22, Protocol: TCP, SYN: true}
 	copyAt := func(now time.Duration) {
-		for piece := range owner.Copies(false, 1000, now) {
+		for piece := range serving.Copies(false, 1000, now) {
 			if err := successor.Merge(piece, now+500*ms); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
 	// The SYN and the ACK fall into one second, and the second copy into the next second.
-	owner.Pin(&p, FromDevice, Pin{Exit: 7}, 10950*ms)
+	serving.Pin(&p, FromDevice, Pin{Exit: 7}, 10950*ms)
 	copyAt(10950 * ms)
 	p.SYN = false
 	p.kind = mayBeReply
-	owner.UsePin(&p, FromDevice, 10960*ms)
+	serving.UsePin(&p, FromDevice, 10960*ms)
 	copyAt(11050 * ms)
 	if got := successor.Connections(12 * time.Second); len(got) != 1 {
 		t.Errorf("the successor has the connections %v, want one", got)

@@ -148,11 +148,11 @@ func TestAllFlowsTogetherAreBounded(t *testing.T) {
 
 // Each flow is copied once, and again when it changes. The copy keeps the flows' ages although the two clocks differ.
 func TestCopies(t *testing.T) {
-	var owner, copied, successor Flows
+	var serving, copied, successor Flows
 	const skew = -10 * time.Hour // of the successor's clock
 	now := start + 9*time.Hour
 	send := func(all bool) (flows int) {
-		for piece := range owner.Copies(all, 200, now) {
+		for piece := range serving.Copies(all, 200, now) {
 			if err := copied.Merge(piece, now+skew); err != nil || len(piece) > 200 {
 				t.Fatalf("Merge of %d bytes = %v, want nil and at most 200 bytes", len(piece), err)
 			}
@@ -163,17 +163,17 @@ func TestCopies(t *testing.T) {
 		return flows
 	}
 	segment := parsed(t, tcp(families[0].anna, families[0].server, 1, 443, tcpACK))
-	owner.Pin(segment, FromDevice, Pin{Exit: 7}, start)
+	serving.Pin(segment, FromDevice, Pin{Exit: 7}, start)
 	for i := range 100 {
-		owner.open(udpFlow(i), FromDevice, only(FromDevice), now)
+		serving.open(udpFlow(i), FromDevice, only(FromDevice), now)
 	}
-	if !owner.Changed() {
+	if !serving.Changed() {
 		t.Error("after new flows, Changed = false, want true")
 	}
 	if n := send(false); n != 101 {
 		t.Errorf("the first copy has %d flows, want 101", n)
 	}
-	if owner.Changed() {
+	if serving.Changed() {
 		t.Error("after the copy, Changed = true, want false")
 	}
 	if n := send(false); n != 0 {
@@ -186,7 +186,7 @@ func TestCopies(t *testing.T) {
 	// One flow stays in use for 100 s.
 	for range 100 {
 		now += time.Second
-		owner.open(udpFlow(0), FromDevice, only(FromDevice), now)
+		serving.open(udpFlow(0), FromDevice, only(FromDevice), now)
 	}
 	if n := send(false); n != 1 {
 		t.Errorf("%d flows have changed, want the one in use", n)

@@ -41,12 +41,12 @@ var mutations = []mutation{
 	inFailover("overlapping counter ranges", "vpn/session_export.go", "r.first + uint64(n)*sub.size()", "r.first + uint64(n-1)*sub.size()"),
 	inFailover("an old term wins", "cluster/placement/table.go", "return r.Term > o.Term ||", "return r.Term < o.Term ||"),
 	inFailover("terms follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Term+1)", "return stamp"),
-	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Owner)\n", ""),
+	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Gateway)\n", ""),
 	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
 	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.stopping():", "case false:"),
-	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(owner gateway.ID) bool {\n", "func (p *partition) holdsBack(owner gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
+	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(serving gateway.ID) bool {\n", "func (p *partition) holdsBack(serving gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
 	inFailover("a refused session stays paused", "transfer.go", "c.emit(Unpause(d.key))\n", ""),
 	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),
 	inFailover("a revoked device is still tried", "failover.go", "allowed && !d.phase.tries() {", "(allowed || true) && !d.phase.tries() {"),
@@ -59,7 +59,7 @@ var mutations = []mutation{
 	inFailover("burst: rebalancing does not wait", "rebalance.go", " || c.burst.within(stableAfter, c.now)", ""),
 	inFailover("batch: idle rekeys do not wait", "standby.go", "return idleBatch", "return 0"),
 	inFailover("batch: busy rekeys wait", "standby.go", "Idle > SilentAfter", "Idle >= 0"),
-	inFailover("batch: rekeys behind a balancer wait", "standby.go", "c.isBalanced(owner) || ", ""),
+	inFailover("batch: rekeys behind a balancer wait", "standby.go", "c.isBalanced(serving) || ", ""),
 
 	// The plain `go test ./...` catches these mistakes.
 	{

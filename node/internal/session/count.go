@@ -14,7 +14,7 @@ import (
 // side still has keys. No gateway can say so while the split lasts. The sign is that this side does not expect to keep
 // the devices, and that the device has fallen silent or its owner carries no packets. MayHaveLeft does not block.
 func (m *Manager) MayHaveLeft(row placement.Session) bool {
-	return m.partition.Load().Doubts && (!row.Silent.IsZero() || m.isMuted(row.Owner))
+	return m.partition.Load().Doubts && (!row.Silent.IsZero() || m.isMuted(row.Gateway))
 }
 
 // isMuted reports whether a live gateway carries no packets, as while it is isolated.
@@ -44,23 +44,23 @@ func (m *Manager) Count(id gateway.ID) int {
 
 // silentCounts holds, for each owner, the number of silent devices whose keys are still usable.
 type silentCounts struct {
-	byOwner map[gateway.ID]int
-	expires time.Time
+	byGateway map[gateway.ID]int
+	expires   time.Time
 }
 
 // silentCounts returns a map that must not be modified. Counting reads every row, so the result is cached.
 func (m *Manager) silentCounts() map[gateway.ID]int {
 	began := time.Now()
 	if last := m.silent.Load(); last != nil && began.Before(last.expires) {
-		return last.byOwner
+		return last.byGateway
 	}
-	byOwner := map[gateway.ID]int{}
+	byGateway := map[gateway.ID]int{}
 	now := m.store.Now()
-	for row := range m.table.Owned() {
+	for row := range m.table.Served() {
 		if !row.Silent.IsZero() && now.Sub(row.Handshake) <= vpn.RejectAfterTime {
-			byOwner[row.Owner]++
+			byGateway[row.Gateway]++
 		}
 	}
-	m.silent.Store(&silentCounts{byOwner, began.Add(loop.CacheTTL(time.Since(began)))})
-	return byOwner
+	m.silent.Store(&silentCounts{byGateway, began.Add(loop.CacheTTL(time.Since(began)))})
+	return byGateway
 }

@@ -123,7 +123,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 	left, _ = m.remainingDevices()
 	if ceased { // omit proxied devices that missed a keepalive: they are off, or send elsewhere
 		left = slices.DeleteFunc(left, func(k model.Key) bool {
-			row, _ := m.table.Owner(k)
+			row, _ := m.table.Serving(k)
 			o := m.Outlook(row)
 			moved := o.Shared || (o.Balancer.Checked && !m.engine.PassedWithin(k, flowQuiet))
 			return row.Proxy == m.self && !row.Claimed && moved
@@ -217,5 +217,5 @@ func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceas
 // datagramsFromDevices returns a count that grows with each datagram that a device sends to this gateway.
 func (m *Manager) datagramsFromDevices() uint64 {
 	s := m.engine.Stats()
-	return s.RxPackets + s.PassedToOwners + s.InitiationsReceived + s.UnknownIndex
+	return s.RxPackets + s.PassedToGateways + s.InitiationsReceived + s.UnknownIndex
 }

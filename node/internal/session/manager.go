@@ -349,7 +349,7 @@ func (m *Manager) readers() core.Readers {
 			s := m.engine.Stats()
 			return core.Traffic{
 				Received:    s.RxPackets + s.InitiationsReceived + s.ResponsesReceived,
-				Unknown:     s.UnknownIndex + s.PassedToOwners,
+				Unknown:     s.UnknownIndex + s.PassedToGateways,
 				Initiations: s.InitiationsSent,
 			}
 		},
@@ -389,7 +389,7 @@ func (m *Manager) report(r core.Report) {
 	case core.TakenOver:
 		m.cfg.Publish(api.Event{
 			Kind:      api.EventTakenOver,
-			GatewayID: r.Sessions[0].Owner.String(),
+			GatewayID: r.Sessions[0].Gateway.String(),
 			Count:     len(r.Sessions),
 		})
 	}
@@ -412,7 +412,7 @@ func (m *Manager) OnAddrsChanged() {
 // zero Addr is among them if the socket does not tell where a device sends to.
 func (m *Manager) lostAddresses() []netip.Addr {
 	var used []netip.Addr
-	for row := range m.table.Owned() {
+	for row := range m.table.Served() {
 		if row.Entry() == m.self && !slices.Contains(used, row.Local) {
 			used = append(used, row.Local)
 		}

@@ -161,7 +161,7 @@ func (m *Manager) onDatagram(from gateway.ID, d datagram) error {
 		return vpn.Route(route)
 	})
 	index := binary.LittleEndian.Uint32(d.Message[4:])
-	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
+	if own, ok := m.table.ByIndex(index); ok && own.Gateway == m.self && index != own.Index && index != own.Previous {
 		// the device uses keys from another gateway's row
 		m.offer(core.Misrouted{Index: index, From: vpn.Route{Addr: d.From}})
 	}

@@ -660,9 +660,9 @@ func TestSilence(t *testing.T) {
 		a.want(limit, firing("device-offline"))
 		switchOff(a, false, d)
 		a.want(2*time.Minute, resolved("device-offline"))
-		owner := d.At(a.T, a.Gateways...)
-		a.kill(owner)
-		a.want(4*time.Minute, down(owner.Name))
+		serving := d.At(a.T, a.Gateways...)
+		a.kill(serving)
+		a.want(4*time.Minute, down(serving.Name))
 	})
 }
 

@@ -128,16 +128,16 @@ func (f loginFleet) wantEnd(until time.Time) {
 
 // other returns a gateway that does not serve the laptop.
 func (f loginFleet) other() *nodetest.Gateway {
-	owner := f.laptop.At(f.T, f.Gateways...)
-	return f.Gateways[slices.IndexFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g != owner })]
+	serving := f.laptop.At(f.T, f.Gateways...)
+	return f.Gateways[slices.IndexFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g != serving })]
 }
 
 // failOver kills the gateway that serves the laptop, and waits until both devices are served again.
 func (f loginFleet) failOver() {
 	f.T.Helper()
-	owner := f.laptop.At(f.T, f.Gateways...)
-	owner.Kill()
-	f.Gateways = slices.DeleteFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g == owner })
+	serving := f.laptop.At(f.T, f.Gateways...)
+	serving.Kill()
+	f.Gateways = slices.DeleteFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g == serving })
 	f.Wait("the failover", 10*time.Second, func() bool {
 		return f.laptop.Ping(nodetest.Inner, 50*time.Millisecond) && f.server.Ping(nodetest.Inner, 50*time.Millisecond)
 	})
@@ -268,13 +268,13 @@ func TestDeviceLogin(t *testing.T) {
 
 	if testenv.Long() {
 		withLoginFleet(t, "ends with the eviction of its gateway", 2, "tag:laptop", func(f loginFleet) {
-			owner := f.laptop.At(f.T, f.Gateways...)
+			serving := f.laptop.At(f.T, f.Gateways...)
 			evicted := f.other()
 			f.unlock(evicted)
-			nodetest.Must(owner.API().Trust.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
+			nodetest.Must(serving.API().Trust.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
 			_ = evicted.Failure(time.Minute)
 			f.Wait("the server is served", 30*time.Second, func() bool { return f.server.Ping(nodetest.Inner, 50*time.Millisecond) })
-			if d := nodetest.Must(owner.API().Fleet.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
+			if d := nodetest.Must(serving.API().Fleet.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
 				f.T.Errorf("after the eviction, the device is unlocked until %v, want locked", d.Login.Until)
 			}
 			f.wantOpen("after the eviction", false)

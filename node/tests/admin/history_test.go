@@ -177,18 +177,18 @@ func TestTransitionsTellTheStory(t *testing.T) {
 	nodetest.WithFleet(t, "a drain and a failure", 3, 1, func(f *nodetest.Fleet) {
 		ctx := f.T.Context()
 		d := f.Devices[0]
-		owner := func() *nodetest.Gateway {
+		serving := func() *nodetest.Gateway {
 			time.Sleep(100 * time.Millisecond) // a device that stays silent for longer after a takeover gets a handshake
 			f.RepliesWithin(2*time.Second, d)
 			time.Sleep(3 * time.Second) // until the next successor has its standby copy
 			return d.At(f.T, f.Gateways...)
 		}
-		first := owner()
+		first := serving()
 		nodetest.Must(first.API().Gateways.Drain(ctx, api.Drain{}))
-		second := owner()
+		second := serving()
 		second.Kill()
 		f.Gateways = slices.DeleteFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g == second })
-		third := owner()
+		third := serving()
 
 		want := strings.NewReplacer("#1", first.Name, "#2", second.Name, "#3", third.Name).Replace(`
 #1 active: the device connected

@@ -155,10 +155,10 @@ func TestBackupPeerInitiation(t *testing.T) {
 				end(f.Gateways[0])
 				time.Sleep(3 * time.Second)
 				seen := nodetest.NewTap(f.World)
-				owners := map[*nodetest.Gateway]bool{}
+				serving := map[*nodetest.Gateway]bool{}
 				for _, boot := range slices.Concat(boots, boots) { // the second time, a living owner has dead keys
 					d := f.RepliesWithin(500*time.Millisecond, boot())
-					owners[d.At(f.T, f.Gateways...)] = true
+					serving[d.At(f.T, f.Gateways...)] = true
 					callers := map[netip.AddrPort]bool{}
 					time.Sleep(200 * time.Millisecond)
 					for _, m := range seen.Take(typeInitiation) {
@@ -171,8 +171,8 @@ func TestBackupPeerInitiation(t *testing.T) {
 					}
 					d.Close()
 				}
-				if len(owners) != n-1 {
-					f.T.Errorf("%d gateways got a device, want all %d that run", len(owners), n-1)
+				if len(serving) != n-1 {
+					f.T.Errorf("%d gateways got a device, want all %d that run", len(serving), n-1)
 				}
 			})
 		}

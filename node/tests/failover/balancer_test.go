@@ -219,7 +219,7 @@ func TestBalancerSpread(t *testing.T) {
 		time.Sleep(12 * time.Second)
 		n := 0
 		for _, d := range f.Devices {
-			if ownerOf(f, f.RepliesWithin(time.Second, d)) == f.Last() {
+			if servingGateway(f, f.RepliesWithin(time.Second, d)) == f.Last() {
 				n++
 			}
 		}

@@ -164,8 +164,8 @@ func (s *story) changeCluster() {
 		startIn(s.Fleet, s.layout)
 		time.Sleep(4 * time.Second)
 	default:
-		if owner := nodetest.Must(s.Gateways[0].API().Fleet.ShowDevice(s.T.Context(), "phone")).Gateway; owner != "" && kind != 1 {
-			g = gatewayNamed(s.Fleet, owner)
+		if serving := nodetest.Must(s.Gateways[0].API().Fleet.ShowDevice(s.T.Context(), "phone")).Gateway; serving != "" && kind != 1 {
+			g = gatewayNamed(s.Fleet, serving)
 		}
 		if s.drained != nil {
 			nodetest.Must(s.drained.API().Gateways.Drain(s.T.Context(), api.Drain{Undo: true}))

@@ -247,12 +247,12 @@ func TestAbsentGatewayAndIdleDevice(t *testing.T) {
 		"its configured gateway stops": {leave: (*nodetest.Gateway).Stop, absent: 0, woken: true},
 	} {
 		nodetest.WithFleet(t, name, 2, 0, func(f *nodetest.Fleet) {
-			absent, owner := f.Gateways[c.absent], f.Gateways[1-c.absent]
+			absent, serving := f.Gateways[c.absent], f.Gateways[1-c.absent]
 			boot := f.OnePeerDevice(1)
 			nodetest.Must(absent.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 			time.Sleep(time.Second)
 			withoutKeepalive := func(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Keepalive = 0 }
-			d := f.RepliesWithin(110*time.Millisecond, boot(nodetest.Toward(owner.Addr), withoutKeepalive))
+			d := f.RepliesWithin(110*time.Millisecond, boot(nodetest.Toward(serving.Addr), withoutKeepalive))
 			time.Sleep(3 * time.Second)
 			c.leave(absent)
 			time.Sleep(90 * time.Second)

@@ -153,11 +153,11 @@ func TestReturnDisturbsNobody(t *testing.T) {
 func TestUnansweredClaimIsGivenBack(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "failover", 3, 4, func(f *nodetest.Fleet) {
-		owner, deaf := f.Gateways[0], f.Gateways[1]
-		f.Devices = slices.DeleteFunc(f.Devices, func(d *nodetest.Device) bool { return d.At(f.T, owner) == nil })
-		f.Suffer(owner, 8*time.Second, 0, func() {
+		serving, deaf := f.Gateways[0], f.Gateways[1]
+		f.Devices = slices.DeleteFunc(f.Devices, func(d *nodetest.Device) bool { return d.At(f.T, serving) == nil })
+		f.Suffer(serving, 8*time.Second, 0, func() {
 			f.Internet.Deafen(deaf.Addr, true)
-			owner.Kill()
+			serving.Kill()
 			time.Sleep(20 * time.Second)
 		})
 	}, nodetest.AsStandby)

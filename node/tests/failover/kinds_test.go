@@ -71,7 +71,7 @@ func TestIPhone(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		f.WantAssessment(false, "1 device might be cut off (d1)")
 		d.NoticeNetworkChange()
-		ownerOf(f, d).Kill()
+		servingGateway(f, d).Kill()
 		time.Sleep(10 * time.Second)
 		if d.Ping(nodetest.Inner, time.Second) {
 			f.T.Error("the simulated iPhone roams after a change of its network, unlike a real iPhone")
@@ -84,7 +84,7 @@ func TestIPhone(t *testing.T) {
 		d := switchOn()
 		d.NoticeNetworkChange()
 		time.Sleep(2 * time.Second)
-		_, _ = ownerOf(f, d).API().Gateways.Drain(f.T.Context(), api.Drain{}) // it may report the device as left behind
+		_, _ = servingGateway(f, d).API().Gateways.Drain(f.T.Context(), api.Drain{}) // it may report the device as left behind
 		f.Wait("the device counts as non-roaming", 2*time.Minute, func() bool {
 			return d.Ping(nodetest.Inner, time.Second) && f.Row(d).Roaming == placement.Fixed
 		})

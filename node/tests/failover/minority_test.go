@@ -106,9 +106,9 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	t.Parallel()
 	const takenBack = "a device was taken back"
 	split := func(f *nodetest.Fleet) (two, three []*nodetest.Gateway) {
-		owner := f.Devices[0].At(f.T, f.Gateways...)
+		serving := f.Devices[0].At(f.T, f.Gateways...)
 		for _, g := range f.Gateways {
-			if g != owner && len(two) < 2 {
+			if g != serving && len(two) < 2 {
 				two = append(two, g)
 			} else {
 				three = append(three, g)

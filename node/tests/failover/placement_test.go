@@ -160,14 +160,14 @@ func TestWakeAtLastGateway(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 			for _, d := range f.Devices {
-				last = append(last, f.Row(d).Owner)
+				last = append(last, f.Row(d).Gateway)
 				d.Close()
 			}
 			time.Sleep(10 * time.Minute)
 			for _, i := range []int{5, 0, 3, 1, 4, 2} {
 				d := f.RepliesWithin(time.Second, boots[i](kind))
 				time.Sleep(time.Second)
-				if now := f.Row(d).Owner; now != last[i] {
+				if now := f.Row(d).Gateway; now != last[i] {
 					f.T.Errorf("device %d was at %v, and has woken at %v; all: %v", i+1, last[i], now, last)
 				}
 			}
@@ -216,7 +216,7 @@ func TestBackupWaitsForLastGateway(t *testing.T) {
 			boot := func() *nodetest.Device { return f.Connect(1, private, file, last, nodetest.Spares(last, backup)) }
 			d := f.RepliesWithin(time.Second, boot())
 			time.Sleep(time.Second)
-			if ownerOf(f, d) != last {
+			if servingGateway(f, d) != last {
 				f.T.Fatal("the device is not served by the gateway in its file")
 			}
 			d.Close()
@@ -234,7 +234,7 @@ func TestBackupWaitsForLastGateway(t *testing.T) {
 			f.Internet.Cut(d.Addr, last.Addr, false)
 			f.RepliesWithin(5*time.Second, d)
 			time.Sleep(time.Second)
-			if got := ownerOf(f, d); got != want {
+			if got := servingGateway(f, d); got != want {
 				f.T.Errorf("the device is at %s, want %s", got.Name, want.Name)
 			}
 		})

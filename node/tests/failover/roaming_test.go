@@ -153,17 +153,17 @@ func TestGatewaysBehindNAT(t *testing.T) {
 		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)
 		time.Sleep(probesFail)
 		for i, c := range []struct {
-			at    place
-			owner string
+			at      place
+			serving string
 		}{
-			{at: unfiltered, owner: "a"},
-			{at: homeRouter, owner: "b"}, // the router drops the answer, so the standby answers the retry
+			{at: unfiltered, serving: "a"},
+			{at: homeRouter, serving: "b"}, // the router drops the answer, so the standby answers the retry
 		} {
-			file := phoneFile(f, c.owner, false)
+			file := phoneFile(f, c.serving, false)
 			file.Endpoint = mapped.public(f.Last().Addr)
 			newPhone(f, byte(i+1), mapped, c.at, file).wantBack(time.Second, 6*time.Second)
-			if got := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), c.owner)).Gateway; got != c.owner {
-				f.T.Errorf("at the %s the phone is served by %q, want %s", c.at.name, got, c.owner)
+			if got := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), c.serving)).Gateway; got != c.serving {
+				f.T.Errorf("at the %s the phone is served by %q, want %s", c.at.name, got, c.serving)
 			}
 		}
 	})
@@ -262,7 +262,7 @@ func drainAndReturn(f *nodetest.Fleet, g *nodetest.Gateway) {
 // gatewayNamed returns a gateway of a fleet whose gateways are called a, b, c and so on, in that order.
 func gatewayNamed(f *nodetest.Fleet, name string) *nodetest.Gateway { return f.Gateways[name[0]-'a'] }
 
-func ownerOf(f *nodetest.Fleet, d *nodetest.Device) *nodetest.Gateway {
+func servingGateway(f *nodetest.Fleet, d *nodetest.Device) *nodetest.Gateway {
 	return gatewayNamed(f, f.Shown(f.Last(), d).Gateway)
 }
 
@@ -280,12 +280,12 @@ func TestOneMissIsNoProof(t *testing.T) {
 		if row := f.Row(d); row.Proxy.IsZero() || row.Roaming != placement.Missed {
 			f.T.Errorf("want a proxied device that has missed a path: %+v", row)
 		}
-		drainAndReturn(f, ownerOf(f, d))
+		drainAndReturn(f, servingGateway(f, d))
 		time.Sleep(26 * time.Second)
 		if r := f.Shown(a, d).Reach; r.Dependent {
 			f.T.Errorf("the device is said to depend on one gateway: %+v", r)
 		}
-		killUnnoticed(f, ownerOf(f, d))
+		killUnnoticed(f, servingGateway(f, d))
 	})
 	nodetest.WithLongFleet(t, "the path opens again at the same port", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
@@ -336,8 +336,8 @@ func TestDeadProxyHasEveryPathTried(t *testing.T) {
 				f.Internet.Cut(d.Addr, g.Addr, true)
 			}
 			drainAndReturn(f, a)
-			owner := ownerOf(f, f.WantProxied(1)[0])
-			others := slices.DeleteFunc(slices.Clone(f.Gateways[1:]), func(g *nodetest.Gateway) bool { return g == owner })
+			serving := servingGateway(f, f.WantProxied(1)[0])
+			others := slices.DeleteFunc(slices.Clone(f.Gateways[1:]), func(g *nodetest.Gateway) bool { return g == serving })
 			f.Internet.Cut(d.Addr, others[i].Addr, false)
 			f.Suffer(a, 4*time.Second, 0, func() {
 				a.Kill()

@@ -94,9 +94,9 @@ func (l *exitLog) wantNoChange(when string) {
 // onTrunks returns how many of the devices are served by another gateway than their exit.
 func (l *exitLog) onTrunks(devices []*nodetest.Device) (n int) {
 	for _, d := range devices {
-		owner := d.At(l.T, l.Gateways...)
+		serving := d.At(l.T, l.Gateways...)
 		l.mu.Lock()
-		if l.exits[d.Inner] != owner {
+		if l.exits[d.Inner] != serving {
 			n++
 		}
 		l.mu.Unlock()
@@ -110,11 +110,11 @@ func TestAddressIgnoresRoundTrips(t *testing.T) {
 	withExitLog(t, "a download", func(l *exitLog) {
 		a := l.Gateways[0]
 		l.Devices = nodetest.Connected(l.T, l.World, 1, a)
-		owner := l.Devices[0].At(l.T, l.Gateways...)
+		serving := l.Devices[0].At(l.T, l.Gateways...)
 		network := lanNetwork()
 		network.Via = nil
 		for _, g := range l.Gateways {
-			if g != owner {
+			if g != serving {
 				network.Via = append(network.Via, g.Name)
 			}
 		}
@@ -126,7 +126,7 @@ func TestAddressIgnoresRoundTrips(t *testing.T) {
 				l.Net.Congest(g.Addr, time.Duration((i/5+j)%3)*15*time.Millisecond)
 			}
 			l.work(l.Devices, time.Second, 250*time.Millisecond)
-			for _, e := range nodetest.Must(owner.API().Gateways.ListNetworks(l.T.Context()))[0].Exits {
+			for _, e := range nodetest.Must(serving.API().Gateways.ListNetworks(l.T.Context()))[0].Exits {
 				if e.Rank == 1 {
 					nearest[e.ID] = true
 				}

@@ -118,7 +118,7 @@ func TestConnectionsWaitForTheLastExits(t *testing.T) {
 
 // moveDevice moves the device to another gateway, and lets its former owner accept devices again.
 func (o *office) moveDevice() {
-	from := o.owner()
+	from := o.serving()
 	nodetest.Must(from.API().Gateways.Drain(o.T.Context(), api.Drain{}))
 	nodetest.Must(from.API().Gateways.Drain(o.T.Context(), api.Drain{Undo: true}))
 	time.Sleep(300 * time.Millisecond)

@@ -56,7 +56,7 @@ func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(
 			o.natAddress.Store(len(network.NATAddresses) > 0)
 		}
 		f.Devices = nodetest.Connected(f.T, f.World, 1, f.Gateways[0])
-		o.exit = o.owner()
+		o.exit = o.serving()
 		if o.natAddress.Load() {
 			o.exit = f.Holder()
 		}
@@ -67,7 +67,7 @@ func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(
 	})
 }
 
-func (o *office) owner() *nodetest.Gateway { return o.Devices[0].At(o.T, o.Gateways...) }
+func (o *office) serving() *nodetest.Gateway { return o.Devices[0].At(o.T, o.Gateways...) }
 
 func (o *office) start(g *nodetest.Gateway) {
 	h := o.hosts[g]
@@ -248,7 +248,7 @@ func TestDrainCountsConnections(t *testing.T) {
 		o.open()
 		time.Sleep(time.Second)
 		o.wantOpen(o.exit, 2)
-		o.wantOpen(o.owner(), 1)
+		o.wantOpen(o.serving(), 1)
 		closed.send(flagFIN | flagACK)
 		o.hosts[o.exit].tun.Load().Inject(segment{o.conn.remote, o.conn.local, flagRST}.packet())
 		time.Sleep(100 * time.Millisecond)

@@ -40,8 +40,8 @@ func TestDeviceQuality(t *testing.T) {
 		dead := d.At(f.T, f.Gateways...)
 		dead.Kill()
 		send(300)
-		owner := d.At(f.T, f.Gateways...)
-		other := f.Gateways[slices.IndexFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g != dead && g != owner })]
+		serving := d.At(f.T, f.Gateways...)
+		other := f.Gateways[slices.IndexFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g != dead && g != serving })]
 		quality := nodetest.Must(other.API().Fleet.ShowDevice(ctx, d.Name)).Quality
 		wantEqual(t, "Lost after a failover", quality.Lost, 0)
 		wantAtLeast(t, "Packets after a failover", quality.Packets, 1)
@@ -53,14 +53,14 @@ func TestDeviceQuality(t *testing.T) {
 		wantLen(t, "RoundTrips of the ping", good.RoundTrips, good.Sent)
 		wantEqual(t, "the ping's first round trip", good.RoundTrips[0], 30)
 		wantEqual(t, "Largest of the ping", good.Largest, 1420)
-		wantEqual(t, "Gateway of the ping", good.Gateway, owner.Name)
+		wantEqual(t, "Gateway of the ping", good.Gateway, serving.Name)
 		wantEqual(t, "Finding of the ping", good.Finding, "")
 
 		// The line loses 20 packets.
 		for range 20 {
-			f.Internet.CutOneWay(d.Addr, owner.Addr, true)
+			f.Internet.CutOneWay(d.Addr, serving.Addr, true)
 			send(1)
-			f.Internet.CutOneWay(d.Addr, owner.Addr, false)
+			f.Internet.CutOneWay(d.Addr, serving.Addr, false)
 			send(4)
 		}
 		send(200)
@@ -73,8 +73,8 @@ func TestDeviceQuality(t *testing.T) {
 		wantAtLeast(t, "RoundTrip in the history", line(other).RoundTrip, 30)
 
 		// The line carries packets of at most 1350 bytes, and WireGuard adds 32.
-		f.Internet.LimitSize(d.Addr, owner.Addr, 1350+32)
-		narrow := nodetest.Must(owner.API().Fleet.PingDevice(ctx, d.Name))
+		f.Internet.LimitSize(d.Addr, serving.Addr, 1350+32)
+		narrow := nodetest.Must(serving.API().Fleet.PingDevice(ctx, d.Name))
 		wantEqual(t, "Largest of the ping on a narrow line", narrow.Largest, 1340)
 		wantContains(t, "Hint of the ping on a narrow line", narrow.Hint, "--mtu 1340")
 	})
@@ -87,9 +87,9 @@ func TestDeviceTraffic(t *testing.T) {
 		t := f.T
 		ctx := t.Context()
 		busy := f.Devices[1]
-		owner, other := f.Gateways[0], f.Gateways[1]
+		serving, other := f.Gateways[0], f.Gateways[1]
 		if busy.At(f.T, other) == other {
-			owner, other = other, owner
+			serving, other = other, serving
 		}
 		time.Sleep(30 * time.Second)
 		before := busy.Peer(f.T)
@@ -107,7 +107,7 @@ func TestDeviceTraffic(t *testing.T) {
 		}
 		wantAtMost(t, "the time since LastSeen", time.Since(*list[0].LastSeen), 2*time.Second)
 
-		owner.Stop()
+		serving.Stop()
 		time.Sleep(10 * time.Second)
 		f.RepliesWithin(time.Second, busy)
 		client := busy.Peer(f.T)

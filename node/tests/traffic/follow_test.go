@@ -165,19 +165,19 @@ func TestClientFollowsTheCluster(t *testing.T) {
 			t.Errorf("the client on record is %+v, want the host name kiosk-7", shown.Client)
 		}
 
-		owner := d.At(t, a, b, third)
-		config = c.after("the death of its gateway", 2*time.Second, owner.Kill)
-		if names := gatewayNamesOf(config, false); len(names) != 2 || slices.Contains(names, owner.Name) {
-			t.Errorf("after the death of %s, the client has the gateways %v, want the other two", owner.Name, names)
+		serving := d.At(t, a, b, third)
+		config = c.after("the death of its gateway", 2*time.Second, serving.Kill)
+		if names := gatewayNamesOf(config, false); len(names) != 2 || slices.Contains(names, serving.Name) {
+			t.Errorf("after the death of %s, the client has the gateways %v, want the other two", serving.Name, names)
 		}
-		owner = d.At(t, a, b, third)
-		if got := c.shown(owner).File.Backups; len(got) != 3 { // no living gateway can replace the dead one
+		serving = d.At(t, a, b, third)
+		if got := c.shown(serving).File.Backups; len(got) != 3 { // no living gateway can replace the dead one
 			t.Errorf("the backup gateways on record are %v, want still 3", got)
 		}
-		nodetest.Must(owner.API().Gateways.Drain(t.Context(), api.Drain{}))
+		nodetest.Must(serving.API().Gateways.Drain(t.Context(), api.Drain{}))
 		pong := nodetest.Must(c.ping(0))
-		if pong.Gateway == owner.Name {
-			t.Errorf("the pong comes from the drained gateway %s", owner.Name)
+		if pong.Gateway == serving.Name {
+			t.Errorf("the pong comes from the drained gateway %s", serving.Name)
 		}
 		wantEqual(t, "Version of the pong after a drain", pong.Version, config.Version)
 	})

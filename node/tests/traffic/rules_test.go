@@ -218,18 +218,18 @@ func TestAnswersPassAfterAMove(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				w := nodetest.New(t, 16)
-				owner, successor := w.Gateway(1, "a"), w.Gateway(2, "b")
+				serving, successor := w.Gateway(1, "a"), w.Gateway(2, "b")
 				lans := map[*nodetest.Gateway]*vpntest.TUN{}
-				for _, g := range []*nodetest.Gateway{owner, successor} {
+				for _, g := range []*nodetest.Gateway{serving, successor} {
 					lans[g] = vpntest.NewEchoTUN(0, nodetest.Inner)
 					g.Start(func(c *node.Config) { c.TUN = lans[g] })
 				}
-				w.WaitReady(15*time.Second, owner, successor)
-				d := nodetest.Connected(t, w, 1, owner)[0]
-				if d.At(t, owner, successor) != owner {
-					owner, successor = successor, owner
+				w.WaitReady(15*time.Second, serving, successor)
+				d := nodetest.Connected(t, w, 1, serving)[0]
+				if d.At(t, serving, successor) != serving {
+					serving, successor = successor, serving
 				}
-				nodetest.Must(owner.API().Rulebook.ChangeRules(ctx, api.RuleChange{
+				nodetest.Must(serving.API().Rulebook.ChangeRules(ctx, api.RuleChange{
 					Add:      []api.NewRule{{From: "devices", To: "10.99.0.5:udp/5,icmp"}},
 					Defaults: api.RuleDefaults{Networks: api.Deny},
 				}))
@@ -242,7 +242,7 @@ func TestAnswersPassAfterAMove(t *testing.T) {
 				d.TUN.Inject(ping(7))
 				time.Sleep(20 * time.Millisecond)
 
-				move(owner)
+				move(serving)
 				time.Sleep(5 * time.Second)
 				for flow, want := range map[byte]int{7: 2, 8: 0} {
 					before := d.Received()

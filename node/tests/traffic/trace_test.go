@@ -95,9 +95,9 @@ func TestFlowLog(t *testing.T) {
 		t := f.T
 		ctx := t.Context()
 		d := f.Devices[0]
-		owner, other := f.Gateways[0], f.Gateways[1]
+		serving, other := f.Gateways[0], f.Gateways[1]
 		if d.At(f.T, other) == other {
-			owner, other = other, owner
+			serving, other = other, serving
 		}
 		search := func(q api.FlowQuery) api.Flows {
 			time.Sleep(2 * time.Second)
@@ -115,7 +115,7 @@ func TestFlowLog(t *testing.T) {
 		wantLen(t, "the missing gateways", found.Missing, 0)
 		wantLen(t, "the flows after a ping", found.Flows, 1)
 		flow := found.Flows[0]
-		wantEqual(t, "Gateway of the flow", flow.Gateway, owner.Name)
+		wantEqual(t, "Gateway of the flow", flow.Gateway, serving.Name)
 		wantEqual(t, "State of the flow", flow.State, api.FlowOpen)
 		wantEqual(t, "Protocol of the flow", flow.Protocol, "icmp")
 		wantEqual(t, "Rule of the flow", flow.Rule, "built in")
@@ -153,11 +153,11 @@ func TestFlowLog(t *testing.T) {
 		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.ListFlows(ctx, api.FlowQuery{From: "server"})), "not an address")
 
 		f.RepliesWithin(time.Second, d)
-		owner.Stop()
-		if missing := search(api.FlowQuery{}).Missing; !slices.Equal(missing, []string{owner.Name}) {
-			f.T.Errorf("the missing gateways are %q, want the stopped %s", missing, owner.Name)
+		serving.Stop()
+		if missing := search(api.FlowQuery{}).Missing; !slices.Equal(missing, []string{serving.Name}) {
+			f.T.Errorf("the missing gateways are %q, want the stopped %s", missing, serving.Name)
 		}
-		owner.Start()
+		serving.Start()
 		f.WaitReady(time.Minute, f.Gateways...)
 		var states []string
 		for _, x := range search(api.FlowQuery{Device: d.Name, To: nodetest.Inner.String()}).Flows {

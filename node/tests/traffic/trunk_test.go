@@ -127,7 +127,7 @@ func TestAddressesFollowDevices(t *testing.T) {
 }
 
 // The reply returns at a gateway that has not seen the request, as in a routed network. The mesh is slower than the trunk.
-func TestFirstReplyWaitsForTheOwner(t *testing.T) {
+func TestFirstReplyWaitsForTheServingGateway(t *testing.T) {
 	t.Parallel()
 	var h lanHost
 	nodetest.WithFleet(t, "at another gateway", 2, 0, func(f *nodetest.Fleet) {

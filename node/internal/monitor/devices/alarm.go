@@ -178,8 +178,8 @@ func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 	a := Alarm{
 		Device: d.Key, Problem: api.ClockWentBack, Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received},
 	}
-	if row, owned := m.cfg.Table.Owner(d.Key); owned && row.Owner != m.cfg.Self && m.cfg.Peers.Of(row.Owner).Alive() {
-		m.sendAlarm(row.Owner, kindLockout, a)
+	if row, served := m.cfg.Table.Serving(d.Key); served && row.Gateway != m.cfg.Self && m.cfg.Peers.Of(row.Gateway).Alive() {
+		m.sendAlarm(row.Gateway, kindLockout, a)
 		return
 	}
 	m.announceIfSilent(a)
@@ -202,7 +202,7 @@ func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 	twice := t.observe(row, time.Now())
 	m.symptoms.alternation[row.Device] = t
 	m.symptoms.mu.Unlock()
-	if twice && row.Owner == m.cfg.Self {
+	if twice && row.Gateway == m.cfg.Self {
 		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
 		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
 		m.announceAlarm(a)
@@ -212,7 +212,7 @@ func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 // ReportTwin announces that a second machine has the identity of a connected device. The argument from is that
 // machine's IP:PORT.
 func (m *AlarmMonitor) ReportTwin(device model.Key, from string) {
-	row, _ := m.cfg.Table.Owner(device)
+	row, _ := m.cfg.Table.Serving(device)
 	other, _ := netip.ParseAddrPort(from)               // a TCP address
 	other = netip.AddrPortFrom(other.Addr().Unmap(), 0) // each request has another port
 	m.announceAlarm(Alarm{Device: device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{row.Endpoint, other}})

@@ -70,9 +70,9 @@ func TestAlternation(t *testing.T) {
 			var seen alternation
 			got := false
 			for i, endpoint := range tt.endpoints {
-				row := placement.Session{Owner: gateway.ID{1}, Endpoint: netip.MustParseAddrPort(endpoint), Index: 1}
+				row := placement.Session{Gateway: gateway.ID{1}, Endpoint: netip.MustParseAddrPort(endpoint), Index: 1}
 				if tt.twoGateways && i%2 == 1 {
-					row.Owner = gateway.ID{2}
+					row.Gateway = gateway.ID{2}
 				}
 				if !tt.sameKeys {
 					row.Index += uint32(i)

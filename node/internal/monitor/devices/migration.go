@@ -93,16 +93,16 @@ func (t *migrationTracker) begin(cause string, sessions []placement.Session, con
 	defer t.mu.Unlock()
 	now := t.now().UnixMilli()
 	for _, s := range sessions {
-		if s.Owner.IsZero() { // the device was only just connecting
+		if s.Gateway.IsZero() { // the device was only just connecting
 			continue
 		}
-		a := t.open[s.Owner]
+		a := t.open[s.Gateway]
 		if a == nil || a.Cause != cause || now-a.Time > migrationWindow[cause].Milliseconds() {
-			a = &Migration{From: s.Owner, Cause: cause, Time: now}
+			a = &Migration{From: s.Gateway, Cause: cause, Time: now}
 			if cause == api.MoveFailover {
-				a.heard = t.heard[s.Owner]
+				a.heard = t.heard[s.Gateway]
 			}
-			t.open[s.Owner] = a
+			t.open[s.Gateway] = a
 		}
 		if t.pending[s.Device].Migration != a {
 			t.pending[s.Device] = migratingDevice{Migration: a}

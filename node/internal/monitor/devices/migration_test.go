@@ -19,7 +19,7 @@ func TestCountersNeverGoDown(t *testing.T) {
 	l.heard[dead] = time.Now().Add(-7 * time.Second)
 	continued, initiated, silent := model.Key{1}, model.Key{2}, model.Key{3}
 	l.begin(api.MoveFailover, []placement.Session{
-		{Device: continued, Owner: dead}, {Device: initiated, Owner: dead}, {Device: silent, Owner: dead},
+		{Device: continued, Gateway: dead}, {Device: initiated, Gateway: dead}, {Device: silent, Gateway: dead},
 	}, []model.Key{continued})
 	l.withdrawn(continued)
 	l.confirmed(continued)

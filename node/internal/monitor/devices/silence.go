@@ -122,7 +122,7 @@ func (m *SilenceMonitor) noteAbsences() {
 	}
 	absent := map[model.Key]time.Time{}
 	for _, d := range m.watched {
-		if row, _ := m.cfg.Table.Owner(d.Key); d.IsAlwaysOn() && m.admits(d) && !m.serves(row) {
+		if row, _ := m.cfg.Table.Serving(d.Key); d.IsAlwaysOn() && m.admits(d) && !m.serves(row) {
 			absent[d.Key] = cmp.Or(m.absent[d.Key], time.Now())
 		}
 	}
@@ -135,7 +135,7 @@ func (m *SilenceMonitor) admits(d *model.DeviceRecord) bool {
 
 // serves reports whether the owner of a row is alive and has the session.
 func (m *SilenceMonitor) serves(row placement.Session) bool {
-	return !row.Released && (row.Owner == m.cfg.Self || m.cfg.Peers.Of(row.Owner).Alive())
+	return !row.Released && (row.Gateway == m.cfg.Self || m.cfg.Peers.Of(row.Gateway).Alive())
 }
 
 // Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or

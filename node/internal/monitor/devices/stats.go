@@ -141,7 +141,7 @@ func (c *Collector) problems() map[model.Key][]string {
 func (c *Collector) Connected() map[model.Key]placement.Session {
 	rows := map[model.Key]placement.Session{}
 	now := c.cfg.Store.Now()
-	for row := range c.table.Owned() {
+	for row := range c.table.Served() {
 		if c.IsConnected(row, now) {
 			rows[row.Device] = row
 		}
@@ -151,8 +151,8 @@ func (c *Collector) Connected() map[model.Key]placement.Session {
 
 // ConnectedAt returns the gateway that serves a device, according to the session table.
 func (c *Collector) ConnectedAt(k model.Key) (gateway gateway.ID, ok bool) {
-	row, owned := c.table.Owner(k)
-	return row.Owner, owned && c.IsConnected(row, c.cfg.Store.Now())
+	row, served := c.table.Serving(k)
+	return row.Gateway, served && c.IsConnected(row, c.cfg.Store.Now())
 }
 
 // LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that
@@ -183,8 +183,8 @@ func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
 
 // HasSession is like [Collector.ConnectedAt], but includes a device that may have left for the other side of a split.
 func (c *Collector) HasSession(k model.Key) bool {
-	row, owned := c.table.Owner(k)
-	return owned && HasKeys(row, c.cfg.Store.Now()) && c.routeLives(row)
+	row, served := c.table.Serving(k)
+	return served && HasKeys(row, c.cfg.Store.Now()) && c.routeLives(row)
 }
 
 // HasKeys reports whether the keys of a row's last handshake can still be used.
@@ -197,7 +197,7 @@ func (c *Collector) Lives(id gateway.ID) bool { return id == c.cfg.Self || c.cfg
 
 // routeLives reports whether both the owner and the entry gateway of a row are alive.
 func (c *Collector) routeLives(row placement.Session) bool {
-	return c.Lives(row.Owner) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
+	return c.Lives(row.Gateway) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
 }
 
 // Session is the session of one device.
@@ -216,25 +216,25 @@ type Session struct {
 
 // Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
 func (c *Collector) Device(k model.Key, stats Stats) Session {
-	owner, owned := c.table.Owner(k)
+	serving, served := c.table.Serving(k)
 	s, connected := stats.sessions[k]
-	d := Session{Handshake: owner.Handshake, Problems: stats.problems[k]}
+	d := Session{Handshake: serving.Handshake, Problems: stats.problems[k]}
 	if s.Handshake.After(d.Handshake) {
 		d.Handshake = s.Handshake
 	}
 	if stats.reused {
-		connected, s.Endpoint = owned && c.IsConnected(owner, c.cfg.Store.Now()), owner.Endpoint
-	} else if !connected && owned && !stats.answered[owner.Owner] && c.cfg.Peers.Of(owner.Owner).Alive() {
+		connected, s.Endpoint = served && c.IsConnected(serving, c.cfg.Store.Now()), serving.Endpoint
+	} else if !connected && served && !stats.answered[serving.Gateway] && c.cfg.Peers.Of(serving.Gateway).Alive() {
 		connected = true
-		s.Endpoint = owner.Endpoint
+		s.Endpoint = serving.Endpoint
 	}
-	d.CutOff = connected && owned && !c.routeLives(owner)
-	if connected && owned && !d.CutOff && !c.cfg.Sessions.MayHaveLeft(owner) {
+	d.CutOff = connected && served && !c.routeLives(serving)
+	if connected && served && !d.CutOff && !c.cfg.Sessions.MayHaveLeft(serving) {
 		d.Connected = true
-		d.Gateway = owner.Owner
+		d.Gateway = serving.Gateway
 		d.Endpoint = s.Endpoint
-		d.Silent = s.Silent && s.gateway == owner.Owner
-		d.Measured = s.gateway == owner.Owner
+		d.Silent = s.Silent && s.gateway == serving.Gateway
+		d.Measured = s.gateway == serving.Gateway
 		if d.Measured {
 			d.RxRate, d.TxRate = s.RxRate, s.TxRate
 		}
@@ -249,8 +249,8 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 // respond within a second.
 func (c *Collector) Stats(ctx context.Context, devices ...model.Key) Stats {
 	members := c.cfg.Peers.View().Linked()
-	isOwned := func(k model.Key) bool { _, owned := c.table.Owner(k); return owned }
-	if len(devices) > 0 && !slices.ContainsFunc(devices, isOwned) {
+	isServed := func(k model.Key) bool { _, served := c.table.Serving(k); return served }
+	if len(devices) > 0 && !slices.ContainsFunc(devices, isServed) {
 		members = nil // none of them is connected
 	}
 	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) ([]sessionStats, error) {

@@ -68,8 +68,8 @@ func TestDescribeTransition(t *testing.T) {
 		reason, proxy string
 	}{
 		{core.Transition{Reason: core.Connected, Other: b}, "the device connected", "b"},
-		{core.Transition{Reason: core.OwnerDown, Other: b, Repeats: 2}, "b is down, so a is taking over", ""},
-		{core.Transition{Reason: core.OwnerDown}, "another gateway is down, so a is taking over", ""},
+		{core.Transition{Reason: core.GatewayDown, Other: b, Repeats: 2}, "b is down, so a is taking over", ""},
+		{core.Transition{Reason: core.GatewayDown}, "another gateway is down, so a is taking over", ""},
 		{core.Transition{Reason: core.StillHeard, Other: b}, "the device kept sending to a, although another gateway was taking over", ""},
 	} {
 		got := c.export([]core.Transition{test.Transition})[0].Describe(func(id gateway.ID) string { return string(id[:1]) })

@@ -13,8 +13,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// ownersWait bounds the wait for the owners of devices, when their state is needed for a check.
-const ownersWait = 300 * time.Millisecond
+// servingGatewaysWait bounds the wait for the owners of devices, when their state is needed for a check.
+const servingGatewaysWait = 300 * time.Millisecond
 
 // checkDevices reports devices that expire soon, are locked out, are used twice, or misread their files.
 func (d *Doctor) checkDevices() []api.Check {
@@ -121,7 +121,7 @@ type dependents struct {
 func (d *Doctor) checkDependents() []api.Check {
 	count := d.dependents.Load()
 	if begin := time.Now(); count == nil || !begin.Before(count.expires) {
-		ctx, cancel := context.WithTimeout(context.Background(), ownersWait)
+		ctx, cancel := context.WithTimeout(context.Background(), servingGatewaysWait)
 		defer cancel()
 		certain, uncertain := d.cfg.Assessor.Dependents(ctx)
 		count = &dependents{certain, uncertain, begin.Add(loop.CacheTTL(time.Since(begin)))}

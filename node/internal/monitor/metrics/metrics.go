@@ -303,7 +303,7 @@ func (out sink) engine(s vpn.Stats) {
 		"initiation": s.InitiationsInjected, "transport": s.TransportInjected,
 	})
 	out.countBy("proxied_messages_total", "Messages that this gateway passed on as a proxy.", "to", map[string]uint64{
-		"owner": s.PassedToOwners, "device": s.PassedToDevices,
+		"owner": s.PassedToGateways, "device": s.PassedToDevices,
 	})
 	out.countBy("io_errors_total", "Failed operations on the UDP socket and the TUN interface.",
 		"operation", map[string]uint64{

@@ -191,7 +191,7 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 	file := a.store.DeviceFile(row.Device)
 	f := failoverOptions{
 		kind: clientkind.Of(file.Kind), backups: len(file.Backups) > 0,
-		gateway: !row.Proxy.IsZero() && survives(row.Owner),
+		gateway: !row.Proxy.IsZero() && survives(row.Gateway),
 		virtual: slices.ContainsFunc(outlook.Virtual.Next, survives),
 		tcp:     vpn.IsStream(row.Endpoint), roaming: row.Roaming, balancer: outlook.Balancer,
 	}
@@ -212,8 +212,8 @@ func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices
 		return false
 	}
 	silent, known := stats.Silent(k)
-	row, owned := a.sessions.Table().Owner(k)
-	if !known || silent || !owned || a.store.Now().Sub(row.Since) < pathsWithin {
+	row, served := a.sessions.Table().Serving(k)
+	if !known || silent || !served || a.store.Now().Sub(row.Since) < pathsWithin {
 		return false
 	}
 	open := a.sessions.Outlook(row).Mappings
@@ -225,8 +225,8 @@ func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices
 // Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no
 // owner. The name function maps a gateway's ID to its name.
 func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
-	row, owned := a.sessions.Table().Owner(k)
-	if !owned {
+	row, served := a.sessions.Table().Serving(k)
+	if !served {
 		return nil
 	}
 	outlook := a.sessions.Outlook(row)
@@ -252,19 +252,19 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 		}
 		return f
 	}
-	successor := a.successor(row, row.Owner)
+	successor := a.successor(row, row.Gateway)
 	if row.Proxy.IsZero() {
-		r.Failures = []api.Failure{failure(row.Owner, successor, p)}
+		r.Failures = []api.Failure{failure(row.Gateway, successor, p)}
 		return r
 	}
-	withoutProxy := row.Owner
-	if p == byPath && !slices.Contains(open, row.Owner) { // the device will move to a gateway with a mapping
+	withoutProxy := row.Gateway
+	if p == byPath && !slices.Contains(open, row.Gateway) { // the device will move to a gateway with a mapping
 		direct := row
 		direct.Proxy = gateway.ID{}
 		withoutProxy = a.successor(direct, row.Proxy)
 	}
 	r.Proxy = name(row.Proxy)
-	r.Failures = []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
+	r.Failures = []api.Failure{failure(row.Gateway, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
 	if r.Failures[1].Down { // with the proxy down, the owner's failure changes nothing
 		r.Failures = r.Failures[1:]
 	}
@@ -275,7 +275,7 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 // there is none.
 func (a *Assessor) successor(row placement.Session, but gateway.ID) gateway.ID {
 	for _, p := range a.sessions.Prospects(row) {
-		if p.ID != row.Owner && p.ID != but {
+		if p.ID != row.Gateway && p.ID != but {
 			return p.ID
 		}
 	}

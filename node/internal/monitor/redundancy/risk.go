@@ -142,7 +142,7 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 		all[i].Devices = append(all[i].Devices, k)
 	}
 	asked := map[model.Key]gateway.ID{}
-	for row := range a.sessions.Table().Owned() {
+	for row := range a.sessions.Table().Served() {
 		if !match(row) {
 			continue
 		}
@@ -202,7 +202,7 @@ func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 func (a *Assessor) CertainDependents() (n int) {
 	o := a.gatewayOutage()
 	now := a.store.Now()
-	for row := range a.sessions.Table().Owned() {
+	for row := range a.sessions.Table().Served() {
 		p, r := a.riskOf(row, a.sessions.Outlook(row), o)
 		if r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {
 			n++

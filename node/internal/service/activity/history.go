@@ -108,7 +108,7 @@ func (s *Service) adjustUnfinished(devices map[gateway.ID]float64, elapsed, inte
 	}
 	current := map[gateway.ID]float64{}
 	for _, row := range s.cfg.SessionStats.Connected() {
-		current[row.Owner]++
+		current[row.Gateway]++
 	}
 	for id := range devices {
 		devices[id] = current[id]
@@ -252,7 +252,7 @@ func (s *Service) sessionRecords(
 	q history.Query, all []history.SessionRecord, name func(gateway.ID) string,
 ) (some []history.SessionRecord, out []api.SessionRecord) {
 	out = []api.SessionRecord{}
-	owner, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
+	serving, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
 	for i, st := range all {
 		told := api.SessionRecord{
 			Gateway: name(st.Gateway),
@@ -265,7 +265,7 @@ func (s *Service) sessionRecords(
 		if st.Endpoint.IsValid() {
 			told.Endpoint = vpn.AddrText(st.Endpoint)
 		}
-		if i == len(all)-1 && connected && owner == st.Gateway && s.cfg.Now().Sub(st.Until) < 2*history.FineInterval {
+		if i == len(all)-1 && connected && serving == st.Gateway && s.cfg.Now().Sub(st.Until) < 2*history.FineInterval {
 			told.Until = nil
 		} else if st.Until.Before(q.Since) {
 			continue
@@ -279,7 +279,7 @@ func (s *Service) sessionRecords(
 // connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero.
 func (s *Service) connectedAt(gateway gateway.ID) (n int) {
 	for _, row := range s.cfg.SessionStats.Connected() {
-		if gateway.IsZero() || row.Owner == gateway {
+		if gateway.IsZero() || row.Gateway == gateway {
 			n++
 		}
 	}

@@ -52,7 +52,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	if err != nil {
 		return api.Ping{}, request.DeviceError(ref, err)
 	}
-	owner, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
+	serving, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
 	if !connected {
 		return api.Ping{}, fault.Errorf(fault.Invalid, "its history shows when it was last connected",
 			"%s is not connected", d.Name)
@@ -60,17 +60,17 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	ctx, cancel := context.WithTimeout(ctx, api.PingTimeout)
 	defer cancel()
 	var result pingResult
-	if owner == s.cfg.Self {
+	if serving == s.cfg.Self {
 		result, err = s.onPing(ctx, s.cfg.Self, d.Key)
 	} else {
-		result, err = kindPing.Call(ctx, s.cfg.Mesh, owner, d.Key)
+		result, err = kindPing.Call(ctx, s.cfg.Mesh, serving, d.Key)
 	}
 	names := s.store.GatewayNames()
 	if err != nil {
 		return api.Ping{}, fault.Errorf(fault.Unavailable, "try again", "%s could not ping %s: %s",
-			members.Name(owner, names), d.Name, printable.Text(err.Error()))
+			members.Name(serving, names), d.Name, printable.Text(err.Error()))
 	}
-	return result.describe(d.Name, members.Name(owner, names)), nil
+	return result.describe(d.Name, members.Name(serving, names)), nil
 }
 
 func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingResult, error) {
@@ -96,7 +96,7 @@ func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingRe
 	result := ping(ctx, engine.Session(k).MTU, func(ctx context.Context, size int) bool {
 		return engine.EchoDevice(ctx, k, from, to, size)
 	})
-	if owner, _ := s.cfg.SessionStats.ConnectedAt(k); owner != s.cfg.Self || result.MTU == 0 {
+	if serving, _ := s.cfg.SessionStats.ConnectedAt(k); serving != s.cfg.Self || result.MTU == 0 {
 		return pingResult{}, errors.New("the device has moved or disconnected")
 	}
 	return result, context.Cause(ctx)

@@ -70,9 +70,9 @@ func (s *Service) findDevices(
 		return nil, v, err
 	}
 	for _, d := range s.store.Devices() {
-		owned := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
+		served := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
 		tagged := q.Tag == "" || d.Tags.Has(q.Tag) || (q.Tag == api.NoTag && d.Tags == "")
-		if owned && tagged && matchesVersion(d, q) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
+		if served && tagged && matchesVersion(d, q) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
 			found = append(found, d)
 		}
 	}
@@ -100,8 +100,8 @@ func (s *Service) gatewayFilter(
 		}
 	}
 	return func(d *model.DeviceRecord) bool {
-		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) &&
-			(q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
+		return (q.Gateway == "" || v.names[connected[d.Key].Gateway] == q.Gateway) &&
+			(q.Site == "" || sites[connected[d.Key].Gateway] == q.Site)
 	}
 }
 
@@ -251,7 +251,7 @@ func (s *Service) sortDevices(
 		})
 	case "gateway":
 		sortBy(devices, descending, strings.Compare, func(d *model.DeviceRecord) string {
-			return v.names[connected[d.Key].Owner]
+			return v.names[connected[d.Key].Gateway]
 		})
 	case "last_handshake":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 {

@@ -55,16 +55,16 @@ func (l *denialList) Valid() bool {
 }
 
 // probeAs sends a packet in the name of a device that the given gateway serves.
-func (s *Service) probeAs(ctx context.Context, owner gateway.ID, c traceCall) (r vpn.TraceResult, err error) {
+func (s *Service) probeAs(ctx context.Context, serving gateway.ID, c traceCall) (r vpn.TraceResult, err error) {
 	ctx, cancel := context.WithTimeout(ctx, traceWait)
 	defer cancel()
 	switch {
 	case !c.Valid():
 		return r, errors.New("no such packet can be sent")
-	case owner == s.cfg.Self:
-		return s.onTrace(ctx, owner, c)
+	case serving == s.cfg.Self:
+		return s.onTrace(ctx, serving, c)
 	}
-	r, err = kindTrace.Call(ctx, s.cfg.Mesh, owner, c)
+	r, err = kindTrace.Call(ctx, s.cfg.Mesh, serving, c)
 	r.Replier = r.Replier.WithZone("") // a zone may be arbitrary text
 	if !isPlain(r.Forwarded.Addr()) {
 		r.Forwarded = netip.AddrPort{}
@@ -76,13 +76,13 @@ func (s *Service) onTrace(ctx context.Context, _ gateway.ID, c traceCall) (vpn.T
 	return s.cfg.Engine.Trace(ctx, c.Device, c.Flow, c.Payload), nil
 }
 
-func (s *Service) denialsAt(ctx context.Context, owner gateway.ID, device model.Key) (denialList, error) {
-	if owner == s.cfg.Self {
-		return s.onDenials(ctx, owner, device)
+func (s *Service) denialsAt(ctx context.Context, serving gateway.ID, device model.Key) (denialList, error) {
+	if serving == s.cfg.Self {
+		return s.onDenials(ctx, serving, device)
 	}
 	ctx, cancel := context.WithTimeout(ctx, cache.PollTimeout)
 	defer cancel()
-	return kindDenials.Call(ctx, s.cfg.Mesh, owner, device)
+	return kindDenials.Call(ctx, s.cfg.Mesh, serving, device)
 }
 
 func (s *Service) onDenials(_ context.Context, _ gateway.ID, device model.Key) (denialList, error) {

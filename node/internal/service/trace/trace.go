@@ -30,11 +30,11 @@ import (
 // tracer holds what the steps of one trace have found.
 type tracer struct {
 	*Service
-	files  *devicefile.State
-	rules  *rules.Compiled
-	names  map[gateway.ID]string
-	source tracedDevice
-	owner  gateway.ID // serves the source; zero: no probe can be sent
+	files   *devicefile.State
+	rules   *rules.Compiled
+	names   map[gateway.ID]string
+	source  tracedDevice
+	serving gateway.ID // serves the source; zero: no probe can be sent
 
 	host     string // as given
 	port     model.Ports
@@ -64,14 +64,14 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	}
 	s.cfg.Audit.Record(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
 	device := deviceStep(t.source)
-	if owner, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
-		t.owner = owner
+	if serving, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
+		t.serving = serving
 	}
 	name := t.withDomainNetwork(t.resolve(ctx))
 	rule, outcome := t.ruleStep()
 	exit := t.exitStep(ctx)
 	probe := traceStep(api.Skipped, "", "no probe was sent")
-	if !t.owner.IsZero() && outcome.Allowed && !outcome.Locked && !t.pingsDomainNetwork() {
+	if !t.serving.IsZero() && outcome.Allowed && !outcome.Locked && !t.pingsDomainNetwork() {
 		probe = t.probeStep(ctx)
 	}
 	out := api.Trace{
@@ -363,7 +363,7 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 	switch {
 	case len(resolvers) == 0 || (devicefile.IsForeign(t.source.file) && t.source.Client == nil):
 		return t.lookUpHere(ctx)
-	case t.owner.IsZero():
+	case t.serving.IsZero():
 		return nil, traceStep(api.Skipped, "", "the name cannot be looked up while %s is not connected", t.source.Name)
 	}
 	for _, resolver := range resolvers[:min(len(resolvers), 2)] {
@@ -390,7 +390,7 @@ var errNotSent = errors.New("the resolver could not be asked")
 func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []string) ([]netip.Addr, error) {
 	flow := vpn.Flow{From: t.sourceFor(resolver), To: netip.AddrPortFrom(resolver, 53), Protocol: filter.UDP}
 	exchange := func(query []byte) ([]byte, error) {
-		r, err := t.probeAs(ctx, t.owner, traceCall{t.source.stored.Key, flow, query})
+		r, err := t.probeAs(ctx, t.serving, traceCall{t.source.stored.Key, flow, query})
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("%w: %w", errNotSent, err)
@@ -552,13 +552,13 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 		To:       netip.AddrPortFrom(t.to, t.port.First),
 		Protocol: protocolNumbers[t.port.Protocol],
 	}
-	r, err := t.probeAs(ctx, t.owner, traceCall{Device: t.source.stored.Key, Flow: flow})
+	r, err := t.probeAs(ctx, t.serving, traceCall{Device: t.source.stored.Key, Flow: flow})
 	if err != nil {
 		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v",
-			members.Name(t.owner, t.names), err)
+			members.Name(t.serving, t.names), err)
 	}
 	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
-	via := members.Name(cmp.Or(r.Next, t.owner), t.names)
+	via := members.Name(cmp.Or(r.Next, t.serving), t.names)
 	if r.Forwarded.IsValid() {
 		if step := t.forwardedStep(ctx, r.Forwarded); r.Outcome != vpn.TraceAnswered && step.Result == api.Fail {
 			step.Text = fmt.Sprintf("%s forwards %s to %s: %s", via, what, r.Forwarded, step.Text)
@@ -608,10 +608,10 @@ func (t *tracer) forwardedStep(ctx context.Context, to netip.AddrPort) api.Check
 // reports.
 func (t *tracer) denials(ctx context.Context) []api.Denial {
 	all := []api.Denial{}
-	if t.owner.IsZero() {
+	if t.serving.IsZero() {
 		return all
 	}
-	list, _ := t.denialsAt(ctx, t.owner, t.source.stored.Key)
+	list, _ := t.denialsAt(ctx, t.serving, t.source.stored.Key)
 	for _, d := range list {
 		out := api.Denial{
 			From:    d.From.String(),

@@ -30,7 +30,7 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	d := c.device(e.Device)
 	booted := e.NewKeys && !e.Rekey
 	c.partition.heardBackupPeer(booted, c.now)
-	row, owned := c.table.Owner(d.key)
+	row, served := c.table.Serving(d.key)
 	direct, usable := vpn.Route{}, false
 	if changed || booted { // resend our handshake response: it may have gone to the wrong port, or come too early
 		if direct, usable = c.backupRoute(d); usable {
@@ -43,13 +43,13 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	if e.Rekey && c.mayHideReboot(d) {
 		c.setDeviceTimer(d, timerReboot, keepaliveWait)
 	}
-	switch silent := row.Owner == c.self && !c.heardWithin(d.key, SilentAfter); {
+	switch silent := row.Gateway == c.self && !c.heardWithin(d.key, SilentAfter); {
 	case booted:
 		c.reportChange(d.key, e.Initiated.UnixMilli())
 		c.noteBoot(d, c.self, e.Initiated.UnixMilli(), wasOpen)
-	case !owned, !c.lives(row.Owner), changed && row.Claimed:
+	case !served, !c.lives(row.Gateway), changed && row.Claimed:
 		c.notePresence(d, presence{})
-	case row.Owner == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
+	case row.Gateway == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
 		c.notePresence(d, presence{moved: true})
 	// the initiations go to a mapping that the NAT has forgotten
 	case changed && d.unanswered && d.phase.sends() && usable:
@@ -92,7 +92,7 @@ func (c *Core) backupRoute(d *device) (to vpn.Route, ok bool) {
 	at, open := d.paths.address(c.self)
 	row, known := c.table.Latest(d.key)
 	if !known || (row.Released && !c.lives(row.Entry())) { // the device is reconnecting, and any gateway may respond
-		row = placement.Session{Device: d.key, Owner: c.self}
+		row = placement.Session{Device: d.key, Gateway: c.self}
 	}
 	row.Endpoint = at
 	return c.directTo(row, at), open && c.maySendDirectly(c.self, row)
@@ -133,7 +133,7 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 		byHost[at.Addr()] = append(byHost[at.Addr()], at)
 	}
 	var rows []placement.Session
-	for row := range c.table.Owned() {
+	for row := range c.table.Served() {
 		if byHost[row.Endpoint.Addr()] != nil {
 			rows = append(rows, row)
 		}
@@ -263,14 +263,14 @@ func (c *Core) decidePresence(d *device) {
 // arbiter returns the gateway that decides which gateway initiates a handshake with the row's device, or zero if there
 // is none.
 func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
-	if c.lives(row.Owner) {
-		return row.Owner
+	if c.lives(row.Gateway) {
+		return row.Gateway
 	}
 	var open []placement.Candidate
 	for _, n := range c.liveMappings(d) {
 		open = append(open, placement.Candidate{Node: n, Capacity: 1})
 	}
-	return cmp.Or(placement.Successors(d.key, row.Owner, open)...)
+	return cmp.Or(placement.Successors(d.key, row.Gateway, open)...)
 }
 
 // presenceFacts is what the arbiter knows when it decides whether a presence calls for a handshake with the device.
@@ -325,29 +325,29 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 		waited:     n.waited,
 		booted:     n.boot != 0,
 		outranked:  p.outranked,
-		fixed:      hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Owner) && c.lives(c.entryOf(row)),
-		held:       p.holdsBack(row.Owner),
+		fixed:      hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Gateway) && c.lives(c.entryOf(row)),
+		held:       p.holdsBack(row.Gateway),
 		awaitsLast: c.awaitsLastPath(d, row),
 	}
 	if f.booted { // both timestamps are of the device's clock
 		received, _ := c.table.Timestamps(d.key)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
-		f.held = p.holdsBackRequester(row.Owner)
+		f.held = p.holdsBackRequester(row.Gateway)
 	}
 	// this gateway may be about to learn that others have taken over
-	rejoins := p.state == rejoining && row.Owner == c.self
+	rejoins := p.state == rejoining && row.Gateway == c.self
 	f.held = f.held || rejoins || c.world.Own.Starting || c.world.Own.Silenced
 	doubt := f.booted || (n.reloaded && !c.underWay(d))
 	if n.moved {
 		to, usable := c.backupRoute(d)
 		doubt = usable && to.Addr.Addr() != row.Endpoint.Addr() && !c.underWay(d)
 	}
-	f.served = row.Owner == c.self && !row.Claimed &&
+	f.served = row.Gateway == c.self && !row.Claimed &&
 		(!doubt || c.heardWithin(d.key, f.age) || (f.answered && c.keyedWithin(d.key, f.age+sameBoot)))
 	// the backup peer's initiation may have waited in a queue since the main peer connected
 	responseLost := f.answered && !c.keyedWithin(d.key, f.age+dialRetry)
 	f.late = n.late && !responseLost && d.phase == Active && c.heardWithin(d.key, keepaliveWait)
-	failsOver := row.Claimed || (!row.Owner.IsZero() && row.Owner != c.self)
+	failsOver := row.Claimed || (!row.Gateway.IsZero() && row.Gateway != c.self)
 	f.queued = c.inBurst() && !n.moved && !failsOver && c.connectsUnaided(d)
 	return f
 }
@@ -379,7 +379,7 @@ func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (pl
 // arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise
 // the gateway that the policy chooses.
 func (c *Core) arrangeDial(d *device, row placement.Session) {
-	if row.Owner == c.self && d.paths.has(c.self) && c.takes() {
+	if row.Gateway == c.self && d.paths.has(c.self) && c.takes() {
 		c.dialMapping(d.key, c.self)
 	} else if initiator, ok := c.steering.placer.Initiator(c.initiatorChoice(row, c.liveMappings(d))); ok {
 		c.requestDial(initiator, d.key)

@@ -105,8 +105,8 @@ func (c *Core) own(d *device) placement.Session {
 
 // rowOf returns the row of a device's owner, or a new row if there is none.
 func (c *Core) rowOf(k model.Key) placement.Session {
-	row, owned := c.table.Owner(k)
-	if !owned {
+	row, served := c.table.Serving(k)
+	if !served {
 		row = placement.Session{Device: k, Since: c.world.Wall, Handshake: c.world.Wall}
 	}
 	return row

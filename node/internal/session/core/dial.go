@@ -55,7 +55,7 @@ func (t *dialTarget) due() (time.Time, bool) {
 
 // check reports whether to initiate a handshake with a device that is due. The served argument says whether the
 // device's owner is alive.
-func (t *dialTarget) check(owned, served bool, now time.Time) bool {
+func (t *dialTarget) check(listed, served bool, now time.Time) bool {
 	t.checked = now
 	t.wanted = false
 	switch {
@@ -64,10 +64,10 @@ func (t *dialTarget) check(owned, served bool, now time.Time) bool {
 		t.owed = 0
 		t.orphaned = time.Time{}
 		return false
-	case owned && t.orphaned.IsZero():
+	case listed && t.orphaned.IsZero():
 		t.orphaned = now
 		return false
-	case owned && now.Sub(t.orphaned) < failoverDialTime:
+	case listed && now.Sub(t.orphaned) < failoverDialTime:
 		return false
 	}
 	t.attempts++
@@ -190,13 +190,13 @@ func chooseInitiator(candidates []gateway.ID, virtual []vip.Status, configured g
 // checkDialTarget makes an attempt to reach a device, if one is needed and this gateway is the initiator. It reports
 // whether it did.
 func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
-	row, owned := c.table.Owner(d.key)
-	served := owned && c.lives(row.Owner)
+	row, listed := c.table.Serving(d.key)
+	served := listed && c.lives(row.Gateway)
 	t := d.dial
 	t.ours = chooseInitiator(candidates, c.world.Virtual, c.fileOf(d.key).Gateway) == c.self &&
-		(!served || row.Owner == c.self)
+		(!served || row.Gateway == c.self)
 	_, allowed := c.read.Device(d.key)
-	dials := t.check(owned, served, c.now) && t.ours && allowed
+	dials := t.check(listed, served, c.now) && t.ours && allowed
 	c.watchDialTarget(d)
 	if !dials {
 		return false
@@ -214,8 +214,8 @@ func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 // successor. It reports whether it did. A successor stops when the engine stops retrying.
 func (c *Core) followName(d *device) bool {
 	t := d.dial
-	t.before, _ = c.table.Owner(d.key)
-	if c.lives(t.before.Owner) {
+	t.before, _ = c.table.Serving(d.key)
+	if c.lives(t.before.Gateway) {
 		t.orphaned = time.Time{}
 	} else if t.orphaned.IsZero() {
 		t.orphaned = c.now
@@ -256,15 +256,15 @@ func (c *Core) retryLastAddress(d *device) {
 // stillSilent reports whether this gateway is still trying to reach a device, and has not heard it since its name was
 // looked up.
 func (c *Core) stillSilent(d *device) bool {
-	row, owned := c.table.Owner(d.key)
-	return owned && d.phase.tries() && (row.Owner == c.self || !c.lives(row.Owner)) &&
+	row, listed := c.table.Serving(d.key)
+	return listed && d.phase.tries() && (row.Gateway == c.self || !c.lives(row.Gateway)) &&
 		row.Handshake.Equal(d.dial.before.Handshake) && c.world.Wall.Sub(row.Handshake) < sessionLife &&
 		!c.heardWithin(d.key, responseWait) && !c.underWay(d) && !c.world.Own.stopping()
 }
 
 // dialUnserved sends one initiation to a device, unless a gateway serves the device or is about to.
 func (c *Core) dialUnserved(d *device, why Reason, route vpn.Route) {
-	if !c.lives(c.rowOf(d.key).Owner) && !c.underWay(d) {
+	if !c.lives(c.rowOf(d.key).Gateway) && !c.underWay(d) {
 		c.handshake(d, why, route)
 	}
 }

@@ -12,20 +12,20 @@ import (
 // A gateway initiates three times in quick succession, and later only if the device has a persistent keepalive.
 func TestDialSchedule(t *testing.T) {
 	for _, test := range []struct {
-		name                      string
-		persistent, owned, served bool
-		want                      []int64 // seconds
+		name                       string
+		persistent, listed, served bool
+		want                       []int64 // seconds
 	}{
 		{name: "last seen there", want: []int64{0, 6, 12}},
 		{name: "with a keepalive", persistent: true, want: []int64{0, 6, 12, 42, 72, 102}},
-		{name: "its owner is dead", persistent: true, owned: true, want: []int64{108, 114, 120}},
-		{name: "served", persistent: true, owned: true, served: true},
+		{name: "its owner is dead", persistent: true, listed: true, want: []int64{108, 114, 120}},
+		{name: "served", persistent: true, listed: true, served: true},
 	} {
 		c := dialTarget{persistent: test.persistent, owed: quickDials}
 		var got []int64
 		for s := range int64(130) {
 			now := time.Unix(s, 0)
-			if at, ok := c.due(); ok && !now.Before(at) && c.check(test.owned, test.served, now) {
+			if at, ok := c.due(); ok && !now.Before(at) && c.check(test.listed, test.served, now) {
 				got = append(got, s)
 			}
 		}

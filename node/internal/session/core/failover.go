@@ -108,12 +108,12 @@ func (c *Core) reviewFailover() {
 // successor, otherwise later by its rank.
 func (c *Core) planFailover(dead gateway.ID) {
 	for _, d := range c.failover.planned.devices {
-		if d.takeover != nil && d.takeover.row.Owner == dead && c.rowOf(d.key).Owner == dead {
+		if d.takeover != nil && d.takeover.row.Gateway == dead && c.rowOf(d.key).Gateway == dead {
 			c.cancelTakeover(d)
 		}
 	}
 	answered := c.takeOverAnswered(dead)
-	rows := slices.DeleteFunc(c.table.OwnedBy(dead), func(row placement.Session) bool { return answered[row.Device] })
+	rows := slices.DeleteFunc(c.table.ServedBy(dead), func(row placement.Session) bool { return answered[row.Device] })
 	c.log.Info("taking over", "from", dead, "devices", len(rows)+len(answered))
 	alive := c.failoverCandidates()
 	if c.world.Own.Evacuates() && len(alive) > 1 {
@@ -143,14 +143,14 @@ func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 			continue
 		}
 		if row := c.rowOf(d.key); row.Term <= d.decision.term {
-			row.Owner = dead
+			row.Gateway = dead
 			row.Endpoint = d.decision.from
 			row.Proxy = c.self // this gateway received the initiation
 			rows = append(rows, row)
 			taken[d.key] = true
 		}
 	}
-	c.takeOver(rows, OwnerDown)
+	c.takeOver(rows, GatewayDown)
 	return taken
 }
 
@@ -180,10 +180,10 @@ func (c *Core) reviewTakeovers() (planned bool) {
 // device.
 func (c *Core) holdsBack(row placement.Session) bool {
 	p := &c.partition
-	held := p.holdsBack(row.Owner)
+	held := p.holdsBack(row.Gateway)
 	// the owner reaches the device only through this gateway
 	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) {
-		held = p.holdsBackRequester(row.Owner)
+		held = p.holdsBackRequester(row.Gateway)
 	}
 	return held || c.world.Own.Silenced || c.awaitsHolder(row)
 }
@@ -200,19 +200,19 @@ func (c *Core) takeOverDue() {
 		switch row, known := c.table.Latest(d.key); {
 		case !known || (row.Released && row.Term < planned.Term): // the owner has restarted and forgotten the device
 			rows = append(rows, planned)
-		case !row.Released && row.Owner == planned.Owner && !c.world.Peers.Of(row.Owner).Alive():
+		case !row.Released && row.Gateway == planned.Gateway && !c.world.Peers.Of(row.Gateway).Alive():
 			rows = append(rows, row)
 		}
 	}
 	c.failover.due = nil
-	c.takeOver(rows, OwnerDown)
+	c.takeOver(rows, GatewayDown)
 }
 
 // takeOver makes this gateway the owner of the rows' devices. Sessions whose keys it holds continue without a
 // handshake, and are claimed in one write. For each other device it starts a handshake, and the device is confirmed
 // only if that succeeds.
 //
-// Any reason other than OwnerDown means that the owner has just transferred the sessions. The routes in the given rows
+// Any reason other than GatewayDown means that the owner has just transferred the sessions. The routes in the given rows
 // are then newer than those in the table.
 func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	if len(rows) == 0 {
@@ -222,15 +222,15 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	claims := make([]placement.Session, 0, len(rows))
 	for _, row := range rows {
 		d := c.device(row.Device)
-		route := c.routeTo(row, why != OwnerDown)
+		route := c.routeTo(row, why != GatewayDown)
 		d.invited = nil
 		if entry := c.entryOf(row); entry != c.self {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		}
 		_, allowed := c.read.Device(d.key)
-		if !allowed || !c.read.Activity(d.key).HasImport || (why == OwnerDown && c.mayLockOut(row)) {
+		if !allowed || !c.read.Activity(d.key).HasImport || (why == GatewayDown && c.mayLockOut(row)) {
 			if allowed && !d.phase.tries() {
-				c.enter(d, Initiating, why, row.Owner)
+				c.enter(d, Initiating, why, row.Gateway)
 			}
 			c.handshake(d, why, route)
 			continue
@@ -242,9 +242,9 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		c.endClaim(d)
 		d.unconfirmed = true
 		d.proxied = route.Proxy != vpn.PartnerID{}
-		c.enter(d, Claimed, why, row.Owner)
+		c.enter(d, Claimed, why, row.Gateway)
 		row.Endpoint, row.Proxy = route.Addr, route.Proxy
-		if why != OwnerDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
+		if why != GatewayDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
 			route.Addr, _ = d.paths.address(c.self)
 		}
 		claims = append(claims, row)
@@ -252,7 +252,7 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	}
 	c.table.Claim(claims, c.stamp())
 	c.emit(batch)
-	if why == OwnerDown {
+	if why == GatewayDown {
 		c.setTimerOnce(timerHoldersMoved, 0) // a virtual address may have moved meanwhile
 	}
 }
@@ -260,9 +260,9 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 // onTookOver completes a takeover.
 func (c *Core) onTookOver(t TookOver) {
 	report := TakenOver{Cause: api.MoveFailover, Sessions: t.sessions}
-	if t.reason == OwnerDrains {
+	if t.reason == GatewayDrains {
 		report.Cause = api.MoveDrain
-	} else if t.reason == OwnerSpreads {
+	} else if t.reason == GatewaySpreads {
 		report.Cause = api.MoveSpread
 	}
 	for _, imported := range t.Imports {
@@ -275,7 +275,7 @@ func (c *Core) onTookOver(t TookOver) {
 			c.handshake(d, UnusableCopy, imported.Route)
 			continue
 		}
-		if t.reason != OwnerDown && c.isBalanced(own) { // imported keys cannot roam
+		if t.reason != GatewayDown && c.isBalanced(own) { // imported keys cannot roam
 			c.handshake(d, BalancerMoves, vpn.Route{})
 		}
 		report.Continued = append(report.Continued, d.key)
@@ -293,16 +293,16 @@ func (c *Core) onTookOver(t TookOver) {
 // cancelFailover cancels the handshakes with the devices of a gateway that has come back.
 func (c *Core) cancelFailover(back gateway.ID) {
 	for _, d := range c.all {
-		if d.phase != Initiating || c.rowOf(d.key).Owner != back {
+		if d.phase != Initiating || c.rowOf(d.key).Gateway != back {
 			continue
 		}
 		c.emit(Abandoned(d.key))
 		if own, ok := c.table.Own(d.key); !ok || own.Released {
-			c.drop(d, OwnerReturned, back) // the engine may still have the keys of a withdrawn claim
+			c.drop(d, GatewayReturned, back) // the engine may still have the keys of a withdrawn claim
 			continue
 		}
 		c.emit(CancelInitiate(d.key)) // this gateway was passive before the handshake
-		c.enter(d, d.sendingPhase(), OwnerReturned, back)
+		c.enter(d, d.sendingPhase(), GatewayReturned, back)
 		c.applyRow(d)
 	}
 }
@@ -396,7 +396,7 @@ func (c *Core) tryReceiving() {
 // testReceiving tests whether this gateway can receive from devices. It uses handshakes, because stock clients respond
 // to nothing else.
 func (c *Core) testReceiving() {
-	for _, row := range c.sample(c.table.OwnedBy(c.self)) {
+	for _, row := range c.sample(c.table.ServedBy(c.self)) {
 		c.handshake(c.device(row.Device), TestsReceiving, vpn.Route{})
 	}
 }

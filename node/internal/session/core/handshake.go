@@ -292,7 +292,7 @@ func (c *Core) onUnknownResponse(from netip.AddrPort) {
 // lacks its keys. A keepalive brings the client back, which would otherwise take 15 s. B may also have claimed a device
 // with the same keys, and then withdrawn the claim. Such a device needs new keys.
 func (c *Core) recoverDevices() {
-	for _, row := range c.table.OwnedBy(c.self) {
+	for _, row := range c.table.ServedBy(c.self) {
 		d := c.device(row.Device)
 		c.emit(Keepalive(d.key))
 		c.repeatKeepalive(d)
@@ -311,15 +311,15 @@ func (c *Core) onAddressesLost(lost []netip.Addr) {
 	var requests []RequestKeepalive // one for each owner, because a link queues only so many messages
 	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
 	// the order of the effects must not depend on chance
-	for _, row := range slices.SortedFunc(c.table.Owned(), byDevice) {
+	for _, row := range slices.SortedFunc(c.table.Served(), byDevice) {
 		switch d := c.peek(row.Device); {
 		case row.Entry() != c.self || !slices.Contains(lost, row.Local):
 		case c.isVirtual(row.Local) || c.isBalanced(row) || vpn.IsStream(row.Endpoint):
-		case row.Owner != c.self:
-			i := slices.IndexFunc(requests, func(r RequestKeepalive) bool { return r.To == row.Owner })
+		case row.Gateway != c.self:
+			i := slices.IndexFunc(requests, func(r RequestKeepalive) bool { return r.To == row.Gateway })
 			if i < 0 {
 				i = len(requests)
-				requests = append(requests, RequestKeepalive{To: row.Owner})
+				requests = append(requests, RequestKeepalive{To: row.Gateway})
 			}
 			requests[i].Devices = append(requests[i].Devices, row.Device)
 		case d.phase.sends():
@@ -354,8 +354,8 @@ func (c *Core) replaceKeys() {
 //
 // While the device has valid keys of the other gateway, keepalives would only move the device back and forth. So
 // displaceKeys runs before the first keepalive.
-func (c *Core) guardAgainstRival(d *device, owner placement.Session, e vpn.Event) {
-	moved := !owner.Owner.IsZero() && owner.Owner != c.self
+func (c *Core) guardAgainstRival(d *device, serving placement.Session, e vpn.Event) {
+	moved := !serving.Gateway.IsZero() && serving.Gateway != c.self
 	if d.foreignKeys && !e.Imported {
 		d.foreignKeys = false
 		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
@@ -366,7 +366,7 @@ func (c *Core) guardAgainstRival(d *device, owner placement.Session, e vpn.Event
 	justReturned := func(g peers.Gateway) bool {
 		return g.Alive() && c.now.Sub(g.Since) < rehandshakeLinger && c.peer(g.ID).outage.happened()
 	}
-	if e.Initiator && owner.Claimed && c.world.Peers.Any(justReturned) {
+	if e.Initiator && serving.Claimed && c.world.Peers.Any(justReturned) {
 		c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
 	}
 }

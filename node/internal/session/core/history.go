@@ -27,10 +27,10 @@ const (
 	DroppedByBoth
 	OnlyProxy
 
-	OwnerDown
-	OwnerDrains
-	OwnerSpreads
-	OwnerReturned
+	GatewayDown
+	GatewayDrains
+	GatewaySpreads
+	GatewayReturned
 	UnusableCopy
 	NoAnswer
 	CutOff
@@ -80,13 +80,13 @@ var reasons = [...]string{
 	DroppedByBoth:      "two gateways dropped the device at once",
 	OnlyProxy:          "SELF is faulty, and only forwards the device's packets to GATEWAY",
 
-	OwnerDown:     "GATEWAY is down, so SELF is taking over",
-	OwnerDrains:   "GATEWAY is draining or became a standby, so SELF is taking over",
-	OwnerSpreads:  "GATEWAY is moving the device to SELF",
-	OwnerReturned: "GATEWAY is back, so SELF cancelled its takeover",
-	UnusableCopy:  "new handshake: SELF could not continue the session from its standby copy",
-	NoAnswer:      "the device did not answer after the takeover",
-	CutOff:        "SELF is cut off, and leaves the device to the other gateways",
+	GatewayDown:     "GATEWAY is down, so SELF is taking over",
+	GatewayDrains:   "GATEWAY is draining or became a standby, so SELF is taking over",
+	GatewaySpreads:  "GATEWAY is moving the device to SELF",
+	GatewayReturned: "GATEWAY is back, so SELF cancelled its takeover",
+	UnusableCopy:    "new handshake: SELF could not continue the session from its standby copy",
+	NoAnswer:        "the device did not answer after the takeover",
+	CutOff:          "SELF is cut off, and leaves the device to the other gateways",
 
 	Evacuation:       "SELF is draining, and offers the device to GATEWAY",
 	LeavesProxy:      "the device's proxy is draining, down or hard to reach, so SELF offers the device to GATEWAY",

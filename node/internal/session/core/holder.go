@@ -13,7 +13,7 @@ import (
 // the device. A claim would then interrupt that working session when the partition heals.
 func (c *Core) awaitsHolder(row placement.Session) bool {
 	v := c.virtualOf(row)
-	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Owner) {
+	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Gateway) {
 		return false
 	}
 	return row.Roaming.IgnoresPaths() || len(c.liveMappings(c.peek(row.Device))) == 0

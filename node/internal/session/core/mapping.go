@@ -123,11 +123,11 @@ func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bo
 	if n == c.self {
 		c.reportChange(k, 0)
 	}
-	row, owned := c.table.Owner(k)
-	if owned && len(d.paths.open) > 0 && d.paths.session == (path{}) {
+	row, served := c.table.Serving(k)
+	if served && len(d.paths.open) > 0 && d.paths.session == (path{}) {
 		d.paths.session = newPath(row.Entry(), row.Endpoint)
 	}
-	if owned && row.Owner == c.self {
+	if served && row.Gateway == c.self {
 		c.reviewCopy(d)
 		if at.IsValid() && n != c.self { // another gateway may reach the device now
 			d.allowTransfer()

@@ -17,28 +17,28 @@ import (
 //	                                            at its known endpoint
 //	unknown, from the endpoint of a device ───► see rehandshakeAt
 func (c *Core) routeMisrouted(in Misrouted) {
-	owner, ok := c.table.ByIndex(in.Index)
+	serving, ok := c.table.ByIndex(in.Index)
 	from := in.From.Addr
 	switch {
 	case !ok && in.Message != nil:
 		c.rehandshakeAt(from)
-	case ok && owner.Owner == c.self:
+	case ok && serving.Gateway == c.self:
 		if in.Message != nil { // the session may have moved here while the message was queued
 			c.emit(Decrypt{Message: in.Message, From: from})
 		}
-		if d := c.device(owner.Device); from == owner.Endpoint && d.phase.sends() && c.mayReact(d, 0) {
-			c.onForeignKeys(d, owner)
+		if d := c.device(serving.Device); from == serving.Endpoint && d.phase.sends() && c.mayReact(d, 0) {
+			c.onForeignKeys(d, serving)
 		}
 	case !ok || in.Message == nil: // forward only once, to avoid loops between gateways that disagree
-	case c.world.Peers.Of(owner.Owner).Alive():
-		c.emit(SendDatagram{in, owner.Owner})
-	case c.read.Activity(owner.Device).HasImport && c.mayReact(c.device(owner.Device), 0):
-		c.takeOver([]placement.Session{owner}, OwnerDown)
+	case c.world.Peers.Of(serving.Gateway).Alive():
+		c.emit(SendDatagram{in, serving.Gateway})
+	case c.read.Activity(serving.Device).HasImport && c.mayReact(c.device(serving.Device), 0):
+		c.takeOver([]placement.Session{serving}, GatewayDown)
 		c.emit(Decrypt{in.Message, from, in.From})
-	case c.isBalanced(owner) && from == owner.Endpoint && c.mayReact(c.device(owner.Device), 0):
+	case c.isBalanced(serving) && from == serving.Endpoint && c.mayReact(c.device(serving.Device), 0):
 		// act as the entry gateway, or the handshake would not reach the device
-		owner.Proxy, owner.Local = c.self, in.From.Local
-		c.takeOver([]placement.Session{owner}, OwnerDown)
+		serving.Proxy, serving.Local = c.self, in.From.Local
+		c.takeOver([]placement.Session{serving}, GatewayDown)
 	}
 }
 

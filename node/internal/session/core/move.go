@@ -9,7 +9,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Live gateways move devices among themselves in rounds. Each round asks wantedOwner about the devices that may have to
+// Live gateways move devices among themselves in rounds. Each round asks wantedGateway about the devices that may have to
 // move, and transfers them. The next round begins when all transfers have ended, and tries the devices again that were
 // refused or came back.
 
@@ -102,7 +102,7 @@ func (c *Core) misplaced(d *device) bool {
 	return in != nil && !in(c.self)
 }
 
-// round is what wantedOwner needs to know about all devices together.
+// round is what wantedGateway needs to know about all devices together.
 type round struct {
 	linked   []Successor
 	standby  map[gateway.ID]int    // how many more devices a standby gateway may give to each active gateway
@@ -110,10 +110,10 @@ type round struct {
 	balanced map[*device]Successor // the plan of rebalancing
 }
 
-// wantedOwner is the only function that decides whether a device of this gateway should be served by another live
+// wantedGateway is the only function that decides whether a device of this gateway should be served by another live
 // gateway. It returns that gateway, or zero if the device stays. The first rule that applies decides. (For a device
 // that has no owner yet, see responder; for one whose owner is dead, see successors.)
-func (c *Core) wantedOwner(d *device, own placement.Session, r *round) (Successor, Reason) {
+func (c *Core) wantedGateway(d *device, own placement.Session, r *round) (Successor, Reason) {
 	switch {
 	case c.mustKeep(d):
 	case c.world.Own.Evacuates():
@@ -193,7 +193,7 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 	return r
 }
 
-// moveRound transfers each device that wantedOwner wants elsewhere. The argument is the plan of rebalancing, or nil.
+// moveRound transfers each device that wantedGateway wants elsewhere. The argument is the plan of rebalancing, or nil.
 func (c *Core) moveRound(balanced map[*device]Successor) {
 	m := &c.moves
 	own := &c.world.Own
@@ -217,7 +217,7 @@ func (c *Core) moveRound(balanced map[*device]Successor) {
 			continue
 		}
 		row := c.own(d)
-		if to, why := c.wantedOwner(d, row, r); !to.Node.IsZero() && !c.keepNonRoaming(d, row, to.Node) {
+		if to, why := c.wantedGateway(d, row, r); !to.Node.IsZero() && !c.keepNonRoaming(d, row, to.Node) {
 			c.queueTransfer(d, to, why)
 		}
 	}
@@ -302,12 +302,12 @@ func (c *Core) Remaining(proxied []placement.Session) (devices []model.Key, kept
 
 // HasLeft reports whether another gateway serves a device, without this gateway's help.
 func (c *Core) HasLeft(k model.Key) bool {
-	row, owned := c.table.Owner(k)
-	return owned && row.Owner != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
+	row, served := c.table.Serving(k)
+	return served && row.Gateway != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
 }
 
 // NeedsProxy reports whether the row's owner normally must not send to the device directly. When the proxy stops, the
 // owner does so anyway, within ChannelReview.
 func (c *Core) NeedsProxy(row placement.Session) bool {
-	return !c.isBalanced(row) && !c.maySendDirectly(row.Owner, row)
+	return !c.isBalanced(row) && !c.maySendDirectly(row.Gateway, row)
 }

@@ -214,14 +214,14 @@ func (p *partition) isUnreachable(id gateway.ID) bool {
 func (p *partition) othersLive() bool { return p.state == yielding }
 
 // holdsBack reports whether the takeover of a gateway's devices has to wait.
-func (p *partition) holdsBack(owner gateway.ID) bool {
-	return p.muted || (!p.mayClaim() && p.isUnreachable(owner))
+func (p *partition) holdsBack(serving gateway.ID) bool {
+	return p.muted || (!p.mayClaim() && p.isUnreachable(serving))
 }
 
 // holdsBackRequester is like holdsBack, for a device that explicitly contacts this gateway. Such a device is taken over
 // even if the other side is alive.
-func (p *partition) holdsBackRequester(owner gateway.ID) bool {
-	return p.muted || (p.holdsBack(owner) && !p.othersLive())
+func (p *partition) holdsBackRequester(serving gateway.ID) bool {
+	return p.muted || (p.holdsBack(serving) && !p.othersLive())
 }
 
 // mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live owner. The device
@@ -229,7 +229,7 @@ func (p *partition) holdsBackRequester(owner gateway.ID) bool {
 // counters would then make the device refuse the owner's messages, and the owner would not notice. A handshake is safe:
 // it takes the device only if the response arrives here.
 func (c *Core) mayLockOut(row placement.Session) bool {
-	return c.partition.smaller && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) && !c.isBalanced(row)
+	return c.partition.smaller && c.partition.isUnreachable(row.Gateway) && c.isVirtual(row.Local) && !c.isBalanced(row)
 }
 
 // partitionWatch is a partition with the state that is needed to keep the partition up to date.
@@ -318,9 +318,9 @@ func (c *Core) observeAgain() {
 
 // probeNetwork probes the network toward some of the devices that this gateway or an unreachable gateway owns.
 func (c *Core) probeNetwork() {
-	rows := c.table.OwnedBy(c.self)
+	rows := c.table.ServedBy(c.self)
 	for _, id := range c.partition.unreachable {
-		rows = append(rows, c.sample(c.table.OwnedBy(id))...)
+		rows = append(rows, c.sample(c.table.ServedBy(id))...)
 	}
 	var toward []netip.Addr
 	for _, row := range c.sample(rows) {
@@ -346,7 +346,7 @@ func (c *Core) sample(rows []placement.Session) []placement.Session {
 // that this gateway cannot receive. For a device behind a balancer that conclusion would be wrong, because the balancer
 // may send the response to an unreachable gateway. So only initiations to devices without a balancer are recorded.
 func (c *Core) noteInitiation(e vpn.Event) {
-	row := placement.Session{Device: e.Device, Owner: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
+	row := placement.Session{Device: e.Device, Gateway: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if len(c.world.Settings.Balancers) > 0 && !c.isBalanced(row) {
 		c.partition.initiated = true
 	}
@@ -359,7 +359,7 @@ func (c *Core) noteInitiation(e vpn.Event) {
 // devices.
 func (c *Core) noteNonRoaming() {
 	p := &c.partition
-	p.nonRoaming = !p.mayClaim() && slices.ContainsFunc(c.table.OwnedBy(c.self), func(row placement.Session) bool {
+	p.nonRoaming = !p.mayClaim() && slices.ContainsFunc(c.table.ServedBy(c.self), func(row placement.Session) bool {
 		return c.mayNeedEntry(row) && !p.isUnreachable(c.entryOf(row))
 	})
 }

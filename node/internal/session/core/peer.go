@@ -175,12 +175,12 @@ func LinkedSuccessors(view peers.View) []Successor {
 // successors returns the candidates in the order in which they take over the row's device. All gateways compute the
 // same order.
 func (c *Core) successors(row placement.Session, candidates []placement.Candidate) []gateway.ID {
-	ranked := placement.Successors(row.Device, row.Owner, candidates)
+	ranked := placement.Successors(row.Device, row.Gateway, candidates)
 	entry := c.firstSuccessor(row)
 	open := c.peek(row.Device).paths.has
 	placement.Prefer(ranked, open) // even for a non-roaming device: its client may since have been replaced
-	if site := c.world.Settings.siteOf(row.Owner); site != nil {
-		placement.Site{Has: site, Overflow: c.overflowOf(row.Owner)}.First(row.Device, ranked, candidates, open)
+	if site := c.world.Settings.siteOf(row.Gateway); site != nil {
+		placement.Site{Has: site, Overflow: c.overflowOf(row.Gateway)}.First(row.Device, ranked, candidates, open)
 	}
 	return placement.Prefer(ranked, func(n gateway.ID) bool { return n == entry })
 }

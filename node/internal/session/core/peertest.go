@@ -90,7 +90,7 @@ func (c *Core) newPeerTest() *peerTest {
 	var choices []choice
 	p := &c.partition
 	for _, d := range c.failover.planned.devices {
-		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Owner) {
+		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Gateway) {
 			continue
 		}
 		next := choice{takeover: *d.takeover}
@@ -115,8 +115,8 @@ func (c *Core) newPeerTest() *peerTest {
 // advancePeerTest sends the initiations that are due and returns the result so far.
 func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
 	for _, h := range t.initiated {
-		row, owned := c.table.Owner(h.session.Device)
-		if !owned || row.Owner == c.self || !c.world.Peers.Of(row.Owner).Linked() {
+		row, served := c.table.Serving(h.session.Device)
+		if !served || row.Gateway == c.self || !c.world.Peers.Of(row.Gateway).Linked() {
 			h.atPeer = time.Time{}
 		} else if h.atPeer.IsZero() {
 			h.atPeer = c.now
@@ -217,7 +217,7 @@ func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 // row is the device's latest row after a merge. That happens if a split heals during a peer test: this gateway sees
 // that the testing gateway has the device, and the testing gateway then withdraws.
 func (c *Core) isLeftByPeerTest(d *device, row placement.Session) bool {
-	if row.Owner != c.self || !row.Released || row.Withdrawn() || d.phase != None || d.takeover != nil {
+	if row.Gateway != c.self || !row.Released || row.Withdrawn() || d.phase != None || d.takeover != nil {
 		return false
 	}
 	_, allowed := c.read.Device(d.key)

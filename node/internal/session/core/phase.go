@@ -80,8 +80,8 @@ func (c *Core) onRemoteRow(row placement.Session) {
 	}
 	// The row of a gateway that is down here has come through a third gateway. Either it is late, or that gateway is
 	// about to link.
-	if row.Owner != c.self && !row.Released && c.world.Peers.Of(row.Owner).Down() {
-		if p := c.peer(row.Owner); !p.timers.running(timerRecheck) {
+	if row.Gateway != c.self && !row.Released && c.world.Peers.Of(row.Gateway).Down() {
+		if p := c.peer(row.Gateway); !p.timers.running(timerRecheck) {
 			c.setPeerTimer(p, timerRecheck, reconnectGrace)
 		}
 	}
@@ -90,10 +90,10 @@ func (c *Core) onRemoteRow(row placement.Session) {
 // applyRow brings the phase of a device into line with the device's highest-ranking row.
 func (c *Core) applyRow(d *device) {
 	row, known := c.table.Latest(d.key)
-	foreign := known && row.Owner != c.self && !row.Released
+	foreign := known && row.Gateway != c.self && !row.Released
 	switch {
 	// the claim that this gateway was taking over is gone
-	case d.phase == Initiating && row.Owner == c.self && !row.Released:
+	case d.phase == Initiating && row.Gateway == c.self && !row.Released:
 		c.reclaim(d, GivenBack, gateway.ID{})
 	case d.phase == None, !foreign && d.phase.tries():
 	case !foreign: // the other gateway's row is released or gone
@@ -103,13 +103,13 @@ func (c *Core) applyRow(d *device) {
 		c.reclaim(d, GivenBack, gateway.ID{})
 	case d.phase.leaves() && d.move.lingers && !row.Claimed: // see endLinger
 	case !row.Claimed:
-		c.drop(d, ConfirmedElsewhere, row.Owner)
+		c.drop(d, ConfirmedElsewhere, row.Gateway)
 	// the claim may never reach the device, so the handshake goes on; see lacksMapping
-	case d.phase == Initiating && d.paths.has(c.self) && !d.paths.has(row.Owner) && !c.lives(row.Proxy):
+	case d.phase == Initiating && d.paths.has(c.self) && !d.paths.has(row.Gateway) && !c.lives(row.Proxy):
 	case d.phase == Initiating:
-		c.drop(d, ClaimedElsewhere, row.Owner)
+		c.drop(d, ClaimedElsewhere, row.Gateway)
 	case d.phase.sends():
-		c.enter(d, Passive, ClaimedElsewhere, row.Owner)
+		c.enter(d, Passive, ClaimedElsewhere, row.Gateway)
 		c.emit(Pause(d.key))
 	}
 }
@@ -117,8 +117,8 @@ func (c *Core) applyRow(d *device) {
 // drop ends a device's session. This gateway's row is released when the engine reports the end.
 func (c *Core) drop(d *device, why Reason, other gateway.ID) {
 	// the successor's row has overtaken its reply
-	if row, owned := c.table.Owner(d.key); owned && d.phase == Transferring {
-		c.emit(Forward{d.key, row.Owner})
+	if row, served := c.table.Serving(d.key); served && d.phase == Transferring {
+		c.emit(Forward{d.key, row.Gateway})
 	}
 	c.enter(d, None, why, other)
 	c.emit(Drop(d.key))
@@ -170,22 +170,22 @@ func (c *Core) claimAgain(d *device, why Reason, other gateway.ID) (own placemen
 // onSessionEvent writes an event of the engine to the session table.
 func (c *Core) onSessionEvent(e vpn.Event) {
 	d := c.device(e.Device)
-	owner, owned := c.table.Owner(d.key)
-	row := rowAfter(c.self, c.own(d), owner.Owner == c.self, e)
+	serving, served := c.table.Serving(d.key)
+	row := rowAfter(c.self, c.own(d), serving.Gateway == c.self, e)
 	switch e.Kind {
 	case vpn.Answered:
 		c.table.PutBatched(row)
-		c.publishWithin(c.replicationDelay(d, owner, e))
+		c.publishWithin(c.replicationDelay(d, serving, e))
 		c.answerAtBackupPeer(d, e.Endpoint)
 		c.prolongClaim(d)
 	case vpn.Initiating:
 		c.table.Put(row)
-		c.onInitiating(d, e, owner.Endpoint)
+		c.onInitiating(d, e, serving.Endpoint)
 	case vpn.Confirmed:
-		c.onConfirmed(d, row, owner, e)
+		c.onConfirmed(d, row, serving, e)
 	case vpn.Roamed:
 		c.setEndpoint(d, e.Endpoint)
-		if owned && owner.Owner == c.self {
+		if served && serving.Gateway == c.self {
 			row.Roaming = c.learnRoute(d, e)
 			c.table.Put(row)
 			c.onNewRoute(d, row, 0)
@@ -201,7 +201,7 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 			c.table.Put(row)
 		}
 		if !superseded {
-			c.onEnded(d, e, owner.Owner == c.self)
+			c.onEnded(d, e, serving.Gateway == c.self)
 		}
 	}
 }
@@ -216,7 +216,7 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 	live := own.Device == e.Device && !own.Released
 	row := own
 	row.Device = e.Device
-	row.Owner = self
+	row.Gateway = self
 	row.MergeReceived(model.Received{Reset: e.ClockReset, Timestamp: e.Received})
 	if bytes.Compare(row.Sent[:], e.Sent[:]) < 0 {
 		row.Sent = e.Sent
@@ -247,7 +247,7 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 
 // onConfirmed makes this gateway the owner of a device that has sent a message under this gateway's keys. The "owner"
 // argument is the row that owned the device until now, or zero.
-func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
+func (c *Core) onConfirmed(d *device, row, serving placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
 	// A device that has never used the copied keys may have newer keys.
@@ -261,21 +261,21 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 	if e.Imported && (d.phase == Passive || d.phase.leaves()) {
 		return
 	}
-	if !e.Initiator && !e.Imported && !isScheduledRekey(owner, e) {
+	if !e.Initiator && !e.Imported && !isScheduledRekey(serving, e) {
 		d.connected = c.world.Wall
 		c.restartSilence(d)
 	}
 	last, _ := c.table.Latest(d.key)
 	row.Roaming = c.learnRoute(d, e)
 	row.Home = c.learnHome(d, e, last)
-	delay := c.replicationDelay(d, owner, e)
+	delay := c.replicationDelay(d, serving, e)
 	c.table.ConfirmBatched(row, c.stamp())
 	c.publishWithin(delay)
 	c.endClaim(d)
 	c.confirmPending(d)
 	c.enter(d, Active, confirmation(e), row.Proxy)
 	c.emit(Confirmed(row))
-	c.guardAgainstRival(d, owner, e)
+	c.guardAgainstRival(d, serving, e)
 	d.standby = standbyCopy{}
 	c.stop(&d.timers, timerCopy)
 	c.onNewRoute(d, row, delay)
@@ -326,7 +326,7 @@ func (c *Core) onInitiating(d *device, e vpn.Event, session netip.AddrPort) {
 // If the engine has dropped a session that this gateway owns, onEnded starts a new handshake. That happens when two
 // gateways confirm the device at the same time and both drop it. Without the handshake, no gateway would serve the
 // device.
-func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
+func (c *Core) onEnded(d *device, e vpn.Event, served bool) {
 	_, allowed := c.read.Device(d.key)
 	why := Expired
 	if !allowed {
@@ -346,7 +346,7 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))
-	if owned && allowed && e.Dropped && e.Endpoint.IsValid() {
+	if served && allowed && e.Dropped && e.Endpoint.IsValid() {
 		c.reclaim(d, DroppedByBoth, gateway.ID{})
 		c.setDeviceTimer(d, timerReclaim, rehandshakeInterval)
 	}

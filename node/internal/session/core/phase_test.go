@@ -22,23 +22,23 @@ func TestRowAfter(t *testing.T) {
 	}
 	own := placement.Session{
 		Device:    model.Key{7},
-		Owner:     self,
+		Gateway:   self,
 		Endpoint:  netip.MustParseAddrPort("192.0.2.8:1"),
 		Since:     at.Add(-time.Hour),
 		Handshake: at.Add(-time.Minute),
 	}
-	const owned, notOwned = true, false
+	const served, notServed = true, false
 
 	// An initiation is no claim: another gateway's device stays there.
 	for _, k := range []vpn.EventKind{vpn.Answered, vpn.Initiating} {
-		s := rowAfter(self, placement.Session{}, notOwned, event(k))
+		s := rowAfter(self, placement.Session{}, notServed, event(k))
 		if !s.Released {
 			t.Errorf("%v claims another gateway's device", k)
 		}
 		if s.Received != ts || s.Handshake.IsZero() {
 			t.Errorf("after %v, the row is %+v, want the timestamp and the time of the handshake", k, s)
 		}
-		s = rowAfter(self, own, owned, event(k))
+		s = rowAfter(self, own, served, event(k))
 		if s.Released {
 			t.Errorf("%v releases this gateway's device", k)
 		}
@@ -47,7 +47,7 @@ func TestRowAfter(t *testing.T) {
 		}
 	}
 
-	s := rowAfter(self, own, notOwned, event(vpn.Confirmed))
+	s := rowAfter(self, own, notServed, event(vpn.Confirmed))
 	if s.Released {
 		t.Error("the row of a device that came back is released")
 	}
@@ -61,15 +61,15 @@ func TestRowAfter(t *testing.T) {
 		}
 	}
 	wantTimes("after the device came back", s, at, at)
-	wantTimes("after a rekey", rowAfter(self, own, owned, event(vpn.Confirmed)), own.Since, at)
+	wantTimes("after a rekey", rowAfter(self, own, served, event(vpn.Confirmed)), own.Since, at)
 
-	s = rowAfter(self, own, owned, event(vpn.Roamed))
+	s = rowAfter(self, own, served, event(vpn.Roamed))
 	if s.Endpoint != addr {
 		t.Errorf("a device that has roamed has the endpoint %v, want %v", s.Endpoint, addr)
 	}
 	wantTimes("after roaming", s, own.Since, own.Handshake)
 
-	if s := rowAfter(self, own, owned, event(vpn.Ended)); !s.Released {
+	if s := rowAfter(self, own, served, event(vpn.Ended)); !s.Released {
 		t.Error("the row of an ended session is not released")
 	}
 }

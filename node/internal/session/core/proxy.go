@@ -92,7 +92,7 @@ func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	}
 	direct := c.addressOf(row.Device, row.Endpoint)
 	allowed := c.maySendDirectly(c.self, row)
-	wanted := transferred || c.isVirtual(row.Local) || entry != row.Owner || c.nonRoaming(row) || !allowed
+	wanted := transferred || c.isVirtual(row.Local) || entry != row.Gateway || c.nonRoaming(row) || !allowed
 	// a dead entry gateway may come back
 	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) {
 		return c.directTo(row, direct)
@@ -178,9 +178,9 @@ func (c *Core) mayPinGateway(row placement.Session) bool {
 func (c *Core) channelOf(row placement.Session) vpn.Channel {
 	channel := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}
 	if row.Proxy == c.self {
-		channel.Partner = row.Owner
+		channel.Partner = row.Gateway
 		channel.AtProxy = true
-	} else if row.Owner != c.self || row.Proxy.IsZero() {
+	} else if row.Gateway != c.self || row.Proxy.IsZero() {
 		return vpn.Channel{}
 	}
 	return channel
@@ -189,8 +189,8 @@ func (c *Core) channelOf(row placement.Session) vpn.Channel {
 // UsesChannel reports whether a session uses a proxy channel.
 func (c *Core) UsesChannel(channel vpn.Channel) bool {
 	if channel.AtProxy {
-		row, owned := c.table.Owner(channel.Device)
-		return owned && channel == c.channelOf(row) && c.lives(row.Owner)
+		row, served := c.table.Serving(channel.Device)
+		return served && channel == c.channelOf(row) && c.lives(row.Gateway)
 	}
 	own, _ := c.table.Own(channel.Device)
 	return channel == c.channelOf(own) && (!own.Released || c.peek(channel.Device).phase == Initiating)
@@ -200,7 +200,7 @@ func (c *Core) UsesChannel(channel vpn.Channel) bool {
 // slice.
 func (c *Core) Proxied(channels []vpn.Channel) (rows []placement.Session) {
 	for _, channel := range channels {
-		if row, owned := c.table.Owner(channel.Device); owned && channel.AtProxy && channel == c.channelOf(row) {
+		if row, served := c.table.Serving(channel.Device); served && channel.AtProxy && channel == c.channelOf(row) {
 			rows = append(rows, row)
 		}
 	}
@@ -356,7 +356,7 @@ func (d *device) endSearch() {
 // devices.
 func (c *Core) hasOtherPath(row placement.Session) bool {
 	return !c.nonRoaming(row) && slices.ContainsFunc(c.peek(row.Device).paths.gateways(), func(n gateway.ID) bool {
-		return n != row.Owner && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
+		return n != row.Gateway && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
 	})
 }
 
@@ -377,7 +377,7 @@ func (c *Core) mustJoinEntry(row placement.Session) bool {
 func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 	last, _ := c.table.Latest(d.key)
 	known := last.RoamingAt(e.Endpoint)
-	served := last.Owner == c.self && !last.Released
+	served := last.Gateway == c.self && !last.Released
 	invited := d.invited != nil || (served && !last.Proxy.IsZero())
 	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
 		invited = c.wasSteered(d)
@@ -389,7 +389,7 @@ func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 	if vpn.IsStream(e.Endpoint) { // a TCP connection says nothing about how the device roams over UDP
 		return known
 	}
-	row := placement.Session{Device: d.key, Owner: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
+	row := placement.Session{Device: d.key, Gateway: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if served && e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr() && c.mayBeBalanced(row) {
 		c.emit(PortChanged{d.key, e.Endpoint.Addr(), c.read.Activity(d.key).RxBytes})
 	}
@@ -419,7 +419,7 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has
 	// changed since that attempt, send just one keepalive.
 	open := d.paths.has(c.self)
-	served := last.Owner == c.self && !last.Released
+	served := last.Gateway == c.self && !last.Released
 	at := row.Endpoint
 	period := vpn.DirectTrial
 	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
@@ -448,7 +448,7 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 // device still uses its proxy after that attempt, it is marked placement.Fixed.
 func (c *Core) confirmMiss(d *device, row placement.Session) {
 	to, usable := c.backupRoute(d)
-	if row.Owner != c.self || row.Claimed || row.Proxy.IsZero() || !usable {
+	if row.Gateway != c.self || row.Claimed || row.Proxy.IsZero() || !usable {
 		return
 	}
 	if r := d.repairing(); r.directRetry.IsZero() {

@@ -145,7 +145,7 @@ func (c *Core) entryOf(row placement.Session) gateway.ID { return EntryOf(row, c
 // It also returns the owner for a device that sends to a virtual address at its owner but has NAT mappings for other
 // gateways. Such devices can then be spread over those gateways, instead of all going to the next holder.
 func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
-	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Owner }
+	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Gateway }
 	switch v := c.virtualOf(row); {
 	case !v.Addr.IsValid():
 	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() &&
@@ -355,8 +355,8 @@ type Prospect struct {
 func (c *Core) Prospects(row placement.Session) (all []Prospect) {
 	candidates := c.servingCandidates()
 	ranked := c.successors(row, candidates)
-	if slices.ContainsFunc(candidates, func(s placement.Candidate) bool { return s.Node == row.Owner }) {
-		ranked = append(ranked, row.Owner)
+	if slices.ContainsFunc(candidates, func(s placement.Candidate) bool { return s.Node == row.Gateway }) {
+		ranked = append(ranked, row.Gateway)
 	}
 	for _, n := range ranked {
 		all = append(all, Prospect{n, c.maySendDirectly(n, row), c.addressWorks(n, row, false)})

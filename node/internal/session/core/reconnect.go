@@ -129,7 +129,7 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 	candidates := c.servingCandidates()
 	for _, k := range slices.SortedFunc(maps.Keys(r.routes), compareKeys) {
 		last := r.routes[k]
-		row := placement.Session{Device: k, Owner: last.Entry, Endpoint: last.Endpoint, Local: last.Local}
+		row := placement.Session{Device: k, Gateway: last.Entry, Endpoint: last.Endpoint, Local: last.Local}
 		route := vpn.Route{Addr: last.Endpoint, Local: last.Local}
 		switch {
 		case !c.mustContact(r, k):
@@ -142,7 +142,7 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 		case c.entryOf(row) != c.self:
 			route = c.directTo(row, c.addressOf(k, last.Endpoint))
 		}
-		rows = append(rows, placement.Session{Device: k, Owner: c.self, Endpoint: route.Addr, Local: route.Local})
+		rows = append(rows, placement.Session{Device: k, Gateway: c.self, Endpoint: route.Addr, Local: route.Local})
 	}
 	// each peer test tries other devices
 	c.rnd.Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] })

@@ -449,7 +449,7 @@ func (g *simGateway) receive(m message, from vpn.Route) {
 		g.enqueueFrom(from.Addr, queue, func() { g.handleInitiation(m, route{Route: from}, false) })
 	case s != nil && s.awaits(m):
 		s.open(m, from, false)
-	case g.passToOwner(m, from):
+	case g.passToServing(m, from):
 		g.traffic.Unknown++
 	case m.kind == responseMessage:
 		g.notify(UnknownResponse(from.Addr))
@@ -803,8 +803,8 @@ func (g *simGateway) reviewChannels() {
 	})
 }
 
-// passToOwner forwards a message on the proxy channels of its source, and reports whether there are any.
-func (g *simGateway) passToOwner(m message, from vpn.Route) (passed bool) {
+// passToServing forwards a message on the proxy channels of its source, and reports whether there are any.
+func (g *simGateway) passToServing(m message, from vpn.Route) (passed bool) {
 	for _, c := range g.channels {
 		if !c.AtProxy || c.Addr != from.Addr {
 			continue
@@ -812,8 +812,8 @@ func (g *simGateway) passToOwner(m message, from vpn.Route) (passed bool) {
 		via := vpn.Route{Addr: c.Addr, Local: c.Local, Proxy: g.id}
 		passed = true
 		if !g.fenced() {
-			g.datagram(g.host, g.gateway(c.Partner), func(owner *simGateway) {
-				if s := owner.devices[m.device.n].session; s != nil && s.awaits(m) && owner.routeOf(m.device, via).Addr.IsValid() {
+			g.datagram(g.host, g.gateway(c.Partner), func(serving *simGateway) {
+				if s := serving.devices[m.device.n].session; s != nil && s.awaits(m) && serving.routeOf(m.device, via).Addr.IsValid() {
 					s.open(m, via, false)
 				}
 			})
@@ -823,11 +823,11 @@ func (g *simGateway) passToOwner(m message, from vpn.Route) (passed bool) {
 }
 
 // passToDevice forwards an owner's message. A message that has overtaken the request for its channel may wait.
-func (g *simGateway) passToDevice(owner gateway.ID, m message, to vpn.Route, mayWait bool) {
-	open := g.channel(vpn.Channel{Device: m.device.key, Addr: to.Addr, Local: to.Local, Partner: owner, AtProxy: true}) != nil
+func (g *simGateway) passToDevice(serving gateway.ID, m message, to vpn.Route, mayWait bool) {
+	open := g.channel(vpn.Channel{Device: m.device.key, Addr: to.Addr, Local: to.Local, Partner: serving, AtProxy: true}) != nil
 	if open && !g.fenced() {
 		g.toDevice(m, to.Addr, to.Local)
 	} else if mayWait {
-		g.later(30*time.Millisecond, func() { g.passToDevice(owner, m, to, false) })
+		g.later(30*time.Millisecond, func() { g.passToDevice(serving, m, to, false) })
 	}
 }

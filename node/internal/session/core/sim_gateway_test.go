@@ -417,7 +417,7 @@ func (g *simGateway) onDatagram(from gateway.ID, in Misrouted) {
 		to, _ := g.step(HeardThrough{m.device.key, vpn.Route{Addr: in.From.Addr, Local: in.From.Local, Proxy: from}}).(UseRoute)
 		return vpn.Route(to)
 	})
-	if own, ok := g.table.ByIndex(in.Index); ok && own.Owner == g.id && in.Index != own.Index && in.Index != own.Previous {
+	if own, ok := g.table.ByIndex(in.Index); ok && own.Gateway == g.id && in.Index != own.Index && in.Index != own.Previous {
 		g.notify(Misrouted{Index: in.Index, From: vpn.Route{Addr: in.From.Addr}})
 	}
 }

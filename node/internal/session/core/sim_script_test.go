@@ -175,17 +175,17 @@ func (s *sim) hostNamed(name string) *host {
 		return s.hosts[name[0]-'a']
 	}
 	d := s.devices[0]
-	var owner, entry *host
+	var serving, entry *host
 	if d.endpoint.IsValid() {
 		entry = d.receiverOf(d.endpoint)
 	}
 	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h.runs() && h.process.core.peek(d.key).phase.sends() }); i >= 0 {
-		owner = s.hosts[i]
+		serving = s.hosts[i]
 	}
-	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h != entry && h.runs() }); name == "other" && i >= 0 {
+	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != serving && h != entry && h.runs() }); name == "other" && i >= 0 {
 		return s.hosts[i]
 	}
-	return map[string]*host{"owner": owner, "entry": entry}[name]
+	return map[string]*host{"owner": serving, "entry": entry}[name]
 }
 
 func (s *sim) configure(o map[string]string) {

@@ -162,8 +162,8 @@ func (s *sim) afterStep(g *simGateway, in Input, effects []Effect) {
 				s.tracef("%s: %s is %v: %s", g.name, d.name, record.phase, g.explain(record.history[len(record.history)-1]))
 			}
 		}
-		if row, _ := g.table.Latest(d.key); record.phase.sends() && len(g.merged) == 0 && row.Owner != g.id && !row.Released {
-			s.failf("%s sends to %s, although %s has a higher row", g.name, d.name, s.gateway(row.Owner).name)
+		if row, _ := g.table.Latest(d.key); record.phase.sends() && len(g.merged) == 0 && row.Gateway != g.id && !row.Released {
+			s.failf("%s sends to %s, although %s has a higher row", g.name, d.name, s.gateway(row.Gateway).name)
 		}
 		if g.updatesWrongSuccessor(d) {
 			s.failf("%s relies on the copy of %s at %s, but sends the flows elsewhere", g.name, d.name, s.nameOf(record.standby.holder))
@@ -292,7 +292,7 @@ func (s *sim) observeStability() (wrong string) {
 		if !d.revoked && !d.idle && d.longestOutage() > 3*pingInterval {
 			return fmt.Sprintf("%s had no answer for %v", d.name, d.longestOutage())
 		}
-		if wrong := s.checkOwner(d); wrong != "" {
+		if wrong := s.checkServing(d); wrong != "" {
 			return wrong
 		}
 	}
@@ -303,20 +303,20 @@ func (s *sim) observeStability() (wrong string) {
 }
 
 // checkOwner returns how the gateways disagree about a device.
-func (s *sim) checkOwner(d *simDevice) (wrong string) {
-	owner, owned := s.hosts[0].process.table.Owner(d.key)
-	if owned == d.revoked && (d.revoked || !d.idle) {
-		return fmt.Sprintf("%s is revoked: %t, and has an owner: %t", d.name, d.revoked, owned)
+func (s *sim) checkServing(d *simDevice) (wrong string) {
+	serving, served := s.hosts[0].process.table.Serving(d.key)
+	if served == d.revoked && (d.revoked || !d.idle) {
+		return fmt.Sprintf("%s is revoked: %t, and has an owner: %t", d.name, d.revoked, served)
 	}
 	for _, h := range s.hosts {
-		if row, _ := h.process.table.Owner(d.key); row != owner {
+		if row, _ := h.process.table.Serving(d.key); row != serving {
 			return fmt.Sprintf("%s and %s have different rows for %s", s.hosts[0].name, h.name, d.name)
 		}
 		switch phase := h.process.core.peek(d.key).phase; {
-		case phase == None && h.id != owner.Owner, phase == Active && h.id == owner.Owner:
-		case d.idle && !d.revoked && phase.sends() == (h.id == owner.Owner): // the gateways find out when the device next sends
+		case phase == None && h.id != serving.Gateway, phase == Active && h.id == serving.Gateway:
+		case d.idle && !d.revoked && phase.sends() == (h.id == serving.Gateway): // the gateways find out when the device next sends
 		default:
-			return fmt.Sprintf("%s is %v at %s, and its owner is %v", d.name, phase, h.name, s.nameOf(owner.Owner))
+			return fmt.Sprintf("%s is %v at %s, and its owner is %v", d.name, phase, h.name, s.nameOf(serving.Gateway))
 		}
 	}
 	return ""

@@ -70,23 +70,23 @@ func (c *Core) reviewCopyWithin(d *device, delay time.Duration) {
 // isIdleRekey reports whether the event's handshake is a scheduled rekey of an idle device of this gateway, so that its
 // rows and its copy can wait for a batch. If this gateway dies first, the successor continues with the previous keys,
 // which the device still accepts, and replaces them as soon as the device sends; see rehandshakeAt.
-func (c *Core) isIdleRekey(d *device, owner placement.Session, e vpn.Event) bool {
-	if c.isBalanced(owner) || c.sharesAddress(owner) { // any gateway may get the flow, and must know the new index
+func (c *Core) isIdleRekey(d *device, serving placement.Session, e vpn.Event) bool {
+	if c.isBalanced(serving) || c.sharesAddress(serving) { // any gateway may get the flow, and must know the new index
 		return false
 	}
-	settled := d.phase == Active && owner.Owner == c.self && !owner.Claimed && owner.Silent.IsZero()
+	settled := d.phase == Active && serving.Gateway == c.self && !serving.Claimed && serving.Silent.IsZero()
 	protected := !d.standby.holder.IsZero() && !d.imported && !c.partition.anyUnreachable
-	return settled && protected && !e.Initiator && isScheduledRekey(owner, e) &&
+	return settled && protected && !e.Initiator && isScheduledRekey(serving, e) &&
 		c.read.Activity(d.key).Idle > SilentAfter
 }
 
 // replicationDelay returns how long the row and the copy of a handshake may wait for a batch. The "owner" argument is
 // the row that has owned the device until now, or zero.
-func (c *Core) replicationDelay(d *device, owner placement.Session, e vpn.Event) time.Duration {
+func (c *Core) replicationDelay(d *device, serving placement.Session, e vpn.Event) time.Duration {
 	switch {
-	case c.isIdleRekey(d, owner, e):
+	case c.isIdleRekey(d, serving, e):
 		return idleBatch
-	case c.inBurst() && owner.Owner.IsZero():
+	case c.inBurst() && serving.Gateway.IsZero():
 		return burstBatch
 	}
 	return 0

@@ -86,7 +86,7 @@ func (c *Core) steer(in Initiation) {
 //	owner accepts devices, need not move ────────────► the owner
 //	otherwise ───────────────────────────────────────► by the policy
 func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
-	owner, owned := c.table.Owner(d.key)
+	serving, served := c.table.Serving(d.key)
 	last := c.latestAt(d.key, from.Addr, c.self, from.Local)
 	accepts := func(n gateway.ID) bool {
 		return c.peerTakes(n) && (c.canProxy(n) ||
@@ -96,23 +96,23 @@ func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 	if d.phase == Transferred && accepts(d.move.to) {
 		return d.move.to
 	}
-	toActive := owned && c.shouldMoveToActive(owner.Owner)
-	if owned && owner.Owner == c.self && !toActive {
+	toActive := served && c.shouldMoveToActive(serving.Gateway)
+	if served && serving.Gateway == c.self && !toActive {
 		return c.self
 	}
-	elsewhere := owned && owner.Owner != c.self && accepts(owner.Owner)
-	next := decision{target: c.self, term: owner.Term}
+	elsewhere := served && serving.Gateway != c.self && accepts(serving.Gateway)
+	next := decision{target: c.self, term: serving.Term}
 	switch was := d.lastDecision(c.now); {
 	case was != nil && was.target != c.self && accepts(was.target):
 		if c.now.Sub(was.at) < retryGap { // a duplicate
 			next = *was
-		} else if owner.Owner == was.target && owner.Term > was.term {
+		} else if serving.Gateway == was.target && serving.Term > was.term {
 			next.target = was.target
 		}
-	case was != nil && was.target == c.self && !(elsewhere && owner.Term > was.term):
+	case was != nil && was.target == c.self && !(elsewhere && serving.Term > was.term):
 		next = *was
-	case elsewhere && !toActive && !c.comesHome(d.key, owner.Owner):
-		next.target = owner.Owner
+	case elsewhere && !toActive && !c.comesHome(d.key, serving.Gateway):
+		next.target = serving.Gateway
 	default:
 		next.target = c.placeReachably(d, last, from.Addr)
 	}
@@ -160,7 +160,7 @@ func (c *Core) canServe(k model.Key) bool {
 		return false
 	}
 	own := &c.world.Own
-	return c.rowOf(k).Owner == c.self || (own.Sessions < own.Capacity && own.Duty != Draining)
+	return c.rowOf(k).Gateway == c.self || (own.Sessions < own.Capacity && own.Duty != Draining)
 }
 
 // startPending counts an unconfirmed handshake toward this gateway's load.
@@ -192,8 +192,8 @@ func (c *Core) confirmPending(d *device) {
 func (c *Core) wasSteered(d *device) bool { return !d.steeredBy.IsZero() && d.steeredBy != c.self }
 
 // shouldMoveToActive reports whether the owner of a device is a standby gateway although an active gateway has room.
-func (c *Core) shouldMoveToActive(owner gateway.ID) bool {
-	if (owner == c.self && !c.world.Own.Standby) || (owner != c.self && !c.world.Peers.Of(owner).Load.Standby) {
+func (c *Core) shouldMoveToActive(serving gateway.ID) bool {
+	if (serving == c.self && !c.world.Own.Standby) || (serving != c.self && !c.world.Peers.Of(serving).Load.Standby) {
 		return false
 	}
 	return placement.ActiveHasRoom(c.ownLoad(), c.peerLoads())
@@ -289,28 +289,28 @@ func (c *Core) lastGateway(k model.Key) gateway.ID {
 	if !row.Released || !row.Endpoint.IsValid() || age >= connectionLife {
 		return gateway.ID{}
 	}
-	if age >= proxiedConnectionLife && row.Owner != c.self && !c.mayLearn(k, row.Owner) {
+	if age >= proxiedConnectionLife && row.Gateway != c.self && !c.mayLearn(k, row.Gateway) {
 		return gateway.ID{}
 	}
-	return row.Owner
+	return row.Gateway
 }
 
 // comesHome reports whether a device that initiates a handshake here should leave an owner that is not nearby.
 // This gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
-func (c *Core) comesHome(k model.Key, owner gateway.ID) bool {
-	return !c.sharesLoadWith(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
+func (c *Core) comesHome(k model.Key, serving gateway.ID) bool {
+	return !c.sharesLoadWith(serving) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
 }
 
 // homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file,
 // or else the gateway at which the device connected, or else the device's last owner.
 func (c *Core) homeOf(row placement.Session) gateway.ID {
-	return cmp.Or(c.fileOf(row.Device).Gateway, row.Home, row.Owner)
+	return cmp.Or(c.fileOf(row.Device).Gateway, row.Home, row.Gateway)
 }
 
 // learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row.
 // The home changes only if the device itself starts a new session.
 func (c *Core) learnHome(d *device, e vpn.Event, last placement.Session) gateway.ID {
-	switch served := last.Owner == c.self && !last.Released; {
+	switch served := last.Gateway == c.self && !last.Released; {
 	case served || d.steeredBy.IsZero() || e.Initiator || e.Imported:
 		return last.Home
 	case !c.fileOf(d.key).Gateway.IsZero(): // see homeOf

@@ -111,9 +111,9 @@ func emitted[E Effect](l *loneCore) (all []E) {
 // A gateway without devices of its own can test its receiving only with the devices that it has just claimed.
 func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 	l := newLoneCore()
-	owner := gateway.ID{2}
-	l.servedBy(t, owner)
-	l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed})
+	serving := gateway.ID{2}
+	l.servedBy(t, serving)
+	l.meshEvent(mesh.Down, mesh.Member{ID: serving, Status: mesh.Failed})
 	l.pass(300 * time.Millisecond)
 	l.input(NetworkProbed(l.clock))
 	l.pass(100 * time.Millisecond)
@@ -137,10 +137,10 @@ func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 		"the copied keys were current": {},
 	} {
 		l := newLoneCore()
-		owner, third := gateway.ID{2}, gateway.ID{3}
+		serving, third := gateway.ID{2}, gateway.ID{3}
 		l.activity.Silence = 0
-		l.servedBy(t, owner)
-		l.meshEvent(mesh.Down, mesh.Member{ID: owner, Status: mesh.Failed, Exited: c.exited})
+		l.servedBy(t, serving)
+		l.meshEvent(mesh.Down, mesh.Member{ID: serving, Status: mesh.Failed, Exited: c.exited})
 		pass := func() {
 			if !c.alone {
 				l.peerServes(third)
@@ -196,12 +196,12 @@ func TestSecondHandshakeFollowsUnusedCopiedKeys(t *testing.T) {
 func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 	for _, late := range []bool{true, false} {
 		l := newLoneCore()
-		owner := gateway.ID{2}
-		l.servedBy(t, owner)
+		serving := gateway.ID{2}
+		l.servedBy(t, serving)
 		if late {
 			l.drop(l.device(loneDevice), TestEnded, gateway.ID{})
 		}
-		l.peerExits(owner)
+		l.peerExits(serving)
 		l.pass(50 * time.Millisecond)
 		l.input(SessionEvent{Kind: vpn.Ended, Device: loneDevice, Dropped: true})
 		claimed := l.table.Count(l.self) == 1 && l.peek(loneDevice).phase == Claimed
@@ -213,10 +213,10 @@ func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 
 func TestTakeoverResumesAfterABriefSilencing(t *testing.T) {
 	l := newLoneCore()
-	owner := gateway.ID{2}
+	serving := gateway.ID{2}
 	l.pass(50 * time.Millisecond)
-	l.servedBy(t, owner)
-	l.peerExits(owner)
+	l.servedBy(t, serving)
+	l.peerExits(serving)
 	l.input(Changed{})
 	l.around.Own.Silenced = true
 	l.input(Tick{})
@@ -275,9 +275,9 @@ func TestBackoffEndsWithTheFailure(t *testing.T) {
 // The engine has reported that a session expired, and the core takes the device over before that report arrives.
 func TestLateExpiryDoesNotUndoATakeover(t *testing.T) {
 	l := newLoneCore()
-	owner := gateway.ID{2}
-	l.servedBy(t, owner)
-	l.peerExits(owner)
+	serving := gateway.ID{2}
+	l.servedBy(t, serving)
+	l.peerExits(serving)
 	l.pass(50 * time.Millisecond)
 	l.activity.Confirmed = true // the imported keys
 	l.sessionEvent(vpn.Ended)
@@ -292,9 +292,9 @@ func TestLateExpiryDoesNotUndoATakeover(t *testing.T) {
 // The engine reports no end of a takeover that it has refused, so the core must release the row itself.
 func TestRevocationReleasesAClaim(t *testing.T) {
 	l := newLoneCore()
-	owner := gateway.ID{2}
-	l.servedBy(t, owner)
-	l.peerExits(owner)
+	serving := gateway.ID{2}
+	l.servedBy(t, serving)
+	l.peerExits(serving)
 	l.pass(50 * time.Millisecond)
 	claimed := l.table.Count(l.self)
 	l.read.Device = func(model.Key) (*model.DeviceRecord, bool) { return nil, false }

@@ -60,7 +60,7 @@ func (c *Core) tick() {
 			break
 		}
 		t := c.heap.timers[0]
-		c.stop(t.owner, t.kind)
+		c.stop(t.holder, t.kind)
 		c.fire(t)
 	}
 	c.takeOverDue()
@@ -134,7 +134,7 @@ type timer struct {
 	order  uint64 // timers that are due at the same time fire in the order in which they were set
 	index  int    // in the heap
 	kind   timerKind
-	owner  *timers
+	holder *timers
 	device *device
 	peer   *peer
 }
@@ -154,30 +154,30 @@ func (s timers) find(kind timerKind) *timer {
 func (s timers) running(kind timerKind) bool { return s.find(kind) != nil }
 
 // set starts or moves a timer, and returns it.
-func (c *Core) set(owner *timers, kind timerKind, after time.Duration) *timer {
+func (c *Core) set(holder *timers, kind timerKind, after time.Duration) *timer {
 	c.heap.order++
-	t := owner.find(kind)
+	t := holder.find(kind)
 	if t != nil {
 		t.at = c.now.Add(after)
 		t.order = c.heap.order
 		heap.Fix(&c.heap, t.index)
 		return t
 	}
-	t = &timer{at: c.now.Add(after), order: c.heap.order, kind: kind, owner: owner}
-	*owner = append(*owner, t)
+	t = &timer{at: c.now.Add(after), order: c.heap.order, kind: kind, holder: holder}
+	*holder = append(*holder, t)
 	heap.Push(&c.heap, t)
 	return t
 }
 
-func (c *Core) stop(owner *timers, kind timerKind) {
-	t := owner.find(kind)
+func (c *Core) stop(holder *timers, kind timerKind) {
+	t := holder.find(kind)
 	if t == nil {
 		return
 	}
 	heap.Remove(&c.heap, t.index)
-	*owner = slices.DeleteFunc(*owner, func(o *timer) bool { return o == t })
-	if len(*owner) == 0 {
-		*owner = nil
+	*holder = slices.DeleteFunc(*holder, func(o *timer) bool { return o == t })
+	if len(*holder) == 0 {
+		*holder = nil
 	}
 }
 

@@ -168,7 +168,7 @@ func (c *Core) noteAttempt(d *device, to gateway.ID) {
 // which needs the session for them.
 func (c *Core) endLinger(d *device) {
 	d.move.lingers = false
-	if row, _ := c.table.Latest(d.key); row.Owner != c.self { // otherwise the claim has not arrived yet
+	if row, _ := c.table.Latest(d.key); row.Gateway != c.self { // otherwise the claim has not arrived yet
 		c.applyRow(d)
 	}
 }
@@ -180,11 +180,11 @@ func (c *Core) onHandover(in Handover) {
 	var refused Refused
 	for _, s := range in.Sessions {
 		row := c.rowOf(s.Device)
-		if row.Owner != in.Sender && c.lives(row.Owner) {
+		if row.Gateway != in.Sender && c.lives(row.Gateway) {
 			refused = append(refused, s.Device)
 			continue
 		}
-		row.Owner = in.Sender
+		row.Gateway = in.Sender
 		row.Term = max(row.Term, s.Term)
 		if s.Route != (vpn.Route{}) && zoneless(s.Route) {
 			row.Endpoint, row.Local, row.Proxy = s.Route.Addr, s.Route.Local, s.Route.Proxy
@@ -193,9 +193,9 @@ func (c *Core) onHandover(in Handover) {
 	}
 	c.emit(refused)
 	if in.Spread {
-		c.takeOver(rows, OwnerSpreads)
+		c.takeOver(rows, GatewaySpreads)
 	} else {
-		c.takeOver(rows, OwnerDrains)
+		c.takeOver(rows, GatewayDrains)
 	}
 }
 

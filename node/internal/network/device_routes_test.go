@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn"
 )
 
-func TestOwnersFollowTableAndStore(t *testing.T) {
+func TestDeviceRoutesFollowTableAndStore(t *testing.T) {
 	other := gateway.ID{2}
 	anna, ben := model.Key{8}, model.Key{9}
 	address := netip.MustParsePrefix("100.64.0.2/32")
@@ -22,14 +22,14 @@ func TestOwnersFollowTableAndStore(t *testing.T) {
 	lookups := 0
 	stored := map[model.Key][]netip.Prefix{anna: {address, branch}, ben: {branch}}
 	routes := map[netip.Prefix]bool{}
-	o := NewOwners(OwnersConfig{
+	o := NewDeviceRoutes(DeviceRoutesConfig{
 		Self:  gateway.ID{1},
 		Table: table,
 		Lookup: func(k vpn.Key) (vpn.Device, bool) {
 			lookups++
 			return vpn.Device{Addresses: stored[k]}, true
 		},
-		Set: func(changes ...vpn.Owner) {
+		Set: func(changes ...vpn.DeviceRoute) {
 			for _, c := range changes {
 				for _, p := range c.Prefixes {
 					if c.Gateway == other {
