@@ -311,7 +311,7 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	keeper, err := ownerOfAddress(t, a)
+	keeper, err := holderOfAddress(t, a)
 	if err != nil {
 		return false, err
 	}
@@ -407,7 +407,7 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 	if err != nil {
 		return nil, err
 	}
-	keeper, err := ownerOfAddress(r, a)
+	keeper, err := holderOfAddress(r, a)
 	if err != nil {
 		return nil, err
 	}

@@ -178,7 +178,7 @@ func deviceOf(r reader, at ref, e *entity) (d model.Device, err error) {
 // keptAddresses returns the addresses that a device claims, without those that it has lost to older devices.
 func keptAddresses(r reader, d model.Device) (kept []netip.Addr, err error) {
 	for _, a := range d.Addresses {
-		keeper, err := ownerOfAddress(r, a)
+		keeper, err := holderOfAddress(r, a)
 		if err != nil {
 			return nil, err
 		}
@@ -196,9 +196,9 @@ func enabled(e *entity) bool {
 	return !isBlocked(e) && !hasReplacedKey(e) && !isEnrolledTwice(e)
 }
 
-// ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the
+// holderOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the
 // address, the claim with the oldest stamp wins.
-func ownerOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
+func holderOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
 	ids, err := readIndex(r, addressKey(a))
 	if len(ids) == 1 {
 		return ids[0], err
@@ -222,7 +222,7 @@ func ownerOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
 func (s *Store) DeviceBehind(a netip.Addr) (*model.DeviceRecord, error) {
 	key, _ := s.BranchAt(a)
 	err := s.View(func(txn snapshot) error {
-		id, err := ownerOfAddress(txn, a)
+		id, err := holderOfAddress(txn, a)
 		if err != nil || id == (model.DeviceID{}) {
 			return err
 		}

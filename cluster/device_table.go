@@ -217,15 +217,15 @@ func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
 		return true
 	}
-	var owner model.DeviceID
+	var holder model.DeviceID
 	err := s.View(func(txn snapshot) (err error) {
-		owner, err = ownerOfAddress(txn, a)
+		holder, err = holderOfAddress(txn, a)
 		return err
 	})
 	if err != nil && !errors.Is(err, ErrClosed) {
 		s.log.Error("read the owner of a contested address", "address", a, "err", err)
 	}
-	return owner == id
+	return holder == id
 }
 
 // sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few

@@ -178,7 +178,7 @@ func addressesIn(txn snapshot, prefix netip.Prefix) iter.Seq[netip.Addr] {
 // DeviceAt returns the device that has an address, or an error that wraps ErrNotFound.
 func (s *Store) DeviceAt(a netip.Addr) (d model.Device, err error) {
 	err = s.View(func(txn snapshot) error {
-		id, err := ownerOfAddress(txn, a)
+		id, err := holderOfAddress(txn, a)
 		if err != nil {
 			return err
 		}
@@ -197,7 +197,7 @@ func (s *Store) DeviceAt(a netip.Addr) (d model.Device, err error) {
 
 // nameAt returns the name of the device that has an address, or ErrNotFound.
 func nameAt(r reader, a netip.Addr) (string, error) {
-	id, err := ownerOfAddress(r, a)
+	id, err := holderOfAddress(r, a)
 	if err != nil {
 		return "", err
 	}

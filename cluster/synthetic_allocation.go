@@ -75,40 +75,40 @@ func (s *Store) OpenSyntheticPart(
 	return nil, nil
 }
 
-// syntheticOwners returns the gateways among which the addresses are divided. A gateway that was removed or evicted keeps
+// syntheticAllocators returns the gateways among which the addresses are divided. A gateway that was removed or evicted keeps
 // its part for as long as an address keeps its name, because it may have given out addresses that nobody else knows.
-func (s *Store) syntheticOwners() (owners []gateway.ID) {
+func (s *Store) syntheticAllocators() (allocators []gateway.ID) {
 	c := s.config.Load()
 	for id := range c.admissions() {
-		owners = append(owners, id)
+		allocators = append(allocators, id)
 	}
 	since := s.EarliestNow().Add(-(syntheticDays + 1) * 24 * time.Hour)
 	for id, removal := range c.removed {
 		a, _ := decodeAdmission(id[:], c.entity(admissionRef(id)))
 		if removal.WallTime().After(since) && !a.Ephemeral { // ephemeral gateways may be replaced all the time
-			owners = append(owners, id)
+			allocators = append(allocators, id)
 		}
 	}
 	for _, e := range c.evictions() {
 		if e.At.After(since) {
-			owners = append(owners, e.Node)
+			allocators = append(allocators, e.Node)
 		}
 	}
-	return owners
+	return allocators
 }
 
-// syntheticOwner returns the gateway in whose part an address is, or zero if there are no owners.
-func syntheticOwner(a netip.Addr, owners []gateway.ID) (owner gateway.ID) {
+// syntheticAllocator returns the gateway in whose part an address is, or zero if there are no owners.
+func syntheticAllocator(a netip.Addr, allocators []gateway.ID) (allocator gateway.ID) {
 	var greatest uint64
 	number := uint64(binary.BigEndian.Uint32(a.AsSlice()))
-	for _, id := range owners {
+	for _, id := range allocators {
 		weight := mix(binary.BigEndian.Uint64(id[:]) ^ mix(binary.BigEndian.Uint64(id[8:])^number))
-		if cmp.Or(cmp.Compare(weight, greatest), id.Compare(owner)) > 0 {
+		if cmp.Or(cmp.Compare(weight, greatest), id.Compare(allocator)) > 0 {
 			greatest = weight
-			owner = id
+			allocator = id
 		}
 	}
-	return owner
+	return allocator
 }
 
 // mix is the finalizer of SplitMix64. All versions must agree on it.
@@ -195,15 +195,15 @@ func (x *syntheticTable) checkLimits(n model.Network, name, holder string) error
 // SyntheticRoom returns the gateways whose parts of a domain network have a free address, sorted. isFull is true if no
 // further name under a wildcard gets an address anyway.
 func (s *Store) SyntheticRoom(n model.Network) (gateways []gateway.ID, isFull bool) {
-	owners := s.syntheticOwners()
+	allocators := s.syntheticAllocators()
 	x := &s.synthetic
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for a := range x.free(n.DomainPrefix(), 0) {
-		if owner := syntheticOwner(a, owners); !slices.Contains(gateways, owner) {
-			gateways = append(gateways, owner)
+		if allocator := syntheticAllocator(a, allocators); !slices.Contains(gateways, allocator) {
+			gateways = append(gateways, allocator)
 		}
-		if len(gateways) >= len(owners) {
+		if len(gateways) >= len(allocators) {
 			break
 		}
 	}
@@ -249,7 +249,7 @@ func (s *Store) AllocateSynthetic(
 // chooseSynthetic returns a free address of this gateway's part. The search starts at the hash of the name, so that a
 // gateway that has lost entries is unlikely to give their addresses to other names.
 func (s *Store) chooseSynthetic(n model.Network, entry syntheticEntry) (netip.Addr, error) {
-	owners := s.syntheticOwners()
+	allocators := s.syntheticAllocators()
 	x := &s.synthetic
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -260,7 +260,7 @@ func (s *Store) chooseSynthetic(n model.Network, entry syntheticEntry) (netip.Ad
 		return netip.Addr{}, ErrSyntheticPart
 	}
 	for a := range x.free(n.DomainPrefix(), crc32.ChecksumIEEE([]byte(entry.name))) {
-		if syntheticOwner(a, owners) == s.node {
+		if syntheticAllocator(a, allocators) == s.node {
 			return a, nil
 		}
 	}

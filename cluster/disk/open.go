@@ -66,7 +66,7 @@ func Open(cfg Config) (*DB, *Volume, error) {
 	if err != nil {
 		closeTables(tables)
 		if strings.Contains(err.Error(), "Another process is using this Badger database") {
-			return nil, nil, &InUseError{Dir: dir, PID: lockOwner(dir)}
+			return nil, nil, &InUseError{Dir: dir, PID: lockHolder(dir)}
 		}
 		return nil, nil, damageError(dir, err)
 	}
@@ -195,8 +195,8 @@ func options(dir string, log *slog.Logger) badger.Options {
 		WithLogger(badgerLog{log})
 }
 
-// lockOwner returns the PID in Badger's lock file, or 0 if unknown.
-func lockOwner(dir string) int {
+// lockHolder returns the PID in Badger's lock file, or 0 if unknown.
+func lockHolder(dir string) int {
 	b, err := os.ReadFile(filepath.Join(dir, "LOCK"))
 	if err != nil {
 		return 0

@@ -36,24 +36,24 @@ func must(t *testing.T, err error) {
 }
 
 // owner is a Host and its interface.
-type owner struct {
+type testHost struct {
 	*Host
 	t *testing.T
 }
 
-func openOwner(t *testing.T, name string, p Plan) owner {
+func openTestHost(t *testing.T, name string, p Plan) testHost {
 	t.Helper()
 	must(t, netlink.LinkAdd(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: name}, Mode: netlink.TUNTAP_MODE_TUN}))
 	h, err := Open(Config{Interface: name, Table: "test-" + name, Shared: "test-"}, func(State) Plan { return p })
 	must(t, err)
 	t.Cleanup(h.unsubscribe)
-	return owner{h, t}
+	return testHost{h, t}
 }
 
 // crash does what the kernel does for a killed process.
-func (o owner) crash() { must(o.t, netlink.LinkDel(o.link())) }
+func (o testHost) crash() { must(o.t, netlink.LinkDel(o.link())) }
 
-func (o owner) close() {
+func (o testHost) close() {
 	must(o.t, o.Close())
 	o.crash()
 }
@@ -82,11 +82,11 @@ func expectHost(t *testing.T, when, forwarding, tables string) {
 func TestLastingTable(t *testing.T) {
 	inNamespace(t)
 	p := Plan{Lasting: Lasting{Table: nft.Table{Name: "lasting"}}}
-	o := openOwner(t, "a", p)
+	o := openTestHost(t, "a", p)
 	expectHost(t, "after Open", "", "test-a")
 	o.close()
 	expectHost(t, "after Close", "", "lasting")
-	openOwner(t, "a", p).crash()
+	openTestHost(t, "a", p).crash()
 	expectHost(t, "after a restart", "", "test-a")
 
 	must(t, netlink.LinkAdd(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: "a"}, Mode: netlink.TUNTAP_MODE_TUN}))
@@ -101,19 +101,19 @@ func TestLastingTable(t *testing.T) {
 }
 
 // A setting stays for as long as an owner needs it, whichever owner has changed it.
-func TestOwnersShareChanges(t *testing.T) {
+func TestHostsShareChanges(t *testing.T) {
 	inNamespace(t)
 	onlyIPv4 := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1"}}
 	both := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1", ForwardingKey("ipv6"): "1"}}
-	a := openOwner(t, "a", both)
-	b := openOwner(t, "b", onlyIPv4)
+	a := openTestHost(t, "a", both)
+	b := openTestHost(t, "b", onlyIPv4)
 	b.Check()
 	expectHost(t, "with both", "ipv4 ipv6", "test-a test-b")
 	a.close()
 	expectHost(t, "before the second has noticed", "ipv4 ipv6", "test-b") // no gap
 	b.Check()
 	expectHost(t, "after the first has left", "ipv4", "test-b")
-	openOwner(t, "c", both).close() // before b has seen its table
+	openTestHost(t, "c", both).close() // before b has seen its table
 	expectHost(t, "after a third has left", "ipv4", "test-b")
 	b.close()
 	expectHost(t, "after the last has left", "", "")
@@ -122,8 +122,8 @@ func TestOwnersShareChanges(t *testing.T) {
 // An owner in a container may inherit a change that it neither needs nor can undo.
 func TestReadOnlySettings(t *testing.T) {
 	inNamespace(t)
-	a := openOwner(t, "a", Plan{Sysctls: map[string]string{ForwardingKey("ipv6"): "1"}})
-	b := openOwner(t, "b", Plan{})
+	a := openTestHost(t, "a", Plan{Sysctls: map[string]string{ForwardingKey("ipv6"): "1"}})
+	b := openTestHost(t, "b", Plan{})
 	a.close()
 	must(t, unix.Unshare(unix.CLONE_NEWNS))
 	must(t, unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
@@ -149,7 +149,7 @@ func TestReadOnlySettings(t *testing.T) {
 
 func TestGroupOfTheAdministratorStays(t *testing.T) {
 	inNamespace(t)
-	o := openOwner(t, "a", Plan{})
+	o := openTestHost(t, "a", Plan{})
 	must(t, netlink.LinkSetGroup(o.link(), 7))
 	o.Check()
 	link, err := netlink.LinkByName("a")
@@ -189,7 +189,7 @@ func TestLargeRoutingTable(t *testing.T) {
 	for i := range maxRemoteRoutes + 1 {
 		add(fmt.Sprintf("10.%d.%d.0/24", i/256, i%256), 3)
 	}
-	o := openOwner(t, "a", Plan{})
+	o := openTestHost(t, "a", Plan{})
 	expect := func(want string) {
 		t.Helper()
 		var got []netip.Prefix

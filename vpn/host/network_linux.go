@@ -44,7 +44,7 @@ func (o Omission) Covers(e netmon.Event) bool {
 
 // covers is like Covers, for a remote route.
 func (o Omission) covers(dst netip.Prefix, table int) bool {
-	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isOwnersTable(table) &&
+	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isInterfaceTable(table) &&
 		!o.watched.Overlaps(dst)
 }
 

@@ -118,10 +118,10 @@ type PolicyRule struct {
 
 // isOurs reports whether an owner may have the rule. Undoing another rule would delete the host's own rules or routes.
 func (r PolicyRule) isOurs() bool {
-	return isOwnersTable(r.Table) || (r.Table == unix.RT_TABLE_MAIN && r.UDPSource != 0)
+	return isInterfaceTable(r.Table) || (r.Table == unix.RT_TABLE_MAIN && r.UDPSource != 0)
 }
 
-func isOwnersTable(table int) bool {
+func isInterfaceTable(table int) bool {
 	const prefix = 0x676d // "gm"
 	return table>>8 == prefix || table>>16 == prefix
 }

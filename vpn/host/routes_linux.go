@@ -138,7 +138,7 @@ func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyR
 			Suppress: h.SuppressPrefixlen,
 		}
 		sameTable := func(o PolicyRule) bool { return o.Table == r.Table }
-		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) &&
+		if r.Suppress > 0 && isInterfaceTable(r.Table) && slices.ContainsFunc(owned, sameTable) &&
 			!slices.Contains(all, r) {
 			all = append(all, r)
 		}

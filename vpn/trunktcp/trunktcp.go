@@ -182,15 +182,15 @@ func address(n uint32) tcpip.Address {
 	return tcpip.AddrFrom4Slice(binary.BigEndian.AppendUint32(nil, n))
 }
 
-func newTCPStack(owner *Stack) (*tcpStack, error) {
+func newTCPStack(parent *Stack) (*tcpStack, error) {
 	t := &tcpStack{
 		Stack: stack.New(stack.Options{
 			NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol},
 			TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocolCUBIC},
 		}),
 		link: &link{
-			Endpoint: channel.New(0, uint32(header.IPv4MinimumSize+owner.cfg.MaxSegment), ""),
-			owner:    owner,
+			Endpoint: channel.New(0, uint32(header.IPv4MinimumSize+parent.cfg.MaxSegment), ""),
+			parent:   parent,
 		},
 	}
 	t.link.LinkEPCapabilities = stack.CapabilityRXChecksumOffload | stack.CapabilityTXChecksumOffload
@@ -221,7 +221,7 @@ func (t *tcpStack) listen() (err error) {
 // link is the stack's only interface.
 type link struct {
 	*channel.Endpoint // its queue is not used
-	owner             *Stack
+	parent            *Stack
 }
 
 // WritePackets implements [stack.LinkWriter].
@@ -229,7 +229,7 @@ func (l *link) WritePackets(packets stack.PacketBufferList) (int, tcpip.Error) {
 	for _, p := range packets.AsSlice() {
 		view := p.ToView()
 		if ip := header.IPv4(view.AsSlice()); ip.TransportProtocol() == tcp.ProtocolNumber {
-			l.owner.cfg.Send(l.owner.gatewayAt(ip.DestinationAddress()), ip.Payload())
+			l.parent.cfg.Send(l.parent.gatewayAt(ip.DestinationAddress()), ip.Payload())
 		}
 		view.Release()
 	}

@@ -205,22 +205,22 @@ func (p *peer) String() string {
 // When names collide, an enabled peer takes precedence over a disabled one. The other peer gets a numeric suffix,
 // chosen so that the result is not another peer's name.
 func assignNames(peers []*peer) {
-	names, owners := make([]string, len(peers)), map[string]*peer{}
+	names, byName := make([]string, len(peers)), map[string]*peer{}
 	for i, p := range peers {
 		names[i] = p.String()
-		if owner := owners[strings.ToLower(names[i])]; owner == nil || (owner.Disabled && !p.Disabled) {
-			owners[strings.ToLower(names[i])] = p
+		if holder := byName[strings.ToLower(names[i])]; holder == nil || (holder.Disabled && !p.Disabled) {
+			byName[strings.ToLower(names[i])] = p
 		}
 	}
 	repeats := map[string]int{}
 	for i, p := range peers {
 		name := names[i]
 		stem := cutName(names[i], maxName-len("-999999"))
-		for cmp.Or(owners[strings.ToLower(name)], p) != p {
+		for cmp.Or(byName[strings.ToLower(name)], p) != p {
 			repeats[strings.ToLower(stem)]++
 			name = stem + "-" + strconv.Itoa(1+repeats[strings.ToLower(stem)])
 		}
-		owners[strings.ToLower(name)] = p
+		byName[strings.ToLower(name)] = p
 		if former := strings.TrimSpace(p.Name); former != name && !strings.Contains(p.Note, former) {
 			p.Note = strings.TrimSuffix(former+"; "+p.Note, "; ")
 		}

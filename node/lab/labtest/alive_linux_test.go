@@ -8,7 +8,7 @@ import (
 
 // A new lab removes the leftovers for which alive is false, so alive must be true for all that is in use or not a lab's.
 func TestAlive(t *testing.T) {
-	own := namePrefix + owner() + "-1-x"
+	own := namePrefix + processName() + "-1-x"
 	for _, tt := range []struct {
 		name, leftover string
 		want           bool

@@ -82,7 +82,7 @@ func crash(t *testing.T) {
 	lab := New(t)
 	node, gateway, clients := stockGateway(t, lab)
 	ping := node.Ping(node.Addr, 100*time.Millisecond)
-	fmt.Println("victim", owner(), gateway.Process.cmd.Process.Pid, clients[0].Process.cmd.Process.Pid, ping.process.cmd.Process.Pid)
+	fmt.Println("victim", processName(), gateway.Process.cmd.Process.Pid, clients[0].Process.cmd.Process.Pid, ping.process.cmd.Process.Pid)
 	<-t.Context().Done()
 }
 
@@ -93,12 +93,12 @@ func running(pid int) bool {
 }
 
 // leftovers counts the namespaces, directories and sockets of a test process.
-func leftovers(t *testing.T, owner string) (n int) {
+func leftovers(t *testing.T, process string) (n int) {
 	t.Helper()
-	pid, _, _ := strings.Cut(owner, "-")
+	pid, _, _ := strings.Cut(process, "-")
 	for dir, prefix := range map[string]string{
-		netnsDir:  namePrefix + owner,
-		"/tmp":    namePrefix + owner,
+		netnsDir:  namePrefix + process,
+		"/tmp":    namePrefix + process,
 		socketDir: ifacePrefix + pid + "-",
 	} {
 		names, err := filepath.Glob(filepath.Join(dir, prefix+"*"))

@@ -100,7 +100,7 @@ func New(tb testing.TB) *Lab {
 		tb.Fatalf("no lab on this machine: %v", err)
 	}
 	sweep()
-	id := fmt.Sprintf("%s%s-%d-", namePrefix, owner(), labs.Add(1))
+	id := fmt.Sprintf("%s%s-%d-", namePrefix, processName(), labs.Add(1))
 	l := &Lab{tb: tb, ns: id, dir: filepath.Join("/tmp", strings.TrimSuffix(id, "-"))}
 	// Gateways that do not run as root must be able to reach their data directories inside this directory.
 	if err := errors.Join(os.Mkdir(l.dir, 0o711), os.Chmod(l.dir, 0o711)); err != nil {
@@ -265,7 +265,7 @@ func (l *Lab) Observe(d time.Duration) {
 
 // owner returns a name for this process that is unique until the machine reboots. The name combines the process ID with
 // the start time, because process IDs are reused.
-var owner = sync.OnceValue(func() string {
+var processName = sync.OnceValue(func() string {
 	start, err := startTime(os.Getpid())
 	if err != nil {
 		panic("labtest: read /proc/self: " + err.Error())

@@ -173,7 +173,7 @@ func (s *Source) parameters(op *api.Operation, schemas huma.Registry) (all []*hu
 	for _, f := range op.Query {
 		schema := schemas.Schema(f.Type, true, "")
 		// An option of the operation may have added the parameter.
-		err = errors.Join(err, s.describeField(schema, f, ownerOf(op.Input, f.Name), "Page", "expectQuery"))
+		err = errors.Join(err, s.describeField(schema, f, parentOf(op.Input, f.Name), "Page", "expectQuery"))
 		all = append(all, &huma.Param{
 			Name:        f.Tag.Get("query"),
 			In:          "query",
@@ -200,7 +200,7 @@ func isRequired(f reflect.StructField) bool { return f.Tag.Get("required") == "t
 
 // ownerOf returns the name of the struct that declares a field of t: t itself, or a struct that t embeds. It returns
 // "" if t has no such field.
-func ownerOf(t reflect.Type, field string) string {
+func parentOf(t reflect.Type, field string) string {
 	if t.Kind() != reflect.Struct {
 		return ""
 	}
@@ -228,9 +228,9 @@ func (s *Source) describeStruct(schema *huma.Schema, t reflect.Type, inRequest b
 			schema.Required = append(schema.Required, name)
 			p.Nullable = false
 		}
-		owner := ownerOf(t, f.Name)
-		creation := "New" + strings.TrimPrefix(strings.TrimSuffix(owner, "Change"), "Config")
-		err = errors.Join(err, s.describeField(p, f, owner, creation))
+		parent := parentOf(t, f.Name)
+		creation := "New" + strings.TrimPrefix(strings.TrimSuffix(parent, "Change"), "Config")
+		err = errors.Join(err, s.describeField(p, f, parent, creation))
 		if f.Type.Kind() == reflect.Map || (f.Type.Kind() == reflect.Pointer && p.Ref != "") {
 			schema.Properties[name] = &huma.Schema{Description: p.Description, AnyOf: []*huma.Schema{p, {Type: "null"}}}
 			p.Description = ""
@@ -243,14 +243,14 @@ func (s *Source) describeStruct(schema *huma.Schema, t reflect.Type, inRequest b
 // that documents the field.
 func (s *Source) describeField(schema *huma.Schema, f reflect.StructField, structs ...string) error {
 	setIntFormat(schema, f.Type)
-	for _, owner := range structs {
-		text := s.comments[owner+"."+f.Name]
+	for _, parent := range structs {
+		text := s.comments[parent+"."+f.Name]
 		if text == "" {
 			continue
 		}
-		description, values, err := s.describe(text, owner)
+		description, values, err := s.describe(text, parent)
 		if err != nil {
-			return fmt.Errorf("%s.%s: %w", owner, f.Name, err)
+			return fmt.Errorf("%s.%s: %w", parent, f.Name, err)
 		}
 		schema.Description = description
 		setEnum(schema, values)

@@ -184,7 +184,7 @@ var goName = regexp.MustCompile(`"[^"]*"|Active Directory|\bnil\b|\[[A-Z][\w.]*[
 
 // translate replaces the Go names in a comment by the names and values on the wire. The comment may name the fields of
 // the struct owner without their type.
-func (s *Source) translate(text, owner string) string {
+func (s *Source) translate(text, parent string) string {
 	return goName.ReplaceAllStringFunc(text, func(word string) string {
 		name := strings.Trim(word, "[]")
 		typeName, _, isField := strings.Cut(name, ".")
@@ -193,10 +193,10 @@ func (s *Source) translate(text, owner string) string {
 			return "`" + typeName + "." + s.wire[name][1:]
 		case s.wire[name] == "" && s.lists[name] != nil:
 			return s.quotedList(s.lists[name])
-		case name == strings.ToUpper(name) || name == owner || name != word: // an abbreviation or a type
+		case name == strings.ToUpper(name) || name == parent || name != word: // an abbreviation or a type
 			return cmp.Or(s.wire[name], name)
 		}
-		return cmp.Or(s.wire[owner+"."+name], s.wire[name], name)
+		return cmp.Or(s.wire[parent+"."+name], s.wire[name], name)
 	})
 }
 
@@ -216,7 +216,7 @@ var (
 
 // describe translates the comment of a field, and returns the values of its clause "one of", if it has that clause.
 // The description ends with the comments of these values.
-func (s *Source) describe(text, owner string) (description string, values []string, err error) {
+func (s *Source) describe(text, parent string) (description string, values []string, err error) {
 	var items []string
 	for _, m := range enumItem.FindAllStringSubmatch(enumClause.FindString(text), -1) {
 		name := m[1]
@@ -227,7 +227,7 @@ func (s *Source) describe(text, owner string) (description string, values []stri
 			items = append(items, name)
 		}
 	}
-	description = s.translate(enumClause.ReplaceAllLiteralString(text, "one of "+s.quotedList(items)), owner)
+	description = s.translate(enumClause.ReplaceAllLiteralString(text, "one of "+s.quotedList(items)), parent)
 	for _, item := range items {
 		value, err := strconv.Unquote(cmp.Or(s.wire[item], item))
 		if err != nil {
@@ -235,7 +235,7 @@ func (s *Source) describe(text, owner string) (description string, values []stri
 		}
 		values = append(values, value)
 		if meaning := s.comments[item]; meaning != "" {
-			description += fmt.Sprintf("\n- %q: %s", value, s.translate(meaning, owner))
+			description += fmt.Sprintf("\n- %q: %s", value, s.translate(meaning, parent))
 		}
 	}
 	if len(values) > 0 && strings.Contains(text, `""`) && !slices.Contains(values, "") {

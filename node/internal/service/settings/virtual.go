@@ -57,7 +57,7 @@ func (s *Service) CheckVirtualSetting(
 	expected := Participants{}
 	for i, answers := range s.survey(ctx, added, members) {
 		v := added[i]
-		if err := checkNotOwned(v.Addr(), members); err != nil {
+		if err := checkNotMemberAddress(v.Addr(), members); err != nil {
 			return nil, err
 		}
 		isNew := !have.Has(v.Addr()) || !slices.ContainsFunc(members, v.HasParticipant)
@@ -96,8 +96,8 @@ func (s *Service) checkNATAddresses(have, want model.VirtualAddresses, edits clu
 	return nil
 }
 
-// checkNotOwned refuses the address at which other gateways reach a member, even if that member is not running.
-func checkNotOwned(a netip.Addr, members []model.Gateway) error {
+// checkNotMemberAddress refuses the address at which other gateways reach a member, even if that member is not running.
+func checkNotMemberAddress(a netip.Addr, members []model.Gateway) error {
 	for _, g := range members {
 		if slices.ContainsFunc(g.Mesh, func(at netip.AddrPort) bool { return at.Addr() == a }) {
 			return fault.Errorf(fault.Invalid, "choose a free address; the gateways add and remove it themselves",
