@@ -23,7 +23,7 @@ import (
 
 var (
 	chaosFor   = flag.Duration("lab.chaos", 0, "let TestLabChaos draw faults for so long; 0: each kind once")
-	chaosSeed  = flag.Uint64("lab.seed", 1, "seed of TestLabChaos and TestLabVerdict")
+	chaosSeed  = flag.Uint64("lab.seed", 1, "seed of TestLabChaos and TestLabAssessment")
 	chaosOnly  = flag.String("lab.fault", "", "the only kinds of fault in TestLabChaos, with commas")
 	chaosSites = flag.Int("lab.sites", 1, "the number of sites in TestLabChaos: 1 or 2")
 )

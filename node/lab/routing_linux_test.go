@@ -212,8 +212,8 @@ func (r *routingRun) entryOf(p *routedPhone) int {
 	return int(zone[0] - '1')
 }
 
-// waitVerdict waits until every gateway says that the cluster can lose any one gateway, or that it cannot. It returns the reason.
-func (r *routingRun) waitVerdict(want bool) (because string) {
+// waitAssessment waits until every gateway says that the cluster can lose any one gateway, or that it cannot. It returns the reason.
+func (r *routingRun) waitAssessment(want bool) (because string) {
 	r.t.Helper()
 	for _, g := range r.gws {
 		client := rpc.NewClient(g.Socket())
@@ -300,13 +300,13 @@ func TestLabRoutingDaemons(t *testing.T) {
 			r.lab.Must(r.nextHops(sharedAddress)+r.nextHops("100.64.0.0/12") == 0, "nothing is announced without the settings")
 			r.gws[0].CLI("cluster", "set", "load-balancer", "announced")
 			r.waitHops(3, 0)
-			r.lab.Must(strings.Contains(r.waitVerdict(false), "the route back"), "without return-routes, the verdict names the route back")
+			r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the verdict names the route back")
 			r.gws[0].CLI("cluster", "set", "return-routes", "announced")
 			r.waitHops(3, 3)
 			for range 6 {
 				r.addPhone(r.router)
 			}
-			t.Log(r.waitVerdict(true))
+			t.Log(r.waitAssessment(true))
 			r.wantNoComplaints()
 			r.runFaults(d.target)
 
@@ -446,11 +446,11 @@ func TestLabRoutingKeepalived(t *testing.T) {
 		r.addPhone(nil)
 		r.phones[len(r.phones)-1].passive = false // a passive phone waits for its next keepalive
 	}
-	r.waitVerdict(false)
+	r.waitAssessment(false)
 	r.gws[0].CLI("cluster", "set", "load-balancer", "health-checked")
-	r.lab.Must(strings.Contains(r.waitVerdict(false), "the route back"), "without return-routes, the verdict names the route back")
+	r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the verdict names the route back")
 	r.gws[0].CLI("cluster", "set", "return-routes", "vrrp")
-	t.Log(r.waitVerdict(true))
+	t.Log(r.waitAssessment(true))
 	r.wantNoComplaints()
 	holder := r.gws[slices.IndexFunc(r.gws, func(g *labtest.Gateway) bool { return g.HasAddress(public.Addr()) })]
 	gaps := r.during("kill", func() { holder.Kill() })

@@ -666,7 +666,7 @@ func TestSilence(t *testing.T) {
 	})
 }
 
-func TestVerdictAlert(t *testing.T) {
+func TestRedundancyAlert(t *testing.T) {
 	t.Parallel()
 	const rule = "failover-unsafe"
 	wantMetric := func(a *alerted, want float64) {

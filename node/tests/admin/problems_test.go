@@ -133,7 +133,7 @@ func TestMissingGatewayIsAProblem(t *testing.T) {
 	})
 }
 
-func TestVerdictKnowsDistantProblems(t *testing.T) {
+func TestAssessmentKnowsDistantProblems(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "a round trip of 180 ms", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
@@ -152,7 +152,7 @@ func TestVerdictKnowsDistantProblems(t *testing.T) {
 	})
 }
 
-func TestVerdictIsUnknownWithoutAGatewaysProblems(t *testing.T) {
+func TestAssessmentIsUnknownWithoutAGatewaysProblems(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "its rows are invalid", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]

@@ -51,7 +51,7 @@ func TestRelayedGateways(t *testing.T) {
 }
 
 // Every gateway knows that the loss of the only relay would split the others, also the relay itself.
-func TestVerdictCountsTheOnlyRelay(t *testing.T) {
+func TestAssessmentCountsTheOnlyRelay(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "two relays, then one", 4, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]

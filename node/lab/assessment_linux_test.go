@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVerdict, from -lab.seed on")
+var assessedClusters = flag.Int("lab.assessments", 2, "random clusters in TestLabAssessment, from -lab.seed on")
 
 // killRecovery is how long devices get to recover from a kill that may harm them. It covers a client's new handshake after 15 s.
 const killRecovery = 22 * time.Second
@@ -28,10 +28,10 @@ const killRecovery = 22 * time.Second
 // exit and has room for all devices, whose files all name g1.
 var safeBySeed = map[uint64]string{1: "g2", 2: "g2"}
 
-// TestLabVerdict builds random clusters, kills each gateway in turn, and compares what stock clients reach before and after
+// TestLabAssessment builds random clusters, kills each gateway in turn, and compares what stock clients reach before and after
 // with what the gateways had predicted. A "yes" is never wrong.
-func TestLabVerdict(t *testing.T) {
-	for i := range uint64(*verdictClusters) {
+func TestLabAssessment(t *testing.T) {
+	for i := range uint64(*assessedClusters) {
 		t.Run(fmt.Sprint("seed ", *chaosSeed+i), func(t *testing.T) {
 			patient(t)
 			newRandomCluster(t, *chaosSeed+i).killEach(safeBySeed[*chaosSeed+i])
