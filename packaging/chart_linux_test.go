@@ -216,7 +216,7 @@ func TestChart(t *testing.T) {
 		t.Fatalf("the device's file has the peers %+v, %v; want the endpoint vpn.example.org:51820", conf.Peers, err)
 	}
 	server := lab.Node("server", labtest.Internet, 22)
-	client := lab.Client("laptop", conf.WithoutSpares().Toward(set.pods[0].Public()))
+	client := lab.Client("laptop", conf.WithoutBackupPeers().Toward(set.pods[0].Public()))
 	echo := netip.AddrPortFrom(server.Addr, labtest.EchoPort)
 	server.Echo(echo)
 	client.Up()

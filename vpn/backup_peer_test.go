@@ -35,7 +35,7 @@ type testBackupPeer struct {
 	received []byte // the last datagram from the gateway
 }
 
-func newSparePeer(tb testing.TB) *testBackupPeer {
+func newTestBackupPeer(tb testing.TB) *testBackupPeer {
 	s := &testBackupPeer{tb: tb, engine: idle(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
@@ -135,7 +135,7 @@ func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
 
 func TestBackupPeerLife(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSparePeer(t)
+		s := newTestBackupPeer(t)
 		s.engine.SetSendDeadline(time.Time{}) // a backup peer is answered even while the gateway is fenced
 		s.handshake(s.initiation(0))
 		s.leads("before the first keepalive", nowhere)
@@ -182,7 +182,7 @@ func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 			"after a pause":     {RekeyAfterTime, 10 * time.Second, router, false},
 			"at another port":   {RekeyAfterTime, 0, rebooted, false},
 		} {
-			s := newSparePeer(t)
+			s := newTestBackupPeer(t)
 			s.open(0)
 			s.wait(c.age)
 			s.deliver(s.transport(0), c.from)
@@ -201,7 +201,7 @@ func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 
 // CloseBackupPeer closes the mapping only if it is still at the given address.
 func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	s.open(0)
 	s.engine.CloseBackupPeer(s.device.Key, rebooted)
 	s.reported(router, true)
@@ -213,7 +213,7 @@ func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
 }
 
 func TestBackupPeerIgnoresReplays(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	initiation := s.initiation(0)
 	s.handshake(initiation)
 	first, second := s.transport(0), s.transport(0)
@@ -237,7 +237,7 @@ func TestBackupPeerIgnoresReplays(t *testing.T) {
 }
 
 func TestBackupPeerTimestamps(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	s.device.Received = atSecond(1000)
 	if s.deliver(s.initiation(900), elsewhere) != nil {
 		t.Error("a gateway that has just started answers an old recording")
@@ -255,7 +255,7 @@ func TestBackupPeerTimestamps(t *testing.T) {
 }
 
 func TestBackupPeerOfRemovedDevice(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	s.open(0)
 	s.removed = true
 	s.engine.Refresh()
@@ -268,7 +268,7 @@ func TestBackupPeerOfRemovedDevice(t *testing.T) {
 }
 
 func TestBackupPeerUnderLoad(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	s.engine.handshakes.loadedUntil = s.engine.now() + time.Hour
 	m := s.initiation(0)
 	reply := s.deliver(m, router)
@@ -296,7 +296,7 @@ func FuzzBackupPeer(f *testing.F) {
 	f.Add(append([]byte{4, 0, 0, 0, 0, 0, 0, 0, 9}, make([]byte, keepaliveSize-9)...))
 	f.Add(append([]byte{1}, make([]byte, initiationSize-1)...))
 	f.Fuzz(func(t *testing.T, m []byte) {
-		s := newSparePeer(t)
+		s := newTestBackupPeer(t)
 		s.open(0)
 		m = bytes.Clone(m)
 		switch messageType(m) {
@@ -316,7 +316,7 @@ func FuzzBackupPeer(f *testing.F) {
 
 // A device sends a keepalive every 25 s and rekeys every 125 s. Its NAT mapping must count as open all the time.
 func TestBackupPeerStaysOpenWithKeepalives(t *testing.T) {
-	s := newSparePeer(t)
+	s := newTestBackupPeer(t)
 	s.open(0)
 	s.reported(router, true)
 	for elapsed := time.Duration(0); elapsed < vpntest.IdleRekey; elapsed += vpntest.IdleKeepalive {

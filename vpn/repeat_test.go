@@ -115,7 +115,7 @@ func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
-			s := newSparePeer(t)
+			s := newTestBackupPeer(t)
 			s.to, s.secret, _ = newRemote(s.id, s.engine.identities.current().Public)
 			copies := [][]byte{s.deliver(s.initiation(0), router)}
 			p := s.engine.peer(s.device.Key)

@@ -86,7 +86,9 @@ func TestStreamOpensNoBackupPeer(t *testing.T) {
 		w.streamFrom(g, "198.51.100.7:5000", streamAt, streamDevice)
 		time.Sleep(time.Second)
 		for i, at := range []netip.AddrPort{streamAt, g.addr} {
-			c := w.client(i+1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { c.Spares = []vpntest.Spare{{Key: public, Endpoint: at}} })
+			c := w.client(i+1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) {
+				c.BackupPeers = []vpntest.BackupPeer{{Key: public, Endpoint: at}}
+			})
 			time.Sleep(6 * time.Second)
 			if _, open := g.BackupPeer(c.key); open != (at == g.addr) {
 				t.Errorf("a backup peer that dials %v is open: %v, want only the one that dials %v", at, open, g.addr)

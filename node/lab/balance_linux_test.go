@@ -19,7 +19,7 @@ func TestLabBalance(t *testing.T) {
 	gws := threeGateways(t, lab)
 	clients := addClients(t, lab, gws[0], n)
 	for _, c := range clients {
-		c.Configure(c.Config.WithoutSpares()) // they would talk to gateway 1, too
+		c.Configure(c.Config.WithoutBackupPeers()) // they would talk to gateway 1, too
 	}
 	capture := gws[0].Capture(labtest.WireGuardPort)
 	begin := time.Now()

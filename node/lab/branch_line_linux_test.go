@@ -81,7 +81,7 @@ func TestLabDeviceBehindBranch(t *testing.T) {
 		laptop := lab.Node(name, 0, 0)
 		office.Plug(laptop, 7+i)
 		laptop.Run("sh", "-ec", "ip route add 198.51.100.0/24 via 10.20.0.1; ip route add 2001:db8:51::/64 via fd20::1")
-		conf := g.AddDevice(name, "--allowed-ips", inner.String()+"/32").WithoutSpares()
+		conf := g.AddDevice(name, "--allowed-ips", inner.String()+"/32").WithoutBackupPeers()
 		laptop.Stock(labtest.Module, conf.Toward(netip.AddrPortFrom(address, labtest.WireGuardPort))).Up()
 		lab.Eventually(recoverLimit, "the laptop is connected at "+address.String(), func() bool { return answersPing(laptop, inner.String()) })
 	}

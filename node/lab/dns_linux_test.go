@@ -412,7 +412,7 @@ func TestLabCallAtName(t *testing.T) {
 	g.NameServers(resolver.LAN.String(), "")
 	g.Start("--name", g.Name, "--public", g.Public().String())
 	g.WaitReady()
-	conf := g.AddDevice("branch").WithoutSpares().Quiet()
+	conf := g.AddDevice("branch").WithoutBackupPeers().Quiet()
 	conf.ListenPort = 51000
 	conf.Peers[0].Endpoint = ""
 	g.CLI("rule", "allow", "--from", "gateways", "--to", "branch")

@@ -71,8 +71,8 @@ func Connected(t *testing.T, w *World, n int, entry *Gateway) (devices []*Device
 }
 
 // AtHome enrols device number i, and returns a function that starts its client behind a router. The client sends to the
-// first gateway, and has backup peers for the gateways in spares.
-func (f *Fleet) AtHome(i int, nat vpntest.NAT, spares ...*Gateway) (boot func() *Device) {
+// first gateway, and has backup peers for the gateways in backups.
+func (f *Fleet) AtHome(i int, nat vpntest.NAT, backups ...*Gateway) (boot func() *Device) {
 	first := f.Gateways[0]
 	private, e := f.Enrol(first, fmt.Sprintf("d%d", i))
 	fixedPort := func(_ *Device, c *vpntest.ClientConfig) {
@@ -82,14 +82,14 @@ func (f *Fleet) AtHome(i int, nat vpntest.NAT, spares ...*Gateway) (boot func() 
 	}
 	time.Sleep(20 * time.Millisecond)
 	return func() *Device {
-		return f.Connect(i, private, e, first, Behind(nat), Spares(spares...), fixedPort)
+		return f.Connect(i, private, e, first, Behind(nat), BackupPeers(backups...), fixedPort)
 	}
 }
 
 // AddHomes connects n devices behind symmetric NATs (see [Fleet.AtHome]), and appends them to f.Devices.
-func (f *Fleet) AddHomes(n int, spares ...*Gateway) {
+func (f *Fleet) AddHomes(n int, backups ...*Gateway) {
 	for i := range n {
-		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.AtHome(i+1, vpntest.Symmetric, spares...)()))
+		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.AtHome(i+1, vpntest.Symmetric, backups...)()))
 	}
 	time.Sleep(2 * time.Second)
 }

@@ -35,7 +35,7 @@ func NewFile(d *Device, c *vpntest.ClientConfig) {
 		if err != nil {
 			d.w.tb.Fatalf("key of %s: %v", b.Name, err)
 		}
-		c.Spares = append(c.Spares, vpntest.Spare{Key: [32]byte(key), Endpoint: netip.MustParseAddrPort(b.Endpoint)})
+		c.BackupPeers = append(c.BackupPeers, vpntest.BackupPeer{Key: [32]byte(key), Endpoint: netip.MustParseAddrPort(b.Endpoint)})
 	}
 }
 
@@ -67,8 +67,8 @@ func (d *Device) NoticeNetworkChange() {
 	}
 }
 
-// Spares gives the device backup peers for the given gateways, regardless of its configuration file.
-func Spares(gateways ...*Gateway) Option {
+// BackupPeers gives the device backup peers for the given gateways, regardless of its configuration file.
+func BackupPeers(gateways ...*Gateway) Option {
 	return func(d *Device, c *vpntest.ClientConfig) {
 		for _, g := range gateways {
 			identity, err := datadir.Identity(g.dir)
@@ -76,7 +76,7 @@ func Spares(gateways ...*Gateway) Option {
 				d.w.tb.Fatalf("%s: %v", g.Name, err)
 			}
 			_, key := datadir.GatewayKey(identity)
-			c.Spares = append(c.Spares, vpntest.Spare{Key: key, Endpoint: netip.AddrPortFrom(g.Addr, DevicePort)})
+			c.BackupPeers = append(c.BackupPeers, vpntest.BackupPeer{Key: key, Endpoint: netip.AddrPortFrom(g.Addr, DevicePort)})
 		}
 	}
 }

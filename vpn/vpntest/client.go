@@ -31,12 +31,12 @@ type ClientConfig struct {
 	Keepalive    int            // seconds; 0: off
 	MTU          int            // 0: 1420
 	Log          *device.Logger // nil: silent
-	Spares       []Spare
+	BackupPeers  []BackupPeer
 	Roaming      Roaming
 }
 
-// Spare is a backup peer. It has the client's preshared key, a keepalive of 25 s and no allowed IPs.
-type Spare struct {
+// BackupPeer is a backup peer. It has the client's preshared key, a keepalive of 25 s and no allowed IPs.
+type BackupPeer struct {
 	Key      [32]byte // the gateway's own public key
 	Endpoint netip.AddrPort
 }
@@ -105,7 +105,7 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 		tb.Fatalf("configure client: %v", err)
 	}
 	KeepFinalizersOut(c.Device.LookupPeer(cfg.PeerKey))
-	for _, s := range cfg.Spares {
+	for _, s := range cfg.BackupPeers {
 		KeepFinalizersOut(c.Device.LookupPeer(s.Key))
 	}
 	if err := c.Device.Up(); err != nil {
@@ -128,7 +128,7 @@ func (cfg *ClientConfig) text() string {
 		fmt.Fprintf(&b, "allowed_ip=%v\n", p)
 	}
 	fmt.Fprintf(&b, "persistent_keepalive_interval=%d\n", cfg.Keepalive)
-	for _, s := range cfg.Spares {
+	for _, s := range cfg.BackupPeers {
 		fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nendpoint=%v\npersistent_keepalive_interval=25\n",
 			s.Key, cfg.PresharedKey, s.Endpoint)
 	}

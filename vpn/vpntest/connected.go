@@ -45,7 +45,7 @@ type hostRoutes struct {
 
 func newHostRoutes(cfg ClientConfig) hostRoutes {
 	h := hostRoutes{cfg.Bind, map[netip.Addr]bool{cfg.Endpoint.Addr(): true}}
-	for _, s := range cfg.Spares {
+	for _, s := range cfg.BackupPeers {
 		h.routed[s.Endpoint.Addr()] = true
 	}
 	return h

@@ -57,10 +57,10 @@ func TestRoaming(t *testing.T) {
 			n := NewInternet(1)
 			private, public := NewKey()
 			callerPrivate, callerPublic := NewKey()
-			_, spare := NewKey()
+			_, backup := NewKey()
 			c := NewClient(t, ClientConfig{
 				Bind: n.Bind(hostA), Port: 1, PrivateKey: private, PeerKey: callerPublic, Roaming: roaming,
-				Endpoint: netip.AddrPortFrom(hostB, 1), Spares: []Spare{{spare, netip.AddrPortFrom(hostB, 3)}},
+				Endpoint: netip.AddrPortFrom(hostB, 1), BackupPeers: []BackupPeer{{backup, netip.AddrPortFrom(hostB, 3)}},
 			})
 			NewClient(t, ClientConfig{
 				Bind: n.Bind(hostB), Port: 2, PrivateKey: callerPrivate, PeerKey: public, Endpoint: netip.AddrPortFrom(hostA, 1),
@@ -73,7 +73,7 @@ func TestRoaming(t *testing.T) {
 			if moved, want := s.Endpoint.Port() != 1, roaming == Follows; moved != want {
 				t.Errorf("roaming %d: the client has changed its endpoint: %v, want %v", roaming, moved, want)
 			}
-			if s := c.PeerOf(t, spare); s.Endpoint.Port() != 3 || s.TxBytes == 0 {
+			if s := c.PeerOf(t, backup); s.Endpoint.Port() != 3 || s.TxBytes == 0 {
 				t.Errorf("roaming %d: the backup peer is %+v, want bytes sent to port 3", roaming, s)
 			}
 		})

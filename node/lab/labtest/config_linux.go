@@ -188,8 +188,8 @@ func (c Config) Toward(endpoint netip.AddrPort) Config {
 	return c
 }
 
-// WithoutSpares returns the configuration without its backup peers, as in an old file.
-func (c Config) WithoutSpares() Config {
+// WithoutBackupPeers returns the configuration without its backup peers, as in an old file.
+func (c Config) WithoutBackupPeers() Config {
 	c.Peers = c.Peers[:1]
 	return c
 }

@@ -113,7 +113,7 @@ func (s *story) startServer(file vpntest.ClientConfig) vpntest.ClientConfig {
 	})
 	file.PeerKey = public
 	file.Endpoint = s.layout.public(host)
-	file.Spares = nil
+	file.BackupPeers = nil
 	return file
 }
 

@@ -186,7 +186,7 @@ func phoneFile(f *nodetest.Fleet, name string, backups bool) vpntest.ClientConfi
 		c.PresharedKey = key(e.PresharedKey)
 	}
 	for _, b := range e.Backups {
-		c.Spares = append(c.Spares, vpntest.Spare{Key: key(b.PublicKey), Endpoint: netip.MustParseAddrPort(b.Endpoint)})
+		c.BackupPeers = append(c.BackupPeers, vpntest.BackupPeer{Key: key(b.PublicKey), Endpoint: netip.MustParseAddrPort(b.Endpoint)})
 	}
 	time.Sleep(100 * time.Millisecond)
 	return c

@@ -213,7 +213,7 @@ func TestBackupWaitsForLastGateway(t *testing.T) {
 			last, backup := f.Gateways[0], f.Gateways[1]
 			private, file := f.Enrol(last, "laptop")
 			time.Sleep(time.Second)
-			boot := func() *nodetest.Device { return f.Connect(1, private, file, last, nodetest.Spares(last, backup)) }
+			boot := func() *nodetest.Device { return f.Connect(1, private, file, last, nodetest.BackupPeers(last, backup)) }
 			d := f.RepliesWithin(time.Second, boot())
 			time.Sleep(time.Second)
 			if servingGateway(f, d) != last {

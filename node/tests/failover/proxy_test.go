@@ -81,7 +81,7 @@ func TestProxySteering(t *testing.T) {
 		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home))
 		f.WantProxied(1)[0].Close()
 		time.Sleep(2 * time.Second)
-		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home, nodetest.Spares(f.Gateways...)))
+		f.Devices[0] = f.RepliesWithin(20*time.Millisecond, boot(home, nodetest.BackupPeers(f.Gateways...)))
 		recovers(f, f.Devices[0])
 		f.WantProxied(0)
 	})
@@ -187,7 +187,7 @@ func TestProxyFailover(t *testing.T) {
 		if shown, _ := third.API().Fleet.ShowDevice(f.T.Context(), d.ID); shown.Gateway == third.Name {
 			third = f.Gateways[1]
 		}
-		f.Devices = append(f.Devices, f.RepliesWithin(110*time.Millisecond, boot(home, nodetest.Spares(third))))
+		f.Devices = append(f.Devices, f.RepliesWithin(110*time.Millisecond, boot(home, nodetest.BackupPeers(third))))
 		time.Sleep(2 * time.Second)
 		f.WantProxied(1)
 		drainWithoutLoss(f, f.Gateways[0], 2, 0)

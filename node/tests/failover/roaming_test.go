@@ -329,7 +329,7 @@ func TestDeadProxyHasEveryPathTried(t *testing.T) {
 	for i := range 2 {
 		nodetest.WithFleet(t, fmt.Sprint("path ", i), 4, 0, func(f *nodetest.Fleet) {
 			a := f.Gateways[0]
-			d := f.RepliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.Spares(f.Gateways...), nodetest.Behind(vpntest.Symmetric)))
+			d := f.RepliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.BackupPeers(f.Gateways...), nodetest.Behind(vpntest.Symmetric)))
 			f.Devices = append(f.Devices, d)
 			time.Sleep(2 * time.Second)
 			for _, g := range f.Gateways[1:] {

@@ -103,17 +103,17 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		renewed := nodetest.RenewedFile(t, b, "laptop")
 		for i, c := range []struct {
-			name   string
-			file   api.FileContents
-			first  *nodetest.Gateway // the device's endpoint
-			spares []*nodetest.Gateway
-			by     *nodetest.Gateway // the gateway that serves the device; nil: none
+			name    string
+			file    api.FileContents
+			first   *nodetest.Gateway // the device's endpoint
+			backups []*nodetest.Gateway
+			by      *nodetest.Gateway // the gateway that serves the device; nil: none
 		}{
 			{name: "old file at the stolen gateway", file: file, first: stolen, by: stolen},
 			{name: "new file at the stolen gateway", file: renewed, first: stolen},
-			{name: "new file with the stolen gateway as backup", file: renewed, first: a, spares: []*nodetest.Gateway{stolen}, by: a},
+			{name: "new file with the stolen gateway as backup", file: renewed, first: a, backups: []*nodetest.Gateway{stolen}, by: a},
 		} {
-			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.Spares(c.spares...))
+			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.BackupPeers(c.backups...))
 			time.Sleep(6 * time.Second)
 			replied := d.Ping(nodetest.Inner, time.Second)
 			if want := c.by != nil; replied != want {
