@@ -44,9 +44,9 @@ func eachNetwork(t *testing.T, test func(*exitRig), modes ...NetworkMode) {
 	}
 	for name, network := range networks {
 		t.Run(name, func(t *testing.T) {
-			r := &exitRig{T: t, engine: idle(t), network: network}
+			r := &exitRig{T: t, engine: newStoppedEngine(t), network: network}
 			r.engine.SetFilter(filter.Compile(openPolicy()), false)
-			r.device, _ = live(t, r.engine, netip.MustParseAddr(rigDevice))
+			r.device, _ = addSession(t, r.engine, netip.MustParseAddr(rigDevice))
 			r.now = r.engine.now()
 			r.gateways = map[PartnerID]Exit{thisExit: {State: ExitUp}, firstExit: {State: ExitUp}, secondExit: {State: ExitUp}}
 			r.publish()

@@ -36,7 +36,7 @@ type testBackupPeer struct {
 }
 
 func newTestBackupPeer(tb testing.TB) *testBackupPeer {
-	s := &testBackupPeer{tb: tb, engine: idle(tb)}
+	s := &testBackupPeer{tb: tb, engine: newStoppedEngine(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
 	s.id, _ = noise.NewIdentity(private)
@@ -110,19 +110,19 @@ func (s *testBackupPeer) open(second int64) {
 	s.tb.Helper()
 	s.handshake(s.initiation(second))
 	s.deliver(s.transport(0), router)
-	s.leads("after a handshake", router)
+	s.wantMapping("after a handshake", router)
 }
 
-// leads checks the address at which the gateway believes the NAT mapping to be open.
-func (s *testBackupPeer) leads(when string, want netip.AddrPort) {
+// wantMapping checks the address at which the gateway believes the NAT mapping to be open.
+func (s *testBackupPeer) wantMapping(when string, want netip.AddrPort) {
 	s.tb.Helper()
 	if got, open := s.engine.BackupPeer(s.device.Key); got != want || open != want.IsValid() {
 		s.tb.Fatalf("%s the path leads to %v, want %v", when, got, want)
 	}
 }
 
-// reported checks that the gateway has queued exactly one event about the backup peer.
-func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
+// wantEvent checks that the gateway has queued exactly one event about the backup peer.
+func (s *testBackupPeer) wantEvent(at netip.AddrPort, newKeys bool) {
 	s.tb.Helper()
 	events := s.engine.backupPeers.takeEvents()
 	if len(events) != 1 || events[0].Device != s.device.Key {
@@ -138,29 +138,29 @@ func TestBackupPeerLife(t *testing.T) {
 		s := newTestBackupPeer(t)
 		s.engine.SetSendDeadline(time.Time{}) // a backup peer is answered even while the gateway is fenced
 		s.handshake(s.initiation(0))
-		s.leads("before the first keepalive", nowhere)
+		s.wantMapping("before the first keepalive", nowhere)
 		s.deliver(s.transport(0), router)
-		s.reported(router, true)
+		s.wantEvent(router, true)
 		s.wait(50 * time.Second)
-		s.leads("after one lost keepalive", router)
+		s.wantMapping("after one lost keepalive", router)
 
 		// Only a keepalive under the current keys moves the mapping.
 		s.deliver(s.transport(0), rebooted)
-		s.reported(rebooted, false)
+		s.wantEvent(rebooted, false)
 		s.deliver(s.transport(64), router)
-		s.leads("after payload", rebooted)
+		s.wantMapping("after payload", rebooted)
 		old := s.transport(0)
 		s.open(120)
-		s.reported(router, true)
+		s.wantEvent(router, true)
 		s.deliver(old, rebooted)
-		s.leads("after a keepalive under former keys", router)
+		s.wantMapping("after a keepalive under former keys", router)
 
 		// In silence the mapping closes, then the keys expire, and then the peer is erased.
 		s.wait(backupPeerTimeout)
-		s.reported(nowhere, false)
+		s.wantEvent(nowhere, false)
 		s.wait(RejectAfterTime - backupPeerTimeout)
 		s.deliver(s.transport(0), router)
-		s.leads("after a keepalive under expired keys", nowhere)
+		s.wantMapping("after a keepalive under expired keys", nowhere)
 		s.wait(eraseAfter)
 		if n := len(s.engine.backupPeers.byDevice) + len(s.engine.backupPeers.byIndex) + len(s.engine.allPeers()); n != 0 {
 			t.Errorf("after eraseAfter, %d entries are left, want 0", n)
@@ -204,12 +204,12 @@ func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
 	s := newTestBackupPeer(t)
 	s.open(0)
 	s.engine.CloseBackupPeer(s.device.Key, rebooted)
-	s.reported(router, true)
+	s.wantEvent(router, true)
 	s.deliver(s.transport(0), router)
 	s.engine.CloseBackupPeer(s.device.Key, router)
-	s.reported(nowhere, false)
+	s.wantEvent(nowhere, false)
 	s.deliver(s.transport(0), rebooted)
-	s.reported(rebooted, false)
+	s.wantEvent(rebooted, false)
 }
 
 func TestBackupPeerIgnoresReplays(t *testing.T) {
@@ -218,22 +218,22 @@ func TestBackupPeerIgnoresReplays(t *testing.T) {
 	s.handshake(initiation)
 	first, second := s.transport(0), s.transport(0)
 	s.deliver(first, elsewhere)
-	s.leads("after a copy that overtook the first keepalive", nowhere)
+	s.wantMapping("after a copy that overtook the first keepalive", nowhere)
 	s.deliver(first, router)
 	s.deliver(second, elsewhere)
 	s.deliver(second, router)
-	s.leads("after a copy that overtook the second", router)
+	s.wantMapping("after a copy that overtook the second", router)
 	for _, m := range [][]byte{initiation, first, second} {
 		if s.deliver(m, elsewhere) != nil {
 			t.Error("a replay was answered")
 		}
-		s.leads("after a replay", router)
+		s.wantMapping("after a replay", router)
 	}
 	s.deliver(s.initiation(1), elsewhere)
-	s.leads("after an initiation that was held back", router)
+	s.wantMapping("after an initiation that was held back", router)
 	s.wait(backupPeerTimeout)
 	s.deliver(second, router)
-	s.leads("after a replay with a forged source", nowhere)
+	s.wantMapping("after a replay with a forged source", nowhere)
 }
 
 func TestBackupPeerTimestamps(t *testing.T) {
@@ -259,12 +259,12 @@ func TestBackupPeerOfRemovedDevice(t *testing.T) {
 	s.open(0)
 	s.removed = true
 	s.engine.Refresh()
-	s.reported(nowhere, false)
+	s.wantEvent(nowhere, false)
 	s.deliver(s.transport(0), router)
 	if s.deliver(s.initiation(1), router) != nil {
 		t.Error("the initiation of a removed device was answered")
 	}
-	s.leads("in the end", nowhere)
+	s.wantMapping("in the end", nowhere)
 }
 
 func TestBackupPeerUnderLoad(t *testing.T) {
@@ -308,9 +308,9 @@ func FuzzBackupPeer(f *testing.F) {
 		if s.deliver(m, elsewhere) != nil {
 			t.Error("the eavesdropper's datagram was answered")
 		}
-		s.leads("after the eavesdropper's datagram", router)
+		s.wantMapping("after the eavesdropper's datagram", router)
 		s.deliver(s.transport(0), rebooted)
-		s.leads("after the device's next keepalive", rebooted)
+		s.wantMapping("after the device's next keepalive", rebooted)
 	})
 }
 
@@ -318,10 +318,10 @@ func FuzzBackupPeer(f *testing.F) {
 func TestBackupPeerStaysOpenWithKeepalives(t *testing.T) {
 	s := newTestBackupPeer(t)
 	s.open(0)
-	s.reported(router, true)
+	s.wantEvent(router, true)
 	for elapsed := time.Duration(0); elapsed < vpntest.IdleRekey; elapsed += vpntest.IdleKeepalive {
 		s.wait(vpntest.IdleKeepalive)
-		s.leads("before a keepalive", router)
+		s.wantMapping("before a keepalive", router)
 		s.deliver(s.transport(0), router)
 	}
 	for _, e := range s.engine.backupPeers.takeEvents() {

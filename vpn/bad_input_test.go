@@ -12,9 +12,9 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// victim is a gateway with a device that is connected, one that is enrolled and one whose response is awaited. The
+// badInputTarget is a gateway with a device that is connected, one that is enrolled and one whose response is awaited. The
 // engine does not run: the test calls its functions.
-type victim struct {
+type badInputTarget struct {
 	*Engine
 	t              *testing.T
 	p              *peer                // the connected device
@@ -31,15 +31,15 @@ var (
 	intruder      = &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.66:666")}
 )
 
-func newVictim(t *testing.T) *victim {
-	v := &victim{t: t}
+func newBadInputTarget(t *testing.T) *badInputTarget {
+	v := &badInputTarget{t: t}
 	var enrolled []Device
-	v.Engine = idle(t)
+	v.Engine = newStoppedEngine(t)
 	v.cfg.Lookup = func(k Key) (Device, bool) {
 		i := slices.IndexFunc(enrolled, func(d Device) bool { return d.Key == k })
 		return Device{Key: k}, i >= 0
 	}
-	v.p, v.far = live(t, v.Engine, innerOfVictim)
+	v.p, v.far = addSession(t, v.Engine, innerOfVictim)
 	v.scriptedDevice = *newScriptedDevice(t, v.Engine)
 	v.asked = newScriptedDevice(t, v.Engine)
 	enrolled = []Device{{Key: v.scriptedDevice.Identity.Public}, {Key: v.asked.Identity.Public}}
@@ -57,7 +57,7 @@ func newVictim(t *testing.T) *victim {
 }
 
 // hear hands the gateway a datagram, and lets a worker do what it asks for.
-func (v *victim) hear(m []byte) {
+func (v *badInputTarget) hear(m []byte) {
 	buffer := make([]byte, bufferSize)
 	r := &receiver{engine: v.Engine}
 	r.datagram(buffer, copy(buffer, m), intruder, v.now())
@@ -68,10 +68,10 @@ func (v *victim) hear(m []byte) {
 }
 
 // initiation returns a valid initiation of the enrolled device.
-func (v *victim) initiation() []byte { return v.scriptedDevice.initiation(v.t).message() }
+func (v *badInputTarget) initiation() []byte { return v.scriptedDevice.initiation(v.t).message() }
 
 // response returns the valid response that the gateway waits for.
-func (v *victim) response() []byte {
+func (v *badInputTarget) response() []byte {
 	in, err := v.asked.OpenInitiation(v.mine[:])
 	if err != nil {
 		v.t.Fatal(err)
@@ -88,7 +88,7 @@ func (v *victim) response() []byte {
 }
 
 // macked gives a changed handshake message a valid mac1.
-func (v *victim) macked(m []byte) []byte {
+func (v *badInputTarget) macked(m []byte) []byte {
 	noise.NewRemote(v.Engine.identities.current().Public).PutMAC1(m)
 	return m
 }
@@ -130,57 +130,61 @@ func raised(before, after Stats) (names []string) {
 func TestBadInput(t *testing.T) {
 	for name, test := range map[string]struct {
 		counter string
-		offer   func(v *victim)
+		offer   func(v *badInputTarget)
 	}{
-		"truncated initiation":           {"Malformed", func(v *victim) { v.hear(v.initiation()[:147]) }},
-		"truncated response":             {"Malformed", func(v *victim) { v.hear(v.response()[:91]) }},
-		"truncated cookie":               {"Malformed", func(v *victim) { v.hear(message(typeCookie, 63)) }},
-		"truncated transport":            {"Malformed", func(v *victim) { v.hear(sealed(v.t, v.far, "")[:31]) }},
-		"truncated transport with data":  {"Forged", func(v *victim) { v.hear(sealed(v.t, v.far, "0123456789abcdef")[:40]) }},
-		"oversized initiation":           {"Malformed", func(v *victim) { v.hear(append(v.initiation(), 0)) }},
-		"oversized response":             {"Malformed", func(v *victim) { v.hear(append(v.response(), 0)) }},
-		"oversized cookie":               {"Malformed", func(v *victim) { v.hear(message(typeCookie, 65)) }},
-		"oversized transport":            {"Forged", func(v *victim) { v.hear(append(sealed(v.t, v.far, ""), make([]byte, 65000)...)) }},
-		"type 0":                         {"Malformed", func(v *victim) { v.hear(message(0, 148)) }},
-		"type 5":                         {"Malformed", func(v *victim) { v.hear(message(5, 148)) }},
-		"reserved byte":                  {"Malformed", func(v *victim) { v.hear(flip(v.initiation(), 3)) }},
-		"response as initiation":         {"Malformed", func(v *victim) { v.hear(message(typeInitiation, responseSize)) }},
-		"one byte":                       {"Malformed", func(v *victim) { v.hear([]byte{4}) }},
-		"initiation without mac1":        {"BadMAC", func(v *victim) { v.hear(flip(v.initiation(), 116)) }},
-		"response without mac1":          {"BadMAC", func(v *victim) { v.hear(flip(v.response(), 60)) }},
-		"initiation to another cluster":  {"BadMAC", func(v *victim) { v.hear(newVictim(v.t).initiation()) }},
-		"our initiation reflected":       {"BadMAC", func(v *victim) { v.hear(v.mine[:]) }},
-		"our data reflected":             {"UnknownIndex", func(v *victim) { v.hear(sealed(v.t, v.p.current.Load(), "")) }},
-		"initiation, forged ephemeral":   {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.initiation(), 8))) }},
-		"initiation, zero ephemeral":     {"BadHandshake", func(v *victim) { v.hear(v.macked(append(v.initiation()[:8], make([]byte, 140)...))) }},
-		"initiation, forged static":      {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.initiation(), 40))) }},
-		"initiation, forged timestamp":   {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.initiation(), 88))) }},
-		"initiation of unknown device":   {"UnknownDevice", func(v *victim) { v.hear(newScriptedDevice(v.t, v.Engine).initiation(v.t).message()) }},
-		"response that nobody awaits":    {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 8))) }},
-		"response, forged ephemeral":     {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 12))) }},
-		"response, forged tag":           {"BadHandshake", func(v *victim) { v.hear(v.macked(flip(v.response(), 44))) }},
-		"response, too late":             {"BadHandshake", func(v *victim) { m := v.response(); v.AdvanceClock(6 * time.Second); v.hear(m) }},
-		"cookie for nobody":              {"BadHandshake", func(v *victim) { v.hear(message(typeCookie, cookieSize)) }},
-		"cookie, forged":                 {"BadHandshake", func(v *victim) { m := message(typeCookie, cookieSize); copy(m[4:8], v.mine[4:8]); v.hear(m) }},
-		"data for nobody":                {"UnknownIndex", func(v *victim) { v.hear(flip(sealed(v.t, v.far, ""), 6)) }},
-		"data, forged counter":           {"Forged", func(v *victim) { v.hear(flip(sealed(v.t, v.far, ""), 9)) }},
-		"data, forged":                   {"Forged", func(v *victim) { v.hear(flip(sealed(v.t, v.far, "data"), 17)) }},
-		"data, old keys":                 {"Expired", func(v *victim) { m := sealed(v.t, v.far, ""); v.AdvanceClock(RejectAfterTime); v.hear(m) }},
-		"data, replayed":                 {"Replayed", func(v *victim) { m := sealed(v.t, v.far, ""); v.hear(m); v.hear(m) }},
-		"data, last counter and one":     {"Replayed", func(v *victim) { v.hear(beyond(v.t, v.far)) }},
-		"data, no packet":                {"BadPacket", func(v *victim) { v.hear(sealed(v.t, v.far, "no packet at all")) }},
-		"data, packet cut short":         {"BadPacket", func(v *victim) { v.hear(sealed(v.t, v.far, string(echoOf(innerOfVictim)[:40]))) }},
-		"data, another's address":        {"BadSource", func(v *victim) { v.hear(sealed(v.t, v.far, string(echoOf(innerOfVictim.Next())))) }},
-		"data, another family's address": {"BadSource", func(v *victim) { v.hear(sealed(v.t, v.far, string(echoOf(absent6)))) }},
-		"injected: no initiation":        {"Malformed", func(v *victim) { v.Inject(Key{}, message(typeResponse, responseSize), Route{Addr: intruder.AddrPort}) }},
-		"injected: no address":           {"Malformed", func(v *victim) { v.Inject(Key{}, v.OpenInitiation(v.t, v.initiation()), Route{Addr: netip.AddrPort{}}) }},
-		"called at no address": {"RequestsDropped", func(v *victim) {
+		"truncated initiation":           {"Malformed", func(v *badInputTarget) { v.hear(v.initiation()[:147]) }},
+		"truncated response":             {"Malformed", func(v *badInputTarget) { v.hear(v.response()[:91]) }},
+		"truncated cookie":               {"Malformed", func(v *badInputTarget) { v.hear(message(typeCookie, 63)) }},
+		"truncated transport":            {"Malformed", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, "")[:31]) }},
+		"truncated transport with data":  {"Forged", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, "0123456789abcdef")[:40]) }},
+		"oversized initiation":           {"Malformed", func(v *badInputTarget) { v.hear(append(v.initiation(), 0)) }},
+		"oversized response":             {"Malformed", func(v *badInputTarget) { v.hear(append(v.response(), 0)) }},
+		"oversized cookie":               {"Malformed", func(v *badInputTarget) { v.hear(message(typeCookie, 65)) }},
+		"oversized transport":            {"Forged", func(v *badInputTarget) { v.hear(append(sealed(v.t, v.far, ""), make([]byte, 65000)...)) }},
+		"type 0":                         {"Malformed", func(v *badInputTarget) { v.hear(message(0, 148)) }},
+		"type 5":                         {"Malformed", func(v *badInputTarget) { v.hear(message(5, 148)) }},
+		"reserved byte":                  {"Malformed", func(v *badInputTarget) { v.hear(flip(v.initiation(), 3)) }},
+		"response as initiation":         {"Malformed", func(v *badInputTarget) { v.hear(message(typeInitiation, responseSize)) }},
+		"one byte":                       {"Malformed", func(v *badInputTarget) { v.hear([]byte{4}) }},
+		"initiation without mac1":        {"BadMAC", func(v *badInputTarget) { v.hear(flip(v.initiation(), 116)) }},
+		"response without mac1":          {"BadMAC", func(v *badInputTarget) { v.hear(flip(v.response(), 60)) }},
+		"initiation to another cluster":  {"BadMAC", func(v *badInputTarget) { v.hear(newBadInputTarget(v.t).initiation()) }},
+		"our initiation reflected":       {"BadMAC", func(v *badInputTarget) { v.hear(v.mine[:]) }},
+		"our data reflected":             {"UnknownIndex", func(v *badInputTarget) { v.hear(sealed(v.t, v.p.current.Load(), "")) }},
+		"initiation, forged ephemeral":   {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.initiation(), 8))) }},
+		"initiation, zero ephemeral":     {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(append(v.initiation()[:8], make([]byte, 140)...))) }},
+		"initiation, forged static":      {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.initiation(), 40))) }},
+		"initiation, forged timestamp":   {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.initiation(), 88))) }},
+		"initiation of unknown device":   {"UnknownDevice", func(v *badInputTarget) { v.hear(newScriptedDevice(v.t, v.Engine).initiation(v.t).message()) }},
+		"response that nobody awaits":    {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.response(), 8))) }},
+		"response, forged ephemeral":     {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.response(), 12))) }},
+		"response, forged tag":           {"BadHandshake", func(v *badInputTarget) { v.hear(v.macked(flip(v.response(), 44))) }},
+		"response, too late":             {"BadHandshake", func(v *badInputTarget) { m := v.response(); v.AdvanceClock(6 * time.Second); v.hear(m) }},
+		"cookie for nobody":              {"BadHandshake", func(v *badInputTarget) { v.hear(message(typeCookie, cookieSize)) }},
+		"cookie, forged":                 {"BadHandshake", func(v *badInputTarget) { m := message(typeCookie, cookieSize); copy(m[4:8], v.mine[4:8]); v.hear(m) }},
+		"data for nobody":                {"UnknownIndex", func(v *badInputTarget) { v.hear(flip(sealed(v.t, v.far, ""), 6)) }},
+		"data, forged counter":           {"Forged", func(v *badInputTarget) { v.hear(flip(sealed(v.t, v.far, ""), 9)) }},
+		"data, forged":                   {"Forged", func(v *badInputTarget) { v.hear(flip(sealed(v.t, v.far, "data"), 17)) }},
+		"data, old keys":                 {"Expired", func(v *badInputTarget) { m := sealed(v.t, v.far, ""); v.AdvanceClock(RejectAfterTime); v.hear(m) }},
+		"data, replayed":                 {"Replayed", func(v *badInputTarget) { m := sealed(v.t, v.far, ""); v.hear(m); v.hear(m) }},
+		"data, last counter and one":     {"Replayed", func(v *badInputTarget) { v.hear(beyond(v.t, v.far)) }},
+		"data, no packet":                {"BadPacket", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, "no packet at all")) }},
+		"data, packet cut short":         {"BadPacket", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, string(echoOf(innerOfVictim)[:40]))) }},
+		"data, another's address":        {"BadSource", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, string(echoOf(innerOfVictim.Next())))) }},
+		"data, another family's address": {"BadSource", func(v *badInputTarget) { v.hear(sealed(v.t, v.far, string(echoOf(absent6)))) }},
+		"injected: no initiation": {"Malformed", func(v *badInputTarget) {
+			v.Inject(Key{}, message(typeResponse, responseSize), Route{Addr: intruder.AddrPort})
+		}},
+		"injected: no address": {"Malformed", func(v *badInputTarget) {
+			v.Inject(Key{}, v.OpenInitiation(v.t, v.initiation()), Route{Addr: netip.AddrPort{}})
+		}},
+		"called at no address": {"RequestsDropped", func(v *badInputTarget) {
 			v.Initiate(v.scriptedDevice.Identity.Public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				v := newVictim(t)
+				v := newBadInputTarget(t)
 				at := v.p.endpoint.Load()
 				before := v.Stats()
 				test.offer(v)
@@ -209,7 +213,7 @@ func TestBadInput(t *testing.T) {
 // A valid initiation and a valid response are accepted only once.
 func TestReplaysAreRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v := newVictim(t)
+		v := newBadInputTarget(t)
 		initiation, response := v.initiation(), v.response()
 		v.hear(initiation)
 		v.hear(response)

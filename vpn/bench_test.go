@@ -33,9 +33,9 @@ func discardEdges(e *Engine) {
 func BenchmarkReceive(b *testing.B) {
 	for _, size := range []int{64, 1420} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
-			e := idle(b)
+			e := newStoppedEngine(b)
 			inner := netip.MustParseAddr("10.0.0.9")
-			_, far := live(b, e, inner)
+			_, far := addSession(b, e, inner)
 			discardEdges(e)
 			const batch = conn.IdealBatchSize
 			r := &receiver{engine: e, out: make([][]byte, 0, batch)}
@@ -61,9 +61,9 @@ func BenchmarkReceive(b *testing.B) {
 func BenchmarkTransmit(b *testing.B) {
 	for _, size := range []int{64, 1420} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
-			e := idle(b)
+			e := newStoppedEngine(b)
 			inner := netip.MustParseAddr("10.0.0.9")
-			live(b, e, inner)
+			addSession(b, e, inner)
 			discardEdges(e)
 			const batch = conn.IdealBatchSize
 			t := &transmitter{engine: e, out: make([][]byte, 0, batch)}
@@ -86,12 +86,12 @@ func BenchmarkTransmit(b *testing.B) {
 func BenchmarkIdleSession(b *testing.B) {
 	const n = 10000
 	for b.Loop() {
-		e := idle(b)
+		e := newStoppedEngine(b)
 		var before, after runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&before)
 		for i := range n {
-			live(b, e, netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}))
+			addSession(b, e, netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}))
 		}
 		runtime.GC()
 		runtime.ReadMemStats(&after)
@@ -102,10 +102,10 @@ func BenchmarkIdleSession(b *testing.B) {
 
 // BenchmarkSweep measures the timers of one device among 20,000.
 func BenchmarkSweep(b *testing.B) {
-	e := idle(b)
+	e := newStoppedEngine(b)
 	const n = 20000
 	for i := range n {
-		p, _ := live(b, e, netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}))
+		p, _ := addSession(b, e, netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}))
 		e.schedule.at(p, e.now()+time.Duration(i)*time.Microsecond)
 	}
 	b.ReportAllocs()

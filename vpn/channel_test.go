@@ -28,7 +28,7 @@ type idleProxy struct {
 }
 
 func newIdleProxy(tb testing.TB) *idleProxy {
-	e := idle(tb)
+	e := newStoppedEngine(tb)
 	e.Probe(testChannel.Partner, partnerAddr.AddrPort, netip.Addr{})
 	p := &idleProxy{Bind: e.cfg.Bind, engine: e}
 	e.cfg.Bind = p
@@ -69,7 +69,7 @@ func (p *idleProxy) passes(m []byte) bool {
 
 func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 	p := newIdleProxy(t)
-	_, far := live(t, p.engine, innerOfVictim)
+	_, far := addSession(t, p.engine, innerOfVictim)
 	own, _ := far.sealer.seal(make([]byte, 64), 32)
 	if p.passes(own) || p.engine.Stats().RxPackets != 1 {
 		t.Error("a message under the proxy's own keys was not opened there")
@@ -105,7 +105,7 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 // A device's message changes its route only if it arrives through a channel that was opened for that device.
 func TestChannelCarriesOneDevice(t *testing.T) {
 	p := newIdleProxy(t)
-	device, far := live(t, p.engine, innerOfVictim)
+	device, far := addSession(t, p.engine, innerOfVictim)
 	for i, k := range []Key{{8}, device.Key} {
 		number := uint32(i + 1)
 		p.open(t, Channel{Device: k, Addr: proxiedAddr.AddrPort, Partner: testChannel.Partner}, number)

@@ -16,8 +16,8 @@ import (
 // The monotonic clock stops while a host is suspended. AdvanceClock makes up for that: keys age, and the fence closes.
 func TestSleepAgesKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
-		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
+		e := newStoppedEngine(t)
+		p, far := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		kp := p.current.Load()
 		e.AdvanceClock(-time.Hour) // ignored
 		e.AdvanceClock(0)
@@ -56,8 +56,8 @@ func TestSleepAgesKeys(t *testing.T) {
 // The timers wait on the monotonic clock, but must fire at once after a suspension.
 func TestAdvanceClockFiresTimers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
-		live(t, e, netip.MustParseAddr("10.0.0.9"))
+		e := newStoppedEngine(t)
+		addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		stop := sweeping(t, e)
 		e.AdvanceClock(3*RejectAfterTime + time.Second)
 		synctest.Wait()
@@ -86,11 +86,11 @@ func (b *sourceBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 
 func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 	for _, refusal := range []error{syscall.EINVAL, syscall.ENODEV, syscall.EADDRNOTAVAIL, syscall.ENETUNREACH} {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: refusal}
 		e.cfg.Bind = bind
 		e.batch = 8
-		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
+		p, far := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		from := sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}}
 		r := &receiver{engine: e}
 		hear := func() {
@@ -121,7 +121,7 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 	}
 
 	// Another error does not mean that the source is lost.
-	e := idle(t)
+	e := newStoppedEngine(t)
 	bind := &sourceBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENOBUFS, lost: true}
 	e.cfg.Bind = bind
 	to := newEndpoint(sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}})

@@ -18,7 +18,7 @@ type rotation struct {
 }
 
 func rotating(t *testing.T, test func(t *testing.T, r *rotation)) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		r := &rotation{world: w, a: w.gateway("192.0.2.1"), b: w.gateway("192.0.2.2"), old: vpn.ClusterKey{Private: w.private, First: true}}
 		r.fresh.Private, r.newPublic = vpntest.NewKey()
 		r.setKeys(r.fresh, r.old)

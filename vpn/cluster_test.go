@@ -14,7 +14,7 @@ import (
 
 // A stock client follows a gateway that initiates with the cluster's key, and stays there through its rekeys.
 func TestTakeover(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		b := w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
@@ -41,7 +41,7 @@ func TestTakeover(t *testing.T) {
 }
 
 func TestInitiateIsNotDelayedByEarlierAttempts(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -84,7 +84,7 @@ func TestInitiationsAreSpaced(t *testing.T) {
 		"to two wrong addresses": {toWrongPort(1), toWrongPort(2), 2 * time.Millisecond, 2, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				g := w.gateway("192.0.2.1")
 				c := w.client(1, g.addr)
 				c.ping(t)
@@ -107,7 +107,7 @@ func TestInitiationsAreSpaced(t *testing.T) {
 }
 
 func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, netip.AddrPort{})
 		w.net.Down(c.addr.Addr(), true)
@@ -148,7 +148,7 @@ func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
 }
 
 func TestInitiateToUnknownDevice(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		_, unknown := vpntest.NewKey()
 		g.Initiate(unknown, vpn.Route{Addr: netip.MustParseAddrPort("203.0.113.1:1")})
@@ -163,7 +163,7 @@ func TestInitiateToUnknownDevice(t *testing.T) {
 
 // A gateway whose clock is behind its predecessor's initiates at once, if Device.Sent tells it the last timestamp.
 func TestClockBehindDelaysNothing(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		fast := func(cfg *vpn.Config) { cfg.Now = func() time.Time { return time.Now().Add(30 * time.Second) } }
 		a, b := w.gateway("192.0.2.1", fast), w.gateway("192.0.2.2")
 		c := w.client(1, netip.AddrPort{})
@@ -192,7 +192,7 @@ func TestClockBehindDelaysNothing(t *testing.T) {
 }
 
 func TestSteering(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		b := w.gateway("192.0.2.2", func(cfg *vpn.Config) {
 			cfg.Steer = func(vpn.Key, vpn.Route, []byte) bool {
 				t.Error("an injected initiation was steered again")
@@ -237,7 +237,7 @@ func TestSteering(t *testing.T) {
 }
 
 func TestUnknownDevicesAreNotSteered(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 			cfg.Steer = func(vpn.Key, vpn.Route, []byte) bool {
 				t.Error("steered an initiation of an unknown device")
@@ -259,7 +259,7 @@ func TestUnknownDevicesAreNotSteered(t *testing.T) {
 }
 
 func TestReplayedInitiationIsRefused(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -287,7 +287,7 @@ func TestReplayedInitiationIsRefused(t *testing.T) {
 
 // A gateway may answer a replayed initiation that it has never seen. The device's traffic must stay at the device.
 func TestUnconfirmedAddressIsOnlyACandidate(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -330,7 +330,7 @@ func TestUnconfirmedAddressIsOnlyACandidate(t *testing.T) {
 }
 
 func TestCandidateWithoutSessionLeavesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -361,7 +361,7 @@ func TestCandidateWithoutSessionLeavesNothing(t *testing.T) {
 
 // After the send deadline nothing leaves the gateway. Initiations wait, and are sent once the deadline is extended.
 func TestFence(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		i := w.client(2, netip.AddrPort{})
@@ -419,7 +419,7 @@ func TestFence(t *testing.T) {
 func TestSendDeadlineBetweenResponseAndFirstPacket(t *testing.T) {
 	// A device may not send before it has heard a transport packet from the initiator; a fence that is closed just then
 	// only delays it.
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, netip.AddrPort{})
 		w.net.SetFaults(vpntest.Faults{Latency: 50 * time.Millisecond})
@@ -443,7 +443,7 @@ func TestSendDeadlineBetweenResponseAndFirstPacket(t *testing.T) {
 }
 
 func TestDrop(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -482,7 +482,7 @@ func TestDrop(t *testing.T) {
 }
 
 func TestRefresh(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c, other := w.client(1, g.addr), w.client(2, g.addr)
 		c.ping(t)
@@ -541,7 +541,7 @@ func TestRefresh(t *testing.T) {
 }
 
 func TestSpoofedInnerSource(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c, victim := w.client(1, g.addr), w.client(2, g.addr)
 		c.ping(t)
@@ -559,7 +559,7 @@ func TestSpoofedInnerSource(t *testing.T) {
 }
 
 func TestForbiddenPacketIsDropped(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(2, g.addr)
 		c.ping(t)
@@ -592,7 +592,7 @@ func TestForbiddenPacketIsDropped(t *testing.T) {
 }
 
 func TestRestartedGatewayIsFoundAgain(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -610,7 +610,7 @@ func TestRestartedGatewayIsFoundAgain(t *testing.T) {
 }
 
 func TestRestartedClientIsAnswered(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		var cfg vpntest.ClientConfig
 		c := w.client(1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { cfg = *c })

@@ -12,9 +12,9 @@ import (
 func TestOnlyTheGatewaySendsFromControlAddresses(t *testing.T) {
 	for _, c := range [][2]string{{"169.254.255.1", "10.0.0.2"}, {"fe80::1", "fd00::2"}} {
 		control, device := c[0], c[1]
-		e := idle(t)
-		live(t, e, netip.MustParseAddr(device))
-		router, _ := live(t, e, netip.MustParseAddr(control)) // an import may give a device any allowed IPs
+		e := newStoppedEngine(t)
+		addSession(t, e, netip.MustParseAddr(device))
+		router, _ := addSession(t, e, netip.MustParseAddr(control)) // an import may give a device any allowed IPs
 		var p filter.Packet
 		p.Parse(udpPacket(control, device, 7, 7, 0))
 		for _, hairpin := range []bool{false, true} {
@@ -39,9 +39,9 @@ func TestOnlyTheGatewaySendsFromControlAddresses(t *testing.T) {
 }
 
 func TestControlAddressesCloseWithTheServices(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	e.cfg.ControlAddrs[0] = netip.MustParseAddr("169.254.255.1")
-	device, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	device, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
 	var p filter.Packet
 	p.Parse(udpPacket("10.0.0.2", "169.254.255.1", 7, 7, 0))
 	for closed, want := range map[bool]hopKind{false: toControl, true: denied} {
@@ -55,8 +55,8 @@ func TestControlAddressesCloseWithTheServices(t *testing.T) {
 // The receiver reuses the last verdict for the packets of one flow. The other packets of a batch need their own verdicts.
 func TestEachPacketOfABatchIsChecked(t *testing.T) {
 	const device, server = "10.0.0.2", "192.0.2.9"
-	e := idle(t)
-	_, far := live(t, e, netip.MustParseAddr(device))
+	e := newStoppedEngine(t)
+	_, far := addSession(t, e, netip.MustParseAddr(device))
 	e.SetFilter(filter.Compile(filter.Policy{
 		Devices: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
 		Sets:    []filter.Set{{Devices: true}, {Prefixes: only(netip.MustParseAddr(server))}},

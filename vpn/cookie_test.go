@@ -39,7 +39,7 @@ func TestTokenBucket(t *testing.T) {
 // initiations costs one X25519 less for each.
 func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	_, public := vpntest.NewKey()
-	e := idle(t, Device{Key: public})
+	e := newStoppedEngine(t, Device{Key: public})
 	e.cfg.Steer = func(Key, Route, []byte) bool {
 		t.Error("Steer is called for a forged initiation")
 		return true
@@ -64,7 +64,7 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 
 // TestReplaysAreNotSteered replays an initiation where there is no state of the device any more, or never was.
 func TestReplaysAreNotSteered(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	k := newScriptedDevice(t, e)
@@ -104,7 +104,7 @@ func TestReplaysAreNotSteered(t *testing.T) {
 // TestSteeredReplaysAreAFlood sends one recorded initiation from many addresses to a gateway that passes it on.
 func TestSteeredReplaysAreAFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		k := newScriptedDevice(t, e)
 		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
 		e.cfg.Steer = func(Key, Route, []byte) bool { return false }
@@ -146,8 +146,8 @@ func TestSecretCacheIsBounded(t *testing.T) {
 // A flood from the address and port of a connected device gets only one place in the priority queue.
 func TestFloodInTheNameOfADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
-		live(t, e, netip.MustParseAddr("10.0.0.9"))
+		e := newStoppedEngine(t)
+		addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		flood := vpntest.NewForger(e.identities.current().Public, nil)
 		for range 20_000 {
 			e.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
@@ -172,7 +172,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 // Config.Now stands still after the host's clock was set back.
 func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		stopped := time.Now()
 		out := &recorder{Bind: e.cfg.Bind}
 		e.cfg.Bind = out

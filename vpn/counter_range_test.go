@@ -13,14 +13,14 @@ import (
 	"pgregory.net/rapid"
 )
 
-// holding is a range of one key's counters that a gateway uses.
-type holding struct {
+// heldRange is a range of one key's counters that a gateway uses.
+type heldRange struct {
 	gateway  int
-	receiver uint32   // of the key, at the device
-	lo       uint64   // the first counter of the range
-	parent   *holding // the exporter's range; nil for the gateway that made the key
-	before   *holding // earlier range of the key at this incarnation of the gateway; nil: none
-	min, max uint64   // counters used
+	receiver uint32     // of the key, at the device
+	lo       uint64     // the first counter of the range
+	parent   *heldRange // the exporter's range; nil for the gateway that made the key
+	before   *heldRange // earlier range of the key at this incarnation of the gateway; nil: none
+	min, max uint64     // counters used
 	used     bool
 }
 
@@ -29,23 +29,23 @@ type tree struct {
 	t        *rapid.T
 	gateways [4]*Engine
 	device   Device
-	at       [4]map[uint32]*holding // each gateway's latest ranges, by receiver index
-	held     [4]*parcel             // each gateway's last import
-	flying   []*parcel              // exports that have not arrived, or may arrive again
-	all      []*holding
+	at       [4]map[uint32]*heldRange // each gateway's latest ranges, by receiver index
+	held     [4]*exportInFlight       // each gateway's last import
+	flying   []*exportInFlight        // exports that have not arrived, or may arrive again
+	all      []*heldRange
 	used     map[[2]uint64]bool // receiver and counter
 	given    map[[2]uint64]bool // receiver and first counter of a range
 	clock    time.Duration
 	last     int // who took over last
 }
 
-// parcel is an export on its way.
-type parcel struct {
+// exportInFlight is an export on its way.
+type exportInFlight struct {
 	export []byte
 	to     uint64 // incarnation
 	target int
 	made   time.Duration
-	parent map[uint32]*holding
+	parent map[uint32]*heldRange
 }
 
 // tapBind records the counters that are sent.
@@ -65,14 +65,14 @@ func (b tapBind) Send(messages [][]byte, _ conn.Endpoint) error {
 
 // start replaces gateway i by a new incarnation.
 func (x *tree) start(t *testing.T, i int) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	e.start = e.start.Add(-x.clock)
 	e.SetSendDeadline(time.Now().Add(time.Hour))
 	e.cfg.Bind = tapBind{e.cfg.Bind, func(receiver uint32, counter uint64) { x.sealed(i, receiver, counter) }}
 	e.cfg.Lookup = func(k Key) (Device, bool) { return x.device, k == x.device.Key }
 	e.cfg.Forward = func(Key, []byte) {}
 	x.gateways[i] = e
-	x.at[i] = make(map[uint32]*holding)
+	x.at[i] = make(map[uint32]*heldRange)
 	x.held[i] = nil
 }
 
@@ -94,8 +94,8 @@ func (x *tree) sealed(i int, receiver uint32, counter uint64) {
 	h.min, h.max = min(h.min, counter), max(h.max, counter)
 }
 
-func (x *tree) hold(i int, receiver uint32, lo uint64, parent *holding) {
-	h := &holding{gateway: i, receiver: receiver, lo: lo, parent: parent, before: x.at[i][receiver]}
+func (x *tree) hold(i int, receiver uint32, lo uint64, parent *heldRange) {
+	h := &heldRange{gateway: i, receiver: receiver, lo: lo, parent: parent, before: x.at[i][receiver]}
 	x.at[i][receiver] = h
 	x.all = append(x.all, h)
 }
@@ -103,7 +103,7 @@ func (x *tree) hold(i int, receiver uint32, lo uint64, parent *holding) {
 // begin gives gateway 0 a session with two keypairs.
 func (x *tree) begin(t *testing.T) {
 	e := x.gateways[0]
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	local, _ := e.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
@@ -127,7 +127,7 @@ func (x *tree) export(i, j int, final bool) {
 	if err != nil {
 		x.t.Fatal(err)
 	}
-	sent := &parcel{export: m, to: s.to, target: j, made: x.clock, parent: make(map[uint32]*holding)}
+	sent := &exportInFlight{export: m, to: s.to, target: j, made: x.clock, parent: make(map[uint32]*heldRange)}
 	for _, q := range s.pairs[:s.n] {
 		n := [2]uint64{uint64(q.remote), q.counters.first}
 		if x.given[n] {
@@ -164,7 +164,7 @@ func (x *tree) takeOver(i int) {
 	x.held[i] = nil
 	// Record the ranges first, because the announcements leave at once.
 	old := x.at[i]
-	x.at[i] = make(map[uint32]*holding)
+	x.at[i] = make(map[uint32]*heldRange)
 	for r, h := range old {
 		x.at[i][r] = h
 	}
@@ -249,7 +249,7 @@ func (x *tree) step(t *testing.T) {
 // check verifies that a successor is above all its predecessors, a later successor above an earlier one with all its
 // successors, and what a gateway is given again above what it had.
 func (x *tree) check() {
-	top := make(map[*holding]uint64) // greatest counter of a range and its successors
+	top := make(map[*heldRange]uint64) // greatest counter of a range and its successors
 	for _, h := range x.all {
 		for a := h; a != nil && h.used; a = a.parent {
 			top[a] = max(top[a], h.max)
@@ -275,7 +275,7 @@ func (x *tree) check() {
 	}
 }
 
-func (h *holding) String() string {
+func (h *heldRange) String() string {
 	return fmt.Sprintf("gateway %d's part %x (%x to %x) of key %d", h.gateway, h.lo, h.min, h.max, h.receiver)
 }
 

@@ -13,10 +13,10 @@ import (
 // A device with a small MTU has its SYNs clamped in both directions. A larger packet still reaches the device, but a
 // sender that forbids fragmentation is told the MTU.
 func TestDeviceMTU(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	annaAddr, benAddr := netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
-	narrow, anna := live(t, e, annaAddr)
-	_, ben := live(t, e, benAddr)
+	narrow, anna := addSession(t, e, annaAddr)
+	_, ben := addSession(t, e, benAddr)
 	narrow.mtu.Store(1300)
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	got := map[*keypair][]byte{}
@@ -74,8 +74,8 @@ func TestDeviceMTU(t *testing.T) {
 
 // A sender that ignores the errors gets a limited number of them, and uses up none of those about another device.
 func TestTooBigIsLimitedForEachDevice(t *testing.T) {
-	e := idle(t)
-	_, sender := live(t, e, netip.MustParseAddr("fd00::2"))
+	e := newStoppedEngine(t)
+	_, sender := addSession(t, e, netip.MustParseAddr("fd00::2"))
 	policy := openPolicy()
 	policy.Devices = []netip.Prefix{netip.MustParsePrefix("fd00::/64")}
 	e.SetFilter(filter.Compile(policy), false)
@@ -91,7 +91,7 @@ func TestTooBigIsLimitedForEachDevice(t *testing.T) {
 	r := &receiver{engine: e}
 	now := e.now()
 	for _, address := range []string{"fd00::3", "fd00::4"} {
-		narrow, _ := live(t, e, netip.MustParseAddr(address))
+		narrow, _ := addSession(t, e, netip.MustParseAddr(address))
 		narrow.mtu.Store(1280)
 		packet := udpPacket("fd00::2", address, 1, 7, 1300)
 		told = 0

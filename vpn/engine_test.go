@@ -16,8 +16,8 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// idle returns an engine that knows the given devices and does not run: the test calls its functions.
-func idle(tb testing.TB, devices ...Device) *Engine {
+// newStoppedEngine returns an engine that knows the given devices and does not run: the test calls its functions.
+func newStoppedEngine(tb testing.TB, devices ...Device) *Engine {
 	tb.Helper()
 	private, _ := vpntest.NewKey()
 	e, err := New(Config{
@@ -40,8 +40,8 @@ func idle(tb testing.TB, devices ...Device) *Engine {
 	return e
 }
 
-// live gives e a confirmed session with a device at that inner address and returns the device's end of it.
-func live(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
+// addSession gives e a confirmed session with a device at that inner address and returns the device's end of it.
+func addSession(tb testing.TB, e *Engine, inner netip.Addr) (p *peer, far *keypair) {
 	tb.Helper()
 	_, public := vpntest.NewKey()
 	p, err := e.newPeer(Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, inner.BitLen())}}, e.identities.current())
@@ -230,8 +230,8 @@ func TestRequestsAreBounded(t *testing.T) {
 }
 
 func TestEndedSessionLeavesNoSecrets(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	kp := p.current.Load()
 	send, receive := aeadKey(kp.sealer.aead), aeadKey(kp.opener.aead)
 	e.staged.Add(1)
@@ -268,8 +268,8 @@ func TestEndedSessionLeavesNoSecrets(t *testing.T) {
 
 func TestExpiredKeysAreErased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
-		p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+		e := newStoppedEngine(t)
+		p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		kp := p.current.Load()
 		send := aeadKey(kp.sealer.aead)
 		time.Sleep(RejectAfterTime - time.Nanosecond)
@@ -289,8 +289,8 @@ func TestExpiredKeysAreErased(t *testing.T) {
 }
 
 func TestCloseErasesKeys(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	send := aeadKey(p.current.Load().sealer.aead)
 	if err := e.Close(); err != nil {
 		t.Error(err)
@@ -307,11 +307,11 @@ func TestCloseErasesKeys(t *testing.T) {
 }
 
 func TestStagingIsBounded(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	packet := vpntest.Packet(netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.9"), 17, make([]byte, 100))
 	var peers []*peer
 	for i := range stagedTotal/stagedPerPeer + 10 {
-		p, _ := live(t, e, netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", i>>8, i&255)))
+		p, _ := addSession(t, e, netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", i>>8, i&255)))
 		p.current.Store(nil)
 		for range stagedPerPeer + 3 {
 			e.stage(p, packet, e.now())
@@ -335,7 +335,7 @@ func TestStagingIsBounded(t *testing.T) {
 // A device under load, here wireguard-go's checker, sends a cookie reply. The gateway uses the cookie until it expires.
 func TestCookie(t *testing.T) {
 	_, public := vpntest.NewKey()
-	e := idle(t, Device{Key: public})
+	e := newStoppedEngine(t, Device{Key: public})
 	p, err := e.newPeer(Device{Key: public}, e.identities.current())
 	if err != nil {
 		t.Fatal(err)
@@ -387,7 +387,7 @@ func TestCookie(t *testing.T) {
 
 func TestInitiationTime(t *testing.T) {
 	_, public := vpntest.NewKey()
-	e := idle(t, Device{Key: public})
+	e := newStoppedEngine(t, Device{Key: public})
 	date := time.Now().Add(time.Hour)
 	e.cfg.InitiationTime = func() time.Time { return date }
 	p, err := e.newPeer(Device{Key: public}, e.identities.current())
@@ -404,7 +404,7 @@ func TestInitiationTime(t *testing.T) {
 func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		private, public := vpntest.NewKey()
-		e := idle(t, Device{Key: public})
+		e := newStoppedEngine(t, Device{Key: public})
 		far, err := noise.NewIdentity(private)
 		if err != nil {
 			t.Fatal(err)
@@ -482,9 +482,9 @@ func TestKeysAreRenewedAfterTooManyMessages(t *testing.T) {
 }
 
 func TestNoDatagramAllocates(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(t, e, inner)
+	_, far := addSession(t, e, inner)
 	r := &receiver{engine: e, out: make([][]byte, 0, 8)}
 	tx := &transmitter{engine: e, out: make([][]byte, 0, 8)}
 	packet := vpntest.Packet(inner, netip.MustParseAddr("10.0.0.1"), 17, make([]byte, 1000))

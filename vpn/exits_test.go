@@ -52,9 +52,9 @@ func TestPinnedFlows(t *testing.T) {
 		"NAT only here":         {state: ExitAway, noNAT: []PartnerID{exit}, tcp: away, udp: away, counted: 2},
 		"older than shared NAT": {state: ExitUp, networks: named(SharedNAT, self), tcp: there, udp: there, counted: 2},
 	} {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		e.SetFilter(filter.Compile(openPolicy()), false)
-		anna, _ := live(t, e, netip.MustParseAddr(device))
+		anna, _ := addSession(t, e, netip.MustParseAddr(device))
 		next := func(packet []byte) hopKind { return e.fromDevice(anna, parse(packet), e.now()).kind }
 		segment := tcpPacket(device, server, 1, 22, flagACK)
 		datagram := udpPacket(device, server, 1, 7, 0)
@@ -95,10 +95,10 @@ func TestPinnedFlows(t *testing.T) {
 }
 
 func TestSharedNATFollowsTheHolder(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	self, other := PartnerID{1}, PartnerID{2}
 	e.SetFilter(filter.Compile(openPolicy()), false)
-	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
 	for _, step := range []struct {
 		exits []PartnerID
 		want  hopKind
@@ -123,10 +123,10 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 		"by a trunk": func(e *Engine, _ *peer) { e.fromGateway(e.trunkTo(former), parse(synACK), e.now()) },
 	} {
 		for _, networks := range [][]Network{nil, {{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: []PartnerID{self, former}}}} {
-			e := idle(t)
+			e := newStoppedEngine(t)
 			e.SetFilter(filter.Compile(openPolicy()), false)
 			e.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]Exit{former: {State: ExitUp}}})
-			anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+			anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
 			arrive(e, anna)
 			if got := e.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), e.now()); got.trunk != e.trunkTo(former) {
 				t.Errorf("%s, with %d networks: the connection continues by hop %d, want the trunk to the former gateway", name, len(networks), got.kind)
@@ -168,11 +168,11 @@ func TestConnectionOpenedAtANewExitDuringATransfer(t *testing.T) {
 
 // The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	self, exit, former := PartnerID{1}, PartnerID{2}, PartnerID{3}
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	e.SetExits(Exits{Self: self, Gateways: map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: ExitUp}, former: {State: ExitUp}}})
-	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
 	for _, step := range []struct {
 		from  PartnerID
 		flags byte
@@ -191,7 +191,7 @@ func TestRelayedPacketKeepsThePin(t *testing.T) {
 
 // A pin has only two bytes of a gateway's ID. If two gateways share those, the choice must not depend on a map's order.
 func TestExitsWithTheSameName(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	first, second := PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
 	for range 50 {
 		table := newExitTable(Exits{Gateways: map[PartnerID]Exit{first: {State: ExitUp}, second: {State: ExitUp}}}, e.trunkTo)

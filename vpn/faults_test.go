@@ -72,11 +72,11 @@ func (b *kernelBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 }
 
 func TestRefusedBatchIsNotRepeated(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENETUNREACH}
 	e.cfg.Bind = bind
 	e.batch = 8
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.send([][]byte{{1}, {2}}, p.endpoint.Load())
 	if bind.calls != 1 {
 		t.Errorf("Send was called %d times, want once", bind.calls)
@@ -103,7 +103,7 @@ var _ tun.Device = (*troubledTUN)(nil)
 
 func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		out := &recorder{Bind: e.cfg.Bind}
 		inner := netip.MustParseAddr("10.0.0.9")
 		dev := &troubledTUN{vpntest.NewTUN(0), make(chan error, 100)}
@@ -113,7 +113,7 @@ func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 		e.cfg.Bind = out
 		var failing tun.Device = dev
 		e.dev.Store(&failing)
-		live(t, e, inner)
+		addSession(t, e, inner)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- e.transmit(ctx, e.tun(), bufferSize) }()
@@ -134,7 +134,7 @@ func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 
 func TestBackoffGrowsToASecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := backoff{log: idle(t).cfg.Log}
+		b := backoff{log: newStoppedEngine(t).cfg.Log}
 		took := func() time.Duration {
 			begin := time.Now()
 			b.failed(t.Context(), "test", errors.New("out of luck"))
@@ -160,11 +160,11 @@ func TestBackoffGrowsToASecond(t *testing.T) {
 // TestAddressComesBack lends a live device's address to another one, in both orders of what Refresh sees.
 func TestAddressComesBack(t *testing.T) {
 	shared, other := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
-	e := idle(t)
+	e := newStoppedEngine(t)
 	devices := make(map[Key]Device)
 	e.cfg.Lookup = func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
-	p, _ := live(t, e, shared)
-	q, _ := live(t, e, other)
+	p, _ := addSession(t, e, shared)
+	q, _ := addSession(t, e, other)
 	set := func(p *peer, addrs ...netip.Addr) {
 		d := Device{Key: p.Key}
 		for _, a := range addrs {
@@ -201,7 +201,7 @@ func TestAddressComesBack(t *testing.T) {
 }
 
 func TestDeviceDisabledWhileItIsAnswered(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	k := newScriptedDevice(t, e)
@@ -241,7 +241,7 @@ func TestDeviceDisabledWhileItIsAnswered(t *testing.T) {
 
 func TestDropCancelsInitiate(t *testing.T) {
 	at := netip.MustParseAddrPort("203.0.113.1:9")
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	k := newScriptedDevice(t, e)
@@ -329,8 +329,8 @@ func TestInitiateCalledTwice(t *testing.T) {
 func TestResponseHeldBackCompletesNothing(t *testing.T) {
 	for _, after := range []time.Duration{time.Second, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			e := idle(t)
-			p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+			e := newStoppedEngine(t)
+			p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 			k := newScriptedDevice(t, e)
 			far, err := e.newPeer(Device{Key: k.Public}, e.identities.current())
 			if err != nil {
@@ -382,8 +382,8 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 }
 
 func TestGoneIsToldBeforeTheNextSession(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.events.take()
 	e.cfg.Now = func() time.Time { // is called while Ended is made
 		if p.dead.Load() {
@@ -401,8 +401,8 @@ func TestGoneIsToldBeforeTheNextSession(t *testing.T) {
 }
 
 func TestRoamingIsReportedOnce(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.events.take()
 	roam := func(port uint16) netip.AddrPort {
 		a := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), port)
@@ -447,10 +447,10 @@ func TestRoamingIsReportedOnce(t *testing.T) {
 func TestNoHandshakeIsLeftWithoutATimer(t *testing.T) {
 	for _, what := range []string{"retransmission", "staged packet"} {
 		synctest.Test(t, func(t *testing.T) {
-			e := idle(t)
+			e := newStoppedEngine(t)
 			out := &recorder{Bind: e.cfg.Bind}
 			e.cfg.Bind = out
-			p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+			p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 			e.cfg.Lookup = func(k Key) (Device, bool) {
 				return Device{Key: k, Addresses: only(netip.MustParseAddr("10.0.0.9"))}, true
 			}
@@ -489,8 +489,8 @@ func (sourced) SrcIP() netip.Addr { return netip.MustParseAddr("192.0.2.1") }
 
 func TestSilenceClearsTheSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
-		p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+		e := newStoppedEngine(t)
+		p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 		p.endpoint.Store(newEndpoint(sourced{&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}}))
 		p.timers.dataSent(e.now())
 		e.fireTimers(p, e.now())
@@ -521,7 +521,7 @@ func (b *refusingBind) Send([][]byte, conn.Endpoint) error {
 
 // ENETUNREACH may mean that our source address is lost, but also that there is no route at all.
 func TestSendIsRepeatedOnceWithoutTheSource(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	bind := &refusingBind{Bind: e.cfg.Bind}
 	e.cfg.Bind = bind
 	e.send([][]byte{{1}}, newEndpoint(sourced{&vpntest.Endpoint{AddrPort: deviceAddr}}))
@@ -533,8 +533,8 @@ func TestSendIsRepeatedOnceWithoutTheSource(t *testing.T) {
 
 // A packet or a call of Reroute may still be under way when a session ends.
 func TestEndedSessionDoesNotMove(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.Drop(p.Key)
 	e.events.take()
 	before := p.endpoint.Load()

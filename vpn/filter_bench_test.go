@@ -77,7 +77,7 @@ func benchFlows(b *testing.B, e *Engine, n, size int) (flows []benchFlow) {
 	}
 	for i, device := range rand.Perm(benchDevices)[:(n+3)/4] {
 		addr := benchAddr(64, device, i%2 == 1)
-		_, far := live(b, e, addr)
+		_, far := addSession(b, e, addr)
 		for j, protocol := range []byte{filter.UDP, filter.TCP, filter.UDP, filter.TCP} {
 			rule := device%benchTags + j*benchTags
 			server := benchAddr(99, rule, addr.Is6())
@@ -97,7 +97,7 @@ func BenchmarkFilter(b *testing.B) {
 		for _, size := range []int{64, 1420} {
 			for _, path := range []string{"receive", "transmit"} {
 				b.Run(fmt.Sprintf("flows=%d/bytes=%d/%s", flows, size, path), func(b *testing.B) {
-					e := idle(b)
+					e := newStoppedEngine(b)
 					all := benchFlows(b, e, flows, size)
 					discardEdges(e)
 					e.SetFilter(rules, false)

@@ -22,8 +22,8 @@ type flowGateway struct {
 }
 
 func newFlowGateway(tb testing.TB) flowGateway {
-	o := flowGateway{Engine: idle(tb)}
-	o.device, o.far = live(tb, o.Engine, flowDevice)
+	o := flowGateway{Engine: newStoppedEngine(tb)}
+	o.device, o.far = addSession(tb, o.Engine, flowDevice)
 	discardEdges(o.Engine)
 	o.rules = filter.Compile(filter.Policy{Sets: []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}}}, Rules: []filter.Rule{{To: 1}}})
 	o.SetFilter(o.rules, false)
@@ -59,7 +59,7 @@ func (o flowGateway) answered(flows *filter.Flows, n int) (count int) {
 func TestFlowsAreCopiedWhenDue(t *testing.T) {
 	o := newFlowGateway(t)
 	k := o.device.Key
-	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
+	a, b := newStoppedEngine(t, Device{Key: k}), newStoppedEngine(t, Device{Key: k})
 	copyTo := func(to *Engine, want int) {
 		t.Helper()
 		if err := o.ExportFlows(to.Incarnation(), 300, to.ImportFlows); err != nil {
@@ -103,7 +103,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 
 func TestFlowsAreCopiedWithoutUsableKeys(t *testing.T) {
 	o := newFlowGateway(t)
-	successor := idle(t)
+	successor := newStoppedEngine(t)
 	o.ping(0, 1)
 	o.device.current.Load().created -= RejectAfterTime
 	if _, err := o.Export(o.device.Key, successor.Incarnation(), false); !errors.Is(err, ErrNoSession) {
@@ -132,7 +132,7 @@ func FuzzImportFlows(f *testing.F) {
 		f.Add(slices.Concat(k[:], chunk[len(k):], chunk)) // the second device is not enrolled
 		return nil
 	}, o.device.Key)
-	e := idle(f, Device{Key: k})
+	e := newStoppedEngine(f, Device{Key: k})
 	f.Fuzz(func(t *testing.T, chunk []byte) {
 		_ = e.ImportFlows(chunk)
 		for held := range e.importedFlows.byDevice {

@@ -20,7 +20,7 @@ func replyOnlyGateway(w *world, addr string) *gateway {
 }
 
 func TestFlowsSurviveAHandshakeAtTheSuccessor(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := replyOnlyGateway(w, "192.0.2.1"), replyOnlyGateway(w, "192.0.2.2")
 		c := w.client(1, a.addr)
 		c.TUN.Inject(vpntest.EchoRequest(c.ip4, inner4, 7, 0, nil))
@@ -46,7 +46,7 @@ func TestCurrentFlowsWinOverStaleFlows(t *testing.T) {
 	const staleFlow, currentFlow = 7, 8
 	for name, returns := range map[string]bool{"new keys": false, "return to a paused session": true} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				a, b := replyOnlyGateway(w, "192.0.2.1"), replyOnlyGateway(w, "192.0.2.2")
 				c := w.client(1, a.addr)
 				ping := func(id uint16) []byte { return vpntest.EchoRequest(c.ip4, inner4, id, 0, nil) }

@@ -26,10 +26,10 @@ func openPolicy() filter.Policy {
 }
 
 func TestNextHop(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	self, near, far := PartnerID{1}, PartnerID{2}, PartnerID{3}
-	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
-	ben, _ := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := addSession(t, e, netip.MustParseAddr("10.0.0.3"))
 	prefix := netip.MustParsePrefix
 	policy := openPolicy()
 	e.SetFilter(filter.Compile(policy), false)
@@ -93,7 +93,7 @@ func TestNextHop(t *testing.T) {
 }
 
 func TestOnlyAllowedPacketsAskForAHandshake(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	asked := false
 	discardEdges(e)
 	e.cfg.Wanted = func(netip.Addr) bool { asked = true; return true }
@@ -112,9 +112,9 @@ func TestOnlyAllowedPacketsAskForAHandshake(t *testing.T) {
 
 // A device whose AllowedIPs include the gateway's address sends its datagrams through its own tunnel.
 func TestOwnDatagramsDoNotLoop(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	e.port = 99
-	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
+	anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
 	anna.endpoint.Store(&endpoint{addr: netip.MustParseAddrPort("10.0.0.2:7")})
 	for _, hairpin := range []bool{false, true} {
 		e.SetFilter(filter.Compile(openPolicy()), hairpin)
@@ -129,7 +129,7 @@ func TestOwnDatagramsDoNotLoop(t *testing.T) {
 }
 
 func TestNoHairpinInUserspace(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	u, err := netstack.New(netstack.Config{})
 	if err != nil {
 		t.Fatal(err)
@@ -137,8 +137,8 @@ func TestNoHairpinInUserspace(t *testing.T) {
 	defer u.Close()
 	e.tun().Close()
 	e.dev.Store(new(wgtun.Device(u)))
-	anna, _ := live(t, e, netip.MustParseAddr("10.0.0.2"))
-	ben, _ := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	anna, _ := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := addSession(t, e, netip.MustParseAddr("10.0.0.3"))
 	e.SetFilter(filter.Compile(openPolicy()), true)
 	for dst, want := range map[string]hop{"10.0.0.3": {kind: toPeer, peer: ben}, "10.0.0.4": {kind: unreachable}} {
 		var p filter.Packet
@@ -161,9 +161,9 @@ func (b sendFuncBind) Send(messages [][]byte, _ conn.Endpoint) error {
 
 // Merged datagrams lie side by side, so a packet that came without padding has no room for any.
 func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
-	e := idle(t)
-	_, anna := live(t, e, netip.MustParseAddr("10.0.0.2"))
-	_, ben := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	e := newStoppedEngine(t)
+	_, anna := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
+	_, ben := addSession(t, e, netip.MustParseAddr("10.0.0.3"))
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	packet := udpPacket("10.0.0.2", "10.0.0.3", 1, 7, 101)
 	arrived := 0

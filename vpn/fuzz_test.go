@@ -34,9 +34,9 @@ func (r *recorder) Send(bufs [][]byte, _ conn.Endpoint) error {
 func FuzzDatagram(f *testing.F) {
 	private, public := vpntest.NewKey()
 	d := Device{Key: public}
-	e := idle(f, d)
+	e := newStoppedEngine(f, d)
 	inner := netip.MustParseAddr("10.0.0.9")
-	p, far := live(f, e, inner)
+	p, far := addSession(f, e, inner)
 	at := p.endpoint.Load()
 	out := &recorder{Bind: e.cfg.Bind}
 	network := e.tun().(*vpntest.TUN)
@@ -127,9 +127,9 @@ func FuzzDatagram(f *testing.F) {
 
 // FuzzInner sends any payload in an authentic message. Exactly the IP packets from the device's address reach the TUN.
 func FuzzInner(f *testing.F) {
-	e := idle(f)
+	e := newStoppedEngine(f)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(f, e, inner)
+	_, far := addSession(f, e, inner)
 	r := &receiver{engine: e}
 	network := e.tun().(*vpntest.TUN)
 	f.Add(vpntest.EchoRequest(inner, netip.MustParseAddr("10.0.0.1"), 1, 1, nil))
@@ -170,9 +170,9 @@ func FuzzInner(f *testing.F) {
 
 // FuzzTUN feeds the gateway with anything from the TUN.
 func FuzzTUN(f *testing.F) {
-	e := idle(f)
+	e := newStoppedEngine(f)
 	inner := netip.MustParseAddr("10.0.0.9")
-	_, far := live(f, e, inner)
+	_, far := addSession(f, e, inner)
 	out := &recorder{Bind: e.cfg.Bind}
 	e.cfg.Bind = out
 	t := &transmitter{engine: e}

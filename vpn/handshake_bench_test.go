@@ -67,7 +67,7 @@ func (k *initiations) next(i int) []byte {
 // of the device, then as a rekey, then in the stock device, which keeps everything of every device.
 func BenchmarkAnswer(b *testing.B) {
 	gateway := func(b *testing.B) (*Engine, *initiations) {
-		e := idle(b)
+		e := newStoppedEngine(b)
 		e.cfg.Bind = discardBind{e.cfg.Bind}
 		k := newInitiations(b, e.identities.current().Public)
 		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
@@ -153,7 +153,7 @@ func BenchmarkRefuse(b *testing.B) {
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	_, name := vpntest.NewKey()
 	gateway := func(b *testing.B, named ...Key) (*Engine, *vpntest.Forger) {
-		e := idle(b)
+		e := newStoppedEngine(b)
 		e.cfg.Bind = discardBind{e.cfg.Bind}
 		e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, k == name }
 		b.ReportAllocs()
@@ -214,7 +214,7 @@ func BenchmarkRefuse(b *testing.B) {
 
 // BenchmarkCookieReply is one cookie reply from the refused initiation to the sent reply, without the system call.
 func BenchmarkCookieReply(b *testing.B) {
-	e := idle(b)
+	e := newStoppedEngine(b)
 	e.cfg.Bind = discardBind{e.cfg.Bind}
 	e.handshakes.loadedUntil = e.now() + time.Hour
 	m := vpntest.NewForger(e.identities.current().Public, nil).Next([16]byte{})

@@ -87,8 +87,8 @@ func nextKeys(e *Engine, p *peer) *keypair {
 // roughUpload receives batches with replays, forgeries, new addresses and new keys, the same in each call. It returns
 // what the gateway has made of them.
 func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
-	e := idle(t)
-	p, far := live(t, e, heavyAddr)
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, heavyAddr)
 	discardEdges(e)
 	var dev wgtun.Device = writeFuncTUN{e.tun(), func(packet []byte) {
 		n := int(be.Uint32(packet[28:]))
@@ -162,8 +162,8 @@ func TestHelpersChangeNothingInAnUpload(t *testing.T) {
 
 // A message that was opened with a borrowed cipher counts only if the keys still exist.
 func TestErasedKeysAcceptNothing(t *testing.T) {
-	e := idle(t)
-	p, far := live(t, e, heavyAddr)
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, heavyAddr)
 	written := 0
 	key := aeadKey(p.current.Load().opener.aead)
 	var dev wgtun.Device = writeFuncTUN{e.tun(), func([]byte) { written++; e.endSession(p, true) }}
@@ -185,7 +185,7 @@ func TestErasedKeysAcceptNothing(t *testing.T) {
 
 func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	p := newIdleProxy(t)
-	_, far := live(t, p.engine, heavyAddr)
+	_, far := addSession(t, p.engine, heavyAddr)
 	team := helpedTeam(t, p.engine, 3)
 	batch := udp.NewSegments()
 	far.sealer.aead = noise.NewAEAD(&Key{1}) // the owner has drawn the same index
@@ -211,8 +211,8 @@ type download struct {
 }
 
 func newDownload(t *testing.T) *download {
-	e := idle(t)
-	p, far := live(t, e, heavyAddr)
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, heavyAddr)
 	d := &download{transmitter: transmitter{engine: e, team: helpedTeam(t, e, 3)}, peer: p, onSend: runtime.Gosched}
 	for range maxParts * perPart {
 		d.buffers = append(d.buffers, make([]byte, headerSize+heavySize+tagSize))
@@ -317,8 +317,8 @@ func TestHelpersKeepToTheSendDeadline(t *testing.T) {
 }
 
 func TestLockWaitsAreCounted(t *testing.T) {
-	e := idle(t)
-	p, far := live(t, e, heavyAddr)
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, heavyAddr)
 	discardEdges(e)
 	kp := p.current.Load()
 	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
@@ -343,8 +343,8 @@ func TestLockWaitsAreCounted(t *testing.T) {
 
 // heavyUpload returns a function that receives a full batch of one device. It opens the same messages each time.
 func heavyUpload(tb testing.TB, helpers int) (*Engine, func()) {
-	e := idle(tb)
-	p, far := live(tb, e, heavyAddr)
+	e := newStoppedEngine(tb)
+	p, far := addSession(tb, e, heavyAddr)
 	discardEdges(e)
 	r := &receiver{engine: e}
 	team := helpedTeam(tb, e, helpers)

@@ -111,7 +111,7 @@ func TestHistories(t *testing.T) {
 	}
 	for seed := range uint64(histories) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) { history(t, w, seed) })
+			onBothPaths(t, func(t *testing.T, w *world) { history(t, w, seed) })
 		})
 	}
 }

@@ -19,9 +19,9 @@ var (
 // Senders behind the TUN get errors at a limited rate, and packets for present devices still pass.
 func TestUnreachableDevicesAreReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := idle(t)
+		e := newStoppedEngine(t)
 		present := netip.MustParseAddr("10.0.0.8")
-		live(t, e, present)
+		addSession(t, e, present)
 		out := &recorder{Bind: e.cfg.Bind}
 		e.cfg.Bind = out
 		dev := e.tun().(*vpntest.TUN)

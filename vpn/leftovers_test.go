@@ -34,7 +34,7 @@ func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	for _, named := range []bool{true, false} {
 		_, public := vpntest.NewKey()
-		e := idle(t, Device{Key: public})
+		e := newStoppedEngine(t, Device{Key: public})
 		forger := vpntest.NewForger(e.identities.current().Public, [][32]byte{public})
 		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		e.handleHandshake(d)
@@ -72,7 +72,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 
 // TestEndedSessionLeavesItsSecret saves a device that returns one X25519, unless it was removed.
 func TestEndedSessionLeavesItsSecret(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	e.cfg.Bind = &recorder{Bind: e.cfg.Bind}
 	k := newScriptedDevice(t, e)
 	enrolled := true

@@ -22,7 +22,7 @@ import (
 )
 
 func TestPortInUse(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		w.gateway("192.0.2.1")
 		tun := vpntest.NewTUN(0)
 		_, err := vpn.New(vpn.Config{PrivateKey: w.private, Port: 51820, Bind: w.net.Bind(netip.MustParseAddr("192.0.2.1")), TUN: tun, Lookup: w.lookup})
@@ -132,7 +132,7 @@ func TestEdgesThatFail(t *testing.T) {
 }
 
 func TestErrorsOfTheSocketAreSurvived(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		var flaky *flakyBind
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 			flaky = &flakyBind{Bind: cfg.Bind}
@@ -188,7 +188,7 @@ func (b *flakyBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 }
 
 func TestSlowSteeringDoesNotStopData(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		var stuck atomic.Bool
 		release := make(chan struct{})
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
@@ -226,7 +226,7 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 }
 
 func TestNotifyMayCallTheEngine(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		var g *gateway
 		g = w.gateway("192.0.2.1", func(cfg *vpn.Config) {
 			notify := cfg.Notify
@@ -249,7 +249,7 @@ func TestNotifyMayCallTheEngine(t *testing.T) {
 }
 
 func TestMalformedDatagrams(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)

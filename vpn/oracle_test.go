@@ -40,7 +40,7 @@ func TestOracle(t *testing.T) {
 	}
 	for seed := range uint64(seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				o := &oracle{world: w, random: rand.New(rand.NewPCG(seed, 0)), host: "192.0.2.1"}
 				outside := netip.MustParseAddr("203.0.113.0")
 				if seed%2 == 1 { // IPv6 outside
@@ -208,7 +208,7 @@ func (o *oracle) settle(t *testing.T, after string) {
 // The clock of a device was set back: what it sends is refused as replayed until the clock is where it was, as every
 // WireGuard does; but the gateway can initiate.
 func TestDeviceWhoseClockWentBack(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) {
 			future := time.Now().Add(time.Hour).Unix()

@@ -20,9 +20,9 @@ type fleetDownload struct {
 }
 
 func newFleetDownload(t *testing.T, most int) *fleetDownload {
-	d := &fleetDownload{transmitter: transmitter{engine: idle(t)}, most: most, onBatch: func() {}}
+	d := &fleetDownload{transmitter: transmitter{engine: newStoppedEngine(t)}, most: most, onBatch: func() {}}
 	for i := range 3 {
-		_, far := live(t, d.engine, fleetAddr(i))
+		_, far := addSession(t, d.engine, fleetAddr(i))
 		d.far = append(d.far, far)
 	}
 	d.outbox.bind = d

@@ -122,11 +122,11 @@ const (
 
 // overload runs the loop of one socket, or of one TUN queue, until it has handled the senders' packets.
 func overload(t *testing.T, direction trafficDirection, senders []*trafficSource) Stats {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	discardEdges(e)
 	for i, s := range senders {
 		device := netip.AddrFrom4([4]byte{10, 0, 1, byte(i)})
-		s.peer, s.far = live(t, e, device)
+		s.peer, s.far = addSession(t, e, device)
 		s.packet = udpPacket(device.String(), "192.168.0.1", 1, 7, 4)
 		if direction == toDevices {
 			s.packet = udpPacket("192.168.0.1", device.String(), 7, 1, 4)
@@ -210,9 +210,9 @@ func TestBusyDeviceLosesNothingWithoutCongestion(t *testing.T) {
 
 // A download that saturates the goroutine keeps the TUN queue from becoming empty, while single packets arrive in between.
 func TestBulkTCPIsNotThrottled(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	discardEdges(e)
-	p, _ := live(t, e, heavyAddr)
+	p, _ := addSession(t, e, heavyAddr)
 	tx := &superTransmitter{transmitter: transmitter{engine: e}}
 	tx.fair.setCongested(true)
 	tx.fair.served(p, fairWindow)
@@ -251,9 +251,9 @@ func TestBulkTCPIsNotThrottled(t *testing.T) {
 }
 
 func TestThrottledDeviceConfirmsNewKeys(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	discardEdges(e)
-	p, far := live(t, e, heavyAddr)
+	p, far := addSession(t, e, heavyAddr)
 	next := nextKeys(e, p)
 	r := &receiver{engine: e}
 	r.fair.setCongested(true)

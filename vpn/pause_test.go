@@ -11,7 +11,7 @@ import (
 
 // Pause cancels a handshake in progress, so that no retransmission takes the device away from its new gateway.
 func TestPauseEndsHandshakes(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -42,7 +42,7 @@ func TestPauseEndsHandshakes(t *testing.T) {
 func TestResponseComesTooLate(t *testing.T) {
 	for name, final := range map[string]bool{"paused": false, "transferred": true} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 				a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 				c := w.client(1, a.addr)
@@ -86,7 +86,7 @@ func TestResponseComesTooLate(t *testing.T) {
 // A distant device is still heard for a whole round trip after the transfer, and then follows its new gateway.
 func TestDistantDeviceIsTransferred(t *testing.T) {
 	for _, latency := range []time.Duration{20, 150, 400} {
-		bubble(t, func(t *testing.T, w *world) {
+		onBothPaths(t, func(t *testing.T, w *world) {
 			w.net.SetFaults(vpntest.Faults{Latency: latency * time.Millisecond})
 			a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 			c := w.client(1, a.addr)
@@ -117,7 +117,7 @@ func TestDistantDeviceIsTransferred(t *testing.T) {
 
 // After a takeover, packets that are still on their way are not reported.
 func TestTakeoverOfDistantDevice(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		w.net.SetFaults(vpntest.Faults{Latency: 120 * time.Millisecond})
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)

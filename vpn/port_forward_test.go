@@ -12,10 +12,10 @@ import (
 func TestPortForward(t *testing.T) {
 	const public, client, server, guest, distant = "203.0.113.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5"
 	single := func(a string) netip.Prefix { return netip.MustParsePrefix(a + "/32") }
-	e := idle(t)
+	e := newStoppedEngine(t)
 	peers := map[string]*peer{}
 	for _, a := range []string{client, server, guest} {
-		peers[a], _ = live(t, e, netip.MustParseAddr(a))
+		peers[a], _ = addSession(t, e, netip.MustParseAddr(a))
 	}
 	self, far := PartnerID{1}, PartnerID{2}
 	e.SetDeviceRoutes(DeviceRoute{[]netip.Prefix{single(distant)}, far})

@@ -42,7 +42,7 @@ func (w *world) proxyAndServing() (proxy, serving *gateway) {
 
 // A device that roams goes straight to the gateway that responds. Other devices are served through the gateway that they dial.
 func TestProxy(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		proxy, serving := w.proxyAndServing()
 		for i, kind := range []struct {
 			name   string
@@ -84,7 +84,7 @@ func TestProxy(t *testing.T) {
 
 // The two ends of a channel are reviewed up to two seconds apart.
 func TestServingEndOfChannelClosesLast(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		proxy, serving := w.proxyAndServing()
 		w.client(1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = vpntest.FixedEndpoint }).ping(t)
 		for _, step := range []struct {
@@ -101,7 +101,7 @@ func TestServingEndOfChannelClosesLast(t *testing.T) {
 }
 
 func TestChannelEndsWhenUnused(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		proxy, _ := w.proxyAndServing()
 		c := w.client(1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = vpntest.FixedEndpoint })
 		for _, used := range []bool{true, true, false, false} {

@@ -37,18 +37,18 @@ func (e *Engine) OpenInitiation(tb testing.TB, m []byte) []byte {
 func TestInjectedInitiation(t *testing.T) {
 	other, _ := vpntest.NewKey()
 	for name, c := range map[string]struct {
-		meanwhile func(*victim) error // runs while the initiation is queued
+		meanwhile func(*badInputTarget) error // runs while the initiation is queued
 		responses uint64
 	}{
-		"answered once":       {func(*victim) error { return nil }, 1},
-		"cluster key retired": {func(v *victim) error { return v.SetClusterKeys(ClusterKey{Private: other}) }, 0},
-		"device removed": {func(v *victim) error {
+		"answered once":       {func(*badInputTarget) error { return nil }, 1},
+		"cluster key retired": {func(v *badInputTarget) error { return v.SetClusterKeys(ClusterKey{Private: other}) }, 0},
+		"device removed": {func(v *badInputTarget) error {
 			v.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
 			return nil
 		}, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			v := newVictim(t)
+			v := newBadInputTarget(t)
 			k := v.scriptedDevice.Identity.Public
 			opened := v.OpenInitiation(t, v.initiation())
 			v.identities.current().Public[0]++ // enters the transcript hash, so decrypting the initiation again would fail
@@ -71,7 +71,7 @@ func TestInjectedInitiation(t *testing.T) {
 
 // FuzzInject checks that no injected message confirms a session, and that none is answered without the mac1 of a cluster key.
 func FuzzInject(f *testing.F) {
-	e := idle(f)
+	e := newStoppedEngine(f)
 	e.cfg.Bind = discardBind{e.cfg.Bind}
 	e.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
 	k := newScriptedDevice(f, e)
@@ -187,7 +187,7 @@ func TestDeferredBackupPeersAreNoFlood(t *testing.T) {
 // A fenced gateway records no timestamp, so it cannot recognise replays.
 func TestReplaysToFencedGatewayAreNoBacklog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v := newVictim(t)
+		v := newBadInputTarget(t)
 		time.Sleep(2 * time.Second)
 		v.SetSendDeadline(time.Now().Add(-time.Second))
 		m := v.initiation()

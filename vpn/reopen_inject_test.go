@@ -11,8 +11,8 @@ import (
 
 // TestInjectWhileReopening opens what another gateway has received while the TUN is being replaced; it is for -race.
 func TestInjectWhileReopening(t *testing.T) {
-	e := idle(t)
-	_, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	_, far := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	done := make(chan error)
 	go func() { done <- e.Run(t.Context()) }()
 	e.tun().Close()

@@ -82,7 +82,7 @@ func TestSessionsOutliveTheirEdges(t *testing.T) {
 		"socket broken": {func(b *brokenBind, _ *brokenTUN) { b.fault.Store(&badSocket) }, vpn.ErrSocket},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				dev := &brokenTUN{TUN: vpntest.NewEchoTUN(0, inner4, inner6), events: make(chan tun.Event, 1)}
 				bind := new(brokenBind)
 				g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
@@ -119,7 +119,7 @@ func TestSessionsOutliveTheirEdges(t *testing.T) {
 
 // A TUN that is briefly down during its set-up has not failed, nor has a socket with rare errors.
 func TestPassingTroubleIsNoFailure(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		dev := &brokenTUN{TUN: vpntest.NewEchoTUN(0, inner4, inner6), events: make(chan tun.Event, 1)}
 		bind := new(brokenBind)
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {

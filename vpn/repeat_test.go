@@ -18,7 +18,7 @@ func TestCopyOfResponseWaitsIfTheFirstMayArrive(t *testing.T) {
 		"not steered":   {to: router, waits: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			v := newVictim(t)
+			v := newBadInputTarget(t)
 			k := v.scriptedDevice.Identity.Public
 			if c.injected {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
@@ -64,7 +64,7 @@ func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
 		"not steered":     {backupPeer: otherPort, responses: 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			v := newVictim(t)
+			v := newBadInputTarget(t)
 			k := v.scriptedDevice.Identity.Public
 			if c.steered {
 				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
@@ -92,7 +92,7 @@ func TestResponseIsRepeatedAtBackupPeer(t *testing.T) {
 func TestOvertakenResponseIsRepeatedAtOnce(t *testing.T) {
 	for later, want := range map[time.Duration]uint64{-time.Millisecond: 1, time.Millisecond: 2} {
 		synctest.Test(t, func(t *testing.T) {
-			v := newVictim(t)
+			v := newBadInputTarget(t)
 			k := v.scriptedDevice.Identity.Public
 			to := Route{Addr: intruder.AddrPort}
 			v.Inject(k, v.OpenInitiation(t, v.initiation()), to)

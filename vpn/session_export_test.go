@@ -20,7 +20,7 @@ import (
 // successorOf returns an engine that knows the devices, and is not running.
 func successorOf(tb testing.TB, devices *[]Device) *Engine {
 	tb.Helper()
-	e := idle(tb)
+	e := newStoppedEngine(tb)
 	e.cfg.Lookup = func(k Key) (Device, bool) {
 		for _, d := range *devices {
 			if d.Key == k {
@@ -37,7 +37,7 @@ func exporter(tb testing.TB) (a, b *Engine, p *peer, far *keypair) {
 	tb.Helper()
 	devices := new([]Device)
 	a, b = successorOf(tb, devices), successorOf(tb, devices)
-	p, far = live(tb, a, netip.MustParseAddr("10.0.0.9"))
+	p, far = addSession(tb, a, netip.MustParseAddr("10.0.0.9"))
 	*devices = append(*devices, Device{Key: p.Key, Addresses: p.addresses})
 	return a, b, p, far
 }
@@ -232,8 +232,8 @@ func TestImportRefusals(t *testing.T) {
 }
 
 func TestNoSessionToExport(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	if _, err := e.Export(Key{1}, 1, true); !errors.Is(err, ErrNoSession) {
 		t.Errorf("unknown device: Export = %v, want %v", err, ErrNoSession)
 	}
@@ -417,11 +417,11 @@ func TestImportsAreBounded(t *testing.T) {
 
 // TestCollidingIndices has two keypairs with one receiver index, and more in the same slot.
 func TestCollidingIndices(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	var fars []*keypair
 	var mine []*keypair
 	for i := range 5 {
-		p, far := live(t, e, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
+		p, far := addSession(t, e, netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 		kp := p.current.Load()
 		e.indices.remove(kp)
 		e.indices.release(kp.local)
@@ -658,7 +658,7 @@ func TestSendDeadlineDelaysTheAnnouncement(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		devices := new([]Device)
 		a, b := successorOf(t, devices), successorOf(t, devices)
-		pa, _ := live(t, a, netip.MustParseAddr("10.0.0.9"))
+		pa, _ := addSession(t, a, netip.MustParseAddr("10.0.0.9"))
 		*devices = append(*devices, Device{Key: pa.Key})
 		if _, err := b.Import(mustExport(t, a, b, pa.Key)); err != nil {
 			t.Fatal(err)
@@ -764,7 +764,7 @@ func TestRenewalsArePaced(t *testing.T) {
 		b.cfg.Bind = discardBind{b.cfg.Bind}
 		n := testenv.Size(2500, 5000) // without pacing, more than 2000 sessions exceed the limit below
 		for i := range n {
-			p, _ := live(t, a, netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}))
+			p, _ := addSession(t, a, netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}))
 			d := Device{Key: p.Key}
 			b.cfg.Lookup = func(Key) (Device, bool) { return d, true }
 			if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
@@ -836,11 +836,11 @@ func FuzzRaiseMinCounters(f *testing.F) {
 func manySessions(b *testing.B, n int) (a, successor *Engine, keys []Key) {
 	devices := make(map[Key]Device)
 	lookup := func(k Key) (Device, bool) { d, ok := devices[k]; return d, ok }
-	a, successor = idle(b), idle(b)
+	a, successor = newStoppedEngine(b), newStoppedEngine(b)
 	successor.cfg.Lookup = lookup
 	successor.cfg.Bind = discardBind{successor.cfg.Bind}
 	for i := range n {
-		p, _ := live(b, a, netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)}))
+		p, _ := addSession(b, a, netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)}))
 		devices[p.Key] = Device{Key: p.Key, Addresses: p.addresses}
 		keys = append(keys, p.Key)
 	}

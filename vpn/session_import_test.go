@@ -104,8 +104,8 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 
 // Pause ends a handshake of Initiate, also one that still waits for a worker, and Unpause does not restart it.
 func TestPauseEndsInitiate(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	e.Initiate(p.Key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	e.Pause(p.Key)
 	q, ok := e.initiations.take()

@@ -56,7 +56,7 @@ func trio(tb testing.TB) (a, b, c *Engine, p *peer) {
 	tb.Helper()
 	devices := new([]Device)
 	a, b, c = successorOf(tb, devices), successorOf(tb, devices), successorOf(tb, devices)
-	p, _ = live(tb, a, netip.MustParseAddr("10.0.0.9"))
+	p, _ = addSession(tb, a, netip.MustParseAddr("10.0.0.9"))
 	*devices = append(*devices, Device{Key: p.Key, Addresses: p.addresses})
 	return a, b, c, p
 }

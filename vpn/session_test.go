@@ -13,7 +13,7 @@ import (
 )
 
 func TestStockClientIsAnswered(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -42,7 +42,7 @@ func TestStockClientIsAnswered(t *testing.T) {
 }
 
 func TestGatewayInitiates(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, netip.AddrPort{})
 		g.takeover(c)
@@ -66,7 +66,7 @@ func TestGatewayInitiates(t *testing.T) {
 
 func TestHalfAnHourLosesNothing(t *testing.T) {
 	for _, initiator := range []bool{false, true} {
-		bubble(t, func(t *testing.T, w *world) {
+		onBothPaths(t, func(t *testing.T, w *world) {
 			g := w.gateway("192.0.2.1")
 			c := w.client(1, netip.AddrPort{})
 			if initiator {
@@ -91,7 +91,7 @@ func TestHalfAnHourLosesNothing(t *testing.T) {
 func TestOneWayTrafficLosesNothing(t *testing.T) {
 	for _, initiator := range []bool{false, true} {
 		for _, down := range []bool{false, true} {
-			bubble(t, func(t *testing.T, w *world) {
+			onBothPaths(t, func(t *testing.T, w *world) {
 				g := w.gateway("192.0.2.1")
 				c := w.client(1, g.addr)
 				c.ping(t)
@@ -125,7 +125,7 @@ func TestOneWayTrafficLosesNothing(t *testing.T) {
 }
 
 func TestIdleThenTraffic(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		for _, idle := range []time.Duration{15 * time.Second, 2 * time.Minute, 3 * time.Minute, 8 * time.Minute, time.Hour} {
@@ -138,7 +138,7 @@ func TestIdleThenTraffic(t *testing.T) {
 }
 
 func TestPersistentKeepaliveKeepsTheSession(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Keepalive = 25 })
 		time.Sleep(time.Hour)
@@ -152,7 +152,7 @@ func TestPersistentKeepaliveKeepsTheSession(t *testing.T) {
 }
 
 func TestIdleSessionEndsWithItsKeys(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -182,7 +182,7 @@ func TestIdleSessionEndsWithItsKeys(t *testing.T) {
 }
 
 func TestExpiredSessionIsRenewedForDataFromTheNetwork(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -196,7 +196,7 @@ func TestExpiredSessionIsRenewedForDataFromTheNetwork(t *testing.T) {
 }
 
 func TestRoaming(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -223,7 +223,7 @@ func TestRoaming(t *testing.T) {
 }
 
 func TestPresharedKey(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		psk, _ := vpntest.NewKey()
 		atDevice := func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.PresharedKey = psk }
@@ -253,7 +253,7 @@ func TestPresharedKey(t *testing.T) {
 }
 
 func TestUnreliableInternet(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		seen := make(map[string]bool)
@@ -286,7 +286,7 @@ func TestUnreliableInternet(t *testing.T) {
 }
 
 func TestManyClients(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		n := testenv.Size(30, 1000)
 		if raceEnabled {

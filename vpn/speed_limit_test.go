@@ -36,8 +36,8 @@ func withLimitedLink(t *testing.T, test func(*testing.T, *limitedLink)) {
 }
 
 func newLimitedLink(t *testing.T, upload bool) *limitedLink {
-	e := idle(t)
-	p, far := live(t, e, heavyAddr)
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, heavyAddr)
 	l := &limitedLink{engine: e, peer: p, delays: map[uint16][]time.Duration{}}
 	var dev wgtun.Device = writeFuncTUN{e.tun(), l.arrive}
 	e.dev.Store(&dev)
@@ -230,8 +230,8 @@ func TestShapersShareBoundedMemory(t *testing.T) {
 func BenchmarkSpeedLimit(b *testing.B) {
 	for name, limit := range map[string]uint64{"none": 0, "100G": 100e9} {
 		b.Run(name, func(b *testing.B) {
-			e := idle(b)
-			p, far := live(b, e, heavyAddr)
+			e := newStoppedEngine(b)
+			p, far := addSession(b, e, heavyAddr)
 			discardEdges(e)
 			p.setLimit(&p.upload, limit)
 			p.setLimit(&p.download, limit)

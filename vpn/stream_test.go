@@ -49,7 +49,7 @@ func TestStreamCarriesASession(t *testing.T) {
 		"198.51.100.7:5000":          "198.51.100.7:5000/tcp",
 		"[2001:db8:1:2ff::abc]:5000": "[2001:db8:1:2ff::]:5000/tcp",
 	} {
-		bubble(t, func(t *testing.T, w *world) {
+		onBothPaths(t, func(t *testing.T, w *world) {
 			g := w.gateway("192.0.2.1")
 			s := w.streamFrom(g, source, streamAt, streamDevice)
 			sameSource := g.OpenStream(netip.MustParseAddrPort(source), func([][]byte) { t.Error("sent to another connection") })

@@ -49,7 +49,7 @@ func (r *sentAt) count() int {
 }
 
 func TestPersistentKeepalive(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) { d.Keepalive = 3 * time.Second })
 		c.ping(t)
@@ -75,7 +75,7 @@ func TestPersistentKeepalive(t *testing.T) {
 }
 
 func TestPersistentKeepaliveMakesKeys(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) { d.Keepalive = 200 * time.Second }).ping(t)
 		time.Sleep(time.Hour)
@@ -84,7 +84,7 @@ func TestPersistentKeepaliveMakesKeys(t *testing.T) {
 }
 
 func TestPassiveKeepalive(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -127,7 +127,7 @@ func TestPassiveKeepalive(t *testing.T) {
 }
 
 func TestKeepalivesAreNotAnswered(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		w.client(1, g.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Keepalive = 25 })
 		time.Sleep(time.Hour)
@@ -138,7 +138,7 @@ func TestKeepalivesAreNotAnswered(t *testing.T) {
 }
 
 func TestHandshakeAfterFifteenSecondsWithoutAnswer(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -156,7 +156,7 @@ func TestHandshakeAfterFifteenSecondsWithoutAnswer(t *testing.T) {
 
 // As in the kernel, new data restarts the count of retransmissions, until the session ends.
 func TestDataKeepsHandshakesGoing(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -183,7 +183,7 @@ func TestDataKeepsHandshakesGoing(t *testing.T) {
 }
 
 func TestPacketsWaitForKeys(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, g.addr)
 		c.ping(t)
@@ -203,7 +203,7 @@ func TestPacketsWaitForKeys(t *testing.T) {
 
 func TestRekeyAsInitiator(t *testing.T) {
 	for _, down := range []bool{false, true} {
-		bubble(t, func(t *testing.T, w *world) {
+		onBothPaths(t, func(t *testing.T, w *world) {
 			g := w.gateway("192.0.2.1")
 			c := w.client(1, netip.AddrPort{})
 			g.takeover(c)
@@ -231,7 +231,7 @@ func TestRekeyAsInitiator(t *testing.T) {
 }
 
 func TestSimultaneousHandshakes(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 		g := w.gateway("192.0.2.1")
 		for i := 0; i < 20; i += testenv.Size(4, 1) {

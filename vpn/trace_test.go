@@ -14,8 +14,8 @@ var tracedAddr = netip.MustParseAddr("10.0.0.2")
 
 // traced returns a gateway with one device. The function host gets a copy of each packet that the gateway writes to the TUN.
 func traced(t *testing.T, policy filter.Policy, host func(e *Engine, pkt []byte)) (*Engine, *peer) {
-	e := idle(t)
-	p, _ := live(t, e, tracedAddr)
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, tracedAddr)
 	e.SetFilter(filter.Compile(policy), false)
 	var dev wgtun.Device = writeFuncTUN{e.tun(), func(pkt []byte) { host(e, append([]byte(nil), pkt...)) }}
 	e.dev.Store(&dev)
@@ -84,8 +84,8 @@ func TestTraceObeysTheFilter(t *testing.T) {
 }
 
 func TestDenialsAreBounded(t *testing.T) {
-	e := idle(t)
-	p, _ := live(t, e, tracedAddr)
+	e := newStoppedEngine(t)
+	p, _ := addSession(t, e, tracedAddr)
 	const again = MaxDenials + 2
 	deny := func(port uint16) {
 		p.noteDenial(&filter.Packet{Src: tracedAddr, Dst: tracedAddr.Next(), DstPort: port, Protocol: filter.UDP}, false, e.now())

@@ -63,7 +63,7 @@ func (c *client) stream(n int, interval time.Duration) (lost *atomic.Int64, done
 }
 
 func TestTakeoverWithoutHandshake(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -119,7 +119,7 @@ func TestTakeoverWithoutHandshake(t *testing.T) {
 }
 
 func TestDataFromTheNetworkAfterTakeover(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -135,7 +135,7 @@ func TestDataFromTheNetworkAfterTakeover(t *testing.T) {
 
 // A range of counters can be divided four times. A fifth move needs new keys.
 func TestSessionMovesFourTimes(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		g := make([]*gateway, 2)
 		for i, host := range []string{"192.0.2.1", "192.0.2.2"} {
 			g[i] = w.gateway(host, func(c *vpn.Config) {
@@ -173,7 +173,7 @@ func TestSessionMovesFourTimes(t *testing.T) {
 
 // A keypair has 31 subranges of counters. A further export needs new keys.
 func TestThirtyOneExports(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -195,7 +195,7 @@ func TestThirtyOneExports(t *testing.T) {
 }
 
 func TestDeviceIgnoresTheFormerGateway(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -221,7 +221,7 @@ func TestDeviceIgnoresTheFormerGateway(t *testing.T) {
 // TestFormerGatewayIsFencedUnderOlderKeys loses the successor's first messages: the device learns of the old keys' new owner
 // right before it gets new keys from it.
 func TestFormerGatewayIsFencedUnderOlderKeys(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -245,7 +245,7 @@ func TestFormerGatewayIsFencedUnderOlderKeys(t *testing.T) {
 }
 
 func TestGatewayReturnsAfterWrongTakeover(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -276,7 +276,7 @@ func TestGatewayReturnsAfterWrongTakeover(t *testing.T) {
 }
 
 func TestExportsLostDoubledAndLate(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -333,7 +333,7 @@ func (l *link) run(delay time.Duration) {
 }
 
 func TestTransferLosesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 		l := &link{packets: make(chan []byte, 1000)}
 		a := w.gateway("192.0.2.1", func(c *vpn.Config) { c.Forward = l.forward })
@@ -376,7 +376,7 @@ func TestTransferLosesNothing(t *testing.T) {
 }
 
 func TestFailedTransferIsUndone(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -405,7 +405,7 @@ func TestFailedTransferIsUndone(t *testing.T) {
 }
 
 func TestTransferredSessionEndsWithItsKeys(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -418,7 +418,7 @@ func TestTransferredSessionEndsWithItsKeys(t *testing.T) {
 
 // A paused session receives, but sends nothing. A device that still sends after 600 ms is reported once.
 func TestPause(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -468,7 +468,7 @@ func TestPause(t *testing.T) {
 }
 
 func TestHandshakeOfTheDeviceEndsPause(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -483,7 +483,7 @@ func TestHandshakeOfTheDeviceEndsPause(t *testing.T) {
 
 // While another gateway may be serving the device, the device's silence starts no handshake. A lack of keys starts one.
 func TestNoHandshakeWhilePartitionIsSuspected(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		c := w.client(1, a.addr)
 		c.ping(t)
@@ -525,7 +525,7 @@ func TestNoHandshakeWhilePartitionIsSuspected(t *testing.T) {
 }
 
 func TestUnknownIndicesAreReported(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		var told atomic.Int64
 		b := w.gateway("192.0.2.2", func(c *vpn.Config) {
@@ -577,7 +577,7 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 }
 
 func TestDeliverChecksTheDestination(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a := w.gateway("192.0.2.1")
 		c, other := w.client(1, a.addr), w.client(2, a.addr)
 		c.ping(t)
@@ -604,7 +604,7 @@ func TestDeliverChecksTheDestination(t *testing.T) {
 // A device that has followed a takeover and then left for the other side of a split is not drawn back, even if packets
 // for the device arrive.
 func TestDeferredRenewalStartsNoHandshake(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)

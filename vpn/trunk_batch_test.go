@@ -80,7 +80,7 @@ func receiveContent(r *receiver, far *keypair, from conn.Endpoint, content []byt
 func samePackets(a, b [][]byte) bool { return slices.EqualFunc(a, b, bytes.Equal) }
 
 func TestTrunkMessagesKeepOrderAndFitThePath(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := record(e)
 	var viaFallback [][]byte
 	to, far := liveTrunk(e, 2, "10.0.0.10", func(pkt []byte) bool {
@@ -126,9 +126,9 @@ func TestTrunkMessagesKeepOrderAndFitThePath(t *testing.T) {
 }
 
 func TestSmallPacketsShareATrunkMessage(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := record(e)
-	live(t, e, netip.MustParseAddr("10.0.0.9"))
+	addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	to, first := liveTrunk(e, 2, "10.0.0.10", nil)
 	_, second := liveTrunk(e, 3, "10.0.0.11", nil)
 	var packets [][]byte
@@ -151,7 +151,7 @@ func TestSmallPacketsShareATrunkMessage(t *testing.T) {
 }
 
 func TestSharedMessageFallsBackWithoutCounters(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := record(e)
 	var got [][]byte
 	to, far := liveTrunk(e, 2, "10.0.0.10", func(pkt []byte) bool {
@@ -188,15 +188,15 @@ func (b *batchRecorder) SendBatch(datagrams []udp.Datagram) int {
 }
 
 func TestEachPacketOfATrunkMessageIsChecked(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := &batchRecorder{recorder: record(e)}
 	e.cfg.Bind = out
 	e.cfg.ControlAddrs[0] = netip.MustParseAddr("10.0.0.200")
 	policy := openPolicy()
 	policy.BetweenDevices = false
 	e.SetFilter(filter.Compile(policy), false)
-	_, anna := live(t, e, netip.MustParseAddr("10.0.0.2"))
-	_, ben := live(t, e, netip.MustParseAddr("10.0.0.3"))
+	_, anna := addSession(t, e, netip.MustParseAddr("10.0.0.2"))
+	_, ben := addSession(t, e, netip.MustParseAddr("10.0.0.3"))
 	_, far := liveTrunk(e, 2, "10.0.0.10", nil)
 
 	forAnna := [][]byte{numbered("192.0.2.9", "10.0.0.2", 1, 41), numbered("192.0.2.9", "10.0.0.2", 2, 53)}
@@ -224,10 +224,10 @@ func TestEachPacketOfATrunkMessageIsChecked(t *testing.T) {
 
 // Only gateways may put several packets into a message.
 func TestDeviceCannotShareAMessage(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := record(e)
 	e.SetFilter(nil, false)
-	_, device := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	_, device := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	_, far := liveTrunk(e, 2, "10.0.0.10", nil)
 	pkt := numbered("10.0.0.9", "10.0.0.10", 1, 40)
 	receiveContent(&receiver{engine: e}, device, trunkEndpoint, slices.Concat(pkt, pkt))
@@ -238,10 +238,10 @@ func TestDeviceCannotShareAMessage(t *testing.T) {
 
 // FuzzTrunkMessage compares a message of several packets with one message for each of these packets.
 func FuzzTrunkMessage(f *testing.F) {
-	e := idle(f)
+	e := newStoppedEngine(f)
 	out := record(e)
 	e.SetFilter(nil, false)
-	_, device := live(f, e, netip.MustParseAddr("10.0.0.9"))
+	_, device := addSession(f, e, netip.MustParseAddr("10.0.0.9"))
 	from, _ := liveTrunk(e, 2, "10.0.0.10", nil)
 	pkt := numbered("192.0.2.9", "10.0.0.9", 1, 41)
 	f.Add(pkt)

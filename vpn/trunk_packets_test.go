@@ -27,9 +27,9 @@ func (b *countingBind) Send(messages [][]byte, _ conn.Endpoint) error {
 
 func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	const batch, runs = 8, 200
-	e := idle(t)
+	e := newStoppedEngine(t)
 	here, there := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
-	_, device := live(t, e, here)
+	_, device := addSession(t, e, here)
 	bind := &countingBind{Bind: e.cfg.Bind}
 	e.cfg.Bind = bind
 	e.batch = batch
@@ -75,7 +75,7 @@ type withoutIPv6 struct{ wgtun.Device }
 func (withoutIPv6) Refuses([]byte) bool { return true }
 
 func TestExitRefusesIPv6ByTrunk(t *testing.T) {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	e.SetFilter(filter.Compile(openPolicy()), false)
 	e.dev.Store(new(wgtun.Device(withoutIPv6{e.tun()})))
 	from := e.trunkTo(PartnerID{2})
@@ -102,7 +102,7 @@ func TestExitRefusesIPv6ByTrunk(t *testing.T) {
 
 // BenchmarkSetDeviceRoutes is the failover of 10,000 of 20,000 devices.
 func BenchmarkSetDeviceRoutes(b *testing.B) {
-	e := idle(b)
+	e := newStoppedEngine(b)
 	all := make([]DeviceRoute, 20_000)
 	for i := range all {
 		all[i] = DeviceRoute{[]netip.Prefix{

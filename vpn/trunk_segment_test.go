@@ -29,7 +29,7 @@ func (s *site) wantSegments(t *testing.T, when string, want int64) {
 
 // Segments pass between gateways that the mesh has given up, of which only one knows an address of the other.
 func TestSegments(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.site(1), w.site(2)
 		addrs := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.99:1"), b.addr}
 		a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Addrs: addrs, Secrets: a.secrets})
@@ -62,7 +62,7 @@ func TestSegments(t *testing.T) {
 }
 
 func TestRenewTrunkNeedsBothDirections(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		wantFlow(t, "before the cut", 10, 10*time.Millisecond, bothWays(a, b), 0, 4)
 		w.net.CutOneWay(a.addr.Addr(), b.addr.Addr(), true)
@@ -84,7 +84,7 @@ func TestRenewTrunkNeedsBothDirections(t *testing.T) {
 
 // Bytes that look like a segment count as a segment only if they come from SendSegment.
 func TestOnlyGatewaysSendSegments(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		wantFlow(t, "at first", 10, 10*time.Millisecond, bothWays(a, b), 0, 4)
 		marked := bytes.Repeat([]byte{3}, 48)
@@ -124,7 +124,7 @@ func TestOnlyGatewaysSendSegments(t *testing.T) {
 }
 
 func TestSegmentsThatAreDropped(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		a.SendSegment(vpn.PartnerID{99}, []byte{1})
 		a.SendSegment(b.id, []byte{1})
@@ -138,7 +138,7 @@ func TestSegmentsThatAreDropped(t *testing.T) {
 
 // A member's public name is resolved while RenewTrunk waits.
 func TestRenewTrunkTriesNewAddress(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.site(1), w.site(2)
 		a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Secrets: a.secrets})
 		b.SetTrunks(vpn.Trunk{ID: a.id, Key: a.public, Secrets: b.secrets})
@@ -153,7 +153,7 @@ func TestRenewTrunkTriesNewAddress(t *testing.T) {
 
 // An initiation that a gateway has never received is new to that gateway, whoever sends it. The answer must not move the trunk.
 func TestLateTrunkInitiationMovesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		w.net.Deafen(b.addr.Addr(), true)
 		_ = a.renew(b) // fails

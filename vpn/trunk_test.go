@@ -110,7 +110,7 @@ func wantFlow(t *testing.T, what string, n int, pause time.Duration, directions 
 }
 
 func TestTrunkCarries(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		datagrams := func() int { return w.dataFrom(a.addr.Addr()) + w.dataFrom(b.addr.Addr()) + w.count(a.addr.Addr(), 1) }
 		time.Sleep(time.Minute)
@@ -178,7 +178,7 @@ func TestTrunkRekeys(t *testing.T) {
 }
 
 func TestTrunkAfterRestart(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, 10*time.Millisecond, bothWays(a, b)...)
 		recorded := w.messages(b.addr.Addr(), 1)[0]
@@ -198,7 +198,7 @@ func TestTrunkAfterRestart(t *testing.T) {
 		w.net.Router(b.addr.Addr(), vpntest.Symmetric)
 		wantFlow(t, "from a gateway whose clock went back, after a replay", 100, time.Millisecond, oneWay(b, a), 0, 3)
 	})
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, 10*time.Millisecond, oneWay(a, b)...)
 		b.kill()
@@ -213,7 +213,7 @@ func TestTrunkAfterRestart(t *testing.T) {
 
 func TestTrunkWithoutDirectWay(t *testing.T) {
 	const pause = 100 * time.Millisecond
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, pause, bothWays(a, b)...)
 		w.net.Deafen(b.addr.Addr(), true)
@@ -229,7 +229,7 @@ func TestTrunkWithoutDirectWay(t *testing.T) {
 		w.net.Deafen(b.addr.Addr(), false)
 		wantFlow(t, "it works again", 200, pause, bothWays(a, b), 0, 102)
 	})
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.site(1), w.site(2)
 		w.net.Router(b.addr.Addr(), vpntest.Symmetric)
 		a.meet(b)
@@ -239,7 +239,7 @@ func TestTrunkWithoutDirectWay(t *testing.T) {
 }
 
 func TestTrunkIsForMembers(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, 10*time.Millisecond, oneWay(b, a)...)
 		impostor := w.client(1, a.addr, func(c *vpntest.ClientConfig, d *vpn.Device) {
@@ -279,7 +279,7 @@ func TestTrunkNeedsASharedSecret(t *testing.T) {
 		{"different secrets", []vpn.Key{{1}}, []vpn.Key{{2}}, false},
 		{"no secrets", nil, nil, false},
 	} {
-		bubble(t, func(t *testing.T, w *world) {
+		onBothPaths(t, func(t *testing.T, w *world) {
 			a, b := w.site(1), w.site(2)
 			a.secrets = c.initiator
 			b.secrets = c.responder
@@ -293,7 +293,7 @@ func TestTrunkNeedsASharedSecret(t *testing.T) {
 }
 
 func TestTrunkCarriesThroughAChangeOfSecrets(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		flow(10, 10*time.Millisecond, bothWays(a, b)...)
 		for _, secrets := range [][]vpn.Key{{{1}, {2}}, {{2}, {1}}, {{2}}} {
@@ -307,7 +307,7 @@ func TestTrunkCarriesThroughAChangeOfSecrets(t *testing.T) {
 }
 
 func TestTrunkTakesNoDatagramOfItsOwn(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.twoSites()
 		far6 := netip.MustParseAddrPort("[2001:db8::2]:51820")
 		a.meet(b, b.addr, far6)

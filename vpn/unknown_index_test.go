@@ -16,8 +16,8 @@ func wantEndpoint(t *testing.T, when string, p *peer, want netip.AddrPort) {
 // TestInjectedMessageKeepsTheAddress opens what another gateway has seen come from elsewhere.
 func TestInjectedMessageKeepsTheAddress(t *testing.T) {
 	elsewhere := netip.MustParseAddrPort("203.0.113.1:4500")
-	e := idle(t)
-	p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	e := newStoppedEngine(t)
+	p, far := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	sent := new([]sentMessage)
 	e.cfg.Bind = captureBind{e.cfg.Bind, sent}
 	e.InjectTransport(sealed(t, far, ""), deviceAddr, nil)

@@ -23,7 +23,7 @@ type unroutedRig struct {
 }
 
 func newUnroutedRig(t *testing.T) *unroutedRig {
-	e := idle(t)
+	e := newStoppedEngine(t)
 	r := &unroutedRig{T: t, transmitter: transmitter{engine: e}, now: e.now()}
 	policy := openPolicy()
 	policy.Devices = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("fd00::/64")}
@@ -87,7 +87,7 @@ func TestRepliesWaitForTheirRoute(t *testing.T) {
 
 func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 	r := newUnroutedRig(t)
-	anna, far := live(t, r.engine, netip.MustParseAddr(rigDevice))
+	anna, far := addSession(t, r.engine, netip.MustParseAddr(rigDevice))
 	out := record(r.engine)
 	early := udpPacket(rigDevice, "10.0.0.7", 7, 1, 0)
 	lost := udpPacket(rigDevice, "10.0.0.8", 7, 1, 0)
@@ -107,7 +107,7 @@ func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 func TestWaitingPacketIsCheckedAgain(t *testing.T) {
 	for name, change := range map[string]func(*unroutedRig, *peer){
 		"the sender is revoked":         func(r *unroutedRig, p *peer) { r.engine.Drop(p.Key) },
-		"its address has another owner": func(r *unroutedRig, _ *peer) { live(t, r.engine, netip.MustParseAddr(rigDevice)) },
+		"its address has another owner": func(r *unroutedRig, _ *peer) { addSession(t, r.engine, netip.MustParseAddr(rigDevice)) },
 		"the rule is removed": func(r *unroutedRig, _ *peer) {
 			policy := openPolicy()
 			policy.BetweenDevices = false
@@ -115,7 +115,7 @@ func TestWaitingPacketIsCheckedAgain(t *testing.T) {
 		},
 	} {
 		r := newUnroutedRig(t)
-		anna, _ := live(t, r.engine, netip.MustParseAddr(rigDevice))
+		anna, _ := addSession(t, r.engine, netip.MustParseAddr(rigDevice))
 		(&receiver{engine: r.engine}).fromPeer(anna, withRoom(udpPacket(rigDevice, "10.0.0.7", 7, 1, 0)), r.now)
 		change(r, anna)
 		r.route("10.0.0.7/32")
@@ -153,7 +153,7 @@ func TestSendersLearnOfAnAbsentDevice(t *testing.T) {
 
 	r.fromHost(udpPacket(rigServer, "10.0.0.7", 7, 1, 0))
 	r.fromHost(udpPacket(rigServer, "10.0.0.8", 7, 1, 0))
-	live(t, r.engine, netip.MustParseAddr("10.0.0.8"))
+	addSession(t, r.engine, netip.MustParseAddr("10.0.0.8"))
 	r.sleep(routeWait)
 	r.wantErrors("two datagrams, and one device has connected here", 3)
 	r.route("10.0.0.7/32")

@@ -42,8 +42,8 @@ var (
 	gateways = netip.MustParsePrefix("192.0.2.0/24") // outer addresses
 )
 
-// bubble runs a test in a world on a fake clock, once on the portable path of packets and once on the fast one.
-func bubble(t *testing.T, test func(t *testing.T, w *world)) {
+// onBothPaths runs a test in a world on a fake clock, once on the portable path of packets and once on the fast one.
+func onBothPaths(t *testing.T, test func(t *testing.T, w *world)) {
 	t.Helper()
 	bubbleOn(t, []string{"portable", "fast"}, test)
 }
