@@ -325,7 +325,7 @@ func (d *demoRun) changePanel(change func(*panel)) {
 	change(&d.panel)
 }
 
-// refresh keeps the panel's gateways and owners current, until ctx is done.
+// refresh keeps the panel's gateways and serving gateways current, until ctx is done.
 func (d *demoRun) refresh(ctx context.Context) {
 	c := d.cluster.newCaller()
 	defer c.close()

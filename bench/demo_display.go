@@ -68,7 +68,7 @@ func startedLines(gateway string) []string {
 	}
 }
 
-// balanceLine describes the loads of the running gateways. The map owners has the gateway of each device. The result
+// balanceLine describes the loads of the running gateways. The map serving has the gateway of each device. The result
 // even says whether these gateways serve all devices, and no gateway lacks more than one device of its share.
 func balanceLine(gateways []string, serving map[string]string, devices int) (line string, even bool) {
 	var loads []string

@@ -235,8 +235,8 @@ func (c Config) gentleWindow() time.Duration {
 	return window
 }
 
-// owners returns the name of the gateway that serves each device, keyed by device ID, or nil if the request fails. It
-// retries briefly, since the queried gateway learns of a session shortly after the device has it.
+// servingGateways returns the name of the gateway that serves each device, keyed by device ID, or nil if the request
+// fails. It retries briefly, since the queried gateway learns of a session shortly after the device has it.
 func (r *run) servingGateways(ctx context.Context, devices []*fleetDevice) (serving map[string]string) {
 	served := filterDevices(devices, func(d record) bool { return d.served > 0 })
 	until(ctx, time.Second, func() bool {

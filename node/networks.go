@@ -40,7 +40,7 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		Set:    engine.SetDeviceRoutes,
 	})
 	runDeviceRoutes := func(ctx context.Context) error {
-		loop.Wait(ctx, peers.SingleGatewayEnded(), nil) // a single gateway owns all devices
+		loop.Wait(ctx, peers.SingleGatewayEnded(), nil) // a single gateway serves all devices
 		n.store.Subscribe(deviceRoutes.OnChange)
 		return deviceRoutes.Run(ctx)
 	}

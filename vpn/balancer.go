@@ -80,8 +80,8 @@ func (p *peer) destinations() (to []*endpoint) {
 	return append(to, known)
 }
 
-// earlyMessages buffers messages that owners sent on channels which this proxy has not opened yet. The request to open
-// a channel travels over the mesh, so the owner's first reply can overtake it.
+// earlyMessages buffers messages that serving gateways sent on channels which this proxy has not opened yet. The
+// request to open a channel travels over the mesh, so the serving gateway's first reply can overtake it.
 type earlyMessages struct {
 	mu      sync.Mutex     // guards the field below
 	waiting []earlyMessage // oldest first

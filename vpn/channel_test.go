@@ -60,7 +60,7 @@ func (p *idleProxy) hear(m []byte, from conn.Endpoint) []vpntest.Datagram {
 	return p.sent
 }
 
-// passes reports whether a message of the device reaches the owner intact.
+// passes reports whether a message of the device reaches the serving gateway intact.
 func (p *idleProxy) passes(m []byte) bool {
 	return slices.ContainsFunc(p.hear(m, proxiedAddr), func(d vpntest.Datagram) bool {
 		return d.To == partnerAddr.AddrPort && le.Uint32(d.Payload) == testNumber<<8|toServing|uint32(m[0]) && bytes.Equal(d.Payload[4:], m[4:])
@@ -78,10 +78,10 @@ func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
 		t.Error("a message was lost because the proxy has its receiver index, too")
 	}
 	if !p.passes(message(typeCookie, cookieSize)) {
-		t.Error("a cookie reply does not reach the owner")
+		t.Error("a cookie reply does not reach the serving gateway")
 	}
 	if p.passes(message(typeInitiation, initiationSize)) {
-		t.Error("an initiation is passed to the owner, want it steered")
+		t.Error("an initiation is passed to the serving gateway, want it steered")
 	}
 	if !p.engine.hasPriority(proxiedAddr.AddrPort, p.engine.now()) {
 		t.Error("under load a rekey of the device would need a cookie")
@@ -94,11 +94,11 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 	p.engine.Probe(PartnerID{3}, netip.MustParseAddrPort("192.0.2.3:51820"), netip.Addr{})
 	p.open(t, Channel{Device: Key{8}, Addr: proxiedAddr.AddrPort, Partner: PartnerID{3}, AtProxy: true}, 0)
 	if !p.passes(message(typeTransport, 64)) {
-		t.Errorf("the proxy has sent %v, want the message at the first owner", p.sent)
+		t.Errorf("the proxy has sent %v, want the message at the first serving gateway", p.sent)
 	}
 	p.engine.ReviewChannels(func(Channel) bool { return true }, Key{8})
 	if !p.passes(message(typeTransport, 64)) {
-		t.Errorf("with the other device's channel in use, the proxy has sent %v, want the message at the first owner", p.sent)
+		t.Errorf("with the other device's channel in use, the proxy has sent %v, want the message at the first serving gateway", p.sent)
 	}
 }
 
@@ -151,7 +151,7 @@ func TestProxyDoesNotAllocate(t *testing.T) {
 		t.Errorf("passing two messages makes %v allocations, want 0", n)
 	}
 	if s := e.Stats(); s.PassedToGateways < 100 || s.PassedToDevices < 100 {
-		t.Errorf("%d messages were passed to the owner and %d to the device, want at least 100 each", s.PassedToGateways, s.PassedToDevices)
+		t.Errorf("%d messages were passed to the serving gateway and %d to the device, want at least 100 each", s.PassedToGateways, s.PassedToDevices)
 	}
 }
 

@@ -233,7 +233,7 @@ func (x *tree) step(t *testing.T) {
 			e.Close()
 			x.start(t, i)
 		}
-	default: // in sequence, from the last owner
+	default: // in sequence, from the last serving gateway
 		x.export(x.last, j, i == 0)
 		if n := len(x.flying); n > 0 {
 			x.arrive(n-1, rapid.Bool().Draw(x.t, "again"))
@@ -261,7 +261,7 @@ func (x *tree) check() {
 		}
 		for a := h.parent; a != nil; a = a.parent {
 			if a.used && h.min <= a.max {
-				x.t.Fatalf("%s is not above its owner %s", h, a)
+				x.t.Fatalf("%s is not above the serving range %s", h, a)
 			}
 		}
 		if h.before != nil && h.before.used && h.min <= h.before.max {

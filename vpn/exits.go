@@ -425,9 +425,9 @@ func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Du
 // leave at another exit. That is so for a source outside the networks, such as the inner address, which is the same at
 // all gateways. It is also so for a connection whose SYN left before the device moved here.
 //
-// A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the
-// packet on. For the same reason, the answer to a SYN pins its connection to the device's affinity, which the SYN has
-// followed.
+// A flow that is pinned to a third gateway stays there, because the sender may be a former serving gateway that only
+// passes the packet on. For the same reason, the answer to a SYN pins its connection to the device's affinity, which
+// the SYN has followed.
 func (t *exitTable) pinToSender(f *policy, flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
 	n := t.networkOf(p.Src)
 	name := filter.ExitOf(from)

@@ -166,7 +166,8 @@ func TestConnectionOpenedAtANewExitDuringATransfer(t *testing.T) {
 	})
 }
 
-// The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
+// The device has moved twice. Its exit has not learned of the second move, so the former serving gateway passes a
+// segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
 	e := newStoppedEngine(t)
 	self, exit, former := PartnerID{1}, PartnerID{2}, PartnerID{3}
@@ -240,7 +241,7 @@ func TestConnectionWithoutAPin(t *testing.T) {
 		segment := func(port byte) []byte { return tcpPacket(rigDevice, rigServer, port, 22, flagACK) }
 		r.engine.SetDeviceRoutes(DeviceRoute{Prefixes: []netip.Prefix{netip.MustParsePrefix(rigDevice + "/32")}, Gateway: secondExit})
 		r.want("a new flow", thisExit, r.newFlows()...)
-		r.want("the former owner is up", secondExit, segment(1))
+		r.want("the former serving gateway is up", secondExit, segment(1))
 
 		r.set(secondExit, Exit{State: ExitAway})
 		r.want("it has failed", thisExit, segment(2))

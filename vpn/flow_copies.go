@@ -252,7 +252,7 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 }
 
 // giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the
-// device may stay with its current owner. Called with p.mu held.
+// device may stay with its current serving gateway. Called with p.mu held.
 //
 // Tables that two gateways have begun independently, as in a split, cannot be merged. If the device was already served
 // here, p's table has the current flows and stays. Otherwise the copy replaces that table.

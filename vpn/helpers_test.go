@@ -188,7 +188,7 @@ func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
 	_, far := addSession(t, p.engine, heavyAddr)
 	team := helpedTeam(t, p.engine, 3)
 	batch := udp.NewSegments()
-	far.sealer.aead = noise.NewAEAD(&Key{1}) // the owner has drawn the same index
+	far.sealer.aead = noise.NewAEAD(&Key{1}) // the serving gateway has drawn the same index
 	for i := range batch {
 		fillBuffer(&batch[i], far, 0, proxiedAddr)
 	}

@@ -15,8 +15,8 @@ import (
 
 // cluster is three gateways with the least that a node does: it remembers which gateway has confirmed a device last,
 // tells the others to drop it, steers by chance, and lets a survivor take over what a dead gateway had. A device that
-// is owned renews its keys with its owner: were another gateway to answer, a late packet of the owner would pull the
-// device back to it.
+// is served renews its keys with that gateway: were another gateway to answer, a late packet of the serving gateway
+// would pull the device back to it.
 type cluster struct {
 	w      *world
 	random *rand.Rand // of the history

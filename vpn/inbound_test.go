@@ -75,7 +75,7 @@ func TestInboundFlowFollowsItsPackets(t *testing.T) {
 		}
 		arriveAt(secondExit)
 		r.move(secondExit, 0, nil)
-		r.want("the former owner passes packets on", firstExit, replySegment, replyDatagram)
+		r.want("the former serving gateway passes packets on", firstExit, replySegment, replyDatagram)
 
 		r.set(firstExit, Exit{State: ExitUp, Heir: secondExit})
 		arriveAt(secondExit)

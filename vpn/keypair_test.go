@@ -84,7 +84,8 @@ func TestLimitsOfACounter(t *testing.T) {
 		t.Error("a nil keypair is usable")
 	}
 
-	// A fresh key's counters are 2^60, of which its owner sends 2^55 itself: it asks for new keys before their end.
+	// A fresh key's counters are 2^60, of which the gateway that made the key sends 2^55 itself: it asks for new keys
+	// before their end.
 	last := uint64(RekeyAfterMessages/32 - 1)
 	g.sealer.next.Store(last + 1 - counterMargin)
 	if g.stale(0) {

@@ -19,14 +19,14 @@ const (
 // A paused session sends nothing and starts no handshake, but still opens what it receives. A handshake in progress is
 // cancelled.
 //
-//	           Pause                  another gateway owns the device
+//	           Pause                  another gateway serves the device
 //	sending ─────────────► paused ─┬─ Unpause, Initiate, TakeOver, new keys ─► sending
 //	           final Export        └─ Drop, end of the keys ─► (nothing)
 //
 // Unpause is safe after a final export, because the exported counters are above all that this gateway uses. The device
 // accepts this gateway's packets until it has received one from the successor.
 
-// Pause stops sending to a device that another gateway now owns; received messages are still decrypted. If the device
+// Pause stops sending to a device that another gateway now serves; received messages are still decrypted. If the device
 // still sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate and TakeOver end the
 // pause, and so do new keys from a handshake that the device initiated. Drop and key expiry end the session. After a
 // final export Pause does nothing, because packets are then forwarded to the known successor.

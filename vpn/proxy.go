@@ -13,12 +13,12 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// Between a proxy and an owner, the three reserved bytes of a WireGuard message carry the channel number, much like
-// TURN's ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the receive
-// buffer.
+// Between a proxy and a serving gateway, the three reserved bytes of a WireGuard message carry the channel number, much
+// like TURN's ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the
+// receive buffer.
 //
-//	device ── type │ 0 0 0 │ … ──► proxy ── toServing + type │ number │ … ──► owner
-//	device ◄─ type │ 0 0 0 │ … ─── proxy ◄─ toProxy + type │ number │ … ─── owner
+//	device ── type │ 0 0 0 │ … ──► proxy ─ toServing + type │ number │ … ─► serving gateway
+//	device ◄─ type │ 0 0 0 │ … ─── proxy ◄─ toProxy + type │ number │ … ─── serving gateway
 //
 // Initiations from devices travel over the mesh instead, because the proxy steers them.
 const (
@@ -40,7 +40,7 @@ type proxying struct {
 	proxyTarget proxyTarget
 }
 
-// proxyTarget is where a proxy forwards a message: to a device, or else to owners.
+// proxyTarget is where a proxy forwards a message: to a device, or else to serving gateways.
 type proxyTarget struct {
 	device  *endpoint
 	serving uplinks
@@ -134,7 +134,7 @@ func (r *receiver) passToServing(m []byte, from conn.Endpoint, now time.Duration
 }
 
 // opensHere reports whether this gateway has the keys of a transport message. The receiver index is not enough, because
-// the owner may have picked an index that is also in use here.
+// the serving gateway may have picked an index that is also in use here.
 func (r *receiver) opensHere(m []byte) bool {
 	for kp := r.engine.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
 		if r.spare = append(r.spare[:0], m...); kp.opener.authentic(r.spare) {
@@ -201,20 +201,20 @@ const (
 	// how long an unused channel stays open; after this time a device sends a new initiation anyway
 	channelLinger = RekeyTimeout
 
-	// servingLinger replaces channelLinger at the owner. The two ends are reviewed at different moments, and the owner's
-	// end must close last: if a device's flow returns to a former proxy, that proxy would otherwise forward the
-	// datagrams to a closed end.
+	// servingLinger replaces channelLinger at the serving gateway. The two ends are reviewed at different moments, and
+	// the serving gateway's end must close last: if a device's flow returns to a former proxy, that proxy would
+	// otherwise forward the datagrams to a closed end.
 	servingLinger = channelLinger + 3*time.Second
 )
 
 // Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the
-// owner and back. Datagrams cannot open or change a channel.
+// serving gateway and back. Datagrams cannot open or change a channel.
 type Channel struct {
 	Device  Key
 	Addr    netip.AddrPort // the device's address, as the proxy sees it
 	Local   netip.Addr     // the proxy's address that the device sends to; invalid: unknown
 	Partner PartnerID      // the gateway at the other end
-	AtProxy bool           // this gateway is the proxy; false: the owner
+	AtProxy bool           // this gateway is the proxy; false: the serving gateway
 }
 
 // channel is an open Channel. All fields except channel.needed and channel.passed are immutable.
@@ -222,7 +222,7 @@ type channel struct {
 	Channel
 	number  uint32
 	partner *partner
-	device  *endpoint     // the device's endpoint; at the owner, it sends through this channel
+	device  *endpoint     // the device's endpoint; at the serving gateway, it sends through this channel
 	needed  time.Duration // last use, on the engine's clock; guarded by channelTable.mu
 	passed  atomic.Int64  // when the proxy last forwarded a datagram from the device, on the engine's clock; 0: never
 }
@@ -360,8 +360,8 @@ func (t *channelTable) close(c *channel) {
 }
 
 // ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes
-// channels that were neither used nor opened within RekeyTimeout, or 3 s more at the owner. Call it about once a
-// second. No lock is held during inUse.
+// channels that were neither used nor opened within RekeyTimeout, or 3 s more at the serving gateway. Call it about
+// once a second. No lock is held during inUse.
 func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 	t := e.channels
 	for _, c := range t.list(devices) {

@@ -19,7 +19,7 @@ type routes struct {
 	resolver atomic.Pointer[resolver]
 	count    atomic.Pointer[CountFunc] // nil: flows are not counted
 
-	mu sync.Mutex // serializes writers of owners
+	mu sync.Mutex // serializes writers of remote
 }
 
 type policy struct {
@@ -55,7 +55,7 @@ func (e *Engine) Guards(p *filter.Packet) bool {
 	return f == nil || f.Guards(p)
 }
 
-// Owner says which other gateway serves the addresses of a device, or the networks behind it.
+// DeviceRoute says which other gateway serves the addresses of a device, or the networks behind it.
 type DeviceRoute struct {
 	Prefixes []netip.Prefix
 	Gateway  PartnerID // zero: no other gateway

@@ -387,7 +387,7 @@ func decodePair(b []byte) (p exportedKeypair, ok bool) {
 // gateway sends in the first of 32 subranges of its range. Each export hands the next subrange to the successor, which
 // divides it again. A successor's counters are therefore always above its predecessors', and the device accepts them.
 //
-//	fresh key  │0 owner sends│1 first export            │2 second export │ … │31│
+//	fresh key  │0 sent here  │1 first export            │2 second export │ … │31│
 //	                         │0 successor sends│1│ … │31│
 const (
 	subrangeBits  = 5

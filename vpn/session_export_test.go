@@ -146,7 +146,7 @@ func TestEachExportHasItsOwnCounters(t *testing.T) {
 		}
 		given := s.pairs[0].counters
 		if given.first < free {
-			t.Fatalf("export %d has counters of an earlier export or of the owner: from %x, want from %x", i, given.first, free)
+			t.Fatalf("export %d has counters of an earlier export or of the serving gateway: from %x, want from %x", i, given.first, free)
 		}
 		free = given.first + given.size()
 	}
@@ -707,7 +707,8 @@ func TestLastKeepaliveUnderOldKeys(t *testing.T) {
 	})
 }
 
-// TestReplayDivertsNothing has what the device sent to its old owner replayed at the successor from elsewhere.
+// TestReplayDivertsNothing has what the device sent to its old serving gateway replayed at the successor from
+// elsewhere.
 func TestReplayDivertsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, p, far, sent := takenOver(t)

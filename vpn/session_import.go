@@ -17,8 +17,8 @@ const (
 )
 
 // TakeOver activates a device's imported session: from now on this gateway encrypts and decrypts under its keys. Call
-// it after the cluster has recorded this gateway as the owner. The device is sent an empty message under each key,
-// which makes it send its packets here. New keys follow within seconds.
+// it after the cluster has recorded this gateway as the serving gateway. The device is sent an empty message under each
+// key, which makes it send its packets here. New keys follow within seconds.
 //
 // The second argument is the route to the device. If the route has no address, the address in the export is used. If a
 // session already exists, the newest keys are used for sending. TakeOver calls Lookup, but otherwise does not block. It
@@ -383,8 +383,8 @@ func newImportedSessions() *importedSessions {
 
 // put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. It
 // refuses the import if the counters of its current keypair overlap an earlier import. If only the counters of its
-// previous keypair overlap, put drops that keypair and stores the rest. Such an overlap can occur if earlier owners had
-// that keypair too.
+// previous keypair overlap, put drops that keypair and stores the rest. Such an overlap can occur if earlier serving
+// gateways had that keypair too.
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -84,7 +84,7 @@ func TestNewKeysAreImportedWithoutTheOldOnes(t *testing.T) {
 	})
 }
 
-// A former owner that still exports an old session does not displace the newer keys of its successor.
+// A former serving gateway that still exports an old session does not displace the newer keys of its successor.
 func TestExportOfFormerGatewayIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, c, p := trio(t)

@@ -64,7 +64,7 @@ type Stats struct {
 	ImportsRefused      uint64
 	TakenOver           uint64 // sessions taken over
 	Forwarded           uint64 // packets for transferred devices, passed to Config.Forward
-	Paused              uint64 // packets dropped because another gateway owns the device
+	Paused              uint64 // packets dropped because another gateway serves the device
 	TransportInjected   uint64 // transport messages passed here by InjectTransport
 	UnknownIndexDropped uint64 // the part of UnknownIndex that was not reported because of the rate limit
 	RequestsDropped     uint64 // initiations not sent because too many waited for a worker

@@ -120,8 +120,8 @@ func (s *Stream) Receive(datagrams [][]byte) {
 	*receivers <- r
 }
 
-// InUse reports whether the stream is the confirmed address of a session, either here or at an owner for which this
-// gateway is the proxy. A device has only one confirmed address.
+// InUse reports whether the stream is the confirmed address of a session, either here or at a serving gateway for which
+// this gateway is the proxy. A device has only one confirmed address.
 func (s *Stream) InUse() bool {
 	return s.engine.knownSources.has(s.from.AddrPort) || s.engine.channels.uplinksOf(s.from.AddrPort).inUse != nil
 }

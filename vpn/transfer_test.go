@@ -208,18 +208,18 @@ func TestDeviceIgnoresTheFormerGateway(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 		if sent := w.dataFrom(a.addr.Addr()); sent < 300 {
-			t.Fatalf("the old owner sent %d messages, want at least 300", sent)
+			t.Fatalf("the old serving gateway sent %d messages, want at least 300", sent)
 		}
 		if n := c.Received() - before; n != 0 {
-			t.Errorf("the device accepted %d packets of its old owner", n)
+			t.Errorf("the device accepted %d packets of its old serving gateway", n)
 		}
 		c.wantEndpoint(t, b.addr)
 		c.ping(t)
 	})
 }
 
-// TestFormerGatewayIsFencedUnderOlderKeys loses the successor's first messages: the device learns of the old keys' new owner
-// right before it gets new keys from it.
+// TestFormerGatewayIsFencedUnderOlderKeys loses the successor's first messages: the device learns of the old keys' new
+// serving gateway right before it gets new keys from it.
 func TestFormerGatewayIsFencedUnderOlderKeys(t *testing.T) {
 	onBothPaths(t, func(t *testing.T, w *world) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
@@ -238,7 +238,7 @@ func TestFormerGatewayIsFencedUnderOlderKeys(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 		if n := c.Received() - before; n != 0 {
-			t.Errorf("the device accepted %d packets of its old owner", n)
+			t.Errorf("the device accepted %d packets of its old serving gateway", n)
 		}
 		c.wantEndpoint(t, b.addr)
 	})
@@ -257,7 +257,7 @@ func TestGatewayReturnsAfterWrongTakeover(t *testing.T) {
 		if _, err := a.Export(c.key, b.Incarnation(), false); !errors.Is(err, vpn.ErrNoSession) {
 			t.Errorf("Export of a paused session = %v, want %v", err, vpn.ErrNoSession)
 		}
-		b.give(t, c, a) // the second successor is the first owner, whose session still exists
+		b.give(t, c, a) // the second successor is the first serving gateway, whose session still exists
 		if err := a.TakeOver(c.key, vpn.Route{}); err != nil {
 			t.Fatal(err)
 		}
@@ -357,9 +357,9 @@ func TestTransferLosesNothing(t *testing.T) {
 		for len(b.happened(vpn.Confirmed)) == 0 {
 			time.Sleep(time.Millisecond)
 		}
-		time.Sleep(100 * time.Millisecond) // the old owner goes on opening what is on its way
+		time.Sleep(100 * time.Millisecond) // the old serving gateway goes on opening what is on its way
 		if n := w.dataFrom(a.addr.Addr()) - sent; n != 0 {
-			t.Errorf("the old owner sent %d messages after its final export, want none", n)
+			t.Errorf("the old serving gateway sent %d messages after its final export, want none", n)
 		}
 		a.Drop(c.key)
 		done.Wait()
@@ -367,7 +367,7 @@ func TestTransferLosesNothing(t *testing.T) {
 			t.Errorf("%d pings lost", lost.Load())
 		}
 		if a.Stats().Forwarded == 0 {
-			t.Error("Stats.Forwarded = 0, want the replies that the old owner passed on")
+			t.Error("Stats.Forwarded = 0, want the replies that the old serving gateway passed on")
 		}
 		a.WantCounters(t, "after the transfer", vpn.Counters{"Paused": 0})
 		w.wantInitiations(t, c.addr, 1)

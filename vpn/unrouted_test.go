@@ -106,8 +106,8 @@ func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 
 func TestWaitingPacketIsCheckedAgain(t *testing.T) {
 	for name, change := range map[string]func(*unroutedRig, *peer){
-		"the sender is revoked":         func(r *unroutedRig, p *peer) { r.engine.Drop(p.Key) },
-		"its address has another owner": func(r *unroutedRig, _ *peer) { addSession(t, r.engine, netip.MustParseAddr(rigDevice)) },
+		"the sender is revoked":                 func(r *unroutedRig, p *peer) { r.engine.Drop(p.Key) },
+		"its address belongs to another device": func(r *unroutedRig, _ *peer) { addSession(t, r.engine, netip.MustParseAddr(rigDevice)) },
 		"the rule is removed": func(r *unroutedRig, _ *peer) {
 			policy := openPolicy()
 			policy.BetweenDevices = false

@@ -275,15 +275,15 @@ type Criteria struct {
 	Policy  string     // one of model.Policies; any other means model.LeastLoaded
 	Groups  []Group    // in order of preference; the first group that has an active gateway with room limits the choice
 	Reaches Group      // gateways known to reach the device (see Reaching); nil means all
-	Last    gateway.ID // previous owner, which may still have the device's connection state; zero: none
+	Last    gateway.ID // previous serving gateway, which may still have the device's connection state; zero: none
 }
 
-// PrefersLast reports whether Placer.Initiator would choose the previous owner, w.Last. It modifies loads.
+// PrefersLast reports whether Placer.Initiator would choose the previous serving gateway, w.Last. It modifies loads.
 func (w Criteria) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
 
-// returnsToLast reports whether the device should return to its previous owner, w.Last. That gateway must be in loads,
-// and the device must not overload it. The gateway may exceed its fair share by two sessions plus the square root of
-// its session count. That much variation is normal, because devices wake in random order.
+// returnsToLast reports whether the device should return to its previous serving gateway, w.Last. That gateway must be
+// in loads, and the device must not overload it. The gateway may exceed its fair share by two sessions plus the square
+// root of its session count. That much variation is normal, because devices wake in random order.
 func (w Criteria) returnsToLast(loads []Load) bool {
 	var last Load
 	var sessions, capacity float64

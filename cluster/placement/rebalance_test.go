@@ -205,7 +205,7 @@ func TestPlanToExitsSettles(t *testing.T) {
 		for i := range exits {
 			exits[i] = i % n
 		}
-		serving := rapid.Permutation(exits).Draw(t, "owners")
+		serving := rapid.Permutation(exits).Draw(t, "serving")
 		for turn := 0; !slices.Equal(serving, exits); turn++ {
 			sessions := make([]int, n)
 			possible := make([][]Transfer, n)

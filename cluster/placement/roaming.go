@@ -52,7 +52,7 @@ func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 	return s.Roaming
 }
 
-// Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its owner.
+// Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its serving gateway.
 func (s Session) Entry() gateway.ID {
 	if s.Proxy.IsZero() {
 		return s.Gateway

@@ -19,13 +19,13 @@ import (
 type Session struct {
 	Device   model.Key
 	Gateway  gateway.ID
-	Term     uint64         // see Store.Stamp; the row with the greatest (Term, Owner) owns the device
-	Claimed  bool           // the device was taken over, and the new owner has received nothing from it yet
-	Released bool           // the owner stopped serving: keys expired, device removed or transferred
-	Index    uint32         // receiver index of the owner's current keys; 0: none
+	Term     uint64         // see Store.Stamp; the row with the greatest (Term, Gateway) names the serving gateway
+	Claimed  bool           // the device was taken over, and the new serving gateway has received nothing from it yet
+	Released bool           // the gateway stopped serving: keys expired, device removed or transferred
+	Index    uint32         // receiver index of the serving gateway's current keys; 0: none
 	Previous uint32         // receiver index of the previous keys, which late messages may use; 0: none
 	Endpoint netip.AddrPort // confirmed address of the device, as the entry gateway sees it
-	Proxy    gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the owner
+	Proxy    gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the serving gateway
 	Local    netip.Addr     // entry gateway's address that the device sends to; invalid: unknown
 	// gateway that received the device's first handshake; zero: unknown, or the device's file names a gateway
 	Home      gateway.ID
@@ -34,7 +34,7 @@ type Session struct {
 	Handshake time.Time // time of the last handshake; determines when the row expires
 	// time of the last message from a device that has fallen silent; zero: it has not. See Table.SetSilent
 	Silent   time.Time
-	Received [12]byte // greatest TAI64N timestamp from the device, as far as the owner knows
+	Received [12]byte // greatest TAI64N timestamp from the device, as far as the serving gateway knows
 	Reset    uint64   // grows when an administrator resets the device's timestamp; see model.Received
 	Sent     [12]byte // greatest TAI64N sent to the device
 }
@@ -43,7 +43,8 @@ func (s *Session) received() model.Received {
 	return model.Received{Reset: s.Reset, Timestamp: s.Received}
 }
 
-// Withdrawn reports whether the row is a claim that was withdrawn (see Table.Withdraw), or has never owned its device.
+// Withdrawn reports whether the row is a claim that was withdrawn (see Table.Withdraw), or has never made its gateway
+// serve the device.
 func (s *Session) Withdrawn() bool { return s.Released && s.Term == 0 }
 
 // MergeReceived sets Received and Reset from r if r is newer.
@@ -95,7 +96,7 @@ type writerRows struct {
 // Its methods may be called from several goroutines and do not block.
 //
 // Each gateway writes only its own rows, numbered by seq; a later row replaces the earlier one of the same device. Only
-// rows of a gateway's latest run can own devices. Rows of older runs are kept for their handshake timestamps until they
+// rows of a gateway's latest run count. Rows of older runs are kept for their handshake timestamps until they
 // expire. An expired row cannot come back from a peer: Merge skips rows whose seq it has already seen, and rows that
 // are too old.
 type Table struct {
@@ -110,7 +111,7 @@ type Table struct {
 	indices     map[uint32]model.Key   // devices by Index and Previous
 	unsaved     map[model.Key]struct{} // devices whose contact has changed since the last TakeContacts
 	urgent      bool                   // a device in unsaved has done more than roam
-	counts      map[gateway.ID]int     // number of devices that a gateway owns
+	counts      map[gateway.ID]int     // number of devices that a gateway serves
 	unpublished uint64                 // number of this gateway's latest rows that the digest omits
 	turnover    uint64                 // see Turnover
 	oldest      time.Time              // rows with an earlier handshake are ignored
@@ -140,7 +141,7 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 	return t
 }
 
-// Put writes a row of this gateway. It sets Owner, and keeps Silent.
+// Put writes a row of this gateway. It sets Gateway, and keeps Silent.
 func (t *Table) Put(s Session) {
 	t.PutBatched(s)
 	t.Publish()
@@ -156,7 +157,7 @@ func (t *Table) PutBatched(s Session) {
 	t.put(s)
 }
 
-// Confirm writes a row that makes this gateway the device's owner. The row's Term is the given stamp, raised if
+// Confirm writes a row that makes this gateway serve the device. The row's Term is the given stamp, raised if
 // necessary above the terms of all known rows of the device. So the new row wins even if this gateway's clock is
 // behind. Confirm clears Silent.
 func (t *Table) Confirm(s Session, stamp uint64) {
@@ -175,7 +176,7 @@ func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 }
 
 // SetSilent records when a device that has fallen silent was last heard, or with the zero time that the device is heard
-// again. It does nothing unless this gateway owns the device. It does not replace one time by another.
+// again. It does nothing unless this gateway serves the device. It does not replace one time by another.
 func (t *Table) SetSilent(k model.Key, since time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -244,7 +245,7 @@ func (t *Table) published(c *writerRows) uint64 {
 }
 
 // Own returns the row that this gateway wrote for a device in the current run, or false if there is none. It returns
-// the row even if another gateway owns the device.
+// the row even if another gateway serves the device.
 func (t *Table) Own(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -264,7 +265,7 @@ func toMillisecond(at time.Time) time.Time {
 // Changed returns a channel that receives a value after this gateway has published a row.
 func (t *Table) Changed() <-chan struct{} { return t.changed }
 
-// Owner returns the session of the gateway that serves a device, and false if there is none.
+// Serving returns the session of the gateway that serves a device, and false if there is none.
 func (t *Table) Serving(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -274,7 +275,7 @@ func (t *Table) Serving(k model.Key) (Session, bool) {
 	return Session{}, false
 }
 
-// owner returns the row that owns a device, nil if there is none.
+// serving returns the row of the gateway that serves a device, nil if there is none.
 func (t *Table) serving(k model.Key) *row {
 	best := t.latest(k)
 	if best == nil || best.Released {
@@ -296,7 +297,7 @@ func (r *row) outranks(o *row) bool {
 	return r.Term > o.Term || (r.Term == o.Term && bytes.Compare(r.Gateway[:], o.Gateway[:]) > 0)
 }
 
-// ServedBy returns the sessions that a gateway owns, unsorted.
+// ServedBy returns the sessions that a gateway serves, unsorted.
 func (t *Table) ServedBy(n gateway.ID) []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -313,7 +314,7 @@ func (t *Table) ServedBy(n gateway.ID) []Session {
 	return served
 }
 
-// Owned yields the sessions that are owned when the iteration starts, unsorted.
+// Served yields the sessions that are served when the iteration starts, unsorted.
 func (t *Table) Served() iter.Seq[Session] {
 	return func(yield func(Session) bool) {
 		t.mu.Lock()
@@ -328,15 +329,15 @@ func (t *Table) Served() iter.Seq[Session] {
 	}
 }
 
-// Count returns the number of devices that a gateway owns, in constant time.
+// Count returns the number of devices that a gateway serves, in constant time.
 func (t *Table) Count(n gateway.ID) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.counts[n]
 }
 
-// Turnover returns how many times a written or merged row has changed a device's owner. That includes a device's first
-// owner and the loss of its owner, but not rekeys.
+// Turnover returns how many times a written or merged row has changed a device's serving gateway. That includes a
+// device's first gateway and the loss of its gateway, but not rekeys.
 func (t *Table) Turnover() uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -361,8 +362,9 @@ func laterTimestamp(a, b [12]byte) [12]byte {
 	return a
 }
 
-// Subscribe registers fn to be called after Merge for each device whose owner or owning row has changed. fn receives
-// the owner's session or, if there is no owner, the latest session with Released set. fn must not block.
+// Subscribe registers fn to be called after Merge for each device whose serving gateway or its row has changed. fn
+// receives the serving gateway's session or, if no gateway serves the device, the latest session with Released set. fn
+// must not block.
 func (t *Table) Subscribe(fn func(Session)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -425,7 +427,7 @@ func (t *Table) promote(c *writerRows, before func(model.Key)) {
 	}
 }
 
-// recount adds n to the device count of the gateway that owns k.
+// recount adds n to the device count of the gateway that serves k.
 func (t *Table) recount(k model.Key, n int) {
 	if r := t.serving(k); r != nil {
 		t.counts[r.Gateway] += n
@@ -508,10 +510,10 @@ func (c *writerRows) unlink(r *row) {
 }
 
 // Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
-// gateway the owner, but it also sets their Claimed field. Each new row's Term exceeds the Terms in this table, and
-// also the Term of the given session, because the previous owner's row may not have reached this table yet. The
-// previous owner keeps its session until the device has sent something to the new owner. All claims are replicated in
-// one batch.
+// gateway serve them, but it also sets their Claimed field. Each new row's Term exceeds the Terms in this
+// table, and also the Term of the given session, because the previous serving gateway's row may not have reached this
+// table yet. The previous serving gateway keeps its session until the device has sent something to the new serving
+// gateway. All claims are replicated in one batch.
 func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
@@ -524,8 +526,8 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Unlock()
 }
 
-// Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so ownership reverts to the
-// previous owner.
+// Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so the device reverts to the
+// previous serving gateway.
 func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
@@ -547,7 +549,7 @@ func (t *Table) nextTerm(k model.Key, stamp uint64) uint64 {
 	return stamp
 }
 
-// Latest returns the row with the greatest (Term, Owner) of a device, even if it is released, and false if there is
+// Latest returns the row with the greatest (Term, Gateway) of a device, even if it is released, and false if there is
 // none.
 func (t *Table) Latest(k model.Key) (Session, bool) {
 	t.mu.Lock()
@@ -558,7 +560,7 @@ func (t *Table) Latest(k model.Key) (Session, bool) {
 	return Session{}, false
 }
 
-// ByIndex returns the owning session of the device that uses a receiver index. Gateways draw indices at random; if
+// ByIndex returns the current session of the device that uses a receiver index. Gateways draw indices at random; if
 // two devices have the same one, at most one of them is found.
 func (t *Table) ByIndex(index uint32) (Session, bool) {
 	t.mu.Lock()

@@ -58,15 +58,15 @@ func (t *Table) KeepUnsaved(contacts map[model.Key]model.Contact) {
 	}
 }
 
-// Move holds the current owner of a device whose owner may have changed.
+// Move holds the current serving gateway of a device that may have moved.
 type Move struct {
 	Device  model.Key
 	Gateway gateway.ID // zero: nobody
 }
 
 // WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices.
-// Later results cover the devices whose owner has changed, whether because a gateway wrote a row or because a row
-// expired. Only one watcher is supported.
+// Later results cover the devices whose serving gateway has changed, whether because a gateway wrote a row or because a
+// row expired. Only one watcher is supported.
 func (t *Table) WatchMoves() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -88,7 +88,7 @@ func (t *Table) noteMove(k model.Key) {
 	}
 }
 
-// TakeMoves returns the owner changes since the last call, each with the current owner. A device may appear several
+// TakeMoves returns the moves since the last call, each with the current serving gateway. A device may appear several
 // times.
 func (t *Table) TakeMoves() []Move {
 	t.mu.Lock()

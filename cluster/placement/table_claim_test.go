@@ -42,7 +42,8 @@ func TestClaim(t *testing.T) {
 	checkIndexes(t, b)
 }
 
-// ByIndex finds a device by the receiver index of its current or previous keys, for as long as the device has an owner.
+// ByIndex finds a device by the receiver index of its current or previous keys, for as long as the device has a serving
+// gateway.
 func TestByIndex(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	row := func(device int, index, previous uint32) Session {
@@ -73,12 +74,12 @@ func TestByIndex(t *testing.T) {
 	a.Put(row(0, 9, 8))
 	find(7, none)
 	find(0, none)
-	// After a takeover the new owner is found by the old one's indices.
+	// After a takeover the new serving gateway is found by the old one's indices.
 	s, _ := b.Serving(testKey(0))
 	b.Claim([]Session{s}, 0)
 	find(9, 0)
 	if s, _ := a.ByIndex(9); s.Gateway != testNode(1) {
-		t.Errorf("owner %v, want the claimant", s.Gateway)
+		t.Errorf("serving gateway %v, want the claimant", s.Gateway)
 	}
 	// Of two devices with one index, one is found; the other is found once the first has new keys.
 	a.Put(row(1, 9, 0))

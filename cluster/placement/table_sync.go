@@ -88,7 +88,7 @@ func (w wireWriter) writer() (writer, error) {
 }
 
 // known returns the writers that are replicated, sorted: each gateway's latest run, and earlier ones that have rows.
-// Beyond maxWriters, as after a crash loop, it omits the oldest runs that have no effect on who owns a device.
+// Beyond maxWriters, as after a crash loop, it omits the oldest runs that have no effect on who serves a device.
 func (t *Table) known() []*writerRows {
 	hasRows := map[gateway.ID]bool{}
 	for c := range maps.Values(t.writers) {
@@ -426,7 +426,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 // is not advanced, so the next digest requests the missing rows.
 //
 // A gateway's new run replaces the earlier run only when its rows are complete. After [Table.Renew] the gateway's
-// devices would otherwise have no owner between two parts.
+// devices would otherwise have no serving gateway between two parts.
 func (t *Table) mergeRows(p sessionRows, w *servingChanges) (behind bool) {
 	c := t.writerOf(p.at)
 	behind = p.from > c.head
@@ -475,10 +475,10 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	}
 }
 
-// servingChanges finds the devices whose owning session changes.
+// servingChanges finds the devices whose current session changes.
 type servingChanges struct {
 	t      *Table
-	before map[model.Key]Session // zero: no owner
+	before map[model.Key]Session // zero: no serving gateway
 }
 
 func (w *servingChanges) note(k model.Key) {

@@ -47,20 +47,20 @@ func session(device int, term uint64) Session {
 	}
 }
 
-// wantServing checks which gateway owns a device and in which term, and returns the owning row.
+// wantServing checks which gateway serves a device and in which term, and returns the current row.
 func wantServing(t *testing.T, in *Table, device model.Key, serving gateway.ID, term uint64) Session {
 	t.Helper()
 	s, ok := in.Serving(device)
 	if !ok {
-		t.Fatalf("Owner() finds no row, want gateway %v in term %d", serving, term)
+		t.Fatalf("Serving() finds no row, want gateway %v in term %d", serving, term)
 	}
 	if s.Gateway != serving || s.Term != term {
-		t.Errorf("Owner() is gateway %v in term %d, want %v in term %d", s.Gateway, s.Term, serving, term)
+		t.Errorf("Serving() is gateway %v in term %d, want %v in term %d", s.Gateway, s.Term, serving, term)
 	}
 	return s
 }
 
-// wantCount checks how many devices the i-th gateway owns.
+// wantCount checks how many devices the i-th gateway serves.
 func wantCount(t *testing.T, in *Table, i, want int) {
 	t.Helper()
 	if got := in.Count(testNode(i)); got != want {
@@ -102,7 +102,7 @@ func answers(s *Table, devices, nodes int) string {
 	return b.String()
 }
 
-// checkIndexes fails unless the counters and lists match Owner.
+// checkIndexes fails unless the counters and lists match Serving.
 func checkIndexes(t testing.TB, s *Table) {
 	t.Helper()
 	want := map[gateway.ID]int{}
@@ -114,12 +114,12 @@ func checkIndexes(t testing.TB, s *Table) {
 	total := 0
 	for n := range s.newest {
 		if s.Count(n) != want[n] || len(s.ServedBy(n)) != want[n] {
-			t.Fatalf("node %v: count %d, owned %d, want %d", n, s.Count(n), len(s.ServedBy(n)), want[n])
+			t.Fatalf("node %v: count %d, served %d, want %d", n, s.Count(n), len(s.ServedBy(n)), want[n])
 		}
 		total += want[n]
 	}
 	if got := len(slices.Collect(s.Served())); got != total {
-		t.Fatalf("%d owned, want %d", got, total)
+		t.Fatalf("%d served, want %d", got, total)
 	}
 	for i, k := range s.indices {
 		if !slices.ContainsFunc(s.devices[k], func(r *row) bool { return r.Index == i || r.Previous == i }) {
@@ -145,7 +145,7 @@ func checkIndexes(t testing.TB, s *Table) {
 	}
 }
 
-// A row reaches the peer and its subscribers, and the row with the greatest term owns the device until it is released.
+// A row reaches the peer and its subscribers, and the row with the greatest term counts until it is released.
 func TestSessions(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	var told []Session
@@ -163,13 +163,13 @@ func TestSessions(t *testing.T) {
 	want := s
 	want.Gateway = testNode(0)
 	if got, ok := b.Serving(testKey(0)); !ok || got != want {
-		t.Errorf("at the peer, Owner() = %+v, want %+v", got, want)
+		t.Errorf("at the peer, Serving() = %+v, want %+v", got, want)
 	}
 	if !slices.Equal(told, []Session{want}) {
 		t.Errorf("the subscriber has got %+v, want only %+v", told, want)
 	}
 
-	// With equal terms, the greater ID owns the device. A greater term takes over.
+	// With equal terms, the greater ID wins. A greater term takes over.
 	b.Put(session(0, 5))
 	wantServing(t, b, testKey(0), testNode(1), 5)
 	converge(t, a, b)
@@ -180,13 +180,13 @@ func TestSessions(t *testing.T) {
 	wantCount(t, b, 0, 1)
 	wantCount(t, b, 1, 0)
 
-	// After its owner released it, no gateway owns the device, not even the previous owner.
+	// After its serving gateway released it, no gateway serves the device, not even the previous serving gateway.
 	told = nil
 	s.Released = true
 	a.Put(s)
 	converge(t, a, b)
 	if got, ok := b.Serving(testKey(0)); ok {
-		t.Errorf("after the release, Owner() = %+v, want none", got)
+		t.Errorf("after the release, Serving() = %+v, want none", got)
 	}
 	wantCount(t, b, 0, 0)
 	want = s
@@ -201,8 +201,8 @@ func TestSessions(t *testing.T) {
 	checkIndexes(t, b)
 }
 
-// TestRestartedServingGateway: after a restart a gateway owns nothing of its earlier run, on all gateways, even before it has
-// sessions. Handshake timestamps stay.
+// TestRestartedServingGateway: after a restart a gateway serves nothing of its earlier run, on all gateways, even before it
+// has sessions. Handshake timestamps stay.
 func TestRestartedServingGateway(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	for i := range 5 {
@@ -242,10 +242,10 @@ func TestEarlierRunAhead(t *testing.T) {
 	now.Put(session(1, 6))
 	converge(t, now, peer)
 	if o, ok := peer.Serving(testKey(1)); !ok || o.Gateway != testNode(0) {
-		t.Error("the running process does not own its session")
+		t.Error("the running process does not serve its session")
 	}
 	if _, ok := peer.Serving(testKey(0)); ok {
-		t.Error("the process that is gone owns a session")
+		t.Error("the process that is gone serves a session")
 	}
 	checkIndexes(t, now)
 	checkIndexes(t, peer)
@@ -269,7 +269,8 @@ func TestRenewAfterRestore(t *testing.T) {
 	}
 }
 
-// The devices of a gateway keep their owner while its renewed rows arrive in parts, also at a gateway that learns them second hand.
+// The devices of a gateway keep their serving gateway while its renewed rows arrive in parts, also at a gateway that learns them
+// second hand.
 func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 	const devices = 2*maxRows + 1
 	serving, peer, third := table(1, 5), table(2, 1), table(3, 1)
@@ -286,7 +287,7 @@ func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 		pull(t, third, peer)
 		for _, s := range []*Table{peer, third} {
 			if n := len(s.ServedBy(testNode(1))); n != devices {
-				t.Fatalf("the gateway owns %d devices, want %d", n, devices)
+				t.Fatalf("the gateway serves %d devices, want %d", n, devices)
 			}
 			checkIndexes(t, s)
 		}
@@ -294,7 +295,7 @@ func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 	serving.Confirm(session(devices, 0), 20)
 	converge(t, serving, peer, third)
 	if n := third.Count(testNode(1)); n != devices+1 {
-		t.Errorf("in the end the gateway owns %d devices, want %d", n, devices+1)
+		t.Errorf("in the end the gateway serves %d devices, want %d", n, devices+1)
 	}
 }
 
@@ -604,7 +605,7 @@ func FuzzSessionDigest(f *testing.F) {
 	})
 }
 
-// A confirmation owns the device even if its stamp is older than known terms, since another gateway's clock may be
+// A confirmation wins even if its stamp is older than known terms, since another gateway's clock may be
 // fast.
 func TestConfirmOvertakes(t *testing.T) {
 	a, b := NewTable(gateway.ID{1}, 1, nil), NewTable(gateway.ID{2}, 1, nil)

@@ -202,7 +202,7 @@ func TestGatewayVanishesOverTCP(t *testing.T) {
 	})
 }
 
-// The device's connection ends at a proxy, whose owner dies; and then the proxy stops.
+// The device's connection ends at a proxy, whose serving gateway dies; and then the proxy stops.
 func TestProxiedOverTCP(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.connectOverTCP(400*time.Millisecond, w.blockUDP)
@@ -225,7 +225,7 @@ func TestProxiedOverTCP(t *testing.T) {
 		}
 
 		serving.Kill()
-		w.awaitReply("after the owner was killed", 200*time.Millisecond)
+		w.awaitReply("after the serving gateway was killed", 200*time.Millisecond)
 		time.Sleep(4 * time.Second)
 		for _, g := range others {
 			if g.Name == proxy {

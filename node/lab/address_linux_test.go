@@ -216,7 +216,7 @@ func TestLabMeshAddressComesLate(t *testing.T) {
 // idle, so only the gateways can make it roam.
 func TestLabDeviceFollowsNewAddress(t *testing.T) {
 	patient(t)
-	for _, role := range []string{"alone", "owner", "proxy"} {
+	for _, role := range []string{"alone", "serving", "proxy"} {
 		t.Run(role, func(t *testing.T) {
 			lab := newLab(t)
 			entry := lab.Gateway("gw1")

@@ -48,7 +48,7 @@ func TestLabBalance(t *testing.T) {
 	checkServingGateways(t, lab, gws, clients, serving)
 
 	ok := !slices.ContainsFunc(counts, func(c int) bool { return c < n/3-3 || c > n/3+3 })
-	lab.Must(ok, "of %d clients every gateway owns %d ± 3: %v", n, n/3, counts)
+	lab.Must(ok, "of %d clients every gateway serves %d ± 3: %v", n, n/3, counts)
 	lab.Must(moved > 0, "gateway 1 steers clients to other gateways: %d", moved)
 	lab.Must(notOnce == 0, "gateway 1 saw one initiation of each client that moved: %d of %d sent another number", notOnce, moved)
 	lab.Must(withData == 0, "gateway 1 saw no data of clients that moved: %d of %d", withData, moved)

@@ -185,7 +185,7 @@ func (o *office) openConnections() (exit *labtest.Gateway) {
 	return o.gws[slices.IndexFunc(o.gws, func(g *labtest.Gateway) bool { return g.LAN == o.connections[0].Source })]
 }
 
-// workerGateways returns the names of the worker's owner and its successor, or nil if no gateway says.
+// workerGateways returns the names of the worker's serving gateway and its successor, or nil if no gateway says.
 func (o *office) workerGateways() []string {
 	var d api.Device
 	if err := o.gws[0].TryJSON(&d, "device", "show", "worker"); err != nil || d.Reach == nil || len(d.Reach.Failures) == 0 {

@@ -31,9 +31,9 @@ type mishap struct {
 }
 
 var mishaps = []mishap{
-	{name: "owner killed", victim: 1},
+	{name: "serving gateway killed", victim: 1},
 	{name: "holder killed", virtual: true},
-	{name: "owner drained", victim: 1, drain: true},
+	{name: "serving gateway drained", victim: 1, drain: true},
 	{name: "holder drained", virtual: true, drain: true},
 	{name: "entry killed"},
 }

@@ -133,7 +133,7 @@ func connect(t *testing.T, lab *labtest.Lab, clients []*labtest.Client) {
 	}
 }
 
-// owners counts, for each gateway, the clients that send to it by wg show. An
+// servingGateways counts, for each gateway, the clients that send to it by wg show. An
 // endpoint that is no gateway's fails the test.
 func servingGateways(t *testing.T, gws []*labtest.Gateway, clients []*labtest.Client) (counts []int, serving map[*labtest.Client]int) {
 	t.Helper()

@@ -220,7 +220,7 @@ func (s *serverSite) others(g *labtest.Gateway) []*labtest.Gateway {
 	return slices.DeleteFunc(slices.Clone(s.gws), func(o *labtest.Gateway) bool { return o == g })
 }
 
-// owners returns the names of the gateways that serve devices, as g knows them; "" stands for none.
+// servingGateways returns the names of the gateways that serve devices, as g knows them; "" stands for none.
 func (s *serverSite) servingGateways(g *labtest.Gateway) []string {
 	return slices.Compact(slices.Sorted(maps.Values(servingNames(g))))
 }

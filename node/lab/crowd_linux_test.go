@@ -73,7 +73,7 @@ func (c *crowd) stop() []labtest.PingLog {
 	return logs
 }
 
-// owners returns, for each device, the gateway that it sends to, and how many
+// servingGateways returns, for each device, the gateway that it sends to, and how many
 // each gateway has. An endpoint that is no gateway's fails the test.
 func (c *crowd) servingGateways(t *testing.T, gws []*labtest.Gateway) (serving, counts []int) {
 	t.Helper()

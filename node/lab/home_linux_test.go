@@ -87,7 +87,8 @@ func waitEnrolled(lab *labtest.Lab, gws []*labtest.Gateway) {
 	})
 }
 
-// servingNames returns the name of each device's owner as g lists it. A client's endpoint may be that of a proxy.
+// servingNames returns the name of each device's serving gateway as g lists it. A client's endpoint may be that of a
+// proxy.
 func servingNames(g *labtest.Gateway) map[string]string {
 	serving := make(map[string]string)
 	for _, d := range g.Devices() {

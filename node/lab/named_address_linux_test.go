@@ -70,8 +70,8 @@ func TestLabFullTunnelRouter(t *testing.T) {
 	mustSendTo(lab, routers, gws[0].Addr, "after steering")
 
 	gws[1].Kill()
-	took := awaitReplies(lab, routers, "the routers work without an owner")
-	lab.Measure(took <= 2*time.Second, "the routers work %v after an owner was killed; target 2 s", labtest.Round(took))
+	took := awaitReplies(lab, routers, "the routers work without a serving gateway")
+	lab.Measure(took <= 2*time.Second, "the routers work %v after a serving gateway was killed; target 2 s", labtest.Round(took))
 	drainAsFarAsPossible(t, gws[0])
 	awaitReplies(lab, routers, "the routers work after a drain")
 	mustSendTo(lab, routers, gws[0].Addr, "after a drain")

@@ -230,8 +230,8 @@ type officeCluster struct {
 }
 
 // startOfficeCluster starts a cluster whose rules admit the desks to devices, and the second server for active FTP.
-// The devices will be at a gateway that does not hold the virtual address. So one desk routes by the owner, one by the
-// holder, and one by neither.
+// The devices will be at a gateway that does not hold the virtual address. So one desk routes by the serving gateway,
+// one by the holder, and one by neither.
 func startOfficeCluster(o *officeSite) *officeCluster {
 	c := &officeCluster{serverSite: o.serverSite}
 	for range 3 {

@@ -10,7 +10,8 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabProxyCost sends TCP streams from behind a router through a proxy, and compares its CPU time with the owner's.
+// TestLabProxyCost sends TCP streams from behind a router through a proxy, and compares its CPU time with the serving
+// gateway's.
 func TestLabProxyCost(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
@@ -27,11 +28,11 @@ func TestLabProxyCost(t *testing.T) {
 		devices := serving.Devices()
 		return err == nil && len(devices) == 1 && devices[0].Gateway == serving.Name && client.Endpoint() == proxy.Public()
 	})
-	lab.Observe(time.Second) // the owner ends its trial of the direct way
+	lab.Observe(time.Second) // the serving gateway ends its trial of the direct way
 
 	median := func(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
 	var table labtest.Table
-	table.Row("stream", "Mb/s", "proxy s/GB", "owner s/GB", "ratio")
+	table.Row("stream", "Mb/s", "proxy s/GB", "serving s/GB", "ratio")
 	for name, flags := range map[string][]string{"up": nil, "down": {"-R"}} {
 		var rates, passing, servingCosts []float64
 		for range size(1, 5) {

@@ -48,14 +48,14 @@ func TestLabLoss(t *testing.T) {
 	}
 	t.Log(&table, gws[0].CLI("device", "list", "--sort", "-loss"), gws[0].CLI("device", "show", clients[3].Name), gws[0].CLI("device", "ping", clients[3].Name))
 
-	// The owner of the client without loss is killed.
+	// The serving gateway of the client without loss is killed.
 	good := clients[0]
 	_, serving := servingGateways(t, gws, clients[:1])
 	p := startPings(lab, clients[:1])
 	p.waitBack(gws[serving[good]].Kill(), everyClient)
 	p.stop()
 	gws = slices.Delete(gws, serving[good], serving[good]+1)
-	lab.Observe(15 * time.Second) // the new owner counts the packets
+	lab.Observe(15 * time.Second) // the new serving gateway counts the packets
 	q := quality(gws[0], good)
 	lab.Measure(q.Lost == 0 && q.Packets > 0, "a failover is no loss: %d of %d", q.Lost, q.Packets)
 	t.Log(gws[1].CLI("history", clients[2].Name), gws[1].CLI("history", "--since", "10m"))

@@ -274,7 +274,7 @@ func TestLabRoamingClientKeepsFailover(t *testing.T) {
 		lab.Observe(2 * time.Second) // the paths open
 		return lab, gws, r
 	}
-	// drain drains the device's owner, undoes that, and returns the new owner.
+	// drain drains the device's serving gateway, undoes that, and returns the new serving gateway.
 	drain := func(t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, serving *labtest.Gateway) (next *labtest.Gateway) {
 		drainAsFarAsPossible(t, serving)
 		serving.CLI("drain", "--undo")
@@ -297,7 +297,7 @@ func TestLabRoamingClientKeepsFailover(t *testing.T) {
 		serving = drain(t, lab, gws, serving)
 		lab.Observe(27 * time.Second) // the paths open again
 		forecast := forecasts(gws[0], serving)["anna"]
-		lab.Must(forecast == api.Likely || forecast == api.Survives, "the device is predicted to survive the loss of its owner: %s", forecast)
+		lab.Must(forecast == api.Likely || forecast == api.Survives, "the device is predicted to survive the loss of its serving gateway: %s", forecast)
 		serving.Kill()
 		r.waitReply(lab, time.Now())
 	})

@@ -101,7 +101,8 @@ func (r *routedRun) waitHealthy() {
 	}
 }
 
-// clientAt returns a client and its owner. The argument says whether that owner holds the virtual address.
+// clientAt returns a client and its serving gateway. The argument says whether that serving gateway holds the virtual
+// address.
 func (r *routedRun) clientAt(holder bool) (*labtest.Client, *labtest.Gateway) {
 	for {
 		_, serving := servingGateways(r.t, r.gws, r.clients)

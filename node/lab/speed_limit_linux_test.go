@@ -27,13 +27,13 @@ func TestLabSpeedLimit(t *testing.T) {
 	}
 
 	gws[1].CLI("device", "set", c.Name, "--download-limit", "20M", "--upload-limit", "2M")
-	lab.Observe(time.Second) // the owner gets the change
+	lab.Observe(time.Second) // the serving gateway gets the change
 	measure("own", "cubic", 20, 2)
 
 	gws[1].CLI("device", "set", c.Name, "--download-limit", "none", "--upload-limit", "none", "--tag", "guest")
 	gws[1].CLI("cluster", "set", "download-limits", "guest=2M")
 	gws[1].CLI("cluster", "set", "upload-limits", "guest=20M")
-	lab.Observe(time.Second) // the owner gets the change
+	lab.Observe(time.Second) // the serving gateway gets the change
 	measure("tag", "cubic", 2, 20)
 
 	_, serving := servingGateways(t, gws, clients)

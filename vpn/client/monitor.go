@@ -106,7 +106,7 @@ func (a *Client) check(ctx context.Context) *control.Pong {
 
 // repair tries to restore the path until a ping is answered. It first pings through each of the other gateways, using
 // the current transport. It then pings from a new source port, and through the other uplinks. No step needs a
-// handshake, because every gateway forwards messages to the session's owner.
+// handshake, because every gateway forwards messages to the session's serving gateway.
 func (a *Client) repair(r *race, gap time.Duration) {
 	state := a.store.State()
 	current := a.tunnel.clusterPeer().endpoint

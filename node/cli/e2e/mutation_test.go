@@ -41,7 +41,7 @@ var mutations = []mutation{
 	inFailover("overlapping counter ranges", "vpn/session_export.go", "r.first + uint64(n)*sub.size()", "r.first + uint64(n-1)*sub.size()"),
 	inFailover("an old term wins", "cluster/placement/table.go", "return r.Term > o.Term ||", "return r.Term < o.Term ||"),
 	inFailover("terms follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Term+1)", "return stamp"),
-	inFailover("a claim does not stop the former owner", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Gateway)\n", ""),
+	inFailover("a claim does not stop the former serving gateway", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Gateway)\n", ""),
 	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),

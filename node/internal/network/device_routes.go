@@ -14,7 +14,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// DeviceRoutesConfig configures Owners. All fields are required.
+// DeviceRoutesConfig configures DeviceRoutes. All fields are required.
 type DeviceRoutesConfig struct {
 	Self   gateway.ID
 	Table  *placement.Table
@@ -22,8 +22,8 @@ type DeviceRoutesConfig struct {
 	Set    func(...vpn.DeviceRoute) // the engine's SetDeviceRoutes
 }
 
-// Owners sets the engine's routes to devices that other gateways serve. It caches the prefixes of all devices that have
-// an owner, so that a failover needs no store reads.
+// DeviceRoutes sets the engine's routes to devices that other gateways serve. It caches the prefixes of all devices
+// that have a serving gateway, so that a failover needs no store reads.
 type DeviceRoutes struct {
 	cfg     DeviceRoutesConfig
 	changed chan struct{} // capacity 1
@@ -43,7 +43,7 @@ type servedDevice struct {
 	prefixes []netip.Prefix // nil: not read yet, or the device may not connect
 }
 
-// NewDeviceRoutes returns an Owners that knows no gateways.
+// NewDeviceRoutes returns DeviceRoutes that know no gateways.
 func NewDeviceRoutes(cfg DeviceRoutesConfig) *DeviceRoutes {
 	return &DeviceRoutes{cfg: cfg, changed: make(chan struct{}, 1), devices: map[model.Key]*servedDevice{}}
 }
@@ -162,9 +162,9 @@ func (r *DeviceRoutes) keepShared(c *routeChanges) {
 	}
 }
 
-// route points a device's route at the device's owner. If the device has moved to this gateway, its old route is kept.
-// Until the local session exists, the old route prevents ICMP errors to senders. Afterwards the route is harmless,
-// because the local session takes precedence.
+// route points a device's route at the device's serving gateway. If the device has moved to this gateway, its old route
+// is kept. Until the local session exists, the old route prevents ICMP errors to senders. Afterwards the route is
+// harmless, because the local session takes precedence.
 func (r *DeviceRoutes) route(c *routeChanges, d *servedDevice) {
 	switch {
 	case d.serving == r.cfg.Self || d.prefixes == nil:

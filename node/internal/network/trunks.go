@@ -1,10 +1,10 @@
 // Package network maintains the engine's routes. Each component tracks one source of state, independently of the
 // others:
 //
-//	the view of the gateways ─► Trunks ─► which gateways have a tunnel to this one
-//	the session table        ─► Owners ─► which of them serves a device
-//	networks, probes, health ─► Exits  ─► which of them reach a network, nearest first
-//	branches, networks       ─► Host   ─► the kernel's routes and NAT
+//	the view of the gateways ─► Trunks       ─► which gateways have a tunnel to this one
+//	the session table        ─► DeviceRoutes ─► which of them serves a device
+//	networks, probes, health ─► Exits        ─► which of them reach a network, nearest first
+//	branches, networks       ─► Host         ─► the kernel's routes and NAT
 //
 // See docs/how-to/networks.md for the administrator's view.
 package network

@@ -10,9 +10,10 @@ import (
 	"gatemesh/vpn"
 )
 
-// MayHaveLeft reports whether the row's device may be served on the other side of a split, although its owner on this
-// side still has keys. No gateway can say so while the split lasts. The sign is that this side does not expect to keep
-// the devices, and that the device has fallen silent or its owner carries no packets. MayHaveLeft does not block.
+// MayHaveLeft reports whether the row's device may be served on the other side of a split, although its serving gateway
+// on this side still has keys. No gateway can say so while the split lasts. The sign is that this side does not expect
+// to keep the devices, and that the device has fallen silent or its serving gateway carries no packets. MayHaveLeft
+// does not block.
 func (m *Manager) MayHaveLeft(row placement.Session) bool {
 	return m.partition.Load().Doubts && (!row.Silent.IsZero() || m.isMuted(row.Gateway))
 }
@@ -42,7 +43,7 @@ func (m *Manager) Count(id gateway.ID) int {
 	return max(0, n-m.silentCounts()[id])
 }
 
-// silentCounts holds, for each owner, the number of silent devices whose keys are still usable.
+// silentCounts holds, for each gateway, the number of silent devices whose keys are still usable.
 type silentCounts struct {
 	byGateway map[gateway.ID]int
 	expires   time.Time

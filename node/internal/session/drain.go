@@ -90,8 +90,9 @@ func (m *Manager) Undrain() (devices int) {
 // Shutdown transfers all devices to other gateways before the process exits, and saves their contacts. It returns the
 // devices that are left. It takes at most about 10 s, or 35 s behind a load balancer. Run must still be running.
 func (m *Manager) Shutdown(ctx context.Context) (left []model.Key) {
-	// Stay longer if this gateway proxies a device whose owner normally must not send to it directly. When the proxy
-	// stops, that owner switches to the direct path anyway, but only with its next review of the channels.
+	// Stay longer if this gateway proxies a device whose serving gateway normally must not send to it directly. When
+	// the proxy stops, that serving gateway switches to the direct path anyway, but only with its next review of the
+	// channels.
 	awaitsDirect := inspect(m, func(c *core.Core) bool {
 		return slices.ContainsFunc(c.Proxied(m.engine.Channels()), c.NeedsProxy)
 	})

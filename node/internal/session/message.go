@@ -20,12 +20,12 @@ import (
 const (
 	kindInitiation mesh.Message[steeredInitiation]     = "initiation"
 	kindDatagram   mesh.Message[datagram]              = "datagram"
-	kindChannels   mesh.Message[channelBatch]          = "channels"    // from an owner to a proxy
+	kindChannels   mesh.Message[channelBatch]          = "channels"    // from a serving gateway to a proxy
 	kindDial       mesh.Message[[]byte]                = "call-device" // the device's key
 	kindPaths      mesh.Method[pathReport, pathReport] = "paths"       // the reply is for Restarted
 	// the reply says which exports were accepted
 	kindTransfer         mesh.Method[transferRequest, []bool] = "handover"
-	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the owner of devices
+	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the serving gateway of devices
 	// to the successor of a device: the device's key, then a packet
 	kindPacket mesh.Message[[]byte] = "packet"
 	// a chunk from vpn.Engine.MinCounters

@@ -217,7 +217,8 @@ const (
 )
 
 // The pause between two rounds of flow copies. A connection that is younger than the pause may not survive a crash of
-// its owner. The pause grows with the number of successors, which bounds the rate of calls in a large cluster.
+// its serving gateway. The pause grows with the number of successors, which bounds the rate of calls in a large
+// cluster.
 const (
 	minFlowPause     = 100 * time.Millisecond
 	maxFlowPause     = time.Second

@@ -156,7 +156,8 @@ func TestBackupPeerInitiation(t *testing.T) {
 				time.Sleep(3 * time.Second)
 				seen := nodetest.NewTap(f.World)
 				serving := map[*nodetest.Gateway]bool{}
-				for _, boot := range slices.Concat(boots, boots) { // the second time, a living owner has dead keys
+				// the second time, a living serving gateway has dead keys
+				for _, boot := range slices.Concat(boots, boots) {
 					d := f.RepliesWithin(500*time.Millisecond, boot())
 					serving[d.At(f.T, f.Gateways...)] = true
 					callers := map[netip.AddrPort]bool{}

@@ -84,7 +84,7 @@ func (s *split) heal(w *nodetest.World) {
 }
 
 // rest heals the split. It fails the test if a device loses its connection, or if the gateways disagree about its
-// owner.
+// serving gateway.
 func (s *split) rest(t *testing.T, w *nodetest.World) {
 	t.Helper()
 	s.stop()

@@ -97,7 +97,7 @@ func resetClock(t *testing.T, g *nodetest.Gateway, name string) {
 	time.Sleep(100 * time.Millisecond)
 }
 
-// A stock client was once a year ahead. It sends an initiation to a gateway that is not its owner.
+// A stock client was once a year ahead. It sends an initiation to a gateway that is not its serving gateway.
 func TestDeviceClockWentBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

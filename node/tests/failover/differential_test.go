@@ -154,7 +154,8 @@ func (s *story) step() {
 	}
 }
 
-// changeCluster may drain the phone's owner or any gateway, or have a gateway join. It does not wait for the result.
+// changeCluster may drain the phone's serving gateway or any gateway, or have a gateway join. It does not wait for the
+// result.
 func (s *story) changeCluster() {
 	g := s.Gateways[s.IntN(len(s.Gateways))]
 	switch kind := s.IntN(4); {
@@ -202,7 +203,7 @@ func (s *story) compare() bool {
 func (s *story) describe() string {
 	text := fmt.Sprintf("sends to %v", s.phones[0].Peer(s.T).Endpoint)
 	if d := nodetest.Must(s.Gateways[0].API().Fleet.ShowDevice(s.T.Context(), "phone")); d.Reach != nil {
-		text += fmt.Sprintf(", owner %s, proxy %q, paths %v", d.Gateway, d.Reach.Proxy, d.Reach.NATMappings)
+		text += fmt.Sprintf(", gateway %s, proxy %q, paths %v", d.Gateway, d.Reach.Proxy, d.Reach.NATMappings)
 	}
 	return text
 }

@@ -47,7 +47,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 }
 
 // The rekey of an idle device waits for a batch, and the rekey of a busy device does not. Both devices survive a failure
-// of their owner right after the rekey.
+// of their serving gateway right after the rekey.
 func TestFailureRightAfterRekey(t *testing.T) {
 	t.Parallel()
 	test := func(idle bool, fail func(*nodetest.Gateway)) func(*nodetest.Fleet) {

@@ -71,7 +71,7 @@ func calledByName(f *nodetest.Fleet) *nodetest.Device {
 // A device with call-at only answers, so a gateway initiates the handshakes, at an address or at a name.
 func TestOutgoingHandshakes(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "one gateway calls, and only the owner sends keepalives", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "one gateway calls, and only the serving gateway sends keepalives", 3, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
 		seen := nodetest.NewTap(f.World)
 		d := f.OnePeerDevice(1)(nodetest.OnlyAnswers)

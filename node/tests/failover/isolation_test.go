@@ -20,7 +20,7 @@ import (
 func answersARP(c *node.Config) { c.Probe = func(context.Context, []netip.Addr) bool { return true } }
 
 // A gateway that sends but hears nothing leaves the devices of the others alone. Where it cannot know, it tries once and
-// their owners re-handshake with them.
+// their serving gateways re-handshake with them.
 func TestDeafGateway(t *testing.T) {
 	t.Parallel()
 	deaf := func(others, length time.Duration) func(*nodetest.Fleet) {
@@ -52,7 +52,8 @@ func TestDeafGateway(t *testing.T) {
 	})
 }
 
-// A gateway behind its own firewall tries again after a minute. Then too the owners re-handshake with their devices.
+// A gateway behind its own firewall tries again after a minute. Then too the serving gateways re-handshake with their
+// devices.
 func TestDeafGatewayTriesAgain(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestDeafGateway")
 	t.Parallel()
@@ -66,7 +67,7 @@ func TestDeafGatewayTriesAgain(t *testing.T) {
 		f.Net.Reject(f.Last().Addr)
 		deaf(f, f.Last())
 	}, answersARP, nodetest.AsStandby)
-	nodetest.WithFleet(t, "the owner has restarted", 3, 2, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the serving gateway has restarted", 3, 2, func(f *nodetest.Fleet) {
 		f.Deafen(f.Last())
 		for _, g := range f.Gateways[:2] {
 			time.Sleep(5 * time.Second)
@@ -75,7 +76,7 @@ func TestDeafGatewayTriesAgain(t *testing.T) {
 		}
 		deaf(f, f.Last())
 	}, answersARP, nodetest.AsStandby)
-	nodetest.WithFleet(t, "the owner yields", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "the serving gateway yields", 2, 0, func(f *nodetest.Fleet) {
 		g := slices.MinFunc(f.Gateways, func(a, b *nodetest.Gateway) int { return nodetest.IDOf(a).Compare(nodetest.IDOf(b)) })
 		g.Stop()
 		g.Start(nodetest.WithoutKey, answersARP)

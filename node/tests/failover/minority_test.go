@@ -59,7 +59,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 	}
 }
 
-// The last survivor does not mistake a distant or sleeping device for one that its owner has called back.
+// The last survivor does not mistake a distant or sleeping device for one that its serving gateway has called back.
 func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestLoneSurvivor")
 	t.Parallel()
@@ -143,7 +143,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	})
 }
 
-// A gateway that is cut off from the others does not mute itself while it owns a quiet device that cannot move.
+// A gateway that is cut off from the others does not mute itself while it serves a quiet device that cannot move.
 func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestMinorityTriesOneDevice")
 	t.Parallel()
@@ -159,7 +159,7 @@ func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
 		}
 		nodetest.AtRest(f.T, f.Devices, g)
 		if row := f.Row(pinned); row.Roaming != known || !row.Proxy.IsZero() {
-			f.T.Fatalf("the device is not pinned to its owner: %+v", row)
+			f.T.Fatalf("the device is not pinned to its serving gateway: %+v", row)
 		}
 		time.Sleep(2 * time.Second)
 		f.Split(f.Sides(g))

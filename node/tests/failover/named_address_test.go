@@ -33,7 +33,7 @@ func wantEndpoint(f *nodetest.Fleet, want netip.Addr) {
 // A device may have no route to an address that its file does not name. So other gateways serve it through a proxy.
 func TestOnlyNamedAddressesAreLearned(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "devices with one peer are spread, rekey and lose an owner through their proxy", 3, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "devices with one peer are spread, rekey and lose a serving gateway through their proxy", 3, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(fullTunnel, roams)
 		f.WantSessions(2, 2, 2)
 		f.Suffer(f.Gateways[0], nodetest.Unharmed, nodetest.Unharmed, func() {

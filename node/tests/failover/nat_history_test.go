@@ -139,7 +139,7 @@ func (h *natHistory) describe(r *historyDevice) string {
 	for _, g := range h.Gateways {
 		if d, err := g.API().Fleet.ShowDevice(h.T.Context(), r.Name); err == nil && d.Reach != nil && d.Gateway == g.Name {
 			row := g.Row(k)
-			s += fmt.Sprintf(" owner %s, proxy %q, paths %v, roaming %d, claimed %t, local %v;", g.Name, d.Reach.Proxy, d.Reach.NATMappings, row.Roaming, row.Claimed, row.Local)
+			s += fmt.Sprintf(" gateway %s, proxy %q, paths %v, roaming %d, claimed %t, local %v;", g.Name, d.Reach.Proxy, d.Reach.NATMappings, row.Roaming, row.Claimed, row.Local)
 		}
 	}
 	return s

@@ -128,7 +128,7 @@ func TestProxySteering(t *testing.T) {
 
 func TestProxyFailover(t *testing.T) {
 	t.Parallel()
-	withEitherRule(t, nodetest.WithLongFleet, "owners drain and die", 3, 0, func(f *nodetest.Fleet) {
+	withEitherRule(t, nodetest.WithLongFleet, "serving gateways drain and die", 3, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(nonRoaming...)
 		f.WantProxied(6)
 		drainWithoutLoss(f, f.Gateways[1], 3, 0)
@@ -139,7 +139,7 @@ func TestProxyFailover(t *testing.T) {
 		})
 		nodetest.AtRest(f.T, f.Devices, f.Gateways[0])
 	})
-	withEitherRule(t, nodetest.WithLongFleet, "the proxy drains, then an owner, then the proxy restarts", 3, 0, func(f *nodetest.Fleet) {
+	withEitherRule(t, nodetest.WithLongFleet, "the proxy drains, then a serving gateway, then the proxy restarts", 3, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(nonRoaming[:2]...)
 		drainWithoutLoss(f, f.Gateways[0], 0, 6)
 		f.WantProxied(6)
@@ -225,7 +225,7 @@ func TestNATSeams(t *testing.T) {
 	t.Parallel()
 	home := nodetest.Behind(vpntest.Symmetric)
 	fixed := nodetest.Roaming(vpntest.FixedEndpoint)
-	nodetest.WithFleet(t, "a firewall comes between proxy and owner", 2, 0, func(f *nodetest.Fleet) {
+	nodetest.WithFleet(t, "a firewall comes between proxy and serving gateway", 2, 0, func(f *nodetest.Fleet) {
 		f.AddOnePeerDevices(home)
 		d := f.WantProxied(1)[0]
 		f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, true)

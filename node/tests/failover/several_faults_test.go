@@ -95,8 +95,8 @@ func TestGatewayHearsOnlyDevices(t *testing.T) {
 	})
 }
 
-// The holder of the virtual address loses its mesh port, and later its power. By then the owners of its proxied devices have used up
-// their quick re-handshakes.
+// The holder of the virtual address loses its mesh port, and later its power. By then the serving gateways of its proxied devices
+// have used up their quick re-handshakes.
 func TestBlockedHolderDies(t *testing.T) {
 	testenv.SkipUnlessLong(t, "the core's script blocked-holder-dies has this fault")
 	t.Parallel()

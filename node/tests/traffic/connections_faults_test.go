@@ -35,7 +35,7 @@ func TestConnectionsSurviveAnOutageOfTheLAN(t *testing.T) {
 				}
 				o.wantWorks("the connection that crosses a trunk")
 				o.conn = local
-				o.wantWorks("the connection that leaves at the owner")
+				o.wantWorks("the connection that leaves at the serving gateway")
 			})
 		}
 	}
@@ -116,7 +116,7 @@ func TestConnectionsWaitForTheLastExits(t *testing.T) {
 	})
 }
 
-// moveDevice moves the device to another gateway, and lets its former owner accept devices again.
+// moveDevice moves the device to another gateway, and lets its former serving gateway accept devices again.
 func (o *office) moveDevice() {
 	from := o.serving()
 	nodetest.Must(from.API().Gateways.Drain(o.T.Context(), api.Drain{}))
@@ -126,7 +126,7 @@ func (o *office) moveDevice() {
 
 func TestConnectionsSurviveRepeatedMoves(t *testing.T) {
 	t.Parallel()
-	withOffice(t, "back to former owners", nil, nil, func(o *office) {
+	withOffice(t, "back to former serving gateways", nil, nil, func(o *office) {
 		all := []*tcpClient{o.conn}
 		for move := range 4 {
 			o.moveDevice()
@@ -139,7 +139,8 @@ func TestConnectionsSurviveRepeatedMoves(t *testing.T) {
 	})
 }
 
-// The successor drains for a moment. The owner offers a copy to the third gateway, which begins to drain while the copy is on its way.
+// The successor drains for a moment. The serving gateway offers a copy to the third gateway, which begins to drain while the copy is
+// on its way.
 func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestConnectionsSurviveRepeatedMoves")
 	t.Parallel()

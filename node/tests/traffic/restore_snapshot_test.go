@@ -88,8 +88,8 @@ func TestClockStepReplacesAllKeys(t *testing.T) {
 	})
 }
 
-// The devices do not roam, so most of them reach their owner through a proxy. The corrected clock is that of their entry gateway, and
-// then that of each other gateway.
+// The devices do not roam, so most of them reach their serving gateway through a proxy. The corrected clock is that of their entry
+// gateway, and then that of each other gateway.
 func TestClockStepKeepsConnections(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestClockStepReplacesAllKeys")
 	t.Parallel()

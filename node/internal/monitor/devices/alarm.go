@@ -25,7 +25,7 @@ import (
 // Both message kinds carry an Alarm. They are resent with each new symptom, so a lost message does no harm.
 const (
 	kindAlarm   mesh.Message[Alarm] = "device-alarm"   // to all gateways
-	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is connected
+	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's serving gateway, which knows whether it is connected
 )
 
 const (
@@ -194,7 +194,7 @@ func (m *AlarmMonitor) announceIfSilent(a Alarm) {
 }
 
 // watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The
-// third address change raises the alarm. Only the owner in that row announces it, because the other gateways may have
+// third address change raises the alarm. Only the gateway in that row announces it, because the other gateways may have
 // missed a row.
 func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Lock()

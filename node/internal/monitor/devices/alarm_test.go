@@ -53,7 +53,7 @@ func TestAlternation(t *testing.T) {
 	for name, tt := range map[string]struct {
 		endpoints   []string      // of the device, in the successive rows of the session table
 		gap         time.Duration // between the rows
-		twoGateways bool          // every second row has another owner
+		twoGateways bool          // every second row has another serving gateway
 		sameKeys    bool          // the rows come from one handshake
 		want        bool
 	}{

@@ -133,7 +133,7 @@ func (m *SilenceMonitor) admits(d *model.DeviceRecord) bool {
 	return d.Enabled && !m.cfg.Expired(d.Device)
 }
 
-// serves reports whether the owner of a row is alive and has the session.
+// serves reports whether the gateway of a row is alive and has the session.
 func (m *SilenceMonitor) serves(row placement.Session) bool {
 	return !row.Released && (row.Gateway == m.cfg.Self || m.cfg.Peers.Of(row.Gateway).Alive())
 }

@@ -195,7 +195,7 @@ func HasKeys(row placement.Session, now time.Time) bool {
 // Lives reports whether a gateway is this one, or alive.
 func (c *Collector) Lives(id gateway.ID) bool { return id == c.cfg.Self || c.cfg.Peers.Of(id).Alive() }
 
-// routeLives reports whether both the owner and the entry gateway of a row are alive.
+// routeLives reports whether both the serving gateway and the entry gateway of a row are alive.
 func (c *Collector) routeLives(row placement.Session) bool {
 	return c.Lives(row.Gateway) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
 }

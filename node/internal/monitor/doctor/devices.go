@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// servingGatewaysWait bounds the wait for the owners of devices, when their state is needed for a check.
+// servingGatewaysWait bounds the wait for the serving gateways of devices, when their state is needed for a check.
 const servingGatewaysWait = 300 * time.Millisecond
 
 // checkDevices reports devices that expire soon, are locked out, are used twice, or misread their files.

@@ -223,7 +223,7 @@ func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices
 }
 
 // Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no
-// owner. The name function maps a gateway's ID to its name.
+// serving gateway. The name function maps a gateway's ID to its name.
 func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
 	row, served := a.sessions.Table().Serving(k)
 	if !served {
@@ -265,7 +265,7 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 	}
 	r.Proxy = name(row.Proxy)
 	r.Failures = []api.Failure{failure(row.Gateway, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
-	if r.Failures[1].Down { // with the proxy down, the owner's failure changes nothing
+	if r.Failures[1].Down { // with the proxy down, the serving gateway's failure changes nothing
 		r.Failures = r.Failures[1:]
 	}
 	return r

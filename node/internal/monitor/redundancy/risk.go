@@ -21,7 +21,7 @@ const (
 	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to
 	// learn of them.
 	pathsWithin = 3 * time.Second
-	// maxAsked limits the number of devices of which the owners are asked whether they are switched off.
+	// maxAsked limits the number of devices of which the serving gateways are asked whether they are switched off.
 	maxAsked = 512
 )
 
@@ -55,13 +55,13 @@ type risk int
 const (
 	noRisk risk = iota
 	// riskIfActive is for a device that has a live backup gateway but no NAT mapping. Either a firewall blocks the
-	// mapping, or the device has not loaded its new file, or the device has just been switched off. Only its owner
-	// knows whether it is silent.
+	// mapping, or the device has not loaded its new file, or the device has just been switched off. Only its serving
+	// gateway knows whether it is silent.
 	riskIfActive
 	atRisk
 )
 
-// applies reports whether device k is at risk. stats must come from its owner.
+// applies reports whether device k is at risk. stats must come from its serving gateway.
 func (r risk) applies(k model.Key, stats devices.Stats) bool {
 	silent, _ := stats.Silent(k)
 	return r == atRisk || (r == riskIfActive && !silent)
@@ -125,8 +125,8 @@ type Dependency struct {
 	Hint      string // advice for the administrator
 }
 
-// dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their owners
-// for at most a second, or until ctx ends.
+// dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their serving
+// gateways for at most a second, or until ctx ends.
 func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placement.Session) bool) (all []Dependency) {
 	add := func(k model.Key, entry gateway.ID, p assessment) {
 		d := Dependency{Gateway: entry, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}

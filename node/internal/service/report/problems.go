@@ -28,7 +28,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	}
 	s.cfg.Problems.SetProbed(probed)
 	all := s.cfg.Problems.Checks(problem.Fresh)
-	// the gateways share the balancer, but only a device's owner sees its symptom
+	// the gateways share the balancer, but only a device's serving gateway sees its symptom
 	for _, theirs := range s.cfg.Problems.Peers() {
 		i := slices.IndexFunc(theirs, problem.BalancerFlows.Is)
 		if i >= 0 && !slices.ContainsFunc(all, problem.BalancerFlows.Is) {

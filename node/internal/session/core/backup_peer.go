@@ -158,8 +158,8 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 
 // A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then
 // initiate a handshake with the device, because a client keeps only one handshake in progress. Gateways see different
-// loads and could disagree, so an arbiter chooses the initiator. The arbiter is the device's owner if that is alive,
-// and otherwise the highest-ranked gateway with a NAT mapping.
+// loads and could disagree, so an arbiter chooses the initiator. The arbiter is the device's serving gateway if that is
+// alive, and otherwise the highest-ranked gateway with a NAT mapping.
 
 // presence is a message from a backup peer which shows that a device is online and may be unserved.
 type presence struct {
@@ -376,8 +376,8 @@ func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (pl
 	return criteria, within(func(n gateway.ID) bool { return slices.Contains(gateways, n) }, append(c.peerLoads(), own))
 }
 
-// arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise
-// the gateway that the policy chooses.
+// arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its serving gateway if possible,
+// otherwise the gateway that the policy chooses.
 func (c *Core) arrangeDial(d *device, row placement.Session) {
 	if row.Gateway == c.self && d.paths.has(c.self) && c.takes() {
 		c.dialMapping(d.key, c.self)

@@ -331,7 +331,7 @@ func (w *scriptWriter) addOverlappingFaults() {
 	w.add("loss %s", w.pick("0", "0", "5", "20"))
 	w.add("budget %s", w.pick("0", "0", "200", "20"))
 	for range 1 + w.IntN(12) {
-		target := w.pick(w.gateway(), w.gateway(), "owner", "entry")
+		target := w.pick(w.gateway(), w.gateway(), "serving", "entry")
 		switch n := w.IntN(20); {
 		case n < 9:
 			w.add("%s %s", w.pick(hostFaults...), target)
@@ -397,7 +397,7 @@ func (w *scriptWriter) addSingleFaults() {
 	w.add("wait %dms", 12000+w.IntN(5000))
 	w.add("outage 20s")
 	w.add("budget %s", w.pick("0", "200"))
-	w.add("%s %s", fault, w.pick(w.gateway(), "owner", "entry"))
+	w.add("%s %s", fault, w.pick(w.gateway(), "serving", "entry"))
 	w.add("wait 12s")
 	if len(w.survivors) > 0 {
 		w.add("outage %s %s", outageOf[fault], strings.Join(w.survivors, " "))

@@ -103,7 +103,7 @@ func (c *Core) own(d *device) placement.Session {
 	return row
 }
 
-// rowOf returns the row of a device's owner, or a new row if there is none.
+// rowOf returns the row of a device's serving gateway, or a new row if there is none.
 func (c *Core) rowOf(k model.Key) placement.Session {
 	row, served := c.table.Serving(k)
 	if !served {

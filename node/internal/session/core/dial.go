@@ -32,11 +32,11 @@ type dialTarget struct {
 	owed     int       // attempts still to make even if there is no keepalive and no waiting packet
 	wanted   bool      // a packet for the device has arrived since the last check
 	checked  time.Time // when the device was last checked
-	orphaned time.Time // when the device's owner was first found dead
+	orphaned time.Time // when the device's serving gateway was first found dead
 
 	checkDue, lookupDue bool              // the timers that have fired
 	lookups             int               // number of name lookups by followName
-	before              placement.Session // the owner's row at the last of those lookups
+	before              placement.Session // the serving gateway's row at the last of those lookups
 }
 
 // hasName reports whether the endpoint is a host name, whose address can change.
@@ -54,7 +54,7 @@ func (t *dialTarget) due() (time.Time, bool) {
 }
 
 // check reports whether to initiate a handshake with a device that is due. The served argument says whether the
-// device's owner is alive.
+// device's serving gateway is alive.
 func (t *dialTarget) check(listed, served bool, now time.Time) bool {
 	t.checked = now
 	t.wanted = false
@@ -210,8 +210,8 @@ func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 	return true
 }
 
-// followName looks up the host name of a device that does not respond to this gateway, which is its owner or a
-// successor. It reports whether it did. A successor stops when the engine stops retrying.
+// followName looks up the host name of a device that does not respond to this gateway, which is its serving gateway or
+// a successor. It reports whether it did. A successor stops when the engine stops retrying.
 func (c *Core) followName(d *device) bool {
 	t := d.dial
 	t.before, _ = c.table.Serving(d.key)

@@ -18,7 +18,7 @@ func TestDialSchedule(t *testing.T) {
 	}{
 		{name: "last seen there", want: []int64{0, 6, 12}},
 		{name: "with a keepalive", persistent: true, want: []int64{0, 6, 12, 42, 72, 102}},
-		{name: "its owner is dead", persistent: true, listed: true, want: []int64{108, 114, 120}},
+		{name: "its serving gateway is dead", persistent: true, listed: true, want: []int64{108, 114, 120}},
 		{name: "served", persistent: true, listed: true, served: true},
 	} {
 		c := dialTarget{persistent: test.persistent, owed: quickDials}

@@ -91,7 +91,8 @@ const (
 const (
 	roundPause     = 200 * time.Millisecond // between the rounds of a drain, in which refused devices are tried again
 	successorGrace = time.Second            // time for a successor to reach a device that still sends to this gateway
-	transferLinger = 100 * time.Millisecond // datagrams from a proxy may still be on their way to the former owner
+	// datagrams from a proxy may still be on their way to the former serving gateway
+	transferLinger = 100 * time.Millisecond
 	// a device that no successor has reached stays for this long; each attempt costs it a second
 	keepUnreachable = 30 * time.Second
 
@@ -169,7 +170,8 @@ const (
 	lastPathWait = dialRetry
 	presenceTTL  = 10 * time.Second       // a presence is discarded if it is still undecided after this time
 	sameBoot     = 500 * time.Millisecond // all peers of a device initiate within this time
-	// a running device sends a message within this time, even if a keepalive from its owner has restarted its timer
+	// a running device sends a message within this time, even if a keepalive from its serving gateway has restarted its
+	// timer
 	keepaliveWait = SilentAfter + vpn.KeepaliveTimeout
 )
 
@@ -194,7 +196,7 @@ const (
 
 	// between the initiations of a peer test; rechecks of a distant device take longer
 	peerTestStep = 200 * time.Millisecond
-	peerTestStay = rehandshakeDelay // a live owner takes the tested device back within this time
+	peerTestStay = rehandshakeDelay // a live serving gateway takes the tested device back within this time
 )
 
 // Re-handshakes.

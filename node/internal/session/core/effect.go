@@ -59,7 +59,7 @@ type (
 		Imports []DeviceRoute
 
 		reason   Reason
-		sessions []placement.Session // the previous owners' rows, also of the devices without imports
+		sessions []placement.Session // the previous serving gateways' rows, also of the devices without imports
 	}
 	// Forward passes the packets for a transferred device to its successor, beginning with those that [Transfer] has
 	// buffered.
@@ -83,8 +83,9 @@ type DeviceRoute struct {
 
 // Effects on a device's route.
 type (
-	// OpenChannel opens the owner's end of a proxy channel. If Number is 0, the proxy is asked to open the other end.
-	// All channels of a step should be opened before the step's other effects, so that the requests can be batched.
+	// OpenChannel opens the serving gateway's end of a proxy channel. If Number is 0, the proxy is asked to open the
+	// other end. All channels of a step should be opened before the step's other effects, so that the requests can be
+	// batched.
 	OpenChannel struct {
 		Channel vpn.Channel
 		Number  uint32
@@ -157,7 +158,7 @@ type (
 		Proxy    bool
 		Returned bool
 	}
-	// SendDatagram passes a misrouted message to the owner of its device.
+	// SendDatagram passes a misrouted message to the serving gateway of its device.
 	SendDatagram struct {
 		Misrouted
 		To gateway.ID
@@ -177,7 +178,7 @@ type (
 		Sessions []TransferredSession
 		Spread   bool // this gateway keeps other devices
 	}
-	// RequestKeepalive asks the owner of devices that send to this gateway for a keepalive to each.
+	// RequestKeepalive asks the serving gateway of devices that send to this gateway for a keepalive to each.
 	RequestKeepalive struct {
 		To      gateway.ID
 		Devices []model.Key
@@ -229,11 +230,11 @@ type (
 	// TakenOver says that this gateway has begun to serve devices of other gateways.
 	TakenOver struct {
 		Cause     string              // api.MoveFailover, api.MoveDrain or api.MoveSpread
-		Sessions  []placement.Session // the previous owners' rows; not empty
+		Sessions  []placement.Session // the previous serving gateways' rows; not empty
 		Continued []model.Key         // the devices that keep their keys
 	}
-	// Kept is the previous owner's row of a device that has responded in a peer test, and stays here as part of a
-	// failover.
+	// Kept is the previous serving gateway's row of a device that has responded in a peer test, and stays here as part
+	// of a failover.
 	Kept placement.Session
 	// Withdrawn says that the claim on a device was withdrawn. The device may still respond.
 	Withdrawn model.Key

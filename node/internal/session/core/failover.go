@@ -176,12 +176,12 @@ func (c *Core) reviewTakeovers() (planned bool) {
 	return len(c.failover.planned.devices) > 0
 }
 
-// holdsBack reports whether the takeover of the row's device must wait, because the row's owner may still serve the
+// holdsBack reports whether the takeover of the row's device must wait, because the row's gateway may still serve the
 // device.
 func (c *Core) holdsBack(row placement.Session) bool {
 	p := &c.partition
 	held := p.holdsBack(row.Gateway)
-	// the owner reaches the device only through this gateway
+	// the serving gateway reaches the device only through this gateway
 	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) {
 		held = p.holdsBackRequester(row.Gateway)
 	}
@@ -198,7 +198,8 @@ func (c *Core) takeOverDue() {
 		planned := d.takeover.row
 		c.cancelTakeover(d)
 		switch row, known := c.table.Latest(d.key); {
-		case !known || (row.Released && row.Term < planned.Term): // the owner has restarted and forgotten the device
+		// the serving gateway has restarted and forgotten the device
+		case !known || (row.Released && row.Term < planned.Term):
 			rows = append(rows, planned)
 		case !row.Released && row.Gateway == planned.Gateway && !c.world.Peers.Of(row.Gateway).Alive():
 			rows = append(rows, row)
@@ -208,12 +209,12 @@ func (c *Core) takeOverDue() {
 	c.takeOver(rows, GatewayDown)
 }
 
-// takeOver makes this gateway the owner of the rows' devices. Sessions whose keys it holds continue without a
+// takeOver makes this gateway serve the rows' devices. Sessions whose keys it holds continue without a
 // handshake, and are claimed in one write. For each other device it starts a handshake, and the device is confirmed
 // only if that succeeds.
 //
-// Any reason other than GatewayDown means that the owner has just transferred the sessions. The routes in the given rows
-// are then newer than those in the table.
+// Any reason other than GatewayDown means that the serving gateway has just transferred the sessions. The routes in the
+// given rows are then newer than those in the table.
 func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	if len(rows) == 0 {
 		return
@@ -308,8 +309,8 @@ func (c *Core) cancelFailover(back gateway.ID) {
 }
 
 // prolongClaim extends the claim on a device that has sent an initiation, to give the device time to confirm the
-// response. Otherwise the previous owner could take the device back, and this gateway would drop the keys that the
-// device is about to use.
+// response. Otherwise the previous serving gateway could take the device back, and this gateway would drop the keys
+// that the device is about to use.
 func (c *Core) prolongClaim(d *device) {
 	if t := d.timers.find(timerClaim); t != nil && t.at.Before(c.now.Add(confirmTimeout)) {
 		c.setDeviceTimer(d, timerClaim, confirmTimeout)
@@ -326,8 +327,8 @@ func (c *Core) onClaimTimeout(d *device) {
 	}
 }
 
-// giveBack withdraws a claim, so that the previous owner or the next successor can try. This gateway keeps sending
-// initiations until some gateway reaches the device.
+// giveBack withdraws a claim, so that the previous serving gateway or the next successor can try. This gateway keeps
+// sending initiations until some gateway reaches the device.
 func (c *Core) giveBack(d *device, why Reason) {
 	c.endClaim(d)
 	if d.phase.sends() {

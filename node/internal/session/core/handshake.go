@@ -75,10 +75,11 @@ func (c *Core) lead() (lead time.Duration) {
 	return lead
 }
 
-// While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its
-// silent devices. Suppose that gateway B is cut off from owner A, claims A's device, and dies before A learns of the
-// claim. A stock client would keep sending to B forever; A's re-handshake brings the device back. A also sends
-// re-handshakes, less often, if B seems to have exited, because a firewall that rejects connections looks like an exit.
+// While a gateway is unreachable, and shortly after, a serving gateway starts a new handshake (a re-handshake) with
+// each of its silent devices. Suppose that gateway B is cut off from gateway A, claims A's device, and dies
+// before A learns of the claim. A stock client would keep sending to B forever; A's re-handshake brings the device
+// back. A also sends re-handshakes, less often, if B seems to have exited, because a firewall that rejects connections
+// looks like an exit.
 const (
 	// quickRehandshakes is the number of attempts without backoff. One is not enough: the other gateway may initiate
 	// again, and old keys last until the second handshake.
@@ -190,8 +191,8 @@ func (r *rehandshakes) wanted(p *partition, now time.Time) bool {
 // busy device that goes silent gets one.
 //
 // Re-handshakes with busy devices must continue for as long as a gateway is unreachable, because that gateway may
-// repeat its peerTest forever. The test takes one device. If the owner does not take the device back, the testing
-// gateway concludes that the owner is dead and takes all devices.
+// repeat its peerTest forever. The test takes one device. If the serving gateway does not take the device back, the
+// testing gateway concludes that the serving gateway is dead and takes all devices.
 func (r *rehandshakes) recent(p *partition, now time.Time) bool {
 	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
 }
@@ -272,10 +273,10 @@ func (s *silence) update(p *partition, silent time.Duration, now time.Time) pers
 	return insists
 }
 
-// Suppose that gateway B wrongly claims a non-roaming device from its owner A. The client keeps sending to A, but it
-// also accepts B's messages, which have higher counters. From then on the client rejects A's messages as replays, so A
-// needs new keys. The usual trigger for a re-handshake is a silent device, but A still hears this device. The next two
-// functions detect the case otherwise.
+// Suppose that gateway B wrongly claims a non-roaming device from its serving gateway A. The client keeps sending to A,
+// but it also accepts B's messages, which have higher counters. From then on the client rejects A's messages as
+// replays, so A needs new keys. The usual trigger for a re-handshake is a silent device, but A still hears this device.
+// The next two functions detect the case otherwise.
 
 // onUnknownResponse schedules a re-handshake with the device at the given address, which has responded to an initiation
 // that this gateway never sent. So another gateway has claimed the device during a partition, and the device has sent
@@ -308,7 +309,7 @@ func (c *Core) recoverDevices() {
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
 func (c *Core) onAddressesLost(lost []netip.Addr) {
-	var requests []RequestKeepalive // one for each owner, because a link queues only so many messages
+	var requests []RequestKeepalive // one for each gateway, because a link queues only so many messages
 	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
 	// the order of the effects must not depend on chance
 	for _, row := range slices.SortedFunc(c.table.Served(), byDevice) {
@@ -346,7 +347,7 @@ func (c *Core) replaceKeys() {
 }
 
 // guardAgainstRival protects a device that has just been confirmed from the late messages of another gateway. The
-// "owner" argument is the row that owned the device until now, or zero.
+// "serving" argument is the serving gateway's row until now, or zero.
 //
 // A late packet makes the device roam back, and keepalives undo that. During a split, the table does not show whether
 // the device comes from the other side. A late initiation even makes the client discard the new keys, which only

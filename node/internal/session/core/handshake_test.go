@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// Hours after the failure an owner still takes a busy device back from a peer test, and leaves an idle device alone.
+// Hours after the failure a serving gateway still takes a busy device back from a peer test, and leaves an idle device
+// alone.
 func TestLatePeerTestIsTakenBack(t *testing.T) {
 	p := partition{sides: sides{anyUnreachable: true}, changed: startTime, failed: startTime}
 	busy, idle := new(device), new(device)

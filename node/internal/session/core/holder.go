@@ -5,12 +5,13 @@ import (
 	"gatemesh/vpn"
 )
 
-// A device does not notice when the virtual address that it sends to moves, so its owner must reply through the new
-// holder. A draining former holder can still send from the address for a second, so no packets are lost meanwhile.
+// A device does not notice when the virtual address that it sends to moves, so its serving gateway must reply through
+// the new holder. A draining former holder can still send from the address for a second, so no packets are lost
+// meanwhile.
 
 // awaitsHolder reports whether the takeover of an unreachable gateway's device must wait until the device's virtual
-// address has moved. As long as the address has not moved, only the mesh may be cut, and the owner may still be serving
-// the device. A claim would then interrupt that working session when the partition heals.
+// address has moved. As long as the address has not moved, only the mesh may be cut, and the gateway may still be
+// serving the device. A claim would then interrupt that working session when the partition heals.
 func (c *Core) awaitsHolder(row placement.Session) bool {
 	v := c.virtualOf(row)
 	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Gateway) {

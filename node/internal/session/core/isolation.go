@@ -26,7 +26,7 @@ const (
 	trying                             // takes over devices, and starts a few handshakes to test that it can receive
 	isolated                           // sends nothing
 	rejoining                          // waits for the links to come back and the session table to sync
-	testingPeers                       // takes one device to see whether its owner takes it back; see peerTest
+	testingPeers                       // takes one device to see whether it is taken back; see peerTest
 	yielding                           // serves devices that contact it; leaves the rest to the other side, which is alive
 )
 
@@ -45,7 +45,7 @@ type observation struct {
 	initiated        bool      // an initiation was sent since the last observation
 	network          time.Time // start time of the last successful network probe
 	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has come back or linked to a peer
-	nonRoaming       bool      // this gateway owns a device that cannot move to the other side
+	nonRoaming       bool      // this gateway serves a device that cannot move to the other side
 	peerTest         peerTestResult
 }
 

@@ -66,7 +66,8 @@ func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 	}
 }
 
-// A gateway whose handshakes nobody answers stops drawing devices away before their owners stop re-handshaking.
+// A gateway whose handshakes nobody answers stops drawing devices away before their serving gateways stop
+// re-handshaking.
 func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	var i isolation
 	var last time.Duration

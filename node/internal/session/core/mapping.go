@@ -140,8 +140,9 @@ func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bo
 	return true
 }
 
-// closeLeftPath removes this gateway's NAT mapping for a device if the owner's row shows that the device has moved. The
-// backup peer reveals its new address only with its next keepalive; until then the row's endpoint is the better guess.
+// closeLeftPath removes this gateway's NAT mapping for a device if the serving gateway's row shows that the device has
+// moved. The backup peer reveals its new address only with its next keepalive; until then the row's endpoint is the
+// better guess.
 func (c *Core) closeLeftPath(d *device, row placement.Session) {
 	was, _ := d.paths.address(c.self)
 	if d.paths.follow(row.Entry(), row.Endpoint, c.self) {

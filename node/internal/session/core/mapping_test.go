@@ -14,15 +14,15 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 	for name, c := range map[string]struct {
 		mapping string     // the device's address as this gateway sees it
 		by      gateway.ID // reports the session's address
-		seen    string     // after the owner saw 192.0.2.1:1
+		seen    string     // after the serving gateway saw 192.0.2.1:1
 		closes  bool
 	}{
-		"it stays":                        {"192.0.2.1:1", serving, "192.0.2.1:1", false},
-		"another network":                 {"192.0.2.1:2", serving, "198.51.100.1:1", true},
-		"another port":                    {"192.0.2.1:1", serving, "192.0.2.1:3", true},
-		"one mapping of several changes":  {"192.0.2.1:2", serving, "192.0.2.1:3", false},
-		"the backup peer moved first":     {"198.51.100.1:2", serving, "198.51.100.1:1", false},
-		"another owner sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
+		"it stays":                                  {"192.0.2.1:1", serving, "192.0.2.1:1", false},
+		"another network":                           {"192.0.2.1:2", serving, "198.51.100.1:1", true},
+		"another port":                              {"192.0.2.1:1", serving, "192.0.2.1:3", true},
+		"one mapping of several changes":            {"192.0.2.1:2", serving, "192.0.2.1:3", false},
+		"the backup peer moved first":               {"198.51.100.1:2", serving, "198.51.100.1:1", false},
+		"another serving gateway sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
 	} {
 		var p paths
 		p.set(self, at(c.mapping), time.Time{})

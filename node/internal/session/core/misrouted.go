@@ -10,10 +10,10 @@ import (
 
 // routeMisrouted finds the device by the receiver index of a message. The source of the message is never answered.
 //
-//	owner is another gateway, alive ──────────► pass the message on
-//	owner is another gateway, dead, keys held ► take the device over, open the message
+//	served by another gateway, alive ─────────► pass the message on
+//	served by a dead gateway, keys held ──────► take the device over, open the message
 //	the same without keys, behind a balancer ─► take the device over by a handshake, if it sends from its known endpoint
-//	owner is this gateway ────────────────────► the device made keys with a gateway that died with them: new handshake
+//	served by this gateway ───────────────────► the device made keys with a gateway that died with them: new handshake
 //	                                            at its known endpoint
 //	unknown, from the endpoint of a device ───► see rehandshakeAt
 func (c *Core) routeMisrouted(in Misrouted) {
@@ -74,9 +74,9 @@ func (c *Core) onForeignKeys(d *device, own placement.Session) {
 // displaceKeys starts a second handshake with a device that may have foreign keys, if a gateway is unreachable. A
 // gateway that may itself be cut off does not, so that the higher side keeps the device.
 //
-// A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still
-// makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the
-// former owner's keys.
+// A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former serving
+// gateway still makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the
+// client erase the former serving gateway's keys.
 func (c *Core) displaceKeys(d *device) {
 	if p := &c.partition; d.phase.sends() && p.anyUnreachable && !p.doubts() {
 		c.handshake(d, DisplacesKeys, c.routeTo(c.own(d), false))

@@ -112,7 +112,7 @@ type round struct {
 
 // wantedGateway is the only function that decides whether a device of this gateway should be served by another live
 // gateway. It returns that gateway, or zero if the device stays. The first rule that applies decides. (For a device
-// that has no owner yet, see responder; for one whose owner is dead, see successors.)
+// that has no serving gateway yet, see responder; for one whose gateway is dead, see successors.)
 func (c *Core) wantedGateway(d *device, own placement.Session, r *round) (Successor, Reason) {
 	switch {
 	case c.mustKeep(d):
@@ -306,8 +306,8 @@ func (c *Core) HasLeft(k model.Key) bool {
 	return served && row.Gateway != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
 }
 
-// NeedsProxy reports whether the row's owner normally must not send to the device directly. When the proxy stops, the
-// owner does so anyway, within ChannelReview.
+// NeedsProxy reports whether the row's gateway normally must not send to the device directly. When the proxy stops, the
+// serving gateway does so anyway, within ChannelReview.
 func (c *Core) NeedsProxy(row placement.Session) bool {
 	return !c.isBalanced(row) && !c.maySendDirectly(row.Gateway, row)
 }

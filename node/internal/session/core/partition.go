@@ -224,10 +224,10 @@ func (p *partition) holdsBackRequester(serving gateway.ID) bool {
 	return p.muted || (p.holdsBack(serving) && !p.othersLive())
 }
 
-// mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live owner. The device
-// sends to a virtual address, which the larger side may have taken without this gateway hearing of it. The higher
-// counters would then make the device refuse the owner's messages, and the owner would not notice. A handshake is safe:
-// it takes the device only if the response arrives here.
+// mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live serving gateway.
+// The device sends to a virtual address, which the larger side may have taken without this gateway hearing of it. The
+// higher counters would then make the device refuse the serving gateway's messages, and the serving gateway would not
+// notice. A handshake is safe: it takes the device only if the response arrives here.
 func (c *Core) mayLockOut(row placement.Session) bool {
 	return c.partition.smaller && c.partition.isUnreachable(row.Gateway) && c.isVirtual(row.Local) && !c.isBalanced(row)
 }
@@ -316,7 +316,7 @@ func (c *Core) observeAgain() {
 	}
 }
 
-// probeNetwork probes the network toward some of the devices that this gateway or an unreachable gateway owns.
+// probeNetwork probes the network toward some of the devices that this gateway or an unreachable gateway serves.
 func (c *Core) probeNetwork() {
 	rows := c.table.ServedBy(c.self)
 	for _, id := range c.partition.unreachable {
@@ -352,7 +352,7 @@ func (c *Core) noteInitiation(e vpn.Event) {
 	}
 }
 
-// noteNonRoaming records whether this gateway owns a device that may not roam, as input for the next observations. A
+// noteNonRoaming records whether this gateway serves a device that may not roam, as input for the next observations. A
 // device whose proxy is unreachable does not count, because that proxy takes the device over.
 //
 // The check scans all of this gateway's rows, so it is skipped in the states in which this gateway may take over

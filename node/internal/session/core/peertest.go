@@ -50,7 +50,7 @@ type testHandshake struct {
 	session  placement.Session
 	sent     time.Time
 	answered time.Time // zero: no response yet
-	atPeer   time.Time // when a live, linked peer became the device's owner; zero if no such peer owns it
+	atPeer   time.Time // when a live, linked peer became the device's serving gateway; zero if no such peer serves it
 }
 
 // runPeerTest starts, advances or ends the test according to the partition state.
@@ -166,7 +166,8 @@ func (c *Core) findTestDevice(t *peerTest) peerTestResult {
 		}
 		n := min(len(t.waiting), (peerTestGrowth-1)*len(t.initiated)+1)
 		for _, s := range t.waiting[:n] {
-			c.handshake(c.device(s.Device), TestsPeers, c.routeTo(s, false)) // copied keys would lock out a live owner
+			// copied keys would lock out a live serving gateway
+			c.handshake(c.device(s.Device), TestsPeers, c.routeTo(s, false))
 			t.initiated = append(t.initiated, &testHandshake{session: s, sent: c.now})
 		}
 		t.waiting = t.waiting[n:]
@@ -181,7 +182,7 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 	step := max(peerTestStep, 2*h.answered.Sub(h.sent)) // each initiation cancels the handshake of the previous one
 	switch rechecking := c.now.Sub(t.began); {
 	case !h.atPeer.IsZero():
-		// A linked peer now owns the device. Wait before passing the test: the peer may have taken the device for a
+		// A linked peer now serves the device. Wait before passing the test: the peer may have taken the device for a
 		// test of its own, and it withdraws its row if that test fails.
 		if c.now.Sub(h.atPeer) > peerTestStay+(2*recheckCount+1)*step {
 			return peerTestPassed
@@ -198,8 +199,8 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 }
 
 // endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the
-// failover. Silent devices are left to their owners, unless links have returned: an owner that has seen this gateway's
-// row has no session left.
+// failover. Silent devices are left to their serving gateways, unless links have returned: a serving gateway that has
+// seen this gateway's row has no session left.
 func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 	linksReturned := c.partition.state == rejoining || c.partition.state == connected
 	for _, h := range handshakes {

@@ -13,11 +13,11 @@ import (
 
 // Phase is this gateway's relation to a device.
 //
-// A takeover has two steps. Gateway B first claims the device from its owner A, which permits B to send. B confirms the
-// device only when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In
-// between, A stops sending but keeps receiving. If B dies or does not reach the device, A needs new keys to send again,
-// because B may already have used higher message counters. If two gateways claim a device at once, the gateway whose
-// row has the lower (Term, Owner) yields.
+// A takeover has two steps. Gateway B first claims the device from the serving gateway A, which permits B to send. B
+// confirms the device only when it hears the device. That can take long, because stock clients do not respond to B's
+// keepalive. In between, A stops sending but keeps receiving. If B dies or does not reach the device, A needs new keys
+// to send again, because B may already have used higher message counters. If two gateways claim a device at once, the
+// gateway whose row has the lower (Term, Gateway) yields.
 type Phase uint8
 
 // The values of Phase. docs/design/failover.md has a diagram.
@@ -207,9 +207,9 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 }
 
 // rowAfter returns this gateway's row of a device after an event. The "own" argument is the last row that this gateway
-// wrote, and "ours" says whether that row owns the device.
+// wrote, and "ours" says whether that row is the device's current row.
 //
-// A gateway that neither owns the device nor has keys for it writes a released row. Such a row only preserves the
+// A gateway that neither serves the device nor has keys for it writes a released row. Such a row only preserves the
 // device's timestamps for replay protection.
 func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) placement.Session {
 	// this gateway has keys, even if another gateway has claimed the device
@@ -245,8 +245,8 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 	return row
 }
 
-// onConfirmed makes this gateway the owner of a device that has sent a message under this gateway's keys. The "owner"
-// argument is the row that owned the device until now, or zero.
+// onConfirmed makes this gateway serve a device that has sent a message under this gateway's keys. The "serving"
+// argument is the serving gateway's row until now, or zero.
 func (c *Core) onConfirmed(d *device, row, serving placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
@@ -321,9 +321,10 @@ func (c *Core) onInitiating(d *device, e vpn.Event, session netip.AddrPort) {
 	c.noteInitiation(e)
 }
 
-// onEnded forgets a session that the engine has ended. The "owned" flag says whether this gateway was still the owner.
+// onEnded forgets a session that the engine has ended. The "served" flag says whether this gateway was still the
+// serving gateway.
 //
-// If the engine has dropped a session that this gateway owns, onEnded starts a new handshake. That happens when two
+// If the engine has dropped a session that this gateway serves, onEnded starts a new handshake. That happens when two
 // gateways confirm the device at the same time and both drop it. Without the handshake, no gateway would serve the
 // device.
 func (c *Core) onEnded(d *device, e vpn.Event, served bool) {

@@ -12,8 +12,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// A proxy opens a proxy channel with each initiation that it forwards. An owner opens a channel when it takes a device
-// over, or when it receives from the device through another gateway. Both ends keep the channel as long as the
+// A proxy opens a proxy channel with each initiation that it forwards. A serving gateway opens a channel when it takes
+// a device over, or when it receives from the device through another gateway. Both ends keep the channel as long as the
 // session's row refers to it.
 
 // zoneless reports whether a route has no IPv6 zone. Zones are host-specific and cannot be stored in a row.
@@ -68,8 +68,8 @@ func (c *Core) addressOf(k model.Key, seen netip.AddrPort) netip.AddrPort {
 	return seen
 }
 
-// openRoute opens the owner's end of the route's proxy channel, and reports whether that is possible. The number is 0
-// unless the proxy has opened its end.
+// openRoute opens the serving gateway's end of the route's proxy channel, and reports whether that is possible. The
+// number is 0 unless the proxy has opened its end.
 func (c *Core) openRoute(k model.Key, r vpn.Route, number uint32) bool {
 	if !r.Addr.IsValid() || !zoneless(r) || !c.world.Peers.Of(r.Proxy).Port.Addr.IsValid() {
 		return false
@@ -79,7 +79,7 @@ func (c *Core) openRoute(k model.Key, r vpn.Route, number uint32) bool {
 }
 
 // routeTo returns the route for a takeover of the row's device, or for a handshake with the device. If a proxy may be
-// needed, the route tries both the proxy and the direct path. The transferred argument is true if the row's owner is
+// needed, the route tries both the proxy and the direct path. The transferred argument is true if the row's gateway is
 // handing the device over.
 func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	entry := c.entryOf(row)

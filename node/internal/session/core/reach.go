@@ -138,12 +138,14 @@ func EntryOf(row placement.Session, virtual []vip.Status) gateway.ID {
 
 func (c *Core) entryOf(row placement.Session) gateway.ID { return EntryOf(row, c.world.Virtual) }
 
-// firstSuccessor returns the gateway that the row's device will send to once its owner is gone. For a device that sends
-// to a virtual address, this is the holder or the next holder, so the result is the same before and after the address
-// moves. For any other device, firstSuccessor returns the current entry gateway, which may be the owner itself.
+// firstSuccessor returns the gateway that the row's device will send to once its serving gateway is gone. For a device
+// that sends to a virtual address, this is the holder or the next holder, so the result is the same before and after
+// the address moves. For any other device, firstSuccessor returns the current entry gateway, which may be the serving
+// gateway itself.
 //
-// It also returns the owner for a device that sends to a virtual address at its owner but has NAT mappings for other
-// gateways. Such devices can then be spread over those gateways, instead of all going to the next holder.
+// It also returns the serving gateway for a device that sends to a virtual address at that gateway but has NAT
+// mappings for other gateways. Such devices can then be spread over those gateways, instead of all going to the next
+// holder.
 func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Gateway }
 	switch v := c.virtualOf(row); {
@@ -174,7 +176,7 @@ func (c *Core) losesEntry(row placement.Session) bool {
 // dropped, or would make the device bypass the balancer permanently.
 //
 // Routers to which the gateways announce the address count as a balancer, too. But every gateway can send from that
-// address, so a device's owner need not wait until the routers have moved the device's flow.
+// address, so a device's serving gateway need not wait until the routers have moved the device's flow.
 
 // balancerOf returns the balancer that the row's device depends on, if any. Two kinds of device bypass the balancer. A
 // device with a NAT mapping reaches a backup gateway directly. A device with a loopback source address uses a tunnel

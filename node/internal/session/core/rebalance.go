@@ -227,7 +227,7 @@ func (c *Core) possibleMove(
 	}, ok && a.Confirmed
 }
 
-// targetReach is what a device's owner knows about how a target could reach the device.
+// targetReach is what a device's serving gateway knows about how a target could reach the device.
 type targetReach struct {
 	roaming    placement.Roaming
 	isEntry    bool // the device sends to the target already

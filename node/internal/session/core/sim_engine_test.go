@@ -822,7 +822,7 @@ func (g *simGateway) passToServing(m message, from vpn.Route) (passed bool) {
 	return passed
 }
 
-// passToDevice forwards an owner's message. A message that has overtaken the request for its channel may wait.
+// passToDevice forwards a serving gateway's message. A message that has overtaken the request for its channel may wait.
 func (g *simGateway) passToDevice(serving gateway.ID, m message, to vpn.Route, mayWait bool) {
 	open := g.channel(vpn.Channel{Device: m.device.key, Addr: to.Addr, Local: to.Local, Partner: serving, AtProxy: true}) != nil
 	if open && !g.fenced() {

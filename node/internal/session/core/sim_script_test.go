@@ -16,7 +16,8 @@ import (
 )
 
 // A script has one command per line; "#" starts a comment. Gateways are named a, b, c and so on, and devices d1, d2 and so on. In
-// place of a gateway, "owner" and "entry" name the owner and the entry gateway of d1, and "other" a running gateway that is neither.
+// place of a gateway, "serving" and "entry" name the serving gateway and the entry gateway of d1, and "other" a running gateway that
+// is neither.
 //
 //	cluster gateways=3 seed=1 [addressing=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
 //	        [places=0,1,80]         the gateways lie on a line, at so many milliseconds of round trip
@@ -185,7 +186,7 @@ func (s *sim) hostNamed(name string) *host {
 	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != serving && h != entry && h.runs() }); name == "other" && i >= 0 {
 		return s.hosts[i]
 	}
-	return map[string]*host{"owner": serving, "entry": entry}[name]
+	return map[string]*host{"serving": serving, "entry": entry}[name]
 }
 
 func (s *sim) configure(o map[string]string) {

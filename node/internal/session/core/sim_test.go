@@ -262,7 +262,8 @@ const (
 	stableTime    = 10 * time.Second
 )
 
-// converge ends all faults, and checks that each device is soon answered, and then has exactly one owner and stays there.
+// converge ends all faults, and checks that each device is soon answered, and then has exactly one serving gateway and
+// stays there.
 func (s *sim) converge() {
 	s.repair()
 	began := s.now
@@ -306,7 +307,7 @@ func (s *sim) observeStability() (wrong string) {
 func (s *sim) checkServing(d *simDevice) (wrong string) {
 	serving, served := s.hosts[0].process.table.Serving(d.key)
 	if served == d.revoked && (d.revoked || !d.idle) {
-		return fmt.Sprintf("%s is revoked: %t, and has an owner: %t", d.name, d.revoked, served)
+		return fmt.Sprintf("%s is revoked: %t, and has a serving gateway: %t", d.name, d.revoked, served)
 	}
 	for _, h := range s.hosts {
 		if row, _ := h.process.table.Serving(d.key); row != serving {
@@ -316,7 +317,7 @@ func (s *sim) checkServing(d *simDevice) (wrong string) {
 		case phase == None && h.id != serving.Gateway, phase == Active && h.id == serving.Gateway:
 		case d.idle && !d.revoked && phase.sends() == (h.id == serving.Gateway): // the gateways find out when the device next sends
 		default:
-			return fmt.Sprintf("%s is %v at %s, and its owner is %v", d.name, phase, h.name, s.nameOf(serving.Gateway))
+			return fmt.Sprintf("%s is %v at %s, and its serving gateway is %v", d.name, phase, h.name, s.nameOf(serving.Gateway))
 		}
 	}
 	return ""

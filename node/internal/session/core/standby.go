@@ -80,8 +80,8 @@ func (c *Core) isIdleRekey(d *device, serving placement.Session, e vpn.Event) bo
 		c.read.Activity(d.key).Idle > SilentAfter
 }
 
-// replicationDelay returns how long the row and the copy of a handshake may wait for a batch. The "owner" argument is
-// the row that has owned the device until now, or zero.
+// replicationDelay returns how long the row and the copy of a handshake may wait for a batch. The "serving" argument is
+// the serving gateway's row until now, or zero.
 func (c *Core) replicationDelay(d *device, serving placement.Session, e vpn.Event) time.Duration {
 	switch {
 	case c.isIdleRekey(d, serving, e):

@@ -79,11 +79,11 @@ func (c *Core) steer(in Initiation) {
 // applies:
 //
 //	transferred, successor accepts devices ──────────► the successor
-//	owned by this gateway, need not move to active ──► here
+//	served by this gateway, need not move to active ─► here
 //	passed on, retried, and the target was silent ───► here
 //	passed on, target accepts devices ───────────────► the same target
-//	answered here, no other owner since ─────────────► here
-//	owner accepts devices, need not move ────────────► the owner
+//	answered here, no other serving gateway since ───► here
+//	serving gateway accepts devices, need not move ──► the serving gateway
 //	otherwise ───────────────────────────────────────► by the policy
 func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 	serving, served := c.table.Serving(d.key)
@@ -191,7 +191,8 @@ func (c *Core) confirmPending(d *device) {
 // wasSteered reports whether another gateway has steered the device's pending handshake here.
 func (c *Core) wasSteered(d *device) bool { return !d.steeredBy.IsZero() && d.steeredBy != c.self }
 
-// shouldMoveToActive reports whether the owner of a device is a standby gateway although an active gateway has room.
+// shouldMoveToActive reports whether the serving gateway of a device is a standby gateway although an active gateway
+// has room.
 func (c *Core) shouldMoveToActive(serving gateway.ID) bool {
 	if (serving == c.self && !c.world.Own.Standby) || (serving != c.self && !c.world.Peers.Of(serving).Load.Standby) {
 		return false
@@ -295,14 +296,14 @@ func (c *Core) lastGateway(k model.Key) gateway.ID {
 	return row.Gateway
 }
 
-// comesHome reports whether a device that initiates a handshake here should leave an owner that is not nearby.
+// comesHome reports whether a device that initiates a handshake here should leave a serving gateway that is not nearby.
 // This gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
 func (c *Core) comesHome(k model.Key, serving gateway.ID) bool {
 	return !c.sharesLoadWith(serving) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
 }
 
 // homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file,
-// or else the gateway at which the device connected, or else the device's last owner.
+// or else the gateway at which the device connected, or else the device's last serving gateway.
 func (c *Core) homeOf(row placement.Session) gateway.ID {
 	return cmp.Or(c.fileOf(row.Device).Gateway, row.Home, row.Gateway)
 }

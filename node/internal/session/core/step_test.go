@@ -82,7 +82,7 @@ func (l *loneCore) peerExits(id gateway.ID) {
 	l.meshEvent(mesh.Down, mesh.Member{ID: id, Status: mesh.Failed, Exited: true})
 }
 
-// servedBy makes a peer the owner of the device, and gives this gateway the standby copy.
+// servedBy makes a peer serve the device, and gives this gateway the standby copy.
 func (l *loneCore) servedBy(t *testing.T, id gateway.ID) {
 	theirs := placement.NewTable(id, 1, nil)
 	theirs.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, 1)
@@ -129,12 +129,12 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 
 func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 	for name, c := range map[string]struct{ foreignKeys, exited, alone, rekeyed, dropped, want bool }{
-		"the owner is cut off":         {foreignKeys: true, want: true},
-		"the owner has exited":         {foreignKeys: true, exited: true},
-		"this gateway may be cut off":  {foreignKeys: true, alone: true},
-		"the device has rekeyed here":  {foreignKeys: true, rekeyed: true},
-		"the device leaves meanwhile":  {foreignKeys: true, dropped: true},
-		"the copied keys were current": {},
+		"the serving gateway is cut off": {foreignKeys: true, want: true},
+		"the serving gateway has exited": {foreignKeys: true, exited: true},
+		"this gateway may be cut off":    {foreignKeys: true, alone: true},
+		"the device has rekeyed here":    {foreignKeys: true, rekeyed: true},
+		"the device leaves meanwhile":    {foreignKeys: true, dropped: true},
+		"the copied keys were current":   {},
 	} {
 		l := newLoneCore()
 		serving, third := gateway.ID{2}, gateway.ID{3}
@@ -285,7 +285,7 @@ func TestLateExpiryDoesNotUndoATakeover(t *testing.T) {
 		t.Errorf("the device is %v, want %v", phase, Claimed)
 	}
 	if n := l.table.Count(l.self); n != 1 {
-		t.Errorf("this gateway owns %d devices, want 1", n)
+		t.Errorf("this gateway serves %d devices, want 1", n)
 	}
 }
 
@@ -300,7 +300,7 @@ func TestRevocationReleasesAClaim(t *testing.T) {
 	l.read.Device = func(model.Key) (*model.DeviceRecord, bool) { return nil, false }
 	l.input(DevicesChanged{loneDevice})
 	if left := l.table.Count(l.self); claimed != 1 || left != 0 {
-		t.Errorf("this gateway owns %d devices before the revocation, and %d after it; want 1 and 0", claimed, left)
+		t.Errorf("this gateway serves %d devices before the revocation, and %d after it; want 1 and 0", claimed, left)
 	}
 }
 

@@ -139,7 +139,7 @@ type timer struct {
 	peer   *peer
 }
 
-// timers holds the running timers of one owner, at most one of each kind.
+// timers holds the running timers of one holder, at most one of each kind.
 type timers []*timer
 
 func (s timers) find(kind timerKind) *timer {

@@ -10,7 +10,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// A transfer moves a session from its owner A to a successor B, without a handshake and without losing a packet:
+// A transfer moves a session from gateway A to its successor B, without a handshake and without losing a packet:
 //
 //	A: CopyFlows ─► B    most of the device's flows, while A still sends
 //	A: Transfer ──► B    A is Transferring: it pauses, exports the session, and buffers the packets for the device
@@ -163,9 +163,9 @@ func (c *Core) noteAttempt(d *device, to gateway.ID) {
 	m.attempts = append(m.attempts, attempt{to, c.world.Peers.Of(to).TakesSince, c.now})
 }
 
-// endLinger lets go of a session that was kept after its transfer. Suppose that owner A transfers a device to the
-// device's proxy B. B confirms the device at once, but datagrams that B forwarded earlier are still on their way to A,
-// which needs the session for them.
+// endLinger lets go of a session that was kept after its transfer. Suppose that gateway A transfers a device to
+// the device's proxy B. B confirms the device at once, but datagrams that B forwarded earlier are still on their way to
+// A, which needs the session for them.
 func (c *Core) endLinger(d *device) {
 	d.move.lingers = false
 	if row, _ := c.table.Latest(d.key); row.Gateway != c.self { // otherwise the claim has not arrived yet
@@ -174,7 +174,7 @@ func (c *Core) endLinger(d *device) {
 }
 
 // onHandover takes over the sessions that another gateway has transferred. It refuses a device that this gateway, or a
-// live third gateway, owns.
+// live third gateway, serves.
 func (c *Core) onHandover(in Handover) {
 	var rows []placement.Session
 	var refused Refused
