@@ -493,7 +493,7 @@ func (t *tx) reindexName(id model.DeviceID, was, is *entity) error {
 }
 
 // reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices
-// that share an affected address as changed, since the owner of the address may have changed.
+// that share an affected address as changed, since the holder of the address may have changed.
 func (t *tx) reindexAddresses(id model.DeviceID, before, after *entity) error {
 	was, is := addressesOf(before), addressesOf(after)
 	// the oldest claim wins

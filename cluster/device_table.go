@@ -223,7 +223,7 @@ func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 		return err
 	})
 	if err != nil && !errors.Is(err, ErrClosed) {
-		s.log.Error("read the owner of a contested address", "address", a, "err", err)
+		s.log.Error("read the holder of a contested address", "address", a, "err", err)
 	}
 	return holder == id
 }

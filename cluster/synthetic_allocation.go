@@ -17,9 +17,10 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Each synthetic address belongs to the part of one gateway, and only that gateway gives it a name. The owner is the
-// member with the greatest hash of its ID and the address (rendezvous hashing). So two gateways that know of each other
-// never choose the same address, whatever else differs between their stores, such as the networks and their exits.
+// Each synthetic address belongs to the part of one gateway, and only that gateway gives it a name. This allocator is
+// the member with the greatest hash of its ID and the address (rendezvous hashing). So two gateways that know of each
+// other never choose the same address, whatever else differs between their stores, such as the networks and their
+// exits.
 
 const (
 	maxSynthetic   = 1 << 14 // entries of one network
@@ -97,7 +98,7 @@ func (s *Store) syntheticAllocators() (allocators []gateway.ID) {
 	return allocators
 }
 
-// syntheticAllocator returns the gateway in whose part an address is, or zero if there are no owners.
+// syntheticAllocator returns the gateway in whose part an address is, or zero if there are no allocators.
 func syntheticAllocator(a netip.Addr, allocators []gateway.ID) (allocator gateway.ID) {
 	var greatest uint64
 	number := uint64(binary.BigEndian.Uint32(a.AsSlice()))

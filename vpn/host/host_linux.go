@@ -22,17 +22,18 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// ErrInUse is wrapped by Open's error if a running owner has the same table.
+// ErrInUse is wrapped by Open's error if a running process has the same table.
 var ErrInUse = errors.New("already in use")
 
-// Config says what belongs to an owner. With it, Open can clean up after a crash even if the record is lost.
+// Config says what belongs to a process. With it, Open can clean up after a crash even if the record is lost.
 type Config struct {
-	Interface string // the owner's TUN interface. It must exist, except for Clean
-	Table     string // name of the owner's nft table, in the family inet
+	Interface string // the process's TUN interface. It must exist, except for Clean
+	Table     string // name of the process's nft table, in the family inet
 
-	// Shared is the prefix of the table names of all owners that share their changes of kernel settings. The last of
-	// these owners undoes the changes. If Shared is empty, the owner shares nothing. An owner that shares also reads
-	// what the remaining owners have changed, so that it does not take their changes for the host's own settings.
+	// Shared is the prefix of the table names of all processes that share their changes of kernel settings. The last of
+	// these processes undoes the changes. If Shared is empty, the process shares nothing. A process that shares also
+	// reads what the remaining processes have changed, so that it does not take their changes for the host's own
+	// settings.
 	Shared string
 
 	// Rules lists every policy rule that a plan may have.
@@ -41,11 +42,11 @@ type Config struct {
 	// Record is the path of the record, in an existing directory. If Record is empty, no file is kept.
 	Record string
 
-	LockWait time.Duration // how long Open and Close wait for other owners; 0: 30 s
+	LockWait time.Duration // how long Open and Close wait for other processes; 0: 30 s
 	Log      *slog.Logger  // receives warnings; nil: none
 }
 
-// Host keeps one owner's plan in place. Its methods may be called concurrently, and must run in the network namespace
+// Host keeps one process's plan in place. Its methods may be called concurrently, and must run in the network namespace
 // of Open.
 type Host struct {
 	c        Config
@@ -84,9 +85,9 @@ type Result struct {
 	Fault     error          // why Run cannot keep the plan in place
 }
 
-// Open undoes what a crashed owner has left in the calling thread's network namespace, and applies the first plan. The
-// planner may be nil; then nothing is applied until Set. Open needs CAP_NET_ADMIN. It takes tens of milliseconds, or
-// longer while another owner opens or closes. After an error, nothing of the plan stays.
+// Open undoes what a crashed process has left in the calling thread's network namespace, and applies the first plan.
+// The planner may be nil; then nothing is applied until Set. Open needs CAP_NET_ADMIN. It takes tens of milliseconds,
+// or longer while another process opens or closes. After an error, nothing of the plan stays.
 func Open(c Config, planner Planner) (*Host, error) {
 	h := newHost(c, planner)
 	unlock, err := Lock(h.c.LockWait)
@@ -111,10 +112,10 @@ func newHost(c Config, planner Planner) *Host {
 	return &Host{c: c, planner: planner, changed: make(chan struct{}, 1), written: new(record)}
 }
 
-// aliasPrefix starts the alias of a running owner's interface. The name of the owner's table follows.
+// aliasPrefix starts the alias of a running process's interface. The name of the process's table follows.
 const aliasPrefix = "gatemesh: table "
 
-// TableOf returns the name of the table of the owner that runs on an interface, or "".
+// TableOf returns the name of the table of the process that runs on an interface, or "".
 func TableOf(link netlink.Link) string {
 	if table, ok := strings.CutPrefix(link.Attrs().Alias, aliasPrefix); ok {
 		return table
@@ -122,7 +123,7 @@ func TableOf(link netlink.Link) string {
 	return ""
 }
 
-// running maps the tables of the other owners that run to the names of their interfaces.
+// running maps the tables of the other processes that run to the names of their interfaces.
 func (h *Host) running(n Network) map[string]string {
 	tables := map[string]string{}
 	for _, l := range n.Links {
@@ -225,7 +226,7 @@ func (h *Host) readState() (State, error) {
 	if len(h.c.Rules) > 0 {
 		rules, _ = listRules() // setPolicy reports the error
 	}
-	// An owner lists a change before it makes the change, and until it has undone the change. So read the lists twice.
+	// A process lists a change before it makes the change, and until it has undone the change. So read the lists twice.
 	foreign := h.readForeign()
 	sysctls := ReadSysctls(ConntrackMax, LinkKey("ipv6", h.c.Interface, "disable_ipv6"))
 	return State{
@@ -255,8 +256,8 @@ func (h *Host) readForeign() (changes []Change) {
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Old != "0" }) // others are side effects
 }
 
-// readShared is like readState, but adopts the changes that other owners list, even owners that have crashed. It reads
-// the tables after the settings, because an owner writes its table first.
+// readShared is like readState, but adopts the changes that other processes list, even processes that have crashed. It
+// reads the tables after the settings, because a process writes its table first.
 func (h *Host) readShared() (State, error) {
 	s, err := h.readState()
 	if err != nil || h.c.Shared == "" {
@@ -315,8 +316,9 @@ func (h *Host) Close() error {
 	return errors.Join(down, err, failure)
 }
 
-// Clean undoes what an owner that was stopped or killed has left, including Lasting.Table. Owners that run are not
-// affected. If no other owner with the prefix c.Shared runs, Clean finally calls last, before any such owner can start.
+// Clean undoes what a process that was stopped or killed has left, including Lasting.Table. Processes that run are not
+// affected. If no other process with the prefix c.Shared runs, Clean finally calls last, before any such process can
+// start.
 func Clean(c Config, planner Planner, last func() error) error {
 	h := newHost(c, planner)
 	unlock, err := Lock(h.c.LockWait)
@@ -350,7 +352,7 @@ func Clean(c Config, planner Planner, last func() error) error {
 	return errors.Join(err, last())
 }
 
-// shares reports whether a table is that of the owner, or of an owner that shares its changes.
+// shares reports whether a table is that of the process, or of a process that shares its changes.
 func (c Config) shares(table string) bool {
 	return table == c.Table || (c.Shared != "" && strings.HasPrefix(table, c.Shared))
 }
@@ -359,8 +361,8 @@ func (c Config) shares(table string) bool {
 type occasion int
 
 const (
-	closing  occasion = iota // the record is the owner's
-	opening                  // the record is that of a crashed owner
+	closing  occasion = iota // the record is the process's
+	opening                  // the record is that of a crashed process
 	cleaning                 // the same, but Lasting.Table is not written
 )
 
@@ -373,7 +375,7 @@ func (h *Host) undo(r record, when occasion) (kept []Change, err error) {
 	}
 	err = setPolicy(r.Rules, Plan{}, s)
 	running := h.running(s.Network)
-	if _, taken := running[r.Table]; taken || r.Table == "" { // another owner now uses the name, or there was no crash
+	if _, taken := running[r.Table]; taken || r.Table == "" { // another process now uses the name, or there was no crash
 		return r.Changes, err
 	}
 	if r.Firewall {
@@ -415,7 +417,7 @@ func (h *Host) undo(r record, when occasion) (kept []Change, err error) {
 	return r.Changes, err
 }
 
-// keepTable writes l.Table if it is needed, and removes it otherwise, because another owner may have written it.
+// keepTable writes l.Table if it is needed, and removes it otherwise, because another process may have written it.
 func (h *Host) keepTable(l Lasting) {
 	if l.Table.Name == "" {
 		return

@@ -35,7 +35,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// owner is a Host and its interface.
+// testHost is a Host and its interface.
 type testHost struct {
 	*Host
 	t *testing.T
@@ -100,7 +100,7 @@ func TestLastingTable(t *testing.T) {
 	expectHost(t, "after Clean", "", "")
 }
 
-// A setting stays for as long as an owner needs it, whichever owner has changed it.
+// A setting stays for as long as a process needs it, whichever process has changed it.
 func TestHostsShareChanges(t *testing.T) {
 	inNamespace(t)
 	onlyIPv4 := Plan{Sysctls: map[string]string{ForwardingKey("ipv4"): "1"}}
@@ -119,7 +119,7 @@ func TestHostsShareChanges(t *testing.T) {
 	expectHost(t, "after the last has left", "", "")
 }
 
-// An owner in a container may inherit a change that it neither needs nor can undo.
+// A process in a container may inherit a change that it neither needs nor can undo.
 func TestReadOnlySettings(t *testing.T) {
 	inNamespace(t)
 	a := openTestHost(t, "a", Plan{Sysctls: map[string]string{ForwardingKey("ipv6"): "1"}})

@@ -13,13 +13,13 @@ import (
 // anything.
 type Planner func(State) Plan
 
-// Plan is everything that the owner needs of the host. The zero value of a field asks for nothing.
+// Plan is everything that the process needs of the host. The zero value of a field asks for nothing.
 type Plan struct {
 	MTU         int    // of the interface, in bytes
 	Group       uint32 // link group of the interface
 	NoLinkLocal bool   // the interface gets no IPv6 link-local address
 
-	// Table is the owner's table. Its name is taken from Config.Table.
+	// Table is the process's table. Its name is taken from Config.Table.
 	Table nft.Table
 
 	// Translated are the sources that Table translates. Their flows that began without the table are deleted, because
@@ -81,7 +81,8 @@ const (
 
 // Lasting names what outlasts the process. It applies at Close, and when Open cleans up after a crash.
 type Lasting struct {
-	// Table is written before the owner's table is removed. It stays until the next plan is in place, or until [Clean].
+	// Table is written before the process's table is removed. It stays until the next plan is in place, or until
+	// [Clean].
 	Table nft.Table
 
 	// While reports whether Table is needed right now. nil: always.
@@ -91,7 +92,8 @@ type Lasting struct {
 	// them.
 	Forwarding []string
 
-	// Guard replaces the owner's table at Close if any settings stay. After a crash the owner's table stays instead.
+	// Guard replaces the process's table at Close if any settings stay. After a crash the process's table stays
+	// instead.
 	Guard nft.Table
 }
 
@@ -105,7 +107,7 @@ type Route struct {
 type PolicyRule struct {
 	Family    int    `json:"family"` // unix.AF_INET or unix.AF_INET6
 	Priority  int    `json:"priority"`
-	Table     int    `json:"table"` // the owner's table, 0x676dNN or 0x676dNNNN; with UDPSource also the main table
+	Table     int    `json:"table"` // the process's table, 0x676dNN or 0x676dNNNN; with UDPSource also the main table
 	NotMark   uint32 `json:"not_mark,omitempty"`
 	UDPSource uint16 `json:"udp_source,omitempty"`
 	In        string `json:"in,omitempty"`
@@ -116,7 +118,7 @@ type PolicyRule struct {
 	Suppress int `json:"-"`
 }
 
-// isOurs reports whether an owner may have the rule. Undoing another rule would delete the host's own rules or routes.
+// isOurs reports whether a process may have the rule. Undoing another rule would delete the host's own rules or routes.
 func (r PolicyRule) isOurs() bool {
 	return isInterfaceTable(r.Table) || (r.Table == unix.RT_TABLE_MAIN && r.UDPSource != 0)
 }
@@ -129,7 +131,7 @@ func isInterfaceTable(table int) bool {
 // State is what a Planner knows of the host. It is read only.
 type State struct {
 	Network
-	Interface string // name of the owner's interface
+	Interface string // name of the process's interface
 	Index     int    // index of that interface
 
 	Rules []netlink.Rule // all policy rules; nil if Config.Rules is empty or the kernel has none
@@ -144,10 +146,11 @@ type State struct {
 	Unrouted []Attachment
 
 	changes []Change // what is to be undone
-	shared  []Change // what must stay even if the plan does not need it, such as what the tables of other owners list
+	// what must stay even if the plan does not need it, such as what the tables of other processes list
+	shared []Change
 
-	// foreign is what owners that share nothing with this owner have enabled: for a gateway, what a client has enabled.
-	// Such an owner limits and undoes its changes itself, and this owner then makes its own.
+	// foreign is what processes that share nothing with this process have enabled: for a gateway, what a client has
+	// enabled. Such a process limits and undoes its changes itself, and this process then makes its own.
 	foreign []Change
 }
 
@@ -155,5 +158,5 @@ type State struct {
 func (s State) HasIPv6() bool { return s.Sysctls[LinkKey("ipv6", s.Interface, "disable_ipv6")] == "0" }
 
 // ChangesFor returns the changes that will have to be undone once p is applied. They tell the planner what the host
-// forwards only for the owner. Of p, only Sysctls, Unrecorded and Lasting.Forwarding count.
+// forwards only for the process. Of p, only Sysctls, Unrecorded and Lasting.Forwarding count.
 func (s State) ChangesFor(p Plan) []Change { return s.planSysctls(p).hold }

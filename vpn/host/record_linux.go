@@ -25,11 +25,11 @@ import (
 const (
 	recordLimit = 1 << 20 // maximum file size in bytes; one change takes less than 128
 	lockName    = "gatemesh-lock"
-	lockTimeout = 30 * time.Second // an owner normally holds the lock for about 50 ms
+	lockTimeout = 30 * time.Second // a process normally holds the lock for about 50 ms
 )
 
-// Lock keeps other owners from opening or closing in the calling thread's network namespace. It waits up to timeout for
-// the lock.
+// Lock keeps other processes from opening or closing in the calling thread's network namespace. It waits up to timeout
+// for the lock.
 //
 // The lock is a TUN interface named gatemesh-lock, so only a process with CAP_NET_ADMIN can take it; any user could
 // take a file lock. The lock works across containers and users, and is released when the process exits.
@@ -79,7 +79,7 @@ func NamespaceID() string {
 	return fmt.Sprintf("%s-%d", bootID(), id)
 }
 
-// record lists what an owner has changed on the host, or is about to change.
+// record lists what a process has changed on the host, or is about to change.
 type record struct {
 	Namespace string       `json:"namespace"` // see NamespaceID
 	Interface string       `json:"interface"`
@@ -186,7 +186,7 @@ func (h *Host) leftovers() record {
 	if _, exists := tables[h.c.Table]; exists && r.Table == "" {
 		r.Table = h.c.Table
 	}
-	// The owner is about to replace its table, even if the table comes from a crashed owner with another record.
+	// The process is about to replace its table, even if the table comes from a crashed process with another record.
 	r.Changes = mergeChanges(r.Changes, slices.Concat(tables[r.Table], tables[h.c.Table]))
 	for _, rule := range h.c.Rules {
 		rule.Out = "" // as in the file

@@ -81,7 +81,7 @@ func (h *Host) Lease(a netip.Addr, lifetime time.Duration) error {
 	return nil
 }
 
-// ownProtocol marks the policy rules, and the routes of an owner's table. Whenever systemd-networkd configures an
+// ownProtocol marks the policy rules, and the routes of a process's table. Whenever systemd-networkd configures an
 // interface, it deletes the rules and the routes without an interface that have another protocol.
 const ownProtocol = unix.RTPROT_KERNEL
 
@@ -125,7 +125,7 @@ func listRules() ([]netlink.Rule, error) {
 	return Dump("policy rules", func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
 }
 
-// suppressingRules returns the owner's rules with PolicyRule.Suppress: first those of the plan, then the others that
+// suppressingRules returns the process's rules with PolicyRule.Suppress: first those of the plan, then the others that
 // the kernel has.
 func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyRule {
 	all := slices.DeleteFunc(slices.Clone(p.Rules), func(r PolicyRule) bool { return r.Suppress == 0 })
@@ -198,7 +198,7 @@ func (r PolicyRule) addSuppressing() error {
 // isHostsTable reports whether a table also has the routes of other programs.
 func isHostsTable(table int) bool { return table == unix.RT_TABLE_MAIN || table == unix.RT_TABLE_LOCAL }
 
-// routeKey identifies a route within a table. An owner's table has one route for each destination, so the metric is 0
+// routeKey identifies a route within a table. A process's table has one route for each destination, so the metric is 0
 // there.
 type routeKey struct {
 	dst    netip.Prefix

@@ -97,7 +97,8 @@ type sysctlPlan struct {
 
 // planSysctls returns the way to the settings of p.
 func (s State) planSysctls(p Plan) (plan sysctlPlan) {
-	// If somebody else has made the host an IPv4 router, the forwarding of single interfaces is no longer the owner's.
+	// If somebody else has made the host an IPv4 router, the forwarding of single interfaces is no longer the
+	// process's.
 	router := s.Sysctls[ForwardingKey("ipv4")] == "1" && !HasKey(s.changes, ForwardingKey("ipv4"))
 	for _, c := range s.changes {
 		family, _, name := SplitKey(c.Key)

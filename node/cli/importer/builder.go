@@ -28,7 +28,7 @@ type builder struct {
 	path     string            // path named in messages about the server as a whole
 	peers    []*peer           // in the order of the files
 	byKey    map[string]*peer  // by public key
-	holders  holders           // owners of the enabled peers' allowed IPs
+	holders  holders           // holders of the enabled peers' allowed IPs
 	contents map[string][]byte // cache by path, since a pipe can be read only once
 	nAllowed int               // allowed IPs read so far
 	scripted bool              // true if a hook changes keys or peers in a way that only the running server shows

@@ -90,7 +90,7 @@ func (b *builder) remove(p *peer) {
 	b.peers = slices.DeleteFunc(b.peers, func(q *peer) bool { return q == p })
 }
 
-// holders maps each allowed IP to the peer that owns it. The keys have no host bits.
+// holders maps each allowed IP to the peer that has it. The keys have no host bits.
 type holders map[netip.Prefix]*peer
 
 func (h holders) release(p *peer) {

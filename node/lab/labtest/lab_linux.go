@@ -263,8 +263,8 @@ func (l *Lab) Observe(d time.Duration) {
 	}
 }
 
-// owner returns a name for this process that is unique until the machine reboots. The name combines the process ID with
-// the start time, because process IDs are reused.
+// processName returns a name for this process that is unique until the machine reboots. The name combines the process
+// ID with the start time, because process IDs are reused.
 var processName = sync.OnceValue(func() string {
 	start, err := startTime(os.Getpid())
 	if err != nil {

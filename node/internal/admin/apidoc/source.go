@@ -183,7 +183,7 @@ func constantText(e ast.Expr) string {
 var goName = regexp.MustCompile(`"[^"]*"|Active Directory|\bnil\b|\[[A-Z][\w.]*[a-z]\w*\]|\b[A-Z]\w*(\.[A-Z]\w*)?`)
 
 // translate replaces the Go names in a comment by the names and values on the wire. The comment may name the fields of
-// the struct owner without their type.
+// the struct parent without their type.
 func (s *Source) translate(text, parent string) string {
 	return goName.ReplaceAllStringFunc(text, func(word string) string {
 		name := strings.Trim(word, "[]")

@@ -131,7 +131,7 @@ func (s *Service) PublicEndpoint() string {
 // wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would
 // write into configuration files, and omits those that do not exist.
 
-// newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It
+// newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that has the address. It
 // tries the cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns
 // a *fault.Error if all of them are unusable, because their names do not resolve. A gateway that dials out
 // prefers the nearest public gateway to a private address that nobody has chosen.
@@ -212,7 +212,7 @@ func (s *Service) CurrentKey() (model.Key, error) {
 	return keys[0].Public, nil
 }
 
-// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that has the address. If the
 // public address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An
 // address that an administrator configured is not replaced.
 func (s *Service) defaultEndpoint() (string, gateway.ID) {
