@@ -286,7 +286,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	m.mu.Unlock()
 	closeLinks(dead, errPeerGone)
 	for _, id := range gone {
-		m.log.Info("peer gone", "peer", id, "verdict", Down, "why", "silent")
+		m.log.Info("peer gone", "peer", id, "state", Down, "why", "silent")
 	}
 	return wait
 }

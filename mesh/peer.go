@@ -589,5 +589,5 @@ func (m *Mesh) markGone(id gateway.ID, l *link, k EventKind, why string) {
 	if l != nil {
 		l.close(errPeerGone)
 	}
-	m.log.Info("peer gone", "peer", id, "verdict", k, "why", why)
+	m.log.Info("peer gone", "peer", id, "state", k, "why", why)
 }

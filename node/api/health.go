@@ -59,7 +59,7 @@ type Presence struct {
 type ConnectionRedundancy struct {
 	Survive   bool     `json:"survive"`   // all connections survive, whatever their destination
 	Protected []string `json:"protected"` // the networks whose connections survive
-	Text      string   `json:"text"`      // the verdict, for people
+	Text      string   `json:"text"`      // the result, for people
 	Hint      string   `json:"hint"`      // the next step that would protect more connections; "" if there is none
 }
 

@@ -15,7 +15,7 @@ func readyDeployment() deployment {
 	now := time.Unix(1e9, 0)
 	return deployment{
 		now: now,
-		overview: api.Overview{CanLoseOne: true, Hint: "of the verdict", Status: api.Status{ID: "1", Gateways: 2}, Gateways: []api.Gateway{
+		overview: api.Overview{CanLoseOne: true, Hint: "of the assessment", Status: api.Status{ID: "1", Gateways: 2}, Gateways: []api.Gateway{
 			{ID: "1", Name: "gw1", State: api.Alive, Public: "10.0.0.1:51820", Probe: "10.9.0.1", ProbeState: api.ProbeAnswered},
 			{ID: "2", Name: "gw2", State: api.Alive, Public: "vpn.example.org:51820", Probe: "10.9.0.1", ProbeState: api.ProbeAnswered},
 			{ID: "3", Name: "gw3", State: api.Left},

@@ -32,8 +32,9 @@ type behaviour struct {
 	syncs      bool // a reload keeps the sessions, as `wg syncconf` does; otherwise a reload restarts the tunnel
 	pinsAgain  bool // like the iOS app, at each change of network
 	onlyListed bool // datagrams to an address that the file does not name are lost, in the client's own tunnel or in its firewall
-	mayBeNamed bool // without a virtual address, the verdict may name the device as at risk
-	unverified bool // the verdict may also name the device with a virtual address, once a backup gateway has served it
+	mayBeNamed bool // without a virtual address, the assessment may name the device as at risk
+	// the assessment may also name the device with a virtual address, once a backup gateway has served it
+	unverified bool
 }
 
 var behaviours = map[string]behaviour{

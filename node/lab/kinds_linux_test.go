@@ -44,7 +44,7 @@ type cellKey struct {
 // kindCell is the worst result of a client in a column.
 type kindCell struct {
 	outage      time.Duration
-	named, lost bool // the client was cut off, and the verdict had named it, or had not
+	named, lost bool // the client was cut off, and the assessment had named it, or had not
 }
 
 func (c kindCell) String() string {
@@ -83,7 +83,8 @@ func withAndWithoutVirtual(t *testing.T, test func(t *testing.T, virtual bool)) 
 }
 
 // TestLabKinds puts a client of each kind, with and without NAT, through everything that can happen to a tunnel. Each client
-// works again within 2 s, unless the verdict had named the device and a remedy. See reloadWithoutFirst for the one exception.
+// works again within 2 s, unless the assessment had named the device and a remedy. See reloadWithoutFirst for the one
+// exception.
 func TestLabKinds(t *testing.T) {
 	withAndWithoutVirtual(t, func(t *testing.T, virtual bool) {
 		c, flags := newConformance(t, virtual)
@@ -233,8 +234,8 @@ func (c *conformance) mark() {
 	}
 }
 
-// atRisk returns the devices that the verdict names, with a remedy, for the loss of g. It first waits until the verdict names no
-// device that should be safe, so that a verdict that names everybody does not pass.
+// atRisk returns the devices that the assessment names, with a remedy, for the loss of g. It first waits until the assessment
+// names no device that should be safe, so that an assessment that names everybody does not pass.
 func (c *conformance) atRisk(g *labtest.Gateway) (named map[string]bool) {
 	var wrong []string
 	c.lab.Within(recoverLimit, func() bool {
@@ -261,11 +262,11 @@ func (c *conformance) atRisk(g *labtest.Gateway) (named map[string]bool) {
 		}
 		return len(wrong) == 0
 	})
-	c.lab.Must(len(wrong) == 0, "before the loss of %s, the verdict names no device that should be safe: %q", g.Name, wrong)
+	c.lab.Must(len(wrong) == 0, "before the loss of %s, the assessment names no device that should be safe: %q", g.Name, wrong)
 	return named
 }
 
-// lose asks for the verdict, and then ends g. It returns the devices that the verdict had named.
+// lose asks for the assessment, and then ends g. It returns the devices that the assessment had named.
 func (c *conformance) lose(column string, g *labtest.Gateway, end func()) (named map[string]bool) {
 	named = c.atRisk(g)
 	c.mark()

@@ -300,7 +300,7 @@ func TestLabRoutingDaemons(t *testing.T) {
 			r.lab.Must(r.nextHops(sharedAddress)+r.nextHops("100.64.0.0/12") == 0, "nothing is announced without the settings")
 			r.gws[0].CLI("cluster", "set", "load-balancer", "announced")
 			r.waitHops(3, 0)
-			r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the verdict names the route back")
+			r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the assessment names the route back")
 			r.gws[0].CLI("cluster", "set", "return-routes", "announced")
 			r.waitHops(3, 3)
 			for range 6 {
@@ -448,7 +448,7 @@ func TestLabRoutingKeepalived(t *testing.T) {
 	}
 	r.waitAssessment(false)
 	r.gws[0].CLI("cluster", "set", "load-balancer", "health-checked")
-	r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the verdict names the route back")
+	r.lab.Must(strings.Contains(r.waitAssessment(false), "the route back"), "without return-routes, the assessment names the route back")
 	r.gws[0].CLI("cluster", "set", "return-routes", "vrrp")
 	t.Log(r.waitAssessment(true))
 	r.wantNoComplaints()

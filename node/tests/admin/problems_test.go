@@ -63,7 +63,7 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 				o := f.Overview(g)
 				want("the overview at "+g.Name, slices.Contains(o.Problems, api.GatewayProblem{Check: c, Gateway: where[k.Scope]}))
 				i := slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == a.Name })
-				want("the verdict at "+g.Name, strings.Contains(o.Losses[i].Reason, c.Text) == (k.Effect&problem.HarmsDevices != 0))
+				want("the assessment at "+g.Name, strings.Contains(o.Losses[i].Reason, c.Text) == (k.Effect&problem.HarmsDevices != 0))
 			}
 			health := askHealth(f.Fleet, b, "/healthz")
 			if k.Effect&problem.Unhealthy != 0 {

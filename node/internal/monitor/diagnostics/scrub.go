@@ -290,7 +290,7 @@ var (
 		action addr address addresses admin at authority cluster component dataplane dir domain endpoint err error fingerprint for
 		from hint id interface issuer join key keys kind kinds member members mesh message method network networks node parts peer
 		peers pool problem public reason relay resolver role route routes said saved site state successor take to token udp url
-		verdict version why field despite alert rule probe health`)
+		version why field despite alert rule probe health`)
 	logNames = strings.Fields("by device devices first gateway label name receiver")
 )
 
