@@ -12,6 +12,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/device"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -510,5 +511,26 @@ func TestRecordsReachSplitDNS(t *testing.T) {
 		w.Wait("the client has the record's domain", 2*time.Second, asksGateways)
 		w.must(book.RemoveDNSRecord(ctx, "*.apps.corp.example", api.DNSRecordRemoval{}))
 		w.Wait("the client has dropped the domain", 2*time.Second, func() bool { return !asksGateways() })
+	})
+}
+
+func TestClientFollowsDomainNetworks(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		g := w.gateways[0]
+		hasRoute := func() bool { return slices.Contains(w.settings.Load().Routes, model.DefaultSyntheticRange) }
+		asksGateways := func() bool {
+			s := w.settings.Load()
+			return len(s.DNS) > 0 && slices.Contains(s.Domains, "~crm.example")
+		}
+		w.set("device-allowed-ips", "cluster")
+		w.connect()
+		if hasRoute() {
+			w.t.Errorf("without a domain network the client routes %s, want no such route", model.DefaultSyntheticRange)
+		}
+		crm := api.NewNetwork{Name: "crm", Domains: []string{"*.crm.example"}, Via: []string{g.Name}}
+		w.must(nodetest.ErrorOf(g.API().Gateways.AddNetwork(w.t.Context(), crm)))
+		w.Wait("the client has the route and the domain", 5*time.Second, func() bool { return hasRoute() && asksGateways() })
+		w.must(g.API().Gateways.RemoveNetwork(w.t.Context(), "crm", false))
+		w.Wait("the client has dropped both", 5*time.Second, func() bool { return !hasRoute() && !asksGateways() })
 	})
 }

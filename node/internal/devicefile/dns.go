@@ -136,15 +136,19 @@ func (s *State) withIPv6First(line []string, d *model.Device, f model.DeviceFile
 // to its host what the gateways would refuse: all names, or in a split tunnel the names outside certain domains.
 func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []string {
 	isSplit := !s.isFullTunnel(d, f)
+	own := s.recordDomains() // the domains with names that only the gateways answer
+	if !locked {
+		own = append(own, s.networkDomains(d, f)...)
+	}
 	if chosen := s.chosenDNS(d, f); chosen != "" {
 		line := s.completeDNS(chosen, d, f)
 		if splits := slices.ContainsFunc(line, isRoutingDomain) && !slices.Contains(line, model.AllDomains); !splits {
 			return line
 		}
 		if resolvers := resolversOf(line); len(resolvers) == 0 || !s.isInner(resolvers[0]) {
-			return line // another resolver does not have the records
+			return line // another resolver does not have these names
 		}
-		return withRoutingDomains(line, s.recordDomains())
+		return withRoutingDomains(line, own)
 	}
 	domains := s.ForwardedDomains(d)
 	if locked && isSplit && !s.rules.LoginNeedsNames() {
@@ -156,8 +160,8 @@ func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []st
 	case IsForeign(f):
 		return nil
 	case len(domains) > 0 && s.getsResolver(d, f, true):
-	case len(s.recordDomains()) > 0 && (isSplit || s.hasResolver()):
-		domains = nil // the gateways are asked only for the records
+	case len(own) > 0 && (isSplit || s.hasResolver()):
+		domains = nil // the gateways are asked only for their own names
 	default:
 		return nil
 	}
@@ -165,7 +169,7 @@ func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []st
 	if !isSplit || slices.Contains(domains, "") {
 		return line
 	}
-	return withRoutingDomains(line, slices.Concat(domains, s.recordDomains()))
+	return withRoutingDomains(line, slices.Concat(domains, own))
 }
 
 func isRoutingDomain(entry string) bool { return strings.HasPrefix(entry, "~") }

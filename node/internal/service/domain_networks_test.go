@@ -157,6 +157,25 @@ func TestWarningsOfLossesAtNames(t *testing.T) {
 }
 
 // A till reaches nothing but a domain network. The gateways refuse its other names, and that is no problem.
+func TestSplitClientAsksForItsDomainNetworks(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		f.makeChanges(
+			defaults(api.Deny, api.Deny),
+			setting("device-allowed-ips", "cluster"),
+			addingCRM,
+			addingDomains("pay", "*.pay.example"),
+			allowing("client", "network:crm"),
+		)
+		_, _, domains := f.configuration(must(f.store.FindDevice("client")))
+		if want := []string{"crm.example"}; !slices.Equal(domains, want) {
+			t.Errorf("the client asks the gateways for %q, want %q", domains, want)
+		}
+		if warnings := f.warningsOf(allowing("client", "network:pay")); !warnsOf(warnings, "may lose DNS", "client") {
+			t.Errorf("a wildcard without its domain warns %q, want a warning that the client may lose DNS", warnings)
+		}
+	})
+}
+
 func TestDeviceWithOnlyADomainNetworkHasNoProblem(t *testing.T) {
 	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
 		f.makeChanges(defaults(api.Deny, api.Deny), addingCRM, allowing("full", "network:crm:tcp/443"))
