@@ -296,6 +296,49 @@ func TestLabDomains(t *testing.T) {
 	})
 }
 
+// TestLabDomainsOpenConnections keeps connections open while the device's gateway dies, and then while their exit stops.
+func TestLabDomainsOpenConnections(t *testing.T) {
+	eachDataplane(t, func(t *testing.T, dataplane string) {
+		l := newDomainLab(t, dataplane, 3)
+		exit := l.gateways[2]
+		exit.CLI("network", "add", "crm", "--domains", "*.crm.example", "--via", exit.Name)
+		l.publish("www.crm.example", "A "+hostedFirst)
+		devices := []*labtest.Client{l.device("anna"), l.device("bob"), l.device("carl")}
+		_, owner := owners(t, l.gateways, devices)
+		i := slices.IndexFunc(devices, func(c *labtest.Client) bool { return l.gateways[owner[c]] != exit })
+		if i < 0 {
+			t.Fatal("the exit serves all devices, want a device at another gateway")
+		}
+		device := devices[i]
+		www := l.synthetic(device, "www.crm.example")
+		server := l.hosting.ServeConnections()
+		var connections []*labtest.Connection
+		for _, pattern := range []labtest.Pattern{labtest.Busy, labtest.Download, labtest.Idle, labtest.Push} {
+			c, err := server.Open(device.Node, www.Addr(), pattern, 5*time.Second)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(c.Close)
+			connections = append(connections, c)
+		}
+
+		l.Observe(3 * time.Second) // the successor gets the session's keys
+		l.gateways[owner[device]].Kill()
+		for _, o := range labtest.Check(connections, recoverLimit) {
+			l.Must(o.Lost == "", "%s survives a kill of the device's gateway; lost: %q", o.Name, o.Lost)
+		}
+		exit.Stop()
+		exit.Start()
+		exit.WaitReady()
+		for _, o := range labtest.Check(connections, recoverLimit) {
+			l.Must(o.Lost == "reset", "%s is reset at a restart of its exit; lost: %q", o.Name, o.Lost)
+		}
+		l.Eventually(recoverLimit, "the device's gateway has a trunk to the exit again", func() bool {
+			return seesExit(fetchHosted(device.Node, "tcp", 0, www, time.Second), hostedFirst, exit)
+		})
+	})
+}
+
 // TestLabDomainsHostileName lets a name that has a synthetic address resolve to each kind of forbidden address. The device
 // is a till, which may reach nothing but one port of the network.
 func TestLabDomainsHostileName(t *testing.T) {
@@ -359,7 +402,8 @@ func TestLabDomainsHostileName(t *testing.T) {
 		}
 		tryAll("private and closed addresses", slices.Concat(unlisted, closed))
 
-		g.CLI("network", "set", "pay", "--resolves-to", "0.0.0.0/1,128.0.0.0/2,192.0.0.0/3")
+		// The command refuses a list with loopback or link-local addresses.
+		g.CLI("network", "set", "pay", "--resolves-to", "10.0.0.0/8,100.0.0.0/8,168.0.0.0/8,192.0.0.0/8")
 		tryAll("closed addresses within --resolves-to", closed)
 		l.publish("www.pay.example", "A "+private)
 		l.awaitTTL()
