@@ -63,6 +63,26 @@ var mutations = []mutation{
 
 	// The plain `go test ./...` catches these mistakes.
 	{
+		name:  "nothing wakes at the expiry of a rule",
+		edits: []sourceEdit{{"node/internal/rules/expiry.go", "(c.logins.change.IsZero() && c.expiry.IsZero())", "c.logins.change.IsZero()"}},
+		pkg:   "./node/tests/traffic", test: "TestRuleExpiresOnBothSidesOfSplit", failure: `after the expiry: .*`,
+	},
+	{
+		name:  "a rule expires by the wall clock alone",
+		edits: []sourceEdit{{"node/internal/rules/rules.go", "latest := r.cfg.Store.LatestNow()", "latest := s.Now"}},
+		pkg:   "./node/tests/traffic", test: "TestRuleExpiryAndClocks", failure: `at the true time of the expiry: .*`,
+	},
+	{
+		name:  "an operator changes the device of a record",
+		edits: []sourceEdit{{"node/internal/rules/privileges.go", "case p.Named.targets[d.RuleIDOrNew()]:", "case false:"}},
+		pkg:   "./node/internal/service", test: "TestNoSequenceOfOperationsGainsAccess", failure: `.*(published|wiki\.test).*`,
+	},
+	{
+		name:  "a wildcard replaces the provider's name",
+		edits: []sourceEdit{{"node/internal/network/dns/records.go", "records == nil || s.IsRequired(from, name)", "records == nil"}},
+		pkg:   "./node/internal/network/dns", test: "TestRecords", failure: `a required name: .*`,
+	},
+	{
 		name:  "answer a replayed initiation",
 		edits: []sourceEdit{{"vpn/respond.go", "case !after(ts, f.received),", "case after(f.received, ts),"}},
 		pkg:   "./vpn", test: "TestReplayedInitiationIsRefused", failure: `\d+ responses to replays`,

@@ -112,6 +112,59 @@ func TestBrowserHarmfulChange(t *testing.T) {
 	p.inspect("Needs a new file.", "MTU is above device-mtu")
 }
 
+// TestBrowserRuleExpiry adds a rule that expires. An edit of another field keeps the exact time of a rule.
+func TestBrowserRuleExpiry(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", "admin")
+	g.CLI("device", "add", "vendor", "plc")
+	const expires = "2090-01-01T12:00:30Z"
+	g.CLI("rule", "allow", "--from", "vendor", "--to", "plc", "--expires", expires)
+
+	p.click("Access rules", "Edit vendor to plc")
+	p.fill("Note", "maintenance")
+	p.click("Save")
+	p.see("Saved the rule.", "maintenance", "2090")
+	s.Must(strings.Contains(g.CLI("rule", "list"), expires), "the edit keeps the expiry")
+
+	p.click("Add rule")
+	p.fill("From", "vendor")
+	p.fill("To", "plc")
+	p.fill("Note", "extended")
+	p.must(eval[string](p, `probe.find("Expires").control.value = "2091-06-15T12:00"`))
+	p.click("Add rule")
+	p.inspect("Added the rule.", "2091")
+	p.photograph("rule-expiry")
+	p.click("Actions for vendor to plc", "Remove", "Remove rule")
+	p.see("still allows its flows")
+}
+
+// TestBrowserDNSRecords adds, edits and removes a record.
+func TestBrowserDNSRecords(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", "admin")
+	g.CLI("device", "add", "nas")
+
+	p.click("Networks", "Add record")
+	p.fill("Host name", "*.apps.example")
+	p.fill("Targets", "10.0.0.5, nobody")
+	p.click("Add record")
+	p.inspect(`No device is called "nobody"`)
+	p.fill("Targets", "10.0.0.5, nas")
+	p.click("Add record")
+	p.inspect("Added *.apps.example.", "10.0.0.5, nas")
+	p.photograph("dns-records")
+
+	p.click("Actions for *.apps.example", "Edit")
+	p.fill("Targets", "nas, fd00::6")
+	p.click("Save")
+	p.see("Saved *.apps.example.", "fd00::6, nas")
+	p.seeNo("10.0.0.5")
+	p.click("Actions for *.apps.example", "Remove", "Remove record")
+	p.see("No records")
+}
+
 // TestBrowserDomainNetwork adds and edits a network that is named by domains.
 func TestBrowserDomainNetwork(t *testing.T) {
 	s := newSite(t)
