@@ -9,14 +9,19 @@ import (
 )
 
 var (
-	// laptop has both IP versions, and no rule selects it by a tag.
-	laptop = &model.Device{Key: model.Key{2}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.7"), netip.MustParseAddr("fd00::7")}}
+	laptop = &model.Device{
+		Key:       model.Key{2},
+		Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.7"), netip.MustParseAddr("fd00::7")},
+		Details:   model.Details{Tags: "staff"},
+	}
 	// branchRouter is the device of ruleState. It has 10.20.0.0/16 behind it.
 	branchRouter = &model.Device{Key: model.Key{1}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}}
 )
 
 // lostNames returns the sorted names of what a device with a full tunnel loses by a change. It keeps repetitions.
 func lostNames(before, after State, device *model.Device) (names []string) {
+	before, _ = before.WithDevices(*laptop)
+	after, _ = after.WithDevices(*laptop)
 	var groups []Group
 	for _, d := range []*model.Device{laptop, branchRouter} {
 		groups = append(groups, Group{First: d, Devices: slices.Values([]*model.Device{d})})
@@ -83,16 +88,16 @@ func TestLossesOfEachAddress(t *testing.T) {
 			want:   []string{"the network dmz"},
 		},
 		{
-			name:   "only the router keeps access",
+			name:   "only the first half of the hosts keeps access",
 			device: branchRouter,
-			before: []string{"tag:branch network:dmz"},
-			after:  []string{"100.64.0.9 network:dmz"},
+			before: []string{"10.20.0.0/16 network:dmz"},
+			after:  []string{"10.20.0.0/17 network:dmz"},
 			want:   []string{"the network dmz"},
 		},
 		{
 			name:   "only IPv6 had access",
 			device: laptop,
-			before: []string{"devices fd09::5"},
+			before: []string{"tag:staff fd09::5"},
 			want:   []string{"fd09::5"},
 		},
 	} {
