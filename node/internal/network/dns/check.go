@@ -151,7 +151,8 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 		}
 		return all
 	}
-	alive, serving := map[gateway.ID]bool{}, 0
+	alive := map[gateway.ID]bool{}
+	serving := 0
 	for _, l := range s.cfg.Loads() {
 		alive[l.Node] = true
 	}
@@ -301,7 +302,8 @@ func (s *Server) Status(ctx context.Context) (api.DNS, error) {
 		}
 	}
 	if z := s.publicZone(); z.name != "" {
-		out.PublicPort, out.PublicAddresses = v.PublicPort, append(out.PublicAddresses, z.addresses...)
+		out.PublicPort = v.PublicPort
+		out.PublicAddresses = append(out.PublicAddresses, z.addresses...)
 		for _, server := range z.servers {
 			out.Records = append(out.Records, server.delegation(z.name).String())
 			if server.glue.IsValid() {

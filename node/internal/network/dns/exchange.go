@@ -319,7 +319,8 @@ func readDatagram(c net.Conn) ([]byte, error) {
 // answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not
 // parse completely.
 func answerTo(query *dns.Msg, b []byte) *dns.Msg {
-	m, q := new(dns.Msg), query.Question[0]
+	q := query.Question[0]
+	m := new(dns.Msg)
 	if err := m.Unpack(b); (err != nil && !m.Truncated) || !m.Response || m.Id != query.Id {
 		return nil
 	}

@@ -81,7 +81,8 @@ func (r *request) question() question {
 // message returns a query with a random ID.
 func (q question) message() *dns.Msg {
 	m := new(dns.Msg).SetQuestion(q.name, q.kind).SetEdns0(maxDatagram, q.dnssec)
-	m.CheckingDisabled, m.AuthenticatedData = q.unchecked, true
+	m.CheckingDisabled = q.unchecked
+	m.AuthenticatedData = true
 	return m
 }
 
@@ -128,10 +129,12 @@ func (f *forwarder) remember(q question, m *dns.Msg) {
 
 // lifetime returns how long an answer may be cached (RFC 2308, section 5).
 func lifetime(m *dns.Msg) time.Duration {
-	seconds, known := uint32(maxCachedLife), len(m.Answer) > 0 && m.Rcode == dns.RcodeSuccess
+	seconds := uint32(maxCachedLife)
+	known := len(m.Answer) > 0 && m.Rcode == dns.RcodeSuccess
 	for _, rr := range slices.Concat(m.Answer, m.Ns, m.Extra) {
 		if soa, ok := rr.(*dns.SOA); ok {
-			seconds, known = min(seconds, soa.Minttl), true
+			seconds = min(seconds, soa.Minttl)
+			known = true
 		}
 		if h := rr.Header(); h.Rrtype != dns.TypeOPT {
 			seconds = min(seconds, h.Ttl)
@@ -189,7 +192,8 @@ func bit(b bool) byte {
 func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) *dns.Msg {
 	deadline, _ := ctx.Deadline()
 	for next := resolvers; len(next) > 0 && ctx.Err() == nil && time.Now().Before(deadline); next = next[1:] {
-		r, began := next[0], time.Now()
+		r := next[0]
+		began := time.Now()
 		if r.health().loops && f.loops(ctx, r) {
 			continue
 		}
@@ -213,7 +217,8 @@ func isConclusive(m *dns.Msg) bool {
 // try queries one resolver and updates its health.
 func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
 	began := time.Now()
-	wait, dead := attemptWait, r.health().isDead(began)
+	wait := attemptWait
+	dead := r.health().isDead(began)
 	if dead {
 		wait = deadWait
 	}
@@ -225,10 +230,12 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	}
 	r.update(func(h *health) {
 		if err == nil {
-			h.failed, h.failures = time.Time{}, 0
+			h.failed = time.Time{}
+			h.failures = 0
 		} else if !dead && !began.Before(h.failed) {
 			// Count overlapping attempts once, and do not prolong the dead state.
-			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
+			h.failed = time.Now()
+			h.failures = min(h.failures+1, deadAfter)
 		}
 	})
 	return m, err

@@ -65,9 +65,12 @@ func parse(b []byte) *request {
 	case r.Opcode != dns.OpcodeQuery:
 		r.fault = dns.RcodeNotImplemented
 	case len(b) > maxDatagram, !isPlainQuery(b), r.Unpack(b) != nil, !r.hasQuestion():
-		r.Question, r.fault = nil, dns.RcodeFormatError
+		r.Question = nil
+		r.fault = dns.RcodeFormatError
 	default:
-		r.name, r.kind, r.edns = strings.ToLower(r.Question[0].Name), r.Question[0].Qtype, r.IsEdns0()
+		r.name = strings.ToLower(r.Question[0].Name)
+		r.kind = r.Question[0].Qtype
+		r.edns = r.IsEdns0()
 		if r.edns != nil && r.edns.Version() != 0 {
 			r.fault = dns.RcodeBadVers
 		} else if r.Question[0].Qclass != dns.ClassINET || r.kind == dns.TypeAXFR || r.kind == dns.TypeIXFR {
@@ -173,7 +176,8 @@ func pack(m *dns.Msg, limit int) []byte {
 		short.Extra = []dns.RR{edns}
 	}
 	if b, err = short.Pack(); err != nil || len(b) > limit { // the question had a compressed name
-		short.Question, short.Extra, short.Rcode = nil, nil, dns.RcodeFormatError
+		short.Question, short.Extra = nil, nil
+		short.Rcode = dns.RcodeFormatError
 		b, _ = short.Pack() // a header alone always packs
 	}
 	return b

@@ -114,7 +114,9 @@ func (x *hosts) set(id model.Key, h *host) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.byID == nil {
-		x.byID, x.byLabel, x.byAddress = map[model.Key]*host{}, claims[string]{}, claims[netip.Addr]{}
+		x.byID = map[model.Key]*host{}
+		x.byLabel = claims[string]{}
+		x.byAddress = claims[netip.Addr]{}
 	}
 	if old := x.byID[id]; old != nil {
 		delete(x.byID, id)

@@ -101,7 +101,8 @@ func (s *Server) networkLoop(ctx context.Context) error {
 // gets them. It is no error, but incomplete, if the host lacks an address: the interface may not have it yet, or IPv6
 // is disabled.
 func (s *Server) updateSockets(ctx context.Context) (complete bool, err error) {
-	n, v := &s.networks, s.view.Load()
+	n := &s.networks
+	v := s.view.Load()
 	var sources []netip.Prefix
 	if v.Inside {
 		sources, err = s.cfg.Networks.Sources()
@@ -179,7 +180,9 @@ func (s *Server) serveNetworkUDP(ctx context.Context, c net.PacketConn) {
 // answerNetwork answers a host outside the tunnel. A device that the host may not connect to has no name. The reverse
 // zones are answered even if they have a configured resolver, so that this resolver can forward them here.
 func (s *Server) answerNetwork(_ context.Context, from netip.Addr, r *request) *dns.Msg {
-	v, rules, sources := s.view.Load(), s.cfg.Rules(), s.networks.sources.Load()
+	v := s.view.Load()
+	rules := s.cfg.Rules()
+	sources := s.networks.sources.Load()
 	isSource := sources != nil && slices.ContainsFunc(*sources, func(p netip.Prefix) bool { return p.Contains(from) })
 	if !v.Inside || !isSource || rules.IsDevice(from) {
 		return r.reply(dns.RcodeRefused)

@@ -49,7 +49,8 @@ type outside struct {
 
 // publicZone returns the zone as it is now.
 func (s *Server) publicZone() *publicZone {
-	o, v := &s.outside, s.view.Load()
+	o := &s.outside
+	v := s.view.Load()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.of == v && time.Since(o.made) < zoneLife {
@@ -75,7 +76,9 @@ func (s *Server) publicZone() *publicZone {
 		// fall back to this gateway: wg rejects a file whose endpoint does not resolve
 		z.addresses = own[:min(len(own), 1)]
 	}
-	o.zone, o.of, o.made = z, v, time.Now()
+	o.zone = z
+	o.of = v
+	o.made = time.Now()
 	return z
 }
 
@@ -83,12 +86,14 @@ func (s *Server) publicZone() *publicZone {
 // with IP addresses: it is the apex of its zone, and an apex cannot be a CNAME.
 func (s *Server) lookupLoop(ctx context.Context) error {
 	for {
-		o, v := &s.outside, s.view.Load()
+		o := &s.outside
+		v := s.view.Load()
 		resolved := map[string][]netip.Addr{}
 		var again <-chan time.Time
 		for _, g := range v.gateways {
 			if _, name, _ := publicHost(g); name != "" && v.inside.public != "" && !within(name, v.inside.public) {
-				resolved[name], again = s.lookUp(ctx, name), time.After(lookupEvery)
+				resolved[name] = s.lookUp(ctx, name)
+				again = time.After(lookupEvery)
 			}
 		}
 		o.mu.Lock()
@@ -315,7 +320,8 @@ func (s *Server) serveBatches(ctx context.Context, u udpConn) {
 	}
 	in, out := make([]ipv4.Message, batchSize), make([]ipv4.Message, 0, batchSize)
 	for i := range in {
-		in[i].Buffers, in[i].OOB = [][]byte{make([]byte, maxDatagram+1)}, ipv6.NewControlMessage(ipv6.FlagDst)
+		in[i].Buffers = [][]byte{make([]byte, maxDatagram+1)}
+		in[i].OOB = ipv6.NewControlMessage(ipv6.FlagDst)
 	}
 	var rate meter
 	for ctx.Err() == nil {
@@ -325,7 +331,8 @@ func (s *Server) serveBatches(ctx context.Context, u udpConn) {
 		} else if err != nil {
 			continue
 		}
-		z, answers := s.publicZone(), out
+		z := s.publicZone()
+		answers := out
 		for _, m := range in[:n] {
 			if b := z.answerDatagram(m.Buffers[0][:m.N]); b != nil {
 				s.count.public.Add(1)

@@ -142,7 +142,8 @@ func New(cfg Config) (*Server, error) {
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
-	s.watch.wakeup, s.networks.wakeup = make(chan struct{}, 1), make(chan struct{}, 1)
+	s.watch.wakeup = make(chan struct{}, 1)
+	s.networks.wakeup = make(chan struct{}, 1)
 	s.stack = make(chan *tcpStack)
 	s.host.get()
 	s.limits = newLimits(cfg.Store.BranchID)
@@ -267,8 +268,11 @@ func (s *Server) pool() (cluster.Pool, error) {
 
 // readView rebuilds the view. It reads the devices only when the inside server has just been enabled.
 func (s *Server) readView() error {
-	store, old, v := s.cfg.Store, s.view.Load(), new(view)
-	v.DNS, v.gateways = store.DNS(nil), cluster.WithoutLeft(store.Gateways())
+	store := s.cfg.Store
+	old := s.view.Load()
+	v := new(view)
+	v.DNS = store.DNS(nil)
+	v.gateways = cluster.WithoutLeft(store.Gateways())
 	pool, err := s.pool()
 	if err != nil {
 		return err

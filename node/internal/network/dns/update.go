@@ -44,10 +44,12 @@ func (r *request) parseUpdate(b []byte) {
 		if i >= prerequisites && kind != dns.TypePTR && kind != dns.TypeDHCID && kind != dns.TypeANY {
 			return
 		}
-		owner, at = name, end+recordFields+int(be.Uint16(b[end+recordFields-2:]))
+		owner = name
+		at = end + recordFields + int(be.Uint16(b[end+recordFields-2:]))
 	}
 	if owner = strings.ToLower(owner); parseReverse(owner).IsSingleIP() {
-		r.name, r.update = owner, slices.Clone(b)
+		r.name = owner
+		r.update = slices.Clone(b)
 	}
 }
 
