@@ -1,0 +1,271 @@
+package rules
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/vpn/filter"
+)
+
+const (
+	rulesPause    = 25 * time.Millisecond // minimum time between updates, to batch device changes
+	maxRulesPause = 8 * rulesPause        // the pause after a slow update is longer, up to this limit
+	// between reads of the host's addresses, and between retries after an error
+	rulesHostInterval = loop.Period
+)
+
+// Config configures an Enforcer. All fields are required.
+type Config struct {
+	Store     *cluster.Store
+	Self      gateway.ID
+	SetFilter func(f *filter.Filter, hairpin bool) // the engine's SetFilter
+	Host      func() (OwnHost, error)              // may be slow: it reads all routes
+	Log       *slog.Logger
+
+	Now          func() time.Time                      // the wall clock
+	DeviceLogins func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
+	// is called after the rules or the login state of a device may have changed; must not block
+	Changed func()
+}
+
+// Enforcer keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices
+// in memory, and reads only what has changed.
+type Enforcer struct {
+	cfg             Config
+	wakeup, askHost chan struct{} // capacity 1
+
+	latest atomic.Pointer[Compiled] // see Latest
+
+	updating sync.Mutex // guards the fields below; taken before mu
+	current  *Compiled
+	host     OwnHost
+	gateways gatewayLists
+	outdated bool // see SetOutdated
+
+	mu    sync.Mutex // guards stale
+	stale staleRules
+}
+
+// NewEnforcer installs the initial filter in the engine.
+func NewEnforcer(cfg Config) (*Enforcer, error) {
+	host, err := cfg.Host()
+	if err != nil {
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	r := &Enforcer{
+		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
+		current: State{}.Compile(), host: host, stale: staleRules{all: true},
+	}
+	r.latest.Store(r.current)
+	cfg.Store.Subscribe(r.onChange)
+	_, err = r.Current()
+	return r, err
+}
+
+// onChange is called by the store before a write is acknowledged. It does not block.
+func (r *Enforcer) onChange(refs []cluster.Ref) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, ref := range refs {
+		if r.stale.note(ref) {
+			loop.Wake(r.wakeup)
+		}
+		if ref.Kind == "gateway" || ref.Kind == "admission" {
+			loop.Wake(r.askHost)
+		}
+	}
+}
+
+// Run applies changes until ctx ends.
+func (r *Enforcer) Run(ctx context.Context) error {
+	var g errgroup.Group
+	g.Go(func() error { r.followHost(ctx); return nil })
+	g.Go(func() error { r.followChanges(ctx); return nil })
+	return g.Wait()
+}
+
+func (r *Enforcer) followChanges(ctx context.Context) {
+	tick := loop.After(rulesHostInterval)
+	for failed, published := false, false; ; {
+		published = published || r.publishAddresses(ctx)
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+			tick = loop.After(rulesHostInterval)
+			if !failed && !r.changeDue() { // the clock may have been corrected
+				continue
+			}
+		case <-r.changeTimer(failed):
+			if !r.changeDue() {
+				continue
+			}
+		case <-r.wakeup:
+		}
+		start := time.Now()
+		_, err := r.Current()
+		if err != nil && !failed && ctx.Err() == nil {
+			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
+		}
+		failed, published = err != nil, false
+		// An update may compile all devices, so a series of changes would otherwise keep this loop busy.
+		_ = loop.Sleep(ctx, min(rulesPause+8*time.Since(start), maxRulesPause))
+	}
+}
+
+// publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other
+// gateways need them for their own filters, because devices can reach those addresses through any gateway. A failure is
+// not logged: a read-only store reports its own state, and the next tick retries.
+func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
+	r.updating.Lock()
+	gateways := r.gateways.all
+	host := r.host
+	r.updating.Unlock()
+	for _, g := range gateways {
+		if g.Node != r.cfg.Self {
+			continue
+		}
+		pool, err := r.cfg.Store.PoolInUse()
+		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
+		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *model.Gateway) {
+				stored.Further, stored.Links = further, links
+			})
+		}
+		return err == nil
+	}
+	return false
+}
+
+// followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine
+// and reads without a lock, so that it never delays a revocation. On error the previous result stays in effect.
+func (r *Enforcer) followHost(ctx context.Context) {
+	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
+		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
+			loop.Wake(r.wakeup)
+		}
+	}
+}
+
+func (r *Enforcer) setHost(is OwnHost) (changed bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	was := r.host
+	r.host = is
+	return !slices.Equal(is.Addresses, was.Addresses) || !slices.Equal(is.Links, was.Links) ||
+		!slices.Equal(is.Ports, was.Ports) || !slices.Equal(is.Outside, was.Outside)
+}
+
+// Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules,
+// except that it denies all flows while the store is outdated or unreadable.
+func (r *Enforcer) Current() (*Compiled, error) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	return r.update(false)
+}
+
+// Readable is like Current, but returns the last rules that could be read instead of an error.
+func (r *Enforcer) Readable() *Compiled {
+	if c, err := r.Current(); err == nil { // Run reports the error
+		return c
+	}
+	return r.Latest()
+}
+
+// After returns the state that Current would have after a change, given what Current has returned before the change.
+// Both use the same code to read what has changed. The engine is not affected.
+func (r *Enforcer) After(before *Compiled, o *cluster.Outcome) (State, error) {
+	var stale staleRules
+	for _, ref := range o.Changed {
+		stale.note(ref)
+	}
+	for _, d := range o.Devices {
+		if d.Before != nil {
+			stale.noteDevice(d.Before.Key)
+		}
+		if d.After != nil {
+			stale.noteDevice(d.After.Key)
+		}
+	}
+	r.updating.Lock()
+	from := r.sources(o.State)
+	r.updating.Unlock()
+	if stale.gateways {
+		from.gateways = readGateways(o.State)
+	}
+	state, _, err := from.read(before, stale)
+	if err != nil {
+		return State{}, fmt.Errorf("read rules: %w", err)
+	}
+	return state, nil
+}
+
+// SetOutdated makes the engine deny all flows while the store may be missing a revocation. It does not affect Current.
+func (r *Enforcer) SetOutdated(is bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	if is == r.outdated {
+		return
+	}
+	r.outdated = is
+	if _, err := r.update(true); err != nil {
+		loop.Wake(r.wakeup) // Run reports the error and tries again
+	}
+}
+
+// update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The
+// caller holds r.updating.
+func (r *Enforcer) update(always bool) (*Compiled, error) {
+	stale := r.swapStale(staleRules{})
+	stored := r.cfg.Store.State()
+	if stale.all || stale.gateways {
+		r.gateways = readGateways(stored)
+	}
+	state, differs, err := r.sources(stored).read(r.current, stale)
+	if err != nil {
+		r.swapStale(staleRules{all: true})
+		r.denyAll()
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	if differs {
+		r.current = r.current.Recompile(state)
+		defer r.cfg.Changed()
+	}
+	switch {
+	case !differs && !always:
+	case r.outdated:
+		r.denyAll()
+	default:
+		r.cfg.SetFilter(r.current.filter, r.current.Unset())
+	}
+	r.latest.Store(r.current)
+	return r.current, nil
+}
+
+// denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been
+// disabled.
+func (r *Enforcer) denyAll() {
+	closed := model.Rulebook{Defaults: model.Defaults{Devices: model.Deny, Networks: model.Deny}}
+	s := State{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
+	p := s.defaultPolicy(s.selection())
+	p.NoServices = true
+	r.cfg.SetFilter(filter.Compile(p), false)
+}
+
+func (r *Enforcer) swapStale(next staleRules) (last staleRules) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	last, r.stale = r.stale, next
+	return last
+}

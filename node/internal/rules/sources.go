@@ -1,0 +1,159 @@
+package rules
+
+import (
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+)
+
+// staleRules says what has changed since the last update.
+type staleRules struct {
+	all                bool
+	rulebook, networks bool
+	gateways, people   bool
+	logins             bool
+	devices            map[model.Key]struct{}
+}
+
+// note records a changed entity, and reports whether the rules may depend on it.
+func (s *staleRules) note(ref cluster.Ref) bool {
+	switch ref.Kind {
+	case "device":
+		if key, err := model.ParseKey(ref.ID); err == nil {
+			s.noteDevice(key)
+		}
+	case model.KindRule, model.KindExpectation:
+		s.rulebook = true
+	case "setting":
+		s.rulebook = true
+		s.networks = true
+	case cluster.KindNetwork, cluster.KindBranch:
+		s.networks = true
+	case string(cluster.GrantDeviceLogin):
+		s.logins = true
+	case "user", "owner":
+		s.people = true
+	case "gateway":
+		s.gateways = true
+	case "admission":
+		s.gateways = true
+		s.people = true // an eviction may void group memberships
+	default:
+		return false
+	}
+	return true
+}
+
+func (s *staleRules) noteDevice(key model.Key) {
+	if s.devices == nil {
+		s.devices = map[model.Key]struct{}{}
+	}
+	s.devices[key] = struct{}{}
+}
+
+// gatewayLists holds the entries of the gateways. The slices are never modified.
+type gatewayLists struct {
+	all     []model.Gateway
+	members []model.Gateway // admitted, and have not left
+}
+
+func readGateways(from *cluster.State) gatewayLists {
+	return gatewayLists{all: from.Gateways(), members: from.Members()}
+}
+
+// sources holds what a State is read from.
+type sources struct {
+	cfg      *Config
+	store    *cluster.State
+	host     OwnHost
+	gateways gatewayLists
+}
+
+// sources returns the sources for a state of the store. The caller holds r.updating.
+func (r *Enforcer) sources(store *cluster.State) sources {
+	return sources{cfg: &r.cfg, store: store, host: r.host, gateways: r.gateways}
+}
+
+// read returns the state of c with its stale parts reloaded, and whether the result may differ from that state.
+func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err error) {
+	s := c.State
+	store := r.store
+	keys := slices.Collect(maps.Keys(stale.devices))
+	if stale.all {
+		s = State{}
+		keys = r.cfg.Store.SelectableDevices()
+	}
+	devices := make([]model.Device, len(keys))
+	for i, key := range keys {
+		if devices[i], err = store.Device(key); err != nil && !errors.Is(err, model.ErrNotFound) {
+			return s, false, err
+		}
+		devices[i].Key = key
+	}
+	s, differs = s.WithDevices(devices...)
+	if stale.all || stale.people {
+		people, err := store.People()
+		if err != nil {
+			return s, false, err
+		}
+		s.People, differs = people, differs || !people.Equal(s.People)
+	}
+	loginsDiffer, err := r.readLogins(&s, stale)
+	if err != nil {
+		return s, false, err
+	}
+	latest := r.cfg.Store.LatestNow()
+	differs = differs || loginsDiffer || c.logins.changeDue(s.Now) || !isMarked(s.Rules, latest)
+	layout, err := r.readLayout()
+	if err != nil {
+		return s, false, err
+	}
+	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool takes precedence over networks
+	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
+	if stale.all || stale.rulebook {
+		s.Records = store.DNSRecords()
+		s.Rulebook, err = store.Rulebook()
+	}
+	s.Rules = markExpired(s.Rules, latest)
+	if err == nil && (stale.all || stale.networks) {
+		err = s.readRanges(store)
+	}
+	return s, differs || stale.all || stale.rulebook || stale.networks, err
+}
+
+// readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and
+// go.
+func (r sources) readLayout() (l Layout, err error) {
+	pool, err := r.store.PoolInUse()
+	own := r.host
+	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
+		found, err := r.store.HasDeviceIn(hole) // if a device has the same address as the host, keep it under the rules
+		return found || err != nil
+	})
+	l = layoutOf(pool, r.gateways.all, own)
+	l.addPages(r.gateways.members, r.cfg.Self, own.InnerAdminPort)
+	return l, err
+}
+
+// readRanges reloads the networks behind gateways and behind devices.
+func (s *State) readRanges(store *cluster.State) error {
+	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
+	s.Branches, s.Reserved = map[model.Key][]netip.Prefix{}, map[model.Key][]netip.Prefix{}
+	all, err := store.NetworksWithoutRoutes()
+	s.Domains = model.NewDomainTable(all)
+	s.Synthetic = model.SyntheticRanges(all)
+	for _, n := range all {
+		s.Networks[n.Name] = n.Prefixes
+		if n.Routed {
+			s.Routed[n.Name] = n.Prefixes
+		}
+	}
+	for _, b := range store.Branches() {
+		s.Branches[b.Key], s.Reserved[b.Key] = b.Prefixes, b.Reserved()
+	}
+	return err
+}
