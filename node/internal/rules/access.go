@@ -93,7 +93,8 @@ var ErrTooMuchAccess = errors.New("the list is too long")
 func (c *Compiled) Access(
 	ctx context.Context, subject model.Selector, inbound bool, devices []model.Device,
 ) (all []Access, err error) {
-	ranges, openings := c.ranges(subject, devices), c.filter.Openings()
+	ranges := c.ranges(subject, devices)
+	openings := c.filter.Openings()
 	between := func(own, peer *Range) Access {
 		if inbound {
 			return c.accessOf(peer, own, openings)
@@ -130,7 +131,8 @@ var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", fil
 // accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the
 // filter.
 func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
-	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
+	a := Access{From: from, To: to}
+	src, dst := from.sample, to.sample
 	sameDevice := from.Owner.Kind == model.SelectDevice && from.Key == to.Key
 	if from == to || sameDevice || src.Is4() != dst.Is4() || (!c.IsDevice(src) && !c.IsDevice(dst)) {
 		return a
@@ -172,7 +174,8 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 	byPrefix := map[netip.Prefix]*Range{}
 	add := func(r Range, prefixes []netip.Prefix) { // a later call takes precedence
 		for _, p := range prefixes {
-			r.Prefix, r.sample = p, p.Addr()
+			r.Prefix = p
+			r.sample = p.Addr()
 			byPrefix[p] = new(r)
 			if r.isAnonymous() {
 				byPrefix[p].Owner.Prefix = p
@@ -182,7 +185,8 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 	of := func(kind model.SelectorKind, name string) Range {
 		return Range{Owner: model.Selector{Kind: kind, Name: name}}
 	}
-	unlisted, anonymous := Range{}, of(model.SelectPrefix, "")
+	unlisted := Range{}
+	anonymous := of(model.SelectPrefix, "")
 	public, private, special := filter.WellKnownPrefixes()
 
 	add(unlisted, appendSingles(special, c.Further))
@@ -234,7 +238,8 @@ func nest(all []*Range) []*Range {
 		if around != nil && r.Prefix.Contains(around.sample) {
 			around.sample = netipx.PrefixLastIP(r.Prefix).Next()
 		}
-		r.parent, around = around, r
+		r.parent = around
+		around = r
 	}
 	return all
 }

@@ -32,7 +32,8 @@ func (s State) Compile() *Compiled { return new(Compiled).Recompile(s) }
 // and the time differ, it does not visit the other devices.
 func (c *Compiled) Recompile(s State) *Compiled {
 	next := *c
-	next.State, next.Broken = s, sync.OnceValue(next.breaches)
+	next.State = s
+	next.Broken = sync.OnceValue(next.breaches)
 	changed := s.selectable.byKey.Changed(c.selectable.byKey)
 	next.logins = c.logins.update(&c.State, &s, changed)
 	for _, key := range next.logins.states.Changed(c.logins.states) {
@@ -52,7 +53,8 @@ func (c *Compiled) Recompile(s State) *Compiled {
 	for _, key := range changed {
 		was, is := c.member(key, c.selectable.byKey.Get(key)), next.member(key, s.selectable.byKey.Get(key))
 		if !is.Equal(was) {
-			removed, added = append(removed, was), append(added, is)
+			removed = append(removed, was)
+			added = append(added, is)
 		}
 	}
 	next.filter = c.filter.WithMembers(removed, added)
@@ -125,7 +127,8 @@ func same[T any](a, b T) bool { return reflect.DeepEqual(a, b) }
 // resolve returns the filter's policy. It needs c.selected and c.logins, and sets c.origins and c.sets.
 func (c *Compiled) resolve() filter.Policy {
 	p := c.defaultPolicy(c.selected)
-	c.origins, c.sets = nil, map[attribute][]int{}
+	c.origins = nil
+	c.sets = map[attribute][]int{}
 	known := map[string]int{}
 	set := func(end model.Selector) int {
 		end.Ports = nil
@@ -176,7 +179,8 @@ func (c *Compiled) addSet(p *filter.Policy, end model.Selector) int {
 func (c *Compiled) addDevices(p *filter.Policy) {
 	p.Members = make([]filter.Member, 0, c.selectable.byKey.Len())
 	for key, d := range c.selectable.byKey.All() {
-		m, networks := c.member(key, d), c.selected.branches[key]
+		m := c.member(key, d)
+		networks := c.selected.branches[key]
 		p.Members = append(p.Members, m)
 		for _, i := range m.Sets {
 			p.Sets[i].Prefixes = append(p.Sets[i].Prefixes, networks...)

@@ -82,7 +82,8 @@ func (x deviceIndex) with(key model.Key, d *Selectable) deviceIndex {
 func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
 	for _, d := range devices {
 		if is := selectableOf(d); !is.equal(s.selectable.byKey.Get(d.Key)) {
-			s.selectable, differs = s.selectable.with(d.Key, is), true
+			s.selectable = s.selectable.with(d.Key, is)
+			differs = true
 		}
 	}
 	return s, differs

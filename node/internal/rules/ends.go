@@ -45,7 +45,8 @@ func (e *Ends) Parse(which, text string) (model.Selector, error) {
 		e.unnamed = append(e.unnamed, d.Key)
 	}
 	d.RuleID = d.RuleIDOrNew()
-	end.Device, e.Named = d.RuleID, append(e.Named, d)
+	end.Device = d.RuleID
+	e.Named = append(e.Named, d)
 	return end, nil
 }
 

@@ -64,8 +64,12 @@ func NewEnforcer(cfg Config) (*Enforcer, error) {
 		return nil, fmt.Errorf("read rules: %w", err)
 	}
 	r := &Enforcer{
-		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
-		current: State{}.Compile(), host: host, stale: staleRules{all: true},
+		cfg:     cfg,
+		wakeup:  make(chan struct{}, 1),
+		askHost: make(chan struct{}, 1),
+		current: State{}.Compile(),
+		host:    host,
+		stale:   staleRules{all: true},
 	}
 	r.latest.Store(r.current)
 	cfg.Store.Subscribe(r.onChange)
@@ -118,7 +122,8 @@ func (r *Enforcer) followChanges(ctx context.Context) {
 		if err != nil && !failed && ctx.Err() == nil {
 			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
 		}
-		failed, published = err != nil, false
+		failed = err != nil
+		published = false
 		// An update may compile all devices, so a series of changes would otherwise keep this loop busy.
 		_ = loop.Sleep(ctx, min(rulesPause+8*time.Since(start), maxRulesPause))
 	}
@@ -137,10 +142,12 @@ func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 			continue
 		}
 		pool, err := r.cfg.Store.PoolInUse()
-		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
+		further := furtherAddresses(g, host.Addresses, pool)
+		links := publishedLinks(host.Links, pool)
 		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
 			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *model.Gateway) {
-				stored.Further, stored.Links = further, links
+				stored.Further = further
+				stored.Links = links
 			})
 		}
 		return err == nil

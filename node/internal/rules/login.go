@@ -74,7 +74,8 @@ func (t *loginTable) update(was, is *State, changed []model.Key) loginTable {
 	next := *t
 	clockSetBack := is.Now.Round(0).Before(was.Now) // Round drops the monotonic reading
 	if clockSetBack || t.changeDue(is.Now) || !same(was.DeviceLogins, is.DeviceLogins) {
-		next.byDevice, next.change = map[model.Key][]cluster.DeviceLogin{}, time.Time{}
+		next.byDevice = map[model.Key][]cluster.DeviceLogin{}
+		next.change = time.Time{}
 		for _, l := range is.DeviceLogins {
 			next.byDevice[l.Device] = append(next.byDevice[l.Device], l)
 		}
@@ -114,7 +115,8 @@ func (t *loginTable) evaluate(s *State, key model.Key, d *Selectable) {
 		if s.Now.Before(begin) {
 			change = begin
 		} else if end.After(state.Until) {
-			state.Login, state.Until = l.ID, end
+			state.Login = l.ID
+			state.Until = end
 		}
 		if t.change.IsZero() || change.Before(t.change) {
 			t.change = change

@@ -67,7 +67,8 @@ func FindGroup(groups []api.Group, text string) (id string, err error) {
 		same := g.Name == name || (g.Source == model.SourceLDAP &&
 			(strings.EqualFold(g.Name, name) || (isDN && g.ID == model.Qualify(g.Source, dn))))
 		if same && (source == "" || g.Source == source) {
-			found, selectors = append(found, g), append(selectors, g.Selector)
+			found = append(found, g)
+			selectors = append(selectors, g.Selector)
 		}
 	}
 	switch {
@@ -111,7 +112,8 @@ func (e *Ends) bindPeople(end model.Selector) (model.Selector, error) {
 		return end, err
 	}
 	p, err := FindPerson(people, end.Name)
-	end.Name, end.Person = model.Qualify(p.Source, p.Name), p.ID
+	end.Name = model.Qualify(p.Source, p.Name)
+	end.Person = p.ID
 	return end, err
 }
 

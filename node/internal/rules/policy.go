@@ -103,7 +103,8 @@ func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	for _, rank := range ranks {
 		for _, p := range sortedPrefixes(rank) {
 			if !seen[p] {
-				seen[p], h.Links = true, append(h.Links, p)
+				seen[p] = true
+				h.Links = append(h.Links, p)
 			}
 		}
 	}
@@ -161,7 +162,8 @@ func layoutOf(pool cluster.Pool, gateways []model.Gateway, own OwnHost) Layout {
 				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a.Unmap().WithZone(""), port))
 			}
 		}
-		l.Links, l.Further = append(l.Links, links...), append(l.Further, further...)
+		l.Links = append(l.Links, links...)
+		l.Further = append(l.Further, further...)
 	}
 	add(slices.Concat(own.Addresses, selfAddresses), nil, own.Links, own.Ports)
 	for _, g := range gateways {
@@ -171,7 +173,8 @@ func layoutOf(pool cluster.Pool, gateways []model.Gateway, own OwnHost) Layout {
 	l.Links = sortedPrefixes(l.Links)
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
 	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
-	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
+	l.Gateways = slices.Compact(l.Gateways)
+	l.Guarded = slices.Compact(l.Guarded)
 	return l
 }
 

@@ -35,7 +35,8 @@ func (c *Compiled) Exists(s model.Selector) bool {
 // in a directory own devices, because the directory may have a group of the same name.
 func (c *Compiled) Text(s model.Selector) string {
 	if s.Kind == model.SelectDevice && c.Exists(s) {
-		s.Name, s.Device = c.anyDeviceOf(s).Name, ""
+		s.Name = c.anyDeviceOf(s).Name
+		s.Device = ""
 	}
 	if p, ok := c.People[s.Person]; ok {
 		current := c.People.Selector(p)
@@ -89,7 +90,9 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 		is4 bool
 	}
 	var all []Outcome
-	index, port, sources := map[class]int{}, to.Ports[0], c.Addresses(from)
+	index := map[class]int{} // of each class in all
+	port := to.Ports[0]
+	sources := c.Addresses(from)
 	for _, dst := range c.Addresses(to) {
 		for _, src := range sources {
 			if src.Is4() != dst.Is4() || src == dst {
@@ -104,12 +107,18 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 				continue
 			}
 			o := Outcome{
-				From: src, To: dst, Port: port, Allowed: d.Allowed || d.Locked, Locked: d.Locked, Reason: d.Reason,
+				From:    src,
+				To:      dst,
+				Port:    port,
+				Allowed: d.Allowed || d.Locked,
+				Locked:  d.Locked,
+				Reason:  d.Reason,
 			}
 			if d.Reason == filter.ByRule {
 				o.Rule = c.Rules[c.origins[d.Rule]]
 			}
-			index[class{d, src.Is4()}], all = len(all), append(all, o)
+			index[class{d, src.Is4()}] = len(all)
+			all = append(all, o)
 		}
 	}
 	slices.SortFunc(all, func(a, b Outcome) int { return a.From.Compare(b.From) })
@@ -154,7 +163,8 @@ func (c *Compiled) Peers() func(d *model.Device, branch netip.Prefix) bool {
 	branches := map[netip.Prefix]filter.Party{}
 	return func(d *model.Device, branch netip.Prefix) bool {
 		if last == nil || *last != d.Key {
-			last, device = new(d.Key), c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+			last = new(d.Key)
+			device = c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
 		}
 		party, known := branches[branch]
 		if !known {

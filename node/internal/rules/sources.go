@@ -100,7 +100,8 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 		if err != nil {
 			return s, false, err
 		}
-		s.People, differs = people, differs || !people.Equal(s.People)
+		differs = differs || !people.Equal(s.People)
+		s.People = people
 	}
 	loginsDiffer, err := r.readLogins(&s, stale)
 	if err != nil {
@@ -113,7 +114,8 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 		return s, false, err
 	}
 	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool takes precedence over networks
-	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
+	differs = differs || !layout.equal(s.Layout)
+	s.Layout = layout
 	if stale.all || stale.rulebook {
 		s.Records = store.DNSRecords()
 		s.Rulebook, err = store.Rulebook()
@@ -141,8 +143,10 @@ func (r sources) readLayout() (l Layout, err error) {
 
 // readRanges reloads the networks behind gateways and behind devices.
 func (s *State) readRanges(store *cluster.State) error {
-	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
-	s.Branches, s.Reserved = map[model.Key][]netip.Prefix{}, map[model.Key][]netip.Prefix{}
+	s.Networks = map[string][]netip.Prefix{}
+	s.Routed = map[string][]netip.Prefix{}
+	s.Branches = map[model.Key][]netip.Prefix{}
+	s.Reserved = map[model.Key][]netip.Prefix{}
 	all, err := store.NetworksWithoutRoutes()
 	s.Domains = model.NewDomainTable(all)
 	s.Synthetic = model.SyntheticRanges(all)
@@ -153,7 +157,8 @@ func (s *State) readRanges(store *cluster.State) error {
 		}
 	}
 	for _, b := range store.Branches() {
-		s.Branches[b.Key], s.Reserved[b.Key] = b.Prefixes, b.Reserved()
+		s.Branches[b.Key] = b.Prefixes
+		s.Reserved[b.Key] = b.Reserved()
 	}
 	return err
 }
