@@ -101,7 +101,7 @@ function Assessment({ o }: { o: Overview }) {
     : calm && o.can_lose_one
       ? "All is well. "
       : ""
-  const verdict = o.can_lose_one
+  const assessment = o.can_lose_one
     ? "You can lose any one gateway"
     : o.unknown
       ? "It is unknown whether you can lose a gateway"
@@ -109,7 +109,7 @@ function Assessment({ o }: { o: Overview }) {
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
-    <Headline tone={tone} title={critical ? "Many devices have fallen silent." : `${lead}${verdict}.`}>
+    <Headline tone={tone} title={critical ? "Many devices have fallen silent." : `${lead}${assessment}.`}>
       {o.can_lose_one && !critical ? (
         <p>
           <Said text={o.because} /> <Said text={o.connections.text} />{" "}
@@ -119,7 +119,7 @@ function Assessment({ o }: { o: Overview }) {
         </p>
       ) : (
         <p>
-          <Said text={(critical ? verdict + ", " : "") + "because " + o.because} />
+          <Said text={(critical ? assessment + ", " : "") + "because " + o.because} />
         </p>
       )}
       {o.hint && !alone && (
@@ -145,7 +145,7 @@ function Assessment({ o }: { o: Overview }) {
   )
 }
 
-/** Tells of the latest failover. A demo has no verdict: its gateways share one machine, so the verdict would always be bad. */
+/** Tells of the latest failover. A demo has no assessment: its gateways share one machine, so the result would always be bad. */
 function DemoHeadline({ o }: { o: Overview }) {
   const { gateways, sessions, devices } = o.status,
     down = (o.gateways ?? []).filter(g => g.state != "alive").map(g => g.name),
