@@ -304,8 +304,8 @@ func TestLabDomainsOpenConnections(t *testing.T) {
 		exit.CLI("network", "add", "crm", "--domains", "*.crm.example", "--via", exit.Name)
 		l.publish("www.crm.example", "A "+hostedFirst)
 		devices := []*labtest.Client{l.device("anna"), l.device("bob"), l.device("carl")}
-		_, owner := owners(t, l.gateways, devices)
-		i := slices.IndexFunc(devices, func(c *labtest.Client) bool { return l.gateways[owner[c]] != exit })
+		_, serving := servingGateways(t, l.gateways, devices)
+		i := slices.IndexFunc(devices, func(c *labtest.Client) bool { return l.gateways[serving[c]] != exit })
 		if i < 0 {
 			t.Fatal("the exit serves all devices, want a device at another gateway")
 		}
@@ -323,7 +323,7 @@ func TestLabDomainsOpenConnections(t *testing.T) {
 		}
 
 		l.Observe(3 * time.Second) // the successor gets the session's keys
-		l.gateways[owner[device]].Kill()
+		l.gateways[serving[device]].Kill()
 		for _, o := range labtest.Check(connections, recoverLimit) {
 			l.Must(o.Lost == "", "%s survives a kill of the device's gateway; lost: %q", o.Name, o.Lost)
 		}
