@@ -69,7 +69,7 @@ var mutations = []mutation{
 	},
 	{
 		name:  "a rule expires by the wall clock alone",
-		edits: []sourceEdit{{"node/internal/rules/rules.go", "latest := r.cfg.Store.LatestNow()", "latest := s.Now"}},
+		edits: []sourceEdit{{"node/internal/rules/sources.go", "latest := r.cfg.Store.LatestNow()", "latest := s.Now"}},
 		pkg:   "./node/tests/traffic", test: "TestRuleExpiryAndClocks", failure: `at the true time of the expiry: .*`,
 	},
 	{
@@ -163,7 +163,7 @@ var mutations = []mutation{
 			"	p.every = partWithHeads(slices.SortedFunc(maps.Keys(missing.heads), compareReplicas), missing.heads)\n" +
 				"	p.every.Last, p.every.From = true, new(missing.from.wire())\n	if cloned {\n",
 		},
-		{"cluster/crdt/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
+		{"cluster/crdt/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part = ", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part = "},
 	}),
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
 		{"cluster/crdt/summary.go", "r.Cells > 0 && r.Last > covered", "r.Cells > 0 && r.Seq > covered"},
@@ -177,7 +177,7 @@ var mutations = []mutation{
 		{"cluster/crdt/fullsync.go", "			h.Purged = max(h.Purged, g.Cell.Seq)\n", ""},
 	}),
 	foundByStory("TestSimulatorChurn", "purges not passed on", []sourceEdit{
-		{"cluster/crdt/merge.go", "h.Seq, h.Purged = p.to[a], max(h.Purged, p.purged[a])", "h.Seq = p.to[a]"},
+		{"cluster/crdt/merge.go", "		h.Purged = max(h.Purged, p.purged[id])\n", ""},
 	}),
 	foundByStory("TestSimulatorChurn", "full sync drops late writes", []sourceEdit{
 		{"cluster/crdt/fullsync.go", "!ok && last.to.Has(&c) {", "!ok {"},
