@@ -32,6 +32,9 @@ type Branch struct {
 	Unusable []*BranchError        // claimed prefixes that are not in effect
 	Networks []netip.Prefix        // routed ranges: Prefixes minus any longer prefixes in use elsewhere
 	Mapped   []model.BranchNetwork // the entries of Prefixes that are mapped to a LAN
+
+	Standby Standby   // the branch's second router; zero: none
+	Primary model.Key // set in the entry of that second router, which has no prefixes of its own
 }
 
 // Reserved returns the branch's prefixes that are well-formed but cannot be routed to the branch. Traffic to these
@@ -70,11 +73,29 @@ type branchClaim struct {
 	name     string
 	networks []model.BranchNetwork
 	since    uint64 // hybrid time
+
+	id         model.DeviceID
+	standbyFor model.DeviceID // see model.Details, also for probe
+	probe      netip.Addr
+	pairing    uint16 // see Standby
 }
 
 // claimOfBranch returns the claim of a device whose networks were written at the given hybrid time.
 func claimOfBranch(d *model.Device, since uint64) branchClaim {
-	return branchClaim{d.Key, d.Name, d.Networks[:min(len(d.Networks), MaxNetworks)], since}
+	return branchClaim{
+		key:        d.Key,
+		name:       d.Name,
+		networks:   d.Networks[:min(len(d.Networks), MaxNetworks)],
+		since:      since,
+		id:         d.ID,
+		standbyFor: d.StandbyFor,
+		probe:      d.Probe,
+	}
+}
+
+func (c branchClaim) equal(o branchClaim) bool {
+	return c.name == o.name && c.since == o.since && slices.Equal(c.networks, o.networks) &&
+		c.id == o.id && c.standbyFor == o.standbyFor && c.probe == o.probe && c.pairing == o.pairing
 }
 
 // obstacle is an address range that a branch's prefix must not overlap. It applies only to prefixes whose length is
@@ -177,6 +198,9 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	t := &branchTable{byKey: make(map[model.Key]Branch, len(claims))}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
+		if c.isStandby() {
+			continue
+		}
 		b := Branch{Key: c.key, Name: c.name}
 		for _, n := range c.networks {
 			network := n.Prefix.Masked()
@@ -199,6 +223,7 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 		t.prefixes = append(t.prefixes, b.Prefixes...)
 		t.reserved = append(t.reserved, b.Reserved()...)
 	}
+	t.addStandbys(claims)
 	t.route(obstacles)
 	slices.SortFunc(t.all, func(a, b Branch) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key))
@@ -354,6 +379,7 @@ func (s *Store) noteBranchClaims(keys []model.Key) (changed bool) {
 		var claim branchClaim
 		if d := s.devices.byKey[key]; d != nil && len(d.Networks) > 0 { // only the committer writes byKey
 			claim = claimOfBranch(&d.Device, d.NetworksSince)
+			claim.pairing = d.Pairing
 		}
 		changed = s.branches.note(key, claim) || changed
 	}
@@ -362,8 +388,7 @@ func (s *Store) noteBranchClaims(keys []model.Key) (changed bool) {
 
 // note records the claim of a device, and reports whether it has changed.
 func (x *branchIndex) note(key model.Key, is branchClaim) bool {
-	was := x.claims[key]
-	if was.name == is.name && was.since == is.since && slices.Equal(was.networks, is.networks) {
+	if x.claims[key].equal(is) {
 		return false
 	}
 	x.mu.Lock()
@@ -399,9 +424,15 @@ func (s *Store) settleBranches() (changed []model.Key, err error) {
 			slices.Equal(old.Prefixes, now.Prefixes) &&
 			slices.Equal(old.Networks, now.Networks) &&
 			slices.Equal(old.Mapped, now.Mapped) &&
-			slices.Equal(old.Reserved(), now.Reserved())
-		if !same {
-			changed = append(changed, b.Key)
+			slices.Equal(old.Reserved(), now.Reserved()) &&
+			old.Standby == now.Standby &&
+			old.Primary == now.Primary
+		if same {
+			continue
+		}
+		changed = append(changed, b.Key)
+		if b.HasStandby() { // it routes the same networks
+			changed = append(changed, b.Standby.Key)
 		}
 	}
 	return changed, nil
@@ -525,7 +556,7 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 	}
 	all := slices.Collect(maps.Values(claims))
 	for _, e := range filter(edits, DeviceEdit.claimsNetworks) {
-		all = append(all, branchClaim{e.New.Key, e.New.Name, e.New.Networks, math.MaxUint64})
+		all = append(all, branchClaim{key: e.New.Key, name: e.New.Name, networks: e.New.Networks, since: math.MaxUint64})
 	}
 	return all
 }

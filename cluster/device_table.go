@@ -207,6 +207,9 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 	if c := e.Get(fieldNetworks); c != nil {
 		d.NetworksSince = c.Stamp.Time
 	}
+	if c := e.Get(model.DetailStandbyFor); c != nil {
+		d.Pairing = pairingOf(c.Stamp.Time)
+	}
 	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(d.ID, a) })
 	return d
 }

@@ -23,6 +23,7 @@ import (
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/redundancy"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/service/bundle"
@@ -145,7 +146,16 @@ func (n *Node) newSessions() {
 			n.stats.Record(r)
 			n.alarms.Record(r)
 		},
-		TookOver: func(devices []model.Key) { n.clients.Serving(devices...) },
+		TookOver:     func(devices []model.Key) { n.clients.Serving(devices...) },
+		ActiveRouter: func(b cluster.Branch) model.Key { return n.routers.Active(b) },
+	})
+	n.routers = routers.New(routers.Config{
+		Self:     n.self,
+		Store:    n.store,
+		Table:    n.sessions.Table(),
+		IsAlive:  func(id gateway.ID) bool { return n.peers.Of(id).Alive() },
+		Admits:   n.sessions.Admits,
+		Switched: func(s routers.Switch) { n.history.onSwitch(s) },
 	})
 }
 

@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -161,6 +162,12 @@ func (c *eventRecorder) onEvent(e api.Event) {
 		event = event.About(d.Key)
 	}
 	c.Record(event)
+}
+
+// onSwitch records that this gateway has made the other router of a branch active. The event is in the history of the
+// cluster and of the primary.
+func (c *eventRecorder) onSwitch(s routers.Switch) {
+	c.Record(history.Event{Kind: api.EventSwitched, Text: s.String()}.About(s.Branch.Key))
 }
 
 // onMeshEvent records that a gateway has gone down or returned, or that this gateway has stalled. The argument doubtful

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -44,6 +45,18 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		n.store.Subscribe(deviceRoutes.OnChange)
 		return deviceRoutes.Run(ctx)
 	}
+	runRouters := func(ctx context.Context) error {
+		changesBranches := cluster.OfKind("device", cluster.KindBranch)
+		n.store.Subscribe(func(refs []cluster.Ref) {
+			if slices.ContainsFunc(refs, changesBranches) {
+				n.routers.Wake()
+			}
+		})
+		return n.routers.Run(ctx, engine, func(routers ...model.Key) {
+			engine.Refresh(routers...)
+			deviceRoutes.Refresh(routers...)
+		})
+	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self:     n.self,
 		Store:    n.store,
@@ -57,7 +70,7 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 	})
 	return []func(context.Context) error{
 		runDeviceRoutes, n.trunks.Run, n.exits.Run, n.prober.Run, n.links.Run, n.sources.Run, n.paths.Run, n.host.Run,
-		n.host.Announce, n.natSync.Run,
+		n.host.Announce, n.natSync.Run, runRouters,
 	}
 }
 

@@ -48,6 +48,7 @@ import (
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/network/synthetic"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -95,6 +96,7 @@ type Node struct {
 	pool      *poolRouter
 	host      *network.Host
 	exits     *network.Exits
+	routers   *routers.Selector
 	trunks    *network.Trunks
 	natSync   *natsync.Syncer
 	allocator *synthetic.Allocator

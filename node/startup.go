@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/snapshot"
@@ -267,6 +268,7 @@ func (n *Node) engineConfig(s *startup, clusterKeys []vpn.ClusterKey) vpn.Config
 		Track:           n.newInbound(s.mesh, n.plane).Track,
 		DomainExit:      n.plane.domains.Write,
 		Undelivered:     func(b []byte) bool { return n.poolProber.Take(b) },
+		LANProbeReply:   n.routers.OnReply,
 	}
 }
 
@@ -426,7 +428,8 @@ func (n *Node) attachMonitoring(s *startup) {
 		s.flows.Check,
 		func() []api.Check { return n.checkRestart(s.setup) },
 	)
-	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes, n.allocator.CheckRoom)
+	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes, n.allocator.CheckRoom,
+		n.routers.Check)
 }
 
 // startService serves all operations, and records the start in the history.
@@ -454,7 +457,12 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 			return nil
 		})
 	}
-	g.Go(func() error { return n.expiry.Run(ctx, s.engine.Refresh) })
+	g.Go(func() error {
+		return n.expiry.Run(ctx, func(expired ...model.Key) {
+			s.engine.Refresh(expired...)
+			n.routers.Wake() // an expired primary cuts off its standby
+		})
+	})
 	g.Go(func() error { return n.alarms.Run(ctx) })
 	g.Go(func() error { return n.stats.Run(ctx) })
 	g.Go(func() error { return n.silence.Run(ctx, s.engine) })

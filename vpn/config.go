@@ -59,6 +59,9 @@ type Config struct {
 	// Undelivered is called with a packet from the TUN for an address without a session. It returns true if it has used
 	// the packet, which then causes no ICMP error. It must neither block nor retain the packet; nil: none.
 	Undelivered func(packet []byte) bool
+	// LANProbeReply is called with the device through which the reply to a probe has come, and the probe's tag; see
+	// [Engine.ProbeLAN]. Several goroutines of the packet path call it, so it must not block; nil: replies are dropped.
+	LANProbeReply func(through Key, tag uint8)
 	// DomainExit gets the packets for synthetic networks that leave at this gateway, each at offset of its buffer. For
 	// the replies, see [Engine.ReadDomainExit]. Several goroutines of the packet path call it: it must neither block nor
 	// retain the packets. nil: they are dropped.

@@ -250,6 +250,9 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		if from.quality.echoes.Load() > 0 && e.takeEcho(m[headerSize:][:n]) {
 			return
 		}
+		if from.isProbed.Load() && e.takeLANProbeReply(from, m[headerSize:][:n]) {
+			return
+		}
 		last.peer = from
 		last.trunk = nil
 		last.packet = p

@@ -25,6 +25,7 @@ type peer struct {
 	endpoint atomic.Pointer[endpoint]        // confirmed address; nil: none yet
 	current  atomic.Pointer[keypair]         // nil: none, packets are staged
 	mappings atomic.Pointer[packet.Mappings] // nil: none
+	isProbed atomic.Bool                     // see Engine.ProbeLAN
 	upload   atomic.Pointer[shaper]          // nil: no speed limit
 	download atomic.Pointer[shaper]          // likewise
 	trace    atomic.Pointer[tracing]         // nil: no Trace runs; written without mu

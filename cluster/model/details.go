@@ -1,10 +1,12 @@
 package model
 
 import (
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"maps"
 	"net"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strconv"
@@ -24,6 +26,9 @@ const (
 	DetailOwner     = "owner" // see SplitOwner
 	DetailTags      = "tags"
 	DetailAlwaysOn  = "always-on"
+
+	DetailStandbyFor = "standby-for" // the primary's DeviceID, as 64 hex digits
+	DetailProbe      = "probe"
 
 	DetailDownloadLimit = "download-limit" // see ParseSpeed
 	DetailUploadLimit   = "upload-limit"
@@ -47,6 +52,9 @@ type Details struct {
 	AlwaysOn       string    // "yes", "no", or "" for the default; see Device.IsAlwaysOn
 
 	DownloadLimit, UploadLimit Speed // the device's own limits; see Store.SpeedLimits
+
+	StandbyFor DeviceID   // the primary router of the branch for which the device is the standby; zero: none
+	Probe      netip.Addr // of a standby: the host in the branch's networks that is probed through both routers
 }
 
 // IsAlwaysOn reports whether the device is expected to be connected at all times. By default only a branch is.
@@ -77,6 +85,9 @@ var details = map[string]detail{
 
 	DetailDownloadLimit: speedDetail(func(d *Details) *Speed { return &d.DownloadLimit }),
 	DetailUploadLimit:   speedDetail(func(d *Details) *Speed { return &d.UploadLimit }),
+
+	DetailStandbyFor: {Details.standbyForText, (*Details).parseStandbyFor},
+	DetailProbe:      {Details.probeText, (*Details).parseProbe},
 }
 
 // DetailNames lists the names of all details, sorted. Callers must not change it.
@@ -145,6 +156,37 @@ func (d *Details) parseAlwaysOn(s string) error {
 		return errors.New("want yes or no")
 	}
 	d.AlwaysOn = s
+	return nil
+}
+
+// IsStandby reports whether the device is the standby router of a branch.
+func (d Details) IsStandby() bool { return d.StandbyFor != DeviceID{} }
+
+func (d Details) standbyForText() string {
+	if !d.IsStandby() {
+		return ""
+	}
+	return hex.EncodeToString(d.StandbyFor[:])
+}
+
+func (d *Details) parseStandbyFor(s string) error {
+	id, err := hex.DecodeString(s)
+	if err != nil || len(id) != len(d.StandbyFor) {
+		d.StandbyFor = DeviceID{0xff} // a standby whose primary cannot be read must not become a branch of its own
+		return errors.New("want a device's ID of 64 hex digits")
+	}
+	d.StandbyFor = DeviceID(id)
+	return nil
+}
+
+func (d Details) probeText() string { return string(d.Probe.AppendTo(nil)) }
+
+func (d *Details) parseProbe(s string) error {
+	a, err := netip.ParseAddr(s)
+	if err != nil || a.Zone() != "" {
+		return errors.New("want an IP address in the branch's networks, such as 10.20.0.1")
+	}
+	d.Probe = a.Unmap()
 	return nil
 }
 

@@ -37,6 +37,7 @@ type Session struct {
 	Received [12]byte // greatest TAI64N timestamp from the device, as far as the serving gateway knows
 	Reset    uint64   // grows when an administrator resets the device's timestamp; see model.Received
 	Sent     [12]byte // greatest TAI64N sent to the device
+	Router   Router   // only Table.SetRouter changes it; the other methods ignore the value that they are given
 }
 
 func (s *Session) received() model.Received {
@@ -210,8 +211,14 @@ func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	return s, true
 }
 
-// put writes a row of this gateway. t.mu is held.
+// put writes a row of this gateway, which keeps the device's Router. t.mu is held.
 func (t *Table) put(s Session) {
+	s.Router = t.router(s.Device)
+	t.write(s)
+}
+
+// write writes a row of this gateway. t.mu is held.
+func (t *Table) write(s Session) {
 	s.Since = toMillisecond(s.Since)
 	s.Handshake = toMillisecond(s.Handshake)
 	c := t.writers[t.self]

@@ -78,6 +78,7 @@ type wireRow struct {
 	Roaming   Roaming `cbor:"16,keyasint,omitempty"`
 	Home      []byte  `cbor:"17,keyasint,omitempty"`
 	Silent    int64   `cbor:"18,keyasint,omitempty"`
+	Router    Router  `cbor:"19,keyasint,omitzero"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -268,6 +269,7 @@ func wireOf(r *row) wireRow {
 		Reset:     r.Reset,
 		Local:     r.Local.AsSlice(),
 		Roaming:   r.Roaming,
+		Router:    r.Router,
 	}
 	if !r.Proxy.IsZero() {
 		w.Proxy = slices.Clone(r.Proxy[:])
@@ -316,6 +318,7 @@ func (w wireRow) session(serving gateway.ID) (Session, error) {
 		Previous:  w.Previous,
 		Reset:     w.Reset,
 		Roaming:   w.Roaming,
+		Router:    w.Router,
 	}
 	s.Local, _ = netip.AddrFromSlice(w.Local)
 	emptyOrOfSize := func(b []byte, size int) bool { return len(b) == 0 || len(b) == size }

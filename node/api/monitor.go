@@ -107,6 +107,7 @@ const (
 	EventStalled   = "suspended" // a gateway was suspended or frozen for a while
 	EventCutOff    = "cut off"   // a gateway was running, but could not reach the majority for a while
 	EventRekeyed   = "rekeyed"   // a device got another key
+	EventSwitched  = "switched"  // the other router of a branch became active
 )
 
 // HistoryQuery selects a part of the history. Its zero value is the cluster's last day.

@@ -27,9 +27,9 @@ type DeviceRoutesConfig struct {
 type DeviceRoutes struct {
 	cfg     DeviceRoutesConfig
 	changed chan struct{} // capacity 1
+	edited  *loop.Pending[model.Key]
 
-	mu       sync.Mutex // guards the fields below
-	edited   []model.Key
+	mu       sync.Mutex   // guards the field below
 	gateways []gateway.ID // see SetRoutable
 
 	// Only Run uses these.
@@ -45,7 +45,12 @@ type servedDevice struct {
 
 // NewDeviceRoutes returns DeviceRoutes that know no gateways.
 func NewDeviceRoutes(cfg DeviceRoutesConfig) *DeviceRoutes {
-	return &DeviceRoutes{cfg: cfg, changed: make(chan struct{}, 1), devices: map[model.Key]*servedDevice{}}
+	return &DeviceRoutes{
+		cfg:     cfg,
+		changed: make(chan struct{}, 1),
+		edited:  loop.NewPending[model.Key](),
+		devices: map[model.Key]*servedDevice{},
+	}
 }
 
 // SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the
@@ -59,14 +64,10 @@ func (r *DeviceRoutes) SetRoutable(gateways []gateway.ID) {
 }
 
 // OnChange is the callback for [cluster.Store.Subscribe].
-func (r *DeviceRoutes) OnChange(refs []cluster.Ref) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if keys := cluster.DeviceKeys(refs); len(keys) > 0 {
-		r.edited = append(r.edited, keys...)
-		loop.Wake(r.changed)
-	}
-}
+func (r *DeviceRoutes) OnChange(refs []cluster.Ref) { r.Refresh(cluster.DeviceKeys(refs)...) }
+
+// Refresh looks the prefixes of devices up again. It does not block.
+func (r *DeviceRoutes) Refresh(keys ...model.Key) { r.edited.Add(keys...) }
 
 // Run updates the routes until ctx ends, then returns nil.
 func (r *DeviceRoutes) Run(ctx context.Context) error {
@@ -77,6 +78,7 @@ func (r *DeviceRoutes) Run(ctx context.Context) error {
 			return nil
 		case <-moved:
 		case <-r.changed:
+		case <-r.edited.C:
 		}
 		r.update()
 	}
@@ -87,10 +89,9 @@ type routeChanges struct{ removed, added []vpn.DeviceRoute }
 
 // update applies all pending changes: first for cached devices, then for devices that must be read from the store.
 func (r *DeviceRoutes) update() {
+	edited := r.edited.Take()
 	r.mu.Lock()
-	edited := r.edited
 	gateways := r.gateways
-	r.edited = nil
 	r.mu.Unlock()
 	var c routeChanges
 	var unread []model.Key

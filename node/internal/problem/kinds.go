@@ -328,6 +328,10 @@ var (
 		Code: "branches", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a network behind a device is not routed",
 	})
+	BranchRouters = declare(Kind{
+		Code: "branch-routers", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a branch with two routers would not survive the loss of its active router",
+	})
 	Import = declare(Kind{
 		Code: "import", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: 15 * time.Minute,
 		Summary: "an import has not finished",

@@ -243,6 +243,8 @@ func (w *wiring) newComponents() {
 		Offer:    func() (int, bool) { return w.Capacity, false },
 		Silenced: w.Membership.Silenced,
 		Expired:  w.Expiry.HasExpired,
+
+		ActiveRouter: func(b cluster.Branch) model.Key { return b.Key },
 	})
 	table := w.Sessions.Table()
 	w.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})

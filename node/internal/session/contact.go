@@ -157,7 +157,7 @@ func (all *dialTargets) put(e core.DialTarget) {
 func (m *Manager) OnWanted(a netip.Addr) bool {
 	v, _ := m.dialTargets.byAddress.Load(a)
 	if k, behind := m.store.BranchAt(a); behind {
-		v, _ = m.dialTargets.byDevice.Load(k)
+		v, _ = m.dialTargets.byDevice.Load(m.cfg.ActiveRouter(m.store.Branch(k)))
 	}
 	t, ok := v.(*dialTarget)
 	if ok && !t.wanted.Swap(true) {

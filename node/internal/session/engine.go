@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -19,36 +20,73 @@ import (
 // Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay
 // protection.
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
-	a, err := m.store.Access(k)
-	if err != nil {
-		if !errors.Is(err, model.ErrNotFound) {
-			m.log.Error("read device", "err", err)
-		}
-		return vpn.Device{}, false
-	}
-	if !a.Enabled || m.cfg.Expired(k, a.Expires) {
+	a, ok := m.access(k)
+	if !ok {
 		return vpn.Device{}, false
 	}
 	received, sent := m.table.Timestamps(k)
 	received = received.Max(a.Received) // saved by earlier runs of any gateway
-	branch := m.store.Branch(k)
-	var mappings []vpn.Mapping
-	for _, n := range branch.Mapped {
-		mappings = append(mappings, vpn.Mapping(n))
-	}
-	return vpn.Device{
+	d := vpn.Device{
 		Key:           k,
 		PresharedKey:  a.PresharedKey,
 		Keepalive:     time.Duration(a.Keepalive) * time.Second,
 		MTU:           int(a.MTU),
-		Addresses:     append(slices.Clip(a.Addresses), branch.Networks...),
-		Mappings:      mappings,
+		Addresses:     a.Addresses,
 		ClockReset:    received.Reset,
 		Received:      received.Timestamp,
 		Sent:          sent,
 		DownloadLimit: uint64(a.Download.Speed),
 		UploadLimit:   uint64(a.Upload.Speed),
-	}, true
+	}
+	return m.withBranch(d), true
+}
+
+// withBranch adds the networks behind a device. Of two routers only the active router has the networks, but both translate
+// the addresses of a mapped LAN, for their probes. An active standby is also bound by its primary's speed limits.
+func (m *Manager) withBranch(d vpn.Device) vpn.Device {
+	branch := m.store.BranchOf(d.Key)
+	for _, n := range branch.Mapped {
+		d.Mappings = append(d.Mappings, vpn.Mapping(n))
+	}
+	if m.cfg.ActiveRouter(branch) != d.Key {
+		return d
+	}
+	if branch.Key != d.Key {
+		primary, ok := m.access(branch.Key)
+		if !ok {
+			return d
+		}
+		d.DownloadLimit = lowerLimit(d.DownloadLimit, uint64(primary.Download.Speed))
+		d.UploadLimit = lowerLimit(d.UploadLimit, uint64(primary.Upload.Speed))
+	}
+	d.Addresses = slices.Concat(d.Addresses, branch.Networks)
+	return d
+}
+
+// lowerLimit returns the lower of two speed limits, of which 0 means none.
+func lowerLimit(a, b uint64) uint64 {
+	if a == 0 || b == 0 {
+		return max(a, b)
+	}
+	return min(a, b)
+}
+
+// Admits reports whether a device may connect: it is enabled, and has not expired.
+func (m *Manager) Admits(k model.Key) bool {
+	d, err := m.store.DeviceRecord(k)
+	return err == nil && d.Enabled && !m.cfg.Expired(k, d.Expires)
+}
+
+// access returns what a handshake needs, and false if the device may not connect.
+func (m *Manager) access(k model.Key) (cluster.Access, bool) {
+	a, err := m.store.Access(k)
+	if err != nil {
+		if !errors.Is(err, model.ErrNotFound) {
+			m.log.Error("read device", "err", err)
+		}
+		return cluster.Access{}, false
+	}
+	return a, a.Enabled && !m.cfg.Expired(k, a.Expires)
 }
 
 // Steer is the engine's [vpn.SteerFunc]. It returns true if this gateway should respond to the initiation.

@@ -54,6 +54,8 @@ type Config struct {
 	Publish  func(api.Event)                                // must not block
 	Report   func(core.Report)                              // must not block, or call the Manager
 	Expired  func(device model.Key, expires time.Time) bool // whether a device with that expiry time is refused
+	// ActiveRouter returns the device to which a branch's networks are routed. It must not block.
+	ActiveRouter func(cluster.Branch) model.Key
 	// called with the devices whose sessions this gateway continues; must not block
 	TookOver func([]model.Key)
 	// false: there are no subscribers, so events can be skipped

@@ -78,6 +78,7 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },
 		Expired:      func(model.Key, time.Time) bool { return false },
+		ActiveRouter: func(b cluster.Branch) model.Key { return b.Key },
 		TookOver:     func([]model.Key) {},
 		Report:       func(core.Report) {},
 		Probes:       func(bool) peers.Probes { return peers.Probes{} },

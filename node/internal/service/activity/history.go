@@ -324,6 +324,7 @@ var eventTemplates = map[string]struct {
 	api.EventRemoved:     {"GATEWAY was removed", false},
 	api.EventRotated:     {"keys at BY", false},
 	api.EventRekeyed:     {"the device got a new key", false},
+	api.EventSwitched:    {"", true},
 	api.EventExpired:     {"", true},
 	api.EventFiring:      {"", true},
 	api.MoveFailover:     {"BY took over DEVICES of GATEWAY", true},

@@ -1,0 +1,74 @@
+package placement
+
+import "gatemesh/cluster/model"
+
+// Router is the state of one of the two routers of a branch, as the gateway that serves the router has recorded it. The
+// zero value is the state of a new router, and of every other device. A device's state passes from row to row, so it
+// outlasts a takeover. See docs/design/routers.md.
+type Router struct {
+	// Term orders the two routers: the router with the greater term is active, and the primary if the terms are equal.
+	Term uint32 `cbor:"1,keyasint,omitempty"`
+	// Pairing identifies the two routers and their roles. A state with another pairing is void.
+	Pairing uint16      `cbor:"2,keyasint,omitempty"`
+	Probe   ProbeResult `cbor:"3,keyasint,omitempty"`
+	// Returns counts how often a primary has recently become active again beside a working standby.
+	Returns uint8 `cbor:"4,keyasint,omitempty"`
+	// Independent says that the router has answered probes for a while when the other router did, too. So the two do not
+	// run VRRP, under which only the master answers.
+	Independent bool `cbor:"5,keyasint,omitempty"`
+}
+
+// ProbeResult says whether the LAN answers the probes that are sent through a router.
+type ProbeResult uint8
+
+// The results of probes.
+const (
+	ProbeUntested ProbeResult = iota
+	ProbeAnswered
+	ProbeFailing
+)
+
+// Router returns the state of a router in a pairing. If none is recorded, only the result's Pairing is set.
+func (t *Table) Router(k model.Key, pairing uint16) Router {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r := t.router(k); r.Pairing == pairing {
+		return r
+	}
+	return Router{Pairing: pairing}
+}
+
+// router returns the state in a device's highest ranking row that has one, in any run of any gateway. The result has the
+// greatest term of that pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
+func (t *Table) router(k model.Key) Router {
+	var best *row
+	for _, r := range t.devices[k] {
+		if r.Router != (Router{}) && (best == nil || r.outranks(best)) {
+			best = r
+		}
+	}
+	if best == nil {
+		return Router{}
+	}
+	state := best.Router
+	for _, r := range t.devices[k] {
+		if r.Router.Pairing == state.Pairing {
+			state.Term = max(state.Term, r.Router.Term)
+		}
+	}
+	return state
+}
+
+// SetRouter records the state of a router. It does nothing unless this gateway serves the device.
+func (t *Table) SetRouter(k model.Key, state Router) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.serving(k)
+	if r == nil || r.Gateway != t.self.node || r.Router == state {
+		return
+	}
+	s := r.Session
+	s.Router = state
+	t.write(s)
+	t.publish()
+}
