@@ -35,6 +35,9 @@ type Branch struct {
 
 	Standby Standby   // the branch's second router; zero: none
 	Primary model.Key // set in the entry of that second router, which has no prefixes of its own
+	// Misfit says why a standby does not fit its primary, after concurrent writes or a restore; "": it fits. It is set
+	// in the standby's entry. The standby is used all the same, for the primary's networks.
+	Misfit string
 }
 
 // Reserved returns the branch's prefixes that are well-formed but cannot be routed to the branch. Traffic to these
@@ -461,15 +464,22 @@ func (v *State) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
 	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(c.gateways(), networks)), nil
 }
 
-// claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked.
+// claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked, and a
+// standby claims nothing for itself.
 func (e DeviceEdit) claimsNetworks() bool {
-	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
+	if e.New == nil || e.imported || e.claimAfter().isStandby() {
+		return false
+	}
+	if e.claimBefore().isStandby() {
+		return len(e.claimAfter().networks) > 0
+	}
+	return len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
 }
 
 // claiming calls write if CheckBranches accepts the change c. It serializes the claims made on this gateway, so that
 // only one of two requests for the same network succeeds.
 func (w Writer) claiming(ctx context.Context, c Change, write func() error) error {
-	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
+	if !slices.ContainsFunc(c.Devices, DeviceEdit.changesRouter) {
 		return write()
 	}
 	if !w.IsDryRun() {
@@ -490,8 +500,11 @@ func (w Writer) claiming(ctx context.Context, c Change, write func() error) erro
 // CheckBranches checks the networks that the device edits put behind devices, as Apply would, but writes nothing. The
 // check uses the state after the network edits, and fails with a *BranchError or a *LimitError. Unless networks.Force
 // is set, CheckBranches also returns a *fault.Error if the network edits would stop an existing branch from being
-// routed.
+// routed. A standby that does not fit its primary is a *fault.Error too.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
+	if err := s.branches.checkRouters(edits); err != nil {
+		return err
+	}
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
 	if len(claiming) == 0 && !mustStay {
@@ -543,12 +556,12 @@ func (x *branchIndex) cloneClaims() map[model.Key]branchClaim {
 	return maps.Clone(x.claims)
 }
 
-// claimsAfter returns all claims as edits would leave them.
+// claimsAfter returns the claims as edits would leave them. It may omit standbys.
 func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 	claims := x.cloneClaims()
 	for _, e := range edits {
 		switch {
-		case e.Old != nil && (e.New == nil || e.New.ChangesNetworks(e.Old)):
+		case e.Old != nil && (e.New == nil || e.changesRouter()):
 			delete(claims, e.Old.Key)
 		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a retried request
 			delete(claims, e.New.Key)
@@ -556,7 +569,9 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 	}
 	all := slices.Collect(maps.Values(claims))
 	for _, e := range filter(edits, DeviceEdit.claimsNetworks) {
-		all = append(all, branchClaim{key: e.New.Key, name: e.New.Name, networks: e.New.Networks, since: math.MaxUint64})
+		c := e.claimAfter()
+		c.since = math.MaxUint64
+		all = append(all, c)
 	}
 	return all
 }

@@ -77,11 +77,8 @@ var _ = declare(kind{
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
-		{
-			name:  fieldNetworks,
-			flags: public | conflicts | revokes,
-			text:  func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) },
-		},
+		{name: fieldNetworks, flags: public | conflicts | revokes, text: networksText},
+		{name: fieldStandbyNetworks, flags: public, label: "networks", text: networksText},
 		{
 			name:  fieldFile,
 			flags: public,
@@ -107,6 +104,8 @@ func detailFields() (all []field) {
 		case model.DetailTags:
 			f.flags |= revokes | lasting
 			f.text = nil
+		case model.DetailStandbyFor:
+			f.flags |= revokes
 		case model.DetailExpires:
 			f.flags |= restricts | lasting
 			f.text = nil
@@ -117,6 +116,8 @@ func detailFields() (all []field) {
 }
 
 func enabledText(c *cell) string { return strconv.FormatBool(c.IsRemoval()) }
+
+func networksText(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }
 
 func addressText(c *cell) string {
 	a, _ := netip.AddrFromSlice(c.Value)
@@ -161,7 +162,7 @@ func claimedDevice(r ref, e *entity) model.Device {
 	d.Origin = originOf(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
 	d.Exact = isExact(e)
-	d.Networks = splitNetworks(e.Value(fieldNetworks))
+	d.Networks = splitNetworks(e.Value(networksField(e, nil)))
 	d.Addresses = addressesOf(e)
 	return d
 }
@@ -377,12 +378,13 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 		}
 	}
 	var has []model.BranchNetwork
+	networks := networksField(e, w.Details)
 	if e != nil {
-		has = splitNetworks(e.Value(fieldNetworks))
+		has = splitNetworks(e.Value(networks))
 	}
 	// do not rewrite an unchanged claim, so that it keeps its age
 	if w.Networks != nil && !slices.Equal(w.Networks, has) {
-		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))
+		fields[networks] = []byte(joinNetworks(w.Networks))
 	}
 	return fields
 }

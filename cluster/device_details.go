@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -26,6 +27,9 @@ func detailsOf(e *entity) model.Details {
 		if _ = other.ParseExpires(string(c.Value)); d.Expires.IsZero() || other.Expires.Before(d.Expires) {
 			d.Expires = other.Expires
 		}
+	}
+	if !d.IsStandby() { // one gateway may have set the address while another ended the role
+		d.Probe = netip.Addr{}
 	}
 	d.Tags = tagsOf(e)
 	return d

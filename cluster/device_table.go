@@ -204,7 +204,7 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 	if c := e.Get(fieldClockReset); c != nil {
 		d.ClockReset = c.Rank
 	}
-	if c := e.Get(fieldNetworks); c != nil {
+	if c := e.Get(networksField(e, nil)); c != nil {
 		d.NetworksSince = c.Stamp.Time
 	}
 	if c := e.Get(model.DetailStandbyFor); c != nil {

@@ -27,7 +27,7 @@ func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d mod
 	if err := model.ValidKey(key); err != nil {
 		return model.Device{}, err
 	}
-	desired := DesiredDevice{Name: name, Key: key, Networks: networks}
+	desired := DesiredDevice{Name: name, Key: key, Networks: networks, Details: details}
 	created := w.store.now()
 	add := func(t *tx) (model.Device, error) {
 		d, err := t.addDevice(model.DeviceID(key), name, key, want.PresharedKey, created)
@@ -338,29 +338,23 @@ func (c DeviceChange) TagsOf(d model.Details) (model.Tags, error) {
 	return d.Tags.With(c.Tag, c.Untag)
 }
 
-// ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single
-// device. Errors: ErrNotFound (wrapped), *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError,
-// ErrSharedKey.
+// ChangeDevices applies the same change to each device, atomically like Apply. A name, networks, a primary and a probe
+// address require a single device, and the device's standby follows; see CompleteRouters. Errors: ErrNotFound (wrapped),
+// *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError, ErrSharedKey.
 func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceChange) error {
-	var claims Change
-	if c.Networks != nil || c.Name != nil {
-		if len(keys) != 1 {
-			return &LimitError{
-				What: "number of devices whose name or networks are set at once",
-				Got:  len(keys),
-				Min:  1,
-				Max:  1,
-			}
+	if (c.touchesRouter() || c.Name != nil) && len(keys) != 1 {
+		return &LimitError{
+			What: "number of devices whose name, networks, primary router or probe address are set at once",
+			Got:  len(keys),
+			Min:  1,
+			Max:  1,
 		}
-		d, err := w.store.Device(keys[0])
-		if err != nil {
-			return err
-		}
-		claims.Devices = []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: d.Key, Networks: c.Networks}}}
+	}
+	if c.touchesRouter() {
+		return w.changeRouter(ctx, keys[0], c)
 	}
 	now := w.store.now()
-	steps := stepsFor(keys, func(t *tx, key model.Key) error { return t.changeDevice(key, c, now) })
-	return w.claiming(ctx, claims, func() error { return w.updateAll(ctx, steps) })
+	return w.updateEach(ctx, keys, func(t *tx, key model.Key) error { return t.changeDevice(key, c, now) })
 }
 
 func (t *tx) changeDevice(key model.Key, c DeviceChange, now time.Time) error {
@@ -368,7 +362,7 @@ func (t *tx) changeDevice(key model.Key, c DeviceChange, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	fields := (&DesiredDevice{Networks: c.Networks}).addressCells(e)
+	fields := (&DesiredDevice{Networks: c.Networks, Details: c.Details}).addressCells(e)
 	if c.Name != nil {
 		if err := t.renameDevice(r, key, *c.Name); err != nil {
 			return err

@@ -159,7 +159,7 @@ func (d *draft) noteDevice(t *tx, r ref) (err error) {
 				return err
 			}
 		}
-		if c := e.Get(fieldNetworks); c != nil {
+		if c := e.Get(networksField(e, nil)); c != nil {
 			next.networksSince = c.Stamp.Time
 		}
 	}

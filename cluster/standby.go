@@ -3,6 +3,7 @@ package cluster
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"gatemesh/cluster/model"
 )
@@ -44,13 +45,10 @@ func (c branchClaim) isStandby() bool { return c.standbyFor != model.DeviceID{} 
 // addStandbys adds an entry for each standby among the claims, which are sorted by age. The table has the entries of all other
 // claims, in the same order. After a split a primary may have two standbys, of which the older is used.
 func (t *branchTable) addStandbys(claims []branchClaim) {
-	primaries := map[model.DeviceID]int{} // indices in t.all
-	n := 0
-	for _, c := range claims {
-		if !c.isStandby() {
-			primaries[c.id] = n
-			n++
-		}
+	primaries := map[model.DeviceID]int{} // indices in t.all and in own
+	own := filter(claims, func(c branchClaim) bool { return !c.isStandby() })
+	for i, c := range own {
+		primaries[c.id] = i
 	}
 	for _, c := range claims {
 		if !c.isStandby() {
@@ -64,11 +62,23 @@ func (t *branchTable) addStandbys(claims []branchClaim) {
 			b.Unusable = c.refusals(fmt.Sprintf("belongs to branch %q, which has the standby %q", t.all[i].Name, t.all[i].Standby.Name))
 		default:
 			b.Primary = t.all[i].Key
+			b.Misfit = c.misfit(own[i])
 			t.all[i].Standby = Standby{Key: c.key, Name: c.name, Probe: c.probe, Pairing: c.pairing}
 		}
 		t.all = append(t.all, b)
 		t.reserved = append(t.reserved, b.Reserved()...)
 	}
+}
+
+// misfit returns Branch.Misfit for a standby.
+func (c branchClaim) misfit(primary branchClaim) string {
+	switch {
+	case !slices.Equal(c.networks, primary.networks):
+		return fmt.Sprintf("has other networks than its primary router %q", primary.name)
+	case !primary.contains(c.probe):
+		return fmt.Sprintf("has no probe address in the networks of branch %q", primary.name)
+	}
+	return ""
 }
 
 // refusals returns an error with the same reason for each network of the claim.
@@ -77,4 +87,18 @@ func (c branchClaim) refusals(reason string) (all []*BranchError) {
 		all = append(all, &BranchError{Device: c.name, Network: n.Prefix.Masked(), Reason: reason})
 	}
 	return all
+}
+
+// fieldStandbyNetworks holds a standby's copy of its primary's networks, in the form of fieldNetworks. It is a field of its
+// own, so that the copy never becomes a claim, even if one gateway ends the role while another changes the networks.
+const fieldStandbyNetworks = "standby-networks"
+
+// networksField returns the field that holds the networks of a device after the given details are written. Both arguments
+// may be nil.
+func networksField(e *entity, details map[string]string) string {
+	primary, written := details[model.DetailStandbyFor]
+	if primary != "" || (!written && e != nil && len(e.Value(model.DetailStandbyFor)) > 0) {
+		return fieldStandbyNetworks
+	}
+	return fieldNetworks
 }

@@ -356,6 +356,7 @@ func (n *Node) apiConfig(s *startup) service.Config {
 		Expiry:       n.expiry,
 		Virtual:      n.virtual,
 		Rules:        n.rules,
+		Routers:      n.routers,
 		Uplink:       n.uplink,
 		DNS:          s.dns,
 		Alerts:       n.alerts,

@@ -162,6 +162,9 @@ func (d *Details) parseAlwaysOn(s string) error {
 // IsStandby reports whether the device is the standby router of a branch.
 func (d Details) IsStandby() bool { return d.StandbyFor != DeviceID{} }
 
+// PrimaryText returns the text of DetailStandbyFor for a primary.
+func PrimaryText(primary DeviceID) string { return Details{StandbyFor: primary}.standbyForText() }
+
 func (d Details) standbyForText() string {
 	if !d.IsStandby() {
 		return ""

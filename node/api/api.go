@@ -346,6 +346,8 @@ type Device struct {
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
+	Routers *BranchRouters `json:"routers,omitempty"` // nil unless the device is one of a branch's two routers
+
 	Rate    *Rate    `json:"rate,omitempty"`    // nil: not connected, or its gateway has not answered
 	Quality *Quality `json:"quality,omitempty"` // nil like Rate
 

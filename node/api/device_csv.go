@@ -74,6 +74,9 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 	for _, d := range devices {
 		details := d.Texts()
 		owner := cmp.Or(d.Details.Owner, &Owner{})
+		if details["standby-for"] != "" { // the row would be added as a branch of its own
+			d.Networks = nil
+		}
 		row := []string{
 			d.Name, strings.Join(d.Addresses, " "), strings.Join(d.Tags, " "), details["note"], timeText(d.Expires),
 			strconv.FormatBool(d.Enabled),

@@ -20,8 +20,8 @@ import (
 //
 // To add a field, declare it here and add its TOML name to the table in cluster/device_details.go. The field must be a
 // *string, an *int or a []string. It then appears in the API and in the configuration file. The tag "command" also
-// makes it a flag: "set" adds the flag to `device set`, and "add" adds it to both `device set` and `device add`. The
-// tag "value" names the flag's argument.
+// makes it a flag: "set" adds the flag to `device set`, "router" also to `device add`, and "add" to these and to
+// `device invite`. The tag "value" names the flag's argument.
 type Details struct {
 	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one-line note for administrators, such as the owner"`
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
@@ -30,6 +30,9 @@ type Details struct {
 	Owner     *Owner   `json:"owner,omitzero" toml:"owner,omitzero" help:"the person who owns the device; {}: nobody"`
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
 	AlwaysOn  *string  `json:"always_on,omitzero" toml:"always-on,omitzero" command:"add" value:"yes|no" help:"raise an alert while the device is offline; '': only if it is a branch"`
+
+	StandbyFor *string `json:"standby_for,omitzero" toml:"standby-for,omitzero" command:"router" value:"NAME" help:"make the device the standby router of this branch, with the same networks; '': end that role"`
+	Probe      *string `json:"probe,omitzero" toml:"probe,omitzero" command:"router" value:"ADDRESS" help:"host in the branch's networks that is pinged through both routers; a standby router needs one"`
 
 	DownloadLimit *string `json:"download_limit,omitzero" toml:"download-limit,omitzero" command:"add" value:"SPEED" help:"speed limit towards the device in bits per second, such as 20M, or none"`
 	UploadLimit   *string `json:"upload_limit,omitzero" toml:"upload-limit,omitzero" command:"add" value:"SPEED" help:"speed limit from the device in bits per second, such as 2M, or none"`
@@ -255,7 +258,10 @@ type DetailChange struct {
 	Untag   []string `json:"untag,omitempty"`   // tags to remove from each device
 	Enabled *bool    `json:"enabled,omitempty"` // as in a DeviceChange
 	// approve the devices that await approval, which Enabled does not
-	Approve    bool `json:"approve,omitempty"`
+	Approve bool `json:"approve,omitempty"`
+	// Primary makes a standby router the primary of its branch, with the branch's rules and restrictions. The former
+	// primary loses its networks, and is disabled. It needs exactly one device, and no other change.
+	Primary    bool `json:"primary,omitempty"`
 	ResetClock bool `json:"reset_clock,omitempty"` // as in a DeviceChange
 	Force      bool `json:"force,omitempty"`       // apply the change even if it locks the caller out
 	DryRun     bool `json:"dry_run,omitempty"`     // make all checks, and change nothing

@@ -94,7 +94,7 @@ func deviceCommand() *cli.Command {
 					"`gatemesh device restore NAME` undoes the removal within 30 days.",
 				Flags: []cli.Flag{
 					yesFlag,
-					&cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out or breaks an expectation"},
+					&cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out, breaks an expectation, or leaves a standby router without its primary"},
 					dryRunFlag, jsonFlag,
 				},
 			}, deviceRemove),
@@ -203,6 +203,11 @@ func deviceText(d api.Device, now time.Time) string {
 	row("addresses", dash(strings.Join(d.Addresses, ", ")))
 	if len(d.Networks) > 0 {
 		row("networks", api.JoinNetworks(d.Networks))
+	}
+	if r := d.Routers; r != nil {
+		row("primary", routerText(r.Primary))
+		row("standby", routerText(r.Standby))
+		row("probe", r.Probe)
 	}
 	for _, text := range d.Unrouted {
 		row("not routed", text)
@@ -374,9 +379,31 @@ func failureText(f api.Failure, d api.Device) string {
 	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
 }
 
-// deviceMarks returns the device's problems in parentheses, to be appended to its gateway's name.
+// routerText describes one of a branch's two routers, as in "br1: active, connected, probes answered".
+func routerText(r api.BranchRouter) string {
+	states := []string{"not active", "not connected"}
+	if r.Active {
+		states[0] = "active"
+	}
+	if r.Connected {
+		states[1] = "connected"
+	}
+	if r.Probes != "" {
+		states = append(states, "probes "+r.Probes)
+	}
+	return r.Name + ": " + strings.Join(states, ", ")
+}
+
+// deviceMarks returns the device's role as a router and its problems in parentheses, to be appended to its gateway's
+// name.
 func deviceMarks(d api.Device) string {
 	var marks []string
+	if r := d.Routers; r != nil && r.Standby.Name == d.Name {
+		marks = append(marks, "standby for "+r.Primary.Name)
+	}
+	if r := d.Routers; r != nil && r.ActiveName() == d.Name {
+		marks = append(marks, "active router")
+	}
 	if d.Login.Locked() {
 		marks = append(marks, "locked")
 	}
@@ -430,6 +457,9 @@ var (
 		Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas",
 	}
 	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` tag to remove"}
+	primaryFlag = &cli.BoolFlag{
+		Name: "primary", Usage: "make a standby router the primary of its branch, with the branch's rules; the former primary is disabled",
+	}
 	noOwnerFlag = &cli.BoolFlag{
 		Name: "no-owner", Usage: "remove the device's owner, so that disabling that person does not disable the device",
 	}
@@ -441,13 +471,13 @@ func deviceSetCommand() *cli.Command {
 		Description: expiresHelp +
 			"\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
-		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"),
-			[]cli.Flag{ownerFlag, noOwnerFlag, lockOutFlag, yesFlag, dryRunFlag, jsonFlag}),
+		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "router", "set"),
+			[]cli.Flag{primaryFlag, ownerFlag, noOwnerFlag, lockOutFlag, yesFlag, dryRunFlag, jsonFlag}),
 	}, deviceSet)
 }
 
 func deviceSet(c *cli.Context, sel api.DeviceSelection) (err error) {
-	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag")}
+	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag"), Primary: c.Bool(primaryFlag.Name)}
 	if change.Details, err = parseDetails(c); err != nil {
 		return err
 	}
@@ -460,7 +490,7 @@ func deviceSet(c *cli.Context, sel api.DeviceSelection) (err error) {
 	if change.Networks, err = parseNetworks(c, len(sel.Devices)); err != nil {
 		return err
 	}
-	if len(change.Texts())+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
+	if len(change.Texts())+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil && !change.Primary {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
 	if err := changeDevices(c, verb{"change", "Changed"}, sel, change); err != nil {

@@ -126,6 +126,8 @@ var printBranchTable = asTable("No branches.", table.Row{"branch", "prefixes", "
 		state = "disabled"
 	case d.Expired:
 		state = "expired"
+	case d.Routers != nil && d.Routers.Standby.Active:
+		state = "through its standby " + routerText(d.Routers.Standby)
 	case d.SilentSince != nil:
 		state = "offline, last heard " + ago(d.SilentSince, time.Now())
 	case d.Gateway != "":

@@ -368,6 +368,11 @@ func (s *State) judgeRoutes(a *access, d *model.Device, f model.DeviceFile, inUs
 			a.findings = append(a.findings,
 				needsFile(api.FileLacksRoute, "the file has no route to %s", nameFew(missing)))
 		}
+		isUnrouted := func(source netip.Addr) bool { return wanted.Contains(source) && !a.routes.Contains(source) }
+		if a.missing == nil && slices.ContainsFunc(s.probeSources(d.Networks), isUnrouted) {
+			a.findings = append(a.findings,
+				needsFile(api.FileLacksRoute, "the file has no route to the gateways, which probe the branch through this router"))
+		}
 		if text := s.wrongRoute(d, inUse, difference(a.routes, wanted)); text != "" {
 			a.findings = append(a.findings, needsFile(api.FileOldRoutes, "the file routes %s into the tunnel", text))
 		}

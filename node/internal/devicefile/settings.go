@@ -37,6 +37,9 @@ type Settings struct {
 	Port     uint16       // the setting gateway-port
 	OldPort  uint16       // the port that gateways give up when they restart; 0: none
 
+	// the probe address of each branch that has a standby router, by the branch's prefixes; may be nil
+	Probes map[netip.Prefix]netip.Addr
+
 	Stationary    []string     // the setting client-stationary
 	FormerVirtual []netip.Addr // the virtual addresses that were removed
 }
@@ -119,15 +122,42 @@ func (s *State) keepalive(d *model.Device, f model.DeviceFile) uint16 {
 }
 
 // allowedIPs returns the AllowedIPs of a new file with the given DNS line; empty means all destinations. A resolver in
-// the pool is always routed.
+// the pool is always routed, and so is the source of a router's probes.
 func (s Settings) allowedIPs(f model.DeviceFile, own []model.BranchNetwork, dns []string) []netip.Prefix {
 	routes := s.Routes.allowedIPs(f, own)
-	for _, a := range resolversOf(dns) {
+	for _, a := range slices.Concat(resolversOf(dns), s.probeSources(own)) {
 		if contains(s.Routes.Pool, a) && !contains(wgquick.Routes(routes, f.IPv4Only), a) {
 			routes = append(slices.Clip(routes), netip.PrefixFrom(a, a.BitLen()))
 		}
 	}
 	return routes
+}
+
+// probeSources returns the addresses from which the gateways may probe through a router with the given networks.
+func (s Settings) probeSources(own []model.BranchNetwork) []netip.Addr {
+	for _, n := range own {
+		if probe, ok := s.Probes[n.Prefix]; ok {
+			return slices.DeleteFunc(slices.Clone(s.Inner), func(a netip.Addr) bool { return a.Is4() != probe.Is4() })
+		}
+	}
+	return nil
+}
+
+// SetProbe records the probe address of the branch with the given prefixes.
+func (s *Settings) SetProbe(branch []netip.Prefix, probe netip.Addr) {
+	if s.Probes == nil {
+		s.Probes = map[netip.Prefix]netip.Addr{}
+	}
+	for _, p := range branch {
+		s.Probes[p] = probe
+	}
+}
+
+// AddProbe calls SetProbe if a device that does not exist yet is a standby router.
+func (s *Settings) AddProbe(d model.Device) {
+	if d.IsStandby() {
+		s.SetProbe(model.BranchPrefixesOf(d.Networks), d.Probe)
+	}
 }
 
 // FileContents returns the contents of a file that has just been issued, as far as devices with the same lines and

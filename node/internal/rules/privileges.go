@@ -110,6 +110,8 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 		reason = "it may not assign the tag " + tags[0]
 		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`",
 			model.SettingTagRoles, tags[0], p.Role)
+	case d.IsStandby():
+		reason = "it may not make a standby router"
 	case len(d.Networks) > 0: // such a network attracts other devices' traffic
 		reason = "it may not set the networks behind a device"
 	case p.Named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
@@ -199,7 +201,11 @@ func PlannedDevice(w cluster.DesiredDevice) model.Device {
 	d := model.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
 	d.Tags = model.Tags(details[model.DetailTags])
 	d.OwnerID = OwnerAfter(model.Device{}, details)
-	d.AlwaysOn = details[model.DetailAlwaysOn]
+	for _, name := range []string{model.DetailAlwaysOn, model.DetailStandbyFor, model.DetailProbe} {
+		if details[name] != "" {
+			_ = d.Parse(name, details[name]) // normalized above
+		}
+	}
 	return d
 }
 

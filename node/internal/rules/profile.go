@@ -182,7 +182,7 @@ func (s State) Updated(d model.Device) model.Device {
 	d.Tags = known.Tags
 	d.OwnerID = known.OwnerID
 	d.RuleID = known.RuleID
-	if prefixes := s.Branches[d.Key]; !slices.Equal(prefixes, model.BranchPrefixesOf(d.Networks)) {
+	if prefixes := s.Branches[d.Key]; !d.IsStandby() && !slices.Equal(prefixes, model.BranchPrefixesOf(d.Networks)) {
 		d.Networks = model.Unmapped(prefixes)
 	}
 	return d
@@ -218,8 +218,13 @@ func (c *Compiled) WithNewDevice(d model.Device) (*Compiled, model.Device) {
 	return c, d
 }
 
+// partyOf returns the addresses for which a device carries packets. A standby may have to carry those of its branch.
 func (c *Compiled) partyOf(d *model.Device) filter.Party {
-	return c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+	networks := slices.Clone(c.Branches[d.Key])
+	if d.IsStandby() {
+		networks = model.BranchPrefixesOf(d.Networks)
+	}
+	return c.filter.PartyOf(appendSingles(networks, d.Addresses)...)
 }
 
 // AcceptsConnections reports whether a rule, a routed network, or a default that an administrator has set lets others

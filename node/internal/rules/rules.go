@@ -164,7 +164,7 @@ func (c *Compiled) Peers() func(d *model.Device, branch netip.Prefix) bool {
 	return func(d *model.Device, branch netip.Prefix) bool {
 		if last == nil || *last != d.Key {
 			last = new(d.Key)
-			device = c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+			device = c.partyOf(d)
 		}
 		party, known := branches[branch]
 		if !known {

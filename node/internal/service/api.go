@@ -40,6 +40,7 @@ import (
 	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/probe"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -82,6 +83,7 @@ type Config struct {
 	Silence      *devices.SilenceMonitor
 	Assessor     *redundancy.Assessor
 	Expiry       *expiry.Tracker
+	Routers      *routers.Selector
 	Virtual      *vip.Keeper
 	Rules        *rules.Enforcer
 	Uplink       *probe.Uplink

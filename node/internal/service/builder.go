@@ -211,6 +211,7 @@ func (b builder) newFleet() *fleet.Service {
 		Silence:      b.Silence,
 		Assessor:     b.Assessor,
 		Expiry:       b.Expiry,
+		Routers:      b.Routers,
 		Access:       b.Access,
 		History:      b.History,
 		Now:          b.Now,

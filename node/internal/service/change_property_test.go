@@ -41,6 +41,18 @@ func TestCommandAndFileAgree(t *testing.T) {
 		networkEdit("lan", "10.99.0.0/24", masqueraded),
 		networkEdit("lan", "10.99.0.0/23", routed),
 	}))
+	// and few give a branch a standby router
+	noError(t, agrees.run(t, []pairedEdit{
+		deviceEdit("d1", `"standby_for":"d0","probe":"10.20.0.1"`),
+		deviceEdit("d0", `"networks":["10.20.0.0/24"]`),
+		deviceEdit("d1", `"standby_for":"d0","probe":"10.20.0.1"`),
+		deviceEdit("d2", `"standby_for":"d0","probe":"10.20.0.1"`),
+		deviceEdit("d0", `"networks":["10.20.0.0/23"]`),
+		deviceEdit("d0", `"networks":["10.21.0.0/24"]`),
+		deviceEdit("d1", `"networks":["10.20.0.0/24"]`),
+		deviceEdit("d0", `"enabled":false`),
+		deviceEdit("d1", `"standby_for":""`),
+	}))
 	agrees.check(t, rapid.SliceOfN(pairedEdits(), 30, 60), 3)
 }
 
@@ -184,7 +196,7 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		case "device":
 			return deviceEdit(oneOf(editedDevices...), oneOf(
 				`"tags":["a"]`, `"tags":["a","b"]`, `"tags":[]`, `"owner":{"name":"u0"}`, `"owner":{"name":"u1"}`,
-				`"networks":["10.20.0.0/24"]`, `"networks":[]`, `"enabled":false`, `"note":"n"`))
+				`"networks":["10.20.0.0/24"]`, `"networks":[]`, `"enabled":false`, `"note":"n"`, `"standby_for":""`))
 		case "user":
 			c := api.UserChange{Disabled: new(flag())}
 			if flag() {

@@ -33,6 +33,7 @@ import (
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -247,6 +248,7 @@ func (w *wiring) newComponents() {
 		ActiveRouter: func(b cluster.Branch) model.Key { return b.Key },
 	})
 	table := w.Sessions.Table()
+	w.Routers = routers.New(routers.Config{Self: self, Store: store, Table: table, Admits: w.Sessions.Admits})
 	w.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
 	w.SessionStats = devices.NewCollector(devices.CollectorConfig{
 		Self:     self,

@@ -121,7 +121,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 }
 
 // privilegedDevices are the names of the original devices that an operator could not have made.
-var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address"}
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "standby", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address"}
 
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
@@ -140,11 +140,13 @@ func (w *rightsWorld) reset() {
 	published.Addresses = []string{"100.64.9.11"}
 	branch := device("branch")
 	branch.Networks = branchNetwork("10.20.0.0/16")
+	standby := device("standby", "standby-for", "branch", "probe", "10.20.0.1")
 	stopped := device("stopped", "tags", "admins")
 	stopped.Enabled = new(false)
 	devices := []api.ConfigDevice{
 		addressed,
 		branch,
+		standby,
 		stopped,
 		published,
 		device("published"),
@@ -205,6 +207,8 @@ func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
 		"endpoint":      {"203.0.113.1:1"},
 		"call_at":       {"203.0.113.1:1"},
 		"for":           {"android"},
+		"standby_for":   {"", "branch"},
+		"probe":         {"", "10.20.0.2"},
 	}
 }
 
@@ -260,7 +264,7 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 		switch {
 		case original != nil && slices.Contains(privilegedDevices, original.Name):
 			w.fail("the privileged device %s was changed", original.Name)
-		case d.Tags.Has("admins") || d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0:
+		case d.Tags.Has("admins") || d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0 || d.IsStandby():
 			w.fail("%s has a privilege: %+v", d.Name, d.Device)
 		case i >= 0 && before[i].Tags.Has("laptop") && (!d.Tags.Has("laptop") || d.OwnerID != before[i].OwnerID):
 			w.fail("%s needs its owner's login no more", d.Name)

@@ -107,7 +107,7 @@ func inFile(section, fields string) string {
 func subjects() []subject {
 	return []subject{
 		deviceSubject(), userSubject(), networkSubject(), domainNetworkSubject(), ruleSubject(), tagSubject(), enrolKeySubject(),
-		alertRuleSubject(), gatewaySubject(), clusterSubject(),
+		alertRuleSubject(), gatewaySubject(), clusterSubject(), standbySubject(), promotionSubject(),
 	}
 }
 
@@ -143,6 +143,41 @@ func deviceSubject() subject {
 		lifts(one, "$name", `{"enabled":true}`),
 		lifts(many, "", `{"devices":["$name"],"enabled":true,"approve":true,"untag":["needs-login"]}`),
 		lifts(file, "", inFile("devices", `"enabled":true,"tags":["one","two"]`)),
+	}}
+}
+
+// setUpStandby adds the branch $name-primary, and its standby router $name.
+func setUpStandby(s side, i instance) string {
+	add := api.AddDevice.Operation
+	s.must(changes(add, "", `{"name":"$name-primary","public_key":"$key","networks":["$prefix"],"tags":["one"]}`), i)
+	s.must(changes(add, "", `{"name":"$name","public_key":"$first","standby_for":"$name-primary","probe":"$host"}`), i)
+	return fmt.Sprint("device ", nodetest.Must(s.store.FindDevice(i.name)).ID)
+}
+
+func standbySubject() subject {
+	one := api.ChangeDevice.Operation
+	many := api.SetDetails.Operation
+	endsRole := restriction{holds: func(_, own, merged object) bool {
+		return merged == nil || (merged["StandbyFor"] == own["StandbyFor"] && merged["Networks"] == own["Networks"])
+	}}
+	return subject{"standby router", 1000, setUpStandby, []edit{
+		changes(one, "$name", `{"probe":"$host1"}`),
+		changes(many, "", `{"devices":["$name-primary"],"probe":"$host2"}`),
+		changes(one, "$name-primary", `{"networks":["$prefix","fd20:$n::/64"]}`),
+		restricts(one, "$name", `{"standby_for":""}`, endsRole),
+		restricts(many, "", `{"devices":["$name"],"standby_for":""}`, endsRole),
+		restricts(api.RemoveDevice.Operation, "$name", "", removal),
+	}}
+}
+
+func promotionSubject() subject {
+	one := api.ChangeDevice.Operation
+	return subject{"promoted router", 1000, setUpStandby, []edit{
+		changes(api.SetDetails.Operation, "", `{"devices":["$name"],"primary":true}`),
+		changes(one, "$name", `{"probe":"$host1"}`),
+		restricts(one, "$name", `{"enabled":false}`, keeps("Enabled")),
+		restricts(one, "$name", `{"expires":"2030-01-01T00:00:00Z"}`, keeps("Expires")),
+		restricts(api.RekeyDevice.Operation, "$name", `{"public_key":"$key"}`, endsKey),
 	}}
 }
 

@@ -98,14 +98,22 @@ func (d *Doctor) checkAddresses() (all []api.Check) {
 	return all
 }
 
-// checkBranches reports the networks behind devices that are not routed.
+// checkBranches reports the networks behind devices that are not routed, and the standby routers that do not fit their
+// primaries.
 func (d *Doctor) checkBranches() (all []api.Check) {
 	for _, b := range d.cfg.Store.Branches() {
-		if len(b.Unusable) > 0 {
-			all = append(all, problem.Branches.About(b.Name, b.Unusable[0].Error()+", and is not routed",
-				fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`",
-					b.Name)))
+		if b.Misfit != "" {
+			all = append(all, problem.Branches.About(b.Name, fmt.Sprintf("standby router %q %s", b.Name, b.Misfit),
+				fmt.Sprintf("run `gatemesh device set %s --probe ADDRESS`, which also copies the networks; then renew its file", b.Name)))
 		}
+		if len(b.Unusable) == 0 {
+			continue
+		}
+		hint := fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name)
+		if device, err := d.cfg.Store.DeviceRecord(b.Key); err == nil && device.IsStandby() {
+			hint = fmt.Sprintf("give it the branch with `gatemesh device set %s --primary`, or end its role with `gatemesh device set %[1]s --standby-for ''`", b.Name)
+		}
+		all = append(all, problem.Branches.About(b.Name, b.Unusable[0].Error()+", and is not routed", hint))
 	}
 	return all
 }

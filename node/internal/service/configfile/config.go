@@ -21,7 +21,7 @@ func (s *Service) ExportConfig(ctx context.Context, q api.ConfigQuery) (api.Conf
 	out, err := s.Config(ctx, q.Secrets)
 	if q.AllDevices {
 		out.AllDevices = true
-		out.Devices = configDevices(s.store.Devices(), q)
+		out.Devices = s.configDevices(q)
 	}
 	return out, err
 }
@@ -39,7 +39,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	out.Rules, err = s.configRules()
-	out.Devices = configDevices(s.store.Devices(), api.ConfigQuery{Secrets: secrets})
+	out.Devices = s.configDevices(api.ConfigQuery{Secrets: secrets})
 	return out, err
 }
 
@@ -200,8 +200,9 @@ func (s *Service) planDevicesAndNetworks(
 	lostAddresses := lostAddressWarnings(s.store.Devices(), edits)
 	p.Warnings = slices.Concat(owned.warnings, lostAddresses)
 	var removed []string
+	primaries := s.primaryNames(edits)
 	for _, e := range edits {
-		p.Changes = append(p.Changes, describeEdit(e))
+		p.Changes = append(p.Changes, describeEdit(e, primaries))
 		if e.New == nil {
 			removed = append(removed, e.Old.Name)
 		}

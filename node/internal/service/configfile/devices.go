@@ -21,9 +21,9 @@ import (
 )
 
 // configDevices returns the devices for a configuration document.
-func configDevices(all []*model.DeviceRecord, q api.ConfigQuery) []api.ConfigDevice {
+func (s *Service) configDevices(q api.ConfigQuery) []api.ConfigDevice {
 	out := []api.ConfigDevice{}
-	for _, d := range all {
+	for _, d := range s.store.Devices() {
 		if d.IsSelfAdded() && !q.AllDevices {
 			continue
 		}
@@ -36,6 +36,10 @@ func configDevices(all []*model.DeviceRecord, q api.ConfigQuery) []api.ConfigDev
 			Enabled:     exportedEnabled(!d.Disabled),
 			AddDisabled: !d.Enabled && !d.Disabled,
 			Details:     fleet.APIDetails(d.Texts()),
+		}
+		if d.IsStandby() {
+			c.StandbyFor = new(s.cfg.Fleet.PrimaryName(d.Device))
+			c.Networks = nil // they follow the primary's
 		}
 		if d.Enrolment.Identity != "" {
 			c.Identity = model.KeyString(d.ID)
@@ -72,6 +76,9 @@ func (s *Service) changedDevices(
 		have, staying = splitUnlistedSelfAdded(have, desired)
 	}
 	a.completeDevices(desired, have)
+	if err := a.resolvePrimaries(desired, have); err != nil {
+		return nil, err
+	}
 	pool, err := s.store.Pool()
 	if err != nil {
 		return nil, err
@@ -91,7 +98,10 @@ func (s *Service) changedDevices(
 			edits = append(edits, e)
 		}
 	}
-	return edits, checkStaying(staying, edits)
+	if err := checkStaying(staying, edits); err != nil {
+		return nil, err
+	}
+	return s.store.CompleteRouters(edits)
 }
 
 // desiredDevices parses the devices of a document, and looks up the keys that none of the existing devices has.
@@ -120,9 +130,14 @@ func (s *Service) desiredDevices(
 		if err := ownerByName(&w, owned, people); err != nil {
 			return nil, err
 		}
+		primary := w.StandbyFor
+		w.StandbyFor = nil
 		d, err := fleet.ParseDesired(w)
 		if err != nil {
 			return nil, err
+		}
+		if primary != nil {
+			d.Details[model.DetailStandbyFor] = *primary // a name until resolvePrimaries
 		}
 		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.Check(d.Key)); err != nil {
 			return nil, err
@@ -137,6 +152,43 @@ func (s *Service) desiredDevices(
 		return nil, err
 	}
 	return a.completeStale(desired, matches, c), nil
+}
+
+// resolvePrimaries replaces the name of each standby's primary by the ID of the device that has the name after the apply.
+func (a *configRequest) resolvePrimaries(want []cluster.DesiredDevice, have []model.Device) error {
+	ids := sync.OnceValue(func() map[string]model.DeviceID { return a.idsByName(want, have) })
+	for _, w := range want {
+		name := w.Details[model.DetailStandbyFor]
+		if name == "" || fleet.IsPrimaryID(name) {
+			continue
+		}
+		id, ok := ids()[name]
+		if !ok {
+			return fault.Errorf(fault.Invalid, "list the primary router too, or delete the standby router from the file",
+				"device %q is the standby router of %.64q, which would not exist", w.Name, name)
+		}
+		w.Details[model.DetailStandbyFor] = model.PrimaryText(id)
+	}
+	return nil
+}
+
+// idsByName returns the IDs of the devices that exist after the apply, by the names that they have then.
+func (a *configRequest) idsByName(want []cluster.DesiredDevice, have []model.Device) map[string]model.DeviceID {
+	matches := cluster.MatchDevices(have, want)
+	listed := map[*model.Device]bool{}
+	for _, old := range matches {
+		listed[old] = true
+	}
+	ids := map[string]model.DeviceID{}
+	for i := range have {
+		if d := &have[i]; a.Merge && !listed[d] {
+			ids[d.Name] = d.ID
+		}
+	}
+	for i, old := range matches {
+		ids[want[i].Name] = cluster.DeviceEdit{Old: old, New: &want[i]}.DeviceID()
+	}
+	return ids
 }
 
 // knownDevices finds the existing or removed device that an entry of a document stands for.
@@ -329,8 +381,24 @@ func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.N
 	return want, nil
 }
 
-// describeEdit describes an edit without revealing secrets.
-func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
+// primaryNames returns the names of the branches before and after the edits, by the text of DetailStandbyFor.
+func (s *Service) primaryNames(edits []cluster.DeviceEdit) map[string]string {
+	names := map[string]string{}
+	for _, b := range s.store.Branches() {
+		if d, err := s.store.DeviceRecord(b.Key); err == nil { // else it was removed meanwhile
+			names[model.PrimaryText(d.ID)] = d.Name
+		}
+	}
+	for _, e := range edits {
+		if e.New != nil && len(e.New.Networks) > 0 {
+			names[model.PrimaryText(e.DeviceID())] = e.New.Name
+		}
+	}
+	return names
+}
+
+// describeEdit describes an edit without revealing secrets. The map is from primaryNames, and may be nil.
+func describeEdit(e cluster.DeviceEdit, primaries map[string]string) api.ConfigChange {
 	switch {
 	case e.New == nil:
 		return api.ConfigChange{What: api.Removed, Object: "device " + e.Old.Name}
@@ -351,7 +419,7 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	had := e.Old.Texts()
 	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
 		was, is := had[name], e.New.Details[name]
-		field(name, was != is, cmp.Or(was, "none"), cmp.Or(is, "none"))
+		field(name, was != is, cmp.Or(primaries[was], was, "none"), cmp.Or(primaries[is], is, "none"))
 	}
 	if k := e.New.PresharedKey; k != nil && !bytes.Equal(k[:], e.Old.PresharedKey[:]) {
 		c.Fields = append(c.Fields, "preshared key")

@@ -71,7 +71,7 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 				} else {
 					pending = append(pending, d.Name)
 				}
-				if len(describeEdit(e).Fields) == 0 {
+				if len(describeEdit(e, nil).Fields) == 0 {
 					continue
 				}
 			}

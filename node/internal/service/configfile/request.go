@@ -314,6 +314,9 @@ func resetOmitted(w *cluster.DesiredDevice, old *model.Device, resets func(field
 			w.Details[name] = ""
 		}
 	}
+	if primary, listed := w.Details[model.DetailStandbyFor]; primary != "" || (!listed && old.IsStandby()) {
+		return // a standby's networks follow its primary's
+	}
 	if w.Networks == nil && len(old.Networks) > 0 && resets("networks") {
 		w.Networks = []model.BranchNetwork{}
 	}

@@ -266,7 +266,12 @@ func (a *configRequest) grantNothing(w *cluster.DesiredDevice, d *model.Device) 
 	w.KeepState = w.KeepState || w.Enabled
 	w.Networks = slices.DeleteFunc(w.Networks, func(n model.BranchNetwork) bool { return !slices.Contains(d.Networks, n) })
 	has := d.AllTexts()
-	w.Details[model.DetailOwner] = has[model.DetailOwner]
+	for _, name := range []string{model.DetailOwner, model.DetailStandbyFor, model.DetailProbe} {
+		w.Details[name] = has[name]
+	}
+	if d.IsStandby() {
+		w.Networks = nil
+	}
 	// The earlier expiry stays. Normalized times sort as text.
 	wanted, present := w.Details[model.DetailExpires], has[model.DetailExpires]
 	if wanted == "" || (present != "" && present < wanted) {

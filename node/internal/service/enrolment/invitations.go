@@ -20,6 +20,9 @@ import (
 // CreateInvitation implements [api.CreateInvitation].
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	d := rules.PlannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
+	if texts := i.Texts(); texts[model.DetailStandbyFor] != "" || texts[model.DetailProbe] != "" {
+		return api.Link{}, fault.Errorf(fault.Invalid, "use `gatemesh device add`", "an invitation cannot add a standby router")
+	}
 	origin, err := request.PageOrigin(ctx, s.cfg.Admin)
 	if err != nil {
 		return api.Link{}, err

@@ -27,6 +27,7 @@ func (s *Service) Plan(old model.Key, d model.Device, o api.FileOptions) (model.
 		if err := s.AddBranches(state, d.Networks); err != nil {
 			return f, err
 		}
+		state.AddProbe(d)
 		state, d = state.WithNewDevice(d)
 	}
 	return state.Issue(&d, f), nil

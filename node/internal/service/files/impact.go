@@ -46,7 +46,33 @@ func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
 	}
 	impact := devicefile.NewState(before, c.Before).ImpactOf(after, c.After, devices, revoked)
 	impact.LoseEntry = s.sendersTo(lostVirtual, devices)
-	return impact.Warnings(), nil
+	return append(cutOffBranches(c, revoked), impact.Warnings()...), nil
+}
+
+// cutOffBranches returns a warning if a change revokes the primary of a branch, but not its standby. An administrator
+// might expect the standby to take over.
+func cutOffBranches(c Change, revoked map[model.Key]bool) []api.ImpactWarning {
+	if len(revoked) == 0 {
+		return nil
+	}
+	var names []string
+	for _, b := range c.Stored.Branches() {
+		if !b.HasStandby() || !revoked[b.Key] || revoked[b.Standby.Key] {
+			continue
+		}
+		if standby, err := c.Outcome.State.Device(b.Standby.Key); err == nil && standby.IsStandby() {
+			names = append(names, b.Name)
+		}
+	}
+	if names == nil {
+		return nil
+	}
+	subject := api.ByNumber(len(names), "the branch ", "the branches ") + api.NameFew(names)
+	return []api.ImpactWarning{{
+		Text: subject + " would be cut off",
+		Made: subject + api.ByNumber(len(names), " is cut off", " are cut off"),
+		Hint: "a standby router routes nothing without its primary; `gatemesh device set STANDBY --primary` gives it the branch",
+	}}
 }
 
 // hasBranch reports whether one of the devices is a branch, whose networks the rules select together with the device.

@@ -57,6 +57,11 @@ func (s *Service) settingsOf(from *cluster.State, coming []netip.Prefix) (device
 		Host:     devicefile.HostDNS{Resolvers: host.Resolvers, AtTunnel: host.AtTunnel, Fails: fails},
 		Inner:    pool.InnerAddresses(),
 	}
+	for _, b := range from.Branches() {
+		if b.HasStandby() {
+			out.SetProbe(b.Prefixes, b.Standby.Probe)
+		}
+	}
 	out.FormerVirtual = from.FormerVirtualAddresses()
 	out.MTU, _ = strconv.Atoi(value(model.SettingDeviceMTU))
 	out.Stationary, _ = model.ParseTagList(value(model.SettingClientStationary))

@@ -50,6 +50,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
 		}
+		d.Networks = ConvertNetworks[api.BranchNetwork](want[i].Networks) // a standby has its primary's
 		if len(d.Networks) > 0 || want[i].File.Issued != typical.File.Issued {
 			plan.Branches[d.Name] = state.FileContents(want[i].File, want[i].Networks)
 		}
@@ -124,7 +125,7 @@ func (s *Service) parseBatch(
 		return nil, nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint",
 			"no gateway has a valid endpoint")
 	}
-	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
+	if _, err := s.parseDetails(b.Details.Texts()); err != nil {
 		return nil, nil, request.DeviceError("", err)
 	}
 	own := s.OwnKeys()
@@ -139,7 +140,7 @@ func (s *Service) parseBatch(
 			return nil, nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
 				"%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
-		w, err := parseBatchDevice(d, b.Details)
+		w, err := s.parseBatchDevice(d, b.Details)
 		w.File = file
 		if err == nil {
 			err = own.Check(w.Key)
@@ -162,6 +163,7 @@ func (s *Service) issueFiles(state *devicefile.State, want []cluster.DesiredDevi
 	var networks []model.BranchNetwork
 	for _, w := range want {
 		networks = append(networks, w.Networks...)
+		state.AddProbe(rules.PlannedDevice(w))
 	}
 	if err := s.cfg.Files.AddBranches(state, networks); err != nil {
 		return err
@@ -181,7 +183,7 @@ func (s *Service) issueFiles(state *devicefile.State, want []cluster.DesiredDevi
 }
 
 // parseBatchDevice returns a device of a batch that has the given common details.
-func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDevice, error) {
+func (s *Service) parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDevice, error) {
 	if d.Tags != nil {
 		d.Tags = slices.Concat(d.Tags, common.Tags)
 	}
@@ -195,10 +197,13 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 		Enabled:      new(!d.Disabled),
 		PresharedKey: &d.PresharedKey,
 	})
-	if err == nil {
-		w.Details, err = model.NormalDetails(texts)
+	if err != nil {
+		return w, err
 	}
-	return w, err
+	if w.Details, err = s.parseDetails(texts); err != nil {
+		return w, err
+	}
+	return w, s.completeStandby(&w)
 }
 
 // hashGateways returns [api.DeviceBatch.Gateways].
@@ -235,6 +240,9 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 		return api.Affected{}, err
 	}
 	out := s.affected(selected, c.DryRun)
+	if c.Primary {
+		return out, s.promote(ctx, selected, edit, change.Options{DryRun: c.DryRun, Force: c.Force})
+	}
 	if c.DryRun && isEmpty(edit) { // the caller only resolves the selection
 		return out, nil
 	}
@@ -258,7 +266,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 func (s *Service) parseChange(
 	ctx context.Context, c api.DetailChange, devices []model.Device,
 ) (cluster.DeviceChange, error) {
-	details, err := model.NormalDetails(c.Texts())
+	details, err := s.parseDetails(c.Texts())
 	edit := cluster.DeviceChange{
 		Name:       c.Name,
 		Enabled:    c.Enabled,
@@ -338,7 +346,8 @@ func (s *Service) changeDevices(
 	_, setsOwner := c.Details[model.DetailOwner]
 	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
 	o.Force = o.Force || !retags
-	if !retags && c.Networks == nil {
+	_, setsPrimary := c.Details[model.DetailStandbyFor]
+	if !retags && !setsPrimary && c.Networks == nil {
 		o.Guard = change.Counted
 	}
 	keys := keysOf(devices)

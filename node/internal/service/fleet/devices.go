@@ -85,6 +85,7 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 		addFile(o, d.File, &v)
 		addMarks(o, s.findings(d, &v))
 		addBranch(o, s.store.Branch(d.Key))
+		o.Routers = s.describeRouters(d.Key)
 		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
 			o.SilentSince = new(since.UTC().Truncate(time.Second))
 			o.Problems = append(o.Problems, mark)
@@ -122,6 +123,9 @@ func (s *Service) addDevice(
 ) (model.Device, error) {
 	networks := ConvertNetworks[model.BranchNetwork](d.Networks)
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks}
+	if err := s.completeStandby(&want); err != nil {
+		return model.Device{}, err
+	}
 	f, err := s.cfg.Files.Plan(key, rules.PlannedDevice(want), d.File)
 	if err != nil {
 		return model.Device{}, err
@@ -162,6 +166,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		Details:    c.Texts(),
 		Networks:   ConvertNetworks[model.BranchNetwork](c.Networks),
 		ResetClock: c.ResetClock,
+	}
+	if err := s.resolvePrimary(edit.Details); err != nil {
+		return api.Device{}, err
 	}
 	if c.Name != nil && *c.Name != d.Name {
 		edit.Name = c.Name
@@ -288,6 +295,7 @@ func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats de
 	}
 	out.Problems = append([]string{}, v.Problems...)
 	out.Details = APIDetails(d.AllTexts())
+	out.StandbyFor = new(s.PrimaryName(d))
 	out.Login = s.cfg.Rulebook.LatestLogin(d.Key)
 	out.Tags = d.Tags.List()
 	out.Owner = d.Owner

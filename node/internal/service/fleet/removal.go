@@ -39,7 +39,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 	o := change.Options{DryRun: r.DryRun, Expect: checkRemoval, Progress: progress}
 	if r.Force { // an expectation must never make it impossible to revoke access
 		o.Guard = change.Counted
-	} else if err := checkCallerStays(ctx, devices, hintLeaveOut); err != nil {
+	} else if err := cmp.Or(checkCallerStays(ctx, devices, hintLeaveOut), s.checkStandbysKeepPrimary(devices)); err != nil {
 		return api.Affected{}, err
 	}
 	affected := s.affected(devices, r.DryRun)

@@ -199,7 +199,7 @@ func (s *Service) stateFilter(
 	case "silent":
 		return func(d *model.DeviceRecord) bool { return isSilent(d.Key, v.silent) }, nil
 	case "branch":
-		return func(d *model.DeviceRecord) bool { return len(d.Networks) > 0 }, nil
+		return func(d *model.DeviceRecord) bool { return len(d.Networks) > 0 && !d.IsStandby() }, nil
 	case "always-on":
 		return func(d *model.DeviceRecord) bool { return d.IsAlwaysOn() }, nil
 	case "pending":

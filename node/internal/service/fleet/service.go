@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/redundancy"
+	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/cache"
@@ -45,6 +46,7 @@ type Config struct {
 	Silence      *devices.SilenceMonitor
 	Assessor     *redundancy.Assessor
 	Expiry       *expiry.Tracker
+	Routers      *routers.Selector
 	Access       *access.Manager
 	History      *history.History
 	Now          func() time.Time

@@ -35,7 +35,9 @@ func (s *Service) checkSilence() (all []api.Check) {
 	})
 	for _, d := range offline {
 		what := "device " + d.Name
-		if len(d.Networks) > 0 {
+		if b := s.store.BranchOf(d.Key); b.HasStandby() {
+			what = fmt.Sprintf("router %s of branch %s (%s)", d.Name, b.Name, d.Networks[0].Prefix)
+		} else if len(d.Networks) > 0 && !d.IsStandby() {
 			what = fmt.Sprintf("branch %s (%s)", d.Name, d.Networks[0].Prefix)
 		}
 		all = append(all, problem.DeviceOffline.About(d.Name,
@@ -106,19 +108,24 @@ func isSilent(k model.Key, r devices.SilenceReport) bool {
 	return !cmp.Or(r.Offline[k], r.OutageOf(k)).IsZero()
 }
 
-// Presence counts the branches, and the other devices that are always on.
+// Presence counts the branches, and the other devices that are always on. A branch with two routers counts once, in the
+// state of its active router.
 func (s *Service) Presence() (branches, others api.Presence) {
 	report := s.cfg.Silence.Report()
 	for _, d := range s.cfg.Silence.Watched() {
+		if d.IsStandby() {
+			continue
+		}
 		count := &others
 		if len(d.Networks) > 0 {
 			count = &branches
 		}
 		count.Total++
-		_, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
-		if _, offline := report.Offline[d.Key]; offline {
+		key := s.ActiveRouter(d.Key)
+		_, connected := s.cfg.SessionStats.ConnectedAt(key)
+		if _, offline := report.Offline[key]; offline {
 			count.Offline++
-		} else if connected && !isSilent(d.Key, report) {
+		} else if connected && !isSilent(key, report) {
 			count.Connected++
 		}
 	}

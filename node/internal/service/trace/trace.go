@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/change"
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
@@ -64,6 +65,9 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	}
 	s.cfg.Audit.Record(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
 	device := deviceStep(t.source)
+	if r := t.source.Routers; r != nil {
+		device.Text += fmt.Sprintf("; the active router of branch %s is %s", r.Primary.Name, r.ActiveName())
+	}
 	if serving, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
 		t.serving = serving
 	}
@@ -75,7 +79,7 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 		probe = t.probeStep(ctx)
 	}
 	out := api.Trace{
-		Steps:  []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe},
+		Steps:  []api.Check{device, t.loginStep(ctx, outcome), t.fileStep(), name, rule, exit, probe},
 		Denied: t.denials(ctx),
 	}
 	for i, name := range []string{"device", "login", "file", "dns", "rule", "exit", "probe"} {
@@ -117,9 +121,17 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 	}
 	if want.From != "" {
 		t.from, _ = netip.ParseAddr(want.From)
-		if k, _ := s.deviceAt(t.from); !isPlain(t.from) || k != t.source.stored.Key {
+		k, _ := s.deviceAt(t.from)
+		isOtherRouter := t.source.Routers != nil && !slices.Contains(t.source.stored.Addresses, t.from) &&
+			change.Carries(&t.source.stored, t.from) && s.cfg.Fleet.ActiveRouter(t.source.stored.Key) == k
+		if !isPlain(t.from) || (k != t.source.stored.Key && !isOtherRouter) {
 			return nil, fault.Errorf(fault.Invalid, "`gatemesh device list` shows its addresses and networks",
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
+		}
+		if k != t.source.stored.Key { // only the active router may send from the branch's networks
+			if t.source, err = s.tracedDevice(ctx, model.KeyString(k)); err != nil {
+				return nil, err
+			}
 		}
 	}
 	if t.files, err = s.cfg.Files.State(); err != nil {
@@ -148,13 +160,27 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 	return d, err
 }
 
-// deviceAt returns the device that has an address, or the branch that the address is behind.
+// loginHolder returns the device whose login counts for an address of d, or behind d: for the networks behind a standby,
+// that is the primary.
+func (s *Service) loginHolder(ctx context.Context, d tracedDevice, a netip.Addr) tracedDevice {
+	if !d.stored.IsStandby() || !change.Carries(&d.stored, a) || slices.Contains(d.stored.Addresses, a) {
+		return d
+	}
+	primary, err := s.tracedDevice(ctx, model.KeyString(s.store.BranchOf(d.stored.Key).Key))
+	if err != nil { // it was removed meanwhile
+		return d
+	}
+	return primary
+}
+
+// deviceAt returns the device that has an address, or the active router of the branch that the address is behind.
 func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
 	hasAddress := func(d *model.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }
 	if keys := s.store.DevicesWhere(hasAddress); len(keys) > 0 {
 		return keys[0], true
 	}
-	return s.store.BranchAt(a)
+	branch, ok := s.store.BranchAt(a)
+	return s.cfg.Fleet.ActiveRouter(branch), ok
 }
 
 var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]{1,253}))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
@@ -218,8 +244,9 @@ func deviceStep(d tracedDevice) api.Check {
 	return traceStep(api.OK, "", "%s is connected to %s from %s", d.Name, d.Gateway, d.Endpoint)
 }
 
-func (t *tracer) loginStep(o rules.Outcome) api.Check {
-	switch d := t.source; {
+func (t *tracer) loginStep(ctx context.Context, o rules.Outcome) api.Check {
+	d := t.loginHolder(ctx, t.source, t.from)
+	switch {
 	case d.Login == nil:
 		return traceStep(api.Skipped, "", "%s needs no login", d.Name)
 	case !d.locked():
@@ -232,7 +259,7 @@ func (t *tracer) loginStep(o rules.Outcome) api.Check {
 	}
 	page := t.cfg.Files.LoginURL(t.rules)
 	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"),
-		"%s is locked until %s logs in", t.source.Name, t.source.Owner)
+		"%s is locked until %s logs in", d.Name, d.Owner)
 }
 
 func (t *tracer) fileStep() api.Check {
@@ -529,10 +556,14 @@ func (t *tracer) destinationStep(ctx context.Context, k model.Key) api.Check {
 	step := deviceStep(d)
 	if back := t.routeStep(d, t.from); step.Result != api.Fail && back.Result == api.Fail {
 		step = back
-	} else if step.Result != api.Fail && d.locked() {
-		step = traceStep(api.Fail, "its owner must log in", "%s is locked", d.Name)
+	} else if holder := t.loginHolder(ctx, d, t.to); step.Result != api.Fail && holder.locked() {
+		step = traceStep(api.Fail, "its owner must log in", "%s is locked", holder.Name)
 	}
-	step.Text = fmt.Sprintf("%s belongs to %s; %s", t.to, d.Name, step.Text)
+	holder := d.Name
+	if r := d.Routers; r != nil && !slices.Contains(d.stored.Addresses, t.to) {
+		holder = fmt.Sprintf("branch %s, whose active router is %s", r.Primary.Name, d.Name)
+	}
+	step.Text = fmt.Sprintf("%s belongs to %s; %s", t.to, holder, step.Text)
 	return step
 }
 

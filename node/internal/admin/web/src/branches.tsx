@@ -1,11 +1,11 @@
 // Branches and devices that are always on, for the overview, the map and the networks.
 import { useState } from "preact/hooks"
 import { urlOf } from "./api"
-import { DeviceState } from "./device"
+import { activeRouter, DeviceState } from "./device"
 import { number } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
-import type { Overview, Presence } from "./types"
+import type { Device, Overview, Presence } from "./types"
 import { Card, Empty, Loaded, Pager, pageSize, Search, State, Table, When } from "./ui"
 
 const pace = { on: ["devices"], gap: 1000, every: 4000 }
@@ -36,6 +36,12 @@ export const Presences = ({ o }: { o: Overview }) =>
     </div>
   ) : null
 
+export function BranchState({ device: d }: { device: Device }) {
+  const standby = d.routers?.standby
+  if (!standby?.active) return <DeviceState device={d} />
+  return standby.connected ? <State tone="warn">Through its standby router</State> : <State tone="fail">Offline</State>
+}
+
 export function BranchCard() {
   const [{ q, offset }, setView] = useState({ q: "", offset: 0 })
   const read = useRead(urlOf("listDevices", { state: "branch", q, offset, limit: pageSize }), pace)
@@ -54,13 +60,14 @@ export function BranchCard() {
                   <>
                     <a href={deviceLink(d.id)}>{d.name}</a>
                     <small>{d.networks?.join(", ")}</small>
+                    {d.routers && <small>Active router: {activeRouter(d.routers).name}</small>}
                     {d.unrouted?.map(why => (
                       <small>Not routed: {why}</small>
                     ))}
                   </>
                 ),
               },
-              { head: "Gateway", class: "third prose exits", cell: d => <DeviceState device={d} /> },
+              { head: "Gateway", class: "third prose exits", cell: d => <BranchState device={d} /> },
               { head: "Last heard", class: "md end", cell: d => <When time={d.last_seen} /> },
             ]}
           />

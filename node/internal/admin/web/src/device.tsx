@@ -17,8 +17,14 @@ import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
 import { TraceDialog } from "./trace"
-import type { Device, Failure } from "./types"
+import type { BranchRouter, BranchRouters, Device, Failure } from "./types"
 import { Advice, Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, Said, State, When } from "./ui"
+
+export const activeRouter = (r: BranchRouters) => (r.standby.active ? r.standby : r.primary)
+
+const routerText = (r: BranchRouter) =>
+  `${r.name}: ${r.active ? "active" : "not active"}, ${r.connected ? "connected" : "not connected"}` +
+  (r.probes ? `, probes ${r.probes}` : "")
 
 export function DeviceState({ device: d }: { device: Device }) {
   if (d.enrolment?.pending) return <State tone="warn">Awaiting approval</State>
@@ -46,6 +52,8 @@ export const Marks = ({ device: d }: { device: Device }) => (
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && !isDemo.value && <Badge tone="warn">at risk</Badge>}
     {d.watched && !d.networks?.length && <Badge>always on</Badge>}
+    {!!d.standby_for && <Badge>standby router</Badge>}
+    {d.routers && activeRouter(d.routers).name == d.name && <Badge>active router</Badge>}
     {d.problems?.map(p => p != "offline" && <Badge tone="warn">{p}</Badge>)}
   </>
 )
@@ -60,13 +68,29 @@ const edit = (d: Device) =>
       <Tick label="Always on" name="always_on" initial={d.watched} hint="Raises an alert while the device is offline." />
       <SpeedLimitFields of={d} />
       <More>
-        {may.administer() && (
+        {may.administer() && !d.standby_for && (
           <Field
             label="Networks behind it"
             name="networks"
             placeholder="10.20.0.0/16, fd20::/48"
             defaultValue={d.networks?.join(", ")}
             hint="For the router of a branch. Renew its file afterwards."
+          />
+        )}
+        {may.administer() && (!!d.standby_for || !d.networks?.length) && (
+          <Field
+            label="Standby router for"
+            name="standby_for"
+            defaultValue={d.standby_for ?? ""}
+            hint="The name of a branch's primary router. Renew this device's file afterwards."
+          />
+        )}
+        {may.administer() && (!!d.routers || !d.networks?.length) && (
+          <Field
+            label="Probe address"
+            name="probe"
+            defaultValue={d.routers?.probe ?? ""}
+            hint="For a branch with two routers: a host in its networks that answers pings."
           />
         )}
         <Field
@@ -101,6 +125,8 @@ const edit = (d: Device) =>
           upload_limit: d.upload_limit,
           tags: d.tags?.join(", ") ?? "",
           networks: d.networks?.join(", ") ?? "",
+          standby_for: d.standby_for ?? "",
+          probe: d.routers?.probe ?? "",
         }
         const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => f in v && v[f] != was[f])
         if (!changed.length) return close()
@@ -152,6 +178,21 @@ const removeDevice = (d: Device) =>
     },
   )
 
+const promote = (d: Device) =>
+  confirm(
+    `Make ${d.name} the primary router?`,
+    <p>It gets the branch's rules, tags, owner, expiry and speed limits. The former primary loses its networks, and is disabled.</p>,
+    {
+      submit: "Make primary",
+      danger: true,
+      force: "Proceed anyway",
+      async run(_, s) {
+        await call("setDetails", { devices: [d.id], primary: true, force: s.forced })
+        return `${d.name} is the primary router.`
+      },
+    },
+  )
+
 const confirmName = (d: Device) =>
   confirm(
     `Confirm the name ${d.name}?`,
@@ -174,6 +215,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
       : ["Enable", () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`)],
   may.administer() && ["Change owner", () => changeOwner(d)],
   may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
+  may.administer() && !!d.standby_for && ["Make primary", () => promote(d)],
   ["Renew file", () => renewFile(d)],
   d.enabled && !d.enrolment && !d.networks?.length && ["Link for a new file", () => inviteToRenew(d)],
   ["New key", () => show(<Rekey device={d} />)],
@@ -305,6 +347,9 @@ function Details({ device: d }: { device: Device }) {
               of={{
                 Addresses: d.addresses?.map(a => <div>{a}</div>),
                 "Networks behind it": d.networks?.join(", "),
+                "Primary router": d.routers && routerText(d.routers.primary),
+                "Standby router": d.routers && routerText(d.routers.standby),
+                "Probe address": d.routers?.probe,
                 Tags: d.tags?.join(", "),
                 "Public key": (
                   <span class="inline">

@@ -2,8 +2,7 @@
 // A large cluster has too many links to draw, so its map is a grid of tiles.
 import { useState } from "preact/hooks"
 import { urlOf } from "./api"
-import { useBranches } from "./branches"
-import { DeviceState } from "./device"
+import { BranchState, useBranches } from "./branches"
 import { More } from "./form"
 import { count, duration, names, number } from "./format"
 import { gateways, overview, useRead } from "./live"
@@ -244,7 +243,7 @@ function Networks({ networks, branches, rows, selected }: Layout & { networks: N
             <a class="node network" href={deviceLink(d.id)} title={"Branch with " + d.networks?.join(", ")}>
               <b>{d.name}</b>
               <small>
-                <DeviceState device={d} />
+                <BranchState device={d} />
                 <span class="md"> · branch · {d.networks?.join(", ")}</span>
               </small>
             </a>

@@ -197,10 +197,25 @@ export interface BatchDevice {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
   disabled?: boolean
+}
+
+export interface BranchRouter {
+  name: string
+  active: boolean
+  connected: boolean
+  probes: string
+}
+
+export interface BranchRouters {
+  primary: BranchRouter
+  standby: BranchRouter
+  probe: string
 }
 
 export interface CSVFile {
@@ -317,6 +332,8 @@ export interface ConfigDevice {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
 }
@@ -469,12 +486,15 @@ export interface DetailChange {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   tag?: Array<string> | null
   untag?: Array<string> | null
   enabled?: boolean | null
   approve?: boolean
+  primary?: boolean
   reset_clock?: boolean
   force?: boolean
   dry_run?: boolean
@@ -502,6 +522,7 @@ export interface Device {
   file_reasons?: Array<string> | null
   findings?: Array<Check> | null
   conflicts?: Array<string> | null
+  routers?: BranchRouters | null
   rate?: Rate | null
   quality?: Quality | null
   speed_limits?: SpeedLimits | null
@@ -513,6 +534,8 @@ export interface Device {
   keepalive?: number | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   owner: string
@@ -537,6 +560,8 @@ export interface DeviceBatch {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   file?: FileOptions
@@ -555,6 +580,8 @@ export interface DeviceChange {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
@@ -1361,6 +1388,8 @@ export interface NewDevice {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   networks?: Array<string> | null
@@ -1389,6 +1418,8 @@ export interface NewInvitation {
   owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
+  standby_for?: string | null
+  probe?: string | null
   download_limit?: string | null
   upload_limit?: string | null
   renew?: boolean

@@ -1,0 +1,131 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+)
+
+// PromoteStandby makes a standby the primary of its branch, in one transaction. The standby gets the primary's
+// networks, tags and owner, and its place in rules and DNS records. It gets the earlier of both expiries, and the lower
+// of both speed limits. The former primary loses its networks and that place, and is disabled. If it has been removed,
+// it can no longer be restored. Errors: ErrNotFound and ErrDevicesChanged (both wrapped), *fault.Error, *BranchError.
+func (w Writer) PromoteStandby(ctx context.Context, key model.Key) error {
+	standby, err := w.store.Device(key)
+	if err != nil {
+		return err
+	}
+	if !standby.IsStandby() {
+		return fault.Errorf(fault.Invalid, "name the standby router; `gatemesh device show "+standby.Name+"` lists a branch's routers",
+			"device %q is no standby router", standby.Name)
+	}
+	var primary model.Device
+	err = w.store.View(func(txn snapshot) (err error) {
+		primary, err = primaryOf(txn, standby)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	none := map[string]string{model.DetailStandbyFor: "", model.DetailProbe: ""}
+	edits := []DeviceEdit{
+		{Old: &primary, New: &DesiredDevice{Name: primary.Name, Key: primary.Key, Networks: []model.BranchNetwork{}}},
+		{Old: &standby, New: &DesiredDevice{Name: standby.Name, Key: key, Networks: primary.Networks, Details: none}},
+	}
+	return w.claiming(ctx, Change{Devices: edits}, func() error {
+		return w.update(ctx, func(t *tx) error { return t.promote(key, primary) })
+	})
+}
+
+// primaryOf returns the primary of a standby: an existing branch, or a removed branch as a restore would bring it back.
+func primaryOf(s source, standby model.Device) (model.Device, error) {
+	r := refOfDevice(standby.StandbyFor)
+	e, err := s.Entity(r)
+	if err != nil {
+		return model.Device{}, err
+	}
+	record, err := s.Entity(removalKind.ref(r.ID()))
+	if err != nil {
+		return model.Device{}, err
+	}
+	var primary model.Device
+	if state, removed := decodeRemoval(record); e.Alive() {
+		primary = claimedDevice(r, e)
+	} else if removed {
+		primary = state.removedDevice(standby.StandbyFor, e).Device
+	}
+	if len(primary.Networks) == 0 || primary.IsStandby() {
+		return primary, fault.Errorf(fault.Invalid,
+			fmt.Sprintf("`gatemesh device set %s --standby-for '' --networks PREFIX` makes it a new branch, with its own rules", standby.Name),
+			"the branch of standby router %q no longer exists", standby.Name)
+	}
+	return primary, nil
+}
+
+// promote implements PromoteStandby. The networks of planned have been checked.
+func (t *tx) promote(key model.Key, planned model.Device) error {
+	r, e, err := deviceWithKey(t, key)
+	if err != nil {
+		return err
+	}
+	standby := claimedDevice(r, e)
+	primary, err := primaryOf(t, standby)
+	if err != nil {
+		return err
+	}
+	if primary.ID != planned.ID || !slices.Equal(primary.Networks, planned.Networks) {
+		return fmt.Errorf("%w: %q", ErrDevicesChanged, planned.Name)
+	}
+	details := promotedDetails(standby.Details, primary.Details).AllTexts()
+	fields := (&DesiredDevice{Networks: primary.Networks, Details: details}).addressCells(e)
+	fields[fieldRuleID] = []byte(primary.RuleIDOrNew())
+	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	if err := t.putDetails(r, details); err != nil {
+		return err
+	}
+	if err := t.followOwner(key); err != nil {
+		return err
+	}
+	return t.retire(primary)
+}
+
+// promotedDetails returns the details of a standby after its promotion.
+func promotedDetails(standby, primary model.Details) model.Details {
+	lower := func(a, b model.Speed) model.Speed { return min(cmp.Or(a, b), cmp.Or(b, a)) } // 0: no limit
+	d := standby
+	d.StandbyFor = model.DeviceID{}
+	d.Probe = netip.Addr{}
+	d.Tags = primary.Tags
+	d.Owner = primary.Owner
+	d.OwnerID = primary.OwnerID
+	d.DownloadLimit = lower(standby.DownloadLimit, primary.DownloadLimit)
+	d.UploadLimit = lower(standby.UploadLimit, primary.UploadLimit)
+	if d.Expires.IsZero() || primary.ExpiredAt(d.Expires) {
+		d.Expires = primary.Expires
+	}
+	return d
+}
+
+// retire takes the branch from a former primary. The transaction must have read the device.
+func (t *tx) retire(primary model.Device) error {
+	r := refOfDevice(primary.ID)
+	if !t.Stored(r).Alive() {
+		return t.forgetRemoval(primary.ID) // a restore would bring back the branch's RuleID
+	}
+	// an empty RuleID would not do, because Device.RuleIDOrNew would then return the branch's
+	sum := sha256.Sum256(fmt.Append(nil, primary.RuleIDOrNew(), t.Time))
+	fields := map[string][]byte{fieldNetworks: nil, fieldRuleID: hex.AppendEncode(nil, sum[:16])}
+	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	return t.disable(r)
+}
