@@ -134,7 +134,9 @@ func (r *run) try(ctx context.Context, devices int) (Trial, error) {
 		}
 	}
 	t := Trial{
-		Devices: devices, Unserved: devices - int(f.served.Load()), Unprotected: int(f.unprotected.Load()),
+		Devices:     devices,
+		Unserved:    devices - int(f.served.Load()),
+		Unprotected: int(f.unprotected.Load()),
 	}
 	p, _ := r.load(ctx, f.devices[:devices], float64(devices)*r.DeviceRate)
 	if err := ctx.Err(); err != nil {

@@ -296,7 +296,8 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 		return nil, fault.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
 	}
 	c := &Cluster{
-		own: &processes{dir: dir}, dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil },
+		own:  &processes{dir: dir},
+		dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil },
 	}
 	defer func() {
 		if ctx.Err() != nil && err != nil {

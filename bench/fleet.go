@@ -194,7 +194,8 @@ func (f *fleet) addClient(
 		return errors.New("the gateway assigned no IPv4 address to a device")
 	}
 	cfg := loadgen.Config{
-		Key: file.key, Keepalive: time.Duration(file.Keepalive) * time.Second,
+		Key:       file.key,
+		Keepalive: time.Duration(file.Keepalive) * time.Second,
 		Receive:   func(packet []byte) { f.receive(d, packet) },
 		Handshake: func(peer int) { f.onHandshake(d, peer) },
 	}
@@ -231,9 +232,12 @@ func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	ip := header.IPv4(packet)
 	icmp := header.ICMPv4(packet[header.IPv4MinimumSize:pingHead])
 	ip.Encode(&header.IPv4Fields{
-		TotalLength: uint16(len(packet)), TTL: 64, Protocol: uint8(header.ICMPv4ProtocolNumber),
-		Flags:   header.IPv4FlagDontFragment,
-		SrcAddr: tcpip.AddrFrom4(d.address.As4()), DstAddr: tcpip.AddrFrom4(f.target.As4()),
+		TotalLength: uint16(len(packet)),
+		TTL:         64,
+		Protocol:    uint8(header.ICMPv4ProtocolNumber),
+		Flags:       header.IPv4FlagDontFragment,
+		SrcAddr:     tcpip.AddrFrom4(d.address.As4()),
+		DstAddr:     tcpip.AddrFrom4(f.target.As4()),
 	})
 	ip.SetChecksum(^ip.CalculateChecksum())
 	icmp.SetType(header.ICMPv4Echo)
@@ -347,7 +351,8 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	var added atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("adding devices: %d of %d", added.Load(), r.Devices) })
 	all := api.DeviceBatch{File: r.File, Details: api.Details{
-		Tags: []string{api.BenchmarkTag}, Note: new("added by `gatemesh bench`"),
+		Tags:    []string{api.BenchmarkTag},
+		Note:    new("added by `gatemesh bench`"),
 		Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
 	if r.Kind == demoKind {
@@ -359,7 +364,8 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	}
 	for i, k := range keys {
 		all.Devices = append(all.Devices, api.BatchDevice{
-			Where: count(r.Devices, "device"), Name: fmt.Sprintf("%s-%d", r.name, i+1),
+			Where:     count(r.Devices, "device"),
+			Name:      fmt.Sprintf("%s-%d", r.name, i+1),
 			PublicKey: base64.StdEncoding.EncodeToString(k.Public[:]),
 		})
 	}

@@ -85,8 +85,11 @@ func (r *run) usage(ctx context.Context) usage {
 	waits := []metrics.Sample{{Name: "/sched/latencies:seconds"}}
 	metrics.Read(waits)
 	u := usage{
-		generator: ownCPU(), gateways: map[string]gatewayUsage{}, waits: waits[0].Value.Float64Histogram(),
-		handshakes: int(r.fleet.handshakes.Load()), initiations: r.fleet.initiations(),
+		generator:   ownCPU(),
+		gateways:    map[string]gatewayUsage{},
+		waits:       waits[0].Value.Float64Histogram(),
+		handshakes:  int(r.fleet.handshakes.Load()),
+		initiations: r.fleet.initiations(),
 	}
 	var mu sync.Mutex
 	var all sync.WaitGroup
@@ -140,16 +143,21 @@ func (r *run) cost(ctx context.Context) Result {
 	elapsed := time.Since(m.began)
 	after := r.usage(context.WithoutCancel(ctx))
 	res := Result{
-		Kind: r.Kind, Devices: r.Devices, Limits: r.Limits,
-		Started: m.began.Truncate(time.Second), Seconds: elapsed.Seconds(),
-		Own: r.cluster.own != nil, Version: r.cluster.status.Version,
+		Kind:        r.Kind,
+		Devices:     r.Devices,
+		Limits:      r.Limits,
+		Started:     m.began.Truncate(time.Second),
+		Seconds:     elapsed.Seconds(),
+		Own:         r.cluster.own != nil,
+		Version:     r.cluster.status.Version,
 		Handshakes:  after.handshakes - m.before.handshakes,
 		Initiations: after.initiations - m.before.initiations,
 		Events:      r.eventsFrom(m.began),
 		Generator: Generator{
-			System: runtime.GOOS + "/" + runtime.GOARCH, Cores: runtime.GOMAXPROCS(0),
-			CPU: (after.generator - m.before.generator).Seconds(),
-			Lag: milliseconds(max(m.late.quantile(0.99), longWait(m.before.waits, after.waits))),
+			System: runtime.GOOS + "/" + runtime.GOARCH,
+			Cores:  runtime.GOMAXPROCS(0),
+			CPU:    (after.generator - m.before.generator).Seconds(),
+			Lag:    milliseconds(max(m.late.quantile(0.99), longWait(m.before.waits, after.waits))),
 		},
 	}
 	if skipped := m.skipped.Load(); skipped > 0 {
@@ -290,8 +298,11 @@ func (h *histogram) quantile(q float64) time.Duration {
 
 func (h *histogram) summary(key, label string) Distribution {
 	d := Distribution{
-		key: key, Label: label, Median: milliseconds(h.quantile(0.5)), P90: milliseconds(h.quantile(0.9)),
-		P99: milliseconds(h.quantile(0.99)),
+		key:    key,
+		Label:  label,
+		Median: milliseconds(h.quantile(0.5)),
+		P90:    milliseconds(h.quantile(0.9)),
+		P99:    milliseconds(h.quantile(0.99)),
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -69,7 +69,10 @@ func (l *lab) flood(c candidate, o options, add func(string, float64)) (err erro
 	}
 	defer flooder.end()
 	interactive, err := l.startLoad(job{
-		Server: g.public, Inner: g.inner, Devices: played[1:], Flood: &floodJob{true, length},
+		Server:  g.public,
+		Inner:   g.inner,
+		Devices: played[1:],
+		Flood:   &floodJob{true, length},
 	}, loadCore)
 	if err != nil {
 		return err

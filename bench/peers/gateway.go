@@ -271,7 +271,9 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 	for i, d := range devices {
 		group.Go(func() (err error) {
 			files[i], err = api.AddDevice.Call(ctx, client, "", api.NewDevice{
-				Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i),
+				Name:           fmt.Sprintf("d%d", i),
+				PublicKey:      text(d.public),
+				File:           file(i),
 				NoPresharedKey: true, // as at the other servers
 			})
 			return err

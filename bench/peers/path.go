@@ -26,7 +26,10 @@ var (
 	udpPath       = path{name: "udp", dataplane: "tun", ownClient: true}
 	websocketPath = path{name: "websocket", dataplane: "tun", ownClient: true, blockUDP: true}
 	forwardPath   = path{
-		name: "forward", dataplane: "tun", ownClient: true, flags: []string{"--forward", "5201:" + iperfAddr + ":5201"},
+		name:      "forward",
+		dataplane: "tun",
+		ownClient: true,
+		flags:     []string{"--forward", "5201:" + iperfAddr + ":5201"},
 	}
 )
 

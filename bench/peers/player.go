@@ -118,7 +118,9 @@ func shake(players []player, prepared []preparedInitiation) (outcome, error) {
 	}
 	err := group.Wait()
 	return outcome{
-		Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds(),
+		Done:    int(count.responses.Load()),
+		Cookies: int(count.cookies.Load()),
+		Seconds: time.Since(begin).Seconds(),
 	}, err
 }
 

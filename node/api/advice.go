@@ -16,7 +16,9 @@ type Advised interface {
 
 // AdviceField describes the member "advice", which holds the result of [fault.Split].
 var AdviceField = reflect.StructField{
-	Name: "Advice", Type: reflect.TypeFor[[]fault.Part](), Tag: `json:"advice,omitempty"`,
+	Name: "Advice",
+	Type: reflect.TypeFor[[]fault.Part](),
+	Tag:  `json:"advice,omitempty"`,
 }
 
 // IsAdvised reports whether a struct type, or the pointer to it, is [Advised].

@@ -241,7 +241,11 @@ func (p DevicePlan) FileContents(i int) FileContents {
 		e = own
 	}
 	e.Device = Device{
-		Name: d.Name, ID: d.PublicKey, PublicKey: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks,
+		Name:      d.Name,
+		ID:        d.PublicKey,
+		PublicKey: d.PublicKey,
+		Addresses: d.Addresses,
+		Networks:  d.Networks,
 	}
 	e.Backups = p.Backups[i]
 	e.PresharedKey = d.PresharedKey

@@ -367,7 +367,11 @@ func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error,
 
 var (
 	newPassphrase = secret{
-		what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--recipient", twice: true,
+		what:      "passphrase",
+		flag:      "passphrase",
+		env:       "GATEMESH_PASSPHRASE",
+		otherwise: "--recipient",
+		twice:     true,
 	}
 	passphrase  = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity"}
 	ageIdentity = secret{what: "identity", flag: "identity", optional: true, multiline: true}

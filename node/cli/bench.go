@@ -305,7 +305,10 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 		return cfg, err
 	}
 	cfg = bench.Config{
-		Kind: c.Command.Name, Target: c.String("target"), Rate: 1e6 * c.Float64("rate"), Command: askCommand(c),
+		Kind:    c.Command.Name,
+		Target:  c.String("target"),
+		Rate:    1e6 * c.Float64("rate"),
+		Command: askCommand(c),
 	}
 	fewest := 1
 	if cfg.Kind == bench.Failover || cfg.Kind == bench.Drain {

@@ -196,7 +196,9 @@ var (
 		DefaultText: "the system's CAs",
 	}
 	apiToken = secret{
-		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN",
+		what:      "API token",
+		flag:      "api-token",
+		env:       "GATEMESH_API_TOKEN",
 		otherwise: "create one with `gatemesh api-token create`",
 	}
 )

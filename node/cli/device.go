@@ -138,11 +138,16 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 	return ask(c, func(s *rpc.Client) error {
 		if c.Bool("dry-run") {
 			return checkFile(c, s, rekeyVerb, api.FileCheck{
-				DeviceSelection: sel, File: options, Rekey: true, PublicKey: public,
+				DeviceSelection: sel,
+				File:            options,
+				Rekey:           true,
+				PublicKey:       public,
 			})
 		}
 		e, err := api.RekeyDevice.Call(c.Context, s, sel.Devices[0], api.NewKey{
-			PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name),
+			PublicKey:      public,
+			File:           options,
+			NoPresharedKey: c.Bool(noPresharedFlag.Name),
 		})
 		if err != nil {
 			return err

@@ -125,7 +125,9 @@ func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.
 		return err
 	}
 	e, err := api.RekeyDevice.Call(c.Context, s, d.ID, api.NewKey{
-		PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name),
+		PublicKey:      public,
+		File:           options,
+		NoPresharedKey: c.Bool(noPresharedFlag.Name),
 	})
 	if err == nil {
 		err = atomicfile.Write(path, []byte(wgquick.Text(e, file)))

@@ -46,8 +46,12 @@ func readFilter(c *cli.Context) (api.DeviceQuery, error) {
 		}
 	}
 	return api.DeviceQuery{
-		State: c.String("state"), Gateway: c.String("gateway"), Site: c.String("site"), Owner: c.String("owned-by"),
-		Seen: c.String("seen"), NotSeen: c.String("not-seen"),
+		State:      c.String("state"),
+		Gateway:    c.String("gateway"),
+		Site:       c.String("site"),
+		Owner:      c.String("owned-by"),
+		Seen:       c.String("seen"),
+		NotSeen:    c.String("not-seen"),
 		Version:    c.String("client-version"),
 		NotVersion: c.String("not-client-version"),
 	}, nil
@@ -201,7 +205,9 @@ func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 	return ask(c, func(s *rpc.Client) error {
 		if !r.DryRun && !isSingle(c, sel) && !c.Bool(yesFlag.Name) {
 			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{
-				DeviceSelection: sel, DryRun: true, Force: r.Force,
+				DeviceSelection: sel,
+				DryRun:          true,
+				Force:           r.Force,
 			})
 			if err != nil {
 				return err
@@ -311,7 +317,9 @@ func deviceExportCommand() *cli.Command {
 	cmd.Action = func(c *cli.Context) error {
 		if filter, err := readFilter(c); err == nil && c.NArg() == 0 && !c.IsSet("file") {
 			return deviceExport(c, api.DeviceSelection{
-				Devices: []string{"*"}, Filter: &filter, Except: c.StringSlice(exceptFlag.Name),
+				Devices: []string{"*"},
+				Filter:  &filter,
+				Except:  c.StringSlice(exceptFlag.Name),
 			})
 		}
 		return exportSome(c)

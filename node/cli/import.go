@@ -35,7 +35,10 @@ const (
 
 var (
 	importKey = secret{
-		what: "private key", flag: "private-key", env: "GATEMESH_IMPORT_PRIVATE_KEY", optional: true,
+		what:     "private key",
+		flag:     "private-key",
+		env:      "GATEMESH_IMPORT_PRIVATE_KEY",
+		optional: true,
 	}
 	importPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true}
 )
@@ -101,7 +104,9 @@ func readImport(given upSettings, path string) (q importRequest, err error) {
 
 func importOptions(given upSettings) (opts importer.Options, err error) {
 	opts = importer.Options{
-		Interface: given.forThisStart("interface"), Running: given.forThisStart("running"), Stdin: given.c.App.Reader,
+		Interface: given.forThisStart("interface"),
+		Running:   given.forThisStart("running"),
+		Stdin:     given.c.App.Reader,
 	}
 	if s := given.forThisStart("port"); s != "" {
 		port, err := strconv.ParseUint(s, 10, 16)
@@ -162,7 +167,8 @@ func importRunning(c *cli.Context, path string) error {
 	start := startAndImportCommand(serviceStartCommand(c), path)
 	return ask(c, func(s *rpc.Client) error {
 		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{
-			Server: q.Server.WithoutSecrets(), DryRun: true,
+			Server: q.Server.WithoutSecrets(),
+			DryRun: true,
 		})
 		switch stopped := errors.Is(err, rpc.ErrNotRunning); {
 		case stopped && q.dryRun:
@@ -299,9 +305,13 @@ func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
 		r.Hooks = importer.MarkOpening(r.Hooks, change.Opens)
 	}
 	report := importReport{
-		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan,
-		Changes:  importChanges(r, plan),
-		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...),
+		Files:     r.Files,
+		Interface: r.Interface,
+		Server:    r.Server.WithoutSecrets(),
+		Plan:      plan,
+		Changes:   importChanges(r, plan),
+		Warnings:  append([]importer.Warning{}, r.Warnings...),
+		Hooks:     append([]importer.Hook{}, r.Hooks...),
 		Obstacles: []*fault.Error{},
 	}
 	report.Plan.Changes = []api.ImportChange{} // they are among report.Changes

@@ -235,7 +235,10 @@ func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
 		return a
 	}
 	return slog.New(tint.NewTextHandler(w, &tint.Options{
-		Level: level, TimeFormat: time.TimeOnly, NoColor: os.Getenv("NO_COLOR") != "", ReplaceAttr: escape,
+		Level:       level,
+		TimeFormat:  time.TimeOnly,
+		NoColor:     os.Getenv("NO_COLOR") != "",
+		ReplaceAttr: escape,
 	}))
 }
 

@@ -61,8 +61,9 @@ func RemoteHandler(
 	s WebService, identify func(context.Context, api.Caller) context.Context, log *slog.Logger,
 ) http.Handler {
 	mux := &Router{
-		service: s, log: log,
-		guard: func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) },
+		service: s,
+		log:     log,
+		guard:   func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) },
 	}
 	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
@@ -190,7 +191,13 @@ type OpenIDLogins interface {
 // on the redirect from the provider.
 func setCookie(w http.ResponseWriter, name, value string, life time.Duration, site http.SameSite) {
 	http.SetCookie(w, &http.Cookie{
-		Name: name, Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: true, HttpOnly: true, SameSite: site,
+		Name:     name,
+		Value:    value,
+		Path:     "/",
+		MaxAge:   int(life.Seconds()),
+		Secure:   true,
+		HttpOnly: true,
+		SameSite: site,
 	})
 }
 
@@ -271,7 +278,12 @@ func ServeOpenID(mux *Router, s OpenIDLogins) {
 			}
 			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
 			http.SetCookie(w, &http.Cookie{
-				Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode,
+				Name:     RefusalCookie,
+				Value:    why,
+				Path:     "/",
+				MaxAge:   60,
+				Secure:   true,
+				SameSite: http.SameSiteLaxMode,
 			})
 		}
 		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)

@@ -59,7 +59,9 @@ type Client struct {
 func NewClient(path string) *Client {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return private.Dial(ctx, path) }
 	return &Client{
-		where: path, base: "http://gatemesh", http: http.Client{Transport: &http.Transport{DialContext: dial}},
+		where: path,
+		base:  "http://gatemesh",
+		http:  http.Client{Transport: &http.Transport{DialContext: dial}},
 	}
 }
 

@@ -34,7 +34,12 @@ func Refuse(w http.ResponseWriter, err error) {
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)
 	response := api.ErrorResponse{
-		Title: http.StatusText(status), Status: status, Detail: e.Message, Code: e.Code, Hint: e.Hint, Fields: e.Fields,
+		Title:  http.StatusText(status),
+		Status: status,
+		Detail: e.Message,
+		Code:   e.Code,
+		Hint:   e.Hint,
+		Fields: e.Fields,
 	}
 	_ = writeResponse(w, response) // fails only if the client has disconnected
 }

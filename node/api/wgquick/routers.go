@@ -60,10 +60,13 @@ type routerPeer struct {
 // newRouter returns the content of the file that consists of f and the backup gateways of e.
 func newRouter(e api.FileContents, f File) router {
 	r := router{
-		name: plain(e.Device.Name), publicKey: plain(e.Device.ID), privateKey: f.Interface.Get("PrivateKey"),
+		name:         plain(e.Device.Name),
+		publicKey:    plain(e.Device.ID),
+		privateKey:   f.Interface.Get("PrivateKey"),
 		presharedKey: plain(e.PresharedKey),
-		addresses:    parsePrefixes(f.Interface.Get("Address")), mtu: plain(cmp.Or(f.Interface.Get("MTU"), "1420")),
-		keepalive: e.Keepalive,
+		addresses:    parsePrefixes(f.Interface.Get("Address")),
+		mtu:          plain(cmp.Or(f.Interface.Get("MTU"), "1420")),
+		keepalive:    e.Keepalive,
 	}
 	if r.privateKey != api.KeyPlaceholder {
 		r.privateKey = plain(r.privateKey)

@@ -415,8 +415,11 @@ func (r *record) hooks(get func(name string) string) {
 // restriction records a manager setting that limits what clients can reach. The setting is stored as a Hook.
 func (r *record) restriction(key, value string) {
 	r.b.Hooks = append(r.b.Hooks, Hook{
-		Where: printable.Text(r.where), Key: key, Command: sanitize(shorten(value, maxNote)), Effect: Restricts,
-		Here: hereRestricts,
+		Where:   printable.Text(r.where),
+		Key:     key,
+		Command: sanitize(shorten(value, maxNote)),
+		Effect:  Restricts,
+		Here:    hereRestricts,
 	})
 }
 

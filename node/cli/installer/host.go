@@ -159,8 +159,10 @@ type launchd struct{ host }
 
 func newLaunchd(h host) *Installer {
 	return &Installer{
-		Data: h.root + unixData, Settings: daemonSettings, LogHint: daemonLog + " has its messages",
-		manager: launchd{h},
+		Data:     h.root + unixData,
+		Settings: daemonSettings,
+		LogHint:  daemonLog + " has its messages",
+		manager:  launchd{h},
 	}
 }
 

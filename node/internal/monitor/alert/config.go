@@ -28,9 +28,17 @@ func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 			}
 		}
 		all = append(all, api.ConfigReceiver{
-			Name: r.Name, Kind: &r.Kind, URL: unless(r.URL, ""), User: unless(r.User, ""), CA: unless(r.CA, ""),
-			Certificate: unless(r.Certificate, ""), Framing: unless(r.Framing, ""), From: unless(r.From, ""), To: r.To,
-			Categories: r.Categories, Severity: new(cmp.Or(r.Severity, warning)),
+			Name:        r.Name,
+			Kind:        &r.Kind,
+			URL:         unless(r.URL, ""),
+			User:        unless(r.User, ""),
+			CA:          unless(r.CA, ""),
+			Certificate: unless(r.Certificate, ""),
+			Framing:     unless(r.Framing, ""),
+			From:        unless(r.From, ""),
+			To:          r.To,
+			Categories:  r.Categories,
+			Severity:    new(cmp.Or(r.Severity, warning)),
 		})
 	}
 	for _, name := range s.suspended {
@@ -147,8 +155,13 @@ func (p *ReceiverPlan) check(was, is api.NewReceiver, c api.ConfigReceiver, o Pl
 // withoutSecrets returns c with only the fields that [api.Receiver] shows. Some services use a token as the user.
 func withoutSecrets(c api.ConfigReceiver) api.ConfigReceiver {
 	public := api.ConfigReceiver{
-		Name: c.Name, Kind: c.Kind, Framing: c.Framing, From: c.From, To: c.To, Categories: c.Categories,
-		Severity: c.Severity,
+		Name:       c.Name,
+		Kind:       c.Kind,
+		Framing:    c.Framing,
+		From:       c.From,
+		To:         c.To,
+		Categories: c.Categories,
+		Severity:   c.Severity,
 	}
 	if c.URL != nil && !hasSecretURL(api.NewReceiver{URL: *c.URL}) {
 		public.URL = c.URL

@@ -172,7 +172,11 @@ func (m *Manager) toRefresh(r receiver, o *outbox, next *alarmClock) []*entry {
 
 func (m *Manager) newMessage(id string) notify.Message {
 	return notify.Message{
-		ID: id, Status: notify.Firing, Cluster: m.cfg.Cluster, Sender: m.ownName(), Time: m.cfg.Now().UTC(),
+		ID:      id,
+		Status:  notify.Firing,
+		Cluster: m.cfg.Cluster,
+		Sender:  m.ownName(),
+		Time:    m.cfg.Now().UTC(),
 	}
 }
 
@@ -305,8 +309,12 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	firing := m.newMessage("test-" + strings.ToLower(rand.Text()[:11]))
 	m.mu.Unlock()
 	a := api.ClusterAlert{
-		ID: firing.ID, Rule: "test", Category: "cluster", Severity: warning, Since: firing.Time,
-		Text: "this is a test; nothing is wrong",
+		ID:       firing.ID,
+		Rule:     "test",
+		Category: "cluster",
+		Severity: warning,
+		Since:    firing.Time,
+		Text:     "this is a test; nothing is wrong",
 	}
 	resolved := firing
 	firing.Alerts = []api.ClusterAlert{a}

@@ -141,7 +141,8 @@ func (m *Manager) problems() map[key]finding {
 			}
 		default:
 			found[absent] = finding{
-				text: "gateway " + name + " is not running, or cannot be reached", hint: "start it, or check the network; " + remove,
+				text: "gateway " + name + " is not running, or cannot be reached",
+				hint: "start it, or check the network; " + remove,
 			}
 		}
 	}
@@ -239,10 +240,15 @@ func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 
 func (m *Manager) raise(k key, r rule, p finding) {
 	details := raised{
-		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run,
+		Since:    max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()),
+		By:       m.cfg.Self,
+		Run:      p.run,
 		Category: r.Category,
 		Silent:   k.Rule == ruleDown && m.deaths[k.Gateway].silent,
-		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
+		Severity: r.Severity,
+		Name:     m.settings.members[k.Gateway],
+		Text:     p.text,
+		Hint:     p.hint,
 	}
 	episode := m.notificationLog.nextEpisode(k, details)
 	if k.Rule == ruleDown && m.wasCutOff(k.Gateway) {

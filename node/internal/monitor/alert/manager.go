@@ -84,12 +84,17 @@ type Manager struct {
 // New loads the notification log. An unreadable log counts as empty, since the other gateways have copies.
 func New(cfg Config) *Manager {
 	m := &Manager{
-		cfg: cfg, run: rand.Uint64() | 1,
-		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
-		settings: &settings{rules: catalogue}, notificationLog: newNotificationLog(cfg.Cluster),
-		peers: map[gateway.ID]*peer{}, deaths: map[gateway.ID]death{}, gone: map[string]time.Time{},
-		outboxes: map[string]*outbox{},
-		goodbyes: map[gateway.ID]goodbye{},
+		cfg:             cfg,
+		run:             rand.Uint64() | 1,
+		wakeup:          make(chan struct{}, 1),
+		unsaved:         make(chan struct{}, 1),
+		settings:        &settings{rules: catalogue},
+		notificationLog: newNotificationLog(cfg.Cluster),
+		peers:           map[gateway.ID]*peer{},
+		deaths:          map[gateway.ID]death{},
+		gone:            map[string]time.Time{},
+		outboxes:        map[string]*outbox{},
+		goodbyes:        map[gateway.ID]goodbye{},
 	}
 	m.stale.Store(true)
 	m.load()

@@ -111,9 +111,15 @@ func (e *entry) markDelivered(receiver string, t delivery) bool {
 func (e *entry) public() api.ClusterAlert {
 	r := e.Raised
 	a := api.ClusterAlert{
-		ID: e.id, Rule: e.Key.Rule, Category: r.Category, Severity: r.Severity, Gateway: r.Name, Text: r.Text,
-		Hint: r.Hint, Since: e.since(),
-		Subject: e.Key.Thing,
+		ID:       e.id,
+		Rule:     e.Key.Rule,
+		Category: r.Category,
+		Severity: r.Severity,
+		Gateway:  r.Name,
+		Text:     r.Text,
+		Hint:     r.Hint,
+		Since:    e.since(),
+		Subject:  e.Key.Thing,
 	}
 	if !e.Key.Gateway.IsZero() {
 		a.GatewayID = e.Key.Gateway.String()

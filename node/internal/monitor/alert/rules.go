@@ -37,10 +37,15 @@ const warning, critical = api.SeverityWarning, api.SeverityCritical
 var catalogue = func() (all []rule) {
 	for _, k := range problem.Kinds() {
 		all = append(all, rule{limit: k.Threshold.Max, follows: k.Follows, AlertRule: api.AlertRule{
-			Name: k.Code, Category: k.Category, Meaning: k.Summary, Enabled: !k.Quiet,
-			Severity: problem.Severity(k.Critical),
-			Wait:     int(k.AlertAfter / time.Second), Settle: defaultSettle, Threshold: k.Threshold.Default,
-			Unit: k.Threshold.Unit,
+			Name:      k.Code,
+			Category:  k.Category,
+			Meaning:   k.Summary,
+			Enabled:   !k.Quiet,
+			Severity:  problem.Severity(k.Critical),
+			Wait:      int(k.AlertAfter / time.Second),
+			Settle:    defaultSettle,
+			Threshold: k.Threshold.Default,
+			Unit:      k.Threshold.Unit,
 		}})
 	}
 	return all

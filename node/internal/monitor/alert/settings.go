@@ -48,9 +48,16 @@ func (r receiver) takes(e *entry) bool {
 
 func (r receiver) public() api.Receiver {
 	return api.Receiver{
-		Name: r.Name, Kind: r.Kind, Server: notify.Server(r.NewReceiver), To: r.To, Categories: r.Categories,
-		Severity: cmp.Or(r.Severity, warning), From: r.From, Framing: r.Framing,
-		HasSecret: r.Secret != "", HasTLS: r.CA != "" || r.Certificate != "",
+		Name:       r.Name,
+		Kind:       r.Kind,
+		Server:     notify.Server(r.NewReceiver),
+		To:         r.To,
+		Categories: r.Categories,
+		Severity:   cmp.Or(r.Severity, warning),
+		From:       r.From,
+		Framing:    r.Framing,
+		HasSecret:  r.Secret != "",
+		HasTLS:     r.CA != "" || r.Certificate != "",
 	}
 }
 
@@ -224,9 +231,11 @@ func (m *Manager) ChangeRule(
 		}
 		r, err = was.with(c)
 		return ruleSettings(name, api.AlertRuleChange{
-			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity),
-			Wait:   unless(r.Wait, usual.Wait),
-			Settle: unless(r.Settle, usual.Settle), Threshold: unless(r.Threshold, usual.Threshold),
+			Enabled:   unless(r.Enabled, usual.Enabled),
+			Severity:  unless(r.Severity, usual.Severity),
+			Wait:      unless(r.Wait, usual.Wait),
+			Settle:    unless(r.Settle, usual.Settle),
+			Threshold: unless(r.Threshold, usual.Threshold),
 		}), err
 	})
 	return r.AlertRule, err
@@ -277,7 +286,8 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 	}
 	for _, name := range s.suspended {
 		all = append(all, api.Receiver{
-			Name: name, Problem: "it was configured by an evicted gateway or a newer gatemesh version",
+			Name:    name,
+			Problem: "it was configured by an evicted gateway or a newer gatemesh version",
 		})
 	}
 	return all, nil
@@ -431,8 +441,10 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		return x, fault.Errorf(fault.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
-		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second),
-		Comment: printable.Line(n.Comment, 200),
+		Rule:     n.Rule,
+		Category: n.Category,
+		Until:    now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second),
+		Comment:  printable.Line(n.Comment, 200),
 	}
 	for id, name := range s.members {
 		if n.Gateway == name || n.Gateway == id.String() {

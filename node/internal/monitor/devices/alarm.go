@@ -109,7 +109,8 @@ type AlarmMonitor struct {
 // NewAlarmMonitor returns an AlarmMonitor without alarms.
 func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 	return &AlarmMonitor{cfg: cfg, symptoms: symptoms{
-		refusals: map[model.Key]refusals{}, alternation: map[model.Key]alternation{},
+		refusals:    map[model.Key]refusals{},
+		alternation: map[model.Key]alternation{},
 		portChanges: map[model.Key]portChange{},
 	}}
 }
@@ -176,7 +177,9 @@ func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 		return
 	}
 	a := Alarm{
-		Device: d.Key, Problem: api.ClockWentBack, Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received},
+		Device:   d.Key,
+		Problem:  api.ClockWentBack,
+		Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received},
 	}
 	if row, served := m.cfg.Table.Serving(d.Key); served && row.Gateway != m.cfg.Self && m.cfg.Peers.Of(row.Gateway).Alive() {
 		m.sendAlarm(row.Gateway, kindLockout, a)

@@ -65,8 +65,12 @@ type migrationTracker struct {
 
 func newMigrationTracker(now func() time.Time) *migrationTracker {
 	return &migrationTracker{
-		now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
-		open: map[gateway.ID]*Migration{}, pending: map[model.Key]migratingDevice{}, heard: map[gateway.ID]time.Time{},
+		now:      now,
+		wakeup:   make(chan struct{}, 1),
+		counters: newCounters(),
+		open:     map[gateway.ID]*Migration{},
+		pending:  map[model.Key]migratingDevice{},
+		heard:    map[gateway.ID]time.Time{},
 	}
 }
 

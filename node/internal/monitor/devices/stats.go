@@ -357,11 +357,20 @@ func (c *Collector) ownSessionStats(devices []model.Key) []sessionStats {
 			continue
 		}
 		stats := sessionStats{
-			Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.UntakenRx, Tx: s.UntakenTx,
-			RxRate: s.RxRate, TxRate: s.TxRate,
-			Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter,
-			gateway:  c.cfg.Self,
-			Expected: s.Quality.Expected, Lost: s.Quality.Lost, RoundTrip: s.Quality.RoundTrip, MTU: uint16(s.MTU),
+			Device:    s.Device,
+			Endpoint:  s.Endpoint,
+			Handshake: s.Handshake,
+			Rx:        s.UntakenRx,
+			Tx:        s.UntakenTx,
+			RxRate:    s.RxRate,
+			TxRate:    s.TxRate,
+			Since:     max(s.Since.Unix(), 0),
+			Silent:    c.engine.Activity(s.Device).Silence > core.SilentAfter,
+			gateway:   c.cfg.Self,
+			Expected:  s.Quality.Expected,
+			Lost:      s.Quality.Lost,
+			RoundTrip: s.Quality.RoundTrip,
+			MTU:       uint16(s.MTU),
 		}
 		if s.LastMessage != vpn.Never {
 			stats.Heard = now.Add(-s.LastMessage).Unix()

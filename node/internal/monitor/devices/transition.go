@@ -41,7 +41,10 @@ type Transition struct {
 // Describe returns the API form of t. The name function maps a gateway's ID to its name.
 func (t Transition) Describe(name func(gateway.ID) string) api.Transition {
 	out := api.Transition{
-		Time: time.UnixMilli(t.Time).UTC(), Gateway: name(t.gateway), Phase: t.Phase, Repeats: t.Repeats,
+		Time:    time.UnixMilli(t.Time).UTC(),
+		Gateway: name(t.gateway),
+		Phase:   t.Phase,
+		Repeats: t.Repeats,
 	}
 	other := "another gateway"
 	if !t.Other.IsZero() {
@@ -123,8 +126,14 @@ func (c *Collector) export(own []core.Transition) []Transition {
 	out := make([]Transition, len(own))
 	for i, t := range own {
 		out[i] = Transition{
-			Device: t.Device, Time: t.Time.UnixMilli(), Phase: t.Phase.String(), Reason: t.Reason.String(),
-			Other: t.Other, Proxy: t.Proxy(), Repeats: t.Repeats, gateway: c.cfg.Self,
+			Device:  t.Device,
+			Time:    t.Time.UnixMilli(),
+			Phase:   t.Phase.String(),
+			Reason:  t.Reason.String(),
+			Other:   t.Other,
+			Proxy:   t.Proxy(),
+			Repeats: t.Repeats,
+			gateway: c.cfg.Self,
 		}
 	}
 	return out

@@ -349,7 +349,8 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 	taken := map[string]bool{"readme.txt": true}
 	for _, r := range results {
 		g := api.ArchivedGateway{
-			Name: cmp.Or(unfitForPath.ReplaceAllString(r.gateway, "_"), "_"), Files: []api.ArchivedFile{},
+			Name:  cmp.Or(unfitForPath.ReplaceAllString(r.gateway, "_"), "_"),
+			Files: []api.ArchivedFile{},
 		}
 		for taken[strings.ToLower(g.Name)] { // after a partition two gateways can have one name
 			g.Name += "_"

@@ -117,7 +117,10 @@ type entry struct {
 // New returns a log that does nothing before Run.
 func New(cfg Config) *Log {
 	l := &Log{
-		cfg: cfg, files: files{dir: cfg.Dir}, changed: make(chan struct{}, 1), open: map[*flow]Record{},
+		cfg:      cfg,
+		files:    files{dir: cfg.Dir},
+		changed:  make(chan struct{}, 1),
+		open:     map[*flow]Record{},
 		earliest: map[string]segmentStart{},
 	}
 	l.export = exporter{cfg: &l.cfg, wake: make(chan struct{}, 1)}
@@ -234,7 +237,10 @@ func (l *Log) pass() {
 		case s.over:
 			if final = append(final, *r); s.journaled && !rewrite {
 				done := Record{
-					Position: r.Position, State: stored, From: End{Addr: r.From.Addr}, To: End{Addr: r.To.Addr},
+					Position: r.Position,
+					State:    stored,
+					From:     End{Addr: r.From.Addr},
+					To:       End{Addr: r.To.Addr},
 				}
 				journal = done.appendTo(journal)
 			}

@@ -80,17 +80,25 @@ const (
 func (r *Record) Flow(gateway string) api.Flow {
 	end := func(e End) api.FlowEnd {
 		return api.FlowEnd{
-			Address: e.Addr.Addr(), Port: e.Addr.Port(), Device: printable.Text(e.Device),
-			Person: printable.Text(e.Person), Packets: e.Packets, Bytes: e.Bytes,
+			Address: e.Addr.Addr(),
+			Port:    e.Addr.Port(),
+			Device:  printable.Text(e.Device),
+			Person:  printable.Text(e.Person),
+			Packets: e.Packets,
+			Bytes:   e.Bytes,
 		}
 	}
 	f := api.Flow{
-		ID: r.Position.String(), Gateway: gateway, Start: time.UnixMilli(r.Start).UTC(),
+		ID:       r.Position.String(),
+		Gateway:  gateway,
+		Start:    time.UnixMilli(r.Start).UTC(),
 		End:      time.UnixMilli(r.End).UTC(),
 		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded, api.FlowEnded}[r.State],
-		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To),
-		Rule: printable.Text(r.Rule),
-		Name: printable.Text(r.Name),
+		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))),
+		From:     end(r.From),
+		To:       end(r.To),
+		Rule:     printable.Text(r.Rule),
+		Name:     printable.Text(r.Name),
 	}
 	if r.Translated.IsValid() {
 		f.Translated = r.Translated.String()

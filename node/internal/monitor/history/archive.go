@@ -64,8 +64,11 @@ type archive struct {
 // files, since other gateways have copies of those. The archive is usable even if there is an error.
 func openArchive(dir string, self gateway.ID) (*archive, error) {
 	a := &archive{
-		dir: dir, self: self, dayFiles: map[dayFileID]summary{}, head: map[dayFileID]map[series]row{},
-		journal: journal{path: filepath.Join(dir, "journal_"+self.String())},
+		dir:      dir,
+		self:     self,
+		dayFiles: map[dayFileID]summary{},
+		head:     map[dayFileID]map[series]row{},
+		journal:  journal{path: filepath.Join(dir, "journal_"+self.String())},
 	}
 	files, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -97,11 +97,15 @@ func New(cfg Config) *History {
 		cfg.Log.Warn("part of the history cannot be read; other gateways have copies", "err", err)
 	}
 	return &History{
-		cfg: cfg, archive: a, recorder: recorder{stored: a.ownInterval},
-		events: make(chan record, maxQueued), outbox: make(chan []byte, maxQueued),
-		inbox:  make(chan received, maxQueued),
-		wakeup: make(chan struct{}, 1), tidyDue: make(chan struct{}, 1),
-		copies: copies{wakeup: make(chan struct{}, 1), due: map[gateway.ID]int{}},
+		cfg:      cfg,
+		archive:  a,
+		recorder: recorder{stored: a.ownInterval},
+		events:   make(chan record, maxQueued),
+		outbox:   make(chan []byte, maxQueued),
+		inbox:    make(chan received, maxQueued),
+		wakeup:   make(chan struct{}, 1),
+		tidyDue:  make(chan struct{}, 1),
+		copies:   copies{wakeup: make(chan struct{}, 1), due: map[gateway.ID]int{}},
 	}
 }
 
@@ -427,8 +431,11 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 			at := netip.AddrPortFrom(u.Endpoint.Addr().WithZone(""), u.Endpoint.Port())
 			rec.Row.Sessions = []storedSession{
 				{
-					From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at, MTU: uint16(u.MTU),
-					Proxied: u.Proxied,
+					From:     from,
+					Until:    max(from, u.Heard.UnixMilli()),
+					Endpoint: at,
+					MTU:      uint16(u.MTU),
+					Proxied:  u.Proxied,
 				},
 			}
 		}

@@ -302,8 +302,12 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 	for _, r := range rows {
 		for _, s := range r.Sessions {
 			all = append(all, SessionRecord{
-				Gateway: r.Gateway, From: time.UnixMilli(s.From).UTC(), Until: time.UnixMilli(s.Until).UTC(),
-				Endpoint: s.Endpoint, MTU: int(s.MTU), Proxied: s.Proxied,
+				Gateway:  r.Gateway,
+				From:     time.UnixMilli(s.From).UTC(),
+				Until:    time.UnixMilli(s.Until).UTC(),
+				Endpoint: s.Endpoint,
+				MTU:      int(s.MTU),
+				Proxied:  s.Proxied,
 			})
 		}
 	}

@@ -143,7 +143,8 @@ func (r row) quality(interval int) vpn.Quality {
 		return amount(binary.BigEndian.Uint16(r.Line[(interval-r.First)*lineSize+2*i:])).value()
 	}
 	return vpn.Quality{
-		Expected: at(0), Lost: at(1),
+		Expected:  at(0),
+		Lost:      at(1),
 		RoundTrip: time.Duration(min(at(2), uint64(time.Hour/roundTripUnit))) * roundTripUnit,
 	}
 }

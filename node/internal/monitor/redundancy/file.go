@@ -40,8 +40,13 @@ var (
 func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 	backups := len(f.Backups) > 0
 	p := failoverOptions{
-		gateway: e.Gateways > 1, virtual: e.Holders > 1, balancer: e.Balancer, backend: true,
-		kind: clientkind.Of(f.Kind), backups: backups, path: backups,
+		gateway:  e.Gateways > 1,
+		virtual:  e.Holders > 1,
+		balancer: e.Balancer,
+		backend:  true,
+		kind:     clientkind.Of(f.Kind),
+		backups:  backups,
+		path:     backups,
 	}.assessment()
 	switch {
 	case p == noGateway && e.Holders > 0:
@@ -60,7 +65,9 @@ func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 		return api.Check{}, false
 	}
 	return api.Check{
-		Name: api.NoteFailover, Result: api.Warn, Text: "the device " + verb + " not fail over: " + p.reason,
-		Hint: p.hint,
+		Name:   api.NoteFailover,
+		Result: api.Warn,
+		Text:   "the device " + verb + " not fail over: " + p.reason,
+		Hint:   p.hint,
 	}, true
 }

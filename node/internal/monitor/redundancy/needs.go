@@ -96,7 +96,8 @@ func (in Infrastructure) networkNeeds() (all []need) {
 	for _, n := range in.Networks {
 		providers := n.providers()
 		all = append(all, need{
-			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
+			subject:   fmt.Sprintf("network %q", n.Name),
+			providers: providers,
 			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`",
 				n.Name),
 		})
@@ -106,7 +107,8 @@ func (in Infrastructure) networkNeeds() (all []need) {
 		}
 		for _, exit := range providers {
 			all = append(all, need{
-				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []gateway.ID{exit},
+				subject:   fmt.Sprintf("the route back from network %q", n.Name),
+				providers: []gateway.ID{exit},
 				uncertain: true,
 				hint: "give the network's gateways a virtual address inside a named network (" + vip.SetCommand +
 					"), and make that address the LAN's next hop" + otherNextHops,
@@ -159,8 +161,9 @@ func (in Infrastructure) resolverNeeds() (all []need) {
 	for _, domain := range slices.Sorted(maps.Keys(providers)) {
 		if !independent[domain] {
 			all = append(all, need{
-				subject: "every resolver for " + cmp.Or(domain, "devices"), providers: providers[domain],
-				hint: "add a resolver on another host with `gatemesh dns set --resolvers`",
+				subject:   "every resolver for " + cmp.Or(domain, "devices"),
+				providers: providers[domain],
+				hint:      "add a resolver on another host with `gatemesh dns set --resolvers`",
 			})
 		}
 	}
@@ -190,8 +193,9 @@ func (in Infrastructure) publicNameNeeds() []need {
 		return nil
 	}
 	return []need{{
-		subject: "every name server of " + in.Names.PublicName, providers: in.living(answers),
-		hint: "start gateways on two hosts with --dns ADDRESS:53",
+		subject:   "every name server of " + in.Names.PublicName,
+		providers: in.living(answers),
+		hint:      "start gateways on two hosts with --dns ADDRESS:53",
 	}, {
 		subject:   "every address of " + in.Names.PublicName,
 		providers: in.living(func(g Member) bool { return dns.LeadsTo(in.Names, g.Gateway) }),
@@ -210,8 +214,9 @@ func (in Infrastructure) virtualNeeds() (all []need) {
 	}
 	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
 		all = append(all, need{
-			subject: "virtual address " + a.String(), providers: providers[a],
-			hint: "run gateways on two hosts of that network, as root or as a service",
+			subject:   "virtual address " + a.String(),
+			providers: providers[a],
+			hint:      "run gateways on two hosts of that network, as root or as a service",
 		})
 	}
 	return all
