@@ -200,7 +200,8 @@ func longWait(before, after *metrics.Float64Histogram) time.Duration {
 		all += after.Counts[i] - before.Counts[i]
 	}
 	for i := len(after.Counts) - 1; i > 0; i-- {
-		if longer += after.Counts[i] - before.Counts[i]; longer > all/100 {
+		longer += after.Counts[i] - before.Counts[i]
+		if longer > all/100 {
 			return time.Duration(after.Buckets[i] * 1e9)
 		}
 	}
@@ -289,7 +290,8 @@ func (h *histogram) quantile(q float64) time.Duration {
 	defer h.mu.Unlock()
 	missing := int(math.Ceil(q * float64(h.count)))
 	for i, n := range &h.counts {
-		if missing -= n; missing <= 0 {
+		missing -= n
+		if missing <= 0 {
 			return min(floorOf(i+1), h.max)
 		}
 	}
@@ -312,7 +314,8 @@ func (h *histogram) summary(key, label string) Distribution {
 	// Use the finest scale that fits on a screen. All steps are bucket boundaries.
 	scales := [][]time.Duration{{10, 12, 15, 20, 25, 30, 40, 50, 60, 80}, {10, 15, 20, 30, 50, 70}, {10, 20, 50}}
 	for _, steps := range scales {
-		if d.Histogram = h.bins(steps); len(d.Histogram) <= 12 {
+		d.Histogram = h.bins(steps)
+		if len(d.Histogram) <= 12 {
 			break
 		}
 	}
@@ -337,7 +340,8 @@ func (h *histogram) bins(steps []time.Duration) []Bin {
 		for _, c := range h.counts[bucketOf(from):end] {
 			n += c
 		}
-		if left -= n; left < h.count {
+		left -= n
+		if left < h.count {
 			all = append(all, Bin{milliseconds(from), milliseconds(to), n})
 		}
 		from = to

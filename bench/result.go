@@ -341,7 +341,8 @@ func glueUnits(s string) string {
 func wrap(paragraph string) (lines string) {
 	line := ""
 	for word := range strings.SplitSeq(glueUnits(printable.Text(paragraph)), " ") {
-		if word = strings.ReplaceAll(word, noBreak, " "); line != "" && len(line)+len(word) >= textWidth {
+		word = strings.ReplaceAll(word, noBreak, " ")
+		if line != "" && len(line)+len(word) >= textWidth {
 			lines += line + "\n"
 			line = ""
 		}

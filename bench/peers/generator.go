@@ -247,7 +247,8 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 			var total int
 			total, err = g.received()
 			missing := got.Sent - (total - before)
-			if lost = min(lost, missing); time.Since(lastSent) > drainTime {
+			lost = min(lost, missing)
+			if time.Since(lastSent) > drainTime {
 				lost = missing
 			}
 			if missing-lost+linkBatch > fleetWindow {

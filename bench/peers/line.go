@@ -64,10 +64,12 @@ func (d *direction) arrival(now time.Time, size int) (at time.Time, ok bool) {
 	if wait > roundTrip || 100*d.random.Float64() < d.loss {
 		return at, false
 	}
-	if d.free = now.Add(wait); d.mbits > 0 {
+	d.free = now.Add(wait)
+	if d.mbits > 0 {
 		d.free = d.free.Add(time.Duration(float64(8*size) / d.mbits * float64(time.Microsecond)))
 	}
-	if at = d.free.Add(roundTrip / 2); 100*d.random.Float64() < d.late {
+	at = d.free.Add(roundTrip / 2)
+	if 100*d.random.Float64() < d.late {
 		at = at.Add(lateBy)
 	}
 	return at, true

@@ -268,7 +268,8 @@ func readTrust(value string) (t rpc.Trust, err error) {
 		if err != nil {
 			return t, fmt.Errorf("read --trust: %w", err)
 		}
-		if t.Authorities = x509.NewCertPool(); !t.Authorities.AppendCertsFromPEM([]byte(pem)) {
+		t.Authorities = x509.NewCertPool()
+		if !t.Authorities.AppendCertsFromPEM([]byte(pem)) {
 			return t, fault.Hintf("it must be in PEM form", "%s has no certificate", path)
 		}
 	default:

@@ -167,7 +167,8 @@ func toFile(cfg api.Config) configFile {
 			d.PresharedKey = nil
 		}
 		entry := fileDevice{ConfigDevice: d}
-		if entry.ConfigDevice.Expires = nil; d.Expires != nil {
+		entry.ConfigDevice.Expires = nil
+		if d.Expires != nil {
 			entry.Expires = *d.Expires
 		}
 		if d.Owner != nil {

@@ -30,7 +30,8 @@ type requiredInput struct {
 
 func (in *requiredInput) Read(p []byte) (int, error) {
 	n, err := in.r.Read(p)
-	if in.seen = in.seen || n > 0; !in.seen && errors.Is(err, io.EOF) {
+	in.seen = in.seen || n > 0
+	if !in.seen && errors.Is(err, io.EOF) {
 		return 0, errEmptyInput
 	}
 	return n, err

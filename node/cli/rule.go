@@ -129,7 +129,9 @@ func givenAt(c *cli.Context, flag string) *cli.Context {
 }
 
 func flowEnds(c *cli.Context) (from, to string, err error) {
-	if from, to = givenAt(c, "from").String("from"), givenAt(c, "to").String("to"); from == "" || to == "" {
+	from = givenAt(c, "from").String("from")
+	to = givenAt(c, "to").String("to")
+	if from == "" || to == "" {
 		return from, to, usagef("give both --from and --to")
 	}
 	return from, to, noArgs(c)

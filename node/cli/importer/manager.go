@@ -40,7 +40,9 @@ func readManager(b *builder, path string) (found bool, err error) {
 	case isDir(path):
 		m.database = findDatabase(path)
 	case filepath.Ext(path) == ".conf":
-		if m.database, m.viaConf = findDatabase(filepath.Dir(path)), true; m.database == "" {
+		m.database = findDatabase(filepath.Dir(path))
+		m.viaConf = true
+		if m.database == "" {
 			return false, nil
 		}
 		m.conf, confErr = b.parseConf(path)

@@ -197,7 +197,8 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 // expandAliases replaces aliases with their values. The left argument is the remaining byte budget. expandAliases
 // returns false if the expansion exceeds that budget or maxYAMLDepth.
 func expandAliases(n *yaml.Node, depth int, left *int) bool {
-	if *left -= 1 + len(n.Value) + len(n.HeadComment) + len(n.LineComment); *left < 0 || depth > maxYAMLDepth {
+	*left -= 1 + len(n.Value) + len(n.HeadComment) + len(n.LineComment)
+	if *left < 0 || depth > maxYAMLDepth {
 		return false
 	}
 	for i, child := range n.Content {

@@ -142,7 +142,8 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	p.Disabled = s.disabled
 	p.Endpoint = unit.last(s.name, "Endpoint").value
 	p.Name, p.Note = nameInComments(s.comments)
-	if p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey"); p.Disabled && p.lacksPSK != "" {
+	p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey")
+	if p.Disabled && p.lacksPSK != "" {
 		r.refusef("the preshared key %s", p.lacksPSK) // --running cannot supply it for a disabled peer
 	}
 	p.Keepalive = r.keepalive(r.at(unit.last(s.name, "PersistentKeepalive")))

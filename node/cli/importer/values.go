@@ -77,7 +77,8 @@ func withoutNetmask(text string) string {
 // allowedIPs parses lists of addresses and networks, and warns about host bits.
 func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
 	texts := wgconf.List(strings.Join(lists, ","))
-	if b.nAllowed += len(texts); b.nAllowed > maxAllowed {
+	b.nAllowed += len(texts)
+	if b.nAllowed > maxAllowed {
 		return nil, refusef(where, "import a copy without the long lists", "there are more than %d allowed IPs",
 			maxAllowed)
 	}

@@ -102,7 +102,8 @@ func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames b
 	for i, gateway := range gateways {
 		g.Go(func() error {
 			r := &results[i]
-			if r.gateway = gateway.Name; gateway.Call == nil {
+			r.gateway = gateway.Name
+			if gateway.Call == nil {
 				r.report, r.err = c.report(ctx, o)
 			} else {
 				r.report, r.err = fetch(all, gateway, o)

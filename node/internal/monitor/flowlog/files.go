@@ -137,7 +137,10 @@ func (f *files) abandoned(now time.Time) (all []Record, err error) {
 	for r, damage := range records(b) {
 		if damage != nil {
 			err = damage
-		} else if written = max(written, r.End); r.State == stored {
+			continue
+		}
+		written = max(written, r.End)
+		if r.State == stored {
 			delete(last, r.Position)
 		} else {
 			last[r.Position] = *r
@@ -162,7 +165,8 @@ func (f *files) prune(oldest time.Time, limit int64) error {
 	for _, s := range slices.Backward(all) {
 		info, failure := os.Stat(s.path)
 		if failure == nil {
-			if full = full || f.size()+info.Size() > limit; full || s.begun.Add(segmentSpan).Before(oldest) {
+			full = full || f.size()+info.Size() > limit
+			if full || s.begun.Add(segmentSpan).Before(oldest) {
 				failure = os.Remove(s.path)
 			} else {
 				f.segmentsSize += info.Size()

@@ -235,7 +235,8 @@ func (l *Log) pass() {
 		l.open[s.flow] = *r
 		switch {
 		case s.over:
-			if final = append(final, *r); s.journaled && !rewrite {
+			final = append(final, *r)
+			if s.journaled && !rewrite {
 				done := Record{
 					Position: r.Position,
 					State:    stored,
@@ -361,7 +362,9 @@ func (r *Record) update(from filter.Direction, m *meter, now time.Time, clock ti
 	r.To.Packets = m.packets[from^1]
 	r.To.Bytes = m.bytes[from^1]
 	r.Translated = cmp.Or(m.translated, r.Translated)
-	if r.State, r.End = Open, max(r.Start, now.UnixMilli()); m.isClosed() {
+	r.State = Open
+	r.End = max(r.Start, now.UnixMilli())
+	if m.isClosed() {
 		r.finish(false, m, now, clock)
 	}
 }
@@ -457,7 +460,8 @@ func (l *Log) report(err error) {
 		l.lastWarning = l.cfg.Now()
 		l.cfg.Log.Warn("flow log cannot be written; traffic is not affected", "err", err)
 	}
-	if l.failure = err; !l.settings.On {
+	l.failure = err
+	if !l.settings.On {
 		l.untranslate = nil
 	}
 }

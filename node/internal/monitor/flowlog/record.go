@@ -224,7 +224,8 @@ func (d *decoder) record(r *Record) bool {
 }
 
 func (d *decoder) take(n int) []byte {
-	if d.failed = d.failed || n > len(d.b)-d.at; d.failed {
+	d.failed = d.failed || n > len(d.b)-d.at
+	if d.failed {
 		return nil
 	}
 	d.at += n
@@ -241,7 +242,8 @@ func (d *decoder) counted() []byte {
 
 func (d *decoder) number(limit uint64) uint64 {
 	n, size := binary.Uvarint(d.b[d.at:])
-	if d.failed = d.failed || size <= 0 || n > limit; d.failed {
+	d.failed = d.failed || size <= 0 || n > limit
+	if d.failed {
 		return 0
 	}
 	d.at += size

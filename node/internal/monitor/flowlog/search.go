@@ -162,7 +162,8 @@ func (l *Log) searchSegment(path string, q *Query, found *selection) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", path, err)
 		}
-		if known.start = min(known.start, r.Start); r.State != lost && q.matches(r) {
+		known.start = min(known.start, r.Start)
+		if r.State != lost && q.matches(r) {
 			found.add(r)
 		} else if r.State == lost && r.End >= q.Since && (q.Until == 0 || r.Start <= q.Until) {
 			found.gapStart, found.gapEnd = min(cmp.Or(found.gapStart, r.Start), r.Start), max(found.gapEnd, r.End)
@@ -211,7 +212,8 @@ func (s *selection) add(r *Record) {
 	if s.last != (Position{}) && s.last.Compare(r.Position) < 0 {
 		return
 	}
-	if s.kept[r.Position] = r.clone(); len(s.kept) >= 2*s.limit {
+	s.kept[r.Position] = r.clone()
+	if len(s.kept) >= 2*s.limit {
 		s.trim()
 	}
 }

@@ -40,7 +40,8 @@ type exporter struct {
 func (e *exporter) setReceiver(name string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.receiver = name; name == "" {
+	e.receiver = name
+	if name == "" {
 		e.unsent.Add(uint64(len(e.queue)))
 		e.queue = nil
 		e.failure = nil
@@ -99,7 +100,8 @@ func (e *exporter) send(ctx context.Context) (int, error) {
 	e.mu.Lock()
 	n, receiver := min(len(e.queue), maxBatch), e.receiver
 	batch := e.queue[:n:n]
-	if e.queue = e.queue[n:]; len(e.queue) == 0 {
+	e.queue = e.queue[n:]
+	if len(e.queue) == 0 {
 		e.queue = nil
 	}
 	e.mu.Unlock()

@@ -193,7 +193,8 @@ func (t *table) sweep(now time.Duration, clear bool, due func(*flow) bool) (all 
 		remove := func(f *flow) {
 			all = append(all, sample{f, f.meter, true})
 			t.size.Add(-1)
-			if s.perHost[f.device]--; s.perHost[f.device] == 0 {
+			s.perHost[f.device]--
+			if s.perHost[f.device] == 0 {
 				delete(s.perHost, f.device)
 			}
 		}

@@ -197,7 +197,8 @@ func writeDayFile(to io.Writer, intervals int, sources ...source) (summary, erro
 		if err != nil {
 			return summary{}, err
 		}
-		if size += n; size+cap(index) > maxDayFile {
+		size += n
+		if size+cap(index) > maxDayFile {
 			return summary{}, fmt.Errorf("the day file would exceed %d bytes", maxDayFile)
 		}
 		index = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(index, uint64(s)), uint32(size))

@@ -232,7 +232,8 @@ func (h *History) write(records []record) {
 	h.archive.add(h.cfg.Self, records)
 	var message []byte
 	for i, r := range records {
-		if message = append(message, encode(r)...); len(message) < messageBytes && i < len(records)-1 {
+		message = append(message, encode(r)...)
+		if len(message) < messageBytes && i < len(records)-1 {
 			continue
 		}
 		if !h.diskFull.Load() {

@@ -138,7 +138,8 @@ func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, 
 		shares[i].Traffic[gateway] += float64(t.rx + t.tx)
 	})
 	for i, t := range sums {
-		if intervals[i].Rx, intervals[i].Tx = t.rx, t.tx; t.quality != (vpn.Quality{}) {
+		intervals[i].Rx, intervals[i].Tx = t.rx, t.tx
+		if t.quality != (vpn.Quality{}) {
 			intervals[i].Line = new(api.LineOf(t.quality.Expected, t.quality.Lost, t.quality.RoundTrip))
 		}
 	}

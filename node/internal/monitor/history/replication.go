@@ -178,7 +178,8 @@ func (h *History) fetchLoop(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-hourly.C:
-			if hours++; h.copies.damaged.Swap(false) || hours%24 == 0 {
+			hours++
+			if h.copies.damaged.Swap(false) || hours%24 == 0 {
 				h.archive.scrub(ctx)
 			}
 			h.fetchFromAll()
