@@ -117,7 +117,8 @@ func TestBrowserRuleExpiry(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	p := s.user(g, "anna", "admin")
-	g.CLI("device", "add", "vendor", "plc")
+	g.CLI("device", "add", "vendor")
+	g.CLI("device", "add", "plc")
 	const expires = "2090-01-01T12:00:30Z"
 	g.CLI("rule", "allow", "--from", "vendor", "--to", "plc", "--expires", expires)
 
@@ -157,7 +158,7 @@ func TestBrowserDNSRecords(t *testing.T) {
 	p.photograph("dns-records")
 
 	p.click("Actions for *.apps.example", "Edit")
-	p.fill("Targets", "nas, fd00::6")
+	p.fill("Targets", "device:nas, fd00::6")
 	p.click("Save")
 	p.see("Saved *.apps.example.", "fd00::6, nas")
 	p.seeNo("10.0.0.5")

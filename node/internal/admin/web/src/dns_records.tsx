@@ -47,8 +47,10 @@ const editRecord = ({ name, targets }: DNSRecord) =>
       const added = wanted.filter(t => !was.includes(t))
       const removed = was.filter(t => !wanted.includes(t))
       if (!added.length && !removed.length) return close()
-      if (added.length) await call("addDNSRecord", { name, targets: added })
+      const add = () => call("addDNSRecord", { name, targets: added })
+      if (added.length) await add()
       if (removed.length) await call("removeDNSRecord", name, { targets: removed.join() })
+      if (added.length && removed.length) await add() // an added target may be another spelling of a removed target
       return `Saved ${name}.`
     },
   })
