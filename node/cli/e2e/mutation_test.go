@@ -119,7 +119,7 @@ var mutations = []mutation{
 	},
 	{
 		name:  "let a disabled device in",
-		edits: []sourceEdit{{"node/internal/session/engine.go", "if !a.Enabled || m.cfg.Expired(", "if m.cfg.Expired("}},
+		edits: []sourceEdit{{"node/internal/session/engine.go", "return a, a.Enabled && !m.cfg.Expired(", "return a, !m.cfg.Expired("}},
 		pkg:   "./node/tests/failover", test: "TestDisable", failure: `a counts 1 sessions`,
 	},
 	{

@@ -204,3 +204,24 @@ func TestBrowserBackup(t *testing.T) {
 	p.click("Restore backup")
 	p.see("Merged the backup.")
 }
+
+// TestBrowserStandbyRouter gives a branch a standby router, and promotes the standby.
+func TestBrowserStandbyRouter(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.CLI("device", "add", "hamburg", "--networks", "10.20.0.0/16")
+	g.AddDevice("spare")
+	p := s.user(g, "anna", "admin")
+	p.click("Devices", "Actions for spare", "Edit", "More options")
+	p.fill("Standby router for", "hamburg")
+	p.fill("Probe address", "10.20.0.1")
+	p.click("Save")
+	p.inspect("Saved spare.", "standby router", "active router")
+	p.click("Networks")
+	p.inspect("Active router: hamburg")
+	p.click("Devices", "spare")
+	p.inspect("hamburg: active, not connected", "spare: not active, not connected")
+	p.click("Actions for spare", "Make primary", "Make primary")
+	p.see("spare is the primary router.")
+	p.seeNo("hamburg: active")
+}

@@ -181,7 +181,9 @@ const removeDevice = (d: Device) =>
 const promote = (d: Device) =>
   confirm(
     `Make ${d.name} the primary router?`,
-    <p>It gets the branch's rules, tags, owner, expiry and speed limits. The former primary loses its networks, and is disabled.</p>,
+    <p>
+      It gets the branch's rules, tags, owner, expiry and speed limits. The former primary loses its networks, and is disabled.
+    </p>,
     {
       submit: "Make primary",
       danger: true,
