@@ -17,6 +17,9 @@ const useCIRCL = runtime.GOARCH == "amd64"
 // ErrLowOrder means that a public key would give a shared secret of all zeros (RFC 7748 §6.1).
 var ErrLowOrder = errors.New("public key of low order")
 
+// errErased means that a key was used after it was erased. Its scalar is then zero, which anybody knows.
+var errErased = errors.New("private key is erased")
+
 // privateKey is an X25519 key with its public half.
 type privateKey struct {
 	scalar, public Key
@@ -31,7 +34,9 @@ func newPrivateKey(scalar Key, circl bool) (k privateKey) {
 		return k
 	}
 	// a copy, so that only this path allocates
-	parsed, err := ecdh.X25519().NewPrivateKey(append([]byte(nil), scalar[:]...))
+	onHeap := append([]byte(nil), scalar[:]...)
+	defer clear(onHeap)
+	parsed, err := ecdh.X25519().NewPrivateKey(onHeap)
 	if err != nil {
 		panic(err) // the key length is correct, so only a FIPS-only build can refuse this curve
 	}
@@ -47,8 +52,11 @@ func newEphemeral() privateKey {
 	return newPrivateKey(scalar, useCIRCL)
 }
 
-// dh returns the secret that k shares with a public key, or ErrLowOrder. It costs one X25519.
+// dh returns the secret that k shares with a public key, or ErrLowOrder or errErased. It costs one X25519.
 func (k *privateKey) dh(public Key) (secret [32]byte, err error) {
+	if k.public == (Key{}) {
+		return secret, errErased
+	}
 	if k.parsed == nil {
 		if !x25519.Shared((*x25519.Key)(&secret), (*x25519.Key)(&k.scalar), (*x25519.Key)(&public)) {
 			return [32]byte{}, ErrLowOrder

@@ -2,6 +2,7 @@ package noise
 
 import (
 	"encoding/hex"
+	"errors"
 	"math/big"
 	"slices"
 	"testing"
@@ -100,5 +101,17 @@ func BenchmarkX25519(b *testing.B) {
 				k.dh(k.public)
 			}
 		})
+	}
+}
+
+// An erased key has the scalar zero. A secret that is derived from it would be no secret.
+func TestErasedKeyGivesNoSecret(t *testing.T) {
+	other := newEphemeral()
+	for _, circl := range []bool{false, true} {
+		k := newPrivateKey(Key{1}, circl)
+		k.erase()
+		if _, err := k.dh(other.public); !errors.Is(err, errErased) {
+			t.Errorf("with CIRCL: %v: dh with an erased key = %v, want %v", circl, err, errErased)
+		}
 	}
 }
