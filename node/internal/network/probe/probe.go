@@ -7,12 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
+	"io/fs"
 	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"golang.org/x/net/icmp"
@@ -227,7 +227,8 @@ type History struct {
 
 func (h History) after(rules probeRules, answered bool, began time.Time) History {
 	isFirst := h.last.IsZero()
-	if isFirst || answered == (h.misses > 0) {
+	wasAnswered := h.misses == 0
+	if isFirst || answered != wasAnswered { // a new run of answers or of misses begins
 		h.first = began
 		h.answers, h.misses = 0, 0
 	}
@@ -292,11 +293,11 @@ func SendFrom(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
 
 func ping(ctx context.Context, from, to netip.Addr) error {
 	c, addr, err := listenICMP(from, to)
-	if errors.Is(err, syscall.EADDRNOTAVAIL) {
-		return err
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
 	}
 	if err != nil {
-		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
+		return err
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { c.Close() })()
