@@ -233,7 +233,7 @@ func replaceContainers(t *testing.T, e engine, ephemeral string) {
 	h := hostWithImage(t, e)
 	blocks := sectionBlocks(t, "With addresses on a LAN", 2)
 	start, replace := blocks[0], blocks[1]
-	h.run(strings.Replace(start, " --ephemeral", ephemeral, 1))
+	h.run(mustReplace(t, start, " --ephemeral", ephemeral))
 	h.awaitServing("gw1", "gw2", "gw3")
 	h.run("docker exec gw1 gatemesh cluster set max-instances 3")
 	server := h.lab.Node("server", labtest.Internet, 40)

@@ -178,3 +178,12 @@ func (h *containerHost) deviceFile(text string) labtest.Config {
 	}
 	return conf
 }
+
+// mustReplace replaces the first occurrence of old in a page's example. It ends the test if the page no longer has old.
+func mustReplace(t *testing.T, example, old, replacement string) string {
+	t.Helper()
+	if !strings.Contains(example, old) {
+		t.Fatalf("the page's example lacks %q:\n%s", old, example)
+	}
+	return strings.Replace(example, old, replacement, 1)
+}

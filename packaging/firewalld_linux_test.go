@@ -87,7 +87,7 @@ func TestFirewalldWithDocker(t *testing.T) {
 	h.run("cd packaging/compose\n" + page.prepare)
 	h.run(page.tun)
 	h.run("echo GATEMESH_OPEN_FIREWALL=true >gatemesh/gatemesh.env")
-	h.run(strings.Replace(page.start, "--wait", "--detach", 1))
+	h.run(mustReplace(t, page.start, "--wait", "--detach"))
 	h.awaitServing("gatemesh")
 	runFirewalldHint(h.debianHost, h.run("! docker exec gatemesh gatemesh gateway healthcheck 2>&1"))
 	h.run(page.addDevice)

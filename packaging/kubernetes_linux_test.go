@@ -77,16 +77,16 @@ func (r *helmRelease) install() {
 	page := sectionBlocks(r.t, "Install the chart", 2)
 	r.values = "dataplane: " + r.dataplane + "\n" + page[0]
 	if r.remove {
-		r.values = strings.Replace(r.values, "config:", "config:\n  mode: remove", 1)
+		r.values = mustReplace(r.t, r.values, "config:", "config:\n  mode: remove")
 	}
 	if r.hostPort {
-		r.values = strings.NewReplacer("public: vpn.example.org:51820", "hostPort: 51820",
-			"health-checked", "absent").Replace(r.values)
+		r.values = mustReplace(r.t, r.values, "public: vpn.example.org:51820", "hostPort: 51820")
+		r.values = mustReplace(r.t, r.values, "health-checked", "absent")
 	} else {
 		r.balance("gatemesh", deviceBalancer, r.nodes)
 	}
 	if r.ingress {
-		r.values = strings.Replace(r.values, "service: { type: LoadBalancer }", "ingress: { enabled: true }", 1)
+		r.values = mustReplace(r.t, r.values, "service: { type: LoadBalancer }", "ingress: { enabled: true }")
 		r.serveIngresses()
 	} else {
 		r.balance("gatemesh-page", pageBalancer, r.nodes)
@@ -287,8 +287,8 @@ func (r *helmRelease) awaitOwnDevices(value string) {
 func (r *helmRelease) changeRevisions() {
 	page := sectionBlocks(r.t, "Upgrade and roll back", 3)
 	upgrade, rollBack, uninstall := page[0], page[1], page[2]
-	next := strings.NewReplacer("gatemesh:1", "gatemesh:2\nextraArgs: [--capacity=77]",
-		"[settings]", "[settings]\n    own-devices = 9").Replace(r.values)
+	next := mustReplace(r.t, r.values, "gatemesh:1", "gatemesh:2\nextraArgs: [--capacity=77]")
+	next = mustReplace(r.t, next, "[settings]", "[settings]\n    own-devices = 9")
 	r.write("values.yaml", []byte(next))
 	r.disrupt("upgrade", r.nodes, time.Second, func() { r.run(upgrade) })
 	r.awaitGateways(".capacity == 77")
@@ -302,7 +302,7 @@ func (r *helmRelease) changeRevisions() {
 		r.awaitOwnDevices("9")
 	}
 
-	r.write("values.yaml", []byte(strings.Replace(r.values, "load-balancer =", "load-balanser =", 1)))
+	r.write("values.yaml", []byte(mustReplace(r.t, r.values, "load-balancer =", "load-balanser =")))
 	out, err := r.try(upgrade)
 	r.lab.Must(err != nil && strings.Contains(out, "unknown key"), "an invalid file fails the upgrade: %s", out)
 	r.run(`kubectl -n gatemesh logs job/gatemesh-config | grep 'unknown key "load-balanser"'`)
