@@ -112,7 +112,7 @@ func inParts(steps []step, progress func(int), write func(part step, last bool) 
 // being committed. The last transaction begins only when all others are durable, so a change is complete once its last
 // step is visible.
 func (w Writer) updateInParts(ctx context.Context, steps []step) error {
-	w.options.Key = IdempotencyKey{}
+	w.options.Key = IdempotencyKey{} // a key names one transaction, so the second part would count as a repetition
 	// errgroup.WithContext would cancel at the first Wait, but more parts may follow
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -125,6 +125,8 @@ func (w Writer) updateInParts(ctx context.Context, steps []step) error {
 			}
 			return w.update(ctx, part)
 		}
+		// The next part may begin once this part is applied in memory, or has failed. A part that is applied sends twice:
+		// then, and when its commit has ended. Nobody receives the second value, so the channel has room for both.
 		outcome := make(chan error, 2)
 		pending.Go(func() error {
 			err := w.update(ctx, func(t *tx) error {

@@ -20,6 +20,7 @@ var (
 	replyDatagram   = udpPacket(rigDevice, rigServer, 7, 1, 0)
 )
 
+// openInbound lets the server open a TCP connection and a UDP flow to the device, through an exit.
 func (r *exitRig) openInbound(at PartnerID) {
 	r.Helper()
 	r.arrive(at, inboundSYN)
@@ -28,22 +29,31 @@ func (r *exitRig) openInbound(at PartnerID) {
 	r.arrive(at, inboundDatagram)
 }
 
-// move carries out the requested moves. It expects n flows to be tracked at the exit, which answers with err.
-func (r *exitRig) move(exit PartnerID, n int, err error) {
+// moveOutcome describes what happens when the engine moves inbound flows to a new exit.
+type moveOutcome struct {
+	tracked int   // the number of flows that the exit must be asked to track
+	refusal error // the exit's answer; nil: it accepts
+}
+
+// wantMove runs the moves that the engine has requested, and checks what an exit is asked to track.
+func (r *exitRig) wantMove(exit PartnerID, want moveOutcome) {
 	r.Helper()
 	var tracked []InboundFlow
 	r.engine.cfg.Track = func(_ context.Context, at PartnerID, flows []InboundFlow) error {
 		if at == exit {
 			tracked = append(tracked, flows...)
 		}
-		return err
+		return want.refusal
 	}
 	for to, all := range r.engine.moves.take() {
 		r.engine.moveInbound(r.Context(), to, all)
 	}
 	connection := InboundFlow{filter.TCP, netip.MustParseAddrPort(rigServer + ":1"), netip.MustParseAddrPort(rigDevice + ":22")}
-	if len(tracked) != n || (n > 0 && !slices.Contains(tracked, connection)) {
-		r.Errorf("gateway %d tracks %v, want %d flows", exit[0], tracked, n)
+	if len(tracked) != want.tracked {
+		r.Errorf("gateway %d tracks %v, want %d flows", exit[0], tracked, want.tracked)
+	}
+	if want.tracked > 0 && !slices.Contains(tracked, connection) {
+		r.Errorf("gateway %d tracks %v, want %v among them", exit[0], tracked, connection)
 	}
 }
 
@@ -74,21 +84,21 @@ func TestInboundFlowFollowsItsPackets(t *testing.T) {
 			r.arrive(exit, inboundDatagram)
 		}
 		arriveAt(secondExit)
-		r.move(secondExit, 0, nil)
+		r.wantMove(secondExit, moveOutcome{})
 		r.want("the former serving gateway passes packets on", firstExit, replySegment, replyDatagram)
 
 		r.set(firstExit, Exit{State: ExitUp, Heir: secondExit})
 		arriveAt(secondExit)
 		r.want("the virtual address has moved", secondExit, replyDatagram)
-		r.move(secondExit, 1, errors.New("no answer"))
+		r.wantMove(secondExit, moveOutcome{tracked: 1, refusal: errors.New("no answer")})
 		r.want("the new exit is not prepared", firstExit, replySegment)
 		arriveAt(secondExit)
-		r.move(secondExit, 1, nil)
+		r.wantMove(secondExit, moveOutcome{tracked: 1})
 		r.want("the new exit is prepared", secondExit, replySegment)
 
 		r.now += 2 * relayTime
 		arriveAt(firstExit)
-		r.move(firstExit, 1, nil)
+		r.wantMove(firstExit, moveOutcome{tracked: 1})
 		r.want("the route has changed", firstExit, replySegment, replyDatagram)
 	}, Masqueraded, SharedNAT)
 }
@@ -103,10 +113,10 @@ func TestInboundFlowPassesToTheHeir(t *testing.T) {
 			}
 			r.set(firstExit, Exit{State: ExitRestarting, Heir: secondExit})
 			r.want("the exit restarts", waits, replySegment, replyDatagram)
-			r.move(secondExit, 0, nil)
+			r.wantMove(secondExit, moveOutcome{})
 			r.set(firstExit, Exit{State: state, Heir: secondExit})
 			r.want("the heir is not prepared", waits, replySegment, replyDatagram)
-			r.move(secondExit, 2, nil)
+			r.wantMove(secondExit, moveOutcome{tracked: 2})
 			r.want("the heir is prepared", secondExit, replySegment, replyDatagram)
 		}, Masqueraded, SharedNAT)
 	}
@@ -121,7 +131,7 @@ func TestInboundFlowEndsIfItCannotMove(t *testing.T) {
 			r.set(noExit, Exit{State: ExitUp})
 			r.set(firstExit, Exit{State: ExitAway, Heir: noExit})
 			r.want("the heir does not reach the network", waits, replySegment)
-			r.move(noExit, 0, nil)
+			r.wantMove(noExit, moveOutcome{})
 		}
 		for _, step := range []struct {
 			state ExitState
@@ -129,13 +139,14 @@ func TestInboundFlowEndsIfItCannotMove(t *testing.T) {
 		}{{ExitAway, waits}, {ExitLost, isReset}} {
 			r.set(firstExit, Exit{State: step.state, Heir: secondExit})
 			r.exitOf(replySegment)
-			r.move(secondExit, 1, errors.New("the table is full"))
+			r.wantMove(secondExit, moveOutcome{tracked: 1, refusal: errors.New("the table is full")})
 			r.want("the heir refuses", step.want, replySegment)
 		}
 	}, Masqueraded, SharedNAT)
 }
 
-// The heir has the inner address too, but not the socket.
+// A connection from a gateway's own host does not move to the gateway that inherits its virtual address. That gateway has the
+// same address in the tunnel, but not the connection's socket.
 func TestFlowOfAGatewaysHostStays(t *testing.T) {
 	eachNetwork(t, func(r *exitRig) {
 		p := openPolicy()
@@ -144,7 +155,7 @@ func TestFlowOfAGatewaysHostStays(t *testing.T) {
 		r.arrive(firstExit, tcpPacket("10.0.0.1", rigDevice, 1, 22, flagSYN))
 		r.set(firstExit, Exit{State: ExitAway, Heir: secondExit})
 		r.want("its gateway restarts", waits, tcpPacket(rigDevice, "10.0.0.1", 22, 1, flagACK))
-		r.move(secondExit, 0, nil)
+		r.wantMove(secondExit, moveOutcome{})
 	})
 }
 

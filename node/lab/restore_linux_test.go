@@ -36,7 +36,8 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	var homes []*labtest.Home
 	issuer := func(device int) *labtest.Gateway { // a file's endpoint must be an address that returns
 		if sameHosts {
-			return lost[device/12%3]
+			const devicesInARow = 12 // so that each gateway issues files for several kinds of router
+			return lost[device/devicesInARow%len(lost)]
 		}
 		return lost[0]
 	}

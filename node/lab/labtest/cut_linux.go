@@ -71,8 +71,8 @@ func (n *Node) SetCarrier(network int, carrier bool) {
 	n.lab.sw.Run("ip", "link", "set", port, state)
 }
 
-// DropFramesAbove makes the switch silently drop frames to and from the given nodes that are longer than size bytes.
-// The size includes the Ethernet header.
+// DropFramesAbove makes the switch silently drop frames that are longer than size bytes, at the given nodes' ports on the
+// internet. Their LAN ports are not limited. The size includes the Ethernet header.
 func (l *Lab) DropFramesAbove(size int, nodes []*Node) {
 	l.tb.Helper()
 	for _, n := range nodes {

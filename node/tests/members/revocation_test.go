@@ -46,13 +46,16 @@ func ownDeviceAt(f *nodetest.Fleet, g *nodetest.Gateway, l api.NewLogin) *nodete
 // A gateway that cannot store a revocation must not go on serving what was revoked.
 func TestRevocationOnAFullDisk(t *testing.T) {
 	t.Parallel()
-	var disk, small fillableDisk
-	nodetest.WithFleet(t, "holds within a second", 2, 12, func(f *nodetest.Fleet) {
+	var disk fillableDisk
+	const gateways, devices = 2, 12 // so that b serves six devices
+	nodetest.WithFleet(t, "holds within a second", gateways, devices, func(f *nodetest.Fleet) {
 		ctx := f.T.Context()
 		a, b := f.Gateways[0], f.Gateways[1]
-		d := f.WantDevicesAt(b, 6)
-		f.OK(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
-		rules := f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
+		atB := f.WantDevicesAt(b, 6)
+		named, tagged, server := atB[0], atB[1], atB[5] // rules let the first two reach the server
+		disabled, removed, rekeyed := atB[2], atB[3], atB[4]
+		f.OK(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{tagged.Name}, Tag: []string{"desk"}})))
+		rules := f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: named.Name, To: server.Name}, {From: "tag:desk", To: server.Name}}})
 		_, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		f.OK(err)
 		login := nodetest.AnnaAt(f.T, a)
@@ -63,7 +66,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		own := ownDeviceAt(f, b, bob)
 		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.OK(err)
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // b stores all of that
 		disk.full.Store(true)
 
 		reaches := func(from, to *nodetest.Device) func() bool {
@@ -80,20 +83,20 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			allowed func() bool
 			revoke  func() error
 		}{
-			{"rule", reaches(d[0], d[5]), func() error {
+			{"rule", reaches(named, server), func() error {
 				_, err := a.API().Rulebook.ChangeRules(ctx, api.RuleChange{Remove: []string{rules.Added[0].ID}})
 				return err
 			}},
-			{"tag", reaches(d[1], d[5]), func() error {
-				return nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}}))
+			{"tag", reaches(tagged, server), func() error {
+				return nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{tagged.Name}, Untag: []string{"desk"}}))
 			}},
-			{"disable", connects(d[2]), func() error {
-				_, err := a.API().Fleet.ChangeDevice(ctx, d[2].Name, api.DeviceChange{Enabled: new(false)})
+			{"disable", connects(disabled), func() error {
+				_, err := a.API().Fleet.ChangeDevice(ctx, disabled.Name, api.DeviceChange{Enabled: new(false)})
 				return err
 			}},
-			{"remove", connects(d[3]), func() error { return a.API().Fleet.RemoveDevice(ctx, d[3].Name) }},
-			{"rekey", connects(d[4]), func() error {
-				_, err := a.API().Fleet.RekeyDevice(ctx, d[4].Name, api.NewKey{PublicKey: nodetest.NewPublicKey()})
+			{"remove", connects(removed), func() error { return a.API().Fleet.RemoveDevice(ctx, removed.Name) }},
+			{"rekey", connects(rekeyed), func() error {
+				_, err := a.API().Fleet.RekeyDevice(ctx, rekeyed.Name, api.NewKey{PublicKey: nodetest.NewPublicKey()})
 				return err
 			}},
 			{"user disable", connects(own), func() error {
@@ -115,12 +118,34 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 				f.T.Errorf("%s: still allowed at the gateway with the full disk", c.what)
 			}
 		}
-		if !d[5].Ping(nodetest.Inner, time.Second) || d[5].At(f.T, a, b) != b {
+		if !server.Ping(nodetest.Inner, time.Second) {
+			f.T.Error("a device that nothing has revoked gets no reply")
+		}
+		if server.At(f.T, a, b) != b {
 			f.T.Error("the gateway with the full disk no longer serves its other devices")
 		}
 	}, disk.use)
+}
 
-	nodetest.WithLongFleet(t, "too many changes for the memory", 2, 3, func(f *nodetest.Fleet) {
+// addLargeBatch adds so many devices that a gateway with a full disk cannot keep the changes in memory.
+func addLargeBatch(f *nodetest.Fleet, at *nodetest.Gateway) {
+	f.T.Helper()
+	batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}}
+	for i := range 600 {
+		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
+	}
+	plan, err := at.API().Fleet.PlanDevices(f.T.Context(), batch)
+	f.OK(err)
+	f.OK(at.API().Fleet.AddDevices(f.T.Context(), plan.Batch))
+}
+
+// A gateway that can neither store changes nor keep them in memory may lack a revocation. It passes no traffic until it has
+// caught up.
+func TestOutdatedGatewayServesNothing(t *testing.T) {
+	t.Parallel()
+	var disk fillableDisk
+	const gateways, devices = 2, 3
+	nodetest.WithLongFleet(t, "too many changes for the memory", gateways, devices, func(f *nodetest.Fleet) {
 		ctx := f.T.Context()
 		a, b := f.Gateways[0], f.Gateways[1]
 		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{}))
@@ -131,15 +156,9 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		rules := nodetest.Must(b.API().Rulebook.ListRules(ctx))
 		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.OK(err)
-		small.full.Store(true)
-		batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}}
-		for i := range 600 {
-			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
-		}
-		plan, err := a.API().Fleet.PlanDevices(ctx, batch)
-		f.OK(err)
-		f.OK(a.API().Fleet.AddDevices(ctx, plan.Batch))
-		time.Sleep(time.Second)
+		disk.full.Store(true)
+		addLargeBatch(f, a)
+		time.Sleep(time.Second) // b fails to merge the batch
 
 		// The outdated gateway keeps its devices while no other gateway takes them, but serves nothing.
 		f.WantDevicesAt(b, 3)
@@ -160,7 +179,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		nodetest.WantAuthenticated(f.T, b, token.Secret, "disk is full")
 		_, err = a.API().Fleet.ChangeDevice(ctx, d.Name, api.DeviceChange{Enabled: new(false)})
 		f.OK(err)
-		time.Sleep(300 * time.Millisecond)
+		time.Sleep(300 * time.Millisecond) // the device's session ends
 		if d.Ping(nodetest.Inner, time.Second) {
 			f.T.Error("a disabled device is served")
 		}
@@ -170,14 +189,14 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		})
 
 		// With free space, the gateway catches up before it serves again.
-		small.full.Store(false)
+		disk.full.Store(false)
 		f.Wait("b serves again", 10*time.Second, func() bool { return b.Ready(2) })
 		if nodetest.Must(b.API().Fleet.ShowDevice(ctx, d.Name)).Enabled {
 			f.T.Error("b serves devices before it has caught up")
 		}
 		f.Wait("it takes devices", 5*time.Second, func() bool { _, err := a.API().Gateways.Drain(ctx, api.Drain{}); return err == nil })
 		f.Wait("the rule holds there again", 5*time.Second, func() bool { return reaches() && server.At(f.T, a, b) == b })
-	}, small.use)
+	}, disk.use)
 }
 
 // A push that keeps failing raises a critical alert. Once the push works again, that alert gives way to a warning.
@@ -205,11 +224,7 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 			}
 		}
 		disk.full.Store(true)
-		batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}} // too large to be kept in memory
-		for i := range 600 {
-			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
-		}
-		f.OK(a.API().Fleet.AddDevices(ctx, nodetest.Must(a.API().Fleet.PlanDevices(ctx, batch)).Batch))
+		addLargeBatch(f, a)
 		const failed, repaired = "replication critical", "replication-repaired warning"
 		waitFiring(failed)
 		disk.full.Store(false)
@@ -227,9 +242,9 @@ func TestWhoLacksARevocation(t *testing.T) {
 	nodetest.WithFleet(t, "cut off", 3, 0, func(f *nodetest.Fleet) {
 		ctx := f.T.Context()
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
-		expect := func(when string, want int) {
+		wantLacked := func(when string, want int) {
 			f.T.Helper()
-			time.Sleep(7 * time.Second)
+			time.Sleep(7 * time.Second) // the gateways compare their replicas every 5 s
 			for _, g := range []*nodetest.Gateway{a, b} {
 				status, err := g.Status(ctx)
 				f.OK(err)
@@ -244,8 +259,8 @@ func TestWhoLacksARevocation(t *testing.T) {
 				}
 			}
 		}
-		calm := func() {
-			time.Sleep(700 * time.Millisecond)
+		wantNoAlarm := func() {
+			time.Sleep(700 * time.Millisecond) // no divisor of the periods of the checks, so that the samples drift across them
 			if found := replicationProblems(f.T, a, b, c); found != nil {
 				f.T.Errorf("a false alarm: %+v", found)
 			}
@@ -254,20 +269,20 @@ func TestWhoLacksARevocation(t *testing.T) {
 			at := f.Gateways[i%2]
 			f.Enrol(at, "brief")
 			f.OK(at.API().Fleet.RemoveDevice(ctx, "brief"))
-			calm()
+			wantNoAlarm()
 		}
 		for range 12 {
-			calm()
+			wantNoAlarm()
 		}
 		f.Split(f.Sides(c))
 		f.Enrol(a, "laptop")
-		expect("a device was added", 0)
+		wantLacked("a device was added", 0)
 		_, err := a.API().Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Enabled: new(false)})
 		f.OK(err)
-		expect("the device was disabled", 1)
+		wantLacked("the device was disabled", 1)
 		f.Heal()
 		f.WaitReady(time.Minute, a, b, c)
-		expect("connected again", 0)
+		wantLacked("connected again", 0)
 	})
 }
 
@@ -306,10 +321,10 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		w.WaitReady(30*time.Second, b, late)
 
 		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(late.Addr)) // late has only b's statement to show
-		time.Sleep(15 * time.Second)
+		time.Sleep(15 * time.Second)                                 // late dials a, which must not accept it
 		w.Unsplit(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
 		w.WaitReady(30*time.Second, a, b)
-		time.Sleep(10 * time.Second)
+		time.Sleep(10 * time.Second) // early and late dial the members, and learn of the eviction
 		for _, g := range []*nodetest.Gateway{early, late} {
 			_, err := g.API().Trust.ClusterKey(ctx) // the gateway knows that the old key has ended
 			wantRefusal(t, "ClusterKey at "+g.Name, err, "no cluster key is valid")

@@ -143,7 +143,7 @@ const (
 	uncertainPause = 100 * time.Millisecond
 	// between the two handshakes (see displaceKeys); clients ignore initiations 20 ms apart
 	displacePause = 60 * time.Millisecond
-	// replaces uncertainPause on the outranked side, so that the other side acts first
+	// The side of a split that ranks lower (see rank) waits this long instead of uncertainPause, so that the other acts first.
 	yieldPause = 2 * rehandshakeSilence
 )
 
@@ -184,14 +184,15 @@ const (
 	leaveTime  = 300 * time.Millisecond  // time for the devices of an outnumbered side to move to the other side
 	steadyGap  = 1200 * time.Millisecond // longest pause within steady traffic, such as one ping a second
 	listenTime = leaveTime + steadyGap   // a gateway that hears nothing for this long is isolated
-	// length of the state trying, which must end before the engine renews imported keys
-	tryTime    = 800 * time.Millisecond
-	tryAgain   = 520 * time.Millisecond // within that state; the engine ignores a re-handshake in the first 500 ms
-	rejoinTime = 3 * time.Second        // the mesh reconnects within this time
-	// after a failed test; the delay quadruples, because each test disturbs a device
+	// tryTime is how long the partition state "trying" lasts. It must end before the engine renews imported keys.
+	tryTime = 800 * time.Millisecond
+	// tryAgain is when a handshake is repeated in that state. The engine ignores a re-handshake in the first 500 ms.
+	tryAgain   = 520 * time.Millisecond
+	rejoinTime = 3 * time.Second // the mesh reconnects within this time
+	// A failed peer test is repeated after this time. The delay then quadruples, because each test disturbs a device.
 	firstRetry = time.Minute
 
-	// ends rejoinTime early for a side that is not outnumbered
+	// A side that is not outnumbered waits this long instead of rejoinTime.
 	rejoinQuiet = 650 * time.Millisecond
 
 	// between the initiations of a peer test; rechecks of a distant device take longer
@@ -206,14 +207,14 @@ const (
 	// a device that is silent for this long is idle, and gets one quick re-handshake
 	idleAfter = 2 * time.Second
 	idleRetry = 10 * time.Second // the wait after idleAfter; most silent devices are merely idle
-	// all later waits; on the outranked side it quadruples, or devices would flap
+	// Later re-handshakes are this far apart. On the side that ranks lower the pause quadruples, or devices would flap.
 	slowRehandshake = time.Minute
 	// re-handshakes go on after the last unreachable gateway has synced or exited
 	rehandshakeLinger = 3 * time.Second
 	rehandshakeReset  = 30 * time.Second // steady traffic for this long resets a device's backoff
-	// after the last failure; a gateway that cannot receive has given up by then
+	// Re-handshakes end this long after the last failure of a gateway. A gateway that cannot receive has given up by then.
 	rehandshakeEnd = time.Hour
-	stayTime       = 15 * time.Second // by then the higher side has taken all devices that it reaches
+	stayTime       = 15 * time.Second // in this time the side that ranks higher takes all devices that it reaches
 
 	// rehandshakeDelay outlasts another gateway's quick re-handshakes, because a client keeps only one handshake in
 	// progress.
@@ -241,5 +242,5 @@ const (
 // Records.
 const (
 	tidyInterval = time.Minute    // between removals of the records that hold nothing
-	historyLife  = 24 * time.Hour // a complaint about yesterday can still be looked into
+	historyLife  = 24 * time.Hour // of a device's phase changes, so that yesterday's fault can be examined
 )

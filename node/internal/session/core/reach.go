@@ -15,8 +15,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// This file says which gateways can reach a device, and how. Its functions change nothing. They depend only on
-// replicated state, so that all gateways get the same results.
+// This file says which gateways can reach a device, and how. Its functions change nothing. They read replicated state: rows,
+// files, NAT mappings and heartbeats. So all gateways rank a device's successors alike, once that state has arrived and
+// they agree on which gateways are alive. Only losesEntry, balancerOf and sharesAddress also read this gateway's own state.
 
 // noFile stands in for the file of a device that has just been removed.
 var noFile model.DeviceFile
@@ -61,7 +62,10 @@ func (c *Core) liveMappings(d *device) []gateway.ID {
 func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
 	open := c.peek(row.Device).paths.gateways()
 	unnamed := func(n gateway.ID) bool { return n != row.Entry() && c.lives(n) && !c.fileNames(row.Device, n) }
-	if row.Roaming.IgnoresPaths() || (row.Roaming == placement.Filtered && slices.ContainsFunc(open, unnamed)) {
+	if row.Roaming.IgnoresPaths() {
+		return nil
+	}
+	if row.Roaming == placement.Filtered && slices.ContainsFunc(open, unnamed) {
 		return nil
 	}
 	return open
@@ -78,9 +82,13 @@ func (c *Core) reaches(n gateway.ID, row placement.Session) bool {
 // Devices on TCP or behind a load balancer are always non-roaming, because they hear only the gateway that has their
 // connection or flow. So are the kinds of client that keep their endpoint.
 func (c *Core) nonRoaming(row placement.Session) bool {
-	return vpn.IsStream(row.Endpoint) || c.isBalanced(row) || row.Roaming.IgnoresPaths() ||
-		c.keepsEndpoint(row.Device) ||
-		(row.Roaming == placement.Filtered && len(c.peek(row.Device).paths.open) == 0)
+	if vpn.IsStream(row.Endpoint) || c.isBalanced(row) {
+		return true
+	}
+	if row.Roaming.IgnoresPaths() || c.keepsEndpoint(row.Device) {
+		return true
+	}
+	return row.Roaming == placement.Filtered && len(c.peek(row.Device).paths.open) == 0
 }
 
 // keepsEndpoint reports whether a device's kind of client sends only to the endpoint in the device's file.
@@ -147,14 +155,19 @@ func (c *Core) entryOf(row placement.Session) gateway.ID { return EntryOf(row, c
 // mappings for other gateways. Such devices can then be spread over those gateways, instead of all going to the next
 // holder.
 func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
-	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Gateway }
-	switch v := c.virtualOf(row); {
-	case !v.Addr.IsValid():
-	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() &&
-		slices.ContainsFunc(c.liveMappings(c.peek(row.Device)), other):
-	case other(v.Holder):
+	v := c.virtualOf(row)
+	if !v.Addr.IsValid() {
+		return row.Entry()
+	}
+	isOther := func(n gateway.ID) bool { return !n.IsZero() && n != row.Gateway }
+	mayRoam := row.Proxy.IsZero() && !row.Roaming.IgnoresPaths()
+	if mayRoam && slices.ContainsFunc(c.liveMappings(c.peek(row.Device)), isOther) {
+		return row.Entry()
+	}
+	if isOther(v.Holder) {
 		return v.Holder
-	case len(v.Next) > 0:
+	}
+	if len(v.Next) > 0 {
 		return v.Next[0]
 	}
 	return row.Entry()
@@ -164,8 +177,10 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 // no other gateway will take over its address.
 func (c *Core) losesEntry(row placement.Session) bool {
 	entry := c.entryOf(row)
-	g := c.world.Peers.Of(entry)
-	if (entry == c.self && c.world.Own.Lifecycle == Running) || (g.Alive() && !g.Report.Stopping) {
+	if entry == c.self && c.world.Own.Lifecycle == Running {
+		return false
+	}
+	if g := c.world.Peers.Of(entry); g.Alive() && !g.Report.Stopping {
 		return false
 	}
 	return len(c.virtualOf(row).Next) == 0
@@ -183,20 +198,28 @@ func (c *Core) losesEntry(row placement.Session) bool {
 // that ends on the gateway's host. For an announced address, the row itself shows whether the device sends there.
 func (c *Core) balancerOf(row placement.Session) Balancer {
 	settings := c.world.Settings
-	if len(settings.Balancers) == 0 || vpn.IsStream(row.Endpoint) ||
-		row.Endpoint.Addr().IsLoopback() || c.isVirtual(row.Local) {
+	if len(settings.Balancers) == 0 {
+		return Balancer{}
+	}
+	isTunnelled := vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback()
+	if isTunnelled || c.isVirtual(row.Local) {
 		return Balancer{}
 	}
 	b := settings.Balancers[row.Entry()]
 	if _, member := settings.Members[row.Entry()]; !member { // an ephemeral gateway has left
 		b = settings.Balancers[c.self]
 	}
-	if b.Announced.IsValid() && row.Local == b.Announced {
+	if b.Announced.IsValid() {
+		if row.Local != b.Announced {
+			return Balancer{}
+		}
 		return b
 	}
+	if hasMapping := len(c.peek(row.Device).paths.open) > 0; hasMapping {
+		return Balancer{}
+	}
 	record, _ := c.read.Device(row.Device)
-	if b.Announced.IsValid() || record == nil || len(c.peek(row.Device).paths.open) > 0 ||
-		!sendsTo(b, record.File, settings.ClientBalancers.For(record.Tags), settings.PublicName) {
+	if record == nil || !sendsTo(b, record.File, settings.ClientBalancers.For(record.Tags), settings.PublicName) {
 		return Balancer{}
 	}
 	return b
@@ -298,10 +321,17 @@ func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool
 // client can use any gateway, and finds another by itself.
 func (c *Core) mayLearn(k model.Key, n gateway.ID) bool {
 	f := c.fileOf(k)
+	switch {
+	case c.keepsEndpoint(k):
+		return false
+	case c.world.Settings.AnyAddress, f.Client != nil, c.peek(k).paths.has(n):
+		return true
+	case f.Renewed:
+		return false
+	}
 	g := model.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
-	named := !f.Renewed &&
-		(slices.Contains(f.Backups, g) || g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
-	return (named || c.peek(k).paths.has(n) || c.world.Settings.AnyAddress || f.Client != nil) && !c.keepsEndpoint(k)
+	isEndpoint := g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint}
+	return isEndpoint || slices.Contains(f.Backups, g)
 }
 
 // allowsDirect reports whether gateway n may send to the row's device without a proxy, so that the device learns the
@@ -310,7 +340,7 @@ func (c *Core) allowsDirect(n gateway.ID, row placement.Session, hasMapping bool
 	return (c.mayLearn(row.Device, n) && c.addressWorks(n, row, hasMapping)) || c.losesEntry(row)
 }
 
-// maySendDirectly is allowsDirect with the current NAT mappings.
+// maySendDirectly is allowsDirect for a running session: only a NAT mapping that is open now counts.
 func (c *Core) maySendDirectly(n gateway.ID, row placement.Session) bool {
 	return c.allowsDirect(n, row, c.peek(row.Device).paths.has(n))
 }
@@ -353,7 +383,7 @@ type Prospect struct {
 }
 
 // Prospects returns the gateways that accept devices, in the order in which they would take over the row's device. The
-// row's owner comes last. The caller owns the slice.
+// row's serving gateway comes last. The caller owns the slice.
 func (c *Core) Prospects(row placement.Session) (all []Prospect) {
 	candidates := c.servingCandidates()
 	ranked := c.successors(row, candidates)
