@@ -15,7 +15,7 @@ var (
 	thisExit   = PartnerID{1}
 	firstExit  = PartnerID{2}
 	secondExit = PartnerID{3}
-	waits      = PartnerID{8}
+	noExitYet  = PartnerID{8}
 	isReset    = PartnerID{9}
 )
 
@@ -96,7 +96,7 @@ func (r *exitRig) exitOf(packet []byte) PartnerID {
 	case toTrunk:
 		return h.trunk.id
 	case exitAway:
-		return waits
+		return noExitYet
 	case exitLost:
 		return isReset
 	}
@@ -145,7 +145,7 @@ func TestAffinityFollowsTheStateOfItsExit(t *testing.T) {
 		flows, queries, upAgain PartnerID
 	}{
 		"up":         {ExitUp, firstExit, firstExit, firstExit},
-		"restarting": {ExitRestarting, waits, thisExit, firstExit},
+		"restarting": {ExitRestarting, noExitYet, thisExit, firstExit},
 		"away":       {ExitAway, thisExit, thisExit, firstExit},
 		"closing":    {ExitClosing, thisExit, thisExit, thisExit},
 		"closed":     {ExitClosed, thisExit, thisExit, thisExit},

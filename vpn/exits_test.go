@@ -219,7 +219,7 @@ func TestFlowsWaitForAnAwaitedExit(t *testing.T) {
 
 		r.network.Awaited = []PartnerID{firstExit}
 		r.set(firstExit, Exit{State: ExitLost})
-		r.want("awaited", waits, outbound, inbound, datagram)
+		r.want("awaited", noExitYet, outbound, inbound, datagram)
 		r.want("a new flow", thisExit, r.newFlows()...)
 		r.want("another network", isReset, tcpPacket(rigDevice, otherServer, 1, 22, flagACK))
 
@@ -248,7 +248,7 @@ func TestConnectionWithoutAPin(t *testing.T) {
 
 		r.network.Awaited = []PartnerID{secondExit}
 		r.set(secondExit, Exit{State: ExitLost})
-		r.want("it is awaited", waits, segment(3))
+		r.want("it is awaited", noExitYet, segment(3))
 		r.set(secondExit, Exit{State: ExitUp})
 		r.want("it is back", secondExit, segment(3))
 	}, Masqueraded)

@@ -112,10 +112,10 @@ func TestInboundFlowPassesToTheHeir(t *testing.T) {
 				r.Errorf("a reboot may break %d connections, want 2", got)
 			}
 			r.set(firstExit, Exit{State: ExitRestarting, Heir: secondExit})
-			r.want("the exit restarts", waits, replySegment, replyDatagram)
+			r.want("the exit restarts", noExitYet, replySegment, replyDatagram)
 			r.wantMove(secondExit, moveOutcome{})
 			r.set(firstExit, Exit{State: state, Heir: secondExit})
-			r.want("the heir is not prepared", waits, replySegment, replyDatagram)
+			r.want("the heir is not prepared", noExitYet, replySegment, replyDatagram)
 			r.wantMove(secondExit, moveOutcome{tracked: 2})
 			r.want("the heir is prepared", secondExit, replySegment, replyDatagram)
 		}, Masqueraded, SharedNAT)
@@ -126,17 +126,17 @@ func TestInboundFlowEndsIfItCannotMove(t *testing.T) {
 	eachNetwork(t, func(r *exitRig) {
 		r.openInbound(firstExit)
 		r.set(firstExit, Exit{State: ExitAway})
-		r.want("without an heir", waits, replySegment)
+		r.want("without an heir", noExitYet, replySegment)
 		if noExit := (PartnerID{4}); r.network != nil {
 			r.set(noExit, Exit{State: ExitUp})
 			r.set(firstExit, Exit{State: ExitAway, Heir: noExit})
-			r.want("the heir does not reach the network", waits, replySegment)
+			r.want("the heir does not reach the network", noExitYet, replySegment)
 			r.wantMove(noExit, moveOutcome{})
 		}
 		for _, step := range []struct {
 			state ExitState
 			want  PartnerID
-		}{{ExitAway, waits}, {ExitLost, isReset}} {
+		}{{ExitAway, noExitYet}, {ExitLost, isReset}} {
 			r.set(firstExit, Exit{State: step.state, Heir: secondExit})
 			r.exitOf(replySegment)
 			r.wantMove(secondExit, moveOutcome{tracked: 1, refusal: errors.New("the table is full")})
@@ -154,7 +154,7 @@ func TestFlowOfAGatewaysHostStays(t *testing.T) {
 		r.engine.SetFilter(filter.Compile(p), false)
 		r.arrive(firstExit, tcpPacket("10.0.0.1", rigDevice, 1, 22, flagSYN))
 		r.set(firstExit, Exit{State: ExitAway, Heir: secondExit})
-		r.want("its gateway restarts", waits, tcpPacket(rigDevice, "10.0.0.1", 22, 1, flagACK))
+		r.want("its gateway restarts", noExitYet, tcpPacket(rigDevice, "10.0.0.1", 22, 1, flagACK))
 		r.wantMove(secondExit, moveOutcome{})
 	})
 }

@@ -47,8 +47,8 @@ func (s *List) Missing(view peers.View) (missing []peers.Gateway) {
 	return missing
 }
 
-// Offline returns the names of the missing members.
-func (s *List) Offline() (names []string) {
+// MissingNames returns the names of the missing members.
+func (s *List) MissingNames() (names []string) {
 	for _, g := range s.Missing(s.cfg.Peers.View()) {
 		names = append(names, g.Name)
 	}

@@ -73,7 +73,7 @@ func (s *Service) checkImport(im *cluster.Import, server *api.WireGuardServer, o
 	if err := s.store.CheckImport(im); err != nil {
 		return importError(err)
 	}
-	offline := append(s.cfg.Members.Offline(), s.cfg.Members.PresumedDead()...)
+	offline := append(s.cfg.Members.MissingNames(), s.cfg.Members.PresumedDead()...)
 	if len(offline) > 0 {
 		return fault.Errorf(fault.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))

@@ -186,7 +186,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if err != nil {
 		return nil, err
 	}
-	offline := s.cfg.Members.Offline()
+	offline := s.cfg.Members.MissingNames()
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:

@@ -356,7 +356,7 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 // client opens its mappings one by one.
 func (c *Core) awaitsLastPath(d *device, row placement.Session) bool {
 	last := c.lastGateway(d.key)
-	if last.IsZero() || !c.fileNames(d.key, last) {
+	if last.IsZero() || !c.fileListsBackup(d.key, last) {
 		return false
 	}
 	open := c.liveMappings(d)

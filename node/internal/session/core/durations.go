@@ -110,7 +110,7 @@ const (
 	// a silent gateway whose process accepts devices again within this time has not failed; see outage
 	briefOutage = 10 * time.Second
 	// a device that did not stay at a gateway is not offered to it again before this time
-	returnAgain = 10 * time.Minute
+	reofferDelay = 10 * time.Minute
 
 	rebalanceInterval = 2 * time.Second // between rounds, so that the session table can replicate
 	// between rounds while nothing moves and no gateway has begun to accept devices lately
@@ -186,9 +186,9 @@ const (
 	listenTime = leaveTime + steadyGap   // a gateway that hears nothing for this long is isolated
 	// tryTime is how long the partition state "trying" lasts. It must end before the engine renews imported keys.
 	tryTime = 800 * time.Millisecond
-	// tryAgain is when a handshake is repeated in that state. The engine ignores a re-handshake in the first 500 ms.
-	tryAgain   = 520 * time.Millisecond
-	rejoinTime = 3 * time.Second // the mesh reconnects within this time
+	// tryRepeatDelay is when a handshake is repeated in that state. The engine ignores a re-handshake in the first 500 ms.
+	tryRepeatDelay = 520 * time.Millisecond
+	rejoinTime     = 3 * time.Second // the mesh reconnects within this time
 	// A failed peer test is repeated after this time. The delay then quadruples, because each test disturbs a device.
 	firstRetry = time.Minute
 

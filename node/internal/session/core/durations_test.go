@@ -22,7 +22,7 @@ func TestDurations(t *testing.T) {
 		{"a healthy peer stays on this side", mesh.HeartbeatInterval, heardWithin},
 		{"an export is imported before its keys' age is too far off", TransferTimeout, vpn.MaxTransit + 1},
 		{"a gateway that cannot receive is isolated before it renews imported keys", tryTime, vpn.MinRenewal},
-		{"the second test of receiving has time for a response", tryAgain + 250*time.Millisecond, tryTime},
+		{"the second test of receiving has time for a response", tryRepeatDelay + 250*time.Millisecond, tryTime},
 		{"the first successor's keepalives end before the second successor acts", lastKeepaliveRetry, rankDelay},
 		{"the former serving gateway waits for those keepalives", lastKeepaliveRetry, successorGrace},
 		{"foreign keys are displaced before a keepalive competes with them", displacePause, keepaliveRetry},

@@ -389,8 +389,8 @@ func (c *Core) tryReceiving() {
 	}
 	c.takeOverDue() // an idle gateway has no other devices for the test
 	c.testReceiving()
-	if p.moreNetworks && c.now.Sub(p.since) < tryAgain {
-		c.setTimer(timerTestReceiving, tryAgain)
+	if p.moreNetworks && c.now.Sub(p.since) < tryRepeatDelay {
+		c.setTimer(timerTestReceiving, tryRepeatDelay)
 	}
 }
 

@@ -247,7 +247,7 @@ func (c *Core) onPathsReported(in PathsReported) {
 			continue
 		}
 		c.emit(ResumeBackupPeer(former))
-		if !c.fileOf(former.Device).Renewed || c.fileNames(former.Device, c.self) {
+		if !c.fileOf(former.Device).Renewed || c.fileListsBackup(former.Device, c.self) {
 			c.setPath(former.Device, c.self, former.Endpoint)
 			c.setTimerOnce(timerRestoredPaths, max(c.partition.started.Add(formerPathLife).Sub(c.now), 0))
 		}

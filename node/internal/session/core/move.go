@@ -38,7 +38,7 @@ type move struct {
 }
 
 // attempt is a transfer for the sake of a preference or of the load. If the device comes back, the attempt is not
-// repeated for returnAgain, unless the other gateway restarts.
+// repeated for reofferDelay, unless the other gateway restarts.
 type attempt struct {
 	to          gateway.ID
 	takes, made time.Time // when the gateway began to accept devices, and when it took the device
@@ -67,7 +67,7 @@ func (c *Core) mustKeep(d *device) bool {
 // attempted reports whether a device has lately been given to a gateway, and has not stayed there.
 func (c *Core) attempted(d *device, to gateway.ID) bool {
 	return d.move != nil && slices.ContainsFunc(d.move.attempts, func(a attempt) bool {
-		return a.to == to && a.takes.Equal(c.world.Peers.Of(to).TakesSince) && c.now.Sub(a.made) < returnAgain
+		return a.to == to && a.takes.Equal(c.world.Peers.Of(to).TakesSince) && c.now.Sub(a.made) < reofferDelay
 	})
 }
 
@@ -262,7 +262,7 @@ func (c *Core) awaitsRelief() bool {
 // device whose backup peers reach this gateway, but not the successor, is probably kept from the successor by a firewall.
 func (c *Core) mayServe(to gateway.ID, own placement.Session) bool {
 	paths := &c.peek(own.Device).paths
-	blocked := c.fileNames(own.Device, to) && paths.has(c.self) && !paths.has(to)
+	blocked := c.fileListsBackup(own.Device, to) && paths.has(c.self) && !paths.has(to)
 	follows := !blocked && (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
 	return follows || c.entryOf(own) != c.self || c.canProxy(to)
 }

@@ -437,7 +437,7 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	// Ignore a NAT mapping that the latest configuration file does not list. The mapping may be left over from the
 	// previous file, because it stays open for minutes. A failure to follow that mapping does not show that the client
 	// is non-roaming.
-	return known.After(false, open && c.fileNames(d.key, c.self))
+	return known.After(false, open && c.fileListsBackup(d.key, c.self))
 }
 
 // confirmMiss decides whether a device in state placement.Missed is really non-roaming. It is called for each keepalive

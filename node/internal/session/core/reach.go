@@ -37,15 +37,15 @@ func endpointIn(f *model.DeviceFile) netip.Addr {
 	return at.Addr()
 }
 
-// fileNames reports whether a device's latest configuration file lists a gateway as a backup gateway.
-func (c *Core) fileNames(k model.Key, n gateway.ID) bool {
+// fileListsBackup reports whether a device's latest configuration file lists a gateway as a backup gateway.
+func (c *Core) fileListsBackup(k model.Key, n gateway.ID) bool {
 	return slices.ContainsFunc(c.fileOf(k).Backups, func(b model.BackupGateway) bool { return b.Node == n })
 }
 
 // hasBackupPeer reports whether a device has a NAT mapping for a gateway, or will open one according to its
 // configuration file.
 func (c *Core) hasBackupPeer(k model.Key, n gateway.ID) bool {
-	return c.peek(k).paths.has(n) || c.fileNames(k, n)
+	return c.peek(k).paths.has(n) || c.fileListsBackup(k, n)
 }
 
 // liveMappings returns the live gateways for which a device's backup peers hold a NAT mapping open.
@@ -61,7 +61,7 @@ func (c *Core) liveMappings(d *device) []gateway.ID {
 // ignores such mappings, so it records Filtered even if the device failed to roam despite one.
 func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
 	open := c.peek(row.Device).paths.gateways()
-	unnamed := func(n gateway.ID) bool { return n != row.Entry() && c.lives(n) && !c.fileNames(row.Device, n) }
+	unnamed := func(n gateway.ID) bool { return n != row.Entry() && c.lives(n) && !c.fileListsBackup(row.Device, n) }
 	if row.Roaming.IgnoresPaths() {
 		return nil
 	}

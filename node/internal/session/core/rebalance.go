@@ -256,7 +256,7 @@ func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) tar
 		allowed:    c.maySendDirectly(to.Node, row),
 		hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
 		elsewhere:  mapped && !model.IsPrivate(row.Endpoint.Addr()),
-		unopened:   !mapped && c.fileNames(d.key, to.Node),
+		unopened:   !mapped && c.fileListsBackup(d.key, to.Node),
 		unnamed:    !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false),
 		onePeer:    !mapped,
 		newcomer:   to.newcomer,

@@ -158,7 +158,7 @@ func (c *Core) onRefused(d *device, by gateway.ID) {
 func (c *Core) noteAttempt(d *device, to gateway.ID) {
 	m := d.moving()
 	m.attempts = slices.DeleteFunc(m.attempts, func(a attempt) bool {
-		return a.to == to || c.now.Sub(a.made) >= returnAgain
+		return a.to == to || c.now.Sub(a.made) >= reofferDelay
 	})
 	m.attempts = append(m.attempts, attempt{to, c.world.Peers.Of(to).TakesSince, c.now})
 }
