@@ -32,6 +32,7 @@ func collections() map[string]collection {
 		"/devices": {ref: "id", create: `{"name":"till","public_key":"` + randomKey() + `","tags":["shop"],
 			"networks":["10.20.0.0/24"],"no_preshared_key":true,"dry_run":false,
 			"file":{"for":"android","mtu":1300,"endpoint":"192.0.2.1:5","allowed_ips":["10.0.0.0/8"]}}`},
+		"/dns/records": {create: `{"name":"wiki.test","targets":["10.98.0.5"]}`},
 		"/enrol-keys":  {ref: "id", create: `{"name":"tills"}`},
 		"/gateways":    {ref: "id"},
 		"/groups":      {ref: "id"},

@@ -18,6 +18,7 @@ var otherWrites = strings.Fields(`
 	DropToken MintToken RevokeToken RevokeTokensOf SpendToken
 	AuthorityKey RemoveKeys ReplaceUnsafeKeys ReportKeys RetireWireGuardKeys RotateKey SkipMembers
 	FinishEpoch PinEpoch VouchForSource VouchForUnknown
+	AllocateSynthetic MaintainSynthetic OpenSyntheticPart
 	CutAudit ForgetRemovedDevices ForgetResentWrites PutNext RecordAudit RecordReplacedStore SaveAnswer SaveContacts`)
 
 // directWrites lists who may write the configuration without change.Committer.Commit. A place is a file or a folder.
