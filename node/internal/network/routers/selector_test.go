@@ -21,10 +21,14 @@ func workingWorld(t tester) *world {
 
 func TestStandbyReplacesAFailedPrimary(t *testing.T) {
 	for name, fail := range map[string]func(*world){
-		"it loses its LAN":   func(w *world) { w.primary.lostLAN = true },
-		"it loses its power": func(w *world) { w.primary.at = nil },
+		"it loses its LAN":                          func(w *world) { w.primary.lostLAN = true },
+		"it loses its power":                        func(w *world) { w.primary.at = nil },
 		"its gateway dies, and it reaches no other": func(w *world) { w.gateways[0].dead = true },
 		"the standby becomes the VRRP master":       func(w *world) { w.master = w.standby },
+		"the same at one gateway, which sees the replies to both probes": func(w *world) {
+			w.connect(w.standby, w.primary.at)
+			w.master = w.standby
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := workingWorld(t)
@@ -53,6 +57,9 @@ func TestDeadProbeTargetCausesNoSwitch(t *testing.T) {
 		w.targetIsDead = true
 		w.run(outage)
 		w.targetIsDead = false
+		w.primary.lostLAN = true // until it repeats its ARP request
+		w.run(time.Second)
+		w.primary.lostLAN = false
 		w.run(4 * time.Second)
 	}
 	w.wantSwitches("after outages of up to 40 s", 0)
