@@ -14,9 +14,9 @@ func TestLANProbeThroughAnInactiveRouter(t *testing.T) {
 	const tag = 1
 	gateway := netip.MustParseAddr("10.0.0.1")
 	target := netip.MustParseAddr("192.168.7.1")
-	e := idle(t)
+	e := newStoppedEngine(t)
 	out := record(e)
-	router, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
+	router, far := addSession(t, e, netip.MustParseAddr("10.0.0.9"))
 	type reply struct {
 		through Key
 		tag     uint8
