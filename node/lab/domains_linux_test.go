@@ -89,10 +89,10 @@ func (l *domainLab) answer(w dns.ResponseWriter, q *dns.Msg) {
 			m.Rcode = dns.RcodeNameError
 			break
 		}
-		serving := name
+		owner := name
 		name = ""
 		for _, data := range records.([]string) {
-			rr, _ := dns.NewRR(serving + " 1 IN " + data)
+			rr, _ := dns.NewRR(owner + " 1 IN " + data)
 			if alias, ok := rr.(*dns.CNAME); ok {
 				name = alias.Target
 			}
