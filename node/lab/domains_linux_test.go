@@ -445,8 +445,9 @@ func TestLabDomainsCost(t *testing.T) {
 				connects = append(connects, took)
 			}
 			l.Report(true, "%s, %s: connect and echo: %v", dataplane, way.name, connects)
+			host.ReachAt(way.to)
 			for direction, flags := range map[string][]string{"upload": nil, "download": {"-R"}} {
-				stream, err := anna.Stream(host.At(way.to), size(2*time.Second, 10*time.Second), flags...)
+				stream, err := anna.Stream(host, size(2*time.Second, 10*time.Second), flags...)
 				if err != nil {
 					t.Fatalf("%s through %s: %v", direction, way.name, err)
 				}

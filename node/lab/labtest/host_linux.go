@@ -37,8 +37,8 @@ func (l *Lab) Host(name string) *Host {
 // AsHost returns the client as a Host, so that [Node.Stream] can send to the client's first tunnel address.
 func (c *Client) AsHost() *Host { return &Host{Node: c.Node, inner: c.Config.Addresses[0].Addr()} }
 
-// At returns the host under another address that leads to it, for [Node.Stream].
-func (h *Host) At(a netip.Addr) *Host { return &Host{Node: h.Node, inner: a} }
+// ReachAt makes [Node.Stream] send to another address that leads to the host.
+func (h *Host) ReachAt(a netip.Addr) { h.inner = a }
 
 // Echo sends back whatever arrives by TCP at an address of the node, until the
 // test ends.
