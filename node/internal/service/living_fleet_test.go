@@ -130,11 +130,13 @@ var (
 
 // abilities is what a device can do, by its own configuration and the gateway's real filter and name server.
 type abilities struct {
-	hasDNS  bool
-	names   []string // that resolve
-	allowed []string // hosts in the cluster's networks and branches
-	reached []string // allowed, and routed
-	flows   []string // see tryFlows
+	hasDNS bool
+	// it may reach a domain network, whose names are not among those that are tried
+	hasDomains bool
+	names      []string // that resolve
+	allowed    []string // hosts in the cluster's networks and branches
+	reached    []string // allowed, and routed
+	flows      []string // see tryFlows
 }
 
 // livingFleet is a testService with five devices, and the files that they use: the branch "router", the full tunnel "full"
@@ -211,6 +213,7 @@ func (f *livingFleet) try(name string) (can abilities) {
 	from := d.Addresses[0]
 	routes, resolvers, domains := f.configuration(d)
 	can.hasDNS = len(resolvers) > 0
+	can.hasDomains = len(must(f.Files.State()).ReachedNetworks(&d)) > 0
 	can.flows = f.tryFlows(d, routes)
 	switch {
 	case !can.hasDNS && !wgquick.RoutesEverything(routes):
@@ -291,7 +294,8 @@ func (f *livingFleet) apply(c change) error {
 	for name, is := range f.tryAll() {
 		was := before[name]
 		lost := without(was.names, is.names)
-		isCertain := len(lost) > 0 || was.hasDNS // a full tunnel may or may not have reached its own resolver
+		hasOnlyDomains := was.hasDomains && len(was.names) == 0
+		isCertain := len(lost) > 0 || (was.hasDNS && !hasOnlyDomains) // a full tunnel may or may not have reached its own resolver
 		if isCertain && (len(lost) > 0) != warnsOf(impact.Warnings, "would lose DNS", name) {
 			return fmt.Errorf("%s has lost the names %q, and the warnings are %q", name, lost, impact.Warnings)
 		}
