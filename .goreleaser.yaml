@@ -54,7 +54,7 @@ nfpms:
     ids: [gatemesh]
     package_name: gatemesh
     description: |-
-      WireGuard gateway that fails over within a cluster
+      a cluster of WireGuard gateways
       The gateways find each other, share one configuration, and take over each
       other's devices. Devices run stock WireGuard.
     formats: [deb, rpm, apk]
@@ -97,7 +97,7 @@ nfpms:
     ids: [gatemesh-connect]
     package_name: gatemesh-connect
     description: |-
-      client for a cluster of gatemesh gateways
+      gatemesh's client for a cluster of WireGuard gateways
       The client enrols its device with a key, and follows the cluster's gateways,
       routes and DNS.
     contents:

@@ -1,4 +1,4 @@
-// Gatemesh is a peer-to-peer mesh of WireGuard gateways.
+// Gatemesh is a cluster of WireGuard gateways.
 package main
 
 import (

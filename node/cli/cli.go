@@ -168,7 +168,7 @@ func explain(err error, path []*cli.Command) (e *fault.Error, status int) {
 func newApp(stdout, stderr io.Writer) *cli.App {
 	app := &cli.App{
 		Name:           programName,
-		Usage:          "a peer-to-peer mesh of WireGuard gateways",
+		Usage:          "a cluster of WireGuard gateways",
 		HideHelp:       true, // Main prints the help
 		HideVersion:    true,
 		Reader:         &requiredInput{r: os.Stdin},

@@ -28,6 +28,10 @@ var answers = map[string]string{
 	"backup restore":       "how-to/backups.md",
 	"no handshake":         "how-to/help-desk.md#a-device-does-not-connect-no-handshake",
 	"alert offline email":  "how-to/alerts.md",
+
+	"forgot admin password":        "how-to/web-page.md#reset-a-forgotten-password",
+	"temporary access":             "how-to/devices.md#let-a-device-expire",
+	"change public ip of a server": "how-to/gateways.md",
 }
 
 // The search is loaded only when it is used, finds each answer among its first three results, and keeps the browser's history.

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: gatemesh
-description: A peer-to-peer mesh of WireGuard gateways
+description: A cluster of WireGuard gateways
 type: application
 version: 0.1.0
 kubeVersion: ">=1.26.0-0" # for a load balancer with TCP and UDP

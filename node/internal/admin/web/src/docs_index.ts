@@ -20,9 +20,13 @@ const stopWords = new Set(
 
 /** The words in each line count as the first word, which the documentation prefers. */
 const synonyms = [
+  "address ip",
+  "administrator admin",
   "alert notification notify",
   "certificate cert ssl",
   "configuration config",
+  "forgotten forgot forget",
+  "gateway server",
   "iphone ios ipad",
   "kubernetes k8s",
   "login logon signin",
