@@ -1,6 +1,7 @@
 package node
 
 import (
+	"net/netip"
 	"runtime/debug"
 
 	"gatemesh/cluster/model"
@@ -14,10 +15,15 @@ import (
 // newDomainExit creates the exit of the domain networks. It gets packets only when the engine runs, and the name server
 // exists by then.
 func (n *Node) newDomainExit(s *startup) *synthetic.Exit {
+	permits := func(address, server netip.Addr) bool {
+		name, _ := n.store.SyntheticName(address)
+		return s.dns.PermitsServer(name, address, server)
+	}
 	return synthetic.NewExit(func() (*netstack.Stack, error) {
 		stack, err := netstack.New(netstack.Config{
 			MTU:     s.setup.mtu,
 			Resolve: s.dns.Servers,
+			Permits: permits,
 			Dial:    n.cfg.DialServers,
 			Branch:  n.store.BranchID,
 			Memory:  debug.SetMemoryLimit(-1) / 2, // the data plane may have a stack too

@@ -158,7 +158,10 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		Log:          n.log,
 		Now:          n.cfg.Now,
 		DeviceLogins: n.access.DeviceLogins,
-		Changed:      n.clients.RulesChanged,
+		Changed: func() {
+			n.clients.RulesChanged()
+			n.plane.domains.RulesChanged()
+		},
 	})
 }
 

@@ -63,6 +63,10 @@ type Config struct {
 	// flow then has a socket of its own from Dial, with network "udp", and echo requests are dropped.
 	Resolve ResolveFunc
 
+	// Permits reports whether a destination may still stand for a server that Resolve has returned; see [Stack.Recheck].
+	// It must not block. If it is nil, all servers stay permitted.
+	Permits func(destination, server netip.Addr) bool
+
 	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are
 	// cached for up to a second. If nil, all addresses count as routed.
 	Routed func(netip.Addr) bool
@@ -101,6 +105,7 @@ type Stack struct {
 	own     atomic.Pointer[[]netip.Addr]
 	dial    func(ctx context.Context, network, address string) (net.Conn, error)
 	resolve ResolveFunc // may be nil
+	servers serverTable
 	routed  func(netip.Addr) bool
 	routes  routeCache
 	guards  func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
@@ -177,6 +182,7 @@ func New(c Config) (*Stack, error) {
 		log:     c.Log,
 		events:  make(chan wgtun.Event, 1),
 	}
+	u.servers.permits = c.Permits
 	u.queues.Store(&[]*queue{first})
 	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
 	u.ctx, u.cancel = context.WithCancel(context.Background())

@@ -62,6 +62,50 @@ func (u *Stack) dialFor(
 	return nil, server, err
 }
 
+// serverTable has the servers of the open connections and UDP flows, if there is a Config.Permits.
+type serverTable struct {
+	permits func(destination, server netip.Addr) bool // may be nil
+	flows   sync.Map                                  // the context.CancelFunc of each flow, by its *serverChoice
+}
+
+// serverChoice is the server that was dialed for a destination.
+type serverChoice struct{ destination, server netip.Addr }
+
+// whilePermitted returns a context that also ends when a destination is found to stand for a server no longer. The caller
+// calls release at the end of its flow.
+func (t *serverTable) whilePermitted(
+	ctx context.Context, destination, server netip.Addr,
+) (_ context.Context, release func()) {
+	if t.permits == nil {
+		return ctx, func() {}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	choice := &serverChoice{destination, server}
+	t.flows.Store(choice, cancel)
+	if !t.permits(destination, server) { // Recheck may have run during the dial
+		cancel()
+	}
+	return ctx, func() {
+		t.flows.Delete(choice)
+		cancel()
+	}
+}
+
+// Recheck resets the connections and closes the UDP flows whose servers Config.Permits now refuses. It does not wait for
+// their end.
+func (u *Stack) Recheck() {
+	permitted := map[serverChoice]bool{}
+	for key, cancel := range u.servers.flows.Range {
+		choice := *key.(*serverChoice)
+		if _, known := permitted[choice]; !known {
+			permitted[choice] = u.servers.permits(choice.destination, choice.server)
+		}
+		if !permitted[choice] {
+			cancel.(context.CancelFunc)()
+		}
+	}
+}
+
 // Destinations returns the addresses to which devices have TCP connections or UDP flows, in any order.
 func (u *Stack) Destinations() []netip.Addr {
 	found := map[netip.Addr]struct{}{}
@@ -152,7 +196,9 @@ func (s *resolvedSocket) receive(deliver func(inboundMessage)) {
 		return
 	}
 	defer c.Close()
-	defer context.AfterFunc(s.ctx, func() { c.Close() })()
+	permitted, release := s.stack.servers.whilePermitted(s.ctx, s.peer.Addr(), server)
+	defer release()
+	defer context.AfterFunc(permitted, func() { c.Close() })()
 	s.stack.reportSocket(packet.ProtocolUDP, s.device, s.peer, c)
 	s.connect(c)
 	for {

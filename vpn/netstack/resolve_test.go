@@ -56,6 +56,34 @@ func TestResolvedConnection(t *testing.T) {
 	})
 }
 
+func TestRecheckResetsOnlyForbiddenConnections(t *testing.T) {
+	var firstIsForbidden atomic.Bool
+	change := func(c *Config) {
+		c.Resolve = func(context.Context, netip.Addr, netip.Addr) ([]netip.Addr, error) {
+			return []netip.Addr{server4.Addr()}, nil
+		}
+		c.Permits = func(destination, server netip.Addr) bool {
+			return server == server4.Addr() && (destination != firstName.Addr() || !firstIsForbidden.Load())
+		}
+	}
+	inUserspace(t, change, func(u *Stack, d *tuntest.Device, l *net.TCPListener) {
+		first, firstHost := connectDevice(t, d, l, firstName)
+		defer firstHost.Close()
+		second, secondHost := connectDevice(t, d, l, secondName)
+		defer secondHost.Close()
+		exchange(t, first, firstHost, []byte("hello"))
+		firstIsForbidden.Store(true)
+		u.Recheck()
+		for side, c := range map[string]net.Conn{"device": first, "server": firstHost} {
+			c.SetReadDeadline(time.Now().Add(30 * time.Second))
+			if _, err := c.Read(make([]byte, 1)); err == nil || os.IsTimeout(err) {
+				t.Errorf("the %s's Read = %v, want a reset", side, err)
+			}
+		}
+		exchange(t, second, secondHost, []byte("hello"))
+	})
+}
+
 // resolvingRig is a stack whose destinations all stand for one UDP server, which a test can move.
 type resolvingRig struct {
 	*testing.T

@@ -35,7 +35,7 @@ func (u *Stack) serve(r *tcp.ForwarderRequest) {
 	entry := u.tcp.find(r.ID())
 	defer u.tcp.retire(entry)
 	source, destination := endsOfDevice(entry.id)
-	device, host, err := u.connect(r, entry)
+	device, host, server, err := u.connect(r, entry)
 	if err != nil {
 		u.log.Debug("connection not made", "device", source.Addr(), "destination", destination, "error", err)
 		return
@@ -55,7 +55,9 @@ func (u *Stack) serve(r *tcp.ForwarderRequest) {
 		device.AwaitReadable()
 		return nil
 	}
-	device.Relay(u.connCtx, host,
+	permitted, release := u.servers.whilePermitted(u.connCtx, destination.Addr(), server)
+	defer release()
+	device.Relay(permitted, host,
 		func(dst io.Writer) error { return copyData(dst, fromHost, awaitHost, down) },
 		func(dst io.Writer) error { return copyData(dst, device, awaitDevice, up) })
 }
@@ -75,9 +77,11 @@ func (u *Stack) DeviceBehind(from, to netip.AddrPort) (device netip.AddrPort, ok
 }
 
 // connect dials the destination, and then completes the device's handshake or passes the failure on.
-func (u *Stack) connect(r *tcp.ForwarderRequest, entry *tcpEntry) (device *stacklink.Conn, host net.Conn, err error) {
+func (u *Stack) connect(
+	r *tcp.ForwarderRequest, entry *tcpEntry,
+) (device *stacklink.Conn, host net.Conn, server netip.Addr, err error) {
 	source, destination := endsOfDevice(entry.id)
-	host, _, err = u.dialFor(u.connCtx, "tcp", source.Addr(), destination)
+	host, server, err = u.dialFor(u.connCtx, "tcp", source.Addr(), destination)
 	if err != nil {
 		u.failed.Add(1) // before the device learns of the failure
 		reset, unreachable := answerTo(err, destination.Addr())
@@ -86,16 +90,16 @@ func (u *Stack) connect(r *tcp.ForwarderRequest, entry *tcpEntry) (device *stack
 			u.toDevice(unreachable.from, source.Addr(), packet.ICMPOf(source.Addr()), 0,
 				unreachable.message(source.Addr(), destination.Addr(), packet.ProtocolTCP, syn[:]))
 		}
-		return nil, nil, fmt.Errorf("dial: %w", err)
+		return nil, nil, server, fmt.Errorf("dial: %w", err)
 	}
 	if device, err = u.link.Accept(r); err != nil {
 		u.failed.Add(1)
 		u.tcp.fail(entry, r, true)
 		stacklink.Reset(host)
-		return nil, nil, fmt.Errorf("device went away: %w", err)
+		return nil, nil, server, fmt.Errorf("device went away: %w", err)
 	}
 	u.tcp.establish(entry, r, device)
-	return device, host, nil
+	return device, host, server, nil
 }
 
 // answerTo returns what a device gets for its SYN after a dial has failed: a reset, an ICMP error, or nothing. A silent

@@ -18,6 +18,9 @@ import (
 // KnownToRoute reports whether the configuration of a device is known to route a synthetic prefix into the tunnel.
 // setting is the value of device-allowed-ips. It agrees with [State.InUse], but needs no State.
 func KnownToRoute(d *model.DeviceRecord, setting string, synthetic netip.Prefix) bool {
+	if !sourceFor(&d.Device, synthetic.Addr()).IsValid() {
+		return false
+	}
 	f := *d.File
 	if f.Client == nil {
 		return covers(fileInUse(f).Routes, synthetic)
@@ -88,6 +91,8 @@ func (s *State) WhyBypassed(d *model.DeviceRecord, from netip.Addr, n model.Netw
 	switch inUse := s.InUse(&d.Device, *d.File); {
 	case !s.Names.Answers():
 		return "the name server is off"
+	case !sourceFor(&d.Device, n.DomainPrefix().Addr()).IsValid():
+		return "it has no IPv4 address"
 	case !s.rules.Reaches(from, n.DomainPrefix().Addr()):
 		return "no rule lets it reach the network"
 	case inUse.Routes != nil && !covers(inUse.Routes, n.DomainPrefix()):

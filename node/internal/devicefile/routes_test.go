@@ -9,6 +9,17 @@ import (
 	"gatemesh/node/api/wgquick"
 )
 
+// A synthetic answer hides the IPv6 addresses of a name.
+func TestOnlyDeviceWithIPv4RoutesSyntheticPrefix(t *testing.T) {
+	file := &model.DeviceFile{Issued: model.FileLines{AllowedIPs: "0.0.0.0/0, ::/0"}}
+	for address, want := range map[string]bool{"100.64.0.9": true, "fd00::9": false} {
+		d := &model.DeviceRecord{Device: model.Device{Addresses: []netip.Addr{netip.MustParseAddr(address)}}, File: file}
+		if got := KnownToRoute(d, "", netip.MustParsePrefix("198.18.0.0/22")); got != want {
+			t.Errorf("KnownToRoute(a full tunnel with only the address %s) = %t, want %t", address, got, want)
+		}
+	}
+}
+
 func TestAllowedIPs(t *testing.T) {
 	parse := func(text string) ([]netip.Prefix, bool) {
 		prefixes, withCluster, err := model.ParseAllowedIPs(text)

@@ -62,13 +62,14 @@ func resolveHosted(query []byte) []byte {
 	return nodetest.Must(m.Pack())
 }
 
-// withDomainNetwork runs a test with the network crm, whose exits are all gateways, and a device at each gateway.
+// withDomainNetwork runs a test with the network crm, whose exits are all gateways, and a device at each gateway. Only
+// the first two gateways are permanent.
 func withDomainNetwork(t *testing.T, name string, gateways int, test func(*nodetest.Fleet)) {
 	nodetest.WithFleet(t, name, 0, 0, func(f *nodetest.Fleet) {
 		crm := api.NewNetwork{Name: "crm", Domains: []string{"*.crm.example"}, SyntheticPrefix: "198.18.0.0/24"}
 		for i := range gateways {
 			g := f.Gateway(i+1, string(rune('a'+i)))
-			g.Start(reachesHosted)
+			g.Start(reachesHosted, func(c *node.Config) { c.Ephemeral = i >= 2 })
 			f.Gateways = append(f.Gateways, g)
 			crm.Via = append(crm.Via, g.Name)
 		}
@@ -95,6 +96,11 @@ var lastSourcePort atomic.Uint32
 
 // serverAt has a device start a UDP flow, and returns the address of the server that answers, or "nobody".
 func serverAt(d *nodetest.Device, to netip.Addr) string {
+	return serverOfFlow(d, uint16(10000+lastSourcePort.Add(1)%50000), to)
+}
+
+// serverOfFlow is like serverAt, but continues the flow if the source port has one.
+func serverOfFlow(d *nodetest.Device, sourcePort uint16, to netip.Addr) string {
 	answers := make(chan string, 8)
 	before := d.TUN.Handle(func(b []byte) {
 		if src, _, protocol, _, _ := vpntest.Parse(b); protocol == packet.ProtocolUDP && src == to {
@@ -102,7 +108,7 @@ func serverAt(d *nodetest.Device, to netip.Addr) string {
 		}
 	})
 	defer d.TUN.Handle(before)
-	from := netip.AddrPortFrom(d.Inner, uint16(10000+lastSourcePort.Add(1)%50000))
+	from := netip.AddrPortFrom(d.Inner, sourcePort)
 	d.TUN.Inject(packet.AppendDatagram(nil, from, netip.AddrPortFrom(to, 443), 1, 0, []byte("hello")))
 	select {
 	case server := <-answers:
@@ -144,6 +150,49 @@ func TestDomainNetwork(t *testing.T) {
 		for i, address := range addresses {
 			wantServer(f, "after the split", sides[(i+1)%2], address, hostedServer(i))
 		}
+	})
+
+	withDomainNetwork(t, "an ephemeral gateway is cut off and removed", 3, func(f *nodetest.Fleet) {
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		time.Sleep(3 * time.Minute) // the others get a vote on the removal
+		f.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		f.Wait("the removal", 15*time.Minute, func() bool { return len(a.Store().CurrentGateways()) == 2 })
+		majority := []*nodetest.Device{f.Device(7, "d7", a, a), f.Device(8, "d8", b, b)}
+		cutOff := f.Device(9, "d9", c, c)
+		time.Sleep(3 * time.Second) // the handshakes
+		names := map[string]string{}
+		for i := range 32 {
+			names[syntheticAddress(f, majority[i%2], hostedName(i)).String()] = hostedName(i)
+		}
+		for i := 32; i < 48; i++ {
+			if got := lookUpInside(cutOff, hostedName(i)); got != "SERVFAIL" {
+				f.T.Errorf("%s gets %s, which has the name %q on the other side; want SERVFAIL", hostedName(i), got, names[got])
+			}
+		}
+	})
+
+	withDomainNetwork(t, "open flows follow a change of the network", 1, func(f *nodetest.Fleet) {
+		a, d := f.Gateways[0], f.Devices[0]
+		var addresses []netip.Addr
+		for i := range 3 {
+			addresses = append(addresses, syntheticAddress(f, d, hostedName(i)))
+		}
+		wantServers := func(when string, want ...string) {
+			time.Sleep(time.Second) // the rules follow
+			for i, address := range addresses {
+				if got := serverOfFlow(d, 9000, address); got != want[i] {
+					f.T.Errorf("%s: the flow to %s reaches %s, want %s", when, hostedName(i), got, want[i])
+				}
+			}
+		}
+		change := func(c api.NetworkChange) {
+			f.OK(nodetest.ErrorOf(a.API().Gateways.ChangeNetwork(f.T.Context(), "crm", c)))
+		}
+		wantServers("at first", hostedServer(0), hostedServer(1), hostedServer(2))
+		change(api.NetworkChange{Domains: &[]string{hostedName(0), hostedName(1)}})
+		wantServers("with fewer domains", hostedServer(0), hostedServer(1), "nobody")
+		change(api.NetworkChange{ResolvesTo: &[]netip.Prefix{netip.MustParsePrefix(hostedServer(0) + "/32")}})
+		wantServers("with fewer servers", hostedServer(0), "nobody", "nobody")
 	})
 
 	withDomainNetwork(t, "limits", 2, func(f *nodetest.Fleet) {

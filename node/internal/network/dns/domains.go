@@ -6,9 +6,9 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/miekg/dns"
-	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
@@ -22,6 +22,10 @@ import (
 const (
 	syntheticTTL = 60 // seconds
 	maxServers   = 4  // addresses of each IP version that an exit tries for a name
+
+	// ipv6Wait limits the wait for the IPv6 addresses of a name that has a permitted IPv4 address. Some name servers
+	// ignore queries for AAAA records (RFC 4074, section 4.1).
+	ipv6Wait = 250 * time.Millisecond
 )
 
 // DomainConfig connects the server to the domain networks. All fields are required, and no function may block.
@@ -279,35 +283,45 @@ type foundServers struct {
 
 // findServers looks up the addresses of a name of a domain network, and checks each of them.
 func (s *Server) findServers(ctx context.Context, n model.Network, from netip.Addr, name string) foundServers {
-	var answers [2]*dns.Msg
-	var g errgroup.Group
-	for i, kind := range []uint16{dns.TypeA, dns.TypeAAAA} {
-		g.Go(func() error {
-			answers[i] = s.resolveAsExit(ctx, from, name, kind)
-			return nil
-		})
-	}
-	_ = g.Wait() // the lookups return no error
-	rules := s.cfg.Domains.Rules()
+	ipv6 := s.ipv6Lookups.DoChan(name+from.String(), func() (any, error) {
+		// The lookup may outlast the caller. A canceled query would count as a failure of the resolver.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), forwardWait)
+		defer cancel()
+		return s.resolveAsExit(ctx, from, name, dns.TypeAAAA), nil
+	})
 	found := foundServers{code: dns.RcodeNameError}
-	for _, m := range answers {
-		if m == nil {
-			found.failed = true
-			continue
-		}
-		found.code = min(found.code, m.Rcode)
-		limit := len(found.permitted) + maxServers
-		for _, record := range m.Answer {
-			switch a := addressOf(record); {
-			case !a.IsValid() || len(found.permitted) == limit:
-			case rules.MayDial(n, a):
-				found.permitted = append(found.permitted, a)
-			default:
-				found.forbidden = true
-			}
-		}
+	found.add(s.resolveAsExit(ctx, from, name, dns.TypeA), s.cfg.Domains.Rules(), n)
+	if len(found.permitted) > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, ipv6Wait)
+		defer cancel()
+	}
+	select {
+	case result := <-ipv6:
+		found.add(result.Val.(*dns.Msg), s.cfg.Domains.Rules(), n)
+	case <-ctx.Done():
+		found.failed = true
 	}
 	return found
+}
+
+// add checks the addresses in an answer, which is nil after a failure.
+func (found *foundServers) add(m *dns.Msg, rules DomainRules, n model.Network) {
+	if m == nil {
+		found.failed = true
+		return
+	}
+	found.code = min(found.code, m.Rcode)
+	limit := len(found.permitted) + maxServers
+	for _, record := range m.Answer {
+		switch a := addressOf(record); {
+		case !a.IsValid() || len(found.permitted) == limit:
+		case rules.MayDial(n, a):
+			found.permitted = append(found.permitted, a)
+		default:
+			found.forbidden = true
+		}
+	}
 }
 
 // Servers implements [netstack.ResolveFunc] for synthetic addresses. It finds the address's name, and returns the
@@ -316,8 +330,8 @@ func (s *Server) findServers(ctx context.Context, n model.Network, from netip.Ad
 func (s *Server) Servers(ctx context.Context, device, address netip.Addr) ([]netip.Addr, error) {
 	d := s.cfg.Domains
 	name, _ := d.Addresses.AwaitName(ctx, address)
-	n, ok := d.Rules().DomainTable().Match(name)
-	if !ok || !n.DomainPrefix().Contains(address) || !slices.Contains(n.Via, s.cfg.Self) {
+	n, ok := s.exitNetwork(d.Rules(), name, address)
+	if !ok {
 		return nil, nil
 	}
 	found := s.findServers(ctx, n, device, name+".")
@@ -325,4 +339,18 @@ func (s *Server) Servers(ctx context.Context, device, address netip.Addr) ([]net
 		return nil, errNoAnswer
 	}
 	return found.permitted, nil
+}
+
+// PermitsServer reports whether this gateway may carry a flow for a name and its synthetic address to a server. The name
+// has no final dot. PermitsServer reads only memory.
+func (s *Server) PermitsServer(name string, address, server netip.Addr) bool {
+	rules := s.cfg.Domains.Rules()
+	n, ok := s.exitNetwork(rules, name, address)
+	return ok && rules.MayDial(n, server)
+}
+
+// exitNetwork returns the network of a name. ok is false unless that network has the address, and this gateway as an exit.
+func (s *Server) exitNetwork(rules DomainRules, name string, address netip.Addr) (_ model.Network, ok bool) {
+	n, ok := rules.DomainTable().Match(name)
+	return n, ok && n.DomainPrefix().Contains(address) && slices.Contains(n.Via, s.cfg.Self)
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/miekg/dns"
 
@@ -166,6 +168,32 @@ func TestServersOfSyntheticAddress(t *testing.T) {
 			t.Errorf("%s: Servers(%s) = %v, %v; want %v", c.what, c.address, got, err, c.want)
 		}
 	}
+}
+
+func TestNameWorksIfQueriesForIPv6AreIgnored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := domainServer(resolveCRM)
+		s.view.Load().forwarder.exchange = func(ctx context.Context, _ *resolver, q question) (*dns.Msg, error) {
+			if q.kind == dns.TypeAAAA {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			return resolveCRM(q), nil
+		}
+		defer time.Sleep(forwardWait) // the ignored query ends
+		began := time.Now()
+		b := s.answerInside(t.Context(), ip(memberAddress), parse(query("www.crm.example.", dns.TypeA)))
+		if got, want := summary(b), "NOERROR 198.18.0.0"; got != want {
+			t.Errorf("the query got %q, want %q", got, want)
+		}
+		got, err := s.Servers(t.Context(), ip(memberAddress), ip("198.18.0.0"))
+		if want := ips("203.0.113.1"); !slices.Equal(got, want) {
+			t.Errorf("Servers = %v, %v; want %v", got, err, want)
+		}
+		if took := time.Since(began); took >= attemptWait {
+			t.Errorf("the query and the connection took %v, want no wait for the resolver's timeout", took)
+		}
+	})
 }
 
 // Whatever the resolver sends, a device learns neither an alias nor a real address of a name that has an entry, and the

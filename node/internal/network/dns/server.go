@@ -32,6 +32,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/singleflight"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -101,7 +102,8 @@ type Server struct {
 	count    counters
 	watch    resolverWatch
 
-	firstExit atomic.Uint32 // selects the exit of a domain network that is asked first; grows with each failure
+	firstExit   atomic.Uint32      // selects the exit of a domain network that is asked first; grows with each failure
+	ipv6Lookups singleflight.Group // see findServers
 
 	limits   limits
 	queries  chan waitingQuery

@@ -185,6 +185,9 @@ func (a *Allocator) allocateHere(ctx context.Context, n model.Network, request a
 	if err := store.Refusal(); err != nil {
 		return netip.Addr{}, err
 	}
+	if a.mayLosePart() {
+		return netip.Addr{}, cluster.ErrSyntheticPart
+	}
 	result, err, _ := a.allocating.Do(request.Name, func() (any, error) {
 		if _, err := store.OpenSyntheticPart(ctx, a.cfg.Replicas.HasBeenInSync); err != nil {
 			return nil, err
@@ -200,6 +203,14 @@ func (a *Allocator) allocateHere(ctx context.Context, n model.Network, request a
 	})
 	address, _ := result.(netip.Addr)
 	return address, err
+}
+
+// mayLosePart reports whether this gateway is ephemeral and cut off from a majority. The majority removes such a gateway
+// by itself, and then allocates in its part.
+func (a *Allocator) mayLosePart() bool {
+	own, _ := a.cfg.Store.Admitted(a.cfg.Self)
+	reached := 1 + len(a.cfg.Live())
+	return own.Ephemeral && 2*reached < len(a.cfg.Store.CurrentGateways())
 }
 
 // awaitCopy waits until another gateway has saved this gateway's writes, or no other gateway is reachable.

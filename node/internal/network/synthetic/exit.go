@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -13,12 +14,16 @@ import (
 	"gatemesh/vpn/tun"
 )
 
+// recheckPause is the least time between two checks of all open flows.
+const recheckPause = 250 * time.Millisecond
+
 // Exit carries the flows of devices to synthetic addresses, in a userspace stack of its own. It creates the stack for
 // the first packet.
 type Exit struct {
 	open    func() (*netstack.Stack, error)
 	stack   atomic.Pointer[netstack.Stack] // nil before the first packet
 	created chan struct{}                  // closed when stack is set
+	changed chan struct{}                  // capacity 1; see RulesChanged
 
 	mu     sync.Mutex // guards the field below, and serializes the calls of open
 	closed bool
@@ -26,8 +31,12 @@ type Exit struct {
 
 // NewExit returns an Exit. The function open creates a stack with [netstack.Config.Resolve].
 func NewExit(open func() (*netstack.Stack, error)) *Exit {
-	return &Exit{open: open, created: make(chan struct{})}
+	return &Exit{open: open, created: make(chan struct{}), changed: make(chan struct{}, 1)}
 }
+
+// RulesChanged has Run end the open flows that [netstack.Config.Permits] now refuses. The filter cannot, because it sees
+// neither their names nor their servers. RulesChanged does not block.
+func (x *Exit) RulesChanged() { loop.Wake(x.changed) }
 
 // Write implements [vpn.Config.DomainExit].
 func (x *Exit) Write(packets [][]byte, offset int) {
@@ -64,8 +73,11 @@ func (x *Exit) Run(ctx context.Context, send func(context.Context, tun.Reader) e
 		for _, r := range x.stack.Load().Readers(tun.MaxQueues()) {
 			g.Go(func() error { return send(ctx, r) })
 		}
+		for loop.Wait(ctx, x.changed, nil) {
+			x.stack.Load().Recheck()
+			_ = loop.Sleep(ctx, recheckPause) // Wait notices the end of ctx
+		}
 	}
-	<-ctx.Done()
 	x.mu.Lock()
 	x.closed = true
 	x.mu.Unlock()
