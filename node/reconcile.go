@@ -86,7 +86,7 @@ func (r *reconciler) run(ctx context.Context) error {
 			r.countInstances()
 		case <-r.devices.C:
 			if devices := r.devices.Take(); len(devices) > 0 {
-				r.engine.Refresh(devices...)
+				r.engine.Refresh(slices.Concat(devices, r.standbysOf(devices))...)
 				r.sessions.DevicesChanged(devices)
 			}
 			if r.tagLimits.Swap(false) {
@@ -97,6 +97,16 @@ func (r *reconciler) run(ctx context.Context) error {
 			}
 		}
 	}
+}
+
+// standbysOf returns the standby routers of some devices. An active standby has its primary's speed limits.
+func (r *reconciler) standbysOf(devices []model.Key) (standbys []model.Key) {
+	for _, k := range devices {
+		if b := r.store.Branch(k); b.HasStandby() {
+			standbys = append(standbys, b.Standby.Key)
+		}
+	}
+	return standbys
 }
 
 // setStanding takes this gateway out of service while its replica is not current. Devices that cannot move to another
