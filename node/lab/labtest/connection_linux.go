@@ -167,8 +167,12 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 		return err
 	}
 	c.client = caller
+	var local net.UDPAddr // any address, if the destination is translated on its way
+	if s.HasAddress(to) {
+		local.IP = to.AsSlice()
+	}
 	err = s.inside(func() (err error) {
-		callee, err = net.ListenUDP("udp", &net.UDPAddr{IP: to.AsSlice()})
+		callee, err = net.ListenUDP("udp", &local)
 		return err
 	})
 	if err != nil {
@@ -193,7 +197,7 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 			}
 		})
 	}
-	calleeAddr := callee.LocalAddr().(*net.UDPAddr).AddrPort()
+	calleeAddr := netip.AddrPortFrom(to, callee.LocalAddr().(*net.UDPAddr).AddrPort().Port())
 	talk(caller, calleeAddr)
 	_ = callee.SetReadDeadline(deadline) // the socket is open
 	_, callerAddr, err := callee.ReadFromUDPAddrPort(make([]byte, 1))

@@ -116,6 +116,18 @@ func TestGatewayFaultSwitchesNoRouter(t *testing.T) {
 			survives(s, s.standby, fault, switchedForLAN)
 		})
 	}
+	withRouters(t, "the primary reconnects after the standby", routerSetup{gateways: 1}, func(s *routerSite) {
+		time.Sleep(5 * time.Second) // the clients allow another handshake
+		s.Last().Kill()
+		s.Internet.Down(s.primary.Addr, true)
+		s.Last().Start()
+		time.Sleep(4 * time.Second)
+		s.Internet.Down(s.primary.Addr, false)
+		s.primary.Handshake(s.T)
+		time.Sleep(2 * switchTime)
+		s.wantActive("after the start", s.primary)
+		s.wantSwitches(s.Last(), "")
+	})
 	for name, end := range map[string]func(*nodetest.Gateway){"restart": (*nodetest.Gateway).Stop, "kill": (*nodetest.Gateway).Kill} {
 		withRouters(t, name+" of a single gateway", routerSetup{gateways: 1}, func(s *routerSite) {
 			end(s.Last())
