@@ -13,6 +13,7 @@ import (
 	"github.com/miekg/dns"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -152,25 +153,6 @@ func TestDomainNetwork(t *testing.T) {
 		}
 	})
 
-	withDomainNetwork(t, "an ephemeral gateway is cut off and removed", 3, func(f *nodetest.Fleet) {
-		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
-		time.Sleep(3 * time.Minute) // the others get a vote on the removal
-		f.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
-		f.Wait("the removal", 15*time.Minute, func() bool { return len(a.Store().CurrentGateways()) == 2 })
-		majority := []*nodetest.Device{f.Device(7, "d7", a, a), f.Device(8, "d8", b, b)}
-		cutOff := f.Device(9, "d9", c, c)
-		time.Sleep(3 * time.Second) // the handshakes
-		names := map[string]string{}
-		for i := range 32 {
-			names[syntheticAddress(f, majority[i%2], hostedName(i)).String()] = hostedName(i)
-		}
-		for i := 32; i < 48; i++ {
-			if got := lookUpInside(cutOff, hostedName(i)); got != "SERVFAIL" {
-				f.T.Errorf("%s gets %s, which has the name %q on the other side; want SERVFAIL", hostedName(i), got, names[got])
-			}
-		}
-	})
-
 	withDomainNetwork(t, "open flows follow a change of the network", 1, func(f *nodetest.Fleet) {
 		a, d := f.Gateways[0], f.Devices[0]
 		var addresses []netip.Addr
@@ -294,6 +276,29 @@ func TestDomainNetwork(t *testing.T) {
 		time.Sleep(time.Second) // the rules take effect
 		if got := lookUpInside(d, hostedName(1)); got != hostedServer(1) {
 			f.T.Errorf("a device without a rule for the network gets %s, want %s", got, hostedServer(1))
+		}
+	})
+}
+
+func TestSyntheticAddressesOfRemovedGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a quarter of an hour on the fake clock")
+	t.Parallel()
+	withDomainNetwork(t, "an ephemeral gateway is cut off and removed", 3, func(f *nodetest.Fleet) {
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		time.Sleep(3 * time.Minute) // the others get a vote on the removal
+		f.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		f.Wait("the removal", 15*time.Minute, func() bool { return len(a.Store().CurrentGateways()) == 2 })
+		majority := []*nodetest.Device{f.Device(7, "d7", a, a), f.Device(8, "d8", b, b)}
+		cutOff := f.Device(9, "d9", c, c)
+		time.Sleep(3 * time.Second) // the handshakes
+		names := map[string]string{}
+		for i := range 32 {
+			names[syntheticAddress(f, majority[i%2], hostedName(i)).String()] = hostedName(i)
+		}
+		for i := 32; i < 48; i++ {
+			if got := lookUpInside(cutOff, hostedName(i)); got != "SERVFAIL" {
+				f.T.Errorf("%s gets %s, which has the name %q on the other side; want SERVFAIL", hostedName(i), got, names[got])
+			}
 		}
 	})
 }

@@ -112,6 +112,37 @@ func TestAnswerWaitsForSecondCopy(t *testing.T) {
 	})
 }
 
+// The gateway reaches one other member.
+func TestEphemeralGatewayDoesNotAllocateInMinority(t *testing.T) {
+	for _, c := range []struct {
+		name      string
+		ephemeral bool
+		members   int
+		want      error
+	}{
+		{"half of the members", true, 4, nil},
+		{"a minority", true, 5, cluster.ErrSyntheticPart},
+		{"a permanent gateway in a minority", false, 5, nil},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			g := newTestGateway(t)
+			g.copied.Store(true)
+			admission, _ := g.cfg.Store.Admitted(g.cfg.Self)
+			admission.Ephemeral = c.ephemeral
+			for i := range c.members {
+				seed := [ed25519.SeedSize]byte{byte(i)} // the first is the gateway's own
+				admission.Key = ed25519.NewKeyFromSeed(seed[:]).Public().(ed25519.PublicKey)
+				if err := g.cfg.Store.Admit(t.Context(), admission); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if _, err := g.allocateHere(t.Context(), crm, allocation{Name: "www.crm.example"}); !errors.Is(err, c.want) {
+				t.Errorf("allocateHere = %v, want %v", err, c.want)
+			}
+		})
+	}
+}
+
 func TestUsedAddressesOutlastTheOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newTestGateway(t)
