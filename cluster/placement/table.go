@@ -116,7 +116,7 @@ type Table struct {
 	unpublished uint64                 // number of this gateway's latest rows that the digest omits
 	turnover    uint64                 // see Turnover
 	oldest      time.Time              // rows with an earlier handshake are ignored
-	subscribers []func(Session)
+	subscribers []func([]Session)
 	moves       []model.Key   // see TakeMoves
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
 }
@@ -369,10 +369,10 @@ func laterTimestamp(a, b [12]byte) [12]byte {
 	return a
 }
 
-// Subscribe registers fn to be called after Merge for each device whose serving gateway or its row has changed. fn
-// receives the serving gateway's session or, if no gateway serves the device, the latest session with Released set. fn
-// must not block.
-func (t *Table) Subscribe(fn func(Session)) {
+// Subscribe registers fn to be called once after each Merge that has changed a device's serving gateway or its row. For
+// each such device, in no order, fn receives the serving gateway's session or, if no gateway serves the device, the
+// latest session with Released set. fn must not block, or modify the slice.
+func (t *Table) Subscribe(fn func([]Session)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.subscribers = append(t.subscribers[:len(t.subscribers):len(t.subscribers)], fn)

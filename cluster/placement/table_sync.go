@@ -417,9 +417,9 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 	if renamed {
 		loop.Wake(t.changed)
 	}
-	for _, s := range changes {
+	if len(changes) > 0 {
 		for _, fn := range subscribers {
-			fn(s)
+			fn(changes)
 		}
 	}
 	return behind, nil

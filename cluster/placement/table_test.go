@@ -149,7 +149,7 @@ func checkIndexes(t testing.TB, s *Table) {
 func TestSessions(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	var told []Session
-	b.Subscribe(func(s Session) { told = append(told, s) })
+	b.Subscribe(func(rows []Session) { told = append(told, rows...) })
 	s := session(0, 5)
 	s.Received = tai(3)
 	s.Sent = tai(4)
@@ -212,7 +212,7 @@ func TestRestartedServingGateway(t *testing.T) {
 	}
 	converge(t, a, b)
 	var told []Session
-	b.Subscribe(func(s Session) { told = append(told, s) })
+	b.Subscribe(func(rows []Session) { told = append(told, rows...) })
 	a = table(0, 2)
 	late := table(2, 1)
 	converge(t, a, b, late)

@@ -178,7 +178,7 @@ func (m *Manager) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.mesh = network
 	m.refreshSettings() // an input may reach the core before settingsLoop has run
 	m.handleMessages()
-	m.table.Subscribe(func(row placement.Session) { m.step(core.RemoteRow(row)) })
+	m.table.Subscribe(func(rows []placement.Session) { m.step(core.RemoteRows(rows)) })
 }
 
 // Run runs the Manager's loops until ctx ends, then returns nil.

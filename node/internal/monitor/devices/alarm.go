@@ -121,9 +121,11 @@ func (m *AlarmMonitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.mesh = network
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
 	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
-	m.cfg.Table.Subscribe(func(row placement.Session) {
-		if !row.Released && !row.Claimed {
-			m.watchAlternation(row)
+	m.cfg.Table.Subscribe(func(rows []placement.Session) {
+		for _, row := range rows {
+			if !row.Released && !row.Claimed {
+				m.watchAlternation(row)
+			}
 		}
 	})
 }

@@ -30,7 +30,7 @@ import (
 type Config struct {
 	Self gateway.ID
 	// Table is the Core's replicated state, as the log is raft's. Only the Core writes this gateway's rows. The caller
-	// replicates the table, and passes the rows of other gateways in as [RemoteRow].
+	// replicates the table, and passes the rows of other gateways in as [RemoteRows].
 	Table *placement.Table
 	Read  Readers
 	Peers int    // number of other gateways in the store

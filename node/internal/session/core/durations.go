@@ -62,6 +62,8 @@ const (
 const (
 	// each successor waits this much longer than the one before, whose claim must arrive
 	rankDelay = 500 * time.Millisecond
+	// added to rankDelay for each device of the dead gateway, because the successor before needs time to claim them
+	takeoverTime = 200 * time.Microsecond
 	// a gateway may take this long to link here after others have linked to it
 	reconnectGrace   = 2 * time.Second
 	failoverInterval = 50 * time.Millisecond // between reviews while a takeover waits for evidence; adds to the outage

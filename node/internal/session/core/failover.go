@@ -23,8 +23,9 @@ type failover struct {
 
 // takeover is the plan to take a device over, unless another gateway does so first.
 type takeover struct {
-	row placement.Session // of the gateway that is down
-	// for this gateway's rank among the successors; it starts again whenever the takeover is held back
+	row  placement.Session // of the gateway that is down
+	rank int               // of this gateway among the successors; 0: the first
+	// for that rank; it starts again whenever the takeover is held back
 	delay time.Duration
 	due   bool // the delay has passed
 }
@@ -105,13 +106,8 @@ func (c *Core) reviewFailover() {
 }
 
 // planFailover plans the takeover of each device of a dead gateway: at once if this gateway is the device's first
-// successor, otherwise later by its rank.
+// successor, otherwise later by its rank. A device that is planned with the same rank already keeps its timer.
 func (c *Core) planFailover(dead gateway.ID) {
-	for _, d := range c.failover.planned.devices {
-		if d.takeover != nil && d.takeover.row.Gateway == dead && c.rowOf(d.key).Gateway == dead {
-			c.cancelTakeover(d)
-		}
-	}
 	answered := c.takeOverAnswered(dead)
 	rows := slices.DeleteFunc(c.table.ServedBy(dead), func(row placement.Session) bool { return answered[row.Device] })
 	c.log.Info("taking over", "from", dead, "devices", len(rows)+len(answered))
@@ -119,11 +115,17 @@ func (c *Core) planFailover(dead gateway.ID) {
 	if c.world.Own.Evacuates() && len(alive) > 1 {
 		alive = alive[1:] // omit this gateway, as the others do
 	}
+	perRank := rankDelay + time.Duration(len(rows))*takeoverTime
 	for _, row := range rows {
-		if rank := slices.Index(c.successors(row, alive), c.self); rank >= 0 {
-			d := c.device(row.Device)
-			c.cancelTakeover(d)
-			d.takeover = &takeover{row: row, delay: time.Duration(rank) * rankDelay}
+		d := c.device(row.Device)
+		rank := slices.Index(c.successors(row, alive), c.self)
+		if t := d.takeover; t != nil && t.row.Gateway == dead && t.rank == rank {
+			t.row = row
+			continue
+		}
+		c.cancelTakeover(d)
+		if rank >= 0 {
+			d.takeover = &takeover{row: row, rank: rank, delay: time.Duration(rank) * perRank}
 			c.failover.planned.add(d)
 		}
 	}
@@ -148,6 +150,7 @@ func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 			row.Proxy = c.self // this gateway received the initiation
 			rows = append(rows, row)
 			taken[d.key] = true
+			c.cancelTakeover(d)
 		}
 	}
 	c.takeOver(rows, GatewayDown)

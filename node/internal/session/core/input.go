@@ -93,9 +93,10 @@ type (
 		Silence  time.Duration // age of the gateway's last heartbeat
 		Returned bool          // see [mesh.Event]
 	}
-	// RemoteRow is a row that has become the highest-ranking row of its device in a merge; see
-	// [placement.Table.Subscribe].
-	RemoteRow placement.Session
+	// RemoteRows lists the rows that have become the highest-ranking rows of their devices in one merge; see
+	// [placement.Table.Subscribe]. They are one input, because each input may wait for a whole [Tick] of takeovers, and
+	// the next merge waits for the last input.
+	RemoteRows []placement.Session
 	// SteeredInitiation is what another gateway has sent for a [SendInitiation].
 	SteeredInitiation struct {
 		Initiation
@@ -131,7 +132,7 @@ type (
 )
 
 func (in PeerEvent) step(c *Core)         { c.onPeerEvent(in) }
-func (in RemoteRow) step(c *Core)         { c.onRemoteRow(placement.Session(in)) }
+func (in RemoteRows) step(c *Core)        { c.onRemoteRows(in) }
 func (in SteeredInitiation) step(c *Core) { c.onSteered(in) }
 func (in Handover) step(c *Core)          { c.onHandover(in) }
 func (in KeepaliveRequest) step(c *Core)  { c.onKeepaliveRequest(in) }

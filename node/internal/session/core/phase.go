@@ -64,6 +64,12 @@ func (d *device) sendingPhase() Phase {
 	return Active
 }
 
+func (c *Core) onRemoteRows(rows []placement.Session) {
+	for _, row := range rows {
+		c.onRemoteRow(row)
+	}
+}
+
 // onRemoteRow handles a row that another gateway wrote.
 func (c *Core) onRemoteRow(row placement.Session) {
 	if row.Proxy == c.self {

@@ -103,7 +103,7 @@ func (s *sim) start(h *host) {
 		forwarding:  make([]forwarding, len(s.devices)),
 	}
 	g.virtual = vip.New(vip.Config{Self: h.id, StatusChanged: func() { g.notify(Changed{}) }})
-	g.table.Subscribe(func(row placement.Session) { g.merged = append(g.merged, row) })
+	g.table.Subscribe(func(rows []placement.Session) { g.merged = append(g.merged, rows...) })
 	g.core = New(Config{Self: h.id, Table: g.table, Peers: len(s.hosts) - 1, Seed: s.rnd.Uint64(), Log: discard, Read: Readers{
 		Device: func(k model.Key) (*model.DeviceRecord, bool) {
 			return &s.deviceOf(k).record, !h.revoked[s.deviceOf(k).n]

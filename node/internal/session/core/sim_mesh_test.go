@@ -109,8 +109,8 @@ func (g *simGateway) pull(from *simGateway) {
 		}
 	}
 	slices.SortFunc(g.merged, func(a, b placement.Session) int { return compareKeys(a.Device, b.Device) })
-	for _, row := range g.merged {
-		g.step(RemoteRow(row))
+	if len(g.merged) > 0 {
+		g.step(RemoteRows(g.merged))
 	}
 	g.merged = nil
 }

@@ -378,14 +378,14 @@ func afterSplit() *loneCore {
 
 func TestDeviceThatRevertsAfterASplitIsTakenBack(t *testing.T) {
 	l := afterSplit()
-	var changed placement.Session
-	l.table.Subscribe(func(row placement.Session) { changed = row })
+	var changed []placement.Session
+	l.table.Subscribe(func(rows []placement.Session) { changed = rows })
 	tester := placement.NewTable(gateway.ID{2}, 1, nil)
 	replicate := func() {
 		for part := range tester.Delta(nil) {
 			must(l.table.Merge(part))
 		}
-		l.input(RemoteRow(changed))
+		l.input(RemoteRows(changed))
 	}
 	tester.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, l.stamp()+1)
 	replicate()
