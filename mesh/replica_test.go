@@ -115,3 +115,21 @@ func TestChangeOutlivesItsAuthor(t *testing.T) {
 		r.wantEntries(1, time.Second, "the last change")
 	})
 }
+
+// A busy gateway merges the last change of a dead author after the others have finished their repair.
+func TestLateChangeOutlivesItsAuthor(t *testing.T) {
+	const lag = 3 * time.Second
+	withReplicas(t, 6, time.Millisecond, func(r *ring, _ bool) {
+		author, busy := r.all[0], r.all[1]
+		r.all = r.all[1:]
+		busy.state.mu.Lock()
+		busy.state.lag = lag
+		busy.state.mu.Unlock()
+		r.net.Cut(hosts(author), hosts(r.all[1:]...))
+		author.state.add([]byte("x"))
+		time.Sleep(5 * time.Millisecond)
+		r.net.Vanish(author.host)
+		time.Sleep(lag)
+		r.wantEntries(1, 500*time.Millisecond, "the last change")
+	})
+}

@@ -247,6 +247,7 @@ func (x *syncConn) onPart(k kind, body []byte) error {
 		m.limitedLog.Warn("cannot merge data from peer", "peer", x.link.id, "state", r.name, "err", err)
 	}
 	loop.Wake(r.repairDue)
+	x.spreadIfLate(r.replica)
 	if k == kindChange {
 		x.update(r.name, func(r *stateSync) {
 			r.received++
@@ -265,6 +266,21 @@ func (x *syncConn) onPart(k kind, body []byte) error {
 	r.failed = r.failed || err != nil
 	x.mu.Unlock()
 	return nil
+}
+
+// spreadIfLate compares a stream with all peers, if the link has closed during a merge. The sender may have died, and
+// the rounds of [Mesh.repairStreams] may be over. Then only this gateway has the sender's last change.
+func (x *syncConn) spreadIfLate(s *replica) {
+	if s.stream == nil {
+		return
+	}
+	select {
+	case <-x.link.done:
+		for _, other := range x.link.mesh.connsWhere(s, func(r *stateSync) bool { return r.synced }) {
+			other.update(s.name, func(r *stateSync) { r.compare = true })
+		}
+	default:
+	}
 }
 
 func (x *syncConn) onEnd(body []byte) error {

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/fxamacker/cbor/v2"
 )
@@ -22,7 +23,8 @@ type history struct {
 	mu      sync.Mutex // guards the fields below
 	lists   map[string][][]byte
 	merges  int
-	onMerge func() // called by each Merge, without the lock; may be nil
+	onMerge func()        // called by each Merge, without the lock; may be nil
+	lag     time.Duration // how long each Merge waits before it has an effect
 }
 
 type historyPart struct {
@@ -111,6 +113,10 @@ func (h *history) Merge(b []byte) (bool, error) {
 	if err := cbor.Unmarshal(b, &p); err != nil {
 		return false, err
 	}
+	h.mu.Lock()
+	lag := h.lag
+	h.mu.Unlock()
+	time.Sleep(lag)
 	h.mu.Lock()
 	h.merges++
 	f := h.onMerge
