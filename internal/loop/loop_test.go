@@ -36,9 +36,9 @@ func TestCollectionIsDue(t *testing.T) {
 	}{
 		{name: "small heap, little garbage", scanned: 3 * mb, garbage: mb / 2, after: time.Hour},
 		{name: "small heap, enough garbage", scanned: 3 * mb, garbage: mb, after: Period, due: true},
-		{name: "large heap, little garbage", scanned: 64 * mb, garbage: 2 * mb, after: time.Hour},
-		{name: "large heap, too soon", scanned: 64 * mb, garbage: 1000 * mb, after: time.Minute},
-		{name: "large heap, enough garbage and time", scanned: 64 * mb, garbage: 4 * mb, after: 64 * time.Second, due: true},
+		{name: "large heap, little garbage", scanned: 200 * mb, garbage: 39 * mb, after: time.Hour},
+		{name: "large heap, too soon", scanned: 200 * mb, garbage: 1000 * mb, after: 9 * time.Second},
+		{name: "large heap, enough garbage and time", scanned: 200 * mb, garbage: 40 * mb, after: 10 * time.Second, due: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			last := collection{at: now, allocated: 5 * mb, scanned: c.scanned}

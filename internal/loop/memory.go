@@ -8,8 +8,10 @@ import (
 )
 
 const (
-	leastGarbage = 1 << 20     // bytes
-	pausePerMB   = time.Second // a collection takes about 1 ms per MB scanned, so this limits it to 0.1% of a core
+	leastGarbage = 1 << 20 // bytes
+	garbageShare = 5       // a collection is due when the garbage may be a fifth of the scanned heap
+	// a collection takes about 1 ms per MB scanned, so this limits it to 2% of a core
+	pausePerMB = 50 * time.Millisecond
 )
 
 // ReturnMemory periodically returns unused memory to the operating system until ctx ends. Without it, the runtime lets
@@ -51,6 +53,6 @@ type collection struct {
 // isDueAgain reports whether to force another collection. Enough must have been allocated to make garbage likely, and
 // enough time must have passed to justify the CPU cost.
 func (c collection) isDueAgain(allocated uint64, now time.Time) bool {
-	return allocated-c.allocated >= max(leastGarbage, c.scanned/16) &&
+	return allocated-c.allocated >= max(leastGarbage, c.scanned/garbageShare) &&
 		now.Sub(c.at) >= time.Duration(c.scanned>>20)*pausePerMB
 }
