@@ -157,7 +157,11 @@ func (m *Manager) applyToEngine(e core.EngineEffect, unopened unopened) core.Inp
 		m.endForward(e)
 	case core.OpenChannel: // see openChannels
 	case core.ReviewChannels:
-		m.engine.ReviewChannels(m.core.UsesChannel, e...)
+		if len(e) == 0 {
+			m.startJob(m.reviewAllChannels)
+		} else {
+			m.engine.ReviewChannels(m.core.UsesChannel, e...)
+		}
 	case core.Reroute:
 		m.engine.Reroute(e.Device, e.Route)
 	case core.RepeatResponse:
@@ -302,4 +306,15 @@ func (m *Manager) portLoop(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// reviewAllChannels closes the proxy channels that no session uses. It locks once for each deviceBatch of channels.
+func (m *Manager) reviewAllChannels(context.Context) {
+	var devices []model.Key
+	for _, c := range m.engine.Channels() {
+		devices = append(devices, c.Device)
+	}
+	for batch := range slices.Chunk(devices, deviceBatch) {
+		inspect(m, func(c *core.Core) any { m.engine.ReviewChannels(c.UsesChannel, batch...); return nil })
+	}
 }

@@ -1,6 +1,9 @@
 package session
 
 import (
+	"cmp"
+	"iter"
+	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -22,9 +25,69 @@ func (m *Manager) Prospects(row placement.Session) []core.Prospect {
 	return inspect(m, func(c *core.Core) []core.Prospect { return c.Prospects(row) })
 }
 
-// Transitions is [core.Core.Transitions].
-func (m *Manager) Transitions(devices ...model.Key) []core.Transition {
-	return inspect(m, func(c *core.Core) []core.Transition { return c.Transitions(devices...) })
+// Outlooks yields each row with its [Manager.Outlook].
+func (m *Manager) Outlooks(rows []placement.Session) iter.Seq2[placement.Session, core.Outlook] {
+	return inspectEach(m, rows, (*core.Core).Outlook)
+}
+
+// Forecast holds the results of [Manager.Outlook] and [Manager.Prospects] for one row.
+type Forecast struct {
+	Outlook   core.Outlook
+	Prospects []core.Prospect
+}
+
+// Forecasts yields each row with its Forecast.
+func (m *Manager) Forecasts(rows []placement.Session) iter.Seq2[placement.Session, Forecast] {
+	return inspectEach(m, rows, func(c *core.Core, row placement.Session) Forecast {
+		return Forecast{c.Outlook(row), c.Prospects(row)}
+	})
+}
+
+// inspectEach yields each item with the result of a function that reads the core's state. It locks once for each
+// deviceBatch of items, and yields without the lock.
+func inspectEach[Item, T any](m *Manager, items []Item, read func(*core.Core, Item) T) iter.Seq2[Item, T] {
+	return func(yield func(Item, T) bool) {
+		var results []T
+		for batch := range slices.Chunk(items, deviceBatch) {
+			results = inspect(m, func(c *core.Core) []T {
+				results = results[:0]
+				for _, item := range batch {
+					results = append(results, read(c, item))
+				}
+				return results
+			})
+			for i, item := range batch {
+				if !yield(item, results[i]) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// maxLatestDevices bounds the result of Transitions.
+const maxLatestDevices = 2000
+
+// Transitions is [core.Core.Transitions]. If no device is given, it returns the transitions of the 2,000 devices with
+// the latest transitions.
+func (m *Manager) Transitions(devices ...model.Key) (all []core.Transition) {
+	if len(devices) == 0 {
+		last := map[model.Key]int64{}
+		for pass := new(core.Sweep); !pass.Done(); {
+			inspect(m, func(c *core.Core) any { c.LastTransitions(pass, last); return nil })
+		}
+		devices = latestDevices(last)
+	}
+	for batch := range slices.Chunk(devices, deviceBatch) {
+		all = append(all, inspect(m, func(c *core.Core) []core.Transition { return c.Transitions(batch...) })...)
+	}
+	return all
+}
+
+// latestDevices returns up to maxLatestDevices devices, those with the greatest times first.
+func latestDevices(times map[model.Key]int64) []model.Key {
+	all := slices.SortedFunc(maps.Keys(times), func(a, b model.Key) int { return cmp.Compare(times[b], times[a]) })
+	return all[:min(len(all), maxLatestDevices)]
 }
 
 // Loads returns the loads of all live gateways, with this gateway's last.
@@ -39,7 +102,11 @@ func (m *Manager) Served() int {
 	if m.Has(Isolated) {
 		return 0
 	}
-	return inspect(m, func(c *core.Core) int { return max(m.engine.Count()-c.Unconfirmed(), 0) })
+	n := m.engine.Count()
+	for pass := new(core.Sweep); !pass.Done(); {
+		n -= inspect(m, func(c *core.Core) int { return c.Unconfirmed(pass) })
+	}
+	return max(n, 0)
 }
 
 // Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including

@@ -107,6 +107,9 @@ type Core struct {
 	copies       copies
 	moves        moves
 	toDial       deviceQueue
+	proxyReview  proxyReview
+	holderSweep  Sweep // see reviewHolders
+	tidySweep    Sweep
 	reconnection *reconnection // nil: none is running
 }
 

@@ -135,7 +135,8 @@ func (c *Core) setEndpoint(d *device, at netip.AddrPort) {
 // tidy frees what has expired, and removes the records that hold nothing.
 func (c *Core) tidy() {
 	recovering := c.rehandshakes.wanted(&c.partition.partition, c.now)
-	c.all = slices.DeleteFunc(c.all, func(d *device) bool {
+	part := c.advance(&c.tidySweep)
+	kept := slices.DeleteFunc(part, func(d *device) bool {
 		d.decision = d.lastDecision(c.now)
 		d.history = slices.DeleteFunc(d.history, func(t transition) bool {
 			return c.world.Wall.Sub(time.UnixMilli(t.at)) > historyLife
@@ -149,8 +150,11 @@ func (c *Core) tidy() {
 		}
 		return d.isIdle()
 	})
-	if len(c.all) > 0 {
-		c.setTimer(timerTidy, tidyInterval)
+	start := c.tidySweep.left
+	c.all = slices.Delete(c.all, start+len(kept), start+len(part))
+	c.continueSweep(&c.tidySweep, timerTidy, tidyInterval)
+	if len(c.all) == 0 {
+		c.stop(&c.timers, timerTidy)
 	}
 }
 

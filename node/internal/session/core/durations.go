@@ -243,6 +243,7 @@ const (
 
 // Records.
 const (
-	tidyInterval = time.Minute    // between removals of the records that hold nothing
-	historyLife  = 24 * time.Hour // of a device's phase changes, so that yesterday's fault can be examined
+	sweepPause   = time.Millisecond // between the parts of a Sweep, so that other inputs get their turn
+	tidyInterval = time.Minute      // between removals of the records that hold nothing
+	historyLife  = 24 * time.Hour   // of a device's phase changes, so that yesterday's fault can be examined
 )

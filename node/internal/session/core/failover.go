@@ -413,9 +413,9 @@ func (c *Core) planAgain() {
 }
 
 // Unconfirmed returns the number of sessions in the engine that another gateway may count too: devices that were taken
-// over and have not responded.
-func (c *Core) Unconfirmed() (n int) {
-	for _, d := range c.all {
+// over and have not responded. It counts only in the next part of the pass.
+func (c *Core) Unconfirmed(pass *Sweep) (n int) {
+	for _, d := range c.advance(pass) {
 		if d.unconfirmed || (d.phase == Initiating && c.read.Activity(d.key).Confirmed) {
 			n++
 		}

@@ -1,7 +1,6 @@
 package core
 
 import (
-	"cmp"
 	"slices"
 	"time"
 	"unique"
@@ -167,19 +166,19 @@ func (c *Core) record(d *device, why Reason, other gateway.ID) {
 	}
 }
 
-// maxLatestDevices bounds the work of Transitions, during which no input is handled.
-const maxLatestDevices = 2000
-
-// Transitions returns the transitions of the last day, of the given devices or, if none is given, of the 2,000 devices
-// with the latest transitions. The transitions of each device are in order. The caller owns the slice.
-func (c *Core) Transitions(keys ...model.Key) (all []Transition) {
-	if len(keys) == 0 {
-		changed := slices.DeleteFunc(slices.Clone(c.all), func(d *device) bool { return len(d.history) == 0 })
-		slices.SortFunc(changed, func(a, b *device) int {
-			return cmp.Compare(b.history[len(b.history)-1].at, a.history[len(a.history)-1].at)
-		})
-		keys = keysOf(changed[:min(len(changed), maxLatestDevices)])
+// LastTransitions adds the devices in the next part of the pass to last, each with the time of its latest transition in
+// Unix milliseconds. It omits the devices without a transition in the last day.
+func (c *Core) LastTransitions(pass *Sweep, last map[model.Key]int64) {
+	for _, d := range c.advance(pass) {
+		if n := len(d.history); n > 0 {
+			last[d.key] = d.history[n-1].at
+		}
 	}
+}
+
+// Transitions returns the transitions of the given devices in the last day. The transitions of each device are in
+// order. The caller owns the slice.
+func (c *Core) Transitions(keys ...model.Key) (all []Transition) {
 	for _, k := range keys {
 		for _, t := range c.peek(k).history {
 			all = append(all, Transition{

@@ -35,16 +35,23 @@ func (c *Core) awaitsHolderReview(own placement.Session, r vpn.Route) bool {
 // the device's first datagram through the new channel.
 func (c *Core) reviewHolders(stage timerKind) {
 	if len(c.world.Virtual) == 0 {
+		c.holderSweep = Sweep{}
 		return
 	}
 	early := stage == timerHoldersMoved
-	if early {
+	devices := c.all // after a move, no device may wait
+	switch stage {
+	case timerHoldersMoved:
+		c.holderSweep = Sweep{}
 		c.stop(&c.timers, timerHolders)
 		c.setTimer(timerHoldersSettled, channelTime)
-	} else {
+	case timerHoldersSettled:
 		c.setTimer(timerHolders, holderReview)
+	default:
+		devices = c.advance(&c.holderSweep)
+		c.continueSweep(&c.holderSweep, timerHolders, holderReview)
 	}
-	for _, d := range c.all {
+	for _, d := range devices {
 		if d.phase.sends() {
 			c.followHolder(d, early)
 			if early {

@@ -210,9 +210,37 @@ func (c *Core) Proxied(channels []vpn.Channel) (rows []placement.Session) {
 // reviewProxies closes unused proxy channels, and reroutes the devices whose proxy has restarted or is leaving. It also
 // continues the searches for devices whose entry gateway is dead.
 func (c *Core) reviewProxies() {
-	c.setTimer(timerProxies, ChannelReview)
-	c.emit(ReviewChannels(nil))
-	var fresh []gateway.ID // proxies that may have lost their channels
+	r := &c.proxyReview
+	if !r.sweep.begun {
+		r.fresh = c.freshProxies()
+		c.emit(ReviewChannels(nil))
+	}
+	devices := c.advance(&r.sweep)
+	c.continueSweep(&r.sweep, timerProxies, ChannelReview)
+	for _, d := range devices {
+		if d.invited != nil && slices.Contains(r.fresh, d.invited.Proxy) {
+			c.dialThroughEntry(d)
+		}
+		if c.lacksMapping(d) {
+			c.searchNext(d, rowBy(d.key, *d.invited))
+		}
+		if !d.proxied || d.phase == None {
+			continue
+		}
+		if own := c.own(d); !own.Released || d.phase == Initiating {
+			c.reviewProxied(d, own, slices.Contains(r.fresh, own.Proxy))
+		}
+	}
+}
+
+// proxyReview is the state of a pass of reviewProxies.
+type proxyReview struct {
+	sweep Sweep
+	fresh []gateway.ID // see freshProxies; as of the start of the pass
+}
+
+// freshProxies returns the proxies that may have lost their channels since the last call.
+func (c *Core) freshProxies() (fresh []gateway.ID) {
 	successors := Successors(c.world.Peers)
 	for g := range c.world.Peers.All() {
 		p := c.peer(g.ID)
@@ -226,20 +254,7 @@ func (c *Core) reviewProxies() {
 			}
 		}
 	}
-	for _, d := range c.all {
-		if d.invited != nil && slices.Contains(fresh, d.invited.Proxy) {
-			c.dialThroughEntry(d)
-		}
-		if c.lacksMapping(d) {
-			c.searchNext(d, rowBy(d.key, *d.invited))
-		}
-		if !d.proxied || d.phase == None {
-			continue
-		}
-		if own := c.own(d); !own.Released || d.phase == Initiating {
-			c.reviewProxied(d, own, slices.Contains(fresh, own.Proxy))
-		}
-	}
+	return fresh
 }
 
 // reviewProxied repairs the route of a device whose row at this gateway has a proxy. The fresh argument is true if the

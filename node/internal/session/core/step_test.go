@@ -304,21 +304,6 @@ func TestRevocationReleasesAClaim(t *testing.T) {
 	}
 }
 
-func TestTransitionsListTheLatestDevices(t *testing.T) {
-	l := newLoneCore()
-	for i := range maxLatestDevices + 1 {
-		l.clock = l.clock.Add(time.Millisecond)
-		l.input(SessionEvent{Kind: vpn.Confirmed, Device: model.Key{byte(i), byte(i >> 8)}, Endpoint: loneEndpoint, At: l.clock})
-	}
-	all := l.Transitions()
-	if len(all) != maxLatestDevices {
-		t.Errorf("Transitions lists %d devices, want %d", len(all), maxLatestDevices)
-	}
-	if slices.ContainsFunc(all, func(t Transition) bool { return t.Device == model.Key{} }) {
-		t.Error("Transitions lists the oldest device")
-	}
-}
-
 func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 	addr := netip.MustParseAddr
 	lost := addr("192.0.2.1")
