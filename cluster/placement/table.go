@@ -323,17 +323,20 @@ func (t *Table) ServedBy(n gateway.ID) []Session {
 
 // Served yields the sessions that are served when the iteration starts, unsorted.
 func (t *Table) Served() iter.Seq[Session] {
-	return func(yield func(Session) bool) {
-		t.mu.Lock()
-		served := make([]Session, 0, len(t.devices))
-		for k := range t.devices {
-			if r := t.serving(k); r != nil {
-				served = append(served, r.Session)
-			}
+	return func(yield func(Session) bool) { slices.Values(t.ServedRows())(yield) }
+}
+
+// ServedRows returns the sessions that are served, unsorted. The caller owns the slice.
+func (t *Table) ServedRows() []Session {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	served := make([]Session, 0, len(t.devices))
+	for k := range t.devices {
+		if r := t.serving(k); r != nil {
+			served = append(served, r.Session)
 		}
-		t.mu.Unlock()
-		slices.Values(served)(yield)
 	}
+	return served
 }
 
 // Count returns the number of devices that a gateway serves, in constant time.

@@ -6,6 +6,7 @@ import (
 	jsonv2 "encoding/json/v2"
 	"errors"
 	"io"
+	"iter"
 	"reflect"
 
 	"gatemesh/internal/fault"
@@ -29,6 +30,21 @@ func writeResponse(w io.Writer, v any) error {
 	}
 	_, err = w.Write(append(b, '\n'))
 	return err
+}
+
+// writeList is like writeResponse for a slice of the items, but writes the text as it grows. After an error, the text
+// lacks its end, and so is not valid JSON.
+func writeList[T any](w io.Writer, items iter.Seq[T]) error {
+	enc := jsontext.NewEncoder(w, responseOptions)
+	if err := enc.WriteToken(jsontext.BeginArray); err != nil {
+		return err
+	}
+	for item := range items {
+		if err := jsonv2.MarshalEncode(enc, &item); err != nil {
+			return err
+		}
+	}
+	return enc.WriteToken(jsontext.EndArray)
 }
 
 // encodeAdvised writes the fields of v, followed by the parts of its hint.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"iter"
 	"maps"
 	"net/http"
 	"net/url"
@@ -23,15 +24,26 @@ import (
 const TotalHeader = "Gatemesh-Total"
 
 // ServePage is like [Serve], for a function that applies the [api.Page] itself and also returns the total number of
-// matches.
-func ServePage[Q, T any](mux *Router, o api.Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
+// matches. The items are sent as they are yielded, so a long list is never in memory as a whole.
+func ServePage[Q, T any](mux *Router, o api.Op[Q, []T], f func(context.Context, Q) (iter.Seq[T], int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		q, err := readInput(o.Operation, w, r)
 		if err != nil {
 			return err
 		}
 		page, total, err := f(r.Context(), *q.(*Q))
-		return replyPage(w, page, total, err)
+		if err != nil {
+			return err
+		}
+		w.Header().Set(TotalHeader, strconv.Itoa(total))
+		w.Header().Set("Content-Type", "application/json")
+		if err := writeList(w, page); err != nil {
+			if r.Context().Err() == nil {
+				mux.log.Error("request", "route", o.String(), "err", err)
+			}
+			panic(http.ErrAbortHandler) // or the status would tell the client that the list is complete
+		}
+		return nil
 	})
 }
 

@@ -222,16 +222,39 @@ func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices
 	})
 }
 
-// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no
+// Reaches describes how each device is connected and how failures would affect it. It omits the devices that have no
 // serving gateway. The name function maps a gateway's ID to its name.
-func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
-	row, served := a.sessions.Table().Serving(k)
-	if !served {
+func (a *Assessor) Reaches(
+	keys []model.Key, stats devices.Stats, name func(gateway.ID) string,
+) map[model.Key]*api.Reach {
+	var rows []placement.Session
+	for _, k := range keys {
+		if row, served := a.sessions.Table().Serving(k); served {
+			rows = append(rows, row)
+		}
+	}
+	if len(rows) == 0 {
 		return nil
 	}
-	outlook := a.sessions.Outlook(row)
-	p, risk := a.riskOf(row, outlook, a.gatewayOutage())
-	r := &api.Reach{Balancer: outlook.Balancer.Address, NATMappings: []string{}, Dependent: risk.applies(k, stats)}
+	o := a.gatewayOutage()
+	all := make(map[model.Key]*api.Reach, len(rows))
+	for row, forecast := range a.sessions.Forecasts(rows) {
+		all[row.Device] = a.reach(row, forecast, o, stats, name)
+	}
+	return all
+}
+
+// reach returns the result of Reaches for the row's device.
+func (a *Assessor) reach(
+	row placement.Session, forecast session.Forecast, o outage, stats devices.Stats, name func(gateway.ID) string,
+) *api.Reach {
+	outlook := forecast.Outlook
+	p, risk := a.riskOf(row, outlook, o)
+	r := &api.Reach{
+		Balancer:    outlook.Balancer.Address,
+		NATMappings: []string{},
+		Dependent:   risk.applies(row.Device, stats),
+	}
 	open := outlook.Mappings
 	for _, n := range open {
 		r.NATMappings = append(r.NATMappings, name(n))
@@ -252,7 +275,7 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 		}
 		return f
 	}
-	successor := a.successor(row, row.Gateway)
+	successor := firstProspect(forecast.Prospects, row.Gateway)
 	if row.Proxy.IsZero() {
 		r.Failures = []api.Failure{failure(row.Gateway, successor, p)}
 		return r
@@ -261,7 +284,7 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 	if p == byPath && !slices.Contains(open, row.Gateway) { // the device will move to a gateway with a mapping
 		direct := row
 		direct.Proxy = gateway.ID{}
-		withoutProxy = a.successor(direct, row.Proxy)
+		withoutProxy = firstProspect(a.sessions.Prospects(direct), row.Gateway, row.Proxy)
 	}
 	r.Proxy = name(row.Proxy)
 	r.Failures = []api.Failure{failure(row.Gateway, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
@@ -271,11 +294,11 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 	return r
 }
 
-// successor returns the gateway that would take over the row's device, other than the given gateway. It returns zero if
-// there is none.
-func (a *Assessor) successor(row placement.Session, but gateway.ID) gateway.ID {
-	for _, p := range a.sessions.Prospects(row) {
-		if p.ID != row.Gateway && p.ID != but {
+// firstProspect returns the first gateway of the prospects, other than the given gateways. It returns zero if there is
+// none.
+func firstProspect(prospects []core.Prospect, but ...gateway.ID) gateway.ID {
+	for _, p := range prospects {
+		if !slices.Contains(but, p.ID) {
 			return p.ID
 		}
 	}

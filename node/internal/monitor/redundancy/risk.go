@@ -3,6 +3,7 @@ package redundancy
 import (
 	"cmp"
 	"context"
+	"iter"
 	"maps"
 	"slices"
 	"time"
@@ -142,11 +143,8 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 		all[i].Devices = append(all[i].Devices, k)
 	}
 	asked := map[model.Key]gateway.ID{}
-	for row := range a.sessions.Table().Served() {
-		if !match(row) {
-			continue
-		}
-		switch p, r := a.riskOf(row, a.sessions.Outlook(row), o); {
+	for row, outlook := range a.outlooks(match) {
+		switch p, r := a.riskOf(row, outlook, o); {
 		case r == riskIfActive && len(asked) < maxAsked:
 			asked[row.Device] = a.sessions.EntryOf(row)
 		case r != noRisk:
@@ -164,6 +162,13 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 	// the same order at all gateways
 	slices.SortFunc(all, func(d, e Dependency) int { return cmp.Compare(e.Hint, d.Hint) })
 	return all
+}
+
+// outlooks yields the serving gateways' rows that match, each with its outlook.
+func (a *Assessor) outlooks(match func(placement.Session) bool) iter.Seq2[placement.Session, core.Outlook] {
+	return a.sessions.Outlooks(slices.DeleteFunc(a.sessions.Table().ServedRows(), func(row placement.Session) bool {
+		return !match(row)
+	}))
 }
 
 // HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. living
@@ -202,9 +207,9 @@ func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 func (a *Assessor) CertainDependents() (n int) {
 	o := a.gatewayOutage()
 	now := a.store.Now()
-	for row := range a.sessions.Table().Served() {
-		p, r := a.riskOf(row, a.sessions.Outlook(row), o)
-		if r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {
+	hasKeys := func(row placement.Session) bool { return devices.HasKeys(row, now) }
+	for row, outlook := range a.outlooks(hasKeys) {
+		if p, r := a.riskOf(row, outlook, o); r == atRisk && p.outcome == api.CutOff {
 			n++
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"time"
 
@@ -22,17 +23,23 @@ import (
 	"gatemesh/vpn"
 )
 
-// ListDevices implements [api.ListDevices].
+// ListDevices returns all devices, as [api.ListDevices] does for an empty query.
 func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
+	all, v, err := s.allDevices(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return s.devices(ctx, all, v), nil
+}
+
+// allDevices returns all devices, and a view with current traffic counters.
+func (s *Service) allDevices(ctx context.Context) ([]*model.DeviceRecord, deviceView, error) {
 	conflicts, err := s.cfg.Conflicts.Index(ctx)
 	if err != nil {
-		return nil, err
+		return nil, deviceView{}, err
 	}
 	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx), conflicts)
-	if err != nil {
-		return nil, err
-	}
-	return s.devices(ctx, s.store.Devices(), v), nil
+	return s.store.Devices(), v, err
 }
 
 // ShowDevice returns a device without its extras.
@@ -76,28 +83,57 @@ func (s *Service) deviceView(stats devices.Stats, conflicts conflicts.Index) (de
 	}, err
 }
 
-// devices returns the full API form of each device.
+// devices returns the full API form of each device. The result is not nil.
 func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v deviceView) []api.Device {
-	out := make([]api.Device, len(some))
-	for i, d := range some {
-		o := &out[i]
-		*o = s.Describe(d.Device, v.names, v.stats)
-		addFile(o, d.File, &v)
-		addMarks(o, s.findings(d, &v))
-		addBranch(o, s.store.Branch(d.Key))
-		o.Routers = s.describeRouters(d.Key)
-		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
-			o.SilentSince = new(since.UTC().Truncate(time.Second))
-			o.Problems = append(o.Problems, mark)
-			// the session has ended, and only its handshake is stored
-			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) {
-				o.LastSeen = o.SilentSince
+	return slices.AppendSeq(make([]api.Device, 0, len(some)), s.eachDevice(ctx, some, v))
+}
+
+// describeBatch is the number of devices that eachDevice prepares at once.
+const describeBatch = 256
+
+// eachDevice yields the full API form of each device.
+func (s *Service) eachDevice(ctx context.Context, some []*model.DeviceRecord, v deviceView) iter.Seq[api.Device] {
+	return func(yield func(api.Device) bool) {
+		keys := make([]model.Key, len(some))
+		for i, d := range some {
+			keys[i] = d.Key
+		}
+		totals := s.totals(ctx, keys, v.stats)
+		var reaches map[model.Key]*api.Reach
+		for i, d := range some {
+			if i%describeBatch == 0 {
+				reaches = s.reaches(keys[i:min(i+describeBatch, len(keys))], v.names, v.stats)
+			}
+			out := s.describe(d.Device, v.names, v.stats, reaches[d.Key])
+			s.complete(&out, d, &v)
+			out.RxBytes = totals[i].Rx
+			out.TxBytes = totals[i].Tx
+			if !yield(out) {
+				return
 			}
 		}
-		o.Conflicts = v.conflicts[d.Key]
 	}
-	s.AddTotals(ctx, out, v.stats)
-	return out
+}
+
+// complete adds to the result of describe what depends on a view.
+func (s *Service) complete(o *api.Device, d *model.DeviceRecord, v *deviceView) {
+	addFile(o, d.File, v)
+	addMarks(o, s.findings(d, v))
+	addBranch(o, s.store.Branch(d.Key))
+	o.Routers = s.describeRouters(d.Key)
+	if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
+		o.SilentSince = new(since.UTC().Truncate(time.Second))
+		o.Problems = append(o.Problems, mark)
+		// the session has ended, and only its handshake is stored
+		if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) {
+			o.LastSeen = o.SilentSince
+		}
+	}
+	o.Conflicts = v.conflicts[d.Key]
+}
+
+func (s *Service) reaches(keys []model.Key, names map[gateway.ID]string, stats devices.Stats) map[model.Key]*api.Reach {
+	return s.cfg.Assessor.Reaches(keys, stats, func(n gateway.ID) string { return members.Name(n, names) })
 }
 
 // AddDevice implements [api.AddDevice].
@@ -276,6 +312,13 @@ func (own OwnKeys) Check(key model.Key) error {
 
 // Describe returns the API form of a stored device, including its session, but without its totals; see AddTotals.
 func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
+	return s.describe(d, names, stats, s.reaches([]model.Key{d.Key}, names, stats)[d.Key])
+}
+
+// describe is Describe with the device's reach, which is nil if no gateway serves the device.
+func (s *Service) describe(
+	d model.Device, names map[gateway.ID]string, stats devices.Stats, reach *api.Reach,
+) api.Device {
 	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: AddressTexts(d)}
 	out.Networks = ConvertNetworks[api.BranchNetwork](d.Networks)
 	out.NamedBy = d.NamedBy.String()
@@ -288,7 +331,7 @@ func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats de
 		out.Silent = v.Silent
 	}
 	if v.Connected || v.CutOff {
-		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return members.Name(n, names) })
+		out.Reach = reach
 	}
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)
@@ -389,10 +432,15 @@ func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error
 
 // pageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
 // counters.
-func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) (iter.Seq[api.Device], int, error) {
+	find := s.allDevices
 	if q != (api.DeviceQuery{}) {
-		return s.SearchDevices(ctx, q)
+		find = func(ctx context.Context) ([]*model.DeviceRecord, deviceView, error) { return s.findDevices(ctx, q) }
 	}
-	all, err := s.ListDevices(ctx)
-	return all, len(all), err
+	found, v, err := find(ctx)
+	if err != nil {
+		return nil, 0, err
+	}
+	from, to := q.Bounds(len(found))
+	return s.eachDevice(ctx, found[from:to], v), len(found), nil
 }
