@@ -44,6 +44,7 @@ type Config struct {
 type Enforcer struct {
 	cfg             Config
 	wakeup, askHost chan struct{} // capacity 1
+	updated         chan struct{} // capacity 1; for publishLoop
 
 	latest atomic.Pointer[Compiled] // see Latest
 
@@ -67,6 +68,7 @@ func NewEnforcer(cfg Config) (*Enforcer, error) {
 		cfg:     cfg,
 		wakeup:  make(chan struct{}, 1),
 		askHost: make(chan struct{}, 1),
+		updated: make(chan struct{}, 1),
 		current: State{}.Compile(),
 		host:    host,
 		stale:   staleRules{all: true},
@@ -96,13 +98,13 @@ func (r *Enforcer) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { r.followHost(ctx); return nil })
 	g.Go(func() error { r.followChanges(ctx); return nil })
+	g.Go(func() error { r.publishLoop(ctx); return nil })
 	return g.Wait()
 }
 
 func (r *Enforcer) followChanges(ctx context.Context) {
 	tick := loop.After(rulesHostInterval)
-	for failed, published := false, false; ; {
-		published = published || r.publishAddresses(ctx)
+	for failed := false; ; {
 		select {
 		case <-ctx.Done():
 			return
@@ -123,15 +125,29 @@ func (r *Enforcer) followChanges(ctx context.Context) {
 			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
 		}
 		failed = err != nil
-		published = false
+		loop.Wake(r.updated)
 		// An update may compile all devices, so a series of changes would otherwise keep this loop busy.
 		_ = loop.Sleep(ctx, min(rulesPause+8*time.Since(start), maxRulesPause))
 	}
 }
 
+// publishLoop calls publishAddresses after each update. It runs in its own goroutine, so that a write that hangs never
+// delays the end of a rule or a login.
+func (r *Enforcer) publishLoop(ctx context.Context) {
+	for {
+		var retry <-chan time.Time
+		if !r.publishAddresses(ctx) {
+			retry = loop.After(rulesHostInterval)
+		}
+		if !loop.Wait(ctx, r.updated, retry) {
+			return
+		}
+	}
+}
+
 // publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other
 // gateways need them for their own filters, because devices can reach those addresses through any gateway. A failure is
-// not logged: a read-only store reports its own state, and the next tick retries.
+// not logged: a read-only store reports its own state, and publishLoop retries.
 func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways := r.gateways.all
