@@ -83,6 +83,8 @@ func (s *Server) networkLoop(ctx context.Context) error {
 		complete, err := s.updateSockets(ctx)
 		if !complete {
 			retry = time.After(listenRetry)
+		} else if len(*n.sources.Load()) > 0 {
+			retry = loop.After(loop.Period) // a rule expires without a change of the store
 		}
 		var c *api.Check
 		if err != nil {

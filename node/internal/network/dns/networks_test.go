@@ -1,6 +1,7 @@
 package dns
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -9,11 +10,15 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/miekg/dns"
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/kernel"
 )
 
@@ -144,6 +149,37 @@ func TestNetworkSockets(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestNetworkLosesNamesWhenItsRuleExpires(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer("")
+		attachLoopback(t, s)
+		end := time.Now().Add(time.Minute)
+		s.cfg.Networks.Sources = func() ([]netip.Prefix, error) {
+			if time.Now().Before(end) {
+				return []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, nil
+			}
+			return nil, nil
+		}
+		s.view.Load().inside.inner = nil // real sockets would stop the fake clock
+		ctx, cancel := context.WithCancel(t.Context())
+		var g errgroup.Group
+		g.Go(func() error { return s.networkLoop(ctx) })
+		defer func() { cancel(); _ = g.Wait() }()
+		ask := func() string {
+			m := s.answerNetwork(ctx, ip("10.99.0.53"), parse(query("gwa.mesh.test.", dns.TypeA)))
+			return summary(pack(m, dns.MaxMsgSize))
+		}
+		time.Sleep(time.Until(end) - time.Second)
+		if got, want := ask(), "NOERROR 192.0.2.1"; got != want {
+			t.Errorf("before the expiry the answer is %s, want %s", got, want)
+		}
+		time.Sleep(2 * loop.Period) // the bound under test
+		if got, want := ask(), "REFUSED"; got != want {
+			t.Errorf("after the expiry the answer is %s, want %s", got, want)
+		}
+	})
 }
 
 func TestNetworkAnswersDoNotAmplify(t *testing.T) {
