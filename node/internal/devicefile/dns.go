@@ -136,10 +136,11 @@ func (s *State) withIPv6First(line []string, d *model.Device, f model.DeviceFile
 // to its host what the gateways would refuse: all names, or in a split tunnel the names outside certain domains.
 func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []string {
 	isSplit := !s.isFullTunnel(d, f)
-	own := s.recordDomains() // the domains with names that only the gateways answer
+	var ofNetworks []string
 	if !locked {
-		own = append(own, s.networkDomains(d, f)...)
+		ofNetworks = s.networkDomains(d, f)
 	}
+	own := append(s.recordDomains(), ofNetworks...) // the domains with names that only the gateways answer
 	if chosen := s.chosenDNS(d, f); chosen != "" {
 		line := s.completeDNS(chosen, d, f)
 		if splits := slices.ContainsFunc(line, isRoutingDomain) && !slices.Contains(line, model.AllDomains); !splits {
@@ -160,8 +161,11 @@ func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []st
 	case IsForeign(f):
 		return nil
 	case len(domains) > 0 && s.getsResolver(d, f, true):
-	case len(own) > 0 && (isSplit || s.hasResolver()):
+	case len(own) > 0 && isSplit:
 		domains = nil // the gateways are asked only for their own names
+	case len(ofNetworks) > 0 && s.hasResolver():
+		// A full tunnel then loses the names that the gateways refuse. A rule for this device is worth that, and a record
+		// for all devices is not.
 	default:
 		return nil
 	}

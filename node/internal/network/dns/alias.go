@@ -29,7 +29,7 @@ func (s *Server) withAliases(v *view, from netip.Addr, r *request, resolve resol
 		return nil
 	}
 	s.withRecords(v, from, r, m)
-	if s.leavesSplitDNS(from, r, m) {
+	if s.leavesSplitDNS(from, r, m) || s.strandsRequiredName(v, from, r, m) {
 		flatten(r, m)
 	}
 	return m
@@ -74,8 +74,8 @@ func (s *Server) followAliases(v *view, from netip.Addr, r *request, m *dns.Msg,
 			return m
 		}
 		for i, link := range chain {
-			if s.IsRequired(from, r.name) && v.match(dns.CanonicalName(link.Target)) != nil {
-				return m
+			if v.match(dns.CanonicalName(link.Target)) != nil && s.IsRequired(from, r.name) {
+				continue // no record replaces the target of a required name
 			}
 			if end := s.answerLocally(v, from, r.about(link.Target)); end != nil {
 				splice(m, chain[:i+1], end)
@@ -163,6 +163,13 @@ func flatten(r *request, m *dns.Msg) {
 	}
 	m.Ns = nil // it is about the zone of the last name
 	m.AuthenticatedData = false
+}
+
+// strandsRequiredName reports whether the answer for a required name has a chain to a name that the device is refused.
+// A cache would ask for that name when its data has expired.
+func (s *Server) strandsRequiredName(v *view, from netip.Addr, r *request, m *dns.Msg) bool {
+	isRefused := func(link *dns.CNAME) bool { return !s.mayResolve(v, from, dns.CanonicalName(link.Target)) }
+	return slices.ContainsFunc(aliasChain(r, m), isRefused) && s.IsRequired(from, r.name)
 }
 
 // leavesSplitDNS reports whether an answer has a chain to a name for which the device asks another resolver.

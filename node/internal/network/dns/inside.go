@@ -231,9 +231,14 @@ func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
 	return r.reply(dns.RcodeRefused)
 }
 
-// mayResolve reports whether the rules let an address have a name forwarded to its resolvers.
+// mayResolve reports whether an address may have a name forwarded to its resolvers. Records and domain networks draw
+// whole domains away from a device's own resolver, so the rules then do not apply to the names that the device requires.
 func (s *Server) mayResolve(v *view, from netip.Addr, name string) bool {
-	return s.cfg.Rules().MayResolveName(from, name, s.upstreams(v.forwarder.chosenFor(name)))
+	if s.cfg.Rules().MayResolveName(from, name, s.upstreams(v.forwarder.chosenFor(name))) {
+		return true
+	}
+	hasDomainNetworks := s.cfg.Domains != nil && !s.cfg.Domains.Rules().DomainTable().IsEmpty()
+	return (hasDomainNetworks || !v.records.isEmpty()) && s.IsRequired(from, name)
 }
 
 // answerLocally returns the answer from the records or the hosts, which every device gets, or nil if they have none.

@@ -44,6 +44,8 @@ var corpZone = []string{
 	"mail.corp.test. 60 A 192.0.2.25",
 	"build.corp.test. 60 CNAME ci.lab.test.",
 	"sso.corp.test. 60 CNAME idp.apps.test.",
+	"auth.corp.test. 60 CNAME mail.corp.test.",
+	"vpn.corp.test. 60 CNAME ci.lab.test.",
 	"idp.apps.test. 60 A 192.0.2.44",
 	"login.apps.test. 60 A 192.0.2.43",
 	"old.apps.test. 60 A 192.0.2.1",
@@ -92,7 +94,12 @@ func serverWithRecords(t *testing.T, entries ...string) *Server {
 	}
 	v := s.view.Load()
 	v.records = newRecordTable(records)
-	v.required = map[string]string{"login.apps.test.": "the provider", "sso.corp.test.": "the provider"}
+	v.required = map[string]string{
+		"login.apps.test.": "the provider",
+		"sso.corp.test.":   "the provider",
+		"auth.corp.test.":  "the provider",
+		"vpn.corp.test.":   "the public name",
+	}
 	s.cfg.Asker = func(from netip.Addr) Asker {
 		return map[string]Asker{
 			splitDevice: {Line: []string{"100.64.0.1", "~corp.test"}},
@@ -184,6 +191,20 @@ func TestRecordsClaimNoZone(t *testing.T) {
 		{"a sibling", plainDevice, "mail.corp.test.", dns.TypeA, "NOERROR mail.corp.test.=192.0.2.25"},
 		{"a name below", plainDevice, "a.wiki.corp.test.", dns.TypeA, "NXDOMAIN"},
 		{"a name above", plainDevice, "b.new.test.", dns.TypeA, "NOERROR"},
+	})
+}
+
+// A record draws all queries for its domain from the device's own resolver to the gateways.
+func TestRecordsCostNoRequiredName(t *testing.T) {
+	checkLookups(t, serverWithRecords(t, "*.apps.test=10.0.0.5", "corp.test=10.0.0.6", "*.lab.test=10.0.0.7"), []lookupCase{
+		{"closed rules", closedDevice, "login.apps.test.", dns.TypeA, "NOERROR login.apps.test.=192.0.2.43"},
+		{"an alias of a refused name", closedDevice, "auth.corp.test.", dns.TypeA, "NOERROR auth.corp.test.=192.0.2.25"},
+		{"that name itself", closedDevice, "mail.corp.test.", dns.TypeA, "REFUSED"},
+		{"a name below", closedDevice, "data.login.apps.test.", dns.TypeTXT, "REFUSED"},
+		{"an alias to another resolver", plainDevice, "vpn.corp.test.", dns.TypeA, "NOERROR vpn.corp.test.=10.9.0.1"},
+	})
+	checkLookups(t, serverWithRecords(t), []lookupCase{
+		{"without records", closedDevice, "login.apps.test.", dns.TypeA, "REFUSED"},
 	})
 }
 
