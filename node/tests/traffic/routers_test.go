@@ -14,7 +14,7 @@ import (
 
 // The sentences of the history.
 const (
-	switchedForLAN     = "branch br1 switched to its router br1b, because br1 does not reach the LAN"
+	switchedForLAN     = "branch br1 switched to its router br1b, because br1 does not answer the probes"
 	switchedForAbsence = "branch br1 switched to its router br1b, because br1 is not connected"
 	switchedBack       = "branch br1 switched to its router br1, because br1b is the standby, and the primary works again"
 )

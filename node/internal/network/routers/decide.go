@@ -36,7 +36,7 @@ type Reason string
 
 // The reasons for a switch. Each continues a sentence about the router that was active before.
 const (
-	OtherFails  Reason = "does not reach the LAN"
+	OtherFails  Reason = "does not answer the probes"
 	OtherAbsent Reason = "is not connected"
 	HeldDown    Reason = "is the standby, and the primary works again"
 )
@@ -80,6 +80,7 @@ type progress struct {
 	answeringSince time.Time
 	bothSince      time.Time // both routers answer
 	absentSince    time.Time // of the other router
+	presentSince   time.Time // of the other router
 	raised         bool      // the term was raised during this absence
 }
 
@@ -96,6 +97,7 @@ func (p progress) next(o observation) (progress, decision) {
 	answers := !p.answeringSince.IsZero()
 	p.bothSince = since(p.bothSince, answers && !o.otherAbsent && o.other.Probe == placement.ProbeAnswered, o.now)
 	p.absentSince = since(p.absentSince, o.otherAbsent, o.now)
+	p.presentSince = since(p.presentSince, !o.otherAbsent, o.now)
 	p.raised = p.raised && o.otherAbsent
 	if lasted(p.bothSince, independenceTime, o.now) {
 		d.state.Independent = true
@@ -149,6 +151,8 @@ func (p progress) countProbes(o observation) (_ progress, result placement.Probe
 // term, so the primary is active when the split heals.
 func (p progress) reasonToRaise(o observation) Reason {
 	works := p.unanswered <= 1 && lasted(p.answeringSince, confirmTime, o.now)
+	// A gateway that was offline returns with failed probes. Its router gets the time to answer the next probe.
+	otherFails := o.other.Probe == placement.ProbeFailing && lasted(p.presentSince, confirmTime, o.now)
 	switch {
 	case o.isActive() && p.raised:
 		return ""
@@ -156,7 +160,7 @@ func (p progress) reasonToRaise(o observation) Reason {
 		return OtherAbsent
 	case o.isActive():
 		return ""
-	case works && !o.otherAbsent && o.other.Probe == placement.ProbeFailing:
+	case works && otherFails:
 		return OtherFails
 	case !o.silent && lasted(p.absentSince, longAbsenceTime, o.now):
 		return OtherAbsent

@@ -221,10 +221,10 @@ func (s *Selector) observe(b cluster.Branch, router model.Key) (observation, boo
 	}, true
 }
 
-// isPresent reports whether a live gateway serves a device, and the device is not silent.
+// isPresent reports whether a live gateway serves a device and has heard it, and the device is not silent.
 func (s *Selector) isPresent(k model.Key) bool {
 	row, ok := s.cfg.Table.Serving(k)
-	if !ok || !row.Silent.IsZero() || !s.cfg.Admits(k) {
+	if !ok || row.Claimed || !row.Silent.IsZero() || !s.cfg.Admits(k) {
 		return false
 	}
 	return row.Gateway == s.cfg.Self || s.cfg.IsAlive(row.Gateway)

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/cluster/placement"
 )
 
 // switchTime is how long a switch may take after a router has failed.
@@ -39,6 +41,20 @@ func TestStandbyReplacesAFailedPrimary(t *testing.T) {
 			w.wantSwitches("ten minutes later", 1)
 		})
 	}
+}
+
+// Gateways that claim a router in turn, without reaching it, must not restart the wait for that router.
+func TestClaimedRouterIsAbsent(t *testing.T) {
+	w := workingWorld(t)
+	w.gateways[0].dead = true
+	for range 2 {
+		for _, g := range w.gateways[1:] {
+			g.table.Claim([]placement.Session{{Device: w.primary.key, Handshake: w.now}}, w.stamp())
+			w.run(2 * time.Second)
+			g.table.Withdraw(w.primary.key)
+		}
+	}
+	w.wantActive("after four claims", w.standby)
 }
 
 // Only a reply through the probed router counts: a VRRP backup reaches the LAN, but the LAN does not answer through it.
@@ -85,6 +101,15 @@ func TestChangeOfGatewayCausesNoSwitch(t *testing.T) {
 			w.connect(r, w.gateways[2])
 		},
 		"drain": func(w *world, r *testRouter) { w.connect(r, w.gateways[2]) },
+		"outage": func(w *world, r *testRouter) { // the gateway runs, and sees its probes fail
+			g := r.at
+			g.side = 1
+			r.at = nil
+			w.run(gap)
+			g.side = 0
+			w.run(reviewInterval) // its rows arrive before the router's next reply
+			r.at = g
+		},
 		"restart": func(w *world, r *testRouter) {
 			r.at.start()
 			w.run(gap)
