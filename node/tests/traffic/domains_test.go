@@ -108,7 +108,7 @@ func serverOfFlow(d *nodetest.Device, sourcePort uint16, to netip.Addr) string {
 			answers <- string(packet.Payload(b))
 		}
 	})
-	defer d.TUN.Handle(before)
+	defer func() { d.TUN.Handle(before) }()
 	from := netip.AddrPortFrom(d.Inner, sourcePort)
 	d.TUN.Inject(packet.AppendDatagram(nil, from, netip.AddrPortFrom(to, 443), 1, 0, []byte("hello")))
 	select {

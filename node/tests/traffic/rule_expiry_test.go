@@ -50,7 +50,7 @@ func (f serverFlows) exchange(flags, replyFlags byte) string {
 			defer mu.Unlock()
 			arrivals = append(arrivals, direction+map[byte]string{6: " TCP", 17: " UDP"}[protocol])
 		})
-		defer to.Handle(before)
+		defer func() { to.Handle(before) }()
 		for _, p := range packets {
 			from.Inject(p)
 		}
