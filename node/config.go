@@ -93,7 +93,7 @@ type Config struct {
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
 	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. The web page
-	// differs, and a host that cannot send pings is no problem.
+	// differs, a host that cannot send pings is no problem, and no query is sent to an upstream resolver.
 	Demo bool
 	// FlagAdvice completes the hints that ask for another flag.
 	FlagAdvice api.FlagAdvice
@@ -305,6 +305,9 @@ func (c *Config) Validate() error {
 	c.Capacity = cmp.Or(c.Capacity, DefaultCapacity)
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
+	}
+	if c.Demo {
+		c.DialDNS = dialDemoResolver
 	}
 	c.Hooks.setDefaults()
 	switch {
