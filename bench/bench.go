@@ -141,7 +141,7 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	}
 	err := r.check(ctx)
 	if err == nil {
-		err = r.measure(ctx, r.workload)
+		err = r.measure(ctx, r.enrol, r.workload)
 	}
 	if ctx.Err() != nil && (err == nil || errors.Is(err, ctx.Err())) {
 		err = errInterrupted
@@ -172,7 +172,9 @@ func (r *run) printError(err error) {
 }
 
 // measure enrols and starts the devices, starts watching the gateways, and runs the workload.
-func (r *run) measure(ctx context.Context, workload func(context.Context) error) (err error) {
+func (r *run) measure(
+	ctx context.Context, enrol func(context.Context) ([]file, error), workload func(context.Context) error,
+) (err error) {
 	background, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var g errgroup.Group
 	defer func() {
@@ -185,7 +187,7 @@ func (r *run) measure(ctx context.Context, workload func(context.Context) error)
 		return err
 	}
 	r.unloaded = r.usage(ctx)
-	files, err := r.enrol(ctx)
+	files, err := enrol(ctx)
 	if err != nil {
 		return err
 	}

@@ -2,7 +2,6 @@ package bench
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"math"
@@ -26,7 +25,7 @@ const (
 )
 
 const (
-	demoKind     = "demo" // also the prefix of the devices' names, and the name of the administrator
+	demoKind     = "demo" // also a word of the devices' note, and the name of the administrator
 	demoGateways = 3
 	demoDevices  = 60
 	demoInterval = 20 * time.Millisecond  // time between a device's pings
@@ -36,11 +35,12 @@ const (
 	demoRefresh  = 200 * time.Millisecond // time between queries for the panel
 	demoPatience = 5 * time.Minute        // for a request; the demo must not fail because the machine is busy
 	// the gateways rebalance to a gateway that has failed once it has run for this long; the demo only announces that
-	demoProbation = 30 * time.Second
+	demoProbation  = 30 * time.Second
+	demoRecordWait = 2 * time.Second // a gateway caches its overview for a second
 )
 
-// Demo shows a failover in a temporary cluster. It kills a gateway and starts it again, by itself and on request, and
-// shows how the cluster rebalances.
+// Demo shows a failover in the temporary cluster of a small company. It kills a gateway and starts it again, by itself
+// and on request, and shows how the cluster rebalances.
 type Demo struct {
 	Command  []string      // see Setup
 	Program  string        // how the user calls this program, for hints
@@ -52,6 +52,7 @@ type Demo struct {
 type demoRun struct {
 	*run
 	demo      Demo
+	hosts     *companyHosts
 	devices   []*fleetDevice // the devices that were served at the start
 	page      string         // name of the gateway that the latest link leads to
 	restarted time.Time      // when a gateway was last started; zero unless the demo waits for the rebalancing
@@ -63,6 +64,11 @@ type demoRun struct {
 // Run plays the demo until its duration has passed or ctx is cancelled, which is no error. It then kills the gateways
 // and deletes their data. It fails if a device is not served again after a failover.
 func (demo Demo) Run(ctx context.Context, progress *Progress) error {
+	hosts, err := newCompanyHosts()
+	if err != nil {
+		return err
+	}
+	defer hosts.close()
 	c, err := Start(ctx, Setup{Command: demo.Command, Gateways: demoGateways, Devices: demoDevices, Pages: true},
 		progress)
 	if errors.Is(err, errInterrupted) {
@@ -71,11 +77,16 @@ func (demo Demo) Run(ctx context.Context, progress *Progress) error {
 		return err
 	}
 	cfg := Config{Kind: demoKind, Devices: demoDevices, Timeout: demoTimeout, Progress: progress}
-	d := &demoRun{run: &run{Config: cfg, name: demoKind, cluster: c, api: c.newCaller()}, demo: demo}
+	d := &demoRun{
+		run:   &run{Config: cfg, name: demoKind, cluster: c, api: c.newCaller()},
+		demo:  demo,
+		hosts: hosts,
+	}
+	d.fleet.deliver = hosts.receive
 	defer d.api.close()
 	d.fleet.origin = time.Now()
 	if err = d.check(ctx); err == nil {
-		err = d.measure(ctx, d.play)
+		err = d.measure(ctx, d.enrolCompany, d.play)
 	}
 	if ctx.Err() != nil {
 		err = nil
@@ -87,8 +98,12 @@ func (demo Demo) Run(ctx context.Context, progress *Progress) error {
 	return err
 }
 
-// play connects the devices, and keeps their pings and the panel running while the script and the user act.
-func (d *demoRun) play(ctx context.Context) (err error) {
+// play connects the devices, and keeps their traffic and the panel running while the script and the user act.
+func (d *demoRun) play(ctx context.Context) error {
+	listeners, err := d.hosts.attach(d.fleet.devices)
+	if err != nil {
+		return err
+	}
 	if d.devices, err = d.connectAll(ctx); err != nil {
 		return err
 	}
@@ -98,6 +113,7 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 	ctx, stop := context.WithCancel(ctx)
 	var g errgroup.Group
 	defer func() { stop(); _ = g.Wait() }() // the goroutines return no errors
+	g.Go(func() error { d.hosts.run(ctx, d.fleet.devices, listeners); return nil })
 	d.fleet.countPings()
 	g.Go(func() error {
 		d.sendPings(ctx, d.devices, math.MaxInt64, float64(demoInterval)/float64(len(d.devices)), demoPingSize)
@@ -111,15 +127,8 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 	return d.follow(ctx, script(time.Now(), d.demo.Duration))
 }
 
-// introduce adds an administrator, and prints what is running and the link to the page.
+// introduce prints what is running, and the link to the page.
 func (d *demoRun) introduce(ctx context.Context) error {
-	err := d.api.askAt(ctx, 0, demoPatience, func(ctx context.Context, s *rpc.Client) error {
-		// nobody learns the password
-		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Role: api.RoleAdmin, Password: rand.Text()})
-	})
-	if err != nil {
-		return fmt.Errorf("prepare the web page: %w", err)
-	}
 	d.Progress.print(introduction(len(d.members), len(d.devices)))
 	if d.Progress.width == 0 { // the output may be a log that others read
 		d.page = d.cluster.servers[0].gateway
@@ -241,6 +250,7 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	}
 	d.restarted = time.Time{}
 	d.fleet.resetGaps()
+	killed := time.Now()
 	d.cluster.own.named(target.Name).kill()
 	gone := d.fleet.now()
 	d.changePanel(func(p *panel) { p.states[target.Name] = stateKilled })
@@ -251,7 +261,11 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	}
 	o := outage{gateway: target.Name, gone: gone, stopped: d.fleet.now()}
 	o.sortDevices(d.devices, before, settling)
-	d.printEvent(outageLines(o, before, d.servingGateways(ctx, d.devices))...)
+	lines := outageLines(o, before, d.servingGateways(ctx, d.devices))
+	if m, ok := d.recordedFailover(ctx, target.Name, killed); ok {
+		lines = append(lines, takeoverLine(m))
+	}
+	d.printEvent(lines...)
 	if err := d.checkRecovery(o); err != nil {
 		return err
 	}
@@ -260,6 +274,28 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	}
 	d.Progress.print("")
 	return d.printLink(ctx) // the former link has died with its gateway
+}
+
+// recordedFailover returns the gateways' record of the failover from a gateway that was killed at the given time. The
+// web page shows that record. The result is false if no record with a gap appears within demoRecordWait.
+func (d *demoRun) recordedFailover(ctx context.Context, gateway string, killed time.Time) (m api.Migration, ok bool) {
+	isFailover := func(m api.Migration) bool {
+		return m.Cause == api.MoveFailover && m.From == gateway && m.Gap != nil &&
+			!m.Time.Before(killed.Truncate(time.Millisecond))
+	}
+	ok = until(ctx, demoRecordWait, func() bool {
+		var o api.Overview
+		_ = d.api.ask(ctx, quickAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
+			o, err = api.ShowOverview.Call(ctx, s, "", nil)
+			return err
+		}) // the next attempt may get an answer
+		i := slices.IndexFunc(o.Moves, isFailover)
+		if i >= 0 {
+			m = o.Moves[i]
+		}
+		return i >= 0
+	})
+	return m, ok
 }
 
 // startGateway starts a gateway that has exited, with the data that it has left, and waits until the gateway accepts

@@ -116,6 +116,18 @@ func outageLines(o outage, before, after map[string]string) []string {
 	return lines
 }
 
+// takeoverLine states the gap of a failover, which must not be nil, in the words and with the rounding of the web page.
+func takeoverLine(m api.Migration) string {
+	gap := math.Round(*m.Gap)
+	switch {
+	case *m.Gap < 10:
+		gap = math.Round(*m.Gap*10) / 10
+	case *m.Gap >= 1000:
+		gap = math.Round(*m.Gap/100) * 100
+	}
+	return fmt.Sprintf("The takeover was complete %s after the last heartbeat of %s.", ms(gap), printable.Text(m.From))
+}
+
 // States of a gateway that the demo knows before the cluster does.
 const (
 	stateKilled   = "killed"

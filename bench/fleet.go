@@ -42,6 +42,8 @@ type fleet struct {
 	devices  []*fleetDevice
 	endpoint netip.AddrPort // the cluster's endpoint in the devices' configurations
 	target   netip.Addr     // address that the devices ping
+	// deliver gets the received packets that are no ping replies, and must not retain them; nil drops them
+	deliver func(packet []byte)
 
 	served      atomic.Int64 // number of devices that have had a reply
 	untilServed histogram    // time from a device's first initiation to its first reply
@@ -249,11 +251,14 @@ func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	return packet
 }
 
-// receive counts a packet if it is the first reply to one of the device's pings.
+// receive counts a packet if it is the first reply to one of the device's pings. See also fleet.deliver.
 func (f *fleet) receive(d *fleetDevice, packet []byte) {
 	if len(packet) < pingHead || packet[0] != 0x45 ||
 		header.IPv4(packet).TransportProtocol() != header.ICMPv4ProtocolNumber ||
 		header.ICMPv4(packet[header.IPv4MinimumSize:]).Type() != header.ICMPv4EchoReply {
+		if f.deliver != nil {
+			f.deliver(packet)
+		}
 		return
 	}
 	now := f.now()
@@ -355,9 +360,6 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 		Note:    new("added by `gatemesh bench`"),
 		Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
-	if r.Kind == demoKind {
-		all.Details = api.Details{Note: new("simulated by `gatemesh demo`")}
-	}
 	keys := make([]loadgen.KeyPair, r.Devices)
 	if err := inParallel(ctx, len(keys), func(i int) error { keys[i] = loadgen.NewKeyPair(); return nil }); err != nil {
 		return nil, err

@@ -433,7 +433,7 @@ func (d *dataplane) host() (kernel.Status, bool) {
 	return kernel.Status{}, false
 }
 
-// echoCheck returns doctor.Parts.CheckEcho. The devices of a demo ping only their gateway, and a [Config.TUN] test
+// echoCheck returns doctor.Parts.CheckEcho. No ping of a demo leaves the tunnels, and a [Config.TUN] test
 // device needs no host sockets.
 func (d *dataplane) echoCheck() func() error {
 	switch {

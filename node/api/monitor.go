@@ -138,6 +138,8 @@ type History struct {
 	Gateway string    `json:"gateway,omitempty"` // the gateway's name, in a gateway's history
 	Since   time.Time `json:"since"`             // start of the period
 	Until   time.Time `json:"until"`             // end of the period
+	// when the cluster was created, if that was during an interval of Traffic; the interval's averages begin then
+	Created *time.Time `json:"created,omitempty"`
 	// for a device: the cluster's events, and those of the gateway serving it at the time
 	Events   []HistoryEvent  `json:"events"`
 	Sessions []SessionRecord `json:"sessions"` // only for a device

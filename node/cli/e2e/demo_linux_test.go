@@ -116,6 +116,43 @@ func (d *terminalDemo) checkCleanExit() {
 	}
 }
 
+// ask runs a command at the demo's first gateway, and returns its output, also if the command fails.
+func (d *terminalDemo) ask(args ...string) string {
+	d.t.Helper()
+	sockets, _ := filepath.Glob(d.tmp + "/*/gw1/s") // fails only for a bad pattern
+	if len(sockets) != 1 {
+		d.t.Fatalf("the sockets of gw1 are %q, want one", sockets)
+	}
+	out, _ := exec.Command("gatemesh", append([]string{"--socket", sockets[0]}, args...)...).CombinedOutput()
+	return string(out)
+}
+
+// checkCompany checks that the company's devices reach its servers, and that no trace leads out of the machine.
+func (d *terminalDemo) checkCompany() {
+	d.t.Helper()
+	for _, c := range []struct{ device, target, want string }{
+		{"anna-laptop", "wiki.corp.example:443", `(?m)^ok +probe`},
+		{"scanner-01", "wiki.corp.example:443", `(?m)^fail +rule`},
+		{"anna-laptop", "192.0.2.1:443", `(?m)^fail +rule`},
+		{"anna-laptop", "example.org:443", `(?m)^fail +dns .*100\.64\.0\.1`},
+		{"warehouse", "example.org:443", `(?m)^fail +dns .*100\.64\.0\.1`},
+	} {
+		if out := d.ask("device", "trace", c.device, c.target); !regexp.MustCompile(c.want).MatchString(out) {
+			d.t.Errorf("device trace %s %s prints\n%s\nwant a match of %q", c.device, c.target, out, c.want)
+		}
+	}
+	download := regexp.MustCompile(`10\.[23]0\.0\.1\d:\d+/tcp .* kB`)
+	for began := time.Now(); ; time.Sleep(200 * time.Millisecond) { // the gateways write their logs once a second
+		out := d.ask("history", "flows")
+		if download.MatchString(out) {
+			return
+		}
+		if time.Since(began) > demoPatience {
+			d.t.Fatalf("history flows prints\n%s\nwant a download from a server", out)
+		}
+	}
+}
+
 // The test is not parallel: with the race detector, gateways that share two cores with the script tests cannot answer the demo's
 // 3,000 pings per second.
 //
@@ -134,6 +171,8 @@ func TestDemoInTerminal(t *testing.T) {
 	if testenv.Long() {
 		d.expect(`Devices rebalanced: .*` + killed[1] + ` serves (19|2\d)`)
 	}
+
+	d.checkCompany()
 
 	d.press("l") // the first link may have died with its gateway
 	link := d.expect(linkLine)

@@ -29,14 +29,17 @@ func TestBrowserDemo(t *testing.T) {
 	p.watch.allow(link[1])
 	p.open(link[0])
 	p.inspect("Demo on one machine: "+killed+" failed, ", killed+" is running again", "60 of 60 simulated devices",
-		"after the last heartbeat of "+killed)
+		regexp.MustCompile(`The takeover was complete .* of `+killed).FindString(demo.Log()), "after the last heartbeat of "+killed)
 	p.until(`probe.bands().includes("gw1") && !!document.querySelector(".gap")`) // the gap ended before the page was opened
 	for _, advice := range []string{"at risk", "outage", "another machine", "Needs attention", "If it failed now"} {
 		p.seeNo(advice)
 	}
 	p.click("Devices")
-	p.see("demo-1")
+	p.see("anna-laptop")
 	p.seeNo("at risk")
+	p.click("History")
+	p.until(`probe.bands().includes("gw1") && !!document.querySelector(".gap")`)
+	p.seeNo("on average")
 	p.click("Audit log")
 	p.see("Add login link for demo", "login link from 127.0.0.1")
 }

@@ -222,6 +222,28 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 	})
 }
 
+// The averages of a cluster's first interval leave out the time before the cluster existed.
+func TestHistoryBeginsWithTheCluster(t *testing.T) {
+	t.Parallel()
+	const late = 3 * time.Minute // the fake clock starts at the beginning of an interval
+	nodetest.WithFleet(t, "created late in an interval", 1, 3, func(f *nodetest.Fleet) {
+		for _, state := range []string{"unfinished", "finished"} {
+			time.Sleep(90 * time.Second) // past the first minute, and then past the end of the interval
+			h := f.History(f.Gateways[0], "")
+			if h.Created == nil {
+				f.T.Fatalf("%s interval: History.Created is nil, want a time", state)
+			}
+			i := slices.IndexFunc(h.Traffic, func(s api.TrafficInterval) bool { return len(s.ByGateway.Devices) > 0 })
+			if got := h.Traffic[i].ByGateway.Devices["a"]; got < 2.4 || got > 3.1 {
+				f.T.Errorf("%s interval: %v devices on average, want nearly 3", state, got)
+			}
+			if got := h.Traffic[i].Devices; got < 2.4 || got > 3.1 {
+				f.T.Errorf("%s interval: Devices = %v, want nearly 3", state, got)
+			}
+		}
+	}, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(late) } })
+}
+
 func TestWatch(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "topics", 2, 0, func(f *nodetest.Fleet) {

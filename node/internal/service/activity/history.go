@@ -82,13 +82,23 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	out.Omitted = len(a.Events) - len(out.Events) + len(a.Sessions) - len(out.Sessions)
 	out.Step = int(a.Step.Seconds())
 	out.Traffic = a.Traffic
+	created := creationTime(members)
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
-		step.Devices = math.Round(step.Devices*10) / 10
-		if q.Device == nil && step.Time.Add(a.Step).After(now) {
-			step.Devices = float64(s.connectedAt(q.Gateway))
-			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(step.Time), a.Step)
+		begin := step.Time
+		end := step.Time.Add(a.Step)
+		if !created.Before(begin) && created.Before(end) {
+			begin = created
+			out.Created = &created
 		}
+		if q.Device == nil && end.After(now) {
+			step.Devices = float64(s.connectedAt(q.Gateway))
+			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(begin), a.Step)
+		} else if begin.After(step.Time) {
+			step.Devices *= a.Step.Seconds() / end.Sub(begin).Seconds()
+			averageOver(a.Shares[i].Devices, end.Sub(begin), a.Step)
+		}
+		step.Devices = math.Round(step.Devices*10) / 10
 		step.ByGateway = NamedShares(a.Shares[i], name)
 		out.Rx += step.Rx
 		out.Tx += step.Tx
@@ -96,14 +106,32 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	return out, nil
 }
 
+// creationTime returns when the cluster's first gateway admitted itself, given the events of MembersEver. The time is
+// zero if the store has forgotten that gateway.
+func creationTime(members []history.Incident) time.Time {
+	if len(members) == 0 {
+		return time.Time{}
+	}
+	first := slices.MinFunc(members, func(a, b history.Incident) int { return cmp.Compare(a.Time, b.Time) })
+	if first.Kind != api.EventJoined || !slices.Contains(first.By, first.Gateway) {
+		return time.Time{}
+	}
+	return time.UnixMilli(first.Time).UTC()
+}
+
+// averageOver turns averages over a whole interval into averages over a part of the interval.
+func averageOver(devices map[gateway.ID]float64, part, interval time.Duration) {
+	for id := range devices {
+		devices[id] *= interval.Seconds() / part.Seconds()
+	}
+}
+
 // adjustUnfinished turns averages over a whole interval into averages over the elapsed part. During the first minute it
 // uses the current numbers instead: gateways record their devices only every 15 s, and by their own clocks, so an
 // average would show a dip or a peak that never happened.
 func (s *Service) adjustUnfinished(devices map[gateway.ID]float64, elapsed, interval time.Duration) {
 	if elapsed >= time.Minute {
-		for id := range devices {
-			devices[id] *= interval.Seconds() / elapsed.Seconds()
-		}
+		averageOver(devices, elapsed, interval)
 		return
 	}
 	current := map[gateway.ID]float64{}

@@ -5,10 +5,10 @@ import { What } from "./audit"
 import { flowsLink } from "./flows"
 import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
-import { gateways, useRead } from "./live"
+import { gateways, overview, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, go, historyLink, params } from "./route"
-import { bandsOf, deviceBands, marksOf, recordedSamples, type Sample, trimmed } from "./series"
+import { bandsOf, deviceBands, lastDaySamples, marksOf, recordedSamples, type Sample, trimmed } from "./series"
 import type { AuditRecord, History, SessionRecord } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
 
@@ -128,6 +128,9 @@ const bearsOn = (r: AuditRecord, { device }: History) =>
   !/^(login |setting alert-)/.test(r.object) &&
   (!device || !r.object.startsWith("device ") || r.object.split(" ").includes(device))
 
+/** A cluster of up to this age has too few intervals for a plot. Its history shows the overview's measurements instead. */
+const youngAge = 15 * minute
+
 /** If `fit` is set, the plots leave out the time before the first data. */
 function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) {
   const audit = useRead(
@@ -136,10 +139,14 @@ function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) 
   )
   const changes = (audit.data ?? []).filter(r => bearsOn(r, h)),
     to = Date.parse(h.until)
+  const young = fit && !h.device && !h.gateway && !!h.created && to - Date.parse(h.created) < youngAge
+  const load = useRead(young && may.watch() && urlOf("listLoad"), { on: ["gateways"], gap: 2000, every: 10_000 }).data
   const samples = useMemo(() => {
+    const now = overview.peek().data?.now
+    if (young && load && now) return lastDaySamples(now, load, h)
     const all = recordedSamples(h, until ? Math.max(to, Date.now()) : to)
     return fit ? trimmed(all) : all
-  }, [h, fit])
+  }, [h, fit, load])
   const from = Math.max(Date.parse(h.since), Math.min(samples[0]?.from ?? 0, to - minute)),
     span = to - from
   const omitted = h.omitted + Math.max(0, audit.total - maxChanges)
@@ -197,13 +204,12 @@ function HistoryPlots({
     () => (h.device ? deviceBands(plot.samples) : bandsOf(plot.samples, h.gateway)),
     [plot.samples, gateways.value.length],
   )
-  const devices = (s: Sample) =>
-      s.to - s.from < minute
-        ? "now"
-        : s.to - s.from < h.step * 1000
-          ? "on average so far"
-          : `on average over ${duration(h.step * 1000)}`,
-    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in total`,
+  function devices(s: Sample) {
+    if (s.at) return "" // a measurement, not an average
+    if (s.to < Date.parse(h.until) || s.to - s.from >= h.step * 1000) return `on average over ${duration(s.to - s.from)}`
+    return s.to - s.from < minute ? "now" : "on average so far"
+  }
+  const traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in total`,
     loss = (s: Sample) => `${number(s.line!.lost)} of ${count(s.line!.packets, "packet")}`,
     roundTrip = () => "the slowest handshake"
   return (

@@ -165,8 +165,7 @@ function DemoHeadline({ o }: { o: Overview }) {
       </p>
       {!!m?.gap_ms && (
         <p class="hint">
-          The takeover was complete {duration(m.gap_ms)} after the last heartbeat of {m.from}. The terminal shows a different
-          measurement: the gap between replies at the devices.
+          The takeover was complete {duration(m.gap_ms)} after the last heartbeat of {m.from}.
         </p>
       )}
     </Headline>

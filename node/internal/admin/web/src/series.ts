@@ -42,8 +42,11 @@ function sampleOf(from: number, to: number, s: Load, seconds: number): Sample {
 /** Returns a sample for each interval. `now` is the gateway's time, at which the last interval may be incomplete. */
 export const recordedSamples = (h: History, now: number) =>
   (h.traffic ?? []).map(s => {
-    const from = Date.parse(s.time),
-      lasted = Math.min(h.step * 1000, Math.max(10_000, now - from))
+    const begin = Date.parse(s.time),
+      end = begin + h.step * 1000,
+      created = h.created ? Date.parse(h.created) : 0,
+      from = created < end ? Math.max(begin, created) : begin,
+      lasted = Math.min(end - from, Math.max(10_000, now - from))
     return sampleOf(from, from + lasted, s, lasted / 1000)
   })
 

@@ -1056,6 +1056,7 @@ export interface History {
   gateway?: string
   since: string
   until: string
+  created?: string | null
   events: Array<HistoryEvent> | null
   sessions: Array<SessionRecord> | null
   omitted: number
