@@ -82,6 +82,8 @@ type progress struct {
 	absentSince    time.Time // of the other router
 	presentSince   time.Time // of the other router
 	raised         bool      // the term was raised during this absence
+
+	otherTerm uint32 // at the last observation
 }
 
 // next returns what follows from an observation. Observations must come more often than probeInterval.
@@ -96,6 +98,10 @@ func (p progress) next(o observation) (progress, decision) {
 
 	answers := !p.answeringSince.IsZero()
 	p.bothSince = since(p.bothSince, answers && !o.otherAbsent && o.other.Probe == placement.ProbeAnswered, o.now)
+	if o.other.Term != p.otherTerm { // a gateway serves the other router, and a third gateway has passed its row on
+		p.absentSince = time.Time{}
+	}
+	p.otherTerm = o.other.Term
 	p.absentSince = since(p.absentSince, o.otherAbsent, o.now)
 	p.presentSince = since(p.presentSince, !o.otherAbsent, o.now)
 	p.raised = p.raised && o.otherAbsent

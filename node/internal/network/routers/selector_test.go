@@ -189,6 +189,20 @@ func TestEachSideOfASplitUsesItsRouter(t *testing.T) {
 	w.wantActive("right after the split", w.primary)
 }
 
+// The links return one by one, so a gateway may get the other router's row while that router is still absent.
+func TestSplitThatHealsInStepsCausesNoSwitch(t *testing.T) {
+	w := workingWorld(t)
+	w.gateways[1].side = 1
+	w.run(time.Minute)
+	w.gateways[1].side = 0
+	w.unlinked = true
+	w.run(absenceTime - time.Second)
+	w.unlinked = false
+	w.run(switchTime)
+	w.wantSwitches("after the split", 1)
+	w.wantActive("after the split", w.primary)
+}
+
 // A stolen standby may answer every probe.
 func TestStandbyGainsNothingWhileThePrimaryWorks(t *testing.T) {
 	w := workingWorld(t)

@@ -28,6 +28,7 @@ type world struct {
 	primary, standby *testRouter
 	targetIsDead     bool
 	master           *testRouter // under VRRP, the router through which all replies return; nil: both routers masquerade
+	unlinked         bool        // the routers' gateways do not reach each other, but get each other's rows from the third gateway
 }
 
 type testRouter struct {
@@ -84,7 +85,12 @@ func (g *testGateway) start() {
 	})
 }
 
-func (g *testGateway) reaches(o *testGateway) bool { return !g.dead && !o.dead && g.side == o.side }
+func (g *testGateway) reaches(o *testGateway) bool {
+	if third := g.world.gateways[2]; g.world.unlinked && g != o && g != third && o != third {
+		return false
+	}
+	return !g.dead && !o.dead && g.side == o.side
+}
 
 // ProbeLAN implements Engine.
 func (g *testGateway) ProbeLAN(k model.Key, _, _ netip.Addr, tag uint8) {
