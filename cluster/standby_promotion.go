@@ -16,7 +16,8 @@ import (
 // PromoteStandby makes a standby the primary of its branch, in one transaction. The standby gets the primary's
 // networks, tags and owner, and its place in rules and DNS records. It gets the earlier of both expiries, and the lower
 // of both speed limits. The former primary loses its networks and that place, and is disabled. If it has been removed,
-// it can no longer be restored. Errors: ErrNotFound and ErrDevicesChanged (both wrapped), *fault.Error, *BranchError.
+// it can no longer be restored, and its keys are blocked. The standby must be enabled.
+// Errors: ErrNotFound and ErrDevicesChanged (both wrapped), *fault.Error, *BranchError.
 func (w Writer) PromoteStandby(ctx context.Context, key model.Key) error {
 	standby, err := w.store.Device(key)
 	if err != nil {
@@ -83,10 +84,16 @@ func (t *tx) promote(key model.Key, planned model.Device) error {
 	if primary.ID != planned.ID || !slices.Equal(primary.Networks, planned.Networks) {
 		return fmt.Errorf("%w: %q", ErrDevicesChanged, planned.Name)
 	}
+	if !standby.Enabled { // the branch would have no router, or the new owner would enable the standby
+		return fault.Errorf(fault.Invalid, "`gatemesh device show "+standby.Name+"` says why; enable or approve it first",
+			"standby router %q is not enabled", standby.Name)
+	}
 	details := promotedDetails(standby.Details, primary.Details).AllTexts()
 	fields := (&DesiredDevice{Networks: primary.Networks, Details: details}).addressCells(e)
-	fields[fieldRuleID] = []byte(primary.RuleIDOrNew())
 	if err := t.PutChanged(r, fields); err != nil {
+		return err
+	}
+	if err := t.replaceRuleID(r, primary.RuleIDOrNew()); err != nil {
 		return err
 	}
 	if err := t.putDetails(r, details); err != nil {
@@ -119,13 +126,49 @@ func promotedDetails(standby, primary model.Details) model.Details {
 func (t *tx) retire(primary model.Device) error {
 	r := refOfDevice(primary.ID)
 	if !t.Stored(r).Alive() {
-		return t.forgetRemoval(primary.ID) // a restore would bring back the branch's RuleID
+		return t.retireRemoved(primary)
+	}
+	if err := t.PutChanged(r, map[string][]byte{fieldNetworks: nil}); err != nil {
+		return err
 	}
 	// an empty RuleID would not do, because Device.RuleIDOrNew would then return the branch's
 	sum := sha256.Sum256(fmt.Append(nil, primary.RuleIDOrNew(), t.Time))
-	fields := map[string][]byte{fieldNetworks: nil, fieldRuleID: hex.AppendEncode(nil, sum[:16])}
-	if err := t.PutChanged(r, fields); err != nil {
+	if err := t.replaceRuleID(r, hex.EncodeToString(sum[:16])); err != nil {
 		return err
 	}
 	return t.disable(r)
+}
+
+// retireRemoved deletes the removal record of a former primary, because a restore would bring back the branch's RuleID.
+// Blocks take the record's place, so that neither a configuration file nor a concurrent restore lets the keys in again.
+func (t *tx) retireRemoved(primary model.Device) error {
+	r := refOfDevice(primary.ID)
+	record, err := t.Entity(removalKind.ref(r.ID()))
+	if err != nil {
+		return err
+	}
+	state, _ := decodeRemoval(record)
+	keys := append(state.setsAfterRestore(t.Stored(r))[fieldReplacedKeys], string(primary.Key[:]))
+	if err := t.forgetRemoval(primary.ID); err != nil {
+		return err
+	}
+	for _, key := range keys {
+		if len(key) != len(model.Key{}) {
+			continue
+		}
+		if err := t.blockKey(model.Key([]byte(key)), r); err != nil {
+			return err
+		}
+	}
+	return t.Add(r, fieldBlocked, blockMark)
+}
+
+// replaceRuleID gives a device another RuleID. The write outranks that of a gateway which concurrently names the device in
+// its first rule. The transaction must have read the device.
+func (t *tx) replaceRuleID(r ref, id string) error {
+	next := cell{Field: fieldRuleID, Rank: 1, Value: []byte(id)}
+	if c := t.Stored(r).Get(fieldRuleID); c != nil {
+		next.Rank = c.Rank + 1
+	}
+	return t.Write(r, next)
 }

@@ -139,6 +139,54 @@ func TestFormerStandbyKeepsNoNetworks(t *testing.T) {
 	wantBranches(t, "br1 10.20.0.0/15", a, b)
 }
 
+// A promotion deletes the removal record, by which a configuration file would know the keys as revoked.
+func TestPromotionBlocksTheKeysOfARemovedPrimary(t *testing.T) {
+	s := withPair(t)
+	ctx := t.Context()
+	must(s.RekeyDevice(ctx, testKey(1), testKey(4)))
+	must(s.RekeyDevice(ctx, testKey(4), testKey(5)))
+	check(t, s.RemoveDevices(ctx, []model.Key{testKey(5)}))
+	check(t, s.PromoteStandby(ctx, testKey(2)))
+	former := must(s.FormerKeys())
+	for _, key := range []int{1, 4, 5} {
+		wantEqual(t, fmt.Sprintf("key %d returns blocked", key), must(former.ReturnOf(testKey(key), model.DeviceID{})).Blocked, true)
+	}
+}
+
+func TestPromotionOutlastsAConcurrentRestore(t *testing.T) {
+	a := withPair(t)
+	b := openReplica(t, 1)
+	removed := must(a.TakeDevices(t.Context(), []model.Key{testKey(1)}))
+	converge(t, a, b)
+	check(t, a.PromoteStandby(t.Context(), testKey(2)))
+	check(t, b.RestoreDevices(t.Context(), removed))
+	converge(t, a, b)
+	wantEqual(t, "the former primary is enabled", must(a.Device(testKey(1))).Enabled, false)
+}
+
+func TestDisabledStandbyIsNotPromoted(t *testing.T) {
+	s := withPair(t)
+	check(t, changeOne(t, s, 2, DeviceChange{Enabled: new(false)}))
+	digest := s.Digest()
+	wantErrorText(t, "PromoteStandby", s.PromoteStandby(t.Context(), testKey(2)), "is not enabled")
+	wantEqual(t, "the digest after the refusal", s.Digest(), digest)
+}
+
+// The other side of a split names each router in its first rule, which writes the routers' RuleIDs.
+func TestFormerPrimaryGetsNoRuleAfterSplit(t *testing.T) {
+	a := withPair(t)
+	b := openReplica(t, 1)
+	converge(t, a, b)
+	check(t, a.PromoteStandby(t.Context(), testKey(2)))
+	b.StampAfter(a.Stamp())
+	check(t, b.update(t.Context(), func(t *tx) error { return t.putRuleID(testKey(1)) }))
+	check(t, b.update(t.Context(), func(t *tx) error { return t.putRuleID(testKey(2)) }))
+	named := must(b.Device(testKey(1))).RuleID
+	converge(t, a, b)
+	wantEqual(t, "the rule names the new primary", must(a.Device(testKey(2))).RuleID == named, true)
+	wantEqual(t, "the rule names the former primary", must(a.Device(testKey(1))).RuleID == named, false)
+}
+
 func TestPromoteStandby(t *testing.T) {
 	for _, fate := range []string{"working", "disabled", "removed"} {
 		t.Run(fate, func(t *testing.T) {
