@@ -425,7 +425,8 @@ func (r *run) probe(ctx context.Context, devices []*fleetDevice, since time.Dura
 	r.Progress.show(func() string { return "waiting for devices without answers" })
 	packet := make([]byte, MinSize)
 	for end := time.Now().Add(r.Timeout); ; {
-		if devices = silent(devices, since); len(devices) == 0 || ctx.Err() != nil || time.Now().After(end) {
+		devices = silent(devices, since)
+		if len(devices) == 0 || ctx.Err() != nil || time.Now().After(end) {
 			return len(devices)
 		}
 		for _, d := range devices {

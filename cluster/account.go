@@ -65,7 +65,8 @@ func (s *Store) Codes(a Account) (c Codes, err error) {
 		if err != nil {
 			return err
 		}
-		if c = v.userOf(a.Name, e).Codes(); a.Person != "" && c.TOTP != "" {
+		c = v.userOf(a.Name, e).Codes()
+		if a.Person != "" && c.TOTP != "" {
 			secret, valid := v.unmarked(c.TOTP)
 			c.TOTP = secret
 			c.Stale = !valid

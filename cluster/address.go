@@ -113,7 +113,8 @@ func firstFree(
 		} else if a != prefix.Addr() && !taken(a) {
 			return a
 		}
-		if a = a.Next(); wrapped && (!prefix.Contains(a) || !a.Less(start)) {
+		a = a.Next()
+		if wrapped && (!prefix.Contains(a) || !a.Less(start)) {
 			break
 		}
 		if !prefix.Contains(a) {

@@ -367,7 +367,8 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	}
 	for _, a := range w.Addresses {
 		field := familyOf(a)
-		if count[field]++; count[field] > 1 {
+		count[field]++
+		if count[field] > 1 {
 			field += "/" + strconv.FormatInt(int64(count[field]), 36) // one digit, so that the fields sort
 		}
 		fields[field] = a.AsSlice()

@@ -24,7 +24,8 @@ func detailsOf(e *entity) model.Details {
 	}
 	for c := range e.Additions(model.DetailExpires) {
 		var other model.Details
-		if _ = other.ParseExpires(string(c.Value)); d.Expires.IsZero() || other.Expires.Before(d.Expires) {
+		_ = other.ParseExpires(string(c.Value))
+		if d.Expires.IsZero() || other.Expires.Before(d.Expires) {
 			d.Expires = other.Expires
 		}
 	}

@@ -333,7 +333,8 @@ func (s *Store) Devices() []*model.DeviceRecord {
 func (x *deviceTable) takeChanged() (fresh []*model.DeviceRecord, changed map[model.Key]bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if changed, x.changed = x.changed, map[model.Key]bool{}; changed == nil {
+	changed, x.changed = x.changed, map[model.Key]bool{}
+	if changed == nil {
 		return slices.Collect(maps.Values(x.byKey)), nil
 	}
 	for key := range changed {

@@ -321,7 +321,8 @@ func (t *tx) countDropped(r ref, e *entity, sign int) error {
 	if err != nil {
 		return err
 	}
-	if count += uint64(sign * droppedWeight(e)); count == 0 {
+	count += uint64(sign * droppedWeight(e))
+	if count == 0 {
 		t.DeleteKey(key)
 	} else {
 		t.SetNumber(key, count)

@@ -40,7 +40,8 @@ func droppedConflicts(txn snapshot) (all []Conflict, err error) {
 			return err
 		}
 		cells, err := d.missing(txn, e)
-		if d.describe(&c, e, cells); len(c.Changes) > 0 {
+		d.describe(&c, e, cells)
+		if len(c.Changes) > 0 {
 			all = append(all, c)
 		}
 		return err

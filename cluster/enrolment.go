@@ -260,7 +260,8 @@ func nameOfHost(host string) string {
 		}
 		return '-'
 	}, label)
-	if name = strings.Trim(name[:min(len(name), maxHostName)], "-"); model.IsReservedName(name) {
+	name = strings.Trim(name[:min(len(name), maxHostName)], "-")
+	if model.IsReservedName(name) {
 		return "device-" + name
 	}
 	return cmp.Or(name, "device")

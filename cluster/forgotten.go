@@ -319,7 +319,8 @@ func (v *membership) neededSponsors(s source, self gateway.ID) (map[gateway.ID]b
 		if at.Before(a.At) {
 			at = a.At
 		}
-		if at = at.Add(-lineageMargin); n != self && (known.IsZero() || at.Before(known)) {
+		at = at.Add(-lineageMargin)
+		if n != self && (known.IsZero() || at.Before(known)) {
 			known = at
 		}
 	}

@@ -21,7 +21,8 @@ const kindGateway = "gateway" // the ID is the gateway's
 
 // auditGateway keeps the record from reading like an admission or a removal, which have records of their own.
 func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
-	if rec.Level = model.AuditAll; rec.Action != "change" {
+	rec.Level = model.AuditAll
+	if rec.Action != "change" {
 		rec.Object = "settings of " + rec.Object
 	}
 }

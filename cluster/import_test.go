@@ -194,7 +194,8 @@ func TestImportInterrupted(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		left := commits
 		s.Subscribe(func([]Ref) {
-			if left--; left == 0 {
+			left--
+			if left == 0 {
 				cancel()
 			}
 		})

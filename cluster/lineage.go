@@ -144,7 +144,8 @@ func (s *Store) Lineage(limit int) []byte {
 		if !ok || (n != s.node && own.renewals != l.renewals) {
 			break // a renewal lists the gateways that were admitted before it
 		}
-		if n = gateway.IDOf(own.first); seen[n] {
+		n = gateway.IDOf(own.first)
+		if seen[n] {
 			break // a gateway has admitted its own sponsor again
 		}
 		seen[n] = true

@@ -64,7 +64,8 @@ func (w Writer) SetLoginRequirement(ctx context.Context, r model.LoginRequiremen
 			return err
 		}
 		limit := max(model.MaxLoginEntries, len(all))
-		if all = all.With(r); len(all) > limit {
+		all = all.With(r)
+		if len(all) > limit {
 			return &LimitError{What: "the number of login requirements", Got: len(all), Max: model.MaxLoginEntries}
 		}
 		return t.setSettings(map[string][]byte{model.SettingRequireLogin: []byte(all.String())})

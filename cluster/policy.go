@@ -58,7 +58,8 @@ func (t *tx) editPreferences(edit func(model.Preferences) model.Preferences) err
 		return err
 	}
 	limit := max(model.MaxPreferences, len(all))
-	if all = edit(all); len(all) > limit {
+	all = edit(all)
+	if len(all) > limit {
 		return &LimitError{What: "the number of preferences", Got: len(all), Max: model.MaxPreferences}
 	}
 	return t.setSettings(map[string][]byte{model.SettingPreferences: []byte(all.String())})

@@ -118,7 +118,8 @@ func (s *Store) VouchForSource(ctx context.Context, n gateway.ID) (awaiting bool
 		if err := checkPin(ctx, txn); err != nil {
 			return err
 		}
-		if awaiting = len(v.awaited) > 0; awaiting && v.evicted[n] != nil {
+		awaiting = len(v.awaited) > 0
+		if awaiting && v.evicted[n] != nil {
 			return ErrEvicted
 		} else if awaiting {
 			s.acceptProvisionally(v, n, nil)

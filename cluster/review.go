@@ -61,7 +61,8 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 				continue
 			}
 			some, err := writesBy(txn, c.Stamp.Replica.Node(), vector, late.Has)
-			if r.Late = append(r.Late, some...); err != nil {
+			r.Late = append(r.Late, some...)
+			if err != nil {
 				return err
 			}
 		}
@@ -96,7 +97,8 @@ func writesBy(
 			w = &WrittenEntity{Ref: currentRef(r, e), Name: titleOf(r, e), By: n}
 			found[r] = w
 		}
-		if w.Fields = append(w.Fields, labelOf(r, c.Field)); c.Stamp.WallTime().After(w.At) {
+		w.Fields = append(w.Fields, labelOf(r, c.Field))
+		if c.Stamp.WallTime().After(w.At) {
 			w.At = c.Stamp.WallTime()
 		}
 		return true

@@ -239,7 +239,8 @@ func (c *configSnapshot) opaqueSetting(setting string) (d OpaqueSetting) {
 		value, valid = c.unmarked(value)
 	}
 	summary, settings, ok := strings.Cut(value, "\n")
-	if d.Suspended = !valid; ok && model.IsPrintable(summary) {
+	d.Suspended = !valid
+	if ok && model.IsPrintable(summary) {
 		d.Summary = summary
 	}
 	if ok && valid {

@@ -182,7 +182,8 @@ func (w *world) resolve(g *testGateway, c Conflict, apply bool) {
 	}
 	rest := Conflict{}
 	e := g.entity(ref(d.Ref))
-	if d.describe(&rest, e, must(d.missing(g.disk, e))); apply && len(rest.Changes) > 0 && c.Changes[0] != ChangeAdded {
+	d.describe(&rest, e, must(d.missing(g.disk, e)))
+	if apply && len(rest.Changes) > 0 && c.Changes[0] != ChangeAdded {
 		w.fail("after %v was applied, %v is missing", c.Changes, rest.Changes)
 	}
 }
@@ -247,7 +248,8 @@ func (c *retention) examine(g *testGateway) {
 	}
 	g.w.notePurges(g)
 	for hash, d := range c.deaths {
-		if d.had[g] = d.had[g] || g.knows(&d.Cell); d.had[g] && stays {
+		d.had[g] = d.had[g] || g.knows(&d.Cell)
+		if d.had[g] && stays {
 			c.hold(d.Ref, hash, d.Cell)
 		}
 	}

@@ -307,7 +307,8 @@ func (w *world) act(actions []action, gateways []*testGateway) {
 	}
 	n := w.rnd.IntN(sum)
 	for _, a := range actions {
-		if n -= a.often; n < 0 {
+		n -= a.often
+		if n < 0 {
 			a.do(w, pick(w, gateways...))
 			return
 		}

@@ -150,7 +150,8 @@ func fileOf(e *entity) model.DeviceFile {
 	if c := e.Get(fieldKeyInUse); c != nil {
 		f.KeyInUse = keyOfText(string(c.Value))
 	}
-	if f.Client = decodeClient(e.Value(fieldClient)); f.Client != nil {
+	f.Client = decodeClient(e.Value(fieldClient))
+	if f.Client != nil {
 		f.Backups = f.Client.Backups
 		f.Kind = ""
 	}

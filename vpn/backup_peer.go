@@ -659,7 +659,8 @@ func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r = t.resuming[le.Uint32(m[8:])]; r != nil {
+	r = t.resuming[le.Uint32(m[8:])]
+	if r != nil {
 		state = *r.outgoing
 	}
 	return r, state

@@ -37,7 +37,8 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 	var mergesUDP bool
 	level := slog.LevelDebug
 	if dev, ok := e.tun().(tun.MultiQueue); ok {
-		if queues, mergesUDP = dev.Queues(tun.MaxQueues()); !mergesUDP {
+		queues, mergesUDP = dev.Queues(tun.MaxQueues())
+		if !mergesUDP {
 			level = slog.LevelInfo // the kernel is too old
 		}
 	}
@@ -327,7 +328,8 @@ func (t *team) next(seals bool) *part {
 // offered, because the calling goroutine needs that part at once.
 func (t *team) add(p *part) {
 	p.free.Store(true)
-	if t.n++; t.n > 1 {
+	t.n++
+	if t.n > 1 {
 		select {
 		case t.offers <- p:
 		default:
@@ -470,7 +472,8 @@ func (p *part) fill(buffers [][]byte, sizes []int, mtu int) int {
 			continue
 		}
 		m := b[:headerSize+pad(b, sizes[i], mtu)+tagSize]
-		if bytes += len(m); bytes > partSize && len(p.messages) > 0 {
+		bytes += len(m)
+		if bytes > partSize && len(p.messages) > 0 {
 			return i
 		}
 		p.messages = append(p.messages, m)

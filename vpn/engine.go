@@ -352,7 +352,8 @@ func (e *Engine) sendUnfenced(messages [][]byte, to *endpoint) {
 		n := min(len(messages), e.batch)
 		err := e.write(messages[:n], cmp.Or(bare, to.Endpoint))
 		if bare == nil && sourceRefused(err) {
-			if bare = e.withoutSource(to); bare != nil {
+			bare = e.withoutSource(to)
+			if bare != nil {
 				continue
 			}
 		}

@@ -174,7 +174,8 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	offered := func(ids ...PartnerID) []exit {
 		exits := make([]exit, len(ids))
 		for i, id := range ids {
-			if exits[i] = exitOf(id); !exits[i].state.carries() {
+			exits[i] = exitOf(id)
+			if !exits[i].state.carries() {
 				exits[i].state = ExitUp
 			}
 		}
@@ -399,7 +400,8 @@ func (t *exitTable) busiestExit(n *network, flows *filter.Flows, now time.Durati
 	counts := map[filter.Exit]int{}
 	for _, c := range flows.Connections(now) {
 		if e := t.pinned(n, c.Exit); !c.Inbound && t.networkOf(c.Remote.Addr()).id == n.id && n.mayKeep(e) {
-			if counts[e.name]++; counts[e.name] > counts[best.name] {
+			counts[e.name]++
+			if counts[e.name] > counts[best.name] {
 				best = e
 			}
 		}

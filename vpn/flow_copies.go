@@ -185,7 +185,8 @@ func (e *Engine) ImportFlows(chunk []byte) error {
 			if _, ok := e.cfg.Lookup(k); !ok {
 				continue
 			}
-			if flows = e.importedFlows.renew(k, e.now(), true); flows == nil {
+			flows = e.importedFlows.renew(k, e.now(), true)
+			if flows == nil {
 				return fmt.Errorf("import flows: %w", errFull)
 			}
 			wake(e.schedule.wake)

@@ -141,7 +141,8 @@ func (e *Engine) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop
 	h := e.deviceHop(p.Dst)
 	switch {
 	case h.kind == unreachable && !facts.WithDevice:
-		if h = e.exitHop(f, from, p, now); h.kind == toTUN {
+		h = e.exitHop(f, from, p, now)
+		if h.kind == toTUN {
 			h = e.routes.exits.Load().localHop(p.Dst)
 		}
 		if facts.ToGateway {

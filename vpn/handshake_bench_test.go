@@ -44,7 +44,8 @@ func newInitiations(b *testing.B, gateway Key) *initiations {
 
 // next is the initiation of iteration i. Making it is not measured.
 func (k *initiations) next(i int) []byte {
-	if i %= len(k.made); i > 0 {
+	i %= len(k.made)
+	if i > 0 {
 		return k.made[i][:]
 	}
 	k.b.StopTimer()

@@ -378,10 +378,12 @@ func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*
 		e.route(p, p.isServed(now))
 	}
 	q.resetAttempts(p)
-	if to = p.destinations(); len(to) == 0 {
+	to = p.destinations()
+	if len(to) == 0 {
 		return nil, false
 	}
-	if p.postponed = now < p.nextInitiation; p.postponed {
+	p.postponed = now < p.nextInitiation
+	if p.postponed {
 		e.postponeInitiation(p)
 		return nil, false
 	}

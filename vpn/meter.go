@@ -32,7 +32,8 @@ func (m *meter) read(now, period time.Duration, a, b *atomic.Uint64) (grownA, gr
 	totals := [2]uint64{a.Load(), b.Load()}
 	end := time.Duration(m.end.Load())
 	if now >= end {
-		if m.previous, m.current = m.current, totals; now >= end+period { // nothing was counted in the period before
+		m.previous, m.current = m.current, totals
+		if now >= end+period { // nothing was counted in the period before
 			m.previous = totals
 		}
 		end = now.Truncate(period) + period

@@ -63,7 +63,8 @@ func (e *Engine) serveRing(ring Ring, out *tun.BatchWriter, offers chan<- *part)
 			receiving.worked(now, e.now())
 		}
 		if len(packets) > 0 {
-			if t.fair, t.backlog = r.fair, (backlog{}); ring.Congested() {
+			t.fair, t.backlog = r.fair, (backlog{})
+			if ring.Congested() {
 				t.backlog.packets = standingQueue
 			}
 			for _, p := range packets {

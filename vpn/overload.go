@@ -37,7 +37,8 @@ type fairness struct {
 
 // setCongested records the state of the queue before a batch.
 func (f *fairness) setCongested(congested bool) {
-	if f.congested = congested; !congested {
+	f.congested = congested
+	if !congested {
 		return
 	}
 	f.calm = 0
@@ -72,10 +73,12 @@ func (f *fairness) endBatch(n int) {
 	f.others += n - f.assigned
 	f.top = max(f.top, f.others)
 	f.assigned = 0
-	if f.packets += n; f.packets < fairWindow {
+	f.packets += n
+	if f.packets < fairWindow {
 		return
 	}
-	if f.calm++; f.calm > calmWindows {
+	f.calm++
+	if f.calm > calmWindows {
 		*f = fairness{}
 		return
 	}
@@ -139,7 +142,8 @@ func (t *superTransmitter) throttles(pkt []byte) bool {
 	t.engine.count.stripes[t.stripe].throttled.Add(uint64(n))
 	t.fair.dropped(n)
 	t.fair.endBatch(n)
-	if b.drops++; b.drops == maxSealed { // the packets of other devices must not wait for the end of the flood
+	b.drops++
+	if b.drops == maxSealed { // the packets of other devices must not wait for the end of the flood
 		b.drops = 0
 		t.flush()
 	}

@@ -137,7 +137,8 @@ func (r *receiver) passToServing(m []byte, from conn.Endpoint, now time.Duration
 // the serving gateway may have picked an index that is also in use here.
 func (r *receiver) opensHere(m []byte) bool {
 	for kp := r.engine.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
-		if r.spare = append(r.spare[:0], m...); kp.opener.authentic(r.spare) {
+		r.spare = append(r.spare[:0], m...)
+		if kp.opener.authentic(r.spare) {
 			return true
 		}
 	}

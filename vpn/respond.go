@@ -105,7 +105,8 @@ func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *n
 		return id, in, err
 	}
 	// Nothing is decrypted here, so only mac1 reveals a key that this gateway lacks or has retired.
-	if id = e.identities.named(m); id == nil {
+	id = e.identities.named(m)
+	if id == nil {
 		return nil, nil, noise.ErrForged
 	}
 	return id, d.injected, nil
@@ -137,7 +138,8 @@ func (e *Engine) countRefused(err error) {
 // costs one X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another
 // gateway has verified.
 func (e *Engine) authenticate(id *clusterIdentity, in *noise.Incoming, d Device, injected bool) (p *peer, err error) {
-	if p = e.peer(d.Key); p == nil {
+	p = e.peer(d.Key)
+	if p == nil {
 		p = e.newPeerLazily(d)
 	}
 	p.mu.Lock()

@@ -158,7 +158,8 @@ func canonical(prefixes []netip.Prefix) []netip.Prefix {
 		if p.Addr().Is4In6() && p.Bits() >= 96 {
 			p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
 		}
-		if p = p.Masked(); p.IsValid() {
+		p = p.Masked()
+		if p.IsValid() {
 			out = append(out, p)
 		}
 	}
@@ -201,7 +202,8 @@ func (b hostBuckets[T]) find(addr netip.Addr) (*host[T], *atomic.Pointer[host[T]
 
 // lookup returns nil if no prefix contains the address.
 func (t *prefixTable[T]) lookup(addr netip.Addr) (v *T) {
-	if v = t.hostValue(addr); v == nil {
+	v = t.hostValue(addr)
+	if v == nil {
 		if networks := t.networks.Load(); networks != nil {
 			v, _ = networks.Lookup(addr)
 		}

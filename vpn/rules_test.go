@@ -59,7 +59,8 @@ func TestRules(t *testing.T) {
 			t.Errorf("the rule %q names a missing file: %v", rule, err)
 		}
 		for name := range strings.SplitSeq(cells[3], ",") {
-			if name = strings.TrimSpace(name); !tests[name] {
+			name = strings.TrimSpace(name)
+			if !tests[name] {
 				t.Errorf("%s: there is no test %q", rule, name)
 			}
 		}

@@ -90,7 +90,8 @@ func (all *shapers) schedule(s *shaper, at time.Duration) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	s.at = at
-	if all.heap.push(s); all.heap[0] == s {
+	all.heap.push(s)
+	if all.heap[0] == s {
 		wake(all.wake)
 	}
 }
@@ -206,7 +207,8 @@ func (r *releaser) release(s *shaper, now time.Duration) {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.waiting = s.queues.bytes > 0; s.waiting {
+	s.waiting = s.queues.bytes > 0
+	if s.waiting {
 		r.engine.shapers.schedule(s, max(s.free, now+shaperTick))
 	} else {
 		s.queues = flowQueues{}

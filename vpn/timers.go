@@ -311,7 +311,8 @@ func (e *Engine) expire(p *peer, now time.Duration) (forget bool) {
 		return true
 	}
 	if due(&p.timers.retransmit, now) {
-		if p.attempts++; p.attempts > maxAttempts {
+		p.attempts++
+		if p.attempts > maxAttempts {
 			e.count.givenUp.Add(1)
 			e.cancelHandshake(p)
 			e.dropStaged(p)

@@ -115,7 +115,8 @@ func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) 
 		select {
 		case reply := <-t.replies:
 			r.RoundTrip = e.now() - sent
-			if r.Outcome, r.Replier = t.outcomeOf(reply); r.Outcome == TraceAnswered {
+			r.Outcome, r.Replier = t.outcomeOf(reply)
+			if r.Outcome == TraceAnswered {
 				r.Payload = packet.Payload(reply)
 			}
 			if reset := packet.Reset(reply); reset != nil {

@@ -110,7 +110,8 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 	var next hop
 	begin := 0 // index of the first packet of the current run
 	for i := range buffers {
-		if sizes[i] = p.Parse(buffers[i][headerSize : headerSize+sizes[i]]); sizes[i] == 0 {
+		sizes[i] = p.Parse(buffers[i][headerSize : headerSize+sizes[i]])
+		if sizes[i] == 0 {
 			t.engine.count.badPacket.Add(1)
 			continue
 		}

@@ -127,7 +127,8 @@ func (e *Engine) setTrunks(members []Trunk) (added []Key) {
 		t := table.to(m.ID)
 		e.setMember(t, m)
 		delete(gone, m.ID)
-		if index.byKey[m.Key] = t; old.byKey[m.Key] == nil {
+		index.byKey[m.Key] = t
+		if old.byKey[m.Key] == nil {
 			added = append(added, m.Key)
 		}
 	}
@@ -199,7 +200,8 @@ func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
 		Dropped: t.dropped.Load(),
 	}
 	m := t.member.Load()
-	if s.Up = m != nil && m.Alive; !s.Up {
+	s.Up = m != nil && m.Alive
+	if !s.Up {
 		return s
 	}
 	p := m.peer

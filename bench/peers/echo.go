@@ -38,7 +38,8 @@ func (l *lab) compare(c candidate, paths comparison, n line, o options, add func
 	for _, p := range []path{paths.control, paths.path} {
 		record := func(metric string, value float64) {
 			name := fmt.Sprintf("%v, %s %s", n, p.name, metric)
-			if add(name, value); p.name == paths.control.name {
+			add(name, value)
+			if p.name == paths.control.name {
 				control[metric] = value
 			} else {
 				add(name+" ÷ "+paths.control.name, value/control[metric])

@@ -176,7 +176,8 @@ func (d *connectedDevice) handshake(gateway [32]byte, index uint32) error {
 	if err != nil {
 		return err
 	}
-	if d.session = handshake.Finish(response); d.session == nil {
+	d.session = handshake.Finish(response)
+	if d.session == nil {
 		return errors.New("the response does not authenticate")
 	}
 	return d.keepalive() // confirms the keys

@@ -71,7 +71,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	prepare := func(p player, server backup) preparedInitiation {
 		k := preparedInitiation{to: server.To, index: uint32(made)}
 		var failed error
-		if k.initiator, failed = vpntest.NewInitiator(p.Private, server.Public); failed == nil {
+		k.initiator, failed = vpntest.NewInitiator(p.Private, server.Public)
+		if failed == nil {
 			k.initiation, k.handshake, failed = k.initiator.Initiate(k.index,
 				now.Add(time.Duration(made/len(players))*timestampGap))
 		}

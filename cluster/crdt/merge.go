@@ -95,7 +95,8 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 func (s *Store) takePart(p part) (behind bool, err error) {
 	if p.epochs != nil {
 		more := p.epochs.More
-		if p.epochs = s.chains.add(p.delta, p.epochs); p.epochs == nil {
+		p.epochs = s.chains.add(p.delta, p.epochs)
+		if p.epochs == nil {
 			return !more, nil
 		}
 		e, learned, err := s.learn(gateway.ID{}, p.epochs)

@@ -115,7 +115,8 @@ func (d Details) expiresText() string {
 // ParseExpires sets Expires from the text of DetailExpires.
 func (d *Details) ParseExpires(s string) error {
 	t, err := time.Parse(time.RFC3339, s)
-	if t = t.UTC(); err != nil || t.Year() < 1970 || t.Year() > 9999 {
+	t = t.UTC()
+	if err != nil || t.Year() < 1970 || t.Year() > 9999 {
 		d.Expires = time.Unix(0, 0).UTC() // an expiry that cannot be read must not mean never
 		return errors.New("want a time such as 2030-12-31T18:00:00Z")
 	}

@@ -66,7 +66,8 @@ var domainSyntax = regexp.MustCompile(`^(\w([\w-]{0,61}\w)?\.)*[a-zA-Z]([\w-]{0,
 
 // ParseDomain returns a domain in lower case, without a final dot.
 func ParseDomain(s string) (string, error) {
-	if s = strings.TrimSuffix(s, "."); len(s) > maxDomain || !domainSyntax.MatchString(s) {
+	s = strings.TrimSuffix(s, ".")
+	if len(s) > maxDomain || !domainSyntax.MatchString(s) {
 		return "", fmt.Errorf("%.80q is not a domain such as corp.example.org", s)
 	}
 	return strings.ToLower(s), nil

@@ -107,7 +107,8 @@ func FuzzMatchDomain(f *testing.F) {
 		if suffix, isWildcard := strings.CutPrefix(domain, "*"); isWildcard {
 			want = strings.HasSuffix(strings.ToLower(name), suffix)
 		}
-		if want = want && isHostName(name); got != want {
+		want = want && isHostName(name)
+		if got != want {
 			t.Errorf("%q matches %q: %v, want %v", domain, name, got, want)
 		}
 	})

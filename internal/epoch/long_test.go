@@ -27,7 +27,8 @@ func grow(c Chain, i, n int) Chain {
 func catchUp(t *testing.T, c, from Chain, page int) (_ Chain, size int) {
 	ask := func(request []byte) ([]byte, error) {
 		b := from.Page(request, page)
-		if size += len(b); len(b) > page {
+		size += len(b)
+		if len(b) > page {
 			t.Fatalf("Page returns %d bytes, want at most %d", len(b), page)
 		}
 		return b, nil

@@ -63,7 +63,8 @@ func TestListen(t *testing.T) {
 	}
 	var got []Event
 	m.Listen(func(e Event) {
-		if got = append(slices.Compact(got), e); !e.Up {
+		got = append(slices.Compact(got), e)
+		if !e.Up {
 			m.Close()
 		}
 	})

@@ -272,7 +272,8 @@ func (f *finder) elect(ctx context.Context, seen <-chan receivedBeacon) ([]netip
 		}
 		was := as
 		var begin bool
-		if as, begin = e.decide(time.Since(began)); begin {
+		as, begin = e.decide(time.Since(began))
+		if begin {
 			// Repeat the founder beacon, so that no other gateway creates a cluster before this gateway is a member.
 			last, cancel := context.WithTimeout(ctx, founderBeacons*founderInterval)
 			defer cancel()

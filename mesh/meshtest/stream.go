@@ -118,7 +118,8 @@ func (c *conn) Read(b []byte) (int, error) {
 		var wait time.Duration = -1
 		if len(p.segments) > 0 && !p.stale && c.net.passes(p.from.addr, p.to.addr) {
 			s := &p.segments[0]
-			if wait = time.Until(s.at); wait <= 0 {
+			wait = time.Until(s.at)
+			if wait <= 0 {
 				n, err := p.take(b)
 				c.net.mu.Unlock()
 				return n, err

@@ -326,7 +326,8 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 		if findFlag(c.Command.Flags, f.name) == nil {
 			continue
 		}
-		if *f.to = c.Int(f.name); *f.to < f.min || *f.to > f.max {
+		*f.to = c.Int(f.name)
+		if *f.to < f.min || *f.to > f.max {
 			return cfg, usagef("--%s is %d; use %d to %d", f.name, *f.to, f.min, f.max)
 		}
 	}

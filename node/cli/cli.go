@@ -275,7 +275,8 @@ func parse(app *cli.App, args []string) commandLine {
 			f := findFlag(flags, name)
 			to := &local
 			if f == nil || len(l.path) == 0 {
-				if f = findFlag(app.Flags, name); f != nil {
+				f = findFlag(app.Flags, name)
+				if f != nil {
 					to = &global
 				}
 			}

@@ -70,7 +70,8 @@ func configSchema() *jsonSchema {
 	} {
 		at := s
 		for key := range strings.SplitSeq(path, ".") {
-			if at = at.Properties[key]; at.Items != nil {
+			at = at.Properties[key]
+			if at.Items != nil {
 				at = at.Items
 			}
 		}

@@ -124,7 +124,8 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	}
 	d.PublicKey = public
 	d.NoPresharedKey = c.Bool(noPresharedFlag.Name)
-	if d.DryRun = c.Bool("dry-run"); d.DryRun {
+	d.DryRun = c.Bool("dry-run")
+	if d.DryRun {
 		return ask(c, func(s *rpc.Client) error {
 			if err := api.AddDevice.Do(c.Context, s, "", d); err != nil {
 				return err
@@ -254,7 +255,8 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 		if strings.Contains(name, "=") {
 			return nil, fault.Hintf(hint, "%s:%d: this line is not a name", path, n)
 		}
-		if name = strings.TrimSpace(name); name != "" {
+		name = strings.TrimSpace(name)
+		if name != "" {
 			all = append(all, api.BatchDevice{Where: fmt.Sprintf("%s:%d", path, n), Name: name})
 		}
 	}

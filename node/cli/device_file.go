@@ -143,7 +143,8 @@ func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 
 // keyOfDevice returns the key given by --public-key, or else the result of newKey.
 func keyOfDevice(c *cli.Context) (file wgquick.File, public string, err error) {
-	if public = c.String("public-key"); public == "" {
+	public = c.String("public-key")
+	if public == "" {
 		return newKey()
 	}
 	if c.Bool("qr") {

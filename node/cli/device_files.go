@@ -95,7 +95,8 @@ func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptio
 				return fault.Hintf("nothing was changed; use --out to choose another directory", "%s exists", path)
 			}
 		}
-		if a.DryRun = c.Bool("dry-run"); a.DryRun {
+		a.DryRun = c.Bool("dry-run")
+		if a.DryRun {
 			return printAffected(c, rekeyVerb, a)
 		}
 		if err := confirmAffected(c, "Rekey", a, "The current files stop working at once."); err != nil {

@@ -78,7 +78,8 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 
 func fittingStep(span time.Duration) (step time.Duration) {
 	for _, minutes := range []time.Duration{5, 15, 60, 6 * 60, 24 * 60, 7 * 24 * 60, 28 * 24 * 60} {
-		if step = minutes * time.Minute; span/step <= maxTrafficRows {
+		step = minutes * time.Minute
+		if span/step <= maxTrafficRows {
 			break
 		}
 	}
@@ -103,7 +104,8 @@ func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, er
 	for _, layout := range []string{"15:04", time.TimeOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
 			y, m, d := latest.Local().Date()
-			if t = time.Date(y, m, d, t.Hour(), t.Minute(), t.Second(), 0, time.Local); t.After(latest) {
+			t = time.Date(y, m, d, t.Hour(), t.Minute(), t.Second(), 0, time.Local)
+			if t.After(latest) {
 				t = t.AddDate(0, 0, -1)
 			}
 			return t, nil

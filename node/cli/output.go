@@ -125,7 +125,8 @@ func bytesText(n uint64) string {
 	}
 	f, unit := float64(n), ""
 	for _, unit = range []string{"kB", "MB", "GB", "TB", "PB", "EB"} {
-		if f /= 1000; f < 999.5 {
+		f /= 1000
+		if f < 999.5 {
 			break
 		}
 	}
@@ -337,7 +338,8 @@ func redraw(w io.Writer, table string) error {
 // the rest of the screen is cleared.
 func screen(table string, width, height int) string {
 	lines := strings.Split(strings.TrimRight(table, "\n"), "\n")
-	if height = max(height-1, 1); len(lines) > height {
+	height = max(height-1, 1)
+	if len(lines) > height {
 		more := len(lines) - height + 1
 		lines = append(lines[:height-1], fmt.Sprintf("… and %d more", more))
 	}

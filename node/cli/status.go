@@ -548,7 +548,8 @@ func monitorCommand() *cli.Command {
 func eventText(e api.Event) string {
 	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", e.Kind)}
 	name := func(what, name, id string) {
-		if name = cmp.Or(name, id); name != "" {
+		name = cmp.Or(name, id)
+		if name != "" {
 			parts = append(parts, what+" "+name)
 		}
 	}

@@ -195,7 +195,8 @@ func TestIdentifiersNeedAStatelessKey(t *testing.T) {
 		c.boot(first).connects(time.Second) // and the old image again
 		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "first"))
 		c.boot(first).isRefused("revoked", "enrol-key create")
-		if c.boot(second).connects(time.Second); c.status().Device != name {
+		c.boot(second).connects(time.Second)
+		if c.status().Device != name {
 			f.t.Errorf("%s has become %s", name, c.status().Device)
 		}
 		f.wantDevices(1)

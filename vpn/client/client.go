@@ -349,7 +349,8 @@ func (a *Client) setConnected(pong control.Pong, clusterKey key) {
 func (a *Client) setDisconnected(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if reason = cmp.Or(a.current.rejection, reason); reason != a.current.reason {
+	reason = cmp.Or(a.current.rejection, reason)
+	if reason != a.current.reason {
 		a.log.Warn("not connected", "reason", reason)
 	}
 	a.current.reason = reason
@@ -451,7 +452,8 @@ func (a *Client) Status(ctx context.Context) Status {
 	current := a.connection()
 	state := a.store.State()
 	if status.State == Connected {
-		if status.Reason = a.checkHost(ctx); status.Reason != "" {
+		status.Reason = a.checkHost(ctx)
+		if status.Reason != "" {
 			status.State = Degraded
 		}
 		if status.Reason != current.fault {

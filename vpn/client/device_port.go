@@ -248,7 +248,8 @@ type portConnection struct {
 func (a *Client) openPort(ctx context.Context, address string) portConnection {
 	if state := a.store.State(); state.needsKeys() {
 		err := a.askForKeys(ctx, address)
-		if state = a.store.State(); state.needsKeys() {
+		state = a.store.State()
+		if state.needsKeys() {
 			if err == nil {
 				err = errOldEpoch
 			}

@@ -136,7 +136,8 @@ func requestTunnel(c net.Conn, user *url.Userinfo, address string) (code int, er
 	if err != nil {
 		return 0, errors.New("no HTTP answer to CONNECT")
 	}
-	if code = answer.StatusCode; code/100 != 2 {
+	code = answer.StatusCode
+	if code/100 != 2 {
 		return code, fmt.Errorf("CONNECT %s was refused: %d %s", address, code, http.StatusText(code))
 	}
 	return code, nil

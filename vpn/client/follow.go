@@ -194,7 +194,8 @@ func (a *Client) adoptKey(ctx context.Context) error {
 			return nil
 		}
 		began = time.Now()
-		if answered = a.tryKey(ctx, next, addr); answered {
+		answered = a.tryKey(ctx, next, addr)
+		if answered {
 			break
 		}
 	}

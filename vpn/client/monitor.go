@@ -234,7 +234,8 @@ func (a *Client) findMTU(ctx context.Context, full int) (int, bool) {
 		if !answered[len(sizes)-1] || ctx.Err() != nil {
 			return 0, false
 		}
-		if best = max(best, sizes[slices.Index(answered, true)]); best == full {
+		best = max(best, sizes[slices.Index(answered, true)])
+		if best == full {
 			break
 		}
 	}

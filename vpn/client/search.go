@@ -141,7 +141,8 @@ func (r *round) try(number int, reachedByTCP bool, wait time.Duration) (interrup
 	if !r.wait(a.tunnel.bind.untilNextInitiation()) {
 		return false
 	}
-	if r.err = a.tunnel.setClusterKey(r.key); r.err != nil {
+	r.err = a.tunnel.setClusterKey(r.key)
+	if r.err != nil {
 		endpoints = nil
 	}
 	r.handshake = a.tunnel.clusterPeer().handshake

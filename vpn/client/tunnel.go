@@ -412,7 +412,8 @@ func (t *tap) Write(buffers [][]byte, offset int) (int, error) {
 	t.unanswered.Store(0)
 	t.received.Add(1)
 	all := len(buffers)
-	if buffers = slices.DeleteFunc(buffers, func(b []byte) bool { return t.receive(b[offset:]) }); len(buffers) > 0 {
+	buffers = slices.DeleteFunc(buffers, func(b []byte) bool { return t.receive(b[offset:]) })
+	if len(buffers) > 0 {
 		if n, err := t.Device.Write(buffers, offset); err != nil {
 			return n, err
 		}

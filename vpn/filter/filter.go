@@ -393,12 +393,14 @@ func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duratio
 		mark |= withDevice
 	} else if d != FromDevice {
 		_, e := flows.find(p, ToDevice, forReplies, now)
-		if facts.Inbound = e.initiator()&^byTFTP == only(ToDevice); facts.Inbound {
+		facts.Inbound = e.initiator()&^byTFTP == only(ToDevice)
+		if facts.Inbound {
 			mark |= isInbound
 		}
 	} else if f.IsGateway(p.Dst) {
 		_, e := flows.find(p, FromDevice, forReplies, now)
-		if facts.ToGateway = e.initiator()&^byTFTP != only(ToDevice); facts.ToGateway {
+		facts.ToGateway = e.initiator()&^byTFTP != only(ToDevice)
+		if facts.ToGateway {
 			mark |= toGateway
 		}
 	}
@@ -444,7 +446,8 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 func (f *Filter) decideBoth(p *Packet, d Direction) (forth Decision, allowed directions) {
 	src, dst := f.ends(p, d)
 	dstPort, srcPort := p.ports()
-	if forth = f.decide(src.class, dst, p.Protocol, dstPort); forth.Allowed {
+	forth = f.decide(src.class, dst, p.Protocol, dstPort)
+	if forth.Allowed {
 		allowed = only(d)
 	}
 	if f.decide(dst.class, src, p.Protocol, srcPort).Allowed {

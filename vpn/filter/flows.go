@@ -329,7 +329,8 @@ func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool
 			return true
 		}
 		if s == nil {
-			if s, old = t.vacancy(hash, now); old.lives(now) && !displace {
+			s, old = t.vacancy(hash, now)
+			if old.lives(now) && !displace {
 				return false
 			}
 		}

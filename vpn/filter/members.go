@@ -113,7 +113,8 @@ func (f *Filter) changeMembers(members []Member, change func(a, b []int) []int, 
 		t := transition{sets: encodeSets(sets)}
 		for _, a := range member.Addresses {
 			p := netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen())
-			if t.from, t.exact = f.classes.Get(p); !t.exact {
+			t.from, t.exact = f.classes.Get(p)
+			if !t.exact {
 				t.from = f.classOf(p.Addr())
 			}
 			k, known := results[t]

@@ -78,14 +78,16 @@ func (p *Packet) Parse(b []byte) int {
 	var payload []byte
 	switch {
 	case len(b) >= ipv4Header && b[0]>>4 == 4:
-		if n = int(be.Uint16(b[2:])); n < ipv4Header || n > len(b) {
+		n = int(be.Uint16(b[2:]))
+		if n < ipv4Header || n > len(b) {
 			return 0
 		}
 		p.Src, p.Dst = netip.AddrFrom4([4]byte(b[12:])), netip.AddrFrom4([4]byte(b[16:]))
 		payload = p.parseIPv4(b[:n])
 	case len(b) >= ipv6Header && b[0]>>4 == 6:
 		p.Src, p.Dst = netip.AddrFrom16([16]byte(b[8:])), netip.AddrFrom16([16]byte(b[24:]))
-		if n = ipv6Header + int(be.Uint16(b[4:])); n > len(b) || p.Src.Is4In6() || p.Dst.Is4In6() {
+		n = ipv6Header + int(be.Uint16(b[4:]))
+		if n > len(b) || p.Src.Is4In6() || p.Dst.Is4In6() {
 			return 0
 		}
 		payload = p.parseIPv6(b[:n])
@@ -206,7 +208,8 @@ func (p *Packet) parseTransport(b []byte) {
 		p.kind = mayBeReply
 		p.SrcPort, p.DstPort = be.Uint16(b), be.Uint16(b[2:])
 	default:
-		if p.kind = icmpKind(b[0], p.Src.Is4()); p.kind <= mayBeReply {
+		p.kind = icmpKind(b[0], p.Src.Is4())
+		if p.kind <= mayBeReply {
 			p.echo = be.Uint16(b[4:])
 		}
 	}

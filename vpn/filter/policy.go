@@ -263,7 +263,8 @@ func (c *compiler) addStatement(about []netip.Prefix, s statement) {
 		if p.Addr().Is4In6() && p.Bits() >= 96 {
 			p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
 		}
-		if p = p.Masked(); !p.IsValid() {
+		p = p.Masked()
+		if !p.IsValid() {
 			continue
 		}
 		l := cmp.Or(c.labels[p], &c.blank)

@@ -78,7 +78,8 @@ func appendNameServers(all []Use, conf string) []Use {
 // appendUse appends a Use for ip, unless it is a duplicate or not a global unicast address.
 func appendUse(all []Use, what string, ip []byte) []Use {
 	a, _ := netip.AddrFromSlice(ip)
-	if a = a.Unmap(); !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {
+	a = a.Unmap()
+	if !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {
 		return all
 	}
 	return append(all, UseOf(what, a))

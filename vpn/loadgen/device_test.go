@@ -186,7 +186,8 @@ func TestRetriesEveryFiveSeconds(t *testing.T) {
 		p.ping()
 		at := time.Now()
 		time.Sleep(5 * time.Minute)
-		if initiations = p.sent(deviceAt, serverAt, initiation)[4:]; len(initiations) != 20 || initiations[0].at.Sub(at).Round(time.Second) != 15*time.Second {
+		initiations = p.sent(deviceAt, serverAt, initiation)[4:]
+		if len(initiations) != 20 || initiations[0].at.Sub(at).Round(time.Second) != 15*time.Second {
 			t.Errorf("%d initiations, want 20 from 15 s after the ping", len(initiations))
 		}
 	})

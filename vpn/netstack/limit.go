@@ -53,7 +53,8 @@ func (u *Stack) reserve(device netip.Addr) (release func()) {
 	if u.closed {
 		return nil
 	}
-	if release = u.conns.Take(device); release == nil {
+	release = u.conns.Take(device)
+	if release == nil {
 		u.limited.note(device)
 		u.warnOfLimit.Do(func() {
 			u.log.Warn("too many TCP connections through the userspace data plane",

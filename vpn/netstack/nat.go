@@ -188,7 +188,8 @@ func (n *translator) outbound(device, peer netip.AddrPort) (m *mapping, report b
 	f.last = time.Now()
 	f.expects = peer.Port() == tftpPort
 	f.pending++
-	if report = f.last.Sub(f.reported) >= reportInterval; report {
+	report = f.last.Sub(f.reported) >= reportInterval
+	if report {
 		f.reported = f.last
 	}
 	return m, report, nil

@@ -53,7 +53,8 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 func (q *Quota) Wait(ctx context.Context, src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
-	if release = q.takeLocked(src, branch); release != nil {
+	release = q.takeLocked(src, branch)
+	if release != nil {
 		q.mu.Unlock()
 		return release
 	}
@@ -136,7 +137,8 @@ func (q *Quota) limit(left int) int {
 }
 
 func decrement[K comparable](counts map[K]int, key K) {
-	if counts[key]--; counts[key] == 0 {
+	counts[key]--
+	if counts[key] == 0 {
 		delete(counts, key)
 	}
 }

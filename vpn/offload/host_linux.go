@@ -176,7 +176,8 @@ func (h *host) survey(tunnel *string, now time.Duration) {
 	h.cards = nil
 	h.cardNames = nil
 	h.retry = 0
-	if h.obstacle = h.readInterfaces(); h.obstacle == nil {
+	h.obstacle = h.readInterfaces()
+	if h.obstacle == nil {
 		hooks := map[hook]*ebpf.Program{{int(h.tunnel), ebpf.AttachTCXEgress}: h.programs.witness}
 		for index := range h.cards {
 			hooks[hook{int(index), ebpf.AttachTCXIngress}] = h.programs.gate

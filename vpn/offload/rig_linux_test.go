@@ -372,7 +372,8 @@ func (r *rig) readEngine(o *outcome) {
 			n, err := r.udp[i].Receive(r.batch)
 			r.check(err)
 			for j, s := range r.batch[:n] {
-				if done = s.From.DstIP().IsLoopback(); !done {
+				done = s.From.DstIP().IsLoopback()
+				if !done {
 					o.addDatagrams(r.batch[j : j+1])
 					r.Heard(s.From)
 				}

@@ -189,7 +189,8 @@ func (m *Member) TryNext() (bool, error) {
 
 func (m *Member) try(fd uintptr) {
 	var packets, bytes int
-	if packets, bytes, m.ok = m.read(fd); !m.ok {
+	packets, bytes, m.ok = m.read(fd)
+	if !m.ok {
 		m.turn = 0
 		return
 	}

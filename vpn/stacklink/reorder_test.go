@@ -119,7 +119,8 @@ func TestLatePacketsAreNoLoss(t *testing.T) {
 	packets := 0
 	x.arrival = func(to, now int) int {
 		if to == receiverSide {
-			if packets++; packets%50 == 25 {
+			packets++
+			if packets%50 == 25 {
 				return now + roundTrip/2 + 3
 			}
 		}
@@ -166,7 +167,8 @@ func TestLossIsRepairedWithoutTimeout(t *testing.T) {
 			if c.answers {
 				_, _ = x.receiver.Write(bytes.NewReader([]byte{1}), tcpip.WriteOptions{}) // the buffer is empty
 			}
-			if received += x.run(5*c.roundTrip/2, 0); received != size {
+			received += x.run(5*c.roundTrip/2, 0)
+			if received != size {
 				t.Errorf("%d bytes have arrived, want all %d", received, size)
 			}
 		})
@@ -185,7 +187,8 @@ func TestLossOnALongLineIsNoTimeout(t *testing.T) {
 		}
 		x.arrival = func(to, now int) int {
 			if to == receiverSide {
-				if packets++; packets == lost {
+				packets++
+				if packets == lost {
 					return 0
 				}
 			}

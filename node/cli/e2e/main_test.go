@@ -237,7 +237,8 @@ func appears(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	var text []byte
 	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
-		if text, _ = os.ReadFile(ts.MkAbs(args[0])); regexp.MustCompile(args[1]).Match(text) {
+		text, _ = os.ReadFile(ts.MkAbs(args[0]))
+		if regexp.MustCompile(args[1]).Match(text) {
 			return
 		}
 	}
@@ -250,7 +251,8 @@ func eventually(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	want := regexp.MustCompile("(?m)" + args[0])
 	for range attempts(100 * time.Millisecond) {
-		if _ = ts.Exec("gatemesh", args[1:]...); want.MatchString(ts.ReadFile("stdout")) {
+		_ = ts.Exec("gatemesh", args[1:]...)
+		if want.MatchString(ts.ReadFile("stdout")) {
 			return
 		}
 	}

@@ -220,7 +220,8 @@ func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	}
 	if isRegular(file) {
 		if data, err := b.readFile(file); err == nil {
-			if key = strings.TrimSpace(string(data[:min(len(data), 100)])); key != "" {
+			key = strings.TrimSpace(string(data[:min(len(data), 100)]))
+			if key != "" {
 				return key, ""
 			}
 			problem = "is empty"

@@ -257,7 +257,8 @@ func nameInComments(lines []string) (name, note string) {
 		}
 	}
 	note = strings.Join(remarks, "; ")
-	if name = cmp.Or(name, note[:strings.IndexAny(note+",", ",;")]); name == note {
+	name = cmp.Or(name, note[:strings.IndexAny(note+",", ",;")])
+	if name == note {
 		note = ""
 	}
 	return name, note
@@ -380,7 +381,8 @@ func (b *builder) setPublicAddress(text string) {
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
 	lines := r.b.record(r.where)
 	defaults := r.b.Server.Defaults
-	if dns = wgconf.List(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
+	dns = wgconf.List(sanitize(strings.Join(dns, ",")))
+	if len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
 		c.DNS = dns
 	}
 	if n := lines.mtu(mtu); lines.err == nil && n != defaults.MTU {

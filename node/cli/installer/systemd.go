@@ -140,7 +140,8 @@ func (d systemd) update(ctx context.Context, s Settings, state State, undo *undo
 			return err
 		}
 	}
-	if restarted = state != Running || len(files) > 0; restarted {
+	restarted = state != Running || len(files) > 0
+	if restarted {
 		began := time.Now()
 		if _, err := d.run(ctx, "systemctl", "restart", unitName); err != nil {
 			return d.explain(ctx, began, err)

@@ -225,7 +225,8 @@ func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, err 
 		return key, fault.Errorf(fault.Invalid, "give the secret that the configuration file names",
 			"that is not the secret of enrol key %s", g.Name)
 	}
-	if key = m.enrolKey(g); key.State != api.TokenOpen {
+	key = m.enrolKey(g)
+	if key.State != api.TokenOpen {
 		return key, fault.Errorf(fault.Invalid, "`gatemesh enrol-key list` shows its uses and expiry",
 			"enrol key %s is %s", g.Name, key.State)
 	}

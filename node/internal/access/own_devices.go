@@ -324,7 +324,8 @@ var (
 func namePrefix(person string) string {
 	person, _, _ = strings.Cut(strings.ToLower(person), "@")
 	person = notInName.ReplaceAllString(person, "-")
-	if person = strings.Trim(person[:min(len(person), 30)], "-."); person == "" {
+	person = strings.Trim(person[:min(len(person), 30)], "-.")
+	if person == "" {
 		return "user."
 	}
 	return person + "."

@@ -108,7 +108,8 @@ func TestFileProblem(t *testing.T) {
 		if got := now.Problem(f); got != c.problem {
 			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
 		}
-		if f.Endpoint, f.Gateway = now.Endpoint(f); f.Endpoint == "" {
+		f.Endpoint, f.Gateway = now.Endpoint(f)
+		if f.Endpoint == "" {
 			b := now.ByNode(gateway.ID{'b'})
 			f.Endpoint, f.Gateway = b.Public, b.Node
 		}

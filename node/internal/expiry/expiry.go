@@ -62,7 +62,8 @@ type expiryGroup struct {
 }
 
 func (g *expiryGroup) add(e expiry) {
-	if g.count++; g.count == 1 || cmp.Or(e.at.Compare(g.first.at), cmp.Compare(e.name, g.first.name)) < 0 {
+	g.count++
+	if g.count == 1 || cmp.Or(e.at.Compare(g.first.at), cmp.Compare(e.name, g.first.name)) < 0 {
 		g.first = e
 	}
 }

@@ -104,7 +104,8 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 	for _, ip := range ips {
 		// Skip non-unicast addresses. Resolvers answer 0.0.0.0 for a blocked name, and dialing 0.0.0.0 would reach this
 		// host.
-		if ip = ip.Unmap(); len(out) < limit && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
+		ip = ip.Unmap()
+		if len(out) < limit && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
 			out = append(out, netip.AddrPortFrom(ip, uint16(port)))
 		}
 	}

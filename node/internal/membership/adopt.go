@@ -73,7 +73,8 @@ func (m *Manager) AddGateway(
 		}
 		out.Name = info.Name
 		id = gateway.IDOf(info.Key)
-		if taken = IsIDTaken(m.store, id); taken {
+		taken = IsIDTaken(m.store, id)
+		if taken {
 			return cbor.Marshal(adoptionOffer{IDTaken: true})
 		}
 		if token, err = m.issueTokenFor(ctx, info.Key, at.Addr(), parent, "gateway add "+a.Address); err != nil {

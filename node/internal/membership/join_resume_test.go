@@ -140,7 +140,8 @@ func TestKeyIsReplacedDuringAJoin(t *testing.T) {
 	// The keys are replaced after the last check of the key. The clock is read there, for the time of the admission.
 	reads := 0
 	m.cfg.Now = func() time.Time {
-		if reads++; reads == 2 {
+		reads++
+		if reads == 2 {
 			err = m.store.BeginEpoch(ctx, cluster.EpochRequest{Renew: true})
 		}
 		return time.Now()

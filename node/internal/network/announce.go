@@ -68,7 +68,8 @@ func (h *Host) Announce(ctx context.Context) error {
 	var leased announcing
 	for tick := (<-chan time.Time)(nil); loop.Wait(ctx, a.changed, tick); {
 		want := *a.current.Load()
-		if tick = nil; want.address.IsValid() || want.routes {
+		tick = nil
+		if want.address.IsValid() || want.routes {
 			tick = time.After(leaseInterval)
 		}
 		devices, replies := h.attracts()

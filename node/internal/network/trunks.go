@@ -395,7 +395,8 @@ func (d *meshFallback) run(ctx context.Context) {
 		if time.Since(last) > fallbackIdleReset {
 			p = newPace()
 		}
-		if batch = d.take(batch[:0], p.size); len(batch) == 0 {
+		batch = d.take(batch[:0], p.size)
+		if len(batch) == 0 {
 			continue
 		}
 		last = time.Now()

@@ -130,7 +130,8 @@ func (t *loginTable) evaluate(s *State, key model.Key, d *Selectable) {
 func (l *Layout) addPages(members []model.Gateway, self gateway.ID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
 		for _, a := range addresses {
-			if a = a.Unmap(); a.IsGlobalUnicast() && port != 0 {
+			a = a.Unmap()
+			if a.IsGlobalUnicast() && port != 0 {
 				l.Pages = append(l.Pages, netip.AddrPortFrom(a, port))
 			}
 		}

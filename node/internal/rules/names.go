@@ -87,7 +87,8 @@ func (c *Compiled) InboundSources() (all []netip.Prefix) {
 			continue
 		}
 		from := c.set(r.From, c.selected)
-		if all = append(all, from.Prefixes...); from.Internet {
+		all = append(all, from.Prefixes...)
+		if from.Internet {
 			all = append(all, everywhere...)
 		}
 	}

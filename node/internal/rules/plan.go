@@ -84,7 +84,8 @@ func (p *Plan) Add(rules []api.NewRule) error {
 			return fault.Errorf(fault.Invalid, "choose a later time, or check this gateway's clock",
 				"from %s to %s: %s is in the past", w.From, w.To, r.ExpiresText())
 		}
-		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
+		r.Disabled = w.IsDisabled()
+		if r.Disabled && r.Expect != "" {
 			return errDisabledExpectation
 		}
 		for _, end := range []model.Selector{from, to} {

@@ -153,7 +153,8 @@ func layoutOf(pool cluster.Pool, gateways []model.Gateway, own OwnHost) Layout {
 	// another site the same private address may belong to a different host.
 	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
 		for _, a := range slices.Concat(addresses, l.Inner) {
-			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
+			a = a.Unmap().WithZone("")
+			if a.IsGlobalUnicast() {
 				l.Gateways = append(l.Gateways, a)
 			}
 		}
@@ -198,7 +199,8 @@ func furtherAddresses(g model.Gateway, host []netip.Addr, pool cluster.Pool) (fu
 		known = append(known, inner...)
 	}
 	for _, a := range host {
-		if a = a.Unmap(); a.IsGlobalUnicast() && !slices.Contains(known, a) {
+		a = a.Unmap()
+		if a.IsGlobalUnicast() && !slices.Contains(known, a) {
 			further = append(further, a)
 		}
 	}

@@ -429,7 +429,8 @@ func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
 		v.Set(reflect.ValueOf(map[string]string{api.LineDNS: "10.0.0.53"}))
 	case reflect.Struct:
 		earlier, continues := w.answers[v.Type()] // as when a plan is carried out
-		if continues = continues && name == ""; continues {
+		continues = continues && name == ""
+		if continues {
 			v.Set(earlier)
 		}
 		for field, value := range v.Fields() {

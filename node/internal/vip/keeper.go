@@ -381,7 +381,8 @@ func (k *Keeper) perform(a *address, do actions) {
 		err = a.link.Remove()
 	}
 	if do.renew {
-		if a.refusal = a.link.Renew(); a.refusal != nil {
+		a.refusal = a.link.Renew()
+		if a.refusal != nil {
 			a.refused = time.Now()
 			k.Wake()
 			return

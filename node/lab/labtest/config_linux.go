@@ -125,7 +125,8 @@ func (p *Peer) set(key, value string) (known bool, err error) {
 
 func parseList(s string) (list []string) {
 	for v := range strings.SplitSeq(s, ",") {
-		if v = strings.TrimSpace(v); v != "" {
+		v = strings.TrimSpace(v)
+		if v != "" {
 			list = append(list, v)
 		}
 	}

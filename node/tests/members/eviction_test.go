@@ -262,7 +262,8 @@ type shortNet struct {
 }
 
 func (s *shortNet) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-	if s.dials++; s.dials > 1 {
+	s.dials++
+	if s.dials > 1 {
 		return nil, syscall.ENETUNREACH
 	}
 	c, err := s.Network.Dial(ctx, to)
@@ -275,7 +276,8 @@ type shortConn struct {
 }
 
 func (c *shortConn) Read(b []byte) (int, error) {
-	if c.net.bytes -= len(b); c.net.bytes < 0 {
+	c.net.bytes -= len(b)
+	if c.net.bytes < 0 {
 		return 0, io.ErrUnexpectedEOF
 	}
 	n, err := c.Conn.Read(b)

@@ -27,7 +27,8 @@ type flaky struct {
 }
 
 func (f *flaky) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-	if f.dials--; f.dials < 0 {
+	f.dials--
+	if f.dials < 0 {
 		return nil, syscall.ENETUNREACH
 	}
 	return f.Network.Dial(ctx, to)

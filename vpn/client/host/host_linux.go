@@ -103,10 +103,12 @@ func (h *Host) createLink() (err error) {
 
 // record returns the path of the file that lists the changes to the host, or "" if runDir is not writable.
 func (h *Host) record() string {
-	if h.noRecord = os.MkdirAll(runDir, 0o700); h.noRecord != nil {
+	h.noRecord = os.MkdirAll(runDir, 0o700)
+	if h.noRecord != nil {
 		return ""
 	}
-	if h.noRecord = unix.Access(runDir, unix.W_OK); h.noRecord != nil {
+	h.noRecord = unix.Access(runDir, unix.W_OK)
+	if h.noRecord != nil {
 		return ""
 	}
 	return recordPath()

@@ -131,7 +131,8 @@ func (c outsideConn) Write(b []byte) (int, error) {
 // keepOutside adds an address to the given set and excludes the address from the tunnel's routes. It returns an error
 // if a tunnel route still covers the address, because a WireGuard datagram sent there would loop back into the tunnel.
 func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
-	if a = a.Unmap().WithZone(""); set.refresh(a) {
+	a = a.Unmap().WithZone("")
+	if set.refresh(a) {
 		return nil
 	}
 	h.mu.Lock()

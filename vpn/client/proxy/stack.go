@@ -293,7 +293,8 @@ func searchList(name string, domains []string) (names []string) {
 // gateways more often lack an IPv6 uplink.
 func reachable(s host.Settings, addresses []netip.Addr) (routed []netip.Addr, err error) {
 	for _, a := range addresses {
-		if a = a.Unmap(); a.IsGlobalUnicast() && s.Reaches(a) {
+		a = a.Unmap()
+		if a.IsGlobalUnicast() && s.Reaches(a) {
 			routed = append(routed, a)
 		}
 	}

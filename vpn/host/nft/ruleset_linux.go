@@ -429,7 +429,8 @@ func (t trace) rule(r *nftables.Rule) outcomes {
 		if o, ok := t.statement(&b, e); ok {
 			return t.conditional(m, o)
 		}
-		if m = min(m, t.condition(&b, e)); m == never {
+		m = min(m, t.condition(&b, e))
+		if m == never {
 			break
 		}
 		b = registers{} // an opaque expression may have loaded any register

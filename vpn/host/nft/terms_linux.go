@@ -429,7 +429,8 @@ func (f Family) NotIn(a AddressField, prefixes []netip.Prefix) Term {
 }
 
 func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix) Term {
-	if prefixes = f.Select(prefixes); len(prefixes) == 0 {
+	prefixes = f.Select(prefixes)
+	if len(prefixes) == 0 {
 		return Term{}
 	}
 	var builder netipx.IPSetBuilder // the kernel refuses intervals that overlap

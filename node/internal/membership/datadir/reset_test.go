@@ -143,7 +143,8 @@ func TestResetCrashes(t *testing.T) {
 	// without a crash.
 	run := func(steps int, f func()) (ended bool) {
 		atomicfile.SyncDir = func(string) error {
-			if steps--; steps < 0 {
+			steps--
+			if steps < 0 {
 				panic(crash{})
 			}
 			return nil

@@ -110,7 +110,8 @@ func TestUnwritableState(t *testing.T) {
 	full := errors.New("full")
 	calls := 0
 	atomicfile.SyncDir = func(string) error {
-		if calls++; calls == 1 { // state.json was replaced, but not durably
+		calls++
+		if calls == 1 { // state.json was replaced, but not durably
 			return full
 		}
 		return nil

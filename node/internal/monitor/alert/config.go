@@ -95,7 +95,8 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, o PlanOptions) (Recei
 		}
 		r := receiver{NewReceiver: withConfig(old.NewReceiver, w), Added: old.Added}
 		if change.What == api.Changed {
-			if change.Fields = changedFields(old.NewReceiver, r.NewReceiver); len(change.Fields) == 0 {
+			change.Fields = changedFields(old.NewReceiver, r.NewReceiver)
+			if len(change.Fields) == 0 {
 				continue
 			}
 		}

@@ -196,7 +196,8 @@ func (l *notificationLog) nextEpisode(k key, r raised) uint64 {
 // changed. If the log is full, it returns nil.
 func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	id := l.idOf(in.Key, in.Episode)
-	if e = l.entries[id]; e == nil {
+	e = l.entries[id]
+	if e == nil {
 		if len(l.entries) >= maxEntries {
 			return nil, false
 		}

@@ -55,7 +55,8 @@ func ifEqual[T comparable](a, b T) (both T) {
 // sourceNetwork returns the /24 or /48 of an address.
 func sourceNetwork(a netip.Addr) netip.Prefix {
 	bits := 48
-	if a = a.Unmap(); a.Is4() {
+	a = a.Unmap()
+	if a.Is4() {
 		bits = 24
 	}
 	p, _ := a.Prefix(bits) // the length is valid

@@ -316,8 +316,10 @@ func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []s
 func (l *Log) orient(s *sample) (from filter.Direction, rule string) {
 	grant := func(d filter.Direction) string { return l.cfg.Grant(s.end(d).Addr(), s.end(d^1), uint8(s.protocol)) }
 	from = s.seen.opener
-	if rule = grant(from); rule == "" && s.seen.packets[from^1] > 0 {
-		if rule = grant(from ^ 1); rule != "" {
+	rule = grant(from)
+	if rule == "" && s.seen.packets[from^1] > 0 {
+		rule = grant(from ^ 1)
+		if rule != "" {
 			from ^= 1
 		}
 	}

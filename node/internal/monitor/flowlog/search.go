@@ -123,7 +123,8 @@ func (l *Log) Search(ctx context.Context, q Query) (a Answer, err error) {
 	}
 	l.forgetPruned(segments)
 	a.Frames = framesOf(found.trim())
-	if a.Damaged = unread != nil; a.Damaged {
+	a.Damaged = unread != nil
+	if a.Damaged {
 		a.Warnings = append(a.Warnings, "part of the flow log cannot be read: "+unread.Error())
 	}
 	utc := func(ms int64) string { return time.UnixMilli(ms).UTC().Format(time.DateTime) }

@@ -118,7 +118,8 @@ func (e *exporter) send(ctx context.Context) (int, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.receiver != "" {
-		if e.failure = err; err != nil {
+		e.failure = err
+		if err != nil {
 			e.queue = slices.Concat(batch, e.queue)
 			e.trim()
 		}

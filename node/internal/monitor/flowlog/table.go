@@ -124,7 +124,8 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 		if p.Closes() && !p.SYN { // the rest of a connection that has its record
 			return
 		}
-		if f = t.add(s, k, f); f == nil {
+		f = t.add(s, k, f)
+		if f == nil {
 			return
 		}
 		f.first = now

@@ -16,7 +16,8 @@ func amountOf(n uint64) amount {
 }
 
 func (a amount) value() uint64 {
-	if a = min(a, maxAmount); a < 1<<11 {
+	a = min(a, maxAmount)
+	if a < 1<<11 {
 		return uint64(a)
 	}
 	return uint64(a&1023|1024) << (a>>10 - 1)

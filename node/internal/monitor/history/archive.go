@@ -198,7 +198,8 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 		intact := false
 		err := a.withDayFile(id, func(b *dayFile) error {
 			old, err := b.source()
-			if intact = err == nil; intact {
+			intact = err == nil
+			if intact {
 				written, err = writeDayFile(w, keep.intervals(id.Day), append(sources, old)...)
 			}
 			return err

@@ -387,7 +387,8 @@ func answerProbe(r *request) *dns.Msg {
 func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
 	due := false
 	r.update(func(h *health) {
-		if due = time.Since(h.probed) >= healthLife && ctx.Err() == nil; due {
+		due = time.Since(h.probed) >= healthLife && ctx.Err() == nil
+		if due {
 			h.probed = time.Now()
 		}
 	})

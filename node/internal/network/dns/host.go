@@ -137,7 +137,8 @@ func (h *hostSettings) set(key, value string) {
 		h.needsTLS = h.needsTLS || slices.Contains([]string{"1", "yes", "y", "true", "t", "on"}, value)
 	case "domains", "route_domains":
 		for domain := range strings.FieldsSeq(value) {
-			if domain = strings.Trim(domain, "~."); domain != "" {
+			domain = strings.Trim(domain, "~.")
+			if domain != "" {
 				h.domains = append(h.domains, domain+".")
 			}
 		}

@@ -186,7 +186,8 @@ func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
 			return nil
 		}
 		cached := func(r *request) *dns.Msg { return s.cached(v, from, r) }
-		if m = s.withAliases(v, from, r, cached); m != nil {
+		m = s.withAliases(v, from, r, cached)
+		if m != nil {
 			s.count.cached.Add(1)
 		}
 		return m

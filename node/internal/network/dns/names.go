@@ -104,7 +104,8 @@ func (c claims[K]) add(key K, h *host) {
 }
 
 func (c claims[K]) remove(key K, h *host) {
-	if c[key] = slices.DeleteFunc(c[key], func(o *host) bool { return o == h }); len(c[key]) == 0 {
+	c[key] = slices.DeleteFunc(c[key], func(o *host) bool { return o == h })
+	if len(c[key]) == 0 {
 		delete(c, key)
 	}
 }

@@ -72,7 +72,8 @@ func (s *Server) publicZone() *publicZone {
 			own = append(slices.Clip(all), g.Mesh[0].Addr().Unmap())
 		}
 	}
-	if z.addresses = rankAddresses(s.cfg.Loads(), addresses); len(z.addresses) == 0 {
+	z.addresses = rankAddresses(s.cfg.Loads(), addresses)
+	if len(z.addresses) == 0 {
 		// fall back to this gateway: wg rejects a file whose endpoint does not resolve
 		z.addresses = own[:min(len(own), 1)]
 	}
@@ -370,7 +371,8 @@ func asSource(control []byte) []byte {
 	var v4 ipv4.ControlMessage
 	var v6 ipv6.ControlMessage
 	if v6.Parse(control) == nil && v6.Dst != nil {
-		if v4.Dst = v6.Dst.To4(); v4.Dst == nil {
+		v4.Dst = v6.Dst.To4()
+		if v4.Dst == nil {
 			return (&ipv6.ControlMessage{Src: v6.Dst}).Marshal()
 		}
 	} else if v4.Parse(control) != nil {

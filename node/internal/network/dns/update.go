@@ -47,7 +47,8 @@ func (r *request) parseUpdate(b []byte) {
 		owner = name
 		at = end + recordFields + int(be.Uint16(b[end+recordFields-2:]))
 	}
-	if owner = strings.ToLower(owner); parseReverse(owner).IsSingleIP() {
+	owner = strings.ToLower(owner)
+	if parseReverse(owner).IsSingleIP() {
 		r.name = owner
 		r.update = slices.Clone(b)
 	}

@@ -248,7 +248,8 @@ func (s *Syncer) send(ctx context.Context, to gateway.ID, q *natQueue) {
 		} else {
 			s.cfg.Log.Debug("NAT mappings not copied", "gateway", to, "err", err)
 			loop.Wake(s.dump)
-			if failingSince = cmp.Or(failingSince, time.Now()); time.Since(failingSince) >= natRefresh {
+			failingSince = cmp.Or(failingSince, time.Now())
+			if time.Since(failingSince) >= natRefresh {
 				s.noteFailure(stepSend, fmt.Errorf("send NAT mappings to gateway %s: %w", to, err))
 			}
 		}
@@ -368,7 +369,8 @@ func (q *natQueue) take(n int) (batch []conntrack.Change) {
 		for _, m := range d.mappings[:size] {
 			batch = append(batch, conntrack.Change{Mapping: m})
 		}
-		if d.mappings = d.mappings[size:]; len(d.mappings) == 0 {
+		d.mappings = d.mappings[size:]
+		if len(d.mappings) == 0 {
 			q.dumps = slices.Delete(q.dumps, 0, 1)
 		}
 	}
@@ -377,7 +379,8 @@ func (q *natQueue) take(n int) (batch []conntrack.Change) {
 		batch = append(batch, conntrack.Change{Mapping: m, Ended: q.ended[m]})
 		delete(q.ended, m)
 	}
-	if q.order = q.order[size:]; len(q.order) == 0 {
+	q.order = q.order[size:]
+	if len(q.order) == 0 {
 		q.order, q.ended = nil, nil
 	}
 	if len(q.order)+len(q.dumps) > 0 {

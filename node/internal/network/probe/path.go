@@ -89,7 +89,8 @@ func (p prober) run(ctx context.Context) (s sample) {
 					send(search)
 					attempts = 2*attempt + 1 // the search may take as long as this reply
 				}
-				if s.size, s.control = max(s.size, size), s.control || size == controlAnswered; size == p.full {
+				s.size, s.control = max(s.size, size), s.control || size == controlAnswered
+				if size == p.full {
 					return s
 				}
 			case <-timeout:

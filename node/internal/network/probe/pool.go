@@ -119,7 +119,8 @@ func (p *PoolProber) Take(b []byte) (taken bool) {
 		if tagOf(exit) != uint16(id>>16) || !p.answers.Allow() {
 			continue
 		}
-		if taken = true; exit == p.cfg.Self {
+		taken = true
+		if exit == p.cfg.Self {
 			_ = p.OnAnswered(exit, id)
 		} else {
 			_ = KindAnswered.Send(p.cfg.Mesh, exit, id) // a failure shows as a missed probe

@@ -145,14 +145,17 @@ func (s *Service) adjustUnfinished(devices map[gateway.ID]float64, elapsed, inte
 
 // historyTime applies defaults to a query's time range and interval, and validates them.
 func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err error) {
-	if q.Until = want.Until; q.Until.IsZero() || q.Until.After(now) {
+	q.Until = want.Until
+	if q.Until.IsZero() || q.Until.After(now) {
 		q.Until = now
 	}
-	if q.Since = want.Since; q.Since.IsZero() {
+	q.Since = want.Since
+	if q.Since.IsZero() {
 		q.Since = q.Until.Add(-day)
 	}
 	span := q.Until.Sub(q.Since)
-	if q.Step = time.Duration(want.Step) * time.Second; want.Step == 0 {
+	q.Step = time.Duration(want.Step) * time.Second
+	if want.Step == 0 {
 		q.Step = history.FineInterval
 		if span > 2*day {
 			q.Step = history.CoarseInterval * (1 + span/history.CoarseInterval/maxHistorySteps)

@@ -44,7 +44,8 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 	if err := s.addObjects(ctx, missing, q.DryRun); err != nil {
 		return out, fleet.RestoreError(missing.Devices, err)
 	}
-	if out.Objects = describeObjects(missing); !q.DryRun {
+	out.Objects = describeObjects(missing)
+	if !q.DryRun {
 		s.cfg.Audit.Record(ctx, "restore",
 			fmt.Sprintf("chosen objects (%d) from the backup of %s", len(out.Objects), b.Made.Format(time.RFC3339)))
 		s.log.Info("objects restored from a backup", "made", b.Made, "objects", len(out.Objects))
@@ -168,7 +169,8 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *",
 				"%.70q selects no kind of object", entry)
 		}
-		if c.used[entry] = false; api.IsPattern(entry) {
+		c.used[entry] = false
+		if api.IsPattern(entry) {
 			c.patterns = append(c.patterns, entry)
 		}
 	}

@@ -194,7 +194,8 @@ func (c *Committer) evaluate(w cluster.Writer, write func(cluster.Writer) error)
 		return e, err
 	}
 	e.Stored = c.cfg.Store.State()
-	if e.Before, e.unreadable = c.cfg.Rules.Current(); e.unreadable == nil {
+	e.Before, e.unreadable = c.cfg.Rules.Current()
+	if e.unreadable == nil {
 		e.After, e.unreadable = c.cfg.Rules.After(e.Before, e.Outcome)
 	}
 	return e, nil

@@ -66,7 +66,8 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 			d := edited(e)
 			if e.Old != nil && e.New.Enabled && e.New.ChangesEnabled(e.Old) &&
 				(p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
-				if e.New.KeepState = true; p.disabled[d.OwnerID] {
+				e.New.KeepState = true
+				if p.disabled[d.OwnerID] {
 					held = append(held, d.Name)
 				} else {
 					pending = append(pending, d.Name)

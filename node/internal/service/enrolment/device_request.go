@@ -91,7 +91,8 @@ func (s *Service) answerApplicant(
 	switch known, err := s.store.DeviceWithIdentity(a, cluster.GrantIDOf(r.Enrol.Secret)); {
 	case err == nil:
 		var state control.DeviceState
-		if state, failure = s.readmit(ctx, from, r, a, known); failure == nil && state != control.DeviceActive {
+		state, failure = s.readmit(ctx, from, r, a, known)
+		if failure == nil && state != control.DeviceActive {
 			return control.DeviceAnswer{State: state, Name: known.Name, Ephemeral: known.Enrolment.Ephemeral}, nil
 		}
 	case !errors.Is(err, model.ErrNotFound):

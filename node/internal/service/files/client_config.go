@@ -189,7 +189,8 @@ func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork)
 	e = c.settings.FileContents(f, own)
 	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
 	// same default as in a configuration file
-	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 {
+	e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable)
+	if len(e.AllowedIPs) == 0 {
 		e.AllowedIPs = slices.DeleteFunc(slices.Clone(DefaultRoutes), unusable)
 	}
 	if len(c.enrolments) < maxEnrolments {

@@ -80,7 +80,8 @@ func (s *Service) planFileWith(
 		f.Endpoint = ""
 	}
 	wanted := f.Endpoint
-	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
+	f.Endpoint, f.Gateway = gateways.Endpoint(f)
+	if f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {
 			return f, err
 		}

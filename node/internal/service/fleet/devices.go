@@ -366,7 +366,8 @@ func (s *Service) describe(
 	}
 	if v.Measured {
 		out.Rate = &api.Rate{Rx: v.RxRate, Tx: v.TxRate}
-		if out.Quality = new(stats.Quality(d.Key)); out.Quality.IsLossy() {
+		out.Quality = new(stats.Quality(d.Key))
+		if out.Quality.IsLossy() {
 			out.Problems = append(out.Problems, api.PacketLoss)
 		}
 	}

@@ -129,7 +129,8 @@ func ping(ctx context.Context, mtu int, echo func(context.Context, int) bool) pi
 				if began := time.Now(); echo(ctx, size) {
 					mu.Lock()
 					defer mu.Unlock()
-					if r.Largest = max(r.Largest, uint16(size)); size == vpn.MinEchoSize {
+					r.Largest = max(r.Largest, uint16(size))
+					if size == vpn.MinEchoSize {
 						r.RoundTrips = append(r.RoundTrips, time.Since(began))
 					}
 				}

@@ -215,7 +215,8 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 			continue
 		}
 		delete(named, d.Key) // an earlier device may have had the key, too
-		if selected = append(selected, d); !explicit[d.Key] {
+		selected = append(selected, d)
+		if !explicit[d.Key] {
 			matched = append(matched, d)
 		}
 	}

@@ -95,7 +95,8 @@ func resolveRefs(
 			keys[key] = true
 			continue
 		}
-		if patterns++; patterns > api.MaxPatterns {
+		patterns++
+		if patterns > api.MaxPatterns {
 			return nil, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags",
 				api.MaxPatterns)
 		}

@@ -98,7 +98,8 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 
 // silentSince returns [api.Device.SilentSince] and the problem that goes with it, or the zero time.
 func silentSince(k model.Key, r devices.SilenceReport) (since time.Time, mark string) {
-	if since = r.Offline[k]; !since.IsZero() {
+	since = r.Offline[k]
+	if !since.IsZero() {
 		return since, api.DeviceOffline
 	}
 	return r.OutageOf(k), api.FellSilent

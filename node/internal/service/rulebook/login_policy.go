@@ -50,7 +50,8 @@ func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginR
 			ownerless = append(ownerless, d.Name)
 		}
 	}
-	if out.Ownerless = len(ownerless); out.Ownerless > 0 {
+	out.Ownerless = len(ownerless)
+	if out.Ownerless > 0 {
 		slices.Sort(ownerless)
 		out.Problem = "nobody can log in for devices without an owner: " + api.NameFew(ownerless)
 	}

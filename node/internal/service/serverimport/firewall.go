@@ -42,7 +42,8 @@ func (v ipVersion) rules(all []api.FirewallRule) []api.FirewallRule {
 // version.
 func (v ipVersion) interfaces(all []kernel.Interface) (found []kernel.Interface) {
 	for _, i := range all {
-		if i.Addresses, i.Routes = v.prefixes(i.Addresses), v.prefixes(i.Routes); len(i.Routes) > 0 {
+		i.Addresses, i.Routes = v.prefixes(i.Addresses), v.prefixes(i.Routes)
+		if len(i.Routes) > 0 {
 			found = append(found, i)
 		}
 	}

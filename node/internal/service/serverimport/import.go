@@ -201,7 +201,8 @@ func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
 	if err != nil || p.im.PrivateKey == (model.Key{}) {
 		return fmt.Errorf("the server's private key: %w", model.ErrInvalidKey)
 	}
-	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); model.KeyString(p.im.PublicKey) != server.PublicKey {
+	p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey)
+	if model.KeyString(p.im.PublicKey) != server.PublicKey {
 		return fmt.Errorf("the server's public key: %w: it does not match the private key", model.ErrInvalidKey)
 	}
 	return nil

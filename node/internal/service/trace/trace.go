@@ -336,7 +336,8 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 	} else if found, step = t.lookUp(ctx); len(found) == 0 {
 		return step
 	}
-	if t.choose(found...); !t.to.IsValid() {
+	t.choose(found...)
+	if !t.to.IsValid() {
 		return traceStep(api.Fail, "use the other IP version",
 			"the source and %s have no addresses of the same IP version", t.host)
 	}

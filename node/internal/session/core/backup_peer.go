@@ -33,7 +33,8 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	row, served := c.table.Serving(d.key)
 	direct, usable := vpn.Route{}, false
 	if changed || booted { // resend our handshake response: it may have gone to the wrong port, or come too early
-		if direct, usable = c.backupRoute(d); usable {
+		direct, usable = c.backupRoute(d)
+		if usable {
 			c.repeatResponse(d, direct)
 			c.emit(TryDirect{d.key, direct, vpn.DirectTrial})
 		}

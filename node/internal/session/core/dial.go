@@ -220,7 +220,8 @@ func (c *Core) followName(d *device) bool {
 	} else if t.orphaned.IsZero() {
 		t.orphaned = c.now
 	}
-	if t.lookups++; !t.orphaned.IsZero() && c.now.Sub(t.orphaned) >= vpn.RekeyAttemptTime {
+	t.lookups++
+	if !t.orphaned.IsZero() && c.now.Sub(t.orphaned) >= vpn.RekeyAttemptTime {
 		return false
 	}
 	c.emit(Resolve{Device: d.key, Endpoint: t.endpoint, Attempt: t.lookups - 1, silent: true})

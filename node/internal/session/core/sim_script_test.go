@@ -475,7 +475,8 @@ func (s *sim) check(what string, args []string) {
 	want := strings.Join(args[2:], " ")
 	var h *host
 	for name := range strings.SplitSeq(args[1], ",") {
-		if h = s.hostNamed(name); h == nil || h.process == nil {
+		h = s.hostNamed(name)
+		if h == nil || h.process == nil {
 			s.failf("%s does not run", name)
 			return
 		} else if h.process.core.peek(d.key).phase.String() == want {

@@ -79,7 +79,8 @@ func (c *Core) nextBatch(p *peer) {
 		}
 	}
 	p.transfer = nil
-	if c.moves.inFlight--; c.moves.inFlight == 0 {
+	c.moves.inFlight--
+	if c.moves.inFlight == 0 {
 		c.endRound()
 	}
 }

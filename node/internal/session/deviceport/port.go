@@ -348,7 +348,8 @@ func (c *conn) setUnauthenticated(anonymous bool) {
 	switch i := slices.Index(l.unauthenticated[source], c); {
 	case anonymous && i < 0 && !c.closed:
 		l.unauthenticated[source] = append(l.unauthenticated[source], c)
-		if l.count++; l.count > maxUnauthenticated {
+		l.count++
+		if l.count > maxUnauthenticated {
 			evicted = l.oldestOfBusiest()
 		}
 	case !anonymous && i >= 0:

@@ -112,7 +112,8 @@ func (*mailbox) AuthMechanisms() []string { return []string{sasl.Plain} }
 
 func (b *mailbox) Auth(string) (sasl.Server, error) {
 	return sasl.NewPlainServer(func(_, user, password string) error {
-		if b.loggedIn = user == "vpn" && password == secret; !b.loggedIn {
+		b.loggedIn = user == "vpn" && password == secret
+		if !b.loggedIn {
 			return &smtp.SMTPError{Code: 535, Message: "no user has the password " + password}
 		}
 		return nil

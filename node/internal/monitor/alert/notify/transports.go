@@ -315,7 +315,8 @@ func below(u *url.URL, path string) *url.URL {
 func teams(m Message) object {
 	blocks := []object{{"type": "TextBlock", "text": m.title(200), "weight": "Bolder", "wrap": true}}
 	for line := range strings.Lines(m.body(3000)) {
-		if line = strings.TrimSpace(line); line != "" {
+		line = strings.TrimSpace(line)
+		if line != "" {
 			blocks = append(blocks, object{"type": "TextBlock", "text": line, "wrap": true})
 		}
 	}
