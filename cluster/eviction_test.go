@@ -136,12 +136,6 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	}
 }
 
-func put(t *testing.T, s *Store, name string, i int) {
-	t.Helper()
-	_, err := s.AddDevice(context.Background(), name, testKey(i))
-	check(t, err)
-}
-
 func FuzzKeyring(f *testing.F) {
 	k, _ := encoder.Marshal(wireKey{Kind: "gossip", Secret: make([]byte, 32), Generation: 1, By: make([]byte, 16)})
 	h, _ := encoder.Marshal([]wireKeyStatus{{"gossip", [][]byte{make([]byte, 16)}, make([]byte, 16)}})

@@ -201,14 +201,6 @@ func (q *deviceQueue) take(n int) []*device {
 
 func (q *deviceQueue) takeAll() []*device { return q.take(len(q.devices)) }
 
-func keysOf(devices []*device) []model.Key {
-	keys := make([]model.Key, len(devices))
-	for i, d := range devices {
-		keys[i] = d.key
-	}
-	return keys
-}
-
 // onDevicesChanged reacts to new records in the store.
 func (c *Core) onDevicesChanged(keys []model.Key) {
 	for _, k := range keys {
