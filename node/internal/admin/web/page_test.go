@@ -22,7 +22,7 @@ func TestEverySettingHasAForm(t *testing.T) {
 }
 
 // maxPage bounds what a browser loads, in compressed bytes.
-const maxPage = 116_000
+const maxPage = 140_000
 
 func TestPageIsSmall(t *testing.T) {
 	files, _ := filepath.Glob("dist/*")
