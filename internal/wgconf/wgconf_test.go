@@ -71,3 +71,22 @@ func FuzzLines(f *testing.F) {
 		}
 	})
 }
+
+func TestIsBackup(t *testing.T) {
+	for _, c := range []struct {
+		name       string
+		allowedIPs string
+		want       bool
+	}{
+		{name: "no addresses", allowedIPs: "", want: true},
+		{name: "the first backup peer", allowedIPs: BackupAllowedIP("key", 0).String(), want: true},
+		{name: "the last backup peer", allowedIPs: BackupAllowedIP("key", 2).String(), want: true},
+		{name: "the whole reserved range", allowedIPs: "198.19.0.0/16"},
+		{name: "a host outside the range", allowedIPs: "10.0.0.1/32"},
+		{name: "a further network", allowedIPs: "198.19.0.1/32, 10.0.0.0/8"},
+	} {
+		if got := IsBackup(c.allowedIPs); got != c.want {
+			t.Errorf("%s: IsBackup(%q) = %t, want %t", c.name, c.allowedIPs, got, c.want)
+		}
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -270,5 +271,39 @@ func TestRefreshTokenRefusals(t *testing.T) {
 		if c.want != nil && !errors.Is(err, c.want) {
 			t.Errorf("%s: Recheck = %v, want %v", name, err, c.want)
 		}
+	}
+}
+
+// TestLoginURLs checks that the stored settings name a login page that is on another host than the issuer. No DNS
+// record may replace that host.
+func TestLoginURLs(t *testing.T) {
+	t.Parallel()
+	const page = "https://login.lab.test/authorize"
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		issuer := "https://" + r.Host
+		w.Header().Set("Content-Type", "application/json")
+		json.NewEncoder(w).Encode(map[string]string{
+			"issuer":                 issuer,
+			"authorization_endpoint": page,
+			"token_endpoint":         issuer + "/token",
+			"jwks_uri":               issuer + "/keys",
+		})
+	}))
+	defer server.Close()
+	o := localOpenID(api.OIDC{
+		Name:     "Lab",
+		Issuer:   server.URL,
+		ClientID: "gatemesh",
+		CA:       string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})),
+	})
+	stored, err := json.Marshal(StoredOpenID{OIDC: o.OIDC, LoginPage: o.LoginPage(t.Context())})
+	must(t, err)
+	if got, want := LoginURLs(stored), []string{server.URL, page}; !slices.Equal(got, want) {
+		t.Errorf("LoginURLs(%s) = %q, want %q", stored, got, want)
+	}
+
+	server.Close()
+	if got := o.LoginPage(t.Context()); got != "" {
+		t.Errorf("LoginPage of a provider that is down = %q, want none", got)
 	}
 }
