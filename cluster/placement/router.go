@@ -42,7 +42,7 @@ func (t *Table) Router(k model.Key, pairing uint16) Router {
 // greatest term of that pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
 func (t *Table) router(k model.Key) Router {
 	var best *row
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		if r.Router != (Router{}) && (best == nil || r.outranks(best)) {
 			best = r
 		}
@@ -51,7 +51,7 @@ func (t *Table) router(k model.Key) Router {
 		return Router{}
 	}
 	state := best.Router
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		if r.Router.Pairing == state.Pairing {
 			state.Term = max(state.Term, r.Router.Term)
 		}

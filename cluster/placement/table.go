@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"iter"
 	"log/slog"
-	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -12,6 +11,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 )
 
@@ -75,24 +75,6 @@ func (c writer) compare(o writer) int {
 	return 0
 }
 
-// row is a session as one writer has recorded it. A writer's rows form a linked list, ordered by sequence number (seq).
-type row struct {
-	Session
-	writer   *writerRows
-	seq      uint64
-	previous *row // row with the next lower seq
-	next     *row
-}
-
-// writerRows holds one writer's latest row for each device.
-type writerRows struct {
-	writer
-	head  uint64 // all rows up to this seq were received
-	rows  map[model.Key]*row
-	first *row
-	last  *row
-}
-
 // Table records which gateway serves which device. It is replicated in memory only and lost when all gateways stop.
 // Its methods may be called from several goroutines and do not block.
 //
@@ -108,14 +90,14 @@ type Table struct {
 	self        writer
 	writers     map[writer]*writerRows
 	newest      map[gateway.ID]*writerRows
-	devices     map[model.Key][]*row   // rows of a device, one per writer
-	indices     map[uint32]model.Key   // devices by Index and Previous
-	unsaved     map[model.Key]struct{} // devices whose contact has changed since the last TakeContacts
-	urgent      bool                   // a device in unsaved has done more than roam
-	counts      map[gateway.ID]int     // number of devices that a gateway serves
-	unpublished uint64                 // number of this gateway's latest rows that the digest omits
-	turnover    uint64                 // see Turnover
-	oldest      time.Time              // rows with an earlier handshake are ignored
+	devices     *keyed.Set[model.Key, row] // the first row of each device; see rowsOf
+	indices     map[uint32]*row            // rows by Index and Previous
+	unsaved     map[model.Key]struct{}     // devices whose contact has changed since the last TakeContacts
+	urgent      bool                       // a device in unsaved has done more than roam
+	counts      map[gateway.ID]int         // number of devices that a gateway serves
+	unpublished uint64                     // number of this gateway's latest rows that the digest omits
+	turnover    uint64                     // see Turnover
+	oldest      time.Time                  // rows with an earlier handshake are ignored
 	subscribers []func([]Session)
 	moves       []model.Key   // see TakeMoves
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
@@ -133,9 +115,9 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		self:    writer{self, incarnation},
 		writers: map[writer]*writerRows{},
 		newest:  map[gateway.ID]*writerRows{},
-		devices: map[model.Key][]*row{},
+		devices: keyed.NewSet(func(r *row) model.Key { return r.Device }),
 		counts:  map[gateway.ID]int{},
-		indices: map[uint32]model.Key{},
+		indices: map[uint32]*row{},
 		unsaved: map[model.Key]struct{}{},
 	}
 	t.newest[t.self.node] = t.writerOf(t.self)
@@ -152,7 +134,7 @@ func (t *Table) Put(s Session) {
 func (t *Table) PutBatched(s Session) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.writers[t.self].rows[s.Device]; r != nil {
+	if r := t.rowOf(t.writers[t.self], s.Device); r != nil {
 		s.Silent = r.Silent
 	}
 	t.put(s)
@@ -198,7 +180,7 @@ func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	if best != nil {
 		return best.Session, true
 	}
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		if r.Endpoint.IsValid() && (best == nil || r.outranks(best)) {
 			best = r
 		}
@@ -256,7 +238,7 @@ func (t *Table) published(c *writerRows) uint64 {
 func (t *Table) Own(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.writers[t.self].rows[k]; r != nil {
+	if r := t.rowOf(t.writers[t.self], k); r != nil {
 		return r.Session, true
 	}
 	return Session{}, false
@@ -292,7 +274,7 @@ func (t *Table) serving(k model.Key) *row {
 }
 
 func (t *Table) latest(k model.Key) (best *row) {
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		if t.newest[r.writer.node] == r.writer && (best == nil || r.outranks(best)) {
 			best = r
 		}
@@ -313,7 +295,7 @@ func (t *Table) ServedBy(n gateway.ID) []Session {
 		return nil
 	}
 	served := make([]Session, 0, t.counts[n])
-	for r := c.first; r != nil; r = r.next {
+	for r := range c.rows() {
 		if t.serving(r.Device) == r {
 			served = append(served, r.Session)
 		}
@@ -330,9 +312,9 @@ func (t *Table) Served() iter.Seq[Session] {
 func (t *Table) ServedRows() []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	served := make([]Session, 0, len(t.devices))
-	for k := range t.devices {
-		if r := t.serving(k); r != nil {
+	served := make([]Session, 0, t.devices.Len())
+	for first := range t.devices.All() {
+		if r := t.serving(first.Device); r != nil {
 			served = append(served, r.Session)
 		}
 	}
@@ -358,7 +340,7 @@ func (t *Table) Turnover() uint64 {
 func (t *Table) Timestamps(k model.Key) (received model.Received, sent [12]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		received = received.Max(r.received())
 		sent = laterTimestamp(sent, r.Sent)
 	}
@@ -388,12 +370,12 @@ func (t *Table) Expire(before time.Time) {
 	defer t.mu.Unlock()
 	t.oldest = before
 	for at, c := range t.writers {
-		for _, r := range c.rows {
+		for r := range c.rows() {
 			if r.Handshake.Before(t.oldest) {
 				t.removeRow(r)
 			}
 		}
-		if len(c.rows) == 0 && t.newest[c.node] != c {
+		if c.first == nil && t.newest[c.node] != c {
 			delete(t.writers, at)
 		}
 	}
@@ -403,7 +385,7 @@ func (t *Table) Expire(before time.Time) {
 func (t *Table) writerOf(at writer) *writerRows {
 	c := t.writers[at]
 	if c == nil {
-		c = &writerRows{writer: at, rows: map[model.Key]*row{}}
+		c = &writerRows{writer: at}
 		t.writers[at] = c
 	}
 	return c
@@ -418,19 +400,24 @@ func (t *Table) isNewer(c *writerRows) bool {
 // promote makes c its gateway's latest run. The rows of earlier runs then own no devices. before is called with each
 // device that may be affected, before anything changes.
 func (t *Table) promote(c *writerRows, before func(model.Key)) {
-	affected := maps.Clone(c.rows)
+	affected := map[model.Key]bool{}
+	for r := range c.rows() {
+		affected[r.Device] = true
+	}
+	t.turnover += uint64(len(affected)) // as if the rows arrived now
 	if old := t.newest[c.node]; old != nil {
-		maps.Copy(affected, old.rows)
+		for r := range old.rows() {
+			affected[r.Device] = true
+		}
 	}
 	for k := range affected {
 		before(k)
 		t.recount(k, -1)
 	}
-	for k := range c.rows {
-		defer t.noteContact(k, t.contact(k))
+	for r := range c.rows() {
+		defer t.noteContact(r.Device, t.contact(r.Device))
 	}
 	t.newest[c.node] = c
-	t.turnover += uint64(len(c.rows)) // as if the rows arrived now
 	for k := range affected {
 		t.recount(k, 1)
 		t.noteMove(k)
@@ -449,19 +436,18 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	was := t.serving(s.Device)
 	t.recount(s.Device, -1)
 	defer t.noteContact(s.Device, t.contact(s.Device))
-	r := c.rows[s.Device]
+	r := t.rowOf(c, s.Device)
 	if r == nil {
-		r = &row{writer: c}
-		c.rows[s.Device] = r
-		t.devices[s.Device] = append(t.devices[s.Device], r)
+		r = &row{Session: s, writer: c}
+		t.addToDevice(r)
 	} else {
 		c.unlink(r)
-		t.removeIndices(r.Session)
+		t.removeIndices(r)
 	}
 	r.Session = s
 	r.seq = seq
 	c.link(r)
-	t.addIndices(s)
+	t.addIndices(r)
 	t.recount(s.Device, 1)
 	if t.serving(s.Device) != was {
 		t.turnover++
@@ -472,51 +458,10 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 func (t *Table) removeRow(r *row) {
 	t.recount(r.Device, -1)
 	r.writer.unlink(r)
-	t.removeIndices(r.Session)
-	delete(r.writer.rows, r.Device)
-	rest := slices.DeleteFunc(t.devices[r.Device], func(o *row) bool { return o == r })
-	if len(rest) == 0 {
-		delete(t.devices, r.Device)
-	} else {
-		t.devices[r.Device] = rest
-	}
+	t.removeIndices(r)
+	t.removeFromDevice(r)
 	t.recount(r.Device, 1)
 	t.noteMove(r.Device)
-}
-
-// link inserts a row by seq, nearly always at the end.
-func (c *writerRows) link(r *row) {
-	at := c.last
-	for at != nil && at.seq > r.seq {
-		at = at.previous
-	}
-	r.previous = at
-	if at == nil {
-		r.next = c.first
-		c.first = r
-	} else {
-		r.next = at.next
-		at.next = r
-	}
-	if r.next == nil {
-		c.last = r
-	} else {
-		r.next.previous = r
-	}
-}
-
-func (c *writerRows) unlink(r *row) {
-	if r.previous == nil {
-		c.first = r.next
-	} else {
-		r.previous.next = r.next
-	}
-	if r.next == nil {
-		c.last = r.previous
-	} else {
-		r.next.previous = r.previous
-	}
-	r.previous, r.next = nil, nil
 }
 
 // Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
@@ -540,7 +485,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 // previous serving gateway.
 func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
-	if r := t.writers[t.self].rows[k]; r != nil {
+	if r := t.rowOf(t.writers[t.self], k); r != nil {
 		s := r.Session
 		s.Claimed = false
 		s.Released = true
@@ -575,39 +520,15 @@ func (t *Table) Latest(k model.Key) (Session, bool) {
 func (t *Table) ByIndex(index uint32) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	k, ok := t.indices[index]
-	if !ok {
+	indexed := t.indices[index]
+	if indexed == nil {
 		return Session{}, false
 	}
-	r := t.serving(k)
+	r := t.serving(indexed.Device)
 	if r == nil {
 		return Session{}, false
 	}
 	return r.Session, true
-}
-
-// addIndices records the receiver indices of s. t.mu is held.
-func (t *Table) addIndices(s Session) {
-	for _, i := range [2]uint32{s.Index, s.Previous} {
-		if i != 0 {
-			t.indices[i] = s.Device
-		}
-	}
-}
-
-// removeIndices removes the receiver indices of s, except those that other rows of the device also have. t.mu is held.
-func (t *Table) removeIndices(s Session) {
-	for _, i := range [2]uint32{s.Index, s.Previous} {
-		if k, ok := t.indices[i]; !ok || k != s.Device {
-			continue
-		}
-		delete(t.indices, i)
-	}
-	for _, r := range t.devices[s.Device] {
-		if r.Session != s {
-			t.addIndices(r.Session)
-		}
-	}
 }
 
 // ClaimWithdrawn reports whether the table has a withdrawn claim with the same keys as the session s. The gateway that
@@ -615,7 +536,7 @@ func (t *Table) removeIndices(s Session) {
 func (t *Table) ClaimWithdrawn(s Session) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, r := range t.devices[s.Device] {
+	for r := range t.rowsOf(s.Device) {
 		if r.Withdrawn() && r.Index == s.Index {
 			return true
 		}

@@ -8,7 +8,7 @@ import (
 
 // contact returns what the table knows of a device that must outlast a restart of all gateways. t.mu is held.
 func (t *Table) contact(k model.Key) (c model.Contact) {
-	for _, r := range t.devices[k] {
+	for r := range t.rowsOf(k) {
 		c.Received = c.Received.Max(r.received())
 	}
 	switch r := t.latest(k); {
@@ -71,8 +71,8 @@ func (t *Table) WatchMoves() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.moved = make(chan struct{}, 1)
-	for k := range t.devices {
-		t.noteMove(k)
+	for r := range t.devices.All() {
+		t.noteMove(r.Device)
 	}
 	return t.moved
 }

@@ -93,14 +93,14 @@ func (w wireWriter) writer() (writer, error) {
 func (t *Table) known() []*writerRows {
 	hasRows := map[gateway.ID]bool{}
 	for c := range maps.Values(t.writers) {
-		hasRows[c.node] = hasRows[c.node] || len(c.rows) > 0
+		hasRows[c.node] = hasRows[c.node] || c.first != nil
 	}
 	var cs, others []*writerRows
 	for c := range maps.Values(t.writers) {
 		switch latest := t.newest[c.node] == c; {
 		case latest && hasRows[c.node]:
 			cs = append(cs, c)
-		case latest || len(c.rows) > 0:
+		case latest || c.first != nil:
 			others = append(others, c)
 		}
 	}
@@ -438,7 +438,7 @@ func (t *Table) mergeRows(p sessionRows, w *servingChanges) (behind bool) {
 	}
 	for i, s := range p.sessions {
 		seen := c.head
-		if old := c.rows[s.Device]; old != nil {
+		if old := t.rowOf(c, s.Device); old != nil {
 			seen = old.seq
 		}
 		if p.seqs[i] <= seen || s.Handshake.Before(t.oldest) {
@@ -472,7 +472,7 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	t.unpublished = 0
 	c := t.writerOf(t.self)
 	t.promote(c, func(model.Key) {})
-	for r := old.first; r != nil; r = r.next {
+	for r := range old.rows() {
 		c.head++
 		t.setRow(c, r.Session, c.head)
 	}

@@ -106,7 +106,7 @@ func answers(s *Table, devices, nodes int) string {
 func checkIndexes(t testing.TB, s *Table) {
 	t.Helper()
 	want := map[gateway.ID]int{}
-	for k := range s.devices {
+	for k := range s.devices.Keys() {
 		if o, ok := s.Serving(k); ok {
 			want[o.Gateway]++
 		}
@@ -121,8 +121,11 @@ func checkIndexes(t testing.TB, s *Table) {
 	if got := len(slices.Collect(s.Served())); got != total {
 		t.Fatalf("%d served, want %d", got, total)
 	}
-	for i, k := range s.indices {
-		if !slices.ContainsFunc(s.devices[k], func(r *row) bool { return r.Index == i || r.Previous == i }) {
+	for i, r := range s.indices {
+		if s.rowOf(r.writer, r.Device) != r {
+			t.Fatalf("index %d leads to a removed row", i)
+		}
+		if r.Index != i && r.Previous != i {
 			t.Fatalf("index %d leads to a device without it", i)
 		}
 	}
@@ -130,14 +133,15 @@ func checkIndexes(t testing.TB, s *Table) {
 		last := uint64(0)
 		n := 0
 		for r := c.first; r != nil; r = r.next {
-			if r.seq <= last || c.rows[r.Device] != r {
+			if r.seq <= last || s.rowOf(c, r.Device) != r {
 				t.Fatalf("the list of the rows of writer %v is not in order, or has a row that its map lacks", at)
 			}
 			last = r.seq
 			n++
 		}
-		if n != len(c.rows) {
-			t.Fatalf("the list of writer %v has %d rows, want the %d of its map", at, n, len(c.rows))
+		devices := slices.DeleteFunc(slices.Collect(s.devices.Keys()), func(k model.Key) bool { return s.rowOf(c, k) == nil })
+		if n != len(devices) {
+			t.Fatalf("the list of writer %v has %d rows, want one for each of its %d devices", at, n, len(devices))
 		}
 		if c.last != nil && c.last.seq != last {
 			t.Fatalf("the last row of writer %v has seq %d, want the %d at the end of its list", at, c.last.seq, last)
@@ -362,14 +366,14 @@ func TestExpired(t *testing.T) {
 		pull(t, b, c)
 		pull(t, c, b)
 	}
-	if n := len(b.devices); n != 2 {
+	if n := b.devices.Len(); n != 2 {
 		t.Errorf("after Expire and further pulls, the table has %d devices, want the 2 newer ones", n)
 	}
 	b.Expire(cut.Add(time.Hour))
 	for range 3 {
 		pull(t, b, c)
 	}
-	if n := len(b.devices); n != 0 {
+	if n := b.devices.Len(); n != 0 {
 		t.Errorf("%d expired devices have come back from a peer", n)
 	}
 	for _, s := range []*Table{c, a2} {
@@ -385,11 +389,11 @@ func TestExpired(t *testing.T) {
 	// New gateways do not get expired rows, and one that was away too long does not bring any back.
 	late := table(3, 1)
 	pull(t, late, b)
-	if len(late.devices) != 0 {
+	if late.devices.Len() != 0 {
 		t.Error("a newcomer got what is forgotten")
 	}
 	pull(t, b, a)
-	if len(b.devices) != 0 {
+	if b.devices.Len() != 0 {
 		t.Error("a table that was away brought back what is forgotten")
 	}
 	checkIndexes(t, b)
