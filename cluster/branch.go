@@ -380,7 +380,7 @@ func (s *Store) loadBranches() (err error) {
 func (s *Store) noteBranchClaims(keys []model.Key) (changed bool) {
 	for _, key := range keys {
 		var claim branchClaim
-		if d := s.devices.byKey[key]; d != nil && len(d.Networks) > 0 { // only the committer writes byKey
+		if d := s.devices.byKey.Get(key); d != nil && len(d.Networks) > 0 { // only the committer writes byKey
 			claim = claimOfBranch(&d.Device, d.NetworksSince)
 			claim.pairing = d.Pairing
 		}

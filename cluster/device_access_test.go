@@ -94,7 +94,11 @@ func TestAccessFollowsChanges(t *testing.T) {
 // TestTimestampsFollowUncommittedWrites saves timestamps of devices that are in the table, but about to change.
 func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	removed, newer := testKey(0), testKey(1)
-	c := deviceTable{byKey: map[model.Key]*model.DeviceRecord{removed: {}, newer: {}}}
+	var c deviceTable
+	c.init()
+	for _, key := range []model.Key{removed, newer} {
+		c.byKey.Put(&model.DeviceRecord{Device: model.Device{Key: key}})
+	}
 	writes := crdt.Overlay{
 		string(keyIndexKey(removed)): nil, string(timestampKey(removed)): nil,
 		string(keyIndexKey(newer)): newer[:], string(timestampKey(newer)): encodeReceived(taiOf(9)),

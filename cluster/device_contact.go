@@ -56,7 +56,7 @@ func (s *Store) changedContacts(contacts map[model.Key]model.Contact) (changed [
 	err = s.View(func(txn snapshot) error {
 		for k, c := range contacts {
 			s.devices.mu.RLock()
-			changes := c.Received.After(s.devices.received[k])
+			changes := c.Received.After(s.devices.timestamp(k).received)
 			s.devices.mu.RUnlock()
 			if !changes {
 				if changes, err = changesRoute(c, txn, k); err != nil {
@@ -75,8 +75,8 @@ func (s *Store) changedContacts(contacts map[model.Key]model.Contact) (changed [
 // saveContact stores a device's route, and its timestamp followed by the current time.
 func (t *tx) saveContact(k model.Key, c model.Contact, committed *deviceTable, now time.Time) error {
 	committed.mu.RLock()
-	exists := committed.byKey[k] != nil
-	known := committed.received[k]
+	exists := committed.byKey.Get(k) != nil
+	known := committed.timestamp(k).received
 	committed.mu.RUnlock()
 	if t.Uncommitted(keyIndexKey(k)) || t.Uncommitted(timestampKey(k)) {
 		ids, err := t.Get(keyIndexKey(k))

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -15,6 +14,7 @@ import (
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 )
 
 // maxSharedFiles bounds deviceTable.files.
@@ -27,7 +27,7 @@ func compareRecords(a, b *model.DeviceRecord) int {
 	return compareKeys(a.Key, b.Key)
 }
 
-// deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after
+// deviceTable holds all devices in memory, at about 700 bytes each. It serves reads outside transactions, even after
 // Close. Of these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates
 // the table before the digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
@@ -39,10 +39,9 @@ type deviceTable struct {
 	sharedKeys map[model.Key][]*model.DeviceRecord
 
 	mu         sync.RWMutex // guards the fields below
-	byKey      map[model.Key]*model.DeviceRecord
-	received   map[model.Key]model.Received // see SaveContacts
-	lastSeen   map[model.Key]int64          // see LastSeen; Unix seconds
-	defaultMTU int                          // SettingDeviceMTU; 0: not set
+	byKey      *keyed.Set[model.Key, model.DeviceRecord]
+	timestamps *keyed.Set[model.Key, savedTimestamp]
+	defaultMTU int // SettingDeviceMTU; 0: not set
 	// devices changed since the sorted slice was built; nil forces a full rebuild
 	changed map[model.Key]bool
 
@@ -52,19 +51,34 @@ type deviceTable struct {
 	sorted  []*model.DeviceRecord // never modified, only replaced
 }
 
-// loadDevices fills the table and the claims of branches when the store is opened.
-func (s *Store) loadDevices(txn snapshot) error {
-	count, err := crdt.ReadNumber(txn, metaDevices)
-	if err != nil {
-		return err
-	}
-	x := &s.devices
-	x.byKey = make(map[model.Key]*model.DeviceRecord, min(count, 1<<20))
-	x.received = map[model.Key]model.Received{}
-	x.lastSeen = map[model.Key]int64{}
+// init makes the table empty.
+func (x *deviceTable) init() {
+	x.byKey = keyed.NewSet(func(d *model.DeviceRecord) model.Key { return d.Key })
+	x.timestamps = keyed.NewSet(func(t *savedTimestamp) model.Key { return t.device })
 	x.rekeyed = map[model.DeviceID]model.Key{}
 	x.sharedKeys = map[model.Key][]*model.DeviceRecord{}
-	err = crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
+}
+
+// savedTimestamp is the value of a timestampKey.
+type savedTimestamp struct {
+	device   model.Key
+	received model.Received // see SaveContacts
+	lastSeen int64          // see LastSeen; Unix seconds
+}
+
+// timestamp returns the saved timestamp of a device, or the zero value. The caller must hold x.mu.
+func (x *deviceTable) timestamp(key model.Key) savedTimestamp {
+	if saved := x.timestamps.Get(key); saved != nil {
+		return *saved
+	}
+	return savedTimestamp{}
+}
+
+// loadDevices fills the table and the claims of branches when the store is opened.
+func (s *Store) loadDevices(txn snapshot) error {
+	x := &s.devices
+	x.init()
+	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
 		if isDevice(r) {
 			s.noteBranchClaims(x.replace(nil, model.DeviceID(r.ID()), s.newRecord(r, e)))
 		}
@@ -123,7 +137,7 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	for id, d := range records {
 		keys = x.replace(keys, id, d)
 	}
-	if len(x.changed) > len(x.byKey) {
+	if len(x.changed) > x.byKey.Len() {
 		x.changed = nil
 	}
 	for at, value := range writes {
@@ -155,7 +169,7 @@ func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.Devi
 
 // holders returns the devices that have a key.
 func (x *deviceTable) holders(key model.Key) []*model.DeviceRecord {
-	if d := x.byKey[key]; d != nil && x.sharedKeys[key] == nil {
+	if d := x.byKey.Get(key); d != nil && x.sharedKeys[key] == nil {
 		return []*model.DeviceRecord{d}
 	}
 	return x.sharedKeys[key]
@@ -165,13 +179,13 @@ func (x *deviceTable) setHolders(key model.Key, all []*model.DeviceRecord) {
 	delete(x.sharedKeys, key)
 	switch len(all) {
 	case 0:
-		delete(x.byKey, key)
+		x.byKey.Delete(key)
 	case 1:
-		x.byKey[key] = all[0]
+		x.byKey.Put(all[0])
 	default:
 		shown := *slices.MinFunc(all, func(a, b *model.DeviceRecord) int { return compareIDs(a.ID, b.ID) })
 		shown.Enabled = false
-		x.byKey[key] = &shown
+		x.byKey.Put(&shown)
 		x.sharedKeys[key] = all
 	}
 	if x.changed != nil {
@@ -184,13 +198,12 @@ func (x *deviceTable) noteTimestamp(at string, value []byte) {
 	var key model.Key
 	copy(key[:], at[1:])
 	if value == nil {
-		delete(x.received, key)
-		delete(x.lastSeen, key)
+		x.timestamps.Delete(key)
 		return
 	}
 	r := decodeReceived(value)
-	x.received[key] = r
-	x.lastSeen[key], _ = binary.Varint(value[min(len(encodeReceived(r)), len(value)):]) // 0 if missing
+	lastSeen, _ := binary.Varint(value[min(len(encodeReceived(r)), len(value)):]) // 0 if missing
+	x.timestamps.Put(&savedTimestamp{device: key, received: r, lastSeen: lastSeen})
 }
 
 // newRecord decodes a committed device. It returns nil for one that is deleted or has no key yet.
@@ -253,7 +266,7 @@ func (s *Store) DeviceRecord(key model.Key) (*model.DeviceRecord, error) {
 
 // record is like Store.DeviceRecord, but the caller must hold x.mu.
 func (x *deviceTable) record(key model.Key) (*model.DeviceRecord, error) {
-	if d := x.byKey[key]; d != nil {
+	if d := x.byKey.Get(key); d != nil {
 		return d, nil
 	}
 	return nil, fmt.Errorf("device %s: %w", model.KeyString(key), model.ErrNotFound)
@@ -276,7 +289,7 @@ func (s *Store) Device(key model.Key) (model.Device, error) {
 func (s *Store) CountDevices() int {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()
-	return len(s.devices.byKey)
+	return s.devices.byKey.Len()
 }
 
 // DevicesWhere returns the keys of the devices that match, in the order of Devices. It holds no lock while it calls
@@ -335,10 +348,10 @@ func (x *deviceTable) takeChanged() (fresh []*model.DeviceRecord, changed map[mo
 	defer x.mu.Unlock()
 	changed, x.changed = x.changed, map[model.Key]bool{}
 	if changed == nil {
-		return slices.Collect(maps.Values(x.byKey)), nil
+		return slices.Collect(x.byKey.All()), nil
 	}
 	for key := range changed {
-		if d := x.byKey[key]; d != nil {
+		if d := x.byKey.Get(key); d != nil {
 			fresh = append(fresh, d)
 		}
 	}
@@ -368,7 +381,7 @@ func (s *Store) Access(key model.Key) (Access, error) {
 	x := &s.devices
 	x.mu.RLock()
 	d, err := x.record(key)
-	received := x.received[key]
+	received := x.timestamp(key).received
 	defaultMTU := x.defaultMTU
 	x.mu.RUnlock()
 	if err != nil {
@@ -423,7 +436,7 @@ func (t *tx) resetClock(r ref, e *entity, now time.Time) error {
 func (s *Store) LastSeen(key model.Key) time.Time {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()
-	if at := s.devices.lastSeen[key]; at != 0 {
+	if at := s.devices.timestamp(key).lastSeen; at != 0 {
 		return time.Unix(at, 0)
 	}
 	return time.Time{}
