@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn"
 )
@@ -33,11 +34,12 @@ type DeviceRoutes struct {
 	gateways []gateway.ID // see SetRoutable
 
 	// Only Run uses these.
-	devices  map[model.Key]*servedDevice
+	devices  *keyed.Set[model.Key, servedDevice]
 	routable []gateway.ID
 }
 
 type servedDevice struct {
+	key      model.Key
 	serving  gateway.ID
 	via      gateway.ID     // the gateway to which the prefixes are routed; zero: none
 	prefixes []netip.Prefix // nil: not read yet, or the device may not connect
@@ -49,7 +51,7 @@ func NewDeviceRoutes(cfg DeviceRoutesConfig) *DeviceRoutes {
 		cfg:     cfg,
 		changed: make(chan struct{}, 1),
 		edited:  loop.NewPending[model.Key](),
-		devices: map[model.Key]*servedDevice{},
+		devices: keyed.NewSet(func(d *servedDevice) model.Key { return d.key }),
 	}
 }
 
@@ -97,29 +99,30 @@ func (r *DeviceRoutes) update() {
 	var unread []model.Key
 	regrouped := !slices.Equal(gateways, r.routable)
 	r.routable = gateways
-	review := func(k model.Key, d *servedDevice) {
+	review := func(d *servedDevice) {
 		r.route(&c, d)
 		if d.prefixes == nil && len(gateways) > 0 { // a gateway without peers needs no prefixes
-			unread = append(unread, k)
+			unread = append(unread, d.key)
 		}
 	}
 	for _, m := range r.cfg.Table.TakeMoves() {
-		switch d := r.devices[m.Device]; {
+		switch d := r.devices.Get(m.Device); {
 		case d == nil && m.Gateway.IsZero(), d != nil && d.serving == m.Gateway:
 		case d == nil:
-			r.devices[m.Device] = &servedDevice{serving: m.Gateway}
-			review(m.Device, r.devices[m.Device])
+			d = &servedDevice{key: m.Device, serving: m.Gateway}
+			r.devices.Put(d)
+			review(d)
 		case m.Gateway.IsZero():
 			c.remove(d)
-			delete(r.devices, m.Device)
+			r.devices.Delete(m.Device)
 		default:
 			d.serving = m.Gateway
-			review(m.Device, d)
+			review(d)
 		}
 	}
 	if regrouped {
-		for k, d := range r.devices {
-			review(k, d)
+		for d := range r.devices.All() {
+			review(d)
 		}
 	}
 	r.apply(c)
@@ -130,7 +133,7 @@ func (r *DeviceRoutes) update() {
 func (r *DeviceRoutes) read(keys []model.Key) {
 	var c routeChanges
 	for _, k := range keys {
-		d := r.devices[k]
+		d := r.devices.Get(k)
 		if d == nil {
 			continue
 		}
@@ -156,7 +159,7 @@ func (r *DeviceRoutes) keepShared(c *routeChanges) {
 			removed[p] = true
 		}
 	}
-	for _, d := range r.devices {
+	for d := range r.devices.All() {
 		if !d.via.IsZero() && slices.ContainsFunc(d.prefixes, func(p netip.Prefix) bool { return removed[p] }) {
 			c.added = append(c.added, vpn.DeviceRoute{Prefixes: d.prefixes, Gateway: d.via})
 		}

@@ -78,7 +78,7 @@ func TestDeviceRoutesFollowTableAndStore(t *testing.T) {
 	update("ben is released", 0, address)
 	table.Expire(now.Add(time.Hour))
 	update("the rows expire", 0)
-	if len(o.devices) != 0 {
-		t.Errorf("%d devices are remembered", len(o.devices))
+	if o.devices.Len() != 0 {
+		t.Errorf("%d devices are remembered", o.devices.Len())
 	}
 }
