@@ -22,15 +22,19 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	if e.Endpoint.Addr().Zone() != "" {
 		return // a mapping cannot store an IPv6 zone, and a link-local device needs no mapping
 	}
-	was, wasOpen := c.peek(e.Device).paths.address(c.self)
+	was, wasOpen := c.mappings(e.Device).address(c.self)
 	changed := c.setPath(e.Device, c.self, e.Endpoint)
 	if !e.Endpoint.IsValid() {
 		return
 	}
-	d := c.device(e.Device)
 	booted := e.NewKeys && !e.Rekey
 	c.partition.heardBackupPeer(booted, c.now)
-	row, served := c.table.Serving(d.key)
+	row, served := c.table.Serving(e.Device)
+	servedElsewhere := served && row.Gateway != c.self && c.lives(row.Gateway) && c.peek(e.Device).phase == None
+	if servedElsewhere && !changed && !booted {
+		return // an ordinary keepalive, for which the device needs no record
+	}
+	d := c.device(e.Device)
 	direct, usable := vpn.Route{}, false
 	if changed || booted { // resend our handshake response: it may have gone to the wrong port, or come too early
 		direct, usable = c.backupRoute(d)
@@ -73,7 +77,7 @@ func (c *Core) suspectReload(d *device, row placement.Session) {
 		return
 	}
 	unsafe := func(n gateway.ID) bool { return !c.maySendDirectly(n, row) }
-	if !f.Gateway.IsZero() || !slices.ContainsFunc(c.liveMappings(d), unsafe) {
+	if !f.Gateway.IsZero() || !slices.ContainsFunc(c.liveMappings(d.key), unsafe) {
 		c.notePresence(d, presence{reloaded: true})
 	}
 }
@@ -90,7 +94,7 @@ func hasMoved(was, is, session netip.Addr, silent bool) bool {
 
 // backupRoute returns the route through this gateway's NAT mapping for a device, and whether this gateway may use it.
 func (c *Core) backupRoute(d *device) (to vpn.Route, ok bool) {
-	at, open := d.paths.address(c.self)
+	at, open := c.mappings(d.key).address(c.self)
 	row, known := c.table.Latest(d.key)
 	if !known || (row.Released && !c.lives(row.Entry())) { // the device is reconnecting, and any gateway may respond
 		row = placement.Session{Device: d.key, Gateway: c.self}
@@ -139,10 +143,10 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 			rows = append(rows, row)
 		}
 	}
-	for _, d := range c.all { // the session may not have followed the device
-		i := slices.IndexFunc(d.paths.open, func(p path) bool { return byHost[p.addr().Addr()] != nil })
-		if i >= 0 && byHost[c.rowOf(d.key).Endpoint.Addr()] == nil {
-			rows = append(rows, placement.Session{Device: d.key, Endpoint: d.paths.open[i].addr()})
+	for mappings := range c.paths.All() { // the session may not have followed the device
+		i := slices.IndexFunc(mappings.open, func(p path) bool { return byHost[p.addr().Addr()] != nil })
+		if i >= 0 && byHost[c.rowOf(mappings.device).Endpoint.Addr()] == nil {
+			rows = append(rows, placement.Session{Device: mappings.device, Endpoint: mappings.open[i].addr()})
 		}
 	}
 	slices.SortFunc(rows, func(a, b placement.Session) int { return compareKeys(a.Device, b.Device) })
@@ -176,9 +180,10 @@ type presence struct {
 // rebooted, or the backup peer is late: its first initiations were lost or deferred while the main peer connected.
 func (c *Core) noteBoot(d *device, n gateway.ID, boot int64, wasOpen bool) {
 	late := false
-	if i := d.paths.index(n); i >= 0 {
-		late = c.mayBeLate(d, d.paths.open[i], wasOpen)
-		d.paths.open[i].booted = uint32(c.world.Wall.Unix())
+	mappings := c.mappings(d.key)
+	if i := mappings.index(n); i >= 0 {
+		late = c.mayBeLate(d, mappings.open[i], wasOpen)
+		mappings.open[i].booted = uint32(c.world.Wall.Unix())
 	}
 	c.restartSilence(d)
 	c.notePresence(d, presence{boot: boot, late: late})
@@ -200,7 +205,7 @@ func (c *Core) mayBeLate(d *device, p path, wasOpen bool) bool {
 	case c.connectsUnaided(d):
 		return first || c.burst.within(stableAfter, c.now)
 	}
-	return first && slices.ContainsFunc(d.paths.open, func(other path) bool {
+	return first && slices.ContainsFunc(c.mappings(d.key).open, func(other path) bool {
 		return other.gateway != p.gateway && c.lives(other.gateway.Value()) && !fromEarlierBoot(other)
 	})
 }
@@ -208,8 +213,9 @@ func (c *Core) mayBeLate(d *device, p path, wasOpen bool) bool {
 // mayHideReboot reports whether a rekey of this gateway's backup peer may be a reboot after which the device needs help.
 // wireguard-go can repeat its first handshake after RekeyTimeout, and a second boot at that moment looks the same.
 func (c *Core) mayHideReboot(d *device) bool {
-	i := d.paths.index(c.self)
-	justBooted := i >= 0 && d.paths.open[i].bootedSince(c.world.Wall.Add(-2*vpn.RekeyTimeout))
+	mappings := c.mappings(d.key)
+	i := mappings.index(c.self)
+	justBooted := i >= 0 && mappings.open[i].bootedSince(c.world.Wall.Add(-2*vpn.RekeyTimeout))
 	return justBooted && d.phase.sends() && !c.connectsUnaided(d)
 }
 
@@ -268,7 +274,7 @@ func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
 		return row.Gateway
 	}
 	var open []placement.Candidate
-	for _, n := range c.liveMappings(d) {
+	for _, n := range c.liveMappings(d.key) {
 		open = append(open, placement.Candidate{Node: n, Capacity: 1})
 	}
 	return cmp.Or(placement.Successors(d.key, row.Gateway, open)...)
@@ -360,7 +366,7 @@ func (c *Core) awaitsLastPath(d *device, row placement.Session) bool {
 	if last.IsZero() || !c.fileListsBackup(d.key, last) {
 		return false
 	}
-	open := c.liveMappings(d)
+	open := c.liveMappings(d.key)
 	criteria, loads := c.initiatorChoice(row, append(open, last))
 	return !slices.Contains(open, last) && criteria.PrefersLast(loads)
 }
@@ -380,9 +386,9 @@ func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (pl
 // arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its serving gateway if possible,
 // otherwise the gateway that the policy chooses.
 func (c *Core) arrangeDial(d *device, row placement.Session) {
-	if row.Gateway == c.self && d.paths.has(c.self) && c.takes() {
+	if row.Gateway == c.self && c.mappings(d.key).has(c.self) && c.takes() {
 		c.dialMapping(d.key, c.self)
-	} else if initiator, ok := c.steering.placer.Initiator(c.initiatorChoice(row, c.liveMappings(d))); ok {
+	} else if initiator, ok := c.steering.placer.Initiator(c.initiatorChoice(row, c.liveMappings(d.key))); ok {
 		c.requestDial(initiator, d.key)
 	}
 }
@@ -402,7 +408,7 @@ func (c *Core) requestDial(initiator gateway.ID, k model.Key) {
 // gateway that has stepped back does so too: the arbiter chooses such a gateway only if the device has no mapping for
 // any gateway that accepts devices, and a phone without an endpoint never initiates by itself.
 func (c *Core) dialMapping(k model.Key, arbiter gateway.ID) {
-	at, open := c.peek(k).paths.address(c.self)
+	at, open := c.mappings(k).address(c.self)
 	if !open || !c.servesAsLastResort() {
 		return
 	}

@@ -86,7 +86,7 @@ func (c *Core) anyBacklog() bool {
 // device's backup peer sends here from the row's endpoint, and otherwise the route through the row's proxy. In that case
 // learnProxied tries the direct route later, with keepalives.
 func (c *Core) certainRoute(row placement.Session) vpn.Route {
-	justConnected := slices.ContainsFunc(c.peek(row.Device).paths.open, func(p path) bool {
+	justConnected := slices.ContainsFunc(c.mappings(row.Device).open, func(p path) bool {
 		// an older mapping may not have survived the power cut
 		return p.gateway.Value() == c.self && p.addr() == row.Endpoint && p.bootedSince(c.world.Wall.Add(-dialRetry))
 	})

@@ -21,6 +21,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
@@ -91,8 +92,9 @@ type Core struct {
 	world World
 	out   []Effect
 
-	devices    map[model.Key]*device
-	all        []*device // the values of devices, in an order that does not depend on chance
+	devices    *keyed.Set[model.Key, device]
+	all        []*device                    // the records of devices, oldest first
+	paths      *keyed.Set[model.Key, paths] // of the devices that have a NAT mapping
 	byEndpoint map[netip.AddrPort]*device
 	gateways   map[gateway.ID]*peer
 	heap       timerHeap
@@ -132,7 +134,8 @@ func New(cfg Config, now time.Time) *Core {
 		log:        cfg.Log,
 		now:        now,
 		world:      World{Settings: new(Settings)},
-		devices:    map[model.Key]*device{},
+		devices:    keyed.NewSet(func(d *device) model.Key { return d.key }),
+		paths:      keyed.NewSet(func(p *paths) model.Key { return p.device }),
 		byEndpoint: map[netip.AddrPort]*device{},
 		gateways:   map[gateway.ID]*peer{},
 		steering:   steering{placer: placement.NewPlacer(cfg.Self)},

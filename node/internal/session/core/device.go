@@ -12,9 +12,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// device is all that this gateway knows about a device, apart from the rows in the session table. Every gateway has a
-// record of each device with a NAT mapping, so the state that few devices have is behind pointers, which are nil for
-// the others.
+// device is all that this gateway knows about a device, apart from its rows in the session table and its NAT mappings.
+// A gateway has a record only while it serves the device, has to decide about it, or has its recent transitions. The
+// state that few devices have is behind pointers, which are nil for the others.
 type device struct {
 	key     model.Key
 	phase   Phase
@@ -44,8 +44,6 @@ type device struct {
 	takeover  *takeover
 	presence  *presence
 	dial      *dialTarget
-
-	paths paths
 }
 
 // repair is the state of the attempts to restore a device's route.
@@ -65,10 +63,10 @@ func (d *device) repairing() *repair {
 
 // device returns the record of a device, and adds the record if there is none.
 func (c *Core) device(k model.Key) *device {
-	d := c.devices[k]
+	d := c.devices.Get(k)
 	if d == nil {
 		d = &device{key: k}
-		c.devices[k] = d
+		c.devices.Put(d)
 		c.all = append(c.all, d)
 		c.setTimerOnce(timerTidy, tidyInterval)
 	}
@@ -80,7 +78,7 @@ var noDevice device
 
 // peek returns the record of a device for reading.
 func (c *Core) peek(k model.Key) *device {
-	if d := c.devices[k]; d != nil {
+	if d := c.devices.Get(k); d != nil {
 		return d
 	}
 	return &noDevice
@@ -146,7 +144,7 @@ func (c *Core) tidy() {
 		}
 		if d.isIdle() {
 			c.setEndpoint(d, netip.AddrPort{})
-			delete(c.devices, d.key)
+			c.devices.Delete(d.key)
 		}
 		return d.isIdle()
 	})
@@ -159,7 +157,7 @@ func (c *Core) tidy() {
 }
 
 func (d *device) isIdle() bool {
-	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history)+len(d.paths.open) == 0 &&
+	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history) == 0 &&
 		d.decision == nil && d.dial == nil
 }
 

@@ -249,7 +249,7 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		c.enter(d, Claimed, why, row.Gateway)
 		row.Endpoint, row.Proxy = route.Addr, route.Proxy
 		if why != GatewayDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
-			route.Addr, _ = d.paths.address(c.self)
+			route.Addr, _ = c.mappings(d.key).address(c.self)
 		}
 		claims = append(claims, row)
 		batch.Imports = append(batch.Imports, DeviceRoute{d.key, route})

@@ -17,7 +17,7 @@ func (c *Core) awaitsHolder(row placement.Session) bool {
 	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Gateway) {
 		return false
 	}
-	return row.Roaming.IgnoresPaths() || len(c.liveMappings(c.peek(row.Device))) == 0
+	return row.Roaming.IgnoresPaths() || len(c.liveMappings(row.Device)) == 0
 }
 
 // awaitsHolderReview reports whether rerouting should be left to reviewHolders. That is the case if a datagram has come

@@ -24,7 +24,7 @@ type Path struct {
 	Boot int64 `cbor:"3,keyasint,omitempty"`
 }
 
-// path is a Path within a device's record. Every gateway stores the mappings of all gateways, so it is packed into 32
+// path is a Path within the paths of a device. Every gateway stores the mappings of all gateways, so it is packed into 32
 // bytes.
 type path struct {
 	gateway unique.Handle[gateway.ID]
@@ -43,11 +43,23 @@ func (p path) addr() netip.AddrPort {
 
 func (p path) bootedSince(t time.Time) bool { return int64(p.booted) >= t.Unix() }
 
-// paths holds the NAT mappings of one device.
+// paths holds the NAT mappings of one device. Every gateway has them, so that all compute the same successors.
 type paths struct {
+	device  model.Key
 	open    []path
 	session path      // the session's entry gateway and endpoint; zero: unknown
 	since   time.Time // when the first mapping opened
+}
+
+// noPaths stands in for the paths of a device without NAT mappings.
+var noPaths paths
+
+// mappings returns the NAT mappings of a device. Only setPath may add a mapping.
+func (c *Core) mappings(k model.Key) *paths {
+	if p := c.paths.Get(k); p != nil {
+		return p
+	}
+	return &noPaths
 }
 
 func (p *paths) index(n gateway.ID) int {
@@ -78,14 +90,13 @@ func (p *paths) set(n gateway.ID, at netip.AddrPort, now time.Time) (changed boo
 	switch i := p.index(n); {
 	case i >= 0 && p.open[i].addr() == at, i < 0 && !at.IsValid():
 		return false
-	case !at.IsValid() && len(p.open) == 1:
-		*p = paths{}
 	case !at.IsValid():
 		p.open = slices.Delete(p.open, i, i+1)
 	case i >= 0:
 		p.open[i].ip, p.open[i].port = at.Addr().As16(), at.Port()
 	case len(p.open) == 0:
-		*p = paths{open: []path{newPath(n, at)}, since: now}
+		p.open = []path{newPath(n, at)}
+		p.since = now
 	default:
 		p.open = append(p.open, newPath(n, at))
 	}
@@ -112,22 +123,28 @@ func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (le
 // setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address
 // removes the mapping.
 func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bool) {
-	if c.devices[k] == nil && (!at.IsValid() || len(c.devices) >= maxDevices) {
+	p := c.paths.Get(k)
+	if p == nil {
+		if !at.IsValid() || c.paths.Len() >= maxDevices {
+			return false
+		}
+		p = &paths{device: k}
+		c.paths.Put(p)
+	}
+	was, _ := p.address(n)
+	if !p.set(n, at, c.now) {
 		return false
 	}
-	d := c.device(k)
-	was, _ := d.paths.address(n)
-	if !d.paths.set(n, at, c.now) {
-		return false
-	}
+	c.forgetIfClosed(p)
 	if n == c.self {
 		c.reportChange(k, 0)
 	}
 	row, served := c.table.Serving(k)
-	if served && len(d.paths.open) > 0 && d.paths.session == (path{}) {
-		d.paths.session = newPath(row.Entry(), row.Endpoint)
+	if served && p.session == (path{}) {
+		p.session = newPath(row.Entry(), row.Endpoint)
 	}
 	if served && row.Gateway == c.self {
+		d := c.device(k)
 		c.reviewCopy(d)
 		if at.IsValid() && n != c.self { // another gateway may reach the device now
 			d.allowTransfer()
@@ -140,23 +157,33 @@ func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bo
 	return true
 }
 
+// forgetIfClosed removes the paths of a device whose last NAT mapping has closed.
+func (c *Core) forgetIfClosed(p *paths) {
+	if len(p.open) == 0 {
+		c.paths.Delete(p.device)
+	}
+}
+
 // closeLeftPath removes this gateway's NAT mapping for a device if the serving gateway's row shows that the device has
 // moved. The backup peer reveals its new address only with its next keepalive; until then the row's endpoint is the
 // better guess.
-func (c *Core) closeLeftPath(d *device, row placement.Session) {
-	was, _ := d.paths.address(c.self)
-	if d.paths.follow(row.Entry(), row.Endpoint, c.self) {
-		// otherwise a late event for the last keepalive would reopen the mapping
-		c.emit(CloseBackupPeer{Device: d.key, Endpoint: was})
-		c.reportChange(d.key, 0)
+func (c *Core) closeLeftPath(row placement.Session) {
+	p := c.mappings(row.Device)
+	was, _ := p.address(c.self)
+	if !p.follow(row.Entry(), row.Endpoint, c.self) {
+		return
 	}
+	c.forgetIfClosed(p)
+	// otherwise a late event for the last keepalive would reopen the mapping
+	c.emit(CloseBackupPeer{Device: row.Device, Endpoint: was})
+	c.reportChange(row.Device, 0)
 }
 
 // pathsOf returns a gateway's NAT mappings.
 func (c *Core) pathsOf(n gateway.ID) (all []Path) {
-	for _, d := range c.all {
-		if at, open := d.paths.address(n); open {
-			all = append(all, Path{Device: d.key, Endpoint: at})
+	for p := range c.paths.All() {
+		if at, open := p.address(n); open {
+			all = append(all, Path{Device: p.device, Endpoint: at})
 		}
 	}
 	return all
@@ -221,7 +248,7 @@ func (c *Core) reportPaths(p *peer) {
 		r.Paths = c.pathsOf(c.self)
 	}
 	for _, k := range slices.SortedFunc(maps.Keys(backlog.changed), compareKeys) {
-		at, _ := c.peek(k).paths.address(c.self)
+		at, _ := c.mappings(k).address(c.self)
 		r.Paths = append(r.Paths, Path{k, at, backlog.changed[k]})
 	}
 	p.reports = pathReports{wanted: true, inFlight: true}
@@ -268,10 +295,11 @@ func (c *Core) onPathReport(r PathReport) {
 		c.emit(FormerPaths(former))
 	}
 	for _, p := range r.Paths {
-		wasOpen := c.peek(p.Device).paths.has(r.Sender)
+		wasOpen := c.mappings(p.Device).has(r.Sender)
 		c.setPath(p.Device, r.Sender, p.Endpoint)
-		if d := c.devices[p.Device]; d != nil && p.Boot != 0 {
-			c.noteBoot(d, r.Sender, p.Boot, wasOpen)
+		known := c.paths.Get(p.Device) != nil || c.devices.Get(p.Device) != nil
+		if known && p.Boot != 0 {
+			c.noteBoot(c.device(p.Device), r.Sender, p.Boot, wasOpen)
 		}
 	}
 }

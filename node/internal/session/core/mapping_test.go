@@ -2,10 +2,12 @@ package core
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
 )
 
 func TestPathClosesWhenDeviceLeaves(t *testing.T) {
@@ -33,5 +35,31 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 		if closed := len(p.open) == 0; closed != c.closes {
 			t.Errorf("%s: the paths to %v are open, want this gateway's path closed: %v", name, p.gateways(), c.closes)
 		}
+	}
+}
+
+// A backup gateway needs the device's NAT mappings to compute the successors, and nothing else.
+func TestBackupGatewayKeepsOnlyMappings(t *testing.T) {
+	l := newLoneCore()
+	serving, other := gateway.ID{2}, gateway.ID{3}
+	l.meshEvent(mesh.Up, mesh.Member{ID: serving, Status: mesh.Alive})
+	l.peerServes(serving)
+	l.servedBy(t, serving)
+	l.input(BackupPeerEvent{Device: loneDevice, Endpoint: loneEndpoint, NewKeys: true, Initiated: l.clock})
+	l.input(PathReport{Sender: other, Paths: []Path{{Device: loneDevice, Endpoint: loneEndpoint}}})
+	l.pass(2 * tidyInterval)
+	l.input(BackupPeerEvent{Device: loneDevice, Endpoint: loneEndpoint})
+	if got := l.devices.Len(); got != 0 {
+		t.Errorf("after a keepalive the core has %d records of devices, want none", got)
+	}
+	want := []gateway.ID{l.self, other}
+	if got := l.mappings(loneDevice).gateways(); !slices.Equal(got, want) {
+		t.Errorf("the device has mappings for %v, want %v", got, want)
+	}
+
+	l.input(BackupPeerEvent{Device: loneDevice})
+	l.input(PathReport{Sender: other, Paths: []Path{{Device: loneDevice}}})
+	if got := l.paths.Len(); got != 0 {
+		t.Errorf("after the last mapping has closed, the core has the paths of %d devices, want none", got)
 	}
 }

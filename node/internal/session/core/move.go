@@ -261,7 +261,7 @@ func (c *Core) awaitsRelief() bool {
 // mayServe reports whether a successor may reach one of this gateway's devices, directly or through a proxy. A
 // device whose backup peers reach this gateway, but not the successor, is probably kept from the successor by a firewall.
 func (c *Core) mayServe(to gateway.ID, own placement.Session) bool {
-	paths := &c.peek(own.Device).paths
+	paths := c.mappings(own.Device)
 	blocked := c.fileListsBackup(own.Device, to) && paths.has(c.self) && !paths.has(to)
 	follows := !blocked && (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
 	return follows || c.entryOf(own) != c.self || c.canProxy(to)

@@ -177,7 +177,7 @@ func LinkedSuccessors(view peers.View) []Successor {
 func (c *Core) successors(row placement.Session, candidates []placement.Candidate) []gateway.ID {
 	ranked := placement.Successors(row.Device, row.Gateway, candidates)
 	entry := c.firstSuccessor(row)
-	open := c.peek(row.Device).paths.has
+	open := c.mappings(row.Device).has
 	placement.Prefer(ranked, open) // even for a non-roaming device: its client may since have been replaced
 	if site := c.world.Settings.siteOf(row.Gateway); site != nil {
 		placement.Site{Has: site, Overflow: c.overflowOf(row.Gateway)}.First(row.Device, ranked, candidates, open)

@@ -96,7 +96,7 @@ func (c *Core) newPeerTest() *peerTest {
 		next := choice{takeover: *d.takeover}
 		if c.nonRoaming(next.row) {
 			next.doubt = 2
-		} else if !d.paths.has(c.self) && next.row.Roaming != placement.Follows {
+		} else if !c.mappings(d.key).has(c.self) && next.row.Roaming != placement.Follows {
 			next.doubt = 1
 		}
 		choices = append(choices, next)

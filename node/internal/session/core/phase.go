@@ -75,10 +75,10 @@ func (c *Core) onRemoteRow(row placement.Session) {
 	if row.Proxy == c.self {
 		c.emit(ReviewChannels{row.Device})
 	}
-	if d := c.devices[row.Device]; d != nil {
-		if !row.Released && !row.Claimed {
-			c.closeLeftPath(d, row)
-		}
+	if !row.Released && !row.Claimed {
+		c.closeLeftPath(row)
+	}
+	if d := c.devices.Get(row.Device); d != nil {
 		c.applyRow(d)
 		if c.isLeftByPeerTest(d, row) {
 			c.reclaim(d, DroppedByBoth, gateway.ID{})
@@ -111,7 +111,7 @@ func (c *Core) applyRow(d *device) {
 	case !row.Claimed:
 		c.drop(d, ConfirmedElsewhere, row.Gateway)
 	// the claim may never reach the device, so the handshake goes on; see lacksMapping
-	case d.phase == Initiating && d.paths.has(c.self) && !d.paths.has(row.Gateway) && !c.lives(row.Proxy):
+	case d.phase == Initiating && c.mappings(d.key).has(c.self) && !c.mappings(d.key).has(row.Gateway) && !c.lives(row.Proxy):
 	case d.phase == Initiating:
 		c.drop(d, ClaimedElsewhere, row.Gateway)
 	case d.phase.sends():
@@ -308,7 +308,7 @@ func confirmation(e vpn.Event) Reason {
 // onNewRoute reacts to a row of this gateway that has a new route, or new keys. The copy may wait for the delay.
 func (c *Core) onNewRoute(d *device, row placement.Session, delay time.Duration) {
 	d.proxied = !row.Proxy.IsZero()
-	c.closeLeftPath(d, row)
+	c.closeLeftPath(row)
 	c.reviewCopyWithin(d, delay)
 }
 

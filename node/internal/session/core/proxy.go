@@ -62,7 +62,7 @@ func (c *Core) withDirect(k model.Key, r vpn.Route, at netip.AddrPort) vpn.Route
 // addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which
 // another gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
 func (c *Core) addressOf(k model.Key, seen netip.AddrPort) netip.AddrPort {
-	if own, open := c.peek(k).paths.address(c.self); open {
+	if own, open := c.mappings(k).address(c.self); open {
 		return own
 	}
 	return seen
@@ -156,7 +156,7 @@ func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 	c.rnd.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	for _, s := range others[:min(len(others), maxSpareChannels)] {
 		r := through(s.Node, row)
-		if at, open := d.paths.address(s.Node); !shared {
+		if at, open := c.mappings(d.key).address(s.Node); !shared {
 			r.Local = netip.Addr{}
 			if open && at.Addr() == r.Addr.Addr() { // otherwise the mapping is older than the change of network
 				r.Addr = at
@@ -339,7 +339,7 @@ func (c *Core) awaitsTransfer(d *device, own placement.Session) bool {
 // device has not followed. The successors with a mapping rank first, but they may have been late. They leave a claimed
 // device alone, although they may be the only gateways that the device's NAT admits.
 func (c *Core) lacksMapping(d *device) bool {
-	return d.invited != nil && !c.lives(d.invited.Proxy) && !d.paths.has(c.self) &&
+	return d.invited != nil && !c.lives(d.invited.Proxy) && !c.mappings(d.key).has(c.self) &&
 		c.read.Activity(d.key).Confirmed && !c.heardWithin(d.key, lastKeepaliveRetry)
 }
 
@@ -351,7 +351,7 @@ func (c *Core) searchNext(d *device, own placement.Session) {
 	if c.partition.holdsBack(own.Proxy) || c.isBalanced(own) { // an unreachable proxy may be serving the device itself
 		return
 	}
-	open, r := placement.Prefer(c.liveMappings(d), func(n gateway.ID) bool { return n == c.self }), d.repairing()
+	open, r := placement.Prefer(c.liveMappings(d.key), func(n gateway.ID) bool { return n == c.self }), d.repairing()
 	i := slices.IndexFunc(open, func(n gateway.ID) bool { return !slices.Contains(r.searched, n) })
 	if i >= 0 && d.phase.tries() && !c.now.Before(r.nextSearch) {
 		r.searched = append(r.searched, open[i])
@@ -370,7 +370,7 @@ func (d *device) endSearch() {
 // hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts
 // devices.
 func (c *Core) hasOtherPath(row placement.Session) bool {
-	return !c.nonRoaming(row) && slices.ContainsFunc(c.peek(row.Device).paths.gateways(), func(n gateway.ID) bool {
+	return !c.nonRoaming(row) && slices.ContainsFunc(c.mappings(row.Device).gateways(), func(n gateway.ID) bool {
 		return n != row.Gateway && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
 	})
 }
@@ -433,7 +433,7 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	}
 	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has
 	// changed since that attempt, send just one keepalive.
-	open := d.paths.has(c.self)
+	open := c.mappings(d.key).has(c.self)
 	served := last.Gateway == c.self && !last.Released
 	at := row.Endpoint
 	period := vpn.DirectTrial

@@ -45,12 +45,12 @@ func (c *Core) fileListsBackup(k model.Key, n gateway.ID) bool {
 // hasBackupPeer reports whether a device has a NAT mapping for a gateway, or will open one according to its
 // configuration file.
 func (c *Core) hasBackupPeer(k model.Key, n gateway.ID) bool {
-	return c.peek(k).paths.has(n) || c.fileListsBackup(k, n)
+	return c.mappings(k).has(n) || c.fileListsBackup(k, n)
 }
 
 // liveMappings returns the live gateways for which a device's backup peers hold a NAT mapping open.
-func (c *Core) liveMappings(d *device) []gateway.ID {
-	return slices.DeleteFunc(d.paths.gateways(), func(n gateway.ID) bool { return !c.lives(n) })
+func (c *Core) liveMappings(k model.Key) []gateway.ID {
+	return slices.DeleteFunc(c.mappings(k).gateways(), func(n gateway.ID) bool { return !c.lives(n) })
 }
 
 // trustedMappings returns the gateways to which the row's device is expected to roam. Normally these are all gateways
@@ -60,7 +60,7 @@ func (c *Core) liveMappings(d *device) []gateway.ID {
 // the device is in state Filtered and has a mapping that its latest configuration file does not list. learnRoute
 // ignores such mappings, so it records Filtered even if the device failed to roam despite one.
 func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
-	open := c.peek(row.Device).paths.gateways()
+	open := c.mappings(row.Device).gateways()
 	unnamed := func(n gateway.ID) bool { return n != row.Entry() && c.lives(n) && !c.fileListsBackup(row.Device, n) }
 	if row.Roaming.IgnoresPaths() {
 		return nil
@@ -74,7 +74,7 @@ func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
 // reaches reports whether a gateway is known to reach the row's device. Other gateways may reach the device too,
 // because most devices on a LAN need no NAT mapping.
 func (c *Core) reaches(n gateway.ID, row placement.Session) bool {
-	return n == c.firstSuccessor(row) || (!row.Roaming.IgnoresPaths() && c.peek(row.Device).paths.has(n))
+	return n == c.firstSuccessor(row) || (!row.Roaming.IgnoresPaths() && c.mappings(row.Device).has(n))
 }
 
 // nonRoaming reports whether the row's device is known to accept replies only from the address that it sends to. If the
@@ -88,7 +88,7 @@ func (c *Core) nonRoaming(row placement.Session) bool {
 	if row.Roaming.IgnoresPaths() || c.keepsEndpoint(row.Device) {
 		return true
 	}
-	return row.Roaming == placement.Filtered && len(c.peek(row.Device).paths.open) == 0
+	return row.Roaming == placement.Filtered && len(c.mappings(row.Device).open) == 0
 }
 
 // keepsEndpoint reports whether a device's kind of client sends only to the endpoint in the device's file.
@@ -101,7 +101,7 @@ func (c *Core) keepsEndpoint(k model.Key) bool {
 // non-roaming, or it has one peer and has never been asked to follow another gateway.
 func (c *Core) mayNeedEntry(row placement.Session) bool {
 	f := c.fileOf(row.Device)
-	onePeer := (len(f.Backups) == 0 || f.Renewed) && len(c.peek(row.Device).paths.open) == 0
+	onePeer := (len(f.Backups) == 0 || f.Renewed) && len(c.mappings(row.Device).open) == 0
 	return c.nonRoaming(row) || (onePeer && row.Roaming != placement.Follows)
 }
 
@@ -161,7 +161,7 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 	}
 	isOther := func(n gateway.ID) bool { return !n.IsZero() && n != row.Gateway }
 	mayRoam := row.Proxy.IsZero() && !row.Roaming.IgnoresPaths()
-	if mayRoam && slices.ContainsFunc(c.liveMappings(c.peek(row.Device)), isOther) {
+	if mayRoam && slices.ContainsFunc(c.liveMappings(row.Device), isOther) {
 		return row.Entry()
 	}
 	if isOther(v.Holder) {
@@ -215,7 +215,7 @@ func (c *Core) balancerOf(row placement.Session) Balancer {
 		}
 		return b
 	}
-	if hasMapping := len(c.peek(row.Device).paths.open) > 0; hasMapping {
+	if hasMapping := len(c.mappings(row.Device).open) > 0; hasMapping {
 		return Balancer{}
 	}
 	record, _ := c.read.Device(row.Device)
@@ -324,7 +324,7 @@ func (c *Core) mayLearn(k model.Key, n gateway.ID) bool {
 	switch {
 	case c.keepsEndpoint(k):
 		return false
-	case c.world.Settings.AnyAddress, f.Client != nil, c.peek(k).paths.has(n):
+	case c.world.Settings.AnyAddress, f.Client != nil, c.mappings(k).has(n):
 		return true
 	case f.Renewed:
 		return false
@@ -342,7 +342,7 @@ func (c *Core) allowsDirect(n gateway.ID, row placement.Session, hasMapping bool
 
 // maySendDirectly is allowsDirect for a running session: only a NAT mapping that is open now counts.
 func (c *Core) maySendDirectly(n gateway.ID, row placement.Session) bool {
-	return c.allowsDirect(n, row, c.peek(row.Device).paths.has(n))
+	return c.allowsDirect(n, row, c.mappings(row.Device).has(n))
 }
 
 // mayAnswerDirectly is like allowsDirect, for the response to an initiation. It treats a backup gateway in the device's
@@ -370,7 +370,7 @@ func (c *Core) Outlook(row placement.Session) Outlook {
 		Virtual:  c.virtualOf(row),
 		Balancer: c.balancerOf(row),
 		Shared:   c.sharesAddress(row),
-		Mappings: c.liveMappings(c.peek(row.Device)),
+		Mappings: c.liveMappings(row.Device),
 		Trusted:  c.trustedMappings(row),
 	}
 }

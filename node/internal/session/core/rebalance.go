@@ -247,7 +247,7 @@ type targetReach struct {
 }
 
 func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) targetReach {
-	mapped := len(d.paths.open) > 0
+	mapped := len(c.mappings(d.key).open) > 0
 	return targetReach{
 		roaming:    row.Roaming,
 		isEntry:    c.entryOf(row) == to.Node,

@@ -138,13 +138,13 @@ func (c *Core) sendCopies() {
 // onCopied records which copies a successor has taken, and schedules another attempt for the others.
 func (c *Core) onCopied(in Copied) {
 	for _, k := range in.Taken {
-		if d := c.devices[k]; d != nil && d.standby.sentTo == in.To.Node { // otherwise the device has newer keys by now
+		if d := c.devices.Get(k); d != nil && d.standby.sentTo == in.To.Node { // otherwise the device has newer keys by now
 			d.standby = standbyCopy{holder: in.To.Node, incarnation: in.To.Incarnation}
 		}
 	}
 	candidates := Successors(c.world.Peers)
 	for _, k := range in.Devices {
-		d := c.devices[k]
+		d := c.devices.Get(k)
 		if d == nil {
 			continue
 		}

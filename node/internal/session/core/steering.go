@@ -235,8 +235,8 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 // NAT mapping. On a first connection the mappings are still opening, so place also prefers the backup gateways in the
 // device's file.
 func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here bool) {
-	open := c.liveMappings(d)
-	if len(open) == 0 || c.now.Sub(d.paths.since) < settleTime {
+	open := c.liveMappings(d.key)
+	if len(open) == 0 || c.now.Sub(c.mappings(d.key).since) < settleTime {
 		backups := c.fileOf(d.key).Backups
 		if len(backups) == 0 {
 			open = nil // it is not known which mappings will still open, so prefer no gateway

@@ -58,7 +58,7 @@ func TestSweepSkipsNoDeviceWhileOthersAreForgotten(t *testing.T) {
 	if len(seen) != manyDevices {
 		t.Errorf("the pass has found %d devices with a session, want %d", len(seen), manyDevices)
 	}
-	if len(l.all) != manyDevices || len(l.devices) != manyDevices {
-		t.Errorf("the core lists %d devices and finds %d by key, want %d", len(l.all), len(l.devices), manyDevices)
+	if len(l.all) != manyDevices || l.devices.Len() != manyDevices {
+		t.Errorf("the core lists %d devices and finds %d by key, want %d", len(l.all), l.devices.Len(), manyDevices)
 	}
 }

@@ -254,5 +254,5 @@ func (c *Core) becomesProxy(d *device) bool {
 	}
 	triesOthers := c.world.Own.Evacuates() || c.world.Own.Standby
 	return row.Proxy == c.self &&
-		(!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(d.paths.gateways(), untried))
+		(!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(c.mappings(d.key).gateways(), untried))
 }
