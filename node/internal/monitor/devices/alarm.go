@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -63,7 +64,7 @@ func (a *Alarm) Valid() bool {
 type symptoms struct {
 	mu          sync.Mutex // guards the fields below
 	refusals    map[model.Key]refusals
-	alternation map[model.Key]alternation
+	alternation *keyed.Set[model.Key, alternation] // see watchAlternation
 	portChanges map[model.Key]portChange
 }
 
@@ -71,9 +72,12 @@ func (s *symptoms) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.refusals, func(_ model.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
-	maps.DeleteFunc(s.alternation, func(_ model.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
 	s.refusals = shrunk(s.refusals)
-	s.alternation = shrunk(s.alternation)
+	for t := range s.alternation.All() {
+		if now.Sub(t.served) > vpn.RejectAfterTime {
+			s.alternation.Delete(t.device)
+		}
+	}
 }
 
 // shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after
@@ -110,7 +114,7 @@ type AlarmMonitor struct {
 func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 	return &AlarmMonitor{cfg: cfg, symptoms: symptoms{
 		refusals:    map[model.Key]refusals{},
-		alternation: map[model.Key]alternation{},
+		alternation: keyed.NewSet(func(t *alternation) model.Key { return t.device }),
 		portChanges: map[model.Key]portChange{},
 	}}
 }
@@ -198,20 +202,41 @@ func (m *AlarmMonitor) announceIfSilent(a Alarm) {
 	}
 }
 
-// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The
-// third address change raises the alarm. Only the gateway in that row announces it, because the other gateways may have
+// watchAlternation examines a confirmed row, from any gateway, to detect two machines that use the same key. The third
+// address change raises the alarm. Only the gateway in that row announces it, because the other gateways may have
 // missed a row.
 func (m *AlarmMonitor) watchAlternation(row placement.Session) {
-	m.symptoms.mu.Lock()
-	t := m.symptoms.alternation[row.Device]
-	twice := t.observe(row, time.Now())
-	m.symptoms.alternation[row.Device] = t
-	m.symptoms.mu.Unlock()
-	if twice && row.Gateway == m.cfg.Self {
-		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
-		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
-		m.announceAlarm(a)
+	if addresses, twice := m.symptoms.noteConfirmed(row, m.cfg.Self, time.Now()); twice {
+		m.announceAlarm(Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: addresses})
 	}
+}
+
+// noteConfirmed records a confirmed row, and reports whether gateway self must announce that the key is used at two
+// addresses, which it returns sorted. A gateway tracks a device only from its own first row on, and until its own last
+// keys have expired. If the machines use different gateways, the first of these gateways sees all changes.
+func (s *symptoms) noteConfirmed(
+	row placement.Session, self gateway.ID, now time.Time,
+) (addresses [2]netip.AddrPort, twice bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := s.alternation.Get(row.Device)
+	if row.Gateway != self {
+		if t != nil {
+			t.observe(row, now)
+		}
+		return addresses, false
+	}
+	if t == nil {
+		t = &alternation{device: row.Device}
+		s.alternation.Put(t)
+	}
+	t.served = now
+	if !t.observe(row, now) {
+		return addresses, false
+	}
+	addresses = [...]netip.AddrPort{t.last, t.other}
+	slices.SortFunc(addresses[:], netip.AddrPort.Compare)
+	return addresses, true
 }
 
 // ReportTwin announces that a second machine has the identity of a connected device. The argument from is that
@@ -338,9 +363,10 @@ const alternationWindow = time.Minute
 
 // alternation tracks the addresses from which a device confirms new keys.
 type alternation struct {
+	device      model.Key
 	entry       gateway.ID
 	index       uint32
-	at          time.Time // when the last keys were confirmed
+	served      time.Time // when this gateway last wrote a confirmed row
 	last, other netip.AddrPort
 	changes     [3]time.Time // times of the switches between last and other, newest first
 }
@@ -354,7 +380,6 @@ func (t *alternation) observe(row placement.Session, now time.Time) bool {
 	moved := row.Entry() != t.entry
 	t.entry = row.Entry()
 	t.index = row.Index
-	t.at = now
 	switch {
 	case row.Endpoint == t.last:
 		return false

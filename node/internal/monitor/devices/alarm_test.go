@@ -41,6 +41,53 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+// Two machines with one key take turns at the first two of three gateways.
+func TestOnlyServingGatewaysTrackAlternation(t *testing.T) {
+	ids := []gateway.ID{{1}, {2}, {3}}
+	endpoints := [2]netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:1"), netip.MustParseAddrPort("198.51.100.1:1")}
+	var gateways []*symptoms
+	for range ids {
+		gateways = append(gateways, &NewAlarmMonitor(AlarmConfig{}).symptoms)
+	}
+	now := time.Unix(0, 0)
+	var index uint32
+	var reports [][2]netip.AddrPort
+	confirm := func(machine int, after time.Duration) {
+		now = now.Add(after)
+		index++
+		row := placement.Session{Gateway: ids[machine], Endpoint: endpoints[machine], Index: index}
+		for i, s := range gateways {
+			if addresses, twice := s.noteConfirmed(row, ids[i], now); twice {
+				reports = append(reports, addresses)
+			}
+			s.expire(now)
+		}
+	}
+	wantTracked := func(when string, want ...int) {
+		t.Helper()
+		for i, s := range gateways {
+			if got := s.alternation.Len(); got != want[i] {
+				t.Errorf("%s: gateway %d tracks %d devices, want %d", when, i+1, got, want[i])
+			}
+		}
+	}
+
+	for turn := range 5 {
+		confirm(turn%2, 15*time.Second)
+	}
+	if len(reports) == 0 {
+		t.Fatal("noteConfirmed reports nothing after four changes, want two machines")
+	}
+	if reports[0] != endpoints {
+		t.Errorf("noteConfirmed reports the addresses %v, want %v", reports[0], endpoints)
+	}
+	wantTracked("while the machines take turns", 1, 1, 0)
+
+	confirm(0, 2*time.Minute)
+	confirm(0, 2*time.Minute)
+	wantTracked("after two rekeys of the first machine alone", 1, 0, 0)
+}
+
 // One key is in use on two machines if its handshakes alternate quickly between two endpoints.
 func TestAlternation(t *testing.T) {
 	const (
