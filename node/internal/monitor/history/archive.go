@@ -55,7 +55,7 @@ type archive struct {
 	mu       sync.RWMutex // guards the fields below, and the files
 	dayFiles map[dayFileID]summary
 	size     int64 // total size of the day files
-	head     map[dayFileID]map[series]row
+	head     map[dayFileID]dayHead
 	headRows int
 	journal  journal
 }
@@ -67,7 +67,7 @@ func openArchive(dir string, self gateway.ID) (*archive, error) {
 		dir:      dir,
 		self:     self,
 		dayFiles: map[dayFileID]summary{},
-		head:     map[dayFileID]map[series]row{},
+		head:     map[dayFileID]dayHead{},
 		journal:  journal{path: filepath.Join(dir, "journal_"+self.String())},
 	}
 	files, err := os.ReadDir(dir)
@@ -128,17 +128,16 @@ func (a *archive) add(gateway gateway.ID, records []record) {
 	defer a.unlock()
 	for _, r := range records {
 		id := dayFileID{Day: r.Day, Gateway: gateway}
-		old, known := a.head[id][r.Series]
-		if !known {
+		if !a.head[id].has(r.Series) {
 			if a.headRows >= 2*maxHeadRows && gateway != a.self {
 				continue
 			}
 			a.headRows++
-			if a.head[id] == nil {
-				a.head[id] = map[series]row{}
+			if a.head[id].count() == 0 {
+				a.head[id] = newDayHead()
 			}
 		}
-		a.head[id][r.Series] = old.merge(r.Row)
+		a.head[id].merge(r.Series, r.Row)
 	}
 }
 
@@ -164,13 +163,10 @@ func (a *archive) compact(keep retention) error {
 	a.mu.Lock()
 	defer a.unlock()
 	for id, rows := range a.head {
-		src := source{
-			fineIntervals, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil },
-		}
-		if err := a.rewrite(id, keep, src); err != nil {
+		if err := a.rewrite(id, keep, rows.source()); err != nil {
 			return err
 		}
-		a.headRows -= len(rows)
+		a.headRows -= rows.count()
 		delete(a.head, id)
 	}
 	return a.journal.remove()
@@ -244,7 +240,7 @@ func (a *archive) forget(before day) {
 	defer a.unlock()
 	for id, rows := range a.head {
 		if id.Day < before {
-			a.headRows -= len(rows)
+			a.headRows -= rows.count()
 			delete(a.head, id)
 		}
 	}
@@ -325,8 +321,8 @@ func (a *archive) ownInterval(d day, interval int) map[series]total {
 			all[s] = total{rx, tx, r.quality(interval)}
 		}
 	}
-	for s, r := range a.head[id] {
-		note(s, r)
+	for _, s := range a.head[id].series() {
+		note(s, a.head[id].row(s))
 	}
 	if a.dayFiles[id].Intervals != fineIntervals {
 		return all

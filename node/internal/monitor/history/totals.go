@@ -126,10 +126,10 @@ func (a *archive) scanDay(id dayFileID, wanted []series, f func(series, dayRow))
 	each := func(stored source) (err error) {
 		some := wanted
 		if some == nil {
-			some = slices.Compact(slices.Sorted(slices.Values(slices.AppendSeq(stored.series, maps.Keys(a.head[id])))))
+			some = slices.Compact(slices.Sorted(slices.Values(append(stored.series, a.head[id].series()...))))
 		}
 		for _, s := range some {
-			recent := a.head[id][s]
+			recent := a.head[id].row(s)
 			if stored.intervals == coarseIntervals {
 				recent = recent.coarse()
 			}
