@@ -10,6 +10,7 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
 )
@@ -83,7 +84,7 @@ type backupPeerTable struct {
 	filled   chan struct{} // capacity 1; signalled when needsSweep may have become true
 
 	mu             sync.Mutex // guards the fields below and what they point to
-	byDevice       map[Key]*backupPeer
+	byDevice       *keyed.Set[Key, backupPeer]
 	byIndex        map[uint32]*backupPeer
 	expiry         priorityQueue[*backupPeer]
 	changed        []*backupPeer          // peers with a queued event
@@ -95,9 +96,12 @@ type backupPeerTable struct {
 // newBackupPeerTable returns a table that stays empty if the key is zero.
 func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 	t = &backupPeerTable{
-		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*backupPeer{},
+		wake:     make(chan struct{}, 1),
+		filled:   make(chan struct{}, 1),
+		byDevice: keyed.NewSet(func(h *backupPeer) Key { return h.device }),
 		byIndex:  map[uint32]*backupPeer{},
-		resuming: map[uint32]*resumption{}, started: time.Now(),
+		resuming: map[uint32]*resumption{},
+		started:  time.Now(),
 	}
 	if private == (Key{}) {
 		return t, nil
@@ -115,7 +119,7 @@ func (e *Engine) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
 	t := e.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if h := t.byDevice[k]; h != nil {
+	if h := t.byDevice.Get(k); h != nil {
 		addr = h.addr
 	}
 	return addr, addr.IsValid()
@@ -127,7 +131,7 @@ func (e *Engine) CloseBackupPeer(k Key, addr netip.AddrPort) {
 	t := e.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if h := t.byDevice[k]; h != nil && h.addr == addr {
+	if h := t.byDevice.Get(k); h != nil && h.addr == addr {
 		t.report(h, netip.AddrPort{})
 	}
 }
@@ -169,7 +173,7 @@ func (e *Engine) watchBackupPeers(ctx context.Context) error {
 func (t *backupPeerTable) needsSweep() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.byDevice)+len(t.changed)+len(t.former)+len(t.resuming)+len(t.unknownSources) > 0
+	return t.byDevice.Len()+len(t.changed)+len(t.former)+len(t.resuming)+len(t.unknownSources) > 0
 }
 
 func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
@@ -263,13 +267,13 @@ func (t *backupPeerTable) expireFirst(now time.Duration) bool {
 
 // add adds a backup peer, unless the table has it already. Called with mu held.
 func (t *backupPeerTable) add(h *backupPeer, now time.Duration) {
-	if t.byDevice[h.device] == h {
+	if t.byDevice.Get(h.device) == h {
 		return
 	}
-	t.byDevice[h.device] = h
+	t.byDevice.Put(h)
 	h.at = now + backupPeerTimeout
 	t.expiry.push(h)
-	if len(t.byDevice) == 1 {
+	if t.byDevice.Len() == 1 {
 		wake(t.filled)
 	}
 }
@@ -282,7 +286,7 @@ func (t *backupPeerTable) drop(devices ...Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, k := range devices {
-		if h := t.byDevice[k]; h != nil {
+		if h := t.byDevice.Get(k); h != nil {
 			t.erase(h)
 		}
 	}
@@ -294,7 +298,7 @@ func (t *backupPeerTable) erase(h *backupPeer) {
 	t.eraseKey(&h.current)
 	t.eraseKey(&h.next)
 	h.secret.Erase()
-	delete(t.byDevice, h.device)
+	t.byDevice.Delete(h.device)
 	t.expiry.remove(h)
 }
 
@@ -366,7 +370,7 @@ func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
 func (t *backupPeerTable) handshakes(device Key) (unconfirmed netip.AddrPort, confirmed time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if h := t.byDevice[device]; h != nil {
+	if h := t.byDevice.Get(device); h != nil {
 		return h.next.from, h.current.created
 	}
 	return netip.AddrPort{}, 0
@@ -397,7 +401,7 @@ func (t *backupPeerTable) respond(in *noise.Incoming, d Device, from netip.AddrP
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.byDevice[d.Key] != h || h.lastAnswered() != ts {
+	if t.byDevice.Get(d.Key) != h || h.lastAnswered() != ts {
 		return nil, errDead
 	}
 	t.eraseKey(&h.next)
@@ -412,7 +416,7 @@ func (t *backupPeerTable) respond(in *noise.Incoming, d Device, from netip.AddrP
 // secret returns the static shared secret. It costs one X25519 unless the device is in the table.
 func (t *backupPeerTable) secret(device *noise.Remote) (noise.Secret, error) {
 	t.mu.Lock()
-	if h := t.byDevice[device.Key]; h != nil {
+	if h := t.byDevice.Get(device.Key); h != nil {
 		defer t.mu.Unlock()
 		return h.secret, nil
 	}
@@ -433,7 +437,7 @@ func (t *backupPeerTable) recordTimestamp(
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	h := t.byDevice[d.Key]
+	h := t.byDevice.Get(d.Key)
 	if h == nil {
 		h = &backupPeer{device: d.Key}
 	}
@@ -609,7 +613,7 @@ func (t *backupPeerTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
 		if len(batch) == resumeBatch {
 			return batch
 		}
-		if t.byDevice[k] == nil || !t.byDevice[k].addr.IsValid() {
+		if h := t.byDevice.Get(k); h == nil || !h.addr.IsValid() {
 			batch[k] = addr
 		}
 		delete(t.former, k)
@@ -695,7 +699,7 @@ func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 func (t *backupPeerTable) reopen(r *resumption, k *noise.Keys, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	h := t.byDevice[r.device]
+	h := t.byDevice.Get(r.device)
 	if t.resuming[r.Local] != r || (h != nil && h.addr.IsValid()) {
 		return false
 	}

@@ -153,7 +153,7 @@ func (e *Engine) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 func (m *importedSessions) dropUnder(id *clusterIdentity) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, h := range m.byDevice {
+	for h := range m.byDevice.All() {
 		if h.identity == id {
 			m.erase(h)
 		}

@@ -24,7 +24,7 @@ func TestMinCountersOfADeadSuccessorEnd(t *testing.T) {
 			time.Sleep(due - a.now())
 			due = a.imports.expire(a.now())
 		}
-		if len(a.imports.unreported) != 0 || len(a.imports.records) != 0 {
+		if len(a.imports.unreported) != 0 || a.imports.records.Len() != 0 {
 			t.Error("the minimum counters are kept after the last deadline")
 		}
 	})

@@ -280,7 +280,7 @@ func (g *backupGateway) responses() int {
 // confirm passes in the first keepalive of a backup peer, if its initiation has been answered.
 func (g *backupGateway) confirm(device Key, from *vpntest.Endpoint) {
 	synctest.Wait()
-	if h := g.backupPeers.byDevice[device]; h != nil {
+	if h := g.backupPeers.byDevice.Get(device); h != nil {
 		kp := newKeypair(nil, nil, &noise.Keys{Send: h.next.key, Remote: h.next.index}, 0, true)
 		m, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
 		g.handleBackupPeerMessage(m, from, g.now())

@@ -516,7 +516,7 @@ func (m *importedSessions) raiseMinCounters(chunk []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for ; len(chunk) > 0; chunk = chunk[minCounterSize:] {
-		if k := m.records[keyID(chunk)]; k != nil {
+		if k := m.records.Get(keyID(chunk)); k != nil {
 			k.minCounter = max(k.minCounter, le.Uint64(chunk[16:]))
 			if k.inUse != nil {
 				k.inUse.opener.raiseMinCounter(k.minCounter)

@@ -201,7 +201,7 @@ func TestImportRefusals(t *testing.T) {
 	}
 	b.cfg.Lookup = enrolled
 	b.wantImports(t, "after the refusals", 0)
-	if n := len(b.imports.records); n != 0 {
+	if n := b.imports.records.Len(); n != 0 {
 		t.Fatalf("the refused exports have left %d records", n)
 	}
 
@@ -222,7 +222,7 @@ func TestImportRefusals(t *testing.T) {
 	b.wantImports(t, "after Refresh", 1)
 
 	b.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
-	h := b.imports.byDevice[p.Key]
+	h := b.imports.byDevice.Get(p.Key)
 	b.Refresh()
 	b.wantImports(t, "after the device was disabled", 0)
 	wantErased(t, "after the device was disabled", h, 0)
@@ -349,7 +349,7 @@ func TestImportedKeysExpire(t *testing.T) {
 			t.Helper()
 			e.imports.mu.Lock()
 			defer e.imports.mu.Unlock()
-			if got := len(e.imports.records); got != want {
+			if got := e.imports.records.Len(); got != want {
 				t.Errorf("%s: %d records of counters, want %d", when, got, want)
 			}
 		}
@@ -358,7 +358,7 @@ func TestImportedKeysExpire(t *testing.T) {
 			t.Fatal(err)
 		}
 		b.imports.mu.Lock()
-		h := b.imports.byDevice[p.Key]
+		h := b.imports.byDevice.Get(p.Key)
 		b.imports.mu.Unlock()
 		time.Sleep(80*time.Second - time.Millisecond)
 		b.wantImports(t, "just before the keys expire", 1)
@@ -384,7 +384,7 @@ func TestCloseErasesImports(t *testing.T) {
 	if _, err := b.Import(mustExport(t, a, b, p.Key)); err != nil {
 		t.Fatal(err)
 	}
-	h := b.imports.byDevice[p.Key]
+	h := b.imports.byDevice.Get(p.Key)
 	b.Close()
 	b.wantImports(t, "after Close", 0)
 	wantErased(t, "after Close", h, 0)
@@ -410,7 +410,7 @@ func TestImportsAreBounded(t *testing.T) {
 	if _, err := v.put(h); err != nil {
 		t.Errorf("put(a newer export of a known device): %v", err)
 	}
-	if n := len(v.byDevice); n != maxImportedSessions {
+	if n := v.byDevice.Len(); n != maxImportedSessions {
 		t.Errorf("%d sessions are stored, want %d", n, maxImportedSessions)
 	}
 }

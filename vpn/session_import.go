@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/noise"
 )
 
@@ -321,8 +322,8 @@ const (
 //	                  └─ 180 s, Refresh, Close ─► erased
 type importedSessions struct {
 	mu            sync.Mutex // guards the fields below and the keyRecord values
-	byDevice      map[Key]*importedSession
-	records       map[keyID]*keyRecord
+	byDevice      *keyed.Set[Key, importedSession]
+	records       *keyed.Set[keyID, keyRecord]
 	sessionExpiry priorityQueue[*importedSession]
 	recordExpiry  priorityQueue[*keyRecord]
 	unreported    []*keypair    // exported keypairs whose successor needs a new minimum counter
@@ -378,7 +379,10 @@ func (h *importedSession) supersedes(other *importedSession) bool {
 }
 
 func newImportedSessions() *importedSessions {
-	return &importedSessions{byDevice: make(map[Key]*importedSession), records: make(map[keyID]*keyRecord)}
+	return &importedSessions{
+		byDevice: keyed.NewSet(func(h *importedSession) Key { return h.device }),
+		records:  keyed.NewSet(func(k *keyRecord) keyID { return k.id }),
+	}
 }
 
 // put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. It
@@ -391,11 +395,11 @@ func (m *importedSessions) put(h *importedSession) (next time.Duration, err erro
 	if h.identity.retired.Load() {
 		return 0, errClusterKey
 	}
-	old := m.byDevice[h.device]
+	old := m.byDevice.Get(h.device)
 	if old != nil && old.supersedes(h) {
 		return 0, errReplaced
 	}
-	if m.closed || (old == nil && len(m.byDevice) >= maxImportedSessions) || len(m.records)+h.n > maxKeyRecords {
+	if m.closed || (old == nil && m.byDevice.Len() >= maxImportedSessions) || m.records.Len()+h.n > maxKeyRecords {
 		return 0, errFull
 	}
 	if m.overlaps(&h.pairs[0]) {
@@ -413,23 +417,23 @@ func (m *importedSessions) put(h *importedSession) (next time.Duration, err erro
 	if old != nil {
 		m.erase(old)
 	}
-	m.byDevice[h.device] = h
+	m.byDevice.Put(h)
 	m.sessionExpiry.push(h)
 	return m.nextExpiry(), nil
 }
 
 // overlaps reports whether some of a keypair's counters may have been stored here before. Called with mu held.
 func (m *importedSessions) overlaps(p *exportedKeypair) bool {
-	k := m.records[p.id]
+	k := m.records.Get(p.id)
 	return k != nil && p.counters.first < k.limit
 }
 
 // record returns the record of a key with the given creation time, adding it if necessary. Called with mu held.
 func (m *importedSessions) record(id keyID, created time.Duration) *keyRecord {
-	k := m.records[id]
+	k := m.records.Get(id)
 	if k == nil {
 		k = &keyRecord{id: id, deadline: deadline{at: created + keyRecordLifetime}}
-		m.records[id] = k
+		m.records.Put(k)
 		m.recordExpiry.push(k)
 	} else if at := created + keyRecordLifetime; at > k.at {
 		k.at = at
@@ -440,7 +444,7 @@ func (m *importedSessions) record(id keyID, created time.Duration) *keyRecord {
 
 // erase removes an import and its keys. Called with mu held.
 func (m *importedSessions) erase(h *importedSession) {
-	delete(m.byDevice, h.device)
+	m.byDevice.Delete(h.device)
 	m.sessionExpiry.remove(h)
 	h.erase()
 }
@@ -450,14 +454,14 @@ func (m *importedSessions) erase(h *importedSession) {
 func (m *importedSessions) take(device Key) *importedSession {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	h := m.byDevice[device]
+	h := m.byDevice.Get(device)
 	if h == nil {
 		return nil
 	}
-	delete(m.byDevice, device)
+	m.byDevice.Delete(device)
 	m.sessionExpiry.remove(h)
 	for i := range h.pairs[:h.n] {
-		if k := m.records[h.pairs[i].id]; k != nil {
+		if k := m.records.Get(h.pairs[i].id); k != nil {
 			h.pairs[i].minCounter = max(h.pairs[i].minCounter, k.minCounter)
 		}
 	}
@@ -468,7 +472,7 @@ func (m *importedSessions) take(device Key) *importedSession {
 func (m *importedSessions) drop(device Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if h := m.byDevice[device]; h != nil {
+	if h := m.byDevice.Get(device); h != nil {
 		m.erase(h)
 	}
 }
@@ -476,7 +480,7 @@ func (m *importedSessions) drop(device Key) {
 func (m *importedSessions) has(device Key) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.byDevice[device] != nil
+	return m.byDevice.Get(device) != nil
 }
 
 // devices returns the devices that have an import.
@@ -501,7 +505,7 @@ func (m *importedSessions) untrackKeypair(kp *keypair) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if k := m.records[s.id]; k != nil && k.inUse == kp {
+	if k := m.records.Get(s.id); k != nil && k.inUse == kp {
 		k.inUse = nil
 	}
 }
@@ -521,13 +525,13 @@ func (m *importedSessions) expire(now time.Duration) (next time.Duration) {
 	}
 	for len(m.recordExpiry) > 0 && m.recordExpiry[0].at <= now {
 		k := m.recordExpiry.pop()
-		delete(m.records, k.id)
+		m.records.Delete(k.id)
 	}
 	if now-m.pruned >= keyRecordLifetime-RejectAfterTime { // often enough to run before the last records expire
 		m.pruned = now
 		m.unreported = slices.DeleteFunc(m.unreported, func(kp *keypair) bool { return kp.expired(now) })
 	}
-	return eraseTime(m.nextExpiry(), len(m.records))
+	return eraseTime(m.nextExpiry(), m.records.Len())
 }
 
 // nextExpiry is the first deadline; 0: there is none. Called with mu held.
@@ -545,10 +549,10 @@ func (m *importedSessions) nextExpiry() (at time.Duration) {
 func (m *importedSessions) clear() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, h := range m.byDevice {
+	for h := range m.byDevice.All() {
 		h.erase()
+		m.byDevice.Delete(h.device)
 	}
-	clear(m.byDevice)
 	m.closed = true
 	m.sessionExpiry = nil
 	m.unreported = nil

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/noise"
 )
 
@@ -152,10 +153,15 @@ func entries[K comparable, V any](mu sync.Locker, m map[K]V) iter.Seq2[K, V] {
 	}
 }
 
-// devicesIn returns the keys of a map that mu guards; see entries.
-func devicesIn[V any](mu sync.Locker, m map[Key]V) (devices []Key) {
-	for k := range entries(mu, m) {
+// devicesIn returns the keys of a set that mu guards, a few perhaps twice. Like entries, it holds mu only while it
+// advances.
+func devicesIn[R any](mu sync.Locker, set *keyed.Set[Key, R]) (devices []Key) {
+	mu.Lock()
+	defer mu.Unlock()
+	for k := range set.Keys() {
+		mu.Unlock()
 		devices = append(devices, k)
+		mu.Lock()
 	}
 	return devices
 }
