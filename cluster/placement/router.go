@@ -43,17 +43,17 @@ func (t *Table) Router(k model.Key, pairing uint16) Router {
 func (t *Table) router(k model.Key) Router {
 	var best *row
 	for r := range t.rowsOf(k) {
-		if r.Router != (Router{}) && (best == nil || r.outranks(best)) {
+		if r.router() != (Router{}) && (best == nil || r.outranks(best)) {
 			best = r
 		}
 	}
 	if best == nil {
 		return Router{}
 	}
-	state := best.Router
+	state := best.router()
 	for r := range t.rowsOf(k) {
-		if r.Router.Pairing == state.Pairing {
-			state.Term = max(state.Term, r.Router.Term)
+		if r.router().Pairing == state.Pairing {
+			state.Term = max(state.Term, r.router().Term)
 		}
 	}
 	return state
@@ -64,10 +64,10 @@ func (t *Table) SetRouter(k model.Key, state Router) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.serving(k)
-	if r == nil || r.Gateway != t.self.node || r.Router == state {
+	if r == nil || r.writer.node != t.self.node || r.router() == state {
 		return
 	}
-	s := r.Session
+	s := r.session()
 	s.Router = state
 	t.write(s)
 	t.publish()

@@ -115,7 +115,7 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		self:    writer{self, incarnation},
 		writers: map[writer]*writerRows{},
 		newest:  map[gateway.ID]*writerRows{},
-		devices: keyed.NewSet(func(r *row) model.Key { return r.Device }),
+		devices: keyed.NewSet(func(r *row) model.Key { return r.device }),
 		counts:  map[gateway.ID]int{},
 		indices: map[uint32]*row{},
 		unsaved: map[model.Key]struct{}{},
@@ -135,7 +135,7 @@ func (t *Table) PutBatched(s Session) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.rowOf(t.writers[t.self], s.Device); r != nil {
-		s.Silent = r.Silent
+		s.Silent = fromMillis(r.silent)
 	}
 	t.put(s)
 }
@@ -163,9 +163,9 @@ func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 func (t *Table) SetSilent(k model.Key, since time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.serving(k); r != nil && r.Gateway == t.self.node && r.Silent.IsZero() != since.IsZero() {
-		s := r.Session
-		s.Silent = toMillisecond(since)
+	if r := t.serving(k); r != nil && r.writer.node == t.self.node && (r.silent == 0) != since.IsZero() {
+		s := r.session()
+		s.Silent = since
 		t.put(s)
 		t.publish()
 	}
@@ -178,17 +178,17 @@ func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	defer t.mu.Unlock()
 	best := t.serving(k)
 	if best != nil {
-		return best.Session, true
+		return best.session(), true
 	}
 	for r := range t.rowsOf(k) {
-		if r.Endpoint.IsValid() && (best == nil || r.outranks(best)) {
+		if r.endpoint.IsValid() && (best == nil || r.outranks(best)) {
 			best = r
 		}
 	}
 	if best == nil {
 		return Session{}, false
 	}
-	s := best.Session
+	s := best.session()
 	s.Released = true
 	return s, true
 }
@@ -201,10 +201,7 @@ func (t *Table) put(s Session) {
 
 // write writes a row of this gateway. t.mu is held.
 func (t *Table) write(s Session) {
-	s.Since = toMillisecond(s.Since)
-	s.Handshake = toMillisecond(s.Handshake)
 	c := t.writers[t.self]
-	s.Gateway = c.node
 	c.head++
 	t.setRow(c, s, c.head)
 	t.unpublished++
@@ -239,16 +236,9 @@ func (t *Table) Own(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.rowOf(t.writers[t.self], k); r != nil {
-		return r.Session, true
+		return r.session(), true
 	}
 	return Session{}, false
-}
-
-func toMillisecond(at time.Time) time.Time {
-	if at.IsZero() {
-		return time.Time{}
-	}
-	return time.UnixMilli(at.UnixMilli()).UTC()
 }
 
 // Changed returns a channel that receives a value after this gateway has published a row.
@@ -259,7 +249,7 @@ func (t *Table) Serving(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.serving(k); r != nil {
-		return r.Session, true
+		return r.session(), true
 	}
 	return Session{}, false
 }
@@ -267,7 +257,7 @@ func (t *Table) Serving(k model.Key) (Session, bool) {
 // serving returns the row of the gateway that serves a device, nil if there is none.
 func (t *Table) serving(k model.Key) *row {
 	best := t.latest(k)
-	if best == nil || best.Released {
+	if best == nil || best.released {
 		return nil
 	}
 	return best
@@ -283,7 +273,7 @@ func (t *Table) latest(k model.Key) (best *row) {
 }
 
 func (r *row) outranks(o *row) bool {
-	return r.Term > o.Term || (r.Term == o.Term && bytes.Compare(r.Gateway[:], o.Gateway[:]) > 0)
+	return r.term > o.term || (r.term == o.term && bytes.Compare(r.writer.node[:], o.writer.node[:]) > 0)
 }
 
 // ServedBy returns the sessions that a gateway serves, unsorted.
@@ -296,8 +286,8 @@ func (t *Table) ServedBy(n gateway.ID) []Session {
 	}
 	served := make([]Session, 0, t.counts[n])
 	for r := range c.rows() {
-		if t.serving(r.Device) == r {
-			served = append(served, r.Session)
+		if t.serving(r.device) == r {
+			served = append(served, r.session())
 		}
 	}
 	return served
@@ -314,8 +304,8 @@ func (t *Table) ServedRows() []Session {
 	defer t.mu.Unlock()
 	served := make([]Session, 0, t.devices.Len())
 	for first := range t.devices.All() {
-		if r := t.serving(first.Device); r != nil {
-			served = append(served, r.Session)
+		if r := t.serving(first.device); r != nil {
+			served = append(served, r.session())
 		}
 	}
 	return served
@@ -341,8 +331,8 @@ func (t *Table) Timestamps(k model.Key) (received model.Received, sent [12]byte)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for r := range t.rowsOf(k) {
-		received = received.Max(r.received())
-		sent = laterTimestamp(sent, r.Sent)
+		received = received.Max(r.received)
+		sent = laterTimestamp(sent, r.sent)
 	}
 	return received, sent
 }
@@ -371,7 +361,7 @@ func (t *Table) Expire(before time.Time) {
 	t.oldest = before
 	for at, c := range t.writers {
 		for r := range c.rows() {
-			if r.Handshake.Before(t.oldest) {
+			if fromMillis(r.handshake).Before(t.oldest) {
 				t.removeRow(r)
 			}
 		}
@@ -402,12 +392,12 @@ func (t *Table) isNewer(c *writerRows) bool {
 func (t *Table) promote(c *writerRows, before func(model.Key)) {
 	affected := map[model.Key]bool{}
 	for r := range c.rows() {
-		affected[r.Device] = true
+		affected[r.device] = true
 	}
 	t.turnover += uint64(len(affected)) // as if the rows arrived now
 	if old := t.newest[c.node]; old != nil {
 		for r := range old.rows() {
-			affected[r.Device] = true
+			affected[r.device] = true
 		}
 	}
 	for k := range affected {
@@ -415,7 +405,7 @@ func (t *Table) promote(c *writerRows, before func(model.Key)) {
 		t.recount(k, -1)
 	}
 	for r := range c.rows() {
-		defer t.noteContact(r.Device, t.contact(r.Device))
+		defer t.noteContact(r.device, t.contact(r.device))
 	}
 	t.newest[c.node] = c
 	for k := range affected {
@@ -427,7 +417,7 @@ func (t *Table) promote(c *writerRows, before func(model.Key)) {
 // recount adds n to the device count of the gateway that serves k.
 func (t *Table) recount(k model.Key, n int) {
 	if r := t.serving(k); r != nil {
-		t.counts[r.Gateway] += n
+		t.counts[r.writer.node] += n
 	}
 }
 
@@ -438,13 +428,13 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	defer t.noteContact(s.Device, t.contact(s.Device))
 	r := t.rowOf(c, s.Device)
 	if r == nil {
-		r = &row{Session: s, writer: c}
+		r = &row{device: s.Device, writer: c}
 		t.addToDevice(r)
 	} else {
 		c.unlink(r)
 		t.removeIndices(r)
 	}
-	r.Session = s
+	r.set(s)
 	r.seq = seq
 	c.link(r)
 	t.addIndices(r)
@@ -456,12 +446,12 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 }
 
 func (t *Table) removeRow(r *row) {
-	t.recount(r.Device, -1)
+	t.recount(r.device, -1)
 	r.writer.unlink(r)
 	t.removeIndices(r)
 	t.removeFromDevice(r)
-	t.recount(r.Device, 1)
-	t.noteMove(r.Device)
+	t.recount(r.device, 1)
+	t.noteMove(r.device)
 }
 
 // Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
@@ -486,7 +476,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.rowOf(t.writers[t.self], k); r != nil {
-		s := r.Session
+		s := r.session()
 		s.Claimed = false
 		s.Released = true
 		s.Term = 0
@@ -499,7 +489,7 @@ func (t *Table) Withdraw(k model.Key) {
 // nextTerm returns a term that is at least stamp and greater than all known terms of a device. t.mu is held.
 func (t *Table) nextTerm(k model.Key, stamp uint64) uint64 {
 	if r := t.latest(k); r != nil {
-		return max(stamp, r.Term+1)
+		return max(stamp, r.term+1)
 	}
 	return stamp
 }
@@ -510,7 +500,7 @@ func (t *Table) Latest(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.latest(k); r != nil {
-		return r.Session, true
+		return r.session(), true
 	}
 	return Session{}, false
 }
@@ -524,11 +514,11 @@ func (t *Table) ByIndex(index uint32) (Session, bool) {
 	if indexed == nil {
 		return Session{}, false
 	}
-	r := t.serving(indexed.Device)
+	r := t.serving(indexed.device)
 	if r == nil {
 		return Session{}, false
 	}
-	return r.Session, true
+	return r.session(), true
 }
 
 // ClaimWithdrawn reports whether the table has a withdrawn claim with the same keys as the session s. The gateway that
@@ -537,7 +527,8 @@ func (t *Table) ClaimWithdrawn(s Session) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for r := range t.rowsOf(s.Device) {
-		if r.Withdrawn() && r.Index == s.Index {
+		other := r.session()
+		if other.Withdrawn() && other.Index == s.Index {
 			return true
 		}
 	}

@@ -9,14 +9,15 @@ import (
 // contact returns what the table knows of a device that must outlast a restart of all gateways. t.mu is held.
 func (t *Table) contact(k model.Key) (c model.Contact) {
 	for r := range t.rowsOf(k) {
-		c.Received = c.Received.Max(r.received())
+		c.Received = c.Received.Max(r.received)
 	}
 	switch r := t.latest(k); {
-	case r == nil || !r.Endpoint.IsValid(): // no handshake has been completed
-	case r.Released:
+	case r == nil || !r.endpoint.IsValid(): // no handshake has been completed
+	case r.released:
 		c.Ended = true
 	default:
-		c.Route = model.LastRoute{Endpoint: r.Endpoint, Local: r.Local, Entry: r.Entry(), Handshake: r.Handshake}
+		s := r.session()
+		c.Route = model.LastRoute{Endpoint: s.Endpoint, Local: s.Local, Entry: s.Entry(), Handshake: s.Handshake}
 	}
 	return c
 }
@@ -72,7 +73,7 @@ func (t *Table) WatchMoves() <-chan struct{} {
 	defer t.mu.Unlock()
 	t.moved = make(chan struct{}, 1)
 	for r := range t.devices.All() {
-		t.noteMove(r.Device)
+		t.noteMove(r.device)
 	}
 	return t.moved
 }
@@ -97,7 +98,7 @@ func (t *Table) TakeMoves() []Move {
 	for i, k := range t.moves {
 		moves[i].Device = k
 		if r := t.serving(k); r != nil {
-			moves[i].Gateway = r.Gateway
+			moves[i].Gateway = r.writer.node
 		}
 	}
 	t.moves = nil

@@ -2,19 +2,92 @@ package placement
 
 import (
 	"iter"
+	"net/netip"
+	"unique"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
 )
 
 // row is a session as one writer has recorded it. A writer's rows form a linked list, ordered by sequence number (seq).
+//
+// Every gateway has a row for each connected device, so a row stores the fields of a Session in about half the space.
 type row struct {
-	Session
+	device        model.Key
+	term          uint64
+	since         int64 // Unix milliseconds; 0: none
+	handshake     int64 // likewise
+	silent        int64 // likewise
+	endpoint      netip.AddrPort
+	shared        unique.Handle[sharedFields]
+	received      model.Received
+	sent          [12]byte
+	index         uint32
+	previousIndex uint32
+	claimed       bool
+	released      bool
+	roaming       Roaming
+
 	writer   *writerRows
 	seq      uint64
 	previous *row // row with the next lower seq
 	next     *row
 	sibling  *row // next row of the same device, from another writer
 }
+
+// sharedFields holds the fields of a Session that have only a few combinations of values in a cluster.
+type sharedFields struct {
+	proxy  gateway.ID
+	home   gateway.ID
+	local  netip.Addr
+	router Router
+}
+
+// set stores a session of the row's device. It ignores s.Gateway, which is always the row's writer, and truncates the
+// times to milliseconds.
+func (r *row) set(s Session) {
+	r.term = s.Term
+	r.since = millis(s.Since)
+	r.handshake = millis(s.Handshake)
+	r.silent = millis(s.Silent)
+	r.endpoint = s.Endpoint
+	r.shared = unique.Make(sharedFields{proxy: s.Proxy, home: s.Home, local: s.Local, router: s.Router})
+	r.received = s.received()
+	r.sent = s.Sent
+	r.index = s.Index
+	r.previousIndex = s.Previous
+	r.claimed = s.Claimed
+	r.released = s.Released
+	r.roaming = s.Roaming
+}
+
+// session returns what set has stored.
+func (r *row) session() Session {
+	shared := r.shared.Value()
+	return Session{
+		Device:    r.device,
+		Gateway:   r.writer.node,
+		Term:      r.term,
+		Claimed:   r.claimed,
+		Released:  r.released,
+		Index:     r.index,
+		Previous:  r.previousIndex,
+		Endpoint:  r.endpoint,
+		Proxy:     shared.proxy,
+		Local:     shared.local,
+		Home:      shared.home,
+		Roaming:   r.roaming,
+		Since:     fromMillis(r.since),
+		Handshake: fromMillis(r.handshake),
+		Silent:    fromMillis(r.silent),
+		Received:  r.received.Timestamp,
+		Reset:     r.received.Reset,
+		Sent:      r.sent,
+		Router:    shared.router,
+	}
+}
+
+func (r *row) router() Router { return r.shared.Value().router }
 
 // writerRows holds one writer's latest row for each device.
 type writerRows struct {
@@ -95,7 +168,7 @@ func (t *Table) rowOf(c *writerRows, k model.Key) *row {
 
 // addToDevice appends a new row to the rows of its device. t.mu is held.
 func (t *Table) addToDevice(r *row) {
-	last := t.devices.Get(r.Device)
+	last := t.devices.Get(r.device)
 	if last == nil {
 		t.devices.Put(r)
 		return
@@ -108,7 +181,7 @@ func (t *Table) addToDevice(r *row) {
 
 // removeFromDevice undoes addToDevice. t.mu is held.
 func (t *Table) removeFromDevice(r *row) {
-	switch before := t.devices.Get(r.Device); {
+	switch before := t.devices.Get(r.device); {
 	case before != r:
 		for before.sibling != r {
 			before = before.sibling
@@ -117,13 +190,13 @@ func (t *Table) removeFromDevice(r *row) {
 	case r.sibling != nil:
 		t.devices.Put(r.sibling)
 	default:
-		t.devices.Delete(r.Device)
+		t.devices.Delete(r.device)
 	}
 }
 
 // addIndices records the receiver indices of r. t.mu is held.
 func (t *Table) addIndices(r *row) {
-	for _, i := range [2]uint32{r.Index, r.Previous} {
+	for _, i := range [2]uint32{r.index, r.previousIndex} {
 		if i != 0 {
 			t.indices[i] = r
 		}
@@ -132,12 +205,12 @@ func (t *Table) addIndices(r *row) {
 
 // removeIndices removes the receiver indices of r, except those that other rows of the device also have. t.mu is held.
 func (t *Table) removeIndices(r *row) {
-	for _, i := range [2]uint32{r.Index, r.Previous} {
+	for _, i := range [2]uint32{r.index, r.previousIndex} {
 		if t.indices[i] == r {
 			delete(t.indices, i)
 		}
 	}
-	for other := range t.rowsOf(r.Device) {
+	for other := range t.rowsOf(r.device) {
 		if other != r {
 			t.addIndices(other)
 		}

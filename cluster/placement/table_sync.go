@@ -255,38 +255,38 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 }
 
 func wireOf(r *row) wireRow {
+	s := r.session()
 	w := wireRow{
 		Seq:       r.seq,
-		Device:    r.Device[:],
-		Term:      r.Term,
-		Released:  r.Released,
-		Since:     millis(r.Since),
-		Handshake: millis(r.Handshake),
-		Silent:    millis(r.Silent),
-		Claimed:   r.Claimed,
-		Index:     r.Index,
-		Previous:  r.Previous,
-		Reset:     r.Reset,
-		Local:     r.Local.AsSlice(),
-		Roaming:   r.Roaming,
-		Router:    r.Router,
+		Device:    slices.Clone(s.Device[:]),
+		Term:      s.Term,
+		Released:  s.Released,
+		Since:     millis(s.Since),
+		Handshake: millis(s.Handshake),
+		Silent:    millis(s.Silent),
+		Claimed:   s.Claimed,
+		Index:     s.Index,
+		Previous:  s.Previous,
+		Reset:     s.Reset,
+		Local:     s.Local.AsSlice(),
+		Roaming:   s.Roaming,
+		Router:    s.Router,
 	}
-	if !r.Proxy.IsZero() {
-		w.Proxy = slices.Clone(r.Proxy[:])
+	if !s.Proxy.IsZero() {
+		w.Proxy = slices.Clone(s.Proxy[:])
 	}
-	if !r.Home.IsZero() {
-		w.Home = slices.Clone(r.Home[:])
+	if !s.Home.IsZero() {
+		w.Home = slices.Clone(s.Home[:])
 	}
-	if r.Endpoint.IsValid() {
-		w.Endpoint, _ = r.Endpoint.MarshalBinary() // never fails, netip
+	if s.Endpoint.IsValid() {
+		w.Endpoint, _ = s.Endpoint.MarshalBinary() // never fails, netip
 	}
-	if r.Received != ([12]byte{}) {
-		w.Received = slices.Clone(r.Received[:])
+	if s.Received != ([12]byte{}) {
+		w.Received = slices.Clone(s.Received[:])
 	}
-	if r.Sent != ([12]byte{}) {
-		w.Sent = slices.Clone(r.Sent[:])
+	if s.Sent != ([12]byte{}) {
+		w.Sent = slices.Clone(s.Sent[:])
 	}
-	w.Device = slices.Clone(w.Device)
 	return w
 }
 
@@ -474,7 +474,7 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	t.promote(c, func(model.Key) {})
 	for r := range old.rows() {
 		c.head++
-		t.setRow(c, r.Session, c.head)
+		t.setRow(c, r.session(), c.head)
 	}
 }
 
@@ -490,7 +490,7 @@ func (w *servingChanges) note(k model.Key) {
 	}
 	var s Session
 	if r := w.t.serving(k); r != nil {
-		s = r.Session
+		s = r.session()
 	}
 	w.before[k] = s
 }
@@ -499,7 +499,7 @@ func (w *servingChanges) changes() (changed []Session) {
 	for k, was := range w.before {
 		var is Session
 		if r := w.t.serving(k); r != nil {
-			is = r.Session
+			is = r.session()
 		}
 		if is == was {
 			continue
@@ -507,7 +507,7 @@ func (w *servingChanges) changes() (changed []Session) {
 		if is.Gateway.IsZero() {
 			is = was
 			if r := w.t.latest(k); r != nil {
-				is = r.Session
+				is = r.session()
 			}
 			is.Released = true
 		}

@@ -122,10 +122,10 @@ func checkIndexes(t testing.TB, s *Table) {
 		t.Fatalf("%d served, want %d", got, total)
 	}
 	for i, r := range s.indices {
-		if s.rowOf(r.writer, r.Device) != r {
+		if s.rowOf(r.writer, r.device) != r {
 			t.Fatalf("index %d leads to a removed row", i)
 		}
-		if r.Index != i && r.Previous != i {
+		if r.index != i && r.previousIndex != i {
 			t.Fatalf("index %d leads to a device without it", i)
 		}
 	}
@@ -133,7 +133,7 @@ func checkIndexes(t testing.TB, s *Table) {
 		last := uint64(0)
 		n := 0
 		for r := c.first; r != nil; r = r.next {
-			if r.seq <= last || s.rowOf(c, r.Device) != r {
+			if r.seq <= last || s.rowOf(c, r.device) != r {
 				t.Fatalf("the list of the rows of writer %v is not in order, or has a row that its map lacks", at)
 			}
 			last = r.seq
