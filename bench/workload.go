@@ -363,6 +363,7 @@ func (r *run) idle(ctx context.Context) error {
 
 	res.Title = fmt.Sprintf("%s idling for %s", count(len(devices), "device"), ms(1000*res.Seconds))
 	res.Summary = idleSummary(res, len(devices))
+	reportDeviceMemory(res, len(devices))
 	p.report(res)
 	res.Times = Distributions{p.roundTrips.summary("round_trip", "round trip after idling")}
 	res.Timelines = []Timeline{r.timeline("handshakes per second", &f.handshaking, r.meter.ended.Sub(f.origin))}
@@ -403,6 +404,24 @@ func idleSummary(res *Result, devices int) string {
 	}
 	return fmt.Sprintf("With %s, %s used %s of a core and %s in all.",
 		count(devices, "idle device"), gateways, percent(res.coreShare(cpu)), megabytes(memory))
+}
+
+// reportDeviceMemory adds the mean growth of the gateways' memory, divided by the number of devices. It omits the
+// gateways that have restarted or have not reported their memory, and adds nothing if no gateway is left.
+func reportDeviceMemory(res *Result, devices int) {
+	var growth float64
+	known := 0
+	for _, g := range res.Gateways {
+		if g.CPU != nil && g.MemoryBefore > 0 && g.Memory > 0 {
+			growth += g.Memory - g.MemoryBefore
+			known++
+		}
+	}
+	if known == 0 || devices == 0 {
+		return
+	}
+	each := math.Round(growth / float64(known*devices))
+	res.figure("memory_per_device_bytes", "memory for each device", each, fmt.Sprintf("%.1f kB at each gateway", each/1e3))
 }
 
 // checkAnswers returns an error if the run was interrupted, if a device was never served, or if a device gets no reply

@@ -189,6 +189,31 @@ func TestIdleSummaryNamesMissingGateways(t *testing.T) {
 	}
 }
 
+func TestMemoryForEachDevice(t *testing.T) {
+	first := Gateway{CPU: new(1.0), MemoryBefore: 60e6, Memory: 70e6}
+	second := Gateway{CPU: new(1.0), MemoryBefore: 60e6, Memory: 75e6}
+	restarted := Gateway{MemoryBefore: 60e6, Memory: 50e6}
+	late := Gateway{CPU: new(1.0), Memory: 90e6}
+	want := Figures{{"memory_per_device_bytes", 12500, "memory for each device", "12.5 kB at each gateway"}}
+	for _, tt := range []struct {
+		name     string
+		gateways []Gateway
+		want     Figures
+	}{
+		{"mean", []Gateway{first, second}, want},
+		{"some unknown", []Gateway{first, restarted, second, late}, want},
+		{"all unknown", []Gateway{restarted, late}, nil},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			res := &Result{Gateways: tt.gateways}
+			reportDeviceMemory(res, 1000)
+			if !slices.Equal(res.Figures, tt.want) {
+				t.Errorf("reportDeviceMemory adds %v, want %v", res.Figures, tt.want)
+			}
+		})
+	}
+}
+
 // A round trip takes 2 ms.
 func TestCapacityAppliesLimit(t *testing.T) {
 	for latency, want := range map[float64]string{1: "too much latency", 3: ""} {
