@@ -1,20 +1,14 @@
 package doctor
 
 import (
-	"context"
 	"fmt"
-	"time"
 
-	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
-
-// servingGatewaysWait bounds the wait for the serving gateways of devices, when their state is needed for a check.
-const servingGatewaysWait = 300 * time.Millisecond
 
 // checkDevices reports devices that expire soon, are locked out, are used twice, or misread their files.
 func (d *Doctor) checkDevices() []api.Check {
@@ -118,45 +112,31 @@ func (d *Doctor) checkBranches() (all []api.Check) {
 	return all
 }
 
-// dependents is a count of the devices that depend on one gateway.
-type dependents struct {
-	certain, uncertain int
-	expires            time.Time
-}
-
-// checkDependents warns of devices that would be cut off if one gateway failed. Counting them reads every session, and
-// each `device add` requests the status, so the count is cached (see [loop.CacheTTL]).
+// checkDependents warns of devices that would be cut off if one gateway failed.
 func (d *Doctor) checkDependents() []api.Check {
-	count := d.dependents.Load()
-	if begin := time.Now(); count == nil || !begin.Before(count.expires) {
-		ctx, cancel := context.WithTimeout(context.Background(), servingGatewaysWait)
-		defer cancel()
-		certain, uncertain := d.cfg.Assessor.Dependents(ctx)
-		count = &dependents{certain, uncertain, begin.Add(loop.CacheTTL(time.Since(begin)))}
-		d.dependents.Store(count)
-	}
-	if count.certain+count.uncertain == 0 {
+	exposure := d.cfg.Assessor.Exposure(d.cfg.Sessions.Gateways())
+	if exposure.Certain+exposure.Uncertain == 0 {
 		return nil
 	}
 	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
 	if b := d.cfg.Sessions.BalancerOf(d.cfg.Self); b.Address != "" && !b.Checked {
 		hint = redundancy.HealthCheckHint
 	}
-	return []api.Check{problem.DevicesDependent.New(count.String(), hint)}
+	return []api.Check{problem.DevicesDependent.New(describeDependents(exposure), hint)}
 }
 
-func (d dependents) String() string {
-	text := fmt.Sprintf("%d devices depend on one gateway", d.certain)
+func describeDependents(e redundancy.Exposure) string {
+	text := fmt.Sprintf("%d devices depend on one gateway", e.Certain)
 	switch {
-	case d.certain == 0 && d.uncertain == 1:
+	case e.Certain == 0 && e.Uncertain == 1:
 		return "1 device may depend on one gateway"
-	case d.certain == 0:
-		return fmt.Sprintf("%d devices may depend on one gateway", d.uncertain)
-	case d.certain == 1:
+	case e.Certain == 0:
+		return fmt.Sprintf("%d devices may depend on one gateway", e.Uncertain)
+	case e.Certain == 1:
 		text = "1 device depends on one gateway"
 	}
-	if d.uncertain > 0 {
-		text += fmt.Sprintf(", and %d more may", d.uncertain)
+	if e.Uncertain > 0 {
+		text += fmt.Sprintf(", and %d more may", e.Uncertain)
 	}
 	return text
 }

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -75,8 +74,6 @@ type Doctor struct {
 	parts  Parts
 	engine *vpn.Engine
 	mesh   *mesh.Mesh
-
-	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 
 	// Only checks of scope Gateway use the windows, and these run one at a time.
 	cpu    window[cpuTimes]

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/model"
@@ -26,17 +27,18 @@ type Store interface {
 	Now() time.Time
 }
 
-// Assessor makes the assessments. It has no state of its own.
+// Assessor makes the assessments. It is safe for concurrent use.
 type Assessor struct {
 	self     gateway.ID
 	store    Store
 	sessions *session.Manager
 	stats    *devices.Collector
+	exposure atomic.Pointer[cachedExposure] // nil: none yet
 }
 
 // NewAssessor returns the Assessor of gateway self.
 func NewAssessor(self gateway.ID, store Store, sessions *session.Manager, stats *devices.Collector) *Assessor {
-	return &Assessor{self, store, sessions, stats}
+	return &Assessor{self: self, store: store, sessions: sessions, stats: stats}
 }
 
 // assessment describes, for the administrator, what happens to a device if one gateway fails. Assessments such as

@@ -17,7 +17,6 @@ import (
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/redundancy"
-	"gatemesh/node/internal/service/cache"
 	"gatemesh/node/internal/session"
 )
 
@@ -338,10 +337,7 @@ type Dependencies struct {
 func (s *Service) Dependencies(ctx context.Context, living []session.Gateway) (Dependencies, error) {
 	return s.exposure.Get(ctx, s.cfg.Changes.GatewayVersion(living), dependenciesAge, func() (Dependencies, error) {
 		d := Dependencies{dependent: map[model.Key]bool{}}
-		// other callers share the result
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*cache.PollWait)
-		defer cancel()
-		d.Groups = s.cfg.Assessor.HostDependencies(ctx, living)
+		d.Groups = s.cfg.Assessor.Exposure(living).ByHost
 		for _, e := range d.Groups {
 			for _, k := range e.Devices {
 				d.dependent[k] = true
