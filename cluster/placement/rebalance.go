@@ -66,6 +66,21 @@ func compareTransfers(a, b Transfer) int {
 	)
 }
 
+// Shortlist removes the moves that no plan would choose, because their target has MaxBatch more useful moves. It
+// reorders and overwrites its argument.
+func Shortlist(possible []Transfer) []Transfer {
+	slices.SortStableFunc(possible, compareTransfers)
+	seen := map[gateway.ID]int{}
+	short := possible[:0]
+	for _, move := range possible {
+		seen[move.To]++
+		if seen[move.To] <= MaxBatch {
+			short = append(short, move)
+		}
+	}
+	return short
+}
+
 // Balance is one gateway's view of a group of gateways that share their devices. Gateways that plan from the same loads
 // never fill a target beyond its share, although they do not coordinate. The methods of Balance do not modify Loads.
 type Balance struct {

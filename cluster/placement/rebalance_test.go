@@ -246,3 +246,32 @@ func TestPlanToExitsMovesOnlyForGain(t *testing.T) {
 		}
 	}
 }
+
+func TestShortlistKeepsThePlan(t *testing.T) {
+	const devices = 16 * MaxBatch
+	b := Balance{Loads: loadsOf(devices, 0, 0)}
+	b.Self = b.Loads[0].Node
+	for i := range b.Loads {
+		b.Loads[i].Capacity = devices
+	}
+	var all []Transfer
+	for i := range devices {
+		for _, to := range b.Loads[1:] {
+			all = append(all, Transfer{Device: model.Key{byte(i), byte(i >> 8)}, To: to.Node, Traffic: uint64(devices - i)})
+		}
+	}
+	var short []Transfer
+	for part := range slices.Chunk(all, 1000) {
+		short = Shortlist(append(short, part...))
+	}
+	if len(short) != 2*MaxBatch {
+		t.Errorf("Shortlist keeps %d moves to two targets, want %d", len(short), 2*MaxBatch)
+	}
+	want := b.Plan(all, nobody)
+	if len(want) != MaxBatch {
+		t.Fatalf("Plan chooses %d of all moves, want %d", len(want), MaxBatch)
+	}
+	if got := b.Plan(short, nobody); !slices.Equal(got, want) {
+		t.Errorf("Plan chooses %v from the shortlist, want %v", got, want)
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"iter"
 	"log/slog"
+	"math"
 	"net/netip"
 	"slices"
 	"sync"
@@ -277,15 +278,21 @@ func (r *row) outranks(o *row) bool {
 }
 
 // ServedBy returns the sessions that a gateway serves, unsorted.
-func (t *Table) ServedBy(n gateway.ID) []Session {
+func (t *Table) ServedBy(n gateway.ID) []Session { return t.SomeServedBy(n, math.MaxInt) }
+
+// SomeServedBy is like ServedBy, but returns at most limit sessions.
+func (t *Table) SomeServedBy(n gateway.ID, limit int) []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.newest[n]
 	if c == nil {
 		return nil
 	}
-	served := make([]Session, 0, t.counts[n])
+	served := make([]Session, 0, min(t.counts[n], limit))
 	for r := range c.rows() {
+		if len(served) == limit {
+			break
+		}
 		if t.serving(r.device) == r {
 			served = append(served, r.session())
 		}

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"bytes"
 	"context"
 	"slices"
 	"time"
@@ -46,9 +47,12 @@ func (m *Manager) CheckDrain() error {
 func (m *Manager) Drain(ctx context.Context) (moved int, left []model.Key) {
 	had, _ := m.remainingDevices()
 	left = m.drain(ctx, drainStall)
-	return inspect(m, func(c *core.Core) int {
-		return len(slices.DeleteFunc(had, func(k model.Key) bool { return !c.HasLeft(k) }))
-	}), left
+	for _, hasLeft := range inspectEach(m, had, (*core.Core).HasLeft) {
+		if hasLeft {
+			moved++
+		}
+	}
+	return moved, left
 }
 
 // CloseExit makes devices choose other exits than this gateway for their new flows, until Undrain. After the grace
@@ -93,9 +97,7 @@ func (m *Manager) Shutdown(ctx context.Context) (left []model.Key) {
 	// Stay longer if this gateway proxies a device whose serving gateway normally must not send to it directly. When
 	// the proxy stops, that serving gateway switches to the direct path anyway, but only with its next review of the
 	// channels.
-	awaitsDirect := inspect(m, func(c *core.Core) bool {
-		return slices.ContainsFunc(c.Proxied(m.engine.Channels()), c.NeedsProxy)
-	})
+	awaitsDirect := m.proxiesAny((*core.Core).NeedsProxy)
 	linger := stopLinger
 	if awaitsDirect {
 		linger += core.ChannelReview
@@ -164,13 +166,38 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	}
 }
 
-// remainingDevices is [core.Core.Remaining].
+// remainingDevices returns the devices that this gateway serves, proxies, or has transferred without a confirmation so
+// far, ordered by key. The number "kept" says how many of these devices no other gateway reaches.
 func (m *Manager) remainingDevices() (devices []model.Key, kept int) {
-	inspect(m, func(c *core.Core) any {
-		devices, kept = c.Remaining(c.Proxied(m.engine.Channels()))
-		return nil
-	})
+	left := map[model.Key]bool{}
+	for pass := new(core.Sweep); !pass.Done(); {
+		inspect(m, func(c *core.Core) any { c.Remaining(pass, left); return nil })
+	}
+	// The channels come second, because a device that leaves meanwhile may keep this gateway as its proxy.
+	for batch := range slices.Chunk(m.engine.Channels(), deviceBatch) {
+		inspect(m, func(c *core.Core) any { c.RemainingProxied(batch, left); return nil })
+	}
+	for k, unreachable := range left {
+		devices = append(devices, k)
+		if unreachable {
+			kept++
+		}
+	}
+	slices.SortFunc(devices, func(a, b model.Key) int { return bytes.Compare(a[:], b[:]) })
 	return devices, kept
+}
+
+// proxiesAny reports whether this gateway is the proxy of a session that matches.
+func (m *Manager) proxiesAny(match func(*core.Core, placement.Session) bool) bool {
+	for batch := range slices.Chunk(m.engine.Channels(), deviceBatch) {
+		found := inspect(m, func(c *core.Core) bool {
+			return slices.ContainsFunc(c.Proxied(batch), func(row placement.Session) bool { return match(c, row) })
+		})
+		if found {
+			return true
+		}
+	}
+	return false
 }
 
 // waitRelieved waits, for at most core.ReliefTimeout, until this gateway holds no virtual address that another gateway
@@ -190,11 +217,9 @@ func (m *Manager) waitRelieved(ctx context.Context) {
 func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceased bool) {
 	m.log.Info("waiting for the load balancer to stop sending to this gateway",
 		"limit", time.Until(deadline).Round(time.Second))
-	proxies := func(c *core.Core) bool {
-		return slices.ContainsFunc(c.Proxied(m.engine.Channels()), func(row placement.Session) bool {
-			o := c.Outlook(row)
-			return o.Balancer.Address != "" && !o.Shared
-		})
+	balanced := func(c *core.Core, row placement.Session) bool {
+		o := c.Outlook(row)
+		return o.Balancer.Address != "" && !o.Shared
 	}
 	tick := time.Tick(balancerPoll)
 	count := m.datagramsFromDevices()
@@ -205,7 +230,7 @@ func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceas
 			last = time.Now()
 		}
 		ceased = time.Since(last) >= balancerQuiet
-		if (ceased && !inspect(m, proxies)) || !time.Now().Before(deadline) {
+		if (ceased && !m.proxiesAny(balanced)) || !time.Now().Before(deadline) {
 			return ceased
 		}
 		if !loop.Wait(ctx, nil, tick) {

@@ -94,25 +94,27 @@ type Core struct {
 
 	devices    *keyed.Set[model.Key, device]
 	all        []*device                    // the records of devices, oldest first
+	inPhase    int                          // the number of devices whose phase is not None
 	paths      *keyed.Set[model.Key, paths] // of the devices that have a NAT mapping
 	byEndpoint map[netip.AddrPort]*device
 	gateways   map[gateway.ID]*peer
 	heap       timerHeap
 	timers     timers // those that belong to no device or peer
 
-	reviewed     reviewed
-	partition    partitionWatch
-	failover     failover
-	rehandshakes rehandshakes
-	steering     steering
-	burst        burst
-	copies       copies
-	moves        moves
-	toDial       deviceQueue
-	proxyReview  proxyReview
-	holderSweep  Sweep // see reviewHolders
-	tidySweep    Sweep
-	reconnection *reconnection // nil: none is running
+	reviewed      reviewed
+	partition     partitionWatch
+	failover      failover
+	rehandshakes  rehandshakes
+	steering      steering
+	burst         burst
+	copies        copies
+	moves         moves
+	toDial        deviceQueue
+	proxyReview   proxyReview
+	sessionReview sessionReview
+	holderSweep   Sweep // see reviewHolders
+	tidySweep     Sweep
+	reconnection  *reconnection // nil: none is running
 }
 
 // reviewed is the World as of the last review.
@@ -198,9 +200,7 @@ func (c *Core) review() {
 	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow ||
 		!slices.Equal(c.reviewed.successors, was.successors) {
 		c.emit(SuccessorsChanged{})
-		for d := range c.sending() {
-			c.reviewCopy(d)
-		}
+		c.startSessionReview()
 	}
 	if holdersChanged {
 		c.setTimer(timerHoldersMoved, 0)
@@ -212,15 +212,42 @@ func (c *Core) review() {
 	if holdersChanged || w.Own.Silenced != was.own.Silenced {
 		c.setTimer(timerFailover, 0)
 	}
-	if w.Settings != was.settings {
-		for d := range c.sending() {
-			c.checkPreferred(d)
-		}
-	}
 	if w.Own.Standby != was.own.Standby {
 		c.moves.demoted = w.Own.Standby
 	}
 	if (w.Own.Standby && !was.own.Standby) || (w.Own.Evacuates() && !was.own.Evacuates()) {
 		c.planRound(0)
+	}
+}
+
+// sessionReview is the state of reviewSessions.
+type sessionReview struct {
+	sweep Sweep
+	again bool // the World has changed during the pass
+}
+
+// startSessionReview starts a pass of reviewSessions: now, or after the pass that is under way. To start that pass over
+// would starve its last devices while the World keeps changing.
+func (c *Core) startSessionReview() {
+	if c.sessionReview.sweep.begun {
+		c.sessionReview.again = true
+		return
+	}
+	c.reviewSessions()
+}
+
+// reviewSessions checks whether the next devices of a pass need another successor or another serving gateway, because
+// the gateways or the settings have changed.
+func (c *Core) reviewSessions() {
+	r := &c.sessionReview
+	for d := range sending(c.advance(&r.sweep)) {
+		c.reviewCopy(d)
+		c.checkPreferred(d)
+	}
+	if !r.sweep.Done() || r.again {
+		c.setTimer(timerSessions, sweepPause)
+	}
+	if r.sweep.Done() {
+		*r = sessionReview{}
 	}
 }

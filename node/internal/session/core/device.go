@@ -84,10 +84,10 @@ func (c *Core) peek(k model.Key) *device {
 	return &noDevice
 }
 
-// sending yields the devices to which this gateway sends.
-func (c *Core) sending() iter.Seq[*device] {
+// sending yields those of the devices to which this gateway sends.
+func sending(devices []*device) iter.Seq[*device] {
 	return func(yield func(*device) bool) {
-		for _, d := range c.all {
+		for _, d := range devices {
 			if d.phase.sends() && !yield(d) {
 				return
 			}

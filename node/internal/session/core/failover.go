@@ -19,6 +19,8 @@ type failover struct {
 	due     []*device    // devices whose takeover timers have fired in this tick
 	state   partitionState
 	test    *peerTest // nil: none is running
+
+	unreviewed int // the number of planned devices that reviewTakeovers has yet to visit
 }
 
 // takeover is the plan to take a device over, unless another gateway does so first.
@@ -92,7 +94,13 @@ func (c *Core) reviewFailover() {
 	}
 	c.noteNonRoaming()
 	c.runPeerTest()
-	waiting := c.reviewTakeovers()
+	f.unreviewed = len(f.planned.devices)
+	if len(down) > 0 || p.state != f.state { // no takeover may wait
+		c.reviewTakeovers(f.unreviewed)
+	} else {
+		c.reviewTakeovers(sweepBatch)
+	}
+	waiting := len(f.planned.devices) > 0
 	if was := f.state; p.state != was {
 		f.state = p.state
 		c.onPartitionState(was)
@@ -162,21 +170,26 @@ func (c *Core) cancelTakeover(d *device) {
 	c.stop(&d.timers, timerTakeover)
 }
 
-// reviewTakeovers runs the timer of each planned takeover that is not held back, and reports whether any takeover is
-// planned.
-func (c *Core) reviewTakeovers() (planned bool) {
-	for _, d := range c.failover.planned.takeAll() {
+// reviewTakeovers visits the next n planned takeovers, and runs the timer of each that is not held back. The remaining
+// takeovers follow in later steps.
+func (c *Core) reviewTakeovers(n int) {
+	f := &c.failover
+	n = min(n, f.unreviewed)
+	f.unreviewed -= n
+	if f.unreviewed > 0 {
+		c.setTimer(timerPlanned, sweepPause)
+	}
+	for _, d := range f.planned.take(n) {
 		if d.takeover == nil {
 			continue
 		}
-		c.failover.planned.add(d)
+		f.planned.add(d)
 		if c.holdsBack(d.takeover.row) {
 			c.stop(&d.timers, timerTakeover)
 		} else if !d.timers.running(timerTakeover) {
 			c.setDeviceTimer(d, timerTakeover, d.takeover.delay)
 		}
 	}
-	return len(c.failover.planned.devices) > 0
 }
 
 // holdsBack reports whether the takeover of the row's device must wait, because the row's gateway may still serve the

@@ -95,7 +95,7 @@ func (c *Core) rehandshake(d *device, why Reason) {
 	}
 }
 
-// rehandshakeSilent starts the re-handshakes that are due.
+// rehandshakeSilent examines the next devices of a round. After the last, it starts the re-handshakes that are due.
 //
 // Idle devices may sleep if the only gateways that are missing have said goodbye. Such a gateway has made no claim that
 // is unknown here, so one handshake since its stop proves that the device is here. That does not hold for a device that
@@ -104,7 +104,17 @@ func (c *Core) rehandshakeSilent() {
 	p := &c.partition.partition
 	r := &c.rehandshakes
 	p.lacksExits = c.lacksExits()
-	due := r.due(p, c.silences, c.now)
+	if c.world.Own.Silenced || !r.continueRound(p, c.now) {
+		r.round = rehandshakeRound{}
+		return
+	}
+	r.examine(p, c.silences(c.advance(&r.round.sweep)), c.now)
+	if !r.round.sweep.Done() {
+		c.setTimer(timerSilences, sweepPause)
+		return
+	}
+	c.stop(&c.timers, timerSilences)
+	due := r.endRound(p, c.now)
 	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
 	for _, d := range due {
 		a := c.read.Activity(d.key)
@@ -124,11 +134,14 @@ func wasBusy(a vpn.Activity) bool {
 	return a.Silence <= idleAfter && a.KeyAge-a.Silence > rehandshakeInterval
 }
 
-// silences yields each device to which this gateway sends, with the time since its last message or its takeover.
-func (c *Core) silences(yield func(*device, time.Duration) bool) {
-	for d := range c.sending() {
-		if a := c.read.Activity(d.key); a.Route.Addr.IsValid() && !yield(d, a.Silence) {
-			return
+// silences yields those of the devices to which this gateway sends, each with the time since its last message or its
+// takeover.
+func (c *Core) silences(devices []*device) iter.Seq2[*device, time.Duration] {
+	return func(yield func(*device, time.Duration) bool) {
+		for d := range sending(devices) {
+			if a := c.read.Activity(d.key); a.Route.Addr.IsValid() && !yield(d, a.Silence) {
+				return
+			}
 		}
 	}
 }
@@ -161,6 +174,21 @@ type rehandshakes struct {
 	last    time.Time // time of the last round
 	ended   time.Time // when re-handshakes were last found unnecessary; older backoffs do not apply
 	backlog bool      // the last round skipped devices that have had no re-handshake yet
+	round   rehandshakeRound
+}
+
+// rehandshakeRound is the state of the search for the devices that need a re-handshake.
+type rehandshakeRound struct {
+	sweep   Sweep
+	overdue []overdueDevice // the most urgent so far, in order; at most rehandshakeBatch
+	skipped bool            // a device that has had no re-handshake yet does not fit into overdue
+}
+
+// overdueDevice is a device that needs a re-handshake.
+type overdueDevice struct {
+	device   *device
+	schedule *silence      // as it was when the device was examined
+	order    time.Duration // fewest attempts first, then the shortest silence
 }
 
 // silence is the state of the re-handshakes with one device.
@@ -204,20 +232,28 @@ func (r *rehandshakes) urgent(p *partition, now time.Time) bool {
 	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.anyUnreachable || r.backlog))
 }
 
-// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active
-// come first.
-func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) (due []*device) {
-	if !r.wanted(p, now) {
+// continueRound reports whether a round is under way, or begins now.
+func (r *rehandshakes) continueRound(p *partition, now time.Time) bool {
+	switch {
+	case !r.wanted(p, now):
 		r.ended = now
-		return nil
-	}
-	if now.Sub(r.last) < rehandshakeInterval || (p.state != connected && !(p.state == rejoining && p.hearsPeer)) {
-		return nil
+		return false
+	case p.state != connected && !(p.state == rejoining && p.hearsPeer):
+		return false
+	case r.round.sweep.begun:
+		return true
+	case now.Sub(r.last) < rehandshakeInterval:
+		return false
 	}
 	r.last = now
+	return true
+}
+
+// examine adds the devices that need a re-handshake to the round, given how long each has been silent.
+func (r *rehandshakes) examine(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) {
 	urgent := r.urgent(p, now)
 	recent := r.recent(p, now)
-	overdue := map[*device]time.Duration{} // the sort key: fewest attempts first, then the shortest silence
+	overdue := r.round.overdue
 	for d, silent := range silences {
 		// The engine ignores a re-handshake right after another, so even a backoff that starts over keeps this
 		// distance.
@@ -238,18 +274,30 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 			continue
 		}
 		if min(silent, now.Sub(s.at)) >= tries.backoff(s.attempts) {
-			overdue[d] = silent + time.Duration(s.attempts)*time.Hour
-			due = append(due, d)
+			overdue = append(overdue, overdueDevice{d, s, silent + time.Duration(s.attempts)*time.Hour})
 		}
 	}
-	slices.SortFunc(due, func(a, b *device) int { return cmp.Compare(overdue[a], overdue[b]) })
-	n := min(len(due), rehandshakeBatch)
-	r.backlog = urgent && slices.ContainsFunc(due[n:], func(d *device) bool { return d.silence.at.IsZero() })
-	for _, d := range due[:n] {
-		d.silence.attempts++
-		d.silence.at = now
+	slices.SortFunc(overdue, func(a, b overdueDevice) int { return cmp.Compare(a.order, b.order) })
+	n := min(len(overdue), rehandshakeBatch)
+	r.round.overdue = overdue[:n]
+	if slices.ContainsFunc(overdue[n:], func(o overdueDevice) bool { return o.schedule.at.IsZero() }) {
+		r.round.skipped = true
 	}
-	return due[:n]
+}
+
+// endRound returns the devices that get a re-handshake now. The most recently active come first.
+func (r *rehandshakes) endRound(p *partition, now time.Time) (due []*device) {
+	for _, o := range r.round.overdue {
+		// During the round, the schedule may have begun again, and the sweep may have visited the device twice.
+		if o.device.silence == o.schedule && !slices.Contains(due, o.device) {
+			o.schedule.attempts++
+			o.schedule.at = now
+			due = append(due, o.device)
+		}
+	}
+	r.backlog = r.urgent(p, now) && r.round.skipped
+	r.round = rehandshakeRound{}
+	return due
 }
 
 // update records that the device has been silent for the given time, and returns how hard this gateway's side tries.
@@ -336,7 +384,7 @@ func (c *Core) onAddressesLost(lost []netip.Addr) {
 func (c *Core) replaceKeys() {
 	var devices []*device
 	silent := map[*device]time.Duration{}
-	for d, silence := range c.silences {
+	for d, silence := range c.silences(c.all) {
 		devices = append(devices, d)
 		silent[d] = silence
 	}

@@ -1,9 +1,19 @@
 package core
 
 import (
+	"iter"
 	"testing"
 	"time"
 )
+
+// due runs a whole round, if one is due, and returns its devices.
+func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) []*device {
+	if !r.continueRound(p, now) {
+		return nil
+	}
+	r.examine(p, silences, now)
+	return r.endRound(p, now)
+}
 
 // Hours after the failure a serving gateway still takes a busy device back from a peer test, and leaves an idle device
 // alone.

@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/vpn"
 )
 
 // Live gateways move devices among themselves in rounds. Each round asks wantedGateway about the devices that may have to
@@ -22,6 +23,9 @@ type moves struct {
 
 	reliefEnd, reliefCheck time.Time // see awaitsRelief
 
+	round *round // nil unless a round is still visiting the devices
+
+	survey     survey
 	rebalanced time.Time // the last round of rebalancing
 	unbalanced bool      // that round has moved devices
 }
@@ -108,6 +112,9 @@ type round struct {
 	standby  map[gateway.ID]int    // how many more devices a standby gateway may give to each active gateway
 	prefer   map[gateway.ID]int    // how many more devices each stable gateway may get because they prefer it
 	balanced map[*device]Successor // the plan of rebalancing
+
+	sweep  Sweep            // only in a round that visits all devices
+	chosen map[*device]bool // the devices whose transfers are queued; a sweep may visit a device twice
 }
 
 // wantedGateway is the only function that decides whether a device of this gateway should be served by another live
@@ -169,6 +176,7 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 		standby:  map[gateway.ID]int{},
 		prefer:   map[gateway.ID]int{},
 		balanced: balanced,
+		chosen:   map[*device]bool{},
 	}
 	for _, s := range r.linked {
 		g := c.world.Peers.Of(s.Node)
@@ -196,6 +204,10 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 // moveRound transfers each device that wantedGateway wants elsewhere. The argument is the plan of rebalancing, or nil.
 func (c *Core) moveRound(balanced map[*device]Successor) {
 	m := &c.moves
+	if m.round != nil {
+		c.sweepRound()
+		return
+	}
 	own := &c.world.Own
 	m.again = m.inFlight > 0
 	if m.again || c.awaitsRelief() {
@@ -208,20 +220,47 @@ func (c *Core) moveRound(balanced map[*device]Successor) {
 			m.unsettled.add(d)
 		}
 	}
-	r := c.newRound(balanced)
-	if own.Evacuates() || len(r.standby) > 0 {
-		devices = c.all
+	m.round = c.newRound(balanced)
+	if own.Evacuates() || len(m.round.standby) > 0 {
+		c.sweepRound()
+		return
 	}
-	for _, d := range devices {
-		if !d.phase.sends() {
+	c.queueMoves(devices)
+	c.startRound()
+}
+
+// sweepRound continues a round that visits all devices. The transfers begin after the last part.
+func (c *Core) sweepRound() {
+	pass := &c.moves.round.sweep
+	c.queueMoves(c.advance(pass))
+	if pass.Done() {
+		c.startRound()
+	} else {
+		c.planRound(sweepPause)
+	}
+}
+
+// queueMoves queues the transfers of those devices that wantedGateway wants elsewhere.
+func (c *Core) queueMoves(devices []*device) {
+	r := c.moves.round
+	for d := range sending(devices) {
+		if r.chosen[d] {
 			continue
 		}
 		row := c.own(d)
 		if to, why := c.wantedGateway(d, row, r); !to.Node.IsZero() && !c.keepNonRoaming(d, row, to.Node) {
+			r.chosen[d] = true
 			c.queueTransfer(d, to, why)
 		}
 	}
-	c.startTransfers(r.linked)
+}
+
+// startRound begins the transfers that the round has queued.
+func (c *Core) startRound() {
+	m := &c.moves
+	linked := m.round.linked
+	m.round = nil
+	c.startTransfers(linked)
 	if m.inFlight == 0 {
 		c.endRound()
 	}
@@ -232,8 +271,7 @@ func (c *Core) endRound() {
 	switch own := &c.world.Own; {
 	case c.moves.again:
 		c.planRound(0)
-	case (own.Evacuates() || own.Standby) &&
-		slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
+	case (own.Evacuates() || own.Standby) && c.inPhase > 0:
 		c.planRound(roundPause)
 	case len(c.moves.unsettled.devices) > 0:
 		c.planRound(rebalanceInterval)
@@ -277,27 +315,23 @@ func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) b
 	return true
 }
 
-// Remaining returns the devices that this gateway serves, proxies, or has transferred without a confirmation so far.
-// The number "kept" says how many of these devices no other gateway reaches. The argument is the result of
-// [Core.Proxied].
-func (c *Core) Remaining(proxied []placement.Session) (devices []model.Key, kept int) {
-	for _, row := range proxied {
-		if !c.peek(row.Device).phase.leaves() {
-			devices = append(devices, row.Device)
-			if !row.Claimed && c.entryOf(row) == c.self && !c.hasOtherPath(row) {
-				kept++
-			}
-		}
-	}
-	for _, d := range c.all {
+// Remaining adds to left the devices in the next part of the pass that this gateway serves, or has transferred without
+// a confirmation so far. A value is true if no other gateway reaches the device.
+func (c *Core) Remaining(pass *Sweep, left map[model.Key]bool) {
+	for _, d := range c.advance(pass) {
 		if d.phase.sends() || d.phase.leaves() {
-			devices = append(devices, d.key)
-		}
-		if d.phase.sends() && c.mustKeep(d) {
-			kept++
+			left[d.key] = d.phase.sends() && c.mustKeep(d)
 		}
 	}
-	return devices, kept
+}
+
+// RemainingProxied is like [Core.Remaining], for the devices of other gateways that use one of the given channels.
+func (c *Core) RemainingProxied(channels []vpn.Channel, left map[model.Key]bool) {
+	for _, row := range c.Proxied(channels) {
+		if !c.peek(row.Device).phase.leaves() {
+			left[row.Device] = !row.Claimed && c.entryOf(row) == c.self && !c.hasOtherPath(row)
+		}
+	}
 }
 
 // HasLeft reports whether another gateway serves a device, without this gateway's help.

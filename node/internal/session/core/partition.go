@@ -238,6 +238,7 @@ type partitionWatch struct {
 	observed time.Time // time of the last observation
 	traffic  Traffic   // at the last observation
 	reported Partition
+	search   Sweep // see noteNonRoaming
 
 	deviceHeard bool // a device has booted or initiated since the last observation
 	initiated   bool // an initiation went to a device without a balancer since the last observation; see noteInitiation
@@ -318,9 +319,9 @@ func (c *Core) observeAgain() {
 
 // probeNetwork probes the network toward some of the devices that this gateway or an unreachable gateway serves.
 func (c *Core) probeNetwork() {
-	rows := c.table.ServedBy(c.self)
+	rows := c.table.SomeServedBy(c.self, sweepBatch)
 	for _, id := range c.partition.unreachable {
-		rows = append(rows, c.sample(c.table.ServedBy(id))...)
+		rows = append(rows, c.sample(c.table.SomeServedBy(id, sweepBatch))...)
 	}
 	var toward []netip.Addr
 	for _, row := range c.sample(rows) {
@@ -355,13 +356,29 @@ func (c *Core) noteInitiation(e vpn.Event) {
 // noteNonRoaming records whether this gateway serves a device that may not roam, as input for the next observations. A
 // device whose proxy is unreachable does not count, because that proxy takes the device over.
 //
-// The check scans all of this gateway's rows, so it is skipped in the states in which this gateway may take over
-// devices.
+// The search is skipped in the states in which this gateway may take over devices. The states yielding and isolated can
+// last for hours and do not depend on the result, so they keep the last.
 func (c *Core) noteNonRoaming() {
 	p := &c.partition
-	p.nonRoaming = !p.mayClaim() && slices.ContainsFunc(c.table.ServedBy(c.self), func(row placement.Session) bool {
-		return c.mayNeedEntry(row) && !p.isUnreachable(c.entryOf(row))
-	})
+	switch {
+	case p.mayClaim():
+		p.nonRoaming = false
+	case p.state == yielding || p.state == isolated:
+	case slices.ContainsFunc(c.advance(&p.search), c.mustStayOnThisSide):
+		p.nonRoaming = true
+	case p.search.Done():
+		p.nonRoaming = false
+	default:
+		c.setTimer(timerNonRoaming, sweepPause)
+		return
+	}
+	p.search = Sweep{}
+	c.stop(&c.timers, timerNonRoaming)
+}
+
+func (c *Core) mustStayOnThisSide(d *device) bool {
+	row, served := c.table.Serving(d.key)
+	return served && row.Gateway == c.self && c.mayNeedEntry(row) && !c.partition.isUnreachable(c.entryOf(row))
 }
 
 // heardBackupPeer records a message from a backup peer as evidence about a partition. If the device has just booted,

@@ -51,6 +51,11 @@ func (c *Core) enter(d *device, next Phase, why Reason, other gateway.ID) {
 		c.restartSilence(d)
 	}
 	if next != d.phase {
+		if d.phase == None {
+			c.inPhase++
+		} else if next == None {
+			c.inPhase--
+		}
 		d.phase = next
 		c.record(d, why, other)
 	}

@@ -24,8 +24,16 @@ type rebalanceTarget struct {
 	proxied  bool // this gateway and the target can be each other's proxy
 }
 
-// rebalance plans the moves of one round, if a plan is due, and runs the round. Devices return to their homes first.
-// Then the loads are evened out.
+// survey collects the most useful moves for one round of rebalancing; see [placement.Shortlist].
+type survey struct {
+	sweep   Sweep
+	returns []placement.Transfer // see possibleReturns
+	evening []placement.Transfer // moves that may even out the loads
+	toExits []placement.Transfer // see movesToExits
+}
+
+// rebalance surveys the next devices, if a plan is due. After the last, it plans the moves of one round, and runs the
+// round. Devices return to their homes first. Then the loads are evened out.
 func (c *Core) rebalance() {
 	c.setTimer(timerRebalance, rebalanceInterval)
 	urgent := c.world.Peers.Any(func(g peers.Gateway) bool {
@@ -41,25 +49,50 @@ func (c *Core) rebalance() {
 	})
 	age := c.now.Sub(m.rebalanced)
 	due := age >= rebalanceReview || (exact && age >= rebalanceInterval)
-	if m.inFlight > 0 || c.burst.within(stableAfter, c.now) || !(due || urgent) || !c.mayRebalance() {
+	busy := m.inFlight > 0 || m.round != nil
+	if busy || c.burst.within(stableAfter, c.now) || !(due || urgent) || !c.mayRebalance() {
+		m.survey = survey{}
 		return
 	}
 	targets, awaited := c.rebalanceTargets(linked)
-	moves := c.planReturns(targets, awaited)
+	part := c.advance(&m.survey.sweep)
+	m.survey.returns = placement.Shortlist(append(m.survey.returns, c.possibleReturns(part, targets, awaited)...))
+	if due {
+		c.surveyBalance(part, targets, awaited, exact)
+	}
+	if !m.survey.sweep.Done() {
+		c.setTimer(timerRebalance, sweepPause)
+		return
+	}
+	found := m.survey
+	m.survey = survey{}
+	var moves []placement.Transfer
+	if len(found.returns) > 0 {
+		moves = c.balance().PlanReturn(found.returns)
+	}
 	switch {
 	case len(moves) > 0:
 		m.unbalanced = true
 	case due:
-		moves, m.unbalanced = c.planBalance(targets, awaited, exact)
+		moves, m.unbalanced = c.planBalance(found, awaited, exact)
 	default:
 		return
 	}
 	m.rebalanced = c.now
+	c.runPlan(moves, linked)
+}
+
+// runPlan runs a round with the moves of rebalancing.
+func (c *Core) runPlan(moves []placement.Transfer, linked []Successor) {
 	plan := map[*device]Successor{}
 	for _, move := range moves {
+		i := slices.IndexFunc(linked, func(s Successor) bool { return s.Node == move.To })
+		if i < 0 { // the link was lost during the survey
+			continue
+		}
 		d := c.device(move.Device)
-		plan[d] = linked[slices.IndexFunc(linked, func(s Successor) bool { return s.Node == move.To })]
-		m.unsettled.add(d)
+		plan[d] = linked[i]
+		c.moves.unsettled.add(d)
 	}
 	if len(plan) > 0 {
 		c.moveRound(plan)
@@ -118,9 +151,9 @@ func (c *Core) balance() placement.Balance {
 	return b
 }
 
-// planReturns returns the moves of the devices that belong to another site, or to a far gateway. After a brief outage
-// neither the gateway nor its devices wait for stableAfter.
-func (c *Core) planReturns(targets, awaited []rebalanceTarget) []placement.Transfer {
+// possibleReturns returns the moves of those devices that belong to another site, or to a far gateway. After a brief
+// outage neither the gateway nor its devices wait for stableAfter.
+func (c *Core) possibleReturns(devices []*device, targets, awaited []rebalanceTarget) []placement.Transfer {
 	homes := slices.Clone(targets)
 	for _, to := range awaited {
 		if c.peer(to.Node).outage.wasBrief(c.world.Peers.Of(to.Node)) {
@@ -129,42 +162,54 @@ func (c *Core) planReturns(targets, awaited []rebalanceTarget) []placement.Trans
 		}
 	}
 	homes = slices.DeleteFunc(homes, func(to rebalanceTarget) bool { return !c.isRemote(to.Node) })
-	returns := slices.DeleteFunc(c.possibleMoves(homes, c.belongsAt), func(t placement.Transfer) bool {
+	return slices.DeleteFunc(c.possibleMoves(devices, homes, c.belongsAt), func(t placement.Transfer) bool {
 		return t.Route == placement.Proxied
 	})
-	if len(returns) == 0 {
-		return nil
-	}
-	return c.balance().PlanReturn(returns)
 }
 
-// planBalance returns the moves that even out the loads within this gateway's site or, without a site, among the near
-// gateways. If nothing is left to even out, the result evening is false, and the moves lead to the devices' exits.
-func (c *Core) planBalance(targets, awaited []rebalanceTarget, exact bool) (moves []placement.Transfer, evening bool) {
-	if len(targets) == 0 {
-		return nil, false
-	}
+// sharedBalance returns the loads within this gateway's site or, without a site, those of the near gateways.
+func (c *Core) sharedBalance(exact bool) placement.Balance {
 	b := c.balance()
 	b.Loads = within(c.sharesLoadWith, b.Loads)
 	b.Exact = exact
+	return b
+}
+
+// surveyBalance adds to the survey the moves of some devices that even out the loads or, if nothing is left to even
+// out, those that lead to the devices' exits.
+func (c *Core) surveyBalance(devices []*device, targets, awaited []rebalanceTarget, exact bool) {
+	s := &c.moves.survey
 	switch {
-	case len(b.Owed()) > 0:
-		moves = b.Plan(c.possibleMoves(targets, c.mayBalanceTo), func(n gateway.ID) bool {
+	case len(targets) == 0:
+	case len(c.sharedBalance(exact).Owed()) > 0:
+		s.evening = placement.Shortlist(append(s.evening, c.possibleMoves(devices, targets, c.mayBalanceTo)...))
+	case exact || len(awaited) > 0: // other gateways may still be evening out
+	default:
+		s.toExits = placement.Shortlist(append(s.toExits, c.movesToExits(devices, targets, c.mayBalanceTo)...))
+	}
+}
+
+// planBalance chooses among the moves that surveyBalance has found. The result evening is true if the moves even out
+// the loads.
+func (c *Core) planBalance(found survey, awaited []rebalanceTarget, exact bool) (moves []placement.Transfer, evening bool) {
+	if len(found.evening) > 0 {
+		moves = c.sharedBalance(exact).Plan(found.evening, func(n gateway.ID) bool {
 			return slices.ContainsFunc(awaited, func(to rebalanceTarget) bool { return to.Node == n })
 		})
 		return moves, len(moves) > 0
-	case exact || len(awaited) > 0: // other gateways may still be evening out
+	}
+	if len(found.toExits) == 0 {
 		return nil, false
 	}
 	turn := int(c.world.Wall.Unix() / int64(rebalanceReview/time.Second) % (1 << 30))
-	return b.PlanToExits(c.movesToExits(targets, c.mayBalanceTo), turn), false
+	return c.sharedBalance(exact).PlanToExits(found.toExits, turn), false
 }
 
 // movesToExits is like possibleMoves, for the moves that lead a device to one of its exits.
 func (c *Core) movesToExits(
-	targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
+	devices []*device, targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
 ) (moves []placement.Transfer) {
-	for d := range c.sending() {
+	for d := range sending(devices) {
 		flows := c.read.Flows(d.key)
 		if len(flows) == 0 || flows[c.self] > 0 { // the usual case
 			continue
@@ -182,15 +227,15 @@ func (c *Core) movesToExits(
 	return moves
 }
 
-// possibleMoves returns the harmless moves of this gateway's devices to the targets, as far as the function "wanted"
+// possibleMoves returns the harmless moves of some devices to the targets, as far as the function "wanted"
 // accepts them.
 func (c *Core) possibleMoves(
-	targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
+	devices []*device, targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
 ) (moves []placement.Transfer) {
 	if len(targets) == 0 {
 		return nil
 	}
-	for d := range c.sending() {
+	for d := range sending(devices) {
 		var flows map[vpn.PartnerID]int
 		for _, to := range targets {
 			move, ok := c.possibleMove(d, to, wanted)

@@ -533,8 +533,13 @@ func (g *simGateway) stop() {
 			channels = append(channels, c.Channel)
 		}
 		proxied := g.core.Proxied(channels)
-		left, kept := g.core.Remaining(proxied)
-		if (len(left) > kept || g.own.Relievable) && g.now.Before(deadline) && len(LinkedSuccessors(g.view)) > 0 {
+		left := map[model.Key]bool{}
+		for pass := new(Sweep); !pass.Done(); {
+			g.core.Remaining(pass, left)
+		}
+		g.core.RemainingProxied(channels, left)
+		movable := slices.Contains(slices.Collect(maps.Values(left)), false)
+		if (movable || g.own.Relievable) && g.now.Before(deadline) && len(LinkedSuccessors(g.view)) > 0 {
 			g.later(50*time.Millisecond, poll)
 			return
 		}

@@ -342,7 +342,7 @@ func (s *sim) awaitAll(state string, limit time.Duration, reached func(*simDevic
 }
 
 func (s *sim) checkServes(h *host, want int) {
-	if got := len(slices.Collect(h.process.core.sending())); got != want {
+	if got := len(slices.Collect(sending(h.process.core.all))); got != want {
 		s.failf("%s serves %d devices, want %d", h.name, got, want)
 	}
 }

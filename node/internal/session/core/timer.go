@@ -34,6 +34,9 @@ const (
 
 	// Timers of this gateway.
 	timerFailover
+	timerPlanned
+	timerNonRoaming
+	timerSilences
 	timerTestReceiving
 	timerBurst
 	timerCopies
@@ -46,6 +49,7 @@ const (
 	timerDialRound
 	timerReconnect
 	timerRestoredPaths
+	timerSessions
 	timerTidy
 )
 
@@ -103,6 +107,12 @@ func (c *Core) fire(t *timer) {
 		c.expirePaths(t.peer.id)
 	case timerFailover:
 		c.reviewFailover()
+	case timerPlanned:
+		c.reviewTakeovers(sweepBatch)
+	case timerNonRoaming:
+		c.noteNonRoaming()
+	case timerSilences:
+		c.rehandshakeSilent()
 	case timerTestReceiving:
 		c.tryReceiving()
 	case timerBurst:
@@ -123,6 +133,8 @@ func (c *Core) fire(t *timer) {
 		c.advanceReconnection()
 	case timerRestoredPaths:
 		c.expirePaths(c.self)
+	case timerSessions:
+		c.reviewSessions()
 	case timerTidy:
 		c.tidy()
 	}
