@@ -61,6 +61,13 @@ var (
 	escapedFormula = regexp.MustCompile(cellStart + "'" + formulaStart)
 )
 
+// escapeFormulas changes the cells so that a spreadsheet shows them as text.
+func escapeFormulas(cells []string) {
+	for i, cell := range cells {
+		cells[i] = formula.ReplaceAllString(cell, "$1'$2")
+	}
+}
+
 // WriteDeviceCSV writes devices as CSV (RFC 4180) with a header line. It writes no secret, and no cell that a
 // spreadsheet would evaluate. The owner is taken from the embedded Details.
 func WriteDeviceCSV(w io.Writer, devices []Device) error {
@@ -83,9 +90,7 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner.Name, owner.ID, d.ID, d.Gateway,
 			timeText(d.LastSeen),
 		}
-		for i, cell := range row {
-			row[i] = formula.ReplaceAllString(cell, "$1'$2")
-		}
+		escapeFormulas(row)
 		rows = append(rows, row)
 	}
 	return csv.NewWriter(w).WriteAll(rows)

@@ -11,7 +11,9 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 )
 
 const endsHelp = "An END is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
@@ -93,10 +95,7 @@ func ruleCommand() *cli.Command {
 					"This tests only the rules. `gatemesh device trace` follows the whole way, and sends a probe.",
 				Flags: append(slices.Clone(flowFlags), jsonFlag),
 			},
-			derive(api.ListAccess, cli.Command{
-				Name: "access", Usage: "list what a source can reach, or who can reach a destination",
-				Description: "Give either --from or --to: a device's name, network:NAME, an address, gateways or internet.",
-			}, checkAccessQuery, accessTable),
+			accessCommand(),
 			expectCommand(),
 		},
 	}
@@ -218,9 +217,45 @@ func readEnabledRules(c *cli.Context, change *api.RuleChange) error {
 	return nil
 }
 
-func checkAccessQuery(_ *cli.Context, q *api.AccessQuery) error {
+func accessCommand() *cli.Command {
+	cmd := derive(api.ListAccess, cli.Command{
+		Name: "access", Usage: "list what a source can reach, or who can reach a destination; or export all access",
+		Description: "Give either --from or --to: a device's name, network:NAME, an address, gateways or internet.\n" +
+			"--csv prints one row for each device and each of its rules and defaults, with the device's owner.",
+		Flags: []cli.Flag{
+			&cli.BoolFlag{Name: "csv", Usage: "export the access of all devices as CSV, for an audit"},
+			&cli.StringFlag{Name: "out", Usage: "`FILE` with --csv, write to this file instead of standard output"},
+		},
+	}, checkAccessQuery, accessTable)
+	list := cmd.Action
+	cmd.Action = func(c *cli.Context) error {
+		if c.Bool("csv") {
+			return withoutArgs(exportAccess)(c)
+		}
+		return list(c)
+	}
+	return cmd
+}
+
+func exportAccess(c *cli.Context) error {
+	for _, flag := range []string{"from", "to", "json", watchName} {
+		if c.IsSet(flag) {
+			return usagef("--csv exports all access, and cannot be combined with --%s", flag)
+		}
+	}
+	return ask(c, func(s *rpc.Client) error {
+		o := output{Context: c, stdout: c.App.Writer}
+		err := o.export(func(w io.Writer) error { return rpc.Download(c.Context, s, api.ExportAccess, nil, w) })
+		return fault.About("the export is incomplete", err)
+	})
+}
+
+func checkAccessQuery(c *cli.Context, q *api.AccessQuery) error {
+	if c.IsSet("out") {
+		return usagef("--out needs --csv")
+	}
 	if (q.From == "") == (q.To == "") {
-		return usagef("give either --from or --to")
+		return usagef("give either --from or --to, or --csv for all access")
 	}
 	return nil
 }

@@ -63,6 +63,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ChangeRules, request.ByInput(s.ChangeRules))
 	rpc.Serve(r, api.TestRules, request.ByInput(s.TestRules))
 	rpc.Serve(r, api.ListAccess, request.ByInput(s.ListAccess))
+	rpc.ServeDownload(r, api.ExportAccess, s.ExportAccess)
 	rpc.Serve(r, api.ShowLoginPolicy, request.NoInput(s.ShowLoginPolicy))
 	rpc.Serve(r, api.RequireLogin, request.ByInput(s.RequireLogin))
 	rpc.Serve(r, api.ListDNSRecords, request.NoInput(s.ListDNSRecords))

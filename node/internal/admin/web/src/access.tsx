@@ -1,6 +1,8 @@
 // What a device can reach, and who can reach it.
 import { useState } from "preact/hooks"
-import { may, query, urlOf } from "./api"
+import { may, query, Refusal, request, urlOf } from "./api"
+import { attempt } from "./dialog"
+import { downloadCSV } from "./files"
 import { Form } from "./form"
 import { capital } from "./format"
 import { useRead } from "./live"
@@ -8,7 +10,7 @@ import { deviceSelector, Picker } from "./picker"
 import { go, params } from "./route"
 import { addRule } from "./rule_form"
 import type { Access } from "./types"
-import { Badge, Card, Empty, Loaded, Pager, pageSize, Search, Table } from "./ui"
+import { Badge, Card, Empty, Icon, Loaded, Pager, pageSize, Search, Table } from "./ui"
 
 export const accessLink = (of: string) => "#/rules/access" + query({ of })
 
@@ -99,6 +101,23 @@ const BothDirections = ({ subject }: { subject: string }) => (
 )
 
 export const DeviceAccess = ({ name }: { name: string }) => <BothDirections subject={deviceSelector(name)} />
+
+async function exportAccess() {
+  const answer = await request(urlOf("exportAccess"))
+  const csv = await answer.blob().catch(() => {
+    throw new Refusal("the export was broken off, and nothing was saved", "try again")
+  })
+  downloadCSV("access.csv", csv)
+}
+
+export const ExportAccess = () => (
+  <button
+    title="A CSV file with one row for each device and each of its rules"
+    onClick={() => attempt(exportAccess, "Exported all access.")}>
+    <Icon name="download" />
+    Export all access
+  </button>
+)
 
 export function AccessPage() {
   const subject = params.value.of,

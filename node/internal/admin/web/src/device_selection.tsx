@@ -6,7 +6,7 @@ import { SpeedLimitFields } from "./speed_limit"
 import type { Filter } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { TagsField } from "./enrol"
-import { download } from "./files"
+import { downloadCSV } from "./files"
 import { Choice, confirm, Effects, Field, FormDialog, listOf, type Submission } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
 import { ownerOf, OwnerSelect } from "./owner"
@@ -215,7 +215,7 @@ async function remove(selection: DeviceSelection) {
 
 async function exportCSV(selection: DeviceSelection) {
   const { csv, devices } = await call("exportDevices", selection)
-  download("devices.csv", "\ufeff" + csv) // without a byte order mark, Excel does not read UTF-8
+  downloadCSV("devices.csv", csv)
   notify(`Exported ${count(devices, "device")}.`)
 }
 

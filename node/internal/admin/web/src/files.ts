@@ -61,6 +61,9 @@ export function download(name: string, content: BlobPart) {
   setTimeout(() => URL.revokeObjectURL(a.href), 60_000)
 }
 
+/** Without a byte order mark, Excel does not read UTF-8. */
+export const downloadCSV = (name: string, csv: BlobPart) => download(name, new Blob(["\ufeff", csv]))
+
 export const base64Of = (file: Blob) =>
   new Promise<string>((resolve, reject) => {
     const r = new FileReader()

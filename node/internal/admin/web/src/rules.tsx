@@ -1,7 +1,7 @@
 // The access rules, their defaults and expectations.
 import { useState } from "preact/hooks"
 import { offersForce } from "./advice"
-import { AccessPage } from "./access"
+import { AccessPage, ExportAccess } from "./access"
 import { asRefusal, call, may, preview, urlOf } from "./api"
 import { LoginRequirements } from "./device_login"
 import { close, Menu, notify, notifyFailure } from "./dialog"
@@ -256,6 +256,7 @@ export function Rules() {
   return (
     <>
       <Heading title="Access rules" lead="What devices may reach, and who may reach them.">
+        <ExportAccess />
         {may.administer() && (
           <button class="primary" onClick={() => addRule()}>
             <Icon name="plus" />

@@ -1,0 +1,157 @@
+package rules
+
+import (
+	"iter"
+	"maps"
+	"slices"
+
+	"gatemesh/cluster/model"
+	"gatemesh/vpn/filter"
+)
+
+// Permission is a rule, a default or a built-in exception, in the words of an access report.
+type Permission struct {
+	Source      string // as in a rule
+	Destination string // as in a rule, or one of the constants below
+	Ports       string // as in a rule, or "all"
+	Name        string // the short ID of a rule, "default" or "built in"
+	Rule        model.Rule
+}
+
+// Destinations that no rule can name.
+const (
+	toNetworks = "networks and internet"
+	toInner    = "gateways inside the tunnel"
+	toPage     = "web page"
+)
+
+const (
+	allPorts  = "all"
+	byDefault = "default"
+	builtIn   = "built in"
+)
+
+// Permissions lists what the rules of one Compiled allow, source by source. Unlike [Compiled.Access], it does not
+// resolve destinations, so its cost grows only with its output. It disregards logins.
+type Permissions struct {
+	c      *Compiled
+	byRule []*Permission // by index in Compiled.Rules; nil: the rule allows nothing
+	common []*Permission // what all devices have
+	page   *Permission   // what the devices that need a login have; nil: no gateway serves the page
+}
+
+// Permissions returns the permissions that the rules give.
+func (c *Compiled) Permissions() *Permissions {
+	p := &Permissions{c: c}
+	for _, r := range c.Rules {
+		p.byRule = append(p.byRule, c.permissionOf(r))
+	}
+	if c.Devices != model.Deny {
+		p.common = append(p.common, &Permission{Source: "devices", Destination: "devices", Ports: allPorts, Name: byDefault})
+	}
+	if c.Defaults.Networks != model.Deny {
+		p.common = append(p.common, &Permission{Source: "devices", Destination: toNetworks, Ports: allPorts, Name: byDefault})
+	}
+	p.common = append(p.common, &Permission{Source: "devices", Destination: toInner, Ports: "icmp,tcp/53,udp/53", Name: builtIn})
+	if len(c.Pages) > 0 {
+		p.page = &Permission{Source: "devices", Destination: toPage, Ports: c.pagePorts(), Name: builtIn}
+	}
+	return p
+}
+
+// permissionOf returns nil if a rule is disabled, has expired, or has no destination to which it could allow a flow.
+func (c *Compiled) permissionOf(r model.Rule) *Permission {
+	if !r.IsActive() || !c.Exists(r.To) {
+		return nil
+	}
+	ports := r.To.Ports
+	if c.isDomainNetwork(r.To) {
+		ports = tcpAndUDP(ports)
+		if len(ports) == 0 {
+			return nil
+		}
+	}
+	to := r.To
+	to.Ports = nil
+	p := &Permission{Source: c.Text(r.From), Destination: c.Text(to), Ports: allPorts, Name: r.ID[:ShortID], Rule: r}
+	if len(ports) > 0 {
+		p.Ports = model.FormatPorts(ports)
+	}
+	return p
+}
+
+func (c *Compiled) isDomainNetwork(s model.Selector) bool {
+	prefixes := c.Networks[s.Name]
+	return s.Kind == model.SelectNetwork && len(prefixes) > 0 && c.IsSynthetic(prefixes[0].Addr())
+}
+
+// tcpAndUDP returns the part of a rule's ports that a domain network carries.
+func tcpAndUDP(ports []model.Ports) []model.Ports {
+	if len(ports) == 0 {
+		return []model.Ports{{Protocol: "tcp", Last: 65535}, {Protocol: "udp", Last: 65535}}
+	}
+	return slices.DeleteFunc(slices.Clone(ports), func(p model.Ports) bool { return p.Protocol == "icmp" })
+}
+
+func (c *Compiled) pagePorts() string {
+	numbers := map[uint16]bool{}
+	for _, at := range c.Pages {
+		numbers[at.Port()] = true
+	}
+	var ports []model.Ports
+	for _, n := range slices.Sorted(maps.Keys(numbers)) {
+		ports = append(ports, model.Ports{Protocol: protocolNames[filter.TCP], First: n, Last: n})
+	}
+	return model.FormatPorts(ports)
+}
+
+// Of yields the permissions of a device and of the networks behind it: the rules, oldest first, and then the defaults.
+// A standby router has the permissions of its branch's networks. The values are shared.
+func (p *Permissions) Of(d *model.Device) iter.Seq[*Permission] {
+	return func(yield func(*Permission) bool) {
+		var last *Permission // one rule can be two adjacent rules of the filter
+		for i := range p.c.partyOf(d).RulesFrom() {
+			next := p.byRule[p.c.origins[i]]
+			if next != nil && next != last && !yield(next) {
+				return
+			}
+			last = next
+		}
+		for _, next := range p.common {
+			if !yield(next) {
+				return
+			}
+		}
+		if _, required := p.c.Login(d.Key); required && p.page != nil {
+			yield(p.page)
+		}
+	}
+}
+
+// OfOtherHosts returns the permissions by which hosts that are not devices may open flows to devices.
+func (p *Permissions) OfOtherHosts() []*Permission {
+	c := p.c
+	var all []*Permission
+	for _, next := range p.byRule {
+		if next == nil || !c.Exists(next.Rule.From) {
+			continue
+		}
+		_, fromOthers := c.sides(next.Rule.From)
+		toDevices, _ := c.sides(next.Rule.To)
+		if fromOthers && toDevices {
+			all = append(all, next)
+		}
+	}
+	var sources []string
+	if c.Unset() {
+		sources = []string{"any"}
+	} else if c.Defaults.Networks != model.Deny {
+		for _, name := range slices.Sorted(maps.Keys(c.Routed)) {
+			sources = append(sources, model.Selector{Kind: model.SelectNetwork, Name: name}.String())
+		}
+	}
+	for _, source := range sources {
+		all = append(all, &Permission{Source: source, Destination: "devices", Ports: allPorts, Name: byDefault})
+	}
+	return all
+}
