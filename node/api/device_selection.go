@@ -89,6 +89,8 @@ type FileCheck struct {
 type Affected struct {
 	Devices []AffectedDevice `json:"devices"`
 	DryRun  bool             `json:"dry_run"` // nothing was changed
+	// Owners are the owners of the devices if the request disables devices. Their logins stay valid; see LogOutPerson.
+	Owners []Owner `json:"owners,omitempty"`
 }
 
 // AffectedDevice is a device in [Affected].

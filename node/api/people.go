@@ -11,7 +11,15 @@ var (
 	ListPeople = list[None, Person]("GET /v1/people", admins, "List the people that rules can name")
 	// ShowPerson takes a person's ID, NAME or SOURCE/NAME.
 	ShowPerson = op[None, PersonDetails]("GET /v1/people/{ref}", admins, "Show a person with their devices and rules")
+	// LogOutPerson ends all logins of a person: those in browsers, with their personal enrol keys, and those that
+	// unlock devices. The person can log in again. {ref} is as for ShowPerson.
+	LogOutPerson = op[None, EndedLogins]("DELETE /v1/people/{ref}/logins", admins, "End all logins of a person")
 )
+
+// EndedLogins is the output of [LogOutPerson].
+type EndedLogins struct {
+	Logins int `json:"logins"` // number of logins that were ended
+}
 
 // Person is a local user or a person in a directory.
 type Person struct {

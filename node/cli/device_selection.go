@@ -157,8 +157,44 @@ func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.D
 		if len(change.Networks) > 0 && !a.DryRun {
 			warnOfNoNetwork(c, s)
 		}
-		return printAffected(c, v, a)
+		if err := printAffected(c, v, a); err != nil {
+			return err
+		}
+		if len(a.Owners) > 0 && !a.DryRun {
+			fmt.Fprintln(c.App.ErrWriter, "hint:", ownerLoginsHint(a.Owners, isAdministrator(c, s)))
+		}
+		return nil
 	})
+}
+
+// isAdministrator reports whether the command is known to run with the rights of an administrator.
+func isAdministrator(c *cli.Context, s *rpc.Client) bool {
+	if !isRemote(c) {
+		return true
+	}
+	caller, err := api.ShowCaller.Call(c.Context, s, "", nil)
+	return err == nil && caller.Role == api.RoleAdmin
+}
+
+// ownerLoginsHint says how to end the logins of the owners of disabled devices.
+func ownerLoginsHint(owners []api.Owner, isAdmin bool) string {
+	var names []string
+	for _, o := range owners {
+		names = append(names, o.Name)
+	}
+	who := "NAME"
+	if len(owners) == 1 {
+		who = owners[0].Name
+		if strings.Contains(who, "/") {
+			who = owners[0].ID // in a directory, the name may also be another person's
+		}
+	}
+	action := "run"
+	if !isAdmin {
+		action = "ask an administrator to run"
+	}
+	return fmt.Sprintf("the logins of %s stay valid, and can add devices; after a loss or theft, %s `gatemesh user logout %s`",
+		api.NameFew(names), action, who)
 }
 
 func warnOfExpiry(c *cli.Context, a api.Affected) {

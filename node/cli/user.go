@@ -9,6 +9,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -140,20 +141,15 @@ func printOffboarding(w io.Writer, u api.User) {
 
 func logOut(c *cli.Context, ref string) error {
 	return ask(c, func(s *rpc.Client) error {
-		all, err := api.ListLogins.Call(c.Context, s, "", nil)
+		ended, err := api.LogOutPerson.Call(c.Context, s, ref, nil)
+		if fault.CodeOf(err) == fault.NotFound {
+			return api.RevokeLogin.Do(c.Context, s, ref, nil)
+		}
 		if err != nil {
 			return err
 		}
-		all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
-		if len(all) == 0 {
-			return api.RevokeLogin.Do(c.Context, s, ref, nil)
-		}
-		for _, l := range all {
-			if err := api.RevokeLogin.Do(c.Context, s, l.ID, nil); err != nil {
-				return err
-			}
-		}
-		return nil
+		_, err = fmt.Fprintf(c.App.Writer, "Ended %s of %s.\n", count(ended.Logins, "login"), ref)
+		return err
 	})
 }
 

@@ -582,6 +582,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/sync/{ref}":                {"gwb", "", 404},
 		"DELETE /v1/tokens/{ref}":            {token.ID, "", 200},
 		"GET /v1/people/{ref}":               {"user", "", 200},
+		"DELETE /v1/people/{ref}/logins":     {"nobody", "", 404},
 		"POST /v1/users":                     {"", `{"name":"other","role":"viewer","password":` + password + `}`, 200},
 		"PATCH /v1/users/{ref}":              {"other", `{"role":"operator"}`, 200},
 		"DELETE /v1/users/{ref}":             {"other", "", 200},

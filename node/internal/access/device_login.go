@@ -137,12 +137,10 @@ func isLoginOf(device model.Key) func(cluster.Grant) bool {
 
 func (m *Manager) revokeDeviceLogins(ctx context.Context, w cluster.Writer, matches func(cluster.Grant) bool) error {
 	ids, err := m.deviceLoginIDs(matches)
-	for some := range slices.Chunk(ids, 100) { // limits the transaction size
-		if err == nil {
-			err = w.RevokeGrants(ctx, cluster.GrantDeviceLogin, some...)
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	return revokeAll(ctx, w, cluster.GrantDeviceLogin, ids)
 }
 
 func (m *Manager) deviceLoginIDs(matches func(cluster.Grant) bool) (ids []model.GrantID, err error) {

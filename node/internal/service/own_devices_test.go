@@ -79,6 +79,39 @@ func newKeys() api.OwnRenewal {
 	return api.OwnRenewal{PublicKey: newPublicKey(), PresharedKey: newPublicKey()}
 }
 
+func TestStolenLoginAddsNoDeviceAfterLogout(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		ctx := t.Context()
+		logIn := func(name string) api.NewLogin {
+			return must(s.Accounts.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"}))
+		}
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "bob", Password: "korrekt pferd"}))
+		other := logIn("bob")
+		stolen := logIn("ursula")
+		s.give("pc")
+		disabled := must(s.Fleet.SetDetails(s.operator, api.DetailChange{Devices: []string{"pc"}, Enabled: new(false)}))
+		if want := []api.Owner{*s.ursulas().Owner}; !slices.Equal(disabled.Owners, want) {
+			t.Fatalf("SetDetails names the owners %v, want %v", disabled.Owners, want)
+		}
+		s.addOwn(stolen, "thief") // disabling the device has ended no login
+		key := s.personalKey(api.WithCaller(ctx, stolen.Caller), "second")
+
+		if ended := must(s.Accounts.LogOutPerson(s.admin, disabled.Owners[0].ID)); ended.Logins != 2 {
+			t.Errorf("LogOutPerson has ended %d logins, want 2", ended.Logins)
+		}
+		if _, err := s.Accounts.Authenticate(ctx, stolen.Token); err == nil {
+			t.Error("Authenticate accepts the stolen login")
+		}
+		s.Enrolment.AnswerDevice(ctx, "", enrolRequest(key))
+		if n := s.store.CountDevices(); n != 2 {
+			t.Errorf("after an enrolment with the stolen login's key there are %d devices, want 2", n)
+		}
+		if _, err := s.Accounts.Authenticate(ctx, other.Token); err != nil {
+			t.Errorf("Authenticate refuses another person's login: %v", err)
+		}
+	})
+}
+
 func TestOwnerLearnsThatADeviceReachesNothing(t *testing.T) {
 	withStaff(t, func(t *testing.T, s staffed) {
 		s.give("pc", "laptop")

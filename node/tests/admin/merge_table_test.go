@@ -345,7 +345,7 @@ var withoutEdits = map[string][]*api.Operation{
 		api.CreateToken.Operation, api.RevokeToken.Operation, api.AddSilence.Operation, api.RemoveSilence.Operation,
 		api.LogIn.Operation, api.LogInWithCode.Operation, api.LogOut.Operation, api.RevokeLogin.Operation, api.CreateLoginLink.Operation,
 		api.SetupLink.Operation, api.ConfirmLogin.Operation, api.LogInDevice.Operation, api.LogOutDevice.Operation,
-		api.CreateOwnEnrolKey.Operation, api.AddDNSRecord.Operation, api.RemoveDNSRecord.Operation,
+		api.CreateOwnEnrolKey.Operation, api.AddDNSRecord.Operation, api.RemoveDNSRecord.Operation, api.LogOutPerson.Operation,
 	},
 	"it replaces a secret, of which the later write wins": {
 		api.SetPassword.Operation, api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewRecoveryCodes.Operation,

@@ -100,6 +100,24 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	return out, err
 }
 
+// LogOutPerson implements [api.LogOutPerson].
+func (s *Service) LogOutPerson(ctx context.Context, ref string) (out api.EndedLogins, err error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return out, err
+	}
+	p, err := rules.PersonByRef(people, ref)
+	if err != nil {
+		return out, err
+	}
+	o := change.Options{Guard: change.Direct}
+	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) (err error) {
+		out.Logins, err = s.cfg.Access.LogOutPerson(ctx, w, p.ID)
+		return err
+	})
+	return out, err
+}
+
 func accountOf(p model.Person) cluster.Account {
 	if p.Source == model.SourceLocal {
 		return cluster.Account{Name: p.Name}

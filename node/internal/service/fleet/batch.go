@@ -240,6 +240,9 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 		return api.Affected{}, err
 	}
 	out := s.affected(selected, c.DryRun)
+	if c.Enabled != nil && !*c.Enabled {
+		out.Owners = ownersOf(s.cfg.Rulebook.LatestPeople(), selected)
+	}
 	if c.Primary {
 		return out, s.promote(ctx, selected, edit, change.Options{DryRun: c.DryRun, Force: c.Force})
 	}

@@ -136,6 +136,19 @@ func (s *Service) affected(devices []model.Device, dryRun bool) api.Affected {
 	return out
 }
 
+// ownersOf returns each owner of the devices once, by the name in rules. It leaves out the owners who were removed.
+func ownersOf(people model.People, devices []model.Device) []api.Owner {
+	var owners []api.Owner
+	seen := map[string]bool{}
+	for _, d := range devices {
+		if p, exists := people[d.OwnerID]; exists && !seen[p.ID] {
+			seen[p.ID] = true
+			owners = append(owners, api.Owner{ID: p.ID, Name: model.Qualify(p.Source, p.Name)})
+		}
+	}
+	return owners
+}
+
 // unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt
 // may have renamed, removed or restored the devices, so that the selection no longer matches.
 func (s *Service) unlessRepeated(ctx context.Context, err error) error {

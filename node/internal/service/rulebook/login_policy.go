@@ -153,6 +153,9 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 	return all
 }
 
+// LatestPeople returns the people that the rules know, without waiting for changes to be applied. The map is shared.
+func (s *Service) LatestPeople() model.People { return s.cfg.Rules.Latest().People }
+
 // LatestLogin is DeviceLogin for lists of devices: it does not wait for changes to be applied.
 func (s *Service) LatestLogin(key model.Key) *api.DeviceLogin {
 	return rules.DeviceLogin(s.cfg.Rules.Latest(), key)

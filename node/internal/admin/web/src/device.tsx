@@ -12,7 +12,7 @@ import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from 
 import { inviteToRenew } from "./invite"
 import { kindOf } from "./kinds"
 import { isDemo, useRead } from "./live"
-import { changeOwner, OwnerLink } from "./owner"
+import { changeOwner, logOutOwners, OwnerLink, OwnerLogins } from "./owner"
 import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
@@ -149,12 +149,16 @@ const disable = (d: Device) =>
     `Disable ${d.name}?`,
     <>
       <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>
+      {d.owner_id && <OwnerLogins name={d.owner} />}
       <Effects of={() => preview("setDetails", { devices: [d.id], enabled: false, force: true, dry_run: true })} />
     </>,
     {
       submit: "Disable device",
       force: "Disable anyway",
-      run: (_, s) => call("setDetails", { devices: [d.id], enabled: false, force: s.forced }).then(() => `Disabled ${d.name}.`),
+      async run(v, s) {
+        const disabled = await call("setDetails", { devices: [d.id], enabled: false, force: s.forced })
+        return `Disabled ${d.name}.` + (await logOutOwners(v, disabled))
+      },
     },
   )
 

@@ -7,9 +7,9 @@ import type { Filter } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { TagsField } from "./enrol"
 import { downloadCSV } from "./files"
-import { Choice, confirm, Effects, Field, FormDialog, listOf, type Submission } from "./form"
+import { Choice, confirm, Effects, Field, FormDialog, listOf, type Submission, valuesOf } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
-import { ownerOf, OwnerSelect } from "./owner"
+import { logOutOwners, OwnerLogins, ownerOf, OwnerSelect } from "./owner"
 import { ProgressBar, withProgress } from "./progress"
 import { renewFiles } from "./renew_files"
 import type { Affected, DetailChange, Device, DeviceSelection } from "./types"
@@ -54,13 +54,17 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
 
 /** Changes the selected devices, and returns the notice, which begins with the verb. */
 async function change(selection: DeviceSelection, verb: string, c: Omit<DetailChange, "devices">, s: Submission) {
-  const all = (await withProgress(call("setDetails", { devices: null, ...selection, ...c, force: s.forced }))).devices ?? []
+  const values = valuesOf(s.form)
+  const affected = await withProgress(call("setDetails", { devices: null, ...selection, ...c, force: s.forced }))
+  const loggedOut = await logOutOwners(values, affected)
+  const all = affected.devices ?? []
   const same = all.filter(d => d.unchanged).length,
     expired = c.enabled ? all.filter(d => d.expired).length : 0
   clear()
   return (
     `${verb} ${count(all.length - same, "device")}${same ? `; ${number(same)} unchanged` : ""}.` +
-    (expired ? ` Expired and still refused: ${number(expired)}.` : "")
+    (expired ? ` Expired and still refused: ${number(expired)}.` : "") +
+    loggedOut
   )
 }
 
@@ -110,6 +114,7 @@ function setEnabled(selection: DeviceSelection, what: string, enabled: boolean) 
           ? "Enabled devices can connect with their files. Devices that await approval keep waiting."
           : "Disabled devices are disconnected and refused until you enable them again. They keep their files and addresses."}
       </p>
+      {!enabled && <OwnerLogins />}
       {!enabled && (
         <Effects of={() => preview("setDetails", { devices: null, ...selection, enabled, force: true, dry_run: true })} />
       )}

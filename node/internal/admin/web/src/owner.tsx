@@ -1,10 +1,11 @@
 // The owner of a device.
-import { call, may, urlOf } from "./api"
-import { confirm, Select } from "./form"
+import { asRefusal, call, may, me, Refusal, urlOf } from "./api"
+import { confirm, Select, Tick, type Values } from "./form"
+import { count } from "./format"
 import { useRead } from "./live"
 import { personLink } from "./route"
-import type { Device, Owner } from "./types"
-import { Loaded } from "./ui"
+import type { Affected, Device, Owner } from "./types"
+import { Loaded, Note } from "./ui"
 import { sources } from "./users"
 
 export const OwnerLink = ({ device: d }: { device: Device }) =>
@@ -45,3 +46,33 @@ export const changeOwner = (d: Device) =>
       return `Saved ${d.name}.`
     },
   })
+
+/** The part of a form for disabling devices that concerns their owners. Without a name it speaks of several owners. */
+export function OwnerLogins({ name }: { name?: string }) {
+  const whose = name ? "the owner's" : "the owners'",
+    risk = `A login of ${name ?? "an owner"} on a lost or stolen device can still add new devices.`
+  return may.administer() ? (
+    <Tick label={`Also end ${whose} logins`} name="log_out" hint={risk + " Other devices that need a login are locked too."} />
+  ) : (
+    <Note tone="warn">
+      {risk} Ask an administrator to end {whose} logins.
+    </Note>
+  )
+}
+
+/** Does what was chosen in OwnerLogins, after the devices were disabled. It returns a sentence for the notice, or "". */
+export async function logOutOwners(v: Values, disabled: Affected) {
+  if (!v.log_out) return ""
+  const owners = disabled.owners ?? []
+  const isMe = (owner: Owner) => owner.id == me.peek()?.id
+  let ended = 0
+  // The user's own logins come last, because no request succeeds after they have ended.
+  for (const owner of [...owners.filter(o => !isMe(o)), ...owners.filter(isMe)]) {
+    try {
+      ended += (await call("logOutPerson", owner.id!)).logins
+    } catch (e) {
+      throw new Refusal(`disabled, but the logins of ${owner.name} may still be valid: ${asRefusal(e).message}`, "try again")
+    }
+  }
+  return ` Ended ${count(ended, "login")}.`
+}
