@@ -36,10 +36,11 @@ type Overview struct {
 	Moves       []Migration          `json:"moves"` // the last 20 migrations of the past week, newest first
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
-	Conflicts int              `json:"conflicts"` // number of unresolved conflicts
-	Alerts    int              `json:"alerts"`    // the number of alerts that fire, including silenced alerts
-	Branches  Presence         `json:"branches"`  // the devices with networks behind them
-	AlwaysOn  Presence         `json:"always_on"` // the watched devices that are not branches
+	Conflicts int              `json:"conflicts"`  // number of unresolved conflicts
+	Alerts    int              `json:"alerts"`     // the number of alerts that fire, including silenced alerts
+	Branches  Presence         `json:"branches"`   // the devices with networks behind them
+	AlwaysOn  Presence         `json:"always_on"`  // the watched devices that are not branches
+	NeedsFile int              `json:"needs_file"` // number of devices that need a new file
 	Now       LoadSample       `json:"now"`
 	Traffic   []Traffic        `json:"traffic"` // each live gateway's share of Now
 	// Demo means that this is a temporary cluster on one machine, as in `gatemesh demo`.

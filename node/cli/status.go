@@ -146,6 +146,10 @@ func (r *statusRows) addGateways(st api.Status, o api.Overview) {
 func (r *statusRows) addDevices(st api.Status, o api.Overview) {
 	r.add("devices", "%d", st.Devices)
 	r.add("sessions", "%d", st.Sessions)
+	if o.NeedsFile > 0 {
+		r.add("files", "%s %s a new file; see `gatemesh device list --state needs-file`",
+			count(o.NeedsFile, "device"), api.ByNumber(o.NeedsFile, "needs", "need"))
+	}
 	if o.Branches.Total > 0 {
 		r.add("branches", "%s", presenceText(o.Branches))
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"gatemesh/cluster/model"
 	"gatemesh/node/api"
@@ -43,6 +44,32 @@ func TestDevicesByVersion(t *testing.T) {
 				t.Errorf("%+v finds %q, want %q", q, got, want)
 			}
 		}
+	})
+}
+
+func TestCountOfDevicesThatNeedAFile(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		wantCount := func(when string, want int) {
+			t.Helper()
+			synctest.Wait() // until the watcher has counted the change
+			if got := must(s.Files.CountNeedingFile(ctx)); got != want {
+				t.Errorf("%s: CountNeedingFile = %d, want %d", when, got, want)
+			}
+			if listed := namesFound(s, api.DeviceQuery{State: "needs-file"}); len(listed) != want {
+				t.Errorf("%s: SearchDevices finds %q, want %d devices", when, listed, want)
+			}
+		}
+		for _, name := range []string{"anna", "bob", "carl"} {
+			s.add(name)
+		}
+		wantCount("at first", 0)
+		must(s.Settings.ChangeSettings(ctx, map[string]string{"device-dns": "10.77.0.53"}))
+		wantCount("after a change of the resolver", 3)
+		must(s.Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
+		wantCount("after a renewal", 2)
+		must(s.Fleet.ChangeDevice(ctx, "bob", api.DeviceChange{Enabled: new(false)}))
+		wantCount("after disabling a device", 1)
 	})
 }
 

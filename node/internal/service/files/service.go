@@ -64,6 +64,7 @@ type Service struct {
 	oldPorts    faultyDevices
 	access      cache.Value[[]api.Check]         // see checkAccess
 	cohorts     cache.Value[[]devicefile.Cohort] // of all devices
+	needingFile cache.Value[int]
 }
 
 // New returns a Service.

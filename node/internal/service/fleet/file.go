@@ -110,16 +110,10 @@ func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 	return e, nil
 }
 
-// findings returns what does not work with a device's configuration. For a device that may not connect, only its key
-// matters, because the key decides whether the device can return.
+// findings returns what does not work with a device's configuration.
 func (s *Service) findings(d *model.DeviceRecord, v *deviceView) []devicefile.Finding {
-	all := v.files.Judge(d)
-	if !d.Enabled || s.cfg.Expiry.Expired(d.Device) {
-		return slices.DeleteFunc(all, func(f devicefile.Finding) bool {
-			return f.Reason != api.FileOldKey && f.Reason != api.FileRetiredKey
-		})
-	}
-	if s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats) {
+	all := s.cfg.Files.Judge(v.files, d)
+	if d.Enabled && !s.cfg.Expiry.Expired(d.Device) && s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats) {
 		all = append(all, devicefile.Finding{
 			Reason: api.FileNotInUse,
 			Text:   "the device does not reach the backup gateways of its renewed file",

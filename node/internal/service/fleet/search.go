@@ -176,11 +176,6 @@ func (v *deviceView) isConnected(d *model.DeviceRecord, connected map[model.Key]
 	return ok && !isSilent(d.Key, v.silent)
 }
 
-// needsFile reports whether a new file would help a device.
-func (s *Service) needsFile(d *model.DeviceRecord, v *deviceView) bool {
-	return slices.ContainsFunc(s.findings(d, v), func(f devicefile.Finding) bool { return f.NewFile })
-}
-
 // stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[model.Key]placement.Session,
@@ -212,7 +207,7 @@ func (s *Service) stateFilter(
 			return s.cfg.Files.IsStranded(d, v.files.Gateways) && !isConnected(d)
 		}, nil
 	case "needs-file":
-		return func(d *model.DeviceRecord) bool { return s.needsFile(d, &v) }, nil
+		return func(d *model.DeviceRecord) bool { return s.cfg.Files.NeedsFile(v.files, d) }, nil
 	case "old-key":
 		return func(d *model.DeviceRecord) bool { return v.files.Keys.Needed(d.File) != 0 }, nil
 	case "expired":

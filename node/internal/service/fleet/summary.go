@@ -44,7 +44,7 @@ func (s *Service) summarize(ctx context.Context) ([]api.TagSummary, error) {
 		byTag.add(d.Tags, deviceFigures{
 			connected: v.isConnected(d, connected),
 			silent:    isSilent(d.Key, v.silent),
-			needsFile: s.needsFile(d, &v),
+			needsFile: s.cfg.Files.NeedsFile(v.files, d),
 			line:      v.stats.Quality(d.Key).Line,
 			version:   clientVersion(d.File),
 		})

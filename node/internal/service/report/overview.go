@@ -62,6 +62,7 @@ func (s *Service) newOverview(
 	alerts := s.cfg.Alerts.Stats()
 	o.Alerts = alerts.Warning + alerts.Critical
 	o.Branches, o.AlwaysOn = s.cfg.Fleet.Presence()
+	o.NeedsFile, _ = s.cfg.Files.CountNeedingFile(ctx) // a check reports the error
 	o.Demo = s.cfg.Demo
 	rates := s.load.rates(living)
 	o.Now = rates.sample(s.cfg.Now()).named(name)

@@ -64,6 +64,7 @@ export function OverviewPage() {
           {!o.demo && <RecentFailover o={o} />}
           <Problems />
           <Presences o={o} />
+          <FilesToRenew o={o} />
           <Load o={o} load={load} history={history} />
           <Card
             title="Gateways"
@@ -209,6 +210,15 @@ function Problems() {
     <Card title="Needs attention">
       <Checks checks={findings} />
     </Card>
+  )
+}
+
+function FilesToRenew({ o: { needs_file: n } }: { o: Overview }) {
+  if (!n) return null
+  return (
+    <Note action={<button onClick={() => showDevices({ state: "needs-file" })}>Show {n == 1 ? "device" : "devices"}</button>}>
+      {count(n, "device")} {n == 1 ? "needs" : "need"} a new file.
+    </Note>
   )
 }
 
