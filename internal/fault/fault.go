@@ -8,7 +8,8 @@
 //	or add --force                      a flag of the command that has failed, or of `gatemesh up`
 //
 // The command line, the log and alerts print a hint as it is. [Split] turns the actions into data, which the API sends
-// beside the hint, and which the page shows as links. A test in node/cli checks that each action in the source exists.
+// beside the hint, and which the page shows as links and buttons. A test in node/cli checks that each action in the
+// source exists, and a browser test that the page opens its form.
 //
 // An error type whose fields callers read returns an [Error] from its Unwrap method.
 package fault

@@ -1,22 +1,18 @@
 package cli
 
 import (
-	"go/ast"
-	"go/parser"
-	"go/token"
 	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/fault/faulttest"
 )
 
 // foreignFlags are flags of other programs, or of other systems, that hints name outside backquotes.
@@ -34,7 +30,7 @@ func TestAdvisedActionsExist(t *testing.T) {
 	root := &cli.Command{Subcommands: app.Commands, Flags: app.Flags}
 	flags := slices.Concat(flagsBelow(root), foreignFlags, []string{"help"})
 	commands := 0
-	for place, text := range sourceTexts(t, "../..") {
+	for place, text := range faulttest.SourceTexts(t, "../..") {
 		// A hint is one line. The importer knows the flags of firewalls.
 		ownFlags := !strings.Contains(text, "\n") && filepath.Base(filepath.Dir(place.Filename)) != "importer"
 		if prose := placeInProse.FindString(text); prose != "" && !strings.Contains(text, "\n") {
@@ -60,11 +56,12 @@ func TestAdvisedActionsExist(t *testing.T) {
 
 // The page links only commands that exist.
 func TestLinkedCommandsExist(t *testing.T) {
-	source, err := os.ReadFile("../internal/admin/web/src/advice.ts")
+	source, err := os.ReadFile("../internal/admin/web/src/actions.tsx")
 	if err != nil {
 		t.Fatal(err)
 	}
-	rows := regexp.MustCompile(`(?m)^  \["([a-z -]+)", `).FindAllStringSubmatch(string(source), -1)
+	_, table, _ := strings.Cut(string(source), "\nconst commands")
+	rows := regexp.MustCompile(`(?m)^  "?([a-z][a-z -]*)"?[:,]`).FindAllStringSubmatch(table, -1)
 	if len(rows) == 0 {
 		t.Fatal("found no table of commands")
 	}
@@ -106,58 +103,4 @@ func flagsBelow(c *cli.Command) []string {
 		names = append(names, flagsBelow(sub)...)
 	}
 	return names
-}
-
-// notAdvising matches the directories whose texts are not advice: tests, their helpers, and what passes flags to other programs.
-var notAdvising = regexp.MustCompile(`test$|^(testdata|testenv|installer|packaging)$|^\.\w`)
-
-// sourceTexts returns the string expressions of several words in the Go files below dir, by their position.
-func sourceTexts(t *testing.T, dir string) map[token.Position]string {
-	texts := map[token.Position]string{}
-	files := token.NewFileSet()
-	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		if d.IsDir() && path != dir {
-			_, err := os.Stat(filepath.Join(path, "go.mod"))
-			if isModule := err == nil; isModule || notAdvising.MatchString(d.Name()) {
-				return filepath.SkipDir
-			}
-		}
-		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
-			return nil
-		}
-		file, err := parser.ParseFile(files, path, nil, parser.SkipObjectResolution)
-		if err != nil {
-			return err
-		}
-		ast.Inspect(file, func(n ast.Node) bool {
-			text := textOf(n)
-			if !strings.Contains(text, " ") {
-				return true
-			}
-			texts[files.Position(n.Pos())] = text
-			return false
-		})
-		return nil
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return texts
-}
-
-// textOf returns the value of a string literal or of a concatenation. Any other operand becomes "%s".
-func textOf(n ast.Node) string {
-	switch n := n.(type) {
-	case *ast.BasicLit:
-		text, _ := strconv.Unquote(n.Value) // empty for a number
-		return text
-	case *ast.BinaryExpr:
-		if n.Op == token.ADD {
-			return textOf(n.X) + textOf(n.Y)
-		}
-	}
-	return "%s"
 }

@@ -1,6 +1,6 @@
 // How a person logs in.
 import { call, identify, loginReason, me, roles, urlOf } from "./api"
-import { attempt, Dialog, Done, show, useUnsaved } from "./dialog"
+import { attempt, Dialog, Done, show } from "./dialog"
 import { download } from "./files"
 import { confirm, Field, Form, NewPassword, newPassword, OneTimeCode } from "./form"
 import { count, date, moment, names } from "./format"
@@ -8,6 +8,7 @@ import { useRead } from "./live"
 import { go } from "./route"
 import type { RecoveryCodes } from "./types"
 import { Badge, Card, Copyable, Entrance, Facts, Heading, Icon, QR } from "./ui"
+import { useUnsaved } from "./unsaved"
 
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
 

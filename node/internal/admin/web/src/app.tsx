@@ -3,13 +3,15 @@ import { effect } from "@preact/signals"
 import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { Account, TOTPMissing } from "./account"
+import { actionOf } from "./actions"
+import { ActionOf } from "./advice"
 import { Alerts } from "./alerts"
 import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
 import { Audit } from "./audit"
 import { Backup } from "./backup"
 import { DevicePage } from "./device"
 import { Devices } from "./devices"
-import { close, Overlays, unsaved } from "./dialog"
+import { close, Overlays } from "./dialog"
 import { EnrolKeys } from "./enrol_keys"
 import { names, number, seconds } from "./format"
 import { Gateways } from "./gateways"
@@ -29,6 +31,7 @@ import { isInvitation, link, route } from "./route"
 import { Rules } from "./rules"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
+import { unsaved } from "./unsaved"
 import { Users } from "./users"
 import { isAfterLogin, OpenedLink, Wizard, wizardStep } from "./wizard"
 
@@ -237,9 +240,9 @@ addEventListener("hashchange", closeUnlessNeeded)
 effect(() => void (me.value || closeUnlessNeeded()))
 
 render(
-  <>
+  <ActionOf.Provider value={actionOf}>
     <App />
     <Overlays />
-  </>,
+  </ActionOf.Provider>,
   document.body.appendChild(document.createElement("div")),
 )

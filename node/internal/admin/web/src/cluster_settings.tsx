@@ -67,12 +67,13 @@ function entered(s: Setting, v: Values) {
   return "lines" in input ? listOf(v[s.name]).join(",") : v[s.name]
 }
 
-function change(s: Setting) {
+/** Opens the form of a setting, which shows `value` at first. */
+export function changeSetting(s: Setting, value = s.value) {
   const { help, warning } = formOf(s)
   confirm(
     "Change a setting",
     <>
-      <Input setting={s} />
+      <Input setting={{ ...s, value }} />
       <p>
         <Said text={help} />
       </p>
@@ -106,7 +107,7 @@ function Row({ setting: s }: { setting: Setting }) {
         {earlier && <small>Still in use: {earlier}</small>}
       </span>
       {may.administer() && (
-        <button aria-label={"Change " + form.label} onClick={() => change(s)}>
+        <button aria-label={"Change " + form.label} onClick={() => changeSetting(s)}>
           Change
         </button>
       )}

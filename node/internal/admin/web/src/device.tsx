@@ -58,7 +58,7 @@ export const Marks = ({ device: d }: { device: Device }) => (
   </>
 )
 
-const edit = (d: Device) =>
+export const editDevice = (d: Device) =>
   confirm(
     `Edit ${d.name}`,
     <>
@@ -144,7 +144,7 @@ const edit = (d: Device) =>
     },
   )
 
-const disable = (d: Device) =>
+export const disableDevice = (d: Device) =>
   confirm(
     `Disable ${d.name}?`,
     <>
@@ -162,7 +162,7 @@ const disable = (d: Device) =>
     },
   )
 
-const removeDevice = (d: Device) =>
+export const removeDevice = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
     <>
@@ -182,7 +182,7 @@ const removeDevice = (d: Device) =>
     },
   )
 
-const promote = (d: Device) =>
+export const promote = (d: Device) =>
   confirm(
     `Make ${d.name} the primary router?`,
     <p>
@@ -213,9 +213,9 @@ const confirmName = (d: Device) =>
   )
 
 export const deviceActions = (d: Device): (MenuItem | false)[] => [
-  ["Edit", () => edit(d)],
+  ["Edit", () => editDevice(d)],
   d.enabled
-    ? ["Disable", () => disable(d)]
+    ? ["Disable", () => disableDevice(d)]
     : d.enrolment?.pending
       ? ["Approve", () => attempt(() => call("setDetails", { devices: [d.id], approve: true }), `Approved ${d.name}.`)]
       : ["Enable", () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`)],
@@ -248,13 +248,13 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return [
       `It was last heard on ${moment(d.silent_since)}. ` +
         (d.watched ? "Check its power and its internet connection." : "Many other devices fell silent at that time."),
-      d.watched ? ["Edit device", () => edit(d)] : ["Show overview", () => go("#/")],
+      d.watched ? ["Edit device", () => editDevice(d)] : ["Show overview", () => go("#/")],
     ]
   if (problem == "degraded")
-    return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => edit(d)]]
-  if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
+    return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => editDevice(d)]]
+  if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => editDevice(d)]]
   if (problem.startsWith("expire"))
-    return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
+    return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => editDevice(d)]]
   const reasons = d.findings?.filter(f => d.file_reasons?.includes(f.name)) ?? []
   return [reasons.map(f => capital(f.text) + ".").join(" "), ["Renew its file", () => renewFile(d)]]
 }

@@ -5,6 +5,7 @@ import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import type { Advised } from "./advice"
 import { asRefusal, impact, takeStored, type Warning } from "./api"
 import { Advice, type Children, Icon, Note, Said } from "./ui"
+import { unsaved } from "./unsaved"
 
 const shown = signal<VNode | undefined>(undefined)
 let dialogs = 0
@@ -12,18 +13,6 @@ let dialogs = 0
 /** Shows a dialog, replacing any open one. */
 export const show = (dialog: VNode) => void (shown.value = <div key={++dialogs}>{dialog}</div>)
 export const close = () => void (shown.value = undefined)
-
-/** A warning about what closing the dialog or tab would lose; "" if nothing. */
-export const unsaved = signal("")
-addEventListener("beforeunload", e => unsaved.peek() && e.preventDefault())
-
-/** Sets `unsaved` while the calling component is shown. */
-export function useUnsaved(loss: string) {
-  useLayoutEffect(() => {
-    unsaved.value = loss
-    return () => void (unsaved.value = "")
-  }, [loss])
-}
 
 export function Dialog({ title, wide, children }: { title: string; wide?: boolean; children: Children }) {
   const dialog = useRef<HTMLDialogElement>(null),

@@ -2,7 +2,7 @@
 import { useId, useRef, useState } from "preact/hooks"
 import { asRefusal, call, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
-import { Dialog, Done, show, useUnsaved } from "./dialog"
+import { Dialog, Done, show } from "./dialog"
 import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathInArchive, withKey, zip } from "./files"
 import {
   Choice,
@@ -24,6 +24,7 @@ import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, FileContents, FileOptions } from "./types"
 import { Advice, type Children, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
+import { useUnsaved } from "./unsaved"
 
 export interface MadeFile {
   enrolment: FileContents

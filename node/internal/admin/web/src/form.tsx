@@ -38,6 +38,25 @@ export function valuesOf(form: HTMLFormElement) {
   return values
 }
 
+/** Values for fields, by name. A box is ticked unless its value is "". A field with the value undefined only gets the focus. */
+export type Preset = Record<string, string | undefined>
+
+/** Enters values into the dialog that was just shown, as the user would, and reveals their fields. */
+export async function fillIn(preset: Preset) {
+  await new Promise(requestAnimationFrame) // the dialog is rendered by then
+  const fields = [...document.querySelectorAll<HTMLInputElement>("dialog [name]")].filter(f => Object.hasOwn(preset, f.name))
+  for (const field of fields) {
+    const value = preset[field.name]
+    field.closest("details")?.setAttribute("open", "")
+    if (value === undefined || (field.type == "radio" && field.value != value)) continue
+    if (field.type == "radio" || field.type == "checkbox") field.checked = !!value
+    else field.value = value
+    field.dispatchEvent(new Event("change", { bubbles: true }))
+  }
+  const next = fields.find(f => preset[f.name] === undefined) ?? fields[0]
+  next?.focus()
+}
+
 /** Returns the items of a field that takes a list. */
 export const listOf = (text: string) => text.split(/[\s,]+/).filter(s => s)
 

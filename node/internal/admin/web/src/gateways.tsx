@@ -65,7 +65,7 @@ export function GatewayLoad({ gateway: g }: { gateway: Gateway }) {
   )
 }
 
-const edit = (g: Gateway) =>
+export const editGateway = (g: Gateway) =>
   confirm(
     `Edit ${g.name}`,
     <>
@@ -175,8 +175,7 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
   )
 }
 
-function changeRole(g: Gateway) {
-  const role = g.role == "standby" ? "active" : "standby"
+export function changeRole(g: Gateway, role = g.role == "standby" ? "active" : "standby") {
   const what =
     role == "active"
       ? "It accepts its share of the devices from now on."
@@ -195,7 +194,7 @@ function Stranded() {
   ) : null
 }
 
-const removeGateway = (g: Gateway) =>
+export const removeGateway = (g: Gateway) =>
   confirm(
     `Remove ${g.name} permanently?`,
     <>
@@ -270,7 +269,7 @@ function WasReset({ name, done, next }: { name: string; done: ResetDone; next?: 
 }
 
 const actions = (g: Gateway): (MenuItem | false)[] => [
-  ["Edit", () => edit(g)],
+  ["Edit", () => editGateway(g)],
   [g.role == "standby" ? "Make active" : "Make standby", () => changeRole(g)],
   isOwn(g) && ["Show adoption code", showAdoptionCode],
   g.state == "alive" && (isOwn(g) || !!pageOf(g)) && ["Reset", () => reset(g), true],

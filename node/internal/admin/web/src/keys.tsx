@@ -20,7 +20,7 @@ const kinds = {
 }
 type Kind = keyof typeof kinds
 
-const rotate = (kind: Kind) =>
+export const rotate = (kind: Kind) =>
   confirm(`Replace the ${kinds[kind].name}?`, <p>{kinds[kind].rotation}</p>, {
     submit: "Replace key",
     danger: kind == "wireguard",

@@ -124,13 +124,13 @@ function entered(v: Values): Partial<NewNetwork> {
   return { prefixes: prefixesIn(v.prefixes), via, probe: v.probe, routed: v.mode == "routed", nat_addresses: listOf(v.nat) }
 }
 
-const addNetwork = () =>
+export const addNetwork = () =>
   confirm("Add a network", <Fields />, {
     submit: "Add network",
     run: v => call("addNetwork", { name: v.name, ...entered(v) }).then(() => `Added ${v.name}.`),
   })
 
-const editNetwork = (n: Network) =>
+export const editNetwork = (n: Network) =>
   confirm(`Edit ${n.name}`, <Fields network={n} />, {
     submit: "Save",
     async run(v, s) {
@@ -145,7 +145,7 @@ const editNetwork = (n: Network) =>
     },
   })
 
-const removeNetwork = ({ name, domains }: Network) =>
+export const removeNetwork = ({ name, domains }: Network) =>
   confirm(
     `Remove ${name}?`,
     <p>Traffic to its {domains ? "names" : "addresses"} then exits at each device's own gateway, if the rules allow it.</p>,

@@ -31,7 +31,7 @@ const kinds: Record<string, { label: string; url: string; hint?: string; key?: s
 const categories = ["cluster", "tunnels", "replication", "cpu", "disk", "expiry", "clock", "logins"]
 
 /** Adds a receiver, or edits the given one. The fields that no gateway shows again keep their values if they stay empty. */
-function ReceiverDialog({ receiver: r }: { receiver?: Receiver }) {
+export function ReceiverDialog({ receiver: r }: { receiver?: Receiver }) {
   const [kind, setKind] = useState(r?.kind ?? "email"),
     k = kinds[kind],
     mail = kind == "email"
@@ -130,7 +130,7 @@ function Test({ name }: { name: string }) {
   )
 }
 
-const removeReceiver = (r: Receiver) =>
+export const removeReceiver = (r: Receiver) =>
   confirm(`Remove ${r.name}?`, <p>It gets no more notifications, not even when current alerts are resolved.</p>, {
     submit: "Remove receiver",
     danger: true,

@@ -1,13 +1,14 @@
 // Renewing the files of many devices.
 import { useState } from "preact/hooks"
 import { asRefusal, call, Refusal } from "./api"
-import { Dialog, show, useUnsaved } from "./dialog"
+import { Dialog, show } from "./dialog"
 import { download, keyPairIn, pathInArchive, withKey, zip } from "./files"
 import { confirm, Field } from "./form"
 import { count, names } from "./format"
 import { progress, ProgressBar } from "./progress"
 import type { DeviceSelection } from "./types"
 import { Icon, Note, Trouble } from "./ui"
+import { useUnsaved } from "./unsaved"
 
 /** Returns the private keys in the chosen files, by public key. */
 async function privateKeysIn(files: File[]) {

@@ -15,7 +15,7 @@ import { Badge, Card, Checks, Empty, Facts, Heading, Icon, Loaded, Note, Pager, 
 
 const nameOf = (r: Rule) => `${r.from} to ${r.to}`
 
-const removeRule = (r: Rule) =>
+export const removeRule = (r: Rule) =>
   confirm(
     `Remove this ${kindOf(r)}?`,
     <>
@@ -152,7 +152,7 @@ const defaults = [
   ],
 ] as const
 
-const changeDefaults = (was: RuleDefaults) =>
+export const changeDefaults = (was: RuleDefaults) =>
   confirm(
     "Change the defaults",
     <>

@@ -78,6 +78,7 @@ export interface AdoptionTarget {
 export interface Affected {
   devices: Array<AffectedDevice> | null
   dry_run: boolean
+  owners?: Array<Owner> | null
 }
 
 export interface AffectedDevice {
@@ -730,6 +731,10 @@ export interface EncryptedRestore {
   file: string
   passphrase: string
   dry_run: boolean
+}
+
+export interface EndedLogins {
+  logins: number
 }
 
 export interface EnrolKey {
@@ -1568,6 +1573,7 @@ export interface Operations {
   drainGateway: { args: [body: Input<Drain>]; out: Drained }
   encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
   evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
+  exportAccess: { args: []; out: string }
   exportConfig: { args: [query?: { secrets?: boolean; all_devices?: boolean }]; out: Config }
   exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
   finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
@@ -1608,6 +1614,7 @@ export interface Operations {
   logInWithCode: { args: [body: Input<LinkCode>]; out: Caller }
   logOut: { args: []; out: unknown }
   logOutDevice: { args: [ref: string]; out: unknown }
+  logOutPerson: { args: [ref: string]; out: EndedLogins }
   metrics: { args: [query?: { devices?: boolean }]; out: string }
   monitor: { args: []; out: Event }
   newTOTP: { args: []; out: TOTPSecret }
@@ -1719,6 +1726,7 @@ export interface Overview {
   alerts: number
   branches: Presence
   always_on: Presence
+  needs_file: number
   now: LoadSample
   traffic: Array<Traffic> | null
   demo?: boolean

@@ -1,11 +1,13 @@
 // Shared UI components.
 import type { ComponentChildren } from "preact"
-import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
+import { useContext, useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { encode } from "uqr"
-import { fields, placeOf, type Advised } from "./advice"
+import { type Action, ActionOf, type Advised, fields } from "./advice"
+import { asRefusal } from "./api"
 import { capitalWord, moment, number, relative, sentence } from "./format"
 import { gateways, goneSince, type Read } from "./live"
 import type { Part } from "./types"
+import { unsaved } from "./unsaved"
 
 export type Children = ComponentChildren
 export type Tone = "ok" | "warn" | "fail" | "idle"
@@ -59,28 +61,70 @@ const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <c
 /** Shows a message from the gateway as a sentence. */
 export const Said = ({ text }: { text: string }) => <>{withCode(sentence(text))}</>
 
-/** Shows a command as a link to the place that does the same, and a flag as its field or button, if the page has one. */
-function Action({ part: { text, command, flag, elsewhere }, force }: { part: Part; force?: string }) {
-  if (flag == "force" && force) return <>the confirmation “{force}”</>
-  if (flag) return fields[flag] ? <>“{fields[flag]}”</> : <code>{text}</code>
-  const place = command && placeOf(command)
-  if (!place) return <>{withCode(text)}</>
+function ActionButton({ action: { label, open } }: { action: Action }) {
+  const [busy, setBusy] = useState(false)
+  const [failure, setFailure] = useState("")
+  async function click() {
+    if (busy) return
+    setBusy(true)
+    setFailure(
+      await open!().then(
+        () => "",
+        e => asRefusal(e).message,
+      ),
+    )
+    setBusy(false)
+  }
   return (
     <>
-      {place.href && !elsewhere ? <a href={place.href}>{place.path}</a> : <b>{place.path}</b>}
-      {place.args && ` (${place.args})`}
+      <button type="button" class="action" aria-busy={busy} onClick={click}>
+        {label}
+      </button>
+      {failure && <span role="alert"> ({withCode(failure)})</span>}
     </>
   )
 }
 
-/** Shows a hint as a sentence. `force` is the label of the button that does what --force does. */
+/** Shows an action as a link or a button, unless the user may not use it, or would lose what the open dialog holds. */
+function ActionControl({ action }: { action: Action }) {
+  if (!action.allowed() || unsaved.value) return <b>{action.label}</b>
+  if (action.open) return <ActionButton action={action} />
+  // The URL does not change if the view is behind the dialog already.
+  return (
+    <a href={action.href} onClick={e => e.currentTarget.closest("dialog")?.close()}>
+      {action.label}
+    </a>
+  )
+}
+
+/** Returns the text before an action, without the words that suit only the command line. */
+function leadingTo(text: string, action?: Action, isForce?: boolean) {
+  if (isForce) return text.replace(/\b(add|use) $/, "choose ")
+  if (!action) return text
+  return action.open ? text.replace(/\b(run|running) $/, "") : text.replace(/\brun $/, "open ")
+}
+
+/**
+ * Shows a hint as a sentence, with a link or a button for each command that the page can do, and a field's label for its flag.
+ * `force` is the label of the button that does what --force does.
+ */
 export function Advice({ of: { hint, advice }, force }: { of: Advised; force?: string }) {
+  const actionOf = useContext(ActionOf)
   if (!advice) return <Said text={hint} />
+  const actions = advice.map(p => (p.command && !p.elsewhere ? actionOf(p.command) : undefined))
+  const isForce = (p?: Part) => !!force && p?.flag == "force"
+  const parts = advice.map((p, i) => {
+    const action = actions[i]
+    if (action) return <ActionControl key={p.text} action={action} />
+    if (isForce(p)) return `“${force}”`
+    if (p.flag) return fields[p.flag] ? `“${fields[p.flag]}”` : <code>{p.text}</code>
+    const words = actions[i - 1] ? p.text.replace(/^ prints\b/, " shows") : p.text
+    const text = leadingTo(words, actions[i + 1], isForce(advice[i + 1]))
+    return withCode(i ? text : capitalWord(text))
+  })
   return (
     <>
-      {advice.map((part, i) => (
-        <Action part={i ? part : { ...part, text: capitalWord(part.text) }} force={force} />
-      ))}
+      {parts}
       {sentence(hint).slice(hint.length)}
     </>
   )

@@ -48,7 +48,7 @@ export const changeGroups = (u: User) =>
       ),
   })
 
-const addUser = () =>
+export const addUser = () =>
   confirm(
     "Add a user",
     <>
@@ -80,7 +80,7 @@ const changeRole = (u: User) =>
     },
   )
 
-const setPassword = (u: User) =>
+export const setPassword = (u: User) =>
   confirm(
     `Set the password of ${u.name}`,
     <>
@@ -104,7 +104,7 @@ export const resetTOTP = (u: { name: string }, ref = u.name) =>
     },
   )
 
-const renewRecoveryCodes = (u: User) =>
+export const renewRecoveryCodes = (u: User) =>
   confirm(`Replace the recovery codes of ${u.name}?`, <p>The current codes stop working. Hand over the new codes securely.</p>, {
     submit: "Replace",
     run: () => call("renewRecoveryCodes", u.name).then(showRecoveryCodes),
@@ -139,7 +139,7 @@ const disableUser = (u: User) =>
     run: () => call("changeUser", u.name, { disabled: true }).then(() => `Disabled ${u.name}.`),
   })
 
-const enableUser = (u: User) =>
+export const enableUser = (u: User) =>
   confirm(`Enable ${u.name}?`, <p>They can log in again, and the devices that were disabled with them can connect.</p>, {
     submit: "Enable user",
     run: () => call("changeUser", u.name, { disabled: false }).then(() => `Enabled ${u.name}.`),
@@ -318,7 +318,7 @@ export const Users = () => (
 
 const day = 86400
 
-const createToken = () =>
+export const createToken = () =>
   confirm(
     "Create an API token",
     <>
