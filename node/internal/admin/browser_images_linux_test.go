@@ -14,12 +14,15 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/chromedp/chromedp"
+	"golang.org/x/sys/unix"
 
+	"gatemesh/bench"
 	"gatemesh/node/lab/labtest"
 )
 
@@ -28,50 +31,107 @@ var (
 	imagesWarmup = flag.Duration("images.warmup", 0, "time under load before the images are made, which fills the plots")
 )
 
-// TestBrowserImages makes the README's images: a screenshot of the overview, and a recording of a failover.
-// It waits for the cluster's state and not for elements of the page, so that it outlasts changes of the design.
+// TestBrowserImages makes the README's images from `gatemesh demo`: a recording of a failover, and a screenshot of the
+// overview after the gateway has returned. It waits for the demo's output and not for elements of the page, so that it
+// outlasts changes of the design.
 func TestBrowserImages(t *testing.T) {
-	const devices = 120
-	const width, height = 1200, 1000
+	const width, height = 1200, 900
 	s := newSite(t)
-	first := s.gateway("gw1", "--capacity", "150")
-	join := []string{"--capacity", "150", "--key", first.Key(), "--join", first.Addr.String()}
-	victim := s.gateway("gw2", join...)
-	s.gateway("gw3", join...)
-	var pings []*labtest.Pinger
-	for i := range devices {
-		name := fmt.Sprintf("till-%03d", i+1)
-		d := s.Device(name, first.AddDevice(name))
-		check(t, d.Up())
-		pings = append(pings, d.Ping(inner, 200*time.Millisecond))
-	}
-	waitAnswers := func() {
-		since := time.Now()
-		s.Eventually(patience, "the ping of each device is answered", func() bool {
-			return !slices.ContainsFunc(pings, func(p *labtest.Pinger) bool {
-				_, answered := p.Log().FirstAfter(since)
-				return !answered
-			})
-		})
-	}
-	waitAnswers()
+	g := s.desk.Gateway("demo", 0) // is not started, but has the program
+	demo := s.startTerminalDemo(g.Program())
+	link := demo.await(`(https://\S+)/#/login/[\w-]+`)
+	demo.press(bench.KeyStart) // ends the script, which would kill a gateway too early
 	s.Observe(*imagesWarmup)
 
-	p := s.user(first, "anna", "admin")
-	p.goTo("")
-	p.see("You can lose any one gateway")
+	p := s.person("anna", g)
+	p.watch.allow(link[1])
+	p.open(link[0])
+	p.see("no gateway has failed yet")
 	p.must(run(p, chromedp.EmulateViewport(width, height)))
 	p.settle()
-	overview := p.frame()
 
-	frames := p.record(fmt.Sprintf("Three gateways serve %d stock WireGuard clients", devices), 3*time.Second)
-	victim.Kill()
-	frames = append(frames, p.record("gw2 is killed with kill -9", 10*time.Second)...)
-	waitAnswers()
+	frames := p.record("gatemesh demo: three gateways serve 60 simulated WireGuard devices", 3*time.Second)
+	demo.press(bench.KeyKill)
+	killed := demo.await(`Killed (gw\d)`)[1]
+	frames = append(frames, p.record(killed+" is killed with kill -9", 10*time.Second)...)
+	demo.await("served again")
+
+	p.must(eval[chromedp.Void](p, "recordingCaption.remove()"))
+	demo.press(bench.KeyStart)
+	demo.await("Devices rebalanced")
+	s.Observe(*imagesWarmup / 2)
+	p.settle()
+	overview := p.frame()
 
 	dir := cmp.Or(*imagesDir, t.TempDir())
 	check(t, os.WriteFile(filepath.Join(dir, "overview.png"), overview.png, 0o644))
 	check(t, os.WriteFile(filepath.Join(dir, "failover.gif"), animate(t, frames), 0o644))
+}
+
+// A terminalDemo is a `gatemesh demo` that reads keys.
+type terminalDemo struct {
+	site     *site
+	process  *labtest.Process
+	keyboard *os.File
+}
+
+// startTerminalDemo runs the demo on the desk, in a terminal that script(1) provides.
+func (s *site) startTerminalDemo(program string) *terminalDemo {
+	s.t.Helper()
+	tmp, err := os.MkdirTemp("", "gm") // a unix socket's path is short
+	check(s.t, err)
+	s.t.Cleanup(func() { _ = os.RemoveAll(tmp) })
+	keys := filepath.Join(tmp, "keys")
+	check(s.t, unix.Mkfifo(keys, 0o600))
+	d := &terminalDemo{site: s}
+	d.keyboard, err = os.OpenFile(keys, os.O_RDWR, 0) // does not wait for a reader
+	check(s.t, err)
+	env := []string{"TMPDIR=" + tmp, "NO_COLOR=1", "PROGRAM=" + program}
+	d.process = s.desk.Start("demo", env, "sh", "-c",
+		`exec script -qfec 'stty cols 200 rows 50; exec "$PROGRAM" demo' /dev/null <"$TMPDIR/keys"`)
+	s.t.Cleanup(func() {
+		defer d.keyboard.Close()
+		d.press(bench.KeyQuit)
+		s.Eventually(patience, "the demo ends", d.process.Ended)
+		d.process.Kill() // tells the lab that the exit was expected
+	})
+	return d
+}
+
+func (d *terminalDemo) press(key byte) {
+	d.site.t.Helper()
+	_, err := d.keyboard.Write([]byte{key})
+	check(d.site.t, err)
+}
+
+// await waits until the demo has printed a pattern, and returns the first match with its groups.
+func (d *terminalDemo) await(pattern string) (match []string) {
+	d.site.t.Helper()
+	re := regexp.MustCompile(pattern)
+	d.site.Eventually(patience, "the demo prints "+pattern, func() bool {
+		match = re.FindStringSubmatch(d.process.Log())
+		return match != nil
+	})
+	return match
+}
+
+// photograph saves the whole page for a laptop and a phone in both themes, if -images.dir is given.
+func (p *person) photograph(name string) {
+	p.t.Helper()
+	if *imagesDir == "" {
+		return
+	}
+	for _, width := range []int64{phoneWidth, 1280} {
+		for _, theme := range []string{"light", "dark"} {
+			p.display(width, theme)
+			p.settle()
+			p.must(run(p, chromedp.EmulateViewport(width, read[int64](p, "document.documentElement.scrollHeight"))))
+			p.settle()
+			path := filepath.Join(*imagesDir, fmt.Sprintf("%s-%d-%s.png", name, width, theme))
+			check(p.t, os.WriteFile(path, p.frame().png, 0o644))
+		}
+	}
+	p.display(deskWidth, "light")
 }
 
 // A frame is a screenshot and its time.
