@@ -25,7 +25,7 @@ const (
 )
 
 const (
-	demoKind     = "demo" // also a word of the devices' note, and the name of the administrator
+	demoKind     = "demo" // also the devices' note, and the name of the administrator
 	demoGateways = 3
 	demoDevices  = 60
 	demoInterval = 20 * time.Millisecond  // time between a device's pings

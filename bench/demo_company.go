@@ -169,7 +169,7 @@ func (d *demoRun) addCompanyDevices(ctx context.Context) ([]file, error) {
 	for _, kind := range kinds {
 		batch := api.DeviceBatch{
 			// The demo finds its devices by this note.
-			Details: api.Details{Note: new("simulated by `gatemesh demo`")},
+			Details: api.Details{Note: new(demoKind)},
 			// Without a resolver in the file, a trace would ask the machine's resolver.
 			File: api.FileOptions{For: &kind, DNS: new(d.Ping.String())},
 		}

@@ -147,7 +147,7 @@ func TestBrowserDNSRecords(t *testing.T) {
 	p := s.user(g, "anna", "admin")
 	g.CLI("device", "add", "nas")
 
-	p.click("Networks", "Add record")
+	p.click("DNS", "Add record")
 	p.fill("Host name", "*.apps.example")
 	p.fill("Targets", "10.0.0.5, nobody")
 	p.click("Add record")
@@ -266,8 +266,18 @@ func TestBrowserEditing(t *testing.T) {
 	p.fill("Address pool", "172.29.0.0/16")
 	p.click("Save")
 	p.see("Saved the setting.", "172.29.0.0/16")
+	p.click("Change Routed through the tunnel", "Devices and networks")
+	p.fill("Further prefixes", "198.51.100.0/24")
+	p.click("Save")
+	p.see("Devices and networks, 198.51.100.0/24")
+	p.click("Change Routed through the tunnel", "All traffic", "Save")
+	p.seeNo("198.51.100.0/24")
+	p.see("Routed through the tunnel")
+	p.seeNo("Least loaded") // is in another section
+	p.click("Load balancing")
+	p.see("Least loaded")
 	p.click("Change How a device gets its gateway", "Round robin", "Save")
-	p.seeNo("Least loaded")
+	p.until(`probe.text(".setting > span").includes("Round robin")`)
 	for search, want := range map[string]string{
 		"mtu":               "Change Packet size (MTU) of devices,Change Packet size (MTU) of gateways",
 		"Gateways  MTU":     "Change Packet size (MTU) of gateways",

@@ -3,8 +3,11 @@
 package admin_test
 
 import (
+	"strings"
 	"testing"
 	"time"
+
+	"github.com/chromedp/chromedp"
 
 	"gatemesh/node/lab/labtest"
 )
@@ -57,13 +60,13 @@ func TestBrowserFailures(t *testing.T) {
 
 	// Another gateway dies.
 	second.Kill()
-	p.see("berlin cannot see "+second.Name, "Not reachable")
+	p.see("What failed "+second.Name+" is not running.", "Not reachable")
 	waitServedBy(first)
-	p.inspect(second.Name + " failed 1 device moved to " + first.Name + ", at most")
+	p.inspect(second.Name+" is not reachable.", "What moved 1 device moved to "+first.Name+", at most", "At risk now", "What to do")
 
 	// The page's own gateway dies, and comes back.
 	p.click("Devices")
-	p.see("till")
+	p.see("till", "berlin cannot see "+second.Name)
 	own.Kill()
 	p.inspect("berlin is not responding.", "Continue at "+first.Name, "till")
 	first.AddDevice("meanwhile")
@@ -78,4 +81,28 @@ func TestBrowserFailures(t *testing.T) {
 	p.click("Continue at " + first.Name)
 	p.logIn("anna", password) // a browser keeps the cookie for one host
 	p.see("at "+first.Name, "2 devices, 1 connected")
+}
+
+// TestBrowserFailureIsToldOnce freezes a gateway. That may be a network split, whose description is the longest.
+func TestBrowserFailureIsToldOnce(t *testing.T) {
+	s := newSite(t)
+	paris := s.gateway("paris")
+	s.connect("till", paris.CLI("device", "add", "till")).Ping(inner, 100*time.Millisecond)
+	berlin := s.gateway("berlin", "--key", paris.Key(), "--join", paris.Addr.String())
+	p := s.user(berlin, "anna", "admin")
+	p.goTo("")
+	p.see("1 of 1,024")
+
+	paris.Freeze()
+	defer paris.Kill()
+	p.inspect("paris is not reachable.", "What failed berlin cannot see paris", "At risk now", "make each revocation on both sides")
+	p.photograph("failure")
+	p.must(run(p, chromedp.EmulateViewport(1280, 800)))
+	p.settle()
+	if n := strings.Count(read[string](p, `probe.text("main")`), "cannot see"); n != 1 {
+		t.Errorf("the overview says %d times that a gateway cannot be seen, want once", n)
+	}
+	if bottom := read[float64](p, `document.querySelector(".chart canvas").getBoundingClientRect().bottom + scrollY`); bottom > 800 {
+		t.Errorf("the plots end %.0f px from the top of the overview, want at most 800", bottom)
+	}
 }

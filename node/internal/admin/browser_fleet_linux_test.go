@@ -30,20 +30,20 @@ func TestBrowserFleet(t *testing.T) {
 	})
 
 	operator := s.user(g, "otto", api.RoleOperator)
-	operator.click("Devices", "By tag")
+	operator.click("Devices", "Health by tag")
 	operator.inspect("Whole fleet", "No tag", version)
 	operator.seeNo("Settings")
 	for _, width := range []int64{deskWidth, phoneWidth} {
 		operator.display(width, "light")
 		for figure, device := range map[string]string{
-			"guest, Connected: 1":  "visitor",
-			"No tag, Devices: 1":   "laptop",
-			"till, Need a file: 1": "spare",
-			"1 × " + version:       "till-1",
+			"guest, Connected: 1":     "visitor",
+			"No tag, Devices: 1":      "laptop",
+			"till, Outdated files: 1": "spare",
+			"1 × " + version:          "till-1",
 		} {
 			operator.click(figure)
 			operator.rows(device)
-			operator.click("By tag")
+			operator.click("Health by tag")
 		}
 	}
 	operator.display(deskWidth, "light")
@@ -52,7 +52,7 @@ func TestBrowserFleet(t *testing.T) {
 	operator.click(read[string](operator, roundTrip))
 	operator.rows("visitor")
 	operator.inspect("Loss", "Round trip")
-	operator.click("By tag", "Loss")
+	operator.click("Health by tag", "Loss")
 	operator.fill("Search tags", "gue")
 	operator.until(`probe.names("tbody th").join() == "guest"`)
 

@@ -5,30 +5,13 @@ package admin_test
 import (
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
-
-	"github.com/chromedp/chromedp"
 
 	"gatemesh/node/lab/labtest"
 )
 
-// photograph saves screenshots for a desk and a phone, if -images.dir is given.
-func (p *person) photograph(name string) {
-	p.t.Helper()
-	if *imagesDir == "" {
-		return
-	}
-	for _, width := range []int64{phoneWidth, deskWidth} {
-		p.must(run(p, chromedp.EmulateViewport(width, 900)))
-		p.settle()
-		check(p.t, os.WriteFile(filepath.Join(*imagesDir, fmt.Sprintf("%s-%d.png", name, width)), p.frame().png, 0o644))
-	}
-}
-
-// The page shows a branch that has gone offline, and then that many devices have fallen silent at once.
+// The page shows a branch that has gone offline, and then that many devices have gone offline at once.
 func TestBrowserSilence(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("gw1")
@@ -78,7 +61,7 @@ func TestBrowserSilence(t *testing.T) {
 		d.Down()
 	}
 	p.goTo("")
-	p.see("Many devices have fallen silent", "6 of 6 connected devices")
+	p.see("Many devices went offline together", "6 of 6 connected devices")
 	p.photograph("outage")
 	p.goTo("devices?state=silent")
 	p.see("till7", "fell silent")

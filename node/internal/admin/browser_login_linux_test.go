@@ -122,7 +122,7 @@ func TestBrowserLDAP(t *testing.T) {
 	s.lend(server.Settings.URL, g.Node)
 
 	anna := s.user(g, "anna", "admin")
-	anna.click("Settings", "Directory", "Connect LDAP")
+	anna.click("Single sign-on", "Connect LDAP")
 	anna.fill("Server", server.Settings.URL)
 	anna.fill("Base DN", server.Settings.BaseDN)
 	anna.fill("Service account", server.Settings.BindDN)
@@ -182,7 +182,7 @@ func TestBrowserOpenID(t *testing.T) {
 	s.lend(provider.Issuer, g.Node, s.desk)
 
 	anna := s.user(g, "anna", "admin")
-	anna.click("Settings", "Directory", "Connect OpenID")
+	anna.click("Single sign-on", "Connect OpenID")
 	anna.fill("Name on the login page", provider.Name)
 	anna.fill("Issuer", provider.Issuer)
 	anna.fill("Client ID", provider.ClientID)

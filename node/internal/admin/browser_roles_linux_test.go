@@ -16,7 +16,7 @@ var routes = []string{
 	"", "devices", "devices/till", "invitations", "enrol-keys", "removed", "fleet", "gateways", "networks", "me", "account",
 	"alerts", "alerts/receivers", "alerts/rules", "history", "history?of=till",
 	"rules", "rules/access?of=till", "users", "audit", "backups",
-	"settings/cluster", "settings/directory", "settings/tokens", "settings/keys", "settings/conflicts", "settings/health",
+	"dns", "sso", "settings/cluster", "settings/tokens", "settings/keys", "settings/conflicts", "settings/health",
 }
 
 // TestBrowserRoles has each role type in the address of every page, its own or not, and compares what it is offered there.
@@ -27,10 +27,11 @@ func TestBrowserRoles(t *testing.T) {
 	g.AddDevice("till")
 	const (
 		everybody = "Skip to content, Add my device, Log out, Change password, Set up codes, Download certificate"
-		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable, Trace"
+		devices   = "Invite, Create enrol key, Add several, Add device, Actions for till, Edit, Disable, Trace"
 		reading   = "Verify, Run checks"
-		staff     = ", Copy public key, Test, Show, Show all rules, Earlier, Later, Zoom in, Zoom out, "
-		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, By tag, Removed, Networks, Access rules, Who reaches what, My devices, "
+		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom in, Zoom out, "
+		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, Health by tag, Removed, Networks, DNS, Access rules, Who reaches what, My devices, "
+		settings  = "Settings, Cluster, Speed limits, Load balancing, Failover, gatemesh client, People and logins, History and audit log, Flow log, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{
@@ -45,13 +46,13 @@ func TestBrowserRoles(t *testing.T) {
 		},
 		{
 			role:       "viewer",
-			navigation: watching + "Gateways, Settings, Cluster, Keys, Conflicts, Audit log, Health",
+			navigation: watching + settings + "Gateways, Keys, Conflicts, Audit log, Health",
 			buttons:    everybody + staff + reading,
 		},
 		{
 			role: "admin",
-			navigation: watching + "Gateways, Settings, All devices, Invitations, Enrol keys, " +
-				"Cluster, Users, Directory, API tokens, Keys, Backups, Conflicts, Audit log, Health",
+			navigation: watching + settings + "Gateways, All devices, Invitations, Enrol keys, " +
+				"Users, Single sign-on, API tokens, Keys, Backups, Conflicts, Audit log, Health",
 			// The buttons are not compared; TestBrowserTour uses them.
 		},
 	} {
@@ -125,11 +126,12 @@ func TestBrowserTour(t *testing.T) {
 		{clicks: []string{"Actions for " + g.Name, "Show adoption code", "Show code"}, text: "Revoke code"},
 		{clicks: []string{"Add gateway", "Is already running"}, text: "Its adoption code"},
 		{clicks: []string{"Settings"}, text: "Address pool"},
-		{clicks: []string{"Change UDP port for devices"}, text: "Change a setting"},
+		{clicks: []string{"Change Routed through the tunnel", "Devices and networks"}, text: "Further prefixes"},
+		{clicks: []string{"Failover", "Change Virtual addresses"}, text: "Change a setting"},
 		{clicks: []string{"Users"}, text: "Logged in now"},
 		{clicks: []string{"Add user"}, text: "Repeat password"},
-		{clicks: []string{"Settings", "Directory"}, text: "Connect LDAP"},
-		{clicks: []string{"API tokens", "Create token"}, text: "Token name"},
+		{clicks: []string{"Single sign-on"}, text: "Connect LDAP"},
+		{clicks: []string{"Settings", "API tokens", "Create token"}, text: "Token name"},
 		{text: "No API tokens"},
 		{clicks: []string{"Keys"}, text: "The gossip key"},
 		{clicks: []string{"Show key"}, text: "gmk1-"},

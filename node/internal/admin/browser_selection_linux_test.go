@@ -30,7 +30,7 @@ func TestBrowserSelection(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	p := s.user(g, "anna", api.RoleAdmin)
-	p.click("Devices", "Add a list", "CSV")
+	p.click("Devices", "Add several", "CSV")
 	p.upload("CSV file", s.file("bad.csv", []byte("name,tags\na,\nb,Big\n")))
 	p.click("Create files")
 	p.inspect("bad.csv:3:", "No device was added")

@@ -40,16 +40,19 @@ func TestBrowserVirtualAddress(t *testing.T) {
 	p.click("Go to the overview")
 	p.see("1 of 1,024", "You can lose any one gateway")
 	p.photograph("overview-virtual")
-	p.goTo("settings")
+	holder, next := berlin, paris
+	if paris.HasAddress(virtual) {
+		holder, next = next, holder
+	}
+	p.goTo("gateways")
+	p.inspect("Address Holder Next in line " + virtual.String() + " " + holder.Name + " " + next.Name)
+	p.click("Change")
+	p.until(`probe.text(".setting.linked b") == "Virtual addresses"`)
 	p.click("Change Virtual addresses")
 	p.inspect("One entry per line")
 	p.photograph("setting-virtual")
 	p.open("about:blank")
 
-	holder, next := berlin, paris
-	if paris.HasAddress(virtual) {
-		holder, next = next, holder
-	}
 	holder.Kill()
 	s.Eventually(patience, "the other gateway takes the address", func() bool { return next.HasAddress(virtual) })
 	s.Eventually(patience, "the phone is served again", func() bool { return answered(phone) })

@@ -8,7 +8,7 @@ import { gateways, useRead } from "./live"
 import { Receivers } from "./receivers"
 import { around, historyLink, route } from "./route"
 import type { AlertRule, AlertRuleChange, ClusterAlert, Input, Silence } from "./types"
-import { Advice, Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, State, Table } from "./ui"
+import { Advice, Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Search, State, Table } from "./ui"
 
 const pace = { on: ["gateways", "other"], gap: 1000, every: 4000 }
 
@@ -231,6 +231,7 @@ const RuleTable = ({ rules }: { rules: AlertRule[] }) => (
   <Table
     rows={rules}
     id={r => r.name}
+    empty={<Empty title="No rule matches" />}
     columns={[
       {
         head: "Rule",
@@ -251,21 +252,15 @@ const RuleTable = ({ rules }: { rules: AlertRule[] }) => (
   />
 )
 
-/** Lists the rules that differ from their defaults, and all rules on request. */
+/** Lists the rules, first those that differ from their defaults. */
 function Rules() {
-  const [showAll, setShowAll] = useState(false)
+  const [search, setSearch] = useState("")
+  const matches = (r: AlertRule) => [r.name, r.meaning, r.category].join(" ").toLowerCase().includes(search.trim().toLowerCase())
   return (
-    <Loaded read={useRead(urlOf("listAlertRules"))}>
-      {all => {
-        const shown = all.filter(r => showAll || r.changed)
-        return (
-          <Card
-            title={showAll ? "All rules" : "Changed rules"}
-            actions={<button onClick={() => setShowAll(!showAll)}>{showAll ? "Show changed rules" : "Show all rules"}</button>}>
-            {shown.length ? <RuleTable rules={shown} /> : <Empty title="No rule differs from its defaults" />}
-          </Card>
-        )
-      }}
-    </Loaded>
+    <Card title="Alert rules" actions={<Search label="Search alert rules" value={search} onInput={setSearch} />}>
+      <Loaded read={useRead(urlOf("listAlertRules"))}>
+        {all => <RuleTable rules={all.filter(matches).toSorted((a, b) => +b.changed - +a.changed)} />}
+      </Loaded>
+    </Card>
   )
 }

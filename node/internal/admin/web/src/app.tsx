@@ -1,4 +1,4 @@
-// The page layout: navigation by role, and banners for unreachable gateways.
+// The page layout: the view for each route, and banners for unreachable gateways.
 import { effect } from "@preact/signals"
 import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
@@ -6,21 +6,23 @@ import { Account, TOTPMissing } from "./account"
 import { actionOf } from "./actions"
 import { ActionOf } from "./advice"
 import { Alerts } from "./alerts"
-import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
+import { asRefusal, identify, may, me, type Refusal } from "./api"
 import { Audit } from "./audit"
 import { Backup } from "./backup"
 import { DevicePage } from "./device"
 import { Devices } from "./devices"
 import { close, Overlays } from "./dialog"
+import { SingleSignOn } from "./directory"
+import { DNSPage } from "./dns_records"
 import { EnrolKeys } from "./enrol_keys"
-import { names, number, seconds } from "./format"
+import { names, seconds } from "./format"
 import { Gateways } from "./gateways"
 import { Fleet } from "./fleet"
 import { FlowsPage } from "./flows"
 import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
 import { Invitations } from "./invitations"
-import { firing, goneSince, isDemo, knownGateways, overview, pageOf, problems, useLive } from "./live"
+import { goneSince, isDemo, knownGateways, overview, pageOf, useLive } from "./live"
 import { Login } from "./login"
 import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
@@ -30,7 +32,8 @@ import { RemovedDevices } from "./removed"
 import { isInvitation, link, route } from "./route"
 import { Rules } from "./rules"
 import { Settings } from "./settings"
-import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
+import { Sidebar } from "./sidebar"
+import { type Children, Empty, Entrance, Heading, Note, Trouble } from "./ui"
 import { unsaved } from "./unsaved"
 import { Users } from "./users"
 import { isAfterLogin, OpenedLink, Wizard, wizardStep } from "./wizard"
@@ -75,6 +78,8 @@ function currentPage() {
   if (section == "gateways" && may.view()) return <Gateways />
   if (section == "networks") return <Networks />
   if (section == "rules") return <Rules />
+  if (section == "dns") return <DNSPage />
+  if (section == "sso" && may.administer()) return <SingleSignOn />
   if (section == "users" && may.administer()) return headed("Users", "Who may log in, and with which role.", <Users />)
   if (section == "audit" && may.view()) return headed("Audit log", "Who changed what, at any gateway.", <Audit />)
   if (section == "backups" && may.administer())
@@ -103,8 +108,8 @@ function Shell() {
   useLive()
   const main = useRef<HTMLElement>(null),
     [section, ref] = route.value
+  useLayoutEffect(() => scrollTo(0, 0), [section, ref]) // before a view scrolls to the part that a link names
   useEffect(() => {
-    scrollTo(0, 0)
     if (document.activeElement == document.body) main.current!.focus({ preventScroll: true }) // the focused element was removed
   }, [section, ref])
   return (
@@ -123,63 +128,6 @@ function Shell() {
 function Guarded({ children }: { children: Children }) {
   const [fault] = useErrorBoundary(e => console.error(e))
   return fault ? <Trouble error={{ message: `this page has failed: ${fault}`, hint: "reload it" }} /> : <>{children}</>
-}
-
-function Sidebar({ onSkip }: { onSkip: () => void }) {
-  const o = overview.value.data,
-    { name, role } = me.value!
-  const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
-  let section = ["fleet", "invitations", "enrol-keys", "removed"].includes(route.value[0]) ? "devices" : route.value[0]
-  if (section == "people") section = "users"
-  if (section == "flows") section = "history"
-  if (section == "connect" || (!may.watch() && section != "account")) section = "me"
-  const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
-    <a href={"#/" + to} aria-current={section == to ? "page" : undefined} onClick={() => setExpanded(false)}>
-      <Icon name={icon} />
-      <span>{label}</span>
-      {n ? <i class={warn ? "warn" : ""}>{number(n)}</i> : null}
-    </a>
-  )
-  return (
-    <header class="sidebar">
-      <button class="skip" onClick={onSkip}>
-        Skip to content
-      </button>
-      <div class="where">
-        <Brand />
-        {o && <small>at {o.status.gateway}</small>}
-      </div>
-      <nav aria-label="Sections" class={expanded ? "expanded" : ""}>
-        {may.watch() && item("", "overview", "Overview", problems.value.length, true)}
-        {may.watch() && item("alerts", "alerts", "Alerts", firing.value.filter(a => !a.silenced_by).length, true)}
-        {may.watch() && item("history", "history", "History")}
-        {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
-        {may.view() && item("gateways", "gateways", "Gateways", o?.gateways?.length)}
-        {may.watch() && item("networks", "networks", "Networks")}
-        {may.watch() && item("rules", "rules", "Access rules")}
-        {may.administer() && item("users", "users", "Users")}
-        {may.view() && item("audit", "audit", "Audit log")}
-        {may.administer() && item("backups", "backups", "Backups")}
-        {may.view() && item("settings", "settings", "Settings", o?.conflicts, true)}
-        {item("me", "phone", "My devices")}
-        {may.watch() && (
-          <button class="quiet" aria-expanded={expanded} onClick={() => setExpanded(!expanded)}>
-            <Icon name={expanded ? "close" : "more"} />
-            More
-          </button>
-        )}
-      </nav>
-      <a class="account" href="#/account" title="Account" aria-current={section == "account" ? "page" : undefined}>
-        <span class="avatar" aria-hidden="true">
-          {[...name][0]}
-        </span>
-        <span>
-          <b>{name}</b>
-          <small>{roles[role]}</small>
-        </span>
-      </a>
-    </header>
-  )
 }
 
 function OtherGateways() {
@@ -212,14 +160,16 @@ function Banner() {
       </div>
     )
   }
-  if (!status?.failed?.length || isDemo.value) return null
+  if (!status?.failed?.length || isDemo.value || route.value[0] == "") return null // the overview begins with the failure
   return (
     <div class="banner">
       <Note tone="warn" alert>
         <b>
           {status.gateway} cannot see {names(status.failed)}.
         </b>
-        <p>If the network is split, revoke access on both sides.</p>
+        <p>
+          If the network is split, revoke access on both sides. <a href="#/">Show the failure</a>
+        </p>
       </Note>
     </div>
   )

@@ -4,7 +4,7 @@ import { call, urlOf } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { Form } from "./form"
 import { capital, count, date, moment, seconds } from "./format"
-import { useRead } from "./live"
+import { gateways, useRead } from "./live"
 import type { AuditChange, AuditRecord } from "./types"
 import { Checks, Empty, Loaded, Note, Pager, pageSize, Search, Table } from "./ui"
 
@@ -16,10 +16,13 @@ const spans = [
 ] as const
 const daysAgo = (n: number) => (n ? new Date(Date.now() - n * 86_400_000).toISOString() : "")
 
+/** Replaces the IDs in a list by the names of the gateways. A former gateway keeps its ID. */
+const gatewayNames = (ids: string) => ids.replace(/\S+/g, id => gateways.value.find(g => g.id == id)?.name ?? id)
+
 function changeText({ field, before, after }: AuditChange) {
   // Records have times in Unix milliseconds, or in RFC 3339 for logins.
   const isTime = (v: string) => /^(created|started|expires)$/.test(field) && /^(\d{13}|[\d-]{10}T[\d:]{8}Z)$/.test(v)
-  const value = (v: string) => (isTime(v) ? moment(+v || v) : v || "none")
+  const value = (v: string) => (isTime(v) ? moment(+v || v) : (field == "via" ? gatewayNames(v) : v) || "none")
   // The ends of a rule are two selectors. The selector of a device has an ID after the name.
   if (field == "ends")
     return [before, after]

@@ -1,10 +1,11 @@
 // The settings of the cluster.
-import { useState } from "preact/hooks"
+import { useEffect, useRef, useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { Choice, confirm, expecting, Field, Lines, listOf, Tick, type Values } from "./form"
 import { capital, number, sentence } from "./format"
 import { overview, useRead } from "./live"
-import { type SettingForm, settingForms, settingGroups } from "./setting_forms"
+import { params, route } from "./route"
+import { groupID, groupLink, type SettingForm, settingForms, settingGroups } from "./setting_forms"
 import type { Setting } from "./types"
 import { Card, Empty, Loaded, Note, Said, Search } from "./ui"
 
@@ -20,6 +21,9 @@ const formOf = (s: Setting): SettingForm =>
 /** Splits text at spaces and control characters. */
 const wordsOf = (text: string) => text.split(/[\0- ]+/)
 
+/** In a list of routes, this word stands for all devices and networks. */
+const clusterRoutes = "cluster"
+
 /** Formats a value of a setting for reading. */
 function display(value: string, { input, empty = "" }: SettingForm) {
   if ("choices" in input) return input.choices.find(c => c[0] == value)?.[1] ?? value
@@ -27,10 +31,44 @@ function display(value: string, { input, empty = "" }: SettingForm) {
   if ("number" in input)
     return input.unit ? `${number(+value)} ${+value == 1 ? input.unit.replace(/s$/, "") : input.unit}` : value
   if ("lines" in input && input.commas) return wordsOf(value).join("\n")
-  const labels = Object.fromEntries("ticks" in input ? input.ticks : [])
+  const labels = Object.fromEntries(
+    "ticks" in input ? input.ticks : "routes" in input ? [[clusterRoutes, "Devices and networks"]] : [],
+  )
   return listOf(value)
     .map(item => labels[item] ?? item)
     .join(", ")
+}
+
+/** Asks for a full or a split tunnel. The choice is the field "tunnel", and the prefixes are the field with the setting's name. */
+function RoutesInput({ setting: s, label, example }: { setting: Setting; label: string; example: string }) {
+  const routes = listOf(s.value)
+  const [tunnel, setTunnel] = useState(!routes.length ? "full" : routes.includes(clusterRoutes) ? clusterRoutes : "listed")
+  return (
+    <>
+      <Choice
+        label={label}
+        name="tunnel"
+        initial={tunnel}
+        onChange={setTunnel}
+        options={[
+          ["full", "All traffic", "A full tunnel."],
+          [clusterRoutes, "Devices and networks", "A split tunnel to all devices and networks of the cluster."],
+          ["listed", "Only certain prefixes", "A split tunnel to the prefixes that you list."],
+        ]}
+      />
+      {tunnel != "full" && (
+        <Lines
+          label={tunnel == "listed" ? "Prefixes" : "Further prefixes"}
+          name={s.name}
+          rows={3}
+          required={tunnel == "listed"}
+          defaultValue={routes.filter(r => r != clusterRoutes).join("\n")}
+          placeholder={example}
+          hint="One entry per line."
+        />
+      )}
+    </>
+  )
 }
 
 function Input({ setting: s }: { setting: Setting }) {
@@ -39,6 +77,7 @@ function Input({ setting: s }: { setting: Setting }) {
   const usual = s.empty ? `If empty: ${form.empty}.` : s.default && `Default: ${display(s.default, form)}.`
   const field = { label, name: s.name, required: !s.empty, defaultValue: s.value, hint: usual }
   if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
+  if ("routes" in input) return <RoutesInput setting={s} label={label} example={input.routes} />
   if ("text" in input) return <Field {...field} placeholder={input.text} />
   if ("lines" in input) {
     const lines = (input.commas ? wordsOf(s.value) : listOf(s.value)).join("\n")
@@ -63,6 +102,7 @@ function Input({ setting: s }: { setting: Setting }) {
 function entered(s: Setting, v: Values) {
   const { input } = formOf(s)
   if ("ticks" in input) return Object.keys(v).join(",")
+  if ("routes" in input) return [...(v.tunnel == clusterRoutes ? [clusterRoutes] : []), ...listOf(v[s.name] ?? "")].join(",")
   if ("lines" in input && input.commas) return wordsOf(v[s.name].trim()).join(" ")
   return "lines" in input ? listOf(v[s.name]).join(",") : v[s.name]
 }
@@ -94,8 +134,11 @@ export function changeSetting(s: Setting, value = s.value) {
 function Row({ setting: s }: { setting: Setting }) {
   const form = formOf(s),
     earlier = s.name == "pool" && overview.value.data?.status.earlier_pools?.join(", ")
+  const row = useRef<HTMLLIElement>(null)
+  const isLinked = params.value.setting == s.name
+  useEffect(() => void (isLinked && row.current!.scrollIntoView({ block: "nearest" })), [isLinked])
   return (
-    <li class="setting">
+    <li ref={row} class={isLinked ? "setting linked" : "setting"}>
       <div>
         <b>{form.label}</b>
         <small>
@@ -122,47 +165,71 @@ function matches(s: Setting, group: string, search: string) {
   return wordsOf(search.toLowerCase()).every(word => text.includes(word))
 }
 
-/** Returns the settings that match a search, in groups that are not empty. */
-function byGroup(all: Setting[], search: string) {
-  const listed = (forms: object) => Object.keys(forms).flatMap(name => all.filter(s => s.name == name))
-  return Object.entries(settingGroups)
-    .map(([title, forms]) => ({ title, rows: listed(forms) }))
+/** Returns the settings with the given names, in the order of the names. */
+const named = (all: Setting[], names: string[]) => names.flatMap(name => all.filter(s => s.name == name))
+
+/** Returns the settings in groups that are not empty. */
+const byGroup = (all: Setting[]) =>
+  Object.entries(settingGroups)
+    .map(([title, forms]) => ({ title, rows: named(all, Object.keys(forms)) }))
     .concat({ title: "Other settings", rows: all.filter(s => !settingForms[s.name]) })
+    .filter(group => group.rows.length)
+
+type Group = ReturnType<typeof byGroup>[number]
+
+const GroupCard = ({ title, rows }: Group) => (
+  <Card title={title}>
+    <ul class="list">
+      {rows.map(s => (
+        <Row key={s.name} setting={s} />
+      ))}
+    </ul>
+  </Card>
+)
+
+/** Shows some settings in the view of their subject. The user must be allowed to read settings. */
+export const SettingsCard = ({ title, names }: { title: string; names: string[] }) => (
+  <Loaded read={useRead(urlOf("listSettings"))}>{all => <GroupCard title={title} rows={named(all, names)} />}</Loaded>
+)
+
+function SearchResults({ groups, search }: { groups: Group[]; search: string }) {
+  const found = groups
     .map(({ title, rows }) => ({ title, rows: rows.filter(s => matches(s, title, search)) }))
     .filter(group => group.rows.length)
-}
-
-function Groups({ all, search }: { all: Setting[]; search: string }) {
-  const groups = byGroup(all, search)
-  if (!groups.length)
-    return (
-      <Empty icon="search" title="No setting matches">
-        <p>
-          Try fewer words, or search{" "}
-          <a href="docs/" target="_blank">
-            the documentation
-          </a>
-          .
-        </p>
-      </Empty>
-    )
-  return groups.map(({ title, rows }) => (
-    <Card key={title} title={title}>
-      <ul class="list">
-        {rows.map(s => (
-          <Row key={s.name} setting={s} />
-        ))}
-      </ul>
-    </Card>
-  ))
-}
-
-export function ClusterSettings() {
-  const [search, setSearch] = useState("")
+  if (found.length) return found.map(group => <GroupCard key={group.title} {...group} />)
   return (
-    <>
-      <Search label="Search the settings" value={search} onInput={setSearch} />
-      <Loaded read={useRead(urlOf("listSettings"))}>{all => <Groups all={all} search={search} />}</Loaded>
-    </>
+    <Empty icon="search" title="No setting matches">
+      <p>
+        Try fewer words, or search{" "}
+        <a href="docs/" target="_blank">
+          the documentation
+        </a>
+        .
+      </p>
+    </Empty>
   )
 }
+
+/** Shows the group that the URL names, or the settings of all groups that match a search. */
+function Groups({ groups }: { groups: Group[] }) {
+  const [search, setSearch] = useState("")
+  const isLinked = (g: Group) => groupID(g.title) == route.value[2] || g.rows.some(s => s.name == params.value.setting)
+  const current = groups.find(isLinked) ?? groups[0]
+  return (
+    <div class="sections">
+      <Search label="Search the settings" value={search} onInput={setSearch} />
+      <nav aria-label="Sections of the settings">
+        {groups.map(g => (
+          <a href={groupLink(g.title)} aria-current={!search && g == current ? "true" : undefined} onClick={() => setSearch("")}>
+            {g.title}
+          </a>
+        ))}
+      </nav>
+      <div class="stack">{search ? <SearchResults groups={groups} search={search} /> : <GroupCard {...current} />}</div>
+    </div>
+  )
+}
+
+export const ClusterSettings = () => (
+  <Loaded read={useRead(urlOf("listSettings"))}>{all => <Groups groups={byGroup(all)} />}</Loaded>
+)

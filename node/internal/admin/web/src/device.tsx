@@ -18,7 +18,7 @@ import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
 import { TraceDialog } from "./trace"
 import type { BranchRouter, BranchRouters, Device, Failure } from "./types"
-import { Advice, Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, Said, State, When } from "./ui"
+import { Advice, Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, Said, State, type Tone, When } from "./ui"
 
 export const activeRouter = (r: BranchRouters) => (r.standby.active ? r.standby : r.primary)
 
@@ -41,20 +41,33 @@ export function DeviceState({ device: d }: { device: Device }) {
   )
 }
 
+/** Returns the badges of a device, warnings first. */
+export function marksOf(d: Device) {
+  const warnings = [
+    ...(d.problems ?? []).filter(p => p != "offline"),
+    !!d.conflicts?.length && "conflict",
+    d.reach?.dependent && !isDemo.value && "at risk",
+  ]
+  const others = [
+    isLocked(d) && "locked",
+    d.speed_limits && "limited",
+    d.enrolment?.ephemeral && "ephemeral",
+    d.watched && !d.networks?.length && "always on",
+    d.standby_for && "standby router",
+    d.routers && activeRouter(d.routers).name == d.name && "active router",
+  ]
+  const inTone = (tone: Tone, texts: unknown[]) => texts.flatMap(text => (text ? [{ tone, text: String(text) }] : []))
+  return [...inTone("warn", warnings), ...inTone("idle", others)]
+}
+
 export const Marks = ({ device: d }: { device: Device }) => (
   <>
     {d.tags?.map(t => (
       <Badge>{t}</Badge>
     ))}
-    {isLocked(d) && <Badge>locked</Badge>}
-    {d.speed_limits && <Badge>limited</Badge>}
-    {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
-    {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
-    {d.reach?.dependent && !isDemo.value && <Badge tone="warn">at risk</Badge>}
-    {d.watched && !d.networks?.length && <Badge>always on</Badge>}
-    {!!d.standby_for && <Badge>standby router</Badge>}
-    {d.routers && activeRouter(d.routers).name == d.name && <Badge>active router</Badge>}
-    {d.problems?.map(p => p != "offline" && <Badge tone="warn">{p}</Badge>)}
+    {marksOf(d).map(m => (
+      <Badge tone={m.tone}>{m.text}</Badge>
+    ))}
   </>
 )
 
@@ -236,7 +249,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return ["Two machines use its key and disconnect each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
   if (problem == "file misread")
     return [
-      `Its client sends traffic to a backup peer, which drops it. Load a file for its kind of device (gatemesh device file ${d.name} --for KIND), or one without backup gateways.`,
+      `Its client sends traffic to a backup peer, which drops it. Load a file for its kind of device, or a file without backup gateways.`,
       ["Renew its file", () => renewFile(d)],
     ]
   if (problem == "packet loss")
@@ -247,7 +260,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
   if (d.silent_since && (problem == "offline" || problem == "fell silent"))
     return [
       `It was last heard on ${moment(d.silent_since)}. ` +
-        (d.watched ? "Check its power and its internet connection." : "Many other devices fell silent at that time."),
+        (d.watched ? "Check its power and its internet connection." : "Many other devices went offline at that time."),
       d.watched ? ["Edit device", () => editDevice(d)] : ["Show overview", () => go("#/")],
     ]
   if (problem == "degraded")
@@ -313,7 +326,7 @@ function Details({ device: d }: { device: Device }) {
           const [meaning, [label, run]] = explain(d, problem)
           return (
             <Note tone="warn" action={may.operate() && <button onClick={run}>{label}</button>}>
-              <b>{capital(problem)}.</b> {meaning}
+              <b>{capital(problem)}.</b> <Said text={meaning} />
             </Note>
           )
         })}

@@ -53,7 +53,7 @@ const states = [
   ["needs-file", "Needs a new file"],
   ["old-key", "Uses an old key"],
   ["problems", "With problems"],
-  ["silent", "Fallen silent"],
+  ["silent", "Unexpectedly offline"],
   ["branch", "Branches"],
   ["always-on", "Always on"],
 ]

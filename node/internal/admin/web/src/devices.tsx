@@ -1,23 +1,24 @@
 // The list of devices.
 import { useComputed } from "@preact/signals"
 import { may, urlOf } from "./api"
-import { deviceActions, DeviceState, Marks } from "./device"
+import { deviceActions, DeviceState, marksOf } from "./device"
 import { currentFilter, currentView, Filters, narrow, noFilter } from "./device_filter"
 import { Pick, SelectionBar, useSelection } from "./device_selection"
 import { Menu, show } from "./dialog"
 import { AddBranch, AddDevice, AddDevices } from "./enrol"
-import { bytes, count, duration, lasting, number, percent, rate } from "./format"
+import { count, duration, lasting, number, percent, rate } from "./format"
 import { Invite } from "./invite"
+import { kindOf } from "./kinds"
 import { overview, useRead } from "./live"
 import { progress } from "./progress"
 import { deviceLink, route } from "./route"
 import type { Device } from "./types"
-import { type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Table, When } from "./ui"
+import { Badge, type Children, type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Table, type Tone, When } from "./ui"
 
 /** The shared header of the lists of devices, invitations, enrol keys and removed devices. */
 export function DevicesHeading() {
   const status = overview.value.data?.status
-  const tab = (to: string, label: string) => (
+  const tab = (to: string, label: Children) => (
     <a href={"#/" + to} aria-current={route.value[0] == to ? "page" : undefined}>
       {label}
     </a>
@@ -28,7 +29,7 @@ export function DevicesHeading() {
         {may.operate() && (
           <>
             <button onClick={() => show(<Invite />)}>Invite</button>
-            <button onClick={() => show(<AddDevices />)}>Add a list</button>
+            <button onClick={() => show(<AddDevices />)}>Add several</button>
             {may.administer() && <button onClick={() => show(<AddBranch />)}>Add branch</button>}
             <button class="primary" onClick={() => show(<AddDevice />)}>
               <Icon name="plus" />
@@ -38,8 +39,13 @@ export function DevicesHeading() {
         )}
       </Heading>
       <nav class="tabs" aria-label="Devices">
-        {tab("devices", "All devices")}
-        {tab("fleet", "By tag")}
+        {tab(
+          "devices",
+          <>
+            All<span class="md"> devices</span>
+          </>,
+        )}
+        {tab("fleet", "Health by tag")}
         {may.operate() && tab("invitations", "Invitations")}
         {may.operate() && tab("enrol-keys", "Enrol keys")}
         {tab("removed", "Removed")}
@@ -48,8 +54,9 @@ export function DevicesHeading() {
   )
 }
 
-const detailsText = (d: Device) =>
-  [d.addresses?.[0], d.networks?.join(", "), d.owner, d.note, d.client?.version].filter(s => s).join(" · ")
+const detailsText = (d: Device) => [d.addresses?.[0], d.networks?.join(", "), d.note].filter(s => s).join(" · ")
+
+const kindText = (d: Device) => (d.client ? "gatemesh client" : d.file ? kindOf(d.file.for).title : "")
 
 /** Describes the session of a connected device; "" for other devices. */
 const sessionText = (d: Device) =>
@@ -61,7 +68,27 @@ const dash = <span class="soft">–</span>
 const lossText = ({ quality: q }: Device) => (q?.packets ? percent(q.loss_percent) : "–")
 const roundTripText = ({ quality: q }: Device) => (q?.round_trip_ms ? duration(q.round_trip_ms) : "–")
 
-/** With quality, the loss and the round trip replace the traffic. */
+/** A text that the column may cut off. */
+const clipped = (text: string) => (text ? <span title={text}>{text}</span> : dash)
+
+/** Shows the first badge and counts the others, so that all rows are equally high. */
+function Badges({ all }: { all: { text: string; tone?: Tone }[] }) {
+  if (!all.length) return null
+  const [first, ...others] = all
+  return (
+    <div class="badges" title={all.map(b => b.text).join(", ")}>
+      <Badge tone={first.tone}>{first.text}</Badge>
+      {others.length > 0 && (
+        <>
+          <small aria-hidden="true">+{others.length}</small>
+          <span class="unseen">{others.map(b => b.text).join(", ")}</span>
+        </>
+      )}
+    </div>
+  )
+}
+
+/** With quality, the loss and the round trip replace the time of the last contact and the rate. */
 const columns = (quality: boolean): (Column<Device> | false)[] => [
   {
     head: "Name",
@@ -69,34 +96,45 @@ const columns = (quality: boolean): (Column<Device> | false)[] => [
     class: "name",
     cell: d => (
       <>
-        <a href={deviceLink(d.id)}>{d.name}</a>
-        <Marks device={d} />
-        <small class="sm">{quality ? `Loss ${lossText(d)} · ${roundTripText(d)}` : detailsText(d)}</small>
+        <a href={deviceLink(d.id)} title={d.name}>
+          {d.name}
+        </a>
+        <small class="md" title={detailsText(d)}>
+          {detailsText(d)}
+        </small>
+        <small class="sm">{quality ? `Loss ${lossText(d)} · ${roundTripText(d)}` : d.owner || detailsText(d)}</small>
       </>
     ),
   },
-  { head: "Details", sort: "address", class: "md details", cell: d => <span title={detailsText(d)}>{detailsText(d)}</span> },
+  { head: "Owner", class: "md owner", cell: d => clipped(d.owner) },
+  { head: "Tags", class: "md tags", cell: d => (d.tags?.length ? <Badges all={d.tags.map(text => ({ text }))} /> : dash) },
+  {
+    head: "Kind",
+    class: "lg kind",
+    cell: d => (
+      <>
+        {clipped(kindText(d))}
+        <small title={d.client?.version}>{d.client?.version}</small>
+      </>
+    ),
+  },
   {
     head: "Gateway",
     sort: "gateway",
     class: "where-served",
     cell: d => (
-      <span title={sessionText(d)}>
-        <DeviceState device={d} />
-      </span>
+      <>
+        <span title={sessionText(d)}>
+          <DeviceState device={d} />
+        </span>
+        <Badges all={marksOf(d)} />
+      </>
     ),
   },
-  { head: "Last seen", sort: "-last_seen", class: "md", cell: d => <When time={d.last_seen} none="–" /> },
-  { head: "Expires", sort: "expires", class: "lg", cell: d => <When time={d.expires} /> },
   quality && { head: "Loss", sort: "-loss", class: "md end", cell: lossText },
   quality && { head: "Round trip", sort: "-round_trip", class: "md end", cell: roundTripText },
-  !quality && { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate ? rate(d.rate.rx + d.rate.tx) : dash) },
-  !quality && {
-    head: "Last 24 h",
-    sort: "-traffic",
-    class: "lg end",
-    cell: d => (d.rx_bytes + d.tx_bytes ? bytes(d.rx_bytes + d.tx_bytes) : dash),
-  },
+  !quality && { head: "Last seen", sort: "-last_seen", class: "md", cell: d => <When time={d.last_seen} none="–" /> },
+  !quality && { head: "Rate", sort: "-rate", class: "lg end", cell: d => (d.rate ? rate(d.rate.rx + d.rate.tx) : dash) },
   may.operate() && {
     head: "Actions",
     class: "act",

@@ -1,11 +1,12 @@
-// User directories: LDAP and OpenID Connect.
+// Single sign-on by user directories: LDAP and OpenID Connect.
 import { useState } from "preact/hooks"
 import { asRefusal, call, roles, urlOf } from "./api"
+import { SettingsCard } from "./cluster_settings"
 import { show } from "./dialog"
 import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
 import { ownPage, useRead } from "./live"
 import type { Check, Directory, LDAP, OIDC } from "./types"
-import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
+import { Card, Checks, Copyable, Facts, Heading, Icon, Loaded } from "./ui"
 
 type Kind = keyof Directory
 type Groups = LDAP["groups"]
@@ -221,7 +222,7 @@ function Server({
   )
 }
 
-export const DirectoryPage = () => (
+const Servers = () => (
   <Loaded read={useRead(urlOf("showDirectory"))}>
     {d => (
       <>
@@ -240,4 +241,14 @@ export const DirectoryPage = () => (
       </>
     )}
   </Loaded>
+)
+
+export const SingleSignOn = () => (
+  <>
+    <Heading title="Single sign-on" lead="Let people log in with their company accounts." />
+    <div class="stack">
+      <Servers />
+      <SettingsCard title="Settings" names={["require-login", "login-destinations", "owner-grace-hours"]} />
+    </div>
+  </>
 )

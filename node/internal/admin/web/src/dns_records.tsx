@@ -1,11 +1,13 @@
-// The DNS records with which the gateways answer devices.
+// The DNS view: the records with which the gateways answer devices, and the settings for DNS.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
+import { SettingsCard } from "./cluster_settings"
 import { close, Menu } from "./dialog"
 import { confirm, Field, listOf } from "./form"
 import { useRead } from "./live"
+import { settingGroups } from "./setting_forms"
 import type { DNSRecord } from "./types"
-import { Card, Empty, Loaded, Pager, pageSize, Said, Search, Table } from "./ui"
+import { Card, Empty, Heading, Loaded, Pager, pageSize, Said, Search, Table } from "./ui"
 
 const Targets = ({ initial }: { initial?: string[] | null }) => (
   <Field
@@ -71,7 +73,7 @@ function RecordTable({ rows, empty }: { rows: DNSRecord[]; empty: string }) {
         id={r => r.name}
         empty={<Empty title={empty} />}
         columns={[
-          { head: "Name", class: "third", cell: r => r.name },
+          { head: "Name", class: "half", cell: r => r.name },
           {
             head: "Targets",
             class: "prose",
@@ -107,15 +109,13 @@ function RecordTable({ rows, empty }: { rows: DNSRecord[]; empty: string }) {
   )
 }
 
-/** Lists and changes the records. It reads its own data, so any page can show it. */
-export function DNSRecordCard() {
+function RecordCard() {
   const [search, setSearch] = useState("")
   const read = useRead(urlOf("listDNSRecords"), { on: ["other", "devices"], gap: 1000 })
   const matches = (r: DNSRecord) => [r.name, r.targets].join(" ").toLowerCase().includes(search.trim().toLowerCase())
   return (
     <Card
-      title="DNS records"
-      lead="Names that the gateways resolve for all devices."
+      title="Records"
       actions={
         <>
           {(search || (read.data?.length ?? 0) > 10) && <Search label="Search records" value={search} onInput={setSearch} />}
@@ -128,3 +128,13 @@ export function DNSRecordCard() {
     </Card>
   )
 }
+
+export const DNSPage = () => (
+  <>
+    <Heading title="DNS" lead="The names that the gateways resolve for devices." />
+    <div class="stack">
+      <RecordCard />
+      {may.view() && <SettingsCard title="Settings" names={Object.keys(settingGroups.DNS)} />}
+    </div>
+  </>
+)

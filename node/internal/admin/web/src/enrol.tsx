@@ -423,7 +423,7 @@ export function AddDevices() {
     show(<BatchFiles plan={plan} files={files} keyless={keys.filter(k => !k.privateKey).length} failure={failure} />)
   }
   return (
-    <FormDialog title="Add a list of devices" submit="Create files" run={add}>
+    <FormDialog title="Add several devices" submit="Create files" run={add}>
       <p>You get one zip archive with a file for each device. If one line is refused, no device is added.</p>
       <Choice
         label="Source"

@@ -83,7 +83,9 @@ const name = (k: EnrolKey) => (
 export function EnrolKeys() {
   const empty = (
     <Empty icon="devices" title="No enrol keys">
-      <p>With an enrol key, devices that run gatemesh connect enrol themselves.</p>
+      <p>
+        With an enrol key, devices that run <code>gatemesh connect</code> enrol themselves.
+      </p>
     </Empty>
   )
   return (

@@ -11,6 +11,13 @@ import { type Column, Empty, Loaded, Pager, pageSize, Search, Table } from "./ui
 
 const nameOf = ({ tag }: TagSummary) => (tag == noTag ? "No tag" : tag || "Whole fleet")
 
+const tips: Partial<Record<keyof TagSummary, string>> = {
+  silent: "Devices that should always be on, or that went offline together with many others",
+  needs_file: "Devices that need a new configuration file",
+  loss_percent: "Of all uploads in the last minute",
+  round_trip_ms: "The median of the connected devices",
+}
+
 /** Returns a column of figures. A figure of "" is unknown. */
 function figure(
   head: string,
@@ -34,7 +41,7 @@ function figure(
       )}
     </>
   )
-  return { head, cell, sort: "-" + field, class: "end" }
+  return { head, cell, sort: "-" + field, tip: tips[field], class: "end" }
 }
 
 const versions = ({ tag, versions, other_versions }: TagSummary) => (
@@ -49,7 +56,7 @@ const versions = ({ tag, versions, other_versions }: TagSummary) => (
   </>
 )
 
-const columns = (settings?: Setting[]): (Column<TagSummary> | false)[] => [
+const columns = (rows: TagSummary[], settings?: Setting[]): (Column<TagSummary> | false)[] => [
   {
     head: "Tag",
     sort: "tag",
@@ -62,8 +69,8 @@ const columns = (settings?: Setting[]): (Column<TagSummary> | false)[] => [
   },
   figure("Devices", "devices", {}),
   figure("Connected", "connected", { state: "connected" }),
-  figure("Fallen silent", "silent", { state: "silent" }, t => t.silent),
-  figure("Need a file", "needs_file", { state: "needs-file" }, t => t.needs_file),
+  figure("Unexpectedly offline", "silent", { state: "silent" }, t => t.silent),
+  figure("Outdated files", "needs_file", { state: "needs-file" }, t => t.needs_file),
   figure(
     "Loss",
     "loss_percent",
@@ -74,7 +81,7 @@ const columns = (settings?: Setting[]): (Column<TagSummary> | false)[] => [
   figure("Round trip", "round_trip_ms", { state: "connected", sort: "-round_trip" }, undefined, t =>
     t.round_trip_ms ? duration(t.round_trip_ms) : "",
   ),
-  { head: "gatemesh client", class: "versions", cell: versions },
+  rows.some(t => t.versions?.length) && { head: "gatemesh client", class: "versions", cell: versions },
   may.administer() && {
     head: "Actions",
     class: "act",
@@ -106,19 +113,18 @@ export function Fleet() {
       <div class="toolbar">
         <Search label="Search tags" value={q} onInput={q => narrow({ q })} />
       </div>
-      <div class="stack">
-        <div class="card fleet">
-          <Loaded read={read}>
-            {rows => (
-              <Table {...{ rows, sort, empty }} id={t => t.tag} columns={columns(settings)} onSort={sort => narrow({ sort })} />
-            )}
-          </Loaded>
-          <Pager offset={offset} total={read.total} onMove={offset => narrow({ offset })} />
-        </div>
-        <p class="soft">
-          A device has fallen silent if it should always be on, or if it left together with many others. The loss is that of all
-          uploads in the last minute, and the round trip is the median.
-        </p>
+      <div class="card fleet">
+        <Loaded read={read}>
+          {rows => (
+            <Table
+              {...{ rows, sort, empty }}
+              id={t => t.tag}
+              columns={columns(rows, settings)}
+              onSort={sort => narrow({ sort })}
+            />
+          )}
+        </Loaded>
+        <Pager offset={offset} total={read.total} onMove={offset => narrow({ offset })} />
       </div>
     </>
   )

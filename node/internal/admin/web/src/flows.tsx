@@ -5,8 +5,9 @@ import { download } from "./files"
 import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, names, seconds } from "./format"
 import { go, params } from "./route"
+import { settingLink } from "./setting_forms"
 import type { Flow, FlowEnd, Flows } from "./types"
-import { Card, Empty, Heading, Note, Said, Table, Trouble } from "./ui"
+import { Card, type Children, Empty, Heading, Note, Said, Table, Trouble } from "./ui"
 
 export const flowsLink = (search: object) => "#/flows" + query(search).replace(/^\?$/, "")
 
@@ -43,7 +44,7 @@ export function FlowsPage() {
   return (
     <>
       <Heading title="Flow log" lead={`Who connected to what. Search for the source in a server's log. Time zone: ${zone}.`} />
-      <form key={query(search)} class="selection" onSubmit={submit}>
+      <form key={query(search)} class="selection flows" onSubmit={submit}>
         {field("Source", "from", "Address:port")}
         {field("Destination", "to", "Address:port")}
         {field("Device", "device", "All")}
@@ -103,7 +104,7 @@ function Results({ search }: { search: Record<string, string> }) {
       {found && !found.on && (
         <Note>
           The flow log is off.{" "}
-          {may.administer() ? <a href="#/settings">Switch it on in the settings.</a> : "An administrator can switch it on."}
+          {may.administer() ? <a href={settingLink("flow-log")}>Switch it on</a> : "An administrator can switch it on."}
         </Note>
       )}
       {!!found?.missing?.length && <Note tone="warn">{missingText(found.missing)}</Note>}
@@ -135,12 +136,21 @@ function Results({ search }: { search: Record<string, string> }) {
   )
 }
 
-const addressOf = (e: FlowEnd) => (!e.port ? e.address : `${e.address.includes(":") ? `[${e.address}]` : e.address}:${e.port}`)
+/** Shows an address with its port, before which a narrow column may break the line. */
+function addressOf({ address, port }: FlowEnd) {
+  if (!port) return address
+  return (
+    <>
+      {address.includes(":") ? `[${address}]` : address}
+      <wbr />:{port}
+    </>
+  )
+}
 
 const lasted = (f: Flow) =>
   duration(Math.max(1, Date.parse(f.end) - Date.parse(f.start))) + (f.state == "ended" ? "" : ", " + f.state)
 
-const lines = (first: string, ...rest: (string | undefined)[]) => (
+const lines = (first: Children, ...rest: Children[]) => (
   <>
     {first}
     {rest.map(text => text && <small>{text}</small>)}
@@ -148,27 +158,20 @@ const lines = (first: string, ...rest: (string | undefined)[]) => (
 )
 
 const FlowTable = ({ rows }: { rows: Flow[] }) => (
-  <div class="flows">
-    <Table
-      rows={rows}
-      id={f => f.id}
-      empty={<Empty title="No flows found" />}
-      columns={[
-        { head: "Start", cell: f => lines(seconds(f.start), date(f.start), lasted(f)) },
-        {
-          head: "Source",
-          class: "prose",
-          cell: f =>
-            lines(f.from.device || f.from.address, f.from.person, f.translated ? "as " + f.translated : addressOf(f.from)),
-        },
-        {
-          head: "Destination",
-          class: "prose",
-          cell: f => lines(addressOf(f.to), f.name || f.to.device, f.protocol.toUpperCase()),
-        },
-        { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },
-        { head: "Allowed by", class: "md prose", cell: f => lines(f.rule || "–", "at " + f.gateway) },
-      ]}
-    />
-  </div>
+  <Table
+    rows={rows}
+    id={f => f.id}
+    empty={<Empty title="No flows found" />}
+    columns={[
+      { head: "Start", cell: f => lines(seconds(f.start), date(f.start), lasted(f)) },
+      {
+        head: "Source",
+        class: "prose",
+        cell: f => lines(f.from.device || f.from.address, f.from.person, f.translated ? "as " + f.translated : addressOf(f.from)),
+      },
+      { head: "Destination", class: "prose", cell: f => lines(addressOf(f.to), f.name || f.to.device, f.protocol.toUpperCase()) },
+      { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },
+      { head: "Allowed by", class: "md prose", cell: f => lines(f.rule || "–", "at " + f.gateway) },
+    ]}
+  />
 )

@@ -11,8 +11,9 @@ import { gateways, overview, pageOf, useRead } from "./live"
 import { ClusterMap } from "./map"
 import { historyLink } from "./route"
 import { colourOf } from "./series"
+import { settingLink } from "./setting_forms"
 import type { Drained, Gateway, ResetDone } from "./types"
-import { Badge, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Trouble, When } from "./ui"
+import { Badge, Card, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Table, Trouble, When } from "./ui"
 
 const isOwn = (g: Gateway) => g.id == overview.value.data?.status.id
 
@@ -314,6 +315,7 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
           "Public address": g.public || "–",
           Version: <Version gateway={g} />,
           [g.state == "alive" ? "Started" : "Last seen"]: <When time={g.state == "alive" ? g.started : g.since} none="–" />,
+          "Holds virtual address": g.holds?.join(", "),
           Probe: g.probe && `${g.probe} (${g.probe_state})`,
         }}
       />
@@ -323,7 +325,6 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
             ID: <code>{g.id}</code>,
             Page: pageOf(g) && <a href={pageOf(g)}>{pageOf(g)}</a>,
             "Mesh addresses": g.addresses?.join(", ") || g.mesh,
-            "Virtual addresses": g.holds?.join(", "),
             Host: g.os && `${g.hostname} (${g.os}/${g.arch})`,
             "Data path": g.dataplane,
             "Data format": g.format,
@@ -341,6 +342,37 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
         />
       </More>
     </section>
+  )
+}
+
+function VirtualAddresses() {
+  const status = overview.value.data?.status
+  if (!status) return null
+  const rows = status.virtual_addresses ?? []
+  return (
+    <Card
+      title="Virtual addresses"
+      lead={!rows.length && "None. A virtual address moves to another gateway when its holder fails."}
+      actions={may.administer() && <a href={settingLink("virtual-addresses")}>{rows.length ? "Change" : "Set up"}</a>}>
+      <Table
+        rows={rows}
+        id={v => v.address}
+        columns={[
+          { head: "Address", class: "third", cell: v => v.address },
+          {
+            head: "Holder",
+            class: "prose exits",
+            cell: v => <State tone={v.holder ? "ok" : "fail"}>{v.holder || "No connected gateway"}</State>,
+          },
+          {
+            head: "Next in line",
+            tip: "The gateways that would take the address over, in order",
+            class: "third prose",
+            cell: v => v.next?.join(", ") || <span class="soft">None</span>,
+          },
+        ]}
+      />
+    </Card>
   )
 }
 
@@ -366,6 +398,7 @@ export function Gateways() {
           </Note>
         )}
         <ClusterMap state={g => <GatewayState gateway={g} />} />
+        <VirtualAddresses />
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>
         <Evictions />
         {may.administer() && <JoinTokens />}

@@ -9,6 +9,7 @@ const documents: Record<string, string> = {
   audit: "how-to/users.md#see-who-changed-what-audit-log",
   backups: "how-to/backups.md",
   devices: "how-to/devices.md#add-many-devices",
+  dns: "how-to/dns.md",
   "enrol-keys": "how-to/enrolment.md",
   gateways: "how-to/gateways.md#add-a-gateway",
   fleet: "how-to/devices.md#see-the-fleet-by-tag",
@@ -23,10 +24,10 @@ const documents: Record<string, string> = {
   "rules/access": "how-to/rules.md#what-can-a-device-reach",
   settings: "reference/commands.md#cluster-set",
   "settings/conflicts": "how-to/troubleshooting.md#network-splits",
-  "settings/directory": "how-to/directory.md",
   "settings/health": "how-to/monitoring.md#health",
   "settings/keys": "how-to/keys.md",
   "settings/tokens": "how-to/web-page.md#call-the-api",
+  sso: "how-to/directory.md",
   users: "how-to/users.md",
 }
 

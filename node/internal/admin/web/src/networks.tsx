@@ -4,7 +4,6 @@ import { accessLink } from "./access"
 import { call, may, Refusal, urlOf } from "./api"
 import { BranchCard } from "./branches"
 import { close, Menu } from "./dialog"
-import { DNSRecordCard } from "./dns_records"
 import { Choice, confirm, expecting, Field, listOf, Tick, type Values } from "./form"
 import { gateways, useRead } from "./live"
 import type { Exit, Network, NewNetwork } from "./types"
@@ -18,7 +17,7 @@ function Fields({ network: n }: { network?: Network }) {
         <>
           <Field label="Network name" name="name" required maxLength={63} placeholder="servers" />
           <Choice
-            label="It consists of"
+            label="Defined by"
             name="kind"
             initial="addresses"
             onChange={kind => setByDomain(kind == "names")}
@@ -88,7 +87,7 @@ const AddressFields = ({ network: n }: { network?: Network }) => (
       hint="An address in it to ping, or address:port. A gateway that gets no answer is avoided."
     />
     <Choice
-      label="Its servers see"
+      label="Source address of the devices' traffic"
       name="mode"
       initial={n?.routed ? "routed" : "masquerade"}
       options={[
@@ -187,7 +186,7 @@ function NetworkCard() {
               rows={rows}
               id={n => n.name}
               empty={
-                <Empty icon="networks" title="No networks">
+                <Empty title="No networks behind gateways">
                   <p>Traffic to addresses outside all networks exits at the device's own gateway.</p>
                 </Empty>
               }
@@ -247,7 +246,6 @@ export const Networks = () => (
     <div class="stack">
       <NetworkCard />
       <BranchCard />
-      <DNSRecordCard />
     </div>
   </>
 )

@@ -21,6 +21,7 @@ import {
   Checks,
   type Children,
   Empty,
+  Facts,
   type Finding,
   Icon,
   Loaded,
@@ -60,9 +61,8 @@ export function OverviewPage() {
     <Loaded read={overview.value}>
       {o => (
         <div class="stack">
-          {o.demo ? <DemoHeadline o={o} /> : <Assessment o={o} />}
-          {!o.demo && <RecentFailover o={o} />}
-          <Problems />
+          {o.demo ? <DemoHeadline o={o} /> : failuresOf(o).length ? <Failure o={o} /> : <Assessment o={o} />}
+          <Problems o={o} />
           <Presences o={o} />
           <FilesToRenew o={o} />
           <Load o={o} load={load} history={history} />
@@ -81,7 +81,7 @@ export function OverviewPage() {
   )
 }
 
-const Headline = ({ tone, title, children }: { tone: Tone; title: string; children: Children }) => (
+const Headline = ({ tone, title, children }: { tone: Tone; title: Children; children: Children }) => (
   <header class={"assessment " + tone}>
     <span class="seal">
       <Icon name={tone} />
@@ -93,6 +93,17 @@ const Headline = ({ tone, title, children }: { tone: Tone; title: string; childr
   </header>
 )
 
+function verdictOf(o: Overview) {
+  if (o.can_lose_one) return "You can lose any one gateway"
+  return o.unknown ? "It is unknown whether you can lose a gateway" : "A single gateway failure can cause an outage"
+}
+
+/** How long the headline mentions a failover from a gateway that is back, in milliseconds. */
+const recent = 5 * 60_000
+
+const recentFailover = (o: Overview) =>
+  o.moves?.find(m => m.cause == "failover" && Date.parse(o.now.time) - Date.parse(m.time) <= recent)
+
 function Assessment({ o }: { o: Overview }) {
   const calm = !o.problems?.length && !o.alerts && !firing.value.length,
     critical = o.problems?.some(p => p.name == "devices-silent"),
@@ -102,15 +113,12 @@ function Assessment({ o }: { o: Overview }) {
     : calm && o.can_lose_one
       ? "All is well. "
       : ""
-  const assessment = o.can_lose_one
-    ? "You can lose any one gateway"
-    : o.unknown
-      ? "It is unknown whether you can lose a gateway"
-      : "A single gateway failure can cause an outage"
+  const assessment = verdictOf(o)
+  const failover = recentFailover(o)
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
-    <Headline tone={tone} title={critical ? "Many devices have fallen silent." : `${lead}${assessment}.`}>
+    <Headline tone={tone} title={critical ? "Many devices went offline together." : `${lead}${assessment}.`}>
       {o.can_lose_one && !critical ? (
         <p>
           <Said text={o.because} /> <Said text={o.connections.text} />{" "}
@@ -126,6 +134,11 @@ function Assessment({ o }: { o: Overview }) {
       {o.hint && !alone && (
         <p class="hint">
           <Advice of={o} />
+        </p>
+      )}
+      {failover && (
+        <p class="hint">
+          {failover.from} failed <When time={failover.time} />. {movedText(failover)}
         </p>
       )}
       {(alone || unused) && (
@@ -146,6 +159,59 @@ function Assessment({ o }: { o: Overview }) {
   )
 }
 
+/** The number of failures that the headline describes. The table of gateways has all. */
+const maxFailures = 3
+
+const failuresOf = (o: Overview) => o.problems?.filter(p => p.name == "gateway-down") ?? []
+
+/** Says what a further failure would do. While a gateway is unreachable, the assessment only repeats that fact. */
+function riskText(o: Overview) {
+  if (!o.status.failed?.length) return `${verdictOf(o)}: ${o.because}`
+  const losses = o.losses ?? []
+  const phones = Math.max(0, ...losses.map(l => l.cut_off))
+  const unsafe = losses.find(l => !l.safe)
+  if (unsafe) return unsafe.reason
+  if (phones) return `${count(phones, "phone")} if another gateway fails`
+  return "the remaining gateways can absorb one more failure"
+}
+
+/** The headline while gateways are down: what failed, what moved, what is at risk, and what to do. */
+function Failure({ o }: { o: Overview }) {
+  const failures = failuresOf(o)
+  const down = [...new Set([...(o.status.failed ?? []), ...failures.flatMap(p => p.subject || [])])]
+  // A move from before the gateway's last start belongs to an earlier failure.
+  const isCurrent = (m: Migration) => !o.gateways?.some(g => g.name == m.from && Date.parse(m.time) < Date.parse(g.started))
+  const moves = down.flatMap(name => o.moves?.find(m => m.cause == "failover" && m.from == name && isCurrent(m)) ?? [])
+  const state = o.status.failed?.length ? "not reachable" : "down"
+  return (
+    <Headline
+      tone={o.problems?.some(p => p.name == "devices-silent") ? "fail" : "warn"}
+      title={<span role="alert">{`${names(down, 3)} ${down.length == 1 ? "is" : "are"} ${state}.`}</span>}>
+      <Facts
+        of={{
+          "What failed": failures.slice(0, maxFailures).map(p => (
+            <>
+              <Said text={p.text} />{" "}
+            </>
+          )),
+          "What moved":
+            moves.length > 0 &&
+            moves.slice(0, maxFailures).map(m => (
+              <div>
+                {movedText(m)}{" "}
+                <a href={historyLink(around(m.time))}>
+                  <When time={m.time} />
+                </a>
+              </div>
+            )),
+          "At risk now": <Said text={riskText(o)} />,
+          "What to do": <Advice of={failures[0]} />,
+        }}
+      />
+    </Headline>
+  )
+}
+
 /** Tells of the latest failover. A demo has no assessment: its gateways share one machine, so the result would always be bad. */
 function DemoHeadline({ o }: { o: Overview }) {
   const { gateways, sessions, devices } = o.status,
@@ -156,42 +222,27 @@ function DemoHeadline({ o }: { o: Overview }) {
     present = absent || (m ? `${m.from} is running again` : `${count(gateways, "gateway")} are running`)
   return (
     <Headline tone={sessions < devices ? "idle" : "ok"} title={`Demo on one machine: ${event}.`}>
-      <p>
-        {m && (
-          <>
-            They moved to {names(m.to)}, <When time={m.time} />.{" "}
-          </>
-        )}
-        Now {present}, and {number(sessions)} of {count(devices, "simulated device")} are connected.
-      </p>
-      {!!m?.gap_ms && (
-        <p class="hint">
-          The takeover was complete {duration(m.gap_ms)} after the last heartbeat of {m.from}.
-        </p>
-      )}
+      <Facts
+        of={{
+          "What moved": m && (
+            <>
+              {count(m.devices, "device")} to {names(m.to)}, <When time={m.time} />.
+            </>
+          ),
+          "How fast": !!m?.gap_ms && `The takeover was complete ${duration(m.gap_ms)} after the last heartbeat of ${m.from}.`,
+          Now: `${present}, and ${number(sessions)} of ${count(devices, "simulated device")} are connected.`,
+        }}
+      />
     </Headline>
   )
 }
 
-/** How long a failover stays at the top of the page, in milliseconds. */
-const recent = 5 * 60_000
-
-function RecentFailover({ o }: { o: Overview }) {
-  const m = o.moves?.find(m => m.cause == "failover")
-  if (!m || Date.parse(o.now.time) - Date.parse(m.time) > recent) return null
-  return (
-    <Note>
-      <b>{movedText(m)}</b>
-      <p>
-        {m.from} failed <When time={m.time} />.
-      </p>
-    </Note>
-  )
-}
-
-function Problems() {
-  if (!problems.value.length) return null
-  const findings = problems.value.map((p): Finding => {
+/** Lists the problems that the headline does not describe. */
+function Problems({ o }: { o: Overview }) {
+  const told = failuresOf(o).length ? ["gateway-down", "failover-unsafe"] : []
+  const others = problems.value.filter(p => !told.includes(p.name))
+  if (!others.length) return null
+  const findings = others.map((p): Finding => {
     const finding = { ...p, code: p.name, name: p.text.includes(p.gateway) ? "" : p.gateway }
     // The page can show what these commands would, and each device's page says what to do.
     if (advises(p, "device list"))

@@ -1,6 +1,6 @@
 // What a person gets to set up a device of their own: a first file, a new file, or a command for our client.
 import { useRef, useState } from "preact/hooks"
-import { asRefusal, call, type Refusal, urlOf } from "./api"
+import { asRefusal, call, me, type Refusal, urlOf } from "./api"
 import { DeviceFile, type MadeFile, useKeyPair } from "./enrol"
 import { newPresharedKey } from "./files"
 import type { Values } from "./form"
@@ -87,7 +87,8 @@ function ClientSteps({ enrolKey: { key, expires }, connected }: { enrolKey: OwnE
         <a href="docs/how-to/client.md#enrol-your-own-computer" target="_blank">
           Install the client
         </a>
-        , and run this{windows && " as administrator"}. It works once, until {moment(expires)} or until you log out.
+        , and run this{windows && " as administrator"}. It works once, until {moment(expires)}
+        {me.value?.method != "invitation" && " or until you log out"}.
       </p>
       <Copyable text={command} what="command" />
       <p class={connected ? "watch ok" : "watch"} role="status">

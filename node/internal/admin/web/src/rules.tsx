@@ -10,6 +10,7 @@ import { count, moment } from "./format"
 import { useRead } from "./live"
 import { route } from "./route"
 import { addRule, changeRules, editRule, kindOf, remainingText, splitPorts } from "./rule_form"
+import { byName } from "./series"
 import type { Rule, RuleDefaults, RuleVerdict } from "./types"
 import { Badge, Card, Checks, Empty, Facts, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Search, Table } from "./ui"
 
@@ -68,7 +69,7 @@ function RuleTable({ rows, empty }: { rows: Rule[]; empty: string }) {
         columns={[
           {
             head: "From",
-            class: "third",
+            class: "half",
             cell: r => (
               <div class="rule">
                 {!r.expect && <Switch rule={r} />}
@@ -129,7 +130,10 @@ function RuleCard({ rules }: { rules: Rule[] }) {
       title="Rules"
       lead="Rules only allow, so their order does not matter."
       actions={(search || rules.length > 10) && <Search label="Search rules" value={search} onInput={setSearch} />}>
-      <RuleTable rows={rules.filter(matches)} empty={search ? "No rule matches" : "No rules"} />
+      <RuleTable
+        rows={rules.filter(matches).sort((a, b) => byName(nameOf(a), nameOf(b)))}
+        empty={search ? "No rule matches" : "No rules"}
+      />
     </Card>
   )
 }

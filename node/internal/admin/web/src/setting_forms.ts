@@ -5,6 +5,7 @@ export type SettingInput =
   | { choices: [value: string, label: string, hint?: string][] }
   | { ticks: [value: string, label: string][] } // any of them
   | { lines: string; commas?: true } // a list, with an example. commas: an entry may contain commas, so only spaces separate entries
+  | { routes: string } // a full tunnel, or a split tunnel with a list of prefixes; with an example
   | { text: string } // with an example
 
 export interface SettingForm {
@@ -36,16 +37,10 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "device-allowed-ips": {
       label: "Routed through the tunnel",
-      help: "What devices send through the VPN: AllowedIPs in new files. Our client follows at once. The word “cluster” stands for all devices and networks.",
+      help: "What devices send through the VPN: AllowedIPs in new files. The gatemesh client follows at once.",
       keywords: "split tunnelling, split tunneling, full tunnel, default route",
-      input: { lines: "cluster\n192.0.2.0/24" },
+      input: { routes: "192.0.2.0/24" },
       empty: "All traffic",
-    },
-    "device-dns": {
-      label: "DNS servers of devices",
-      help: "The DNS servers and search domains in new configuration files. The word “none” leaves them out.",
-      input: { lines: "10.0.0.53\nexample.com" },
-      empty: "As “DNS inside the tunnel” says",
     },
     "device-mtu": {
       label: "Packet size (MTU) of devices",
@@ -84,11 +79,11 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       empty: "None",
     },
   },
-  "Distribution of devices": {
+  "Load balancing": {
     policy: {
       label: "How a device gets its gateway",
       help: "Decides which gateway serves a device that connects.",
-      keywords: "load balancing",
+      keywords: "distribution, placement",
       input: {
         choices: [
           ["least-loaded", "Least loaded"],
@@ -103,7 +98,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: onOff,
     },
     "steering-addresses": {
-      label: "Addresses that WireGuard apps may be sent to",
+      label: "Allowed endpoints after a move",
       help: "When a device moves, it may be sent to the new gateway's address. Otherwise its packets are forwarded there. Some routers reach only the addresses in their file.",
       input: {
         choices: [
@@ -118,6 +113,8 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { lines: "warehouse=gw2\nparis=site:paris" },
       empty: "None",
     },
+  },
+  Failover: {
     "virtual-addresses": {
       label: "Virtual addresses",
       help: "A free address on the gateways' LAN (floating IP, VIP). One gateway holds it, and another takes it over after a failure. iPhones need it to fail over. If two sites use one range, add @ and the site.",
@@ -150,6 +147,8 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
         ],
       },
     },
+  },
+  "gatemesh client": {
     "client-balancers": {
       label: "First address for the gatemesh client, by tag",
       help: "On a device with the tag, the client tries this address first, such as a load balancer. WireGuard apps ignore it.",
@@ -221,6 +220,12 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
         ],
       },
       warning: "While it is off, devices that use the gateways for DNS cannot resolve names.",
+    },
+    "device-dns": {
+      label: "DNS servers of devices",
+      help: "The DNS servers and search domains in new configuration files. “Automatic” follows the setting “DNS inside the tunnel”, and “none” leaves them out.",
+      input: { lines: "10.0.0.53\nexample.com" },
+      empty: "Automatic",
     },
     "dns-domain": {
       label: "Domain of devices and gateways",
@@ -368,3 +373,11 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
 }
 
 export const settingForms: Record<string, SettingForm> = Object.assign({}, ...Object.values(settingGroups))
+
+/** Returns the last part of the route to a group. */
+export const groupID = (title: string) => title.toLowerCase().replaceAll(" ", "-")
+
+export const groupLink = (title: string) => "#/settings/cluster/" + groupID(title)
+
+/** Returns the link to the row of a setting. */
+export const settingLink = (name: string) => "#/settings/cluster?setting=" + name

@@ -3,7 +3,6 @@ import type { FunctionComponent } from "preact"
 import { may } from "./api"
 import { ClusterSettings } from "./cluster_settings"
 import { Conflicts } from "./conflicts"
-import { DirectoryPage } from "./directory"
 import { Health } from "./health"
 import { Keys } from "./keys"
 import { overview } from "./live"
@@ -13,7 +12,6 @@ import { APITokens } from "./users"
 
 const pages: [to: string, label: string, page: FunctionComponent, allowed: () => boolean][] = [
   ["cluster", "Cluster", ClusterSettings, may.view],
-  ["directory", "Directory", DirectoryPage, may.administer],
   ["tokens", "API tokens", APITokens, may.administer],
   ["keys", "Keys", Keys, may.view],
   ["conflicts", "Conflicts", Conflicts, may.view],

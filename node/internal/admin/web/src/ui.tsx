@@ -23,6 +23,9 @@ const icons = {
   settings: "M4 7h9m4 0h3M4 17h3m4 0h9M13 7a2 2 0 1 0 4 0 2 2 0 0 0-4 0M7 17a2 2 0 1 0 4 0 2 2 0 0 0-4 0",
   rules: "M12 3l7.5 3v5.5c0 4.5-3 8-7.5 9.5-4.5-1.5-7.5-5-7.5-9.5V6zM9 12l2.2 2.2L15 10",
   users: "M9 4.5a3.5 3.5 0 1 0 0 7 3.5 3.5 0 0 0 0-7M2.5 20a6.5 5.5 0 0 1 13 0M16 5a3.5 3.5 0 0 1 0 6M18 15c2 .8 3.5 2.6 3.5 5",
+  flows: "M4 8h15m-4-4 4 4-4 4M20 16H5m4-4-4 4 4 4",
+  dns: ring + "M3 12h18M12 3c-5 5-5 13 0 18 5-5 5-13 0-18",
+  key: "M8 11.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M11.2 12.8 20 4m-3.5 3.5 3 3",
   audit: "M5 3h14v18H5zM8.5 8h7M8.5 12h7M8.5 16h4",
   backups: "M3 4h18v4.5H3zM5 8.5V20h14V8.5M10 12.5h4",
   help: ring + "M9.5 9.5a2.5 2.5 0 1 1 3.5 2.3c-.7.3-1 .9-1 1.7M12 16.5h.01",
@@ -58,8 +61,11 @@ export const Brand = () => (
 /** Shows what is between backquotes as code. */
 const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <code>{piece}</code> : piece))
 
-/** Shows a message from the gateway as a sentence. */
-export const Said = ({ text }: { text: string }) => <>{withCode(sentence(text))}</>
+/** Shows a message from the gateway as a sentence. A gateway's name at its start keeps its spelling. */
+export function Said({ text }: { text: string }) {
+  const name = gateways.peek().find(g => text.startsWith(g.name + " "))?.name ?? ""
+  return <>{withCode(name + sentence(text).slice(name.length))}</>
+}
 
 function ActionButton({ action: { label, open } }: { action: Action }) {
   const [busy, setBusy] = useState(false)
@@ -321,6 +327,7 @@ export interface Column<T> {
   cell: (row: T) => Children
   class?: string // "md": not on phones; "lg": on wide screens only; "end": to the right; "act": buttons, under no visible head
   sort?: string // the order of the first click
+  tip?: string // explains the head in a tooltip
 }
 
 interface TableProps<T> {
@@ -340,7 +347,7 @@ export function Table<T>({ rows, id, empty, sort = "", onSort, ...p }: TableProp
     const other = c.sort?.startsWith("-") ? c.sort.slice(1) : "-" + c.sort
     const shown = c.sort && [c.sort, other].includes(sort) ? (sort[0] == "-" ? "descending" : "ascending") : undefined
     return (
-      <th scope="col" class={c.class} aria-sort={shown}>
+      <th scope="col" class={c.class} aria-sort={shown} title={c.tip}>
         {c.sort ? <button onClick={() => onSort?.(sort == c.sort ? other : c.sort!)}>{c.head}</button> : <span>{c.head}</span>}
       </th>
     )
