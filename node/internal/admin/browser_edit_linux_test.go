@@ -85,7 +85,7 @@ func TestBrowserRules(t *testing.T) {
 	p.fill("From", "tag:nobody")
 	p.fill("To", "hamburg")
 	p.click("Add rule")
-	p.inspect("the confirmation “Add anyway”")
+	p.inspect("choose “Add anyway”")
 	p.seeNo("--force")
 }
 
@@ -207,10 +207,14 @@ func TestBrowserLostAccess(t *testing.T) {
 	p.fill("Network name", "saas")
 	p.fill("Prefixes", "203.0.113.64/26")
 	p.click("berlin", "Add network")
-	p.inspect("6 working devices would lose access to the network saas: pc0, pc1, pc2, pc3, pc4, …", "from tag:staff to network:saas")
+	p.inspect("6 working devices would lose access to the network saas: pc0, pc1, pc2, pc3, pc4, …", "Add a rule")
 	p.photograph("new-network")
 	p.click("Change anyway")
 	p.see("Added saas.", "6 working devices have lost access to the network saas")
+	p.click("Add a rule")
+	p.until(`probe.find("From")?.control.value == "tag:staff"`)
+	p.until(`probe.find("To")?.control.value == "network:saas"`)
+	p.click("Close")
 
 	p.click("Devices", "pc5", "Disable")
 	p.inspect("1 working device would be locked out: pc5")

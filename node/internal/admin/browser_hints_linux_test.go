@@ -49,12 +49,21 @@ func advisedCommands(t *testing.T, rule string) []string {
 	return slices.Sorted(maps.Keys(commands))
 }
 
-// showHints has the page show one hint for each command, as the result of the checks.
-func (p *person) showHints(commands ...string) {
+// showCommands has the page show one hint for each command.
+func (p *person) showCommands(commands ...string) {
+	p.t.Helper()
+	var hints []string
+	for _, command := range commands {
+		hints = append(hints, "first run `gatemesh "+command+"`")
+	}
+	p.showHints(hints...)
+}
+
+// showHints has the page show hints, as the result of the checks.
+func (p *person) showHints(hints ...string) {
 	p.t.Helper()
 	var checks []map[string]any
-	for _, command := range commands {
-		hint := "first run `gatemesh " + command + "`"
+	for _, hint := range hints {
 		checks = append(checks, map[string]any{"result": "warn", "text": "a problem", "hint": hint, "advice": fault.Split(hint)})
 	}
 	answer, err := json.Marshal(checks)
@@ -65,7 +74,7 @@ func (p *person) showHints(commands ...string) {
 		window.fetch = (url, init) => url == "api/v1/doctor" ? Promise.resolve(new Response(%s)) : real(url, init)
 	}`, string(answer))))
 	p.click("Run checks")
-	p.until(script(`document.querySelectorAll("main .finding small").length == %s`, len(commands)))
+	p.until(script(`document.querySelectorAll("main .finding small").length == %s`, len(hints)))
 }
 
 // shownHint is a hint as the page shows it.
@@ -122,7 +131,7 @@ func TestBrowserEveryHintLeadsToItsPlace(t *testing.T) {
 	if len(commands) < 100 {
 		t.Fatalf("found only %d advised commands", len(commands))
 	}
-	p.showHints(commands...)
+	p.showCommands(commands...)
 	views := map[string]string{}
 	for i, hint := range read[[]shownHint](p, shownHints) {
 		command := commands[i]
@@ -157,8 +166,11 @@ func TestBrowserEveryHintLeadsToItsPlace(t *testing.T) {
 	for href, label := range views {
 		p.goTo(strings.TrimPrefix(href, "#/"))
 		titles := read[string](p, `document.title + probe.text("h1, [aria-current]")`)
-		if want := strings.Replace(label, "The device's page", "berlin", 1); !strings.Contains(titles, want) {
-			t.Errorf("the link %q leads to %s, which has the titles %q", label, href, titles)
+		// "Removed devices" is the tab "Removed" of the view "Devices".
+		for word := range strings.FieldsSeq(strings.Replace(label, "The device's page", "berlin", 1)) {
+			if !strings.Contains(strings.ToLower(titles), strings.ToLower(word)) {
+				t.Errorf("the link %q leads to %s, whose titles %q lack the word %q", label, href, titles, word)
+			}
 		}
 	}
 }
@@ -167,10 +179,26 @@ func TestBrowserHintOffersOnlyWhatTheRoleMayDo(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	p := s.user(g, "vera", "viewer")
-	p.showHints("device enable laptop", "user list")
+	p.showCommands("device enable laptop", "user list")
 	want := []shownHint{{Text: "First Enable laptop."}, {Text: "First open Users."}}
 	if got := read[[]shownHint](p, shownHints); !slices.Equal(got, want) {
 		t.Errorf("a viewer sees the hints %+v, want %+v", got, want)
+	}
+}
+
+func TestBrowserHintDoesNotRepeatItsButton(t *testing.T) {
+	s := newSite(t)
+	p := s.user(s.gateway("berlin"), "anna", "admin")
+	p.showHints(
+		"renew the file with `gatemesh device file laptop`, and load it",
+		"add the resolver's network with `gatemesh network add`",
+	)
+	want := []shownHint{
+		{Text: "Renew the file of laptop, and load it.", Button: "Renew the file of laptop"},
+		{Text: "Add the resolver's network with Add a network.", Button: "Add a network"},
+	}
+	if got := read[[]shownHint](p, shownHints); !slices.Equal(got, want) {
+		t.Errorf("the page shows the hints %+v, want %+v", got, want)
 	}
 }
 

@@ -3,6 +3,7 @@
 package admin_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -44,6 +45,9 @@ func TestBrowserHistoryAndAlerts(t *testing.T) {
 	p.click("Save")
 	p.see("127.0.0.1:7443 (answered)")
 
+	s.Eventually(patience, "berlin has the history of paris, whose last seconds a kill loses", func() bool {
+		return strings.Contains(own.CLI("history", "till", "--json"), `"endpoint"`)
+	})
 	dying.Kill()
 	p.click("Alerts", "Silence gateway-down of paris", "Begin silence")
 	p.inspect("silenced", "Rule gateway-down of paris")

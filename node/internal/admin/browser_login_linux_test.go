@@ -155,7 +155,8 @@ func TestBrowserLDAP(t *testing.T) {
 	p.inspect("You have 1 of at most")
 	name := g.Devices()[0].Name
 	anna.click("Devices")
-	anna.see(name, "· ursula")
+	anna.see(name)
+	anna.until(`[...document.querySelectorAll("tbody td")].some(cell => cell.innerText == "ursula")`) // the owner
 	p.click("Remove "+name, "Remove device")
 	p.see("You have no devices yet")
 	s.Eventually(patience, "the removed device is cut off", func() bool { return !answered(phone) })

@@ -163,7 +163,7 @@ const FlowTable = ({ rows }: { rows: Flow[] }) => (
     id={f => f.id}
     empty={<Empty title="No flows found" />}
     columns={[
-      { head: "Start", cell: f => lines(seconds(f.start), date(f.start), lasted(f)) },
+      { head: "Start", cell: f => lines(<time dateTime={f.start}>{seconds(f.start)}</time>, date(f.start), lasted(f)) },
       {
         head: "Source",
         class: "prose",

@@ -12,10 +12,10 @@ import { Badge, Empty, Loaded, Note, When } from "./ui"
 
 const hour = 3600_000
 const periods: [hours: number, label: string][] = [
-  [0, "In the last 30 days"],
-  [1, "In the last hour"],
-  [24, "In the last 24 hours"],
-  [168, "In the last 7 days"],
+  [0, "Last 30 days"],
+  [1, "Last hour"],
+  [24, "Last 24 hours"],
+  [168, "Last 7 days"],
 ]
 
 /** Sorts the devices of each removal by name. A large removal takes several transactions, so its devices have different times. */

@@ -107,7 +107,9 @@ function ActionControl({ action }: { action: Action }) {
 function leadingTo(text: string, action?: Action, isForce?: boolean) {
   if (isForce) return text.replace(/\b(add|use) $/, "choose ")
   if (!action) return text
-  return action.open ? text.replace(/\b(run|running) $/, "") : text.replace(/\brun $/, "open ")
+  if (!action.open) return text.replace(/\brun $/, "open ")
+  const verb = action.label.split(" ")[0].toLowerCase() // "add a rule with" would repeat the button "Add a rule"
+  return text.replace(new RegExp(`\\b(run|running|${verb} (it|one|them|a rule|the file) with) $`), "")
 }
 
 /**
