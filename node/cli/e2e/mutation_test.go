@@ -39,8 +39,8 @@ func inFailover(name, file, old, new string) mutation {
 var mutations = []mutation{
 	inFailover("no fence", "fence.go", "return now.Add(FenceLease)", "return now.Add(time.Hour)"),
 	inFailover("overlapping counter ranges", "vpn/session_export.go", "r.first + uint64(n)*sub.size()", "r.first + uint64(n-1)*sub.size()"),
-	inFailover("an old term wins", "cluster/placement/table.go", "return r.Term > o.Term ||", "return r.Term < o.Term ||"),
-	inFailover("terms follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.Term+1)", "return stamp"),
+	inFailover("an old term wins", "cluster/placement/table.go", "return r.term > o.term ||", "return r.term < o.term ||"),
+	inFailover("terms follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.term+1)", "return stamp"),
 	inFailover("a claim does not stop the former serving gateway", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Gateway)\n", ""),
 	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
@@ -135,7 +135,7 @@ var mutations = []mutation{
 	{
 		name:  "read a commit before its snapshot is published",
 		edits: []sourceEdit{{"cluster/snapshot.go", "version <= s.config.Load().version {", "version >= 0 {"}},
-		pkg:   "./cluster", test: "TestEffectsOfTheStateRead", failure: `1 admitted: true`,
+		pkg:   "./cluster", test: "TestEffectsOfTheStateRead", failure: `1 admitted = true`,
 	},
 	{
 		name:  "never start gossip",
