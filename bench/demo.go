@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -248,6 +249,8 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 		d.printEvent("No gateway was killed, because no other gateway accepts devices.")
 		return nil
 	}
+	// A visitor of the page may have disabled or removed devices.
+	devices := slices.DeleteFunc(slices.Clone(d.devices), func(device *fleetDevice) bool { return before[device.id] == "" })
 	d.restarted = time.Time{}
 	d.fleet.resetGaps()
 	killed := time.Now()
@@ -255,13 +258,13 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	gone := d.fleet.now()
 	d.changePanel(func(p *panel) { p.states[target.Name] = stateKilled })
 	d.printEvent(killedLine(target.Name, servedBy(target.Name, before)))
-	settling, err := d.awaitRecovery(ctx, d.devices, gone, demoSettle)
+	settling, err := d.awaitRecovery(ctx, devices, gone, demoSettle)
 	if err != nil {
 		return err
 	}
 	o := outage{gateway: target.Name, gone: gone, stopped: d.fleet.now()}
-	o.sortDevices(d.devices, before, settling)
-	lines := outageLines(o, before, d.servingGateways(ctx, d.devices))
+	o.sortDevices(devices, before, settling)
+	lines := outageLines(o, before, d.servingGateways(ctx, devices))
 	if m, ok := d.recordedFailover(ctx, target.Name, killed); ok {
 		lines = append(lines, takeoverLine(m))
 	}
@@ -347,7 +350,9 @@ func (d *demoRun) reportBalance(ctx context.Context) {
 	if d.restarted.IsZero() {
 		return
 	}
-	if line, even := balanceLine(d.running(), d.servingGateways(ctx, d.devices), len(d.devices)); even {
+	serving := d.servingGateways(ctx, nil)
+	maps.DeleteFunc(serving, func(_, gateway string) bool { return gateway == "" })
+	if line, even := balanceLine(d.running(), serving, len(serving)); even && len(serving) > 0 {
 		d.printEvent(line)
 		d.restarted = time.Time{}
 	}

@@ -174,6 +174,11 @@ func TestDemoInTerminal(t *testing.T) {
 
 	d.checkCompany()
 
+	d.ask("device", "disable", "--force", "ben-laptop") // a device that cannot be served again must not fail the demo
+	d.press("k")
+	killed = d.expect(`Killed (gw\d), which served ([1-9]\d*) device`)
+	d.expect(killed[2] + " of " + killed[2] + " devices? served again")
+
 	d.press("l") // the first link may have died with its gateway
 	link := d.expect(linkLine)
 	browser := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}}
