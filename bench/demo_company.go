@@ -107,7 +107,7 @@ func companyRules() api.RuleChange {
 			{From: "tag:sales", To: tcp(fileServer), Note: "file server"},
 			{From: "tag:sales", To: tcp(stockServer), Note: "stock levels"},
 			{From: "tag:scanner", To: tcp(stockServer), Note: "stock bookings"},
-			{From: "devices", To: "gateways:icmp,udp/53", Note: "ping and DNS"},
+			{From: "devices", To: "gateways:icmp,udp/53", Note: "DNS queries for other names"},
 		},
 		Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny},
 		Force:    true, // no device has the tags yet

@@ -125,7 +125,8 @@ func takeoverLine(m api.Migration) string {
 	case *m.Gap >= 1000:
 		gap = math.Round(*m.Gap/100) * 100
 	}
-	return fmt.Sprintf("The takeover was complete %s after the last heartbeat of %s.", ms(gap), printable.Text(m.From))
+	return fmt.Sprintf("The takeover was complete %s after the last heartbeat of %s, which came before the kill.",
+		ms(gap), printable.Text(m.From))
 }
 
 // States of a gateway that the demo knows before the cluster does.

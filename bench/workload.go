@@ -101,7 +101,7 @@ func (r *run) awaitBackups(ctx context.Context) error {
 	within := backupTimeouts * r.Timeout
 	unprotected := func() string { return share(int(f.unprotected.Load()), int(f.served.Load()), "device") }
 	r.Progress.show(func() string {
-		return fmt.Sprintf("waiting up to %s for the backup gateways of %s", span(within), unprotected())
+		return fmt.Sprintf("connecting to the backup gateways, for up to %s: %s left", span(within), unprotected())
 	})
 	if until(ctx, within, func() bool { return f.unprotected.Load() == 0 }) || ctx.Err() != nil {
 		return ctx.Err()

@@ -82,7 +82,7 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 
 var revocation = Finding{
 	Text: "a disabled or removed device cannot connect",
-	Hint: "`gatemesh device enable NAME` or `gatemesh device restore NAME` lets it in again",
+	Hint: "to let it in again, run `gatemesh device enable NAME`, or after a removal run `gatemesh device restore NAME`",
 }
 
 // needLogin counts the devices that a change locks, except for the revoked devices.

@@ -350,7 +350,7 @@ function Details({ device: d }: { device: Device }) {
                 Gateway: d.gateway || <span class="soft">not connected</span>,
                 "Served since": d.gateway && d.since && moment(d.since),
                 "Connects from": d.endpoint,
-                Path: d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
+                Path: d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct to the gateway"),
                 "Virtual address": d.reach?.virtual_address,
                 "Load balancer": d.reach?.balancer,
                 "NAT mappings for": names(d.reach?.nat_mappings),

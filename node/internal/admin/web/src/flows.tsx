@@ -43,7 +43,7 @@ export function FlowsPage() {
   const zone = new Intl.DateTimeFormat().resolvedOptions().timeZone
   return (
     <>
-      <Heading title="Flow log" lead={`Who connected to what. Search for the source in a server's log. Time zone: ${zone}.`} />
+      <Heading title="Flow log" lead={`Who connected to what, and who was behind an address. Time zone: ${zone}.`} />
       <form key={query(search)} class="selection flows" onSubmit={submit}>
         {field("Source", "from", "Address:port")}
         {field("Destination", "to", "Address:port")}

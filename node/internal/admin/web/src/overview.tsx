@@ -221,7 +221,7 @@ function DemoHeadline({ o }: { o: Overview }) {
     event = m ? `${m.from} failed, ${count(m.devices, "device")} moved` : absent || "no gateway has failed yet",
     present = absent || (m ? `${m.from} is running again` : `${count(gateways, "gateway")} are running`)
   return (
-    <Headline tone={sessions < devices ? "idle" : "ok"} title={`Demo on one machine: ${event}.`}>
+    <Headline tone={absent ? "warn" : sessions < devices ? "idle" : "ok"} title={`Demo on one machine: ${event}.`}>
       <Facts
         of={{
           "What moved": m && (
@@ -231,6 +231,7 @@ function DemoHeadline({ o }: { o: Overview }) {
           ),
           "How fast": !!m?.gap_ms && `The takeover was complete ${duration(m.gap_ms)} after the last heartbeat of ${m.from}.`,
           Now: `${present}, and ${number(sessions)} of ${count(devices, "simulated device")} are connected.`,
+          Verdict: "None, as all gateways share this machine. A real cluster says here whether you can lose any one gateway.",
         }}
       />
     </Headline>

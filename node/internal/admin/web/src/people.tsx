@@ -19,8 +19,8 @@ export function PersonPage({ id }: { id: string }) {
       </a>
       {read.error?.code == "not_found" ? (
         <>
-          <Heading title="No such person" />
-          <Empty title="The user was removed, or the person has to log in first.">
+          <Heading title="Person without an account" />
+          <Empty title="This person has not logged in yet, or their user was removed.">
             <a href={devicesOf(id)}>Show their devices</a>
           </Empty>
         </>

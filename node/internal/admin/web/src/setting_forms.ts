@@ -211,7 +211,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
   DNS: {
     dns: {
       label: "DNS inside the tunnel",
-      help: "The gateways answer the DNS queries of devices. New files that route all traffic through the tunnel use them.",
+      help: "The gateways answer the DNS queries of devices. New configuration files that route all traffic through the tunnel name the gateways as DNS servers.",
       input: {
         choices: [
           ["forward", "Forward queries", "Devices and gateways have no names."],
@@ -229,7 +229,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "dns-domain": {
       label: "Domain of devices and gateways",
-      help: "A device is found as NAME.DOMAIN, if “DNS inside the tunnel” names devices.",
+      help: "With the choice “Forward queries, and name devices”, each device has the name NAME.DOMAIN.",
       input: { text: "vpn.example.com" },
     },
     "dns-resolvers": {
