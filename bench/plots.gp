@@ -39,6 +39,18 @@ $mesh <<END
 60  4.2  8.1
 END
 
+# From the table of idle devices: thousands of devices, anonymous MB and % of a core of each gateway.
+$three <<END
+0    15   1.2
+10   66   6.4
+30  164  17.8
+60  324  32.2
+END
+$six <<END
+10   54   4.1
+30  132  11.8
+END
+
 unset key
 set border 3
 set tics nomirror out
@@ -58,6 +70,18 @@ set ylabel "kB/s that each gateway sends"
 set key bottom right
 plot [0:63] [0:10] $mesh using 1:3 title "with 480 devices" with linespoints pointtype 7 linewidth 2 linecolor rgb 0x2a6fb0, \
 	$mesh using 1:2 title "idle" with linespoints pointtype 7 linewidth 2 linecolor rgb 0x9aa3ad
+unset key
+
+set output "docs/images/fleet.svg"
+set multiplot layout 1,2
+set xlabel "thousands of idle devices"
+set key top left reverse Left
+do for [column = 2:3] {
+	set ylabel (column == 2 ? "anonymous MB of each gateway" : "% of a core of each gateway")
+	plot [0:63] [0:*] $three using 1:column title "three gateways" with linespoints pointtype 7 linewidth 2 linecolor rgb 0x2a6fb0, \
+		$six using 1:column title "six gateways" with linespoints pointtype 5 linewidth 2 linecolor rgb 0x2f9483
+}
+unset multiplot
 unset key
 
 set terminal svg size 720,200 font "sans-serif,13" background "white"
