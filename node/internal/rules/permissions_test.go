@@ -29,8 +29,13 @@ var targets = []target{
 }
 
 var sampleFlows = []model.Ports{
-	{Protocol: "icmp"}, {Protocol: "udp", First: 53}, {Protocol: "udp", First: 54}, {Protocol: "tcp", First: 22},
-	{Protocol: "tcp", First: 53}, {Protocol: "tcp", First: 500}, {Protocol: "tcp", First: 501},
+	{Protocol: "icmp"},
+	{Protocol: "udp", First: 53},
+	{Protocol: "udp", First: 54},
+	{Protocol: "tcp", First: 22},
+	{Protocol: "tcp", First: 53},
+	{Protocol: "tcp", First: 500},
+	{Protocol: "tcp", First: 501},
 }
 
 // portsInclude reports whether the text of [Permission.Ports] includes a flow.
