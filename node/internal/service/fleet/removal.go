@@ -39,7 +39,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 	o := change.Options{DryRun: r.DryRun, Expect: checkRemoval, Progress: progress}
 	if r.Force { // an expectation must never make it impossible to revoke access
 		o.Guard = change.Counted
-	} else if err := cmp.Or(checkCallerStays(ctx, devices, hintLeaveOut), s.checkStandbysKeepPrimary(devices)); err != nil {
+	} else if err := s.checkUnforcedRemoval(ctx, devices); err != nil {
 		return api.Affected{}, err
 	}
 	affected := s.affected(devices, r.DryRun)
@@ -47,6 +47,14 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 		return api.Affected{}, selectionError(err)
 	}
 	return affected, nil
+}
+
+// checkUnforcedRemoval refuses a removal that would cut off the caller, or leave a standby router without its primary.
+func (s *Service) checkUnforcedRemoval(ctx context.Context, devices []model.Device) error {
+	if err := checkCallerStays(ctx, devices, hintLeaveOut); err != nil {
+		return err
+	}
+	return s.checkStandbysKeepPrimary(devices)
 }
 
 // checkRemoval checks the expectations as [api.RemoveDevices] describes.
