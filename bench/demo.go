@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -350,9 +349,7 @@ func (d *demoRun) reportBalance(ctx context.Context) {
 	if d.restarted.IsZero() {
 		return
 	}
-	serving := d.servingGateways(ctx, nil)
-	maps.DeleteFunc(serving, func(_, gateway string) bool { return gateway == "" })
-	if line, even := balanceLine(d.running(), serving, len(serving)); even && len(serving) > 0 {
+	if line, even := balanceLine(d.running(), d.servingGateways(ctx, nil)); even {
 		d.printEvent(line)
 		d.restarted = time.Time{}
 	}

@@ -69,8 +69,12 @@ func startedLines(gateway string) []string {
 }
 
 // balanceLine describes the loads of the running gateways. The map serving has the gateway of each device. The result
-// even says whether these gateways serve all devices, and no gateway lacks more than one device of its share.
-func balanceLine(gateways []string, serving map[string]string, devices int) (line string, even bool) {
+// even says whether these gateways serve all connected devices, and no gateway lacks more than one device of its share.
+func balanceLine(gateways []string, serving map[string]string) (line string, even bool) {
+	devices := len(serving) - servedBy("", serving)
+	if devices == 0 {
+		return "", false
+	}
 	var loads []string
 	served := 0
 	for _, name := range gateways {

@@ -66,19 +66,21 @@ func TestTakeoverLineRoundsLikeThePage(t *testing.T) {
 func TestBalanceLine(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
-		gateways string // of the four devices
+		gateways string // of each device; "-": not connected
 		want     bool
 	}{
 		{"equal shares", "gw1 gw1 gw2 gw2", true},
 		{"one device short", "gw1 gw1 gw1 gw2", true},
 		{"two devices short", "gw1 gw1 gw1 gw1", false},
 		{"a device at a killed gateway", "gw1 gw1 gw2 gw3", false},
+		{"a disabled device", "gw1 gw1 gw2 -", true},
+		{"no answer from the cluster", "", false},
 	} {
 		serving := map[string]string{}
 		for i, gateway := range strings.Fields(tt.gateways) {
-			serving[string(rune('a'+i))] = gateway
+			serving[string(rune('a'+i))] = strings.TrimPrefix(gateway, "-")
 		}
-		if _, even := balanceLine([]string{"gw1", "gw2"}, serving, 4); even != tt.want {
+		if _, even := balanceLine([]string{"gw1", "gw2"}, serving); even != tt.want {
 			t.Errorf("%s: balanceLine reports even = %v, want %v", tt.name, even, tt.want)
 		}
 	}
