@@ -61,7 +61,7 @@ func TestBrowserDemoViews(t *testing.T) {
 		route = strings.Replace(route, "till", "anna-laptop", 1)
 		p.goTo(route)
 		for _, flaw := range p.flaws() {
-			t.Errorf("#/%s: %s", route, flaw)
+			t.Errorf("the view #/%s has a flaw: %s", route, flaw)
 		}
 		p.photograph("demo-" + regexp.MustCompile(`\W+`).ReplaceAllString(cmp.Or(route, "overview"), "-"))
 	}

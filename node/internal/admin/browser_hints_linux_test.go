@@ -163,14 +163,16 @@ func TestBrowserEveryHintLeadsToItsPlace(t *testing.T) {
 			p.until(`!document.querySelector("dialog")`)
 		}
 	}
+	titleOf := strings.NewReplacer( // a view's title, and below it the open tab
+		"The device's page", "berlin",
+		"Alert rules", "Alerts\nRules",
+		"Removed devices", "Devices\nRemoved",
+	)
 	for href, label := range views {
 		p.goTo(strings.TrimPrefix(href, "#/"))
 		titles := read[string](p, `document.title + probe.text("h1, [aria-current]")`)
-		// "Removed devices" is the tab "Removed" of the view "Devices".
-		for word := range strings.FieldsSeq(strings.Replace(label, "The device's page", "berlin", 1)) {
-			if !strings.Contains(strings.ToLower(titles), strings.ToLower(word)) {
-				t.Errorf("the link %q leads to %s, whose titles %q lack the word %q", label, href, titles, word)
-			}
+		if want := titleOf.Replace(label); !strings.Contains(titles, want) {
+			t.Errorf("the link %q leads to %s, which has the titles %q, want also %q", label, href, titles, want)
 		}
 	}
 }
