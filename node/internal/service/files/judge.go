@@ -31,8 +31,8 @@ func (s *Service) NeedsFile(state *devicefile.State, d *model.DeviceRecord) bool
 // countLife bounds the age of the result of CountNeedingFile, which also depends on the expiry of devices and rules.
 const countLife = time.Minute
 
-// CountNeedingFile returns the number of devices for which NeedsFile holds. It reads the devices again only after a
-// change, and reads no session.
+// CountNeedingFile returns the number of devices for which NeedsFile holds. It reads all devices again after a
+// change, or after countLife. It reads no session.
 func (s *Service) CountNeedingFile(ctx context.Context) (int, error) {
 	inputs := fmt.Sprint(s.cfg.Changes.StoreVersion(), s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways()),
 		s.cfg.DNS.Host(), s.cfg.DNS.ResolversFail())
