@@ -27,7 +27,7 @@ import (
 // encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
-	backupFormat = 7        // 1 to 6 were never released
+	backupFormat = 8        // 1 to 7 were never released
 	maxBackup    = 16 << 30 // bytes
 
 	frameHead = 'h'

@@ -116,7 +116,7 @@ func TestBadBackup(t *testing.T) {
 	newer[at+2] = backupFormat + 1
 	e := refused(newer, "newer")
 	wantEqual(t, "Newer", e.Newer, true)
-	wantEqual(t, "the error", e.Error(), "backup has format 8, this version knows formats up to 7, at byte 16")
+	wantEqual(t, "the error", e.Error(), "backup has format 9, this version knows formats up to 8, at byte 16")
 	older := bytes.Clone(good)
 	older[at+2] = backupFormat - 1
 	wantErrorIs(t, "ReadBackup of an older format", second(ReadBackup(bytes.NewReader(older), nil)), ErrOldBackup)

@@ -225,9 +225,9 @@ func parseRefusal(body []byte) error {
 	return e
 }
 
-// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 6 were
+// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 7 were
 // never released.
-const protoMin = 7
+const protoMin = 8
 
 // Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }

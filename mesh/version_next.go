@@ -3,4 +3,4 @@
 package mesh
 
 // For tests of mixed versions.
-const protoMax = 8
+const protoMax = 9

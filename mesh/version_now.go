@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 7
+const protoMax = 8

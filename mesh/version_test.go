@@ -19,8 +19,8 @@ func TestCommonVersion(t *testing.T) {
 		{name: "the same versions", oldest: protoMin, newest: protoMax, want: protoMax},
 		{name: "also newer versions", oldest: protoMin, newest: protoMax + 3, want: protoMax},
 		{name: "also older versions", oldest: 0, newest: protoMin, want: protoMin},
-		{name: "too new", oldest: protoMax + 1, newest: protoMax + 2, text: "too new: you support protocol version 8 to 9, the other side 7"},
-		{name: "too old", oldest: 6, newest: 6, text: "too old: you support protocol version 6, the other side 7"},
+		{name: "too new", oldest: protoMax + 1, newest: protoMax + 2, text: "too new: you support protocol version 9 to 10, the other side 8"},
+		{name: "too old", oldest: 7, newest: 7, text: "too old: you support protocol version 7, the other side 8"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			got, ok := commonVersion(x.oldest, x.newest)

@@ -52,11 +52,11 @@ func TestLabVersions(t *testing.T) {
 	waitBothDevices(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
-			return g.Name == "b" && g.Protocol == 7 && g.Format == 1
+			return g.Name == "b" && g.Protocol == 8 && g.Format == 1
 		})
 	})
-	wantVersions(t, a, versions{Protocol: "7-8", Format: 2, Older: []string{"b"}})
-	wantVersions(t, b, versions{Protocol: "7", Format: 1})
+	wantVersions(t, a, versions{Protocol: "8-9", Format: 2, Older: []string{"b"}})
+	wantVersions(t, b, versions{Protocol: "8", Format: 1})
 	write(a, "green")
 	waitLogged(a, "which is not understood by b")
 

@@ -52,11 +52,11 @@ import (
 
 const (
 	stateFile    = "state.json"
-	stateVersion = 3
+	stateVersion = 4
 )
 
-// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote version 1
-// or 2 into state.json, or no version.
+// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote a version
+// from 1 to 3 into state.json, or no version.
 var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
 // ErrNewerVersion means that state.json has a newer version than this program supports.

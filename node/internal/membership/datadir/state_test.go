@@ -163,7 +163,7 @@ func TestSeveralPending(t *testing.T) {
 // A later version may add fields.
 func TestUnknownField(t *testing.T) {
 	dir := t.TempDir()
-	writeFiles(t, dir, map[string]string{stateFile: `{"version":3,"eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
+	writeFiles(t, dir, map[string]string{stateFile: `{"version":4,"eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
 	wantState(t, open(t, dir).State(), State{Eviction: &Eviction{At: someTime}})
 }
 
@@ -171,7 +171,7 @@ func TestUnknownField(t *testing.T) {
 func TestCheck(t *testing.T) {
 	own, identity := NewSeed()
 	other, _ := NewSeed()
-	member := fmt.Sprintf(`{"version":3,"member":"%s"`, gateway.IDOf(identity.Public().(ed25519.PublicKey)))
+	member := fmt.Sprintf(`{"version":4,"member":"%s"`, gateway.IDOf(identity.Public().(ed25519.PublicKey)))
 	const both = LostKey | LostState
 	keys := [4]struct{ name, seed string }{{"no", ""}, {"a damaged", "damaged"}, {"another", other}, {"its own", own}}
 	for _, c := range []struct {
@@ -180,7 +180,7 @@ func TestCheck(t *testing.T) {
 		withoutStore, withStore [len(keys)]Loss // for each of keys
 	}{
 		{"no state", "", [4]Loss{0, 0, LostStore, LostStore}, [4]Loss{both, both, LostState, LostState}},
-		{"not a member yet", `{"version":3}`, [4]Loss{}, [4]Loss{}},
+		{"not a member yet", `{"version":4}`, [4]Loss{}, [4]Loss{}},
 		{"a member", member + "}", [4]Loss{LostStore, LostStore, LostStore, LostStore}, [4]Loss{LostKey, LostKey, LostKey, 0}},
 		{"a reset is moving the files", member + `,"reset":{"saved":"before"}}`, [4]Loss{}, [4]Loss{}},
 	} {
@@ -241,7 +241,7 @@ func TestDiscardedKeysAreKept(t *testing.T) {
 
 // A state that cannot be understood is an error, because it may record an eviction or a reset.
 func TestUnreadableState(t *testing.T) {
-	reset := func(saved string) string { return `{"version":3,"reset":{"saved":"` + saved + `"}}` }
+	reset := func(saved string) string { return `{"version":4,"reset":{"saved":"` + saved + `"}}` }
 	for _, c := range []struct {
 		name string
 		text string
@@ -256,7 +256,7 @@ func TestUnreadableState(t *testing.T) {
 		{"empty", "", false},
 		{"not JSON", "x", false},
 		{"too large", strings.Repeat("x", maxFile+1), false},
-		{"a newer version", `{"version":4}`, false},
+		{"a newer version", `{"version":5}`, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -290,9 +290,9 @@ func TestEvictionIsBounded(t *testing.T) {
 }
 
 func FuzzState(f *testing.F) {
-	f.Add([]byte(`{"version":3,"phase":"joining","join":{"key":"k","address":"h","cluster":"ab","revert":"b"},"adopted":"b"}`))
-	f.Add([]byte(`{"version":3,"reset":{"saved":"b","seed":"00","token":"t","revert":true},"restored":"x","merge":{"cluster":"c"}}`))
-	f.Add([]byte(`{"version":3,"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
+	f.Add([]byte(`{"version":4,"phase":"joining","join":{"key":"k","address":"h","cluster":"ab","revert":"b"},"adopted":"b"}`))
+	f.Add([]byte(`{"version":4,"reset":{"saved":"b","seed":"00","token":"t","revert":true},"restored":"x","merge":{"cluster":"c"}}`))
+	f.Add([]byte(`{"version":4,"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := parseState(b)
 		if err != nil {
