@@ -21,7 +21,7 @@ import (
 //	bob           wg-quick with a split tunnel
 //	phone         an imitated Android app
 //	nas           a server that the other devices use
-//	till-7        our client, beside a printer behind the router br1
+//	till-7        our client, beside a printer behind the router br1, whose standby is br1b
 type company struct {
 	*reader
 	gateways map[string]*labtest.Process
@@ -77,12 +77,13 @@ func (c *company) bootWithResolver(n *labtest.Node, resolver string) {
 
 // buildOffice makes the internet, the gateways' hosts and their LANs.
 func (c *company) buildOffice() {
-	const public, internal = "www.example.com.", "wiki.corp.example."
+	public := []string{"www.example.com.", "app.crm.example.", "api.pay.example."}
+	all := append([]string{"intranet.corp.example."}, public...)
 	provider := c.Node("provider", labtest.Internet, 200)
 	provider.Run("ip", "address", "add", providerResolver, "dev", "lo")
-	serveNames(provider, providerResolver, public)
+	serveNames(provider, providerResolver, public...)
 	mail := c.Node("mail", labtest.LAN, 20)
-	serveNames(mail, officeResolver, public, internal)
+	serveNames(mail, officeResolver, all...)
 
 	servers := c.Segment("servers", netip.MustParsePrefix("10.99.0.0/24"), netip.MustParsePrefix("fd99::/64"))
 	resolvers := c.Segment("resolvers", netip.MustParsePrefix("10.0.0.0/23"))
@@ -101,12 +102,12 @@ func (c *company) buildOffice() {
 	resolvers.Plug(ns, 53)
 	ns.Run("ip", "address", "add", "10.0.1.53", "dev", "lo")
 	ns.Run("ip", "route", "add", "100.64.0.1", "via", "10.0.0.1")
-	serveNames(ns, "10.0.0.53", public, internal)
-	serveNames(ns, "10.0.1.53", public, internal)
+	serveNames(ns, "10.0.0.53", all...)
+	serveNames(ns, "10.0.1.53", all...)
 	serveHTTPSPort(provider, mail, wiki)
 }
 
-// buildBranch makes a LAN whose router is not a device yet.
+// buildBranch makes a LAN whose two routers are not devices yet.
 func (c *company) buildBranch() {
 	lan := c.Segment("branch", netip.MustParsePrefix("10.20.0.0/24"))
 	router := c.Node("br1", labtest.Internet, 60)
@@ -114,6 +115,9 @@ func (c *company) buildBranch() {
 	c.bootWithResolver(router, providerResolver)
 	c.sh("br1", `sysctl net.ipv4.ip_forward=1
 		nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'`)
+	standby := c.Node("br1b", labtest.Internet, 61)
+	lan.Plug(standby, 2)
+	c.bootWithResolver(standby, providerResolver)
 	printer := c.Node("printer", 0, 0)
 	till := c.Node("till-7", 0, 0)
 	for i, n := range []*labtest.Node{printer, till} {
@@ -130,7 +134,8 @@ func serveHTTPSPort(nodes ...*labtest.Node) {
 	}
 }
 
-// serveNames runs a name server that knows only these names. Its answers must not be cached.
+// serveNames runs a name server that knows only these names, which all lead to the provider. Its answers must not be
+// cached.
 func serveNames(n *labtest.Node, address string, names ...string) {
 	n.ServeUDP(netip.MustParseAddrPort(address+":53"), func(query []byte, _ netip.AddrPort) []byte {
 		var m dnsmessage.Message
@@ -144,7 +149,7 @@ func serveNames(n *labtest.Node, address string, names ...string) {
 		} else if q.Type == dnsmessage.TypeA {
 			m.Answers = []dnsmessage.Resource{{
 				Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class},
-				Body:   &dnsmessage.AResource{A: [4]byte{10, 99, 0, 5}},
+				Body:   &dnsmessage.AResource{A: netip.MustParseAddr(providerResolver).As4()},
 			}}
 		}
 		answer, _ := m.Pack() // the probe fails without an answer
@@ -176,8 +181,13 @@ func (c *company) addDevices() {
 		"wiki":          connects("10.99.0.5"),
 		"printer":       connects("10.20.0.50"),
 		"nas":           connects(strings.TrimSpace(c.sh("gw1", `grep -oP '^Address = \K[0-9.]+' nas.conf`))),
+		"apps":          connects("shop.apps.corp.example"),
+		"crm":           connects("app.crm.example"),
+		"pay":           connects("api.pay.example"),
+		"name-crm":      resolves("app.crm.example") + " | grep ^198.18.",
+		"name-record":   resolves("wiki.corp.example") + " | grep '^10.0.0.5 '",
 		"name-public":   resolves("www.example.com"),
-		"name-internal": resolves("wiki.corp.example"),
+		"name-internal": resolves("intranet.corp.example"),
 		"name-nas":      resolves("nas"),
 	}
 	c.working = []string{"till-7/printer", "bob/internet", "bob/mail", "bob/wiki", "bob/nas", "bob/name-public"}

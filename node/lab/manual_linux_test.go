@@ -19,8 +19,15 @@ import (
 // has warned, the lab applies the remedy first. With -v it prints each command, and what the devices gain and lose.
 func TestLabManual(t *testing.T) {
 	for name, pages := range map[string][]string{
-		"closed first": {"production.md", "networks.md", "rules.md", "dns.md", "branches.md", "config-file.md"},
-		"closed last":  {"dns.md", "networks.md", "branches.md", "rules.md", "production.md", "config-file.md"},
+		"closed first": {
+			"production.md", "networks.md", "rules.md", "dns.md", "dns-records.md", "domains.md",
+			"branches.md", "two-routers.md", "config-file.md",
+		},
+		"closed last": {
+			"dns.md", "networks.md", "branches.md", "two-routers.md", "dns-records.md",
+			"rules.md", "production.md", "config-file.md",
+		},
+		"names first": {"dns-records.md", "domains.md"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCompany(t)
@@ -46,76 +53,155 @@ type direction struct {
 	after   func(output string)
 }
 
+// Groups of probes that a rule allows or forbids together.
+var (
+	// bob's split tunnel does not carry the internet.
+	toInternet     = internetProbes("anna", "laptop", "nas", "phone", "till-7")
+	helpdeskToWiki = []string{"anna/wiki", "bob/wiki"}
+	othersToWiki   = []string{"laptop/wiki", "nas/wiki", "phone/wiki", "till-7/wiki"}
+)
+
 // directions returns the directions for a page, each under a part of its commands.
 func (c *company) directions(page string) map[string]direction {
-	load := func(device string) func(string) { return func(string) { c.load(device) } }
-	// bob's split tunnel does not carry the internet.
-	internet := []string{"anna/internet", "laptop/internet", "nas/internet", "phone/internet", "till-7/internet"}
-	wiki := []string{"laptop/wiki", "nas/wiki", "phone/wiki", "till-7/wiki"}
-	helpdesk := []string{"anna/wiki", "bob/wiki"}
+	return map[string]func() map[string]direction{
+		"production.md":  c.productionDirections,
+		"networks.md":    c.networksDirections,
+		"rules.md":       c.rulesDirections,
+		"dns.md":         c.dnsDirections,
+		"dns-records.md": c.recordsDirections,
+		"domains.md":     c.domainsDirections,
+		"two-routers.md": c.routersDirections,
+		"branches.md":    c.branchesDirections,
+		"config-file.md": c.configFileDirections,
+	}[page]()
+}
+
+func (c *company) productionDirections() map[string]direction {
+	return map[string]direction{
+		"doctor --production": {fails: "not ready for production"}, // the lab has no mail server and no systemd
+		"service install":     {instead: func(string) {}},          // gw2 runs already
+		"rule allow":          {opens: []string{"anna/mail", "bob/mail", "phone/mail"}},
+		"rule default":        {forbids: slices.Concat(toInternet, othersToWiki, helpdeskToWiki)},
+		"export ":             {instead: c.prepareRemoteCommands},
+		"key rotate signing":  {before: ". ./remote.env"},
+		"gatemesh backup":     {replace: [2]string{"backup", "backup --recipient " + backupRecipient}},
+	}
+}
+
+func (c *company) networksDirections() map[string]direction {
+	return map[string]direction{
+		"gatemesh up":          {instead: func(command string) { c.addFlags(command, "gw1", "gw2") }},
+		"--routed":             {after: c.addPrintedRoutes},
+		"ip route add":         {machine: "desk"},
+		"device-allowed-ips":   splitsClient,
+		"--update laptop.conf": c.splitsLaptop(),
+		"gateway list": { // back to a full tunnel for the later pages; the rules may deny the internet
+			before:  "gatemesh cluster set device-allowed-ips ''",
+			forbids: internetProbes("till-7"),
+		},
+	}
+}
+
+func (c *company) rulesDirections() map[string]direction {
 	ruleID := [2]string{" ID", ` $(gatemesh rule list | awk '/remote help/ {print $1}')`}
-	// A tunnel for the cluster's networks does not lead to a LAN that is no network.
-	splitsClient := direction{forbids: []string{"till-7/mail"}, warns: "has lost a route: till-7"}
-	splitsLaptop := direction{forbids: []string{"laptop/mail"}, after: load("laptop")}
-	return map[string]map[string]direction{
-		"production.md": {
-			"doctor --production": {fails: "not ready for production"}, // the lab has no mail server and no systemd
-			"service install":     {instead: func(string) {}},          // gw2 runs already
-			"rule allow":          {opens: []string{"anna/mail", "bob/mail", "phone/mail"}},
-			"rule default":        {forbids: slices.Concat(internet, wiki, helpdesk)},
-			"export ":             {instead: c.prepareRemoteCommands},
-			"key rotate signing":  {before: ". ./remote.env"},
-			"gatemesh backup":     {replace: [2]string{"backup", "backup --recipient " + backupRecipient}},
+	return map[string]direction{
+		"remote help":  {opens: helpdeskToWiki},
+		"rule default": {forbids: slices.Concat(toInternet, othersToWiki, []string{"*/mail"})},
+		"rule disable": {replace: ruleID, forbids: helpdeskToWiki, warns: "lost access to the network servers: anna, bob"},
+		"rule remove":  {replace: ruleID},
+		"rule test": {
+			before: "gatemesh rule allow --from tag:helpdesk --to network:servers:tcp/443",
+			opens:  helpdeskToWiki,
 		},
-		"networks.md": {
-			"gatemesh up":          {instead: func(command string) { c.addFlags(command, "gw1", "gw2") }},
-			"--routed":             {after: c.addPrintedRoutes},
-			"ip route add":         {machine: "desk"},
-			"device-allowed-ips":   splitsClient,
-			"--update laptop.conf": splitsLaptop,
-			"gateway list": { // back to a full tunnel for the later pages; the rules may deny the internet
-				before:  "gatemesh cluster set device-allowed-ips ''",
-				forbids: []string{"till-7/internet"},
-			},
+		"user set": {before: "GATEMESH_PASSWORD='korrekt pferd' gatemesh user add anna --role admin"},
+	}
+}
+
+func (c *company) dnsDirections() map[string]direction {
+	return map[string]direction{
+		"--update laptop.conf": {after: c.thenLoad("laptop"), opens: []string{"laptop/name-nas", "till-7/name-nas"}},
+		"dig ": {
+			machine: "ns",
+			replace: [2]string{"gatemesh.internal", "vpn.corp.example | grep ^100"},
 		},
-		"rules.md": {
-			"remote help":  {opens: helpdesk},
-			"rule default": {forbids: slices.Concat(internet, wiki, []string{"*/mail"})},
-			"rule disable": {replace: ruleID, forbids: helpdesk, warns: "lost access to the network servers: anna, bob"},
-			"rule remove":  {replace: ruleID},
-			"rule test": {
-				before: "gatemesh rule allow --from tag:helpdesk --to network:servers:tcp/443",
-				opens:  helpdesk,
-			},
-			"user set": {before: "GATEMESH_PASSWORD='korrekt pferd' gatemesh user add anna --role admin"},
+		"gatemesh up": {instead: func(command string) { c.addFlags(command, "gw1") }},
+	}
+}
+
+func (c *company) recordsDirections() map[string]direction {
+	return map[string]direction{
+		"dns add wiki":   {opens: []string{"anna/name-record", "laptop/name-record", "till-7/name-record"}},
+		"dns add '*.app": {opens: []string{"anna/apps", "laptop/apps", "till-7/apps"}},
+	}
+}
+
+func (c *company) domainsDirections() map[string]direction {
+	return map[string]direction{
+		"network add crm --domains 'crm": {before: "gatemesh device set anna bob --tag sales"},
+		"--from tag:sales":               {opens: []string{"anna/crm", "anna/name-crm"}},
+		"--update anna.conf":             {after: c.thenLoad("anna")},
+		"--from tag:till": {
+			replace: [2]string{"tag:till", "tag:thin"},
+			opens:   []string{"till-7/pay"},
 		},
-		"dns.md": {
-			"--update laptop.conf": {after: load("laptop"), opens: []string{"laptop/name-nas", "till-7/name-nas"}},
-			"dig ": {
-				machine: "ns",
-				replace: [2]string{"gatemesh.internal", "vpn.corp.example | grep ^100"},
-			},
-			"gatemesh up": {instead: func(command string) { c.addFlags(command, "gw1") }},
+		"rule default":       {forbids: slices.Concat(toInternet, othersToWiki, helpdeskToWiki, []string{"*/mail", "*/name-crm"})},
+		"rule test":          {opens: []string{"anna/crm", "till-7/pay"}}, // their rules outlast the new default
+		"--synthetic-prefix": {fails: "exists"},                           // the page offers it in place of its first command
+	}
+}
+
+func (c *company) routersDirections() map[string]direction {
+	return map[string]direction{
+		"device add br1b": {
+			replace: [2]string{"10.20.0.1", "10.20.0.50"}, // the printer, because 10.20.0.1 is br1's own address
+			after:   c.startStandbyRouter,
 		},
-		"branches.md": {
-			"network add":    {fails: "exists"}, // networks.md has added it
-			"device add br1": {after: load("br1")},
-			"--to br1": {
-				before: "gatemesh device set anna --tag helpdesk",
-				opens:  []string{"anna/printer"},
-			},
-			"device-allowed-ips":   splitsClient,
-			"--update laptop.conf": splitsLaptop,
+		"--primary": {opens: []string{"anna/printer"}},
+	}
+}
+
+func (c *company) branchesDirections() map[string]direction {
+	return map[string]direction{
+		"network add":    {fails: "exists"}, // networks.md has added it
+		"device add br1": {after: c.thenLoad("br1")},
+		"--to br1": {
+			before: "gatemesh device set anna --tag helpdesk",
+			opens:  []string{"anna/printer"},
 		},
-		"config-file.md": {
-			"config diff": {
-				before: `sed -i "s/^max-instances.*/max-instances = '3'/" cluster.toml`,
-				fails:  "max-instances",
-			},
-			"device remove":   {forbids: []string{"laptop/*"}},
-			"enrol-key print": {before: c.applyExample()},
+		"device-allowed-ips":   splitsClient,
+		"--update laptop.conf": c.splitsLaptop(),
+	}
+}
+
+func (c *company) configFileDirections() map[string]direction {
+	return map[string]direction{
+		"config diff": {
+			before: `sed -i "s/^max-instances.*/max-instances = '3'/" cluster.toml`,
+			fails:  "max-instances",
 		},
-	}[page]
+		"device remove":   {forbids: []string{"laptop/*"}},
+		"enrol-key print": {before: c.applyExample()},
+	}
+}
+
+// A tunnel for the cluster's networks does not lead to a LAN that is no network.
+var splitsClient = direction{forbids: []string{"till-7/mail"}, warns: "has lost a route: till-7"}
+
+func (c *company) splitsLaptop() direction {
+	return direction{forbids: []string{"laptop/mail"}, after: c.thenLoad("laptop")}
+}
+
+// thenLoad returns a value for direction.after that connects a stock client with its new file.
+func (c *company) thenLoad(device string) func(string) {
+	return func(string) { c.load(device) }
+}
+
+// internetProbes returns the devices' probes whose servers are on the internet.
+func internetProbes(devices ...string) (probes []string) {
+	for _, device := range devices {
+		probes = append(probes, device+"/internet", device+"/crm", device+"/pay")
+	}
+	return probes
 }
 
 // backupRecipient is the example in the documentation of age.
@@ -144,15 +230,30 @@ func (c *company) prepareRemoteCommands(export string) {
 	c.await("gw1", "gatemesh cluster certificate >ca.pem && (. ./remote.env; gatemesh cluster sync)")
 }
 
+// startStandbyRouter makes br1b a connector, as its page says.
+func (c *company) startStandbyRouter(string) {
+	c.sh("br1b", howToExample(c.t, "two-routers.md", "sh"))
+	c.load("br1b")
+}
+
 // applyExample returns a script that merges the file on the page on Git into the cluster.
 func (c *company) applyExample() string {
-	_, example, _ := strings.Cut(readHowTo(c.t, "config-file.md"), "```toml\n")
-	example, _, _ = strings.Cut(example, "```")
-	return "cat >example.toml <<'END'\n" + example + `END
+	return "cat >example.toml <<'END'\n" + howToExample(c.t, "config-file.md", "toml") + `END
 		umask 077; mkdir secrets
 		echo https://198.51.100.20/hook >secrets/slack.url
 		tr -d - </proc/sys/kernel/random/uuid >secrets/kiosks
 		GATEMESH_SECRET_ANNA='korrekt pferd' gatemesh config apply --merge example.toml`
+}
+
+// howToExample returns a page's first code block in a language.
+func howToExample(t *testing.T, name, language string) string {
+	t.Helper()
+	_, block, ok := strings.Cut(readHowTo(t, name), "```"+language+"\n")
+	if !ok {
+		t.Fatalf("%s has no code block in the language %q", name, language)
+	}
+	block, _, _ = strings.Cut(block, "```")
+	return block
 }
 
 func (c *company) followHowTo(page string) {

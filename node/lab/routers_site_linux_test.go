@@ -130,11 +130,7 @@ func (p *routerPair) write(file, text string) {
 
 // example returns the page's code block in a language, with this branch's addresses and interface.
 func (p *routerPair) example(language string) string {
-	_, block, ok := strings.Cut(readHowTo(p.t, "two-routers.md"), "```"+language+"\n")
-	if !ok {
-		p.t.Fatalf("two-routers.md has no code block in the language %q", language)
-	}
-	block, _, _ = strings.Cut(block, "```")
+	block := howToExample(p.t, "two-routers.md", language)
 	return strings.NewReplacer("10.20.0.", strings.TrimSuffix(p.lan.Addr().String(), "0"), "lan0", p.name).Replace(block)
 }
 
