@@ -129,7 +129,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 			row, _ := m.table.Serving(k)
 			o := m.Outlook(row)
 			moved := o.Shared || (o.Balancer.Checked && !m.engine.PassedWithin(k, flowQuiet))
-			return row.Proxy == m.self && !row.Claimed && moved
+			return moved && inspect(m, func(c *core.Core) bool { return c.OnlyProxies(k) })
 		})
 	}
 	if ctx.Err() == nil {

@@ -207,6 +207,18 @@ func TestBalancerDrain(t *testing.T) {
 			time.AfterFunc(time.Second, f.Devices[0].Close)
 			wantEqual(f.T, "Left of the drain", drain(f.T, f.Gateways[0]).Left, 0)
 		})
+		withBalancer(t, "nor is a quiet device that other gateways move", "health-checked", 3, 1, func(f *nodetest.Fleet, _ *balancer) {
+			d := f.Devices[0]
+			time.AfterFunc(time.Second, d.Close)
+			time.AfterFunc(15*time.Second, func() { // while the drain waits for the balancer
+				other := f.Gateways[1]
+				if servingGateway(f, d) == other {
+					other = f.Gateways[2]
+				}
+				preferForAll(f, other.Name)
+			})
+			wantEqual(f.T, "Left of the drain", drain(f.T, f.Gateways[0]).Left, 0)
+		})
 	}
 }
 

@@ -340,6 +340,14 @@ func (c *Core) HasLeft(k model.Key) bool {
 	return served && row.Gateway != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
 }
 
+// OnlyProxies reports whether this gateway is a device's proxy, and does not wait for the confirmation of its own
+// transfer. A move between two other gateways needs no session here.
+func (c *Core) OnlyProxies(k model.Key) bool {
+	row, _ := c.table.Serving(k)
+	awaitsConfirmation := row.Claimed && c.peek(k).phase.leaves()
+	return row.Proxy == c.self && !awaitsConfirmation
+}
+
 // NeedsProxy reports whether the row's gateway normally must not send to the device directly. When the proxy stops, the
 // serving gateway does so anyway, within ChannelReview.
 func (c *Core) NeedsProxy(row placement.Session) bool {

@@ -86,12 +86,16 @@ func (l *loneCore) peerExits(id gateway.ID) {
 func (l *loneCore) servedBy(t *testing.T, id gateway.ID) {
 	theirs := placement.NewTable(id, 1, nil)
 	theirs.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, 1)
-	for part := range theirs.Delta(nil) {
+	l.mergeRows(t, theirs)
+	l.activity.HasImport = true
+}
+
+func (l *loneCore) mergeRows(t *testing.T, from *placement.Table) {
+	for part := range from.Delta(nil) {
 		if _, err := l.table.Merge(part); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l.activity.HasImport = true
 }
 
 func (l *loneCore) sessionEvent(kind vpn.EventKind) {
@@ -106,6 +110,35 @@ func emitted[E Effect](l *loneCore) (all []E) {
 		}
 	}
 	return all
+}
+
+// An idle device that two other gateways move during a drain stays claimed until its next keepalive.
+func TestOnlyProxies(t *testing.T) {
+	for name, c := range map[string]struct{ proxied, claimed, transferred, want bool }{
+		"served without this gateway":  {},
+		"proxied":                      {proxied: true, want: true},
+		"moved between other gateways": {proxied: true, claimed: true, want: true},
+		"transferred, and not heard":   {proxied: true, claimed: true, transferred: true},
+		"transferred, and heard":       {proxied: true, transferred: true, want: true},
+	} {
+		l := newLoneCore()
+		row := placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}
+		if c.proxied {
+			row.Proxy = l.self
+		}
+		theirs := placement.NewTable(gateway.ID{2}, 1, nil)
+		theirs.Confirm(row, 1)
+		if c.claimed {
+			theirs.Claim([]placement.Session{row}, 2)
+		}
+		l.mergeRows(t, theirs)
+		if c.transferred {
+			l.device(loneDevice).phase = Transferred
+		}
+		if got := l.OnlyProxies(loneDevice); got != c.want {
+			t.Errorf("%s: OnlyProxies = %t, want %t", name, got, c.want)
+		}
+	}
 }
 
 // A gateway without devices of its own can test its receiving only with the devices that it has just claimed.
