@@ -77,7 +77,7 @@ func TestLabVersions(t *testing.T) {
 	waitLogged(a, `msg="next is written" value=green`)
 	waitLogged(c, `msg="next is known" all="next green, gateway green, setting green"`)
 	lab.Eventually(recoverLimit, "a link that talks the new version", func() bool {
-		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 8 })
+		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 9 })
 	})
 	b.Stop()
 	b.Update(false)
