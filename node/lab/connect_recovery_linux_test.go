@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"syscall"
 	"testing"
@@ -226,6 +227,7 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		gws = append(gws, addGateway(lab, fmt.Sprintf("new%d", i+1), gws[0]))
 		waitOneCluster(lab, gws)
 		awaitList()
+		logFenced(t, gws[0])
 		began := time.Now()
 		gws[0].Stop()
 		t.Logf("%s drained: %v", gws[0].Name, clockTimes(began, time.Now()))
@@ -235,6 +237,7 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		lab.Observe(2 * time.Second)
 	}
 
+	logFenced(t, gws...)
 	var answered, inside, outside int // pings; the lost ones by whether they were sent inside a drain
 	for i, ping := range pings {
 		log := ping.Log()
@@ -258,6 +261,15 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		c.start()
 	}
 	awaitList()
+}
+
+// logFenced logs how many packets gateways have dropped after a late heartbeat. On a host that is short of CPU time,
+// these drops explain lost pings.
+func logFenced(t *testing.T, gws ...*labtest.Gateway) {
+	fenced := regexp.MustCompile(`(?m)^gatemesh_dropped_packets_total{reason="fenced"} .*`)
+	for _, g := range gws {
+		t.Logf("%s: %s", g.Name, fenced.FindString(g.CLI("gateway", "metrics")))
+	}
 }
 
 // clockTimes returns minutes and seconds, for comparison with the logs.
