@@ -13,6 +13,11 @@ window.probe = (() => {
   const all = selector => [...front().querySelectorAll(selector)].filter(shown)
   const find = name => all("a[href], button, summary, label, input[aria-label], select[aria-label], [role=option]").find(e => nameOf(e) == name)
 
+  // The page learns of a new address only in a later task, and then closes its dialog. No person clicks in between.
+  let navigating = false
+  navigation.addEventListener("navigate", e => (navigating ||= e.hashChange))
+  addEventListener("hashchange", () => (navigating = false))
+
   // The page is live, so a control may move between aim and click. Such a click is swallowed, and repeated by the test.
   let aimedAt, missed = false
   addEventListener("click", e => {
@@ -34,7 +39,7 @@ window.probe = (() => {
     // Returns the middle of a control, or null while it is missing, busy or covered.
     aim(name) {
       const e = find(name)
-      if (!e || e.disabled || e.ariaBusy == "true") return null
+      if (navigating || !e || e.disabled || e.ariaBusy == "true") return null
       e.scrollIntoView({ block: "nearest", inline: "nearest" })
       const r = e.getClientRects()[0], x = r.x + r.width / 2, y = r.y + r.height / 2 // a link may have two lines
       if (!e.contains(document.elementFromPoint(x, y))) return e.scrollIntoView({ block: "center" }), null
