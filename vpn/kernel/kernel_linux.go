@@ -51,11 +51,11 @@ var _ tun.MultiQueue = (*Dataplane)(nil)
 func Open(c Config) (*Dataplane, error) {
 	c, err := c.withDefaults()
 	if err != nil {
-		return nil, fmt.Errorf("open TUN: %w", err)
+		return nil, err
 	}
 	t, err := open(c)
 	if err != nil {
-		return nil, fmt.Errorf("open TUN: %w", explainPermission(err))
+		return nil, explainPermission(err)
 	}
 	return t, nil
 }

@@ -18,7 +18,7 @@ type Dataplane struct{ wgtun.Device }
 
 // Open returns an error that wraps ErrUnsupported.
 func Open(Config) (*Dataplane, error) {
-	return nil, fmt.Errorf("open TUN on %s: %w", runtime.GOOS, ErrUnsupported)
+	return nil, fmt.Errorf("%w (%s)", ErrUnsupported, runtime.GOOS)
 }
 
 // Clean returns nil: only Linux has a kernel data plane.
