@@ -291,14 +291,15 @@ func (s *Server) findServers(ctx context.Context, n model.Network, from netip.Ad
 	})
 	found := foundServers{code: dns.RcodeNameError}
 	found.add(s.resolveAsExit(ctx, from, name, dns.TypeA), s.cfg.Domains.Rules(), n)
+	var timeout <-chan time.Time // nil without an IPv4 server: the caller then depends on the IPv6 answer
 	if len(found.permitted) > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, ipv6Wait)
-		defer cancel()
+		timeout = time.After(ipv6Wait)
 	}
 	select {
 	case result := <-ipv6:
 		found.add(result.Val.(*dns.Msg), s.cfg.Domains.Rules(), n)
+	case <-timeout:
+		found.failed = true
 	case <-ctx.Done():
 		found.failed = true
 	}
