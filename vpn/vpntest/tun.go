@@ -70,6 +70,15 @@ func (t *TUN) Handle(fn func(packet []byte)) (before func([]byte)) {
 	return before
 }
 
+// Handler returns the function that [TUN.Handle] has set, or nil. A new function can run before Handle returns, so a
+// function that passes packets on must get its predecessor from Handler.
+func (t *TUN) Handler() func(packet []byte) {
+	if handle := t.handle.Load(); handle != nil {
+		return *handle
+	}
+	return nil
+}
+
 // Inject queues a packet for the TUN's Read method, as if it came from the network. It never blocks and reports whether
 // there was room. The packet must not change afterwards.
 func (t *TUN) Inject(packet []byte) bool {

@@ -56,8 +56,8 @@ func withUplinks(t *testing.T, name string, test func(*uplinks), change ...func(
 
 func (u *uplinks) start(i int, change ...func(*node.Config)) {
 	tun := vpntest.NewEchoTUN(0)
-	var echo func([]byte)
-	echo = tun.Handle(func(packet []byte) {
+	echo := tun.Handler()
+	tun.Handle(func(packet []byte) {
 		if !u.cut[i].Load() {
 			echo(packet)
 		}

@@ -181,8 +181,8 @@ func (t *tcpClients) dial(d *nodetest.Device, server netip.Addr) *tcpClient {
 	t.byPort[port] = c
 	if !t.devices[d] {
 		t.devices[d] = true
-		var others func([]byte)
-		others = d.TUN.Handle(func(packet []byte) {
+		others := d.TUN.Handler()
+		d.TUN.Handle(func(packet []byte) {
 			if s, ok := parseSegment(packet); ok {
 				t.receive(d, s)
 			} else {

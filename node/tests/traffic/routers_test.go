@@ -172,8 +172,8 @@ func TestStandbyGainsNothing(t *testing.T) {
 	t.Parallel()
 	withRouters(t, "while the primary works", routerSetup{gateways: 2}, func(s *routerSite) {
 		probes := make(chan []byte, 100)
-		var forward func([]byte)
-		forward = s.primary.TUN.Handle(func(packet []byte) {
+		forward := s.primary.TUN.Handler()
+		s.primary.TUN.Handle(func(packet []byte) {
 			if src, _, _, _, _ := vpntest.Parse(packet); src == nodetest.Inner {
 				probes <- vpntest.EchoReply(packet)
 			}
