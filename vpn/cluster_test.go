@@ -463,7 +463,8 @@ func TestDrop(t *testing.T) {
 
 		// No packet passes in either direction, until the device starts a new handshake.
 		var came atomic.Bool
-		handle := g.tun.Handle(func([]byte) { came.Store(true) })
+		handle := g.tun.Handler()
+		g.tun.Handle(func([]byte) { came.Store(true) })
 		before := w.dataFrom(g.addr.Addr())
 		if c.Ping(inner4, time.Second) || came.Load() {
 			t.Error("a packet under the dropped keys was accepted")

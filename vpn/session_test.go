@@ -258,7 +258,7 @@ func TestUnreliableInternet(t *testing.T) {
 		c := w.client(1, g.addr)
 		seen := make(map[string]bool)
 		var mu sync.Mutex // guards seen
-		echo := g.tun.Handle(nil)
+		echo := g.tun.Handler()
 		g.tun.Handle(func(p []byte) {
 			mu.Lock()
 			defer mu.Unlock()

@@ -423,7 +423,8 @@ func TestPause(t *testing.T) {
 		c := w.client(1, a.addr)
 		c.ping(t)
 		var came atomic.Int64
-		handle := a.tun.Handle(func([]byte) { came.Add(1) })
+		handle := a.tun.Handler()
+		a.tun.Handle(func([]byte) { came.Add(1) })
 		before := w.dataFrom(a.addr.Addr())
 		up := vpntest.Packet(c.ip4, inner4, 17, make([]byte, 10))
 

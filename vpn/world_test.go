@@ -287,7 +287,8 @@ func (c *client) pings(n int) (lost int) {
 // reach has the network behind a gateway ping the device.
 func (g *gateway) reach(c *client, timeout time.Duration) bool {
 	got := make(chan struct{}, 1)
-	handle := g.tun.Handle(func(p []byte) {
+	handle := g.tun.Handler()
+	g.tun.Handle(func(p []byte) {
 		if src, _, _, _, ok := vpntest.Parse(p); ok && src == c.ip4 {
 			select {
 			case got <- struct{}{}:
@@ -295,7 +296,7 @@ func (g *gateway) reach(c *client, timeout time.Duration) bool {
 			}
 		}
 	})
-	defer func() { g.tun.Handle(handle) }()
+	defer g.tun.Handle(handle)
 	g.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 7, 7, make([]byte, 56)))
 	select {
 	case <-got:

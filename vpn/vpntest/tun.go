@@ -56,22 +56,17 @@ func NewEchoTUN(mtu int, addrs ...netip.Addr) *TUN {
 	return t
 }
 
-// Handle sets the function that receives each packet written to the TUN from now on, and returns the previous function.
-// The packet belongs to fn, which may call Inject. If fn is nil, which is the default, packets go to the Packets
-// channel.
-func (t *TUN) Handle(fn func(packet []byte)) (before func([]byte)) {
-	var next *func([]byte)
-	if fn != nil {
-		next = &fn
+// Handle sets the function that receives each packet written to the TUN from now on. The packet belongs to fn, which may
+// call Inject. If fn is nil, which is the default, packets go to the Packets channel.
+func (t *TUN) Handle(fn func(packet []byte)) {
+	if fn == nil {
+		t.handle.Store(nil)
+		return
 	}
-	if old := t.handle.Swap(next); old != nil {
-		before = *old
-	}
-	return before
+	t.handle.Store(&fn)
 }
 
-// Handler returns the function that [TUN.Handle] has set, or nil. A new function can run before Handle returns, so a
-// function that passes packets on must get its predecessor from Handler.
+// Handler returns the function that [TUN.Handle] has set, or nil.
 func (t *TUN) Handler() func(packet []byte) {
 	if handle := t.handle.Load(); handle != nil {
 		return *handle

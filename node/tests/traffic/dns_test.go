@@ -64,12 +64,13 @@ func lookUpInside(d *nodetest.Device, name string) string { return askInside(d, 
 func askInside(d *nodetest.Device, q []byte) string {
 	const udp, udpHeader = 17, 8
 	answers := make(chan []byte, 8)
-	before := d.TUN.Handle(func(packet []byte) {
+	before := d.TUN.Handler()
+	d.TUN.Handle(func(packet []byte) {
 		if src, _, protocol, payload, _ := vpntest.Parse(packet); protocol == udp && src == nodetest.Inner {
 			answers <- payload[udpHeader:]
 		}
 	})
-	defer func() { d.TUN.Handle(before) }()
+	defer d.TUN.Handle(before)
 	header := binary.BigEndian.AppendUint16([]byte{9, 9, 0, 53}, uint16(udpHeader+len(q)))
 	d.TUN.Inject(vpntest.Packet(d.Inner, nodetest.Inner, udp, slices.Concat(header, []byte{0, 0}, q)))
 	select {

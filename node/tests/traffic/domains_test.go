@@ -103,12 +103,13 @@ func serverAt(d *nodetest.Device, to netip.Addr) string {
 // serverOfFlow is like serverAt, but continues the flow if the source port has one.
 func serverOfFlow(d *nodetest.Device, sourcePort uint16, to netip.Addr) string {
 	answers := make(chan string, 8)
-	before := d.TUN.Handle(func(b []byte) {
+	before := d.TUN.Handler()
+	d.TUN.Handle(func(b []byte) {
 		if src, _, protocol, _, _ := vpntest.Parse(b); protocol == packet.ProtocolUDP && src == to {
 			answers <- string(packet.Payload(b))
 		}
 	})
-	defer func() { d.TUN.Handle(before) }()
+	defer d.TUN.Handle(before)
 	from := netip.AddrPortFrom(d.Inner, sourcePort)
 	d.TUN.Inject(packet.AppendDatagram(nil, from, netip.AddrPortFrom(to, 443), 1, 0, []byte("hello")))
 	select {

@@ -44,13 +44,14 @@ func (f serverFlows) exchange(flags, replyFlags byte) string {
 	var mu sync.Mutex
 	var arrivals []string
 	pass := func(direction string, from, to *vpntest.TUN, packets [][]byte) {
-		before := to.Handle(func(packet []byte) {
+		before := to.Handler()
+		to.Handle(func(packet []byte) {
 			_, _, protocol, _, _ := vpntest.Parse(packet)
 			mu.Lock()
 			defer mu.Unlock()
 			arrivals = append(arrivals, direction+map[byte]string{6: " TCP", 17: " UDP"}[protocol])
 		})
-		defer func() { to.Handle(before) }()
+		defer to.Handle(before)
 		for _, p := range packets {
 			from.Inject(p)
 		}
