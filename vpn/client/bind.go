@@ -37,6 +37,7 @@ type searchBind struct {
 	mu         sync.Mutex           // guards the fields below
 	cluster    device.CookieChecker // recognizes initiations for the cluster's key by their mac1
 	initiation []byte               // the latest initiation held back; nil if none
+	awaiting   conn.Endpoint        // where the search wants to send the next initiation; nil if nowhere
 	lastSent   time.Time            // when the last initiation for the cluster was sent
 	keepalive  chan struct{}        // closed after the next keepalive is sent; nil if nobody waits
 }
@@ -65,8 +66,11 @@ func (b *searchBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 
 // Send implements conn.Bind.
 func (b *searchBind) Send(messages [][]byte, to conn.Endpoint) error {
-	if isInitiation(messages[0]) && b.hold(messages[0]) {
-		return nil
+	if isInitiation(messages[0]) {
+		to = b.route(messages[0], to)
+		if to == nil {
+			return nil
+		}
 	}
 	if len(messages[0]) == device.MessageKeepaliveSize {
 		defer b.keepaliveSent()
@@ -97,20 +101,22 @@ func (b *searchBind) keepaliveSent() {
 	}
 }
 
-// hold stores the initiation if it is addressed to the cluster and a search is running. It reports whether it stored
-// the initiation.
-func (b *searchBind) hold(initiation []byte) bool {
+// route returns the destination of an initiation that WireGuard addresses to an endpoint, or nil if the initiation is
+// held back. During a search, route stores each initiation for the cluster.
+func (b *searchBind) route(initiation []byte, to conn.Endpoint) conn.Endpoint {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.cluster.CheckMAC1(initiation) {
-		return false
+		return to
 	}
-	if b.searching.Load() {
-		b.initiation = bytes.Clone(initiation)
-		return true
+	if !b.searching.Load() {
+		b.lastSent = time.Now()
+		return to
 	}
-	b.lastSent = time.Now()
-	return false
+	b.initiation = bytes.Clone(initiation)
+	to = b.awaiting
+	b.awaiting = nil
+	return to
 }
 
 func (b *searchBind) setClusterKey(k key) {
@@ -118,9 +124,20 @@ func (b *searchBind) setClusterKey(k key) {
 	defer b.mu.Unlock()
 	b.cluster.Init(device.NoisePublicKey(k))
 	b.initiation = nil
+	b.awaiting = nil
 }
 
-// sendInitiation sends a copy of the most recently stored initiation to the given address.
+// discardInitiation discards the stored initiation.
+func (b *searchBind) discardInitiation() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.initiation = nil
+	b.awaiting = nil
+}
+
+// sendInitiation sends a copy of the most recently stored initiation to the given address. If no initiation is stored,
+// the next initiation goes to that address. This happens when a packet of the device makes another goroutine create the
+// initiation, just after tunnel.initiate has reset WireGuard's rate limit.
 func (b *searchBind) sendInitiation(to netip.AddrPort) error {
 	endpoint, err := b.ParseEndpoint(to.String())
 	if err != nil {
@@ -128,6 +145,9 @@ func (b *searchBind) sendInitiation(to netip.AddrPort) error {
 	}
 	b.mu.Lock()
 	initiation := b.initiation
+	if initiation == nil {
+		b.awaiting = endpoint
+	}
 	b.lastSent = time.Now()
 	b.mu.Unlock()
 	if initiation == nil {

@@ -193,7 +193,8 @@ func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
 		return err
 	}
 	p := t.peer(k)
-	p.ExpireCurrentKeypairs() // also resets the rate limit of one initiation per 5 s
+	t.bind.discardInitiation() // the next call makes WireGuard ignore a response to that initiation
+	p.ExpireCurrentKeypairs()  // also resets the rate limit of one initiation per 5 s
 	return p.SendHandshakeInitiation(false)
 }
 
