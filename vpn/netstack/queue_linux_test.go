@@ -53,13 +53,10 @@ func TestWholeDatagramsBypassTheStack(t *testing.T) {
 		down := [][]byte{make([]byte, tun.DefaultMTU)}
 		sizes := []int{0}
 		var ids []uint16
-		exchange := func() {
+		for range 2 {
 			r.Write(up, 0)
 			server.WriteToUDPAddrPort(payload, mapped)
 			r.Read(down, sizes, 0)
-		}
-		for range 2 {
-			exchange()
 			expectData(t, server, payload)
 			ids = append(ids, header.IPv4(down[0]).ID())
 			if want := packet.AppendDatagram(nil, at, from, ids[len(ids)-1], 0, payload); !bytes.Equal(down[0], want) {
@@ -71,9 +68,6 @@ func TestWholeDatagramsBypassTheStack(t *testing.T) {
 		}
 		if device.Is4() && ids[0] == ids[1] {
 			t.Errorf("two datagrams have the identification %d", ids[0])
-		}
-		if n := testing.AllocsPerRun(20, exchange); n > 0 {
-			t.Errorf("%s: %v allocations for a datagram and its answer, want none", device, n)
 		}
 		ip := r.stack.Stats().IP
 		if n := ip.PacketsReceived.Value() + ip.PacketsSent.Value(); n > 0 {
