@@ -35,12 +35,7 @@ func idleTraffic(t *testing.T, n int) (perSecond, keepalives int) {
 				w.WaitReady(time.Minute, all...)
 			}
 		}
-		unready := func(g *nodetest.Gateway) bool { return !g.Ready(n) }
-		for began := time.Now(); slices.ContainsFunc(all, unready); time.Sleep(5 * time.Second) { // WaitReady polls too often
-			if time.Since(began) > time.Minute {
-				t.Fatalf("%d gateways do not form one cluster", n)
-			}
-		}
+		waitForLargeCluster(w, all, 5*time.Second)
 		time.Sleep(15 * time.Second)
 		var datagrams atomic.Int64
 		w.Internet.Tap(func(d vpntest.Datagram) { datagrams.Add(int64(len(d.Payload) + meshtest.UDPOverhead)) })

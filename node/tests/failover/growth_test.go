@@ -37,14 +37,20 @@ func startTogether(t *testing.T, n int) *meteredCluster {
 			c.WaitReady(time.Minute, g)
 		}
 	}
-	unready := func(g *nodetest.Gateway) bool { return !g.Ready(n) }
-	for began := time.Now(); slices.ContainsFunc(c.gateways, unready); time.Sleep(time.Second) { // WaitReady polls too often
-		if time.Since(began) > time.Minute {
-			t.Fatalf("%d gateways do not form one cluster", n)
-		}
-	}
+	waitForLargeCluster(c.World, c.gateways, time.Second)
 	time.Sleep(12 * time.Second)
 	return c
+}
+
+// waitForLargeCluster waits until each gateway is ready and sees all gateways. It polls once in each interval, because
+// WaitReady polls too often for many gateways. World.Wait restarts a gateway that has drawn another key.
+func waitForLargeCluster(w *nodetest.World, gateways []*nodetest.Gateway, interval time.Duration) {
+	n := len(gateways)
+	unready := func(g *nodetest.Gateway) bool { return !g.Ready(n) }
+	w.Wait(fmt.Sprintf("one cluster of %d gateways", n), time.Minute, func() bool {
+		time.Sleep(interval)
+		return !slices.ContainsFunc(gateways, unready)
+	})
 }
 
 // sent returns the mean of the bytes that each gateway has sent.
