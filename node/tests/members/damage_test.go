@@ -154,7 +154,7 @@ func (r *damageRun) useVictim() {
 	healthy := slices.DeleteFunc(slices.Clone(r.Gateways), func(g *nodetest.Gateway) bool { return g == r.victim })
 	steps := []func(){
 		r.checkBackup,
-		func() { r.changeAtVictim(healthy[0]) },
+		func() { r.changeAtVictim(healthy) },
 		func() { r.OK(r.changeDevice(healthy[0])) },
 		func() {
 			r.Gateways = append(r.Gateways, r.Gateway(4, "newcomer"))
@@ -170,13 +170,15 @@ func (r *damageRun) useVictim() {
 }
 
 // changeAtVictim tries a change at the victim, which may refuse it, or notice the damage only when it sends the change.
-func (r *damageRun) changeAtVictim(healthy *nodetest.Gateway) {
+// A change that has reached only one healthy gateway before that is replicated too.
+func (r *damageRun) changeAtVictim(healthy []*nodetest.Gateway) {
 	before := maps.Clone(r.want)
 	if r.changeDevice(r.victim) != nil {
 		return
 	}
 	time.Sleep(200 * time.Millisecond)
-	r.unreplicated = !maps.Equal(devicesOf(healthy.Store()), r.want)
+	hasChange := func(g *nodetest.Gateway) bool { return maps.Equal(devicesOf(g.Store()), r.want) }
+	r.unreplicated = !slices.ContainsFunc(healthy, hasChange)
 	if r.unreplicated {
 		r.want = before
 	}
