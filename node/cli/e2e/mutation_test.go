@@ -46,7 +46,7 @@ var mutations = []mutation{
 	inFailover("new keys are not copied", "phase.go", "	d.standby = standbyCopy{}\n	c.stop(&d.timers, timerCopy)\n	c.onNewRoute", "	c.onNewRoute"),
 	inFailover("only the first successor acts", "failover.go", "rank >= 0 {", "rank == 0 {"),
 	inFailover("a device that stays is not taken back", "phase.go", "case d.phase == Passive && !own.stopping():", "case false:"),
-	inFailover("a gateway that receives nothing claims devices", "partition.go", "func (p *partition) holdsBack(serving gateway.ID) bool {\n", "func (p *partition) holdsBack(serving gateway.ID) bool {\nif !p.muted {\nreturn false\n}\n"),
+	inFailover("a gateway that receives nothing claims devices", "node/internal/session/core/split/policy.go", "return !p.Claims() && p.IsUnreachable(serving)", "return false"),
 	inFailover("a refused session stays paused", "transfer.go", "c.emit(Unpause(d.key))\n", ""),
 	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),
 	inFailover("a revoked device is still tried", "failover.go", "allowed && !d.phase.tries() {", "(allowed || true) && !d.phase.tries() {"),

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
+	"gatemesh/node/internal/session/core/split"
 )
 
 // Outlook returns what the row's device can rely on if a gateway fails.
@@ -111,7 +112,9 @@ func (m *Manager) Served() int {
 
 // Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including
 // this gateway. It does not block.
-func (m *Manager) Outnumbered() bool { return core.Outnumbered(m.self, m.peers.View(), time.Now()) }
+func (m *Manager) Outnumbered() bool {
+	return split.Members{Self: m.self, View: m.peers.View()}.Outnumbered(time.Now())
+}
 
 // EntryOf returns the gateway that the row's device sends to. It does not block.
 func (m *Manager) EntryOf(row placement.Session) gateway.ID {

@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/wgconf"
 	"gatemesh/node/internal/clientkind"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -28,7 +29,7 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 		return
 	}
 	booted := e.NewKeys && !e.Rekey
-	c.partition.heardBackupPeer(booted, c.now)
+	c.heardBackupPeer(booted)
 	row, served := c.table.Serving(e.Device)
 	servedElsewhere := served && row.Gateway != c.self && c.lives(row.Gateway) && c.peek(e.Device).phase == None
 	if servedElsewhere && !changed && !booted {
@@ -325,24 +326,24 @@ func (f presenceFacts) decide() presenceAction {
 
 func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFacts {
 	file := c.fileOf(d.key)
-	p := &c.partition
+	p := c.policy()
 	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
 	f := presenceFacts{
 		age:        c.now.Sub(n.at),
 		waited:     n.waited,
 		booted:     n.boot != 0,
-		outranked:  p.outranked,
+		outranked:  p.Outranked(),
 		fixed:      hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Gateway) && c.lives(c.entryOf(row)),
-		held:       p.holdsBack(row.Gateway),
+		held:       p.HoldsBack(row.Gateway),
 		awaitsLast: c.awaitsLastPath(d, row),
 	}
 	if f.booted { // both timestamps are of the device's clock
 		received, _ := c.table.Timestamps(d.key)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
-		f.held = p.holdsBackRequester(row.Gateway)
+		f.held = p.HoldsBackRequester(row.Gateway)
 	}
 	// this gateway may be about to learn that others have taken over
-	rejoins := p.state == rejoining && row.Gateway == c.self
+	rejoins := p.State == split.Rejoining && row.Gateway == c.self
 	f.held = f.held || rejoins || c.world.Own.Starting || c.world.Own.Silenced
 	doubt := f.booted || (n.reloaded && !c.underWay(d))
 	if n.moved {

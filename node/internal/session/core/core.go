@@ -7,7 +7,7 @@
 //	steering.go   which gateway answers a handshake     failover.go   a gateway has died
 //	move.go       which gateway should serve a device   transfer.go   handing a session to that gateway
 //	handshake.go  when this gateway initiates           proxy.go      routes through another gateway
-//	partition.go  have the peers died, or is this gateway cut off?
+//	partition.go  the evidence for package split: have the peers died, or is this gateway cut off?
 //	burst.go      what waits while many devices connect at once
 package core
 
@@ -23,6 +23,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/keyed"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
@@ -87,6 +88,8 @@ type Core struct {
 	rnd   *rand.Rand
 	log   *slog.Logger
 
+	started time.Time // start of this process
+
 	// The arguments and the result of the current step.
 	now   time.Time
 	world World
@@ -102,7 +105,7 @@ type Core struct {
 	timers     timers // those that belong to no device or peer
 
 	reviewed      reviewed
-	partition     partitionWatch
+	partition     partition
 	failover      failover
 	rehandshakes  rehandshakes
 	steering      steering
@@ -128,26 +131,26 @@ type reviewed struct {
 
 // New returns a Core that knows no sessions. The time is on the monotonic clock, like that of [Core.Step].
 func New(cfg Config, now time.Time) *Core {
-	c := &Core{
+	return &Core{
 		self:       cfg.Self,
 		table:      cfg.Table,
 		read:       cfg.Read,
 		rnd:        rand.New(rand.NewPCG(cfg.Seed, 0)),
 		log:        cfg.Log,
+		started:    now,
 		now:        now,
 		world:      World{Settings: new(Settings)},
 		devices:    keyed.NewSet(func(d *device) model.Key { return d.key }),
 		paths:      keyed.NewSet(func(p *paths) model.Key { return p.device }),
 		byEndpoint: map[netip.AddrPort]*device{},
 		gateways:   map[gateway.ID]*peer{},
+		partition:  partition{watch: split.NewWatch(cfg.Peers, now)},
 		steering:   steering{placer: placement.NewPlacer(cfg.Self)},
 		failover:   failover{planned: deviceQueue{bit: inPlanned}},
 		copies:     copies{queue: deviceQueue{bit: inCopies}, paced: now},
 		moves:      moves{unsettled: deviceQueue{bit: inUnsettled}},
 		toDial:     deviceQueue{bit: inDial},
 	}
-	c.partition.partition = partition{started: now, peers: cfg.Peers}
-	return c
 }
 
 // Step applies an input, appends the resulting effects to out, and returns the extended slice. The caller must apply
@@ -179,7 +182,7 @@ func (c *Core) emit(e Effect) { c.out = append(c.out, e) }
 func (c *Core) stamp() uint64 { return uint64(c.world.Wall.UnixMilli()) << 16 }
 
 // ready reports whether this gateway is able to serve devices. It ignores capacity and draining.
-func (c *Core) ready() bool { return c.world.Own.ready() && !c.partition.muted }
+func (c *Core) ready() bool { return c.world.Own.ready() && !c.policy().Muted }
 
 // takes reports whether this gateway accepts devices.
 func (c *Core) takes() bool { return c.ready() && c.world.Own.Duty != Draining }
@@ -187,7 +190,7 @@ func (c *Core) takes() bool { return c.ready() && c.world.Own.Duty != Draining }
 // servesAsLastResort reports whether this gateway connects a device that reaches no other gateway. A fault does not
 // prevent that: the next round transfers the device if another gateway can serve the device through this gateway.
 func (c *Core) servesAsLastResort() bool {
-	return !c.world.Own.Starting && c.world.Own.Lifecycle == Running && !c.partition.muted
+	return !c.world.Own.Starting && c.world.Own.Lifecycle == Running && !c.policy().Muted
 }
 
 // review reacts to the changes of the World since the last review.
@@ -206,8 +209,8 @@ func (c *Core) review() {
 		c.setTimer(timerHoldersMoved, 0)
 	}
 	// responses may have gone to the former holder, so the re-handshakes start over
-	if holdersChanged && c.partition.anyUnreachable {
-		c.partition.changed = c.now
+	if holdersChanged && c.policy().Split() {
+		c.partition.watch.Restart(c.now)
 	}
 	if holdersChanged || w.Own.Silenced != was.own.Silenced {
 		c.setTimer(timerFailover, 0)

@@ -138,7 +138,7 @@ func TestSeedGivesTheSameTrace(t *testing.T) {
 // The core stays a state machine without I/O.
 func TestCoreHasNoClockOrGoroutine(t *testing.T) {
 	forbidden := regexp.MustCompile(`"(sync|sync/atomic|context|os)"|\btime\.(Now|Since|Until|After|AfterFunc|Sleep|NewT\w+|Tick)\(|\n\t+go |\bchan\b|\brand\.(N|IntN|Shuffle)\(|\*(vpn\.Gateway|mesh\.Mesh|cluster\.Store)\b`)
-	for _, path := range must(filepath.Glob("*.go")) {
+	for _, path := range append(must(filepath.Glob("*.go")), must(filepath.Glob("split/*.go"))...) {
 		if found := forbidden.Find(must(os.ReadFile(path))); found != nil && !strings.HasSuffix(path, "_test.go") {
 			t.Errorf("%s contains %q", path, found)
 		}

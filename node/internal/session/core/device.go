@@ -132,7 +132,7 @@ func (c *Core) setEndpoint(d *device, at netip.AddrPort) {
 
 // tidy frees what has expired, and removes the records that hold nothing.
 func (c *Core) tidy() {
-	recovering := c.rehandshakes.wanted(&c.partition.partition, c.now)
+	recovering := c.rehandshakes.wanted(c.policy(), c.now)
 	part := c.advance(&c.tidySweep)
 	kept := slices.DeleteFunc(part, func(d *device) bool {
 		d.decision = d.lastDecision(c.now)

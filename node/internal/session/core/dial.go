@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
@@ -158,7 +159,7 @@ func (c *Core) mayDial() bool {
 	electing := slices.ContainsFunc(c.world.Virtual, func(v vip.Status) bool {
 		return v.Holder.IsZero() && len(v.Next) > 0
 	})
-	return c.ready() && !c.world.Own.Silenced && !electing && c.partition.state != yielding
+	return c.ready() && !c.world.Own.Silenced && !electing && c.policy().State != split.Yielding
 }
 
 // initiators returns the gateways that accept devices, the oldest member first.

@@ -7,8 +7,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// This file has all durations of the protocol. TestDurations checks the inequalities between them that safety depends
-// on.
+// This file has all durations of the protocol but those of package split. TestDurations checks the inequalities between
+// them that safety depends on.
 
 // The fence.
 const (
@@ -179,23 +179,9 @@ const (
 
 // Partitions.
 const (
-	// a peer with a more recent heartbeat is on this side; one heartbeat may be late
-	heardWithin = 350 * time.Millisecond
-	sameSplit   = 5 * time.Second // gateways that fail within this time are taken to be on one side
-
-	leaveTime  = 300 * time.Millisecond  // time for the devices of an outnumbered side to move to the other side
-	steadyGap  = 1200 * time.Millisecond // longest pause within steady traffic, such as one ping a second
-	listenTime = leaveTime + steadyGap   // a gateway that hears nothing for this long is isolated
-	// tryTime is how long the partition state "trying" lasts. It must end before the engine renews imported keys.
-	tryTime = 800 * time.Millisecond
-	// tryRepeatDelay is when a handshake is repeated in that state. The engine ignores a re-handshake in the first 500 ms.
+	// tryRepeatDelay is when a handshake is repeated in the state split.Trying. The engine ignores a re-handshake in the
+	// first 500 ms.
 	tryRepeatDelay = 520 * time.Millisecond
-	rejoinTime     = 3 * time.Second // the mesh reconnects within this time
-	// A failed peer test is repeated after this time. The delay then quadruples, because each test disturbs a device.
-	firstRetry = time.Minute
-
-	// A side that is not outnumbered waits this long instead of rejoinTime.
-	rejoinQuiet = 650 * time.Millisecond
 
 	// between the initiations of a peer test; rechecks of a distant device take longer
 	peerTestStep = 200 * time.Millisecond

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/mesh"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -18,18 +19,18 @@ func TestDurations(t *testing.T) {
 		{"one late heartbeat does not close the fence", 2 * mesh.HeartbeatInterval, FenceLease},
 		{"the next heartbeat opens the fence again", fencePause, mesh.HeartbeatInterval},
 		{"the fence waits for a sync whenever the mesh has closed its links", fenceGap, mesh.StallGap + 1},
-		{"a peer leaves this side of a partition before it is declared dead", heardWithin, mesh.MinSuspectAfter},
-		{"a healthy peer stays on this side", mesh.HeartbeatInterval, heardWithin},
+		{"a peer leaves this side of a partition before it is declared dead", split.HeardWithin, mesh.MinSuspectAfter},
+		{"a healthy peer stays on this side", mesh.HeartbeatInterval, split.HeardWithin},
 		{"an export is imported before its keys' age is too far off", TransferTimeout, vpn.MaxTransit + 1},
-		{"a gateway that cannot receive is isolated before it renews imported keys", tryTime, vpn.MinRenewal},
-		{"the second test of receiving has time for a response", tryRepeatDelay + 250*time.Millisecond, tryTime},
+		{"a gateway that cannot receive is isolated before it renews imported keys", split.TryTime, vpn.MinRenewal},
+		{"the second test of receiving has time for a response", tryRepeatDelay + 250*time.Millisecond, split.TryTime},
 		{"the first successor's keepalives end before the second successor acts", lastKeepaliveRetry, rankDelay},
 		{"the former serving gateway waits for those keepalives", lastKeepaliveRetry, successorGrace},
 		{"foreign keys are displaced before a keepalive competes with them", displacePause, keepaliveRetry},
 		{"a claim is given back before its handshake is repeated", claimTimeout, vpn.RekeyTimeout},
 		{"a live serving gateway takes a tested device back before the test passes", rehandshakeSilence + rehandshakeInterval, peerTestStay},
 		{"the majority side reacts to misrouted messages first", rehandshakeSilence + rehandshakeInterval, yieldPause},
-		{"a gateway that cannot receive gives up while serving gateways still take their devices back", firstRetry * (1 + 4 + 16), rehandshakeEnd},
+		{"a gateway that cannot receive gives up while serving gateways still take their devices back", split.FirstRetry * (1 + 4 + 16), rehandshakeEnd},
 		{"a duplicated initiation is not taken for a retry", retryGap, vpn.RekeyTimeout},
 		{"a channel in use is reviewed before the engine closes it", ChannelReview, vpn.RekeyTimeout},
 		{"a standby gateway returns a device before the device rekeys", returnAfter, vpn.RekeyAfterTime},

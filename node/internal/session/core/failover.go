@@ -9,6 +9,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -17,7 +18,7 @@ type failover struct {
 	down    []gateway.ID // gateways whose devices are to be planned for
 	planned deviceQueue  // devices that have had a takeover since the last review
 	due     []*device    // devices whose takeover timers have fired in this tick
-	state   partitionState
+	state   split.State
 	test    *peerTest // nil: none is running
 
 	unreviewed int // the number of planned devices that reviewTakeovers has yet to visit
@@ -55,8 +56,8 @@ func (c *Core) onPeerEvent(e PeerEvent) {
 	case mesh.Down, mesh.Left:
 		p.outage = p.outage.next(c.world.Peers.Of(e.ID), c.now)
 		c.endReports(p)
-		if e.Silence > heardWithin { // it may have been cut off, so the re-handshakes start over
-			c.partition.changed = c.now
+		if e.Silence > split.HeardWithin { // it may have been cut off, so the re-handshakes start over
+			c.partition.watch.Restart(c.now)
 		}
 		c.planFailoverSoon(e.ID)
 		c.takeBackFrom(e.ID)
@@ -78,13 +79,13 @@ func (c *Core) reviewFailover() {
 		return
 	}
 	f := &c.failover
-	p := &c.partition
 	c.observe()
+	p := c.policy()
 	// the plans date from the split, when each side had its own first successors
-	rejoined := f.state == rejoining && p.mayClaim()
+	rejoined := f.state == split.Rejoining && p.Claims()
 	// this gateway has left the devices to successors that may be the ones that have just failed
 	if rejoined || (c.world.Own.Evacuates() && len(f.down) > 0) {
-		f.down = append(f.down, p.unreachable...)
+		f.down = append(f.down, p.Unreachable()...)
 	}
 	down := f.down
 	f.down = nil
@@ -94,21 +95,22 @@ func (c *Core) reviewFailover() {
 	}
 	c.noteNonRoaming()
 	c.runPeerTest()
+	p = c.policy() // the result of a test changes it
 	f.unreviewed = len(f.planned.devices)
-	if len(down) > 0 || p.state != f.state { // no takeover may wait
+	if len(down) > 0 || p.State != f.state { // no takeover may wait
 		c.reviewTakeovers(f.unreviewed)
 	} else {
 		c.reviewTakeovers(sweepBatch)
 	}
 	waiting := len(f.planned.devices) > 0
-	if was := f.state; p.state != was {
-		f.state = p.state
+	if was := f.state; p.State != was {
+		f.state = p.State
 		c.onPartitionState(was)
 	}
 	c.rehandshakeSilent()
-	if f.test != nil || (waiting && !p.muted && !p.othersLive()) {
+	if f.test != nil || (waiting && !p.Muted && p.State != split.Yielding) {
 		c.setTimerOnce(timerFailover, failoverInterval)
-	} else if c.rehandshakes.wanted(&p.partition, c.now) || (waiting && !p.muted) {
+	} else if c.rehandshakes.wanted(p, c.now) || (waiting && !p.Muted) {
 		c.setTimerOnce(timerFailover, rehandshakeInterval)
 	}
 }
@@ -143,7 +145,7 @@ func (c *Core) planFailover(dead gateway.ID) {
 // newer row since. The dead gateway may have responded, and died before its row was replicated. Such a device would
 // keep sending there, and no other gateway knows its address.
 func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
-	if c.world.Peers.Of(dead).Alive() || c.partition.muted { // that gateway may be alive
+	if c.world.Peers.Of(dead).Alive() || c.policy().Muted { // that gateway may be alive
 		return nil
 	}
 	var rows []placement.Session
@@ -195,11 +197,11 @@ func (c *Core) reviewTakeovers(n int) {
 // holdsBack reports whether the takeover of the row's device must wait, because the row's gateway may still serve the
 // device.
 func (c *Core) holdsBack(row placement.Session) bool {
-	p := &c.partition
-	held := p.holdsBack(row.Gateway)
+	p := c.policy()
+	held := p.HoldsBack(row.Gateway)
 	// the serving gateway reaches the device only through this gateway
 	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) {
-		held = p.holdsBackRequester(row.Gateway)
+		held = p.HoldsBackRequester(row.Gateway)
 	}
 	return held || c.world.Own.Silenced || c.awaitsHolder(row)
 }
@@ -373,39 +375,39 @@ func (c *Core) abandonTakeovers() {
 }
 
 // onPartitionState performs the one-time actions for entering a partition state.
-func (c *Core) onPartitionState(was partitionState) {
-	switch p := &c.partition; {
-	case p.state == trying:
+func (c *Core) onPartitionState(was split.State) {
+	switch p := c.policy(); {
+	case p.State == split.Trying:
 		c.setTimer(timerTestReceiving, 0) // fires after the takeovers that are due now
-	case p.state == yielding:
+	case p.State == split.Yielding:
 		c.log.Warn("other gateways are running but unreachable; not taking over their devices",
 			"hint", "check the network between the gateways")
 		c.abandonTakeovers()
 		c.planAgain()
 	// the plans may rely on successors that have since become unreachable
-	case p.state == connected && was == testingPeers:
+	case p.State == split.Connected && was == split.TestingPeers:
 		c.planAgain()
-	case p.state == isolated:
+	case p.State == split.Isolated:
 		c.log.Warn("isolated: this gateway reaches no device and few or no gateways; leaving the devices to the other gateways",
 			"hint", "check this host's network and firewall")
 		c.abandonTakeovers()
 		c.planAgain()
-	case was == isolated:
+	case was == split.Isolated:
 		c.log.Info("no longer isolated: receiving from the network again")
 	}
 }
 
-// tryReceiving does the work of the state trying. Both sides notice a split at the same moment, and a client ignores
+// tryReceiving does the work of the state Trying. Both sides notice a split at the same moment, and a client ignores
 // an initiation that closely follows another. So the side with the exits makes a second attempt. Another side does not:
 // if it is deaf, each attempt draws devices away from gateways that serve them as well.
 func (c *Core) tryReceiving() {
-	p := &c.partition
-	if p.state != trying {
+	p := c.policy()
+	if p.State != split.Trying {
 		return
 	}
 	c.takeOverDue() // an idle gateway has no other devices for the test
 	c.testReceiving()
-	if p.moreNetworks && c.now.Sub(p.since) < tryRepeatDelay {
+	if p.TriesTwice && c.now.Sub(p.Since) < tryRepeatDelay {
 		c.setTimer(timerTestReceiving, tryRepeatDelay)
 	}
 }
@@ -420,7 +422,7 @@ func (c *Core) testReceiving() {
 
 // planAgain replans the takeovers from all unreachable gateways.
 func (c *Core) planAgain() {
-	for _, id := range c.partition.unreachable {
+	for _, id := range c.policy().Unreachable() {
 		c.planFailoverSoon(id)
 	}
 }

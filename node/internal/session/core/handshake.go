@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -90,7 +91,7 @@ const (
 // rehandshake starts a re-handshake with a device, unless no gateway has failed lately.
 func (c *Core) rehandshake(d *device, why Reason) {
 	testing := c.reconnection != nil && c.reconnection.test != nil // a re-handshake would falsify the result
-	if d.phase.sends() && c.rehandshakes.wanted(&c.partition.partition, c.now) && !testing {
+	if d.phase.sends() && c.rehandshakes.wanted(c.policy(), c.now) && !testing {
 		c.handshake(d, why, vpn.Route{})
 	}
 }
@@ -101,9 +102,9 @@ func (c *Core) rehandshake(d *device, why Reason) {
 // is unknown here, so one handshake since its stop proves that the device is here. That does not hold for a device that
 // may be configured for the stopped gateway, because the device sends there again when it reboots.
 func (c *Core) rehandshakeSilent() {
-	p := &c.partition.partition
+	p := c.policy()
 	r := &c.rehandshakes
-	p.lacksExits = c.lacksExits()
+	r.lacksExits = c.lacksExits()
 	if c.world.Own.Silenced || !r.continueRound(p, c.now) {
 		r.round = rehandshakeRound{}
 		return
@@ -115,14 +116,14 @@ func (c *Core) rehandshakeSilent() {
 	}
 	c.stop(&c.timers, timerSilences)
 	due := r.endRound(p, c.now)
-	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
+	onlyGoodbyes := !p.Split() && !r.urgent(p, c.now) && c.now.Sub(p.Vanished) >= rehandshakeEnd
 	for _, d := range due {
 		a := c.read.Activity(d.key)
 		// The other side may have drawn the device there after a peer test that passed wrongly; see displaceKeys.
-		if p.anyUnreachable && wasBusy(a) {
+		if p.Split() && wasBusy(a) {
 			d.foreignKeys = true
 		}
-		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.failed) ||
+		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.Failed) ||
 			!c.lives(c.fileOf(d.key).Gateway) {
 			c.rehandshake(d, WentSilent)
 		}
@@ -175,6 +176,8 @@ type rehandshakes struct {
 	ended   time.Time // when re-handshakes were last found unnecessary; older backoffs do not apply
 	backlog bool      // the last round skipped devices that have had no re-handshake yet
 	round   rehandshakeRound
+
+	lacksExits bool // see Core.lacksExits; as of the last round
 }
 
 // rehandshakeRound is the state of the search for the devices that need a re-handshake.
@@ -204,15 +207,15 @@ type silence struct {
 // split the other side may want the device too. The side that ranks higher then needs its quick attempts, and the other
 // side must not take the device for one that has stayed.
 func (c *Core) restartSilence(d *device) {
-	if c.partition.anyUnreachable || c.partition.lacksExits {
+	if c.policy().Split() || c.rehandshakes.lacksExits {
 		d.silence = &silence{began: c.now, found: c.now}
 	}
 }
 
 // wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does
 // not show.
-func (r *rehandshakes) wanted(p *partition, now time.Time) bool {
-	return p.anyUnreachable || r.recent(p, now)
+func (r *rehandshakes) wanted(p split.Policy, now time.Time) bool {
+	return p.Split() || r.recent(p, now)
 }
 
 // recent reports whether the failure is so recent that even idle devices get re-handshakes. After that period, only a
@@ -221,24 +224,24 @@ func (r *rehandshakes) wanted(p *partition, now time.Time) bool {
 // Re-handshakes with busy devices must continue for as long as a gateway is unreachable, because that gateway may
 // repeat its peerTest forever. The test takes one device. If the serving gateway does not take the device back, the
 // testing gateway concludes that the serving gateway is dead and takes all devices.
-func (r *rehandshakes) recent(p *partition, now time.Time) bool {
-	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
+func (r *rehandshakes) recent(p split.Policy, now time.Time) bool {
+	return r.urgent(p, now) || now.Sub(p.Failed) < rehandshakeEnd
 }
 
 // urgent reports whether the re-handshakes are caused by an unreachable gateway, rather than by a gateway that has
 // exited.
-func (r *rehandshakes) urgent(p *partition, now time.Time) bool {
-	age := now.Sub(p.changed)
-	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.anyUnreachable || r.backlog))
+func (r *rehandshakes) urgent(p split.Policy, now time.Time) bool {
+	age := now.Sub(p.Changed)
+	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.Split() || r.backlog))
 }
 
 // continueRound reports whether a round is under way, or begins now.
-func (r *rehandshakes) continueRound(p *partition, now time.Time) bool {
+func (r *rehandshakes) continueRound(p split.Policy, now time.Time) bool {
 	switch {
 	case !r.wanted(p, now):
 		r.ended = now
 		return false
-	case p.state != connected && !(p.state == rejoining && p.hearsPeer):
+	case !p.Rehandshakes:
 		return false
 	case r.round.sweep.begun:
 		return true
@@ -250,7 +253,7 @@ func (r *rehandshakes) continueRound(p *partition, now time.Time) bool {
 }
 
 // examine adds the devices that need a re-handshake to the round, given how long each has been silent.
-func (r *rehandshakes) examine(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) {
+func (r *rehandshakes) examine(p split.Policy, silences iter.Seq2[*device, time.Duration], now time.Time) {
 	urgent := r.urgent(p, now)
 	recent := r.recent(p, now)
 	overdue := r.round.overdue
@@ -260,13 +263,13 @@ func (r *rehandshakes) examine(p *partition, silences iter.Seq2[*device, time.Du
 		if silent < rehandshakeSilence || (d.silence != nil && now.Sub(d.silence.at) < rehandshakeSilence) {
 			continue
 		}
-		if d.silence == nil || d.silence.began.Before(p.changed) || d.silence.found.Before(r.ended) {
+		if d.silence == nil || d.silence.began.Before(p.Changed) || d.silence.found.Before(r.ended) {
 			// The side to which this gateway gave way has not taken a device that still sent here, and may be dead.
-			stayed := p.onlyGaveWay && p.changed.Sub(now.Add(-silent)) < idleAfter
-			d.silence = &silence{began: p.changed, found: now, stayed: stayed}
+			stayed := p.Standing == split.Ceded && p.Changed.Sub(now.Add(-silent)) < idleAfter
+			d.silence = &silence{began: p.Changed, found: now, stayed: stayed}
 		}
 		s := d.silence
-		tries := s.update(p, silent, now)
+		tries := r.update(s, p, silent, now)
 		if tries != givesWay && recent && !urgent {
 			tries = reminds
 		}
@@ -286,7 +289,7 @@ func (r *rehandshakes) examine(p *partition, silences iter.Seq2[*device, time.Du
 }
 
 // endRound returns the devices that get a re-handshake now. The most recently active come first.
-func (r *rehandshakes) endRound(p *partition, now time.Time) (due []*device) {
+func (r *rehandshakes) endRound(p split.Policy, now time.Time) (due []*device) {
 	for _, o := range r.round.overdue {
 		// During the round, the schedule may have begun again, and the sweep may have visited the device twice.
 		if o.device.silence == o.schedule && !slices.Contains(due, o.device) {
@@ -301,12 +304,12 @@ func (r *rehandshakes) endRound(p *partition, now time.Time) (due []*device) {
 }
 
 // update records that the device has been silent for the given time, and returns how hard this gateway's side tries.
-func (s *silence) update(p *partition, silent time.Duration, now time.Time) persistence {
+func (r *rehandshakes) update(s *silence, p split.Policy, silent time.Duration, now time.Time) persistence {
 	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(s.began) > stayTime)
 	last := s.found
 	s.found = now
-	outranked := p.outranked || p.lacksExits
-	if outranked && !s.stayed && !(p.passed && s.at.IsZero()) {
+	outranked := p.Outranked() || r.lacksExits
+	if outranked && !s.stayed && !(p.PeersDead && s.at.IsZero()) {
 		return givesWay
 	}
 	if now.Sub(last) > rehandshakeReset {
@@ -409,7 +412,7 @@ func (c *Core) guardAgainstRival(d *device, serving placement.Session, e vpn.Eve
 		d.foreignKeys = false
 		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
 	}
-	if moved || (e.Initiator && c.partition.anyUnreachable && !c.partition.outranked) {
+	if moved || (e.Initiator && c.policy().Split() && !c.policy().Outranked()) {
 		c.repeatKeepalive(d)
 	}
 	justReturned := func(g peers.Gateway) bool {

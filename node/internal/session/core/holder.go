@@ -2,6 +2,7 @@ package core
 
 import (
 	"gatemesh/cluster/placement"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -14,7 +15,7 @@ import (
 // serving the device. A claim would then interrupt that working session when the partition heals.
 func (c *Core) awaitsHolder(row placement.Session) bool {
 	v := c.virtualOf(row)
-	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Gateway) {
+	if !v.Holder.IsZero() || len(v.Next) == 0 || c.policy().Standing == split.Outnumbered || !c.policy().IsUnreachable(row.Gateway) {
 		return false
 	}
 	return row.Roaming.IgnoresPaths() || len(c.liveMappings(row.Device)) == 0
@@ -79,7 +80,7 @@ func (c *Core) followHolder(d *device, early bool) {
 // address, once this side holds the address. The other side cannot serve the device, but may have replaced its keys.
 func (c *Core) stayWithHolder(d *device) {
 	held := !c.virtualOf(c.own(d)).Holder.IsZero()
-	if c.partition.outranked && held && len(c.fileOf(d.key).Backups) == 0 {
+	if c.policy().Outranked() && held && len(c.fileOf(d.key).Backups) == 0 {
 		d.silence = &silence{began: c.now, found: c.now, stayed: true}
 	}
 }

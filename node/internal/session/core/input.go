@@ -185,5 +185,5 @@ func (in FlowsCopied) step(c *Core)   { c.transferBatch(c.peer(gateway.ID(in))) 
 func (in NotExported) step(c *Core)   { c.onNotExported(in) }
 func (in TransferEnded) step(c *Core) { c.onTransferEnded(in) }
 func (in PathsReported) step(c *Core) { c.onPathsReported(in) }
-func (in NetworkProbed) step(c *Core) { c.partition.network = time.Time(in); c.observe() }
+func (in NetworkProbed) step(c *Core) { c.onNetworkProbed(time.Time(in)) }
 func (in Resolved) step(c *Core)      { c.onResolved(in) }

@@ -242,7 +242,7 @@ func (c *Core) reportPaths(p *peer) {
 	r := ReportPaths{
 		To:        p.id,
 		First:     backlog.all,
-		Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife,
+		Restarted: backlog.all && c.now.Sub(c.started) < formerPathLife,
 	}
 	if backlog.all {
 		r.Paths = c.pathsOf(c.self)
@@ -276,7 +276,7 @@ func (c *Core) onPathsReported(in PathsReported) {
 		c.emit(ResumeBackupPeer(former))
 		if !c.fileOf(former.Device).Renewed || c.fileListsBackup(former.Device, c.self) {
 			c.setPath(former.Device, c.self, former.Endpoint)
-			c.setTimerOnce(timerRestoredPaths, max(c.partition.started.Add(formerPathLife).Sub(c.now), 0))
+			c.setTimerOnce(timerRestoredPaths, max(c.started.Add(formerPathLife).Sub(c.now), 0))
 		}
 	}
 }

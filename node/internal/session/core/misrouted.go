@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/cluster/placement"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core/split"
 )
 
 // routeMisrouted finds the device by the receiver index of a message. The source of the message is never answered.
@@ -56,7 +57,7 @@ func (c *Core) rehandshakeAt(from netip.AddrPort) {
 	var pause time.Duration
 	if !d.imported {
 		pause = uncertainPause
-		if c.partition.outranked {
+		if c.policy().Outranked() {
 			pause = yieldPause
 		}
 	}
@@ -78,7 +79,7 @@ func (c *Core) onForeignKeys(d *device, own placement.Session) {
 // gateway still makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the
 // client erase the former serving gateway's keys.
 func (c *Core) displaceKeys(d *device) {
-	if p := &c.partition; d.phase.sends() && p.anyUnreachable && !p.doubts() {
+	if d.phase.sends() && c.policy().Standing == split.Ahead {
 		c.handshake(d, DisplacesKeys, c.routeTo(c.own(d), false))
 	}
 }

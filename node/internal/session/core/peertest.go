@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -23,16 +24,6 @@ const (
 )
 
 const takenBackWarning = "a device was taken back by an unreachable gateway, so that gateway is still running; leaving the devices to the other gateways"
-
-// peerTestResult is the outcome of a peerTest.
-type peerTestResult uint8
-
-const (
-	peerTestOpen       peerTestResult = iota
-	peerTestPassed                    // the device has stayed, or there is none to test
-	peerTestTakenBack                 // another gateway has taken the device back
-	peerTestUnanswered                // no device has answered
-)
 
 // peerTest is the state of one test of whether the unreachable gateways are dead.
 type peerTest struct {
@@ -56,10 +47,10 @@ type testHandshake struct {
 // runPeerTest starts, advances or ends the test according to the partition state.
 func (c *Core) runPeerTest() {
 	f := &c.failover
-	p := &c.partition
-	if p.state != testingPeers {
+	p := c.policy()
+	if p.State != split.TestingPeers {
 		if f.test != nil {
-			c.endTestHandshakes(f.test.initiated, p.mayClaim() && p.anyUnreachable)
+			c.endTestHandshakes(f.test.initiated, p.Claims() && p.Split())
 		}
 		f.test = nil
 		return
@@ -68,15 +59,15 @@ func (c *Core) runPeerTest() {
 		f.test = c.newPeerTest()
 	}
 	result := c.advancePeerTest(f.test)
-	if result == peerTestOpen {
+	if result == split.NoResult {
 		return
 	}
-	if result == peerTestTakenBack {
+	if result == split.TakenBack {
 		c.log.Warn(takenBackWarning)
 	}
-	c.endTestHandshakes(f.test.initiated, result == peerTestPassed)
+	c.endTestHandshakes(f.test.initiated, result == split.Passed)
 	f.test = nil
-	p.peerTest = result
+	c.partition.evidence.Test = result
 	c.observe()
 }
 
@@ -88,9 +79,9 @@ func (c *Core) newPeerTest() *peerTest {
 		doubt int
 	}
 	var choices []choice
-	p := &c.partition
+	p := c.policy()
 	for _, d := range c.failover.planned.devices {
-		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Gateway) {
+		if d.takeover == nil || !p.IsUnreachable(d.takeover.row.Gateway) {
 			continue
 		}
 		next := choice{takeover: *d.takeover}
@@ -105,7 +96,7 @@ func (c *Core) newPeerTest() *peerTest {
 	slices.SortStableFunc(choices, func(a, b choice) int {
 		return cmp.Or(cmp.Compare(a.doubt, b.doubt), cmp.Compare(a.delay, b.delay))
 	})
-	t := &peerTest{began: c.now, dialsOwn: p.retries == 0}
+	t := &peerTest{began: c.now, dialsOwn: p.FirstTest}
 	for _, next := range choices {
 		t.waiting = append(t.waiting, next.row)
 	}
@@ -113,7 +104,7 @@ func (c *Core) newPeerTest() *peerTest {
 }
 
 // advancePeerTest sends the initiations that are due and returns the result so far.
-func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
+func (c *Core) advancePeerTest(t *peerTest) split.TestResult {
 	for _, h := range t.initiated {
 		row, served := c.table.Serving(h.session.Device)
 		if !served || row.Gateway == c.self || !c.world.Peers.Of(row.Gateway).Linked() {
@@ -129,7 +120,7 @@ func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
 		return c.findTestDevice(t)
 	}
 	result := c.recheckTestDevice(t)
-	if result != peerTestTakenBack || t.confirming {
+	if result != split.TakenBack || t.confirming {
 		return result
 	}
 	// The device may merely be asleep, or the initiations may have been lost. Confirm with a second device.
@@ -143,24 +134,24 @@ func (c *Core) advancePeerTest(t *peerTest) peerTestResult {
 }
 
 // findTestDevice starts handshakes with a growing number of devices until one responds.
-func (c *Core) findTestDevice(t *peerTest) peerTestResult {
+func (c *Core) findTestDevice(t *peerTest) split.TestResult {
 	i := slices.IndexFunc(t.initiated, func(h *testHandshake) bool { return !h.answered.IsZero() })
 	noDevice := len(t.waiting)+len(t.initiated) == 0
-	timedOut := c.now.Sub(t.began) >= tryTime
+	timedOut := c.now.Sub(t.began) >= split.TryTime
 	switch {
 	case i >= 0:
 		t.tested = t.initiated[i]
 		t.began = c.now.Add(max(0, peerTestStay-c.now.Sub(t.tested.answered)))
 		t.next = t.began
 	case t.confirming && (noDevice || timedOut):
-		return peerTestTakenBack
+		return split.TakenBack
 	case noDevice:
-		return peerTestPassed
+		return split.Passed
 	case timedOut:
-		return peerTestUnanswered
+		return split.Unanswered
 	case !c.now.Before(t.next):
 		// the other gateways' devices may all be switched off
-		if t.dialsOwn && !t.confirming && c.now.Sub(t.began) >= tryTime/2 {
+		if t.dialsOwn && !t.confirming && c.now.Sub(t.began) >= split.TryTime/2 {
 			c.testReceiving()
 			t.dialsOwn = false
 		}
@@ -173,11 +164,11 @@ func (c *Core) findTestDevice(t *peerTest) peerTestResult {
 		t.waiting = t.waiting[n:]
 		t.next = c.now.Add(peerTestStep)
 	}
-	return peerTestOpen
+	return split.NoResult
 }
 
 // recheckTestDevice determines whether the tested device has stayed on this side of the partition.
-func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
+func (c *Core) recheckTestDevice(t *peerTest) split.TestResult {
 	h := t.tested
 	step := max(peerTestStep, 2*h.answered.Sub(h.sent)) // each initiation cancels the handshake of the previous one
 	switch rechecking := c.now.Sub(t.began); {
@@ -185,24 +176,24 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 		// A linked peer now serves the device. Wait before passing the test: the peer may have taken the device for a
 		// test of its own, and it withdraws its row if that test fails.
 		if c.now.Sub(h.atPeer) > peerTestStay+(2*recheckCount+1)*step {
-			return peerTestPassed
+			return split.Passed
 		}
 	case rechecking > 0 && c.keyedWithin(h.session.Device, rechecking):
-		return peerTestPassed
+		return split.Passed
 	case rechecking >= recheckCount*step:
-		return peerTestTakenBack
+		return split.TakenBack
 	case !c.now.Before(t.next):
 		c.handshake(c.device(h.session.Device), Rechecks, vpn.Route{})
 		t.next = c.now.Add(step)
 	}
-	return peerTestOpen
+	return split.NoResult
 }
 
 // endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the
 // failover. Silent devices are left to their serving gateways, unless links have returned: a serving gateway that has
 // seen this gateway's row has no session left.
 func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
-	linksReturned := c.partition.state == rejoining || c.partition.state == connected
+	linksReturned := c.policy().State == split.Rejoining || c.policy().State == split.Connected
 	for _, h := range handshakes {
 		switch d := c.device(h.session.Device); {
 		case keep && d.phase.sends():
@@ -222,5 +213,5 @@ func (c *Core) isLeftByPeerTest(d *device, row placement.Session) bool {
 		return false
 	}
 	_, allowed := c.read.Device(d.key)
-	return allowed && !c.world.Own.stopping() && c.rehandshakes.urgent(&c.partition.partition, c.now)
+	return allowed && !c.world.Own.stopping() && c.rehandshakes.urgent(c.policy(), c.now)
 }

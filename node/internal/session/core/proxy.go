@@ -348,7 +348,7 @@ func (c *Core) lacksMapping(d *device) bool {
 // because it may be out of date.
 func (c *Core) searchNext(d *device, own placement.Session) {
 	c.observeAgain()
-	if c.partition.holdsBack(own.Proxy) || c.isBalanced(own) { // an unreachable proxy may be serving the device itself
+	if c.policy().HoldsBack(own.Proxy) || c.isBalanced(own) { // an unreachable proxy may be serving the device itself
 		return
 	}
 	open, r := placement.Prefer(c.liveMappings(d.key), func(n gateway.ID) bool { return n == c.self }), d.repairing()

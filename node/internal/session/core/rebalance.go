@@ -103,7 +103,7 @@ func (c *Core) runPlan(moves []placement.Transfer, linked []Successor) {
 // side may serve these devices by now, and a transfer would take them away.
 func (c *Core) mayRebalance() bool {
 	own := &c.world.Own
-	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.partition.outranked
+	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.policy().Outranked()
 }
 
 // rebalanceTargets returns the gateways that may get devices now, and the gateways that are overloaded or have not

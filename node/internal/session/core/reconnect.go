@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/vpn"
 )
 
@@ -184,17 +185,17 @@ func (c *Core) newAbsenceTest(r *reconnection) *peerTest {
 func (c *Core) testAbsent(r *reconnection) {
 	t := r.test
 	result := c.advancePeerTest(t)
-	if result == peerTestOpen {
+	if result == split.NoResult {
 		c.setTimer(timerReconnect, failoverInterval)
 		return
 	}
 	r.test = nil
-	r.trusted = result == peerTestPassed
+	r.trusted = result == split.Passed
 	if r.trusted {
 		c.startContact(r)
 		return
 	}
-	if result == peerTestTakenBack {
+	if result == split.TakenBack {
 		c.log.Warn(takenBackWarning)
 		clear(r.routes)
 	}

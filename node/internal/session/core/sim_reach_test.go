@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/node/internal/session/core/split"
 )
 
 // This file has the rule by which every history is judged: while a gateway with current rules that a device can reach
@@ -76,7 +78,7 @@ type faults struct {
 func (s *sim) noteFault() {
 	f := &s.faults
 	if age := s.now.Sub(f.last); age > 0 {
-		if age < sameSplit || slices.ContainsFunc(s.hosts, (*host).isFaulty) {
+		if age < split.SameSplit || slices.ContainsFunc(s.hosts, (*host).isFaulty) {
 			f.overlap = s.now
 		}
 	}

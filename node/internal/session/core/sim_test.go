@@ -226,7 +226,7 @@ func (s *sim) traceEffects(g *simGateway, in Input, effects []Effect) {
 		case Copy:
 			s.tracef("%s: copies %d sessions to %s", g.name, len(e.Devices), s.gateway(e.To.Node).name)
 		case Partition:
-			s.tracef("%s: partition state %d %s", g.name, g.core.partition.state, flagsOf(e))
+			s.tracef("%s: partition state %d %s", g.name, g.core.policy().State, flagsOf(e))
 		}
 	}
 }

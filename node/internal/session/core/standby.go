@@ -75,7 +75,7 @@ func (c *Core) isIdleRekey(d *device, serving placement.Session, e vpn.Event) bo
 		return false
 	}
 	settled := d.phase == Active && serving.Gateway == c.self && !serving.Claimed && serving.Silent.IsZero()
-	protected := !d.standby.holder.IsZero() && !d.imported && !c.partition.anyUnreachable
+	protected := !d.standby.holder.IsZero() && !d.imported && !c.policy().Split()
 	return settled && protected && !e.Initiator && isScheduledRekey(serving, e) &&
 		c.read.Activity(d.key).Idle > SilentAfter
 }

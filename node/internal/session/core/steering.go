@@ -60,8 +60,8 @@ func (c *Core) underWay(d *device) bool {
 
 // steer decides which gateway responds to an initiation that a device has sent to this gateway.
 func (c *Core) steer(in Initiation) {
-	if c.partition.muted { // the initiation ends the isolation
-		c.partition.deviceHeard = true
+	if c.policy().Muted { // the initiation ends the isolation
+		c.partition.evidence.Device = true
 		c.observe()
 	}
 	c.reviewBurst()

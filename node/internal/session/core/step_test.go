@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/session/core/split"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
@@ -152,8 +153,8 @@ func TestIdleGatewayTestsReceivingAfterItsClaims(t *testing.T) {
 	l.pass(100 * time.Millisecond)
 	claim := slices.IndexFunc(l.effects, func(e Effect) bool { _, is := e.(TakeOver); return is })
 	test := slices.IndexFunc(l.effects, func(e Effect) bool { h, _ := e.(Handshake); return h.Mode == Rehandshake })
-	if l.partition.state != trying {
-		t.Errorf("the partition state is %d, want trying", l.partition.state)
+	if l.policy().State != split.Trying {
+		t.Errorf("the partition state is %d, want Trying", l.policy().State)
 	}
 	if claim < 0 || test < claim {
 		t.Errorf("the takeover is effect %d and the handshake is effect %d, want both, in this order", claim, test)
@@ -297,10 +298,10 @@ func TestBackoffEndsWithTheFailure(t *testing.T) {
 	d := new(device)
 	silent := func(yield func(*device, time.Duration) bool) { yield(d, rehandshakeSilence) }
 	for failure := range 2 {
-		if len(r.due(&partition{failed: now}, silent, now)) != 1 {
+		if len(r.due(split.Policy{Rehandshakes: true, Failed: now}, silent, now)) != 1 {
 			t.Errorf("no re-handshake after failure %d", failure)
 		}
-		r.due(new(partition), silent, now.Add(time.Second)) // the gateway is back
+		r.due(split.Policy{Rehandshakes: true}, silent, now.Add(time.Second)) // the gateway is back
 		now = now.Add(10 * time.Second)
 	}
 }

@@ -1,4 +1,4 @@
-package core
+package split
 
 import (
 	"testing"
@@ -9,21 +9,33 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
+var startTime = time.Unix(1e9, 0)
+
+// aloneOfThree returns the observation of a gateway whose network works, and whose two peers fell silent at startTime.
+func aloneOfThree(now time.Time) observation {
+	return observation{
+		Evidence:        Evidence{Network: now},
+		sides:           sides{own: rank{gateways: 1}, other: rank{gateways: 2}, missing: rank{gateways: 2}},
+		standing:        Outnumbered,
+		moreUnreachable: now.Equal(startTime),
+	}
+}
+
 // A gateway whose peer tests are all undone by re-handshakes tests again at least every 16 minutes, also if it hears
 // devices in between.
 func TestBackOffEnds(t *testing.T) {
 	for _, presence := range []time.Duration{0, 5 * time.Minute} {
-		var i isolation
+		var m machine
 		var last time.Duration
 		for age := time.Duration(0); age < 3*time.Hour; age += time.Second {
 			now := startTime.Add(age)
-			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, outranked: true}, moreUnreachable: age == 0, network: now}
-			s.device = presence > 0 && age%presence == 0
-			if i.state == testingPeers {
-				s.peerTest = peerTestTakenBack
+			s := aloneOfThree(now)
+			s.Device = presence > 0 && age%presence == 0
+			if m.state == TestingPeers {
+				s.Test = TakenBack
 				last = age
 			}
-			i.observe(s, now)
+			m.step(s, now)
 			if age-last > 17*time.Minute {
 				t.Fatalf("with a device heard every %v, there is no peer test from %v to %v", presence, last, age)
 			}
@@ -36,27 +48,27 @@ func TestBackOffEnds(t *testing.T) {
 func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 	const heardAt = 10 * time.Second
 	const maxPeerTests = 5
-	alone := sides{anyUnreachable: true, outnumbered: true, outranked: true}
-	for name, result := range map[string]peerTestResult{"unanswered": peerTestUnanswered, "taken back": peerTestTakenBack} {
+	for name, result := range map[string]TestResult{"unanswered": Unanswered, "taken back": TakenBack} {
 		t.Run(name, func(t *testing.T) {
-			var i isolation
+			var m machine
 			peerTests := 0
 			for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
 				now := startTime.Add(age)
-				s := observation{sides: alone, moreUnreachable: age == 0, device: age == heardAt, network: now}
-				if i.state == testingPeers {
-					s.peerTest = result
+				s := aloneOfThree(now)
+				s.Device = age == heardAt
+				if m.state == TestingPeers {
+					s.Test = result
 					peerTests++
 				}
-				i.observe(s, now)
+				m.step(s, now)
 				if age < time.Second { // the gateway has not decided yet
 					continue
 				}
-				if want := age < heardAt; i.muted != want {
-					t.Fatalf("after %v, muted = %v, want %v", age, i.muted, want)
+				if want := age < heardAt; m.muted != want {
+					t.Fatalf("after %v, muted = %v, want %v", age, m.muted, want)
 				}
-				if i.mayClaim() {
-					t.Fatalf("after %v, the gateway may claim devices in state %d", age, i.state)
+				if (Policy{State: m.state}).Claims() {
+					t.Fatalf("after %v, the gateway may claim devices in state %d", age, m.state)
 				}
 				if peerTests > maxPeerTests {
 					t.Fatalf("%d peer tests in %v, want at most %d", peerTests, age, maxPeerTests)
@@ -66,27 +78,9 @@ func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 	}
 }
 
-// A gateway whose handshakes nobody answers stops drawing devices away before their serving gateways stop
-// re-handshaking.
-func TestTriesEndBeforeRehandshakes(t *testing.T) {
-	var i isolation
-	var last time.Duration
-	begin := time.Now()
-	for age := time.Duration(0); age < 3*rehandshakeEnd; age += time.Second {
-		now := begin.Add(age)
-		i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, network: now}, now)
-		if i.mayClaim() {
-			last = age
-		}
-	}
-	if last < firstRetry || last > rehandshakeEnd/2 {
-		t.Errorf("last try after %v, want between %v and %v", last, firstRetry, rehandshakeEnd/2)
-	}
-}
-
 // One list says which gateways are unreachable, for the partition state and for the engine.
 func TestUnreachable(t *testing.T) {
-	var p partition
+	var w Watch
 	var view peers.View
 	now := time.Now()
 	for _, step := range []struct {
@@ -106,10 +100,9 @@ func TestUnreachable(t *testing.T) {
 		step.member.ID = gateway.ID{2}
 		step.member.Key = []byte{1}
 		view = view.After(now, peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: step.member}})
-		const deviceHeard, initiated = false, false
-		p.observe(membership{self: gateway.ID{1}, view: view}, deviceHeard, initiated, now)
-		if p.anyUnreachable != step.want {
-			t.Errorf("%s: anyUnreachable = %v, want %v", step.name, p.anyUnreachable, step.want)
+		p := w.Observe(Members{Self: gateway.ID{1}, View: view}, Evidence{}, now)
+		if p.Split() != step.want {
+			t.Errorf("%s: Split() = %v, want %v", step.name, p.Split(), step.want)
 		}
 	}
 }
