@@ -96,7 +96,7 @@ func newGuard(db *badger.DB, dir string, verified []listedTable, health *Health,
 	if dir != "" {
 		g.deletes = db.Opts().NumCompactors > 0
 		g.logSize = 2 * db.Opts().MemTableSize
-		g.lastLog = newestLog(dir)
+		g.findLog()
 	}
 	return g
 }
@@ -385,9 +385,21 @@ func (g *guard) checkLog() {
 	if g.dir == "" || g.checkLogSize() == nil {
 		return
 	}
-	g.lastLog = max(g.lastLog, newestLog(g.dir)) // Badger deletes a full log some time after it has begun the next
+	g.findLog() // Badger deletes a full log some time after it has begun the next
 	if err := g.checkLogSize(); err != nil {
 		_ = g.report(logName(g.lastLog), err, lasting) // the caller asks for the refusal
+	}
+}
+
+// findLog notices that Badger has begun another log.
+func (g *guard) findLog() {
+	newest := newestLog(g.dir)
+	if newest <= g.lastLog {
+		return
+	}
+	g.lastLog = newest
+	if err := stopReadahead(filepath.Join(g.dir, logName(newest))); err != nil {
+		g.log.Debug("readahead stays on for the store's log", "error", err)
 	}
 }
 
