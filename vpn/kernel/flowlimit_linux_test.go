@@ -77,7 +77,7 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	if got := n.counted(n.gw); got != passed {
 		t.Errorf("after slow flows above the limits, %s packets have passed, want %s as before", got, passed)
 	}
-	if rules := n.in("nft", "list", "chain", "inet", "gatemesh0", "admit"); len(droppedAsTooFast.FindAllString(rules, -1)) != 3 {
+	if rules := n.in("nft", "list", "table", "inet", "gatemesh0"); len(droppedAsTooFast.FindAllString(rules, -1)) != 3 {
 		t.Errorf("floods of an address, by IPv4 and IPv6, and of a branch must be dropped before they are counted: %s", rules)
 	}
 	if set := n.in("nft", "list", "set", "inet", "gatemesh0", "flows_ipv4"); strings.Contains(set, "10.20.") {

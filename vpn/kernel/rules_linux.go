@@ -27,7 +27,12 @@ func tableOf(name string) string {
 
 // newTable returns the gateway's table for an interface.
 func newTable(name string, rules nft.Rules) nft.Table {
-	t := nft.Table{Name: tableOf(name), Chains: chains, Sets: []nft.Set{transitSet}, Rules: rules}
+	t := nft.Table{Name: tableOf(name), Chains: slices.Clone(chains), Sets: []nft.Set{transitSet}, Rules: rules}
+	for _, chain := range rules.Chains() {
+		if strings.HasPrefix(chain, branchChain) {
+			t.Chains = append(t.Chains, nftables.Chain{Name: chain})
+		}
+	}
 	for _, f := range nft.Families {
 		t.Sets = append(t.Sets, flowSet(f), rateSet(f), limitedSet(f))
 	}
@@ -81,6 +86,9 @@ var chains = []nftables.Chain{
 	{Name: "refuse"},  // those of them that are dropped
 	{Name: "excess"},  // first packets of flows beyond the limits
 }
+
+// branchChain begins the name of a chain that has the flow limits of one branch and address family.
+const branchChain = "branch_"
 
 // The chains that the table of open connections has too.
 var (
@@ -357,7 +365,7 @@ func flowLimitsFor(size int) flowLimits {
 // DroppedFlows returns the number of packets from the named interface that were dropped because they would have opened
 // a flow beyond the flow limits. The count restarts whenever the interface's nft table is written. DroppedFlows returns
 // 0 if the table cannot be read.
-func DroppedFlows(name string) (packets uint64) { return nft.Counted(tableOf(name), "admit") }
+func DroppedFlows(name string) (packets uint64) { return nft.Counted(tableOf(name), "excess") }
 
 // LimitedSources returns up to 256 sources of each family whose packets [DroppedFlows] has counted.
 func LimitedSources(name string) (sources []netip.Addr) {
@@ -400,19 +408,28 @@ func flowRules(c Config, limits flowLimits) (l nft.Rules) {
 	l.Add("flows", "first packets", nft.CtUnconfirmed, nft.InLink.Match(nft.Is, c.Name), nft.Jump("admit"))
 	drop := nft.Jump("excess")
 	for _, f := range nft.Families {
-		for _, networks := range c.Networks.ByDevice {
-			l.Add("admit", "rate of a branch", f.In(nft.Source, networks), tooFast(limits.branch), nft.Counter, drop)
-			l.Add("admit", "limit of a branch", f.In(nft.Source, networks), nft.FlowsOver(limits.branch), nft.Counter, drop)
+		branches := map[netip.Prefix]string{}
+		for i, networks := range c.Networks.ByDevice {
+			networks = f.Select(networks)
+			if len(networks) == 0 {
+				continue
+			}
+			chain := fmt.Sprintf("%s%s_%d", branchChain, f.Name, i)
+			for _, p := range networks {
+				branches[p] = chain
+			}
+			l.Add(chain, "rate of a branch", tooFast(limits.branch), nft.Counter, drop)
+			l.Add(chain, "limit of a branch", nft.FlowsOver(limits.branch), nft.Counter, drop)
+			l.Add(chain, "within the limit of a branch", nft.Accept)
 		}
 		// Keep branches out of the per-address set: a branch could fill it, and then no other address could start a
 		// flow.
-		l.Add("admit", "within the limit of a branch",
-			f.In(nft.Source, slices.Concat(c.Networks.ByDevice...)), nft.Accept)
+		l.Add("admit", "branches", f.GotoByAddress(nft.Source, branches))
 		l.Add("admit", "rate of an address", f.PerSource(rateSet(f), tooFast(limits.address)), nft.Counter, drop)
 		l.Add("admit", "within the limit", f.PerSource(flowSet(f), nft.FlowsUpTo(limits.address)), nft.Accept)
 		l.Add("excess", "record", f.RecordSource(limitedSet(f)))
 	}
 	l.Add("admit", "limit of an address", nft.Counter, drop)
-	l.Add("excess", "beyond a limit", nft.Drop)
+	l.Add("excess", "beyond a limit", nft.Counter, nft.Drop)
 	return l
 }

@@ -58,6 +58,9 @@ func goldenTable(t *testing.T) (declaration, rules string) {
 
 func script(l nft.Rules) string {
 	var b strings.Builder
+	for _, chain := range newTable("gatemesh0", l).Chains[len(chains):] {
+		fmt.Fprintf(&b, "add chain inet gatemesh0 %s\n", chain.Name)
+	}
 	for _, r := range l {
 		fmt.Fprintf(&b, "add rule inet gatemesh0 %s\n", r)
 	}
@@ -148,11 +151,15 @@ func TestTableEqualsItsText(t *testing.T) {
 	edges.Add("inner", "one each", nft.InLink.NotIn([]string{"eth0"}), nft.ToMAC([][6]byte{{2, 0, 0, 0, 0, 1}}))
 	edges.Add("inner", "none", nft.InLink.NotIn(nil), nft.Drop)
 	branches := Config{Name: "gatemesh0", Networks: Networks{ByDevice: slices.Collect(slices.Chunk(disjointPrefixes(512), 4))}}
+	touching := Config{Name: "gatemesh0", Networks: Networks{ByDevice: [][]netip.Prefix{
+		mustPrefixes("10.0.1.0/24 10.2.0.0/16"), mustPrefixes("10.0.0.0/24 10.2.0.0/24 10.2.7.0/24 255.0.0.0/8"),
+	}}}
 	for name, rules := range map[string]nft.Rules{
-		"every rule":    everyRule(),
-		"edges":         edges,
-		"many elements": firstRules(Config{Name: "gatemesh0", Networks: Networks{Routed: disjointPrefixes(2500)}}, hostLinks{}),
-		"many rules":    flowRules(branches, flowLimits{8192, 32768}),
+		"branches that touch": flowRules(touching, flowLimits{8192, 32768}),
+		"every rule":          everyRule(),
+		"edges":               edges,
+		"many elements":       firstRules(Config{Name: "gatemesh0", Networks: Networks{Routed: disjointPrefixes(2500)}}, hostLinks{}),
+		"many rules":          flowRules(branches, flowLimits{8192, 32768}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			enterNamespace(t)
@@ -257,5 +264,16 @@ func TestDescribeTable(t *testing.T) {
 	}
 	if strings.Contains(got, "elsewhere") {
 		t.Errorf("a chain of another table is listed:\n%s", got)
+	}
+}
+
+// A new flow passes the chain "admit", and at most one branch's chain.
+func TestBranchesAddNoRulesForOtherFlows(t *testing.T) {
+	admit := func(branches int) int {
+		c := Config{Name: "gatemesh0", Networks: Networks{ByDevice: slices.Collect(slices.Chunk(disjointPrefixes(branches), 2))}}
+		return strings.Count(script(flowRules(c, flowLimits{8192, 32768})), "add rule inet gatemesh0 admit ")
+	}
+	if one, many := admit(1), admit(1000); many != one {
+		t.Errorf("the chain admit has %d rules with 1,000 branches, want %d as with one", many, one)
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 const (
 	batchTimeout       = 30 * time.Second // a batch takes milliseconds
-	elementsPerMessage = 1000             // an element takes up to 44 bytes, and a netlink attribute holds up to 64 KiB
+	elementsPerMessage = 500              // an element takes up to 80 bytes, and a netlink attribute holds up to 64 KiB
 	anonymousSet       = "__set%d"        // the kernel chooses the number
 	tableUserdata      = 6                // NFTA_TABLE_USERDATA
 )
@@ -96,6 +96,9 @@ func (b *batch) addSet(s Set) (id uint32) {
 		a.Uint32(unix.NFTA_SET_KEY_LEN, s.KeyType.Bytes)
 		nest(a, unix.NFTA_SET_DESC, func(a *attributes) { a.Uint32(unix.NFTA_SET_DESC_SIZE, uint32(s.Size)) })
 		a.Bytes(unix.NFTA_SET_USERDATA, userdata.AppendUint32(nil, userdata.NFTNL_UDATA_SET_KEYBYTEORDER, byteOrder))
+		if s.Flags&unix.NFT_SET_MAP != 0 {
+			a.Uint32(unix.NFTA_SET_DATA_TYPE, unix.NFT_DATA_VERDICT)
+		}
 		if s.Timeout > 0 {
 			a.Uint64(unix.NFTA_SET_TIMEOUT, uint64(s.Timeout.Milliseconds()))
 		}
@@ -114,6 +117,9 @@ func (b *batch) addLookup(l *lookup) expr.Any {
 	if l.intervals {
 		head.Flags |= unix.NFT_SET_INTERVAL
 	}
+	if l.verdicts {
+		head.Flags |= unix.NFT_SET_MAP
+	}
 	id := b.addSet(head)
 	for elements := range slices.Chunk(l.elements, elementsPerMessage) {
 		b.add(unix.NFT_MSG_NEWSETELEM, netlink.Create, func(a *attributes) {
@@ -126,13 +132,24 @@ func (b *batch) addLookup(l *lookup) expr.Any {
 			})
 		})
 	}
-	return &expr.Lookup{SourceRegister: 1, SetName: anonymousSet, SetID: id, Invert: l.invert}
+	return &expr.Lookup{
+		SourceRegister: 1, SetName: anonymousSet, SetID: id, Invert: l.invert,
+		DestRegister: unix.NFT_REG_VERDICT, IsDestRegSet: l.verdicts,
+	}
 }
 
 func encodeElement(a *attributes, e nftables.SetElement) {
 	nest(a, unix.NFTA_SET_ELEM_KEY, func(a *attributes) { a.Bytes(unix.NFTA_DATA_VALUE, e.Key) })
 	if e.IntervalEnd {
 		a.Uint32(unix.NFTA_SET_ELEM_FLAGS, unix.NFT_SET_ELEM_INTERVAL_END)
+	}
+	if v := e.VerdictData; v != nil {
+		nest(a, unix.NFTA_SET_ELEM_DATA, func(a *attributes) {
+			nest(a, unix.NFTA_DATA_VERDICT, func(a *attributes) {
+				a.Int32(unix.NFTA_VERDICT_CODE, int32(v.Kind))
+				a.String(unix.NFTA_VERDICT_CHAIN, v.Chain)
+			})
+		})
 	}
 }
 

@@ -68,6 +68,18 @@ func (l *Rules) Add(chain, purpose string, terms ...Term) {
 	*l = append(*l, Rule{chain, fmt.Sprintf("%s %.4x", purpose, sha256.Sum256([]byte(text))), text, terms})
 }
 
+// Chains returns the names of the chains that have rules, in the order of their first rules.
+func (l Rules) Chains() (names []string) {
+	seen := map[string]bool{}
+	for _, r := range l {
+		if !seen[r.chain] {
+			seen[r.chain] = true
+			names = append(names, r.chain)
+		}
+	}
+	return names
+}
+
 // textsByComment maps the comment of each rule to its text.
 func (l Rules) textsByComment() map[string]string {
 	texts := make(map[string]string, len(l))
@@ -136,13 +148,22 @@ func (t Table) InPlace() bool {
 		return false
 	}
 	same := func(h *nftables.Rule, r Rule) bool { return hasComment(h, r.comment) }
+	want := map[string]Rules{}
+	for _, r := range t.Rules {
+		want[r.chain] = append(want[r.chain], r)
+	}
 	for _, c := range t.Chains {
-		chain, err := s.conn.ListChain(table, c.Name)
-		if err != nil || (c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept)) {
+		if !slices.EqualFunc(s.rules(table, c.Name), want[c.Name], same) {
 			return false
 		}
-		want := slices.DeleteFunc(slices.Clone(t.Rules), func(r Rule) bool { return r.chain != c.Name })
-		if !slices.EqualFunc(s.rules(table, c.Name), want, same) {
+		if c.Hooknum == nil && len(want[c.Name]) > 0 {
+			continue // it exists, and has no policy
+		}
+		chain, err := s.conn.ListChain(table, c.Name)
+		if err != nil {
+			return false
+		}
+		if c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept) {
 			return false
 		}
 	}

@@ -3,6 +3,7 @@ package nft
 import (
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"regexp"
@@ -37,6 +38,7 @@ type lookup struct {
 	intervals bool
 	elements  []nftables.SetElement
 	invert    bool
+	verdicts  bool // the set is a verdict map
 }
 
 func newTerm(text string, exprs ...expr.Any) Term { return Term{text: text, exprs: exprs} }
@@ -467,6 +469,39 @@ func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix
 	return t
 }
 
+// GotoByAddress continues in the chain of the prefix that contains the address, and does not return from there. It takes
+// one lookup for any number of prefixes. If prefixes overlap, the widest decides.
+func (f Family) GotoByAddress(a AddressField, chains map[netip.Prefix]string) Term {
+	prefixes := f.Select(slices.SortedFunc(maps.Keys(chains), netip.Prefix.Compare))
+	if len(prefixes) == 0 {
+		return Term{}
+	}
+	var texts []string
+	var ranges []netipx.IPRange
+	var verdicts []*expr.Verdict
+	for _, p := range prefixes {
+		if len(ranges) > 0 && ranges[len(ranges)-1].Contains(p.Addr()) {
+			continue // the kernel refuses intervals that overlap
+		}
+		texts = append(texts, p.Masked().String()+" : goto "+chains[p])
+		ranges = append(ranges, netipx.RangeOfPrefix(p))
+		verdicts = append(verdicts, &expr.Verdict{Kind: expr.VerdictGoto, Chain: chains[p]})
+	}
+	elements := intervalElements(ranges)
+	for i := range elements {
+		if !elements[i].IntervalEnd {
+			elements[i].VerdictData = verdicts[0]
+			verdicts = verdicts[1:]
+		}
+	}
+	return Term{
+		text:   fmt.Sprintf("%s %s vmap %s", f.header, a, braced(texts)),
+		family: f.number,
+		exprs:  []expr.Any{f.loadAddress(a)},
+		lookup: &lookup{keyType: f.AddressType, intervals: true, elements: elements, verdicts: true},
+	}
+}
+
 func (f Family) loadAddress(a AddressField) *expr.Payload {
 	load := &expr.Payload{
 		DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: f.sourceOffset, Len: f.AddressType.Bytes,
@@ -477,8 +512,8 @@ func (f Family) loadAddress(a AddressField) *expr.Payload {
 	return load
 }
 
-// intervalElements returns the start and the exclusive end of each range. The ranges must be ascending and not
-// adjacent.
+// intervalElements returns the start and the exclusive end of each range. The ranges must be ascending and
+// disjoint.
 func intervalElements(ranges []netipx.IPRange) (elements []nftables.SetElement) {
 	if first := ranges[0].From(); !first.IsUnspecified() { // the gap before the first range
 		elements = append(elements, nftables.SetElement{Key: make([]byte, first.BitLen()/8), IntervalEnd: true})
