@@ -31,9 +31,9 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	booted := e.NewKeys && !e.Rekey
 	c.heardBackupPeer(booted)
 	row, served := c.table.Serving(e.Device)
-	servedElsewhere := served && row.Gateway != c.self && c.lives(row.Gateway) && c.peek(e.Device).phase == None
-	if servedElsewhere && !changed && !booted {
-		return // an ordinary keepalive, for which the device needs no record
+	ordinary := !changed && !booted
+	if ordinary && served && c.isLeftToPeer(row) {
+		return // a keepalive, for which the device needs no record
 	}
 	d := c.device(e.Device)
 	direct, usable := vpn.Route{}, false
@@ -49,20 +49,31 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	if e.Rekey && c.mayHideReboot(d) {
 		c.setDeviceTimer(d, timerReboot, keepaliveWait)
 	}
-	switch silent := row.Gateway == c.self && !c.heardWithin(d.key, SilentAfter); {
+	silent := row.Gateway == c.self && !c.heardWithin(d.key, SilentAfter)
+	callsInVain := d.phase.sends() && d.unanswered
+	switch {
 	case booted:
 		c.reportChange(d.key, e.Initiated.UnixMilli())
 		c.noteBoot(d, c.self, e.Initiated.UnixMilli(), wasOpen)
-	case !served, !c.lives(row.Gateway), changed && row.Claimed:
+	case !served, !c.lives(row.Gateway): // the device is online, and nobody serves it
+		c.notePresence(d, presence{})
+	case changed && row.Claimed: // the claim may go to the device's former address
 		c.notePresence(d, presence{})
 	case row.Gateway == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
 		c.notePresence(d, presence{moved: true})
-	// the initiations go to a mapping that the NAT has forgotten
-	case changed && d.unanswered && d.phase.sends() && usable:
+	case changed && callsInVain && usable: // the initiations go to a mapping that the NAT has forgotten
 		c.handshake(d, AtBackupPeer, direct)
 	case silent:
 		c.suspectReload(d, row)
 	}
+}
+
+// isLeftToPeer reports whether the row's gateway is a live peer, and this gateway has no keys for the row's device.
+func (c *Core) isLeftToPeer(row placement.Session) bool {
+	if row.Gateway == c.self || !c.lives(row.Gateway) {
+		return false
+	}
+	return c.peek(row.Device).phase == None
 }
 
 // suspectReload notes a presence for one of this gateway's devices, if the endpoint in the device's file may be dead. A
@@ -85,12 +96,15 @@ func (c *Core) suspectReload(d *device, row placement.Session) {
 
 // hasMoved reports whether a device has changed networks while its session still has the old address. The arguments
 // "was" and "is" are the previous and the current address of the device's backup peer.
-//
-// Two conditions must hold. First, the current address differs from the session's address, within the same IP version.
-// That alone also happens behind a balancer. So second, the backup peer's address has changed or, if it had no previous
-// address, the session is silent.
 func hasMoved(was, is, session netip.Addr, silent bool) bool {
-	return (was.IsValid() || silent) && was != is && is != session && is.BitLen() == session.BitLen()
+	if is == session || is.BitLen() != session.BitLen() {
+		return false // a device with both IP versions has two addresses in one network
+	}
+	// The addresses also differ behind a balancer, so a second sign is needed.
+	if !was.IsValid() {
+		return silent
+	}
+	return was != is
 }
 
 // backupRoute returns the route through this gateway's NAT mapping for a device, and whether this gateway may use it.
@@ -199,16 +213,21 @@ func (c *Core) mayBeLate(d *device, p path, wasOpen bool) bool {
 	}
 	first := !wasOpen || fromEarlierBoot(p)
 	own := c.own(d)
-	sameRoute := p.gateway.Value() == c.self && own.Proxy.IsZero() && !c.isVirtual(own.Local) && !c.isBalanced(own)
-	switch {
-	case sameRoute && p.addr().Addr() == own.Endpoint.Addr() && p.port != own.Endpoint.Port():
-		return false // all peers of a client share one socket
-	case c.connectsUnaided(d):
+	hasOtherPort := p.addr().Addr() == own.Endpoint.Addr() && p.port != own.Endpoint.Port()
+	if hasOtherPort && p.gateway.Value() == c.self && c.sendsToOwnAddress(own) {
+		return false // all peers of a client share one socket, so the client has opened a new one
+	}
+	if c.connectsUnaided(d) {
 		return first || c.burst.within(stableAfter, c.now)
 	}
 	return first && slices.ContainsFunc(c.mappings(d.key).open, func(other path) bool {
 		return other.gateway != p.gateway && c.lives(other.gateway.Value()) && !fromEarlierBoot(other)
 	})
+}
+
+// sendsToOwnAddress reports whether the device of one of this gateway's rows sends where its backup peer would.
+func (c *Core) sendsToOwnAddress(own placement.Session) bool {
+	return own.Proxy.IsZero() && !c.isVirtual(own.Local) && !c.isBalanced(own)
 }
 
 // mayHideReboot reports whether a rekey of this gateway's backup peer may be a reboot after which the device needs help.
@@ -312,52 +331,100 @@ const (
 
 func (f presenceFacts) decide() presenceAction {
 	switch {
-	case f.served, f.fixed, f.outranked && !f.booted, f.age-f.waited > presenceTTL:
+	case f.served, f.fixed: // the device needs no help
+		return ignorePresence
+	case f.outranked && !f.booted: // backup peers send keepalives while the other side serves the device, too
+		return ignorePresence
+	case f.age-f.waited > presenceTTL:
 		return ignorePresence
 	case f.late:
 		return awaitKeepalive
 	case f.queued:
 		return awaitBurst
-	case f.held, f.answered && f.age < answeredWait, f.awaitsLast && f.age < lastPathWait:
+	case f.held:
+		return decideAgain
+	case f.answered && f.age < answeredWait: // the device's own handshake may still succeed
+		return decideAgain
+	case f.awaitsLast && f.age < lastPathWait:
 		return decideAgain
 	}
 	return dialNow
 }
 
 func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFacts {
-	file := c.fileOf(d.key)
-	p := c.policy()
-	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
 	f := presenceFacts{
 		age:        c.now.Sub(n.at),
 		waited:     n.waited,
 		booted:     n.boot != 0,
-		outranked:  p.Outranked(),
-		fixed:      hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Gateway) && c.lives(c.entryOf(row)),
-		held:       p.HoldsBack(row.Gateway),
+		outranked:  c.policy().Outranked(),
+		fixed:      c.reachesFixedEntry(d, row),
+		held:       c.holdsPresence(n, row),
 		awaitsLast: c.awaitsLastPath(d, row),
 	}
 	if f.booted { // both timestamps are of the device's clock
 		received, _ := c.table.Timestamps(d.key)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
-		f.held = p.HoldsBackRequester(row.Gateway)
 	}
-	// this gateway may be about to learn that others have taken over
-	rejoins := p.State == split.Rejoining && row.Gateway == c.self
-	f.held = f.held || rejoins || c.world.Own.Starting || c.world.Own.Silenced
-	doubt := f.booted || (n.reloaded && !c.underWay(d))
-	if n.moved {
-		to, usable := c.backupRoute(d)
-		doubt = usable && to.Addr.Addr() != row.Endpoint.Addr() && !c.underWay(d)
+	switch {
+	case row.Gateway != c.self, row.Claimed:
+	case !c.castsDoubt(d, n, row):
+		f.served = true
+	case c.heardWithin(d.key, f.age): // the session has worked since the presence
+		f.served = true
+	case f.answered: // the keys may be of this boot
+		f.served = c.keyedWithin(d.key, f.age+sameBoot)
 	}
-	f.served = row.Gateway == c.self && !row.Claimed &&
-		(!doubt || c.heardWithin(d.key, f.age) || (f.answered && c.keyedWithin(d.key, f.age+sameBoot)))
 	// the backup peer's initiation may have waited in a queue since the main peer connected
 	responseLost := f.answered && !c.keyedWithin(d.key, f.age+dialRetry)
-	f.late = n.late && !responseLost && d.phase == Active && c.heardWithin(d.key, keepaliveWait)
+	if n.late && !responseLost {
+		f.late = d.phase == Active && c.heardWithin(d.key, keepaliveWait)
+	}
+	// Neither a change of network nor a failover waits for a burst.
 	failsOver := row.Claimed || (!row.Gateway.IsZero() && row.Gateway != c.self)
-	f.queued = c.inBurst() && !n.moved && !failsOver && c.connectsUnaided(d)
+	if !n.moved && !failsOver {
+		f.queued = c.inBurst() && c.connectsUnaided(d)
+	}
 	return f
+}
+
+// reachesFixedEntry reports whether a device does not roam, and can contact its live entry gateway by itself.
+func (c *Core) reachesFixedEntry(d *device, row placement.Session) bool {
+	if row.Roaming != placement.Fixed {
+		return false
+	}
+	if f := c.fileOf(d.key); clientkind.Of(f.Kind).OmitsEndpoint(len(f.Backups) > 0) {
+		return false // it waits for a gateway to call
+	}
+	return c.lives(row.Gateway) && c.lives(c.entryOf(row))
+}
+
+// holdsPresence reports whether this gateway must wait before it takes the row's device over because of a presence.
+func (c *Core) holdsPresence(n presence, row placement.Session) bool {
+	switch p := c.policy(); {
+	case c.world.Own.Starting, c.world.Own.Silenced:
+		return true
+	case p.State == split.Rejoining && row.Gateway == c.self: // it may be about to learn that others have taken over
+		return true
+	case n.boot != 0:
+		return p.HoldsBackRequester(row.Gateway)
+	default:
+		return p.HoldsBack(row.Gateway)
+	}
+}
+
+// castsDoubt reports whether a presence suggests that the device's session at this gateway no longer works.
+func (c *Core) castsDoubt(d *device, n presence, row placement.Session) bool {
+	switch {
+	case n.moved:
+		to, usable := c.backupRoute(d)
+		if !usable || to.Addr.Addr() == row.Endpoint.Addr() { // the session has followed the device meanwhile
+			return false
+		}
+		return !c.underWay(d)
+	case n.boot != 0:
+		return true
+	}
+	return n.reloaded && !c.underWay(d)
 }
 
 // awaitsLastPath reports whether a device should return to its last gateway but has no NAT mapping for it yet. A waking

@@ -200,8 +200,8 @@ func (c *Core) review() {
 	w := &c.world
 	c.reviewed = reviewed{w.Own, w.Settings, w.Virtual, Successors(w.Peers), c.steering.overflow}
 	holdersChanged := !slices.EqualFunc(w.Virtual, was.virtual, vip.Status.Equal)
-	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow ||
-		!slices.Equal(c.reviewed.successors, was.successors) {
+	peersChanged := c.reviewed.overflow != was.overflow || !slices.Equal(c.reviewed.successors, was.successors)
+	if holdersChanged || peersChanged || w.Settings != was.settings { // all that the order of successors depends on
 		c.emit(SuccessorsChanged{})
 		c.startSessionReview()
 	}
@@ -217,8 +217,11 @@ func (c *Core) review() {
 	}
 	if w.Own.Standby != was.own.Standby {
 		c.moves.demoted = w.Own.Standby
+		if c.moves.demoted {
+			c.planRound(0)
+		}
 	}
-	if (w.Own.Standby && !was.own.Standby) || (w.Own.Evacuates() && !was.own.Evacuates()) {
+	if w.Own.Evacuates() && !was.own.Evacuates() {
 		c.planRound(0)
 	}
 }

@@ -156,9 +156,17 @@ func (c *Core) tidy() {
 	}
 }
 
+// isIdle reports whether the record holds nothing, and nothing refers to it.
 func (d *device) isIdle() bool {
-	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history) == 0 &&
-		d.decision == nil && d.dial == nil
+	switch {
+	case d.phase != None:
+		return false
+	case d.queues != 0, len(d.timers) > 0: // a later step will use the record
+		return false
+	case d.decision != nil, d.dial != nil:
+		return false
+	}
+	return len(d.history) == 0
 }
 
 // The bits of device.queues.

@@ -48,7 +48,10 @@ func (t *dialTarget) hasName() bool {
 
 // due returns when to check the device next, or false if no check is needed until a packet for it arrives.
 func (t *dialTarget) due() (time.Time, bool) {
-	if t.owed > 0 || t.wanted || (t.persistent && t.attempts < quickDials) {
+	switch {
+	case t.owed > 0, t.wanted:
+		return t.checked.Add(dialRetry), true
+	case t.persistent && t.attempts < quickDials:
 		return t.checked.Add(dialRetry), true
 	}
 	return t.checked.Add(slowDialRetry), t.persistent
@@ -119,8 +122,12 @@ func (c *Core) onWanted(k model.Key) {
 // queueDial adds a device whose timer has fired to the next round.
 func (c *Core) queueDial(d *device, fired timerKind) {
 	if t := d.dial; t != nil {
-		t.checkDue = t.checkDue || fired == timerDial
-		t.lookupDue = t.lookupDue || fired == timerLookup
+		if fired == timerDial {
+			t.checkDue = true
+		}
+		if fired == timerLookup {
+			t.lookupDue = true
+		}
 		c.toDial.add(d)
 		if !c.timers.running(timerDialRound) {
 			c.setTimer(timerDialRound, 0)
@@ -156,10 +163,15 @@ func (c *Core) dialRound() {
 // mayDial reports whether this gateway may initiate handshakes with devices that no gateway serves.
 func (c *Core) mayDial() bool {
 	c.observeAgain()
-	electing := slices.ContainsFunc(c.world.Virtual, func(v vip.Status) bool {
-		return v.Holder.IsZero() && len(v.Next) > 0
-	})
-	return c.ready() && !c.world.Own.Silenced && !electing && c.policy().State != split.Yielding
+	if !c.ready() || c.world.Own.Silenced {
+		return false
+	}
+	if c.policy().State == split.Yielding { // the other side may serve them
+		return false
+	}
+	// The choice of the initiator depends on the holders; see chooseInitiator.
+	electing := func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 }
+	return !slices.ContainsFunc(c.world.Virtual, electing)
 }
 
 // initiators returns the gateways that accept devices, the oldest member first.
@@ -259,9 +271,17 @@ func (c *Core) retryLastAddress(d *device) {
 // looked up.
 func (c *Core) stillSilent(d *device) bool {
 	row, listed := c.table.Serving(d.key)
-	return listed && d.phase.tries() && (row.Gateway == c.self || !c.lives(row.Gateway)) &&
-		row.Handshake.Equal(d.dial.before.Handshake) && c.world.Wall.Sub(row.Handshake) < sessionLife &&
-		!c.heardWithin(d.key, responseWait) && !c.underWay(d) && !c.world.Own.stopping()
+	switch {
+	case !listed, !d.phase.tries(), c.world.Own.stopping():
+		return false
+	case row.Gateway != c.self && c.lives(row.Gateway): // another gateway has it
+		return false
+	case !row.Handshake.Equal(d.dial.before.Handshake): // it has responded since the lookup
+		return false
+	case c.world.Wall.Sub(row.Handshake) >= sessionLife: // checkDialTarget takes over from here
+		return false
+	}
+	return !c.heardWithin(d.key, responseWait) && !c.underWay(d)
 }
 
 // dialUnserved sends one initiation to a device, unless a gateway serves the device or is about to.

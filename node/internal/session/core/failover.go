@@ -108,9 +108,13 @@ func (c *Core) reviewFailover() {
 		c.onPartitionState(was)
 	}
 	c.rehandshakeSilent()
-	if f.test != nil || (waiting && !p.Muted && p.State != split.Yielding) {
+	mayGoOn := waiting && !p.Muted
+	switch {
+	case f.test != nil:
 		c.setTimerOnce(timerFailover, failoverInterval)
-	} else if c.rehandshakes.wanted(p, c.now) || (waiting && !p.Muted) {
+	case mayGoOn && p.State != split.Yielding:
+		c.setTimerOnce(timerFailover, failoverInterval)
+	case mayGoOn, c.rehandshakes.wanted(p, c.now): // Yielding can last for hours
 		c.setTimerOnce(timerFailover, rehandshakeInterval)
 	}
 }
@@ -246,9 +250,12 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		if entry := c.entryOf(row); entry != c.self {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		}
-		_, allowed := c.read.Device(d.key)
-		if !allowed || !c.read.Activity(d.key).HasImport || (why == GatewayDown && c.mayLockOut(row)) {
-			if allowed && !d.phase.tries() {
+		if _, allowed := c.read.Device(d.key); !allowed {
+			continue
+		}
+		unsafeCopy := why == GatewayDown && c.mayLockOut(row)
+		if unsafeCopy || !c.read.Activity(d.key).HasImport {
+			if !d.phase.tries() {
 				c.enter(d, Initiating, why, row.Gateway)
 			}
 			c.handshake(d, why, route)

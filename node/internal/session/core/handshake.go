@@ -123,10 +123,15 @@ func (c *Core) rehandshakeSilent() {
 		if p.Split() && wasBusy(a) {
 			d.foreignKeys = true
 		}
-		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.Failed) ||
-			!c.lives(c.fileOf(d.key).Gateway) {
-			c.rehandshake(d, WentSilent)
+		switch {
+		case !onlyGoodbyes:
+		case a.Silence <= idleAfter: // it is not idle
+		case a.KeyAge > c.now.Sub(p.Failed): // it has had no handshake since the stop
+		case !c.lives(c.fileOf(d.key).Gateway): // it may be configured for the stopped gateway
+		default:
+			continue
 		}
+		c.rehandshake(d, WentSilent)
 	}
 }
 
@@ -232,7 +237,10 @@ func (r *rehandshakes) recent(p split.Policy, now time.Time) bool {
 // exited.
 func (r *rehandshakes) urgent(p split.Policy, now time.Time) bool {
 	age := now.Sub(p.Changed)
-	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.Split() || r.backlog))
+	if p.Split() || r.backlog { // devices may still be waiting for theirs
+		return age < rehandshakeEnd
+	}
+	return age < rehandshakeLinger
 }
 
 // continueRound reports whether a round is under way, or begins now.
@@ -273,7 +281,11 @@ func (r *rehandshakes) examine(p split.Policy, silences iter.Seq2[*device, time.
 		if tries != givesWay && recent && !urgent {
 			tries = reminds
 		}
-		if !recent && (tries == givesWay || silent > idleAfter || s.attempts >= quickRehandshakes) {
+		switch {
+		case recent:
+		case tries == givesWay:
+			continue
+		case silent > idleAfter, s.attempts >= quickRehandshakes: // later, only busy devices get the quick attempts
 			continue
 		}
 		if min(silent, now.Sub(s.at)) >= tries.backoff(s.attempts) {
@@ -305,11 +317,17 @@ func (r *rehandshakes) endRound(p split.Policy, now time.Time) (due []*device) {
 
 // update records that the device has been silent for the given time, and returns how hard this gateway's side tries.
 func (r *rehandshakes) update(s *silence, p split.Policy, silent time.Duration, now time.Time) persistence {
-	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(s.began) > stayTime)
+	untried := s.at.IsZero()
+	if lastHeard := now.Add(-silent); untried && lastHeard.Sub(s.began) > stayTime {
+		s.stayed = true
+	}
 	last := s.found
 	s.found = now
 	outranked := p.Outranked() || r.lacksExits
-	if outranked && !s.stayed && !(p.PeersDead && s.at.IsZero()) {
+	switch {
+	case !outranked, s.stayed:
+	case p.PeersDead && untried: // there seems to be nobody to give way to, so the first attempt does not wait
+	default:
 		return givesWay
 	}
 	if now.Sub(last) > rehandshakeReset {
@@ -412,7 +430,10 @@ func (c *Core) guardAgainstRival(d *device, serving placement.Session, e vpn.Eve
 		d.foreignKeys = false
 		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
 	}
-	if moved || (e.Initiator && c.policy().Split() && !c.policy().Outranked()) {
+	switch p := c.policy(); {
+	case moved:
+		c.repeatKeepalive(d)
+	case e.Initiator && p.Split() && !p.Outranked(): // the device may come from the other side
 		c.repeatKeepalive(d)
 	}
 	justReturned := func(g peers.Gateway) bool {

@@ -14,8 +14,13 @@ import (
 // address has moved. As long as the address has not moved, only the mesh may be cut, and the gateway may still be
 // serving the device. A claim would then interrupt that working session when the partition heals.
 func (c *Core) awaitsHolder(row placement.Session) bool {
-	v := c.virtualOf(row)
-	if !v.Holder.IsZero() || len(v.Next) == 0 || c.policy().Standing == split.Outnumbered || !c.policy().IsUnreachable(row.Gateway) {
+	if v := c.virtualOf(row); !v.Holder.IsZero() || len(v.Next) == 0 { // it has moved, or never will
+		return false
+	}
+	if !c.policy().IsUnreachable(row.Gateway) { // the gateway has exited
+		return false
+	}
+	if c.policy().Standing == split.Outnumbered { // this side waits for a peer test instead
 		return false
 	}
 	return row.Roaming.IgnoresPaths() || len(c.liveMappings(row.Device)) == 0
@@ -25,8 +30,13 @@ func (c *Core) awaitsHolder(row placement.Session) bool {
 // on the given route only because a virtual address has moved, and the old route still works. Rerouting now would send
 // replies along the new route before its proxy channel is open.
 func (c *Core) awaitsHolderReview(own placement.Session, r vpn.Route) bool {
-	return c.isVirtual(own.Local) && r.Local == own.Local && r.Addr == own.Endpoint && r.Proxy != own.Entry() &&
-		c.lives(own.Entry())
+	if !c.isVirtual(own.Local) {
+		return false
+	}
+	if r.Local != own.Local || r.Addr != own.Endpoint { // the device itself has moved
+		return false
+	}
+	return r.Proxy != own.Entry() && c.lives(own.Entry())
 }
 
 // reviewHolders changes the routes that lead through former holders of virtual addresses. It runs when an address has

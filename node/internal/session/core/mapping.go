@@ -116,8 +116,13 @@ func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (le
 	if i < 0 || was == is || was.gateway != is.gateway {
 		return false
 	}
-	return p.open[i].ip == was.ip && (is.ip != was.ip || p.open[i].port == was.port) &&
-		p.set(self, netip.AddrPort{}, time.Time{})
+	if p.open[i].ip != was.ip { // the mapping is not from the network that the session has left
+		return false
+	}
+	if is.ip == was.ip && p.open[i].port != was.port { // the NAT gives each gateway its own port, and only one has changed
+		return false
+	}
+	return p.set(self, netip.AddrPort{}, time.Time{})
 }
 
 // setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address

@@ -61,7 +61,11 @@ func (c *Core) rehandshakeAt(from netip.AddrPort) {
 			pause = yieldPause
 		}
 	}
-	if own := c.own(d); !own.Released && own.Endpoint == from && !d.phase.leaves() && c.mayReact(d, pause) {
+	own := c.own(d)
+	if own.Released || d.phase.leaves() { // the device is another gateway's concern
+		return
+	}
+	if own.Endpoint == from && c.mayReact(d, pause) {
 		c.onForeignKeys(d, own)
 	}
 }

@@ -133,7 +133,13 @@ func (c *Core) wantedGateway(d *device, own placement.Session, r *round) (Succes
 	case c.misplaced(d):
 		preferred := c.preferred(d.key)
 		return withRoom(c.firstOf(own, where(r.linked, func(n gateway.ID) bool {
-			return preferred(n) && r.prefer[n] > 0 && !c.attempted(d, n) && (c.proxiesWell(n) || c.reaches(n, own))
+			if !preferred(n) || r.prefer[n] <= 0 {
+				return false
+			}
+			if c.attempted(d, n) {
+				return false
+			}
+			return c.proxiesWell(n) || c.reaches(n, own)
 		})), r.prefer), Preferred
 	}
 	return r.balanced[d], Rebalanced
@@ -296,13 +302,19 @@ func (c *Core) awaitsRelief() bool {
 	return false
 }
 
-// mayServe reports whether a successor may reach one of this gateway's devices, directly or through a proxy. A
-// device whose backup peers reach this gateway, but not the successor, is probably kept from the successor by a firewall.
+// mayServe reports whether a successor may reach one of this gateway's devices, directly or through a proxy.
 func (c *Core) mayServe(to gateway.ID, own placement.Session) bool {
+	if c.entryOf(own) != c.self || c.canProxy(to) { // the entry gateway can be its proxy
+		return true
+	}
 	paths := c.mappings(own.Device)
-	blocked := c.fileListsBackup(own.Device, to) && paths.has(c.self) && !paths.has(to)
-	follows := !blocked && (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
-	return follows || c.entryOf(own) != c.self || c.canProxy(to)
+	if c.fileListsBackup(own.Device, to) && paths.has(c.self) && !paths.has(to) {
+		return false // the backup peers reach only this gateway, so a firewall probably blocks the successor
+	}
+	if c.nonRoaming(own) && !c.reaches(to, own) {
+		return false
+	}
+	return c.maySendDirectly(to, own)
 }
 
 // keepNonRoaming reports whether a device must stay here because the successor can reach it neither directly nor
@@ -337,7 +349,10 @@ func (c *Core) RemainingProxied(channels []vpn.Channel, left map[model.Key]bool)
 // HasLeft reports whether another gateway serves a device, without this gateway's help.
 func (c *Core) HasLeft(k model.Key) bool {
 	row, served := c.table.Serving(k)
-	return served && row.Gateway != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
+	if !served || row.Gateway == c.self || row.Proxy == c.self {
+		return false
+	}
+	return !c.peek(k).phase.leaves() // until then, this gateway forwards the packets for the device
 }
 
 // OnlyProxies reports whether this gateway is a device's proxy, and does not wait for the confirmation of its own

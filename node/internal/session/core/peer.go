@@ -50,7 +50,10 @@ func (o outage) mayBeBrief(end time.Time) bool {
 
 // wasBrief reports whether the same process is back soon, so that the gateway's own devices need not wait to return.
 func (o outage) wasBrief(g peers.Gateway) bool {
-	return g.Presence == peers.Up && g.Takes() && g.Report.Incarnation == o.incarnation && o.mayBeBrief(g.TakesSince)
+	if g.Presence != peers.Up || !g.Takes() {
+		return false
+	}
+	return g.Report.Incarnation == o.incarnation && o.mayBeBrief(g.TakesSince)
 }
 
 // peer returns the record of another gateway, and adds the record if there is none.

@@ -209,7 +209,13 @@ func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 // row is the device's latest row after a merge. That happens if a split heals during a peer test: this gateway sees
 // that the testing gateway has the device, and the testing gateway then withdraws.
 func (c *Core) isLeftByPeerTest(d *device, row placement.Session) bool {
-	if row.Gateway != c.self || !row.Released || row.Withdrawn() || d.phase != None || d.takeover != nil {
+	if row.Gateway != c.self || !row.Released {
+		return false
+	}
+	if row.Withdrawn() { // this gateway was the one that tested
+		return false
+	}
+	if d.phase != None || d.takeover != nil { // it is about to get the device anyway
 		return false
 	}
 	_, allowed := c.read.Device(d.key)

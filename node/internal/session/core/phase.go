@@ -115,14 +115,23 @@ func (c *Core) applyRow(d *device) {
 	case d.phase.leaves() && d.move.lingers && !row.Claimed: // see endLinger
 	case !row.Claimed:
 		c.drop(d, ConfirmedElsewhere, row.Gateway)
-	// the claim may never reach the device, so the handshake goes on; see lacksMapping
-	case d.phase == Initiating && c.mappings(d.key).has(c.self) && !c.mappings(d.key).has(row.Gateway) && !c.lives(row.Proxy):
+	case d.phase == Initiating && c.mayNeverReach(row): // so the handshake goes on
 	case d.phase == Initiating:
 		c.drop(d, ClaimedElsewhere, row.Gateway)
 	case d.phase.sends():
 		c.enter(d, Passive, ClaimedElsewhere, row.Gateway)
 		c.emit(Pause(d.key))
 	}
+}
+
+// mayNeverReach reports whether another gateway's claim may never reach a device that this gateway can reach; see
+// lacksMapping.
+func (c *Core) mayNeverReach(claim placement.Session) bool {
+	if c.lives(claim.Proxy) {
+		return false
+	}
+	mappings := c.mappings(claim.Device)
+	return mappings.has(c.self) && !mappings.has(claim.Gateway)
 }
 
 // drop ends a device's session. This gateway's row is released when the engine reports the end.
@@ -204,9 +213,13 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 	case vpn.HeardWhilePaused:
 		c.onStillHeard(d)
 	case vpn.Ended:
-		// A handshake or a takeover has begun since the Drop, or a takeover since the expiry.
-		superseded := (e.Dropped && d.dropped && d.phase != None) ||
-			(d.phase == Claimed && c.read.Activity(d.key).Confirmed)
+		superseded := false
+		switch {
+		case e.Dropped && d.dropped && d.phase != None: // a handshake or a takeover has begun since the Drop
+			superseded = true
+		case d.phase == Claimed: // a takeover may have followed the expiry
+			superseded = c.read.Activity(d.key).Confirmed
+		}
 		d.dropped = false
 		if !superseded || d.phase == Initiating {
 			c.table.Put(row)
@@ -261,8 +274,10 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 func (c *Core) onConfirmed(d *device, row, serving placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
-	// A device that has never used the copied keys may have newer keys.
-	d.foreignKeys = d.foreignKeys || (d.imported && d.unconfirmed && e.Initiator && !e.Imported)
+	neverUsedCopy := d.imported && d.unconfirmed
+	if neverUsedCopy && e.Initiator && !e.Imported { // so it may have newer keys
+		d.foreignKeys = true
+	}
 	d.imported = e.Imported
 	d.dropped = false
 	d.unanswered = false
@@ -295,9 +310,11 @@ func (c *Core) onConfirmed(d *device, row, serving placement.Session, e vpn.Even
 
 // isScheduledRekey reports whether the event's handshake only replaces the row's keys because of their age.
 func isScheduledRekey(row placement.Session, e vpn.Event) bool {
+	if e.Endpoint != row.Endpoint || e.Local != row.Local || e.Proxy != row.Proxy { // the device has moved
+		return false
+	}
 	age := e.At.Sub(row.Handshake)
-	return age >= vpn.RekeyAfterTime-confirmTimeout && age < vpn.RejectAfterTime &&
-		e.Endpoint == row.Endpoint && e.Local == row.Local && e.Proxy == row.Proxy
+	return age >= vpn.RekeyAfterTime-confirmTimeout && age < vpn.RejectAfterTime
 }
 
 func confirmation(e vpn.Event) Reason {
@@ -358,7 +375,10 @@ func (c *Core) onEnded(d *device, e vpn.Event, served bool) {
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))
-	if served && allowed && e.Dropped && e.Endpoint.IsValid() {
+	if !served || !allowed {
+		return
+	}
+	if e.Dropped && e.Endpoint.IsValid() {
 		c.reclaim(d, DroppedByBoth, gateway.ID{})
 		c.setDeviceTimer(d, timerReclaim, rehandshakeInterval)
 	}

@@ -92,9 +92,16 @@ func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	}
 	direct := c.addressOf(row.Device, row.Endpoint)
 	allowed := c.maySendDirectly(c.self, row)
-	wanted := transferred || c.isVirtual(row.Local) || entry != row.Gateway || c.nonRoaming(row) || !allowed
-	// a dead entry gateway may come back
-	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) {
+	switch {
+	case c.lives(entry) && !c.canProxy(entry): // a dead entry gateway is tried, because it may come back
+		return c.directTo(row, direct)
+	case transferred, entry != row.Gateway: // the entry gateway is not the one that has failed
+	case c.isVirtual(row.Local): // only the holder can reply from that address
+	case c.nonRoaming(row), !allowed:
+	default:
+		return c.directTo(row, direct)
+	}
+	if !c.openRoute(row.Device, r, 0) {
 		return c.directTo(row, direct)
 	}
 	if allowed {
@@ -124,12 +131,20 @@ func (c *Core) answerRoute(in SteeredInitiation) vpn.Route {
 // mesh. That happens when the device has a new port, or its proxy has restarted.
 func (c *Core) routeThrough(k model.Key, r vpn.Route) {
 	d := c.peek(k)
+	if !d.phase.tries() {
+		return
+	}
 	own, _ := c.table.Own(k)
-	balanced := c.isBalanced(rowBy(k, r)) // a balancer has closed the old route
-	late := c.entryOf(own) == c.self && !own.Claimed && !own.Released &&
-		c.world.Wall.Sub(own.Handshake) < lateMessageTime
-	usable := balanced || (!late && !c.awaitsHolderReview(own, r) && c.canProxy(r.Proxy))
-	if !d.phase.tries() || !usable || !c.openRoute(k, r, 0) {
+	balanced := c.isBalanced(rowBy(k, r))
+	justConfirmed := !own.Claimed && !own.Released && c.world.Wall.Sub(own.Handshake) < lateMessageTime
+	switch {
+	case balanced: // the balancer has closed the old route
+	case justConfirmed && c.entryOf(own) == c.self: // the message is older than the direct route
+		return
+	case c.awaitsHolderReview(own, r), !c.canProxy(r.Proxy):
+		return
+	}
+	if !c.openRoute(k, r, 0) {
 		return
 	}
 	if own.Proxy.IsZero() && !balanced && c.maySendDirectly(c.self, rowBy(k, r)) {
@@ -169,9 +184,13 @@ func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 // mayPinGateway reports whether the row's device may have pinned a gateway's own address at a change of network.
 func (c *Core) mayPinGateway(row placement.Session) bool {
 	f := c.fileOf(row.Device)
-	pins := clientkind.Of(f.Kind).Roaming == clientkind.PinsEachChange
-	learnsOwnAddress := len(f.Backups) > 0 || !c.isVirtual(endpointIn(f))
-	return pins && learnsOwnAddress && !c.isBalanced(row) && !c.isVirtual(row.Local)
+	if clientkind.Of(f.Kind).Roaming != clientkind.PinsEachChange {
+		return false
+	}
+	if c.isBalanced(row) || c.isVirtual(row.Local) { // it still sends to an address of the cluster
+		return false
+	}
+	return len(f.Backups) > 0 || !c.isVirtual(endpointIn(f)) // otherwise it never learns a gateway's own address
 }
 
 // channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.
@@ -269,8 +288,8 @@ func (c *Core) reviewProxied(d *device, own placement.Session, fresh bool) {
 		c.searchNext(d, own)
 	case c.mustLeaveProxy(own), c.mustJoinEntry(own):
 		c.unsettle(d, 0)
-	// a stopping proxy waits for this attempt
-	case c.lives(own.Proxy) && c.losesEntry(own) && !own.Released && !c.isBalanced(own):
+	case own.Released, c.isBalanced(own): // there is no direct route to try
+	case c.lives(own.Proxy) && c.losesEntry(own): // a stopping proxy waits for this attempt
 		c.tryDirect(own, own.Endpoint, vpn.DirectTrial)
 	}
 }
@@ -339,8 +358,13 @@ func (c *Core) awaitsTransfer(d *device, own placement.Session) bool {
 // device has not followed. The successors with a mapping rank first, but they may have been late. They leave a claimed
 // device alone, although they may be the only gateways that the device's NAT admits.
 func (c *Core) lacksMapping(d *device) bool {
-	return d.invited != nil && !c.lives(d.invited.Proxy) && !c.mappings(d.key).has(c.self) &&
-		c.read.Activity(d.key).Confirmed && !c.heardWithin(d.key, lastKeepaliveRetry)
+	if d.invited == nil || c.lives(d.invited.Proxy) {
+		return false
+	}
+	if c.mappings(d.key).has(c.self) {
+		return false
+	}
+	return c.read.Activity(d.key).Confirmed && !c.heardWithin(d.key, lastKeepaliveRetry)
 }
 
 // searchNext takes the next step of the search for a device whose entry gateway, own.Proxy, is dead. Each gateway with
@@ -370,15 +394,26 @@ func (d *device) endSearch() {
 // hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts
 // devices.
 func (c *Core) hasOtherPath(row placement.Session) bool {
-	return !c.nonRoaming(row) && slices.ContainsFunc(c.mappings(row.Device).gateways(), func(n gateway.ID) bool {
-		return n != row.Gateway && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
+	if c.nonRoaming(row) {
+		return false
+	}
+	return slices.ContainsFunc(c.mappings(row.Device).gateways(), func(n gateway.ID) bool {
+		if n == row.Gateway || n == row.Proxy {
+			return false
+		}
+		return c.peerTakes(n) && c.maySendDirectly(n, row)
 	})
 }
 
 // mustLeaveProxy reports whether a device should be transferred because its proxy drains or is dead.
 func (c *Core) mustLeaveProxy(row placement.Session) bool {
-	return !row.Proxy.IsZero() && !row.Claimed && c.entryOf(row) == row.Proxy && !c.peerTakes(row.Proxy) &&
-		c.hasOtherPath(row)
+	if row.Proxy.IsZero() || row.Claimed { // the route of a claim is only a guess
+		return false
+	}
+	if c.entryOf(row) != row.Proxy { // a virtual address has moved, and reviewHolders follows it
+		return false
+	}
+	return !c.peerTakes(row.Proxy) && c.hasOtherPath(row)
 }
 
 // mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry
@@ -405,7 +440,8 @@ func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 		return known
 	}
 	row := placement.Session{Device: d.key, Gateway: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
-	if served && e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr() && c.mayBeBalanced(row) {
+	onlyPortChanged := e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr()
+	if served && onlyPortChanged && c.mayBeBalanced(row) {
 		c.emit(PortChanged{d.key, e.Endpoint.Addr(), c.read.Activity(d.key).RxBytes})
 	}
 	switch {
@@ -431,15 +467,15 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	if !c.maySendDirectly(c.self, row) { // the direct path is not tried
 		return known
 	}
-	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has
-	// changed since that attempt, send just one keepalive.
+	// Try the direct path again, because the last attempt may have failed only through a lost datagram.
 	open := c.mappings(d.key).has(c.self)
-	served := last.Gateway == c.self && !last.Released
 	at := row.Endpoint
 	period := vpn.DirectTrial
-	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
+	switch {
+	case last.Gateway != c.self, last.Released: // this gateway has made no attempt yet
+	case last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint): // the direct path has worked until now
 		at = last.Endpoint
-	} else if served && !last.Claimed && last.Endpoint == row.Endpoint && !open {
+	case !last.Claimed && last.Endpoint == row.Endpoint && !open: // nothing has changed, so one keepalive is enough
 		period = 0
 	}
 	c.tryDirect(row, at, period)
@@ -462,8 +498,11 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 // keepalive may just have reopened the mapping on the same port, so the first keepalive starts a second attempt. If the
 // device still uses its proxy after that attempt, it is marked placement.Fixed.
 func (c *Core) confirmMiss(d *device, row placement.Session) {
+	if row.Gateway != c.self || row.Claimed {
+		return
+	}
 	to, usable := c.backupRoute(d)
-	if row.Gateway != c.self || row.Claimed || row.Proxy.IsZero() || !usable {
+	if row.Proxy.IsZero() || !usable { // there are no two routes to compare
 		return
 	}
 	if r := d.repairing(); r.directRetry.IsZero() {

@@ -231,9 +231,13 @@ func sendsTo(b Balancer, f *model.DeviceFile, preferred, publicName string) bool
 	if f.Client != nil && preferred != "" {
 		return preferred == b.Address
 	}
-	host, _, _ := net.SplitHostPort(f.Endpoint)
-	anyGateway := f.Client != nil && (f.Endpoint == "" || !f.Gateway.IsZero())
-	return anyGateway || (host != "" && host == publicName) || f.Endpoint == b.Address
+	if f.Client != nil && (f.Endpoint == "" || !f.Gateway.IsZero()) { // our own client tries every gateway's address
+		return true
+	}
+	if host, _, _ := net.SplitHostPort(f.Endpoint); host != "" && host == publicName {
+		return true
+	}
+	return f.Endpoint == b.Address
 }
 
 // isBalanced reports whether the row's device depends on a load balancer.
@@ -282,7 +286,11 @@ func addressWorks(k peers.AddressKind, p position) bool {
 	if private := k&PrivateAddress != 0; private != p.privateEndpoint {
 		return p.privateEndpoint
 	}
-	return k&TranslatedAddress == 0 || p.hasMapping || (k&OneToOneNAT != 0 && !p.privateSource)
+	if k&TranslatedAddress == 0 || p.hasMapping {
+		return true
+	}
+	// This is a new flow. It has the public address as its source only if it passes through a 1:1 NAT.
+	return k&OneToOneNAT != 0 && !p.privateSource
 }
 
 // addressKindOf returns the kind of a living gateway's public address.

@@ -50,7 +50,9 @@ func (c *Core) rebalance() {
 	age := c.now.Sub(m.rebalanced)
 	due := age >= rebalanceReview || (exact && age >= rebalanceInterval)
 	busy := m.inFlight > 0 || m.round != nil
-	if busy || c.burst.within(stableAfter, c.now) || !(due || urgent) || !c.mayRebalance() {
+	loadsSettle := busy || c.burst.within(stableAfter, c.now)
+	wanted := due || urgent
+	if !wanted || loadsSettle || !c.mayRebalance() {
 		m.survey = survey{}
 		return
 	}
@@ -99,11 +101,18 @@ func (c *Core) runPlan(moves []placement.Transfer, linked []Successor) {
 	}
 }
 
-// mayRebalance reports whether this gateway may give devices away. The outranked side of a split may not: the other
-// side may serve these devices by now, and a transfer would take them away.
+// mayRebalance reports whether this gateway may give devices away.
 func (c *Core) mayRebalance() bool {
-	own := &c.world.Own
-	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.policy().Outranked()
+	switch own := &c.world.Own; {
+	case !c.world.Settings.Rebalance:
+		return false
+	case own.Evacuates(): // all its devices move anyway
+		return false
+	case c.policy().Outranked(): // the other side may serve these devices by now, and a transfer would take them away
+		return false
+	default:
+		return c.ready() && !own.Silenced
+	}
 }
 
 // rebalanceTargets returns the gateways that may get devices now, and the gateways that are overloaded or have not
@@ -136,9 +145,14 @@ func (c *Core) rebalanceTargets(linked []Successor) (targets, awaited []rebalanc
 
 // isNewcomer reports whether a gateway that has accepted devices for the given time has just joined.
 func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
+	if running >= newcomerFor || c.peer(n).outage.happened() {
+		return false
+	}
 	admitted := c.world.Settings.admitted(n)
-	return running < newcomerFor && !c.peer(n).outage.happened() &&
-		admitted.After(c.world.Settings.admitted(c.self)) && c.world.Wall.Sub(admitted) < running+newcomerStart
+	if !admitted.After(c.world.Settings.admitted(c.self)) { // it is only new to this gateway
+		return false
+	}
+	return c.world.Wall.Sub(admitted) < running+newcomerStart // otherwise it has restarted since it joined
 }
 
 // balance returns the loads of all live gateways for a plan.
@@ -258,8 +272,12 @@ func (c *Core) possibleMove(
 	d *device, to rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
 ) (move placement.Transfer, ok bool) {
 	row := c.own(d)
-	if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) ||
-		!row.Since.Before(to.settled) || !wanted(row, to.Node) {
+	switch {
+	case row.Claimed, !row.Since.Before(to.settled): // the device has just arrived
+		return move, false
+	case c.mustKeep(d), c.attempted(d, to.Node): // a move has failed lately
+		return move, false
+	case !wanted(row, to.Node):
 		return move, false
 	}
 	route, ok := c.reachOf(d, row, to).route()
@@ -314,15 +332,20 @@ func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) tar
 // peer, and for a newcomer, which no configuration file names yet. A device that its backup peers protect does not
 // trade that protection for a proxy.
 func (r targetReach) route() (route placement.Route, ok bool) {
+	follows := r.hasMapping || r.roaming == placement.Follows
 	switch {
-	case r.isEntry, r.allowed && !r.nonRoaming && (r.hasMapping || r.roaming == placement.Follows):
+	case r.isEntry:
+		return placement.Direct, true
+	case r.allowed && follows && !r.nonRoaming:
 		return placement.Direct, true
 	case r.balanced:
 		return placement.Proxied, r.proxied
 	case !r.proxied || r.elsewhere:
 		return 0, false
+	case !r.allowed && !r.unnamed: // the target's address would not work for the device
+		return placement.Proxied, false
 	case !r.allowed:
-		return placement.Proxied, r.unnamed && (r.newcomer || (r.onePeer && !r.nonRoaming))
+		return placement.Proxied, r.newcomer || (r.onePeer && !r.nonRoaming)
 	case !r.nonRoaming && r.roaming == placement.RoamingUnknown:
 		return placement.Untried, r.unopened || r.newcomer
 	}

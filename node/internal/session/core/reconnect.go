@@ -84,15 +84,26 @@ func (c *Core) endAttempt(r *reconnection) {
 // endpoint that it cannot use.
 func (c *Core) mustContact(r *reconnection, k model.Key) bool {
 	row, _ := c.table.Latest(k)
-	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) &&
-		c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
-	if row.Endpoint.IsValid() && !lost {
+	if row.Endpoint.IsValid() && !c.lostWithoutSelf(row) {
 		return false
 	}
-	_, allowed := c.read.Device(k)
+	if _, allowed := c.read.Device(k); !allowed {
+		return false
+	}
 	route := r.routes[k]
-	return allowed && route.Endpoint.IsValid() && !vpn.IsStream(route.Endpoint) &&
-		c.world.Wall.Sub(route.Handshake) < connectionLife
+	if !route.Endpoint.IsValid() || vpn.IsStream(route.Endpoint) { // only the device can open a TCP connection
+		return false
+	}
+	return c.world.Wall.Sub(route.Handshake) < connectionLife
+}
+
+// lostWithoutSelf reports whether the row's session has expired because no gateway reached the device, or because this
+// gateway was its proxy.
+func (c *Core) lostWithoutSelf(row placement.Session) bool {
+	if !row.Released || c.world.Wall.Sub(row.Handshake) <= vpn.RejectAfterTime {
+		return false
+	}
+	return row.Withdrawn() || row.Proxy == c.self
 }
 
 // beginContact waits for the gateways that have not synced with this gateway. If such a gateway refuses the link, the
@@ -210,11 +221,14 @@ func (c *Core) startContact(r *reconnection) {
 	c.contact(r)
 }
 
-// contact sends one initiation to each of the next devices. It ends the attempt if the devices' own initiations are
-// queued, as after a power cut. Those would otherwise get half of the CPU time, and expire. The attempt still counts,
-// so that the gateways' turns stay in step.
+// contact sends one initiation to each of the next devices. An attempt that it ends early still counts, so that the
+// gateways' turns stay in step.
 func (c *Core) contact(r *reconnection) {
-	if own := &c.world.Own; own.Evacuates() || own.Full || !c.ready() || c.anyBacklog() {
+	if own := &c.world.Own; own.Evacuates() || own.Full || !c.ready() { // it could not keep the devices
+		r.rows = nil
+	}
+	// The devices' own initiations are queued, as after a power cut. They would get half of the CPU time, and expire.
+	if c.anyBacklog() {
 		r.rows = nil
 	}
 	n := min(len(r.rows), dialBatch)

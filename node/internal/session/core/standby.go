@@ -71,13 +71,21 @@ func (c *Core) reviewCopyWithin(d *device, delay time.Duration) {
 // rows and its copy can wait for a batch. If this gateway dies first, the successor continues with the previous keys,
 // which the device still accepts, and replaces them as soon as the device sends; see rehandshakeAt.
 func (c *Core) isIdleRekey(d *device, serving placement.Session, e vpn.Event) bool {
-	if c.isBalanced(serving) || c.sharesAddress(serving) { // any gateway may get the flow, and must know the new index
+	switch {
+	case c.isBalanced(serving), c.sharesAddress(serving): // any gateway may get the flow, and must know the new index
+		return false
+	case d.phase != Active, serving.Gateway != c.self, serving.Claimed: // the row changes the serving gateway
+		return false
+	case !serving.Silent.IsZero(): // the row ends a silence
+		return false
+	case d.standby.holder.IsZero(), d.imported: // no successor has the previous keys
+		return false
+	case c.policy().Split():
+		return false
+	case e.Initiator, !isScheduledRekey(serving, e):
 		return false
 	}
-	settled := d.phase == Active && serving.Gateway == c.self && !serving.Claimed && serving.Silent.IsZero()
-	protected := !d.standby.holder.IsZero() && !d.imported && !c.policy().Split()
-	return settled && protected && !e.Initiator && isScheduledRekey(serving, e) &&
-		c.read.Activity(d.key).Idle > SilentAfter
+	return c.read.Activity(d.key).Idle > SilentAfter
 }
 
 // replicationDelay returns how long the row and the copy of a handshake may wait for a batch. The "serving" argument is

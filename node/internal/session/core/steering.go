@@ -89,9 +89,17 @@ func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 	serving, served := c.table.Serving(d.key)
 	last := c.latestAt(d.key, from.Addr, c.self, from.Local)
 	accepts := func(n gateway.ID) bool {
-		return c.peerTakes(n) && (c.canProxy(n) ||
-			(!c.nonRoaming(last) &&
-				(c.mayAnswerDirectly(n, last, from.Addr) || !placement.ActiveHasRoom(c.ownLoad(), nil))))
+		switch {
+		case !c.peerTakes(n):
+			return false
+		case c.canProxy(n):
+			return true
+		case c.nonRoaming(last): // it would ignore a direct response
+			return false
+		case c.mayAnswerDirectly(n, last, from.Addr):
+			return true
+		}
+		return !placement.ActiveHasRoom(c.ownLoad(), nil) // the last resort
 	}
 	if d.phase == Transferred && accepts(d.move.to) {
 		return d.move.to
@@ -102,14 +110,16 @@ func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 	}
 	elsewhere := served && serving.Gateway != c.self && accepts(serving.Gateway)
 	next := decision{target: c.self, term: serving.Term}
-	switch was := d.lastDecision(c.now); {
+	was := d.lastDecision(c.now)
+	overtaken := was != nil && elsewhere && serving.Term > was.term
+	switch {
 	case was != nil && was.target != c.self && accepts(was.target):
 		if c.now.Sub(was.at) < retryGap { // a duplicate
 			next = *was
 		} else if serving.Gateway == was.target && serving.Term > was.term {
 			next.target = was.target
 		}
-	case was != nil && was.target == c.self && !(elsewhere && serving.Term > was.term):
+	case was != nil && was.target == c.self && !overtaken:
 		next = *was
 	case elsewhere && !toActive && !c.comesHome(d.key, serving.Gateway):
 		next.target = serving.Gateway
@@ -194,10 +204,11 @@ func (c *Core) wasSteered(d *device) bool { return !d.steeredBy.IsZero() && d.st
 // shouldMoveToActive reports whether the serving gateway of a device is a standby gateway although an active gateway
 // has room.
 func (c *Core) shouldMoveToActive(serving gateway.ID) bool {
-	if (serving == c.self && !c.world.Own.Standby) || (serving != c.self && !c.world.Peers.Of(serving).Load.Standby) {
-		return false
+	standby := c.world.Own.Standby
+	if serving != c.self {
+		standby = c.world.Peers.Of(serving).Load.Standby
 	}
-	return placement.ActiveHasRoom(c.ownLoad(), c.peerLoads())
+	return standby && placement.ActiveHasRoom(c.ownLoad(), c.peerLoads())
 }
 
 // placeReachably is like place, but also checks that the chosen gateway can reach the device. If the chosen gateway may
@@ -212,23 +223,42 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 	}
 	arrived := last
 	arrived.Endpoint = from
-	switch needsProxy := c.nonRoaming(last) || !c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)); {
+	needsProxy := c.nonRoaming(last) || !c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target))
+	switch {
 	case !c.ready() && needsProxy && !c.canProxy(target): // even a gateway that has stepped back is better than none
-		here = true
-	case c.ready() && (c.nonRoaming(last) || (needsProxy && c.proxiesWell(target))):
-		preferred := c.preferred(d.key)
-		returns := target == c.lastGateway(d.key) && c.world.Wall.Sub(last.Handshake) < proxiedConnectionLife
-		wanted := returns || (preferred != nil && preferred(target) && !preferred(c.self))
-		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
-		here = !c.proxiesWell(target) || !slices.ContainsFunc(c.peerLoads(), worth)
-	case !c.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
-		here = !c.mayAnswerDirectly(target, last, from) ||
-			(last.RoamingAt(from) != placement.Follows && !c.hasBackupPeer(d.key, target))
-	}
-	if here {
 		return c.self
+	case c.ready() && needsProxy && c.proxiesWell(target):
+		if !c.isWorthProxying(d, last, own, target) {
+			return c.self
+		}
+	case c.ready() && c.nonRoaming(last): // it can do without a good proxy only here
+		return c.self
+	case !c.proxiesWell(target) && placement.ActiveHasRoom(own, nil): // all depends on the direct response
+		if !c.mayAnswerDirectly(target, last, from) {
+			return c.self
+		}
+		if last.RoamingAt(from) != placement.Follows && !c.hasBackupPeer(d.key, target) { // its NAT may drop the response
+			return c.self
+		}
 	}
 	return target
+}
+
+// isWorthProxying reports whether a device should go to the target although this gateway must then be its proxy. It
+// takes the device's latest row and this gateway's load.
+func (c *Core) isWorthProxying(d *device, last placement.Session, own placement.Load, target gateway.ID) bool {
+	loads := c.peerLoads()
+	i := slices.IndexFunc(loads, func(l placement.Load) bool { return l.Node == target })
+	if i < 0 {
+		return false
+	}
+	if target == c.lastGateway(d.key) && c.world.Wall.Sub(last.Handshake) < proxiedConnectionLife {
+		return true // its connections may still be open there
+	}
+	if preferred := c.preferred(d.key); preferred != nil && preferred(target) && !preferred(c.self) {
+		return true
+	}
+	return placement.WorthProxying(own, loads[i])
 }
 
 // place chooses the gateway for a new device according to the policy. It prefers gateways for which the device has a
@@ -311,8 +341,10 @@ func (c *Core) homeOf(row placement.Session) gateway.ID {
 // learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row.
 // The home changes only if the device itself starts a new session.
 func (c *Core) learnHome(d *device, e vpn.Event, last placement.Session) gateway.ID {
-	switch served := last.Gateway == c.self && !last.Released; {
-	case served || d.steeredBy.IsZero() || e.Initiator || e.Imported:
+	switch {
+	case last.Gateway == c.self && !last.Released: // the session goes on
+		return last.Home
+	case d.steeredBy.IsZero(), e.Initiator, e.Imported: // the device did not choose the gateway
 		return last.Home
 	case !c.fileOf(d.key).Gateway.IsZero(): // see homeOf
 		return gateway.ID{}

@@ -66,17 +66,17 @@ func (c *Core) nextBatch(p *peer) {
 	own := &c.world.Own
 	n := min(len(t.waiting), transferSize)
 	t.batch, t.waiting = t.waiting[:n], t.waiting[n:]
-	if n > 0 {
-		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) ||
-			(t.batch[0].why == LeavesStandby && !own.Standby)
-		if !undone {
-			e := CopyFlows{To: t.to}
-			for _, d := range t.batch {
-				e.Devices = append(e.Devices, d.key)
-			}
-			c.emit(e)
-			return
+	switch {
+	case n == 0:
+	case t.batch[0].why == Evacuation && !own.Evacuates(): // the drain was cancelled
+	case t.batch[0].why == LeavesStandby && !own.Standby: // this gateway has become active
+	default:
+		e := CopyFlows{To: t.to}
+		for _, d := range t.batch {
+			e.Devices = append(e.Devices, d.key)
 		}
+		c.emit(e)
+		return
 	}
 	p.transfer = nil
 	c.moves.inFlight--
@@ -211,8 +211,9 @@ func (c *Core) onKeepaliveRequest(in KeepaliveRequest) {
 	c.emit(Keepalive(d.key))
 	if !at.Addr.IsValid() { // the sender no longer hears the device, and will not ask again
 		c.repeatKeepalive(d)
+		return
 	}
-	if own := c.own(d); own.Claimed && !own.Proxy.IsZero() && at.Addr.IsValid() && at.Addr != own.Endpoint {
+	if own := c.own(d); own.Claimed && !own.Proxy.IsZero() && at.Addr != own.Endpoint {
 		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, cmp.Or(at.Proxy, in.Sender)
 		c.handshake(d, MovedAway, c.routeTo(own, false))
 	}
@@ -249,10 +250,20 @@ func (c *Core) noteMiss(d *device) {
 // it back. An evacuation or a standby first tries the other successors with a NAT mapping.
 func (c *Core) becomesProxy(d *device) bool {
 	row := c.rowOf(d.key)
-	untried := func(n gateway.ID) bool {
-		return n != d.move.to && c.peerTakes(n) && !slices.Contains(d.move.missed, n) && c.maySendDirectly(n, row)
+	if row.Proxy != c.self {
+		return false
 	}
-	triesOthers := c.world.Own.Evacuates() || c.world.Own.Standby
-	return row.Proxy == c.self &&
-		(!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(c.mappings(d.key).gateways(), untried))
+	if !c.world.Own.Evacuates() && !c.world.Own.Standby {
+		return true
+	}
+	if c.nonRoaming(row) { // no other successor would do better
+		return true
+	}
+	untried := func(n gateway.ID) bool {
+		if n == d.move.to || slices.Contains(d.move.missed, n) {
+			return false
+		}
+		return c.peerTakes(n) && c.maySendDirectly(n, row)
+	}
+	return !slices.ContainsFunc(c.mappings(d.key).gateways(), untried)
 }
