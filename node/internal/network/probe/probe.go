@@ -1,23 +1,14 @@
 package probe
 
 import (
-	"bytes"
 	"context"
-	"crypto/rand"
 	"errors"
-	"fmt"
 	"hash/fnv"
-	"io/fs"
 	"log/slog"
-	"net"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"golang.org/x/net/icmp"
-	"golang.org/x/net/ipv4"
-	"golang.org/x/net/ipv6"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -191,154 +182,6 @@ func (p *Prober) OfNetwork(n model.Network) Result {
 		return running.Result
 	}
 	return Result{to: n.Probe, History: History{State: peers.ProbeUnknown}}
-}
-
-// probeRules are the interval and the hysteresis for a kind of target.
-type probeRules struct {
-	interval time.Duration // between probes; also the probe timeout
-
-	missesToDoubt, missesToFail, answersToTrust int // consecutive results that change the state
-	// how long the state stays doubtful after a failure, at least
-	recoverFor time.Duration
-}
-
-var (
-	// uplinkRules also judge the rounds of [Paths].
-	uplinkRules = probeRules{uplinkInterval, uplinkMisses, uplinkMisses, 1, recoverFor}
-
-	// With networkRules, flows do not move when the probe's target itself dies or returns. Gateways probe at different
-	// moments, so they do not notice such a change together. But all of them become doubtful before the first one
-	// completes the transition.
-	networkRules = probeRules{interval: time.Second, missesToDoubt: 2, missesToFail: 4, answersToTrust: 3}
-)
-
-// History summarizes the results of probing one target. It uses no clock; its times are the start times of probes.
-//
-//	         an answer              missesToDoubt               missesToFail
-//	unknown ──────────► answered ─────────────────► doubtful ─────────────────► failing
-//	                             ◄─────────────────          ◄─────────────────
-//	                          answersToTrust, recoverFor          an answer
-type History struct {
-	State           peers.ProbeState
-	answers, misses int       // numbers of consecutive answers and misses; one of them is 0
-	first, last     time.Time // bounds of the current run of answers or misses
-	back            time.Time // the first answer after the last failure; zero: never failed
-}
-
-func (h History) after(rules probeRules, answered bool, began time.Time) History {
-	isFirst := h.last.IsZero()
-	wasAnswered := h.misses == 0
-	if isFirst || answered != wasAnswered { // a new run of answers or of misses begins
-		h.first = began
-		h.answers, h.misses = 0, 0
-	}
-	h.last = began
-	if answered {
-		h.answers++
-	} else {
-		h.misses++
-	}
-	switch {
-	case h.misses >= rules.missesToFail:
-		h.State = peers.ProbeFailing
-	case h.misses >= rules.missesToDoubt:
-		h.State = max(h.State, peers.ProbeDoubtful)
-	case answered && h.State == peers.ProbeFailing:
-		h.State = peers.ProbeDoubtful
-		h.back = began
-	case (isFirst || h.answers >= rules.answersToTrust) && h.answeredFor(rules.recoverFor):
-		h.State = peers.ProbeAnswered
-	}
-	return h
-}
-
-// answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the
-// failing state.
-func (h History) answeredFor(d time.Duration) bool {
-	return h.answers > 0 && h.last.Sub(h.back) >= d
-}
-
-// maxAge bounds the ages in a [peers.Probe].
-const maxAge = time.Minute
-
-// report returns the history for a heartbeat.
-func (h History) report(now time.Time) peers.Probe {
-	r := peers.Probe{State: h.State, Missed: h.misses > 0}
-	if h.answers > 0 {
-		age := func(t time.Time) uint16 { return uint16(min(now.Sub(t), maxAge).Milliseconds()) }
-		r.First, r.Last = age(h.first), age(h.last)
-	}
-	return r
-}
-
-// Send returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request
-// instead.
-func Send(ctx context.Context, to netip.AddrPort) error { return SendFrom(ctx, netip.Addr{}, to) }
-
-// SendFrom is like [Send], from one of the host's addresses. If from is zero, the system chooses the address.
-func SendFrom(ctx context.Context, from netip.Addr, to netip.AddrPort) error {
-	if to.Port() == 0 {
-		return ping(ctx, from, to.Addr())
-	}
-	var d net.Dialer
-	if from.IsValid() {
-		d.LocalAddr = &net.TCPAddr{IP: from.AsSlice()}
-	}
-	c, err := d.DialContext(ctx, "tcp", to.String())
-	if err != nil {
-		return err
-	}
-	return c.Close()
-}
-
-func ping(ctx context.Context, from, to netip.Addr) error {
-	c, addr, err := listenICMP(from, to)
-	if errors.Is(err, fs.ErrPermission) {
-		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
-	}
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { c.Close() })()
-	var request, reply icmp.Type = ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply
-	if to.Is6() {
-		request, reply = ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply
-	}
-	nonce := []byte(rand.Text()) // the kernel may choose the identifier
-	b, err := (&icmp.Message{Type: request, Body: &icmp.Echo{ID: 1, Seq: 1, Data: nonce}}).Marshal(nil)
-	if err == nil {
-		_, err = c.WriteTo(b, addr)
-	}
-	for b = make([]byte, 256); err == nil; {
-		var n int
-		n, _, err = c.ReadFrom(b)
-		m, bad := icmp.ParseMessage(reply.Protocol(), b[:n])
-		if bad == nil && m.Type == reply && bytes.HasSuffix(b[:n], nonce) {
-			return nil
-		}
-	}
-	if ctx.Err() != nil {
-		return fmt.Errorf("%s does not answer ICMP echo", to)
-	}
-	return err
-}
-
-// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also
-// returns the destination as the address type that the socket expects.
-func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
-	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
-	if to.Is6() {
-		datagram, raw, local = "udp6", "ip6:ipv6-icmp", "::"
-	}
-	if from.IsValid() {
-		local = from.String()
-	}
-	if c, err := icmp.ListenPacket(datagram, local); err == nil {
-		return c, &net.UDPAddr{IP: to.AsSlice()}, nil
-	}
-	c, err := icmp.ListenPacket(raw, local)
-	return c, &net.IPAddr{IP: to.AsSlice()}, err
 }
 
 // ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
