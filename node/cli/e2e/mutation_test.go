@@ -49,17 +49,17 @@ var mutations = []mutation{
 	inFailover("a gateway that receives nothing claims devices", "node/internal/session/core/split/policy.go", "return !p.Claims() && p.IsUnreachable(serving)", "return false"),
 	inFailover("a refused session stays paused", "transfer.go", "c.emit(Unpause(d.key))\n", ""),
 	inFailover("no re-handshake with a silent device", "failover.go", "c.rehandshakeSilent()\n", ""),
-	inFailover("a revoked device is still tried", "failover.go", "allowed && !d.phase.tries() {", "(allowed || true) && !d.phase.tries() {"),
-	inFailover("burst: a late backup peer is a reboot", "backup_peer.go", "case f.late:", "case false:"),
-	inFailover("burst: a queued backup peer is a reboot", "backup_peer.go", "f.age+dialRetry", "f.age"),
-	inFailover("burst: a deferred rekey is a reboot", "backup_peer.go", " || c.burst.within(stableAfter, c.now)", ""),
-	inFailover("burst: a second backup peer is a reboot", "backup_peer.go", "return first && ", "return false && "),
+	inFailover("a revoked device is still tried", "failover.go", "; !allowed {\n", "; !allowed {\nc.enter(d, Initiating, why, row.Gateway)\n"),
+	inFailover("burst: a late backup peer is a reboot", "presence.go", "case f.late:", "case false:"),
+	inFailover("burst: a queued backup peer is a reboot", "presence.go", "f.age+dialRetry", "f.age"),
+	inFailover("burst: a deferred rekey is a reboot", "presence.go", " || c.burst.within(stableAfter, c.now)", ""),
+	inFailover("burst: a second backup peer is a reboot", "presence.go", "return first && ", "return false && "),
 	inFailover("burst: a reboot that looks late is missed", "timer.go", "c.checkReboot(d)", ""),
 	inFailover("burst: responses are computed twice", "proxy.go", "case c.inBurst():", "case false:"),
 	inFailover("burst: rebalancing does not wait", "rebalance.go", " || c.burst.within(stableAfter, c.now)", ""),
 	inFailover("batch: idle rekeys do not wait", "standby.go", "return idleBatch", "return 0"),
 	inFailover("batch: busy rekeys wait", "standby.go", "Idle > SilentAfter", "Idle >= 0"),
-	inFailover("batch: rekeys behind a balancer wait", "standby.go", "c.isBalanced(serving) || ", ""),
+	inFailover("batch: rekeys behind a balancer wait", "standby.go", "c.isBalanced(serving), ", ""),
 
 	// The plain `go test ./...` catches these mistakes.
 	{
