@@ -138,8 +138,8 @@ func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send packet: %w", err)
 	}
-	// The error is not wrapped, because memberlist suspects a member only after a bare *net.OpError (see failedRemote
-	// in memberlist's state.go).
+	// The error is not wrapped, because memberlist v0.7.0 suspects a member only after a bare *net.OpError (see
+	// failedRemote in memberlist's state.go).
 	_, err = t.port.udp.WriteTo(b, net.UDPAddrFromAddrPort(to))
 	return time.Now(), err
 }

@@ -18,7 +18,7 @@ const (
 )
 
 // Unused holds the addresses that backup peers have as AllowedIPs. Many programs refuse a peer without AllowedIPs, or
-// route everything to it. The range is reserved for benchmarks (RFC 2544).
+// route everything to it, as Xray-core v1.260327.0 does. The range is reserved for benchmarks (RFC 2544).
 var Unused = netip.MustParsePrefix("198.19.0.0/16")
 
 // BackupAllowedIP returns the AllowedIPs of a device's backup peer with index i, from 0 to 2. The result depends on the

@@ -5,6 +5,8 @@
 //	kernel ─ Watch, Dump ─► Mapping ─► ... ─► Apply ─► kernel
 //
 // The package speaks ctnetlink itself, because the Go libraries for it cannot create an entry that translates.
+// The kernel sets up NAT only for the attribute CTA_NAT_SRC, which a Flow of ti-mo/conntrack v0.6.0 cannot express
+// (seen on Linux 7.3).
 package conntrack
 
 import (

@@ -95,7 +95,8 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	// Discard the TUN's first event, which would bring the device up concurrently with IpcSet. wireguard-go considers
 	// itself up before its bind is open, so the first initiation could be lost, delaying the handshake by 5 s.
 	<-c.TUN.events
-	// If wireguard-go recognizes its own bind, it needs notifications of routes, which gVisor refuses.
+	// If wireguard-go (2026-05-22) recognizes its own bind, it needs notifications of routes, which gVisor refuses
+	// (runsc 0.0~20221219.0).
 	c.Device = device.NewDevice(c.TUN, struct{ conn.Bind }{cfg.Bind}, cfg.Log)
 	tb.Cleanup(c.Close)
 	if cfg.Roaming == FixedEndpoint {

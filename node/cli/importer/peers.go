@@ -70,7 +70,8 @@ const (
 )
 
 // merge updates p from a later [Peer] section that has the same public key. The later section's allowed IPs always
-// replace those of p. For other settings, p keeps its value if the later section has none.
+// replace those of p. For other settings, p keeps its value if the later section has none. That is what `wg setconf`
+// of wireguard-tools 1.0.20210914 does with wireguard-go 0.0.20220316.
 func (p *peer) merge(later peer) {
 	p.allowed = later.allowed
 	p.Name = cmp.Or(p.Name, later.Name)

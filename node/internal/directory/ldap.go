@@ -37,7 +37,8 @@ type LDAP struct {
 
 const (
 	placeholder = "{name}"
-	// defaultFilter matches users (not computers) in Active Directory, and entries by uid on other servers.
+	// defaultFilter matches users (not computers) in Active Directory, and entries by uid on other servers. It needs
+	// nsUniqueId for 389 Directory Server 2.3.1, whose sample access rules let an ordinary account find no entryUUID.
 	defaultFilter = "(|(&(sAMAccountType=805306368)(|(sAMAccountName={name})(userPrincipalName={name})))" +
 		"(&(uid={name})(|(nsUniqueId=*)(entryUUID=*))))"
 )
@@ -361,7 +362,7 @@ func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes .
 		Filter:           filter,
 		Attributes:       attributes,
 		SizeLimit:        1,
-		EnforceSizeLimit: true,
+		EnforceSizeLimit: true, // Samba 4.17.12 ignores the limit, sends all entries and reports success
 	})
 	switch {
 	case exceedsSizeLimit(err):

@@ -14,7 +14,8 @@ import (
 
 // Active Directory computes these attributes for a search of one entry. Both list the SIDs of a person's security
 // groups, including nested groups and the primary group, so neither is ever empty. The alternatives are incomplete:
-// memberOf omits nested groups, and the "in chain" matching rule omits the primary group.
+// memberOf omits nested groups, and the "in chain" matching rule omits the primary group. OpenLDAP 2.5.13 does not know
+// that rule, and answers it with success and no entries.
 const (
 	tokenGroups = "tokenGroups"
 	// accountGroups lacks domain-local groups. Members of Windows Authorization Access Group may read it.

@@ -369,7 +369,8 @@ func (p *provider) offlineAccess() (options []oauth2.AuthCodeOption, requested b
 		// With prompt=consent, Entra ID ignores an administrator's consent, and stops people who may not consent.
 		return nil, true
 	}
-	return []oauth2.AuthCodeOption{consent}, true // OpenID Connect Core 1.0, section 11
+	// OpenID Connect Core 1.0, section 11. Without the parameter, oidc-provider 9.16.1 silently drops offline_access.
+	return []oauth2.AuthCodeOption{consent}, true
 }
 
 // limit returns a context with timeout d that carries the HTTP client for go-oidc and oauth2.
