@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"golang.org/x/term"
+
+	"gatemesh/internal/textfile"
 )
 
 // Asked is the argument that stands for a key or a token that the program is to [Ask] for.
@@ -32,7 +34,11 @@ func Ask(prompts io.Writer, name string) (string, error) {
 func readAnswer(prompts io.Writer, name string) (string, error) {
 	fd := int(os.Stdin.Fd())
 	if !term.IsTerminal(fd) {
-		text, err := io.ReadAll(io.LimitReader(os.Stdin, maxAnswer))
+		content, err := io.ReadAll(io.LimitReader(os.Stdin, maxAnswer))
+		if err != nil {
+			return "", err
+		}
+		text, err := textfile.Decode(content)
 		return string(text), err
 	}
 	// In raw mode Ctrl-C ends the read. As a signal, which the program catches, it would leave the read waiting.

@@ -100,11 +100,8 @@ func Lower(text string) string {
 	return string(folded)
 }
 
-// Normalize removes a byte order mark and replaces no-break spaces. Editors and mail programs add both to a device's
-// file, and wg refuses both.
-func Normalize(text string) string {
-	return strings.ReplaceAll(strings.TrimPrefix(text, "\ufeff"), "\u00a0", " ")
-}
+// Normalize replaces no-break spaces. Mail and chat programs put them into a device's file, and wg refuses them.
+func Normalize(text string) string { return strings.ReplaceAll(text, "\u00a0", " ") }
 
 // isBlank is like isspace(3): a no-break space is not blank.
 func isBlank(r rune) bool { return r == ' ' || ('\t' <= r && r <= '\r') }

@@ -23,11 +23,11 @@ func TestLines(t *testing.T) {
 func TestSettings(t *testing.T) {
 	// Each row has the key and the value of Setting, and then those of CompactSetting.
 	for text, want := range map[string][4]string{
-		"[ Peer ]":                         {"[ peer ]", "", "[peer]", ""},
-		"PostUp = a; b c # d":              {"postup", "a; b c", "postup=", "a;bc"},
-		"Public\u212aey=AA==":              {"public\u212aey", "AA==", "public\u212aey=", "AA=="}, // the Kelvin sign is no K
-		"MTU\u00a0= 1":                     {"mtu\u00a0", "1", "mtu\u00a0=", "1"},
-		Normalize("\ufeffMTU\u00a0= 1280"): {"mtu", "1280", "mtu=", "1280"},
+		"[ Peer ]":                   {"[ peer ]", "", "[peer]", ""},
+		"PostUp = a; b c # d":        {"postup", "a; b c", "postup=", "a;bc"},
+		"Public\u212aey=AA==":        {"public\u212aey", "AA==", "public\u212aey=", "AA=="}, // the Kelvin sign is no K
+		"MTU\u00a0= 1":               {"mtu\u00a0", "1", "mtu\u00a0=", "1"},
+		Normalize("MTU\u00a0= 1280"): {"mtu", "1280", "mtu=", "1280"},
 	} {
 		var got [4]string
 		got[0], got[1] = Split(text).Setting()

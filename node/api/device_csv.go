@@ -12,12 +12,9 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
-
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 )
 
 // These operations convert between devices and CSV. They change nothing.
@@ -101,12 +98,16 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 // UTF-16 with a byte order mark. Errors are of type [*fault.Error] unless reading fails, and name the file and line.
 // The gateway checks names, addresses and details later, in PlanDevices.
 func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
-	text, err := io.ReadAll(io.LimitReader(transform.NewReader(r, unicode.BOMOverride(transform.Nop)), maxCSV+1))
+	content, err := io.ReadAll(io.LimitReader(r, maxCSV+1))
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", file, err)
 	}
-	if len(text) > maxCSV {
+	if len(content) > maxCSV {
 		return nil, fault.Errorf(fault.Invalid, "split it", "%s is larger than %d MiB", file, maxCSV>>20)
+	}
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return nil, fault.Errorf(fault.Invalid, `in a spreadsheet, choose the format "CSV UTF-8"`, "%s: %v", file, err)
 	}
 	lines := csv.NewReader(bytes.NewReader(text))
 	first, _, _ := bytes.Cut(text, []byte("\n"))
@@ -169,9 +170,6 @@ func csvHeader(row []string) ([]string, error) {
 func (d *BatchDevice) readRow(header, row []string) error {
 	cells := map[string]string{}
 	for i, cell := range row {
-		if !utf8.ValidString(cell) {
-			return fault.Errorf(fault.Invalid, `save the file as "CSV UTF-8"`, "the column %s is not UTF-8", header[i])
-		}
 		cell = escapedFormula.ReplaceAllString(cell, "$1$2")
 		if header[i] != "note" {
 			cell = strings.TrimSpace(cell)

@@ -59,7 +59,7 @@ func TestReadDeviceCSVRefuses(t *testing.T) {
 		"name,name\n":                  "f:1: there are two columns name",
 		"note\nx\n":                    "f:1: the column name is missing",
 		"name,note\na,\"1\n2\"\nb,c,d": "f:4: wrong number of fields",
-		"name,note\na,\xfc":            "f:2: the column note is not UTF-8",
+		"name,note\na,\xfc":            "f: line 2 has a character in an unknown encoding; save the file as UTF-8",
 		"name,enabled\na,\nb,maybe":    "f:3: the column enabled has an invalid value",
 		"name,networks\na,10.20":       "f:2: the column networks has an invalid value",
 		"name,owner\na,anna":           "f:2: an owner needs an owner_id",

@@ -382,8 +382,11 @@ var (
 		env:       "GATEMESH_PASSPHRASE",
 		otherwise: "--recipient",
 		twice:     true,
+		anyBytes:  true,
 	}
-	passphrase  = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity"}
+	passphrase = secret{
+		what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity", anyBytes: true,
+	}
 	ageIdentity = secret{what: "identity", flag: "identity", optional: true, multiline: true}
 
 	passphraseFlag = passphrase.newFlag("the passphrase")
@@ -421,12 +424,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 // identities returns the keys that decrypt a backup: those in --identity, or else a passphrase.
 func identities(c *cli.Context) ([]age.Identity, error) {
 	if !ageIdentity.isGiven(c) {
-		p, err := passphrase.read(c)
-		if err != nil {
-			return nil, err
-		}
-		id, err := age.NewScryptIdentity(p)
-		return []age.Identity{id}, err
+		return passphraseIdentities(c)
 	}
 	if c.IsSet(passphraseFlag.Name) {
 		return nil, usagef("use either --identity or --passphrase")
@@ -441,4 +439,18 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 			c.String(ageIdentity.flag))
 	}
 	return ids, nil
+}
+
+// passphraseIdentities returns the keys that the passphrase stands for. Release 0.1.0 encrypted with the bytes of the
+// passphrase's file, even if they were UTF-16.
+func passphraseIdentities(c *cli.Context) ([]age.Identity, error) {
+	content, where, err := passphrase.content(c, c.String(passphrase.flag))
+	if err != nil {
+		return nil, err
+	}
+	p, err := passphrase.decode(c, content, where)
+	if err != nil {
+		return nil, err
+	}
+	return agefile.PassphraseIdentities(p, strings.TrimRight(string(content), "\r\n"))
 }

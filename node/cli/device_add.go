@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -18,18 +17,20 @@ import (
 
 	"github.com/urfave/cli/v2"
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
 )
 
-// maxNamesFile bounds a list of names, in bytes.
-const maxNamesFile = 16 << 20
+// Bounds of a list of names, in bytes. The gateway checks the length of a name.
+const (
+	maxNamesFile = 16 << 20
+	maxNamesLine = 1 << 10
+)
 
 var namesFlag = &cli.StringFlag{
 	Name:  "file",
@@ -244,30 +245,36 @@ func openInput(c *cli.Context, path string) (r io.ReadCloser, name string, err e
 	return r, path, err
 }
 
-// readNames reads a list of names in UTF-8, or in UTF-16 as PowerShell writes it. It rejects lines that could contain a
-// key, because later errors quote names.
+// readNames reads a list of names. It rejects lines that could contain a key, because later errors quote names.
 func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	const hint = "write one name on each line: letters, digits, '-', '_' and '.'"
-	limited := &io.LimitedReader{R: r, N: maxNamesFile + 1}
-	lines := bufio.NewScanner(transform.NewReader(limited, unicode.BOMOverride(transform.Nop)))
-	for n := 1; len(all) <= api.MaxBatch && lines.Scan(); n++ {
-		name, _, _ := strings.Cut(lines.Text(), "#")
-		if strings.Contains(name, "=") {
-			return nil, fault.Hintf(hint, "%s:%d: this line is not a name", path, n)
-		}
-		name = strings.TrimSpace(name)
-		if name != "" {
-			all = append(all, api.BatchDevice{Where: fmt.Sprintf("%s:%d", path, n), Name: name})
-		}
-	}
-	switch err := lines.Err(); {
-	case limited.N == 0 || len(all) > api.MaxBatch:
-		return nil, fault.Hintf("split it", "%s has more than %d names or %d MiB", path, api.MaxBatch, maxNamesFile>>20)
-	case errors.Is(err, bufio.ErrTooLong):
-		return nil, fault.Hintf(hint, "%s has a line of more than %d bytes", path, bufio.MaxScanTokenSize)
-	case err != nil:
+	content, err := io.ReadAll(io.LimitReader(r, maxNamesFile+1))
+	if err != nil {
 		return nil, err
-	case len(all) == 0:
+	}
+	if len(content) > maxNamesFile {
+		return nil, fault.Hintf("split it", "%s is larger than %d MiB", path, maxNamesFile>>20)
+	}
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	n := 0
+	for line := range strings.Lines(textfile.UnixLines(string(text))) {
+		n++
+		name, _, _ := strings.Cut(line, "#")
+		name = strings.TrimSpace(name)
+		switch {
+		case name == "":
+			continue
+		case strings.Contains(name, "=") || len(name) > maxNamesLine:
+			return nil, fault.Hintf(hint, "%s:%d: this line is not a name", path, n)
+		case len(all) == api.MaxBatch:
+			return nil, fault.Hintf("split it", "%s has more than %d names", path, api.MaxBatch)
+		}
+		all = append(all, api.BatchDevice{Where: fmt.Sprintf("%s:%d", path, n), Name: name})
+	}
+	if len(all) == 0 {
 		return nil, fault.Hintf(hint, "%s has no names", path)
 	}
 	return all, nil

@@ -51,6 +51,7 @@ func TestReadNames(t *testing.T) {
 	want := []api.BatchDevice{{Where: "f:1", Name: "a"}, {Where: "f:3", Name: "b"}}
 	for name, text := range map[string]string{
 		"byte order mark, CRLF and comments": "\ufeffa\r\n# x=y\r\n  b # z",
+		"CR":                                 "a\r# x\rb",
 		"UTF-16":                             "\xff\xfea\x00\n\x00\n\x00b\x00",
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -69,6 +70,7 @@ func TestReadNamesRefuses(t *testing.T) {
 	for name, text := range map[string]string{
 		"no name":                  "# none",
 		"a key in place of a name": "secret=",
+		"Windows-1252":             "a # M\xfcller",
 		"a long line":              strings.Repeat("a", 1<<17),
 		"too many names":           strings.Repeat("a\n", api.MaxBatch+1),
 	} {

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/api/wgquick"
@@ -308,7 +309,11 @@ func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
 	if len(b) > maxDeviceFile {
 		return wgquick.File{}, fault.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
 	}
-	old, err := wgquick.Parse(string(b))
+	text, err := textfile.Decode(b)
+	if err != nil {
+		return wgquick.File{}, fmt.Errorf("cannot use the old file: %w", err)
+	}
+	old, err := wgquick.Parse(string(text))
 	if err != nil {
 		return wgquick.File{}, fault.Hintf(hint, "cannot use the old file: %v", err)
 	}

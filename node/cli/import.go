@@ -43,7 +43,9 @@ var (
 		env:      "GATEMESH_IMPORT_PRIVATE_KEY",
 		optional: true,
 	}
-	importPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true}
+	importPassphrase = secret{
+		what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true, anyBytes: true,
+	}
 )
 
 // importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The category is their heading

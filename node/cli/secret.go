@@ -11,6 +11,7 @@ import (
 	"golang.org/x/term"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 )
 
 // secret describes a secret that a command needs. The secret comes from the first of: the file that its flag names as
@@ -24,6 +25,7 @@ type secret struct {
 	twice     bool   // prompt twice, for a new secret
 	optional  bool   // never prompt; a missing secret is ""
 	multiline bool   // the secret may have several lines
+	anyBytes  bool   // the secret need not be text
 }
 
 var (
@@ -59,27 +61,58 @@ func (s secret) read(c *cli.Context) (string, error) { return s.readWith(c, c.St
 
 // readWith is like read for a flag whose value may come from a configuration file.
 func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
+	content, where, err := s.content(c, flagValue)
+	if err != nil || where == "" {
+		return "", err
+	}
+	return s.decode(c, content, where)
+}
+
+// content returns the bytes that hold the secret, and the name of their source for messages. That name is "" if an
+// optional secret is missing.
+func (s secret) content(c *cli.Context, flagValue string) (content []byte, where string, err error) {
 	path, err := s.path(flagValue)
 	switch {
 	case err != nil:
-		return "", err
+		return nil, "", err
 	case path != "":
-		text, err := readSecretFile(path)
+		content, err := readSecretBytes(path)
 		if err != nil { // omit the path, which may be the secret itself
 			if cause := errors.Unwrap(err); cause != nil {
 				err = cause
 			}
-			return "", fault.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w",
+			return nil, "", fault.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w",
 				s.what, err)
 		}
-		return s.check(text, path)
+		return content, path, nil
 	case os.Getenv(s.env) != "":
-		return s.check(os.Getenv(s.env), s.env)
+		return []byte(os.Getenv(s.env)), s.env, nil
 	case s.optional:
-		return "", nil
+		return nil, "", nil
 	case !term.IsTerminal(int(os.Stdin.Fd())):
-		return "", fault.Hintf(s.hint(), "missing %s", s.what)
+		return nil, "", fault.Hintf(s.hint(), "missing %s", s.what)
 	}
+	answer, err := s.prompt(c)
+	return []byte(answer), "the input", err
+}
+
+// decode returns the secret in content. A variable is decoded like a file, because it is often filled from one.
+func (s secret) decode(c *cli.Context, content []byte, where string) (string, error) {
+	text, notText := textfile.Decode(content)
+	value, err := s.check(string(text), where)
+	switch {
+	case notText == nil:
+		return value, err
+	case !s.anyBytes || err != nil:
+		return "", fmt.Errorf("read %s: %s: %w", s.what, where, notText)
+	}
+	fmt.Fprintf(c.App.ErrWriter, "note: %s is not UTF-8 text, so its bytes are the %s, which cannot be typed\n",
+		where, s.what)
+	return value, nil
+}
+
+// prompt asks for the secret at the terminal.
+func (s secret) prompt(c *cli.Context) (string, error) {
 	first, err := s.ask(c, s.what)
 	if err != nil || !s.twice {
 		return first, err
@@ -139,6 +172,7 @@ func (s secret) check(text, where string) (string, error) {
 // maxSecretFile bounds a file with a secret, in bytes.
 const maxSecretFile = 64 << 10
 
+// readSecretFile returns the text of a file with a secret or a certificate.
 func readSecretFile(path string) (string, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -149,11 +183,33 @@ func readSecretFile(path string) (string, error) {
 }
 
 func readSecret(f *os.File) (string, error) {
+	content, err := readBounded(f)
+	if err != nil {
+		return "", err
+	}
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", f.Name(), err)
+	}
+	return string(text), nil
+}
+
+// readSecretBytes is like readSecretFile, but does not decode the file.
+func readSecretBytes(path string) ([]byte, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return readBounded(f)
+}
+
+func readBounded(f *os.File) ([]byte, error) {
 	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
 	if err == nil && len(b) > maxSecretFile {
 		err = fmt.Errorf("%s is larger than %d bytes", f.Name(), maxSecretFile)
 	} else if err == nil && len(b) == 0 && f.Name() == "/dev/stdin" {
 		err = errEmptyInput
 	}
-	return string(b), err
+	return b, err
 }

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"gatemesh/internal/printable"
+	"gatemesh/internal/textfile"
 	"gatemesh/internal/wgconf"
 	"gatemesh/vpn/client/control"
 )
@@ -46,11 +47,15 @@ var (
 
 // ParseFile parses a device's configuration file. One peer is the cluster; for the other peers see [wgconf.IsBackup].
 // Errors never quote the file, because any line may hold a secret.
-func ParseFile(text []byte) (File, error) {
-	if len(text) > MaxFileSize {
+func ParseFile(content []byte) (File, error) {
+	if len(content) > MaxFileSize {
 		return File{}, fmt.Errorf("it is larger than %d bytes", MaxFileSize)
 	}
-	f := File{state: State{Format: stateFormat, FileHash: sha256.Sum256(text)}}
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return File{}, err
+	}
+	f := File{state: State{Format: stateFormat, FileHash: sha256.Sum256(content)}}
 	var peers []*filePeer
 	set := func(string, string) error { return errors.New("expected [Interface]") }
 	peerName := ""

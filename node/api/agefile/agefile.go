@@ -48,6 +48,25 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 	return r, nil
 }
 
+// PassphraseIdentities returns the identities that may decrypt a backup with a passphrase, or with one of its other
+// spellings. One spelling is always tried: release 0.1.0 took the byte order mark of a passphrase's file for a part of
+// the passphrase. An empty passphrase is an error.
+func PassphraseIdentities(passphrase string, spellings ...string) ([]age.Identity, error) {
+	all := append([]string{passphrase, "\ufeff" + passphrase}, spellings...)
+	var ids []age.Identity
+	for i, p := range all {
+		if slices.Contains(all[:i], p) { // each attempt runs scrypt
+			continue
+		}
+		id, err := age.NewScryptIdentity(p)
+		if err != nil {
+			return nil, err
+		}
+		ids = append(ids, id)
+	}
+	return ids, nil
+}
+
 // Encrypt is like [age.Encrypt], but derives the key of a [PassphraseRecipient] within the memory budget. If there is
 // not enough memory, it writes nothing and returns a *fault.Error.
 func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted io.WriteCloser, err error) {

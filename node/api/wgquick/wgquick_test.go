@@ -63,7 +63,7 @@ PresharedKey = shared=
 `
 
 func TestRenewEditedFile(t *testing.T) {
-	old, err := Parse("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
+	old, err := Parse(strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
 	if err != nil {
 		t.Fatalf("Parse: %v", err)
 	}

@@ -19,12 +19,12 @@ func lineOf(file string, number int) string { return file + ":" + strconv.Itoa(n
 
 // parseConf reads a .conf file into a new builder.
 func (b *builder) parseConf(path string) (*builder, error) {
-	data, err := b.readFile(path)
+	text, err := b.readText(path)
 	if err != nil {
 		return nil, err
 	}
 	conf := newBuilder(path, b.opts)
-	return conf, conf.addConf(conf.path, string(data))
+	return conf, conf.addConf(conf.path, text)
 }
 
 // addConf adds the settings and peers of a .conf file. It accepts the settings of both wg and wg-quick.
@@ -202,26 +202,7 @@ type section struct {
 	beside []string      // on the same line as a setting, or between settings
 }
 
-// checkText returns an error unless text is plain text.
-func checkText(file, text string) error {
-	switch head := text[:min(2, len(text))]; {
-	case strings.HasPrefix(text, "\ufeff"):
-		return refusef(lineOf(file, 1), "save it as UTF-8 without a byte order mark",
-			"the file begins with a byte order mark, which wg refuses")
-	case head == "\xff\xfe" || head == "\xfe\xff" || head == "[\x00" || head == "#\x00":
-		return refusef(lineOf(file, 1), "convert it: iconv -f UTF-16 -t UTF-8",
-			"the file is in UTF-16, which wg refuses")
-	case strings.Contains(text, "\x00"):
-		before, _, _ := strings.Cut(text, "\x00")
-		return refusef(lineOf(file, 1+strings.Count(before, "\n")), hintServerFile, "this is not text")
-	}
-	return nil
-}
-
 func splitLines(file, text string) (lines []wgconf.Line, err error) {
-	if err := checkText(file, text); err != nil {
-		return nil, err
-	}
 	lines = make([]wgconf.Line, 0, min(maxLines, 1+strings.Count(text, "\n")))
 	for l := range wgconf.Lines(text) {
 		if len(lines) == maxLines || len(l.Code)+len(l.Comment) > maxLine {

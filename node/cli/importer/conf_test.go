@@ -55,9 +55,9 @@ func folder(t *testing.T, files ...string) string {
 func TestConfRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                                      "neither",
-		"\ufeff" + confHead:                     "stdin:1 byte order mark",
-		"\xff\xfe[\x00I\x00":                    "stdin:1 UTF-16",
-		confHead + "\x00":                       "stdin:5 not text",
+		confHead + "# M\xfcller":                "stdin line 5 encoding UTF-8",
+		"[\x00I\x00":                            "stdin line 1 UTF-16",
+		confHead + "\x00":                       "stdin line 5 zero byte",
 		"<p>":                                   "stdin:1 [Interface]",
 		confHead + "<p>":                        "stdin:5 unknown line",
 		confHead + "PrivatKey = <p>":            "stdin:5 PrivatKey",

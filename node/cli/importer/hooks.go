@@ -386,8 +386,8 @@ func (b *builder) readIfThere(path string) (text string, ok bool) {
 	if !isRegular(path) {
 		return "", false
 	}
-	data, err := b.readFile(path)
-	return string(data), err == nil
+	text, err := b.readText(path)
+	return text, err == nil
 }
 
 const (

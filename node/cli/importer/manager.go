@@ -110,13 +110,15 @@ func (m *manager) readDatabase() error {
 	switch {
 	case err != nil:
 		return err
-	case ext == ".json" || bytes.HasPrefix(data, []byte("{")):
+	case ext == ".json" || matches(jsonObject, data):
 		return m.readWGEasy14()
 	case namedSQLite || sqlite.Is(data):
 		return m.readSQLite()
 	}
 	return errOtherServer
 }
+
+var jsonObject = regexp.MustCompile(`^\{`)
 
 // unknownDatabase returns the error for a database that holds no WireGuard server.
 func (m *manager) unknownDatabase() error {
@@ -152,7 +154,7 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	switch {
 	case err == nil:
 		m.conf = conf
-	case amneziaLine.Match(m.contents[path]): // AmneziaWG can be detected only in the .conf file, not in the database
+	case matches(amneziaLine, m.contents[path]): // AmneziaWG can be detected only in the .conf file, not in the database
 		return 0, err
 	default:
 		m.warnf(m.database, "the running server may not have this database's latest changes, because the server's .conf file is invalid (%v)", err)

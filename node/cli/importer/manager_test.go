@@ -91,7 +91,7 @@ func TestWGEasy14(t *testing.T) {
 		"expires":           {edits: expires(`"2020-01-02T23:59:59.000Z"`), differs: []string{"peer mill.*", "$0 expires=2020-01-02T23:59:59Z"}},
 		"faulty expiry":     {edits: expires(`"soon"`), want: "refused mill-laptop expiry"},
 		"long ID":           {edits: []edit{replaced("wg0.json", `"clients": \{`, `$0 "`+strings.Repeat("x ", 100)+`": 1,`)}, want: "refused wg0.json … type"},
-		"byte order mark":   {edits: []edit{replaced("wg0.json", "^", "\ufeff")}, want: "refused wg0.json:1 byte order mark"},
+		"byte order mark":   {edits: []edit{replaced("wg0.json", "^", "\ufeff")}},
 		"neighbour":         {edits: other, want: "refused wg0 wg1 --interface"},
 		"neighbour named":   {edits: other, read: "wg1.conf", differs: instead(wantHead)},
 		"neighbour chosen":  {edits: other, opts: Options{Interface: "wg1"}, differs: instead(wantHead)},

@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"gatemesh/internal/textfile"
 )
 
 var (
@@ -176,6 +178,7 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 	if err != nil {
 		return yamlNode{}, err
 	}
+	text = textfile.UnixLines(text) // with CRLF, the parser attaches a comment to the wrong peer
 	var document yaml.Node
 	r, left := b.record(fileName(path)), maxYAML
 	if len(text) > maxYAML {

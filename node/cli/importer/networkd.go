@@ -348,11 +348,11 @@ func (b *builder) readINI(path string) (f ini, err error) {
 // readINILines returns the lines of a file, each either code or a comment. A trailing backslash continues a line of
 // code.
 func (b *builder) readINILines(path string) (lines []wgconf.Line, err error) {
-	data, err := b.readFile(path)
+	text, err := b.readText(path)
 	if err != nil {
 		return nil, err
 	}
-	split, err := splitLines(fileName(path), string(data))
+	split, err := splitLines(fileName(path), text)
 	var begun []string
 	for i, l := range split {
 		text := strings.TrimSpace(l.Code + " " + l.Comment)

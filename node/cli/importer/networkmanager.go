@@ -20,7 +20,7 @@ var (
 func readNetworkManager(b *builder, path string) (found bool, err error) {
 	files := []string{path}
 	if !isDir(path) {
-		if data, err := b.readFile(path); err != nil || !nmWireGuard.Match(data) {
+		if data, err := b.readFile(path); err != nil || !matches(nmWireGuard, data) {
 			return false, err
 		}
 	} else if files, err = filesIn(files, ".nmconnection"); err == nil {

@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 	"gatemesh/node/api"
 )
 
@@ -154,24 +155,34 @@ func filesWith(files []string, content *regexp.Regexp) (matching []string, err e
 		if err != nil {
 			return nil, err
 		}
-		if content.Match(data) {
+		if matches(content, data) {
 			matching = append(matching, file)
 		}
 	}
 	return matching, nil
 }
 
+// matches reports whether the text of a file matches. A file in an unknown encoding may match too, so that its reader
+// refuses it with the cause.
+func matches(pattern *regexp.Regexp, data []byte) bool {
+	text, _ := textfile.Decode(data)
+	return pattern.Match(text)
+}
+
 // peek reads a file without caching it or adding it to Result.Files.
 func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).readFile(path) }
 
-// readText is like readFile, but requires plain text.
+// readText is like readFile, but returns the file's text.
 func (b *builder) readText(path string) (string, error) {
 	data, err := b.readFile(path)
 	if err != nil {
 		return "", err
 	}
-	text := string(data)
-	return text, checkText(fileName(path), text)
+	text, err := textfile.Decode(data)
+	if err != nil {
+		return "", refusef(fileName(path), "convert a copy with iconv, or "+hintServerFile, "%v", err)
+	}
+	return string(text), nil
 }
 
 // configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied
@@ -219,8 +230,8 @@ func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 		file, problem = tree.findCopy(path), "was not copied with this file"
 	}
 	if isRegular(file) {
-		if data, err := b.readFile(file); err == nil {
-			key = strings.TrimSpace(string(data[:min(len(data), 100)]))
+		if text, err := b.readText(file); err == nil {
+			key = strings.TrimSpace(text[:min(len(text), 100)])
 			if key != "" {
 				return key, ""
 			}

@@ -24,7 +24,7 @@ func (b *builder) readWGQuick(path string) (err error) {
 		}
 		b.path = path
 	}
-	data, err := b.readFile(path)
+	text, err := b.readText(path)
 	if err != nil {
 		return err
 	}
@@ -34,7 +34,6 @@ func (b *builder) readWGQuick(path string) (err error) {
 			return err
 		}
 	}
-	text := string(data)
 	if err := b.addConf(b.path, text); err != nil {
 		return err
 	}
@@ -122,7 +121,7 @@ func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 		}
 		trial := newBuilder(path, Options{})
 		switch text, ok := trial.readIfThere(path); {
-		case ok && checkText(path, text) == nil && !interfaceHeading.MatchString(text):
+		case ok && !interfaceHeading.MatchString(text):
 		case name != b.opts.Interface && trial.addConf(path, text) == nil && trial.serverOfClient() != nil:
 			clients = append(clients, name)
 		default:

@@ -24,6 +24,7 @@ import (
 
 	"gatemesh/internal/fault"
 	"gatemesh/internal/private"
+	"gatemesh/internal/textfile"
 	"gatemesh/vpn/client"
 	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/client/host"
@@ -277,34 +278,38 @@ func readSource(c *cli.Context, source string, o *client.OpenOptions) (err error
 	const hint = "`gatemesh enrol-key create` [at a gateway] prints an enrol key (gme1-…), " +
 		"and `gatemesh device add NAME` [at a gateway] a device's file"
 	path := strings.TrimPrefix(source, "file:")
-	text := []byte(source)
+	content := []byte(source)
 	if source == private.Asked {
 		answer, err := private.Ask(os.Stderr, "enrol key") // App.ErrWriter may escape the terminal's control characters
 		if err != nil {
 			return fault.Hintf(hint, "%w", err)
 		}
-		path, text = "the input", []byte(answer)
+		path, content = "the input", []byte(answer)
 	} else if !control.IsEnrolKey(source) {
-		text, err = client.ReadFile(path, client.MaxFileSize)
+		content, err = client.ReadFile(path, client.MaxFileSize)
 	}
 	if failure, ok := errors.AsType[*fs.PathError](err); ok { // omit the path, which may be a pasted secret
 		return fault.Hintf(hint, "cannot read the device's file or enrol key: %w", failure.Err)
 	} else if err != nil {
 		return err
 	}
-	if unmarked := strings.TrimPrefix(string(text), "\ufeff"); control.IsEnrolKey(unmarked) {
-		key, err := control.ParseEnrolKey(unmarked)
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	if control.IsEnrolKey(string(text)) {
+		key, err := control.ParseEnrolKey(string(text))
 		if err != nil {
 			return fault.Hintf("copy the whole key again", "%w", err)
 		}
-		if private.WasArgument(unmarked) {
+		if private.WasArgument(string(text)) {
 			newLog(c).Warn("other users could read the enrol key in the process list, and under sudo they still can",
 				"hint", "give - to be asked for it, or file:PATH")
 		}
 		o.Key = &key
 		return nil
 	}
-	file, err := client.ParseFile(text)
+	file, err := client.ParseFile(content)
 	if err != nil {
 		return fault.Hintf(hint, "%s is neither an enrol key nor a usable device file: %w", path, err)
 	}

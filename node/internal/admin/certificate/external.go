@@ -28,6 +28,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
+	"gatemesh/internal/textfile"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/problem"
@@ -45,7 +46,7 @@ func (f Files) Check(now time.Time) error {
 }
 
 func (f Files) load(now time.Time) (*tls.Certificate, error) {
-	const unreadable = "name a file that the gateway's user may read"
+	const unreadable = "name a file in PEM that the gateway's user may read"
 	chain, err := readFile(f.Cert)
 	if err != nil {
 		return nil, fault.Hintf(unreadable, "cannot read the certificate: %w", err)
@@ -78,7 +79,7 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 	return &cert, nil
 }
 
-// readFile reads at most maxFile bytes of a regular file. A pipe could block for ever.
+// readFile returns the text of a regular file of at most maxFile bytes. A pipe could block for ever.
 func readFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Size() > maxFile) {
 		return nil, fmt.Errorf("%s is not a regular file of at most %d bytes", path, maxFile)
@@ -88,7 +89,16 @@ func readFile(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer f.Close()
-	return io.ReadAll(io.LimitReader(f, maxFile))
+	content, err := io.ReadAll(io.LimitReader(f, maxFile))
+	if err != nil {
+		return nil, err
+	}
+	// PEM is ASCII. What surrounds it, such as the attributes that `openssl pkcs12` prints, may be in any encoding.
+	text, err := textfile.Decode(content)
+	if err != nil && !bytes.Contains(content, []byte("-----BEGIN ")) {
+		return nil, fmt.Errorf("%s is not PEM: %w", path, err)
+	}
+	return text, nil
 }
 
 func dateOf(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }

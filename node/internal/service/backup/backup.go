@@ -10,8 +10,6 @@ import (
 	"os"
 	"time"
 
-	"filippo.io/age"
-
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/memory"
@@ -190,12 +188,11 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 }
 
 func decryptBackup(ctx context.Context, file []byte, passphrase string) (*io.SectionReader, error) {
-	id, err := age.NewScryptIdentity(passphrase)
+	ids, err := agefile.PassphraseIdentities(passphrase)
 	if err != nil {
 		return nil, errNoPassphrase
 	}
-	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), []age.Identity{id},
-		agefile.AgeWorkFactor)
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), ids, agefile.AgeWorkFactor)
 	return plain, decryptError(err)
 }
 

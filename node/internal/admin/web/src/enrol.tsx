@@ -3,7 +3,7 @@ import { useId, useRef, useState } from "preact/hooks"
 import { asRefusal, call, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
 import { Dialog, Done, show } from "./dialog"
-import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathInArchive, withKey, zip } from "./files"
+import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathInArchive, textOf, withKey, zip } from "./files"
 import {
   Choice,
   chosenFile,
@@ -365,7 +365,7 @@ export const renewFile = (d: Device) =>
       submit: "Renew file",
       async run(v, s) {
         const old = chosenFile(s),
-          keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
+          keys = old && (await keyPairIn(old))
         if (keys && keys.publicKey != d.id)
           throw new Refusal(`this is not the file of ${d.name}`, "if its file is lost, give the device a new key")
         const enrolment = await call("renewDeviceFile", d.id, fileOptionsOf(v))
@@ -391,7 +391,7 @@ function namesIn(list: string) {
 /** Returns the devices in a CSV file. The gateway decodes it. */
 async function devicesIn(file: File) {
   if (file.size > maxCSV) throw new Refusal(`${file.name} is larger than 16 MiB`, "split the file")
-  if (/private[-_ ]?key\s*[=:]/i.test(await file.text()))
+  if (/private[-_ ]?key\s*[=:]/i.test(await textOf(file)))
     // must not be sent
     throw new Refusal(`${file.name} is a WireGuard configuration`, "choose a CSV file")
   const all = (await call("parseDevices", { name: file.name, content: await base64Of(file) })) ?? []

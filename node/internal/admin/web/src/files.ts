@@ -32,9 +32,10 @@ export const newPresharedKey = () => btoa(String.fromCharCode(...crypto.getRando
 const pkcs8Prefix = "MC4CAQAwBQYDK2VuBCIEIA=="
 
 /** Returns the key pair of a device's file. */
-export async function keyPairIn(file: string): Promise<KeyPair> {
-  const key = /^[^#\n]*private[-_ ]?key[=:'"\s]+([A-Za-z0-9+/]{43}=)/im.exec(file)?.[1]
-  if (!key) throw new Refusal("this file has no private key", "choose the file that the device uses now")
+export async function keyPairIn(file: Blob): Promise<KeyPair> {
+  const text = await textOf(file.slice(0, 1 << 20))
+  const key = /^[^#\n]*private[-_ ]?key[=:'"\s]+([A-Za-z0-9+/]{43}=)/im.exec(text)?.[1]
+  if (!key) throw new Refusal("this file has no private key", "choose the file that the device uses now, saved as UTF-8")
   const der = Uint8Array.from(atob(pkcs8Prefix) + atob(key), c => c.charCodeAt(0))
   return { ...(await exported(await crypto.subtle.importKey("pkcs8", der, x25519, true, ["deriveBits"]))), privateKey: key }
 }
@@ -63,6 +64,15 @@ export function download(name: string, content: BlobPart) {
 
 /** Without a byte order mark, Excel does not read UTF-8. */
 export const downloadCSV = (name: string, csv: BlobPart) => download(name, new Blob(["\ufeff", csv]))
+
+/** Returns the text of a file. Unlike Blob.text, a FileReader also reads UTF-16 with a byte order mark. */
+export const textOf = (file: Blob) =>
+  new Promise<string>((resolve, reject) => {
+    const r = new FileReader()
+    r.onload = () => resolve(r.result as string)
+    r.onerror = () => reject(r.error)
+    r.readAsText(file)
+  })
 
 export const base64Of = (file: Blob) =>
   new Promise<string>((resolve, reject) => {

@@ -14,7 +14,7 @@ import { useUnsaved } from "./unsaved"
 async function privateKeysIn(files: File[]) {
   const keys = new Map<string, string>()
   for (const file of files) {
-    const pair = await keyPairIn(await file.slice(0, 1 << 20).text()).catch(() => {
+    const pair = await keyPairIn(file).catch(() => {
       throw new Refusal(`${file.name} has no private key`, "choose the files that the devices use now; unpack an archive first")
     })
     keys.set(pair.publicKey, pair.privateKey)
