@@ -18,6 +18,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -443,7 +444,7 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 // maxTOML bounds a configuration file, in bytes.
 const maxTOML = 128 << 20
 
-// readTOML returns the content of a file; "-" is stdin.
+// readTOML returns the text of a file; "-" is stdin.
 func readTOML(path string, stdin io.Reader) ([]byte, error) {
 	in := stdin
 	if path != "-" {
@@ -457,6 +458,9 @@ func readTOML(path string, stdin io.Reader) ([]byte, error) {
 	b, err := io.ReadAll(io.LimitReader(in, maxTOML+1))
 	if err == nil && len(b) > maxTOML {
 		err = fmt.Errorf("larger than %d bytes", maxTOML)
+	}
+	if err == nil {
+		b, err = textfile.Decode(b)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read configuration: %s: %w", path, err)

@@ -13,6 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/textfile"
 	"gatemesh/node"
 )
 
@@ -44,6 +45,9 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 		if err != nil {
 			return s, fault.Hintf("set it to the output of `gatemesh gateway config --base64`",
 				"%s is not base64", configEnv)
+		}
+		if b, err = textfile.Decode(b); err != nil {
+			return s, fmt.Errorf("%s: %w", configEnv, err)
 		}
 		if err := s.read(b, configEnv); err != nil {
 			return s, err
