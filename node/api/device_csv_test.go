@@ -28,7 +28,7 @@ func TestReadDeviceCSV(t *testing.T) {
 		"tabs in UTF-16":                   string(utf16),
 	} {
 		t.Run(name, func(t *testing.T) {
-			got, err := ReadDeviceCSV(strings.NewReader(text), "f")
+			got, err := ReadDeviceCSV(strings.NewReader(text), "f", csvNow)
 			if err != nil {
 				t.Fatalf("ReadDeviceCSV(%q): %v", text, err)
 			}
@@ -55,16 +55,20 @@ func wantHint(t *testing.T, err error) (message string) {
 func TestReadDeviceCSVRefuses(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                             "f has no devices",
-		"PrivateKey = secret\n":        "f:1: column 1 has an unknown heading",
+		"PrivateKey = secret\n":        "f:1: the column name is missing",
 		"name,name\n":                  "f:1: there are two columns name",
 		"note\nx\n":                    "f:1: the column name is missing",
-		"name,note\na,\"1\n2\"\nb,c,d": "f:4: wrong number of fields",
+		"name,note\na,\"1\n2\"\nb,c,d": "f:4: the header has 2 cells, and this line 3",
+		"name,note,expires\na,b":       "f:2: the header has 3 cells, and this line 2",
+		"name,note\n,b":                "f:2: the column name is empty",
+		"name,Expiry date\na,":         `f:1: the heading "Expiry date" resembles expires`,
+		"name,disabled\na,yes":         `f:1: the heading "disabled" resembles enabled`,
 		"name,note\na,\xfc":            "f: line 2 has a character in an unknown encoding; save the file as UTF-8",
 		"name,enabled\na,\nb,maybe":    "f:3: the column enabled has an invalid value",
 		"name,networks\na,10.20":       "f:2: the column networks has an invalid value",
 		"name,owner\na,anna":           "f:2: an owner needs an owner_id",
 	} {
-		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
+		devices, err := ReadDeviceCSV(strings.NewReader(text), "f", csvNow)
 		if devices != nil {
 			t.Errorf("ReadDeviceCSV(%q) = %+v, want no devices", text, devices)
 		}
@@ -79,7 +83,7 @@ func FuzzReadDeviceCSV(f *testing.F) {
 	f.Add("\xff\xfen\x00a\x00m\x00e\x00\n\x00a\x00")
 	f.Add("name;networks;enabled;owner_id\nb;10.77.5.0/24=192.168.1.0/24;no;1\n\"")
 	f.Fuzz(func(t *testing.T, text string) {
-		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
+		devices, err := ReadDeviceCSV(strings.NewReader(text), "f", csvNow)
 		if (err == nil) != (len(devices) > 0) {
 			t.Fatalf("ReadDeviceCSV returns %d devices and the error %v, want either devices or an error", len(devices), err)
 		}
@@ -116,12 +120,12 @@ func FuzzWriteDeviceCSV(f *testing.F) {
 				t.Errorf("a spreadsheet would evaluate %q", cell)
 			}
 		}
-		if note == "" || !utf8.ValidString(note) || strings.Contains(note, "\r") { // encoding/csv drops a carriage return
+		if note == "" || note != strings.TrimSpace(note) || !utf8.ValidString(note) || strings.ContainsAny(note, "\r\x00") {
 			return
 		}
 		d.Details.Expires = new("2030-01-02T03:04:05Z")
 		want := BatchDevice{Where: "f:2", Name: "a", PublicKey: d.ID, Addresses: d.Addresses, Details: d.Details, Disabled: true}
-		got, err := ReadDeviceCSV(strings.NewReader(text.String()), "f")
+		got, err := ReadDeviceCSV(strings.NewReader(text.String()), "f", csvNow)
 		if err != nil {
 			t.Fatalf("ReadDeviceCSV(%q): %v", &text, err)
 		}

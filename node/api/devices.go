@@ -210,6 +210,9 @@ type BatchDevice struct {
 	Details
 	Networks []BranchNetwork `json:"networks,omitempty"` // as in a NewDevice
 	Disabled bool            `json:"disabled,omitempty"` // add the device disabled
+	// Ignored names the columns and lines of a CSV file that were not read, for a note to the person. ParseDevices sets
+	// it in the first device, and other operations do not read it.
+	Ignored []string `json:"ignored,omitempty"`
 }
 
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.

@@ -200,13 +200,20 @@ func newDevices(c *cli.Context) ([]api.BatchDevice, error) {
 		return nil, err
 	}
 	defer r.Close()
-	devices, err := api.ReadDeviceCSV(r, name)
+	devices, err := api.ReadDeviceCSV(r, name, time.Now())
+	if err != nil {
+		return nil, err
+	}
+	if ignored := devices[0].Ignored; ignored != nil {
+		fmt.Fprintf(c.App.ErrWriter, "note: ignored in %s: %s\n", name, strings.Join(ignored, ", "))
+		devices[0].Ignored = nil // an older gateway does not know the field
+	}
 	for _, d := range devices {
 		if d.Expires != nil {
 			*d.Expires = fixedExpiry(*d.Expires, time.Local)
 		}
 	}
-	return devices, err
+	return devices, nil
 }
 
 // namedDevices returns the devices named in the arguments and in --file. It fails if there are none.
@@ -362,12 +369,14 @@ func addBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir) er
 		return err
 	}
 	const hint = "no device was added, and no file changed; use --out to choose another directory"
+	var paths []string
+	for _, d := range b.Devices {
+		paths = append(paths, dir.file(d))
+	}
+	if err := checkNewFiles(string(dir), paths); err != nil {
+		return fault.Hintf(hint, "%w", err)
+	}
 	if c.Bool("dry-run") {
-		for _, d := range b.Devices {
-			if _, err := os.Lstat(dir.file(d)); err == nil {
-				return fault.Hintf(hint, "%s exists", dir.file(d))
-			}
-		}
 		return printPlanned(c, b.Devices)
 	}
 	if err := dir.write(c.Context, plan, keys); err != nil {
@@ -422,10 +431,7 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	}
 	warnOfAddress(c, s, common.Endpoint)
 	printNotes(c, common.Notes)
-	hasLongName := func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }
-	if i := slices.IndexFunc(b.Devices, hasLongName); i >= 0 {
-		warnOfFileName(c, b.Devices[i].Name)
-	}
+	warnOfFileNames(c, b.Devices)
 	var added []addedDevice
 	for _, d := range b.Devices {
 		added = append(added, addedDevice{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, File: dir.file(d)})
@@ -440,6 +446,19 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	}
 	_, err := fmt.Fprintln(c.App.Writer, text)
 	return err
+}
+
+// warnOfFileNames is warnOfFileName for a batch. It advises no shortened name, which several files might share.
+func warnOfFileNames(c *cli.Context, devices []api.BatchDevice) {
+	i := slices.IndexFunc(devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName })
+	switch {
+	case i < 0:
+	case len(devices) == 1:
+		warnOfFileName(c, devices[i].Name)
+	default:
+		fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\n"+
+			"hint: call such a file wg0.conf when you copy it to its device\n", devices[i].Name, maxInterfaceName)
+	}
 }
 
 // abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/urfave/cli/v2"
 
@@ -31,6 +32,26 @@ func checkFiles(
 		seen[d.Name+".conf"], paths = true, append(paths, filepath.Join(dir, d.Name+".conf"))
 	}
 	return a, paths, nil
+}
+
+// checkNewFiles returns an error if one of the paths in dir exists, or differs from another file only in case. On
+// Windows and macOS, also in a copy of the directory, one of the two would replace the other and its private key.
+func checkNewFiles(dir string, paths []string) error {
+	taken := map[string]string{}
+	entries, _ := os.ReadDir(dir) // if the directory is unusable, writing the files reports it
+	for _, entry := range entries {
+		taken[strings.ToLower(entry.Name())] = filepath.Join(dir, entry.Name())
+	}
+	for _, path := range paths {
+		name := strings.ToLower(filepath.Base(path))
+		if other, ok := taken[name]; other == path {
+			return fmt.Errorf("%s exists", path)
+		} else if ok {
+			return fmt.Errorf("%s and %s differ only in case, so they need different directories", other, path)
+		}
+		taken[name] = path
+	}
+	return nil
 }
 
 // stoppedAt returns the error of a command that has failed at the device with index i, after it had changed the devices
@@ -90,10 +111,8 @@ func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptio
 		if err != nil {
 			return err
 		}
-		for _, path := range paths {
-			if _, err := os.Lstat(path); err == nil {
-				return fault.Hintf("nothing was changed; use --out to choose another directory", "%s exists", path)
-			}
+		if err := checkNewFiles(dir, paths); err != nil {
+			return fault.Hintf("nothing was changed; use --out to choose another directory", "%w", err)
 		}
 		a.DryRun = c.Bool("dry-run")
 		if a.DryRun {

@@ -157,7 +157,7 @@ func TestEmptyAndConcurrentSelections(t *testing.T) {
 		})
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
-		b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
+		b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f", time.Now()))}
 		wantRefusal(t, s.Fleet.AddDevices(operator, b), "f:2: the role operator may not add other: it may not choose this owner")
 
 		// An administrator removes the tag while the operator's request waits for the lock.
@@ -211,7 +211,7 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 			"name,networks\nplain,\nmine,10.20.0.0/16":         "f:3: ",
 			"name,addresses\nplain,\nmine," + address.String(): "f:3: ",
 		} {
-			b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
+			b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f", time.Now()))}
 			b.Devices[0].PublicKey, b.Devices[1].PublicKey = newPublicKey(), newPublicKey()
 			wantRefusal(t, errorOf(s.Fleet.PlanDevices(operator, b)), want)
 		}

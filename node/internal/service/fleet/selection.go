@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -234,7 +235,8 @@ func (s *Service) ExportDevices(ctx context.Context, sel api.DeviceSelection) (a
 
 // parseDevices implements [api.ParseDevices].
 func parseDevices(_ context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
-	return api.ReadDeviceCSV(bytes.NewReader(f.Content), fmt.Sprintf("%.60s", cmp.Or(f.Name, "CSV")))
+	now := time.Now().In(time.FixedZone("", f.UTCOffset*60))
+	return api.ReadDeviceCSV(bytes.NewReader(f.Content), fmt.Sprintf("%.60s", cmp.Or(f.Name, "CSV")), now)
 }
 
 // CheckFiles implements [api.CheckFiles].

@@ -3,7 +3,7 @@ import { useId, useRef, useState } from "preact/hooks"
 import { asRefusal, call, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
 import { Dialog, Done, show } from "./dialog"
-import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathInArchive, textOf, withKey, zip } from "./files"
+import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathsInArchive, textOf, withKey, zip } from "./files"
 import {
   Choice,
   chosenFile,
@@ -394,7 +394,8 @@ async function devicesIn(file: File) {
   if (/private[-_ ]?key\s*[=:]/i.test(await textOf(file)))
     // must not be sent
     throw new Refusal(`${file.name} is a WireGuard configuration`, "choose a CSV file")
-  const all = (await call("parseDevices", { name: file.name, content: await base64Of(file) })) ?? []
+  const csv = { name: file.name, content: await base64Of(file), utc_offset: -new Date().getTimezoneOffset() }
+  const all = (await call("parseDevices", csv)) ?? []
   return all.map(d => ({ ...d, expires: d.expires && fixedExpiry(d.expires) }))
 }
 
@@ -416,9 +417,8 @@ export function AddDevices() {
     const keys = await Promise.all(named.map(d => (d.public_key ? { publicKey: d.public_key, privateKey: "" } : newKeyPair())))
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
     const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
-    const files = zip(
-      named.map(({ name }, i) => ({ name: pathInArchive(name), text: withKey(plan.texts![i], keys[i].privateKey) })),
-    )
+    const paths = pathsInArchive(named.map(d => d.name))
+    const files = zip(paths.map((name, i) => ({ name, text: withKey(plan.texts![i], keys[i].privateKey) })))
     const failure = await call("addDevices", plan.batch).then(() => undefined, asRefusal)
     show(<BatchFiles plan={plan} files={files} keyless={keys.filter(k => !k.privateKey).length} failure={failure} />)
   }
@@ -441,7 +441,7 @@ export function AddDevices() {
           type="file"
           accept=".csv,.tsv,.txt"
           required
-          hint="The first line names the columns: name, and any of tags, note, addresses, expires, enabled, networks and public_key. An exported list works too."
+          hint="A header names the columns: name, and any of tags, note, addresses, expires, enabled, networks and public_key. An exported list works too."
         />
       ) : (
         <Lines
@@ -468,6 +468,7 @@ function BatchFiles({ plan, files, keyless, ...p }: { plan: DevicePlan; files: B
     [failure, setFailure] = useState(p.failure)
   useUnsaved(saved ? "" : "The files have not been saved, and they cannot be recreated.")
   const final = failure?.code == "invalid" || failure?.code == "exists"
+  const ignored = plan.batch.devices![0].ignored
   return (
     <Dialog title={failure ? "Not all devices were added" : `Added ${count(plan.batch.devices!.length, "device")}`}>
       <Trouble error={failure} />
@@ -475,6 +476,7 @@ function BatchFiles({ plan, files, keyless, ...p }: { plan: DevicePlan; files: B
       {keyless < plan.batch.devices!.length && (
         <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
       )}
+      {ignored && <Note tone="warn">Ignored in the CSV file: {ignored.join(", ")}.</Note>}
       {keyless > 0 && <p>The files of {count(keyless, "device")} with a public key in the list lack the private key.</p>}
       <FileNotes of={plan.common} />
       <div class="buttons">

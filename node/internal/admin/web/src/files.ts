@@ -43,16 +43,32 @@ export async function keyPairIn(file: Blob): Promise<KeyPair> {
 /** Replaces api.KeyPlaceholder with a private key. */
 export const withKey = (text: string, privateKey: string) => (privateKey ? text.replace("<private key>", privateKey) : text)
 
-/** wg-quick names the interface after the file, and Linux allows 15 characters. */
-export const fileName = (device: string) =>
-  device
-    .replace(/[^\w.-]/g, "-")
-    .slice(0, 15)
-    .replace(/[-_.]+$/, "") + ".conf"
+const plain = (device: string) => device.replace(/[^\w.-]/g, "-")
 
-/** The path of a device's file in an archive. Truncated names may collide, so a long name gets a directory. */
-export const pathInArchive = (device: string) =>
-  (device.length > 15 ? device.replace(/[^\w.-]/g, "-") + "/" : "") + fileName(device)
+/** wg-quick names the interface after the file, and Linux allows 15 characters. */
+export const fileName = (device: string, suffix = "") =>
+  plain(device)
+    .slice(0, 15 - suffix.length)
+    .replace(/[-_.]+$/, "") +
+  suffix +
+  ".conf"
+
+/**
+ * Returns the paths of the devices' files in an archive. The apps name a tunnel after its file, and Windows and macOS ignore
+ * case, so a file whose name is taken gets a number. A file that is not named like its device is in a directory that is.
+ */
+export function pathsInArchive(devices: string[]) {
+  const taken = new Set<string>()
+  const take = (file: string) => !taken.has(file.toLowerCase()) && !!taken.add(file.toLowerCase())
+  const keepsName = devices.map(d => fileName(d) == d + ".conf" && take(fileName(d)))
+  let number = 1
+  return devices.map((d, i) => {
+    let file = fileName(d)
+    if (keepsName[i]) return file
+    while (!take(file)) file = fileName(d, `-${++number}`)
+    return `${plain(d)}/${file}`
+  })
+}
 
 export function download(name: string, content: BlobPart) {
   const a = document.createElement("a")

@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks"
 import { asRefusal, call, Refusal } from "./api"
 import { Dialog, show } from "./dialog"
-import { download, keyPairIn, pathInArchive, withKey, zip } from "./files"
+import { download, keyPairIn, pathsInArchive, withKey, zip } from "./files"
 import { confirm, Field } from "./form"
 import { count, names } from "./format"
 import { progress, ProgressBar } from "./progress"
@@ -43,13 +43,14 @@ export const renewFiles = (selection: DeviceSelection, what: string) =>
         const devices = (await call("checkFiles", selection)).devices ?? []
         if (keys.size && !devices.some(d => keys.has(d.id)))
           throw new Refusal("none of these files belongs to a selected device", "choose the files that the devices use now")
-        const files = []
+        const paths = pathsInArchive(devices.map(d => d.name))
+        const files: { name: string; text: string }[] = []
         let failure: Refusal | undefined
         for (const d of devices) {
           progress.value = { done: files.length, total: devices.length }
           const renewed = await call("renewDeviceFile", d.id, {}).catch(e => void (failure = asRefusal(e)))
           if (!renewed) break
-          files.push({ name: pathInArchive(d.name), text: withKey(renewed.text ?? "", keys.get(d.id) ?? "") })
+          files.push({ name: paths[files.length], text: withKey(renewed.text ?? "", keys.get(d.id) ?? "") })
         }
         progress.value = undefined
         if (failure && !files.length) throw failure

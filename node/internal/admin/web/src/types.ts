@@ -205,6 +205,7 @@ export interface BatchDevice {
   upload_limit?: string | null
   networks?: Array<string> | null
   disabled?: boolean
+  ignored?: Array<string> | null
 }
 
 export interface BranchRouter {
@@ -223,6 +224,7 @@ export interface BranchRouters {
 export interface CSVFile {
   name: string
   content: string
+  utc_offset?: number
 }
 
 export interface Caller {
