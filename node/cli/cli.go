@@ -248,7 +248,7 @@ type commandLine struct {
 	help    bool           // help was requested
 	json    bool           // --json was given
 	args    []string       // as package cli expects them: flags before other arguments
-	err     error          // set if a flag lacks its value, or an unknown flag precedes the command
+	err     error          // set if a flag lacks its value or has two, or an unknown flag precedes the command
 }
 
 // parse finds the command that args invoke. Flags may come before or after other arguments, and global flags may appear
@@ -256,7 +256,9 @@ type commandLine struct {
 // flags.
 func parse(app *cli.App, args []string) commandLine {
 	var l commandLine
-	var global, local, words []string
+	var global, local [][]string // each element is a flag with its value, or the name of a command
+	var words []string
+	var uses []flagUse
 	commands, flags := app.Commands, app.Flags
 	rest := joinWatch(args[min(1, len(args)):])
 	for len(rest) > 0 && rest[0] != "--" {
@@ -292,14 +294,23 @@ func parse(app *cli.App, args []string) commandLine {
 			case f == nil && len(commands) > 0 && l.unknown == "":
 				l.err = usagef("unknown flag --%s", name)
 			}
-			*to = append(*to, rest[:n]...)
+			use := flagUse{flag: f, value: value, args: rest[:n], next: firstOf(rest[n:])}
+			if n == 2 {
+				use.value = rest[1]
+			} else if !hasValue {
+				use.value = "true"
+			}
+			if f != nil {
+				uses = append(uses, use)
+			}
+			*to = append(*to, use.args)
 			rest = rest[n:]
 			continue
 		}
 		rest = rest[1:]
 		if len(words) == 0 && len(commands) > 0 {
 			if i := slices.IndexFunc(commands, func(c *cli.Command) bool { return c.HasName(word) }); i >= 0 {
-				local = append(local, word)
+				local = append(local, []string{word})
 				l.path = append(l.path, commands[i])
 				commands, flags = commands[i].Subcommands, commands[i].Flags
 				continue
@@ -318,8 +329,11 @@ func parse(app *cli.App, args []string) commandLine {
 		words = append([]string{"--"}, words...)
 		rest = rest[1:]
 	}
-	l.global, l.words = global, words
-	l.args = slices.Concat(args[:min(1, len(args))], global, local, words, rest)
+	if l.err == nil {
+		l.err = combineFlags(uses, l.path)
+	}
+	l.global, l.words = slices.Concat(global...), words
+	l.args = slices.Concat(args[:min(1, len(args))], l.global, slices.Concat(local...), words, rest)
 	return l
 }
 

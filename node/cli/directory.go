@@ -104,6 +104,9 @@ func (g groupRoles) Set(text string) error {
 	if group == "" || !slices.Contains(api.Roles, role) {
 		return fmt.Errorf("write ROLE:GROUP, with one of the roles %s", strings.Join(api.Roles, ", "))
 	}
+	if other, ok := g[group]; ok && other != role {
+		return fmt.Errorf("the group already has the role %s", other)
+	}
 	g[group] = role
 	return nil
 }

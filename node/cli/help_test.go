@@ -135,7 +135,10 @@ func commandsPage(app *cli.App) string {
 		"What `gatemesh COMMAND --help` prints, for every command. This page is generated: see `TestCommandsPage`.\n" +
 		"Commands that list something print JSON with `--json`. The exit status is 0, 1 after an error, 2 after a mistake in\n" +
 		"the command line. Errors are one line on stderr, followed by a hint where there is one.\n" +
-		"With `--json`, that line is an object with `detail`, and with `code` and `hint` if they are known.\n")
+		"With `--json`, that line is an object with `detail`, and with `code` and `hint` if they are known.\n\n" +
+		"A flag that takes a list may be repeated, and its items add up. Write a list without a space after its commas.\n" +
+		"Any other flag is refused if it is given two values. For `up` and `connect` the last value counts instead,\n" +
+		"except that `--virtual-address` and `--forward` add up.\n")
 	writeHelp(&b, app, nil)
 	for _, c := range app.Commands {
 		fmt.Fprintf(&b, "\n## %s\n", c.Name)

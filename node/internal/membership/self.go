@@ -548,10 +548,14 @@ func CheckName(name string) error {
 // CheckPublic returns a *fault.Error if address is not a valid endpoint for devices.
 func CheckPublic(address string) error {
 	host, _, err := hostport.Split(address)
-	_, notIP := netip.ParseAddr(host)
+	ip, notIP := netip.ParseAddr(host)
 	if err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, hostport.InvalidInName)) {
 		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to",
 			"public address %q is not HOST:PORT", address)
+	}
+	if ip = ip.Unmap(); ip.IsUnspecified() || ip.IsMulticast() {
+		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to; the gateway listens on every address",
+			"devices cannot connect to the public address %q", address)
 	}
 	return nil
 }

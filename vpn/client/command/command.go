@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"io/fs"
 	"log/slog"
@@ -96,24 +97,40 @@ func New(version string) *cli.Command {
 	})
 }
 
+const stateVariable = "GATEMESH_CONNECT_STATE"
+
 func stateFlag() cli.Flag {
-	return &cli.StringFlag{
+	return argumentFlag{&cli.StringFlag{
 		Name: "state", Usage: "`DIR` holds the device's key and configuration",
-		EnvVars:     []string{"GATEMESH_CONNECT_STATE"},
+		EnvVars:     []string{stateVariable},
 		DefaultText: systemStateText + ", otherwise in the user's home",
+	}}
+}
+
+// argumentFlag is a flag whose variables appear in the help, but do not set it. Otherwise a variable would set the
+// flag of a subcommand, and hide the flag before the subcommand.
+type argumentFlag struct{ *cli.StringFlag }
+
+func (f argumentFlag) Apply(set *flag.FlagSet) error {
+	set.String(f.Name, "", f.Usage)
+	return nil
+}
+
+// givenState returns the last --state, which may come before or after a subcommand, or else the variable.
+func givenState(c *cli.Context) string {
+	for _, level := range c.Lineage() {
+		if dir := level.String("state"); dir != "" {
+			return dir
+		}
 	}
+	return os.Getenv(stateVariable)
 }
 
 const stateName = "gatemesh-connect"
 
-// stateDir returns the state directory. --state may come before or after `status`.
+// stateDir returns the state directory.
 func stateDir(c *cli.Context) (string, error) {
-	for _, level := range c.Lineage() {
-		if dir := level.String("state"); dir != "" && dir != os.Getenv("GATEMESH_CONNECT_STATE") {
-			return filepath.Abs(dir)
-		}
-	}
-	if dir := c.String("state"); dir != "" {
+	if dir := givenState(c); dir != "" {
 		return filepath.Abs(dir)
 	}
 	dir, err := defaultState()

@@ -85,7 +85,7 @@ func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writ
 // because every user can read a service's command line. Only the default state directory is allowed: any other
 // directory might have been created by another user, who could read or replace the state.
 func installService(c *cli.Context) error {
-	if c.String("state") != "" { // --state may precede the subcommand or come from the environment
+	if givenState(c) != "" {
 		return usagef("the service uses only the default state directory: omit --state, and unset GATEMESH_CONNECT_STATE")
 	}
 	if _, err := readProxyFlags(c); err != nil {

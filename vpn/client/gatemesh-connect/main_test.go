@@ -26,6 +26,25 @@ func call(ctx context.Context, args ...string) (status int, output string) {
 	return run(ctx, append([]string{programName}, args...), &b, &b), b.String()
 }
 
+func TestLastStateCounts(t *testing.T) {
+	dir := t.TempDir()
+	variable, other := filepath.Join(dir, "variable"), filepath.Join(dir, "other")
+	t.Setenv("GATEMESH_CONNECT_STATE", variable)
+	for _, c := range []struct {
+		args []string
+		want string
+	}{
+		{[]string{"status"}, variable},
+		{[]string{"--state", other, "status"}, other},
+		{[]string{"--state", variable, "status", "--state", other}, other},
+		{[]string{"--state", other, "status", "--state", variable}, variable},
+	} {
+		if _, output := call(t.Context(), c.args...); !strings.Contains(output, c.want) {
+			t.Errorf("%v prints %q, want the directory %s", c.args, output, c.want)
+		}
+	}
+}
+
 func TestCommandLine(t *testing.T) {
 	dir, err := os.MkdirTemp("", "gm") // short enough for a socket
 	if err != nil {
