@@ -187,14 +187,14 @@ func freePort() (string, error) {
 func status(socket string, out, errs io.Writer, flags ...string) int {
 	asking.Lock()
 	defer asking.Unlock()
-	return cli.Main(append([]string{"gatemesh", "--socket", socket, "status", "--json"}, flags...), out, errs)
+	return cli.Main(append([]string{"gatemesh", "--socket", socket, "status"}, flags...), out, errs)
 }
 
 var asking sync.Mutex
 
 // awaitSocket waits up to 30 s until the gateway behind socket answers. If the gateway does not, the caller's next step fails.
 func awaitSocket(socket string) {
-	for i := 0; i < 1500 && status(socket, io.Discard, io.Discard) != 0; i++ {
+	for i := 0; i < 1500 && status(socket, io.Discard, io.Discard, "--json") != 0; i++ {
 		time.Sleep(20 * time.Millisecond)
 	}
 }
@@ -218,9 +218,9 @@ func ready(ts *testscript.TestScript, neg bool, args []string) {
 	var last string
 	for range attempts(50 * time.Millisecond) {
 		var out, errs bytes.Buffer
-		answers := status(args[0], &out, &errs) == 0
+		answers := status(args[0], &out, &errs, "--json") == 0
 		if answers && len(args) == 2 { // TEXT may also be in the status as text
-			answers = status(args[0], &out, &errs, "--json=false") == 0
+			answers = status(args[0], &out, &errs) == 0
 		}
 		isMissing := func(want string) bool { return !strings.Contains(out.String(), want) }
 		if answers && !slices.ContainsFunc(wants, isMissing) {
