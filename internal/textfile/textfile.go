@@ -12,7 +12,8 @@ import (
 )
 
 // Decode returns the text of a file in UTF-8, without a byte order mark. The file is in UTF-8, with or without a mark,
-// or in UTF-16 with one, as PowerShell and Notepad write it. Line endings stay as they are.
+// or in UTF-16 with one, as PowerShell and Notepad write it. Line endings stay as they are, unless all of them
+// are a bare "\r", which few parsers know.
 //
 // For any other file, Decode returns the content unchanged, and an error that says how to save the file. The error
 // names a line, and quotes nothing.
@@ -25,13 +26,14 @@ func Decode(content []byte) ([]byte, error) {
 		return content, fmt.Errorf("line %d has a zero byte, as in a binary file, UTF-32, "+
 			"or UTF-16 without a byte order mark; save the file as text in UTF-8", lineAt(text, i))
 	}
-	if utf8.Valid(content) {
-		return text, nil
-	}
-	// This finds both invalid UTF-8, and the character by which the decoder replaces invalid UTF-16.
-	if i := bytes.IndexRune(text, utf8.RuneError); i >= 0 {
+	// This finds both invalid UTF-8, and the character by which the decoder replaces invalid UTF-16. In valid UTF-8
+	// that character is what the person wrote.
+	if i := bytes.IndexRune(text, utf8.RuneError); i >= 0 && !utf8.Valid(content) {
 		return content, fmt.Errorf("line %d has a character in an unknown encoding; save the file as UTF-8",
 			lineAt(text, i))
+	}
+	if !bytes.Contains(text, []byte("\n")) {
+		return bytes.ReplaceAll(text, []byte("\r"), []byte("\n")), nil
 	}
 	return text, nil
 }

@@ -8,6 +8,8 @@ import (
 func TestDecode(t *testing.T) {
 	for content, want := range map[string]string{
 		"":                                   "",
+		"a\rb\r":                             "a\nb\n",
+		"a\rb\n":                             "a\rb\n",
 		"\ufeff":                             "",
 		"\xff\xfe":                           "",
 		"ä\r\n":                              "ä\r\n",

@@ -433,7 +433,11 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	ids, err := age.ParseIdentities(strings.NewReader(text))
+	var lines []string
+	for line := range strings.Lines(text) {
+		lines = append(lines, strings.TrimSpace(line))
+	}
+	ids, err := age.ParseIdentities(strings.NewReader(strings.Join(lines, "\n")))
 	if err != nil { // err may quote the secret file
 		return nil, fault.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity",
 			c.String(ageIdentity.flag))

@@ -317,6 +317,10 @@ func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
 	if err != nil {
 		return wgquick.File{}, fault.Hintf(hint, "cannot use the old file: %v", err)
 	}
+	if strings.ContainsAny(old.Interface.Get("PrivateKey"), `"'`) {
+		return wgquick.File{}, fault.Hintf("remove the quotes around its values, which WireGuard refuses too",
+			"cannot use the old file: its private key is in quotes")
+	}
 	return old, nil
 }
 

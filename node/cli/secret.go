@@ -6,9 +6,11 @@ import (
 	"io"
 	"os"
 	"strings"
+	"unicode"
 
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
+	"golang.org/x/text/unicode/norm"
 
 	"gatemesh/internal/fault"
 	"gatemesh/internal/textfile"
@@ -101,14 +103,30 @@ func (s secret) decode(c *cli.Context, content []byte, where string) (string, er
 	text, notText := textfile.Decode(content)
 	value, err := s.check(string(text), where)
 	switch {
-	case notText == nil:
-		return value, err
-	case !s.anyBytes || err != nil:
+	case notText != nil && (!s.anyBytes || err != nil):
 		return "", fmt.Errorf("read %s: %s: %w", s.what, where, notText)
+	case notText != nil:
+		fmt.Fprintf(c.App.ErrWriter, "note: %s is not UTF-8 text, so its bytes are the %s, which cannot be typed\n",
+			where, s.what)
+	case s.twice && unseenIn(value) != "":
+		fmt.Fprintf(c.App.ErrWriter, "warning: the %s in %s has %s, and does not work without it\n",
+			s.what, where, unseenIn(value))
 	}
-	fmt.Fprintf(c.App.ErrWriter, "note: %s is not UTF-8 text, so its bytes are the %s, which cannot be typed\n",
-		where, s.what)
-	return value, nil
+	return value, err
+}
+
+// unseenIn describes a part of a new secret that a person would not type after reading the secret, or returns "". Such
+// a part is kept, because it may be meant, and because existing secrets have it.
+func unseenIn(secret string) string {
+	switch {
+	case strings.TrimSpace(secret) != secret: // as `echo secret >file` in cmd.exe writes it
+		return "a space at its start or end"
+	case strings.ContainsFunc(secret, func(r rune) bool { return !unicode.IsPrint(r) }):
+		return "an invisible character, such as a no-break space"
+	case !norm.NFC.IsNormalString(secret):
+		return "an accent as a separate character"
+	}
+	return ""
 }
 
 // prompt asks for the secret at the terminal.
@@ -154,10 +172,13 @@ func (s secret) ask(c *cli.Context, prompt string) (string, error) {
 	return s.check(string(b), "the input")
 }
 
-// check validates text, and removes the line ending of a one-line secret. The where argument names the source of text
-// in the error.
+// check validates text, and removes the line ending of a one-line secret and the blank lines after it. The where
+// argument names the source of text in the error.
 func (s secret) check(text, where string) (string, error) {
 	line := strings.TrimRight(text, "\r\n")
+	if first, rest, ok := strings.Cut(line, "\n"); ok && strings.TrimSpace(rest) == "" {
+		line = strings.TrimRight(first, "\r")
+	}
 	switch {
 	case s.multiline && line == "":
 		return "", fmt.Errorf("%s is empty", where)

@@ -35,6 +35,11 @@ func TestSecretInEachEncoding(t *testing.T) {
 		{password, "\xff\xfep\x00\xe4\x00\r\x00\n\x00", "pä", ""},
 		{password, "p\xe4\n", "", "save the file as UTF-8"},
 		{password, "\ufeff\r\n", "", "not a valid password"},
+		{password, "p\r\n  \r\n", "p", ""},
+		{password, "p \r\n", "p ", ""},
+		{newPassword, "p \r\n", "p ", "a space at its start or end"},
+		{newPassword, "p\u00a0q", "p\u00a0q", "a no-break space"},
+		{newPassword, "pa\u0308", "pa\u0308", "an accent"},
 		{newPassphrase, "\ufeffpä\r\n", "pä", ""},
 		{newPassphrase, "\xfe\xff\x00p\x00\xe4", "pä", ""},
 		{newPassphrase, "p\xe4\x00\n", "p\xe4\x00", "cannot be typed"},
@@ -56,6 +61,17 @@ func TestMarkInVariableIsNoPartOfSecret(t *testing.T) {
 	t.Setenv(passphrase.env, "\ufeffhush\r")
 	if got, err := passphrase.readWith(nil, ""); got != "hush" || err != nil {
 		t.Errorf("the passphrase is %q, %v; want hush", got, err)
+	}
+}
+
+func TestIdentityMayHaveSpaces(t *testing.T) {
+	id, err := age.GenerateX25519Identity()
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := "\ufeff# a comment\r\n  \r\n" + id.String() + " \r\n"
+	if ids, err := identities(withSecretFile(t, ageIdentity, file, io.Discard)); len(ids) != 1 {
+		t.Errorf("identities = %d identities, %v; want one", len(ids), err)
 	}
 }
 

@@ -309,7 +309,7 @@ func parseTime(text string) time.Time {
 	words := strings.SplitN(text, " ", 4) // time.Time.String has more fields after the offset
 	text = strings.Join(words[:min(3, len(words))], " ")
 	layouts := []string{
-		time.RFC3339, time.DateTime + "Z07:00", time.DateTime, time.DateTime + " -0700", time.DateOnly,
+		time.RFC3339, "2006-01-02T15:04:05-0700", time.DateTime + "Z07:00", time.DateTime, time.DateTime + " -0700", time.DateOnly,
 	}
 	for _, layout := range layouts {
 		if t, err := time.Parse(layout, text); err == nil && t.UTC().Year() >= 1 && t.UTC().Year() <= 9999 {
