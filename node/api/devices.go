@@ -408,6 +408,10 @@ type DeviceFile struct {
 	NoBackups bool `json:"no_backup_gateways"`
 	// the file has no PersistentKeepalive, so the device sends nothing while it is idle
 	Quiet bool `json:"quiet,omitempty"`
+	// the routes that were chosen for this file, as in [FileOptions]; without these and AllowCluster, the setting
+	// device-allowed-ips applies
+	AllowedIPs   []netip.Prefix `json:"allowed_ips,omitempty"`
+	AllowCluster bool           `json:"allow_cluster,omitempty"` // as in [FileOptions]
 }
 
 // DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it.

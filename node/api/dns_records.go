@@ -9,6 +9,9 @@ var (
 	ShowDNSRecord  = op[None, DNSRecord]("GET /v1/dns/records/{ref}", staff, "Show the DNS records of a name")
 	// AddDNSRecord adds targets to those that the name already has.
 	AddDNSRecord = op[NewDNSRecord, DNSRecord]("POST /v1/dns/records", admins, "Add DNS records for a name")
+	// ChangeDNSRecord replaces the targets of a name.
+	ChangeDNSRecord = op[DNSRecordChange, DNSRecord]("PATCH /v1/dns/records/{ref}", admins,
+		"Replace the DNS records of a name", conditional)
 	// RemoveDNSRecord removes the given targets of a name, or else all.
 	RemoveDNSRecord = op[DNSRecordRemoval, None]("DELETE /v1/dns/records/{ref}", admins, "Remove DNS records of a name")
 )
@@ -26,6 +29,11 @@ type DNSRecord struct {
 	NewDNSRecord
 	Addresses []netip.Addr `json:"addresses"`         // what the name resolves to now
 	Problem   string       `json:"problem,omitempty"` // why a target or a name is left out
+}
+
+// DNSRecordChange is the input of [ChangeDNSRecord].
+type DNSRecordChange struct {
+	Targets []string `json:"targets" required:"true"` // all that the name is to have, as in a [NewDNSRecord]
 }
 
 // DNSRecordRemoval is the input of [RemoveDNSRecord].

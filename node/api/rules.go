@@ -68,7 +68,13 @@ type Rule struct {
 
 // RuleChange changes the Rulebook.
 type RuleChange struct {
-	Add []NewRule `json:"add,omitempty"` // adding an existing rule updates its Note, Expect and Disabled
+	// adding an existing rule updates its Expect and Disabled, and its Note if one is given
+	Add []NewRule `json:"add,omitempty"`
+	// OnlyNew refuses the change if a rule in Add exists already.
+	OnlyNew bool `json:"only_new,omitempty"`
+	// Replace is the ID prefix of a rule whose place the one rule in Add takes. That rule stays disabled or enabled, unless
+	// Add says otherwise. The change is refused if the new rule equals any other rule.
+	Replace string `json:"replace,omitempty"`
 	// ID prefixes; a rule that is also in Add is kept, so the two fields together replace a rule
 	Remove   []string     `json:"remove,omitempty"`
 	Enable   []string     `json:"enable,omitempty"`  // ID prefixes

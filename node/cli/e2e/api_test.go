@@ -499,6 +499,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	}{
 		"POST /v1/dns/records":               {"", `{"name":"wiki.test","targets":["10.98.0.5"]}`, 200},
 		"GET /v1/dns/records/{ref}":          {"kept.test", "", 200},
+		"PATCH /v1/dns/records/{ref}":        {"kept.test", `{"targets":["10.98.0.5"]}`, 200},
 		"DELETE /v1/dns/records/{ref}":       {"gone.test", "", 200},
 		"PATCH /v1/alert-rules/{ref}":        {"cpu", `{"threshold":80}`, 200},
 		"POST /v1/alerts/test":               {"", `{"receiver":"nobody"}`, 404},

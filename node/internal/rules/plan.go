@@ -28,7 +28,16 @@ func (p *Plan) AddChange(want api.RuleChange) error {
 	if err := p.SetDefaults(want.Defaults); err != nil {
 		return err
 	}
+	if want.Replace != "" {
+		var err error
+		if want, err = p.expandReplace(want); err != nil {
+			return err
+		}
+	}
 	if err := p.Add(want.Add); err != nil {
+		return err
+	}
+	if err := p.protectExisting(want); err != nil {
 		return err
 	}
 	if err := p.Remove(want.Remove); err != nil {
@@ -42,6 +51,58 @@ func (p *Plan) AddChange(want api.RuleChange) error {
 	}
 	p.RemoveExpired()
 	return p.CheckLimits()
+}
+
+// expandReplace expresses the field Replace of a request by its other fields.
+func (p *Plan) expandReplace(want api.RuleChange) (api.RuleChange, error) {
+	if len(want.Add) != 1 {
+		return want, fault.Errorf(fault.Invalid, "use remove to replace it by several rules, or by none",
+			"replace needs one rule in add, not %d", len(want.Add))
+	}
+	ids, err := p.findIDs([]string{want.Replace})
+	if err != nil {
+		return want, err
+	}
+	rule := want.Add[0]
+	if old, _ := p.existing(ids[0]); rule.Disabled == nil && rule.Expect == "" {
+		rule.Disabled = &old.Disabled
+	}
+	want.Add = []api.NewRule{rule}
+	want.Remove = slices.Concat(want.Remove, ids)
+	want.OnlyNew = true
+	return want, nil
+}
+
+// existing returns the stored rule or expectation with an ID.
+func (p *Plan) existing(id string) (model.Rule, bool) {
+	for _, all := range [][]model.Rule{p.Compiled.Rules, p.Compiled.Expectations} {
+		if i := slices.IndexFunc(all, func(r model.Rule) bool { return r.ID == id }); i >= 0 {
+			return all[i], true
+		}
+	}
+	return model.Rule{}, false
+}
+
+// protectExisting keeps the added rules from overwriting equal rules that the request does not remove.
+func (p *Plan) protectExisting(want api.RuleChange) error {
+	removed, err := p.findIDs(want.Remove)
+	if err != nil {
+		return err
+	}
+	for i, r := range p.Change.Put {
+		old, exists := p.existing(r.ID)
+		if !exists || slices.Contains(removed, r.ID) {
+			continue
+		}
+		if want.OnlyNew && old.Disabled {
+			return fault.Errorf(fault.Exists, "enable that rule instead", "%s exists already", Text(p.Compiled, old))
+		}
+		if want.OnlyNew {
+			return fault.Errorf(fault.Exists, "edit that one instead", "%s exists already", Text(p.Compiled, old))
+		}
+		p.Change.Put[i].Note = cmp.Or(r.Note, old.Note)
+	}
+	return nil
 }
 
 // SetDefaults plans to change the defaults. An empty field leaves its default as it is.

@@ -101,6 +101,33 @@ func (p *RecordPlan) Remove(name string, targets []string) error {
 	return nil
 }
 
+// Replace plans to give a name that has records exactly the given targets. As in Remove, a target whose device is gone
+// may stay.
+func (p *RecordPlan) Replace(name string, targets []string) error {
+	if err := p.Remove(name, nil); err != nil {
+		return err
+	}
+	added := api.NewDNSRecord{Name: name}
+	var kept []model.DNSRecord
+	for _, text := range targets {
+		i := slices.IndexFunc(p.Change.Remove, func(r model.DNSRecord) bool { return p.Compiled.Text(r.Target) == text })
+		if i < 0 {
+			added.Targets = append(added.Targets, text)
+		} else {
+			kept = append(kept, p.Change.Remove[i])
+		}
+	}
+	if len(added.Targets) > 0 || len(kept) == 0 { // Add refuses a name without targets
+		records, err := p.Add(added)
+		if err != nil {
+			return err
+		}
+		kept = append(kept, records...)
+	}
+	p.Change.Remove = slices.DeleteFunc(p.Change.Remove, func(r model.DNSRecord) bool { return hasRecord(kept, r) })
+	return nil
+}
+
 // RemoveOthers plans to remove all records but the given ones.
 func (p *RecordPlan) RemoveOthers(kept []model.DNSRecord) {
 	p.Change.Remove = slices.DeleteFunc(slices.Clone(p.Compiled.Records), func(r model.DNSRecord) bool {

@@ -11,6 +11,35 @@ import (
 	"gatemesh/node/api"
 )
 
+func TestChangeDNSRecord(t *testing.T) {
+	const six, others = "10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5 10.0.0.6", "10.0.1.1 10.0.1.2 10.0.1.3 10.0.1.4 10.0.1.5 10.0.1.6"
+	withService(t, func(t *testing.T, s *testService) {
+		s.add("nas")
+		must(s.Rulebook.AddDNSRecord(t.Context(), api.NewDNSRecord{Name: "wiki.test", Targets: strings.Fields(six)}))
+		for _, step := range []struct{ targets, want, refusal string }{
+			{others, others, ""}, // the limit counts only the result
+			{"", others, "has 0 targets"},
+			{"10.0.2.1 nobody", others, "no device is called"},
+			{six + " " + others, others, "at most 10"},
+			{"fd00::5 nas", "fd00::5 nas", ""},
+			{"FD00:0::5 nas", "fd00::5 nas", ""}, // another spelling
+			{"device:nas", "nas", ""},
+		} {
+			_, err := s.Rulebook.ChangeDNSRecord(t.Context(), "wiki.test", api.DNSRecordChange{Targets: strings.Fields(step.targets)})
+			if step.refusal != "" {
+				wantRefusal(t, err, step.refusal)
+			} else if err != nil {
+				t.Errorf("ChangeDNSRecord(%q) = %v, want success", step.targets, err)
+			}
+			if got := strings.Join(must(s.Rulebook.ShowDNSRecord(t.Context(), "wiki.test")).Targets, " "); got != step.want {
+				t.Errorf("after ChangeDNSRecord(%q) the targets are %q, want %q", step.targets, got, step.want)
+			}
+		}
+		_, err := s.Rulebook.ChangeDNSRecord(t.Context(), "gone.test", api.DNSRecordChange{Targets: []string{"nas"}})
+		wantRefusal(t, err, "has no DNS record")
+	})
+}
+
 // As with Google, the login page is on another host than the issuer.
 func TestNoRecordForLoginPageOfProvider(t *testing.T) {
 	var isDown atomic.Bool

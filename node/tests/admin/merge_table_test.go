@@ -347,6 +347,7 @@ var withoutEdits = map[string][]*api.Operation{
 		api.SetupLink.Operation, api.ConfirmLogin.Operation, api.LogInDevice.Operation, api.LogOutDevice.Operation,
 		api.CreateOwnEnrolKey.Operation, api.AddDNSRecord.Operation, api.RemoveDNSRecord.Operation, api.LogOutPerson.Operation,
 	},
+	"it adds and removes elements of a set, as AddDNSRecord and RemoveDNSRecord do": {api.ChangeDNSRecord.Operation},
 	"it replaces a secret, of which the later write wins": {
 		api.SetPassword.Operation, api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewRecoveryCodes.Operation,
 		api.RenewOwnRecoveryCodes.Operation,

@@ -73,6 +73,7 @@ func requestsInTwoParts() []twoParts {
 		{api.ChangeNetwork.Operation, "lan", `{"prefixes":["10.99.0.0/17"]}`, `{"nat_addresses":["10.99.0.250"]}`, ""},
 		{api.ChangeRules.Operation, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
 		{api.AddDNSRecord.Operation, "", `{"name":"wiki.test","targets":["one"]}`, `{"targets":["one","nobody"]}`, ""},
+		{api.ChangeDNSRecord.Operation, "wiki.test", `{"targets":["10.99.0.5"]}`, `{"targets":["10.99.0.6","nobody"]}`, ""},
 		{api.RequireLogin.Operation, "", `{"devices":"tag:kiosk","lifetime":3600,"force":true}`, `{"lifetime":1}`, ""},
 		{api.ChangeSettings.Operation, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
 		{api.ChangeGateway.Operation, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},

@@ -157,6 +157,9 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 			Backups:   []string{},
 			NoBackups: f.NoBackups,
 			Quiet:     f.IsQuiet() && f.Issued.Keepalive == 0,
+
+			AllowedIPs:   f.AllowedIPs,
+			AllowCluster: f.AllowCluster,
 		}
 		if devicefile.OmitsEndpoint(*f) {
 			d.File.Endpoint = ""

@@ -56,6 +56,14 @@ func (s *Service) AddDNSRecord(ctx context.Context, want api.NewDNSRecord) (api.
 	return s.ShowDNSRecord(ctx, want.Name)
 }
 
+// ChangeDNSRecord implements [api.ChangeDNSRecord].
+func (s *Service) ChangeDNSRecord(ctx context.Context, ref string, want api.DNSRecordChange) (api.DNSRecord, error) {
+	if err := s.changeRecords(ctx, func(p *rules.RecordPlan) error { return p.Replace(ref, want.Targets) }); err != nil {
+		return api.DNSRecord{}, err
+	}
+	return s.ShowDNSRecord(ctx, ref)
+}
+
 // RemoveDNSRecord implements [api.RemoveDNSRecord].
 func (s *Service) RemoveDNSRecord(ctx context.Context, ref string, want api.DNSRecordRemoval) error {
 	return s.changeRecords(ctx, func(p *rules.RecordPlan) error { return p.Remove(ref, model.SplitList(want.Targets)) })

@@ -65,7 +65,9 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 		return request.DeviceError("", w.ChangeRules(ctx, planned))
 	})
 	if err == nil && len(want.Add) > 0 {
-		err = plan() // Commit skips a repeated request, whose answer still needs the plan
+		// Commit skips a repeated request, whose answer still needs the plan. Its rules exist by now, and the others are gone.
+		want.OnlyNew, want.Replace, want.Remove = false, "", nil
+		err = plan()
 	}
 	if err != nil || want.DryRun {
 		return out, err

@@ -67,6 +67,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ListDNSRecords, request.NoInput(s.ListDNSRecords))
 	rpc.Serve(r, api.ShowDNSRecord, request.ByRef(s.ShowDNSRecord))
 	rpc.Serve(r, api.AddDNSRecord, request.ByInput(s.AddDNSRecord))
+	rpc.ServeEdit(r, api.ChangeDNSRecord, s.ChangeDNSRecord, s.ShowDNSRecord)
 	rpc.Serve(r, api.RemoveDNSRecord, func(ctx context.Context, name string, q api.DNSRecordRemoval) (api.None, error) {
 		return nil, s.RemoveDNSRecord(ctx, name, q)
 	})
