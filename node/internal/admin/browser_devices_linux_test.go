@@ -6,6 +6,7 @@ import (
 	"archive/zip"
 	"io/fs"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -178,7 +179,7 @@ func TestBrowserNetworks(t *testing.T) {
 
 	p.click("Networks", "Actions for servers", "Remove", "Remove network", "Remove anyway")
 	p.see("1 working device would lose access to the network servers: till")
-	p.click("Change anyway")
+	p.click("Remove anyway")
 	p.see("No networks behind gateways")
 	p.click("Access rules", "Actions for tag:shop to network:servers:tcp/443", "Remove", "Remove rule")
 	p.see("No rules")
@@ -210,18 +211,26 @@ func TestBrowserStandbyRouter(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	g.CLI("device", "add", "hamburg", "--networks", "10.20.0.0/16")
-	g.AddDevice("spare")
+	byCommand := g.CLI("device", "add", "spare", "--standby-for", "hamburg", "--probe", "10.20.0.1")
+	g.CLI("device", "remove", "spare")
 	p := s.user(g, "anna", "admin")
-	p.click("Devices", "Actions for spare", "Edit", "More options")
-	p.fill("Standby router for", "hamburg")
+	p.click("Devices", "Actions for hamburg", "Add standby router")
+	p.fill("Router name", "spare")
 	p.fill("Probe address", "10.20.0.1")
-	p.click("Save")
-	p.inspect("Saved spare.", "standby router", "active router")
+	p.inspect("Add a standby router for hamburg")
+	p.click("Create file")
+	ownLines := regexp.MustCompile(`(?m)^(#|PrivateKey|PresharedKey|Address).*\n`)
+	shared := func(file string) string { return strings.TrimSpace(ownLines.ReplaceAllString(file, "")) }
+	if got, want := shared(p.takeFile()), shared(byCommand); got != want {
+		t.Errorf("the page gives the standby the file\n%s\nwant that of the command:\n%s", got, want)
+	}
+	p.click("Done")
+	p.inspect("standby router")
 	p.click("Networks")
-	p.inspect("Active router: hamburg")
+	p.inspect("Active router: none") // neither has connected
 	p.click("Devices", "spare")
-	p.inspect("hamburg: active, not connected", "spare: not active, not connected")
+	p.inspect("hamburg: not active, not connected", "spare: not active, not connected")
 	p.click("Actions for spare", "Make primary", "Make primary")
 	p.see("spare is the primary router.")
-	p.seeNo("hamburg: active")
+	p.seeNo("hamburg: not active")
 }

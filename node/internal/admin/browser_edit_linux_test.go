@@ -29,6 +29,7 @@ func TestBrowserRules(t *testing.T) {
 	bob.choose("Kind of device", "Android")
 	bob.click("Continue")
 	laptop := s.connect("laptop", bob.scan())
+	bob.see("is connected as")
 	bob.click("Done")
 	router := s.connect("hamburg", g.CLI("device", "add", "--networks", "10.20.0.0/24", "hamburg"))
 	server := netip.MustParseAddr("10.20.0.5")

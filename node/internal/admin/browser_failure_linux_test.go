@@ -52,9 +52,9 @@ func TestBrowserFailures(t *testing.T) {
 	p.click("Done")
 	waitServedBy(second)
 	s.Must(ping.Log().LostSince(began) == 0, "a drain loses no ping")
-	p.inspect("Drained")
+	p.inspect("In maintenance")
 	p.click("Resume " + first.Name)
-	p.seeNo("Drained")
+	p.seeNo("In maintenance")
 	p.click("Overview")
 	p.see(first.Name+" was drained", "You can lose any one gateway.")
 

@@ -86,6 +86,7 @@ func TestBrowserDisableUser(t *testing.T) {
 	bob.choose("Kind of device", "Android")
 	bob.click("Continue")
 	phone := s.connect("phone", bob.scan())
+	bob.see("is connected as")
 	bob.click("Done")
 	g.CLI("device", "set", "--expires", "90d", "bob.phone")
 	bob.click("Disable bob.phone")

@@ -75,6 +75,9 @@ func TestBrowserNewFileThroughOwnTunnel(t *testing.T) {
 	bob.click("Get a new file")
 	bob.takeFile() // and loses it
 	s.Must(answered(laptop), "the old file works until the new file is activated")
+	bob.click("Close")
+	bob.see("The new file has not been activated")
+	bob.click("Close")
 	bob.reload()
 	bob.click("Get a new file for laptop")
 	bob.see("New file for laptop")

@@ -117,7 +117,7 @@ func TestBrowserSelectionRenewsFilesAndSetsOwner(t *testing.T) {
 	p.upload("Their current files", filepath.Join(dir, "till-001.conf"))
 	p.inspect("Renew the files of 3 devices")
 	p.click("Renew files")
-	p.inspect("Renewed the files of 3 devices", "till-000 and till-002")
+	p.inspect("Made new files for 3 devices", "till-000 and till-002")
 	archive, err := zip.OpenReader(p.download("Download files", "devices.zip"))
 	check(t, err)
 	defer archive.Close()

@@ -4,7 +4,7 @@ import { may, query, Refusal, request, urlOf } from "./api"
 import { attempt } from "./dialog"
 import { downloadCSV } from "./files"
 import { Form } from "./form"
-import { capital } from "./format"
+import { capital, readable } from "./format"
 import { useRead } from "./live"
 import { deviceSelector, Picker } from "./picker"
 import { go, params } from "./route"
@@ -27,7 +27,7 @@ function AccessCard({ subject, inbound }: { subject: string; inbound?: boolean }
   const why = (a: Access) =>
     a.why?.map(text => (
       <div>
-        {capital(text)
+        {capital(readable(text))
           .split(/(?<=,)/)
           .map(part => (
             <>

@@ -319,14 +319,17 @@ const commands: Record<string, Maker> = {
   "network set": formFor(network, "Edit %", editNetwork, networkFields),
   "network show": networks,
   "rule access": a => ({ label: "Who reaches what", allowed: may.watch, href: accessLink(given(a.flags.from) ?? "") }),
-  "rule allow": form("Add a rule", may.administer, addAdvisedRule, { from: noField, to: noField, expires: noField }),
+  "rule allow": a => {
+    const action = form("Add a rule", may.administer, addAdvisedRule, { from: noField, to: noField, expires: noField })(a)
+    return action && { ...action, longLabel: `Allow ${given(a.flags.from) ?? "devices"} to reach ${a.flags.to}` }
+  },
   "rule default": form("Change the defaults", may.administer, async () => changeDefaults((await call("listRules")).defaults), {
     devices: "devices",
     networks: "networks",
   }),
   "rule list": rules,
   "rule login": rules,
-  "rule remove": form("Remove the rule", may.administer, async a => removeRule(await call("showRule", a.args[0]))),
+  "rule remove": form("Remove the rule or expectation", may.administer, async a => removeRule(await call("showRule", a.args[0]))),
   status: view("Overview", "", may.watch),
   "token create": addGateway,
   "token list": gatewayList,

@@ -11,6 +11,7 @@ export interface Advised {
 /** What the page offers instead of a command: a link to a view, or a button that opens a form. */
 export interface Action {
   label: string
+  longLabel?: string // for a hint with several actions that have this label
   allowed: () => boolean
   href?: string
   open?: () => Promise<unknown>
@@ -33,6 +34,7 @@ export const fields: Record<string, string> = {
   host: "Only from",
   "nat-address": "NAT addresses",
   prefixes: "Prefixes",
+  probe: "Probe",
   "resolves-to": "Resolves to",
   scope: "Scopes",
   site: "Site",

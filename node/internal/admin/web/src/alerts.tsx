@@ -3,7 +3,7 @@ import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { attempt, close, Menu } from "./dialog"
 import { Choice, confirm, Field, Select } from "./form"
-import { capital, duration, lasting, moment, names, number } from "./format"
+import { capital, duration, lasting, moment, names, number, readable } from "./format"
 import { gateways, useRead } from "./live"
 import { Receivers } from "./receivers"
 import { around, historyLink, route } from "./route"
@@ -98,7 +98,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
       <div>
         <b class="named">
           {a.gateway && !a.text.includes(a.gateway) && a.gateway + ": "}
-          {a.text}
+          {readable(a.text)}
         </b>
         <Badge tone={a.resolved ? "idle" : tone}>{a.severity}</Badge> {a.silenced_by && <Badge>silenced</Badge>}
         {a.details?.map(line => (

@@ -168,7 +168,8 @@ function Banner() {
           {status.gateway} cannot see {names(status.failed)}.
         </b>
         <p>
-          If the network is split, revoke access on both sides. <a href="#/">Show the failure</a>
+          {status.split && "If the network is split, revoke access on both sides. "}
+          <a href="#/">Show the failure</a>
         </p>
       </Note>
     </div>

@@ -1,11 +1,13 @@
 // Who changed what, and from where.
 import { useState } from "preact/hooks"
-import { call, urlOf } from "./api"
+import { call, may, urlOf } from "./api"
+import { display } from "./cluster_settings"
 import { Dialog, Done, show } from "./dialog"
 import { Form } from "./form"
-import { capital, count, date, moment, seconds } from "./format"
+import { capital, count, date, moment, readable, seconds, timeZone } from "./format"
 import { gateways, useRead } from "./live"
-import type { AuditChange, AuditRecord } from "./types"
+import { settingForms } from "./setting_forms"
+import type { AuditChange, AuditRecord, Setting } from "./types"
 import { Checks, Empty, Loaded, Note, Pager, pageSize, Search, Table } from "./ui"
 
 const spans = [
@@ -22,21 +24,42 @@ const gatewayNames = (ids: string) => ids.replace(/\S+/g, id => gateways.value.f
 function changeText({ field, before, after }: AuditChange) {
   // Records have times in Unix milliseconds, or in RFC 3339 for logins.
   const isTime = (v: string) => /^(created|started|expires)$/.test(field) && /^(\d{13}|[\d-]{10}T[\d:]{8}Z)$/.test(v)
-  const value = (v: string) => (isTime(v) ? moment(+v || v) : (field == "via" ? gatewayNames(v) : v) || "none")
+  const value = (v: string) => (isTime(v) ? moment(+v || v) : (field == "via" ? gatewayNames(v) : readable(v)) || "none")
   // The ends of a rule are two selectors. The selector of a device has an ID after the name.
   if (field == "ends")
     return [before, after]
       .filter(v => v)
-      .map(v => "from " + v.replace(" ", " to ").replace(/@[\da-f]{32}\b/g, ""))
+      .map(v => "from " + readable(v.replace(" ", " to ")))
       .join(" → ")
   return before ? `${field}: ${value(before)} → ${value(after)}` : `${field}: ${value(after)}`
 }
 
-/** Long IDs and long lists of fields are folded away. */
-export function What({ record: r }: { record: AuditRecord }) {
-  const object = r.action.startsWith("log ") ? r.object.replace(/^login /, "") : r.object
+export const useSettings = () => useRead(may.view() && urlOf("listSettings"), { on: [], every: Infinity }).data ?? []
+
+/** Returns the object and the changes of a record. A setting has the label and the values that its page shows. */
+function describe(r: AuditRecord, settings: Setting[]) {
+  const setting = settings.find(s => r.object == "setting " + s.name),
+    form = setting && settingForms[setting.name]
+  if (form) {
+    const value = (v: string) => display(v || setting.default, form) || "none"
+    return { brief: `setting “${form.label}”`, changes: (r.changes ?? []).map(c => `${value(c.before)} → ${value(c.after)}`) }
+  }
+  const object = r.action.startsWith("log ")
+    ? r.object.replace(/^login /, "")
+    : r.object.replace(/^setting alert-(\w+):/, "alert $1 ")
   const brief = object.replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
-  const changes = (r.changes ?? []).map(changeText)
+  return { brief, changes: (r.changes ?? []).map(changeText) }
+}
+
+/** Returns the names of the settings whose labels have all words of a search. */
+function settingsLabelled(search: string) {
+  const words = search.toLowerCase().match(/\S{3,}/g)
+  return Object.keys(settingForms).filter(name => words?.every(word => settingForms[name].label.toLowerCase().includes(word)))
+}
+
+/** Long IDs and long lists of fields are folded away. */
+export function What({ record: r, settings }: { record: AuditRecord; settings: Setting[] }) {
+  const { brief, changes } = describe(r, settings)
   return (
     <details>
       <summary>
@@ -74,11 +97,18 @@ export function Audit() {
   const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), offset: 0 })),
     [days, setDays] = useState(7)
   const narrow = (by: Partial<typeof filter>) => setFilter({ ...filter, offset: 0, ...by })
-  const read = useRead(urlOf("listAudit", { ...filter, sort: "-time", limit: pageSize }), {
-    on: ["devices", "gateways", "other"],
-    gap: 10_000,
-    every: Infinity, // the gateway reads the whole span each time
-  })
+  const settings = useSettings()
+  // Records have the names of settings, not their labels.
+  const labelled = settingsLabelled(filter.q),
+    meant = labelled.find(name => settingForms[name].label.toLowerCase() == filter.q.trim().toLowerCase())
+  const read = useRead(
+    urlOf("listAudit", { ...filter, q: meant ? "setting " + meant : filter.q, sort: "-time", limit: pageSize }),
+    {
+      on: ["devices", "gateways", "other"],
+      gap: 10_000,
+      every: Infinity, // the gateway reads the whole span each time
+    },
+  )
   const empty = (
     <Empty icon="search" title="No record matches">
       <p>Try a longer period, or fewer words.</p>
@@ -102,6 +132,13 @@ export function Audit() {
         </select>
         <Form submit="Verify" run={verify} />
       </div>
+      {!meant && labelled.length > 0 && (
+        <div class="toolbar">
+          {labelled.slice(0, 4).map(name => (
+            <button onClick={() => narrow({ q: settingForms[name].label })}>Changes of “{settingForms[name].label}”</button>
+          ))}
+        </div>
+      )}
       <div class="card audit">
         <Loaded read={read}>
           {rows => (
@@ -111,7 +148,7 @@ export function Audit() {
               empty={empty}
               columns={[
                 {
-                  head: "When",
+                  head: `When (${timeZone()})`,
                   class: "md when",
                   cell: r => (
                     <>
@@ -133,7 +170,7 @@ export function Audit() {
                     </>
                   ),
                 },
-                { head: "What", class: "prose", cell: r => <What record={r} /> },
+                { head: "What", class: "prose", cell: r => <What record={r} settings={settings} /> },
               ]}
             />
           )}

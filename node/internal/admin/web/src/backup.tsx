@@ -24,7 +24,8 @@ interface Upload {
   passphrase: string
 }
 
-async function merge(backup: Upload, s: Submission) {
+/** `listRemoved` shows the objects that the merge has not brought back, and returns their number. */
+async function merge(backup: Upload, s: Submission, listRemoved: () => Promise<number>) {
   const found = await call("restoreEncrypted", { ...backup, dry_run: true })
   confirm(
     "Merge this backup into the cluster?",
@@ -37,7 +38,9 @@ async function merge(backup: Upload, s: Submission) {
       async run() {
         const { before, after } = await call("restoreEncrypted", backup)
         s.form.reset()
-        return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.`
+        const removed = await listRemoved()
+        const rest = removed ? ` Not restored: ${count(removed, "removed object")}. Choose from the list below.` : ""
+        return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.${rest}`
       },
     },
   )
@@ -105,8 +108,12 @@ export function Backup() {
   const [chosen, setChosen] = useState<{ backup: Upload; found: RestoredObjects; n: number }>()
   async function check(v: Values, s: Submission) {
     const backup = { file: await base64Of(chosenFile(s)!), passphrase: v.passphrase }
-    if (v.what == "lost") return merge(backup, s)
-    setChosen({ backup, found: await call("restoreObjects", backup), n: (chosen?.n ?? 0) + 1 })
+    async function listRemoved() {
+      const found = await call("restoreObjects", backup)
+      setChosen({ backup, found, n: (chosen?.n ?? 0) + 1 })
+      return found.objects?.length ?? 0
+    }
+    await (v.what == "lost" ? merge(backup, s, listRemoved) : listRemoved())
   }
   return (
     <>

@@ -60,7 +60,7 @@ export function BranchCard() {
                   <>
                     <a href={deviceLink(d.id)}>{d.name}</a>
                     <small>{d.networks?.join(", ")}</small>
-                    {d.routers && <small>Active router: {activeRouter(d.routers).name}</small>}
+                    {d.routers && <small>Active router: {activeRouter(d.routers)?.name ?? "none"}</small>}
                     {d.unrouted?.map(why => (
                       <small>Not routed: {why}</small>
                     ))}

@@ -1,6 +1,7 @@
 // The settings of the cluster.
 import { useEffect, useRef, useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
+import { clusterRoutes } from "./enrol"
 import { Choice, confirm, expecting, Field, Lines, listOf, Tick, type Values } from "./form"
 import { capital, number, sentence } from "./format"
 import { overview, useRead } from "./live"
@@ -21,11 +22,8 @@ const formOf = (s: Setting): SettingForm =>
 /** Splits text at spaces and control characters. */
 const wordsOf = (text: string) => text.split(/[\0- ]+/)
 
-/** In a list of routes, this word stands for all devices and networks. */
-const clusterRoutes = "cluster"
-
 /** Formats a value of a setting for reading. */
-function display(value: string, { input, empty = "" }: SettingForm) {
+export function display(value: string, { input, empty = "" }: SettingForm) {
   if ("choices" in input) return input.choices.find(c => c[0] == value)?.[1] ?? value
   if (!value) return empty
   if ("number" in input)

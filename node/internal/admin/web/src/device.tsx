@@ -6,9 +6,9 @@ import { ConflictCard } from "./conflicts"
 import { isLocked, loginText } from "./device_login"
 import { lastList } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
-import { DetailFields, Rekey, renewFile } from "./enrol"
+import { AddStandby, DetailFields, Rekey, renewFile, routesOf } from "./enrol"
 import { confirm, Effects, expecting, Field, listOf, More, Tick } from "./form"
-import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from "./format"
+import { bytes, capital, ending, endOfDay, lastDay, moment, names, percent, rate } from "./format"
 import { inviteToRenew } from "./invite"
 import { kindOf } from "./kinds"
 import { isDemo, useRead } from "./live"
@@ -20,10 +20,11 @@ import { TraceDialog } from "./trace"
 import type { BranchRouter, BranchRouters, Device, Failure } from "./types"
 import { Advice, Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, Said, State, type Tone, When } from "./ui"
 
-export const activeRouter = (r: BranchRouters) => (r.standby.active ? r.standby : r.primary)
+/** Returns the router that carries a branch's traffic; undefined while the selected router is not connected. */
+export const activeRouter = (r: BranchRouters) => [r.primary, r.standby].find(x => x.active && x.connected)
 
 const routerText = (r: BranchRouter) =>
-  `${r.name}: ${r.active ? "active" : "not active"}, ${r.connected ? "connected" : "not connected"}` +
+  `${r.name}: ${r.active && r.connected ? "active" : "not active"}, ${r.connected ? "connected" : "not connected"}` +
   (r.probes ? `, probes ${r.probes}` : "")
 
 export function DeviceState({ device: d }: { device: Device }) {
@@ -54,7 +55,7 @@ export function marksOf(d: Device) {
     d.enrolment?.ephemeral && "ephemeral",
     d.watched && !d.networks?.length && "always on",
     d.standby_for && "standby router",
-    d.routers && activeRouter(d.routers).name == d.name && "active router",
+    d.routers && activeRouter(d.routers)?.name == d.name && "active router",
   ]
   const inTone = (tone: Tone, texts: unknown[]) => texts.flatMap(text => (text ? [{ tone, text: String(text) }] : []))
   return [...inTone("warn", warnings), ...inTone("idle", others)]
@@ -175,6 +176,13 @@ export const disableDevice = (d: Device) =>
     },
   )
 
+/** Says that devices were removed, and offers Undo if the gateway would let this user restore them. */
+export async function notifyRemoval(devices: string[], what: string) {
+  const mayRestore = may.administer() || (await preview("restoreDevices", { devices, dry_run: true }).catch(() => false))
+  const restore = () => call("restoreDevices", { devices }).then(() => notify(`Restored ${what}.`))
+  notify(`Removed ${what}.`, mayRestore ? restore : undefined)
+}
+
 export const removeDevice = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
@@ -189,8 +197,8 @@ export const removeDevice = (d: Device) =>
       async run(_, s) {
         await call("removeDevices", { devices: [d.id], force: s.forced })
         if (s.form.isConnected) close()
-        notify(`Removed ${d.name}.`, () => call("restoreDevice", d.id).then(() => notify(`Restored ${d.name}.`)))
         if (route.value[1]) go(lastList.value)
+        await notifyRemoval([d.id], d.name)
       },
     },
   )
@@ -235,6 +243,10 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
   may.administer() && ["Change owner", () => changeOwner(d)],
   may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
   may.administer() && !!d.standby_for && ["Make primary", () => promote(d)],
+  may.administer() &&
+    !!d.networks?.length &&
+    !d.routers &&
+    !d.standby_for && ["Add standby router", () => show(<AddStandby primary={d} />)],
   ["Renew file", () => renewFile(d)],
   d.enabled && !d.enrolment && !d.networks?.length && ["Link for a new file", () => inviteToRenew(d)],
   ["New key", () => show(<Rekey device={d} />)],
@@ -267,7 +279,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => editDevice(d)]]
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => editDevice(d)]]
   if (problem.startsWith("expire"))
-    return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => editDevice(d)]]
+    return [`Its access ${d.expired ? "ended" : "ends"} at ${ending(d.expires!)}.`, ["Extend access", () => editDevice(d)]]
   const reasons = d.findings?.filter(f => d.file_reasons?.includes(f.name)) ?? []
   return [reasons.map(f => capital(f.text) + ".").join(" "), ["Renew its file", () => renewFile(d)]]
 }
@@ -377,7 +389,7 @@ function Details({ device: d }: { device: Device }) {
                   </span>
                 ),
                 Owner: d.owner_id && <OwnerLink device={d} />,
-                Expires: d.expires ? moment(d.expires) : "never",
+                Expires: d.expires ? ending(d.expires) : "never",
                 "Always on": d.watched && "yes",
                 "Download limit": limitText(d.speed_limits?.download),
                 "Upload limit": limitText(d.speed_limits?.upload),
@@ -385,6 +397,7 @@ function Details({ device: d }: { device: Device }) {
                 Client: d.client && `version ${d.client.version} on ${d.client.os}, host ${d.client.hostname}`,
                 "Kind of device": !d.client && d.file && kindOf(d.file.for).title,
                 "Endpoint in its file": d.file && (d.file.endpoint || "left out, so that the app can change gateways"),
+                "Routed through the tunnel": d.file && (routesOf(d) || "as in the cluster's settings"),
                 "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
                 "Called at": d.call_at,
                 Keepalive: !!d.keepalive && `${d.keepalive} s`,

@@ -1,7 +1,8 @@
 // Selecting devices in the list, and the actions on a selection. The gateway resolves the selection, as it does for the command line.
 import { signal } from "@preact/signals"
-import { useLayoutEffect, useState } from "preact/hooks"
+import { useLayoutEffect, useRef, useState } from "preact/hooks"
 import { call, may, preview, Refusal } from "./api"
+import { notifyRemoval } from "./device"
 import { SpeedLimitFields } from "./speed_limit"
 import type { Filter } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
@@ -9,6 +10,7 @@ import { TagsField } from "./enrol"
 import { downloadCSV } from "./files"
 import { Choice, confirm, Effects, Field, FormDialog, listOf, type Submission, valuesOf } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
+import type { Read } from "./live"
 import { logOutOwners, OwnerLogins, ownerOf, OwnerSelect } from "./owner"
 import { ProgressBar, withProgress } from "./progress"
 import { renewFiles } from "./renew_files"
@@ -25,8 +27,22 @@ const nothing: Picked = { all: false, ids: [] }
 const picked = signal(nothing)
 const clear = () => void (picked.value = nothing)
 
-/** Clears the selection when the filter changes or the list is left, so that no action affects devices that the list does not have. */
-export const useSelection = (filter: Filter) => useLayoutEffect(() => clear, [JSON.stringify(filter)])
+/** Keeps the selection within the list, so that no action affects devices that the list does not have. */
+export function useSelection(filter: Filter, { data: rows = [], total }: Read<Device[]>) {
+  useLayoutEffect(() => clear, [JSON.stringify(filter)])
+  const last = useRef({ rows, total })
+  useLayoutEffect(() => {
+    const { all, ids } = picked.peek(),
+      was = last.current
+    last.current = { rows, total }
+    if (all) return // the gateway applies the filter
+    const isShown = (id: string) => rows.some(d => d.id == id)
+    // In a list with several pages, a device may also leave this page because of the order.
+    const hasLeft = (id: string) =>
+      !isShown(id) && (total == rows.length || (total < was.total && was.rows.some(d => d.id == id)))
+    if (ids.some(hasLeft)) picked.value = { all, ids: ids.filter(id => !hasLeft(id)) }
+  }, [rows])
+}
 
 const isPicked = (d: Device) => picked.value.ids.includes(d.id) != picked.value.all
 
@@ -190,7 +206,6 @@ async function remove(selection: DeviceSelection) {
   const found = await resolve(selection)
   const devices = idsOf(found),
     what = count(devices.length, "device")
-  const restore = () => call("restoreDevices", { devices }).then(() => notify(`Restored ${what}.`))
   confirm(
     `Remove ${what}?`,
     <>
@@ -212,7 +227,7 @@ async function remove(selection: DeviceSelection) {
         await withProgress(call("removeDevices", { devices, force: s.forced }))
         clear()
         if (s.form.isConnected) close()
-        notify(`Removed ${what}.`, restore)
+        await notifyRemoval(devices, what)
       },
     },
   )

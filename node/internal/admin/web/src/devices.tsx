@@ -145,9 +145,9 @@ const columns = (quality: boolean): (Column<Device> | false)[] => [
 export function Devices() {
   const filter = currentFilter(),
     view = currentView()
-  useSelection(filter)
   const paused = useComputed(() => !!progress.value).value // reading the list would slow a large change down
   const read = useRead(!paused && urlOf("listDevices", { ...view, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
+  useSelection(filter, read)
   const empty = Object.values(filter).some(v => v) ? (
     <Empty icon="search" title="No device matches">
       <p>The search covers names, notes, owners, tags, keys, addresses, and the addresses behind branches.</p>

@@ -1,9 +1,9 @@
 // Overlays: dialogs, menus and notices.
-import { signal } from "@preact/signals"
+import { computed, signal } from "@preact/signals"
 import type { VNode } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import type { Advised } from "./advice"
-import { asRefusal, impact, takeStored, type Warning } from "./api"
+import { asRefusal, impact, me, takeStored, type Warning } from "./api"
 import { Advice, type Children, Icon, Note, Said } from "./ui"
 import { unsaved } from "./unsaved"
 
@@ -54,11 +54,30 @@ export function Dialog({ title, wide, children }: { title: string; wide?: boolea
   )
 }
 
-export const Done = ({ label = "Done" }: { label?: string }) => (
-  <div class="buttons">
-    <button onClick={close}>{label}</button>
-  </div>
-)
+/** Leaves a dialog or a step. If that would lose the only copy of something, it warns first. */
+export function Done({ label = "Done", primary, leave = close }: { label?: string; primary?: boolean; leave?: () => void }) {
+  const [warned, setWarned] = useState("")
+  const asks = !!warned && warned == unsaved.value
+  return (
+    <>
+      {asks && (
+        <Note tone="warn" alert>
+          {warned}
+        </Note>
+      )}
+      <div class="buttons">
+        {asks && (
+          <button class="danger" onClick={leave}>
+            Discard
+          </button>
+        )}
+        <button class={primary ? "primary" : ""} onClick={() => (unsaved.value ? setWarned(unsaved.value) : leave())}>
+          {label}
+        </button>
+      </div>
+    </>
+  )
+}
 
 interface Notice {
   text: string
@@ -66,6 +85,7 @@ interface Notice {
   failed?: boolean
   warnings?: Warning[] // all of one change; the first is also in text and more
   undo?: () => Promise<unknown>
+  ended?: boolean // the action that caused the warnings has reported its success
 }
 
 const toneOf = (n: Notice) => (n.failed ? "fail" : n.warnings ? "warn" : "ok")
@@ -73,13 +93,21 @@ const toneOf = (n: Notice) => (n.failed ? "fail" : n.warnings ? "warn" : "ok")
 const notices = signal<Notice[]>([])
 const dismiss = (n: Notice) => void (notices.value = notices.value.filter(x => x != n))
 
+// The next user must see neither what the last one did, nor an Undo for it.
+computed(() => me.value?.login).subscribe(() => void (notices.value = []))
+
 function add(n: Notice) {
-  notices.value = [...notices.value.filter(x => x.undo || x.failed || x.warnings).slice(-2), n]
+  // A later action may have undone what a warning says.
+  const kept = notices.peek().filter(x => x.undo || x.failed || (x.warnings && (n.failed || !x.ended)))
+  notices.value = [...kept.slice(-2), n]
   if (!n.failed) setTimeout(() => dismiss(n), n.undo || n.warnings ? 60_000 : 5000)
 }
 
 /** Shows a success notice, with a warning if the change is not yet replicated. */
-export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: { hint: takeStored() ?? "" } })
+export function notify(text: string, undo?: Notice["undo"]) {
+  add({ text, undo, more: { hint: takeStored() ?? "" } })
+  for (const n of notices.peek()) n.ended = true
+}
 
 export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e), failed: true })
 

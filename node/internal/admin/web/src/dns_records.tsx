@@ -2,8 +2,8 @@
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { SettingsCard } from "./cluster_settings"
-import { close, Menu } from "./dialog"
-import { confirm, Field, listOf } from "./form"
+import { Menu } from "./dialog"
+import { confirm, expecting, Field, listOf } from "./form"
 import { useRead } from "./live"
 import { settingGroups } from "./setting_forms"
 import type { DNSRecord } from "./types"
@@ -35,24 +35,22 @@ const addRecord = () =>
     </>,
     {
       submit: "Add record",
-      run: v => call("addDNSRecord", { name: v.name, targets: listOf(v.targets) }).then(r => `Added ${r.name}.`),
+      async run(v) {
+        const targets = listOf(v.targets),
+          now = await call("addDNSRecord", { name: v.name, targets })
+        const hadOthers = now.targets!.length > new Set(targets).size
+        return hadOthers
+          ? `${now.name} had a record already. Its targets are now ${now.targets!.join(", ")}.`
+          : `Added ${now.name}.`
+      },
     },
   )
 
-/** Adds before it removes, so that the name never falls back to the resolvers. */
 const editRecord = ({ name, targets }: DNSRecord) =>
   confirm(`Edit ${name}`, <Targets initial={targets} />, {
     submit: "Save",
-    async run(v) {
-      const was = targets ?? []
-      const wanted = listOf(v.targets)
-      const added = wanted.filter(t => !was.includes(t))
-      const removed = was.filter(t => !wanted.includes(t))
-      if (!added.length && !removed.length) return close()
-      const add = () => call("addDNSRecord", { name, targets: added })
-      if (added.length) await add()
-      if (removed.length) await call("removeDNSRecord", name, { targets: removed.join() })
-      if (added.length && removed.length) await add() // an added target may be another spelling of a removed target
+    async run(v, s) {
+      await call("changeDNSRecord", name, { targets: listOf(v.targets) }, expecting({ targets }, s))
       return `Saved ${name}.`
     },
   })

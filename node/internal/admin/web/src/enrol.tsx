@@ -1,9 +1,20 @@
 // Adding devices, and handing their files over.
 import { useId, useRef, useState } from "preact/hooks"
-import { asRefusal, call, Refusal, urlOf } from "./api"
+import { asRefusal, call, may, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
 import { Dialog, Done, show } from "./dialog"
-import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, pathsInArchive, textOf, withKey, zip } from "./files"
+import {
+  base64Of,
+  download,
+  fileName,
+  type KeyPair,
+  newKeyPair,
+  pathsInArchive,
+  privateKeysIn,
+  textOf,
+  withKey,
+  zip,
+} from "./files"
 import {
   Choice,
   chosenFile,
@@ -21,6 +32,7 @@ import {
 import { count, endOfDay, lastDay } from "./format"
 import { AppLink, KindField, kindOf, thisPhone } from "./kinds"
 import { pageOf, useRead } from "./live"
+import { ownerOf, OwnerSelect } from "./owner"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, FileContents, FileOptions } from "./types"
 import { Advice, type Children, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
@@ -81,15 +93,27 @@ export const detailsOf = (v: Values) => ({
   ...(v.note && { note: v.note }),
   ...(v.expires && { expires: endOfDay(v.expires) }),
   ...(v.tags && { tags: listOf(v.tags) }),
+  ...(v.owner && { owner: ownerOf(v.owner) }),
 })
 
-const FileFields = () => (
+/** In a list of routes, this word stands for all devices and networks. */
+export const clusterRoutes = "cluster"
+
+/** Returns the routes that were chosen for a device's file; "" if it follows the cluster's setting. */
+export const routesOf = (d?: Device) =>
+  [...(d?.file?.allow_cluster ? [clusterRoutes] : []), ...(d?.file?.allowed_ips ?? [])].join(", ")
+
+const FileFields = ({ of }: { of?: Device }) => (
   <>
     <Field
       label="Routed through the tunnel"
       name="allowed_ips"
       placeholder="10.0.0.0/8, 192.168.1.0/24"
-      hint="If empty, this field and the next three use the cluster's settings."
+      defaultValue={routesOf(of)}
+      hint={
+        `The whole list; “${clusterRoutes}” stands for all devices and networks. If empty, this field and the next three ` +
+        (of ? "stay as they are." : "use the cluster's settings.")
+      }
     />
     <Field label="Endpoint" name="endpoint" placeholder="host:port" />
     <div class="pair">
@@ -115,7 +139,8 @@ const FileFields = () => (
 
 const fileOptionsOf = (v: Values): FileOptions => ({
   for: v.for,
-  allowed_ips: v.allowed_ips ? listOf(v.allowed_ips) : undefined,
+  allowed_ips: v.allowed_ips ? listOf(v.allowed_ips).filter(r => r != clusterRoutes) : undefined,
+  allow_cluster: listOf(v.allowed_ips ?? "").includes(clusterRoutes) || undefined,
   endpoint: v.endpoint || undefined,
   dns: v.dns || undefined,
   mtu: +v.mtu || undefined,
@@ -150,15 +175,17 @@ const FileNotes = ({ of }: { of: FileContents }) =>
 interface DeviceFileProps extends MadeFile {
   online?: boolean
   own?: boolean // the device belongs to the logged-in user
+  inactive?: boolean // the file has not been activated yet
   activation?: Children // the control that makes this file replace the device's current file
 }
 
 /** A new file as a QR code and a download. */
-export function DeviceFile({ enrolment, privateKey, online, own, activation }: DeviceFileProps) {
-  const { name, addresses, networks, login } = enrolment.device,
+export function DeviceFile({ enrolment, privateKey, online, own, inactive, activation }: DeviceFileProps) {
+  const { name, addresses, networks, login, enabled, expired } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
-  useUnsaved(saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again.")
+  const unsavedText = saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again."
+  useUnsaved(inactive ? "The new file has not been activated, so it does not work." : unsavedText)
   const compact = text.replace(/^(#.*)?\n| /gm, "").trim() // a smaller code is easier to scan
   const branch = !!networks?.length,
     { use } = kindOf(enrolment.for),
@@ -191,6 +218,15 @@ export function DeviceFile({ enrolment, privateKey, online, own, activation }: D
             <li>Activate the new file below.</li>
             <li>
               In the <AppLink kind={enrolment.for} />, replace the old tunnel with the file, and switch the tunnel on.
+            </li>
+          </ol>
+        ) : privateKey && enrolment.for == "wg-quick" ? (
+          <ol class="howto">
+            <li>
+              Download the file, and move it to <code>/etc/wireguard</code> on the device.
+            </li>
+            <li>
+              Run <code>wg-quick up {fileName(name).replace(/\.conf$/, "")}</code> as root.
             </li>
           </ol>
         ) : privateKey ? (
@@ -234,7 +270,12 @@ export function DeviceFile({ enrolment, privateKey, online, own, activation }: D
           {!own && !branch && use != "paste" && <Copy text={emailText(name, login?.url)} label="Copy e-mail text" />}
         </div>
         {activation}
-        {online !== undefined && (
+        {(!enabled || expired) && (
+          <Note tone="warn">
+            {name} {enabled ? "has expired" : "is disabled"}, so it cannot connect yet.
+          </Note>
+        )}
+        {online !== undefined && enabled && !expired && (
           <p class={online ? "watch ok" : "watch"} role="status">
             {online ? (
               <>
@@ -275,12 +316,13 @@ function FileDialog({ watch = true, ...file }: MadeFile & { watch?: boolean }) {
 }
 
 /** Returns the function that submits the form of a new device or branch. */
-function useAdd() {
+function useAdd(primary?: Device) {
   const keyPair = useKeyPair()
   return async (v: Values) => {
     const { publicKey, privateKey } = await keyPair(v)
     const networks = v.networks ? listOf(v.networks) : undefined
-    const device = { name: v.name, public_key: publicKey, networks, ...detailsOf(v), file: fileOptionsOf(v) }
+    const standby = primary && { standby_for: primary.name, probe: v.probe }
+    const device = { name: v.name, public_key: publicKey, networks, ...standby, ...detailsOf(v), file: fileOptionsOf(v) }
     show(<FileDialog enrolment={await call("addDevice", device)} privateKey={privateKey} />)
   }
 }
@@ -308,6 +350,26 @@ export function AddBranch() {
   )
 }
 
+export function AddStandby({ primary }: { primary: Device }) {
+  return (
+    <FormDialog title={"Add a standby router for " + primary.name} submit="Create file" run={useAdd(primary)}>
+      <p>It carries the branch's networks while the primary router does not work.</p>
+      <Field label="Router name" name="name" required maxLength={63} placeholder={primary.name + "-b"} />
+      <KindField initial={primary.file?.for ?? "other"} />
+      <Field
+        label="Probe address"
+        name="probe"
+        required
+        hint="A host in the branch that answers pings, other than the routers."
+      />
+      <More>
+        <KeyField />
+        <FileFields />
+      </More>
+    </FormDialog>
+  )
+}
+
 export function AddDevice() {
   const add = useAdd()
   return (
@@ -315,6 +377,7 @@ export function AddDevice() {
       <p>The device gets an address, and you get its file or QR code.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-laptop" />
       <KindField />
+      {may.administer() && <OwnerSelect />}
       <TagsField />
       <DetailFields />
       <More>
@@ -339,7 +402,7 @@ export function Rekey({ device }: { device: Device }) {
       <KindField initial={device.file?.for ?? "other"} />
       <More>
         <KeyField />
-        <FileFields />
+        <FileFields of={device} />
       </More>
     </FormDialog>
   )
@@ -358,18 +421,18 @@ export const renewFile = (d: Device) =>
         hint="Only the private key is copied, within this browser. Without the file, you insert the key by hand."
       />
       <More>
-        <FileFields />
+        <FileFields of={d} />
       </More>
     </>,
     {
       submit: "Renew file",
       async run(v, s) {
         const old = chosenFile(s),
-          keys = old && (await keyPairIn(old))
-        if (keys && keys.publicKey != d.id)
+          keys = old && (await privateKeysIn([old]))
+        if (keys && !keys.has(d.id))
           throw new Refusal(`this is not the file of ${d.name}`, "if its file is lost, give the device a new key")
         const enrolment = await call("renewDeviceFile", d.id, fileOptionsOf(v))
-        show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
+        show(<FileDialog enrolment={enrolment} privateKey={keys?.get(d.id) ?? ""} watch={false} />)
       },
     },
   )
@@ -454,6 +517,7 @@ export function AddDevices() {
         />
       )}
       <KindField initial="other" />
+      {may.administer() && <OwnerSelect />}
       <TagsField />
       <DetailFields />
       <More>

@@ -31,13 +31,23 @@ export const newPresharedKey = () => btoa(String.fromCharCode(...crypto.getRando
 /** What precedes an X25519 key in PKCS #8: RFC 8410, section 7. */
 const pkcs8Prefix = "MC4CAQAwBQYDK2VuBCIEIA=="
 
-/** Returns the key pair of a device's file. */
-export async function keyPairIn(file: Blob): Promise<KeyPair> {
-  const text = await textOf(file.slice(0, 1 << 20))
-  const key = /^[^#\n]*private[-_ ]?key[=:'"\s]+([A-Za-z0-9+/]{43}=)/im.exec(text)?.[1]
-  if (!key) throw new Refusal("this file has no private key", "choose the file that the device uses now, saved as UTF-8")
-  const der = Uint8Array.from(atob(pkcs8Prefix) + atob(key), c => c.charCodeAt(0))
-  return { ...(await exported(await crypto.subtle.importKey("pkcs8", der, x25519, true, ["deriveBits"]))), privateKey: key }
+/** Returns the private keys in devices' files by public key. It also reads the archives of `zip`, which are not compressed. */
+export async function privateKeysIn(files: File[]) {
+  const keys = new Map<string, string>()
+  for (const file of files) {
+    const text = await textOf(file.slice(0, 128 << 20))
+    const found = [...text.matchAll(/^[^#\n]*private[-_ ]?key[=:'"\s]+([A-Za-z0-9+/]{43}=)/gim)]
+    if (!found.length)
+      throw new Refusal(
+        `${file.name} has no private key`,
+        "choose the file that the device uses now, saved as UTF-8; unpack a compressed archive first",
+      )
+    for (const [, key] of found) {
+      const der = Uint8Array.from(atob(pkcs8Prefix) + atob(key), c => c.charCodeAt(0))
+      keys.set((await exported(await crypto.subtle.importKey("pkcs8", der, x25519, true, ["deriveBits"]))).publicKey, key)
+    }
+  }
+  return keys
 }
 
 /** Replaces api.KeyPlaceholder with a private key. */

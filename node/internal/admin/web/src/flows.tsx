@@ -1,12 +1,13 @@
 // The flow log. The URL holds the search. Each request is audited, so the page does not repeat it by itself.
 import { useEffect, useState } from "preact/hooks"
-import { asRefusal, call, may, query, type Refusal } from "./api"
+import { asRefusal, call, may, query, type Refusal, urlOf } from "./api"
 import { download } from "./files"
 import { valuesOf } from "./form"
-import { bytes, count, date, duration, localTime, names, seconds } from "./format"
+import { bytes, count, date, duration, localTime, names, seconds, timeZone } from "./format"
+import { useRead } from "./live"
 import { go, params } from "./route"
 import { settingLink } from "./setting_forms"
-import type { Flow, FlowEnd, Flows } from "./types"
+import type { Flow, FlowEnd, Flows, Rule } from "./types"
 import { Card, type Children, Empty, Heading, Note, Said, Table, Trouble } from "./ui"
 
 export const flowsLink = (search: object) => "#/flows" + query(search).replace(/^\?$/, "")
@@ -40,10 +41,9 @@ export function FlowsPage() {
       <input type="datetime-local" name={name} max="9999-12-31T23:59" defaultValue={localTime(search[name])} />
     </label>
   )
-  const zone = new Intl.DateTimeFormat().resolvedOptions().timeZone
   return (
     <>
-      <Heading title="Flow log" lead={`Who connected to what, and who was behind an address. Time zone: ${zone}.`} />
+      <Heading title="Flow log" lead={`Who connected to what, and who was behind an address. Time zone: ${timeZone()}.`} />
       <form key={query(search)} class="selection flows" onSubmit={submit}>
         {field("Source", "from", "Address:port")}
         {field("Destination", "to", "Address:port")}
@@ -93,6 +93,9 @@ function Results({ search }: { search: Record<string, string> }) {
   }
   useEffect(() => void attempt(more), [])
   const rows = found?.flows ?? []
+  const rules = useRead(urlOf("listRules")).data?.rules ?? []
+  // The log also has the flows of removed devices, so the gateway accepts any name.
+  const device = useRead(!!search.device && !!found && !rows.length && urlOf("showDevice", search.device))
   return (
     <div class="stack">
       <Trouble error={error} />
@@ -107,6 +110,7 @@ function Results({ search }: { search: Record<string, string> }) {
           {may.administer() ? <a href={settingLink("flow-log")}>Switch it on</a> : "An administrator can switch it on."}
         </Note>
       )}
+      {device.error?.code == "not_found" && <Note tone="warn">No device is called “{search.device}”.</Note>}
       {!!found?.missing?.length && <Note tone="warn">{missingText(found.missing)}</Note>}
       {found?.warnings?.map(text => (
         <Note tone="warn">
@@ -129,7 +133,7 @@ function Results({ search }: { search: Record<string, string> }) {
               </button>
             </>
           }>
-          <FlowTable rows={rows} />
+          <FlowTable rows={rows} rules={rules} />
         </Card>
       )}
     </div>
@@ -157,7 +161,13 @@ const lines = (first: Children, ...rest: Children[]) => (
   </>
 )
 
-const FlowTable = ({ rows }: { rows: Flow[] }) => (
+/** Describes the rule that has allowed a flow. A default, and a rule that is gone, stay as the gateway names them. */
+function ruleText({ rule }: Flow, rules: Rule[]) {
+  const r = rules.find(r => rule && r.id.startsWith(rule))
+  return r ? r.note || `${r.from} to ${r.to}` : rule || "–"
+}
+
+const FlowTable = ({ rows, rules }: { rows: Flow[]; rules: Rule[] }) => (
   <Table
     rows={rows}
     id={f => f.id}
@@ -171,7 +181,7 @@ const FlowTable = ({ rows }: { rows: Flow[] }) => (
       },
       { head: "Destination", class: "prose", cell: f => lines(addressOf(f.to), f.name || f.to.device, f.protocol.toUpperCase()) },
       { head: "Traffic", class: "md", cell: f => lines(bytes(f.from.bytes) + " sent", bytes(f.to.bytes) + " received") },
-      { head: "Allowed by", class: "md prose", cell: f => lines(f.rule || "–", "at " + f.gateway) },
+      { head: "Allowed by", class: "md prose", cell: f => lines(ruleText(f, rules), "at " + f.gateway) },
     ]}
   />
 )

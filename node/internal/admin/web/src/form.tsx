@@ -118,7 +118,7 @@ export function Form(p: FormProps) {
         )}
         {harms && (
           <button type="button" class="danger" onClick={() => submit(wasForced.current, true)}>
-            Change anyway
+            {p.danger ? p.submit.split(" ")[0] : "Change"} anyway
           </button>
         )}
         {objected && (

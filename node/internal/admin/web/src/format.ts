@@ -6,7 +6,7 @@ export const count = (n: number, what: string) => `${number(n)} ${what}${n == 1 
 export const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1)
 
 /** Capitalises the first word, unless it looks like a name. */
-export const capitalWord = (text: string) => (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text)
+export const capitalWord = (text: string) => (/^[a-z']+[ ,:](?!\/)/.test(text) ? capital(text) : text)
 
 /** Formats a message from the gateway as a sentence. */
 export const sentence = (text: string) => capitalWord(text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
@@ -55,8 +55,27 @@ function formatter(options: Intl.DateTimeFormatOptions) {
 export const clock = formatter({ timeStyle: "short" })
 export const seconds = formatter({ timeStyle: "medium" })
 export const date = formatter({ dateStyle: "medium" })
-export const moment = formatter({ dateStyle: "medium", timeStyle: "short" })
+export const moment = formatter({
+  day: "numeric",
+  month: "short",
+  year: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  timeZoneName: "short",
+})
 export const dayOfYear = formatter({ day: "numeric", month: "short" })
+
+export const timeZone = () => new Intl.DateTimeFormat().resolvedOptions().timeZone
+
+/** Formats the time at which something ends. Midnight belongs to the day before, which is the day that was entered. */
+export const ending = (time: string) =>
+  Date.parse(time) == Date.parse(endOfDay(lastDay(time))) ? "the end of " + date(Date.parse(time) - 1) : moment(time)
+
+/** Makes a gateway's text fit for people: its times become local, and a device loses the ID after its name. */
+export const readable = (text: string) =>
+  text
+    .replace(/\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, time => (isNaN(Date.parse(time)) ? time : moment(time)))
+    .replace(/@[\da-f]{32}\b/g, "")
 
 /** Formats a time for a datetime-local input; "" if it is invalid. */
 export function localTime(time: string | number) {

@@ -4,16 +4,17 @@ import { asRefusal, call, may, Refusal, urlOf } from "./api"
 import { showDevices } from "./device_filter"
 import { attempt, close, Dialog, Done, Menu, type MenuItem, show } from "./dialog"
 import { evict, Evictions } from "./evictions"
-import { Cancel, confirm, expecting, Field, More } from "./form"
+import { Cancel, confirm, expecting, Field, Form, More } from "./form"
 import { count, duration, names, number } from "./format"
 import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
 import { gateways, overview, pageOf, useRead } from "./live"
 import { ClusterMap } from "./map"
+import { FilesToRenew } from "./renew_files"
 import { historyLink } from "./route"
 import { colourOf } from "./series"
 import { settingLink } from "./setting_forms"
 import type { Drained, Gateway, ResetDone } from "./types"
-import { Badge, Card, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Table, Trouble, When } from "./ui"
+import { Badge, Card, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Table, Trouble, Waiting, When } from "./ui"
 
 const isOwn = (g: Gateway) => g.id == overview.value.data?.status.id
 
@@ -22,7 +23,7 @@ export function GatewayState({ gateway: g }: { gateway: Gateway }) {
   if (g.state == "suspended") return <State tone="warn">Suspended</State>
   if (g.state == "presumed-dead") return <State tone="warn">Presumed dead</State>
   if (g.state != "alive") return <State tone="idle">Stopped</State>
-  if (g.draining) return <State tone="warn">{g.sessions ? "Draining" : "Drained"}</State>
+  if (g.draining) return <State tone="warn">In maintenance</State>
   if (g.probe_state == "failing") return <State tone="warn">Probe fails</State>
   if (g.read_only) return <State tone="warn">Disk full or faulty</State>
   if (g.role == "standby") return <State tone="idle">Standby</State>
@@ -115,66 +116,84 @@ export const editGateway = (g: Gateway) =>
     },
   )
 
-function drain(g: Gateway) {
+/** Drains a gateway for maintenance, or as the first step of its removal. */
+function drain(g: Gateway, removing = false) {
   const others = gateways.value.filter(x => x.id != g.id && x.state == "alive" && !x.draining).map(x => x.name)
   confirm(
-    `Drain ${g.name}?`,
+    `${removing ? "Remove" : "Drain"} ${g.name}?`,
     <>
-      <p>For maintenance. It accepts no devices until you resume it, or it restarts.</p>
+      <p>
+        {removing ? "It is running. First it is drained, then you stop it, and then it is removed." : "For maintenance."} It
+        accepts no devices until you resume it, or it restarts.
+      </p>
       {others.length ? (
         g.sessions > 0 && (
           <p>
-            {count(g.sessions, "device")} will move to {names(others)}, without losing packets.
+            {count(g.sessions, "device")} will move to {names(others)}. The result names any that do not follow.
           </p>
         )
       ) : (
         <Note tone="warn">No other gateway can take its devices, and no further device can connect.</Note>
       )}
     </>,
-    { submit: "Drain gateway", run: async () => show(<Draining gateway={g} />) },
+    { submit: "Drain gateway", run: async () => show(<Draining gateway={g} removing={removing} />) },
   )
 }
 
-function Draining({ gateway: g }: { gateway: Gateway }) {
+function Draining({ gateway: g, removing }: { gateway: Gateway; removing: boolean }) {
   const [result, setResult] = useState<Drained>(),
     [error, setError] = useState<Refusal>()
-  useEffect(() => void call("drainGateway", { gateway: g.id }).then(setResult, e => setError(asRefusal(e))), [])
-  const now = gateways.value.find(x => x.id == g.id)?.sessions ?? 0
-  const left = result ? result.left && now : now,
-    all = Math.max(g.sessions, left),
-    done = result && !left
+  function ask() {
+    setResult(undefined)
+    call("drainGateway", { gateway: g.id }).then(setResult, e => setError(asRefusal(e)))
+  }
+  useEffect(ask, [])
+  const hasStopped = gateways.value.some(x => x.id == g.id && x.state != "alive")
+  const title = !result ? `Draining ${g.name}` : result.left ? `${g.name} is not drained` : `${g.name} is drained`
   return (
-    <Dialog title={done ? `${g.name} is drained` : `Draining ${g.name}`}>
+    <Dialog title={title}>
       <Trouble error={error} />
-      {!error && <Meter value={done ? 1 : all - left} of={done ? 1 : all} label="Devices moved" />}
-      {!error && (
-        <p role="status">
-          {all - left} of {count(all, "device")} moved.
-          {result?.only_exit_of
-            ? ` Stopping it cuts off the network ${names(result.only_exit_of)}.`
-            : done && " You can stop or update it now."}
-        </p>
-      )}
-      {result && left > 0 && (
-        <>
-          <Note tone="warn">
-            The remaining devices work while this gateway runs, and moving them is retried. Stopping it may cut them off.
-          </Note>
-          <Checks
-            checks={(result.left_behind ?? []).map(l => ({
-              result: "warn",
-              name: names(l.devices, 8, l.unnamed),
-              text: l.reason,
-              hint: l.hint,
-              advice: l.advice,
-            }))}
-          />
-        </>
-      )}
-      <Done label={result || error ? "Done" : "Continue in the background"} />
+      <div role="status" class="stack">
+        {result ? <DrainResult of={result} /> : !error && <Waiting>Moving its devices…</Waiting>}
+      </div>
+      {!!result?.left && !hasStopped && <Form submit="Check again" run={async () => ask()} />}
+      {removing &&
+        result &&
+        (hasStopped ? (
+          <Form submit="Continue with the removal" run={async () => removeGateway({ ...g, state: "stopped" })} />
+        ) : (
+          <Waiting>Waiting for you to stop gatemesh on the machine of {g.name}…</Waiting>
+        ))}
+      <Done label={!result && !error ? "Continue in the background" : removing ? "Close" : "Done"} />
     </Dialog>
   )
 }
+
+/** A gateway without sessions may still forward for devices, so only its own answer says whether it can be stopped. */
+function DrainResult({ of: r }: { of: Drained }) {
+  const open = r.connections?.open ?? 0,
+    unanswered = r.connections?.unanswered ?? []
+  const risks = [
+    r.left > 0 && `${count(r.left, "device")} did not move. Moving is retried; stopping the gateway may cut them off.`,
+    !!r.only_exit_of?.length && `Stopping it cuts off the network ${names(r.only_exit_of)}.`,
+    open > 0 && `Stopping it ends ${count(open, "open connection")}.`,
+    unanswered.length > 0 && `${names(unanswered)} did not say which connections stopping it would end.`,
+  ].filter(text => text)
+  const left = (r.left_behind ?? []).map(l => ({ ...l, result: "warn", name: names(l.devices, 8, l.unnamed), text: l.reason }))
+  return (
+    <>
+      <p>
+        {number(r.moved)} of {count(r.moved + r.left, "device")} moved.{!risks.length && " You can stop or update it now."}
+      </p>
+      {risks.map(text => (
+        <Note tone="warn">{text}</Note>
+      ))}
+      {left.length > 0 && <Checks checks={left} />}
+    </>
+  )
+}
+
+export const resume = (g: Gateway) => attempt(() => call("drainGateway", { gateway: g.id, undo: true }), `Resumed ${g.name}.`)
 
 export function changeRole(g: Gateway, role = g.role == "standby" ? "active" : "standby") {
   const what =
@@ -195,36 +214,48 @@ function Stranded() {
   ) : null
 }
 
-export const removeGateway = (g: Gateway) =>
+const ContinueAt = ({ gateway: g }: { gateway: Gateway }) => (
+  <a class="button" href={pageOf(g) + "/#/gateways"}>
+    Continue at {g.name}
+  </a>
+)
+
+/** Leads to the page of a gateway, for what this page cannot do. */
+const elsewhere = (title: string, why: string, at?: Gateway) =>
+  show(
+    <Dialog title={title}>
+      <p>{why}</p>
+      <div class="buttons">
+        <Cancel />
+        {at && <ContinueAt gateway={at} />}
+      </div>
+    </Dialog>,
+  )
+
+export function removeGateway(g: Gateway) {
+  if (isOwn(g)) {
+    const other = gateways.value.find(x => x.id != g.id && x.state == "alive" && pageOf(x))
+    return elsewhere(`Remove ${g.name}`, "This page stops with its gateway. Remove it on the page of another gateway.", other)
+  }
+  if (g.state == "alive") return drain(g, true)
   confirm(
     `Remove ${g.name} permanently?`,
     <>
       <p>
-        For a dead gateway. The cluster stops waiting for it, its name and address are released, and its join tokens are revoked.
-        If it starts again, it is refused.
+        The cluster stops waiting for it, its name and address are released, and its join tokens are revoked. If it starts again,
+        it is refused.
       </p>
       <Stranded />
       <Note tone="warn">No key is replaced. If somebody else may have its disk, evict it instead.</Note>
     </>,
     { submit: "Remove gateway", danger: true, run: () => call("removeGateway", g.id).then(() => `Removed ${g.name}.`) },
   )
+}
 
 /** A gateway can only reset itself, so another gateway is reset on its own page. */
 function reset(g: Gateway) {
   const others = gateways.value.filter(x => x.id != g.id && x.state == "alive")
-  if (!isOwn(g)) {
-    return show(
-      <Dialog title={`Reset ${g.name}`}>
-        <p>A gateway is reset on its own page.</p>
-        <div class="buttons">
-          <Cancel />
-          <a class="button" href={pageOf(g) + "/#/gateways"}>
-            Continue at {g.name}
-          </a>
-        </div>
-      </Dialog>,
-    )
-  }
+  if (!isOwn(g)) return elsewhere(`Reset ${g.name}`, "A gateway is reset on its own page.", g)
   confirm(
     `Reset ${g.name}?`,
     <>
@@ -256,11 +287,10 @@ function WasReset({ name, done, next }: { name: string; done: ResetDone; next?: 
     <Dialog title={`${name} has left the cluster`}>
       <Facts of={{ Moved: count(done.moved, "device"), "Copy of its data": <code>{done.saved}</code> }} />
       {done.left > 0 && <Note tone="warn">{count(done.left, "device")} did not connect to another gateway yet.</Note>}
+      {next && <p>The cluster lists it as stopped until you choose Remove in its menu.</p>}
       {next ? (
         <div class="buttons">
-          <a class="button" href={pageOf(next) + "/#/gateways"}>
-            Continue at {next.name}
-          </a>
+          <ContinueAt gateway={next} />
         </div>
       ) : (
         <Done />
@@ -274,12 +304,11 @@ const actions = (g: Gateway): (MenuItem | false)[] => [
   [g.role == "standby" ? "Make active" : "Make standby", () => changeRole(g)],
   isOwn(g) && ["Show adoption code", showAdoptionCode],
   g.state == "alive" && (isOwn(g) || !!pageOf(g)) && ["Reset", () => reset(g), true],
-  g.state != "alive" && ["Remove", () => removeGateway(g), true],
+  gateways.value.length > 1 && ["Remove", () => removeGateway(g), true],
   !isOwn(g) && ["Evict", () => evict(g), true],
 ]
 
 function GatewayCard({ gateway: g }: { gateway: Gateway }) {
-  const resume = () => attempt(() => call("drainGateway", { gateway: g.id, undo: true }), `${g.name} serves devices again.`)
   const offset = g.clock_offset_ms
   return (
     <section class="card gateway">
@@ -297,7 +326,7 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
           {may.administer() &&
             g.state == "alive" &&
             (g.draining ? (
-              <button aria-label={"Resume " + g.name} onClick={resume}>
+              <button aria-label={"Resume " + g.name} onClick={() => resume(g)}>
                 Resume
               </button>
             ) : (
@@ -397,6 +426,7 @@ export function Gateways() {
             <p>Not yet updated: {names(behind)}. Update one at a time; a gateway that is stopped hands its devices over first.</p>
           </Note>
         )}
+        <FilesToRenew />
         <ClusterMap state={g => <GatewayState gateway={g} />} />
         <VirtualAddresses />
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>

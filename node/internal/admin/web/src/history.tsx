@@ -1,10 +1,10 @@
 // The history page. The URL holds the subject and period, so "back" undoes a zoom and links can be shared.
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { may, urlOf } from "./api"
-import { What } from "./audit"
+import { useSettings, What } from "./audit"
 import { flowsLink } from "./flows"
 import { valuesOf } from "./form"
-import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
+import { bytes, count, date, duration, localTime, moment, number, rate, readable, seconds, timeZone } from "./format"
 import { gateways, overview, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, go, historyLink, params } from "./route"
@@ -56,8 +56,6 @@ export function HistoryPage() {
     </>
   )
 }
-
-const timeZone = () => new Intl.DateTimeFormat().resolvedOptions().timeZone
 
 function Selection({ of, span, ...time }: { of: string; span: string; since: string; until: string }) {
   const [typed, setTyped] = useState(of),
@@ -160,8 +158,8 @@ function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) 
       <div class="period">
         <div>
           <h2>
-            {h.device ? "Device " + h.device : h.gateway ? "Gateway " + h.gateway : "The cluster"}, {moment(from)} to{" "}
-            {until ? moment(to) : "now"}
+            {h.device ? "Device " + h.device : h.gateway ? "Gateway " + h.gateway : params.value.of || "The cluster"},{" "}
+            {moment(from)} to {until ? moment(to) : "now"}
           </h2>
           <small>
             Point or use the arrow keys for values; click or drag to zoom in. Amber lines mark trouble
@@ -290,6 +288,7 @@ function Sessions({ sessions }: { sessions: SessionRecord[] }) {
 
 function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
   const { only = "" } = params.value
+  const settings = useSettings()
   const [page, setPage] = useState({ of: params.value, offset: 0 }),
     offset = page.of == params.value ? page.offset : 0
   const row = (key: string, time: string, trouble: boolean, icon: Children, what: Children) => ({
@@ -315,7 +314,7 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
         <>
           {e.trouble && <span class="unseen">Trouble: </span>}
           {(e.kind == "firing" || e.kind == "alert resolved") && <b>{e.kind == "firing" ? "Alert" : "Alert resolved"}: </b>}
-          {e.text}
+          {readable(e.text)}
         </>,
       ),
     ),
@@ -326,7 +325,7 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
         false,
         <Icon name="settings" />,
         <>
-          <What record={r} />
+          <What record={r} settings={settings} />
           <small>
             by {r.actor} at {r.gateway}
           </small>

@@ -4,7 +4,7 @@ import { Dialog, Done, show } from "./dialog"
 import { DetailFields, detailsOf, TagsField } from "./enrol"
 import { confirm, Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
-import { ownerOf, OwnerSelect } from "./owner"
+import { OwnerSelect } from "./owner"
 import type { Device, Link } from "./types"
 import { Advice, Copy, Copyable, Note, Said } from "./ui"
 
@@ -51,8 +51,7 @@ export const inviteToRenew = (d: Device) =>
 
 export function Invite() {
   async function create(v: Values) {
-    const owner = v.owner ? ownerOf(v.owner) : undefined
-    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), owner, ttl: +v.ttl })
+    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), ttl: +v.ttl })
     showLink(v.name, link)
   }
   return (

@@ -5,6 +5,7 @@ import { attempt, Dialog, Done, show } from "./dialog"
 import { Choice, confirm, Field, FormDialog, More, Select, Tick, type Values } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
+import { FilesToRenew } from "./renew_files"
 import type { AdoptionCandidate, JoinToken, MintedJoinToken } from "./types"
 import { Badge, Card, Checks, Copyable, Facts, Icon, Note, Table, When } from "./ui"
 
@@ -104,6 +105,7 @@ function JoinCommand({ token }: { token: MintedJoinToken }) {
           </>
         )}
       </p>
+      {!!joined?.length && <FilesToRenew />}
       <Done />
     </Dialog>
   )

@@ -7,11 +7,12 @@ import { showDevices } from "./device_filter"
 import { show } from "./dialog"
 import { AddDevice } from "./enrol"
 import { count, duration, names, number, rate } from "./format"
-import { GatewayLoad, GatewayState, Version } from "./gateways"
+import { GatewayLoad, GatewayState, resume, Version } from "./gateways"
 import { zoom } from "./history"
 import { AddGateway } from "./joining"
 import { firing, isDemo, overview, problems, useRead } from "./live"
 import { Plots } from "./plot"
+import { FilesToRenew } from "./renew_files"
 import { around, historyLink } from "./route"
 import { bandsOf, byName, isLarge, lastDaySamples, marksOf } from "./series"
 import type { Gateway, GatewayLoss, History, LoadSample, Migration, Overview } from "./types"
@@ -25,7 +26,6 @@ import {
   type Finding,
   Icon,
   Loaded,
-  Note,
   Said,
   Table,
   type Tone,
@@ -64,7 +64,7 @@ export function OverviewPage() {
           {o.demo ? <DemoHeadline o={o} /> : failuresOf(o).length ? <Failure o={o} /> : <Assessment o={o} />}
           <Problems o={o} />
           <Presences o={o} />
-          <FilesToRenew o={o} />
+          <FilesToRenew />
           <Load o={o} load={load} history={history} />
           <Card
             title="Gateways"
@@ -134,6 +134,11 @@ function Assessment({ o }: { o: Overview }) {
       {o.hint && !alone && (
         <p class="hint">
           <Advice of={o} />
+        </p>
+      )}
+      {o.alerts > 0 && (
+        <p class="hint">
+          <a href="#/alerts">Show {o.alerts == 1 ? "the alert" : "the alerts"}</a>
         </p>
       )}
       {failover && (
@@ -248,6 +253,13 @@ function Problems({ o }: { o: Overview }) {
     // The page can show what these commands would, and each device's page says what to do.
     if (advises(p, "device list"))
       return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
+    const drained = advises(p, "drain --undo") && o.gateways?.find(g => g.draining && g.name == (p.subject || p.gateway))
+    if (drained)
+      return {
+        ...finding,
+        hint: "",
+        action: may.administer() && <button onClick={() => resume(drained)}>Resume {drained.name}</button>,
+      }
     if (p.name == "devices-silent" || p.name == "device-offline")
       return { ...finding, action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button> }
     if (!["conflict", "revocation-dropped", "store-replaced"].includes(p.name) || !may.view()) return finding
@@ -262,15 +274,6 @@ function Problems({ o }: { o: Overview }) {
     <Card title="Needs attention">
       <Checks checks={findings} />
     </Card>
-  )
-}
-
-function FilesToRenew({ o: { needs_file: n } }: { o: Overview }) {
-  if (!n) return null
-  return (
-    <Note action={<button onClick={() => showDevices({ state: "needs-file" })}>Show {n == 1 ? "device" : "devices"}</button>}>
-      {count(n, "device")} {n == 1 ? "needs" : "need"} a new file.
-    </Note>
   )
 }
 

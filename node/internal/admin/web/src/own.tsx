@@ -70,24 +70,31 @@ function FileState({ d, list }: { d: Device; list: OwnDeviceList }) {
   )
 }
 
+/** The gateway only disables a device that an administrator has restricted, so the notice follows its list. */
+async function giveUp(d: Device) {
+  await call("removeOwnDevice", d.id)
+  const kept = (await call("listOwnDevices")).devices?.some(x => x.id == d.id)
+  return kept ? `Disabled ${d.name}. Only an administrator can remove it.` : `Removed ${d.name}.`
+}
+
 const removeOwn = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
     <p>It is disconnected, and its file stops working permanently. Do this at once if the device is lost.</p>,
-    { submit: "Remove device", danger: true, run: () => call("removeOwnDevice", d.id).then(() => `Removed ${d.name}.`) },
+    { submit: "Remove device", danger: true, run: () => giveUp(d) },
   )
 
 const disableOwn = (d: Device) =>
   confirm(
     `Disable ${d.name}?`,
     <p>It is disconnected. Do this at once if the device is lost. Only an administrator can enable or remove it.</p>,
-    { submit: "Disable device", danger: true, run: () => call("removeOwnDevice", d.id).then(() => `Disabled ${d.name}.`) },
+    { submit: "Disable device", danger: true, run: () => giveUp(d) },
   )
 
 /** A device that an administrator has restricted cannot be removed by its owner. */
 function OwnAction({ d }: { d: Device }) {
-  if (!d.enabled || d.expired) return null
-  const [label, action] = d.expires ? ["Disable", disableOwn] : ["Remove", removeOwn]
+  if (!d.enabled || d.expired) return <small>Ask an administrator</small>
+  const [label, action] = d.expires || d.speed_limits ? ["Disable", disableOwn] : ["Remove", removeOwn]
   return (
     <button aria-label={`${label} ${d.name}`} onClick={() => action(d)}>
       {label}

@@ -1,12 +1,12 @@
 // What a person gets to set up a device of their own: a first file, a new file, or a command for our client.
 import { useRef, useState } from "preact/hooks"
-import { asRefusal, call, me, type Refusal, urlOf } from "./api"
+import { asRefusal, call, identify, me, type Refusal, urlOf } from "./api"
 import { DeviceFile, type MadeFile, useKeyPair } from "./enrol"
 import { newPresharedKey } from "./files"
 import type { Values } from "./form"
 import { moment } from "./format"
 import { ourClient } from "./kinds"
-import { useRead } from "./live"
+import { ownPage, useRead } from "./live"
 import type { OwnEnrolKey } from "./types"
 import { type Children, Copyable, Icon, Note, Trouble } from "./ui"
 
@@ -42,15 +42,22 @@ export function useSetup() {
 
 /** The children are shown once the person may leave. */
 export function SetupSteps({ file, enrolKey, commit, children }: Setup & { children?: Children }) {
-  const devices = useOwnDevices().data?.devices
-  const d = devices?.find(d => (file ? d.id == file.enrolment.device.id : d.enrolment?.key == enrolKey!.id))
+  const list = useOwnDevices().data
+  const d = list?.devices?.find(d => (file ? d.id == file.enrolment.device.id : d.enrolment?.key == enrolKey!.id))
   const [refusal, setRefusal] = useState<Refusal>()
   const [sent, setSent] = useState(false)
   function activate() {
     setSent(true)
     setRefusal(undefined)
-    commit!().catch(e => asRefusal(e).code != "unreachable" && setRefusal(asRefusal(e)))
+    commit!()
+      .then(identify)
+      .catch(e => asRefusal(e).code != "unreachable" && setRefusal(asRefusal(e)))
   }
+  // A login at a provider leaves the page, and this tab has the only copy of the key.
+  const logInBeside = () =>
+    call("logOut")
+      .catch(() => {})
+      .then(() => open(ownPage + "/#/me"))
   const inactive = commit && !d && (!sent || !!refusal)
   const activation = d ? (
     <Note tone="ok">The new file is active.</Note>
@@ -62,13 +69,22 @@ export function SetupSteps({ file, enrolKey, commit, children }: Setup & { child
           ? "Once you have saved the file, activate it. That ends the old file."
           : "The gateway has not answered, which is normal through the old tunnel. If that tunnel still works, activate again."}
       </p>
-      <button onClick={activate}>Activate the new file</button>
+      <div class="actions">
+        {refusal && list?.log_in_to_renew && <button onClick={logInBeside}>Log in again in a new tab</button>}
+        <button onClick={activate}>Activate the new file</button>
+      </div>
     </Note>
   )
   return (
     <>
       {file ? (
-        <DeviceFile {...file} online={inactive ? undefined : !!d?.gateway} activation={commit && activation} own />
+        <DeviceFile
+          {...file}
+          online={inactive ? undefined : !!d?.gateway}
+          inactive={inactive}
+          activation={commit && activation}
+          own
+        />
       ) : (
         <ClientSteps enrolKey={enrolKey!} connected={d?.gateway && d.name} />
       )}

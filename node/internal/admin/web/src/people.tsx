@@ -1,7 +1,8 @@
 // The page of one person: a local user, or a person in a directory.
-import { roles, urlOf } from "./api"
+import { call, roles, urlOf } from "./api"
 import { deviceActions, DeviceState, Marks } from "./device"
 import { Menu } from "./dialog"
+import { confirm } from "./form"
 import { count } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
@@ -33,12 +34,20 @@ export function PersonPage({ id }: { id: string }) {
 
 const devicesOf = (id: string) => "#/devices?owner=" + encodeURIComponent(id)
 
+const logOut = (p: PersonDetails) =>
+  confirm(
+    `End all logins of ${p.name}?`,
+    <p>They are logged out of the page, and their devices that need a login are locked.</p>,
+    { submit: "End logins", run: () => call("logOutPerson", p.id).then(r => `Ended ${count(r.logins, "login")}.`) },
+  )
+
 function Details({ person: p }: { person: PersonDetails }) {
   const user = p.user,
     toggle = user && disableOrEnable(user)
   return (
     <>
       <Heading title={p.name} lead={sources[p.source] + (user ? " · " + (roles[user.role] ?? user.role) : "")}>
+        <button onClick={() => logOut(p)}>End all logins</button>
         {user && toggle && (
           <>
             <button onClick={() => changeGroups(user)}>Change groups</button>

@@ -1,25 +1,51 @@
 // Renewing the files of many devices.
 import { useState } from "preact/hooks"
-import { asRefusal, call, Refusal } from "./api"
+import { asRefusal, call, may, Refusal, urlOf } from "./api"
+import { showDevices } from "./device_filter"
 import { Dialog, show } from "./dialog"
-import { download, keyPairIn, pathsInArchive, withKey, zip } from "./files"
+import { download, pathsInArchive, privateKeysIn, withKey, zip } from "./files"
 import { confirm, Field } from "./form"
 import { count, names } from "./format"
+import { overview, useRead } from "./live"
 import { progress, ProgressBar } from "./progress"
 import type { DeviceSelection } from "./types"
-import { Icon, Note, Trouble } from "./ui"
+import { Icon, Note, Said, Trouble } from "./ui"
 import { useUnsaved } from "./unsaved"
 
-/** Returns the private keys in the chosen files, by public key. */
-async function privateKeysIn(files: File[]) {
-  const keys = new Map<string, string>()
-  for (const file of files) {
-    const pair = await keyPairIn(file).catch(() => {
-      throw new Refusal(`${file.name} has no private key`, "choose the files that the devices use now; unpack an archive first")
-    })
-    keys.set(pair.publicKey, pair.privateKey)
-  }
-  return keys
+/** Says how many devices need a new file and why, and offers the files. */
+export function FilesToRenew() {
+  const n = overview.value.data?.needs_file ?? 0,
+    filter = { state: "needs-file" }
+  const some =
+    useRead(n > 0 && urlOf("listDevices", { ...filter, limit: 5 }), { on: ["devices", "gateways"], gap: 5000 }).data ?? []
+  if (!n) return null
+  const reasons = some.flatMap(d => d.findings?.filter(f => d.file_reasons?.includes(f.name)).map(f => f.text) ?? [])
+  return (
+    <Note>
+      {count(n, "device")} {n == 1 ? "needs" : "need"} a new file
+      {some.length > 0 &&
+        ": " +
+          names(
+            some.map(d => d.name),
+            5,
+            Math.max(0, n - some.length),
+          )}
+      .
+      {[...new Set(reasons)].slice(0, 3).map(text => (
+        <small>
+          <Said text={text} />
+        </small>
+      ))}
+      <div class="actions">
+        {may.operate() && (
+          <button onClick={() => renewFiles({ devices: ["*"], filter }, count(n, "device"))}>
+            Renew {n == 1 ? "its file" : "their files"}
+          </button>
+        )}
+        <button onClick={() => showDevices(filter)}>Show {n == 1 ? "device" : "devices"}</button>
+      </div>
+    </Note>
+  )
 }
 
 export const renewFiles = (selection: DeviceSelection, what: string) =>
@@ -65,9 +91,9 @@ function RenewedFiles(p: { archive: Blob; done: number; keyless: string[]; rest:
   const [saved, setSaved] = useState(false)
   useUnsaved(saved ? "" : "The new files have not been saved.")
   return (
-    <Dialog title={`Renewed the files of ${count(p.done, "device")}`}>
+    <Dialog title={`Made new files for ${count(p.done, "device")}`}>
       <Trouble error={p.failure} />
-      {p.failure && <p>Not renewed: {names(p.rest)}.</p>}
+      {p.failure && <p>Without a new file: {names(p.rest)}.</p>}
       <p>Download the archive, and load each file on its device.</p>
       {p.keyless.length > 0 && (
         <Note tone="warn">

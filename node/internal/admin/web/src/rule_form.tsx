@@ -95,7 +95,7 @@ export const addRule = (preset: Partial<Rule> = {}) =>
   confirm(preset.expect ? "Add an expectation" : "Add a rule", <Fields rule={preset} />, {
     submit: "Add " + kindOf(preset),
     force: "Add anyway",
-    run: (v, s) => changeRules({ add: [entered(v)] }, s).then(() => `Added the ${kindOf(preset)}.`),
+    run: (v, s) => changeRules({ add: [entered(v)], only_new: true }, s).then(() => `Added the ${kindOf(preset)}.`),
   })
 
 /** Replaces a rule in one request, so flows that both versions allow are not interrupted. */
@@ -104,8 +104,7 @@ export const editRule = (r: Rule) =>
     submit: "Save",
     force: "Save anyway",
     async run(v, s) {
-      const disabled = (await call("listRules")).rules?.find(now => now.id == r.id)?.disabled // it may have changed meanwhile
-      await changeRules({ add: [{ ...entered(v, r), disabled }], remove: [r.id] }, s)
+      await changeRules({ add: [entered(v, r)], replace: r.id }, s)
       return `Saved the ${kindOf(r)}.`
     },
   })

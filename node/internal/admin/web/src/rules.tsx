@@ -1,5 +1,5 @@
 // The access rules, their defaults and expectations.
-import { useState } from "preact/hooks"
+import { useLayoutEffect, useState } from "preact/hooks"
 import { offersForce } from "./advice"
 import { AccessPage, ExportAccess } from "./access"
 import { asRefusal, call, may, preview, urlOf } from "./api"
@@ -52,7 +52,7 @@ async function toggle(r: Rule) {
 }
 
 const Switch = ({ rule: r }: { rule: Rule }) =>
-  may.administer() && r.from ? (
+  may.administer() && r.from && !r.expired ? (
     <button class="switch" role="switch" aria-checked={!r.disabled} aria-label={"Allow " + nameOf(r)} onClick={() => toggle(r)} />
   ) : null
 
@@ -212,8 +212,10 @@ const DefaultCard = ({ now }: { now: RuleDefaults }) => (
   </Card>
 )
 
-function TestCard() {
+/** A verdict ends with the rules that it is about. */
+function TestCard({ rules }: { rules: object }) {
   const [verdict, setVerdict] = useState<RuleVerdict>()
+  useLayoutEffect(() => setVerdict(undefined), [JSON.stringify(rules)])
   async function test(v: Values) {
     setVerdict(undefined)
     setVerdict(await call("testRules", v))
@@ -247,7 +249,7 @@ const Rulebook = () => (
         <LoginRequirements />
         <div class="columns">
           <DefaultCard now={book.defaults} />
-          <TestCard />
+          <TestCard rules={book} />
         </div>
         <ExpectationCard expectations={book.expectations ?? []} />
       </div>

@@ -4,7 +4,7 @@ import { useContext, useEffect, useLayoutEffect, useMemo, useRef, useState } fro
 import { encode } from "uqr"
 import { type Action, ActionOf, type Advised, fields } from "./advice"
 import { asRefusal } from "./api"
-import { capitalWord, moment, number, relative, sentence } from "./format"
+import { capitalWord, moment, readable, number, relative, sentence } from "./format"
 import { gateways, goneSince, type Read } from "./live"
 import type { Part } from "./types"
 import { unsaved } from "./unsaved"
@@ -59,7 +59,7 @@ export const Brand = () => (
 )
 
 /** Shows what is between backquotes as code. */
-const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <code>{piece}</code> : piece))
+const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <code>{piece}</code> : readable(piece)))
 
 /** Shows a message from the gateway as a sentence. A gateway's name at its start keeps its spelling. */
 export function Said({ text }: { text: string }) {
@@ -107,9 +107,21 @@ function ActionControl({ action }: { action: Action }) {
 function leadingTo(text: string, action?: Action, isForce?: boolean) {
   if (isForce) return text.replace(/\b(add|use) $/, "choose ")
   if (!action) return text
-  if (!action.open) return text.replace(/\brun $/, "open ")
+  if (!action.open) return text.replace(/\brun $/, "open ").replace(/\bwith $/, "under ")
   const verb = action.label.split(" ")[0].toLowerCase() // "add a rule with" would repeat the button "Add a rule"
-  return text.replace(new RegExp(`\\b(run|running|${verb} (it|one|them|a rule|the file) with) $`), "")
+  return text.replace(new RegExp(`\\b(run|running|${verb} (it|one|them|a rule|a gateway|the file) with) $`), "")
+}
+
+/** Returns the text after an action, where the command was the subject of a sentence. */
+const following = (text: string, action: Action) =>
+  action.open
+    ? text.replace(/^ (?=(changes|sets|adds|removes|creates|makes)\b)/, ", which ")
+    : text.replace(/^ prints\b/, " shows")
+
+/** Returns where a text ends in the label of an action and a bracket, as in "add a gateway (", or -1. */
+function repetitionIn(text = "", action?: Action) {
+  const end = `${action?.label} (`.toLowerCase()
+  return action && text.toLowerCase().endsWith(end) ? text.length - end.length : -1
 }
 
 /**
@@ -123,11 +135,18 @@ export function Advice({ of: { hint, advice }, force }: { of: Advised; force?: s
   const isForce = (p?: Part) => !!force && p?.flag == "force"
   const parts = advice.map((p, i) => {
     const action = actions[i]
-    if (action) return <ActionControl key={p.text} action={action} />
+    if (action) {
+      const hasTwin = actions.some(a => a != action && a?.label == action.label)
+      return <ActionControl key={p.text} action={hasTwin ? { ...action, label: action.longLabel ?? action.label } : action} />
+    }
     if (isForce(p)) return `“${force}”`
     if (p.flag) return fields[p.flag] ? `“${fields[p.flag]}”` : <code>{p.text}</code>
-    const words = actions[i - 1] ? p.text.replace(/^ prints\b/, " shows") : p.text
-    const text = leadingTo(words, actions[i + 1], isForce(advice[i + 1]))
+    const before = actions[i - 1],
+      repeated = repetitionIn(p.text, actions[i + 1])
+    let text = repeated < 0 ? p.text : p.text.slice(0, repeated)
+    if (before) text = repetitionIn(advice[i - 2]?.text, before) < 0 ? following(text, before) : text.replace(/^\)/, "")
+    if (fields[advice[i + 1]?.flag ?? ""]) text = text.replace(/\badd $/, "fill in ")
+    text = leadingTo(text, actions[i + 1], isForce(advice[i + 1]))
     return withCode(i ? text : capitalWord(text))
   })
   return (
@@ -158,6 +177,13 @@ export const Note = ({ tone = "idle", ...p }: { tone?: Tone; alert?: boolean; ac
     <div>{p.children}</div>
     {p.action}
   </div>
+)
+
+export const Waiting = ({ children }: { children: Children }) => (
+  <p class="watch" role="status">
+    <i />
+    {children}
+  </p>
 )
 
 export const Trouble = ({ error, force }: { error?: Advised & { message: string }; force?: string }) =>

@@ -2,7 +2,7 @@
 import { batch, signal } from "@preact/signals"
 import { useEffect, useRef, useState } from "preact/hooks"
 import { asRefusal, call, logIn, loginReason, me, urlOf } from "./api"
-import { show } from "./dialog"
+import { Done, show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair, useOnline } from "./enrol"
 import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, type Submission, Tick, type Values } from "./form"
 import { count, names } from "./format"
@@ -348,22 +348,22 @@ function FirstDevice() {
     sessionStorage.firstDevice = enrolment.device.id
     setFile({ enrolment, privateKey })
   }
-  const finish = (label: string, primary?: boolean) => (
-    <button type="button" class={primary ? "primary" : ""} onClick={() => goTo("")}>
-      {label}
+  const skip = (
+    <button type="button" onClick={() => goTo("")}>
+      Skip
     </button>
   )
   if (file || online) {
     return (
       <Frame step="device" title={online ? "Your first device is connected" : "Connect your first device"} wide={!!file}>
         {file && <DeviceFile {...file} online={online} />}
-        <div class="buttons">{finish("Go to the overview", online)}</div>
+        <Done label="Go to the overview" primary={online} leave={() => goTo("")} />
       </Frame>
     )
   }
   return (
     <Frame step="device" title="Add your first device">
-      <Form submit={earlier ? "Make a new file" : "Add device"} run={submit} beside={finish("Skip")} focus>
+      <Form submit={earlier ? "Make a new file" : "Add device"} run={submit} beside={skip} focus>
         {earlier ? (
           <p>The device is added, but its file was only on the page that you left. A new one replaces it.</p>
         ) : (
