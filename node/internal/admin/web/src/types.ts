@@ -475,6 +475,10 @@ export interface DNSRecord {
   problem?: string
 }
 
+export interface DNSRecordChange {
+  targets: Array<string> | null
+}
+
 export interface Denial {
   from: string
   to: string
@@ -631,6 +635,8 @@ export interface DeviceFile {
   backup_gateways: Array<string> | null
   no_backup_gateways: boolean
   quiet?: boolean
+  allowed_ips?: Array<string> | null
+  allow_cluster?: boolean
 }
 
 export interface DeviceLogin {
@@ -1560,6 +1566,7 @@ export interface Operations {
   backup: { args: []; out: string }
   beginOpenID: { args: []; out: unknown }
   changeAlertRule: { args: [ref: string, body: Input<AlertRuleChange>]; out: AlertRule }
+  changeDNSRecord: { args: [ref: string, body: Input<DNSRecordChange>, query?: { expect?: string }]; out: DNSRecord }
   changeDevice: { args: [ref: string, body: Input<DeviceChange>, query?: { expect?: string }]; out: Device }
   changeGateway: { args: [ref: string, body: Input<GatewayChange>, query?: { expect?: string }]; out: Gateway }
   changeNetwork: { args: [ref: string, body: Input<NetworkChange>, query?: { expect?: string }]; out: Network }
@@ -2019,6 +2026,8 @@ export interface Rule {
 
 export interface RuleChange {
   add?: Array<NewRule> | null
+  only_new?: boolean
+  replace?: string
   remove?: Array<string> | null
   enable?: Array<string> | null
   disable?: Array<string> | null
