@@ -205,10 +205,19 @@ type LostAtNames struct {
 // before the change.
 func (s *State) addLostAtNames(all []LostAtNames, after *State, g *group) []LostAtNames {
 	was := s.accessOf(g.before)
-	for _, n := range after.accessOf(g.after).domainNetworks {
+	networks := after.accessOf(g.after).domainNetworks
+	isSame := func(a, b model.Network) bool { return a.Name == b.Name && slices.Equal(a.Domains, b.Domains) }
+	if slices.EqualFunc(was.domainNetworks, networks, isSame) { // each name stays in its network
+		return all
+	}
+	used := model.NewDomainTable(was.domainNetworks)
+	for _, n := range networks {
+		had := s.portsAtNames(&g.before.Device, was, used, n)
+		if len(had) == 0 {
+			continue
+		}
 		to := n.DomainPrefix().Addr()
-		kept := after.rules.OpenPorts(sourceFor(&g.after.Device, to), to)
-		what := describeLostPorts(s.portsAtNames(&g.before.Device, was, n), kept)
+		what := describeLostPorts(had, after.rules.OpenPorts(sourceFor(&g.after.Device, to), to))
 		if what == "" {
 			continue
 		}
@@ -233,9 +242,8 @@ var everyPort = []model.Ports{
 }
 
 // portsAtNames returns the ports that a device reaches at those names of a network that it does not yet reach through
-// that network. The ranges may overlap.
-func (s *State) portsAtNames(d *model.Device, a *access, n model.Network) (all []model.Ports) {
-	used := model.NewDomainTable(a.domainNetworks)
+// that network. used is the table of a.domainNetworks. The ranges may overlap.
+func (s *State) portsAtNames(d *model.Device, a *access, used model.DomainTable, n model.Network) (all []model.Ports) {
 	var hasDirectNames bool
 	var former []netip.Addr // of other domain networks
 	for _, domain := range n.Domains {
@@ -310,7 +318,7 @@ func (s *State) addLostNames(all []LostAtNames, after *State, g *group) []LostAt
 func (s *State) usesNetwork(d *model.DeviceRecord, n model.Network) bool {
 	to := n.DomainPrefix().Addr()
 	from := sourceFor(&d.Device, to)
-	if !from.IsValid() || !s.Names.Answers() || !covers(s.InUse(&d.Device, *d.File).Routes, n.DomainPrefix()) {
+	if !from.IsValid() || !s.Names.Answers() || !covers(s.accessOf(d).inUse, n.DomainPrefix()) {
 		return false
 	}
 	return s.rules.Reaches(from, to) || s.rules.AnyMayEnter(s.rules.Branches[d.Key], n)

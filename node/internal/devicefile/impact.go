@@ -36,7 +36,7 @@ func (g *group) devices(yield func(*model.Device) bool) {
 // of each class, and compiles the rules only for these devices.
 //
 // devices holds the devices that work before the change, and revoked says which of them the change removes or disables.
-// For a change of some devices, devices may hold only those, unless [rules.Compiled.ConcernsOthers] says otherwise.
+// If the settings stay the same, devices may hold only those of [Concerned].
 func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, revoked map[model.Key]bool) Impact {
 	s.prepare()
 	changesEntry := settings.Port != s.Port || PublicEndpointOf(settings.Names) != PublicEndpointOf(s.Names) ||
@@ -52,6 +52,7 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 	if len(revoked) > 0 || !next.AllowsTheSame(s.rules.State) {
 		impact.LoseAccess = s.lostAccess(after, groups)
 	}
+	movesNames := s.rules.MayMoveNames(next)
 	for _, g := range groups {
 		add := func(to *Affected, cause *Finding) {
 			if cause != nil {
@@ -66,7 +67,9 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 		add(&impact.LoseDNS, after.lostDNS(g.after, was, is))
 		add(&impact.LoseRoute, after.lostRoute(g.after, was, is))
 		add(&impact.Bypass, newBypass(g.after, was, is))
-		impact.LoseNames = s.addLostNames(impact.LoseNames, after, g)
+		if movesNames {
+			impact.LoseNames = s.addLostNames(impact.LoseNames, after, g)
+		}
 		impact.LoseAtNames = s.addLostAtNames(impact.LoseAtNames, after, g)
 		add(&impact.MayLoseDNS, possiblyLostDNS(was, is))
 		add(&impact.MayLoseLAN, possiblyLostLAN(s.tunnelledBranches(g.before), after.tunnelledBranches(g.after)))
@@ -79,6 +82,32 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 		add(&impact.NeedFile, cmp.Or(cause, furtherMissingRoute(was, is)))
 	}
 	return impact
+}
+
+// Fleet finds devices for [Concerned].
+type Fleet struct {
+	Standbys   map[model.Key]model.Key // by the key of their primary
+	OwnClients func() []model.Key      // the devices that use our client
+}
+
+// Concerned returns the devices that ImpactOf needs for a change that leaves the settings as they are; nil if it needs
+// all. See [rules.Compiled.Concerned].
+func Concerned(before *rules.Compiled, next rules.State, addedOrRevoked map[model.Key]bool, fleet Fleet) map[model.Key]bool {
+	keys, all := before.Concerned(next, addedOrRevoked)
+	if all {
+		return nil
+	}
+	for primary, standby := range fleet.Standbys {
+		if keys[primary] {
+			keys[standby] = true
+		}
+	}
+	if !reflect.DeepEqual(before.Records, next.Records) { // split DNS lists the records' domains
+		for _, key := range fleet.OwnClients() {
+			keys[key] = true
+		}
+	}
+	return keys
 }
 
 var revocation = Finding{

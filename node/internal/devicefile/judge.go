@@ -103,6 +103,8 @@ type judgeCache struct {
 	peers    func(*model.Device, netip.Prefix) bool // see rules.Compiled.Peers
 	devices  *netipx.IPSet                          // the pool and the branches
 	networks []netip.Prefix                         // behind gateways, or named as a destination by a rule
+	known    *netipx.IPSet                          // the union of networks
+	offered  *netipx.IPSet                          // the networks behind gateways
 	access   map[class]*access
 	entry    map[*model.DeviceFile][]Finding
 }
@@ -125,6 +127,8 @@ func (s *State) prepare() {
 	}
 	slices.SortFunc(c.networks, netip.Prefix.Compare)
 	c.networks = slices.Compact(c.networks)
+	c.known = union(c.networks)
+	c.offered = union(s.Routes.Offered)
 }
 
 // Judge returns what does not work with a device's configuration: with its file as it was issued, or with the settings
@@ -229,8 +233,9 @@ func (s *Settings) HasOldPort(f *model.DeviceFile) bool {
 type access struct {
 	findings []Finding
 	names    nameService
-	routes   *netipx.IPSet // nil: unknown
-	missing  *netipx.IPSet // the allowed destinations that only a new file would route; nil: none
+	inUse    []netip.Prefix // the routes as the configuration lists them
+	routes   *netipx.IPSet  // nil: unknown
+	missing  *netipx.IPSet  // the allowed destinations that only a new file would route; nil: none
 
 	ownDNS     bool // a split tunnel leaves the internet's names to the device's own resolver
 	unknownDNS bool // another program has chosen the resolvers
@@ -266,7 +271,7 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	default:
 		renewed = s.Renewed(d, f)
 	}
-	a := &access{reachesNothing: s.rules.ReachesNothing(d)}
+	a := &access{inUse: inUse.Routes, reachesNothing: s.rules.ReachesNothing(d)}
 	s.judgeResolvers(a, d, f, inUse, renewed)
 	if inUse.Routes != nil {
 		s.judgeRoutes(a, d, f, inUse, renewed)
@@ -403,12 +408,18 @@ func (s *State) allowedIn(d *model.Device, set *netipx.IPSet, further []netip.Pr
 			all = append(all, p)
 		}
 	}
+	outside := difference(set, s.cache.devices)
+	if len(outside.Ranges()) == 0 {
+		return all
+	}
 	hasRule := s.rules.HasRuleWith(d)
-	networks := slices.Concat(s.cache.networks, further)
-	declared := union(s.Routes.Offered, further) // the prefix in a rule concerns only the devices of that rule
-	for _, p := range intersection(difference(set, s.cache.devices), union(networks)).Prefixes() {
-		wasOmitted := p.IsSingleIP() && !slices.Contains(networks, p) // as the address of a former gateway
-		byDefault := s.rules.Defaults.Networks != model.Deny && declared.OverlapsPrefix(p)
+	declared := union(further)
+	for _, p := range intersection(outside, eitherRoutes(s.cache.known, declared)).Prefixes() {
+		// as the address of a former gateway
+		wasOmitted := p.IsSingleIP() && !slices.Contains(s.cache.networks, p) && !slices.Contains(further, p)
+		// The prefix in a rule concerns only the devices of that rule.
+		isDeclared := s.cache.offered.OverlapsPrefix(p) || declared.OverlapsPrefix(p)
+		byDefault := s.rules.Defaults.Networks != model.Deny && isDeclared
 		if !wasOmitted && p.Addr() != model.ResolverAddress && (byDefault || hasRule(p)) {
 			all = append(all, p)
 		}
@@ -434,11 +445,17 @@ func (s *State) wrongRoute(d *model.Device, inUse Configuration, surplus *netipx
 
 // unroutedNetworks returns the networks that a rule allows a device, but of which neither set of routes has any part.
 func (s *State) unroutedNetworks(d *model.Device, f model.DeviceFile, inUse, wanted *netipx.IPSet) (all []netip.Prefix) {
+	unrouted := difference(difference(s.cache.known, inUse), wanted)
+	if len(unrouted.Ranges()) == 0 {
+		return nil
+	}
 	hasRule := s.rules.HasRuleWith(d)
 	omitted := s.Routes.Omitted(f, d.Networks)
 	for _, p := range s.cache.networks {
-		isRouted := inUse.OverlapsPrefix(p) || wanted.OverlapsPrefix(p)
-		if !isRouted && (p.Addr().Is4() || !f.IPv4Only) && !omitted.ContainsPrefix(p) && hasRule(p) {
+		if f.IPv4Only && !p.Addr().Is4() {
+			continue
+		}
+		if unrouted.ContainsPrefix(p) && !omitted.ContainsPrefix(p) && hasRule(p) {
 			all = append(all, p)
 		}
 	}

@@ -2,6 +2,7 @@ package devicefile
 
 import (
 	"net/netip"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -244,4 +245,38 @@ func TestLostAccessAgreesWithFilter(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Leaving out the devices that are not concerned changes no warning.
+func TestConcernedDevicesSuffice(t *testing.T) {
+	kinds := rapid.SampledFrom([]string{"remove rule", "add rule", "group", "tag", "revoke"})
+	narrowed := 0
+	rapid.Check(t, func(t *rapid.T) {
+		before := randomCompany(t)
+		after := before.with(func(c *company) {
+			for _, kind := range rapid.SliceOfN(kinds, 1, 2).Draw(t, "changes") {
+				editAtRandom(t, c, kind)
+			}
+		})
+		revoked := map[model.Key]bool{}
+		for _, d := range before.devices() {
+			if slices.Contains(after.revoked, d.Name) {
+				revoked[d.Key] = true
+			}
+		}
+		keys := Concerned(before.ruleState().Compile(), after.ruleState(), revoked, Fleet{})
+		if keys == nil {
+			return
+		}
+		narrowed++
+		devices := slices.DeleteFunc(before.devices(), func(d *model.DeviceRecord) bool { return !keys[d.Key] })
+		got := before.state().ImpactOf(after.settings(), after.ruleState(), Cohorts(devices), revoked).Warnings()
+		if want := before.impactOf(after).Warnings(); !reflect.DeepEqual(got, want) {
+			t.Logf("before: %+v\nafter: %+v", before, after)
+			t.Fatalf("the %d concerned devices give %+v, want %+v", len(devices), got, want)
+		}
+	})
+	if narrowed == 0 {
+		t.Error("Concerned always returns all devices")
+	}
 }

@@ -115,45 +115,6 @@ func (s State) AllowsTheSame(other State) bool {
 	return len(s.selectable.byKey.Changed(other.selectable.byKey)) == 0 && same(rest(s), rest(other))
 }
 
-// ConcernsOthers reports whether a Comparison needs all devices, although a change edits or revokes only these
-// devices. That is so for a branch, and for a device that leaves a rule between devices.
-func (c *Compiled) ConcernsOthers(next State, devices, revoked map[model.Key]bool) bool {
-	lost := map[attribute]bool{}
-	for key := range devices {
-		was := slices.Collect(c.selectable.byKey.Get(key).attributes)
-		is := slices.Collect(next.selectable.byKey.Get(key).attributes)
-		if !slices.Equal(c.Branches[key], next.Branches[key]) || (len(c.Branches[key]) > 0 && revoked[key]) {
-			return true
-		}
-		for _, a := range was {
-			if !revoked[key] && !slices.Contains(is, a) {
-				lost[a] = true
-			}
-		}
-	}
-	leaves := func(end, other model.Selector) bool {
-		toDevices, _ := c.sides(other)
-		return toDevices && slices.ContainsFunc(c.attributesOf(end, c.selected), func(a attribute) bool { return lost[a] })
-	}
-	return len(lost) > 0 && slices.ContainsFunc(c.Rules, func(r model.Rule) bool {
-		return r.IsActive() && (leaves(r.From, r.To) || leaves(r.To, r.From))
-	})
-}
-
-// DiffersOnlyInDevices reports whether an earlier state has the same rules, networks and groups as s. The states may
-// differ in devices, and in the people who exist and are enabled.
-func (s State) DiffersOnlyInDevices(earlier State) bool {
-	if !same(s.People, earlier.People) {
-		for id, was := range earlier.People {
-			if is, exists := s.People[id]; exists && !slices.Equal(is.Groups, was.Groups) {
-				return false
-			}
-		}
-	}
-	s.People = earlier.People
-	return same(s.withoutDevices(), earlier.withoutDevices())
-}
-
 // DevicesOfRevokedPeople yields the devices whose owners are enabled in an earlier state, but disabled or removed in s.
 func (s State) DevicesOfRevokedPeople(earlier State) iter.Seq[model.Key] {
 	return func(yield func(model.Key) bool) {

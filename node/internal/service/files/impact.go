@@ -34,11 +34,15 @@ func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
 	}
 	lostVirtual := leaveVirtual(&after, c.Stored, c.Outcome.State.VirtualAddresses())
 	revoked := s.revokedDevices(c)
-	affected := c.After.EditedDevices(c.Before.State)
-	maps.Copy(affected, revoked)
-	concernsAll := len(lostVirtual) > 0 || !reflect.DeepEqual(before, after) || !c.After.DiffersOnlyInDevices(c.Before.State)
-	if concernsAll || c.Before.ConcernsOthers(c.After, affected, revoked) || hasBranch(c.After, affected) {
-		affected = nil
+	var affected map[model.Key]bool // nil: all
+	if len(lostVirtual) == 0 && reflect.DeepEqual(before, after) {
+		addedOrRevoked := maps.Clone(revoked)
+		for _, d := range c.Outcome.Devices {
+			if d.Before == nil && d.After != nil {
+				addedOrRevoked[d.After.Key] = true
+			}
+		}
+		affected = devicefile.Concerned(c.Before, c.After, addedOrRevoked, s.fleetOf(c.Stored))
 	}
 	devices := s.workingBefore(c.Outcome, affected)
 	if len(devices) == 0 {
@@ -75,14 +79,17 @@ func cutOffBranches(c Change, revoked map[model.Key]bool) []api.ImpactWarning {
 	}}
 }
 
-// hasBranch reports whether one of the devices is a branch, whose networks the rules select together with the device.
-func hasBranch(state rules.State, devices map[model.Key]bool) bool {
-	for key := range state.Branches {
-		if devices[key] {
-			return true
+func (s *Service) fleetOf(stored *cluster.State) devicefile.Fleet {
+	fleet := devicefile.Fleet{Standbys: map[model.Key]model.Key{}}
+	fleet.OwnClients = func() []model.Key {
+		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.File.Client != nil })
+	}
+	for _, b := range stored.Branches() {
+		if b.HasStandby() {
+			fleet.Standbys[b.Key] = b.Standby.Key
 		}
 	}
-	return false
+	return fleet
 }
 
 // revokedDevices returns the keys of the devices that cannot connect after a change, although they may have before. The
