@@ -98,7 +98,7 @@ func (s *State) resolvesWhileLocked(d *model.Device) bool {
 func (s *State) dnsLine(d *model.Device, f model.DeviceFile) []string {
 	chosen := s.chosenDNS(d, f)
 	isSafe := slices.Contains(s.ForwardedDomains(d), "") && s.resolvesWhileLocked(d)
-	forNetworks := isSafe && len(s.networkDomains(d, f)) > 0 && s.hasResolver() && s.answersAllNames(d)
+	forNetworks := isSafe && s.canUseNetwork(d, f) && s.hasResolver() && s.answersAllNames(d)
 	if chosen == "" && !s.getsResolver(d, f, isSafe) && !forNetworks {
 		chosen = cmp.Or(f.Issued.DNS, noDNS)
 	}
@@ -464,7 +464,7 @@ func (s *State) judgeResolver(
 		return nameService{}, dnsFinding(offHint, "the name server at %s is off", resolver)
 	case !s.Names.Answers() && names.isEmpty():
 		return names, dnsFinding(offHint, "the name server at %s is off", resolver)
-	case names.isEmpty() && len(s.routedNetworks(d, c.Routes)) == 0:
+	case names.isEmpty() && !s.routesNetwork(d, c.Routes):
 		return names, dnsFinding(refusedHint, "the rules allow neither a resolver nor the internet")
 	case !names.resolves("") && c.Routes != nil && !c.isFullTunnel() && !c.splitsDNS():
 		return names, dnsFinding(refusedHint,

@@ -2,6 +2,7 @@ package devicefile
 
 import (
 	"fmt"
+	"iter"
 	"net/netip"
 	"slices"
 	"strings"
@@ -42,18 +43,45 @@ func covers(routes []netip.Prefix, p netip.Prefix) bool {
 // ReachedNetworks returns the domain networks that the rules let a device reach, unless the name server is off. The
 // slices of the networks are shared.
 func (s *State) ReachedNetworks(d *model.Device) (all []model.Network) {
-	for _, n := range s.rules.Domains.Networks() {
-		to := n.DomainPrefix().Addr()
-		if from := sourceFor(d, to); from.IsValid() && s.Names.Answers() && s.rules.Reaches(from, to) {
-			all = append(all, n)
-		}
+	for n := range s.routedNetworks(d, []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0)}) {
+		all = append(all, *n)
 	}
 	return all
 }
 
-// routedNetworks returns the part of ReachedNetworks that the routes cover.
-func (s *State) routedNetworks(d *model.Device, routes []netip.Prefix) []model.Network {
-	return slices.DeleteFunc(s.ReachedNetworks(d), func(n model.Network) bool { return !covers(routes, n.DomainPrefix()) })
+// routedNetworks yields the part of ReachedNetworks that the routes cover. The networks are shared.
+func (s *State) routedNetworks(d *model.Device, routes []netip.Prefix) iter.Seq[*model.Network] {
+	return func(yield func(*model.Network) bool) {
+		networks := s.rules.Domains.Networks()
+		from := sourceFor(d, netip.IPv4Unspecified())
+		if !from.IsValid() || !s.Names.Answers() {
+			return
+		}
+		for i := range networks {
+			p := networks[i].DomainPrefix()
+			if s.rules.Reaches(from, p.Addr()) && covers(routes, p) && !yield(&networks[i]) {
+				return
+			}
+		}
+	}
+}
+
+// routesNetwork reports whether routedNetworks yields any network.
+func (s *State) routesNetwork(d *model.Device, routes []netip.Prefix) bool {
+	for range s.routedNetworks(d, routes) {
+		return true
+	}
+	return false
+}
+
+// newRoutes returns the routes of a new configuration, apart from those to its resolvers.
+func (s *State) newRoutes(d *model.Device, f model.DeviceFile) []netip.Prefix {
+	return wgquick.Routes(s.Routes.allowedIPs(f, d.Networks), f.IPv4Only)
+}
+
+// canUseNetwork reports whether a new configuration can use a domain network.
+func (s *State) canUseNetwork(d *model.Device, f model.DeviceFile) bool {
+	return !s.rules.Domains.IsEmpty() && s.routesNetwork(d, s.newRoutes(d, f))
 }
 
 // networkDomains returns the domains that contain the names of the domain networks that a new configuration can use.
@@ -61,8 +89,7 @@ func (s *State) networkDomains(d *model.Device, f model.DeviceFile) (all []strin
 	if s.rules.Domains.IsEmpty() {
 		return nil
 	}
-	routes := wgquick.Routes(s.Routes.allowedIPs(f, d.Networks), f.IPv4Only)
-	for _, n := range s.routedNetworks(d, routes) {
+	for n := range s.routedNetworks(d, s.newRoutes(d, f)) {
 		for _, domain := range n.Domains {
 			all = append(all, withoutWildcard(domain))
 		}
@@ -72,17 +99,21 @@ func (s *State) networkDomains(d *model.Device, f model.DeviceFile) (all []strin
 
 func withoutWildcard(domain string) string { return strings.TrimPrefix(domain, "*.") }
 
-// asksGateways reports whether a configuration sends the queries for all names of a network to the gateways.
-func (s *State) asksGateways(c Configuration, n model.Network) bool {
+// asksGateways returns a function that reports whether a configuration sends the queries for all of some domains to the
+// gateways.
+func (s *State) asksGateways(c Configuration) func(domains []string) bool {
 	if resolvers := resolversOf(c.DNS); len(resolvers) == 0 || !s.isInner(resolvers[0]) {
-		return false
+		return func([]string) bool { return false }
+	}
+	if !c.splitsDNS() {
+		return func([]string) bool { return true }
 	}
 	isLeftOut := func(domain string) bool {
 		return !slices.ContainsFunc(c.DNS, func(entry string) bool {
 			return strings.HasSuffix("."+domain, "."+strings.Trim(entry, "~."))
 		})
 	}
-	return !c.splitsDNS() || !slices.ContainsFunc(n.Domains, isLeftOut)
+	return func(domains []string) bool { return !slices.ContainsFunc(domains, isLeftOut) }
 }
 
 // WhyBypassed says why a device does not use a domain network; "" if it does, as far as its configuration is known. from
@@ -99,7 +130,7 @@ func (s *State) WhyBypassed(d *model.DeviceRecord, from netip.Addr, n model.Netw
 		return "its file does not route " + n.DomainPrefix().String()
 	case inUse.Routes == nil && len(d.Networks) == 0:
 		return "the routes of its file are not known"
-	case inUse.KnowsDNS && len(d.Networks) == 0 && !s.asksGateways(inUse, n):
+	case inUse.KnowsDNS && len(d.Networks) == 0 && !s.asksGateways(inUse)(n.Domains):
 		return "it does not ask the gateways' resolver"
 	}
 	return ""
@@ -111,11 +142,12 @@ func (s *State) judgeDomains(a *access, d *model.Device, f model.DeviceFile, inU
 		return
 	}
 	var lacksResolver, bypassed []string
-	for _, n := range s.routedNetworks(d, slices.Concat(inUse.Routes, renewed.Routes)) {
+	asksNow, wouldAsk := s.asksGateways(inUse), s.asksGateways(renewed)
+	for n := range s.routedNetworks(d, slices.Concat(inUse.Routes, renewed.Routes)) {
 		switch {
-		case s.asksGateways(inUse, n):
+		case asksNow(n.Domains):
 			a.domainNetworks = append(a.domainNetworks, n)
-		case s.asksGateways(renewed, n):
+		case wouldAsk(n.Domains):
 			a.domainNetworks = append(a.domainNetworks, n)
 			lacksResolver = append(lacksResolver, n.Name)
 		default:
@@ -132,8 +164,17 @@ func (s *State) judgeDomains(a *access, d *model.Device, f model.DeviceFile, inU
 		a.findings = append(a.findings, a.bypass)
 	}
 	if inUse.splitsDNS() {
-		a.refusedDomain = refusedDomain(a.domainNetworks, a.names)
+		a.refusedDomain = refusedDomain(a.domainTable(), a.names)
 	}
+}
+
+// domainTable returns the table of a.domainNetworks.
+func (a *access) domainTable() model.DomainTable {
+	networks := make([]model.Network, len(a.domainNetworks))
+	for i, n := range a.domainNetworks {
+		networks[i] = *n
+	}
+	return model.NewDomainTable(networks)
 }
 
 // explainBypass says why even a new configuration does not ask the gateways for the names of some networks. The finding
@@ -166,9 +207,8 @@ func (s *State) explainBypass(d *model.Device, f model.DeviceFile, networks stri
 
 // refusedDomain returns a domain of which the networks have only some names, while the gateways refuse the others; "" if
 // there is none. Split DNS cannot tell these names apart.
-func refusedDomain(networks []model.Network, names nameService) string {
-	table := model.NewDomainTable(networks)
-	for _, n := range networks {
+func refusedDomain(table model.DomainTable, names nameService) string {
+	for _, n := range table.Networks() {
 		for _, domain := range n.Domains {
 			domain = withoutWildcard(domain)
 			_, hasApex := table.Match(domain)
@@ -206,13 +246,13 @@ type LostAtNames struct {
 func (s *State) addLostAtNames(all []LostAtNames, after *State, g *group) []LostAtNames {
 	was := s.accessOf(g.before)
 	networks := after.accessOf(g.after).domainNetworks
-	isSame := func(a, b model.Network) bool { return a.Name == b.Name && slices.Equal(a.Domains, b.Domains) }
+	isSame := func(a, b *model.Network) bool { return a.Name == b.Name && slices.Equal(a.Domains, b.Domains) }
 	if slices.EqualFunc(was.domainNetworks, networks, isSame) { // each name stays in its network
 		return all
 	}
-	used := model.NewDomainTable(was.domainNetworks)
+	used := was.domainTable()
 	for _, n := range networks {
-		had := s.portsAtNames(&g.before.Device, was, used, n)
+		had := s.portsAtNames(&g.before.Device, was, used, *n)
 		if len(had) == 0 {
 			continue
 		}
@@ -242,7 +282,7 @@ var everyPort = []model.Ports{
 }
 
 // portsAtNames returns the ports that a device reaches at those names of a network that it does not yet reach through
-// that network. used is the table of a.domainNetworks. The ranges may overlap.
+// that network. used is a.domainTable(). The ranges may overlap.
 func (s *State) portsAtNames(d *model.Device, a *access, used model.DomainTable, n model.Network) (all []model.Ports) {
 	var hasDirectNames bool
 	var former []netip.Addr // of other domain networks

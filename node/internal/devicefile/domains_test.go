@@ -49,7 +49,7 @@ func TestAsksGatewaysOnlyIfAllNamesGoToThem(t *testing.T) {
 		{"100.64.0.1 ~example", true},
 		{"100.64.0.1 ~corp.example ~.", true},
 	} {
-		if got := s.asksGateways(Configuration{DNS: strings.Fields(tt.dns)}, crm); got != tt.want {
+		if got := s.asksGateways(Configuration{DNS: strings.Fields(tt.dns)})(crm.Domains); got != tt.want {
 			t.Errorf("asksGateways with the DNS line %q = %v, want %v", tt.dns, got, tt.want)
 		}
 	}

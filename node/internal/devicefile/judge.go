@@ -244,10 +244,10 @@ type access struct {
 
 	reachesNothing bool // see rules.Compiled.ReachesNothing
 
-	domainNetworks []model.Network // that the device uses, or would use with a new file
-	bypassed       []string        // the other domain networks that it may reach and routes
-	bypass         Finding         // why it bypasses these
-	refusedDomain  string          // see refusedDomain; only with split DNS
+	domainNetworks []*model.Network // that the device uses, or would use with a new file
+	bypassed       []string         // the other domain networks that it may reach and routes
+	bypass         Finding          // why it bypasses these
+	refusedDomain  string           // see refusedDomain; only with split DNS
 }
 
 func (s *State) accessOf(d *model.DeviceRecord) *access {
