@@ -223,6 +223,7 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool {
 		return slices.Contains(n.Prefixes, files.DefaultRoutes[1])
 	})
+	domains := s.domainChecker()
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
 		d := api.Network{
@@ -239,7 +240,7 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 		exited := !slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return !s.cfg.Peers.Of(id).Exited() })
 		d.Problems = append(networkProblems(n, d.Exits, exited, ipv6Default), natProblems(n, gateways)...)
 		d.Problems = append(d.Problems, sourceProblems(n, d.Exits)...)
-		d.Problems = append(d.Problems, s.domainProblems(n, networks[:i])...)
+		d.Problems = append(d.Problems, domains.problems(n)...)
 		all[i] = d
 	}
 	return all, err
@@ -348,9 +349,26 @@ func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool
 	return all
 }
 
-// domainProblems reports what keeps a domain network from working. Writes refuse overlaps, but a partition or a gateway's
-// new address can cause them. earlier holds the networks that precede n by name.
-func (s *Service) domainProblems(n model.Network, earlier []model.Network) (all []api.Check) {
+// domainChecker reports what keeps domain networks from working. Writes refuse overlaps, but a partition or a gateway's
+// new address can cause them.
+type domainChecker struct {
+	store   *cluster.Store
+	answers bool                    // the name server is on
+	holders map[string]string       // the first network with each domain
+	users   map[netip.Prefix]string // what else uses each synthetic range; "": nothing
+}
+
+func (s *Service) domainChecker() *domainChecker {
+	return &domainChecker{
+		store:   s.store,
+		answers: s.store.DNS(nil).Answers(),
+		holders: map[string]string{},
+		users:   map[netip.Prefix]string{},
+	}
+}
+
+// problems must be called for the networks in the order of their names.
+func (c *domainChecker) problems(n model.Network) (all []api.Check) {
 	if !n.DomainPrefix().IsValid() {
 		return nil
 	}
@@ -358,19 +376,25 @@ func (s *Service) domainProblems(n model.Network, earlier []model.Network) (all 
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
 		all = append(all, problem.NetworkDegraded.About(n.Name, text, hint))
 	}
-	if !s.store.DNS(nil).Answers() {
+	if !c.answers {
 		add("run `gatemesh dns set --inside forward`", "has no effect, because the name server in the tunnel is off")
 	}
-	for _, other := range model.NewDomainTable(earlier).Networks() {
-		for _, domain := range n.Domains {
-			if slices.Contains(other.Domains, domain) {
-				add("take the domain out of either network with `gatemesh network set NAME --domains`",
-					"has the domain %s, which has no effect: network %q has it too", domain, other.Name)
-			}
+	for _, domain := range n.Domains {
+		other, taken := c.holders[domain]
+		if !taken {
+			c.holders[domain] = n.Name
+			continue
 		}
+		add("take the domain out of either network with `gatemesh network set NAME --domains`",
+			"has the domain %s, which has no effect: network %q has it too", domain, other)
 	}
 	synthetic := model.SyntheticRangeOf(n.DomainPrefix())
-	if user, _ := s.store.UserOfRange(synthetic); user != "" { // the caller has just read the same networks
+	user, known := c.users[synthetic]
+	if !known {
+		user, _ = c.store.UserOfRange(synthetic) // the caller has just read the same networks
+		c.users[synthetic] = user
+	}
+	if user != "" {
 		add("change those addresses, or move the domain networks to a free /16 with `gatemesh network set NAME --synthetic-prefix`",
 			"uses the synthetic range %s, which overlaps %s", synthetic, user)
 	}
