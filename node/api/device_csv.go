@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 )
 
 // These operations convert between devices and CSV. They change nothing.
@@ -55,8 +57,18 @@ var (
 // escapeFormulas changes the cells so that a spreadsheet shows them as text.
 func escapeFormulas(cells []string) {
 	for i, cell := range cells {
+		if isSimple(cell) {
+			continue
+		}
 		cells[i] = formula.ReplaceAllString(cell, "$1'$2")
 	}
+}
+
+// isSimple reports whether a cell begins with a letter or a digit and has no separator, so that the slow pattern formula
+// cannot match.
+func isSimple(cell string) bool {
+	first, _ := utf8.DecodeRuneInString(cell)
+	return cell == "" || ((unicode.IsLetter(first) || unicode.IsDigit(first)) && !strings.ContainsAny(cell, ";\t\r\n"))
 }
 
 // unescapeFormulas reverses escapeFormulas for one cell.

@@ -106,10 +106,10 @@ func (c *Compiled) Access(
 		return nil, ErrTooMuchAccess
 	}
 	for _, own := range owned {
+		if err := ctx.Err(); err != nil { // may cost a system call
+			return nil, err
+		}
 		for _, peer := range ranges {
-			if err := ctx.Err(); err != nil {
-				return nil, err
-			}
 			a := between(own, peer)
 			switch {
 			case len(a.Ports) == 0:
