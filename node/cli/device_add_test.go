@@ -95,14 +95,9 @@ type failingGateway struct {
 }
 
 func (g *failingGateway) Routes(r *rpc.Router) {
-	rpc.Serve(r, api.ShowStatus, g.Status)
 	rpc.Serve(r, api.PlanDevices, g.PlanDevices)
 	rpc.Serve(r, api.AddDevices, g.AddDevices)
 	rpc.Serve(r, api.ListDevices, g.ListDevices)
-}
-
-func (g *failingGateway) Status(context.Context, string, api.None) (api.Status, error) {
-	return api.Status{}, nil
 }
 
 func (g *failingGateway) PlanDevices(_ context.Context, _ string, b api.DeviceBatch) (api.DevicePlan, error) {

@@ -258,16 +258,13 @@ func stateText(st api.Status) string {
 // warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private
 // address that was chosen automatically. It is called by commands that print the address for use on other machines.
 func warnOfAddress(c *cli.Context, s *rpc.Client, endpoints ...string) {
-	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
+	st, _ := api.ShowAddress.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
 	}
 	for _, p := range st.Problems {
-		if problem.GatewayAddress.Is(p) {
-			fmt.Fprintf(c.App.ErrWriter,
-				"warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n",
-				p.Text, p.Hint)
-		}
+		fmt.Fprintf(c.App.ErrWriter,
+			"warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n", p.Text, p.Hint)
 	}
 }
 

@@ -121,6 +121,7 @@ func (s *Service) Attach() {
 
 // Routes connects each operation of this package to the method that implements it.
 func (s *Service) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.ShowAddress, request.NoInput(s.Address))
 	rpc.Serve(r, api.ShowStatus, request.NoInput(s.Status))
 	rpc.Serve(r, api.ShowOverview, request.NoInput(s.Overview))
 	rpc.Serve(r, api.ListLoad, request.NoInput(s.Load))

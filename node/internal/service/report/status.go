@@ -86,6 +86,15 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	return out, nil
 }
 
+// Address implements [api.ShowAddress].
+func (s *Service) Address(context.Context) (api.AddressStatus, error) {
+	return api.AddressStatus{
+		PrivateEndpoint: s.cfg.Files.PrivateEndpoint(),
+		Container:       s.cfg.Container,
+		Problems:        problem.Only(s.cfg.Membership.CheckAddress()),
+	}, nil
+}
+
 // distantGateways returns the value for [api.Status.Distant].
 func (s *Service) distantGateways() []string {
 	distant := []string{}
