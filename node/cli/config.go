@@ -260,7 +260,7 @@ func expiryInFile(value any) (text *string, ok bool) {
 	case time.Time:
 		return new(at.Format(time.RFC3339)), true
 	case string, fmt.Stringer:
-		return new(fixedExpiry(fmt.Sprint(at), time.Local)), true
+		return new(fixedExpiry(strings.Replace(fmt.Sprint(at), " ", "T", 1), time.Local)), true // TOML allows both
 	}
 	return nil, value == nil
 }
@@ -487,6 +487,10 @@ func decodeTOML(b []byte, where string, v any, keys []string) error {
 			"%s: %w", where, err)
 	case errors.As(err, &bad):
 		line, column := bad.Position()
+		if strings.Contains(bad.Error(), "U+00C2") { // the library takes the first byte of U+00A0 for a character
+			return fault.Hintf("type a plain space in its place", "%s:%d:%d: a no-break space or a similar character is outside quotes",
+				where, line, column)
+		}
 		return fmt.Errorf("%s:%d:%d: %w", where, line, column, bad)
 	case err != nil:
 		return fmt.Errorf("%s: %w", where, err)

@@ -20,7 +20,11 @@ var (
 // readNetplan reads a tunnel from all of netplan's files. path is their directory, or a file that mentions the tunnel.
 func readNetplan(b *builder, path string) (found bool, err error) {
 	dir, named := dirAndFile(path)
-	if named != "" && filepath.Ext(named) != ".yaml" {
+	switch ext := filepath.Ext(named); {
+	case named == "" || ext == ".yaml":
+	case strings.EqualFold(ext, ".yaml"):
+		return true, refusef(path, "rename it", "netplan reads only files whose names end with .yaml, in lower case")
+	default:
 		return false, nil
 	}
 	tree := newConfigTree(dir, netplanDirs)
