@@ -2,11 +2,9 @@ package cluster
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"maps"
-	"math"
 	"net/netip"
 	"slices"
 	"strings"
@@ -36,7 +34,7 @@ type Branch struct {
 	Standby Standby   // the branch's second router; zero: none
 	Primary model.Key // set in the entry of that second router, which has no prefixes of its own
 	// Misfit says why a standby does not fit its primary, after concurrent writes or a restore; "": it fits. It is set
-	// in the standby's entry. The standby is used all the same, for the primary's networks.
+	// in the standby's entry. A standby that has a primary is used all the same.
 	Misfit string
 }
 
@@ -380,7 +378,7 @@ func (s *Store) loadBranches() (err error) {
 func (s *Store) noteBranchClaims(keys []model.Key) (changed bool) {
 	for _, key := range keys {
 		var claim branchClaim
-		if d := s.devices.byKey.Get(key); d != nil && len(d.Networks) > 0 { // only the committer writes byKey
+		if d := s.devices.byKey.Get(key); d != nil && d.IsRouter() { // only the committer writes byKey
 			claim = claimOfBranch(&d.Device, d.NetworksSince)
 			claim.pairing = d.Pairing
 		}
@@ -397,7 +395,7 @@ func (x *branchIndex) note(key model.Key, is branchClaim) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.claims[key] = is
-	if len(is.networks) == 0 {
+	if is.key != key {
 		delete(x.claims, key)
 	}
 	return true
@@ -415,7 +413,7 @@ func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
 
 // settleBranches rebuilds and publishes the branch table, and returns the devices whose entries changed.
 func (s *Store) settleBranches() (changed []model.Key, err error) {
-	obstacles, err := s.State().branchObstacles(NetworkEdits{})
+	obstacles, err := s.State().branchObstacles()
 	if err != nil {
 		return nil, err
 	}
@@ -453,97 +451,55 @@ func (s *Store) publishBranches() (changed []Ref) {
 	return changed
 }
 
-// branchObstacles returns the ranges that take precedence over branches, once edits are applied.
-func (v *State) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
+// branchObstacles returns the ranges that take precedence over branches.
+func (v *State) branchObstacles() ([]obstacle, error) {
 	c := v.config.Load()
 	pool, _ := c.pool() // the only error is ErrNoPool: the pool has not been replicated yet
-	networks, _, err := v.networksAfter(edits)
+	networks, _, err := v.networks()
 	if err != nil && !errors.Is(err, ErrNoPool) {
 		return nil, err
 	}
 	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(c.gateways(), networks)), nil
 }
 
-// claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked, and a
-// standby claims nothing for itself.
-func (e DeviceEdit) claimsNetworks() bool {
-	if e.New == nil || e.imported || e.claimAfter().isStandby() {
-		return false
-	}
-	if e.claimBefore().isStandby() {
-		return len(e.claimAfter().networks) > 0
-	}
-	return len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
-}
-
-// claiming calls write if CheckBranches accepts the change c. It serializes the claims made on this gateway, so that
-// only one of two requests for the same network succeeds.
-func (w Writer) claiming(ctx context.Context, c Change, write func() error) error {
-	if !slices.ContainsFunc(c.Devices, DeviceEdit.changesRouter) {
-		return write()
-	}
-	if !w.IsDryRun() {
-		select {
-		case w.store.branches.writing <- struct{}{}:
-			defer func() { <-w.store.branches.writing }()
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
-	}
-	c.Networks.Force = true // the transaction checks that branches stay routed
-	if err := w.store.CheckBranches(c.Devices, c.Settings, c.Networks); err != nil {
-		return err
-	}
-	return write()
-}
-
-// CheckBranches checks the networks that the device edits put behind devices, as Apply would, but writes nothing. The
-// check uses the state after the network edits, and fails with a *BranchError or a *LimitError. Unless networks.Force
-// is set, CheckBranches also returns a *fault.Error if the network edits would stop an existing branch from being
-// routed. A standby that does not fit its primary is a *fault.Error too.
-func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
-	if err := s.branches.checkRouters(edits); err != nil {
-		return err
-	}
-	claiming := filter(edits, DeviceEdit.claimsNetworks)
-	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
-	if len(claiming) == 0 && !mustStay {
+// checkBranches returns a *BranchError if a request has put a network behind a device that is not routed in the result. It
+// returns a *fault.Error for a standby that does not fit, and if an edit of the named networks stops a branch from being
+// routed.
+func (d *draft) checkBranches(o *Outcome) error {
+	hasRequest := func(device *draftDevice) bool { return device.router != nil }
+	if !d.keepsBranches && !slices.ContainsFunc(d.devices, hasRequest) {
 		return nil
 	}
-	obstacles, err := s.State().branchObstacles(networks)
-	if err != nil {
+	claims := claimsWith(d.writer.store, o.Devices)
+	if err := d.checkStandbys(claims); err != nil {
 		return err
 	}
-	if prefix, err := model.ParsePool(string(settings[model.SettingPool])); err == nil {
-		obstacles = append(obstacles, poolObstacles(Pool{Prefixes: []netip.Prefix{prefix}})...)
-	}
-	claims := s.branches.claimsAfter(edits)
-	table := settleBranches(claims, obstacles)
-	for _, e := range claiming {
-		if n := len(e.New.Networks); n > MaxNetworks {
-			return &LimitError{
-				What: fmt.Sprintf("number of networks of device %q", e.New.Name),
-				Got:  n,
-				Max:  MaxNetworks,
-			}
+	for _, device := range filter(d.devices, (*draftDevice).changesRouter) {
+		if device.After.IsStandby() {
+			continue
 		}
-		for _, network := range e.New.Networks {
+		for _, network := range device.After.Networks {
 			if reason := model.UnfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
-				return &BranchError{e.New.Name, network.Prefix, reason}
+				return &BranchError{device.After.Name, network.Prefix, reason}
 			}
 		}
-		if unusable := table.byKey[e.New.Key].Unusable; len(unusable) > 0 {
+		if unusable := o.State.branches.byKey[device.After.Key].Unusable; len(unusable) > 0 {
 			return unusable[0]
 		}
 	}
-	if !mustStay {
+	if !d.keepsBranches {
 		return nil
 	}
-	before, err := s.NetworksWithoutRoutes()
+	stored := d.writer.store.State()
+	before, err := stored.NetworksWithoutRoutes()
 	if err != nil {
 		return err
 	}
-	obstaclesBefore, err := s.State().branchObstacles(NetworkEdits{})
+	obstaclesBefore, err := stored.branchObstacles()
+	if err != nil {
+		return err
+	}
+	obstacles, err := o.State.branchObstacles()
 	if err != nil {
 		return err
 	}
@@ -554,26 +510,6 @@ func (x *branchIndex) cloneClaims() map[model.Key]branchClaim {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return maps.Clone(x.claims)
-}
-
-// claimsAfter returns the claims as edits would leave them. It may omit standbys.
-func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
-	claims := x.cloneClaims()
-	for _, e := range edits {
-		switch {
-		case e.Old != nil && (e.New == nil || e.changesRouter()):
-			delete(claims, e.Old.Key)
-		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a retried request
-			delete(claims, e.New.Key)
-		}
-	}
-	all := slices.Collect(maps.Values(claims))
-	for _, e := range filter(edits, DeviceEdit.claimsNetworks) {
-		c := e.claimAfter()
-		c.since = math.MaxUint64
-		all = append(all, c)
-	}
-	return all
 }
 
 // ImportedBranches returns the branches that the import would create in an empty cluster. If two devices claim the same

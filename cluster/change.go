@@ -30,7 +30,7 @@ type Change struct {
 // Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then
 // written in several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a
 // change halfway. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks,
-// SetSettings, TryEnrolKeys, AddUser, ChangeUser, CheckBranches, RestoreDevices and ChangeRules.
+// SetSettings, AddUser, ChangeUser, ChangeDevices, RestoreDevices and ChangeRules.
 func (w Writer) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -47,16 +47,12 @@ func (w Writer) Apply(ctx context.Context, c Change) error {
 	if c.KeepAdmin && len(users) > 0 {
 		users = append(users, (*tx).checkAdminRemains)
 	}
-	restores, err := restoreSteps(c.Restore)
-	if err != nil {
-		return err
-	}
-	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, w.store.editSteps(c.Devices), restores)
+	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, w.store.editSteps(c.Devices), restoreSteps(c.Restore))
 	for _, o := range c.Owned {
 		steps = append(steps, o.steps()...)
 	}
 	steps = slices.Concat(steps, ruleSteps(c.Rules), recordSteps(c.DNSRecords))
-	return w.claiming(ctx, c, func() error { return w.updateAll(ctx, steps) })
+	return w.checkingResult().updateAll(ctx, steps)
 }
 
 // A step is the smallest part of a change, and is never split between transactions. A step may run several times, and

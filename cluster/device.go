@@ -79,7 +79,7 @@ var _ = declare(kind{
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldNetworks, flags: public | conflicts | revokes, text: networksText},
-		{name: fieldStandbyNetworks, flags: public, label: "networks", text: networksText},
+		{name: fieldStandbyNetworks, flags: unaudited | unreviewed},
 		{
 			name:  fieldFile,
 			flags: public,
@@ -148,7 +148,7 @@ func isDevice(r ref) bool {
 	return r.Kind() == kindDevice && crdt.Kind{IDSize: len(model.DeviceID{})}.Fits(r)
 }
 
-// claimedDevice builds a Device from its entity, with all addresses that it claims.
+// claimedDevice builds a Device from its entity, with all addresses that it claims. A standby has no networks.
 func claimedDevice(r ref, e *entity) model.Device {
 	d := model.Device{ID: model.DeviceID(r.ID()), Key: keyOf(e), Name: string(e.Value(fieldName)), Enabled: enabled(e)}
 	d.Created = parseTime(string(e.Value(fieldCreated)))
@@ -164,7 +164,9 @@ func claimedDevice(r ref, e *entity) model.Device {
 	d.Origin = originOf(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
 	d.Exact = isExact(e)
-	d.Networks = splitNetworks(e.Value(networksField(e, nil)))
+	if !d.IsStandby() {
+		d.Networks = splitNetworks(e.Value(fieldNetworks))
+	}
 	d.Addresses = addressesOf(e)
 	return d
 }
@@ -357,7 +359,7 @@ func isExact(e *entity) bool {
 	})
 }
 
-// addressCells returns the field values that give a device the desired addresses and networks. The parameter e is the
+// addressCells returns the field values that give a device the desired addresses. The parameter e is the
 // device's current entity, or nil for a new device.
 func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	fields := map[string][]byte{}
@@ -379,15 +381,6 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 		if fields[field] == nil && count[field[:len(fieldIPv4)]] > 0 {
 			fields[field] = []byte{} // the addresses of a family are replaced together
 		}
-	}
-	var has []model.BranchNetwork
-	networks := networksField(e, w.Details)
-	if e != nil {
-		has = splitNetworks(e.Value(networks))
-	}
-	// do not rewrite an unchanged claim, so that it keeps its age
-	if w.Networks != nil && !slices.Equal(w.Networks, has) {
-		fields[networks] = []byte(joinNetworks(w.Networks))
 	}
 	return fields
 }

@@ -62,27 +62,16 @@ type DeviceEdit struct {
 // by name. A device matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates
 // among the desired devices, *AddressError, *DetailError.
 func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
-	if err := checkDesired(want, pool); err != nil {
+	if _, err := checkDesired(want, pool); err != nil {
 		return nil, err
 	}
 	matches := MatchDevices(have, want)
 	kept := map[model.Key]bool{}
-	explicit := map[netip.Addr]string{}
-	for _, w := range want {
-		for _, a := range w.Addresses {
-			explicit[a] = w.Name
-		}
-	}
 	var removals, edits []DeviceEdit
 	for i := range want {
 		w, old := &want[i], matches[i]
 		if old != nil {
 			kept[old.Key] = true
-		}
-		for _, a := range w.keeps(old) {
-			if other, ok := explicit[a]; ok {
-				return nil, &AddressError{other, a, "is also assigned to " + w.Name}
-			}
 		}
 		if old == nil || w.differs(old) {
 			edits = append(edits, DeviceEdit{Old: old, New: w})
@@ -150,26 +139,26 @@ func (w *DesiredDevice) differs(d *model.Device) bool {
 		w.ChangesAddresses(d) || w.ChangesNetworks(d)
 }
 
-// checkDesired rejects invalid and duplicate names, keys and addresses.
-func checkDesired(want []DesiredDevice, pool Pool) error {
+// checkDesired rejects invalid and duplicate names, keys and addresses. It returns the index of the refused device.
+func checkDesired(want []DesiredDevice, pool Pool) (int, error) {
 	names := map[string]model.Key{}
 	keys := map[model.Key]bool{}
 	addresses := map[netip.Addr]string{}
-	for _, w := range want {
+	for at, w := range want {
 		if err := model.CheckDeviceName(w.Name); err != nil {
-			return err
+			return at, err
 		}
 		if err := model.ValidKey(w.Key); err != nil {
-			return fmt.Errorf("device %q: %w", w.Name, err)
+			return at, fmt.Errorf("device %q: %w", w.Name, err)
 		}
 		if _, err := model.NormalDetails(w.Details); err != nil {
-			return fmt.Errorf("device %q: %w", w.Name, err)
+			return at, fmt.Errorf("device %q: %w", w.Name, err)
 		}
 		if other, ok := names[w.Name]; ok {
-			return &ExistsError{Field: "name", Value: w.Name, ID: model.KeyString(other)}
+			return at, &ExistsError{Field: "name", Value: w.Name, ID: model.KeyString(other)}
 		}
 		if keys[w.Key] {
-			return &ExistsError{Field: "key", Value: model.KeyString(w.Key), ID: model.KeyString(w.Key)}
+			return at, &ExistsError{Field: "key", Value: model.KeyString(w.Key), ID: model.KeyString(w.Key)}
 		}
 		names[w.Name] = w.Key
 		keys[w.Key] = true
@@ -186,12 +175,12 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 				reason = "is the device's second address of that IP version"
 			}
 			if reason != "" {
-				return &AddressError{w.Name, a, reason}
+				return at, &AddressError{w.Name, a, reason}
 			}
 			addresses[a], families[familyOf(a)] = w.Name, true
 		}
 	}
-	return nil
+	return 0, nil
 }
 
 // editSteps returns a step for each edit of a plan. The steps never allocate an address automatically if the plan
@@ -235,7 +224,7 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 			return t.removeRecorded(e.Old.Key, false)
 		}
 	}
-	if err := t.checkPlanned(*e.New, planned); err != nil {
+	if err := t.checkPlanned(e, planned); err != nil {
 		return err
 	}
 	hosts, err := t.reservations()
@@ -247,24 +236,47 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 			return &AddressError{e.New.Name, a, "is needed by the host of gateway " + gateway}
 		}
 	}
-	return t.applyDesired(e.Old, *e.New, created)
+	err = t.applyDesired(e.Old, *e.New, created)
+	if e.imported { // an import keeps the networks that cannot be routed
+		clear(t.routers)
+	}
+	return err
 }
 
-// checkPlanned returns ErrDevicesChanged if a device outside the plan already has the name, or one of the addresses,
-// that w specifies.
-func (t *tx) checkPlanned(w DesiredDevice, planned map[model.Key]bool) error {
-	keys := [][]byte{nameKey(w.Name)}
-	for _, a := range w.Addresses {
-		keys = append(keys, addressKey(a))
-	}
-	for _, at := range keys {
+// checkPlanned fails if a device outside the plan has the name or an address that the edit gives its device. The error
+// wraps ErrDevicesChanged, and an *ExistsError or an *AddressError.
+func (t *tx) checkPlanned(e DeviceEdit, planned map[model.Key]bool) error {
+	old := cmp.Or(e.Old, &model.Device{})
+	outsider := func(at []byte) (*entity, error) {
 		holders, err := keysAt(t, at)
+		i := slices.IndexFunc(holders, func(k model.Key) bool { return !planned[k] })
+		if i < 0 {
+			return nil, err
+		}
+		_, holder, err := deviceWithKey(t, holders[i])
+		return holder, err
+	}
+	if name := e.New.Name; name != old.Name {
+		other, err := outsider(nameKey(name))
 		if err != nil {
 			return err
 		}
-		if i := slices.IndexFunc(holders, func(k model.Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
-			return fmt.Errorf("%w: %s has the name or an address of %q",
-				ErrDevicesChanged, model.KeyString(holders[i]), w.Name)
+		if other != nil {
+			taken := &ExistsError{Field: "name", Value: name, ID: model.KeyString(keyOf(other))}
+			return fmt.Errorf("%w: %w", ErrDevicesChanged, taken)
+		}
+	}
+	for _, a := range e.New.Addresses {
+		if slices.Contains(old.Addresses, a) {
+			continue
+		}
+		other, err := outsider(addressKey(a))
+		if err != nil {
+			return err
+		}
+		if other != nil {
+			taken := &AddressError{e.New.Name, a, "belongs to " + string(other.Value(fieldName))}
+			return fmt.Errorf("%w: %w", ErrDevicesChanged, taken)
 		}
 	}
 	return nil
@@ -327,6 +339,18 @@ func (t *tx) rekeyDesired(r ref, w DesiredDevice) error {
 	return t.rekeyDevice(r, w.Key, model.Key{})
 }
 
+// DeviceID returns the ID that the device has after the edit, which must not be a removal. A new device gets another ID
+// than its key only if that key has been replaced before. A standby with the wrong ID is refused.
+func (e DeviceEdit) DeviceID() model.DeviceID {
+	switch {
+	case e.Old != nil:
+		return e.Old.ID
+	case e.New.Former != nil:
+		return e.New.Former.ID
+	}
+	return e.New.Key
+}
+
 // putDesired writes all of w but the key and the state. The transaction must have read the device.
 func (t *tx) putDesired(r ref, w DesiredDevice) error {
 	fields := w.addressCells(t.Stored(r))
@@ -340,7 +364,7 @@ func (t *tx) putDesired(r ref, w DesiredDevice) error {
 	if err := t.putOrigin(r, w.Origin); err != nil {
 		return err
 	}
-	return t.putDetails(r, w.Details)
+	return t.putNetworksAndDetails(r, w.Networks, w.Details)
 }
 
 // addDesired creates or restores a device with the name and the addresses of w, and blocks it if w says so.

@@ -63,13 +63,13 @@ func TestDesired(t *testing.T) {
 			want = append(want, w)
 		}
 		for { // a device without desired addresses keeps one that another device wants
-			_, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
+			edits := must(PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool)))
+			_, err := s.Evaluate(t.Context(), func(w Writer) error { return w.Apply(t.Context(), Change{Devices: edits}) })
 			var taken *AddressError
 			if !errors.As(err, &taken) {
-				check(t, err)
 				break
 			}
-			i := slices.IndexFunc(want, func(d DesiredDevice) bool { return d.Name == taken.Device })
+			i := slices.IndexFunc(want, func(d DesiredDevice) bool { return slices.Contains(d.Addresses, taken.Address) })
 			want[i].Addresses = nil
 		}
 		// A key that is replaced or blocked now is not used again: no file brings it back enabled.

@@ -85,7 +85,7 @@ func TestInvalidDetailsInConflict(t *testing.T) {
 func TestAddDevicesAddsTheRest(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/29")
 	want := []DesiredDevice{{Name: "a", Key: testKey(0)}, {Name: "b", Key: testKey(1)}}
-	check(t, s.ChooseAddresses(want))
+	check(t, s.ChooseAddresses(t.Context(), want))
 	check(t, s.AddDevices(t.Context(), want[:1]))
 	check(t, s.AddDevices(t.Context(), want))
 	wantEqual(t, "addresses of b", must(s.FindDevice("b")).Addresses, want[1].Addresses)

@@ -208,7 +208,7 @@ func (t *tx) rekeyOwnDevice(k OwnRekey) error {
 func hasSameTerms(a, b model.Device) bool {
 	return a.ID == b.ID && a.Created.Equal(b.Created) && a.Origin == b.Origin &&
 		a.Enabled == b.Enabled && a.Expires.Equal(b.Expires) &&
-		a.OwnerID == b.OwnerID && a.Tags == b.Tags && a.RuleID == b.RuleID && len(a.Networks) == len(b.Networks)
+		a.OwnerID == b.OwnerID && a.Tags == b.Tags && a.RuleID == b.RuleID && a.IsRouter() == b.IsRouter()
 }
 
 // IsFormerKey reports whether a key is among the last keys that a device has had before its current key.

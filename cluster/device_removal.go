@@ -360,17 +360,16 @@ func (s deviceState) removedDevice(id model.DeviceID, stored *entity) RemovedDev
 
 // RestoreDevices brings removed devices back, atomically like Apply. The error is a *BatchError. It wraps an
 // *ExistsError if the name, key or identity of a device has been taken meanwhile, an *AddressError if an address has,
-// and ErrNotFound if the argument is out of date.
+// and ErrNotFound if the argument is out of date. If two of the devices share a name or an address, the error is not
+// wrapped.
 func (w Writer) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
 	return w.Apply(ctx, Change{Restore: removed})
 }
 
-func restoreSteps(removed []RemovedDevice) ([]step, error) {
-	steps, batch, renamed := make([]step, len(removed)), newBatchClaims(), map[model.Key]bool{}
+func restoreSteps(removed []RemovedDevice) []step {
+	steps := make([]step, len(removed))
+	renamed := map[model.Key]bool{}
 	for i, d := range removed {
-		if err := batch.claim(d.Name, d.KeyAfterRestore(), d.Addresses); err != nil {
-			return nil, &BatchError{i, err}
-		}
 		renamed[d.presentKey] = true
 		steps[i] = func(t *tx) error {
 			if err := t.checkRestore(d, renamed); err != nil {
@@ -379,7 +378,7 @@ func restoreSteps(removed []RemovedDevice) ([]step, error) {
 			return t.restoreDevice(d)
 		}
 	}
-	return steps, nil
+	return steps
 }
 
 // checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with

@@ -34,7 +34,7 @@ func compareRecords(a, b *model.DeviceRecord) int {
 type deviceTable struct {
 	// cache keyed by the file, key-in-use and client cells; only the committer uses it
 	files map[[3]string]*model.DeviceFile
-	// Only the committer uses these three.
+	// Only the committer writes these three, and it holds mu for the last two.
 	replacements map[gateway.ID]gateway.ID    // of gateways, as applied to all files
 	rekeyed      map[model.DeviceID]model.Key // the keys that differ from the ID of their device
 	// the devices of each key that several devices have; see ErrSharedKey
@@ -43,7 +43,8 @@ type deviceTable struct {
 	mu         sync.RWMutex // guards the fields below
 	byKey      *keyed.Set[model.Key, model.DeviceRecord]
 	timestamps *keyed.Set[model.Key, savedTimestamp]
-	defaultMTU int // SettingDeviceMTU; 0: not set
+	defaultMTU int                                 // SettingDeviceMTU; 0: not set
+	standbys   map[model.DeviceID][]model.DeviceID // by their primary, which need not exist
 	// devices changed since the sorted slice was built; nil forces a full rebuild
 	changed map[model.Key]bool
 
@@ -57,6 +58,7 @@ type deviceTable struct {
 func (x *deviceTable) init() {
 	x.byKey = keyed.NewSet(func(d *model.DeviceRecord) model.Key { return d.Key })
 	x.timestamps = keyed.NewSet(func(t *savedTimestamp) model.Key { return t.device })
+	x.standbys = map[model.DeviceID][]model.DeviceID{}
 	x.rekeyed = map[model.DeviceID]model.Key{}
 	x.sharedKeys = map[model.Key][]*model.DeviceRecord{}
 }
@@ -89,6 +91,9 @@ func (s *Store) loadDevices(txn snapshot) error {
 	})
 	if err != nil {
 		return err
+	}
+	for _, primary := range slices.Collect(maps.Keys(x.standbys)) {
+		s.noteBranchClaims(x.followPrimary(nil, primary))
 	}
 	mtu, _, err := readSetting(txn, model.SettingDeviceMTU)
 	if err != nil {
@@ -143,6 +148,12 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	for id, d := range records {
 		keys = x.replace(keys, id, d)
 	}
+	for id, d := range records {
+		keys = x.followPrimary(keys, id)
+		if d != nil && d.IsStandby() {
+			keys = x.followPrimary(keys, d.StandbyFor)
+		}
+	}
 	if len(x.changed) > x.byKey.Len() {
 		x.changed = nil
 	}
@@ -184,20 +195,36 @@ func (x *deviceTable) followReplacements(
 // replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The
 // caller must hold x.mu, unless the store is being opened.
 func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.DeviceRecord) []model.Key {
-	old := cmp.Or(x.rekeyed[id], model.Key(id))
-	if i := slices.IndexFunc(x.holders(old), func(o *model.DeviceRecord) bool { return o.ID == id }); i >= 0 {
-		x.setHolders(old, slices.Delete(x.holders(old), i, i+1))
+	if old := x.withID(id); old != nil {
+		x.setHolders(old.Key, filter(x.holders(old.Key), func(o *model.DeviceRecord) bool { return o != old }))
 		delete(x.rekeyed, id)
-		keys = append(keys, old)
+		x.standbys[old.StandbyFor] = filter(x.standbys[old.StandbyFor], func(o model.DeviceID) bool { return o != id })
+		if len(x.standbys[old.StandbyFor]) == 0 {
+			delete(x.standbys, old.StandbyFor)
+		}
+		keys = append(keys, old.Key)
 	}
 	if d == nil {
 		return keys
+	}
+	if d.IsStandby() {
+		x.standbys[d.StandbyFor] = append(x.standbys[d.StandbyFor], id)
 	}
 	if d.Key != model.Key(id) {
 		x.rekeyed[id] = d.Key
 	}
 	x.setHolders(d.Key, append(x.holders(d.Key), d))
 	return append(keys, d.Key)
+}
+
+// withID returns the device with an ID, or nil.
+func (x *deviceTable) withID(id model.DeviceID) *model.DeviceRecord {
+	for _, d := range x.holders(cmp.Or(x.rekeyed[id], model.Key(id))) {
+		if d.ID == id {
+			return d
+		}
+	}
+	return nil
 }
 
 // holders returns the devices that have a key.
@@ -250,10 +277,11 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 	if c := e.Get(fieldClockReset); c != nil {
 		d.ClockReset = c.Rank
 	}
-	if c := e.Get(networksField(e, nil)); c != nil {
+	if c := e.Get(fieldNetworks); c != nil {
 		d.NetworksSince = c.Stamp.Time
 	}
-	if c := e.Get(model.DetailStandbyFor); c != nil {
+	if c := e.Get(model.DetailStandbyFor); d.IsStandby() {
+		d.NetworksSince = c.Stamp.Time
 		d.Pairing = pairingOf(c.Stamp.Time)
 	}
 	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(d.ID, a) })

@@ -15,42 +15,31 @@ import (
 // AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details,
 // Networks, File and Origin fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
-func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d model.Device, err error) {
-	name := want.Name
-	key := want.Key
-	f := want.File
-	details := want.Details
-	networks := want.Networks
-	if err := model.CheckDeviceName(name); err != nil {
+func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (model.Device, error) {
+	if err := model.CheckDeviceName(want.Name); err != nil {
 		return model.Device{}, err
 	}
-	if err := model.ValidKey(key); err != nil {
+	if err := model.ValidKey(want.Key); err != nil {
 		return model.Device{}, err
 	}
-	desired := DesiredDevice{Name: name, Key: key, Networks: networks, Details: details}
+	if touchesRouter(want.Networks, want.Details) {
+		w = w.checkingResult()
+	}
 	created := w.store.now()
-	add := func(t *tx) (model.Device, error) {
-		d, err := t.addDevice(model.DeviceID(key), name, key, want.PresharedKey, created)
+	return w.updateDevice(ctx, want.File, func(t *tx) (model.Device, error) {
+		d, err := t.addDevice(model.DeviceID(want.Key), want.Name, want.Key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
 		r := refOfDevice(d.ID)
-		if err := t.PutChanged(r, desired.addressCells(nil)); err != nil {
-			return d, err
-		}
-		if err := t.putDetails(r, details); err != nil {
+		if err := t.putNetworksAndDetails(r, want.Networks, want.Details); err != nil {
 			return d, err
 		}
 		d.Details = detailsOf(t.Stored(r))
-		d.Networks = networks
+		d.Networks = want.Networks
 		d.Origin = want.Origin
 		return d, t.putOrigin(r, want.Origin)
-	}
-	err = w.claiming(ctx, Change{Devices: []DeviceEdit{{New: &desired}}}, func() (err error) {
-		d, err = w.updateDevice(ctx, f, add)
-		return err
 	})
-	return d, err
 }
 
 // updateDevice is like update, for transactions that return a device. It records f as the device's configuration file.
@@ -301,7 +290,7 @@ func (w Writer) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	if err != nil {
 		return err
 	}
-	if err := checkDesired(want, pool); err != nil {
+	if _, err := checkDesired(want, pool); err != nil {
 		return err
 	}
 	var edits []DeviceEdit
@@ -339,10 +328,10 @@ func (c DeviceChange) TagsOf(d model.Details) (model.Tags, error) {
 }
 
 // ChangeDevices applies the same change to each device, atomically like Apply. A name, networks, a primary and a probe
-// address require a single device, and the device's standby follows; see CompleteRouters. Errors: ErrNotFound (wrapped),
+// address require a single device, and a primary's probe address goes to its standby. Errors: ErrNotFound (wrapped),
 // *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError, ErrSharedKey.
 func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceChange) error {
-	if (c.touchesRouter() || c.Name != nil) && len(keys) != 1 {
+	if (touchesRouter(c.Networks, c.Details) || c.Name != nil) && len(keys) != 1 {
 		return &LimitError{
 			What: "number of devices whose name, networks, primary router or probe address are set at once",
 			Got:  len(keys),
@@ -350,7 +339,7 @@ func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceCha
 			Max:  1,
 		}
 	}
-	if c.touchesRouter() {
+	if touchesRouter(c.Networks, c.Details) {
 		return w.changeRouter(ctx, keys[0], c)
 	}
 	now := w.store.now()
@@ -362,16 +351,12 @@ func (t *tx) changeDevice(key model.Key, c DeviceChange, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	fields := (&DesiredDevice{Networks: c.Networks, Details: c.Details}).addressCells(e)
 	if c.Name != nil {
 		if err := t.renameDevice(r, key, *c.Name); err != nil {
 			return err
 		}
 	}
-	if err := t.PutChanged(r, fields); err != nil {
-		return err
-	}
-	if err := t.putDetails(r, c.Details); err != nil {
+	if err := t.putNetworksAndDetails(r, c.Networks, c.Details); err != nil {
 		return err
 	}
 	if len(c.Tag)+len(c.Untag) > 0 {

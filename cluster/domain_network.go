@@ -172,7 +172,7 @@ func userOfRange(
 // Writes refuse such an overlap, but a partition or a gateway's new address can cause one.
 func (s *Store) UserOfRange(r netip.Prefix) (string, error) {
 	v := s.State()
-	networks, pool, err := v.networksAfter(NetworkEdits{})
+	networks, pool, err := v.networks()
 	if err != nil {
 		return "", err
 	}

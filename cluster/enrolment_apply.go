@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strconv"
@@ -16,12 +15,6 @@ type EnrolKeyEdits struct {
 	Revoke []model.GrantID
 	Add    []Grant
 	Change []Grant // existing keys; only Expires, Enrol and a FromFile that is set are written
-}
-
-// TryEnrolKeys returns the error with which Apply would refuse edits now: a *fault.Error or ErrNotFound
-// (wrapped). It writes nothing.
-func (s *Store) TryEnrolKeys(edits EnrolKeyEdits) error {
-	return s.newDraft().run(context.Background(), edits.steps())
 }
 
 func (e EnrolKeyEdits) steps() []step {

@@ -38,6 +38,7 @@ type feature struct {
 var features = []feature{
 	{name: "a network's domain below .local", format: 2, kind: KindNetwork, field: fieldDomains, suffix: ".local"},
 	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
+	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},
 }
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.

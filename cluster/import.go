@@ -60,7 +60,10 @@ func parseImportState(value []byte) ImportState {
 }
 
 // Check validates the devices independently of any cluster. Errors: those of PlanDevices.
-func (im *Import) Check() error { return checkDesired(im.Devices, im.Pool) }
+func (im *Import) Check() error {
+	_, err := checkDesired(im.Devices, im.Pool)
+	return err
+}
 
 // CheckImport returns the error with which Import would reject im. It writes nothing.
 func (s *Store) CheckImport(im *Import) error {
@@ -151,22 +154,22 @@ func (w Writer) beginImport(ctx context.Context, im *Import) error {
 // endImport writes the pool, the networks and the settings. It fails with ErrDevicesChanged if another gateway has
 // meanwhile begun to import a different server, or has given the address of an imported device to another device.
 func (w Writer) endImport(ctx context.Context, im *Import) error {
-	if w.store.CountDevices() > len(im.Devices) {
-		for _, want := range im.Devices {
-			if d, err := w.store.Device(want.Key); err == nil && want.ChangesAddresses(&d) {
-				return fmt.Errorf("%w: %q has lost its address to another device", ErrDevicesChanged, want.Name)
-			}
-		}
-	}
 	settings := im.mark(importDone)
 	maps.Copy(settings, im.Settings)
 	return w.update(ctx, func(t *tx) error {
-		mark, _, err := readSetting(t, model.SettingImport)
+		mark, err := t.Entity(settingRef(model.SettingImport)) // this transaction may have written it
 		if err != nil {
 			return err
 		}
-		if parseImportState(mark).PublicKey != im.PublicKey {
+		if parseImportState(mark.Value(fieldValue)).PublicKey != im.PublicKey {
 			return fmt.Errorf("%w: another gateway is importing a different server", ErrDevicesChanged)
+		}
+		if w.store.CountDevices() > len(im.Devices) {
+			for _, want := range im.Devices {
+				if d, err := w.store.Device(want.Key); err == nil && want.ChangesAddresses(&d) {
+					return fmt.Errorf("%w: %q has lost its address to another device", ErrDevicesChanged, want.Name)
+				}
+			}
 		}
 		if err := t.installPool(im.Pool); err != nil {
 			return err

@@ -264,7 +264,7 @@ func TestImportedIPv6Full(t *testing.T) {
 	for i := range want {
 		want[i] = DesiredDevice{Name: fmt.Sprint("d", i), Key: testKey(i), Enabled: true}
 	}
-	check(t, s.ChooseAddresses(want))
+	check(t, s.ChooseAddresses(t.Context(), want))
 	check(t, s.AddDevices(t.Context(), want))
 	for _, d := range []model.Device{must(s.Device(testKey(255))), add(t, s, "last", testKey(256))} {
 		if len(d.Addresses) != 1 || !d.Addresses[0].Is4() {

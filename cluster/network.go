@@ -112,7 +112,7 @@ func networkContains(n model.Network, a netip.Addr) bool {
 // precedence over both. The result depends on networks, branches, gateways, admissions and the setting "pool".
 func (s *Store) Networks() ([]model.Network, error) {
 	v := s.State()
-	all, pool, err := v.networksAfter(NetworkEdits{})
+	all, pool, err := v.networks()
 	if err != nil || len(all) == 0 {
 		return nil, err
 	}
@@ -132,30 +132,20 @@ func (s *Store) NetworksWithoutRoutes() ([]model.Network, error) {
 
 // NetworksWithoutRoutes is like [Store.NetworksWithoutRoutes].
 func (v *State) NetworksWithoutRoutes() ([]model.Network, error) {
-	all, _, err := v.networksAfter(NetworkEdits{})
+	all, _, err := v.networks()
 	return all, err
 }
 
-// networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is
-// at least one network, it also returns the pool in use.
-func (v *State) networksAfter(edits NetworkEdits) (all []model.Network, pool Pool, err error) {
-	current := v.config.Load().networks()
-	for _, n := range current {
-		if !slices.Contains(edits.Remove, n.Name) {
-			n.Prefixes = slices.Clone(n.Prefixes)
-			n.Via = slices.Clone(n.Via)
-			n.NAT = slices.Clone(n.NAT)
-			n.Domains = slices.Clone(n.Domains)
-			n.ResolvesTo = slices.Clone(n.ResolvesTo)
-			all = append(all, n)
-		}
-	}
-	for _, n := range edits.placed(current) {
-		if i := slices.IndexFunc(all, func(o model.Network) bool { return o.Name == n.Name }); i >= 0 {
-			all[i] = n
-		} else {
-			all = append(all, n)
-		}
+// networks returns the networks, sorted by name and without Routes. If there is at least one network, it also returns
+// the pool in use.
+func (v *State) networks() (all []model.Network, pool Pool, err error) {
+	for _, n := range v.config.Load().networks() {
+		n.Prefixes = slices.Clone(n.Prefixes)
+		n.Via = slices.Clone(n.Via)
+		n.NAT = slices.Clone(n.NAT)
+		n.Domains = slices.Clone(n.Domains)
+		n.ResolvesTo = slices.Clone(n.ResolvesTo)
+		all = append(all, n)
 	}
 	if len(all) == 0 {
 		return nil, pool, nil
@@ -357,7 +347,7 @@ func checkNAT(n model.Network) error {
 
 // AddNetwork adds a network. Errors: *ExistsError with the field "network", *fault.Error, *LimitError.
 func (w Writer) AddNetwork(ctx context.Context, n model.Network) error {
-	return w.update(ctx, func(t *tx) error {
+	return w.checkingResult().update(ctx, func(t *tx) error {
 		_, err := t.network(n.Name)
 		if err == nil {
 			return &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name}
@@ -373,7 +363,7 @@ func (w Writer) AddNetwork(ctx context.Context, n model.Network) error {
 // prefixes. The function may be called several times, and must not change the name or have side effects. Errors:
 // ErrNotFound (wrapped), the function's error, and the errors of AddNetwork.
 func (w Writer) EditNetwork(ctx context.Context, name string, edit func(*model.Network) error) error {
-	return w.update(ctx, func(t *tx) error {
+	return w.checkingResult().update(ctx, func(t *tx) error {
 		n, err := t.network(name)
 		if err != nil {
 			return err
@@ -431,14 +421,8 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 			return err
 		}
 	}
-	if edits.Force {
-		return nil
-	}
-	after, err := t.networks()
-	if err != nil {
-		return err
-	}
-	return checkBranchesStay(t.branches, before, gatewayObstacles(s.Gateways(), after))
+	t.keepsBranches = !edits.Force
+	return nil
 }
 
 // checkBranchesStay returns an error if a change of the named networks would stop a branch's prefix from being routed.

@@ -39,7 +39,7 @@ func TestNetworkRefused(t *testing.T) {
 
 	// One change may move a prefix to another network.
 	moved := NetworkEdits{Put: []model.Network{testNetwork("new", "fd99::/64", 0), testNetwork("servers", "10.99.0.0/24", 0)}}
-	must(s.Evaluate(func(w Writer) error { return w.ApplyNetworks(t.Context(), moved) }))
+	must(s.Evaluate(t.Context(), func(w Writer) error { return w.ApplyNetworks(t.Context(), moved) }))
 	wantLen(t, "networks after the dry run", must(s.Networks()), 1)
 	check(t, s.ApplyNetworks(t.Context(), moved))
 	wantLen(t, "networks after the move", must(s.Networks()), 2)

@@ -103,7 +103,7 @@ func TestAddressesThatRulesNameAreNotGivenOut(t *testing.T) {
 
 	named := func(a netip.Addr) bool { return slices.Contains(gone.Addresses, a) || rules[2].From.Prefix.Contains(a) }
 	batch := []DesiredDevice{{Name: "batch", Key: gone.Key}}
-	check(t, s.ChooseAddresses(batch))
+	check(t, s.ChooseAddresses(t.Context(), batch))
 	if slices.ContainsFunc(batch[0].Addresses, named) {
 		t.Errorf("ChooseAddresses chose %v, which a rule names", batch[0].Addresses)
 	}
@@ -138,7 +138,7 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 		seen := map[netip.Addr]bool{}
 		for i := range 40 {
 			batch := []DesiredDevice{{Name: "new", Key: testKey(i)}}
-			check(t, s.ChooseAddresses(batch))
+			check(t, s.ChooseAddresses(t.Context(), batch))
 			got := batch[0].Addresses
 			wantLen(t, "addresses", got, 2)
 			if !within.Contains(got[0]) {

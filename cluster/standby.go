@@ -8,9 +8,9 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// A branch may have a second router, its standby. The standby stores the same networks as the primary, so that it gets the
-// file and the protections of a branch. But the standby's claim never takes effect: prefixes, rules and restrictions belong
-// to the primary, whichever router carries the packets. So a standby without a primary routes nothing.
+// A branch may have a second router, its standby. The standby stores only the primary's ID. Readers get it with the primary's
+// networks, so that it has the file of a branch. But prefixes, rules and restrictions belong to the primary, whichever
+// router carries the packets. So a standby without a primary has no networks, and routes nothing.
 
 // Standby is the second router of a branch.
 type Standby struct {
@@ -57,12 +57,14 @@ func (t *branchTable) addStandbys(claims []branchClaim) {
 		b := Branch{Key: c.key, Name: c.name}
 		switch i, ok := primaries[c.standbyFor]; {
 		case !ok:
-			b.Unusable = c.refusals("belongs to a branch whose primary router is gone")
+			b.Misfit = MisfitNoPrimary
 		case t.all[i].HasStandby():
 			b.Unusable = c.refusals(fmt.Sprintf("belongs to branch %q, which has the standby %q", t.all[i].Name, t.all[i].Standby.Name))
 		default:
 			b.Primary = t.all[i].Key
-			b.Misfit = c.misfit(own[i])
+			if !own[i].contains(c.probe) {
+				b.Misfit = fmt.Sprintf("has no probe address in the networks of branch %q", own[i].name)
+			}
 			t.all[i].Standby = Standby{Key: c.key, Name: c.name, Probe: c.probe, Pairing: c.pairing}
 		}
 		t.all = append(t.all, b)
@@ -70,15 +72,12 @@ func (t *branchTable) addStandbys(claims []branchClaim) {
 	}
 }
 
-// misfit returns Branch.Misfit for a standby.
-func (c branchClaim) misfit(primary branchClaim) string {
-	switch {
-	case !slices.Equal(c.networks, primary.networks):
-		return fmt.Sprintf("has other networks than its primary router %q", primary.name)
-	case !primary.contains(c.probe):
-		return fmt.Sprintf("has no probe address in the networks of branch %q", primary.name)
-	}
-	return ""
+// MisfitNoPrimary is the [Branch.Misfit] of a standby that routes nothing.
+const MisfitNoPrimary = "belongs to a branch whose primary router is gone"
+
+// contains reports whether an address, as the cluster sees it, is in the claimed networks.
+func (c branchClaim) contains(a netip.Addr) bool {
+	return slices.ContainsFunc(c.networks, func(n model.BranchNetwork) bool { return n.Prefix.Contains(a) })
 }
 
 // refusals returns an error with the same reason for each network of the claim.
@@ -89,16 +88,61 @@ func (c branchClaim) refusals(reason string) (all []*BranchError) {
 	return all
 }
 
-// fieldStandbyNetworks holds a standby's copy of its primary's networks, in the form of fieldNetworks. It is a field of its
-// own, so that the copy never becomes a claim, even if one gateway ends the role while another changes the networks.
-const fieldStandbyNetworks = "standby-networks"
+// NetworksOf returns the networks that the standby of a device has. They must not be modified.
+func (s *Store) NetworksOf(primary model.DeviceID) []model.BranchNetwork {
+	s.devices.mu.RLock()
+	defer s.devices.mu.RUnlock()
+	return s.devices.networksOf(primary)
+}
 
-// networksField returns the field that holds the networks of a device after the given details are written. Both arguments
-// may be nil.
-func networksField(e *entity, details map[string]string) string {
-	primary, written := details[model.DetailStandbyFor]
-	if primary != "" || (!written && e != nil && len(e.Value(model.DetailStandbyFor)) > 0) {
-		return fieldStandbyNetworks
+// networksOf is like Store.NetworksOf, but the caller must hold x.mu.
+func (x *deviceTable) networksOf(primary model.DeviceID) []model.BranchNetwork {
+	if d := x.withID(primary); d != nil && !d.IsStandby() {
+		return d.Networks
 	}
-	return fieldNetworks
+	return nil
+}
+
+// followPrimary gives the standbys of a device its networks, and appends the affected keys to keys. The caller must hold
+// x.mu.
+func (x *deviceTable) followPrimary(keys []model.Key, primary model.DeviceID) []model.Key {
+	for _, id := range slices.Clone(x.standbys[primary]) {
+		next := *x.withID(id)
+		if networks := x.networksOf(primary); !slices.Equal(next.Networks, networks) {
+			next.Networks = networks
+			keys = x.replace(keys, id, &next)
+		}
+	}
+	return keys
+}
+
+// followPrimaries is followPrimary for a draft. It returns the standbys that only a change of their primary affects.
+func (d *draft) followPrimaries() (others []DeviceOutcome) {
+	x := &d.writer.store.devices
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	networksOf := func(id model.DeviceID) []model.BranchNetwork {
+		primary := d.byRef[refOfDevice(id)]
+		if primary == nil {
+			return x.networksOf(id)
+		}
+		if primary.After == nil || primary.After.IsStandby() {
+			return nil
+		}
+		return primary.After.Networks
+	}
+	for _, device := range d.devices {
+		if device.After != nil && device.After.IsStandby() {
+			device.After.Networks = networksOf(device.After.StandbyFor)
+		}
+		for _, id := range x.standbys[model.DeviceID(device.ref.ID())] {
+			before := x.withID(id)
+			after := before.Device
+			after.Networks = networksOf(after.StandbyFor)
+			if d.byRef[refOfDevice(id)] == nil && !slices.Equal(before.Networks, after.Networks) {
+				others = append(others, DeviceOutcome{Before: before, After: &after})
+			}
+		}
+	}
+	return others
 }

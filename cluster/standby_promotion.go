@@ -7,7 +7,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"net/netip"
-	"slices"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
@@ -17,32 +16,9 @@ import (
 // networks, tags and owner, and its place in rules and DNS records. It gets the earlier of both expiries, and the lower
 // of both speed limits. The former primary loses its networks and that place, and is disabled. If it has been removed,
 // it can no longer be restored, and its keys are blocked. The standby must be enabled.
-// Errors: ErrNotFound and ErrDevicesChanged (both wrapped), *fault.Error, *BranchError.
+// Errors: ErrNotFound (wrapped), *fault.Error, *BranchError.
 func (w Writer) PromoteStandby(ctx context.Context, key model.Key) error {
-	standby, err := w.store.Device(key)
-	if err != nil {
-		return err
-	}
-	if !standby.IsStandby() {
-		return fault.Errorf(fault.Invalid, "name the standby router; `gatemesh device show "+standby.Name+"` lists a branch's routers",
-			"device %q is no standby router", standby.Name)
-	}
-	var primary model.Device
-	err = w.store.View(func(txn snapshot) (err error) {
-		primary, err = primaryOf(txn, standby)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	none := map[string]string{model.DetailStandbyFor: "", model.DetailProbe: ""}
-	edits := []DeviceEdit{
-		{Old: &primary, New: &DesiredDevice{Name: primary.Name, Key: primary.Key, Networks: []model.BranchNetwork{}}},
-		{Old: &standby, New: &DesiredDevice{Name: standby.Name, Key: key, Networks: primary.Networks, Details: none}},
-	}
-	return w.claiming(ctx, Change{Devices: edits}, func() error {
-		return w.update(ctx, func(t *tx) error { return t.promote(key, primary) })
-	})
+	return w.checkingResult().update(ctx, func(t *tx) error { return t.promote(key) })
 }
 
 // primaryOf returns the primary of a standby: an existing branch, or a removed branch as a restore would bring it back.
@@ -62,7 +38,7 @@ func primaryOf(s source, standby model.Device) (model.Device, error) {
 	} else if removed {
 		primary = state.removedDevice(standby.StandbyFor, e).Device
 	}
-	if len(primary.Networks) == 0 || primary.IsStandby() {
+	if len(primary.Networks) == 0 {
 		return primary, fault.Errorf(fault.Invalid,
 			fmt.Sprintf("`gatemesh device set %s --standby-for '' --networks PREFIX` makes it a new branch, with its own rules", standby.Name),
 			"the branch of standby router %q no longer exists", standby.Name)
@@ -70,33 +46,30 @@ func primaryOf(s source, standby model.Device) (model.Device, error) {
 	return primary, nil
 }
 
-// promote implements PromoteStandby. The networks of planned have been checked.
-func (t *tx) promote(key model.Key, planned model.Device) error {
+// promote implements PromoteStandby.
+func (t *tx) promote(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
 	}
 	standby := claimedDevice(r, e)
+	if !standby.IsStandby() {
+		return fault.Errorf(fault.Invalid, "name the standby router; `gatemesh device show "+standby.Name+"` lists a branch's routers",
+			"device %q is no standby router", standby.Name)
+	}
 	primary, err := primaryOf(t, standby)
 	if err != nil {
 		return err
-	}
-	if primary.ID != planned.ID || !slices.Equal(primary.Networks, planned.Networks) {
-		return fmt.Errorf("%w: %q", ErrDevicesChanged, planned.Name)
 	}
 	if !standby.Enabled { // the branch would have no router, or the new owner would enable the standby
 		return fault.Errorf(fault.Invalid, "`gatemesh device show "+standby.Name+"` says why; enable or approve it first",
 			"standby router %q is not enabled", standby.Name)
 	}
 	details := promotedDetails(standby.Details, primary.Details).AllTexts()
-	fields := (&DesiredDevice{Networks: primary.Networks, Details: details}).addressCells(e)
-	if err := t.PutChanged(r, fields); err != nil {
-		return err
-	}
 	if err := t.replaceRuleID(r, primary.RuleIDOrNew()); err != nil {
 		return err
 	}
-	if err := t.putDetails(r, details); err != nil {
+	if err := t.putNetworksAndDetails(r, primary.Networks, details); err != nil {
 		return err
 	}
 	if err := t.followOwner(key); err != nil {

@@ -104,14 +104,17 @@ func TestStandbyAfterSplit(t *testing.T) {
 	check(t, changeOne(t, b, 2, asStandby(1, "10.20.0.1")))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.21.0.0/16; br2", a, b)
-	wantContains(t, "Misfit", a.Branch(testKey(2)).Misfit, "other networks")
+	wantContains(t, "Misfit", a.Branch(testKey(2)).Misfit, "no probe address")
+	wantEqual(t, "the standby's networks", networksOf(b, 2), "10.21.0.0/16")
 
 	check(t, changeOne(t, a, 2, withDetail(model.DetailProbe, "10.21.0.1")))
 	wantEqual(t, "Misfit after a new probe address", a.Branch(testKey(2)).Misfit, "")
 
 	removed := must(a.TakeDevices(t.Context(), []model.Key{testKey(1)}))
 	converge(t, a, b)
-	wantBranches(t, "br2 !10.21.0.0/16", a, b)
+	wantBranches(t, "br2", a, b)
+	wantEqual(t, "Misfit without a primary", b.Branch(testKey(2)).Misfit, MisfitNoPrimary)
+	wantEqual(t, "the networks without a primary", networksOf(b, 2), "")
 	check(t, a.RestoreDevices(t.Context(), removed))
 	wantEqual(t, "the restored primary's standby", a.Branch(testKey(1)).Standby.Name, "br2")
 }
@@ -233,4 +236,41 @@ func TestPromoteStandby(t *testing.T) {
 			checkConsistent(t, s)
 		})
 	}
+}
+
+// A gateway of format 1 needs a copy of the networks in the standby, and must stay out once a standby lacks the copy.
+func TestStandbyHasACopyOnlyForOlderGateways(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	wantCopy := func(when, want string, required int) {
+		t.Helper()
+		check(t, s.View(func(txn snapshot) error {
+			e := must(txn.Entity(refOfDevice(testKey(2))))
+			wantEqual(t, "the copy "+when, string(e.Value(fieldStandbyNetworks)), want)
+			return nil
+		}))
+		wantEqual(t, "RequiredFormat "+when, s.RequiredFormat(), required)
+	}
+	older := admitWithFormat(t, s, 1, "older", 1)
+	check(t, setBehind(t, s, 1, "10.20.0.0/16"))
+	check(t, changeOne(t, s, 2, asStandby(1, "10.20.0.1")))
+	wantCopy("of a new standby", "10.20.0.0/16", 1)
+	check(t, setBehind(t, s, 1, "10.20.0.0/17"))
+	wantCopy("after a change of the primary", "10.20.0.0/17", 1)
+
+	check(t, s.PutGateway(t.Context(), model.Gateway{Node: older, Name: "older", Format: Format}))
+	check(t, setBehind(t, s, 1, "10.20.0.0/18"))
+	wantCopy("after the update", noCopy, noCopyFormat)
+	wantEqual(t, "the standby's networks", networksOf(s, 2), "10.20.0.0/18")
+}
+
+func TestStandbyHasItsNetworksAfterARestart(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0)}
+	s, stop := start(t, cfg)
+	twoRouters(t, s)
+	check(t, setBehind(t, s, 2, "10.20.0.0/16"))
+	check(t, changeOne(t, s, 1, asStandby(2, "10.20.0.1")))
+	stop()
+	s = open(t, cfg)
+	wantEqual(t, "the standby's networks", networksOf(s, 1), "10.20.0.0/16")
+	wantEqual(t, "the branch's standby", s.Branch(testKey(2)).Standby.Name, "br1")
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"net/netip"
 	"slices"
 	"strings"
 
@@ -12,166 +11,123 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// DeviceID returns the ID that the device has after the edit, which must not be a removal. A new device gets another ID
-// than its key only if that key has been replaced before. A standby with the wrong ID has no primary, and routes nothing.
-func (e DeviceEdit) DeviceID() model.DeviceID { return e.claimBefore().id }
-
-// claimBefore returns the claim of the device that an edit changes, removes or brings back.
-func (e DeviceEdit) claimBefore() branchClaim {
-	switch {
-	case e.Old != nil:
-		return claimOfBranch(e.Old, 0)
-	case e.New.Former != nil:
-		return claimOfBranch(&e.New.Former.Device, 0)
-	}
-	return branchClaim{id: e.New.Key}
+// touchesRouter reports whether a request gives networks, a primary or a probe address.
+func touchesRouter(networks []model.BranchNetwork, details map[string]string) bool {
+	_, hasPrimary := details[model.DetailStandbyFor]
+	_, hasProbe := details[model.DetailProbe]
+	return hasPrimary || hasProbe || networks != nil
 }
 
-// claimAfter returns the claim of the device after an edit that is no removal. The write refuses invalid details.
-func (e DeviceEdit) claimAfter() branchClaim {
-	c := e.claimBefore()
-	c.key = e.New.Key
-	c.name = e.New.Name
-	if e.New.Networks != nil {
-		c.networks = e.New.Networks
+// routerWrite records a request that gives a device networks, a primary or a probe address.
+type routerWrite struct {
+	networks []model.BranchNetwork // nil: not given
+}
+
+// putNetworksAndDetails writes the details of a device that the transaction has read, and its networks unless they are
+// nil. A device that ceases to be a standby loses its probe address, and has only the given networks.
+func (t *tx) putNetworksAndDetails(r ref, networks []model.BranchNetwork, details map[string]string) error {
+	if !touchesRouter(networks, details) {
+		return t.putDetails(r, details)
 	}
-	var details model.Details
-	if text, ok := e.New.Details[model.DetailStandbyFor]; ok {
-		if text != "" {
-			_ = details.Parse(model.DetailStandbyFor, text)
+	was := claimedDevice(r, t.Stored(r))
+	if err := t.putDetails(r, details); err != nil {
+		return err
+	}
+	if len(networks) > MaxNetworks {
+		return &LimitError{What: fmt.Sprintf("number of networks of device %q", was.Name), Got: len(networks), Max: MaxNetworks}
+	}
+	fields := map[string][]byte{}
+	switch isStandby := detailsOf(t.Stored(r)).IsStandby(); {
+	case isStandby && len(was.Networks) > 0:
+		if networks == nil {
+			return fault.Errorf(fault.Invalid, fmt.Sprintf("first run `gatemesh device set %s --networks none`", was.Name),
+				"device %q is a branch, so it cannot become a standby router", was.Name)
 		}
-		c.standbyFor = details.StandbyFor
+		fields[fieldNetworks] = nil
+		if len(networks) == 0 { // it has given up its own, and will have the primary's
+			networks = nil
+		}
+	case isStandby:
+	case was.IsStandby():
+		fields[fieldNetworks] = []byte(joinNetworks(networks))
+		fields[model.DetailProbe] = nil
+	case details[model.DetailProbe] != "":
+		return fault.Errorf(fault.Invalid, "add --standby-for with the name of the branch's primary router",
+			"device %q has a probe address, but is no standby router", was.Name)
+	case networks != nil && !slices.Equal(networks, was.Networks): // an unchanged claim keeps its age
+		fields[fieldNetworks] = []byte(joinNetworks(networks))
 	}
-	if text, ok := e.New.Details[model.DetailProbe]; ok {
-		_ = details.Parse(model.DetailProbe, text)
-		c.probe = details.Probe
+	if t.routers == nil {
+		t.routers = map[ref]*routerWrite{}
 	}
-	return c
+	t.routers[r] = &routerWrite{networks: networks}
+	t.Touch(r) // so that the draft checks the networks of an unchanged standby
+	return t.PutChanged(r, fields)
 }
 
-// changesRouter reports whether an edit writes other networks, another primary or another probe address.
-func (e DeviceEdit) changesRouter() bool {
-	if e.New == nil {
+// changeRouter applies change c to one device. A probe address that is given for a primary goes to its standby.
+func (w Writer) changeRouter(ctx context.Context, key model.Key, c DeviceChange) error {
+	now := w.store.now()
+	steps := []step{func(t *tx) error { return t.changeDevice(key, c, now) }}
+	if b := w.store.Branch(key); b.HasStandby() && c.Details[model.DetailProbe] != "" {
+		probe := DeviceChange{Details: map[string]string{model.DetailProbe: c.Details[model.DetailProbe]}}
+		c.Details = maps.Clone(c.Details)
+		delete(c.Details, model.DetailProbe)
+		steps = append(steps, func(t *tx) error { return t.changeDevice(b.Standby.Key, probe, now) })
+	}
+	return w.checkingResult().update(ctx, sequence(steps))
+}
+
+// changesRouter reports whether a request has given the device other networks, another primary or another probe
+// address.
+func (d *draftDevice) changesRouter() bool {
+	if d.router == nil || d.After == nil || !d.isRouter() {
 		return false
 	}
-	var was branchClaim
-	if e.Old != nil {
-		was = e.claimBefore()
-	}
-	is := e.claimAfter()
-	return was.standbyFor != is.standbyFor || was.probe != is.probe || !slices.Equal(was.networks, is.networks)
+	return !d.keepsClaim() || d.Before.Probe != d.After.Probe
 }
 
-// routerSet holds the branches and standbys as some edits would leave them.
-type routerSet struct {
-	byID     map[model.DeviceID]branchClaim
-	standbys map[model.DeviceID][]branchClaim // by the primary's ID, sorted by name
-}
-
-func (x *branchIndex) routersAfter(edits []DeviceEdit) routerSet {
-	r := routerSet{byID: map[model.DeviceID]branchClaim{}, standbys: map[model.DeviceID][]branchClaim{}}
-	for _, c := range x.cloneClaims() {
-		r.byID[c.id] = c
-	}
-	for _, e := range edits {
-		if e.New == nil {
-			delete(r.byID, e.Old.ID)
-		} else {
-			r.byID[e.DeviceID()] = e.claimAfter()
-		}
-	}
-	for _, c := range r.byID {
+// checkStandbys returns a *fault.Error if a request leaves a standby that does not fit its primary. The removal of a
+// primary is not refused.
+func (d *draft) checkStandbys(claims []branchClaim) error {
+	slices.SortFunc(claims, func(a, b branchClaim) int { return strings.Compare(a.name, b.name) })
+	byID := map[model.DeviceID]branchClaim{}
+	standbys := map[model.DeviceID][]branchClaim{} // by the primary's ID
+	for _, c := range claims {
+		byID[c.id] = c
 		if c.isStandby() {
-			r.standbys[c.standbyFor] = append(r.standbys[c.standbyFor], c)
+			standbys[c.standbyFor] = append(standbys[c.standbyFor], c)
 		}
 	}
-	for _, all := range r.standbys {
-		slices.SortFunc(all, func(a, b branchClaim) int { return strings.Compare(a.name, b.name) })
-	}
-	return r
-}
-
-// CompleteRouters returns the edits with what follows for branches that have two routers:
-//
-//   - A standby gets its primary's networks, unless its edit has networks. That may take a further edit.
-//   - A device that ceases to be a standby loses its probe address, and its networks unless its edit has networks.
-//
-// It modifies the desired devices of the edits, and checks nothing; see CheckBranches.
-func (s *Store) CompleteRouters(edits []DeviceEdit) ([]DeviceEdit, error) {
-	routers := s.branches.routersAfter(edits)
-	edited := map[model.DeviceID]bool{}
-	for _, e := range edits {
-		edited[e.DeviceID()] = true
-		if e.New != nil {
-			routers.complete(e)
-		}
-	}
-	all := slices.Clip(edits)
-	for _, e := range edits {
-		if e.New == nil || e.New.Networks == nil {
+	for _, device := range d.devices {
+		if device.router == nil || device.After == nil {
 			continue
 		}
-		for _, c := range routers.standbys[e.DeviceID()] {
-			if edited[c.id] || slices.Equal(c.networks, e.New.Networks) {
-				continue
-			}
-			standby, err := s.Device(c.key)
-			if err != nil {
-				return nil, err
-			}
-			want := &DesiredDevice{Name: c.name, Key: c.key, Networks: e.New.Networks, KeepState: true}
-			all = append(all, DeviceEdit{Old: &standby, New: want})
+		c := byID[device.After.ID]
+		var affected []branchClaim
+		if device.changesRouter() {
+			affected = append([]branchClaim{c}, standbys[device.After.ID]...)
 		}
-	}
-	return all, nil
-}
-
-// complete implements CompleteRouters for the device of one edit.
-func (r routerSet) complete(e DeviceEdit) {
-	switch c := e.claimAfter(); {
-	case c.isStandby() && e.New.Networks == nil:
-		e.New.Networks = r.byID[c.standbyFor].networks
-	case !c.isStandby() && e.claimBefore().isStandby():
-		if e.New.Networks == nil {
-			e.New.Networks = []model.BranchNetwork{}
-		}
-		e.New.Details = maps.Clone(e.New.Details)
-		e.New.Details[model.DetailProbe] = ""
-	}
-}
-
-// checkRouters returns a *fault.Error if an edit would leave a standby that does not fit its primary. The removal of a
-// primary is not refused.
-func (x *branchIndex) checkRouters(edits []DeviceEdit) error {
-	if !slices.ContainsFunc(edits, DeviceEdit.changesRouter) {
-		return nil
-	}
-	routers := x.routersAfter(edits)
-	for _, e := range filter(edits, DeviceEdit.changesRouter) {
-		c := e.claimAfter()
-		if !c.isStandby() && c.probe.IsValid() {
-			return fault.Errorf(fault.Invalid, "add --standby-for with the name of the branch's primary router",
-				"device %q has a probe address, but is no standby router", c.name)
-		}
-		for _, standby := range append([]branchClaim{c}, routers.standbys[c.id]...) {
-			if err := routers.checkStandby(standby); err != nil {
+		for _, standby := range filter(affected, branchClaim.isStandby) {
+			if err := standby.checkFits(byID[standby.standbyFor], standbys[standby.standbyFor]); err != nil {
 				return err
 			}
+		}
+		if given := device.router.networks; c.isStandby() && given != nil && !slices.Equal(given, c.networks) {
+			primary := byID[c.standbyFor].name
+			return fault.Errorf(fault.Invalid, fmt.Sprintf("`gatemesh device set %s --networks PREFIX` changes both routers", primary),
+				"standby router %q: it must have the networks of its primary router %q", c.name, primary)
 		}
 	}
 	return nil
 }
 
-// checkStandby returns a *fault.Error if c is a standby that does not fit its primary.
-func (r routerSet) checkStandby(c branchClaim) error {
-	if !c.isStandby() {
-		return nil
-	}
-	primary := r.byID[c.standbyFor]
+// checkFits returns a *fault.Error if the standby c does not fit its primary, which has the given standbys.
+func (c branchClaim) checkFits(primary branchClaim, standbys []branchClaim) error {
 	refuse := func(hint, format string, args ...any) error {
 		return fault.Errorf(fault.Invalid, hint, "standby router %q: %s", c.name, fmt.Sprintf(format, args...))
 	}
-	others := filter(r.standbys[c.standbyFor], func(o branchClaim) bool { return o.id != c.id })
+	others := filter(standbys, func(o branchClaim) bool { return o.id != c.id })
 	switch {
 	case primary.isStandby():
 		return refuse("name the branch's primary router", "%q is a standby router itself", primary.name)
@@ -181,9 +137,6 @@ func (r routerSet) checkStandby(c branchClaim) error {
 	case len(others) > 0:
 		return refuse(fmt.Sprintf("a branch has one standby router; `gatemesh device set %s --standby-for ''` ends that role", others[0].name),
 			"branch %q also has the standby router %q", primary.name, others[0].name)
-	case !slices.Equal(c.networks, primary.networks):
-		return refuse(fmt.Sprintf("`gatemesh device set %s --networks PREFIX` changes both routers", primary.name),
-			"it must have the networks of its primary router %q", primary.name)
 	case !c.probe.IsValid():
 		return refuse("add --probe with the address of a host in the branch that answers pings", "it needs a probe address")
 	case !primary.contains(c.probe):
@@ -193,61 +146,40 @@ func (r routerSet) checkStandby(c branchClaim) error {
 	return nil
 }
 
-// contains reports whether an address, as the cluster sees it, is in the claimed networks.
-func (c branchClaim) contains(a netip.Addr) bool {
-	return slices.ContainsFunc(c.networks, func(n model.BranchNetwork) bool { return n.Prefix.Contains(a) })
-}
+// Only gateways of format 1 read fieldStandbyNetworks, as a copy of the primary's networks. To them a standby without the
+// copy is an ordinary device, which an operator may take over. So the value noCopy is a feature that restricts.
+const (
+	fieldStandbyNetworks = "standby-networks"
+	noCopy               = "no-copy"
+	noCopyFormat         = 2
+)
 
-// routerEdits returns the edits that change c makes to the networks and roles of a device and of its standby. The
-// device's own edit is the first. A probe address that is given for a primary is written to its standby.
-func (s *Store) routerEdits(key model.Key, c DeviceChange) ([]DeviceEdit, error) {
-	d, err := s.Device(key)
-	if err != nil {
-		return nil, err
-	}
-	details, err := model.NormalDetails(c.Details)
-	if err != nil {
-		return nil, err
-	}
-	if details[model.DetailStandbyFor] != "" && !d.IsStandby() && len(d.Networks) > 0 {
-		return nil, fault.Errorf(fault.Invalid, fmt.Sprintf("first run `gatemesh device set %s --networks none`", d.Name),
-			"device %q is a branch, so it cannot become a standby router", d.Name)
-	}
-	edits := []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: key, Networks: c.Networks, Details: details}}}
-	if b := s.Branch(key); b.HasStandby() && details[model.DetailProbe] != "" {
-		standby, err := s.Device(b.Standby.Key)
-		if err != nil {
-			return nil, err
-		}
-		probe := map[string]string{model.DetailProbe: details[model.DetailProbe]}
-		delete(details, model.DetailProbe)
-		edits = append(edits, DeviceEdit{Old: &standby, New: &DesiredDevice{Name: standby.Name, Key: standby.Key, Details: probe}})
-	}
-	return s.CompleteRouters(edits)
-}
-
-// touchesRouter reports whether the change has networks, a primary or a probe address.
-func (c DeviceChange) touchesRouter() bool {
-	_, hasPrimary := c.Details[model.DetailStandbyFor]
-	_, hasProbe := c.Details[model.DetailProbe]
-	return hasPrimary || hasProbe || c.Networks != nil
-}
-
-// changeRouter applies change c to one device, and what follows from c to the device's standby.
-func (w Writer) changeRouter(ctx context.Context, key model.Key, c DeviceChange) error {
-	edits, err := w.store.routerEdits(key, c)
+// addStandbyCopies adds a step that writes fieldStandbyNetworks for each standby that gets other networks.
+func (d *draft) addStandbyCopies(ctx context.Context) error {
+	o, err := d.outcome()
 	if err != nil {
 		return err
 	}
-	now := w.store.now()
-	steps := stepsFor(edits, func(t *tx, e DeviceEdit) error {
-		var change DeviceChange
-		if e.Old.Key == key {
-			change = c
+	store := d.writer.store
+	var steps []step
+	for _, device := range o.Devices {
+		standby := device.After
+		if standby == nil || !standby.IsStandby() || len(standby.Networks) == 0 {
+			continue
 		}
-		change.Networks = e.New.Networks
-		change.Details = e.New.Details
-		return t.changeDevice(e.Old.Key, change, now)
-	})
-	return w.claiming(ctx, Change{Devices: edits}, func() error { return w.update(ctx, sequence(steps)) })
+		if device.keepsClaim() && slices.Equal(device.Before.Networks, standby.Networks) {
+			continue
+		}
+		steps = append(steps, func(t *tx) error {
+			value := noCopy
+			if store.RequiredFormat() < noCopyFormat && len(store.WithoutFormat(noCopyFormat)) > 0 {
+				value = joinNetworks(standby.Networks)
+			}
+			return t.PutChanged(refOfDevice(standby.ID), map[string][]byte{fieldStandbyNetworks: []byte(value)})
+		})
+	}
+	if steps == nil {
+		return nil
+	}
+	return d.run(ctx, steps)
 }

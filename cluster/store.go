@@ -299,6 +299,10 @@ type tx struct {
 	allocatesIn      *Pool                   // the pool at the first allocation; nil before that
 	actor            *Actor                  // nil: none
 	restored         map[ref]bool            // the devices that the transaction has restored
+
+	// A draft checks these on its result.
+	routers       map[ref]*routerWrite // the devices whose networks or role a request has given
+	keepsBranches bool                 // see NetworkEdits.Force
 }
 
 // newTx extends a transaction of package crdt.

@@ -13,6 +13,8 @@ type Writer struct {
 	options WriteOptions
 	draft   *draft // receives the writes of a dry run; nil: the writes are real
 	split   bool   // a dry run has shown that the change needs several transactions, and that all of them succeed
+
+	checksResult bool // see checkingResult
 }
 
 // WriteOptions say for whom a Writer writes.
@@ -29,7 +31,7 @@ type WriteOptions struct {
 
 // An Attempt is one execution of a request. It makes at most one change: after a crash between two changes, a repetition
 // of the request could neither skip the first nor tell that the second is missing. So the second call of a method that
-// writes fails with ErrSecondChange, also in a dry run and without a key.
+// writes fails with ErrSecondChange, also without a key. [Writer.Evaluate] joins several calls into one change.
 type Attempt struct {
 	// Key, unless it is zero, lets only one attempt of the request make its change. The key is stored in the same
 	// transaction as the change, is not replicated, and is kept for a day. Another attempt with the same key changes
@@ -63,13 +65,10 @@ func (a *Attempt) change(write func(IdempotencyKey) error) error {
 // NewWriter returns a Writer with the given options.
 func (s *Store) NewWriter(o WriteOptions) Writer { return Writer{store: s, options: o} }
 
-// IsDryRun reports whether w comes from [Writer.Evaluate].
-func (w Writer) IsDryRun() bool { return w.draft != nil }
-
 // update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, the
 // transaction does not run. If ctx is canceled later, the transaction may still be committed.
 func (w Writer) update(ctx context.Context, run step) error {
-	if w.IsDryRun() {
+	if w.draft != nil || w.checksResult {
 		return w.updateAll(ctx, []step{run})
 	}
 	return w.updateAlways(ctx, w.store.unlessReadOnly(run))
@@ -106,11 +105,18 @@ func (w Writer) updateAll(ctx context.Context, steps []step) error {
 	switch {
 	case len(steps) == 0:
 		return nil
-	case w.IsDryRun():
+	case w.draft != nil:
 		if err := w.store.Refusal(); err != nil && !w.options.IgnoreRefusal {
 			return err
 		}
-		return w.draft.attempt.change(func(IdempotencyKey) error { return w.draft.run(ctx, steps) })
+		w.draft.checked = w.draft.checked || w.checksResult
+		return w.draft.run(ctx, steps)
+	case w.checksResult:
+		o, err := w.Evaluate(ctx, func(dry Writer) error { return dry.updateAll(ctx, steps) })
+		if err != nil {
+			return err
+		}
+		return o.Write(ctx)
 	case w.split:
 		return w.updateInParts(ctx, steps)
 	}

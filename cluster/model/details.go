@@ -59,7 +59,7 @@ type Details struct {
 
 // IsAlwaysOn reports whether the device is expected to be connected at all times. By default only a branch is.
 func (d *Device) IsAlwaysOn() bool {
-	return d.AlwaysOn == "yes" || (d.AlwaysOn == "" && len(d.Networks) > 0)
+	return d.AlwaysOn == "yes" || (d.AlwaysOn == "" && d.IsRouter())
 }
 
 // ExpiredAt reports whether the device has expired at now.
@@ -162,6 +162,9 @@ func (d *Details) parseAlwaysOn(s string) error {
 
 // IsStandby reports whether the device is the standby router of a branch.
 func (d Details) IsStandby() bool { return d.StandbyFor != DeviceID{} }
+
+// IsRouter reports whether the device is a branch or a standby. A standby without a primary has no networks.
+func (d *Device) IsRouter() bool { return len(d.Networks) > 0 || d.IsStandby() }
 
 // PrimaryText returns the text of DetailStandbyFor for a primary.
 func PrimaryText(primary DeviceID) string { return Details{StandbyFor: primary}.standbyForText() }

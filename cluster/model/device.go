@@ -92,7 +92,7 @@ type DeviceRecord struct {
 	Device
 	File          *DeviceFile // never nil; devices with equal files mostly share the pointer
 	ClockReset    uint64      // see Received.Reset
-	NetworksSince uint64      // hybrid time at which Networks was written
+	NetworksSince uint64      // hybrid time at which Networks was written; for a standby, StandbyFor
 	Pairing       uint16      // changes, except by chance, whenever StandbyFor is written
 
 	HasUnlistedKey bool // the key is not the first, the device has no identity, and no applied file has listed the key

@@ -19,6 +19,7 @@ var otherWrites = strings.Fields(`
 	AuthorityKey RemoveKeys ReplaceUnsafeKeys ReportKeys RetireWireGuardKeys RotateKey SkipMembers
 	FinishEpoch PinEpoch VouchForSource VouchForUnknown
 	AllocateSynthetic MaintainSynthetic OpenSyntheticPart
+	ChooseAddresses
 	CutAudit ForgetRemovedDevices ForgetResentWrites NoteWatching PutNext RecordAudit RecordReplacedStore SaveAnswer SaveContacts`)
 
 // directWrites lists who may write the configuration without change.Committer.Commit. A place is a file or a folder.
@@ -57,7 +58,7 @@ var directWrites = []struct{ reason, places, methods string }{
 	},
 	{
 		"an import at the start precedes the API",
-		"node/internal/service/serverimport/installer.go", "Writer",
+		"node/internal/service/serverimport/installer.go", "Import",
 	},
 }
 

@@ -94,7 +94,7 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 	if len(all)+len(plan.Add)-len(plan.Revoke) > max(maxEnrolKeys, len(all)) {
 		return plan, fault.Errorf(fault.Invalid, "remove some", "a cluster has at most %d enrol keys", maxEnrolKeys)
 	}
-	return plan, m.store.TryEnrolKeys(plan.EnrolKeyEdits)
+	return plan, nil
 }
 
 // planEnrolKey adds the changes for one key to the plan. The parameter "named" holds the existing keys with its name,

@@ -183,7 +183,7 @@ func CheckRenewable(d model.Device, expired bool) error {
 	switch {
 	case !d.Enabled || expired:
 		reason = "is disabled or has expired"
-	case len(d.Networks) > 0:
+	case d.IsRouter():
 		reason = "is a branch"
 	case d.HasEnrolled():
 		reason = "has enrolled, and uses no file"

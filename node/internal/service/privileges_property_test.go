@@ -291,6 +291,9 @@ func onlyRenewed(was, is *model.DeviceRecord) bool {
 func onlyDisabled(was, is *model.DeviceRecord) bool {
 	expected := was.Device
 	expected.Note = is.Note
+	if is.IsStandby() && len(is.Networks) == 0 { // its primary was removed
+		expected.Networks = is.Networks
+	}
 	expected.Enabled = was.Enabled && is.Enabled
 	expected.Disabled = was.Disabled || is.Disabled
 	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)

@@ -3,6 +3,7 @@ package doctor
 import (
 	"fmt"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/redundancy"
@@ -96,16 +97,21 @@ func (d *Doctor) checkAddresses() (all []api.Check) {
 // primaries.
 func (d *Doctor) checkBranches() (all []api.Check) {
 	for _, b := range d.cfg.Store.Branches() {
+		standbyHint := fmt.Sprintf("give it the branch with `gatemesh device set %s --primary`, "+
+			"or end its role with `gatemesh device set %[1]s --standby-for ''`", b.Name)
 		if b.Misfit != "" {
-			all = append(all, problem.Branches.About(b.Name, fmt.Sprintf("standby router %q %s", b.Name, b.Misfit),
-				fmt.Sprintf("run `gatemesh device set %s --probe ADDRESS`, which also copies the networks; then renew its file", b.Name)))
+			hint := fmt.Sprintf("run `gatemesh device set %s --probe ADDRESS`; then renew its file", b.Name)
+			if b.Misfit == cluster.MisfitNoPrimary {
+				hint = standbyHint
+			}
+			all = append(all, problem.Branches.About(b.Name, fmt.Sprintf("standby router %q %s", b.Name, b.Misfit), hint))
 		}
 		if len(b.Unusable) == 0 {
 			continue
 		}
 		hint := fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name)
 		if device, err := d.cfg.Store.DeviceRecord(b.Key); err == nil && device.IsStandby() {
-			hint = fmt.Sprintf("give it the branch with `gatemesh device set %s --primary`, or end its role with `gatemesh device set %[1]s --standby-for ''`", b.Name)
+			hint = standbyHint
 		}
 		all = append(all, problem.Branches.About(b.Name, b.Unusable[0].Error()+", and is not routed", hint))
 	}

@@ -82,12 +82,13 @@ type Options struct {
 // Commit makes a change. If an earlier attempt of the same request has made the change, Commit returns nil and may not
 // have called write, so the answer to the request must not depend on that call.
 //
-// A Checked or Counted change calls write twice: first with a Writer that only evaluates, and then with the real one. So
-// write must have no effect except through its Writer, and must write the same both times. Make keys and IDs before
-// Commit. Wrap a plan in [sync.OnceValues] if it must be made under the lock.
+// A Checked change calls write once, under the lock, with a Writer that has a draft; see [cluster.Writer.Evaluate]. The
+// checks read the draft's outcome, and then its steps are written. So write must have no effect except through its Writer,
+// and the errors of the Writer's methods may also come from Commit itself.
 //
-// A request makes one change. A second call of a method of the Writer fails with [cluster.ErrSecondChange], and so does a
-// second Commit under the same idempotency key. [Requester.WithoutKey] lifts both limits.
+// A request makes one change. With the other guards, a second call of a method of the Writer fails with
+// [cluster.ErrSecondChange], and so does a second Commit under the same idempotency key. [Requester.WithoutKey] lifts both
+// limits.
 //
 // The checks see only the local replica. A breach by concurrent changes at several gateways is reported as a problem.
 func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write func(cluster.Writer) error) error {
@@ -113,9 +114,9 @@ func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write f
 	case o.Guard == Checked:
 		err = c.commitChecked(ctx, w, by, o, write, unlock)
 	case o.Guard == Counted && by.Impact != nil:
-		err = c.commitCounted(w, by, o, write)
+		err = c.commitCounted(ctx, w, by, o, write)
 	case o.DryRun:
-		_, err = w.Evaluate(write)
+		_, err = w.Evaluate(ctx, write)
 	default:
 		err = write(w)
 	}
@@ -148,7 +149,7 @@ func (c *Committer) writer(by Requester, attempt *cluster.Attempt, o Options) cl
 func (c *Committer) commitChecked(
 	ctx context.Context, w cluster.Writer, by Requester, o Options, write func(cluster.Writer) error, unlock func(),
 ) error {
-	e, err := c.evaluate(w, write)
+	e, err := c.evaluate(ctx, w, write)
 	if err != nil {
 		return err
 	}
@@ -167,7 +168,7 @@ func (c *Committer) commitChecked(
 			return err
 		}
 	}
-	err = write(e.Outcome.Writer)
+	err = e.Outcome.Write(ctx)
 	// also after an error, because a large change may have been written in part
 	c.cfg.Access.RegisterAssignedOwners(ctx, assignedOwners(e.Outcome)...)
 	if err == nil && urgent {
@@ -177,15 +178,17 @@ func (c *Committer) commitChecked(
 	return err
 }
 
-func (c *Committer) commitCounted(w cluster.Writer, by Requester, o Options, write func(cluster.Writer) error) error {
-	e, err := c.evaluate(w, write)
+func (c *Committer) commitCounted(
+	ctx context.Context, w cluster.Writer, by Requester, o Options, write func(cluster.Writer) error,
+) error {
+	e, err := c.evaluate(ctx, w, write)
 	switch {
 	case err != nil && o.DryRun:
 		return err
 	case err != nil: // only the write itself may refuse a revocation
 		return write(w)
 	case !o.DryRun:
-		if err := write(e.Outcome.Writer); err != nil {
+		if err := e.Outcome.Write(ctx); err != nil {
 			return err
 		}
 	}
@@ -200,8 +203,8 @@ type evaluation struct {
 }
 
 // evaluate runs a change as a dry run.
-func (c *Committer) evaluate(w cluster.Writer, write func(cluster.Writer) error) (e evaluation, err error) {
-	if e.Outcome, err = w.Evaluate(write); err != nil {
+func (c *Committer) evaluate(ctx context.Context, w cluster.Writer, write func(cluster.Writer) error) (e evaluation, err error) {
+	if e.Outcome, err = w.Evaluate(ctx, write); err != nil {
 		return e, err
 	}
 	e.Stored = c.cfg.Store.State()

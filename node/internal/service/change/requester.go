@@ -126,7 +126,7 @@ func (c *Committer) CheckAhead(by Requester, action string, devices ...model.Dev
 // these no rule can select the device, so that many such devices can enrol at once.
 func Adding(d model.Device) Options {
 	o := Options{Force: true, NoConfirmation: true}
-	if d.Tags == "" && d.OwnerID == "" && len(d.Networks) == 0 {
+	if d.Tags == "" && d.OwnerID == "" && !d.IsRouter() {
 		o.Guard = Direct
 	}
 	return o

@@ -133,12 +133,12 @@ func (s *Service) writeConfig(
 		if err := complete(); err != nil {
 			return err
 		}
-		return fleet.ApplyError(w.Apply(ctx, p.change))
+		return w.Apply(ctx, p.change)
 	})
 	if err == nil {
 		err = complete() // Commit skips a repeated request, whose answer still needs the plan
 	}
-	return p, err
+	return p, fleet.ApplyError(err)
 }
 
 // completePlan adds the sections of a document that are planned under the lock.
@@ -188,14 +188,10 @@ func (s *Service) planDevicesAndNetworks(
 	if err == nil && !a.ignoreSecrets { // a viewer must not probe the gateways' segments
 		p.participants, err = s.cfg.Settings.CheckVirtualSetting(ctx, settings, networks.NetworkEdits, a.Force)
 	}
-	if err == nil {
-		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
-	}
 	if err != nil {
 		return p, err
 	}
-	// without Force, the write checks the branches again
-	networks.Force = a.Force || a.DryRun || slices.ContainsFunc(edits, changesBranch)
+	networks.Force = a.Force || a.DryRun
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
 	lostAddresses := lostAddressWarnings(s.store.Devices(), edits)

@@ -101,7 +101,7 @@ func (s *Service) changedDevices(
 	if err := checkStaying(staying, edits); err != nil {
 		return nil, err
 	}
-	return s.store.CompleteRouters(edits)
+	return edits, nil
 }
 
 // desiredDevices parses the devices of a document, and looks up the keys that none of the existing devices has.

@@ -14,7 +14,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/gateways"
-	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/service/settings"
 )
 
@@ -103,29 +102,6 @@ func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
 		n.NATAddresses = c.NATAddresses
 	}
 	return n
-}
-
-// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it
-// accepts a change that makes a remaining branch unusable.
-func (s *Service) checkTogether(
-	networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool,
-) error {
-	// an unchanged pool yields the zero prefix, which covers nothing
-	pool, _ := model.ParsePool(string(settings[model.SettingPool]))
-	for _, n := range networks.Put {
-		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return model.Covers(pool, p) }); i >= 0 {
-			return fault.Errorf(fault.Invalid, "ranges must not overlap: choose another range",
-				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
-		}
-	}
-	networks.Force = force
-	return request.NetworkError("", s.store.CheckBranches(edits, settings, networks))
-}
-
-// changesBranch reports whether an edit removes a branch or changes its networks.
-func changesBranch(e cluster.DeviceEdit) bool {
-	return e.Old != nil && len(e.Old.Networks) > 0 &&
-		(e.New == nil || (e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks)))
 }
 
 func changedFields(was, is api.NewNetwork) (fields []string) {

@@ -315,7 +315,9 @@ func resetOmitted(w *cluster.DesiredDevice, old *model.Device, resets func(field
 		}
 	}
 	if primary, listed := w.Details[model.DetailStandbyFor]; primary != "" || (!listed && old.IsStandby()) {
-		return // a standby's networks follow its primary's
+		if old.IsStandby() { // its networks are its primary's
+			return
+		}
 	}
 	if w.Networks == nil && len(old.Networks) > 0 && resets("networks") {
 		w.Networks = []model.BranchNetwork{}

@@ -227,10 +227,13 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
 	by := change.Requester{Rights: rules.Rights{Role: role}}
 	d := model.Device{Details: model.Details{Tags: g.Enrol.Tags}}
-	err = s.cfg.Committer.Commit(ctx, by, change.Adding(d), func(w cluster.Writer) (err error) {
-		d, err = w.EnrolDevice(ctx, g.ID, applicant)
+	err = s.cfg.Committer.Commit(ctx, by, change.Adding(d), func(w cluster.Writer) error {
+		_, err := w.EnrolDevice(ctx, g.ID, applicant)
 		return err
 	})
+	if err == nil { // the name and the addresses may differ from those of a dry run
+		d, err = s.store.Device(applicant.Key)
+	}
 	if err != nil {
 		return asRefusal(err, "enrol key "+g.Name)
 	}
@@ -250,18 +253,21 @@ func (s *Service) enrolOwn(ctx context.Context, from string, r control.DeviceReq
 	if err := s.completeApplicant(r, &a); err != nil {
 		return err
 	}
-	var d model.Device
 	add := func(ctx context.Context, own access.OwnDevices, planned api.NewDevice) error {
 		want := cluster.DesiredDevice{Name: planned.Name, Key: a.Key, Details: planned.Texts()}
 		o := change.Adding(rules.PlannedDevice(want))
-		return s.cfg.Committer.Commit(ctx, change.OwnerOf(ctx, own), o, func(w cluster.Writer) (err error) {
-			d, err = w.EnrolOwnDevice(ctx, g.ID, want.Name, want.Details, a)
+		return s.cfg.Committer.Commit(ctx, change.OwnerOf(ctx, own), o, func(w cluster.Writer) error {
+			_, err := w.EnrolOwnDevice(ctx, g.ID, want.Name, want.Details, a)
 			return err
 		})
 	}
 	actor := cluster.Actor{Name: "enrol key of " + g.From, Source: from}
 	if err := s.cfg.Access.EnrolOwnDevice(cluster.WithActor(ctx, actor), g, a.Key, add); err != nil {
 		return asRefusal(err, actor.Name)
+	}
+	d, err := s.store.Device(a.Key)
+	if err != nil {
+		return err
 	}
 	s.log.Info("device enrolled", "device", d.Name, "person", g.From, "from", from, "addresses", d.Addresses)
 	s.cfg.Replication.AwaitApplied(ctx)

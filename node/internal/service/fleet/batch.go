@@ -30,7 +30,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err != nil {
 		return plan, err
 	}
-	if err := s.store.ChooseAddresses(want); err != nil {
+	if err := s.store.ChooseAddresses(ctx, want); err != nil {
 		return plan, batchError(b, err)
 	}
 	if err := s.tryBatch(ctx, want); err != nil {
@@ -78,9 +78,8 @@ func (s *Service) tryBatch(ctx context.Context, want []cluster.DesiredDevice) er
 	}
 	by := change.RequesterOf(ctx)
 	by.Impact = nil // AddDevices reports it
-	return s.cfg.Committer.Commit(ctx, by, change.Options{DryRun: true, Force: true}, func(w cluster.Writer) error {
-		return ApplyError(w.AddDevices(ctx, want))
-	})
+	add := func(w cluster.Writer) error { return w.AddDevices(ctx, want) }
+	return ApplyError(s.cfg.Committer.Commit(ctx, by, change.Options{DryRun: true, Force: true}, add))
 }
 
 // AddDevices implements [api.AddDevices].
@@ -423,13 +422,20 @@ func ParseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 
 // ApplyError converts a store error to an API error.
 func ApplyError(err error) error {
+	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
+		return fault.From(address)
+	}
 	var exists *cluster.ExistsError
-	switch {
-	case errors.As(err, &exists) && exists.Field != "user":
+	errors.As(err, &exists)
+	switch changed := errors.Is(err, cluster.ErrDevicesChanged); {
+	case exists != nil && exists.Field == "name" && changed:
+		return fault.Errorf(fault.Exists, "rename one of them",
+			"the name %q is already used by a device that is not in the file", exists.Value)
+	case exists != nil && exists.Field != "user" && !changed:
 		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice",
 			exists.Field, exists.Value)
 	// added, changed or removed since the plan
-	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound):
+	case exists != nil, changed, errors.Is(err, model.ErrNotFound):
 		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return request.DeviceError("", err)

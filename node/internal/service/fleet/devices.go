@@ -177,7 +177,7 @@ func (s *Service) addDevice(
 		added, err = w.AddDesiredDevice(ctx, want)
 		return err
 	})
-	if err == nil && !d.DryRun && added.Key != key { // an earlier attempt of the request has added it
+	if err == nil && !d.DryRun { // the addresses may differ from the dry run's, or an earlier attempt has added it
 		added, err = s.store.Device(key)
 	}
 	if err != nil || d.DryRun {

@@ -263,20 +263,29 @@ func checkOneRemoval(devices []cluster.RemovedDevice) error {
 
 // RestoreError is like DeviceError, for a write that restores the given devices.
 func RestoreError(devices []cluster.RemovedDevice, err error) error {
-	refused, ok := errors.AsType[*cluster.BatchError](err)
-	if !ok {
+	var name string
+	refused, isOfOne := errors.AsType[*cluster.BatchError](err)
+	exists, isTaken := errors.AsType[*cluster.ExistsError](err)
+	address, isAddress := errors.AsType[*cluster.AddressError](err)
+	switch {
+	case isOfOne:
+		name = devices[refused.Index].Name
+	case isTaken:
+		name = exists.Value
+	case isAddress:
+		name = address.Device
+	default:
 		return request.DeviceError("", err)
 	}
-	name := devices[refused.Index].Name
 	hint := ""
 	if len(devices) > 1 {
 		hint = "nothing was changed; leave it out of the selection; "
 	}
-	if exists, ok := errors.AsType[*cluster.ExistsError](err); ok {
+	if isTaken {
 		return fault.Errorf(fault.Exists, hint+"`gatemesh device show "+exists.ID+"` shows the other device",
 			"cannot restore %s: another device has its %s now", name, exists.Field)
 	}
-	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
+	if isAddress {
 		return fault.Errorf(fault.Exists,
 			hint+"first free the address, or make a new device with `gatemesh device add`",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)

@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/routers"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/change"
 	"gatemesh/node/internal/service/request"
 )
@@ -69,10 +70,9 @@ func (s *Service) completeStandby(w *cluster.DesiredDevice) (err error) {
 		return request.DeviceError(w.Name, err)
 	}
 	if len(w.Networks) == 0 {
-		w.Networks = nil
+		w.Networks = s.store.NetworksOf(rules.PlannedDevice(*w).StandbyFor)
 	}
-	_, err = s.store.CompleteRouters([]cluster.DeviceEdit{{New: w}})
-	return err
+	return nil
 }
 
 var probeTexts = map[placement.ProbeResult]string{
@@ -115,9 +115,6 @@ func (s *Service) promote(ctx context.Context, devices []model.Device, edit clus
 	err := s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
 		return w.PromoteStandby(ctx, devices[0].Key)
 	})
-	if errors.Is(err, cluster.ErrDevicesChanged) {
-		return fault.Errorf(fault.Unavailable, "try again", "%v", err)
-	}
 	if err == nil && !o.DryRun {
 		s.log.Info("standby router promoted", "device", devices[0].Name)
 	}

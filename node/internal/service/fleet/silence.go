@@ -35,7 +35,7 @@ func (s *Service) checkSilence() (all []api.Check) {
 	})
 	for _, d := range offline {
 		what := "device " + d.Name
-		if b := s.store.BranchOf(d.Key); b.HasStandby() {
+		if b := s.store.BranchOf(d.Key); b.HasStandby() && len(d.Networks) > 0 {
 			what = fmt.Sprintf("router %s of branch %s (%s)", d.Name, b.Name, d.Networks[0].Prefix)
 		} else if len(d.Networks) > 0 && !d.IsStandby() {
 			what = fmt.Sprintf("branch %s (%s)", d.Name, d.Networks[0].Prefix)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"gatemesh/cluster"
@@ -60,17 +59,16 @@ func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginR
 
 // RequireLogin implements [api.RequireLogin].
 func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementChange) (api.LoginPolicy, error) {
-	plan := sync.OnceValues(func() (model.LoginRequirement, error) { return s.planRequirement(want) })
 	o := change.Options{Force: want.Force, NoConfirmation: true}
 	err := s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
-		r, err := plan()
+		r, err := s.planRequirement(want)
 		if err != nil {
 			return err
 		}
-		return request.DeviceError("", w.SetLoginRequirement(ctx, r))
+		return w.SetLoginRequirement(ctx, r)
 	})
 	if err != nil {
-		return api.LoginPolicy{}, err
+		return api.LoginPolicy{}, request.DeviceError("", err)
 	}
 	return s.ShowLoginPolicy(ctx)
 }

@@ -48,9 +48,9 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	}
 	by := change.RequesterOf(ctx).WithoutKey() // a repetition completes an interrupted import
 	o := change.Options{Force: true, NoConfirmation: true}
-	return plan, s.cfg.Committer.Commit(ctx, by, o, func(w cluster.Writer) error {
-		// a partial import is useless
-		return s.cfg.Installer.install(context.WithoutCancel(ctx), w, &im, &q.Server, plan.NoNAT, capacity)
+	ctx = context.WithoutCancel(ctx) // a partial import is useless
+	return plan, s.cfg.Installer.install(&im, &q.Server, plan.NoNAT, capacity, func() error {
+		return s.cfg.Committer.Commit(ctx, by, o, func(w cluster.Writer) error { return w.Import(ctx, &im) })
 	})
 }
 

@@ -52,7 +52,7 @@ func (s *Installer) ImportAtStart(ctx context.Context, server api.WireGuardServe
 	if err := CheckDefaults(&server, s.store.DefaultsAfterImport()); err != nil {
 		return err
 	}
-	return s.install(ctx, s.store.Writer, &im, &server, plan.NoNAT, 0)
+	return s.install(&im, &server, plan.NoNAT, 0, func() error { return s.store.Import(ctx, &im) })
 }
 
 func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, api.ImportPlan, error) {
@@ -88,12 +88,11 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 	return im, plan, nil
 }
 
-// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the
+// install completes im, and calls write to store it. This gateway takes the server's place, so it routes the prefixes that the
 // server routed. It also gets the server's public address, unless an address was configured for the gateway. If
 // capacity is 0, the gateway's capacity is unchanged.
 func (s *Installer) install(
-	ctx context.Context, w cluster.Writer, im *cluster.Import, server *api.WireGuardServer,
-	noNAT []netip.Prefix, capacity int,
+	im *cluster.Import, server *api.WireGuardServer, noNAT []netip.Prefix, capacity int, write func() error,
 ) error {
 	public := server.Public
 	known := s.cfg.KnowsPublic || len(s.cfg.Store.VirtualAddresses()) > 0
@@ -109,15 +108,12 @@ func (s *Installer) install(
 			}
 		}
 	}
-	if w.IsDryRun() {
-		return importError(w.Import(ctx, im))
-	}
 	previous := s.cfg.Dir.State().TUNName
 	// Record the name first: an import that the store has finished is never repeated.
 	if err := s.cfg.Dir.Apply(datadir.SetTUNName(InheritedName(server))); err != nil {
 		return fmt.Errorf("record the name of the interface: %w", err)
 	}
-	if err := w.Import(ctx, im); err != nil {
+	if err := write(); err != nil {
 		if s.store.ImportState().PublicKey != im.PublicKey { // the import has not begun
 			s.restoreName(previous)
 		}

@@ -189,10 +189,10 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	}
 	o := change.Options{Force: force}
 	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
-		return request.DeviceError("", w.SetSettings(ctx, settings))
+		return w.SetSettings(ctx, settings)
 	})
 	if err != nil {
-		return out, err
+		return out, request.DeviceError("", err)
 	}
 	out.Warnings = s.AwaitParticipants(ctx, participants)
 	s.log.Info("settings changed", "changes", len(changes))
