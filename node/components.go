@@ -180,12 +180,13 @@ func (n *Node) newDeviceMonitors() {
 		Log:      n.log,
 	})
 	n.silence = devices.NewSilenceMonitor(devices.SilenceConfig{
-		Self:    n.self,
-		Store:   n.store,
-		Table:   n.sessions.Table(),
-		Peers:   n.peers,
-		Expired: n.expiry.Expired,
-		Least:   func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
+		Self:        n.self,
+		Store:       n.store,
+		Table:       n.sessions.Table(),
+		Peers:       n.peers,
+		Expired:     n.expiry.Expired,
+		ConnectedAt: n.stats.ConnectedAt,
+		Least:       func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
 	})
 	n.assessor = redundancy.NewAssessor(n.self, n.store, n.sessions, n.stats)
 }

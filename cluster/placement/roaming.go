@@ -42,14 +42,34 @@ func (r Roaming) After(followed, hasMapping bool) Roaming {
 	return Filtered
 }
 
+// Unanswered returns the new state after a device has not answered a gateway that took it over. The device may merely
+// be switched off, so that disproves Follows and proves nothing else.
+func (r Roaming) Unanswered() Roaming {
+	if r == Follows {
+		return RoamingUnknown
+	}
+	return r
+}
+
 // RoamingAt returns the Roaming state that applies when the device is at the given address. If the IP address differs
 // from the session's, the device is behind another router, so the result is RoamingUnknown. The exception is Fixed,
 // which describes the client and not the router.
+//
+// Follows also ends with the port. Other networks can lie behind the same IP address, and a firewall changes no address.
 func (s Session) RoamingAt(at netip.AddrPort) Roaming {
-	if s.Roaming != Fixed && at.Addr() != s.Endpoint.Addr() {
+	switch {
+	case s.Roaming == Fixed, at == s.Endpoint:
+		return s.Roaming
+	case s.Roaming == Follows, at.Addr() != s.Endpoint.Addr():
 		return RoamingUnknown
 	}
 	return s.Roaming
+}
+
+// SetEndpoint changes the endpoint of a row, and forgets what was known only of the former endpoint.
+func (s *Session) SetEndpoint(at netip.AddrPort) {
+	s.Roaming = s.RoamingAt(at)
+	s.Endpoint = at
 }
 
 // Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its serving gateway.

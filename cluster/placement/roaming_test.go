@@ -55,3 +55,16 @@ func TestWorthProxying(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyFollowsEndsWithThePortOrWithoutAnAnswer(t *testing.T) {
+	at, otherPort := netip.MustParseAddrPort("192.0.2.7:7"), netip.MustParseAddrPort("192.0.2.7:8")
+	for was, want := range map[Roaming]Roaming{Follows: RoamingUnknown, Filtered: Filtered, Missed: Missed, Fixed: Fixed} {
+		s := Session{Endpoint: at, Roaming: was}
+		if s.SetEndpoint(otherPort); s.Roaming != want {
+			t.Errorf("SetEndpoint(another port) turns %d into %d, want %d", was, s.Roaming, want)
+		}
+		if got := was.Unanswered(); got != want {
+			t.Errorf("Roaming(%d).Unanswered() = %d, want %d", was, got, want)
+		}
+	}
+}

@@ -90,12 +90,13 @@ type DeviceQuery struct {
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected.
 // "pending" devices await approval. "locked" devices need a login of their owner, and have none.
 // "dependent" devices would or might be cut off if one gateway failed (see [GatewayLoss]). "stranded" devices have the
-// problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
+// problem FileStranded, even if they are still connected, and "cut-off" devices have the problem NotBack.
+// "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
 // devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
 // "needs-file" devices have the problem NeedsFile, and "old-key" devices FileOldKey or FileRetiredKey.
 var DeviceStates = []string{
 	"connected", "offline", "pending", "disabled", "expired", "locked", "dependent", "stranded", "problems", "silent",
-	"branch", "always-on", "needs-file", "old-key",
+	"branch", "always-on", "needs-file", "old-key", "cut-off",
 }
 
 // DeviceSorts are the values of DeviceQuery.Sort.
@@ -337,7 +338,7 @@ type Device struct {
 	TxBytes uint64 `json:"tx_bytes"` // sent to the device, likewise
 	Enabled bool   `json:"enabled"`  // if false, the device cannot connect
 	// any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted,
-	// DeviceOffline, FellSilent, NeedsFile, and those of FileProblems that a new file would not fix
+	// DeviceOffline, FellSilent, NotBack, NeedsFile, and those of FileProblems that a new file would not fix
 	Problems []string `json:"problems"`
 	// why the device needs a new file: any of FileProblems
 	FileReasons []string `json:"file_reasons,omitempty"`
@@ -402,6 +403,7 @@ const (
 
 	DeviceOffline = "offline"     // it is Watched and has connected before, but has not been heard for about a minute
 	FellSilent    = "fell silent" // together with many other devices; see the problem devices-silent
+	NotBack       = "not back"    // no running gateway has heard it since its gateway went down; see the problem devices-cut-off
 )
 
 // ExpiryText formats an expiry for display, in the local time zone.

@@ -191,16 +191,6 @@ func gatewayRemoveCommand() *cli.Command {
 func warnOfStranded(c *cli.Context, s *rpc.Client) error {
 	const few = 5
 	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
-	if err != nil {
-		return err
-	}
-	faulty, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "problems"})
-	for _, d := range faulty { // a device that has roamed is connected, but only until it restarts
-		listed := slices.ContainsFunc(devices, func(o api.Device) bool { return o.Name == d.Name })
-		if d.Gateway != "" && d.Has(api.FileStranded) && !listed {
-			devices = append(devices, d)
-		}
-	}
 	total := len(devices)
 	if err != nil || total == 0 {
 		return err

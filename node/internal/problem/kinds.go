@@ -365,6 +365,10 @@ var (
 		Code: "devices-silent", Scope: Cluster, Critical: true, Category: "tunnels", Follows: true,
 		Summary: "many devices have fallen silent together", Threshold: Threshold{5, 1e6, "devices"},
 	})
+	DevicesCutOff = declare(Kind{
+		Code: "devices-cut-off", Scope: Cluster, Category: "tunnels", Follows: true,
+		Summary: "devices have not come back since their gateway went down",
+	})
 	DeviceOffline = declare(Kind{
 		Code: "device-offline", Scope: Cluster, Devices: true, Category: "tunnels", Follows: true,
 		Summary: "a branch, or a device that is always on, is offline",

@@ -260,12 +260,13 @@ func (w *wiring) newComponents() {
 		Log:      log,
 	})
 	w.Silence = devices.NewSilenceMonitor(devices.SilenceConfig{
-		Self:    self,
-		Store:   store,
-		Table:   table,
-		Peers:   w.Peers,
-		Expired: w.Expiry.Expired,
-		Least:   func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
+		Self:        self,
+		Store:       store,
+		Table:       table,
+		Peers:       w.Peers,
+		Expired:     w.Expiry.Expired,
+		ConnectedAt: w.SessionStats.ConnectedAt,
+		Least:       func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
 	})
 	w.Assessor = redundancy.NewAssessor(self, store, w.Sessions, w.SessionStats)
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})

@@ -27,41 +27,56 @@ func (m *Manager) isMuted(id gateway.ID) bool {
 	return g.HasReport() && g.Report.Fitness == peers.Unfit
 }
 
-// Count returns the number of sessions of this gateway or of a live peer, without the devices that
-// [Manager.MayHaveLeft].
-func (m *Manager) Count(id gateway.ID) int {
-	n := m.peers.Of(id).Load.Sessions
-	if id == m.self {
-		n = m.engine.Count()
+// IsConnected reports whether the device of a serving gateway's row has usable keys at the given time of the store's
+// clock, and a route that works. A takeover proves neither: until the new gateway has heard the device, the answer is
+// that for the gateway which heard it last. In a split, a device that may have left is not connected.
+func (m *Manager) IsConnected(row placement.Session, now time.Time) bool {
+	if row.Claimed {
+		heard, known := m.table.Confirmed(row.Device)
+		if !known || heard.Released {
+			return false
+		}
+		row = heard
 	}
-	if !m.partition.Load().Doubts {
-		return n
-	}
-	if m.isMuted(id) {
-		return 0
-	}
-	return max(0, n-m.silentCounts()[id])
+	return HasKeys(row, now) && m.RouteLives(row) && !m.MayHaveLeft(row)
 }
 
-// silentCounts holds, for each gateway, the number of silent devices whose keys are still usable.
-type silentCounts struct {
-	byGateway map[gateway.ID]int
-	expires   time.Time
+// HasKeys reports whether the keys of a row's last handshake can still be used.
+func HasKeys(row placement.Session, now time.Time) bool {
+	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
 }
 
-// silentCounts returns a map that must not be modified. Counting reads every row, so the result is cached.
-func (m *Manager) silentCounts() map[gateway.ID]int {
-	began := time.Now()
-	if last := m.silent.Load(); last != nil && began.Before(last.expires) {
-		return last.byGateway
-	}
-	byGateway := map[gateway.ID]int{}
-	now := m.store.Now()
-	for row := range m.table.Served() {
-		if !row.Silent.IsZero() && now.Sub(row.Handshake) <= vpn.RejectAfterTime {
-			byGateway[row.Gateway]++
+// RouteLives reports whether both the serving gateway and the entry gateway of a row are alive.
+func (m *Manager) RouteLives(row placement.Session) bool {
+	lives := func(id gateway.ID) bool { return id == m.self || m.peers.Of(id).Alive() }
+	return lives(row.Gateway) && (row.Proxy.IsZero() || lives(m.EntryOf(row)))
+}
+
+// Count returns the number of connected devices that a gateway was the last to hear; see [Manager.IsConnected]. So a
+// device counts once while it moves, although two gateways have its keys.
+func (m *Manager) Count(id gateway.ID) (n int) {
+	for _, g := range m.routeGroups() {
+		if row := g.Example; row.Gateway == id && m.RouteLives(row) && !m.MayHaveLeft(row) {
+			n += g.Devices
 		}
 	}
-	m.silent.Store(&silentCounts{byGateway, began.Add(loop.CacheTTL(time.Since(began)))})
-	return byGateway
+	return n
+}
+
+// cachedGroups is a result of [Manager.routeGroups].
+type cachedGroups struct {
+	groups  []placement.RouteGroup
+	expires time.Time
+}
+
+// routeGroups groups the devices whose keys are usable. That reads every row, so the result is cached, and must not be
+// modified.
+func (m *Manager) routeGroups() []placement.RouteGroup {
+	began := time.Now()
+	if last := m.groups.Load(); last != nil && began.Before(last.expires) {
+		return last.groups
+	}
+	groups := m.table.RouteGroups(m.store.Now().Add(-vpn.RejectAfterTime))
+	m.groups.Store(&cachedGroups{groups, began.Add(loop.CacheTTL(time.Since(began)))})
+	return groups
 }

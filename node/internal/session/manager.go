@@ -99,7 +99,7 @@ type Manager struct {
 	settings      atomic.Pointer[core.Settings]
 	public        ownPublic
 	partition     atomic.Pointer[core.Partition]
-	silent        atomic.Pointer[silentCounts] // see Count; nil: not counted yet
+	groups        atomic.Pointer[cachedGroups] // see Count; nil: not counted yet
 	probing       atomic.Bool                  // Config.Probe is running
 
 	// Queues from goroutines that must not wait to the loops.

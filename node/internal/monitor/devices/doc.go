@@ -4,7 +4,7 @@
 //     moved between gateways.
 //   - [AlarmMonitor] detects the problems that only an administrator can solve: a clock that went back, a key that two
 //     machines use, a misread configuration file, and a load balancer that forgets flows.
-//   - [SilenceMonitor] finds the devices that should be heard and are not: a device that is always on, and many devices
-//     that fall silent together. The serving gateway of a device records in the session table when the device has fallen silent,
+//   - [SilenceMonitor] finds the devices that should be heard and are not: a device that is always on, many devices
+//     that fall silent together, and those that have not come back after the loss of a gateway. The serving gateway of a device records in the session table when the device has fallen silent,
 //     so every gateway draws the same conclusions without asking the other gateways.
 package devices

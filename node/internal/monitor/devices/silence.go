@@ -34,6 +34,8 @@ type SilenceConfig struct {
 	Table   *placement.Table
 	Peers   *peers.Tracker
 	Expired func(model.Device) bool
+	// ConnectedAt is [Collector.ConnectedAt].
+	ConnectedAt func(model.Key) (gateway.ID, bool)
 	// Least returns the least number of devices in an outage. If it returns false, no outages are reported.
 	Least func() (int, bool)
 }
@@ -57,7 +59,8 @@ type SilenceMonitor struct {
 
 	searching sync.Mutex // guards the fields below
 	finder    finder
-	expires   time.Time // of finder.outages
+	expires   time.Time                // of finder.outages and cutOff
+	cutOff    map[model.Key]gateway.ID // see findCutOff
 }
 
 // NewSilenceMonitor returns a SilenceMonitor, which reports nothing before Run.
@@ -152,6 +155,8 @@ type SilenceReport struct {
 	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never
 	// connected.
 	Offline map[model.Key]time.Time
+	// CutOff holds the devices that have not come back since a gateway went down, each with that gateway.
+	CutOff map[model.Key]gateway.ID
 }
 
 // OutageOf returns the time at which a device fell silent in an outage, or the zero time.
@@ -166,7 +171,8 @@ func (r SilenceReport) OutageOf(k model.Key) time.Time {
 
 // Report returns the present state.
 func (m *SilenceMonitor) Report() SilenceReport {
-	r := SilenceReport{Outages: m.Outages(), Offline: map[model.Key]time.Time{}}
+	r := SilenceReport{Offline: map[model.Key]time.Time{}}
+	r.Outages, r.CutOff = m.search()
 	now := m.cfg.Store.Now()
 	m.mu.Lock()
 	absent := m.absent
@@ -189,9 +195,14 @@ func (m *SilenceMonitor) Report() SilenceReport {
 	return r
 }
 
-// Outages returns the present outages, which must not be modified. The search reads every device, so its result is
-// cached.
+// Outages returns the present outages, which must not be modified.
 func (m *SilenceMonitor) Outages() []Outage {
+	outages, _ := m.search()
+	return outages
+}
+
+// search returns the present outages and the devices that are cut off. It reads every device, so its result is cached.
+func (m *SilenceMonitor) search() ([]Outage, map[model.Key]gateway.ID) {
 	m.searching.Lock()
 	defer m.searching.Unlock()
 	if begin := time.Now(); !begin.Before(m.expires) {
@@ -200,9 +211,10 @@ func (m *SilenceMonitor) Outages() []Outage {
 		} else {
 			m.finder = finder{}
 		}
+		m.cutOff = m.findCutOff()
 		m.expires = begin.Add(min(loop.CacheTTL(time.Since(begin)), loop.Period))
 	}
-	return m.finder.outages
+	return m.finder.outages, m.cutOff
 }
 
 // sightings returns the devices that are connected or have fallen silent.

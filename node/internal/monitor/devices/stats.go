@@ -142,7 +142,7 @@ func (c *Collector) Connected() map[model.Key]placement.Session {
 	rows := map[model.Key]placement.Session{}
 	now := c.cfg.Store.Now()
 	for row := range c.table.Served() {
-		if c.IsConnected(row, now) {
+		if c.cfg.Sessions.IsConnected(row, now) {
 			rows[row.Device] = row
 		}
 	}
@@ -152,7 +152,7 @@ func (c *Collector) Connected() map[model.Key]placement.Session {
 // ConnectedAt returns the gateway that serves a device, according to the session table.
 func (c *Collector) ConnectedAt(k model.Key) (gateway gateway.ID, ok bool) {
 	row, served := c.table.Serving(k)
-	return row.Gateway, served && c.IsConnected(row, c.cfg.Store.Now())
+	return row.Gateway, served && c.cfg.Sessions.IsConnected(row, c.cfg.Store.Now())
 }
 
 // LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that
@@ -175,30 +175,15 @@ func (c *Collector) LastSeen(k model.Key, stats Stats) time.Time {
 	return last
 }
 
-// IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that
-// works. In a split, a device that may have left for the other side is not connected.
-func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
-	return HasKeys(row, now) && c.routeLives(row) && !c.cfg.Sessions.MayHaveLeft(row)
-}
-
-// HasSession is like [Collector.ConnectedAt], but includes a device that may have left for the other side of a split.
+// HasSession is like [Collector.ConnectedAt], but includes a device that may have left for the other side of a split, and
+// one that was taken over and has not been heard yet.
 func (c *Collector) HasSession(k model.Key) bool {
 	row, served := c.table.Serving(k)
-	return served && HasKeys(row, c.cfg.Store.Now()) && c.routeLives(row)
-}
-
-// HasKeys reports whether the keys of a row's last handshake can still be used.
-func HasKeys(row placement.Session, now time.Time) bool {
-	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
+	return served && session.HasKeys(row, c.cfg.Store.Now()) && c.cfg.Sessions.RouteLives(row)
 }
 
 // Lives reports whether a gateway is this one, or alive.
 func (c *Collector) Lives(id gateway.ID) bool { return id == c.cfg.Self || c.cfg.Peers.Of(id).Alive() }
-
-// routeLives reports whether both the serving gateway and the entry gateway of a row are alive.
-func (c *Collector) routeLives(row placement.Session) bool {
-	return c.Lives(row.Gateway) && (row.Proxy.IsZero() || c.Lives(c.cfg.Sessions.EntryOf(row)))
-}
 
 // Session is the session of one device.
 type Session struct {
@@ -223,12 +208,15 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 		d.Handshake = s.Handshake
 	}
 	if stats.reused {
-		connected, s.Endpoint = served && c.IsConnected(serving, c.cfg.Store.Now()), serving.Endpoint
+		connected, s.Endpoint = served && c.cfg.Sessions.IsConnected(serving, c.cfg.Store.Now()), serving.Endpoint
 	} else if !connected && served && !stats.answered[serving.Gateway] && c.cfg.Peers.Of(serving.Gateway).Alive() {
 		connected = true
 		s.Endpoint = serving.Endpoint
 	}
-	d.CutOff = connected && served && !c.routeLives(serving)
+	d.CutOff = connected && served && !c.cfg.Sessions.RouteLives(serving)
+	if serving.Claimed {
+		connected = connected && c.cfg.Sessions.IsConnected(serving, c.cfg.Store.Now())
+	}
 	if connected && served && !d.CutOff && !c.cfg.Sessions.MayHaveLeft(serving) {
 		d.Connected = true
 		d.Gateway = serving.Gateway

@@ -57,7 +57,7 @@ const HealthCheckHint = "use a load balancer that checks /readyz, then run `gate
 var (
 	byProxy   = assessment{api.Survives, "the device keeps sending to the same gateway", ""}
 	byVirtual = assessment{api.Survives, "another gateway takes the virtual address", ""}
-	byRoaming = assessment{api.Survives, "the device has switched to another gateway before", ""}
+	byRoaming = assessment{api.Survives, "the device has switched to another gateway before, from its present address", ""}
 	byClient  = assessment{
 		api.Survives, "the device uses the gatemesh client over TCP, and that client reconnects to another gateway", "",
 	}

@@ -78,7 +78,8 @@ func (a *Assessor) findExposure(host outage) (e Exposure) {
 	for row, outlook := range a.outlooks(now) {
 		ofGateway.examine(row, outlook)
 		_, lives := host.hosts[outlook.Entry]
-		if lives && a.stats.IsConnected(row, now) {
+		// A device that was just taken over counts although it is not connected yet, or the answer would be yes meanwhile.
+		if lives && a.sessions.RouteLives(row) && !a.sessions.MayHaveLeft(row) {
 			ofHost.examine(row, outlook)
 		}
 	}
@@ -97,7 +98,7 @@ func (a *Assessor) findExposure(host outage) (e Exposure) {
 // outlooks yields the serving gateways' rows of the devices that have keys, each with its outlook.
 func (a *Assessor) outlooks(now time.Time) iter.Seq2[placement.Session, core.Outlook] {
 	return a.sessions.Outlooks(slices.DeleteFunc(a.sessions.Table().ServedRows(), func(row placement.Session) bool {
-		return !devices.HasKeys(row, now)
+		return !session.HasKeys(row, now)
 	}))
 }
 

@@ -39,19 +39,30 @@ func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) [
 	return keys
 }
 
-// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another
-// problem.
+// checkStranded reports the devices that the removal of a gateway has cut off. One that still has a session counts too:
+// it loses that session when its tunnel restarts, and no gateway can see that happen. A gateway that is merely down is
+// another problem.
 func (s *Service) checkStranded() []api.Check {
-	n := 0
+	var names []string
+	sessions := 0
 	gateways := s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways())
 	for _, k := range s.stranded.of(gateways, s.cfg.Changes.StoreVersion().Devices, s.findStranded) {
-		if _, connected := s.cfg.SessionStats.ConnectedAt(k); !connected {
-			n++
+		d, err := s.store.DeviceRecord(k)
+		if err != nil { // it has just been removed
+			continue
+		}
+		names = append(names, d.Name)
+		if _, connected := s.cfg.SessionStats.ConnectedAt(k); connected {
+			sessions++
 		}
 	}
-	return problem.DevicesStranded.If(n > 0, strandedHint,
-		"%s cannot connect any more: %s a former gateway but no running one",
-		api.CountDevices(n), api.ByNumber(n, "it knows", "they know"))
+	n := len(names)
+	effect := "cannot connect any more"
+	if sessions > 0 {
+		effect += ", or only until " + api.ByNumber(n, "its tunnel restarts", "their tunnels restart")
+	}
+	return problem.DevicesStranded.If(n > 0, strandedHint, "%s %s: %s a former gateway but no running one (%s)",
+		api.CountDevices(n), effect, api.ByNumber(n, "it knows", "they know"), api.NameFew(names))
 }
 
 const strandedHint = "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`, " +

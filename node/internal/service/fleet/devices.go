@@ -130,6 +130,9 @@ func (s *Service) complete(o *api.Device, d *model.DeviceRecord, v *deviceView) 
 			o.LastSeen = o.SilentSince
 		}
 	}
+	if v.isCutOff(d) {
+		o.Problems = append(o.Problems, api.NotBack)
+	}
 	o.Conflicts = v.conflicts[d.Key]
 }
 

@@ -202,6 +202,12 @@ func (v *deviceView) isConnected(d *model.DeviceRecord, connected map[model.Key]
 	return ok && !isSilent(d.Key, v.silent)
 }
 
+// isCutOff reports whether a device has not come back since its gateway went down.
+func (v *deviceView) isCutOff(d *model.DeviceRecord) bool {
+	_, is := v.silent.CutOff[d.Key]
+	return is
+}
+
 // stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[model.Key]placement.Session,
@@ -229,9 +235,9 @@ func (s *Service) stateFilter(
 	case "locked":
 		return func(d *model.DeviceRecord) bool { return s.cfg.Rulebook.LatestLogin(d.Key).Locked() }, nil
 	case "stranded":
-		return func(d *model.DeviceRecord) bool {
-			return s.cfg.Files.IsStranded(d, v.files.Gateways) && !isConnected(d)
-		}, nil
+		return func(d *model.DeviceRecord) bool { return s.cfg.Files.IsStranded(d, v.files.Gateways) }, nil
+	case "cut-off":
+		return v.isCutOff, nil
 	case "needs-file":
 		return func(d *model.DeviceRecord) bool { return s.cfg.Files.NeedsFile(v.files, d) }, nil
 	case "old-key":
@@ -245,7 +251,10 @@ func (s *Service) stateFilter(
 	}
 	soon := s.cfg.Now().Add(model.ExpiryWarning)
 	return func(d *model.DeviceRecord) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || isSilent(d.Key, v.silent) {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) {
+			return true
+		}
+		if isSilent(d.Key, v.silent) || v.isCutOff(d) {
 			return true
 		}
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {

@@ -3,6 +3,7 @@ package fleet
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -16,7 +17,7 @@ import (
 	"gatemesh/node/internal/service/request"
 )
 
-// checkSilence reports the outages, and the devices that are always on but offline.
+// checkSilence reports the outages, the devices that are cut off, and those that are always on but offline.
 func (s *Service) checkSilence() (all []api.Check) {
 	report := s.cfg.Silence.Report()
 	if len(report.Outages) > 0 {
@@ -25,6 +26,7 @@ func (s *Service) checkSilence() (all []api.Check) {
 			all = append(all, outageProblem(o, names))
 		}
 	}
+	all = append(all, s.cutOffProblems(report.CutOff)...)
 	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *model.DeviceRecord) bool {
 		return report.Offline[d.Key].IsZero()
 	})
@@ -49,6 +51,30 @@ func (s *Service) checkSilence() (all []api.Check) {
 			all[i].Text = "as far as this side of a possible split knows, " + c.Text
 			all[i].Hint = fmt.Sprintf("first run `gatemesh device list` [at %s]; otherwise %s", unreachable[0], c.Hint)
 		}
+	}
+	return all
+}
+
+// cutOffProblems returns a problem for each gateway whose loss has cut devices off.
+func (s *Service) cutOffProblems(cutOff map[model.Key]gateway.ID) (all []api.Check) {
+	if len(cutOff) == 0 {
+		return nil
+	}
+	names := s.store.GatewayNames()
+	byGateway := map[string][]string{}
+	for k, id := range cutOff {
+		if d, err := s.store.DeviceRecord(k); err == nil {
+			lost := members.Name(id, names)
+			byGateway[lost] = append(byGateway[lost], d.Name)
+		}
+	}
+	for _, lost := range slices.Sorted(maps.Keys(byGateway)) {
+		missing := byGateway[lost]
+		slices.Sort(missing)
+		all = append(all, problem.DevicesCutOff.About(lost,
+			fmt.Sprintf("%s %s not come back since gateway %s went down (%s)", api.CountDevices(len(missing)),
+				api.ByNumber(len(missing), "has", "have"), lost, api.NameFew(missing)),
+			"start that gateway again, or give the devices new files; `gatemesh device list --state cut-off` lists them"))
 	}
 	return all
 }

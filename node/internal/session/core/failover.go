@@ -160,7 +160,7 @@ func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 		}
 		if row := c.rowOf(d.key); row.Term <= d.decision.term {
 			row.Gateway = dead
-			row.Endpoint = d.decision.from
+			row.SetEndpoint(d.decision.from)
 			row.Proxy = c.self // this gateway received the initiation
 			rows = append(rows, row)
 			taken[d.key] = true
@@ -269,7 +269,8 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		d.unconfirmed = true
 		d.proxied = route.Proxy != vpn.PartnerID{}
 		c.enter(d, Claimed, why, row.Gateway)
-		row.Endpoint, row.Proxy = route.Addr, route.Proxy
+		row.SetEndpoint(route.Addr)
+		row.Proxy = route.Proxy
 		if why != GatewayDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
 			route.Addr, _ = c.mappings(d.key).address(c.self)
 		}
@@ -347,9 +348,15 @@ func (c *Core) prolongClaim(d *device) {
 // The claim stays if the device cannot respond until a load balancer has moved its flow. No other gateway could reach
 // the device either, and the gateway that gets the flow needs the claim to know where to forward the datagrams.
 func (c *Core) onClaimTimeout(d *device) {
-	if own := c.own(d); !c.isBalanced(own) || c.lives(own.Entry()) {
-		c.giveBack(d, NoAnswer)
+	own := c.own(d)
+	if c.isBalanced(own) && !c.lives(own.Entry()) {
+		return
 	}
+	if own.Claimed && own.Roaming != own.Roaming.Unanswered() {
+		own.Roaming = own.Roaming.Unanswered()
+		c.table.PutBatched(own)
+	}
+	c.giveBack(d, NoAnswer)
 }
 
 // giveBack withdraws a claim, so that the previous serving gateway or the next successor can try. This gateway keeps

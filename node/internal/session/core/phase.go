@@ -179,7 +179,11 @@ func (c *Core) claimAgain(d *device, why Reason, other gateway.ID) (own placemen
 	}
 	// it has changed during the pause
 	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && (at.Addr != own.Endpoint || at.Proxy != own.Proxy) {
-		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
+		own.SetEndpoint(at.Addr)
+		own.Local, own.Proxy = at.Local, at.Proxy
+	}
+	if why == GivenBack || (why == StillHeard && d.phase.leaves()) { // the other gateway has not reached it
+		own.Roaming = own.Roaming.Unanswered()
 	}
 	c.enter(d, d.sendingPhase(), why, other)
 	c.table.Claim([]placement.Session{own}, c.stamp())
