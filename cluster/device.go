@@ -85,6 +85,7 @@ var _ = declare(kind{
 			flags: public,
 			text:  func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) },
 		},
+		{name: fieldEarlierFile, flags: unaudited | unreviewed},
 		{name: fieldClient, flags: unaudited},
 		{name: fieldCreated, flags: public},
 		{name: fieldOrigin, flags: public | unaudited},

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -61,10 +62,48 @@ func (w Writer) SetDeviceFile(ctx context.Context, key model.Key, f model.Device
 		if err := t.keepKeyInUse(r, f.ClusterKey); err != nil {
 			return err
 		}
-		if err := t.PutChanged(r, map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
+		fields := map[string][]byte{
+			fieldClient:      nil, // a running client reports again
+			fieldEarlierFile: earlierFile(t.Stored(r), f),
+		}
+		if err := t.PutChanged(r, fields); err != nil {
 			return err
 		}
 		return t.putDeviceFile(r, f)
+	})
+}
+
+// fieldEarlierFile is DeviceFile.Earlier, as it was in fieldFile. It has a cell of its own, so that a gateway that
+// clears it cannot overwrite a concurrent renewal.
+const fieldEarlierFile = "earlier-file"
+
+// earlierFile returns the value of fieldEarlierFile for a device that gets the next file.
+func earlierFile(e *entity, next model.DeviceFile) []byte {
+	inUse := e.Value(fieldEarlierFile)
+	if len(inUse) == 0 {
+		inUse = e.Value(fieldFile)
+	}
+	if len(e.Value(fieldClient)) > 0 || next.WorksLike(new(decodeDeviceFile(inUse))) {
+		return nil
+	}
+	return inUse
+}
+
+// ConfirmFiles records that devices use the given files, and so clears DeviceFile.Earlier. It skips devices that are
+// gone, or have another file by now.
+func (s *Store) ConfirmFiles(ctx context.Context, byDevice map[model.Key]*model.DeviceFile) error {
+	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device model.Key) error {
+		r, _, err := deviceWithKey(t, device)
+		if errors.Is(err, model.ErrNotFound) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		seen := cmp.Or(byDevice[device].Stored, byDevice[device])
+		if !seen.WorksLike(new(fileOf(t.Stored(r)))) {
+			return nil
+		}
+		return t.PutChanged(r, map[string][]byte{fieldEarlierFile: nil})
 	})
 }
 

@@ -232,7 +232,7 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey model.Key) error {
 	if err := t.checkRekey(r, key); err != nil {
 		return err
 	}
-	fields := map[string][]byte{fieldFile: nil, fieldClient: nil}
+	fields := map[string][]byte{fieldFile: nil, fieldEarlierFile: nil, fieldClient: nil}
 	if e.Get(fieldKeyInUse) != nil {
 		fields[fieldKeyInUse] = []byte(KeyText(clusterKey))
 	}

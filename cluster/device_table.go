@@ -32,8 +32,8 @@ func compareRecords(a, b *model.DeviceRecord) int {
 // Close. Of these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates
 // the table before the digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
-	// cache keyed by the file, key-in-use and client cells; only the committer uses it
-	files map[[3]string]*model.DeviceFile
+	// cache keyed by the file, earlier-file, key-in-use and client cells; only the committer uses it
+	files map[[4]string]*model.DeviceFile
 	// Only the committer writes these three, and it holds mu for the last two.
 	replacements map[gateway.ID]gateway.ID    // of gateways, as applied to all files
 	rekeyed      map[model.DeviceID]model.Key // the keys that differ from the ID of their device
@@ -308,10 +308,13 @@ func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 // sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few
 // files.
 func (x *deviceTable) sharedFile(e *entity) *model.DeviceFile {
-	cells := [3]string{string(e.Value(fieldFile)), string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient))}
+	cells := [4]string{
+		string(e.Value(fieldFile)), string(e.Value(fieldEarlierFile)),
+		string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient)),
+	}
 	if x.files[cells] == nil {
 		if x.files == nil || len(x.files) == maxSharedFiles {
-			x.files = map[[3]string]*model.DeviceFile{}
+			x.files = map[[4]string]*model.DeviceFile{}
 		}
 		x.files[cells] = new(fileOf(e)).WithReplacements(x.replacements)
 	}

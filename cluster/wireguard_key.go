@@ -143,7 +143,7 @@ func (t *tx) keepKeyInUse(r ref, next model.Key) error {
 	return t.Put(r, fieldKeyInUse, []byte(KeyText(f.KeyInUse)))
 }
 
-// fileOf returns the file of a device, with KeyInUse and Client.
+// fileOf returns the file of a device, with KeyInUse, Client and Earlier.
 func fileOf(e *entity) model.DeviceFile {
 	f := decodeDeviceFile(e.Value(fieldFile))
 	f.KeyInUse = f.ClusterKey
@@ -155,6 +155,9 @@ func fileOf(e *entity) model.DeviceFile {
 		f.Backups = f.Client.Backups
 		f.Kind = ""
 		f.DerivedKeys = false
+	} else if b := e.Value(fieldEarlierFile); len(b) > 0 {
+		f.Earlier = new(decodeDeviceFile(b))
+		f.Earlier.KeyInUse = f.KeyInUse
 	}
 	return f
 }

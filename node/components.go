@@ -145,6 +145,7 @@ func (n *Node) newSessions() {
 		Report: func(r core.Report) {
 			n.stats.Record(r)
 			n.alarms.Record(r)
+			n.files.Record(r)
 		},
 		TookOver:     func(devices []model.Key) { n.clients.Serving(devices...) },
 		ActiveRouter: func(b cluster.Branch) model.Key { return n.routers.Active(b) },
@@ -188,6 +189,7 @@ func (n *Node) newDeviceMonitors() {
 		ConnectedAt: n.stats.ConnectedAt,
 		Least:       func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
 	})
+	n.files = devices.NewFileMonitor(devices.FileConfig{Self: n.self, Store: n.store, Sessions: n.sessions, Log: n.log})
 	n.assessor = redundancy.NewAssessor(n.self, n.store, n.sessions, n.stats)
 }
 

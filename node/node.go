@@ -120,6 +120,7 @@ type Node struct {
 	alarms   *devices.AlarmMonitor
 	stats    *devices.Collector
 	silence  *devices.SilenceMonitor
+	files    *devices.FileMonitor
 	assessor *redundancy.Assessor
 	alerts   *alert.Manager
 	problems *problem.Table

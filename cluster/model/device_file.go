@@ -67,6 +67,10 @@ type DeviceFile struct {
 	// own keys, which no replacement has. It reads as false while Client is set.
 	DerivedKeys bool `cbor:"24,keyasint,omitempty"`
 
+	// Earlier is the file that the device is taken to use, because this file has renewed it and has not been seen in
+	// use; otherwise nil. It is not stored with the file, and is nil while Client is set.
+	Earlier *DeviceFile `cbor:"-"`
+
 	// Stored is the file as it is stored, if WithReplacements has changed it; otherwise nil.
 	Stored *DeviceFile `cbor:"-"`
 
@@ -109,21 +113,35 @@ func (f DeviceFile) Names(n gateway.ID) bool {
 	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
 }
 
+// WorksLike reports whether a device behaves alike with two files. It disregards ClusterKey; see KeyInUse.
+func (f *DeviceFile) WorksLike(other *DeviceFile) bool {
+	samePeers := f.Endpoint == other.Endpoint && slices.Equal(f.Backups, other.Backups)
+	if len(f.Backups) > 0 && f.DerivedKeys != other.DerivedKeys {
+		samePeers = false
+	}
+	return samePeers && f.Issued == other.Issued && f.Kind == other.Kind && f.IPv4Only == other.IPv4Only
+}
+
 // WithReplacements returns the file with the gateways that it leads to now. The map gives the gateway that has taken the
 // place of a replaced one. The result is f itself if nothing differs.
 func (f *DeviceFile) WithReplacements(replacements map[gateway.ID]gateway.ID) *DeviceFile {
 	stored := cmp.Or(f.Stored, f)
-	if !stored.DerivedKeys || len(replacements) == 0 {
+	if len(replacements) == 0 {
 		return stored
 	}
 	next := *stored
 	next.Stored = stored
-	next.Gateway = cmp.Or(replacements[stored.Gateway], stored.Gateway)
-	next.Backups = slices.Clone(stored.Backups)
-	for i, b := range stored.Backups {
-		next.Backups[i].Node = cmp.Or(replacements[b.Node], b.Node)
+	if stored.DerivedKeys {
+		next.Gateway = cmp.Or(replacements[stored.Gateway], stored.Gateway)
+		next.Backups = slices.Clone(stored.Backups)
+		for i, b := range stored.Backups {
+			next.Backups[i].Node = cmp.Or(replacements[b.Node], b.Node)
+		}
 	}
-	if next.Gateway == f.Gateway && slices.Equal(next.Backups, f.Backups) {
+	if f.Earlier != nil {
+		next.Earlier = f.Earlier.WithReplacements(replacements)
+	}
+	if next.Gateway == f.Gateway && slices.Equal(next.Backups, f.Backups) && next.Earlier == f.Earlier {
 		return f
 	}
 	return &next

@@ -305,6 +305,9 @@ type NewInvitation struct {
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"`
 }
 
+// InvitationOpened is the state of an invitation whose link was opened, but that has not given a device its file yet.
+const InvitationOpened = "opened"
+
 // Invitation is an invitation without its secret.
 type Invitation struct {
 	ID        string    `json:"id"` // identifies the invitation, and is no secret
@@ -312,7 +315,7 @@ type Invitation struct {
 	Renew     bool      `json:"renew,omitempty"` // the invitation is for a new file of an existing device
 	Owner     string    `json:"owner"`           // name of the person who will own the device; "": nobody
 	Tags      []string  `json:"tags"`            // those that the device gets
-	State     string    `json:"state"`           // one of TokenOpen, TokenUsed or TokenSuspended
+	State     string    `json:"state"`           // one of TokenOpen, InvitationOpened, TokenUsed or TokenSuspended
 	CreatedBy string    `json:"created_by"`      // name of its creator
 	Created   time.Time `json:"created"`         // when it was created
 	Expires   time.Time `json:"expires"`         // when the link, or the login of a used link, stops working

@@ -477,6 +477,8 @@ const (
 	FileNotRestorable = "file would not survive a restore"
 	// renewed, but the device has no NAT mapping to a backup gateway in it
 	FileNotInUse = "new file not in use"
+	// the file was renewed, but nothing shows that the device has loaded it, so the faults of the earlier file remain
+	FileNotSeen = "written, not seen in use"
 	// its last handshake did not use the cluster's current WireGuard key
 	FileOldKey     = "uses old key"
 	FileRetiredKey = "uses retired key" // the device's handshakes are ignored
@@ -491,7 +493,7 @@ func MisreadHint(name string) string {
 // FileProblems lists what can be wrong with a device's configuration.
 var FileProblems = []string{
 	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileLacksRoute, FileLacksDNS, FileOldSettings,
-	FileStranded, FileNotRestorable, FileNotInUse, FileOldKey, FileRetiredKey,
+	FileStranded, FileNotRestorable, FileNotInUse, FileNotSeen, FileOldKey, FileRetiredKey,
 }
 
 // Has reports whether a problem is among the device's Problems or FileReasons.

@@ -24,10 +24,16 @@ const (
 	ProbesUnanswered = "unanswered"
 )
 
-// ActiveName returns the name of the active router.
+// Carries reports whether the router carries the branch's traffic: the networks are routed to it, and it is connected.
+func (r BranchRouter) Carries() bool { return r.Active && r.Connected }
+
+// ActiveName returns the name of the router that carries the branch's traffic, or "" if neither does.
 func (r BranchRouters) ActiveName() string {
-	if r.Standby.Active {
+	switch {
+	case r.Standby.Carries():
 		return r.Standby.Name
+	case r.Primary.Carries():
+		return r.Primary.Name
 	}
-	return r.Primary.Name
+	return ""
 }

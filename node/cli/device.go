@@ -387,7 +387,7 @@ func failureText(f api.Failure, d api.Device) string {
 // routerText describes one of a branch's two routers, as in "br1: active, connected, probes answered".
 func routerText(r api.BranchRouter) string {
 	states := []string{"not active", "not connected"}
-	if r.Active {
+	if r.Carries() {
 		states[0] = "active"
 	}
 	if r.Connected {
@@ -428,6 +428,7 @@ func deviceMarks(d api.Device) string {
 		}
 		if problem == api.NeedsFile {
 			problem += ": " + strings.Join(d.FileReasons, ", ")
+			problem = strings.Replace(problem, ", "+api.FileNotSeen, "; "+api.FileNotSeen, 1) // it has a comma itself
 		}
 		marks = append(marks, problem)
 	}

@@ -33,7 +33,8 @@ func TestEnrolsAtGatewayThatCannotResolveItsName(t *testing.T) {
 	})
 }
 
-// Of four devices, only the client that was off before it could learn of the new gateway is reported as stranded.
+// Of three clients, only the one that was off before it could learn of the new gateway is reported as stranded. So is a
+// stock client, although it is connected.
 func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		old, ctx := f.gateways[0], f.t.Context()
@@ -82,9 +83,9 @@ func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 				f.t.Errorf("the problem devices-stranded is about %q, want %q", text, alert)
 			}
 		}
-		want(name, "1 device")
+		want(name+"stock", "2 devices")
 		offLater.start(client.OpenOptions{}).connects(2 * time.Second)
 		off.start(client.OpenOptions{Preferred: new(endpoint(g))}).connects(2 * time.Second) // as the alert advises
-		want("", "")
+		want("stock", "1 device")
 	})
 }

@@ -116,7 +116,7 @@ func TestLabBranchFiles(t *testing.T) {
 			lab.Within(10*time.Second, func() bool {
 				marked = nil
 				for line := range strings.Lines(g.CLI("device", "list")) {
-					if strings.Contains(line, "needs a new file") {
+					if strings.Contains(line, "needs a new file") && !strings.Contains(line, "not seen in use") {
 						marked = append(marked, strings.Fields(line)[0])
 					}
 				}

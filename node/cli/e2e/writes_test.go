@@ -47,6 +47,7 @@ var directWrites = []struct{ reason, places, methods string }{
 	},
 	{"a directory ends the logins of devices", "node/internal/access/directory_recheck.go", "Writer"},
 	{"one-time codes and recovery codes belong to logins", "node/internal/access/totp.go", "ChangeAccount Writer"},
+	{"gateways record that devices use their renewed files", "node/internal/monitor/devices/file.go", "ConfirmFiles"},
 	{"gateways record what devices report", "node/reconcile.go node/internal/session/follow", "SetClients SetKeysInUse"},
 	{
 		"gateways remove ephemeral devices, and rename devices that have enrolled with one name",

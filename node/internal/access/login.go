@@ -155,7 +155,7 @@ func (m *Manager) RevokeLogin(ctx context.Context, w cluster.Writer, ref string)
 	return w.RevokeGrants(ctx, g.Kind, g.ID)
 }
 
-// LogOutPerson ends all logins of the person with an ID, and returns how many of them had not expired.
+// LogOutPerson ends all logins of the person with an ID, and returns how many of them ListLogins had listed.
 func (m *Manager) LogOutPerson(ctx context.Context, w cluster.Writer, id string) (ended int, err error) {
 	m.granting.Lock() // so that no login unlocks a device meanwhile
 	defer m.granting.Unlock()
@@ -165,7 +165,11 @@ func (m *Manager) LogOutPerson(ctx context.Context, w cluster.Writer, id string)
 	}
 	all = slices.DeleteFunc(all, func(g cluster.Grant) bool { return cluster.PersonID(g.Method, g.Person) != id })
 	for _, g := range all {
-		if !m.expired(g) {
+		_, err := m.callerOf(g)
+		if _, invalid := errors.AsType[*fault.Error](err); err != nil && !invalid {
+			return 0, err
+		}
+		if err == nil {
 			ended++
 		}
 	}

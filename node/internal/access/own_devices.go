@@ -169,6 +169,10 @@ func (m *Manager) planInvited(c api.Caller) (api.NewDevice, error) {
 		return api.NewDevice{}, fault.Errorf(fault.Forbidden, "ask the sender for a new invitation",
 			"the invitation was for one device, which has already been added")
 	}
+	if _, err := m.store.FindDevice(i.Name); err == nil { // the guest can neither choose a name nor free this one
+		return api.NewDevice{}, fault.Errorf(fault.Forbidden, "ask the sender for a new invitation",
+			"another device has been given the name %s meanwhile", i.Name)
+	}
 	details, err := api.DetailsOf(i.Details)
 	return api.NewDevice{Name: i.Name, Details: details}, err
 }

@@ -355,6 +355,9 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 				return nil, err
 			}
 			state = api.TokenUsed
+			if g.Added == "" {
+				state = api.InvitationOpened
+			}
 			g.Expires = login.Expires
 		}
 		if g.Void || m.expired(g) {

@@ -219,7 +219,7 @@ func TestBrowserLostAccess(t *testing.T) {
 	p.click("Close")
 
 	p.click("Devices", "pc5", "Disable")
-	p.inspect("1 working device would be locked out: pc5")
+	p.inspect("1 device with no known handshake would be locked out: pc5")
 	p.click("Disable device")
 	p.see("Disabled pc5.")
 

@@ -53,11 +53,15 @@ func Cohorts(devices []*model.DeviceRecord) (all []Cohort) {
 		owner   string
 		enabled bool
 		expires int64
+		earlier model.FileLines
 	}
 	var noRules rules.Profiler
 	index := map[key]int{}
 	for _, d := range devices {
-		k := key{classOf(d, &noRules), d.OwnerID, d.Enabled, d.Expires.Unix()}
+		k := key{classOf(d, &noRules), d.OwnerID, d.Enabled, d.Expires.Unix(), model.FileLines{}}
+		if d.File.Earlier != nil {
+			k.earlier = d.File.Earlier.Issued
+		}
 		i, known := index[k]
 		if !known {
 			i = len(all)
@@ -93,12 +97,18 @@ func isolate(cohorts []Cohort, isChosen func(*model.DeviceRecord) bool) (all []C
 	return all
 }
 
-// JudgeAll yields each device once, in a cohort of devices with the same result of JudgeAccess, and that result.
+// JudgeAll yields each device once, in a cohort of devices with the same result of JudgeAccess, and that result. It
+// includes what a renewed file would mend if it were in use.
 func (s *State) JudgeAll(cohorts []Cohort) iter.Seq2[Cohort, []Finding] {
 	s.prepare()
 	return func(yield func(Cohort, []Finding) bool) {
 		for part := range parts(cohorts, s.cache.profiler.ReadsAddresses()) {
-			if !yield(part, s.JudgeAccess(part[0])) {
+			d := part[0]
+			findings := s.JudgeAccess(d)
+			if d.File.Earlier != nil {
+				findings = withEarlier(findings, s.JudgeAccess(&model.DeviceRecord{Device: d.Device, File: d.File.Earlier}))
+			}
+			if !yield(part, findings) {
 				return
 			}
 		}

@@ -132,7 +132,8 @@ func (s *State) prepare() {
 }
 
 // Judge returns what does not work with a device's configuration: with its file as it was issued, or with the settings
-// of our own client. It disregards logins, and whether the device is enabled.
+// of our own client. A renewal mends nothing until the new file is seen in use. Judge disregards logins,
+// and whether the device is enabled.
 func (s *State) Judge(d *model.DeviceRecord) []Finding {
 	s.prepare()
 	entry, known := s.cache.entry[d.File]
@@ -145,7 +146,33 @@ func (s *State) Judge(d *model.DeviceRecord) []Finding {
 	if a.reachesNothing {
 		all = append(all, reachesNothing)
 	}
+	if d.File.Earlier != nil {
+		all = withEarlier(all, s.Judge(&model.DeviceRecord{Device: d.Device, File: d.File.Earlier}))
+	}
 	return all
+}
+
+// LoadHint is the remedy for a renewed file that has not been seen in use.
+const LoadHint = "load the renewed file on the device, and restart its tunnel"
+
+// withEarlier returns the findings about a renewed file that has not been seen in use, together with those about the
+// earlier file that the renewal would mend. It modifies neither argument.
+func withEarlier(renewed, earlier []Finding) []Finding {
+	all := slices.Clone(renewed)
+	for _, f := range earlier {
+		if f.NewFile && !slices.ContainsFunc(renewed, func(r Finding) bool { return r.NewFile && r.Reason == f.Reason }) {
+			f.Hint = LoadHint
+			all = append(all, f)
+		}
+	}
+	mends := len(all) > len(renewed)
+	return append(all, Finding{
+		Reason:  api.FileNotSeen,
+		Text:    "a new file was written, but has not been seen in use",
+		Hint:    LoadHint,
+		NewFile: mends,
+		Minor:   !mends,
+	})
 }
 
 // reachesNothing is minor, because a server may only accept connections.

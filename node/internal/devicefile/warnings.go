@@ -13,6 +13,7 @@ import (
 // Impact is what a change would do to working devices.
 type Impact struct {
 	Revoked   Affected // the change removes or disables them; they count nowhere else
+	Unused    Affected // like Revoked, but no handshake of theirs is known; ImpactOf leaves it zero
 	LockedOut Affected // no endpoint in their files leads to a gateway any more
 	NeedLogin Affected // they are locked until their owners log in
 	LoseEntry Affected // sessions tell that, so ImpactOf leaves it zero
@@ -48,6 +49,10 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 		}
 	}
 	warn(i.Revoked, be, "locked out")
+	if i.Unused.Count > 0 {
+		subject := api.CountDevices(i.Unused.Count) + " with no known handshake"
+		all = append(all, i.Unused.warningAbout(subject, be, "locked out"))
+	}
 	if i.atRestart {
 		warn(i.LockedOut, willBe, "locked out")
 	} else {
@@ -102,9 +107,13 @@ var (
 )
 
 func (a Affected) warning(v verb, object string) api.ImpactWarning {
+	return a.warningAbout(fmt.Sprintf("%d working %s", a.Count, api.ByNumber(a.Count, "device", "devices")), v, object)
+}
+
+func (a Affected) warningAbout(subject string, v verb, object string) api.ImpactWarning {
 	names := api.NameFew(slices.SortedFunc(slices.Values(a.Names), model.CompareNames))
 	text := func(verb string) string {
-		return fmt.Sprintf("%d working %s %s %s: %s", a.Count, api.ByNumber(a.Count, "device", "devices"), verb, object, names)
+		return fmt.Sprintf("%s %s %s: %s", subject, verb, object, names)
 	}
 	return api.ImpactWarning{
 		Text: text(v.proposed),

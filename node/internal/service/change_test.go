@@ -162,7 +162,7 @@ func TestRevocationIsCounted(t *testing.T) {
 				})
 				impact := api.Impact{Confirm: true}
 				noError(t, revoke(api.WithImpact(t.Context(), &impact), s))
-				const want = "1 working device would be locked out: pc"
+				const want = "1 device with no known handshake would be locked out: pc"
 				if len(impact.Warnings) != 1 || impact.Warnings[0].Text != want {
 					t.Errorf("got the warnings %+v, want only %q", impact.Warnings, want)
 				}

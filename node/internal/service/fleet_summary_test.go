@@ -1,11 +1,13 @@
 package service_test
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 )
@@ -67,7 +69,9 @@ func TestCountOfDevicesThatNeedAFile(t *testing.T) {
 		must(s.Settings.ChangeSettings(ctx, map[string]string{"device-dns": "10.77.0.53"}))
 		wantCount("after a change of the resolver", 3)
 		must(s.Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
-		wantCount("after a renewal", 2)
+		wantCount("after a renewal", 3)
+		confirmFile(s.store, "anna")
+		wantCount("after the file was seen in use", 2)
 		must(s.Fleet.ChangeDevice(ctx, "bob", api.DeviceChange{Enabled: new(false)}))
 		wantCount("after disabling a device", 1)
 	})
@@ -99,4 +103,12 @@ func TestEachFigureOfTheFleetIsAList(t *testing.T) {
 			t.Errorf("ListFleet has the tags %q, want %q", tags, want)
 		}
 	})
+}
+
+// confirmFile does what a gateway does when it sees that a device uses its renewed file.
+func confirmFile(store *cluster.Store, name string) {
+	key := must(store.FindDevice(name)).Key
+	if err := store.ConfirmFiles(context.Background(), map[model.Key]*model.DeviceFile{key: new(store.DeviceFile(key))}); err != nil {
+		panic(err)
+	}
 }

@@ -341,6 +341,7 @@ func (f *livingFleet) renew() error {
 		old := f.files[name]
 		marked := f.isMarked(name)
 		f.files[name] = f.renewFile(name, old, api.FileOptions{})
+		confirmFile(f.store, name)
 		is := f.try(name)
 		helps := len(without(is.reached, was.reached)) > 0 || (len(was.names) == 0 && len(is.names) > 0 && is.hasDNS)
 		switch {

@@ -456,3 +456,24 @@ func TestLogOutPersonLocksDevices(t *testing.T) {
 		}
 	})
 }
+
+func TestInvitationWhoseNameWasTaken(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		guest := s.guest(s.admin, api.NewInvitation{Device: "pc"})
+		s.give("pc")
+		_, err := s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()})
+		wantRefusal(t, err, "another device has been given the name pc")
+		if got := must(s.Enrolment.ShowInvitation(s.admin, "pc")).State; got != api.InvitationOpened {
+			t.Errorf("the invitation is listed as %q, want %q", got, api.InvitationOpened)
+		}
+	})
+}
+
+func TestLogOutPersonCountsOnlyValidLogins(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		noError(t, s.Accounts.SetPassword(s.admin, "ursula", api.Password{Password: "batterie heftklammer"}))
+		if ended := must(s.Accounts.LogOutPerson(s.admin, "ursula")); ended.Logins != 0 {
+			t.Errorf("after a new password, LogOutPerson has ended %d logins, want 0", ended.Logins)
+		}
+	})
+}

@@ -418,6 +418,29 @@ func TestAlertRules(t *testing.T) {
 			a.want(21*time.Second, back(g.Name))
 		})
 	}
+	withAlerts(t, "an unstable gateway that runs is not called down", 2, func(a *alerted) {
+		other, g := a.Gateways[0], a.Last()
+		a.must(g.API().Alerts.ChangeAlertRule(a.T.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
+		time.Sleep(time.Second)
+		for range 3 {
+			a.kill(g)
+			time.Sleep(3 * time.Second)
+			a.start(g)
+			time.Sleep(2 * time.Second)
+		}
+		for _, at := range a.Gateways {
+			firing := nodetest.Must(at.API().Alerts.ListAlerts(a.T.Context(), api.AlertQuery{}))
+			if len(firing) != 1 || !strings.Contains(firing[0].Text, "is running now") || strings.Contains(firing[0].Hint, "remove") {
+				a.T.Errorf("%s lists the alerts %+v, want one that says that %s runs, and advises no removal", at.Name, firing, g.Name)
+			}
+		}
+		a.want(21*time.Second, down(g.Name), back(g.Name), down(g.Name), back(g.Name), down(g.Name), back(g.Name))
+		for _, alert := range nodetest.Must(other.API().Alerts.ListAlerts(a.T.Context(), api.AlertQuery{All: true})) {
+			if alert.Resolved == nil || alert.Resolved.Sub(alert.Since) > 10*time.Second {
+				a.T.Errorf("an outage of a few seconds is recorded from %v until %v", alert.Since, alert.Resolved)
+			}
+		}
+	})
 	withAlerts(t, "silence", 2, func(a *alerted) {
 		g := a.Last()
 		a.must(g.API().Alerts.AddSilence(a.T.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))

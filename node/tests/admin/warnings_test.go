@@ -60,8 +60,10 @@ func TestStrandedDevices(t *testing.T) {
 		a := f.Gateways[0]
 		ctx := f.T.Context()
 		var connect []func()
+		keys := map[string][32]byte{}
 		for i, name := range []string{"anna", "bob", "carl", "dora"} {
 			private, file := f.Enrol(a, name)
+			keys[name] = private
 			connect = append(connect, func() {
 				f.RepliesWithin(time.Second, f.Connect(i+1, private, file, a, nodetest.Behind(vpntest.Symmetric)))
 			})
@@ -90,9 +92,14 @@ func TestStrandedDevices(t *testing.T) {
 			}
 		}
 		f.Wait("an alert", 2*time.Minute, func() bool { return f.Logged("devices-stranded") > 0 })
-		nodetest.Must(b.API().Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
+		renewed := nodetest.Must(b.API().Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
+		if got := f.ProblemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "4 devices cannot connect") {
+			f.T.Errorf("after a renewal that no device has loaded, devices-stranded says %q, want 4 devices", got)
+		}
+		f.RepliesWithin(time.Second, f.Connect(10, keys["anna"], renewed, b, nodetest.AsWritten))
+		time.Sleep(5 * time.Second)
 		if got := f.ProblemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "3 devices cannot connect") {
-			f.T.Errorf("after one renewal, devices-stranded says %q, want 3 devices", got)
+			f.T.Errorf("after one device has loaded its file, devices-stranded says %q, want 3 devices", got)
 		}
 	})
 }
@@ -118,14 +125,48 @@ func TestRenewedFileNotLoaded(t *testing.T) {
 		want("the old file", true)
 		file = nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
 		want("renewed", true)
-		f.WantMark("renewed", "anna", api.FileNotInUse, true)
+		for _, mark := range []string{api.FileNotInUse, api.NeedsFile, api.FileLacksBackups, api.FileNotSeen} {
+			f.WantMark("renewed", "anna", mark, true)
+		}
+		d.Close()
+		d = f.RepliesWithin(time.Second, f.Connect(1, private, file, a, router))
+		want("restarted with one peer", true)
+		f.WantMark("restarted with one peer", "anna", api.NeedsFile, true)
 		if got := f.Search(f.Last(), api.DeviceQuery{State: "problems"}); got != "anna" {
 			f.T.Errorf("the devices with problems are %q, want anna", got)
 		}
 		d.Close()
 		d = f.RepliesWithin(time.Second, f.Connect(2, private, file, a, router, nodetest.NewFile))
 		want("loaded", false)
-		f.WantMark("loaded", "anna", api.FileNotInUse, false)
+		for _, mark := range []string{api.FileNotInUse, api.NeedsFile, api.FileNotSeen} {
+			f.WantMark("loaded", "anna", mark, false)
+		}
+	})
+	nodetest.WithFleet(t, "the trace fails until the tunnel has restarted", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		routes := func(prefix string) api.FileOptions {
+			return api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix(prefix)}, AllowCluster: true}
+		}
+		private, file := f.EnrolWith(a, "anna", routes("10.7.0.0/24"))
+		d := f.RepliesWithin(time.Second, f.Connect(1, private, file, a))
+		want := func(when, result string) {
+			f.T.Helper()
+			trace := nodetest.Must(a.API().Trace.TraceDevice(f.T.Context(), "anna", api.TraceRequest{To: "10.8.0.1"}))
+			step := trace.Steps[slices.IndexFunc(trace.Steps, func(c api.Check) bool { return c.Name == "file" })]
+			if step.Result != result {
+				f.T.Errorf("%s: the step file is %+v, want the result %s", when, step, result)
+			}
+		}
+		file = nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", routes("10.8.0.0/24")))
+		for range 20 { // the device rekeys in this time
+			time.Sleep(10 * time.Second)
+			f.RepliesWithin(time.Second, d)
+		}
+		want("renewed", api.Fail)
+		d.Close()
+		f.RepliesWithin(time.Second, f.Connect(1, private, file, a))
+		time.Sleep(5 * time.Second)
+		want("loaded", api.OK)
 	})
 }
 
@@ -197,4 +238,27 @@ func TestConfirmPrivateEndpoint(t *testing.T) {
 			f.T.Errorf("%s still counts as chosen automatically", got)
 		}
 	}, detect)
+}
+
+func TestRemovalTellsWorkingDevicesFromUnusedOnes(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "one of three has connected", 1, 1, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		f.Enrol(a, "spare1")
+		f.Enrol(a, "spare2")
+		impact := new(api.Impact)
+		nodetest.Must(a.API().Fleet.SetDetails(api.WithImpact(f.T.Context(), impact),
+			api.DetailChange{Devices: []string{"d1", "spare1", "spare2"}, Enabled: new(false)}))
+		var got []string
+		for _, w := range impact.Warnings {
+			got = append(got, w.Text)
+		}
+		want := []string{
+			"1 working device would be locked out: d1",
+			"2 devices with no known handshake would be locked out: spare1, spare2",
+		}
+		if !slices.Equal(got, want) {
+			f.T.Errorf("SetDetails warns %q, want %q", got, want)
+		}
+	})
 }

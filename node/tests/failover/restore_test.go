@@ -121,7 +121,7 @@ func TestFileWithTheGatewaysOwnKeys(t *testing.T) {
 		f.WantMark("after a restore", "d1", api.FileStranded, true)
 		f.WantMark("after a restore", "d2", api.FileNamesFormer, true)
 		nodetest.RenewedFile(f.T, f.Last(), "d1")
-		f.WantMark("after a renewal", "d1", api.NeedsFile, false)
+		f.WantMark("after a renewal", "d1", api.FileNotSeen, true)
 	})
 }
 

@@ -178,9 +178,13 @@ func (m *Manager) evaluate(next *alarmClock) {
 			m.resolve(e)
 		case !lasts && m.decides(e, r):
 			gone[e.id] = cmp.Or(m.gone[e.id], next.now)
-			if next.reached(gone[e.id].Add(m.resolveDelay(e, r))) {
-				m.resolve(e)
+			if !next.reached(gone[e.id].Add(m.resolveDelay(e, r))) {
+				continue
 			}
+			if m.notificationLog.flaps(e, m.cfg.Now()) {
+				e.Ended = m.cfg.Now().Add(-next.now.Sub(gone[e.id])).UnixMilli()
+			}
+			m.resolve(e)
 		}
 	}
 	m.gone = gone
@@ -337,6 +341,10 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 	}
 	if e.Key.Rule == ruleDown && m.notificationLog.flaps(e, m.cfg.Now()) {
 		a.Details = append(a.Details, "it was down three times within an hour; the alert lasts until it is stable")
+		if slices.Contains(m.living(), e.Key.Gateway) {
+			a.Text = "gateway " + a.Gateway + " is unstable, and is running now"
+			a.Hint = "look for the cause in its log, and check its host and the network"
+		}
 	}
 	var texts []string
 	for k, p := range m.waiting {

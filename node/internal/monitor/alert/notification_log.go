@@ -57,6 +57,8 @@ type entry struct {
 	// the alert was resolved while it was suppressed, or if the gateway that it reports as down never died.
 	Obsolete   bool                `cbor:"5,keyasint,omitempty"`
 	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
+	// Ended is when a flapping problem was last present, in Unix milliseconds. Its alert is resolved minutes later.
+	Ended int64 `cbor:"7,keyasint,omitempty"`
 
 	id string
 }
@@ -125,7 +127,7 @@ func (e *entry) public() api.ClusterAlert {
 		a.GatewayID = e.Key.Gateway.String()
 	}
 	if !e.fires() {
-		a.Resolved = new(time.UnixMilli(max(e.Resolved, r.Since)).UTC())
+		a.Resolved = new(time.UnixMilli(max(cmp.Or(e.Ended, e.Resolved), r.Since)).UTC())
 	}
 	return a
 }
@@ -142,7 +144,7 @@ func (e *entry) valid() bool {
 	r := e.Raised
 	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) &&
 		slices.Contains(api.Severities, r.Severity) &&
-		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 &&
+		r.Since > 0 && min(e.Resolved, e.Ended) >= 0 && max(r.Since, e.Resolved, e.Ended) < year9999 && e.Episode < 1<<62 &&
 		len(e.Deliveries) <= maxDeliveries
 	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
 		ok = ok && text == printable.Line(text, maxText)
@@ -212,6 +214,10 @@ func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	if in.Resolved > e.Resolved || (in.Obsolete && !e.Obsolete) {
 		e.Resolved = max(e.Resolved, in.Resolved)
 		e.Obsolete = e.Obsolete || in.Obsolete
+		changed = true
+	}
+	if in.Ended > e.Ended {
+		e.Ended = in.Ended
 		changed = true
 	}
 	for receiver, t := range in.Deliveries {

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -17,7 +18,17 @@ import (
 // IsStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may
 // still be connected, at a gateway to which it has roamed.
 func (s *Service) IsStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
-	return d.Enabled && gateways.Strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
+	return d.Enabled && strandingFile(d, gateways) != nil && !s.cfg.Expiry.Expired(d.Device)
+}
+
+// strandingFile returns a file that the device may be using and that names no running gateway, or nil.
+func strandingFile(d *model.DeviceRecord, gateways devicefile.Gateways) *model.DeviceFile {
+	for f := d.File; f != nil; f = f.Earlier {
+		if gateways.Strands(*f) {
+			return f
+		}
+	}
+	return nil
 }
 
 // faultyDevices caches the devices whose files have some fault. Finding them reads every device.
@@ -77,9 +88,11 @@ func (s *Service) findStranded() (keys []model.Key) {
 		return nil
 	}
 	for _, d := range s.store.Devices() {
-		f := d.File
-		if s.IsStranded(d, gateways) &&
-			(f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f))) {
+		if !s.IsStranded(d, gateways) {
+			continue
+		}
+		f := strandingFile(d, gateways)
+		if f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f)) {
 			keys = append(keys, d.Key)
 		}
 	}
@@ -99,7 +112,7 @@ func (s *Service) checkFilePorts() []api.Check {
 	n := len(s.oldPorts.of(state, version.Devices, func() []model.Key {
 		settings := devicefile.Settings{Gateways: s.Gateways(), Names: s.store.DNS(nil), Port: port, OldPort: old}
 		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
-			return settings.HasOldPort(d.File) && s.mayConnect(d)
+			return settings.HasOldPort(cmp.Or(d.File.Earlier, d.File)) && s.mayConnect(d)
 		})
 	}))
 	effect := "cannot connect"

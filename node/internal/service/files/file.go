@@ -76,6 +76,7 @@ func (s *Service) planFileWith(
 	f.ClusterKey = current
 	f.DerivedKeys = settings.DerivesKeys
 	f.Stored = nil
+	f.Earlier = nil
 	f.Imported = false
 	f.Renewed = false
 	f.Client = nil

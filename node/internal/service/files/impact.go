@@ -49,8 +49,28 @@ func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
 		return nil, nil
 	}
 	impact := devicefile.NewState(before, c.Before).ImpactOf(after, c.After, devices, revoked)
+	impact.Revoked, impact.Unused = s.splitRevoked(impact.Revoked, devices, revoked)
 	impact.LoseEntry = s.sendersTo(lostVirtual, devices)
 	return append(cutOffBranches(c, revoked), impact.Warnings()...), nil
+}
+
+// splitRevoked divides the revoked devices into those that have connected, and those of which no handshake is known.
+func (s *Service) splitRevoked(
+	all devicefile.Affected, devices []devicefile.Cohort, revoked map[model.Key]bool,
+) (used, unused devicefile.Affected) {
+	if all.Count == 0 {
+		return used, unused
+	}
+	for _, d := range slices.Concat(devices...) {
+		switch {
+		case !revoked[d.Key]:
+		case s.cfg.SessionStats.LastHandshake(d.Key).IsZero():
+			unused.Add(all.Cause, devicefile.Cohort{d})
+		default:
+			used.Add(all.Cause, devicefile.Cohort{d})
+		}
+	}
+	return used, unused
 }
 
 // cutOffBranches returns a warning if a change revokes the primary of a branch, but not its standby. An administrator

@@ -66,7 +66,9 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	}
 	s.cfg.Audit.Record(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
 	device := deviceStep(t.source)
-	if r := t.source.Routers; r != nil {
+	if r := t.source.Routers; r != nil && r.ActiveName() == "" {
+		device.Text += fmt.Sprintf("; branch %s has no active router", r.Primary.Name)
+	} else if r != nil {
 		device.Text += fmt.Sprintf("; the active router of branch %s is %s", r.Primary.Name, r.ActiveName())
 	}
 	if serving, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
@@ -292,8 +294,16 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 		return traceStep(api.Warn, check, "the routes in the file of %s are not recorded", d.Name)
 	case !containsAddr(routes, a):
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
+	case d.file.Earlier != nil && lacksAddr(t.files.InUse(&d.stored, *d.file.Earlier).Routes, a):
+		return traceStep(api.Fail, devicefile.LoadHint,
+			"the file of %s with a route to %s was written, but has not been seen in use", d.Name, a)
 	}
 	return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel", d.Name, a)
+}
+
+// lacksAddr reports whether routes are known, and do not contain an address.
+func lacksAddr(routes []netip.Prefix, a netip.Addr) bool {
+	return routes != nil && !containsAddr(routes, a)
 }
 
 func renewHint(device string) string {

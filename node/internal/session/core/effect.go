@@ -240,6 +240,8 @@ type (
 	Withdrawn model.Key
 	// Abandoned says that this gateway neither serves a device nor tries to.
 	Abandoned model.Key
+	// Reconnected says that a device has made keys out of schedule, as it does when its tunnel starts.
+	Reconnected model.Key
 	// PortChanged says that a device that may be behind a load balancer has sent from a new port of the same address.
 	PortChanged struct {
 		Device  model.Key
@@ -295,6 +297,7 @@ func (Steered) isReport()     {}
 func (Confirmed) isReport()   {}
 func (TakenOver) isReport()   {}
 func (Withdrawn) isReport()   {}
+func (Reconnected) isReport() {}
 func (Abandoned) isReport()   {}
 func (PortChanged) isReport() {}
 func (FileMisread) isReport() {}

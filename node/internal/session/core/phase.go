@@ -293,6 +293,7 @@ func (c *Core) onConfirmed(d *device, row, serving placement.Session, e vpn.Even
 	}
 	if !e.Initiator && !e.Imported && !isScheduledRekey(serving, e) {
 		d.connected = c.world.Wall
+		c.emit(Reconnected(d.key))
 		c.restartSilence(d)
 	}
 	last, _ := c.table.Latest(d.key)

@@ -37,6 +37,9 @@ func (c *Core) noteBoot(d *device, n gateway.ID, boot int64, wasOpen bool) {
 		late = c.mayBeLate(d, mappings.open[i], wasOpen)
 		mappings.open[i].booted = uint32(c.world.Wall.Unix())
 	}
+	if !late {
+		c.emit(Reconnected(d.key))
+	}
 	c.restartSilence(d)
 	c.notePresence(d, presence{boot: boot, late: late})
 }

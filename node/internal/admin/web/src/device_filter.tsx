@@ -50,6 +50,7 @@ const states = [
   ["locked", "Locked"],
   ["dependent", "At risk"],
   ["stranded", "No running gateway"],
+  ["cut-off", "Not back after a failure"],
   ["needs-file", "Needs a new file"],
   ["old-key", "Uses an old key"],
   ["problems", "With problems"],

@@ -39,6 +39,12 @@ export interface Address {
   why: string
 }
 
+export interface AddressStatus {
+  private_endpoint: string
+  container: boolean
+  problems: Array<Check> | null
+}
+
 export interface AdminPort {
   url: string
   proxied: boolean
@@ -1682,6 +1688,7 @@ export interface Operations {
   setTOTP: { args: [body: Input<TOTPChange>]; out: RecoveryCodes }
   setupLink: { args: []; out: Link }
   showAPIToken: { args: [ref: string]; out: APIToken }
+  showAddress: { args: []; out: AddressStatus }
   showAdoptionCode: { args: [body: Input<AdoptionCodeQuery>]; out: AdoptionCode }
   showAlert: { args: [ref: string]; out: ClusterAlert }
   showAlertRule: { args: [ref: string]; out: AlertRule }
