@@ -20,6 +20,8 @@ type Author struct {
 	MayWrite func(was, is model.Device) error
 	// KeepsAdmin makes ChangeUser and RemoveUser return ErrLastAdmin rather than leave no enabled administrator.
 	KeepsAdmin bool
+	// IsFile says that the transaction applies a configuration file. Any other is a change by hand; see by_hand.go.
+	IsFile bool
 }
 
 // The values of NameSource.
@@ -77,7 +79,7 @@ func (a Author) runs(transaction step) step {
 				}
 			}
 		}
-		return nil
+		return t.followProtections(a.IsFile)
 	}
 }
 

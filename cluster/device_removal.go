@@ -217,7 +217,10 @@ func (t *tx) forgetRemoval(id model.DeviceID) error {
 	if err := t.DropSuspended(refOfDevice(id)); err != nil {
 		return err
 	}
-	return t.Delete(at)
+	if err := t.Delete(at); err != nil {
+		return err
+	}
+	return t.dropMarksOfRemoved(refOfDevice(id))
 }
 
 // ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.

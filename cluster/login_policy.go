@@ -1,11 +1,9 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
-	"strings"
 	"time"
 
 	"gatemesh/cluster/model"
@@ -13,21 +11,6 @@ import (
 
 func isLoginPolicy(setting string) bool {
 	return setting == model.SettingRequireLogin || setting == model.SettingLoginDestinations
-}
-
-// requirementKey returns a text that is equal for two requirements if they select the same devices.
-func requirementKey(item string) string {
-	devices, err := model.ParseSelector(item[:max(strings.LastIndex(item, "="), 0)])
-	if err != nil {
-		return item
-	}
-	return string(devices.Kind) + ":" + devices.Group()
-}
-
-// compareLifetimes orders two requirements, the one with the shorter lifetime first.
-func compareLifetimes(a, b string) int {
-	lifetime := func(item string) time.Duration { return model.ParseLifetime(item[strings.LastIndex(item, "=")+1:]) }
-	return cmp.Compare(lifetime(a), lifetime(b))
 }
 
 // LoginPolicy returns the policy. Unreadable requirements are an error, because ignoring them would grant access.

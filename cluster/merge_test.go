@@ -297,8 +297,11 @@ func TestRemovedElementsArePurged(t *testing.T) {
 		tag := []string{fmt.Sprint("t", i)}
 		inTurn(changing(DeviceChange{Tag: tag, Enabled: new(false)}), changing(DeviceChange{Untag: tag, Enabled: new(true)}))(t, a)
 	}
+	marks := must(a.Marks())
+	marks.OfDevice(testKey(0)).Keep(model.GrantingMembership, "", "")
+	check(t, a.EndMarks(t.Context(), marks))
 	converge(t, a, b)
-	wantEqual(t, "CountTombstones", must(b.CountTombstones()), 20+1) // disabling reuses one cell
+	wantEqual(t, "CountTombstones", must(b.CountTombstones()), 3*20+1) // a tag has two marks; disabling reuses one cell
 	acknowledgeAll(t, a, b)
 	wantEqual(t, "keys in the database after the purge", cells(), before)
 	same(t, a, b)

@@ -56,7 +56,9 @@ func (d *draft) outcome() (*Outcome, error) {
 	var changes []crdt.ChangedEntity
 	for r, e := range d.others {
 		changes = append(changes, crdt.ChangedEntity{Ref: r, Entity: e.after})
-		o.Changed = append(o.Changed, publicRef(r))
+		if !kindOf(r).silent {
+			o.Changed = append(o.Changed, publicRef(r))
+		}
 		o.MayRevoke = o.MayRevoke || e.mayRevoke(r)
 	}
 	_, changesConfig := d.writes[string(metaConfigVersion)]

@@ -195,14 +195,20 @@ func (s *Store) DefaultsAfterImport() model.Defaults {
 }
 
 func readDefaults(r reader) (model.Defaults, error) {
-	_, imported, err := readSetting(r, model.SettingImport)
+	d, err := unsetDefaults(r)
 	if err != nil {
 		return model.Defaults{}, err
 	}
-	if imported {
-		return readDefaultsOver(r, model.Defaults{})
+	return readDefaultsOver(r, d)
+}
+
+// unsetDefaults returns the defaults that apply while none is stored.
+func unsetDefaults(r reader) (model.Defaults, error) {
+	_, imported, err := readSetting(r, model.SettingImport)
+	if err != nil || imported {
+		return model.Defaults{}, err
 	}
-	return readDefaultsOver(r, model.FirstDefaults)
+	return model.FirstDefaults, nil
 }
 
 // readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.

@@ -26,17 +26,17 @@ type listSetting struct {
 
 var listSettings = map[string]listSetting{
 	settingDNSRecords:        {split: strings.Fields, separator: " ", key: recordKey, stricter: strings.Compare, unordered: true},
-	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: tagOfEntry},
+	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: model.TagOfEntry},
 	model.SettingRequireLogin: {
 		split:     model.SelectorItems,
 		separator: " ",
-		key:       requirementKey,
-		stricter:  compareLifetimes,
+		key:       model.RequirementKey,
+		stricter:  model.CompareLifetimes,
 	},
 	model.SettingTagRoles: {
 		split:     model.SplitList,
 		separator: ",",
-		key:       tagOfEntry,
+		key:       model.TagOfEntry,
 		stricter:  compareTagRoles,
 		unordered: true,
 	},
@@ -45,14 +45,14 @@ var listSettings = map[string]listSetting{
 	model.SettingDownloadLimits: {
 		split:     model.SplitList,
 		separator: ",",
-		key:       tagOfEntry,
+		key:       model.TagOfEntry,
 		stricter:  compareTagLimits,
 		unordered: true,
 	},
 	model.SettingUploadLimits: {
 		split:     model.SplitList,
 		separator: ",",
-		key:       tagOfEntry,
+		key:       model.TagOfEntry,
 		stricter:  compareTagLimits,
 		unordered: true,
 	},
@@ -60,11 +60,6 @@ var listSettings = map[string]listSetting{
 	settingFormerVirtual:          {split: strings.Fields, separator: " ", key: strings.Clone},
 	settingDefaultDevices:         defaultVerdict,
 	settingDefaultNetworks:        defaultVerdict,
-}
-
-func tagOfEntry(entry string) string {
-	tag, _, _ := strings.Cut(entry, "=")
-	return tag
 }
 
 // defaultVerdict is a list of one entry, of which "allow" is the least strict.

@@ -76,7 +76,7 @@ type detail struct {
 // appears in the audit log and in conflicts.
 var details = map[string]detail{
 	DetailNote:      {func(d Details) string { return d.Note }, (*Details).ParseNote},
-	DetailExpires:   {Details.expiresText, (*Details).ParseExpires},
+	DetailExpires:   {Details.ExpiresText, (*Details).ParseExpires},
 	DetailCallAt:    {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
@@ -105,7 +105,8 @@ func (d *Details) ParseNote(s string) error {
 	return nil
 }
 
-func (d Details) expiresText() string {
+// ExpiresText returns the text of DetailExpires.
+func (d Details) ExpiresText() string {
 	if d.Expires.IsZero() {
 		return ""
 	}

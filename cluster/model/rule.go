@@ -122,7 +122,7 @@ func (r Rule) WithEnds(from, to Selector) Rule {
 }
 
 // ExpiresText returns Expires in RFC 3339, or "" for never.
-func (r Rule) ExpiresText() string { return Details{Expires: r.Expires}.expiresText() }
+func (r Rule) ExpiresText() string { return Details{Expires: r.Expires}.ExpiresText() }
 
 // PermanentID returns the ID that the rule has without its expiry. It is equal for rules that allow the same flows.
 func (r Rule) PermanentID() string {

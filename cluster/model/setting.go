@@ -277,42 +277,11 @@ var AdminSettings = []AdminSetting{
 
 // Protects reports whether a change from value to the default may loosen a protection or shorten a retention.
 func (s AdminSetting) Protects(value string) bool {
-	number, _ := strconv.Atoi(value) // used only for settings that are numbers
-	byDefault, _ := strconv.Atoi(s.Default)
-	switch s.Name {
-	case SettingClientKillSwitch, SettingFlowLog, SettingFlowLogSyslog, SettingJoinHosts, SettingJoins,
-		SettingRequireLogin, SettingTagRoles, SettingTOTPRoles, SettingVirtualAddresses:
+	if s.Name == SettingVirtualAddresses || s.Name == SettingTagRoles {
 		return value != s.Default
-	case SettingAuditDays, SettingFlowLogDays, SettingFlowLogMB, SettingHistoryDays, SettingHistoryDetailDays,
-		SettingHistoryMB:
-		return number > byDefault
-	case SettingLoginHours, SettingOwnDevices, SettingOwnerGraceHours:
-		return number < byDefault
 	}
-	return false
-}
-
-// Lifts reports whether a change from old to value ends a restriction of access for somebody.
-func (s AdminSetting) Lifts(old, value string) bool {
-	kept := SplitList(value)
-	switch s.Name {
-	case SettingJoins, SettingJoinHosts:
-		return old != s.Default && value == s.Default
-	case SettingClientKillSwitch, SettingTOTPRoles:
-		return slices.ContainsFunc(SplitList(old), func(entry string) bool { return !slices.Contains(kept, entry) })
-	case SettingTagRoles:
-		return slices.ContainsFunc(SplitList(old), func(entry string) bool {
-			return strings.HasSuffix(entry, "=admin") && !slices.Contains(kept, entry)
-		})
-	case SettingRequireLogin:
-		before, _ := ParseLoginRequirements(old) // a malformed value requires nothing that could be lifted
-		after, _ := ParseLoginRequirements(value)
-		return slices.ContainsFunc(before, func(r LoginRequirement) bool {
-			i := after.Index(r.Devices)
-			return i < 0 || after[i].Lifetime > r.Lifetime
-		})
-	}
-	return false
+	p, ok := SettingProtections[s.Name]
+	return ok && p.Loosened(value, s.Default) != nil
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.

@@ -59,6 +59,7 @@ func configCommand() *cli.Command {
 					"Omitted sections and secrets stay as they are. " +
 					"Only `enabled = true` enables a disabled device.\n" +
 					"A device or user that was removed by hand is added disabled, and no file enables it.\n" +
+					"A protection that was tightened by hand, or a rule that was removed by hand, stays so until an applied file agrees.\n" +
 					"Devices that have enrolled, or that people have added for themselves, " +
 					"stay unless the file says all-devices = true.\n" +
 					"If a section omits objects or fields, --merge keeps them. " +

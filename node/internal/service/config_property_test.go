@@ -28,7 +28,7 @@ var (
 )
 
 // After any changes, applying an earlier export with Remove restores that export, or is refused for a protection.
-// Enrolled devices stay, and a key that was removed by hand returns disabled.
+// Enrolled devices and what was tightened by hand stay, and a key that was removed by hand returns disabled.
 // A diff reports each object that differs, both before and after the apply.
 func TestApplyingAnExportRevertsChanges(t *testing.T) {
 	t.Parallel()
@@ -91,7 +91,14 @@ func checkRevert(s *testService, before, after []manualChange) error {
 	if err := checkReported(export, reverted, diff.Unresolved); err != nil {
 		return fmt.Errorf("after the apply: %w", err)
 	}
-	return checkRemainder(objectsOf(export), objectsOf(reverted))
+	was, is := objectsOf(export), objectsOf(reverted)
+	for _, u := range diff.Unresolved { // TestOlderFileLoosensNothing checks which value stays
+		if strings.Contains(u.Fields[0], " by hand") && was[u.Object] != objectsOf(changed)[u.Object] {
+			delete(was, u.Object)
+			delete(is, u.Object)
+		}
+	}
+	return checkRemainder(was, is)
 }
 
 // checkNoKeyRevived checks that an apply has added only disabled keys. Those keys were all removed or replaced by hand.

@@ -102,10 +102,8 @@ func TestOmittedProtections(t *testing.T) {
 		check("receiver", fmt.Sprintf(`"ca":%q`, ca), "ca", `"ca":""`)
 
 		// These settings turn tags, roles, groups and owners into protections.
-		must(s.Settings.ChangeSettings(ctx, map[string]string{
-			"client-kill-switch": "till", "require-login": "tag:laptop=12h group:local/staff=12h",
-			"totp-roles": "viewer",
-		}))
+		s.apply(`"merge":true,"settings":{"client-kill-switch":"till",
+			"require-login":"tag:laptop=12h group:local/staff=12h","totp-roles":"viewer"}`)
 		check("device", `"tags":["till"]`, "tags", `"tags":[]`)
 		check("device", `"tags":["laptop"]`, "tags", `"tags":[]`)
 		check("key", `"tags":["laptop"]`, "tags", `"tags":[]`)

@@ -32,6 +32,9 @@ func TestRequestsDoNotVisitAllDevices(t *testing.T) {
 			}))
 			must(s.Files.ClientConfigs().Refresh()) // as for an enrolling device; this also updates the rules
 		}
+		for range 3 { // until each tag and its marks have their cells
+			retag()
+		}
 		alone := leastAllocated(retag)
 
 		batch := api.DeviceBatch{Details: api.Details{Tags: []string{"fleet"}}}

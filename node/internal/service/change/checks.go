@@ -122,7 +122,6 @@ func (c *Committer) report(e evaluation, o Options, to *api.Impact) {
 			Hint: "run `gatemesh doctor` afterwards",
 		}}
 	}
-	to.Warnings = slices.Concat(o.Lifted, to.Warnings)
 }
 
 // needsConfirmation returns an error with the code fault.NeedsConfirmation if there are warnings, and the requester can

@@ -9,7 +9,6 @@ import (
 	"sync"
 
 	"gatemesh/cluster"
-	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/files"
@@ -71,8 +70,8 @@ type Options struct {
 	Force bool
 	// NoConfirmation keeps a change from waiting for a person. A change that may revoke access never waits.
 	NoConfirmation bool
-	// Lifted warns of protections that a Checked change ends. With these, even a change that may revoke access waits.
-	Lifted []api.ImpactWarning
+	// IsFile is as in [cluster.Author].
+	IsFile bool
 	// Expect, unless it is nil, takes the place of [rules.CheckBreaches].
 	Expect func(before, after *rules.Compiled) error
 	// Progress is as in [cluster.WriteOptions].
@@ -139,9 +138,11 @@ func (c *Committer) IsDone(by Requester) (bool, error) {
 
 func (c *Committer) writer(by Requester, attempt *cluster.Attempt, o Options) cluster.Writer {
 	if o.DryRun && o.Diff {
-		return c.cfg.Store.NewWriter(cluster.WriteOptions{IgnoreRefusal: true})
+		return c.cfg.Store.NewWriter(cluster.WriteOptions{Author: cluster.Author{IsFile: o.IsFile}, IgnoreRefusal: true})
 	}
-	return c.cfg.Store.NewWriter(cluster.WriteOptions{Author: c.authorOf(by.Rights), Attempt: attempt, Progress: o.Progress})
+	author := c.authorOf(by.Rights)
+	author.IsFile = o.IsFile
+	return c.cfg.Store.NewWriter(cluster.WriteOptions{Author: author, Attempt: attempt, Progress: o.Progress})
 }
 
 // commitChecked counts the impact of a change that may revoke access only after the write and after unlock. So the
@@ -156,7 +157,7 @@ func (c *Committer) commitChecked(
 	if err := c.check(e, by, o); err != nil {
 		return err
 	}
-	urgent := e.Outcome.MayRevoke && len(o.Lifted) == 0
+	urgent := e.Outcome.MayRevoke
 	if o.DryRun || !urgent {
 		c.report(e, o, by.Impact)
 	}

@@ -81,9 +81,14 @@ func (s *Service) applyConfig(ctx context.Context, a *configRequest) (out api.Co
 	if !a.DryRun {
 		// in a write of its own, so that many unchanged devices do not split a small change
 		by := change.RequesterOf(ctx).WithoutKey()
-		mark := func(w cluster.Writer) error { return w.MarkListed(ctx, a.listed) }
+		mark := func(w cluster.Writer) error {
+			if err := w.MarkListed(ctx, a.listed); err != nil {
+				return err
+			}
+			return w.EndMarks(ctx, a.marks)
+		}
 		if err := s.cfg.Committer.Commit(ctx, by, change.Options{Guard: change.Direct}, mark); err != nil {
-			return out, fmt.Errorf("record which devices the applied file lists: %w", err)
+			return out, fmt.Errorf("record what the applied file lists: %w", err)
 		}
 		p.Warnings = append(p.Warnings, s.cfg.Settings.AwaitParticipants(ctx, p.participants)...)
 		s.log.Info("configuration applied", "changes", len(p.Changes))
@@ -127,8 +132,7 @@ func (s *Service) writeConfig(
 	p.Warnings = append(p.Warnings, users.warnings...)
 	p.change.KeepAdmin = !a.DryRun && mustKeepAdmin(ctx, users, a.Force)
 	complete := sync.OnceValue(func() error { return s.completePlan(ctx, &p, a, people) })
-	o := change.Options{DryRun: a.DryRun, Diff: a.DryRun, Force: a.Force || a.DryRun}
-	o.Lifted = s.liftedProtections(p.change.Settings)
+	o := change.Options{DryRun: a.DryRun, Diff: a.DryRun, Force: a.Force || a.DryRun, IsFile: true}
 	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
 		if err := complete(); err != nil {
 			return err

@@ -78,8 +78,7 @@ func (s *Service) planNetworks(a *configRequest, known []model.Gateway) (plan ne
 
 // networkWith returns n with the fields that c sets.
 func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
-	hadDomains := len(n.Domains) > 0
-	if (hadDomains && len(c.Prefixes) > 0) || (!hadDomains && len(c.Domains) > 0) { // only the gateways suit both kinds
+	if changesKind(n.Domains, c) { // only the gateways suit both kinds
 		n = api.NewNetwork{Via: n.Via}
 	}
 	n.Name = c.Name
@@ -177,7 +176,8 @@ func (s *Service) planConfigRules(
 	p.Find = findAfter("rule", edits, s.cfg.Rulebook.DeviceCalled)
 	p.People = people
 	_, imported := s.store.Setting(model.SettingImport)
-	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
+	defaults := a.completeDefaults(want.Defaults, c.Defaults, imported)
+	if err := p.SetDefaults(a.keepDefaults(defaults, c.Defaults)); err != nil {
 		return nil, err
 	}
 	listed := withoutExpired(want.Rules, p.Now)
@@ -194,11 +194,22 @@ func (s *Service) planConfigRules(
 	}
 	planned := p.Change.Put
 	p.Change.Put = nil
+	var ids []string
 	for i, w := range listed { // p.Add has put one rule for each
-		if r, ok := a.keepPeople(planned[i], w, namesakes, have); ok {
-			a.completeRule(&r, w, have[r.ID])
-			p.Change.Put = append(p.Change.Put, r)
+		r, ok := a.keepPeople(planned[i], w, namesakes, have)
+		ids = append(ids, r.ID)
+		if !ok {
+			continue
 		}
+		if _, exists := have[r.ID]; !exists && a.marks.IsRemovedRule(r.ID) {
+			a.leaveRemovedRule(w)
+			continue
+		}
+		a.completeRule(&r, w, have[r.ID])
+		p.Change.Put = append(p.Change.Put, r)
+	}
+	if !a.Merge && !a.omitsRules {
+		a.marks.AgreeWithRules(ids)
 	}
 	wanted := map[string]bool{}
 	for _, r := range p.Change.Put {

@@ -23,6 +23,8 @@ type configRequest struct {
 	ignoreSecrets bool // see api.CheckConfig
 
 	protections protections
+	marks       *cluster.Marks
+	omitsRules  bool     // the copy of the document lacks rules that the document has
 	omitted     []string // fields that need Merge or Remove, such as "tags of device till"
 	protected   []string // fields whose omission would loosen a protection, in the same form
 	unresolved  []api.ConfigChange
@@ -113,11 +115,16 @@ func (s *Service) complete(a *configRequest) error {
 	if a.ignoreSecrets {
 		a.replaceSecrets(have)
 	}
+	if a.marks, err = s.store.Marks(); err != nil {
+		return err
+	}
+	a.completeSettings(have.Settings)
+	resolved, _ := s.cfg.Settings.WithLoginGroups(c.Settings, s.cfg.Access.People) // the plan reports an error
+	a.keepSettings(have.Settings, resolved)
 	if a.protections, err = s.protectionsWith(c.Settings); err != nil {
 		return err
 	}
 	a.protections.leavers = leaversOf(c.Users, have.Users)
-	a.completeSettings(have.Settings)
 	completeEach(c.Networks, have.Networks, networkName, a.completeNetwork)
 	completeEach(c.Users, have.Users, userName, a.completeUser)
 	completeEach(c.Receivers, have.Receivers, receiverName, a.completeReceiver)
@@ -171,6 +178,7 @@ func (a *configRequest) completeNetwork(w *api.ConfigNetwork, old api.ConfigNetw
 	if w.ResolvesTo == nil && len(old.ResolvesTo) > 0 && len(w.Prefixes) == 0 { // the names could then lead to the internet
 		a.omit(object, "resolves-to", true)
 	}
+	a.keepNetwork(w, old)
 }
 
 func (a *configRequest) completeUser(w *api.ConfigUser, old api.ConfigUser) {
@@ -181,6 +189,7 @@ func (a *configRequest) completeUser(w *api.ConfigUser, old api.ConfigUser) {
 	if w.Groups == nil && len(old.Groups) > 0 && a.omit(object, "groups", a.protections.needGroups(old.Groups)) {
 		w.Groups = []string{}
 	}
+	a.keepUser(w, old)
 }
 
 // completeUserState returns what a user's entry says about "enabled", given that no document enables a blocked user.
@@ -264,6 +273,7 @@ func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Devi
 		protects := a.protections.needDetail(old, field) || (field == model.DetailOwner && heldByOwner)
 		return a.omit(object, field, protects)
 	})
+	a.keepDevice(w, old)
 	switch {
 	case old.Blocked && (w.Enabled || w.KeepState):
 		a.leaveBlockedDevice(w.Name)
@@ -288,6 +298,7 @@ func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
 			}
 			return a.removes()
 		})
+		a.keepDevice(w, &former.Device)
 		// the block that its removal has left stays, or the next apply would enable the device
 		w.Blocked = w.Blocked || (former.Disabled && w.Enabled && !w.KeepState)
 	}
@@ -446,6 +457,7 @@ func (a *configRequest) dropRules(match func(api.ConfigRule) bool) (dropped []ap
 		}
 	}
 	a.Config.Rules = remaining
+	a.omitsRules = a.omitsRules || len(dropped) > 0
 	return dropped
 }
 
