@@ -56,6 +56,9 @@ func randomWrite(rnd *rand.Rand, s *Store, devices int) error {
 		err = s.PutGateway(ctx, model.Gateway{Node: testNode(rnd.IntN(3)), Name: name, Capacity: rnd.IntN(3)})
 	}
 	var exists *ExistsError
+	if errors.Is(err, errReservedKey) {
+		return nil
+	}
 	if errors.Is(err, model.ErrNotFound) || errors.As(err, &exists) || errors.Is(err, ErrPoolFull) {
 		return nil
 	}

@@ -130,6 +130,9 @@ func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
 	switch before, after := strings.Join(was.Elements(fieldOff), ","), strings.Join(is.Elements(fieldOff), ","); {
 	case !was.Alive() || !is.Alive(): // the record's object has the key
 		rec.Changes = slices.DeleteFunc(rec.Changes, func(c FieldChange) bool { return c.Field == fieldKey })
+		if is.Alive() && !enabled(is) {
+			rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"enabled", "", yesNo(false)})
+		}
 	case enabled(was) != enabled(is):
 		rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"enabled", yesNo(enabled(was)), yesNo(enabled(is))})
 	case before != after:
@@ -388,7 +391,7 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 
 // ChangesAddresses reports whether d would gain or lose an address.
 func (w *DesiredDevice) ChangesAddresses(d *model.Device) bool {
-	return len(w.Addresses)+len(w.keeps(d)) != len(d.Addresses) ||
+	return len(w.Addresses)+len(w.Keeps(d)) != len(d.Addresses) ||
 		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
 }
 

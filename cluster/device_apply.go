@@ -33,6 +33,7 @@ func (e *AddressError) Unwrap() error {
 
 // DesiredDevice is the desired state of a device.
 type DesiredDevice struct {
+	ID   model.DeviceID // of the existing device that gets this state; zero: the device with Key, or else a new one
 	Name string
 	Key  model.Key
 	// at most one per IP family; for an omitted family, the address is kept or allocated
@@ -58,18 +59,23 @@ type DeviceEdit struct {
 }
 
 // PlanDevices returns the edits that turn the current devices (have) into the desired devices (want). Removals come
-// first, and the other edits follow in the order of the desired devices. Devices are matched by key or, failing that,
-// by name. A device matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates
+// first, and the other edits follow in the order of the desired devices. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates
 // among the desired devices, *AddressError, *DetailError.
 func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if _, err := checkDesired(want, pool); err != nil {
 		return nil, err
 	}
-	matches := MatchDevices(have, want)
+	byKey := make(map[model.Key]*model.Device, len(have))
+	byID := make(map[model.DeviceID]*model.Device, len(have))
+	for i := range have {
+		byKey[have[i].Key] = &have[i]
+		byID[have[i].ID] = &have[i]
+	}
 	kept := map[model.Key]bool{}
 	var removals, edits []DeviceEdit
 	for i := range want {
-		w, old := &want[i], matches[i]
+		w := &want[i]
+		old := cmp.Or(byID[w.ID], byKey[w.Key])
 		if old != nil {
 			kept[old.Key] = true
 		}
@@ -85,34 +91,8 @@ func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]Device
 	return append(removals, edits...), nil
 }
 
-// MatchDevices returns, for each desired device, the current device that [PlanDevices] changes into it, or nil.
-func MatchDevices(have []model.Device, want []DesiredDevice) []*model.Device {
-	byKey := map[model.Key]*model.Device{}
-	byName := map[string][]*model.Device{}
-	for i := range have {
-		d := &have[i]
-		byKey[d.Key] = d
-		byName[d.Name] = append(byName[d.Name], d)
-	}
-	listed := map[model.Key]bool{}
-	for i := range want {
-		listed[want[i].Key] = true
-	}
-	matches := make([]*model.Device, len(want))
-	for i, w := range want {
-		matches[i] = byKey[w.Key]
-		if w.Former != nil && !w.Blocked { // the removed device itself returns, with all that it had
-			continue
-		}
-		if same := byName[w.Name]; matches[i] == nil && len(same) == 1 && !listed[same[0].Key] {
-			matches[i] = same[0]
-		}
-	}
-	return matches
-}
-
-// keeps returns the addresses that the existing device keeps because w specifies no address of the same IP family.
-func (w *DesiredDevice) keeps(old *model.Device) []netip.Addr {
+// Keeps returns the addresses that the existing device keeps because w specifies no address of the same IP family.
+func (w *DesiredDevice) Keeps(old *model.Device) []netip.Addr {
 	if old == nil || w.Exact {
 		return nil
 	}
@@ -389,14 +369,13 @@ func (t *tx) addDesired(w DesiredDevice, created time.Time) (d model.Device, err
 
 // createDesired creates a device with the name, the addresses and the file of w.
 func (t *tx) createDesired(w DesiredDevice, created time.Time) (model.Device, error) {
+	if err := t.checkKeyUnreserved(w.Key, nil); err != nil && !w.Blocked { // a blocked device is no way in
+		return model.Device{}, err
+	}
 	fields := w.addressCells(nil)
 	fields[fieldName] = []byte(w.Name)
 	fields[fieldCreated] = []byte(model.FormatTime(created))
 	d, err := t.createNewDevice(w.Key, w.Key, fields)
-	// a rule of the same change may refer to the device as it was planned
-	if err == nil && d.ID != model.DeviceID(w.Key) {
-		err = t.Put(refOfDevice(d.ID), fieldRuleID, []byte(model.Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
-	}
 	if err != nil {
 		return d, err
 	}

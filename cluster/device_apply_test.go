@@ -62,6 +62,14 @@ func TestDesired(t *testing.T) {
 			}
 			want = append(want, w)
 		}
+		for _, d := range devices(t, s) { // a device whose key is not wanted gets the key that goes with its name
+			i := slices.IndexFunc(want, func(w DesiredDevice) bool { return w.Name == d.Name })
+			if i >= 0 && !slices.ContainsFunc(want, func(w DesiredDevice) bool { return w.Key == d.Key }) {
+				if _, err := s.Device(want[i].Key); err != nil {
+					want[i].ID = d.ID
+				}
+			}
+		}
 		for { // a device without desired addresses keeps one that another device wants
 			edits := must(PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool)))
 			_, err := s.Evaluate(t.Context(), func(w Writer) error { return w.Apply(t.Context(), Change{Devices: edits}) })

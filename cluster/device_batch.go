@@ -53,6 +53,9 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 	if err := t.checkKeyFree(w.Key); err != nil {
 		return err
 	}
+	if err := t.checkKeyUnreserved(w.Key, nil); err != nil {
+		return err
+	}
 	given := w.Addresses
 	if len(given) > 0 {
 		if err := t.checkAddressesFree(model.Device{Name: w.Name, Addresses: given}); err != nil {

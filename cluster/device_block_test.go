@@ -148,7 +148,7 @@ func TestOtherDevicesLiftNoBlock(t *testing.T) {
 		"another device gets the key":   inTurn(block, adding("own", 1), wantRefused(1, 0)),
 		"the blocked device gets a key": inTurn(block, adding("phone", 0), wantRefused(0, 1), removingPhone),
 		"an earlier device with the key is restored": inTurn(
-			adding("own", 1), rekeying(1, 0), removingOwn, block, restoringOwn, rekeying(0, 2),
+			adding("own", 1), rekeying(1, 0), removingOwn, block, restoringOwn, rekeying(0, 2), unreserving,
 		),
 	} {
 		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")

@@ -43,6 +43,7 @@ func TestDeviceFile(t *testing.T) {
 	check(t, second(s.RekeyDeviceWithFile(ctx, testKey(0), testKey(1), nil, next)))
 	has(s, testKey(1), next)
 	wantErrorIs(t, "SetDeviceFile with the former key", s.SetDeviceFile(ctx, testKey(0), next), model.ErrNotFound)
+	check(t, s.DiscardDevice(ctx, testKey(1)))
 	add(t, s, "again", testKey(0))
 	has(s, testKey(0), model.DeviceFile{})
 }

@@ -232,6 +232,9 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey model.Key) error {
 	if err := t.checkRekey(r, key); err != nil {
 		return err
 	}
+	if err := t.checkKeyUnreserved(key, new(model.DeviceID(r.ID()))); err != nil {
+		return err
+	}
 	fields := map[string][]byte{fieldFile: nil, fieldEarlierFile: nil, fieldClient: nil}
 	if e.Get(fieldKeyInUse) != nil {
 		fields[fieldKeyInUse] = []byte(KeyText(clusterKey))

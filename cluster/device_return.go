@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
 )
 
 // A configuration file is applied again and again, so it can list a key long after somebody has revoked that key. The
@@ -21,7 +22,7 @@ import (
 //	that of a device which was removed by hand      that device, blocked
 //	a replaced key, or blocked                      a new device, blocked
 //
-// An entry with a replaced key adds nothing if it can stand for an existing device; see [FormerKeys.Holders].
+// An entry with a replaced key adds nothing while the device that had the key exists; see [FormerKeys.Holders].
 //
 // Removal records last for UndoTime. So that a file cannot outwait the record, the removal by hand of a device that an
 // applied file has listed also leaves a block, which lasts. No file lifts a block.
@@ -63,14 +64,43 @@ func hasUnlistedKey(r ref, e *entity) bool {
 	return !bytes.Equal(key, r.ID()) && !bytes.Equal(key, e.Value(fieldListedKey)) && e.Elements(fieldIdentity) == nil
 }
 
-// FormerHolder is a device that has had a key before its present key. Several devices can have had one key, because
-// nobody proves that a public key is their own.
+// FormerHolder is a device that has had a key before its present key.
 type FormerHolder struct {
 	ID  model.DeviceID
 	Key model.Key // the present key; zero if the device is removed
-	// Assigned says that an applied file has listed the device with the former key, or that the former key is the first
-	// key of a device that is not self-added.
-	Assigned bool
+}
+
+// formerKeys returns the keys that a device has had before its present key: the replaced keys, the listed key, and the
+// first key, which is usually the ID.
+func formerKeys(d *model.Device, replaced []string, listed []byte) (all []model.Key) {
+	add := func(b []byte) {
+		if len(b) == len(model.Key{}) && model.Key(b) != d.Key && !slices.Contains(all, model.Key(b)) {
+			all = append(all, model.Key(b))
+		}
+	}
+	for _, key := range replaced {
+		add([]byte(key))
+	}
+	add(listed)
+	add(d.ID[:])
+	return all
+}
+
+// errReservedKey does not name the other device, because an ordinary user may get the error.
+var errReservedKey error = fault.Errorf(fault.Exists, "generate another key pair",
+	"this key has been replaced, and stays reserved for its device")
+
+// checkKeyUnreserved returns errReservedKey if a key is a former key of an existing device, other than the given one,
+// which may be nil. Nobody proves that a public key is their own. Without this check, anybody could make a file's entry
+// with the key stand for their device. Concurrent writes can still give a key to two devices.
+func (t *tx) checkKeyUnreserved(key model.Key, device *model.DeviceID) error {
+	t.devices.mu.RLock()
+	defer t.devices.mu.RUnlock()
+	holders := t.devices.reserved[key]
+	if len(holders) == 0 || (device != nil && slices.Contains(holders, *device)) {
+		return nil
+	}
+	return errReservedKey
 }
 
 // Return says what the store remembers of a key that no device has. The zero value stands for an unknown key.
@@ -104,7 +134,7 @@ func (s *Store) FormerKeys() (*FormerKeys, error) {
 			if err != nil {
 				return err
 			}
-			f.addHolder(&d.Device, d.Key, e.Elements(fieldReplacedKeys), e.Value(fieldListedKey))
+			f.addHolder(FormerHolder{d.ID, d.Key}, formerKeys(&d.Device, e.Elements(fieldReplacedKeys), e.Value(fieldListedKey)))
 		}
 		return nil
 	})
@@ -125,27 +155,14 @@ func (s *Store) FormerKeys() (*FormerKeys, error) {
 // change the result.
 func (f *FormerKeys) Holders(former model.Key) []FormerHolder { return f.holders[former] }
 
-// addHolder records the former keys of a device: the replaced keys, the listed key, and the first key, which is usually
-// the ID.
-func (f *FormerKeys) addHolder(d *model.Device, present model.Key, replaced []string, listed []byte) {
-	others := slices.DeleteFunc([]string{string(listed), string(d.ID[:])}, func(key string) bool {
-		return key == string(d.Key[:])
-	})
-	for _, text := range slices.Compact(slices.Sorted(slices.Values(append(others, replaced...)))) {
-		if len(text) != len(model.Key{}) {
-			continue
-		}
-		key := model.Key([]byte(text))
-		f.holders[key] = append(f.holders[key], FormerHolder{
-			ID:       d.ID,
-			Key:      present,
-			Assigned: text == string(listed) || (key == model.Key(d.ID) && !d.IsSelfAdded()),
-		})
+func (f *FormerKeys) addHolder(h FormerHolder, keys []model.Key) {
+	for _, key := range keys {
+		f.holders[key] = append(f.holders[key], h)
 	}
 }
 
 func (f *FormerKeys) addRemoved(d *RemovedDevice) {
-	f.addHolder(&d.Device, model.Key{}, d.state.elements(fieldReplacedKeys), d.state.Fields[fieldListedKey])
+	f.addHolder(FormerHolder{ID: d.ID}, formerKeys(&d.Device, d.state.elements(fieldReplacedKeys), d.state.Fields[fieldListedKey]))
 	if d.byHand {
 		was := d.state.asRemoved(d.ID)
 		f.byHand[keyOrIdentity(&was)] = &was
@@ -245,7 +262,7 @@ func (t *tx) restoreDesired(w DesiredDevice) (model.Device, error) {
 // address of that IP family, and if the address is still free.
 func (t *tx) returningFields(w DesiredDevice) (map[string][]byte, error) {
 	fields := maps.Clone(w.Former.state.Fields)
-	kept := w.keeps(&w.Former.Device)
+	kept := w.Keeps(&w.Former.Device)
 	for field, value := range fields {
 		a, ok := netip.AddrFromSlice(value)
 		if !ok || !isAddressField(field) {

@@ -43,8 +43,9 @@ type deviceTable struct {
 	mu         sync.RWMutex // guards the fields below
 	byKey      *keyed.Set[model.Key, model.DeviceRecord]
 	timestamps *keyed.Set[model.Key, savedTimestamp]
-	defaultMTU int                                 // SettingDeviceMTU; 0: not set
-	standbys   map[model.DeviceID][]model.DeviceID // by their primary, which need not exist
+	defaultMTU int     // SettingDeviceMTU; 0: not set
+	standbys   idIndex // by their primary, which need not exist
+	reserved   idIndex // by their ReservedKeys
 	// devices changed since the sorted slice was built; nil forces a full rebuild
 	changed map[model.Key]bool
 
@@ -54,11 +55,23 @@ type deviceTable struct {
 	sorted  []*model.DeviceRecord // never modified, only replaced
 }
 
+// idIndex lists devices by a key or by an ID.
+type idIndex map[[32]byte][]model.DeviceID
+
+func (x idIndex) remove(at [32]byte, id model.DeviceID) {
+	if rest := filter(x[at], func(other model.DeviceID) bool { return other != id }); len(rest) > 0 {
+		x[at] = rest
+	} else {
+		delete(x, at)
+	}
+}
+
 // init makes the table empty.
 func (x *deviceTable) init() {
 	x.byKey = keyed.NewSet(func(d *model.DeviceRecord) model.Key { return d.Key })
 	x.timestamps = keyed.NewSet(func(t *savedTimestamp) model.Key { return t.device })
-	x.standbys = map[model.DeviceID][]model.DeviceID{}
+	x.standbys = idIndex{}
+	x.reserved = idIndex{}
 	x.rekeyed = map[model.DeviceID]model.Key{}
 	x.sharedKeys = map[model.Key][]*model.DeviceRecord{}
 }
@@ -198,9 +211,9 @@ func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.Devi
 	if old := x.withID(id); old != nil {
 		x.setHolders(old.Key, filter(x.holders(old.Key), func(o *model.DeviceRecord) bool { return o != old }))
 		delete(x.rekeyed, id)
-		x.standbys[old.StandbyFor] = filter(x.standbys[old.StandbyFor], func(o model.DeviceID) bool { return o != id })
-		if len(x.standbys[old.StandbyFor]) == 0 {
-			delete(x.standbys, old.StandbyFor)
+		x.standbys.remove(old.StandbyFor, id)
+		for _, key := range old.ReservedKeys {
+			x.reserved.remove(key, id)
 		}
 		keys = append(keys, old.Key)
 	}
@@ -209,6 +222,9 @@ func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.Devi
 	}
 	if d.IsStandby() {
 		x.standbys[d.StandbyFor] = append(x.standbys[d.StandbyFor], id)
+	}
+	for _, key := range d.ReservedKeys {
+		x.reserved[key] = append(x.reserved[key], id)
 	}
 	if d.Key != model.Key(id) {
 		x.rekeyed[id] = d.Key
@@ -272,6 +288,9 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 		return nil
 	}
 	d := &model.DeviceRecord{Device: claimedDevice(r, e), File: s.devices.sharedFile(e)}
+	if d.Enrolment.Identity == "" { // such a device has a new key after each boot, and a file finds it by its ID
+		d.ReservedKeys = formerKeys(&d.Device, e.Elements(fieldReplacedKeys), e.Value(fieldListedKey))
+	}
 	d.HasUnlistedKey = hasUnlistedKey(r, e)
 	d.HasShortExpiry = isShortExpiry(e, d.Details)
 	if c := e.Get(fieldClockReset); c != nil {

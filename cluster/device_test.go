@@ -172,7 +172,10 @@ func TestRekey(t *testing.T) {
 	wantEqual(t, "RekeyDevice", got, want)
 	pull(t, storeState{b}, storeState{a})
 	wantEqual(t, "the device at another replica", must(b.Device(testKey(1))), want)
+	_, err = b.AddDesiredDevice(ctx, DesiredDevice{Name: "again", Key: testKey(0)})
+	wantErrorIs(t, "AddDesiredDevice with the old key", err, errReservedKey)
 	// The old key, added again, gets new addresses.
+	unreserving(t, a)
 	again := add(t, a, "again", testKey(0))
 	if again.Addresses[0] == got.Addresses[0] || again.Addresses[1] == got.Addresses[1] {
 		t.Errorf("the new device has %v, want none of %v", again.Addresses, got.Addresses)

@@ -69,6 +69,9 @@ func (t *tx) addDevice(
 	if err := t.checkKeyFree(key); err != nil {
 		return model.Device{}, err
 	}
+	if err := t.checkKeyUnreserved(key, nil); err != nil {
+		return model.Device{}, err
+	}
 	fields := map[string][]byte{fieldName: []byte(name), fieldCreated: []byte(model.FormatTime(created))}
 	if psk != nil && *psk != (model.Key{}) {
 		fields[fieldPSK] = psk[:]

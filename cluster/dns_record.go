@@ -89,3 +89,6 @@ func withoutCommonEntries(before, after string) (removed, added string) {
 	}
 	return only(before, after), only(after, before)
 }
+
+// IsDNSRecords reports whether a setting holds the DNS records.
+func IsDNSRecords(setting string) bool { return setting == settingDNSRecords }

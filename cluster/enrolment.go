@@ -26,16 +26,6 @@ const (
 	maxHostName = model.MaxName - 15
 )
 
-// EnrolTerms says what an enrol key allows.
-type EnrolTerms struct {
-	Uses      int        `cbor:"1,keyasint"` // how many devices may enrol
-	Tags      model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
-	Approve   bool       `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
-	Ephemeral bool       `cbor:"-"`          // devices are removed some time after their last session
-	// a machine's identifiers count as its identity; the key is kept after its expiry
-	Stateless bool `cbor:"-"`
-}
-
 func enrolmentOf(e *entity) model.Enrolment {
 	value := e.Value(fieldEnrolment)
 	if len(value) == 0 {

@@ -10,6 +10,16 @@ import (
 	"gatemesh/internal/fault"
 )
 
+// EnrolTerms says what an enrol key allows.
+type EnrolTerms struct {
+	Uses      int        `cbor:"1,keyasint"` // how many devices may enrol
+	Tags      model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
+	Approve   bool       `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
+	Ephemeral bool       `cbor:"-"`          // devices are removed some time after their last session
+	// a machine's identifiers count as its identity; the key is kept after its expiry
+	Stateless bool `cbor:"-"`
+}
+
 // EnrolKeyEdits are the changes of enrol keys in a [Change].
 type EnrolKeyEdits struct {
 	Revoke []model.GrantID
@@ -124,10 +134,16 @@ func leastOf(e *entity, set string, otherwise int64) int64 {
 	return slices.Min(all)
 }
 
-// EnrolKeyChanges returns the differences between the expiries and the terms of two enrol keys.
-func EnrolKeyChanges(was, is Grant) []FieldChange {
+// changedTerms returns the differences between the expiries and the terms of two grants. "was" is zero for a new grant.
+func changedTerms(was, is wireTerms) []FieldChange {
+	expiry := func(w wireTerms) string {
+		if w.Expires == 0 {
+			return ""
+		}
+		return time.UnixMilli(w.Expires).UTC().Format(time.RFC3339)
+	}
 	all := []FieldChange{
-		{"expires", was.Expires.UTC().Format(time.RFC3339), is.Expires.UTC().Format(time.RFC3339)},
+		{"expires", expiry(was), expiry(is)},
 		{"uses", strconv.Itoa(was.Enrol.Uses), strconv.Itoa(is.Enrol.Uses)},
 		{"tags", string(was.Enrol.Tags), string(is.Enrol.Tags)},
 		{"approve", strconv.FormatBool(was.Enrol.Approve), strconv.FormatBool(is.Enrol.Approve)},
@@ -135,10 +151,4 @@ func EnrolKeyChanges(was, is Grant) []FieldChange {
 		{"stateless", strconv.FormatBool(was.Enrol.Stateless), strconv.FormatBool(is.Enrol.Stateless)},
 	}
 	return slices.DeleteFunc(all, func(c FieldChange) bool { return c.Before == c.After })
-}
-
-// changedTerms returns EnrolKeyChanges for two stored forms.
-func changedTerms(was, is wireTerms) []FieldChange {
-	grant := func(w wireTerms) Grant { return Grant{Expires: time.UnixMilli(w.Expires), Enrol: w.Enrol} }
-	return EnrolKeyChanges(grant(was), grant(is))
 }

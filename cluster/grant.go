@@ -365,7 +365,7 @@ func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) 
 	case !alive:
 		return "revoke", nil
 	case !was.Alive():
-		changes = append(changes, FieldChange{"expires", "", time.UnixMilli(w.Expires).UTC().Format(time.RFC3339)})
+		changes = append(changes, changedTerms(wireTerms{}, w)...)
 		if device := w.Details[DetailDeviceName]; login && device != "" {
 			changes = append(changes, FieldChange{DetailDeviceName, "", brief(device)})
 		}

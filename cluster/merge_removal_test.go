@@ -138,7 +138,7 @@ func TestComebackAfterEarlierChanges(t *testing.T) {
 func TestFileBringsNoReplacedKeyBack(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	inTurn(adding("phone", 0), rekeying(0, 1), rekeying(1, 2))(t, s)
-	edits := must(PlanDevices([]model.Device{must(s.Device(testKey(2)))}, []DesiredDevice{{Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
+	edits := must(PlanDevices([]model.Device{must(s.Device(testKey(2)))}, []DesiredDevice{{ID: must(s.Device(testKey(2))).ID, Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
 	wantErrorText(t, "Apply with the first key", s.Apply(t.Context(), Change{Devices: edits}), "has been replaced")
 	rekeying(2, 0)(t, s)
 	wantEqual(t, "state after RekeyDevice to the first key", mergedState(t, s), "phone key0 []")

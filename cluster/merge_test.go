@@ -71,6 +71,13 @@ func rekeying(from, to int) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) { check(t, second(s.RekeyDevice(t.Context(), testKey(from), testKey(to)))) }
 }
 
+// unreserving lets any device get the replaced keys, as the other side of a split can.
+func unreserving(_ *testing.T, s *Store) {
+	s.devices.mu.Lock()
+	defer s.devices.mu.Unlock()
+	clear(s.devices.reserved)
+}
+
 func adding(name string, key int) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) { add(t, s, name, testKey(key)) }
 }

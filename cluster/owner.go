@@ -99,10 +99,13 @@ func (s *Store) Owner(id string) (o Owner, err error) {
 }
 
 // Owners returns all owner records, including those of removed users.
-func (s *Store) Owners() (all []Owner, err error) {
-	err = s.View(func(txn snapshot) error {
-		return crdt.EachOf(txn, kindOwner, func(_ []byte, e *entity) error {
-			o, err := ownerOf(txn, e)
+func (s *Store) Owners() ([]Owner, error) { return s.State().Owners() }
+
+// Owners is like [Store.Owners].
+func (v *State) Owners() (all []Owner, err error) {
+	err = v.store.View(func(txn snapshot) error {
+		return v.each(txn, kindOwner, func(_ []byte, e *entity) error {
+			o, err := ownerOf(v.writes.Over(txn), e)
 			if o.ID != "" {
 				all = append(all, o)
 			}

@@ -109,7 +109,7 @@ func joinPrefixes(all []netip.Prefix, separator string) string {
 }
 
 // Pool returns the pool with every prefix that it has ever had, or an error that wraps ErrNoPool.
-func (s *Store) Pool() (Pool, error) { return s.config.Load().pool() }
+func (s *configReader) Pool() (Pool, error) { return s.config.Load().pool() }
 
 func (c *configSnapshot) pool() (Pool, error) {
 	ula, _ := c.setting(settingULA)

@@ -181,12 +181,20 @@ const (
 	settingDefaultNetworks = "default-networks"
 )
 
+// RuleDefaultOf returns the field of [model.Defaults] that a setting holds: "devices", "networks", or "" for none.
+func RuleDefaultOf(setting string) string {
+	if !isDefault(setting) {
+		return ""
+	}
+	return strings.TrimPrefix(setting, "default-")
+}
+
 func isDefault(setting string) bool {
 	return setting == settingDefaultDevices || setting == settingDefaultNetworks
 }
 
 // Defaults returns the defaults of [Store.Rulebook], without reading the rules.
-func (s *Store) Defaults() model.Defaults { return must(readDefaults(s.config.Load())) }
+func (s *configReader) Defaults() model.Defaults { return must(readDefaults(s.config.Load())) }
 
 // DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule
 // or a default has been written.

@@ -25,6 +25,7 @@ func TestRuleIDStaysWithItsDevice(t *testing.T) {
 	if d := must(s.Device(testKey(1))); d.RuleID != id {
 		t.Errorf("the device has the ID %q, want %q", d.RuleID, id)
 	}
+	unreserving(t, s)
 	if d := add(t, s, "anna", testKey(0)); d.RuleID != "" {
 		t.Errorf("a new device with the old name and key has the ID %q, want none", d.RuleID)
 	}

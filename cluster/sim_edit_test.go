@@ -49,7 +49,7 @@ func (w *world) edit(g *testGateway) {
 	var exists *ExistsError
 	switch {
 	case errors.Is(err, model.ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey),
-		errors.Is(err, errReplacedKey), errors.Is(err, ErrBlocked):
+		errors.Is(err, errReplacedKey), errors.Is(err, ErrBlocked), errors.Is(err, errReservedKey):
 		return
 	case err != nil:
 		w.fail("unexpected error: %v", err)

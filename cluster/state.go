@@ -47,6 +47,24 @@ func (v *State) Device(key model.Key) (model.Device, error) {
 	return *d, nil
 }
 
+// DevicesCalled returns the devices with a name. There are several only after concurrent writes.
+func (v *State) DevicesCalled(name string) (all []model.Device, err error) {
+	if len(name) > model.MaxName {
+		return nil, nil
+	}
+	var keys []model.Key
+	err = v.store.View(func(txn snapshot) (err error) {
+		keys, err = keysAt(v.writes.Over(txn), nameKey(name))
+		return err
+	})
+	for _, key := range keys {
+		if d, err := v.Device(key); err == nil { // else it was removed meanwhile
+			all = append(all, d)
+		}
+	}
+	return all, err
+}
+
 // HasDeviceIn reports whether a device has an address in a prefix.
 func (v *State) HasDeviceIn(prefix netip.Prefix) (found bool, err error) {
 	for _, d := range v.devices {

@@ -292,6 +292,7 @@ type tx struct {
 	*crdt.Tx
 	config           *configSnapshot         // as published when the transaction began
 	branches         *branchTable            // as committed; nil: unknown
+	devices          *deviceTable            // as committed
 	named            *namedPrefixes          // as committed; nil if unknown
 	allocated        map[netip.Addr]struct{} // addresses allocated so far; may be nil
 	reserved         map[netip.Addr]struct{} // addresses that must not be allocated; read-only
@@ -307,7 +308,13 @@ type tx struct {
 
 // newTx extends a transaction of package crdt.
 func (s *Store) newTx(t *crdt.Tx) *tx {
-	return &tx{Tx: t, config: s.config.Load(), branches: s.branches.table.Load(), named: s.ruleIndex.named.Load()}
+	return &tx{
+		Tx:       t,
+		config:   s.config.Load(),
+		branches: s.branches.table.Load(),
+		devices:  &s.devices,
+		named:    s.ruleIndex.named.Load(),
+	}
 }
 
 // adapt returns run in the form that package crdt calls.

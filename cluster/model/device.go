@@ -94,6 +94,7 @@ type DeviceRecord struct {
 	ClockReset    uint64      // see Received.Reset
 	NetworksSince uint64      // hybrid time at which Networks was written; for a standby, StandbyFor
 	Pairing       uint16      // changes, except by chance, whenever StandbyFor is written
+	ReservedKeys  []Key       // its former keys, unless it makes its own keys
 
 	HasUnlistedKey bool // the key is not the first, the device has no identity, and no applied file has listed the key
 	HasShortExpiry bool // the expiry was less than ExpiryWarning away when it was set

@@ -404,3 +404,13 @@ type DirectoryTest struct {
 	Directory Directory `json:"directory"`
 	Person    string    `json:"person,omitempty"` // name to look up by LDAP, to show groups and role
 }
+
+// ConfigUser is a local user in a [Config]. A new user needs either Password or InitialPassword. An export has neither.
+type ConfigUser struct {
+	Name            string   `json:"name" toml:"name" required:"true"`
+	Role            string   `json:"role,omitempty" toml:"role,omitempty" default:"user" help:"default: user"` // one of Roles
+	Enabled         *bool    `json:"enabled,omitempty" toml:"enabled,omitempty" omitted:"kept" help:"false ends the user's logins and disables the user's devices"`
+	Groups          []string `json:"groups,omitzero" toml:"groups,omitzero" help:"local groups, which rules select with group:NAME; a group exists while it has a member"`
+	Password        string   `json:"password,omitempty" toml:"password,omitempty" reference:"line" help:"replaces any other password, even one that the user has chosen"`
+	InitialPassword string   `json:"initial_password,omitempty" toml:"initial-password,omitempty" reference:"line" help:"used only when the user is added"`
+}

@@ -183,6 +183,25 @@ type ReceiverChange struct {
 	Severity    *string   `json:"severity,omitempty"`
 }
 
+// ConfigReceiver is a [NewReceiver] in a [Config]. An empty value clears a field. An export omits Secret, Key,
+// and a URL that has more than a scheme and a host.
+type ConfigReceiver struct {
+	Name string `json:"name" toml:"name" required:"true"`
+	// one of ReceiverKinds
+	Kind        *string  `json:"kind,omitempty" toml:"kind,omitempty" omitted:"kept" help:"required for a new receiver"`
+	URL         *string  `json:"url,omitempty" toml:"url,omitempty" omitted:"kept" reference:"line" help:"the server's URL; a URL with a path counts as a secret"`
+	User        *string  `json:"user,omitempty" toml:"user,omitempty" help:"user name for logging in to the server"`
+	Secret      *string  `json:"secret,omitempty" toml:"secret,omitempty" reference:"line" help:"password, key or token"`
+	CA          *string  `json:"ca,omitempty" toml:"ca,multiline,omitempty" omitted:"refused" multiline:"true" reference:"text" help:"CA of the server's certificate, in PEM"`
+	Certificate *string  `json:"certificate,omitempty" toml:"certificate,multiline,omitempty" omitted:"refused" multiline:"true" reference:"text" help:"client certificate, in PEM"`
+	Key         *string  `json:"key,omitempty" toml:"key,multiline,omitempty" multiline:"true" reference:"text" help:"private key of the client certificate, in PEM"`
+	Framing     *string  `json:"framing,omitempty" toml:"framing,omitempty" help:"for syslog over TCP or TLS"`
+	From        *string  `json:"from,omitempty" toml:"from,omitempty" help:"sender of e-mail"`
+	To          []string `json:"to,omitzero" toml:"to,omitzero" help:"recipients of e-mail"`
+	Categories  []string `json:"categories,omitzero" toml:"categories,omitzero" help:"categories of alerts to send; empty: all"`
+	Severity    *string  `json:"severity,omitempty" toml:"severity,omitempty" default:"warning" help:"minimum severity to send; default: warning"`
+}
+
 // ReceiverTest selects the receivers of a test message.
 type ReceiverTest struct {
 	Receiver string `json:"receiver,omitempty" arg:"[RECEIVER]"` // "": all

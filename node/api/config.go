@@ -49,6 +49,14 @@ type Config struct {
 	DNSRecords []NewDNSRecord `json:"dns_records,omitzero"`
 }
 
+// The types of the sections are also the tables of the configuration file, and partial descriptions in the sense of
+// package patch. These tags say more about a field:
+//
+//	help, required  go into the file's JSON Schema
+//	reference       a secret; the command line resolves file:PATH and the like, and a gateway takes the value literally
+//	default         the value to which an omission resets the field, unless that is zero
+//	omitted         "kept": an omission is no difference; "refused": the field is a protection
+
 // ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that
 // Config.
 type ConfigRules struct {
@@ -70,6 +78,8 @@ type ConfigRule struct {
 type ConfigDevice struct {
 	Name string `json:"name" toml:"name" required:"true"`
 	Key  string `json:"key" toml:"key" help:"WireGuard public key"`
+	// ID finds the device whatever its name and key have become. An unknown ID is ignored.
+	ID string `json:"id,omitempty" toml:"id,omitempty" help:"written by an export; finds the device after a change of its name or key; delete it in a copy of the entry"`
 	// if empty, the device keeps its addresses or is allocated new ones
 	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"`
 	// Exact means that the device has exactly the listed Addresses, however many of them are IPv4 or IPv6.

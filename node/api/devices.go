@@ -576,3 +576,26 @@ type DeviceEnrolment struct {
 	// then changes whenever the machine has lost its state.
 	Identity string `json:"identity,omitempty"`
 }
+
+// ConfigEnrolKey is an enrol key in a [Config]. A new key needs Secret and Expires.
+type ConfigEnrolKey struct {
+	Name string `json:"name" toml:"name" required:"true"` // identifies the key
+	// Secret is never exported, because the cluster stores only its hash. It may also be the whole key, gme1-….
+	Secret    string   `json:"secret,omitempty" toml:"secret,omitempty" reference:"line" help:"26 to 64 random characters; another secret revokes the key and adds a new key"`
+	Expires   string   `json:"expires,omitempty" toml:"expires,omitempty" omitted:"kept"` // when the key stops working, in RFC 3339
+	Uses      *int     `json:"uses,omitempty" toml:"uses,omitempty" default:"1" help:"number of devices that may enrol, including those that have enrolled; default: 1"`
+	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags for the devices that enrol"`
+	Approve   *bool    `json:"approve,omitempty" toml:"approve,omitempty" omitted:"refused" help:"each device waits for approval"`
+	Ephemeral *bool    `json:"ephemeral,omitempty" toml:"ephemeral,omitempty" omitted:"refused" help:"each device is removed 30 minutes after its last session"`
+	Stateless *bool    `json:"stateless,omitempty" toml:"stateless,omitempty" help:"recognize machines without a disk or TPM by their serial number or MAC address"`
+}
+
+// PrintEnrolKey returns the text that devices need for an existing key, given the key's secret. It stores nothing.
+var PrintEnrolKey = op[EnrolKeySecret, MintedEnrolKey]("POST /v1/enrol-keys/{ref}/text",
+	admins, "Get the text of an enrol key from its secret")
+
+// EnrolKeySecret is the input of [PrintEnrolKey].
+type EnrolKeySecret struct {
+	Secret    string   `json:"secret" required:"true"` // as ConfigEnrolKey.Secret
+	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"`
+}

@@ -97,6 +97,21 @@ type NetworkChange struct {
 	SyntheticPrefix *string         `json:"synthetic_prefix,omitempty" flag:"synthetic-prefix PREFIX" help:"addresses that devices get for the domains, or auto to choose a free prefix" empty:"auto"`
 }
 
+// ConfigNetwork is a [NewNetwork] in a [Config]. A new network needs Via, and either Prefixes or Domains.
+type ConfigNetwork struct {
+	Name     string         `json:"name" toml:"name" required:"true"`
+	Prefixes []netip.Prefix `json:"prefixes" toml:"prefixes,omitempty" omitted:"kept" help:"address ranges, such as 10.1.0.0/16"`
+	Via      []string       `json:"via" toml:"via" omitted:"kept" help:"gateways that reach the network"`
+	Probe    *string        `json:"probe,omitempty" toml:"probe,omitempty" help:"host that the gateways check by ping, or by TCP with a port"`
+	Routed   *bool          `json:"routed,omitempty" toml:"routed,omitempty" omitted:"refused" help:"do not masquerade the addresses of devices"`
+
+	NATAddresses []string `json:"nat_addresses,omitzero" toml:"nat-addresses,omitempty" help:"virtual addresses to translate to, so that connections survive the failure of a gateway"`
+
+	Domains         []string       `json:"domains,omitzero" toml:"domains,omitempty" omitted:"kept" help:"names that make up the network, instead of prefixes, such as *.crm.example.org"`
+	ResolvesTo      []netip.Prefix `json:"resolves_to,omitzero" toml:"resolves-to,omitempty" omitted:"refused" help:"the only addresses that the domains may lead to; an empty list stands for the internet"`
+	SyntheticPrefix string         `json:"synthetic_prefix,omitempty" toml:"synthetic-prefix,omitempty" omitted:"kept" help:"addresses that devices get for the domains; if omitted, the cluster chooses them once"`
+}
+
 // DNS is the state of the in-tunnel and public name servers, as this gateway sees it.
 type DNS struct {
 	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel, also for the names of devices

@@ -37,7 +37,6 @@ func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 type EnrolKeyPlan struct {
 	cluster.EnrolKeyEdits // the keys in Add lack their parent; see SetParents
 
-	Changes  []api.ConfigChange
 	Removed  []string // names
 	Warnings []string
 }
@@ -88,7 +87,6 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 		if omitted[g.Name] != nil && !merge {
 			plan.Revoke = append(plan.Revoke, g.ID)
 			plan.Removed = append(plan.Removed, g.Name)
-			plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "enrol key " + g.Name})
 		}
 	}
 	if len(all)+len(plan.Add)-len(plan.Revoke) > max(maxEnrolKeys, len(all)) {
@@ -118,14 +116,11 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		return err
 	}
 	g.FromFile = g.FromFile || w.Secret != ""
-	change := api.ConfigChange{What: api.Changed, Object: "enrol key " + w.Name}
-	for _, f := range cluster.EnrolKeyChanges(old, g) {
-		change.Fields = append(change.Fields, api.FieldChangeText(f.Field, f.Before, f.After))
-	}
+	differs := g.Enrol != old.Enrol || g.Expires.Unix() != old.Expires.Unix()
 	switch {
-	case kept >= 0 && old.Void && len(change.Fields) > 0:
+	case kept >= 0 && old.Void && differs:
 		return fault.Errorf(fault.Invalid, "give it a new secret", "it is suspended, and cannot be changed")
-	case kept >= 0 && (len(change.Fields) > 0 || g.FromFile != old.FromFile):
+	case kept >= 0 && (differs || g.FromFile != old.FromFile):
 		plan.Change = append(plan.Change, g)
 	case kept >= 0:
 		if m.enrolKey(old).State == api.TokenSuspended {
@@ -148,21 +143,13 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 			Created: created,
 			Expires: g.Expires,
 			Enrol:   g.Enrol,
+
+			GrantState: cluster.GrantState{Role: api.RoleAdmin}, // no other role applies a document
 		})
 	}
-	replaced := slices.DeleteFunc(slices.Clone(named), matches)
-	for _, g := range replaced {
+	for _, g := range slices.DeleteFunc(slices.Clone(named), matches) {
 		plan.Revoke = append(plan.Revoke, g.ID)
 	}
-	if len(named) == 0 {
-		change.What = api.Added
-		change.Fields = nil
-	} else if len(replaced) > 0 {
-		change.Fields = append(change.Fields, "secret")
-	} else if len(change.Fields) == 0 {
-		return nil
-	}
-	plan.Changes = append(plan.Changes, change)
 	return nil
 }
 

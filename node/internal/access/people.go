@@ -14,8 +14,11 @@ import (
 
 // People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are
 // logged in.
-func (m *Manager) People() (model.People, error) {
-	people, err := m.store.People()
+func (m *Manager) People() (model.People, error) { return m.PeopleIn(m.store.State()) }
+
+// PeopleIn is like People, for a state that may be the outcome of a change.
+func (m *Manager) PeopleIn(state *cluster.State) (model.People, error) {
+	people, err := state.People()
 	if err != nil {
 		return nil, err
 	}

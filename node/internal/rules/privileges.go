@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -223,6 +224,9 @@ func (t NameTrust) Check(d model.Device) error {
 	if d.NamedBy <= t.Least || isNamed || t.listed[d.Name] == model.KeyString(d.Key) {
 		return nil
 	}
+	if d.Enrolment.Identity != "" && t.listed[d.Name] == model.KeyString(d.ID) {
+		return nil
+	}
 	by := "an operator or the device's owner"
 	if d.NamedBy == cluster.NamedByDevice {
 		by = "the device itself"
@@ -236,7 +240,7 @@ func (t NameTrust) Check(d model.Device) error {
 func TrustOfDocument(c *Compiled, document api.Config) NameTrust {
 	t := NameTrust{Least: cluster.NamedByAdmin, Named: c.NamedEnds(), listed: map[string]string{}}
 	for _, d := range document.Devices {
-		t.listed[d.Name] = d.Key
+		t.listed[d.Name] = cmp.Or(d.Identity, d.Key)
 	}
 	return t
 }

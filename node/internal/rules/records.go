@@ -158,20 +158,6 @@ func (p *RecordPlan) CheckLimits() error {
 	return nil
 }
 
-// Describe returns the changes of a plan, and separately the records that it removes.
-func (p *RecordPlan) Describe() (changes []api.ConfigChange, removed []string) {
-	for _, r := range p.Change.Add {
-		r.Target.Device = "" // print the name that the file uses
-		changes = append(changes, api.ConfigChange{What: api.Added, Object: RecordObject(r.Name, r.Target.String())})
-	}
-	for _, r := range p.Change.Remove {
-		target := p.Compiled.Text(r.Target)
-		removed = append(removed, r.Name+" for "+target)
-		changes = append(changes, api.ConfigChange{What: api.Removed, Object: RecordObject(r.Name, target)})
-	}
-	return changes, removed
-}
-
 // RecordObject names a record in a list of changes.
 func RecordObject(name, target string) string { return "DNS record " + name + " for " + target }
 

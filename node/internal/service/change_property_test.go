@@ -41,6 +41,13 @@ func TestCommandAndFileAgree(t *testing.T) {
 		networkEdit("lan", "10.99.0.0/24", masqueraded),
 		networkEdit("lan", "10.99.0.0/23", routed),
 	}))
+	// few give domains to a network that has prefixes, or the reverse
+	noError(t, agrees.run(t, []pairedEdit{
+		networkEdit("lan", "10.99.0.0/24", masqueraded),
+		domainsEdit("lan", []string{"a.example"}, false),
+		domainsEdit("crm", []string{"b.example"}, true),
+		networkEdit("crm", "10.98.0.0/24", masqueraded),
+	}))
 	// and few give a branch a standby router
 	noError(t, agrees.run(t, []pairedEdit{
 		deviceEdit("d1", `"standby_for":"d0","probe":"10.20.0.1"`),
@@ -51,7 +58,9 @@ func TestCommandAndFileAgree(t *testing.T) {
 		deviceEdit("d0", `"networks":["10.21.0.0/24"]`),
 		deviceEdit("d1", `"networks":["10.20.0.0/24"]`),
 		deviceEdit("d0", `"enabled":false`),
+		deviceEdit("d2", `"networks":["10.22.0.0/24"]`),
 		deviceEdit("d1", `"standby_for":""`),
+		deviceEdit("d2", `"standby_for":"d0","probe":"10.20.0.1"`),
 	}))
 	agrees.check(t, rapid.SliceOfN(pairedEdits(), 30, 60), 3)
 }
@@ -183,7 +192,7 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		case "network":
 			return networkEdit(oneOf("lan", "dmz"), oneOf("10.99.0.0/24", "10.99.0.0/23", "203.0.113.0/24", "198.18.0.0/24"), flag())
 		case "domains":
-			return domainsEdit(oneOf("crm", "pay"), list("*.a.example", "a.example *.a.example", "b.example"), flag())
+			return domainsEdit(oneOf("crm", "pay", "lan"), list("*.a.example", "a.example *.a.example", "b.example"), flag())
 		case "rule":
 			return ruleEdit(api.NewRule{
 				From:    oneOf(sources...),
@@ -196,7 +205,8 @@ func pairedEdits() *rapid.Generator[pairedEdit] {
 		case "device":
 			return deviceEdit(oneOf(editedDevices...), oneOf(
 				`"tags":["a"]`, `"tags":["a","b"]`, `"tags":[]`, `"owner":{"name":"u0"}`, `"owner":{"name":"u1"}`,
-				`"networks":["10.20.0.0/24"]`, `"networks":[]`, `"enabled":false`, `"note":"n"`, `"standby_for":""`))
+				`"networks":["10.20.0.0/24"]`, `"networks":[]`, `"enabled":false`, `"note":"n"`, `"standby_for":""`,
+				`"standby_for":"d0","probe":"10.20.0.1"`))
 		case "user":
 			c := api.UserChange{Disabled: new(flag())}
 			if flag() {

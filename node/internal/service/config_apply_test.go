@@ -143,10 +143,11 @@ func TestConfigUsers(t *testing.T) {
 		must(s.ConfigFile.ApplyConfig(ctx, file(`"enabled":false`, `"enabled":true`)))
 		s.wantEnabled("") // without the background work
 		applyTwice(ctx, t, s, file(`"enabled":false`, `"enabled":true`), "")
-		applyTwice(ctx, t, s, document(t, `"merge":true,"users":[{"name":"ben","enabled":true}]`), "changed user ben enabled: false → true")
+		applyTwice(ctx, t, s, document(t, `"merge":true,"users":[{"name":"ben","enabled":true}]`),
+			"changed device laptop enabled: false → true; changed user ben enabled: false → true")
 		s.wantEnabled("laptop")
 		must(s.Accounts.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
-		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":false`), "changed device laptop enabled: true → false; changed user ben enabled: false → true")
+		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":false`), "changed device laptop restrictions: owner → disabled; changed user ben enabled: false → true")
 		s.wantEnabled("")
 		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":true`), "changed device laptop enabled: false → true")
 
@@ -167,7 +168,7 @@ func TestConfigUsers(t *testing.T) {
 		applyTwice(ctx, t, s, document(t, `"remove":true,"users":[%s],
 			"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}],
 			"rules":{"defaults":{"networks":"deny"}}`, anna, key),
-			"removed user ben; "+removedRules(must(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
+			"changed device laptop enabled: true → false; removed user ben; "+removedRules(must(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
 		s.wantEnabled("")
 	})
 }
@@ -274,7 +275,8 @@ func TestConfigReceivers(t *testing.T) {
 		receiver := func(fields string) api.ConfigApply {
 			return document(t, `"merge":true,"receivers":[{"name":"hook",%s}]`, fields)
 		}
-		applyTwice(ctx, t, s, receiver(`"kind":"webhook","url":"https://a.example/hush","secret":"hush"`), "added receiver hook")
+		applyTwice(ctx, t, s, receiver(`"kind":"webhook","url":"https://a.example/hush","secret":"hush"`),
+			"added receiver hook server: none → https://a.example, kind: none → webhook, url, secret")
 		applyTwice(ctx, t, s, receiver(`"severity":"critical"`), "changed receiver hook severity: warning → critical")
 		applyRefused(ctx, t, s, receiver(`"url":"https://b.example/hush"`), "for another server")
 		applyRefused(ctx, t, s, receiver(`"url":"https://a.example/other"`), "for another server")
@@ -310,7 +312,8 @@ func TestConfigEnrolKeys(t *testing.T) {
 		applyRefused(ctx, t, s, file("", expires), "has no secret")
 		applyRefused(ctx, t, s, file("hush", expires), "26 to 64")
 		applyRefused(ctx, t, s, file(first, `"uses":2`), "needs an expiry")
-		applyTwice(ctx, t, s, file(first, expires), "added enrol key kiosks")
+		applyTwice(ctx, t, s, file(first, expires),
+			"added enrol key kiosks role: none → admin, expires: none → 2001-01-01T00:00:00Z, uses: 0 → 1")
 		wantRefusal(t, errorOf(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second})), "not the secret")
 		key := printed(first)
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenUsed)
@@ -322,7 +325,8 @@ func TestConfigEnrolKeys(t *testing.T) {
 			t.Errorf("the audit log lacks the change: %s", audit)
 		}
 
-		applyTwice(ctx, t, s, file(second, expires), "changed enrol key kiosks secret")
+		applyTwice(ctx, t, s, file(second, expires), "removed enrol key kiosks; "+
+			"added enrol key kiosks role: none → admin, expires: none → 2001-01-01T00:00:00Z, uses: 0 → 2, approve: false → true")
 		wantEnrolment(t, s, key, control.KeyUnknown, api.TokenOpen)
 		wantEnrolment(t, s, printed(second), control.DevicePending, api.TokenOpen)
 		noError(t, s.Enrolment.RevokeEnrolKey(ctx, "kiosks"))
@@ -360,7 +364,7 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 		}
 		listed := must(s.store.FindDevice("listed"))
 		applyTwice(ctx, t, s, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, model.KeyString(listed.Key)),
-			"changed device listed enabled: true → false")
+			"changed device listed restrictions: unapproved → disabled,unapproved")
 		export := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
 		must(s.Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"listed", "exported"}, Approve: true}))
 		want("listed", false)

@@ -200,9 +200,10 @@ func checkReported(a, b api.Config, diff []api.ConfigChange) error {
 	for _, name := range differing(was, is) {
 		// A diff may spell the source of a rule differently, and lists a renamed device under its present name.
 		_, destination, isRule := strings.Cut(name, " to ")
+		renames := func(field string) bool { return strings.HasSuffix(field, "→ "+strings.TrimPrefix(name, "device ")) }
 		reports := func(c api.ConfigChange) bool {
 			return c.Object == name || (isRule && strings.Contains(c.Object, " to "+destination)) ||
-				(len(c.Fields) > 0 && strings.HasSuffix(c.Fields[0], "→ "+strings.TrimPrefix(name, "device ")))
+				slices.ContainsFunc(c.Fields, renames)
 		}
 		if !slices.ContainsFunc(diff, reports) {
 			return fmt.Errorf("%s was %s and is %s, but the diff is %v", name, was[name], is[name], diff)

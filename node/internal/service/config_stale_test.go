@@ -58,7 +58,11 @@ func TestStaleEntryHoldsUpNoRevocation(t *testing.T) {
 				renewed := devices[slices.IndexFunc(devices, func(d *model.DeviceRecord) bool { return d.ID == id })]
 				file.Config.Devices = slices.DeleteFunc(file.Config.Devices, func(d api.ConfigDevice) bool { return d.Name == "stolen" })
 				file.Config.Devices[0].Note = new("from the file")
-				for _, file.DryRun = range []bool{true, false, false} {
+				for i, dryRun := range []bool{true, false, false} {
+					file.DryRun = dryRun
+					if i == 2 { // as in an export of 0.1.0
+						file.Config.Devices[0].ID = ""
+					}
 					out, err := s.ConfigFile.ApplyConfig(s.admin, file)
 					noError(t, err)
 					wantUnresolved(t, out, "device "+name, "keeps its keys")
@@ -124,13 +128,13 @@ func TestStaleEntryGivesNothingToWhoeverHadItsKey(t *testing.T) {
 	})
 }
 
-func TestFormerKeyBesideThePresentKeyIsBlocked(t *testing.T) {
+func TestFormerKeyBesideThePresentKeyIsIgnored(t *testing.T) {
 	withStaff(t, func(t *testing.T, s staffed) {
 		former := s.give("pc").ID
 		noError(t, s.renew(s.ursula, "pc"))
 		out := s.apply(`"merge":true,"devices":[{"name":"old","key":%q},{"name":"pc","key":%q}]`,
 			former, model.KeyString(s.find("pc").Key))
-		wantLeftDisabled(t, out, "device old")
+		wantUnresolved(t, out, "device old", "is ignored")
 		s.wantEnabled("pc")
 	})
 }
@@ -149,40 +153,69 @@ func (s staffed) wantTags(name string, want model.Tags) {
 	}
 }
 
-// Once a key has been replaced, anybody can give it to their own device. The entry stays with the first device.
-func TestStaleEntryIgnoresLaterHolderOfItsKey(t *testing.T) {
-	t.Parallel()
-	for name, take := range map[string]func(s staffed, key string){
-		"added": func(s staffed, key string) { s.addUrsulas("mine", key) },
-		"added and renewed": func(s staffed, key string) {
-			noError(s.t, s.renew(s.ursula, s.addUrsulas("mine", key)))
-		},
-		"by an invitation": func(s staffed, key string) { s.renewTo(s.renewingGuest("z-own"), "z-own", key) },
-		"by an invitation, and renewed": func(s staffed, key string) {
-			guest := s.renewingGuest("z-own")
-			s.renewTo(guest, "z-own", key)
-			noError(s.t, s.renew(guest, "z-own"))
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withStaff(t, func(t *testing.T, s staffed) {
-				former := s.give("server", "admins").ID
-				s.give("z-own")
-				file := s.appliedExport()
-				must(s.Fleet.RekeyDevice(s.admin, "server", api.NewKey{PublicKey: newPublicKey()}))
-				want := model.KeyString(s.find("server").Key)
-				take(s, former)
-				for range 2 {
-					wantUnresolved(t, must(s.ConfigFile.ApplyConfig(s.admin, file)), "device server", "keeps its keys")
-				}
-				s.wantEnabled("server z-own")
-				s.wantTags("z-own", "")
-				if got := model.KeyString(s.find("server").Key); got != want {
-					t.Errorf("the server has the key %s, want %s", got, want)
-				}
-			})
-		})
-	}
+// Once a key has been replaced, nobody can give it to another device, so an entry with the key stays with its device.
+func TestReplacedKeyIsReserved(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		former := s.give("server", "admins").ID
+		s.give("pc")
+		must(s.Fleet.RekeyDevice(s.admin, "server", api.NewKey{PublicKey: newPublicKey()}))
+		keys := newKeys()
+		keys.PublicKey = former
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "other", PublicKey: former}}}
+		for way, err := range map[string]error{
+			"a user's device": errorOf(s.Fleet.AddOwnDevice(s.ursula, api.NewOwnDevice{Name: "mine", PublicKey: former})),
+			"an invitation":   errorOf(s.Fleet.RenewOwnDevice(s.renewingGuest("pc"), "pc", keys)),
+			"a new device":    errorOf(s.Fleet.AddDevice(s.admin, api.NewDevice{Name: "other", PublicKey: former})),
+			"a batch":         errorOf(s.Fleet.PlanDevices(s.admin, batch)),
+			"a new key":       errorOf(s.Fleet.RekeyDevice(s.admin, "pc", api.NewKey{PublicKey: former})),
+		} {
+			if !refused(err, "stays reserved") {
+				t.Errorf("%s with a replaced key: got the error %v, want that the key is reserved", way, err)
+			}
+		}
+		must(s.Fleet.RekeyDevice(s.admin, "server", api.NewKey{PublicKey: former}))
+	})
+}
+
+func TestEntryFindsItsDeviceByID(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		s.give("pc")
+		id := s.find("pc").ID
+		file := s.appliedExport()
+		entry := &file.Config.Devices[0]
+		entry.Name = "laptop"
+		entry.Key = newPublicKey()
+		must(s.ConfigFile.ApplyConfig(s.admin, file))
+		if d := s.find("laptop"); d.ID != id || model.KeyString(d.Key) != entry.Key {
+			t.Errorf("after a new name and key the device is %+v, want the former ID and the key %s", d, entry.Key)
+		}
+		file.Config.Devices = append(file.Config.Devices, api.ConfigDevice{Name: "copy", Key: newPublicKey(), ID: entry.ID})
+		wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(s.admin, file)), "have the same id")
+	})
+}
+
+// The two sides of a split have given one key to two devices, and both have replaced it.
+func TestAmbiguousEntryOnlyDisables(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		key := s.give("a").ID
+		must(s.Fleet.RekeyDevice(s.admin, "a", api.NewKey{PublicKey: newPublicKey()}))
+		removed := s.find("a").Key
+		noError(t, s.store.RemoveDevices(s.admin, []model.Key{removed})) // so that its keys are not reserved for a while
+		s.give("b")
+		for _, next := range []string{key, newPublicKey()} {
+			must(s.Fleet.RekeyDevice(s.admin, "b", api.NewKey{PublicKey: next}))
+		}
+		must(s.Fleet.RestoreDevice(s.admin, "a"))
+		s.give("stolen")
+
+		const file = `"remove":true,"all_devices":true,"devices":[{"name":"server","key":%q,"tags":["admins"]%s}]`
+		wantUnresolved(t, s.apply(file, key, ""), "device server", "may stand for a, b")
+		s.wantEnabled("a b")
+		s.wantTags("a", "")
+		s.wantTags("b", "")
+		s.apply(file, key, `,"enabled":false`)
+		s.wantEnabled("")
+	})
 }
 
 // An administrator's invitation leaves the name confirmed, but lets the guest choose the keys.

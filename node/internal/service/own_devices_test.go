@@ -289,6 +289,7 @@ func TestInvitationIsBoundToItsDevice(t *testing.T) {
 		key := s.give("first").ID
 		guest := s.renewingGuest("first")
 		must(s.Fleet.RekeyDevice(s.admin, "first", api.NewKey{PublicKey: newPublicKey()}))
+		noError(t, s.Fleet.RemoveDevice(s.admin, "first")) // which ends the reservation of its keys
 		must(s.Fleet.RekeyDevice(s.admin, s.give("second").Name, api.NewKey{PublicKey: key}))
 		wantRefusal(t, s.renew(guest, "second"), "no device of yours")
 

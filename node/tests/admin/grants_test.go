@@ -312,7 +312,11 @@ func TestConfigAfterAnEviction(t *testing.T) {
 		}
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
-		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks secret")
+		replaced := nodetest.Must(b.API().ConfigFile.ApplyConfig(ctx, document(t, key, 2, ""))).Changes
+		if len(replaced) != 2 || replaced[0].What != api.Removed || replaced[1].What != api.Added {
+			t.Errorf("another secret changes %v, want the key removed and added", replaced)
+		}
+		applyTwice(ctx, t, b, document(t, key, 2, ""), "")
 		if _, err := b.API().Accounts.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
 			t.Error("eve has logged in with a password that the evicted gateway knows")
 		}

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
 )
@@ -19,27 +20,17 @@ import (
 func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	for _, r := range s.receivers {
-		if hasSecretURL(r.NewReceiver) {
-			r.URL = ""
+		c := api.ConfigReceiver{Severity: new(warning)}
+		patch.Apply(&c, r.NewReceiver)
+		c = withoutSecrets(c)
+		c.User = unless(r.User, "")
+		if !strings.Contains(r.CA, "PRIVATE KEY") { // one PEM file often holds both a certificate and its key
+			c.CA = unless(r.CA, "")
 		}
-		for _, pem := range []*string{&r.CA, &r.Certificate} {
-			if strings.Contains(*pem, "PRIVATE KEY") { // one PEM file often holds both a certificate and its key
-				*pem = ""
-			}
+		if !strings.Contains(r.Certificate, "PRIVATE KEY") {
+			c.Certificate = unless(r.Certificate, "")
 		}
-		all = append(all, api.ConfigReceiver{
-			Name:        r.Name,
-			Kind:        &r.Kind,
-			URL:         unless(r.URL, ""),
-			User:        unless(r.User, ""),
-			CA:          unless(r.CA, ""),
-			Certificate: unless(r.Certificate, ""),
-			Framing:     unless(r.Framing, ""),
-			From:        unless(r.From, ""),
-			To:          r.To,
-			Categories:  r.Categories,
-			Severity:    new(cmp.Or(r.Severity, warning)),
-		})
+		all = append(all, c)
 	}
 	for _, name := range s.suspended {
 		all = append(all, api.ConfigReceiver{Name: name})
@@ -58,9 +49,8 @@ func hasSecretURL(r api.NewReceiver) bool {
 // ReceiverPlan holds the receiver changes that a configuration document requires.
 type ReceiverPlan struct {
 	Settings map[string]cluster.OpaqueSetting // for [cluster.Change]
-	Changes  []api.ConfigChange
-	Removed  []string // names
-	Skipped  []string // names; see PlanOptions.Skip
+	Removed  []string                         // names
+	Skipped  []string                         // names; see PlanOptions.Skip
 	Warnings []string
 }
 
@@ -81,10 +71,8 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, o PlanOptions) (Recei
 	count := len(s.receivers)
 	for _, w := range want {
 		old := receiver{Added: m.cfg.Now().UTC()}
-		change := api.ConfigChange{What: api.Added, Object: "receiver " + w.Name}
 		if i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == w.Name }); i >= 0 {
 			old = s.receivers[i]
-			change.What = api.Changed
 		} else if w.Kind == nil && slices.Contains(s.suspended, w.Name) {
 			continue
 		} else {
@@ -93,12 +81,9 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, o PlanOptions) (Recei
 		if o.IgnoreSecrets {
 			w = withoutSecrets(w)
 		}
-		r := receiver{NewReceiver: withConfig(old.NewReceiver, w), Added: old.Added}
-		if change.What == api.Changed {
-			change.Fields = changedFields(old.NewReceiver, r.NewReceiver)
-			if len(change.Fields) == 0 {
-				continue
-			}
+		r := receiver{NewReceiver: withFields(old.NewReceiver, w), Added: old.Added}
+		if old.Name != "" && patch.Equal(tableOf(old.NewReceiver), tableOf(r.NewReceiver)) {
+			continue
 		}
 		if o.Skip && !o.IgnoreSecrets && notify.LacksSecret(r.NewReceiver) {
 			plan.Skipped = append(plan.Skipped, w.Name)
@@ -112,14 +97,12 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, o PlanOptions) (Recei
 			return plan, err
 		}
 		plan.Settings[ReceiverPrefix+r.Name] = cluster.OpaqueSetting{Summary: r.summary(), Settings: value}
-		plan.Changes = append(plan.Changes, change)
 	}
 	for _, name := range s.receiverNames() {
 		if o.Merge || slices.ContainsFunc(want, func(w api.ConfigReceiver) bool { return w.Name == name }) {
 			continue
 		}
 		plan.Settings[ReceiverPrefix+name], plan.Removed = cluster.OpaqueSetting{}, append(plan.Removed, name)
-		plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "receiver " + name})
 		if !slices.Contains(s.suspended, name) {
 			count--
 		}
@@ -155,43 +138,38 @@ func (p *ReceiverPlan) check(was, is api.NewReceiver, c api.ConfigReceiver, o Pl
 
 // withoutSecrets returns c with only the fields that [api.Receiver] shows. Some services use a token as the user.
 func withoutSecrets(c api.ConfigReceiver) api.ConfigReceiver {
-	public := api.ConfigReceiver{
-		Name:       c.Name,
-		Kind:       c.Kind,
-		Framing:    c.Framing,
-		From:       c.From,
-		To:         c.To,
-		Categories: c.Categories,
-		Severity:   c.Severity,
+	public := c
+	for _, f := range patch.Fields(&public) {
+		if isSecret(f) {
+			f.Omit()
+		}
 	}
+	public.User = nil
 	if c.URL != nil && !hasSecretURL(api.NewReceiver{URL: *c.URL}) {
 		public.URL = c.URL
 	}
 	return public
 }
 
+func isSecret(f patch.Field) bool { return f.Tag.Get("reference") != "" }
+
 // LacksSecret reports whether c omits a secret without which the receiver cannot be added.
 func LacksSecret(c api.ConfigReceiver) bool {
-	return notify.LacksSecret(withConfig(api.NewReceiver{}, c))
+	return notify.LacksSecret(withFields(api.NewReceiver{}, c))
 }
 
-// withConfig returns r with the fields that c sets.
-func withConfig(r api.NewReceiver, c api.ConfigReceiver) api.NewReceiver {
-	for field, value := range map[*string]*string{
-		&r.Name: &c.Name, &r.Kind: c.Kind, &r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA,
-		&r.Certificate: c.Certificate, &r.Key: c.Key, &r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,
-	} {
-		if value != nil {
-			*field = *value
-		}
-	}
-	if c.To != nil {
-		r.To = c.To
-	}
-	if c.Categories != nil {
-		r.Categories = slices.Compact(slices.Sorted(slices.Values(c.Categories)))
-	}
+// withFields returns r with the fields that a request or a file gives; see [patch.Apply].
+func withFields(r api.NewReceiver, fields any) api.NewReceiver {
+	patch.Apply(&r, fields)
+	r.Categories = slices.Compact(slices.Sorted(slices.Values(r.Categories)))
 	return r
+}
+
+// tableOf returns all fields of a receiver, also its secrets.
+func tableOf(r api.NewReceiver) *api.ConfigReceiver {
+	c := new(api.ConfigReceiver)
+	patch.Apply(c, withFields(r, struct{}{}))
+	return c
 }
 
 // checkKeptSecret refuses a change that could send a stored secret to somebody else. Another path on the same host may
@@ -209,35 +187,25 @@ func checkKeptSecret(was, is api.NewReceiver, c api.ConfigReceiver) error {
 	return nil
 }
 
-// changedFields describes the differences between two receivers without revealing secrets.
-func changedFields(was, is api.NewReceiver) (fields []string) {
-	for _, f := range [][3]string{
-		{"kind", was.Kind, is.Kind},
-		{"server", notify.Server(was), notify.Server(is)},
-		{"user", was.User, is.User},
-		{"framing", was.Framing, is.Framing},
-		{"from", was.From, is.From},
-		{"to", strings.Join(was.To, ","), strings.Join(is.To, ",")},
-		{
-			"categories",
-			cmp.Or(strings.Join(was.Categories, ","), "all"),
-			cmp.Or(strings.Join(is.Categories, ","), "all"),
-		},
-		{"severity", cmp.Or(was.Severity, warning), cmp.Or(is.Severity, warning)},
-	} {
-		if f[1] != f[2] {
-			fields = append(fields, api.FieldChangeText(f[0], f[1], f[2]))
-		}
+// ReceiverChanges describes how two values of a receiver's setting differ, without revealing secrets.
+func ReceiverChanges(before, after cluster.OpaqueSetting) (fields []string) {
+	var was, is receiver
+	_ = json.Unmarshal(before.Settings, &was) // a missing or unreadable receiver has no fields
+	_ = json.Unmarshal(after.Settings, &is)
+	if a, b := notify.Server(was.NewReceiver), notify.Server(is.NewReceiver); a != b {
+		fields = append(fields, api.FieldChangeText("server", a, b))
 	}
-	for _, f := range [][3]string{
-		{"url", was.URL, is.URL},
-		{"secret", was.Secret, is.Secret},
-		{"ca", was.CA, is.CA},
-		{"certificate", was.Certificate, is.Certificate},
-		{"key", was.Key, is.Key},
-	} {
-		if f[1] != f[2] {
-			fields = append(fields, f[0])
+	was.Name = is.Name
+	old := patch.Fields(tableOf(was.NewReceiver))
+	for i, f := range patch.Fields(tableOf(is.NewReceiver)) {
+		switch a, b := old[i].Text(), f.Text(); {
+		case a == b:
+		case isSecret(f):
+			fields = append(fields, f.Name)
+		case f.Name == "categories":
+			fields = append(fields, api.FieldChangeText(f.Name, cmp.Or(a, "all"), cmp.Or(b, "all")))
+		default:
+			fields = append(fields, api.FieldChangeText(f.Name, a, b))
 		}
 	}
 	return fields

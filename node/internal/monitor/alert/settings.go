@@ -75,14 +75,7 @@ func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 		return r, fault.Errorf(fault.Invalid, "remove the receiver, and add it again",
 			"the kind of a receiver cannot be changed")
 	}
-	for field, value := range map[*string]*string{
-		&r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA, &r.Certificate: c.Certificate, &r.Key: c.Key,
-		&r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,
-	} {
-		*field = *cmp.Or(value, field)
-	}
-	r.To = *cmp.Or(c.To, &r.To)
-	r.Categories = slices.Compact(slices.Sorted(slices.Values(*cmp.Or(c.Categories, &r.Categories))))
+	r.NewReceiver = withFields(was, c)
 	if err := checkReceiver(r.NewReceiver); err != nil {
 		return r, err
 	}

@@ -87,14 +87,6 @@ func (a *configRequest) keepNetwork(w *api.ConfigNetwork, old api.ConfigNetwork)
 	}
 }
 
-// changesKind reports whether w turns a network with the given domains into one with prefixes, or the other way round.
-func changesKind(domains []string, w api.ConfigNetwork) bool {
-	if len(domains) > 0 {
-		return len(w.Prefixes) > 0
-	}
-	return len(w.Domains) > 0
-}
-
 func prefixesText(all []netip.Prefix) string { return strings.Trim(fmt.Sprint(all), "[]") }
 
 func (a *configRequest) keepUser(w *api.ConfigUser, old api.ConfigUser) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
@@ -20,8 +21,8 @@ func (s *Service) configRecords(ctx context.Context) ([]api.NewDNSRecord, error)
 	return all, err
 }
 
-// addRecords adds a document's DNS records to p.
-func (s *Service) addRecords(p *configPlan, a *configRequest) error {
+// writeRecords writes a document's DNS records.
+func (s *Service) writeRecords(ctx context.Context, w cluster.Writer, a *configRequest) error {
 	if a.Config.DNSRecords == nil {
 		return nil
 	}
@@ -32,8 +33,12 @@ func (s *Service) addRecords(p *configPlan, a *configRequest) error {
 	if len(a.Config.DNSRecords) > max(model.MaxDNSRecords, len(c.Records)) {
 		return fault.Errorf(fault.Invalid, "", "a cluster has at most %d DNS records", model.MaxDNSRecords)
 	}
+	o, err := w.Outcome()
+	if err != nil {
+		return err
+	}
 	plan := s.cfg.Rulebook.RecordPlan(c, rules.TrustOfDocument(c, a.Config))
-	plan.Find = findAfter("DNS record", p.change.Devices, s.cfg.Rulebook.DeviceCalled)
+	plan.Find = s.finder("DNS record", a, o.State)
 	var wanted []model.DNSRecord
 	for _, want := range a.Config.DNSRecords {
 		for targets := range slices.Chunk(want.Targets, model.MaxDNSTargets) { // a merge may have exceeded the limit
@@ -53,10 +58,14 @@ func (s *Service) addRecords(p *configPlan, a *configRequest) error {
 	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
-	changes, removed := plan.Describe()
-	p.change.DNSRecords = plan.Change
-	p.Changes = append(p.Changes, changes...)
-	return checkRemovals(a, "DNS records", removed)
+	var removed []string
+	for _, r := range plan.Change.Remove {
+		removed = append(removed, r.Name+" for "+c.Text(r.Target))
+	}
+	if err := checkRemovals(a, "DNS records", removed); err != nil {
+		return err
+	}
+	return w.ChangeDNSRecords(ctx, plan.Change)
 }
 
 // skipRecordsOfDevices drops the targets that name one of the devices, as skipRulesOfDevices drops rules.

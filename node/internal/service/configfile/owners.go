@@ -1,6 +1,7 @@
 package configfile
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -10,7 +11,6 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
-	"gatemesh/node/internal/service/accounts"
 	"gatemesh/node/internal/service/settings"
 )
 
@@ -33,92 +33,81 @@ func ownerByName(w *api.ConfigDevice, old *model.Device, people settings.PeopleF
 	return fault.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
 }
 
-// ownedPlan holds the effects of disabled, enabled and removed owners on a document's devices.
-type ownedPlan struct {
-	edits    []cluster.DeviceEdit // the device edits, none of which enables the device of a disabled owner
-	owned    []cluster.Owned
-	disabled map[string]bool // by owner ID, after the change
-	warnings []string
+// disabledOwners returns the IDs of the owners who are disabled or removed.
+func disabledOwners(state *cluster.State) (map[string]bool, error) {
+	owners, err := state.Owners()
+	disabled := map[string]bool{}
+	for _, o := range owners {
+		if o.Disabled {
+			disabled[o.ID] = true
+		}
+	}
+	return disabled, err
 }
 
-// planOwned makes the devices of a document follow their owners. The device of a disabled owner stays disabled whatever
-// the document says. Otherwise applying the document a second time would change the device again.
-func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p ownedPlan, err error) {
-	owners, err := s.store.Owners()
-	if err != nil {
-		return p, err
-	}
-	p.disabled = map[string]bool{}
-	for _, o := range owners {
-		p.disabled[o.ID] = o.Disabled
-	}
-	gains := map[string][]model.Device{} // for each owner whose devices must be updated, the edited devices
-	for _, e := range users.edits {
-		id := accounts.OwnerID(cluster.User{ID: e.ID})
-		if e.Remove || e.Disabled != nil {
-			p.disabled[id] = e.Remove || *e.Disabled
-			gains[id] = nil
-		}
-	}
+// holdBack keeps the entries from enabling a device that awaits approval, or whose owner is disabled. The slices are
+// parallel.
+func (a *configRequest) holdBack(want []cluster.DesiredDevice, have []*model.Device, disabled map[string]bool) {
 	var held, pending []string
-	for _, e := range edits {
-		if e.New != nil {
-			d := edited(e)
-			if e.Old != nil && e.New.Enabled && e.New.ChangesEnabled(e.Old) &&
-				(p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
-				e.New.KeepState = true
-				if p.disabled[d.OwnerID] {
-					held = append(held, d.Name)
-				} else {
-					pending = append(pending, d.Name)
-				}
-				if len(describeEdit(e, nil).Fields) == 0 {
-					continue
-				}
-			}
-			if _, ok := gains[d.OwnerID]; ok || p.disabled[d.OwnerID] {
-				gains[d.OwnerID] = append(gains[d.OwnerID], d)
-			}
+	for i, old := range have {
+		w := &want[i]
+		if old == nil || !w.Enabled || !w.ChangesEnabled(old) {
+			continue
 		}
-		p.edits = append(p.edits, e)
+		if disabled[rules.OwnerAfter(*old, w.Details)] {
+			w.KeepState = true
+			held = append(held, w.Name)
+		} else if old.Enrolment.Pending {
+			w.KeepState = true
+			pending = append(pending, w.Name)
+		}
 	}
 	if len(held) > 0 {
-		p.warnings = []string{
-			"these devices stay disabled, because their owners are disabled or removed: " + api.NameFew(held),
-		}
+		a.warnings = append(a.warnings,
+			"these devices stay disabled, because their owners are disabled or removed: "+api.NameFew(held))
 	}
 	if len(pending) > 0 {
-		p.warnings = append(p.warnings, "these devices await `gatemesh device approve`: "+api.NameFew(pending))
+		a.warnings = append(a.warnings, "these devices await `gatemesh device approve`: "+api.NameFew(pending))
 	}
-	if len(gains) > 0 {
-		p.owned, err = s.ownedAfter(p, gains)
-	}
-	return p, err
 }
 
-// ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited
-// devices.
-func (s *Service) ownedAfter(p ownedPlan, gains map[string][]model.Device) (all []cluster.Owned, err error) {
+// followOwners updates what belongs to the people whom the draft disables, enables or removes, and the devices that it
+// gives to a disabled owner.
+func (s *Service) followOwners(ctx context.Context, w cluster.Writer, _ *configRequest) error {
+	o, err := w.Outcome()
+	if err != nil {
+		return err
+	}
+	before, err := disabledOwners(s.store.State())
+	if err != nil {
+		return err
+	}
+	after, err := disabledOwners(o.State)
+	if err != nil || len(before)+len(after) == 0 {
+		return err
+	}
 	resources, err := s.cfg.Access.OwnedResources()
-	isEdited := map[model.Key]bool{}
-	for _, e := range p.edits {
-		if e.Old != nil {
-			isEdited[e.Old.Key] = true
-		}
+	if err != nil {
+		return err
 	}
-	for _, id := range slices.Sorted(maps.Keys(gains)) {
+	var c cluster.Change
+	for _, id := range slices.Sorted(maps.Keys(resources)) {
+		if before[id] == after[id] {
+			continue
+		}
 		owned := resources[id].Of(id)
-		devices := gains[id]
-		for _, key := range owned.Devices {
-			if d, err := s.store.Device(key); err == nil && !isEdited[key] {
-				devices = append(devices, d)
-			}
-		}
-		owned.Devices = nil
-		for _, d := range devices {
-			owned.Devices = append(owned.Devices, d.Key)
-		}
-		all = append(all, owned)
+		owned.Devices = slices.DeleteFunc(owned.Devices, func(key model.Key) bool {
+			d, err := o.State.Device(key)
+			return err != nil || d.OwnerID != id
+		})
+		c.Owned = append(c.Owned, owned)
 	}
-	return all, err
+	var edited cluster.Owned
+	for _, d := range o.Devices {
+		if d.After != nil && (before[d.After.OwnerID] || after[d.After.OwnerID]) {
+			edited.Devices = append(edited.Devices, d.After.Key)
+		}
+	}
+	c.Owned = append(c.Owned, edited)
+	return w.Apply(ctx, c)
 }

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/rules"
@@ -29,6 +30,12 @@ type configRequest struct {
 	protected   []string // fields whose omission would loosen a protection, in the same form
 	unresolved  []api.ConfigChange
 	listed      []model.Key // of the document's devices
+	warnings    []string
+
+	passwords       map[string]string    // from hashPasswords
+	staleNames      map[string]model.Key // the devices of the stale entries that cannot rename them, by the entry's name
+	removedNetworks []string
+	addsEnrolKeys   bool
 }
 
 // isDiff reports whether the request only asks for the differences, and not whether an apply would accept them.
@@ -77,11 +84,6 @@ func (a *configRequest) leaveBlockedUser(name string) {
 	a.unresolved = append(a.unresolved, unresolved("user "+name, staysBlocked+"`gatemesh user enable "+name+"`"))
 }
 
-// keepsOmitted reports whether a device stays although the document omits it.
-func (a *configRequest) keepsOmitted(d *model.Device) bool {
-	return a.Merge || (d.IsSelfAdded() && !a.Config.AllDevices)
-}
-
 // isFalse reports whether a document states a field, and as false.
 func isFalse(field *bool) bool { return field != nil && !*field }
 
@@ -106,6 +108,7 @@ func (s *Service) complete(a *configRequest) error {
 	if err != nil {
 		return err
 	}
+	a.staleNames = map[string]model.Key{}
 	c := &a.Config
 	c.Settings = maps.Clone(c.Settings)
 	c.Networks = slices.Clone(c.Networks)
@@ -145,9 +148,19 @@ func completeEach[T any](want, have []T, name func(T) string, complete func(w *T
 	}
 }
 
-// omits reports whether a field is omitted although its exported value is not the default.
-func omits[T comparable](want, exported *T, byDefault T) bool {
-	return want == nil && exported != nil && *exported != byDefault
+// completeFields handles each field that w omits although it does not have its default in "old", as the field's tags say;
+// see [api.Config]. The protections are further fields whose omission is refused.
+func completeFields[T any](a *configRequest, object string, w *T, old T, protections map[string]bool) {
+	have := patch.Fields(&old)
+	for i, f := range patch.Fields(w) {
+		omitted := f.Tag.Get("omitted")
+		if !f.IsOmitted() || have[i].IsDefault() || omitted == "kept" {
+			continue
+		}
+		if a.omit(object, f.Name, omitted == "refused" || protections[f.Name]) {
+			f.Reset()
+		}
+	}
 }
 
 func (a *configRequest) completeSettings(have map[string]string) {
@@ -166,29 +179,23 @@ func (a *configRequest) completeSettings(have map[string]string) {
 
 func (a *configRequest) completeNetwork(w *api.ConfigNetwork, old api.ConfigNetwork) {
 	object := "network " + w.Name
-	if omits(w.Probe, old.Probe, "") && a.omit(object, "probe", false) {
-		w.Probe = new("")
+	switch {
+	case !changesKind(old.Domains, *w):
+	case len(old.Domains) > 0:
+		a.omit(object, "domains", false)
+		old.ResolvesTo = nil // no name leads anywhere afterwards
+	default:
+		a.omit(object, "prefixes", false)
 	}
-	if omits(w.Routed, old.Routed, false) { // NAT would open a LAN that has no route to the devices
-		a.omit(object, "routed", true)
-	}
-	if w.NATAddresses == nil && len(old.NATAddresses) > 0 && a.omit(object, "nat-addresses", false) {
-		w.NATAddresses = []string{}
-	}
-	if w.ResolvesTo == nil && len(old.ResolvesTo) > 0 && len(w.Prefixes) == 0 { // the names could then lead to the internet
-		a.omit(object, "resolves-to", true)
-	}
+	completeFields(a, object, w, old, nil)
 	a.keepNetwork(w, old)
 }
 
 func (a *configRequest) completeUser(w *api.ConfigUser, old api.ConfigUser) {
-	object := "user " + w.Name
-	if w.Role == "" && old.Role != api.RoleUser && a.omit(object, "role", a.protections.needRole(old.Role)) {
-		w.Role = api.RoleUser
-	}
-	if w.Groups == nil && len(old.Groups) > 0 && a.omit(object, "groups", a.protections.needGroups(old.Groups)) {
-		w.Groups = []string{}
-	}
+	completeFields(a, "user "+w.Name, w, old, map[string]bool{
+		"role":   a.protections.needRole(old.Role),
+		"groups": a.protections.needGroups(old.Groups),
+	})
 	a.keepUser(w, old)
 }
 
@@ -207,62 +214,14 @@ func (a *configRequest) completeUserState(enabled *bool, old cluster.User) *bool
 
 func (a *configRequest) completeReceiver(w *api.ConfigReceiver, old api.ConfigReceiver) {
 	object := "receiver " + w.Name
-	for _, f := range []struct {
-		name      string
-		want      **string
-		old       *string
-		byDefault string
-		protects  bool
-	}{
-		{name: "user", want: &w.User, old: old.User},
-		{name: "ca", want: &w.CA, old: old.CA, protects: true},
-		{name: "certificate", want: &w.Certificate, old: old.Certificate, protects: true},
-		{name: "framing", want: &w.Framing, old: old.Framing},
-		{name: "from", want: &w.From, old: old.From},
-		{name: "severity", want: &w.Severity, old: old.Severity, byDefault: "warning"},
-	} {
-		if omits(*f.want, f.old, f.byDefault) && a.omit(object, f.name, f.protects) {
-			*f.want = &f.byDefault
-		}
-	}
-	if w.To == nil && len(old.To) > 0 && a.omit(object, "to", false) {
-		w.To = []string{}
-	}
-	if w.Categories == nil && len(old.Categories) > 0 && a.omit(object, "categories", false) {
-		w.Categories = []string{}
-	}
-	if omits(w.URL, old.URL, "") { // the URL may have been a secret at the time of the export
+	completeFields(a, object, w, old, nil)
+	if w.URL == nil && old.URL != nil { // the URL may have been a secret at the time of the export
 		a.leave(object, "keeps the url "+*old.URL+", which the file omits")
 	}
 }
 
 func (a *configRequest) completeEnrolKey(w *api.ConfigEnrolKey, old api.ConfigEnrolKey) {
-	object := "enrol key " + w.Name
-	if omits(w.Uses, old.Uses, 1) && a.omit(object, "uses", false) {
-		w.Uses = new(1)
-	}
-	if w.Tags == nil && len(old.Tags) > 0 && a.omit(object, "tags", a.protections.needTags(old.Tags)) {
-		w.Tags = []string{}
-	}
-	if omits(w.Stateless, old.Stateless, false) && a.omit(object, "stateless", false) {
-		w.Stateless = new(false)
-	}
-	if omits(w.Approve, old.Approve, false) {
-		a.omit(object, "approve", true)
-	}
-	if omits(w.Ephemeral, old.Ephemeral, false) {
-		a.omit(object, "ephemeral", true)
-	}
-}
-
-func (a *configRequest) completeDevices(want []cluster.DesiredDevice, have []model.Device) {
-	for i, old := range cluster.MatchDevices(have, want) {
-		if old != nil {
-			a.completeDevice(&want[i], old)
-		} else {
-			a.completeAddedDevice(&want[i])
-		}
-	}
+	completeFields(a, "enrol key "+w.Name, w, old, map[string]bool{"tags": a.protections.needTags(old.Tags)})
 }
 
 func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Device) {
@@ -325,10 +284,8 @@ func resetOmitted(w *cluster.DesiredDevice, old *model.Device, resets func(field
 			w.Details[name] = ""
 		}
 	}
-	if primary, listed := w.Details[model.DetailStandbyFor]; primary != "" || (!listed && old.IsStandby()) {
-		if old.IsStandby() { // its networks are its primary's
-			return
-		}
+	if primary, listed := w.Details[model.DetailStandbyFor]; old.IsStandby() && (primary != "" || !listed) {
+		return // a standby's networks are its primary's
 	}
 	if w.Networks == nil && len(old.Networks) > 0 && resets("networks") {
 		w.Networks = []model.BranchNetwork{}

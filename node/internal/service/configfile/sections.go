@@ -9,10 +9,10 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/service/enrolment"
-	"gatemesh/node/internal/service/fleet"
 )
 
 // maxSection limits the networks, users, receivers and enrol keys of a document, each.
@@ -75,22 +75,14 @@ func (s *Service) exportSections() (api.Config, error) {
 		c.Settings[x.Name] = s.store.AdminSetting(x.Name)
 	}
 	c.Settings[model.SettingRequireLogin] = exportedLoginRequirements(c.Settings[model.SettingRequireLogin])
-	networks, err := s.configNetworks()
+	networks, err := s.definitions()
 	if err != nil {
 		return c, err
 	}
 	for _, n := range networks {
-		c.Networks = append(c.Networks, api.ConfigNetwork{
-			Name:            n.Name,
-			Prefixes:        n.Prefixes,
-			Via:             n.Via,
-			Probe:           omitZero(n.Probe),
-			Routed:          omitZero(n.Routed),
-			NATAddresses:    n.NATAddresses,
-			Domains:         n.Domains,
-			ResolvesTo:      n.ResolvesTo,
-			SyntheticPrefix: n.SyntheticPrefix,
-		})
+		var table api.ConfigNetwork
+		patch.Apply(&table, n)
+		c.Networks = append(c.Networks, table)
 	}
 	users, err := s.configUsers()
 	if err != nil {
@@ -116,8 +108,8 @@ func omitZero[T comparable](v T) *T {
 	return &v
 }
 
-// addReceivers adds a document's receivers to p.
-func (s *Service) addReceivers(p *configPlan, a *configRequest) error {
+// writeReceivers writes a document's receivers.
+func (s *Service) writeReceivers(ctx context.Context, w cluster.Writer, a *configRequest) error {
 	if a.Config.Receivers == nil {
 		return nil
 	}
@@ -131,17 +123,18 @@ func (s *Service) addReceivers(p *configPlan, a *configRequest) error {
 	if err != nil {
 		return err
 	}
-	p.change.Alerts = plan.Settings
-	p.Changes = append(p.Changes, plan.Changes...)
-	p.Warnings = append(p.Warnings, plan.Warnings...)
+	a.warnings = append(a.warnings, plan.Warnings...)
 	for _, name := range plan.Skipped {
 		a.leave("receiver "+name, "is not changed, because the file lacks its secret")
 	}
-	return checkRemovals(a, "receivers", plan.Removed)
+	if err := checkRemovals(a, "receivers", plan.Removed); err != nil {
+		return err
+	}
+	return w.Apply(ctx, cluster.Change{Alerts: plan.Settings})
 }
 
-// addEnrolKeys adds a document's enrol keys to p.
-func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a *configRequest) error {
+// writeEnrolKeys writes a document's enrol keys.
+func (s *Service) writeEnrolKeys(ctx context.Context, w cluster.Writer, a *configRequest) error {
 	if a.Config.EnrolKeys == nil {
 		return nil
 	}
@@ -151,18 +144,25 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a *configRequ
 	}
 	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge)
 	if err != nil {
-		return fleet.ApplyError(err)
+		return err
 	}
-	p.change.EnrolKeys = plan.EnrolKeyEdits
-	p.Changes = append(p.Changes, plan.Changes...)
-	p.Warnings = append(p.Warnings, plan.Warnings...)
+	a.addsEnrolKeys = len(plan.Add) > 0
+	a.warnings = append(a.warnings, plan.Warnings...)
 	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken && !a.ignoreSecrets {
 		for _, g := range plan.Add {
-			p.Warnings = append(p.Warnings, fmt.Sprintf("enrol key %s works only as long as the API token %s, which expires on %s",
+			a.warnings = append(a.warnings, fmt.Sprintf("enrol key %s works only as long as the API token %s, which expires on %s",
 				g.Name, c.Name, c.Expires.Format(time.DateOnly)))
 		}
 	}
-	return checkRemovals(a, "enrol keys", plan.Removed)
+	if err := checkRemovals(a, "enrol keys", plan.Removed); err != nil {
+		return err
+	}
+	if !a.DryRun {
+		if err := s.cfg.Access.SetParents(ctx, plan.Add); err != nil {
+			return err
+		}
+	}
+	return w.Apply(ctx, cluster.Change{EnrolKeys: plan.EnrolKeyEdits})
 }
 
 // exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their

@@ -3,11 +3,11 @@ package configfile
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
-	"strconv"
-	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -102,143 +102,113 @@ func (s *Service) keepsPassword(ctx context.Context, a *configRequest, u cluster
 	return same, err
 }
 
-// userPlan holds the user changes that a configuration document requires.
-type userPlan struct {
-	edits   []cluster.UserEdit
-	changes []api.ConfigChange
-	before  map[string]cluster.User // all users, by owner ID
-	after   map[string]cluster.User // all users after the edits, by owner ID
-
-	warnings []string
+// writeUsers writes a document's users. It refuses to take away the last administrator, or the caller's own access. Force
+// allows the latter, and on the control socket both.
+func (s *Service) writeUsers(ctx context.Context, w cluster.Writer, a *configRequest) error {
+	if a.Config.Users == nil {
+		return nil
+	}
+	have, err := s.usersByName()
+	if err != nil {
+		return err
+	}
+	edits, err := s.planUsers(a, have)
+	if err != nil {
+		return err
+	}
+	c := cluster.Change{Users: edits}
+	if !a.DryRun && (!a.Force || api.CallerOf(ctx).Role != "") {
+		c.KeepAdmin = slices.ContainsFunc(slices.Collect(maps.Values(have)), access.IsAdmin)
+	}
+	err = w.Apply(ctx, c)
+	if errors.Is(err, cluster.ErrLastAdmin) {
+		return fault.Errorf(fault.Invalid, "keep an enabled user with the role admin, or add --force on a gateway's machine",
+			"%v", err)
+	}
+	if err != nil || a.DryRun || a.Force {
+		return err
+	}
+	return s.checkCallerStays(ctx, have, edits)
 }
 
-// planUsers returns the validated edits that produce the users of a document. The hashes come from hashPasswords.
-func (s *Service) planUsers(a *configRequest, hashes map[string]string) (*userPlan, error) {
-	omitted, err := s.usersByName()
-	if err != nil {
-		return nil, err
-	}
-	p := &userPlan{before: map[string]cluster.User{}}
-	for _, u := range omitted {
-		p.before[accounts.OwnerID(u)] = u
-	}
-	p.after = maps.Clone(p.before)
-	for _, w := range a.Config.Users {
-		if err := s.planUser(a, p, w, omitted[w.Name], hashes[w.Name]); err != nil {
-			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), request.UserError(w.Name, err))
+// checkCallerStays refuses the edits if they remove, disable or demote the administrator on whom the caller depends.
+func (s *Service) checkCallerStays(ctx context.Context, have map[string]cluster.User, edits []cluster.UserEdit) error {
+	caller := api.CallerOf(ctx)
+	author := caller.ID
+	if caller.Method == api.ByAPIToken { // a token has no more rights than its creator
+		parent, err := s.cfg.Access.Parent(ctx)
+		if err != nil {
+			return err
 		}
-		delete(omitted, w.Name)
+		author = parent.Person
 	}
-	if a.Config.Users == nil || a.Merge {
-		return p, nil
+	for _, e := range edits {
+		if u := have[e.Name]; accounts.OwnerID(u) != author || !access.IsAdmin(u) {
+			continue
+		}
+		if e.Remove || e.Role != nil || e.Disabled != nil {
+			return fault.Errorf(fault.Invalid, "apply the file as another administrator, or add --force",
+				"this change would lock you out: your access depends on %s being an enabled administrator", e.Name)
+		}
+	}
+	return nil
+}
+
+// planUsers returns the edits that produce the users of a document.
+func (s *Service) planUsers(a *configRequest, have map[string]cluster.User) (edits []cluster.UserEdit, err error) {
+	omitted := maps.Clone(have)
+	for _, want := range a.Config.Users {
+		edit, err := s.planUser(a, want, have[want.Name])
+		if err != nil {
+			return nil, fault.About(fmt.Sprintf("user %.70q", want.Name), request.UserError(want.Name, err))
+		}
+		if !reflect.ValueOf(edit.UserChange).IsZero() {
+			edits = append(edits, edit)
+		}
+		delete(omitted, want.Name)
+	}
+	if a.Merge {
+		return edits, nil
 	}
 	removed := slices.Sorted(maps.Keys(omitted))
 	for _, name := range removed {
-		delete(p.after, accounts.OwnerID(omitted[name]))
-		p.edits = append(p.edits, cluster.UserEdit{Name: name, ID: omitted[name].ID, Remove: true})
-		p.changes = append(p.changes, api.ConfigChange{What: api.Removed, Object: "user " + name})
+		edits = append(edits, cluster.UserEdit{Name: name, ID: omitted[name].ID, Remove: true})
 	}
-	return p, checkRemovals(a, "users", removed)
+	return edits, checkRemovals(a, "users", removed)
 }
 
-// planUser adds the edit for one user to the plan, if the user differs. The parameter "old" is zero for a new user.
-func (s *Service) planUser(a *configRequest, p *userPlan, w api.ConfigUser, old cluster.User, hash string) (err error) {
-	edit := cluster.UserEdit{Name: w.Name, ID: old.ID}
-	change := api.ConfigChange{What: api.Changed, Object: "user " + w.Name}
+// planUser returns an edit with the fields in which a user differs. The parameter "old" is zero for a new user.
+func (s *Service) planUser(a *configRequest, w api.ConfigUser, old cluster.User) (edit cluster.UserEdit, err error) {
+	edit = cluster.UserEdit{Name: w.Name, ID: old.ID}
+	hash := a.passwords[w.Name]
 	if old.ID == "" {
 		if edit, err = s.store.PlanNewUser(w.Name); err != nil {
-			return err
+			return edit, err
 		}
 		if hash == "" {
-			return fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`,
+			return edit, fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`,
 				"a new user needs a password")
 		}
 		old = cluster.User{Name: w.Name, Blocked: edit.Blocked}
 		w.Role = cmp.Or(w.Role, api.RoleUser)
-		change.What = api.Added
 	} else if w.InitialPassword != "" { // the user may have been added since hashPasswords
 		hash = ""
 	}
-	w.Enabled = a.completeUserState(w.Enabled, old)
-	is := old
-	is.ID = edit.ID
-	if w.Role != "" && w.Role != old.Role {
-		is.Role = w.Role
-		edit.Role = &w.Role
-		err = access.CheckRole(w.Role)
-		change.Fields = append(change.Fields, api.FieldChangeText("role", old.Role, is.Role))
-	}
-	if w.Enabled != nil && *w.Enabled == old.Disabled {
-		is.Disabled = !*w.Enabled
-		edit.Disabled = new(!*w.Enabled)
-		change.Fields = append(change.Fields,
-			api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
-	}
-	if w.Groups != nil && err == nil {
-		if is.Groups, err = model.NormalGroups(w.Groups); !slices.Equal(is.Groups, old.Groups) {
-			edit.Groups = w.Groups
-			change.Fields = append(change.Fields,
-				api.FieldChangeText("groups", strings.Join(old.Groups, ","), strings.Join(is.Groups, ",")))
-		}
-	}
 	if hash != "" && hash != old.Verifier {
 		edit.Verifier = &hash
-		change.Fields = append(change.Fields, "password")
 	}
-	if err == nil && len(change.Fields) > 0 {
-		p.edits = append(p.edits, edit)
-		p.changes = append(p.changes, change)
-		p.after[accounts.OwnerID(is)] = is
+	if enabled := a.completeUserState(w.Enabled, old); enabled != nil && *enabled == old.Disabled {
+		edit.Disabled = new(!*enabled)
 	}
-	return err
-}
-
-// people returns a copy of all in which the local users are as after the edits. It serves to look up the names that
-// the rest of the document uses.
-func (p *userPlan) people(all model.People) model.People {
-	if len(p.edits) == 0 {
-		return all
-	}
-	out := model.People{}
-	for id, person := range all {
-		if person.Source != model.SourceLocal {
-			out[id] = person
+	if w.Role != "" && w.Role != old.Role {
+		edit.Role = &w.Role
+		if err := access.CheckRole(w.Role); err != nil {
+			return edit, err
 		}
 	}
-	for id, u := range p.after {
-		out[id] = model.Person{ID: id, Source: model.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: u.Disabled}
+	groups, err := model.NormalGroups(w.Groups)
+	if w.Groups != nil && !slices.Equal(groups, old.Groups) {
+		edit.Groups = w.Groups
 	}
-	return out
-}
-
-// checkAdmins refuses a plan that takes away the last administrator, or the caller's own access. Force allows both,
-// within the limits of mustKeepAdmin.
-func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err error) {
-	caller := api.CallerOf(ctx)
-	if mustKeepAdmin(ctx, p, force) && !hasAdmin(p.after) {
-		return fault.Errorf(fault.Invalid,
-			"keep an enabled user with the role admin, or add --force on a gateway's machine",
-			"this change would remove, disable or demote the last administrator")
-	}
-	author := caller.ID
-	if caller.Method == api.ByAPIToken { // a token has no more rights than its creator
-		var parent cluster.Parent
-		parent, err = s.cfg.Access.Parent(ctx)
-		author = parent.Person
-	}
-	if u := p.before[author]; access.IsAdmin(u) && !access.IsAdmin(p.after[author]) && !force {
-		return fault.Errorf(fault.Invalid, "apply the file as another administrator, or add --force",
-			"this change would lock you out: your access depends on %s being an enabled administrator", u.Name)
-	}
-	return err
-}
-
-// mustKeepAdmin reports whether an administrator must remain after a plan. Only a forced request on the control socket
-// can take away the last one.
-func mustKeepAdmin(ctx context.Context, p *userPlan, force bool) bool {
-	return hasAdmin(p.before) && (!force || api.CallerOf(ctx).Role != "")
-}
-
-func hasAdmin(all map[string]cluster.User) bool {
-	return slices.ContainsFunc(slices.Collect(maps.Values(all)), access.IsAdmin)
+	return edit, err
 }

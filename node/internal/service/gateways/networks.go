@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
@@ -39,11 +40,7 @@ func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, er
 
 // AddNetwork implements [api.AddNetwork].
 func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
-	gateways := s.store.Gateways()
-	n, err := ParseNetwork(want, gateways)
-	if err == nil {
-		err = CheckModes(n, gateways)
-	}
+	n, err := PatchNetwork(api.NewNetwork{}, want, s.store.Gateways())
 	if err == nil {
 		err = s.commit(ctx, func(w cluster.Writer) error { return w.AddNetwork(ctx, n) })
 	}
@@ -61,20 +58,8 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	}
 	gateways := s.store.Gateways()
 	edit := func(n *model.Network) (err error) {
-		want := DefinitionOf(*n, gateways)
-		want.Prefixes = *cmp.Or(c.Prefixes, &want.Prefixes)
-		want.Via = *cmp.Or(c.Via, &want.Via)
-		want.Probe = *cmp.Or(c.Probe, &want.Probe)
-		want.Routed = *cmp.Or(c.Routed, &want.Routed)
-		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
-		want.Domains = *cmp.Or(c.Domains, &want.Domains)
-		want.ResolvesTo = *cmp.Or(c.ResolvesTo, &want.ResolvesTo)
-		want.SyntheticPrefix = *cmp.Or(c.SyntheticPrefix, &want.SyntheticPrefix)
-		*n, err = ParseNetwork(want, gateways)
-		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
-			return err
-		}
-		return CheckModes(*n, gateways)
+		*n, err = PatchNetwork(DefinitionOf(*n, gateways), c, gateways)
+		return err
 	}
 	if err := s.commit(ctx, func(w cluster.Writer) error { return w.EditNetwork(ctx, name, edit) }); err != nil {
 		return api.Network{}, request.NetworkError(name, err)
@@ -104,8 +89,24 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 	return nil
 }
 
-// ParseNetwork checks the definition of a network, and looks up the names of its exits in gateways.
-func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
+// PatchNetwork returns the network that has the definition "was" with the fields that a request or a file gives; see
+// [patch.Apply]. The modes of the gateways are checked only if they matter to the change, so that a network stays editable.
+func PatchNetwork(was api.NewNetwork, fields any, gateways []model.Gateway) (model.Network, error) {
+	want := was
+	patch.Apply(&want, fields)
+	n, err := parseNetwork(want, gateways)
+	if err != nil {
+		return n, err
+	}
+	is := DefinitionOf(n, gateways)
+	if is.Routed == was.Routed && slices.Equal(is.Via, was.Via) && slices.Equal(is.NATAddresses, was.NATAddresses) {
+		return n, nil
+	}
+	return n, CheckModes(n, gateways)
+}
+
+// parseNetwork checks the definition of a network, and looks up the names of its exits in gateways.
+func parseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
 	n, err := parseDestinations(want)
 	if err != nil {
 		return n, err
@@ -136,7 +137,7 @@ func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network,
 	return n, err
 }
 
-// parseDestinations is the part of ParseNetwork that reads the network's prefixes or domains.
+// parseDestinations is the part of parseNetwork that reads the network's prefixes or domains.
 func parseDestinations(want api.NewNetwork) (model.Network, error) {
 	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed, ResolvesTo: want.ResolvesTo}
 	switch {
@@ -171,7 +172,7 @@ func parseDestinations(want api.NewNetwork) (model.Network, error) {
 	return n, nil
 }
 
-// DefinitionOf is the inverse of ParseNetwork. It uses a gateway's ID if the name is ambiguous.
+// DefinitionOf is the inverse of parseNetwork. It uses a gateway's ID if the name is ambiguous.
 func DefinitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
 	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
 	if n.HasDomains() {

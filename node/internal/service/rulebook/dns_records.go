@@ -3,7 +3,6 @@ package rulebook
 import (
 	"context"
 	"slices"
-	"sync"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -71,24 +70,21 @@ func (s *Service) RemoveDNSRecord(ctx context.Context, ref string, want api.DNSR
 
 // changeRecords commits the change that fill plans. It calls fill at most once, under the lock.
 func (s *Service) changeRecords(ctx context.Context, fill func(*rules.RecordPlan) error) error {
-	plan := sync.OnceValues(func() (model.DNSRecordChange, error) {
+	err := s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), change.Options{}, func(w cluster.Writer) error {
 		c, err := s.Current()
-		if err != nil {
-			return model.DNSRecordChange{}, err
-		}
-		p := s.RecordPlan(c, rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()})
-		if err := fill(p); err != nil {
-			return model.DNSRecordChange{}, err
-		}
-		return p.Change, p.CheckLimits()
-	})
-	return s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), change.Options{}, func(w cluster.Writer) error {
-		planned, err := plan()
 		if err != nil {
 			return err
 		}
-		return request.DeviceError("", w.ChangeDNSRecords(ctx, planned))
+		p := s.RecordPlan(c, rules.NameTrust{Least: cluster.NamedByPerson, Named: c.NamedEnds()})
+		if err := fill(p); err != nil {
+			return err
+		}
+		if err := p.CheckLimits(); err != nil {
+			return err
+		}
+		return w.ChangeDNSRecords(ctx, p.Change)
 	})
+	return request.DeviceError("", err)
 }
 
 // RecordPlan returns an empty plan for a change of the DNS records.

@@ -47,41 +47,31 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 
 // ChangeRules implements [api.ChangeRules].
 func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
-	var planned model.RuleChange
-	var remaining []model.Rule
-	// under the lock, so that enabling a rule cannot undo its concurrent removal
-	plan := sync.OnceValue(func() error {
-		p, err := s.planChange(want)
-		if err == nil {
-			planned, remaining = p.Change, p.Remaining()
-		}
-		return err
-	})
+	var p *rules.Plan // made under the lock, so that enabling a rule cannot undo its concurrent removal
 	o := change.Options{Force: want.Force, DryRun: want.DryRun}
-	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
-		if err := plan(); err != nil {
+	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) (err error) {
+		if p, err = s.planChange(want); err != nil {
 			return err
 		}
-		return request.DeviceError("", w.ChangeRules(ctx, planned))
+		return w.ChangeRules(ctx, p.Change)
 	})
-	if err == nil && len(want.Add) > 0 {
-		// Commit skips a repeated request, whose answer still needs the plan. Its rules exist by now, and the others are gone.
-		want.OnlyNew, want.Replace, want.Remove = false, "", nil
-		err = plan()
+	if err == nil && p == nil {
+		// Commit has skipped a repeated request, whose answer still needs the plan. Its rules exist by now.
+		p, err = s.planChange(api.RuleChange{Add: want.Add, Force: want.Force})
 	}
 	if err != nil || want.DryRun {
-		return out, err
+		return out, request.DeviceError("", err)
 	}
 	c, err := s.Current()
 	if err != nil {
 		return out, err
 	}
-	s.log.Info("rules changed", "added", len(planned.Put), "removed", len(planned.Remove),
+	s.log.Info("rules changed", "added", len(p.Change.Put), "removed", len(p.Change.Remove),
 		"devices", c.Defaults.Devices, "networks", c.Defaults.Networks)
 	return api.RulesChanged{
-		Added:     rules.Describe(c, planned.Put),
+		Added:     rules.Describe(c, p.Change.Put),
 		Defaults:  rules.DescribeDefaults(c.Defaults),
-		Remaining: rules.Describe(c, remaining),
+		Remaining: rules.Describe(c, p.Remaining()),
 	}, nil
 }
 

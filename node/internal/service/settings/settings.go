@@ -76,15 +76,12 @@ func (s *Service) Routes(r *rpc.Router) {
 		})
 }
 
-// Changed returns the settings in want that differ from the cluster's, and a description of each change.
-func (s *Service) Changed(
-	want map[string]string, people PeopleFunc,
-) (map[string][]byte, []api.ConfigChange, error) {
+// Changed returns the settings in want that differ from the cluster's.
+func (s *Service) Changed(want map[string]string, people PeopleFunc) (map[string][]byte, error) {
 	settings := map[string][]byte{}
-	var changes []api.ConfigChange
 	want, err := s.WithLoginGroups(want, people)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		setting, ok := model.FindAdminSetting(name)
@@ -93,32 +90,32 @@ func (s *Service) Changed(
 			for _, x := range model.AdminSettings {
 				names = append(names, x.Name)
 			}
-			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "),
+			return nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "),
 				"there is no setting %q", name)
 		}
 		if err := setting.Check(want[name]); err != nil {
-			return nil, nil, fault.Errorf(fault.Invalid, valueHint(name, want[name]), "setting %q %v", name, err)
+			return nil, fault.Errorf(fault.Invalid, valueHint(name, want[name]), "setting %q %v", name, err)
 		}
-		is := s.store.AdminSetting(name)
-		if is != cluster.NormalSetting(name, want[name]) {
+		if s.store.AdminSetting(name) != cluster.NormalSetting(name, want[name]) {
 			settings[name] = []byte(want[name])
-			changes = append(changes, api.ConfigChange{
-				What:   api.Changed,
-				Object: "setting " + name,
-				Fields: []string{cmp.Or(is, "none") + " → " + cmp.Or(want[name], "none")},
-			})
 		}
 	}
 	if err := s.cfg.DNS.CheckSettings(settings); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	resolvers, _ := model.ParseResolvers(string(settings[model.SettingDNSResolvers])) // checked above
 	for _, r := range resolvers {
 		if err := s.cfg.Outbound.CheckResolver(r.Addr); err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 	}
-	return settings, changes, nil
+	return settings, nil
+}
+
+// Describe returns the change of a setting's value.
+func Describe(name, was, is string) api.ConfigChange {
+	text := cmp.Or(was, "none") + " → " + cmp.Or(is, "none")
+	return api.ConfigChange{What: api.Changed, Object: "setting " + name, Fields: []string{text}}
 }
 
 // valueHint returns the hint for an invalid value of a setting, or "".
@@ -176,20 +173,27 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 			want[name] = ""
 		}
 	}
-	settings, changes, err := s.Changed(want, s.cfg.Access.People)
+	settings, err := s.Changed(want, s.cfg.Access.People)
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}
-	participants, err := s.CheckVirtualSetting(ctx, settings, cluster.NetworkEdits{}, force)
+	participants, err := s.CheckVirtualSetting(ctx, settings, force)
 	if err != nil {
 		return out, err
 	}
 	if err := s.CheckPoolSetting(ctx, settings); err != nil {
 		return out, err
 	}
+	var changes []api.ConfigChange
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		changes = append(changes, Describe(name, s.store.AdminSetting(name), string(settings[name])))
+	}
 	o := change.Options{Force: force}
 	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
-		return w.SetSettings(ctx, settings)
+		if err := w.SetSettings(ctx, settings); err != nil {
+			return err
+		}
+		return s.CheckNATAddresses(w)
 	})
 	if err != nil {
 		return out, request.DeviceError("", err)
@@ -275,5 +279,5 @@ func (s *Service) WithLoginGroups(settings map[string]string, planned PeopleFunc
 	return settings, nil
 }
 
-// A PeopleFunc returns the people that exist after a document is applied.
+// A PeopleFunc returns the people, who may be those of a draft.
 type PeopleFunc = func() (model.People, error)

@@ -38,20 +38,15 @@ type surveyed struct {
 // Participants holds the gateways that are expected to take part in each new virtual address.
 type Participants map[netip.Addr][]gateway.ID
 
-// CheckVirtualSetting checks the virtual addresses, if the changed settings include them. The edits of networks are
-// part of the same change. Each new address is probed on the gateways' segments, which takes one to five seconds.
-func (s *Service) CheckVirtualSetting(
-	ctx context.Context, settings map[string][]byte, edits cluster.NetworkEdits, force bool,
-) (Participants, error) {
+// CheckVirtualSetting checks the virtual addresses, if the changed settings include them. Each new address is
+// probed on the gateways' segments, which takes one to five seconds.
+func (s *Service) CheckVirtualSetting(ctx context.Context, settings map[string][]byte, force bool) (Participants, error) {
 	value, changed := settings[model.SettingVirtualAddresses]
 	if !changed {
 		return nil, nil
 	}
 	want, _ := model.ParseVirtualAddresses(string(value)) // Changed has checked it
 	have := s.store.VirtualAddresses()
-	if err := s.checkNATAddresses(have, want, edits); err != nil {
-		return nil, err
-	}
 	added := slices.DeleteFunc(want, func(v model.VirtualAddress) bool { return slices.Contains(have, v) })
 	members := s.store.Members()
 	expected := Participants{}
@@ -71,17 +66,19 @@ func (s *Service) CheckVirtualSetting(
 	return expected, nil
 }
 
-// checkNATAddresses refuses to remove a network's NAT address, or to take the address from a gateway of the network.
-func (s *Service) checkNATAddresses(have, want model.VirtualAddresses, edits cluster.NetworkEdits) error {
-	networks, err := s.store.NetworksWithoutRoutes()
+// CheckNATAddresses refuses a draft that removes a network's NAT address from the virtual addresses, or takes it from a
+// gateway of the network.
+func (s *Service) CheckNATAddresses(w cluster.Writer) error {
+	o, err := w.Outcome()
 	if err != nil {
 		return err
 	}
-	networks = slices.DeleteFunc(slices.Clone(networks), func(n model.Network) bool {
-		replaces := func(put model.Network) bool { return put.Name == n.Name }
-		return slices.Contains(edits.Remove, n.Name) || slices.ContainsFunc(edits.Put, replaces)
-	})
-	for _, n := range append(networks, edits.Put...) {
+	networks, err := o.State.NetworksWithoutRoutes()
+	if err != nil {
+		return err
+	}
+	have, want := s.store.VirtualAddresses(), o.State.VirtualAddresses()
+	for _, n := range networks {
 		for _, a := range n.NAT {
 			loses := func(g model.Gateway) bool {
 				return slices.Contains(n.Via, g.Node) && have.Allows(a, g.Site) && !want.Allows(a, g.Site)

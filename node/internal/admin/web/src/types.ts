@@ -328,6 +328,7 @@ export interface ConfigCheck {
 export interface ConfigDevice {
   name: string
   key: string
+  id?: string
   addresses?: Array<string> | null
   exact_addresses?: boolean
   networks?: Array<string> | null

@@ -2,8 +2,7 @@ package configfile
 
 import (
 	"cmp"
-	"fmt"
-	"net/netip"
+	"context"
 	"slices"
 	"strings"
 	"time"
@@ -13,112 +12,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
-	"gatemesh/node/internal/service/gateways"
-	"gatemesh/node/internal/service/settings"
 )
-
-// configNetworks returns the networks for a configuration document, or nil if there are none.
-func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
-	known := s.store.Gateways()
-	networks, err := s.store.Networks()
-	for _, n := range networks {
-		all = append(all, gateways.DefinitionOf(n, known))
-	}
-	return all, err
-}
-
-// networkPlan holds the network changes that a configuration document requires.
-type networkPlan struct {
-	cluster.NetworkEdits
-	changes []api.ConfigChange
-}
-
-// planNetworks returns the edits that produce the networks of a configuration document.
-func (s *Service) planNetworks(a *configRequest, known []model.Gateway) (plan networkPlan, err error) {
-	if a.Config.Networks == nil {
-		return plan, nil
-	}
-	omitted, err := s.configNetworks()
-	if err != nil {
-		return plan, err
-	}
-	for _, want := range a.Config.Networks {
-		var old api.NewNetwork
-		j := slices.IndexFunc(omitted, func(n api.NewNetwork) bool { return n.Name == want.Name })
-		if j >= 0 {
-			old = omitted[j]
-		}
-		n, err := gateways.ParseNetwork(networkWith(old, want), known)
-		if err != nil {
-			return plan, err
-		}
-		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
-		if j >= 0 {
-			c.What = api.Changed
-			c.Fields = changedFields(old, gateways.DefinitionOf(n, known))
-			omitted = slices.Delete(omitted, j, j+1)
-			if len(c.Fields) == 0 {
-				continue
-			}
-		}
-		if err := gateways.CheckModes(n, known); err != nil {
-			return plan, err
-		}
-		plan.Put = append(plan.Put, n)
-		plan.changes = append(plan.changes, c)
-	}
-	for _, n := range omitted {
-		if !a.Merge {
-			plan.Remove = append(plan.Remove, n.Name)
-			plan.changes = append(plan.changes, api.ConfigChange{What: api.Removed, Object: "network " + n.Name})
-		}
-	}
-	return plan, checkRemovals(a, "networks", plan.Remove)
-}
-
-// networkWith returns n with the fields that c sets.
-func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
-	if changesKind(n.Domains, c) { // only the gateways suit both kinds
-		n = api.NewNetwork{Via: n.Via}
-	}
-	n.Name = c.Name
-	n.SyntheticPrefix = cmp.Or(c.SyntheticPrefix, n.SyntheticPrefix)
-	if c.Domains != nil {
-		n.Domains = c.Domains
-	}
-	if c.ResolvesTo != nil {
-		n.ResolvesTo = c.ResolvesTo
-	}
-	n.Probe = *cmp.Or(c.Probe, &n.Probe)
-	n.Routed = *cmp.Or(c.Routed, &n.Routed)
-	if c.Prefixes != nil {
-		n.Prefixes = c.Prefixes
-	}
-	if c.Via != nil {
-		n.Via = c.Via
-	}
-	if c.NATAddresses != nil {
-		n.NATAddresses = c.NATAddresses
-	}
-	return n
-}
-
-func changedFields(was, is api.NewNetwork) (fields []string) {
-	field := func(name string, was, is any) {
-		if a, b := fmt.Sprint(was), fmt.Sprint(is); a != b {
-			fields = append(fields, fmt.Sprintf("%s: %s → %s", name, cmp.Or(a, "none"), cmp.Or(b, "none")))
-		}
-	}
-	field("prefixes", was.Prefixes, is.Prefixes)
-	field("domains", strings.Join(was.Domains, ","), strings.Join(is.Domains, ","))
-	field("resolves-to", was.ResolvesTo, is.ResolvesTo)
-	field("synthetic-prefix", was.SyntheticPrefix, is.SyntheticPrefix)
-	field("via", was.Via, is.Via)
-	field("probe", was.Probe, is.Probe)
-	field("routed", was.Routed, is.Routed)
-	field("nat-addresses", strings.Join(was.NATAddresses, ","), strings.Join(is.NATAddresses, ","))
-	return fields
-}
 
 // configRules returns the rules for a configuration document.
 func (s *Service) configRules() (*api.ConfigRules, error) {
@@ -152,12 +46,38 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	return out, nil
 }
 
-// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The
+// writeRules writes a document's rules.
+func (s *Service) writeRules(ctx context.Context, w cluster.Writer, a *configRequest) error {
+	o, err := w.Outcome()
+	if err != nil {
+		return err
+	}
+	p, err := s.planRules(a, o.State)
+	if err != nil {
+		return err
+	}
+	c := p.Compiled
+	var removed []string
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		if !r.Expired && slices.Contains(p.Change.Remove, r.ID) { // a document says nothing about expired rules
+			removed = append(removed, rules.Text(c, r))
+		}
+	}
+	if err := checkRemovals(a, "rules", removed); err != nil {
+		return err
+	}
+	if !a.Force && !a.DryRun {
+		if err := rules.CheckUnnamed(c, c.With(p.Change).Rules, a.removedNetworks...); err != nil {
+			return err
+		}
+	}
+	return w.ChangeRules(ctx, p.Change)
+}
+
+// planRules returns the rule changes that a configuration document requires, with the devices and people of state. The
 // document may name tags and networks that do not exist, because exported rules can do so too. The plan always includes
 // the document's defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
-func (s *Service) planConfigRules(
-	a *configRequest, edits []cluster.DeviceEdit, people settings.PeopleFunc,
-) (*rules.Plan, error) {
+func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan, error) {
 	c, err := s.cfg.Rulebook.Current()
 	if err != nil {
 		return nil, err
@@ -173,8 +93,8 @@ func (s *Service) planConfigRules(
 		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
 			model.MaxRules, model.MaxExpectations)
 	}
-	p.Find = findAfter("rule", edits, s.cfg.Rulebook.DeviceCalled)
-	p.People = people
+	p.Find = s.finder("rule", a, state)
+	p.People = s.peopleOf(state)
 	_, imported := s.store.Setting(model.SettingImport)
 	defaults := a.completeDefaults(want.Defaults, c.Defaults, imported)
 	if err := p.SetDefaults(a.keepDefaults(defaults, c.Defaults)); err != nil {
@@ -281,55 +201,24 @@ func newRules(all []api.ConfigRule) []api.NewRule {
 	return out
 }
 
-// findAfter returns a function that finds devices by the names that they have after edits. The noun says what
-// names the devices, for the errors.
-func findAfter(
-	noun string, edits []cluster.DeviceEdit, find func(string) (model.Device, error),
-) func(string) (model.Device, error) {
-	after := map[string]model.Device{}
-	freed := map[string]bool{}
-	for _, e := range edits {
-		if e.Old != nil {
-			freed[e.Old.Name] = true
-		}
-		if e.New != nil {
-			after[e.New.Name] = edited(e)
-		}
-	}
+// finder returns a function that finds the devices of state by their names. The noun says what names the devices, for the
+// errors.
+func (s *Service) finder(noun string, a *configRequest, state *cluster.State) func(string) (model.Device, error) {
 	return func(name string) (model.Device, error) {
-		d, ok := after[name]
-		switch {
-		case ok:
-			return d, nil
-		case freed[name]:
-			return d, fault.Errorf(fault.Invalid, "change that "+noun+", too",
-				"a %s names device %q, which the file removes or renames", noun, name)
+		if key, ok := a.staleNames[name]; ok {
+			return state.Device(key)
 		}
-		return find(name)
+		all, err := state.DevicesCalled(name)
+		if err != nil {
+			return model.Device{}, err
+		}
+		if len(all) == 1 {
+			return all[0], nil
+		}
+		if _, err := s.cfg.Rulebook.DeviceCalled(name); err != nil {
+			return model.Device{}, err
+		}
+		return model.Device{}, fault.Errorf(fault.Invalid, "change that "+noun+", too",
+			"a %s names device %q, which the file removes or renames", noun, name)
 	}
-}
-
-// edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
-func edited(e cluster.DeviceEdit) (d model.Device) {
-	d.Created = e.New.Created
-	if e.Old != nil {
-		d = *e.Old
-	} else if e.New.Former != nil {
-		d = e.New.Former.Device
-	}
-	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
-		return e.New.Exact ||
-			slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
-	})
-	d.Key = e.New.Key
-	d.Name = e.New.Name
-	d.Addresses = append(kept, e.New.Addresses...)
-	if e.New.Networks != nil {
-		d.Networks = e.New.Networks
-	}
-	if text, ok := e.New.Details[model.DetailTags]; ok {
-		d.Tags = model.Tags(text)
-	}
-	d.OwnerID = rules.OwnerAfter(d, e.New.Details)
-	return d
 }
