@@ -155,7 +155,7 @@ func fileOf(e *entity) model.DeviceFile {
 		f.Backups = f.Client.Backups
 		f.Kind = ""
 		f.DerivedKeys = false
-	} else if b := e.Value(fieldEarlierFile); len(b) > 0 {
+	} else if b := e.Value(fieldEarlierFile); len(b) > 0 && f.Endpoint != "" { // a concurrent rekey may have cleared the file
 		f.Earlier = new(decodeDeviceFile(b))
 		f.Earlier.KeyInUse = f.KeyInUse
 	}

@@ -138,7 +138,9 @@ func (s side) objects() map[string]object {
 	}
 	for _, d := range s.store.Devices() {
 		o := objectOf(d.Device).with("Tags", d.Tags.List())
-		o["file"] = fmt.Sprint(*d.File)
+		file := *d.File
+		file.Earlier = nil // it has a cell of its own, and is no operation's subject
+		o["file"] = fmt.Sprint(file)
 		all[fmt.Sprint("device ", d.ID)] = o
 	}
 	for _, u := range nodetest.Must(s.store.Users()) {

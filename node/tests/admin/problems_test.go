@@ -257,7 +257,7 @@ func TestChangeOfGatewayPort(t *testing.T) {
 			return slices.ContainsFunc(nodetest.Must(a.API().Report.Doctor(ctx)), func(c api.Check) bool { return c.Result == api.Fail })
 		}
 		restart()
-		f.Enrol(a, "phone")
+		private, _ := f.Enrol(a, "phone")
 		wantProblem(f, a, problem.FilesOldPort, "")
 		var impact api.Impact
 		nodetest.Must(a.API().Settings.ChangeSettings(api.WithImpact(ctx, &impact), map[string]string{"gateway-port": "4500"}))
@@ -270,9 +270,12 @@ func TestChangeOfGatewayPort(t *testing.T) {
 		wantProblem(f, a, problem.FilesOldPort, "1 device will be locked out")
 		restart()
 		wantProblem(f, a, problem.FilesOldPort, "1 device cannot connect: gateway-port is 4500")
-		nodetest.RenewedFile(f.T, a, "phone")
+		file := nodetest.RenewedFile(f.T, a, "phone")
+		wantProblem(f, a, problem.FilesOldPort, "1 device cannot connect")
+		f.RepliesWithin(time.Second, f.Connect(1, private, file, a, nodetest.AsWritten))
+		time.Sleep(time.Second)
 		if doctorFails() {
-			f.T.Errorf("doctor still fails after the renewal; the problems are %+v", nodetest.Status(f.T, a).Problems)
+			f.T.Errorf("doctor still fails after the device has loaded its new file; the problems are %+v", nodetest.Status(f.T, a).Problems)
 		}
 	})
 }

@@ -1,7 +1,6 @@
 package files
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -112,7 +111,8 @@ func (s *Service) checkFilePorts() []api.Check {
 	n := len(s.oldPorts.of(state, version.Devices, func() []model.Key {
 		settings := devicefile.Settings{Gateways: s.Gateways(), Names: s.store.DNS(nil), Port: port, OldPort: old}
 		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
-			return settings.HasOldPort(cmp.Or(d.File.Earlier, d.File)) && s.mayConnect(d)
+			inEarlier := d.File.Earlier != nil && settings.HasOldPort(d.File.Earlier)
+			return (inEarlier || settings.HasOldPort(d.File)) && s.mayConnect(d)
 		})
 	}))
 	effect := "cannot connect"
