@@ -10,17 +10,39 @@ import (
 	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"gatemesh/internal/fault"
 )
 
 // These operations convert between devices and CSV. They change nothing.
 var (
 	ExportDevices = op[DeviceSelection, DeviceExport]("POST /v1/batch/export", staff, "Export devices as CSV",
 		untimed, selectionBody, readOnly)
-	// ParseDevices calls [ReadDeviceCSV], for clients that are not written in Go. Its output is the input of
-	// PlanDevices.
+	// ParseDevices reads a CSV file as the command line does, for other clients. Its output is the input of PlanDevices.
+	// Only an administrator may name an owner without an ID.
 	ParseDevices = op[CSVFile, []BatchDevice]("POST /v1/batch/parse", operators, "Read new devices from CSV",
 		largeBody, readOnly)
 )
+
+// FindOwners completes the owners that [ReadDeviceCSV] has read without an ID. It calls find once for each name.
+func FindOwners(devices []BatchDevice, find func(name string) (Owner, error)) error {
+	found := map[string]Owner{}
+	for _, d := range devices {
+		if d.Owner == nil || d.Owner.ID != "" {
+			continue
+		}
+		name := d.Owner.Name
+		if _, known := found[name]; !known {
+			owner, err := find(name)
+			if err != nil {
+				return fault.About(d.Where+": owner", err)
+			}
+			found[name] = owner
+		}
+		*d.Owner = found[name]
+	}
+	return nil
+}
 
 // DeviceExport is the output of [ExportDevices].
 type DeviceExport struct {

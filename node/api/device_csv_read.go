@@ -333,10 +333,8 @@ func (t *csvTable) readDevice(row []string) (d BatchDevice, err error) {
 	if cells["note"] != "" {
 		d.Note = new(cells["note"])
 	}
-	if cells["owner_id"] != "" {
-		d.Owner = &Owner{ID: cells["owner_id"], Name: cells["owner"]}
-	} else if cells["owner"] != "" {
-		return d, invalidCSV("fill in the person's ID, or move the name to the column note", "an owner needs an owner_id")
+	if cells["owner_id"] != "" || cells["owner"] != "" {
+		d.Owner = &Owner{ID: cells["owner_id"], Name: cells["owner"]} // see FindOwners
 	}
 	switch strings.ToLower(cells["enabled"]) {
 	case "", "true", "yes", "1":

@@ -66,7 +66,6 @@ func TestReadDeviceCSVRefuses(t *testing.T) {
 		"name,note\na,\xfc":            "f: line 2 has a character in an unknown encoding; save the file as UTF-8",
 		"name,enabled\na,\nb,maybe":    "f:3: the column enabled has an invalid value",
 		"name,networks\na,10.20":       "f:2: the column networks has an invalid value",
-		"name,owner\na,anna":           "f:2: an owner needs an owner_id",
 	} {
 		devices, err := ReadDeviceCSV(strings.NewReader(text), "f", csvNow)
 		if devices != nil {

@@ -44,7 +44,7 @@ func deviceAddCommand() *cli.Command {
 			Name:  "csv",
 			Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input",
 		},
-		tagFlag, networksFlag,
+		ownerFlag, tagFlag, networksFlag,
 		&cli.StringFlag{
 			Name:  "out",
 			Value: "devices",
@@ -58,7 +58,7 @@ func deviceAddCommand() *cli.Command {
 		ArgsUsage: "NAME...",
 		Description: "A single device's configuration is printed. With several names, --file, --csv or --out, files are written to a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" +
-			"CSV needs a header line with the column name. It may have addresses, tags, note, expires, enabled, networks and public_key.\n" + expiresHelp,
+			"CSV needs a header line with the column name. It may have addresses, owner, tags, note, expires, enabled, networks and public_key.\n" + expiresHelp,
 		Flags: slices.Concat(own, detailFlags("add", "router"), fileFlags(publicKeyFlag, noPresharedFlag),
 			[]cli.Flag{dryRunFlag, jsonFlag}),
 		Action: deviceAdd,
@@ -96,6 +96,12 @@ func deviceAdd(c *cli.Context) (err error) {
 		b.Tags = c.StringSlice("tag")
 	}
 	if b.File, err = parseFileOptions(c); err != nil {
+		return err
+	}
+	if err := readOwner(c, &b.Details); err != nil {
+		return err
+	}
+	if err := api.FindOwners(b.Devices, func(name string) (api.Owner, error) { return findOwner(c, name) }); err != nil {
 		return err
 	}
 	networks, err := parseNetworks(c, len(b.Devices))

@@ -70,12 +70,23 @@ func readOwner(c *cli.Context, details *api.Details) error {
 	if !c.IsSet(ownerFlag.Name) {
 		return nil
 	}
-	if c.Bool(noOwnerFlag.Name) || c.String(ownerFlag.Name) == "" {
+	if c.Bool(noOwnerFlag.Name) {
 		return usagef("give either --owner PERSON or --no-owner")
 	}
-	return ask(c, func(s *rpc.Client) error {
-		p, err := api.ShowPerson.Call(c.Context, s, c.String(ownerFlag.Name), nil)
-		details.Owner = &api.Owner{ID: p.ID, Name: p.Name}
+	if c.String(ownerFlag.Name) == "" {
+		return usagef("--owner needs a PERSON")
+	}
+	owner, err := findOwner(c, c.String(ownerFlag.Name))
+	details.Owner = &owner
+	return err
+}
+
+// findOwner asks the gateway for the person with a name.
+func findOwner(c *cli.Context, name string) (owner api.Owner, err error) {
+	err = ask(c, func(s *rpc.Client) error {
+		p, err := api.ShowPerson.Call(c.Context, s, name, nil)
+		owner = api.Owner{ID: p.ID, Name: p.Name}
 		return err
 	})
+	return owner, err
 }

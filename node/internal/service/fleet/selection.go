@@ -9,6 +9,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/change"
 	"gatemesh/node/internal/service/request"
 )
@@ -233,10 +235,26 @@ func (s *Service) ExportDevices(ctx context.Context, sel api.DeviceSelection) (a
 	return api.DeviceExport{CSV: text.String(), Devices: len(devices)}, nil
 }
 
-// parseDevices implements [api.ParseDevices].
-func parseDevices(_ context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
+// ParseDevices implements [api.ParseDevices].
+func (s *Service) ParseDevices(ctx context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
 	now := time.Now().In(time.FixedZone("", f.UTCOffset*60))
-	return api.ReadDeviceCSV(bytes.NewReader(f.Content), fmt.Sprintf("%.60s", cmp.Or(f.Name, "CSV")), now)
+	all, err := api.ReadDeviceCSV(bytes.NewReader(f.Content), fmt.Sprintf("%.60s", cmp.Or(f.Name, "CSV")), now)
+	if err != nil {
+		return nil, err
+	}
+	readPeople := sync.OnceValues(s.cfg.Access.People)
+	return all, api.FindOwners(all, func(name string) (api.Owner, error) {
+		if role := api.CallerOf(ctx).Role; role != "" && role != api.RoleAdmin { // as for api.ShowPerson
+			return api.Owner{}, fault.Errorf(fault.Forbidden, "fill in the column owner_id, or ask an administrator",
+				"only an administrator may look a person up")
+		}
+		people, err := readPeople()
+		if err != nil {
+			return api.Owner{}, err
+		}
+		p, err := rules.PersonByRef(people, name)
+		return api.Owner{ID: p.ID, Name: p.Name}, err
+	})
 }
 
 // CheckFiles implements [api.CheckFiles].

@@ -117,7 +117,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.CheckFiles, request.ByInput(s.CheckFiles))
 	rpc.Serve(r, api.SelectDevices, request.ByInput(s.SelectDevicesWith))
 	rpc.Serve(r, api.ExportDevices, request.ByInput(s.ExportDevices))
-	rpc.Serve(r, api.ParseDevices, request.ByInput(parseDevices))
+	rpc.Serve(r, api.ParseDevices, request.ByInput(s.ParseDevices))
 	rpc.Serve(r, api.ShowProgress, request.NoInput(s.ShowProgress))
 	rpc.Serve(r, api.ShowDeviceFacets, request.NoInput(s.ShowDeviceFacets))
 	rpc.Serve(r, api.ListFleet, request.NoInput(s.ListFleet))
