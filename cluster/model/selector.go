@@ -104,10 +104,15 @@ func ParseSelector(text string) (s Selector, err error) {
 		}
 	}
 	if err == nil && hasPorts {
-		s.Ports, err = parsePorts(ports)
+		if s.Ports, err = parsePorts(ports); err != nil {
+			err = PortsError{err}
+		}
 	}
 	return s, err
 }
+
+// PortsError is the error of [ParseSelector] for a selector in which only the ports are invalid.
+type PortsError struct{ error }
 
 // parseAddressSelector parses an address or prefix. ok is false if text is neither.
 func parseAddressSelector(text string) (s Selector, ok bool, err error) {

@@ -3,6 +3,7 @@ package devicefile
 import (
 	"net/netip"
 	"slices"
+	"strings"
 
 	"go4.org/netipx"
 
@@ -58,6 +59,24 @@ func (r Routes) chosen(f model.DeviceFile, own []model.BranchNetwork) (prefixes 
 		return slices.DeleteFunc(slices.Clone(r.Setting), model.IsDefaultRoute), true
 	}
 	return r.Setting, r.SettingCluster
+}
+
+// ListWith returns the value of --allowed-ips that adds an address to the routes of a file. That option replaces all
+// routes, so the value repeats them. It is a placeholder if they are too many for a hint.
+func (r Routes) ListWith(f model.DeviceFile, own []model.BranchNetwork, a netip.Addr) string {
+	const maxListed = 20
+	prefixes, withCluster := r.chosen(f, own)
+	if len(prefixes) > maxListed {
+		return "LIST"
+	}
+	var list []string
+	if withCluster {
+		list = append(list, "cluster")
+	}
+	for _, p := range prefixes {
+		list = append(list, p.String())
+	}
+	return strings.Join(append(list, netip.PrefixFrom(a, a.BitLen()).String()), ",")
 }
 
 // allowedIPs returns the AllowedIPs of a file; empty means all destinations.

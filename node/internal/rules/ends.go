@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"regexp"
@@ -28,7 +29,10 @@ type Ends struct {
 func (e *Ends) Parse(which, text string) (model.Selector, error) {
 	end, err := model.ParseSelector(text)
 	if err != nil {
-		const hint = "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		hint := "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		if _, ok := errors.AsType[model.PortsError](err); ok {
+			hint = "correct the ports"
+		}
 		return end, fault.Errorf(fault.Invalid, hint, "%s %.80q: %v", which, text, err)
 	}
 	if end.Kind == model.SelectUser || end.Kind == model.SelectGroup {

@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"net"
 	"net/netip"
+	"syscall"
 
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv4"
@@ -53,6 +54,9 @@ func ping(ctx context.Context, from, to netip.Addr) error {
 	b, err := (&icmp.Message{Type: request, Body: &icmp.Echo{ID: 1, Seq: 1, Data: nonce}}).Marshal(nil)
 	if err == nil {
 		_, err = c.WriteTo(b, addr)
+	}
+	if errno, ok := errors.AsType[syscall.Errno](err); ok { // without the names of the socket and the system call
+		return fmt.Errorf("cannot send a ping to %s: %w", to, errno)
 	}
 	for b = make([]byte, 256); err == nil; {
 		var n int

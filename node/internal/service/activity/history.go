@@ -48,7 +48,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 		return api.History{}, err
 	}
 	if !q.Gateway.IsZero() {
-		out.Gateway = names[q.Gateway]
+		out.Gateway = s.Namer(names)(q.Gateway)
 	}
 	a, err := s.cfg.History.Read(q)
 	if want.Top > 0 && q.Device == nil {

@@ -281,8 +281,8 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 	routes := t.files.InUse(&d.stored, d.file).Routes
 	hint := renewHint(d.Name)
 	if !containsAddr(t.files.Renewed(&d.stored, d.file).Routes, a) {
-		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file",
-			d.Name)
+		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips %s`, and load the new file",
+			d.Name, t.files.Routes.ListWith(d.file, d.stored.Networks, a))
 	}
 	check := fmt.Sprintf("check that its AllowedIPs contain %s", a)
 	switch {

@@ -1,12 +1,26 @@
 package service_test
 
 import (
+	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
+
+func TestBadPortGetsAdviceOnPorts(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		for to, want := range map[string]string{"internet:tcp/99999": "correct the ports", "tga:shop:tcp/22": "tag:NAME"} {
+			_, err := s.Rulebook.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: "devices", To: to}}})
+			if e, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(e.Hint, want) {
+				t.Errorf("ChangeRules(to %s) = %#v, want a hint with %q", to, err, want)
+			}
+		}
+	})
+}
 
 func TestEqualRuleIsNotOverwritten(t *testing.T) {
 	const live, off = "tcp/22 live false", "tcp/80 off true" // port, note, disabled
