@@ -200,10 +200,16 @@ func TestBrowserBackup(t *testing.T) {
 	p.fill("Passphrase", password)
 	p.fill("Repeat passphrase", password)
 	p.upload("Backup file", p.download("Download backup", "gatemesh-*.age"))
+	g.CLI("device", "remove", "till")
 	p.click("Check backup")
 	p.inspect("Merge this backup into the cluster?", "1 device")
 	p.click("Restore backup")
-	p.see("Merged the backup.")
+	p.see("Merged the backup.", "Not restored: 1 removed object.", "till")
+
+	p.click("Audit log")
+	p.fill("Search the audit log", "backup")
+	p.seeNo("till")
+	p.see("Back up cluster")
 }
 
 // TestBrowserStandbyRouter gives a branch a standby router, and promotes the standby.

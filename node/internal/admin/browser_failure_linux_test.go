@@ -67,6 +67,7 @@ func TestBrowserFailures(t *testing.T) {
 	// The page's own gateway dies, and comes back.
 	p.click("Devices")
 	p.see("till", "berlin cannot see "+second.Name)
+	p.mustNotShow("If the network is split") // its host has said that the process has ended
 	own.Kill()
 	p.inspect("berlin is not responding.", "Continue at "+first.Name, "till")
 	first.AddDevice("meanwhile")

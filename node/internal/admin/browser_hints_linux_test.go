@@ -194,10 +194,20 @@ func TestBrowserHintDoesNotRepeatItsButton(t *testing.T) {
 	p.showHints(
 		"renew the file with `gatemesh device file laptop`, and load it",
 		"add the resolver's network with `gatemesh network add`",
+		"add a gateway (`gatemesh gateway add`), or wait",
+		"`gatemesh user password anna` changes that user's password",
+		"remove one with `gatemesh dns remove`",
+		"add --probe",
+		"run `gatemesh rule allow --from tag:a --to internet` and `gatemesh rule allow --from tag:b --to internet`",
 	)
 	want := []shownHint{
 		{Text: "Renew the file of laptop, and load it.", Button: "Renew the file of laptop"},
 		{Text: "Add the resolver's network with Add a network.", Button: "Add a network"},
+		{Text: "Add a gateway, or wait.", Button: "Add a gateway"},
+		{Text: "Set the password of anna, which changes that user's password.", Button: "Set the password of anna"},
+		{Text: "Remove one under DNS.", Link: "DNS", Href: "#/dns"},
+		{Text: "Fill in “Probe”."},
+		{Text: "Allow tag:a to reach internet and Allow tag:b to reach internet.", Button: "Allow tag:a to reach internet"},
 	}
 	if got := read[[]shownHint](p, shownHints); !slices.Equal(got, want) {
 		t.Errorf("the page shows the hints %+v, want %+v", got, want)

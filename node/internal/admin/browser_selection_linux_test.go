@@ -4,6 +4,7 @@ package admin_test
 
 import (
 	"archive/zip"
+	"bytes"
 	"fmt"
 	"io/fs"
 	"os"
@@ -106,6 +107,24 @@ func TestBrowserSelection(t *testing.T) {
 	p.see("Restored 10 devices.", "till-009")
 }
 
+// storedZip returns the files of a directory in an archive without compression, as the page writes it.
+func storedZip(t *testing.T, dir string) []byte {
+	var archive bytes.Buffer
+	w := zip.NewWriter(&archive)
+	entries, err := os.ReadDir(dir)
+	check(t, err)
+	for _, e := range entries {
+		text, err := os.ReadFile(filepath.Join(dir, e.Name()))
+		check(t, err)
+		file, err := w.CreateHeader(&zip.FileHeader{Name: e.Name(), Method: zip.Store})
+		check(t, err)
+		_, err = file.Write(text)
+		check(t, err)
+	}
+	check(t, w.Close())
+	return archive.Bytes()
+}
+
 func TestBrowserSelectionRenewsFilesAndSetsOwner(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
@@ -126,7 +145,14 @@ func TestBrowserSelectionRenewsFilesAndSetsOwner(t *testing.T) {
 	s.Must(strings.Contains(string(file), "MTU = 1300"), "the file is new")
 	s.connect("till", string(file))
 
-	p.click("Close", "More actions for the selection", "Set owner")
+	p.click("Close", "More actions for the selection", "Renew files")
+	p.upload("Their current files", p.file("all.zip", storedZip(t, dir)))
+	p.click("Renew files")
+	p.see("Made new files for 3 devices")
+	if read[bool](p, `probe.shows("till-002")`) {
+		t.Errorf("after a renewal from an archive the page says %q, want no device without its key", read[string](p, `probe.text(".body")`))
+	}
+	p.click("Close", "Close", "More actions for the selection", "Set owner")
 	p.choose("Owner", "anna (Local user)")
 	p.inspect("Set the owner of 3 devices")
 	p.click("Save owner")

@@ -101,14 +101,12 @@ export function Audit() {
   // Records have the names of settings, not their labels.
   const labelled = settingsLabelled(filter.q),
     meant = labelled.find(name => settingForms[name].label.toLowerCase() == filter.q.trim().toLowerCase())
-  const read = useRead(
-    urlOf("listAudit", { ...filter, q: meant ? "setting " + meant : filter.q, sort: "-time", limit: pageSize }),
-    {
-      on: ["devices", "gateways", "other"],
-      gap: 10_000,
-      every: Infinity, // the gateway reads the whole span each time
-    },
-  )
+  const q = meant ? "setting " + meant : filter.q.replace(/\bbackups?\b/i, "back") // the action is "back up"
+  const read = useRead(urlOf("listAudit", { ...filter, q, sort: "-time", limit: pageSize }), {
+    on: ["devices", "gateways", "other"],
+    gap: 10_000,
+    every: Infinity, // the gateway reads the whole span each time
+  })
   const empty = (
     <Empty icon="search" title="No record matches">
       <p>Try a longer period, or fewer words.</p>

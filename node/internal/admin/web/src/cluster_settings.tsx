@@ -69,6 +69,18 @@ function RoutesInput({ setting: s, label, example }: { setting: Setting; label: 
   )
 }
 
+const ReceiverInput = ({ setting: s, label, kind }: { setting: Setting; label: string; kind: string }) => (
+  <Loaded read={useRead(urlOf("listReceivers"))}>
+    {all => {
+      const names = ["", ...all.filter(r => r.kind == kind).map(r => r.name)]
+      const initial = names.includes(s.value) ? s.value : ""
+      return (
+        <Choice stacked label={label} name={s.name} options={names.map(name => [name, name || "Nobody"])} initial={initial} />
+      )
+    }}
+  </Loaded>
+)
+
 function Input({ setting: s }: { setting: Setting }) {
   const form = formOf(s),
     { label, input } = form
@@ -76,6 +88,7 @@ function Input({ setting: s }: { setting: Setting }) {
   const field = { label, name: s.name, required: !s.empty, defaultValue: s.value, hint: usual }
   if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
   if ("routes" in input) return <RoutesInput setting={s} label={label} example={input.routes} />
+  if ("receiver" in input) return <ReceiverInput setting={s} label={label} kind={input.receiver} />
   if ("text" in input) return <Field {...field} placeholder={input.text} />
   if ("lines" in input) {
     const lines = (input.commas ? wordsOf(s.value) : listOf(s.value)).join("\n")

@@ -504,7 +504,7 @@ export function AddDevices() {
           type="file"
           accept=".csv,.tsv,.txt"
           required
-          hint="A header names the columns: name, and any of tags, note, addresses, expires, enabled, networks and public_key. An exported list works too."
+          hint="A header names the columns: name, and any of owner, tags, note, addresses, expires, enabled, networks and public_key. An exported list works too."
         />
       ) : (
         <Lines

@@ -158,8 +158,8 @@ function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) 
       <div class="period">
         <div>
           <h2>
-            {h.device ? "Device " + h.device : h.gateway ? "Gateway " + h.gateway : params.value.of || "The cluster"},{" "}
-            {moment(from)} to {until ? moment(to) : "now"}
+            {h.device ? "Device " + h.device : h.gateway ? "Gateway " + h.gateway : "The cluster"}, {moment(from)} to{" "}
+            {until ? moment(to) : "now"}
           </h2>
           <small>
             Point or use the arrow keys for values; click or drag to zoom in. Amber lines mark trouble

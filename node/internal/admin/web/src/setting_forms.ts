@@ -7,6 +7,7 @@ export type SettingInput =
   | { lines: string; commas?: true } // a list, with an example. commas: an entry may contain commas, so only spaces separate entries
   | { routes: string } // a full tunnel, or a split tunnel with a list of prefixes; with an example
   | { text: string } // with an example
+  | { receiver: string } // a receiver of this kind, or none
 
 export interface SettingForm {
   label: string
@@ -364,9 +365,9 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "flow-log-syslog": {
       label: "Send the flow log to",
-      help: "The name of a syslog receiver. Add the receiver under Alerts.",
+      help: "A syslog receiver. Add the receiver under Alerts.",
       keywords: "SIEM",
-      input: { text: "siem" },
+      input: { receiver: "syslog" },
       empty: "Nobody",
     },
   },

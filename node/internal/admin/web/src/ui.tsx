@@ -113,10 +113,10 @@ function leadingTo(text: string, action?: Action, isForce?: boolean) {
 }
 
 /** Returns the text after an action, where the command was the subject of a sentence. */
-const following = (text: string, action: Action) =>
-  action.open
-    ? text.replace(/^ (?=(changes|sets|adds|removes|creates|makes)\b)/, ", which ")
-    : text.replace(/^ prints\b/, " shows")
+function following(text: string, action: Action) {
+  text = text.replace(/^ prints\b/, " shows")
+  return action.open ? text.replace(/^ (?=(changes|sets|adds|removes|creates|makes|shows)\b)/, ", which ") : text
+}
 
 /** Returns where a text ends in the label of an action and a bracket, as in "add a gateway (", or -1. */
 function repetitionIn(text = "", action?: Action) {
