@@ -241,7 +241,7 @@ func TestBrowserStolenLaptopAndAudit(t *testing.T) {
 	g.CLI("device", "set", "laptop", "--owner", "ursula")
 	g.CLI("cluster", "set", "--yes", "device-dns", "10.77.0.53")
 	operator.goTo("")
-	operator.see("1 device needs a new file.")
+	operator.see("1 device needs a new file: laptop.")
 
 	g.CLI("rule", "allow", "--from", "user:ursula", "--to", "internet:tcp/443")
 	operator.goTo("rules")

@@ -275,6 +275,11 @@ function explain(d: Device, problem: string): [string, MenuItem] {
         (d.watched ? "Check its power and its internet connection." : "Many other devices went offline at that time."),
       d.watched ? ["Edit device", () => editDevice(d)] : ["Show overview", () => go("#/")],
     ]
+  if (problem == "not back")
+    return [
+      "No running gateway has heard it since its gateway went down. Start that gateway, or load a new file on the device.",
+      ["Renew its file", () => renewFile(d)],
+    ]
   if (problem == "degraded")
     return [`Its tunnel works, but its client reports: ${d.client?.degraded}.`, ["Edit device", () => editDevice(d)]]
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => editDevice(d)]]
