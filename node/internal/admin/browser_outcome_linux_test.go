@@ -161,6 +161,8 @@ func TestBrowserHasNoDeadEnd(t *testing.T) {
 
 	g.CLI("alert", "receiver", "add", "siem", "syslog", "--url", "udp://127.0.0.1:5514")
 	g.CLI("alert", "receiver", "add", "chat", "webhook", "--url", "file:"+s.file("url", []byte("http://127.0.0.1:5515/")))
+	_, err := g.TryCLI("cluster", "set", "flow-log-syslog", "chat")
+	s.Must(err != nil && strings.Contains(err.Error(), "cannot take the flow log"), "the gateway refuses a webhook: %v", err)
 	p.goTo("settings/cluster/flow-log")
 	p.click("Change Send the flow log to")
 	p.see("siem")

@@ -121,6 +121,7 @@ func (b builder) newSettings() *settings.Service {
 		CheckPool:  b.CheckPool,
 		Virtual:    b.Virtual,
 		Rulebook:   b.api.Rulebook,
+		Alerts:     b.Alerts,
 	})
 }
 

@@ -22,6 +22,7 @@ import (
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
@@ -46,6 +47,7 @@ type Config struct {
 	CheckPool  func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
 	Virtual    *vip.Keeper
 	Rulebook   *rulebook.Service
+	Alerts     *alert.Manager
 }
 
 // Service implements the operations of this package.
@@ -118,6 +120,23 @@ func Describe(name, was, is string) api.ConfigChange {
 	return api.ConfigChange{What: api.Changed, Object: "setting " + name, Fields: []string{text}}
 }
 
+// checkFlowLogReceiver refuses a receiver that cannot take the flow log. One that does not exist may be added later.
+func (s *Service) checkFlowLogReceiver(name string) error {
+	if name == "" {
+		return nil
+	}
+	all, err := s.cfg.Alerts.Receivers()
+	if err != nil {
+		return err
+	}
+	for _, r := range all {
+		if r.Name == name && r.Kind != api.ToSyslog {
+			return fault.Errorf(fault.Invalid, "choose a receiver of the kind syslog", "receiver %q cannot take the flow log", name)
+		}
+	}
+	return nil
+}
+
 // valueHint returns the hint for an invalid value of a setting, or "".
 func valueHint(name, value string) string {
 	if name != model.SettingPolicy {
@@ -175,6 +194,9 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	}
 	settings, err := s.Changed(want, s.cfg.Access.People)
 	if err != nil || len(settings) == 0 {
+		return out, err
+	}
+	if err := s.checkFlowLogReceiver(string(settings[model.SettingFlowLogSyslog])); err != nil {
 		return out, err
 	}
 	participants, err := s.CheckVirtualSetting(ctx, settings, force)
