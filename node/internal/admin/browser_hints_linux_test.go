@@ -224,7 +224,7 @@ func TestBrowserHintInADialogOpensAnotherForm(t *testing.T) {
 	p.choose("Devices and networks", "deny")
 	p.click("Save")
 	p.see("would lose")
-	p.click("Add a rule")
+	p.click("Allow access to internet")
 	p.until(`probe.find("To")?.control.value == "internet"`)
 	p.replace("laptop") // the hint leaves the source open, so that field has the focus
 	p.click("Add rule")

@@ -225,6 +225,7 @@ const keys = view("Keys", "settings/keys", may.view)
 const networks = view("Networks", "networks", may.watch)
 const receivers = view("Receivers", "alerts/receivers", may.watch)
 const rules = view("Access rules", "rules", may.watch)
+const settings = view("Settings", "settings", may.view)
 const users = view("Users", "users", may.administer)
 const addGateway = form("Add a gateway", may.administer, () => show(<AddGateway />))
 const replaceKey = (kind: "cluster" | "wireguard", name: string) =>
@@ -245,8 +246,8 @@ const commands: Record<string, Maker> = {
   "cluster certificate": view("Account", "account", () => true),
   "cluster conflicts": view("Conflicts", "settings/conflicts", may.view),
   "cluster diagnostics": health,
-  "cluster set": ({ args: [name, value] }) => setting(name, value),
-  "cluster show": view("Settings", "settings", may.view),
+  "cluster set": a => (a.args.length ? setting(a.args[0], a.args[1]) : settings(a)),
+  "cluster show": settings,
   "cluster sync": health,
   "device add": form("Add a device", may.operate, () => show(<AddDevice />)),
   "device approve": formFor(device, "Approve %", approve),
@@ -321,7 +322,8 @@ const commands: Record<string, Maker> = {
   "rule access": a => ({ label: "Who reaches what", allowed: may.watch, href: accessLink(given(a.flags.from) ?? "") }),
   "rule allow": a => {
     const action = form("Add a rule", may.administer, addAdvisedRule, { from: noField, to: noField, expires: noField })(a)
-    return action && { ...action, longLabel: `Allow ${given(a.flags.from) ?? "devices"} to reach ${a.flags.to}` }
+    const from = given(a.flags.from)
+    return action && { ...action, longLabel: `Allow ${from ? from + " to reach" : "access to"} ${a.flags.to}` }
   },
   "rule default": form("Change the defaults", may.administer, async () => changeDefaults((await call("listRules")).defaults), {
     devices: "devices",
@@ -339,6 +341,7 @@ const commands: Record<string, Maker> = {
   "user logins": users,
   "user password": formFor(user, "Set the password of %", setPassword),
   "user recovery-codes": formFor(user, "Replace the recovery codes of %", renewRecoveryCodes),
+  "user set": users,
   "user reset-totp": formFor(
     administered(
       "person",
