@@ -121,7 +121,7 @@ func TestRemovalOfVirtualAddress(t *testing.T) {
 		f.OK(setVirtual(f, virtualEntry))
 		wantParticipants(f, a, "a", "b")
 		f.RepliesWithin(time.Second, f.Connect(2, key, file, a, nodetest.Toward(nodetest.Virtual), nodetest.Roaming(vpntest.FixedEndpoint)))
-		f.EnrolWith(a, "phone", api.FileOptions{For: new("ios")})
+		phoneKey, _ := f.EnrolWith(a, "phone", api.FileOptions{For: new("ios")})
 		time.Sleep(5 * time.Second)
 
 		impact := &api.Impact{Confirm: true}
@@ -140,9 +140,9 @@ func TestRemovalOfVirtualAddress(t *testing.T) {
 		wantParticipants(f, a)
 		f.WantMark("after the removal", "phone", api.FileOldEndpoint, true)
 		f.WantMark("after the removal", "direct", api.FileOldEndpoint, false)
-		nodetest.RenewedFile(f.T, a, "phone")
+		f.Connect(3, phoneKey, nodetest.RenewedFile(f.T, a, "phone"), a, nodetest.AsWritten)
 		time.Sleep(5 * time.Second)
-		f.WantMark("after the renewal", "phone", api.FileOldEndpoint, false)
+		f.WantMark("with the renewed file", "phone", api.FileOldEndpoint, false)
 	})
 }
 
