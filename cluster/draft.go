@@ -143,6 +143,8 @@ func (d *draft) noteDevice(t *tx, r ref) (err error) {
 		device = &draftDevice{ref: r}
 		if key := keyOf(was); key != (model.Key{}) {
 			device.Before, _ = d.writer.store.DeviceRecord(key) // nil if the device was removed meanwhile
+		}
+		if len(was.Cells) > 0 { // also of a removed device, which may have left a block
 			device.before = was.Encode()
 		}
 		d.byRef[r] = device

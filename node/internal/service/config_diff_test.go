@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 )
 
@@ -60,7 +61,13 @@ func TestDiffNamesWhatTheAuditLogRecords(t *testing.T) {
 		Foreign:      true,
 		Merge:        true,
 	}))
-	changes := rapid.SliceOfN(manualChanges(), 4, 20)
+	// or bring back a device whose removal has left a block
+	noError(t, agrees.run(t, diffCase{
+		BeforeExport: []manualChange{{Noun: "device", Number: 1, Edit: `"enabled":false`}},
+		AfterExport:  []manualChange{{Noun: "device", Number: 1, Edit: "remove"}},
+	}))
+	keepsLog := func(c manualChange) bool { return !strings.Contains(c.Edit, model.SettingAuditLevel) }
+	changes := rapid.SliceOfN(manualChanges().Filter(keepsLog), 4, 20)
 	agrees.check(t, rapid.Custom(func(t *rapid.T) diffCase {
 		return diffCase{
 			BeforeExport: changes.Draw(t, "before the export"),

@@ -164,12 +164,12 @@ var (
 	needsSecret = regexp.MustCompile(`^(user |receiver |enrol key |rule from user:)`)
 	// what manualChanges can give a device, and an omission does not take away
 	keptProtection = regexp.MustCompile(`,"expires":"[^"]*"|,"owner":\{[^}]*\}`)
-	deviceKey      = regexp.MustCompile(`,"key":"[^"]*"`)
+	deviceKey      = regexp.MustCompile(`,"(key|id)":"[^"]*"`)
 	receiverURL    = regexp.MustCompile(`,"url":"[^"]*"`)
 )
 
-// keepsNewerKey reports whether two exports of a device differ only by the key, and by a new restriction. See also
-// checkNoKeyRevived.
+// keepsNewerKey reports whether two exports of a device differ only by the key and the ID, and by a new restriction.
+// See also checkNoKeyRevived.
 func keepsNewerKey(was, is string) bool {
 	was = deviceKey.ReplaceAllString(was, "")
 	is = deviceKey.ReplaceAllString(is, "")
