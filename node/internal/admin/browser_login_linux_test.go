@@ -54,7 +54,7 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 	p.click("Switch on")
 	p.inspect("Each works once")
 	recovery := strings.Fields(p.copyable("Copy recovery codes"))
-	p.click("Done")
+	p.click("I have saved them")
 
 	p.logOut()
 	p.logIn("anna", "not the password")

@@ -1,6 +1,6 @@
 // How a person logs in.
 import { call, identify, loginReason, me, roles, urlOf } from "./api"
-import { attempt, Dialog, Done, show } from "./dialog"
+import { attempt, close, Dialog, show } from "./dialog"
 import { download } from "./files"
 import { confirm, Field, Form, NewPassword, newPassword, OneTimeCode } from "./form"
 import { count, date, moment, names } from "./format"
@@ -39,7 +39,9 @@ function RecoveryCodeList({ codes }: RecoveryCodes) {
     <Dialog title="Recovery codes">
       <p>Each works once in place of a one-time code. They are shown only now: keep them safe, and not on the phone.</p>
       <Copyable text={text} what="recovery codes" />
-      <Done />
+      <div class="buttons">
+        <button onClick={close}>I have saved them</button>
+      </div>
     </Dialog>
   )
 }
