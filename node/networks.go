@@ -352,6 +352,7 @@ func (n *Node) virtualFitness(a netip.Addr) vip.Fitness {
 	f := n.sessions.Fitness()
 	isNAT, unsuited := n.exits.NATRole(a)
 	f.Cedes = isNAT && f.Yields
+	f.Fails = f.Split && n.exits.MissesProbes(a)
 	if unsuited {
 		f.Priority = min(f.Priority, vip.Leaving)
 	}

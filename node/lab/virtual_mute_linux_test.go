@@ -93,11 +93,19 @@ func TestLabMuteHolder(t *testing.T) {
 			s.lab.Observe(30 * time.Second)
 			holder, other = s.waitHealthy()
 		}
+		if try%2 == 0 { // the holder has exits of more networks than all others together, so it is not outranked
+			s.gws[0].CLI("network", "add", "own", "10.222.0.0/24", "--via", holder.Name)
+			s.settle()
+		}
 		end := dropIP(holder, "postrouting", "oifname")
 		t.Logf("%s %s cannot send", clock(), holder.Name)
 		took = append(took, s.connectAll("while "+holder.Name+" cannot send"))
 		s.lab.Must(soleHolder(s.lab, s.exits, natAddresses[0]) == other, "%s has the address", other.Name)
 		end()
+		if try%2 == 0 {
+			s.waitHealthy()
+			s.gws[0].CLI("network", "remove", "own", "--force")
+		}
 	}
 	s.lab.Measure(took.P(1) <= 5*time.Second, "new connections of all devices within 5 s: %v", took)
 	t.Log([]time.Duration(took))

@@ -367,6 +367,27 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 	return isNAT, unsuited || shouldLeave(x.natTrials(a))
 }
 
+// MissesProbes reports whether this gateway's probes go unanswered in all networks that have a NAT address. Unlike
+// NATRole it needs no report from another gateway, which a gateway that cannot send does not get.
+func (x *Exits) MissesProbes(a netip.Addr) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	misses := false
+	for _, n := range x.networks {
+		if !slices.Contains(n.NAT, a) {
+			continue
+		}
+		switch x.cfg.Prober.OfNetwork(n).History.State {
+		case peers.ProbeAnswered:
+			return false
+		case peers.ProbeDoubtful, peers.ProbeFailing:
+			misses = true
+		default:
+		}
+	}
+	return misses
+}
+
 // candidates returns the gateways of a network, in the order of Via. The caller holds x.mu.
 func (x *Exits) candidates(n model.Network) []candidate {
 	all := make([]candidate, len(n.Via))

@@ -110,6 +110,7 @@ type Fitness struct {
 	Split    bool // another gateway is unreachable and may still be running
 	Yields   bool // this gateway is on the outranked side of a partition, so it sends no periodic announcements
 	Cedes    bool // this gateway gives the address up while another gateway keeps probing for it
+	Fails    bool // like Cedes, for a gateway that reaches neither some gateways nor the address's network
 	Unsure   bool // the unreachable gateways may be healthy, so this gateway takes no address
 	Isolated bool // this gateway hears no device either, so it gives up its addresses
 }
@@ -143,6 +144,7 @@ type election struct {
 	linger    time.Time // when to remove the address from the host; zero if it is held or already removed
 	defend    bool      // a probe has arrived and must be answered
 	overslept bool      // this gateway lost the address in a stall, and no heartbeat has shown a holder since
+	ceded     bool      // this gateway has given the address up to one that still wants it
 	contested bool      // another gateway held the address at the last step, and was not leaving
 	held      time.Time // when another gateway was last known to hold the address
 	needed    time.Time // time of the last unanswered request for the address
@@ -209,7 +211,9 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		v.Unsure, v.Isolated = false, false
 	}
 	e.own.Priority = v.Priority
-	if v.Isolated || (v.Cedes && e.isWanted(now)) {
+	cedes := e.cedes(v.Fitness, now)
+	e.ceded = cedes && (e.own.Holds || e.ceded)
+	if v.Isolated || cedes {
 		e.own.Priority = Unfit
 	}
 
@@ -257,12 +261,26 @@ func (e *election) take(now time.Time) {
 	e.own.Holds = true
 	e.own.Term = min(e.latest, math.MaxUint32-1) + 1
 	e.senior = sighting{} // the former holder
+	e.prober = sighting{}
 	e.insist = now.Add(leftover)
 	e.probing = time.Time{}
 	e.linger = time.Time{}
 	e.renewed = time.Time{}
 	e.announced = time.Time{}
 	e.probed = now
+}
+
+// cedes reports whether this gateway leaves the address to another gateway that it hears only on the segment.
+func (e *election) cedes(f Fitness, now time.Time) bool {
+	if !e.isWanted(now) {
+		return false
+	}
+	if e.own.Holds || e.ceded { // it does not ask for the address back, so two such gateways do not take turns
+		return f.Cedes || f.Fails
+	}
+	// The ranks of the sides do not show that a holder cannot send. So even an outranked gateway asks for the address,
+	// if it could take it and use it.
+	return f.Cedes && (f.Unsure || f.Fails)
 }
 
 // isWanted reports whether another gateway tries to take the address, or holds it and patrols. A single probe does not

@@ -348,6 +348,38 @@ func TestHolderCedes(t *testing.T) {
 	})
 }
 
+// Two gateways hear each other only on the segment. The probes decide who has the address, and then the ranks.
+func TestHolderThatCannotSend(t *testing.T) {
+	for name, c := range map[string]struct {
+		holder, other Fitness
+		moves         int
+	}{
+		"the holder fails":                         {Fitness{Fails: true}, Fitness{}, 1},
+		"the holder fails, and ranks higher":       {Fitness{Fails: true}, Fitness{Cedes: true}, 1},
+		"the other gateway may not take addresses": {Fitness{Fails: true}, Fitness{Cedes: true, Unsure: true}, 0},
+		"the holder works, and ranks higher":       {Fitness{}, Fitness{Cedes: true}, 0},
+		"both fail, and the holder ranks higher":   {Fitness{Fails: true}, Fitness{Fails: true, Cedes: true}, 0},
+		"both fail, and the holder ranks lower":    {Fitness{Fails: true, Cedes: true}, Fitness{Fails: true}, 1},
+		"both fail, and neither is outranked":      {Fitness{Fails: true}, Fitness{Fails: true}, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newSegmentModel(1, 2)
+			m.run(5 * time.Second)
+			m.moves = 0
+			m.gateways[0].side = 1
+			for i, f := range []Fitness{c.holder, c.other} {
+				f.Priority = Active
+				f.Split = true
+				m.gateways[i].Fitness = f
+			}
+			m.run(2500 * time.Millisecond)
+			m.wantHolder(t, "soon after the cut", m.gateways[c.moves], c.moves)
+			m.run(30 * time.Second)
+			m.wantHolder(t, "long after the cut", m.gateways[c.moves], c.moves)
+		})
+	}
+}
+
 // A second holder has drawn the router to itself. It gives the address up before the rightful holder has heard of it.
 func TestUnnoticedHolderGivesUp(t *testing.T) {
 	m := newSegmentModel(1, 2)
