@@ -31,6 +31,7 @@ type feature struct {
 	id     string
 	field  string // the name of a field or a set
 	word   string // one of the words of the value, such as a role
+	prefix string // the start of one of these words
 	suffix string // the end of one of these words
 }
 
@@ -39,6 +40,7 @@ var features = []feature{
 	{name: "a network's domain below .local", format: 2, kind: KindNetwork, field: fieldDomains, suffix: ".local"},
 	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
 	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},
+	{name: "an expectation for a domain", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "domain:"},
 }
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.
@@ -53,13 +55,16 @@ func (f *feature) has(r ref, c *cell) bool {
 		return false
 	}
 	if c.Field == existence {
-		return f.word == "" && f.suffix == "" && c.Generation%2 == 1
+		return f.word == "" && f.prefix == "" && f.suffix == "" && c.Generation%2 == 1
 	}
 	if len(c.Value) == 0 || c.IsRemoval() {
 		return false
 	}
 	isSeparator := func(r rune) bool { return strings.ContainsRune(" ,=+", r) }
 	words := strings.FieldsFunc(string(c.Value), isSeparator)
+	if f.prefix != "" && !slices.ContainsFunc(words, func(w string) bool { return strings.HasPrefix(w, f.prefix) }) {
+		return false
+	}
 	if f.suffix != "" && !slices.ContainsFunc(words, func(w string) bool { return strings.HasSuffix(w, f.suffix) }) {
 		return false
 	}

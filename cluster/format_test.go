@@ -66,6 +66,11 @@ func TestFeatureWaitsForAllGateways(t *testing.T) {
 			[]write{{anna, "domains", "a.local.example"}},
 		},
 		{
+			feature{name: "a selector", field: "ends", prefix: "domain:"},
+			write{anna, "ends", "tag:till domain:pay.example:tcp/443"},
+			[]write{{anna, "ends", "tag:till device:domain:tcp/443"}},
+		},
+		{
 			feature{name: "a role", field: fieldRole, word: "auditor"},
 			write{anna, fieldRole, "auditor"},
 			[]write{{anna, fieldRole, "viewer"}, {anna, "note", "auditor"}},

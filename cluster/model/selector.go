@@ -21,6 +21,7 @@ const (
 	SelectUser     SelectorKind = "user"    // the devices that a person owns, and their networks
 	SelectGroup    SelectorKind = "group"   // the devices that the members of a group own, and their networks
 	SelectNetwork  SelectorKind = "network" // a network behind gateways
+	SelectDomain   SelectorKind = "domain"  // a host name of a domain network; only the destination of an expectation
 	SelectPrefix   SelectorKind = "prefix"
 	SelectDevices  SelectorKind = "devices"
 	SelectGateways SelectorKind = "gateways"
@@ -42,7 +43,7 @@ const (
 // Selector is one end of a rule.
 type Selector struct {
 	Kind   SelectorKind
-	Name   string       // name of the tag, group or network, or the device's or person's name when the rule was written
+	Name   string       // name of the tag, group, network or host, or the device's or person's name when the rule was written
 	Device string       // the device's RuleID; empty until Name has been resolved
 	Person string       // the person's ID; empty until Name has been resolved
 	Prefix netip.Prefix // set if Kind is SelectPrefix
@@ -67,6 +68,8 @@ func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 //
 // In "user:anna" and "group:ops", the name may begin with its source, as in "group:oidc/ops". A colon or percent sign
 // in such a name must be percent-encoded.
+//
+// A host name needs ports, as in "domain:pay.example:tcp/443", because "domain:tcp" is a device with its ports.
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
@@ -89,6 +92,9 @@ func ParseSelector(text string) (s Selector, err error) {
 	case hasPorts && slices.Contains(namedKinds, kind):
 		host, ports, hasPorts = strings.Cut(ports, ":")
 		s, err = parseNamedSelector(kind, host)
+	case kind == SelectDomain && strings.Contains(ports, ":"):
+		host, ports, _ = strings.Cut(ports, ":")
+		s, err = parseDomainSelector(host)
 	case strings.Contains(text, "::") || strings.Count(text, ":") > 6:
 		err = errors.New("an IPv6 address with ports must be in brackets, as in [fd00::5]:tcp/443")
 	case strings.Contains(ports, ":"):
@@ -147,6 +153,14 @@ func parseNamedSelector(kind SelectorKind, name string) (Selector, error) {
 		return s, fmt.Errorf("%.64q cannot be the name of a %s", name, kind)
 	}
 	return s, nil
+}
+
+func parseDomainSelector(host string) (Selector, error) {
+	name := strings.TrimSuffix(host, ".")
+	if !isHostName(name) {
+		return Selector{}, fmt.Errorf("%.80q is not the name of one host, such as app.crm.example", host)
+	}
+	return Selector{Kind: SelectDomain, Name: strings.ToLower(name)}, nil
 }
 
 // nameEscaper encodes the characters of a person's or group's name that separate selectors and their parts.
@@ -216,7 +230,7 @@ func (s Selector) String() string {
 		if err == nil && bare.Kind == SelectDevice && bare.Name == s.Name && bare.Ports != nil {
 			text = s.Name
 		}
-	case SelectTag, SelectNetwork:
+	case SelectTag, SelectNetwork, SelectDomain:
 		text += ":" + s.Name
 	case SelectUser, SelectGroup:
 		name := nameEscaper.Replace(s.Name)

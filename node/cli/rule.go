@@ -34,7 +34,7 @@ var (
 		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME, user:NAME, group:NAME or an address"},
 		&cli.StringFlag{
 			Name:  "to",
-			Usage: "`HOST:PORT` destination: a device or an address, with a port such as 443, udp/53 or icmp",
+			Usage: "`HOST:PORT` destination: a device, an address or a name of a domain network, with a port such as 443, udp/53 or icmp",
 		},
 	}
 )

@@ -382,13 +382,13 @@ func (s *State) lostName(after *State, d *model.DeviceRecord, n model.Network) (
 	}
 	for _, domain := range domains {
 		name := strings.Replace(domain, "*.", anyLabel, 1)
-		if was, ok := s.rules.Domains.Match(name); !ok || was.Name != n.Name || s.recordHides(was, name) {
+		if was, ok := s.rules.Domains.Match(name); !ok || was.Name != n.Name || s.rules.RecordHides(was, name) {
 			continue
 		}
 		switch is, ok := after.rules.Domains.Match(name); {
 		case !ok:
 			return Finding{Text: domain + " is no longer in any network", Hint: "check the spelling of the network's domains"}, true
-		case after.recordHides(is, name):
+		case after.rules.RecordHides(is, name):
 			return Finding{Text: "a DNS record now answers for " + domain, Hint: "give the record another name"}, true
 		case !after.usesNetwork(d, is):
 			return Finding{
@@ -398,12 +398,4 @@ func (s *State) lostName(after *State, d *model.DeviceRecord, n model.Network) (
 		}
 	}
 	return Finding{}, false
-}
-
-// recordHides reports whether a DNS record answers for a name of a network.
-func (s *State) recordHides(n model.Network, name string) bool {
-	return slices.ContainsFunc(s.rules.Records, func(r model.DNSRecord) bool {
-		suffix, isWildcard := strings.CutPrefix(r.Name, "*")
-		return (r.Name == name || (isWildcard && strings.HasSuffix(name, suffix))) && r.HidesDomain(n.DomainOf(name))
-	})
 }

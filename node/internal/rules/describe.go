@@ -61,7 +61,7 @@ func ruleProblem(c *Compiled, r model.Rule) string {
 	}
 	if r.Expect != "" {
 		if i := slices.IndexFunc(c.Broken(), func(b Breach) bool { return b.Expectation.ID == r.ID }); i >= 0 {
-			return "broken: " + OutcomeText(c, c.Broken()[i].Outcome)
+			return "broken: " + c.Broken()[i].cause(c)
 		}
 		return ""
 	}
@@ -93,6 +93,9 @@ func MissingEnd(c *Compiled, end model.Selector) string {
 
 // DestinationText returns the address and port of a tested flow, as a rule would write them.
 func DestinationText(o Outcome) string {
+	if o.Name != "" {
+		return o.Name + ":" + model.FormatPorts([]model.Ports{o.Port})
+	}
 	return model.Selector{
 		Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []model.Ports{o.Port},
 	}.String()
@@ -135,9 +138,16 @@ func OutcomeText(c *Compiled, o Outcome) string {
 	return fmt.Sprintf("from %s to %s: %s", o.From, DestinationText(o), ReasonText(c, o))
 }
 
+func (b Breach) cause(c *Compiled) string {
+	if b.Lost != "" {
+		return b.Lost
+	}
+	return OutcomeText(c, b.Outcome)
+}
+
 // BreachText describes the first of the broken expectations, and counts the others. The list must not be empty.
 func BreachText(c *Compiled, verb string, broken []Breach) string {
-	text := fmt.Sprintf("%s %s: %s", Text(c, broken[0].Expectation), verb, OutcomeText(c, broken[0].Outcome))
+	text := fmt.Sprintf("%s %s: %s", Text(c, broken[0].Expectation), verb, broken[0].cause(c))
 	if len(broken) > 1 {
 		text += fmt.Sprintf("; further expectations: %d", len(broken)-1)
 	}

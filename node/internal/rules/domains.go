@@ -3,6 +3,7 @@ package rules
 import (
 	"net/netip"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster/model"
 	"gatemesh/vpn/filter"
@@ -30,6 +31,42 @@ func (c *Compiled) AnyMayEnter(hosts []netip.Prefix, n model.Network) bool {
 		}
 	}
 	return false
+}
+
+// RecordHides reports whether a DNS record answers for a name of a network.
+func (c *Compiled) RecordHides(n model.Network, name string) bool {
+	return slices.ContainsFunc(c.Records, func(r model.DNSRecord) bool {
+		suffix, isWildcard := strings.CutPrefix(r.Name, "*")
+		return (r.Name == name || (isWildcard && strings.HasSuffix(name, suffix))) && r.HidesDomain(n.DomainOf(name))
+	})
+}
+
+// whyNameIsLost says why no device gets a synthetic address for a host name, or "".
+func (c *Compiled) whyNameIsLost(name string) string {
+	n, found := c.Domains.Match(name)
+	switch {
+	case !found:
+		return "no domain network has the name " + name
+	case c.RecordHides(n, name):
+		return "a DNS record answers for " + name
+	}
+	return ""
+}
+
+// addressesOfName returns the addresses that stand for a host name in a test. The name may get any address of its network,
+// so these are the network's first address, and each of its addresses that a rule singles out.
+func (c *Compiled) addressesOfName(name string) []netip.Addr {
+	n, found := c.Domains.Match(name)
+	if !found {
+		return nil
+	}
+	all := []netip.Addr{n.DomainPrefix().Addr()}
+	for i := range c.Rules {
+		if a := c.Rules[i].To.Prefix.Addr(); n.DomainPrefix().Contains(a) && !slices.Contains(all, a) {
+			all = append(all, a)
+		}
+	}
+	return all
 }
 
 // forwarderProblem says why the hosts of a rule cannot look up a domain network's names through their branch's router, or "".

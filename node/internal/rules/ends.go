@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"regexp"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
@@ -68,7 +70,7 @@ func (e *Ends) ofRule(fromText, toText string) (from, to model.Selector, err err
 }
 
 // barePort matches a destination that has a port but no protocol and cannot be an IPv6 address.
-var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|network:|tag:)?[^:]+):(\d+)$`)
+var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|domain:|network:|tag:)?[^:]+):(\d+)$`)
 
 // OfFlow parses the source and destination of a test or an expectation. A port without a protocol means TCP.
 func (e *Ends) OfFlow(fromText, toText string) (from, to model.Selector, err error) {
@@ -79,6 +81,29 @@ func (e *Ends) OfFlow(fromText, toText string) (from, to model.Selector, err err
 		return from, to, fault.Errorf(fault.Invalid,
 			"write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
 			"from %s to %s: %v", fromText, toText, err)
+	}
+	return from, to, nil
+}
+
+// ofExpectation is like OfFlow, but the destination may also be a bare host name, unless a device has that name.
+func (p *Plan) ofExpectation(fromText, toText string) (from, to model.Selector, err error) {
+	host, _, _ := strings.Cut(toText, ":")
+	if _, err := netip.ParseAddr(host); err == nil || !strings.Contains(host, ".") || strings.ContainsAny(host, "[/") {
+		return p.OfFlow(fromText, toText)
+	}
+	if _, err := p.Find(host); fault.CodeOf(err) != fault.NotFound {
+		return p.OfFlow(fromText, toText)
+	}
+	if host == toText {
+		return from, to, fault.Errorf(fault.Invalid, "write it like app.crm.example:443", "to %.80q: the destination needs one port", toText)
+	}
+	from, to, err = p.OfFlow(fromText, "domain:"+toText)
+	if err != nil {
+		return from, to, err
+	}
+	if _, found := p.Compiled.Domains.Match(to.Name); !found && !p.AnyNetwork {
+		return from, to, fault.Errorf(fault.NotFound, "`gatemesh device list` and `gatemesh network list` list them",
+			"%.80q is neither a device nor a name of a domain network", host)
 	}
 	return from, to, nil
 }

@@ -121,7 +121,7 @@ func (p *Plan) Add(rules []api.NewRule) error {
 	for _, w := range rules {
 		parse := p.ofRule
 		if w.Expect != "" {
-			parse = p.OfFlow
+			parse = p.ofExpectation
 		}
 		known := len(p.Named)
 		from, to, err := parse(w.From, w.To)

@@ -54,6 +54,7 @@ func (c *Compiled) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
 // Outcome is the decision about a new flow.
 type Outcome struct {
 	From, To netip.Addr
+	Name     string      // the host name for which To stands; "": none
 	Port     model.Ports // one port, or ICMP
 	Allowed  bool        // by the rules, once the owners have logged in
 	Locked   bool        // the flow is allowed, but blocked until the owner of one of its ends has logged in
@@ -70,10 +71,12 @@ func CheckFlow(from, to model.Selector) error {
 	case !single(from) && from.Kind != model.SelectTag &&
 		from.Kind != model.SelectUser && from.Kind != model.SelectGroup:
 		return errors.New("the source must be a device, a tag, a user, a group or one address")
-	case !single(to):
-		return errors.New("the destination must be a device or one address")
+	case !single(to) && to.Kind != model.SelectDomain:
+		return errors.New("the destination must be a device, one address or a name of a domain network")
 	case len(to.Ports) != 1 || (to.Ports[0].Protocol != "icmp" && to.Ports[0].First != to.Ports[0].Last):
 		return errors.New("the destination needs one port, or icmp")
+	case to.Kind == model.SelectDomain && to.Ports[0].Protocol == "icmp":
+		return errors.New("a domain network carries only TCP and UDP")
 	}
 	return nil
 }
@@ -114,6 +117,9 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 				Locked:  d.Locked,
 				Reason:  d.Reason,
 			}
+			if to.Kind == model.SelectDomain {
+				o.Name = to.Name
+			}
 			if d.Reason == filter.ByRule {
 				o.Rule = c.Rules[c.origins[d.Rule]]
 			}
@@ -125,10 +131,14 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 	return all
 }
 
-// Addresses returns the address of a selector for one address, or the own addresses of the selected devices.
+// Addresses returns the address of a selector for one address, the own addresses of the selected devices, or the
+// addresses that stand for a host name.
 func (c *Compiled) Addresses(s model.Selector) (all []netip.Addr) {
 	if s.Kind == model.SelectPrefix {
 		return []netip.Addr{s.Prefix.Addr()}
+	}
+	if s.Kind == model.SelectDomain {
+		return c.addressesOfName(s.Name)
 	}
 	for d := range c.devicesOf(s) {
 		all = append(all, d.Addresses...)
@@ -179,6 +189,7 @@ func (c *Compiled) Peers() func(d *model.Device, branch netip.Prefix) bool {
 type Breach struct {
 	Expectation model.Rule
 	Outcome
+	Lost string // why the expectation's host name leads to no domain network; there is no example flow then
 }
 
 // breaches tests the expectations of an allowed flow without the rules that expire, so that no expiry breaks one.
@@ -198,9 +209,15 @@ func (c *Compiled) breaches() (all []Breach) {
 }
 
 func (c *Compiled) breach(e model.Rule) (_ Breach, isBroken bool) {
+	// Without its network, the name leads to an unknown address, so neither verdict is certain.
+	if e.To.Kind == model.SelectDomain {
+		if why := c.whyNameIsLost(e.To.Name); why != "" {
+			return Breach{Expectation: e, Lost: why}, true
+		}
+	}
 	for _, o := range c.Test(e.From, e.To) {
 		if o.Allowed != (e.Expect == model.Allow) {
-			return Breach{e, o}, true
+			return Breach{Expectation: e, Outcome: o}, true
 		}
 	}
 	return Breach{}, false

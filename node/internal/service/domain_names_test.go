@@ -11,26 +11,28 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+func settingDomains(all ...string) change {
+	return change{"network set crm --domains " + strings.Join(all, ","), func(ctx context.Context, s *testService) error {
+		return errorOf(s.Gateways.ChangeNetwork(ctx, "crm", api.NetworkChange{Domains: &all}))
+	}}
+}
+
+func addingRecord(name string) change {
+	return change{"dns add " + name, func(ctx context.Context, s *testService) error {
+		return errorOf(s.Rulebook.AddDNSRecord(ctx, api.NewDNSRecord{Name: name, Targets: []string{"10.1.0.7"}}))
+	}}
+}
+
 func TestWarningsOfLostNames(t *testing.T) {
-	domains := func(all ...string) change {
-		return change{"network set crm --domains", func(ctx context.Context, s *testService) error {
-			return errorOf(s.Gateways.ChangeNetwork(ctx, "crm", api.NetworkChange{Domains: &all}))
-		}}
-	}
-	record := func(name string) change {
-		return change{"dns add " + name, func(ctx context.Context, s *testService) error {
-			return errorOf(s.Rulebook.AddDNSRecord(ctx, api.NewDNSRecord{Name: name, Targets: []string{"10.1.0.7"}}))
-		}}
-	}
 	for _, c := range []struct {
 		name   string
 		change change
 		warns  bool
 	}{
-		{"a mistyped domain", domains("crm.exmaple", "*.crm.example"), true},
-		{"a further domain", domains("crm.example", "*.crm.example", "corp.local"), false},
-		{"a record for one of the names", record("www.crm.example"), true},
-		{"a less specific record", record("*.example"), false},
+		{"a mistyped domain", settingDomains("crm.exmaple", "*.crm.example"), true},
+		{"a further domain", settingDomains("crm.example", "*.crm.example", "corp.local"), false},
+		{"a record for one of the names", addingRecord("www.crm.example"), true},
+		{"a less specific record", addingRecord("*.example"), false},
 		{"a longer domain in a closed network", addingDomains("git", "git.crm.example"), true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -63,6 +65,53 @@ func TestRuleForSomeHostsNamesTheirResolver(t *testing.T) {
 		f.makeChanges(allowing("shop", "internet"))
 		if got := problem(); !strings.Contains(got, "as their resolver") {
 			t.Errorf("while the router resolves all names, the rule has the problem %q, want advice on the resolver", got)
+		}
+	})
+}
+
+func expecting(verdict, from, to string) change {
+	return change{"rule expect " + verdict + " " + from + " " + to, func(ctx context.Context, s *testService) error {
+		return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: to, Expect: verdict}}}))
+	}}
+}
+
+func TestExpectationNamesADomain(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		f.makeChanges(defaults(api.Deny, api.Deny), addingCRM, allowing("full", "network:crm:tcp/443"),
+			expecting(api.Allow, "full", "WWW.crm.example.:443"), expecting(api.Deny, "full", "domain:crm.example:22"))
+		synthetic := netip.MustParsePrefix(must(f.Gateways.ShowNetwork(t.Context(), "crm")).SyntheticPrefix)
+		for _, c := range []struct {
+			change change
+			want   string // a part of the error; "": none
+		}{
+			{settingDomains("crm.example", "*.crm.exmaple"), "would break: no domain network has the name www.crm.example"},
+			{settingDomains("*.crm.example"), "would break: no domain network has the name crm.example"},
+			{addingRecord("www.crm.example"), "would break: a DNS record answers for www.crm.example"},
+			{addingDomains("web", "www.crm.example"), "to www.crm.example:tcp/443: no rule matches"},
+			{removingRules, "to www.crm.example:tcp/443: no rule matches"},
+			{allowing("full", "network:crm"), "(deny from full to domain:crm.example:tcp/22) would break"},
+			{allowing("full", synthetic.Addr().Next().String()), "(deny from full to domain:crm.example:tcp/22) would break"},
+			{expecting(api.Allow, "full", "www.crm.example:80"), "does not hold"},
+			{expecting(api.Deny, "full", "www.crm.exmaple:80"), "neither a device nor a name of a domain network"},
+			{expecting(api.Deny, "full", "domain:www.crm.exmaple:80"), "does not hold: no domain network has the name"},
+			{expecting(api.Allow, "full", "*.crm.example:443"), "is not the name of one host"},
+			{expecting(api.Allow, "full", "crm.example"), "needs one port"},
+			{expecting(api.Deny, "full", "crm.example:icmp"), "only TCP and UDP"},
+			{allowing("full", "domain:crm.example:tcp/443"), "a rule names a domain's network"},
+			{allowing("domain:crm.example:tcp/443", "full"), "only the destination can have ports"},
+			{addingRecord("*.example"), ""},
+			{settingDomains("crm.example", "www.crm.example"), ""},
+		} {
+			err := c.change.run(t.Context(), f.testService)
+			if (err == nil) != (c.want == "") || (err != nil && !strings.Contains(err.Error(), c.want)) {
+				t.Errorf("%s = %v, want %q", c.change.name, err, c.want)
+			}
+		}
+		for _, e := range must(f.Rulebook.ListRules(t.Context())).Expectations {
+			v, err := f.Rulebook.TestRules(t.Context(), api.RuleTest{From: e.From, To: e.To})
+			if err != nil || v.Allowed != (e.Expect == api.Allow) || e.Problem != "" {
+				t.Errorf("TestRules(%s) = %v, %v with the problem %q, want %s", e.To, v, err, e.Problem, e.Expect)
+			}
 		}
 	})
 }

@@ -82,6 +82,9 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 			if end.Kind == model.SelectDevice { // the device may have been removed
 				k.Names = append(k.Names, end.Name)
 			}
+			if end.Kind == model.SelectDomain {
+				knownHosts(k, end.Name)
+			}
 		}
 	}
 	return err

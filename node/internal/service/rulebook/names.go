@@ -22,7 +22,9 @@ type testedName struct {
 // that no device has looked up yet gets the first address of its network, so that a test allocates nothing.
 func (s *Service) withSyntheticAddress(c *rules.Compiled, to string) (string, testedName, error) {
 	host, port, _ := strings.Cut(to, ":")
-	if d, err := s.store.FindDevice(host); c.Domains.IsEmpty() || (err == nil && d.Name == host) {
+	if host == string(model.SelectDomain) && strings.Contains(port, ":") { // as an expectation is listed
+		host, port, _ = strings.Cut(port, ":")
+	} else if d, err := s.store.FindDevice(host); c.Domains.IsEmpty() || (err == nil && d.Name == host) {
 		return to, testedName{}, nil
 	}
 	n, found := c.Domains.Match(host)
