@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/filter"
@@ -165,6 +166,40 @@ func TestRoutersInASplit(t *testing.T) {
 		s.wantActive("later", s.primary)
 		s.wantSwitches(s.gatewayOf(s.primary), "", switchedForAbsence)
 	})
+}
+
+// Both routers reach both sides, so each side may take them over.
+func TestHealedSplitLeavesThePrimaryActive(t *testing.T) {
+	t.Parallel()
+	for i := range testenv.Size(2, 20) {
+		length := 8*time.Second + time.Duration(i)*1130*time.Millisecond
+		withRouters(t, length.String(), routerSetup{gateways: 2}, func(s *routerSite) {
+			s.Split(s.Sides(s.Last()))
+			time.Sleep(length)
+			s.Heal()
+			s.Wait("the gateways see each other", time.Minute, func() bool { return s.Gateways[0].Ready(2) && s.Last().Ready(2) })
+			time.Sleep(2 * time.Second)
+			s.wantActive("2 s after the split", s.primary)
+			time.Sleep(switchTime)
+			s.wantActive("later", s.primary)
+		})
+	}
+}
+
+// The primary is idle, so it does not notice that its session has ended.
+func TestEnabledPrimaryReconnectsAtOnce(t *testing.T) {
+	t.Parallel()
+	for _, pause := range []time.Duration{8 * time.Second, 5 * time.Minute} {
+		withRouters(t, pause.String(), routerSetup{gateways: 2}, func(s *routerSite) {
+			s.change("br1", api.DeviceChange{Enabled: new(false)})
+			time.Sleep(pause)
+			s.change("br1", api.DeviceChange{Enabled: new(true)})
+			time.Sleep(time.Second)
+			s.wantActive("a second later", s.primary)
+			time.Sleep(switchTime)
+			s.wantSwitches(s.Last(), "")
+		})
+	}
 }
 
 // A stolen standby forges replies to the probes of both routers, and sends from the LAN's addresses.

@@ -45,6 +45,7 @@ const (
 	OtherFails  Reason = "does not answer the probes"
 	OtherLossy  Reason = "keeps losing probes"
 	OtherAbsent Reason = "is not connected"
+	Overruled   Reason = "was chosen by a gateway that had lost the working primary"
 	HeldDown    Reason = "is the standby, and the primary works again"
 )
 
@@ -93,6 +94,9 @@ type progress struct {
 	presentSince   time.Time // of the other router
 	raised         bool      // the term was raised during this absence
 
+	overruled time.Time // when the primary last took the branch back for the reason Overruled
+
+	wasActive   bool   // at the last observation
 	otherTerm   uint32 // at the last observation
 	otherFailed bool   // at the last observation
 }
@@ -130,6 +134,7 @@ func (p progress) next(o observation) (progress, decision) {
 	}
 
 	reason := p.reasonToRaise(o)
+	p.wasActive = o.isActive()
 	if reason == "" {
 		return p, d
 	}
@@ -137,6 +142,9 @@ func (p progress) next(o observation) (progress, decision) {
 	p.raised = o.otherAbsent
 	if !o.isActive() {
 		d.switched = reason
+	}
+	if reason == Overruled {
+		p.overruled = o.now
 	}
 	if reason == HeldDown {
 		d.state.Returns = min(o.own.Returns, maxReturns-1) + 1
@@ -189,6 +197,8 @@ func (p progress) reasonToRaise(o observation) Reason {
 		return OtherAbsent
 	case o.isActive():
 		return ""
+	case works && p.isOverruled(o):
+		return Overruled
 	case works && otherFails:
 		return OtherFails
 	// Losses that the probe target has caused are out of the other router's window by then.
@@ -200,6 +210,16 @@ func (p progress) reasonToRaise(o observation) Reason {
 		return HeldDown
 	}
 	return ""
+}
+
+// isOverruled reports whether a primary has just lost the branch although it has been working here. That happens when a split
+// heals in which the other side had a stale session with the primary, and saw its probes fail. It counts once in holdDown, so
+// that two gateways that go on disagreeing do not take turns.
+func (p progress) isOverruled(o observation) bool {
+	if !o.isPrimary || !p.wasActive || !lasted(p.steadySince, confirmTime, o.now) {
+		return false
+	}
+	return p.overruled.IsZero() || lasted(p.overruled, holdDown, o.now)
 }
 
 // since returns the time since which a condition holds, given that time at the last observation. It is zero if the condition

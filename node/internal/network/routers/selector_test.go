@@ -204,6 +204,26 @@ func TestSplitThatHealsInStepsCausesNoSwitch(t *testing.T) {
 	w.wantActive("after the split", w.primary)
 }
 
+// Both sides believe that they serve both routers. The primary returns to its first gateway, so the other side sees it fail.
+func TestHealedSplitLeavesAWorkingPrimaryActive(t *testing.T) {
+	w := workingWorld(t)
+	first, other := w.gateways[0], w.gateways[1]
+	w.connect(w.standby, first)
+	w.run(time.Second)
+	other.side = 1
+	w.connect(w.standby, other)
+	w.connect(w.primary, other)
+	w.connect(w.primary, first)
+	w.run(20 * time.Second)
+	w.wantActive("on the primary's side", w.primary, first)
+	w.wantActive("on the standby's side", w.standby, other)
+	other.side = 0
+	for range 2 * holdDown / reviewInterval {
+		w.run(reviewInterval)
+		w.wantActive("after the split", w.primary)
+	}
+}
+
 // A stolen standby may answer every probe.
 func TestStandbyGainsNothingWhileThePrimaryWorks(t *testing.T) {
 	w := workingWorld(t)

@@ -213,6 +213,8 @@ func (c *Core) onDevicesChanged(keys []model.Key) {
 		c.updateDialTarget(k)
 		d := c.peek(k)
 		switch _, allowed := c.read.Device(k); {
+		case d.phase == None && allowed:
+			c.contactReadmitted(d)
 		case d.phase == None:
 		case !allowed: // the engine reports no end of a handshake or takeover that it has refused
 			c.drop(d, Revoked, gateway.ID{})
@@ -225,5 +227,23 @@ func (c *Core) onDevicesChanged(keys []model.Key) {
 			d.moving().attempts = nil // they may have been for another preference
 			c.checkPreferred(d)
 		}
+	}
+}
+
+// contactReadmitted starts a handshake with a device whose session this gateway has ended because the device was disabled or
+// had expired. Nothing has told the device, so an idle one would go on using its old keys for up to three minutes.
+func (c *Core) contactReadmitted(d *device) {
+	if n := len(d.history); n == 0 || d.history[n-1].reason != Revoked {
+		return
+	}
+	row, _ := c.table.Latest(d.key)
+	if row.Gateway != c.self || !row.Endpoint.IsValid() {
+		return
+	}
+	if vpn.IsStream(row.Endpoint) { // only the device can open a TCP connection
+		return
+	}
+	if c.mayDial() && c.takes() {
+		c.dialUnserved(d, Readmitted, c.routeTo(row, false))
 	}
 }

@@ -62,6 +62,7 @@ const (
 	NewAddress
 	LastAddress
 	Restored
+	Readmitted
 )
 
 // reasons explains each Reason to an administrator. "SELF" stands for the gateway that recorded a transition, and
@@ -115,6 +116,7 @@ var reasons = [...]string{
 	NewAddress:     "new handshake: the device's host name has a new address",
 	LastAddress:    "new handshake: the device did not answer at the new address of its host name",
 	Restored:       "new handshake: the clock of SELF jumped forward, or SELF was restored from a snapshot",
+	Readmitted:         "new handshake: the device may connect again",
 }
 
 // String returns an explanation in which "SELF" stands for this gateway, and "GATEWAY" for [Transition.Other].
