@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // The table of synthetic addresses says for which name each address of a domain network stands. An entity's ID is the
@@ -185,6 +186,23 @@ func (s *Store) SyntheticAddress(name string, prefix netip.Prefix) (netip.Addr, 
 	s.synthetic.mu.RLock()
 	defer s.synthetic.mu.RUnlock()
 	return s.synthetic.addressOf(name, prefix)
+}
+
+// SomeDomainNames returns at most limit names of a domain network: its domains without a wildcard, and then any names that
+// have an address.
+func (s *Store) SomeDomainNames(n model.Network, limit int) []string {
+	names := n.ExactDomains()
+	s.synthetic.mu.RLock()
+	defer s.synthetic.mu.RUnlock()
+	for a, entry := range s.synthetic.byAddress {
+		if len(names) >= limit {
+			break
+		}
+		if n.DomainPrefix().Contains(a) && n.DomainOf(entry.name) != "" && !slices.Contains(names, entry.name) {
+			names = append(names, entry.name)
+		}
+	}
+	return names[:min(len(names), limit)]
 }
 
 // HasSynthetic reports whether any synthetic address is not free.

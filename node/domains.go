@@ -83,6 +83,7 @@ func (n *Node) newExitHealth() *synthetic.Health {
 		Self:    n.self,
 		Live:    n.liveGateways,
 		Domains: func() model.DomainTable { return n.rules.Latest().Domains },
+		Names:   n.store.SomeDomainNames,
 		Resolve: func(ctx context.Context, network model.Network, name string) ([]netip.Addr, error) {
 			return n.names.CurrentServers(ctx, network, name)
 		},

@@ -164,6 +164,7 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		Changed: func() {
 			n.clients.RulesChanged()
 			n.plane.domains.RulesChanged()
+			n.exitHealth.DomainsChanged()
 		},
 	})
 }

@@ -58,6 +58,8 @@ const (
 	ExitProbeFails  = "probe fails"
 	// the network has no probe, and the gateway's link to it has no carrier or has lost its route
 	ExitNoLink = "no link"
+	// the only exit of a domain network fails to reach a server, and knows no other server that would show whose fault that is
+	ExitNoServer = "reaches no server"
 	// the network answers the gateway's own address, but not the address that devices have there
 	ExitDropped     = "packets dropped"
 	ExitUnavailable = "unavailable" // it runs, but carries no packets

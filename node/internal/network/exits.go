@@ -33,8 +33,9 @@ type ExitsConfig struct {
 	Sources *probe.SourceProber
 	Log     *slog.Logger
 
-	// ServerFault returns why this gateway cannot resolve or reach the servers of a domain network, or nil. It must not block.
-	ServerFault func(network string) error
+	// ServerFault returns why this gateway cannot resolve or reach the servers of a domain network, or nil. The state is
+	// [peers.ProbeDoubtful] if the servers may be the cause. It must not block.
+	ServerFault func(network string) (peers.ProbeState, error)
 
 	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the
 	// address, in the order of takeover. It must not block.
@@ -290,10 +291,11 @@ func isDistant(self, g model.Gateway) bool {
 func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 	all := map[uint32]peers.Probe{}
 	for _, n := range x.networks {
+		result, byServers := x.ownResult(n)
 		p := peers.Probe{
-			State:  unlessAnswered(x.ownResult(n).History.State),
+			State:  unlessAnswered(result.History.State),
 			Source: unlessAnswered(x.cfg.Sources.OfNetwork(n).State),
-			Missed: x.cfg.ServerFault(n.Name) != nil,
+			Missed: byServers,
 		}
 		if p != (peers.Probe{}) && len(all) < model.MaxNamedNetworks { // a merge can exceed the limit
 			all[probe.NameHash(n.Name)] = p
@@ -302,15 +304,16 @@ func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 	return all
 }
 
-// ownResult returns whether this gateway reaches a network: by its servers, by its probe, or else by its link.
-func (x *Exits) ownResult(n model.Network) probe.Result {
-	if err := x.cfg.ServerFault(n.Name); err != nil {
-		return probe.Result{History: probe.History{State: peers.ProbeFailing}, Err: err}
-	}
+// ownResult returns whether this gateway reaches a network: by its probe, or else by its link and its servers.
+func (x *Exits) ownResult(n model.Network) (_ probe.Result, byServers bool) {
 	if n.Probe.IsValid() {
-		return x.cfg.Prober.OfNetwork(n)
+		return x.cfg.Prober.OfNetwork(n), false
 	}
-	return x.cfg.Links.OfNetwork(n)
+	link := x.cfg.Links.OfNetwork(n)
+	if state, err := x.cfg.ServerFault(n.Name); err != nil && link.History.State != peers.ProbeFailing {
+		return probe.Result{History: probe.History{State: state}, Err: err}, true
+	}
+	return link, false
 }
 
 func unlessAnswered(s peers.ProbeState) peers.ProbeState {
@@ -413,6 +416,7 @@ func (x *Exits) candidates(n model.Network) []candidate {
 			source:       probe.SourceOf(peer.Report.Probes, n.Name),
 			routed:       n.Routed,
 			noLink:       !n.Probe.IsValid() && result.State == peers.ProbeFailing && !result.Missed,
+			noServer:     result.State == peers.ProbeDoubtful && result.Missed,
 		}
 	}
 	return all
@@ -434,7 +438,8 @@ func (x *Exits) Describe(n model.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		err := x.ownResult(n).Err
+		own, _ := x.ownResult(n)
+		err := own.Err
 		if err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
 			out[i].Problem = err.Error()
 		}
@@ -461,6 +466,7 @@ type candidate struct {
 	reachability peers.ProbeState // see ReachabilityOf
 	source       peers.ProbeState // see SourceOf
 	noLink       bool             // its link to the network is down; known only for a network without a probe
+	noServer     bool             // it reaches no server of a domain network, which may be the servers' fault
 	routed       bool             // the network is routed
 	distance     int              // 0: this gateway, 1: at its site, 2: elsewhere
 	rtt          time.Duration
@@ -505,6 +511,8 @@ func (c candidate) health() string {
 		return api.ExitNoLink
 	case c.reachability == peers.ProbeFailing:
 		return api.ExitProbeFails
+	case c.noServer:
+		return api.ExitNoServer
 	case c.reachability == peers.ProbeDoubtful:
 		return api.ExitUnsure
 	case c.source == peers.ProbeFailing:

@@ -61,14 +61,6 @@ func TestConnectionsLeaveABrokenExit(t *testing.T) {
 	t.Parallel()
 	for _, lost := range []string{"resolver", "uplink"} {
 		var broken atomic.Bool
-		option := func(c *node.Config) {
-			isLost := func(string) bool { return c.Name == "a" && broken.Load() }
-			if lost == "resolver" {
-				c.DialDNS = unless(isLost, c.DialDNS)
-			} else {
-				c.DialServers = unless(isLost, c.DialServers)
-			}
-		}
 		withDomainNetwork(t, lost, 2, func(f *nodetest.Fleet) {
 			d := f.WantDevicesAt(f.Gateways[0], 1)[0]
 			address := syntheticAddress(f, d, hostedName(1))
@@ -77,7 +69,7 @@ func TestConnectionsLeaveABrokenExit(t *testing.T) {
 				return nodetest.Must(f.Gateways[0].API().Trace.TraceDevice(f.T.Context(), d.Name, want))
 			}
 			wantTrace(f, "at first", connect(), "")
-			time.Sleep(time.Hour / 10) // the exit's cache expires
+			time.Sleep(10 * time.Second) // the exit's cache expires
 			broken.Store(true)
 			began := time.Now()
 			connect()
@@ -91,7 +83,7 @@ func TestConnectionsLeaveABrokenExit(t *testing.T) {
 			broken.Store(false)
 			time.Sleep(5 * time.Second)
 			wantEqual(f.T, "the faults of the exits after the repair", healthOfExits(f, f.Gateways[1]), "")
-		}, option)
+		}, breaking("a", lost, &broken))
 	}
 
 	withDomainNetwork(t, "one dead server", 2, func(f *nodetest.Fleet) {
@@ -107,6 +99,137 @@ func TestConnectionsLeaveABrokenExit(t *testing.T) {
 			return address == hostedServer(2)+":443" || (c.Name == "a" && address == hostedServer(3)+":443")
 		}, c.DialServers)
 	})
+}
+
+// breaking returns an option with which a gateway loses its resolver or its uplink while a flag is set.
+func breaking(gateway, lost string, broken *atomic.Bool) func(*node.Config) {
+	return func(c *node.Config) {
+		isLost := func(string) bool { return c.Name == gateway && broken.Load() }
+		if lost == "resolver" {
+			c.DialDNS = unless(isLost, c.DialDNS)
+		} else {
+			c.DialServers = unless(isLost, c.DialServers)
+		}
+	}
+}
+
+func TestUnusedExitIsJudged(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name, lost string
+		idle       bool
+	}{
+		{"its resolver", "resolver", false},
+		{"its uplink", "uplink", false},
+		{"its resolver, in an idle network", "resolver", true},
+	} {
+		var broken atomic.Bool
+		withDomainNetwork(t, c.name, 2, func(f *nodetest.Fleet) {
+			d := f.WantDevicesAt(f.Gateways[0], 1)[0]
+			wantTrace(f, "at first", traceName(f, d.Name, "", 1), "")
+			time.Sleep(2 * time.Minute)
+			wantEqual(f.T, "the faults of the exits at first", healthOfExits(f, f.Gateways[0]), "")
+			broken.Store(true)
+			if !c.idle {
+				wantTrace(f, "through the other exit", traceName(f, d.Name, "", 1), "")
+			}
+			time.Sleep(35 * time.Second)
+			wantEqual(f.T, "the faults of the exits", healthOfExits(f, f.Gateways[0]), "b: "+api.ExitProbeFails)
+			nodetest.WaitWarning(f.T, time.Minute, 1, f.Gateways[:1], "gateway b cannot resolve or reach")
+			broken.Store(false)
+			time.Sleep(5 * time.Second)
+			wantEqual(f.T, "the faults of the exits after the repair", healthOfExits(f, f.Gateways[0]), "")
+		}, breaking("b", c.lost, &broken))
+	}
+
+	var dials atomic.Int32
+	withDomainNetwork(t, "an idle network's servers get no connections", 2, func(f *nodetest.Fleet) {
+		wantTrace(f, "at first", traceName(f, f.Devices[0].Name, "", 1), "")
+		time.Sleep(time.Minute)
+		dials.Store(0)
+		time.Sleep(5 * time.Minute)
+		wantEqual(f.T, "the number of connections", dials.Load(), 0)
+	}, func(c *node.Config) {
+		c.DialServers = unless(func(string) bool { return dials.Add(1) < 0 }, c.DialServers)
+	})
+}
+
+func TestOnlyExitIsJudged(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name, lost string
+		known      []int // the hosts that have been reached
+		want       string
+	}{
+		{"its resolver", "resolver", []int{1, 2}, api.ExitProbeFails},
+		{"its uplink", "uplink", []int{1, 2}, api.ExitProbeFails},
+		{"two names of one server", "uplink", []int{1, 257}, api.ExitNoServer},
+		{"no known server", "uplink", nil, api.ExitNoServer},
+	} {
+		var broken atomic.Bool
+		withDomainNetwork(t, c.name, 1, func(f *nodetest.Fleet) {
+			a, d := f.Gateways[0], f.Devices[0]
+			address := syntheticAddress(f, d, hostedName(1))
+			for _, host := range c.known {
+				wantTrace(f, "at first", traceName(f, d.Name, "", host), "")
+			}
+			time.Sleep(10 * time.Second) // the exit's cache expires
+			broken.Store(true)
+			wantServer(f, "during the fault", d, address, "nobody")
+			wantTrace(f, "the first attempt", traceName(f, d.Name, "", 1), "uplink")
+			time.Sleep(2 * time.Second)
+			wantEqual(f.T, "the faults of the exits", healthOfExits(f, a), "a: "+c.want)
+			nodetest.WaitWarning(f.T, time.Minute, 1, f.Gateways, "gateway a cannot resolve or reach")
+			trace := traceName(f, d.Name, "", 1)
+			wantTrace(f, "during the fault", trace, "a: "+c.want)
+			wantEqual(f.T, "the step that fails first", trace.Step, "exit")
+
+			broken.Store(false)
+			wantTrace(f, "after the repair", traceName(f, d.Name, "", 1), "")
+			wantServer(f, "after the repair", d, address, hostedServer(1))
+			time.Sleep(3 * time.Second)
+			wantEqual(f.T, "the faults of the exits after the repair", healthOfExits(f, a), "")
+		}, breaking("a", c.lost, &broken))
+	}
+
+	withDomainNetwork(t, "a dead server", 1, func(f *nodetest.Fleet) {
+		a, d := f.Gateways[0], f.Devices[0]
+		wantTrace(f, "before any server has worked", traceName(f, d.Name, "", 2), "does not answer")
+		time.Sleep(6 * time.Minute)
+		wantEqual(f.T, "the faults of the exits six minutes later", healthOfExits(f, a), "")
+		wantTrace(f, "a working server", traceName(f, d.Name, "", 1), "")
+		for range 3 {
+			wantTrace(f, "beside a working server", traceName(f, d.Name, "", 2), "does not answer")
+			time.Sleep(time.Second)
+			wantEqual(f.T, "the faults of the exits", healthOfExits(f, a), "")
+		}
+	}, func(c *node.Config) {
+		c.DialServers = unless(func(address string) bool { return address == hostedServer(2)+":443" }, c.DialServers)
+	})
+}
+
+func TestTraceNamesAnExpiredRule(t *testing.T) {
+	t.Parallel()
+	for name, further := range map[string][]api.NewRule{
+		"the name is refused":            nil,
+		"the name gets its real address": {{From: "d1", To: "gateways:udp/53"}},
+	} {
+		withDomainNetwork(t, name, 1, func(f *nodetest.Fleet) {
+			d := f.Devices[0]
+			expires := time.Now().Add(time.Minute).Format(time.RFC3339)
+			f.ChangeRules(f.Gateways[0], api.RuleChange{
+				Defaults: api.RuleDefaults{Devices: "deny", Networks: "deny"},
+				Add:      append(further, api.NewRule{From: "d1", To: "network:crm", Expires: expires}),
+			})
+			time.Sleep(time.Second) // the rules take effect
+			address := syntheticAddress(f, d, hostedName(1))
+			wantServer(f, "before the expiry", d, address, hostedServer(1))
+			wantTrace(f, "before the expiry", traceName(f, d.Name, "", 1), "")
+			time.Sleep(time.Minute)
+			wantServer(f, "after the expiry", d, address, "nobody")
+			wantTrace(f, "after the expiry", traceName(f, d.Name, "", 1), "has expired")
+		})
+	}
 }
 
 func TestFullDomainNetworkRecovers(t *testing.T) {

@@ -58,7 +58,7 @@ func resolveHosted(query []byte) []byte {
 	if _, err := fmt.Sscanf(q.Question[0].Name, "host%d.", &i); err != nil {
 		m.Rcode = dns.RcodeNameError
 	} else if q.Question[0].Qtype == dns.TypeA {
-		m.Answer = []dns.RR{nodetest.Must(dns.NewRR(q.Question[0].Name + " A " + hostedServer(i)))}
+		m.Answer = []dns.RR{nodetest.Must(dns.NewRR(q.Question[0].Name + " 0 A " + hostedServer(i)))}
 	}
 	return nodetest.Must(m.Pack())
 }

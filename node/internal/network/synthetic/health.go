@@ -2,8 +2,6 @@ package synthetic
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
@@ -19,14 +17,14 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/vpn/netstack"
+	"gatemesh/node/internal/peers"
 )
 
 const (
-	trialWait  = 2 * time.Second // limits the lookup and the connection of one trial
-	trialPause = time.Second     // between two rounds of trials
-	maxReached = 3               // destinations of a network that are remembered for trials
-	maxAsked   = 3               // other exits that try a destination
+	trialPause    = time.Second      // between two rounds of trials
+	checkInterval = 30 * time.Second // between two checks of an exit that no device uses
+	maxReached    = 3                // destinations of a network that are remembered for trials
+	maxAsked      = 3                // other exits that are asked at once
 )
 
 // destination is what a device has wanted to reach.
@@ -40,16 +38,17 @@ type HealthConfig struct {
 	Self    gateway.ID
 	Live    func() []gateway.ID // the other gateways that are reachable
 	Domains func() model.DomainTable
+	// Names returns at most limit names that a network is known to have.
+	Names func(n model.Network, limit int) []string
 	// Resolve returns the permitted addresses of a name, without a cache.
 	Resolve func(ctx context.Context, n model.Network, name string) ([]netip.Addr, error)
 	Dial    func(ctx context.Context, network, address string) (net.Conn, error)
-	Changed func() // called when the result of Fault has changed
+	Changed func() // called when the state that Fault returns has changed
 	Log     *slog.Logger
 }
 
-// Health finds out whether this gateway works as the exit of each domain network. A failed connection proves nothing, because
-// its name or server may be dead. So the exit counts as broken only while another exit reaches that destination, and this one
-// reaches neither it nor the destinations that it has last reached. Without a failure, Health sends nothing.
+// Health finds out whether this gateway works as the exit of each domain network. It runs a round of trials after a flow has
+// failed, and regularly while no flow has succeeded. trials.go says what a round proves.
 type Health struct {
 	cfg    HealthConfig
 	mesh   Mesh
@@ -61,27 +60,49 @@ type Health struct {
 
 // exitHealth is what is known about this gateway as an exit of one network.
 type exitHealth struct {
-	reached []destination // the latest first, with different names; never modified
-	suspect destination   // has failed since the last round, or has shown the fault; zero: none
-	fault   error
+	// what flows have reached, here or at another exit; the latest first, with different names; never modified
+	reached        []destination
+	worked, failed time.Time   // when a device's connection last succeeded here, and when a flow last failed
+	suspect        destination // what the next round tries first
+	due            bool        // a round is wanted
+	verdict
 }
+
+// withReached returns e with a destination as the latest that was reached.
+func (e exitHealth) withReached(to destination) exitHealth {
+	others := slices.DeleteFunc(slices.Clone(e.reached), func(d destination) bool { return d.Name == to.Name })
+	e.reached = append([]destination{to}, others[:min(len(others), maxReached-1)]...)
+	return e
+}
+
+func (e exitHealth) isInUse() bool { return time.Since(e.worked) < checkInterval }
 
 // NewHealth returns a Health, which is idle until Attach and Run are called.
 func NewHealth(cfg HealthConfig) *Health {
 	return &Health{cfg: cfg, wakeup: make(chan struct{}, 1), networks: map[string]exitHealth{}}
 }
 
-// Attach registers the handler with the mesh, which must not be running yet.
+// Attach registers the handlers with the mesh, which must not be running yet.
 func (h *Health) Attach(m Mesh) {
 	h.mesh = m
 	kindTry.Handle(m, h.onTry)
+	kindReached.Handle(m, h.onReached)
 }
 
-// Fault returns why this gateway does not work as an exit of a network, or nil.
-func (h *Health) Fault(network string) error {
+// DomainsChanged must be called when the result of HealthConfig.Domains may have changed. It does not block.
+func (h *Health) DomainsChanged() { loop.Wake(h.wakeup) }
+
+// Fault returns why this gateway does not work as an exit of a network, or nil. With an error, the state is
+// [peers.ProbeFailing], or [peers.ProbeDoubtful] if one dead server or name would explain the error too.
+func (h *Health) Fault(network string) (peers.ProbeState, error) {
+	e := h.get(network)
+	return e.state, e.fault
+}
+
+func (h *Health) get(network string) exitHealth {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.networks[network].fault
+	return h.networks[network]
 }
 
 // Note records whether a device's flow has reached a name. The port is 0 unless the flow is a TCP connection. Note does not
@@ -96,143 +117,161 @@ func (h *Health) Note(name string, port uint16, ok bool) {
 	defer h.mu.Unlock()
 	e := h.networks[n.Name]
 	switch {
-	case ok && port != 0:
-		others := slices.DeleteFunc(slices.Clone(e.reached), func(d destination) bool { return d.Name == name })
-		e.reached = append([]destination{to}, others[:min(len(others), maxReached-1)]...)
-	case !ok && e.fault == nil:
-		e.suspect = to
-		loop.Wake(h.wakeup)
+	case !ok:
+		e.failed = time.Now()
+		e.due = true
+		if e.state != peers.ProbeFailing { // otherwise the suspect that has shown the fault stays
+			e.suspect = to
+		}
+	case port != 0:
+		e = e.withReached(to)
+		e.worked = time.Now()
+		e.due = e.due || e.fault != nil
 	}
 	h.networks[n.Name] = e
+	if e.due {
+		loop.Wake(h.wakeup)
+	}
 }
 
-// Run follows up failures until ctx ends.
+// Run judges the exit until ctx ends. It has no timer unless this gateway is an exit of a domain network.
 func (h *Health) Run(ctx context.Context) error {
-	for loop.Wait(ctx, h.wakeup, nil) {
+	checked := time.Now()
+	for {
+		networks := h.followNetworks()
+		isCheck := time.Since(checked) >= checkInterval
+		if isCheck {
+			checked = time.Now()
+		}
 		var g errgroup.Group
-		for name, e := range h.takeSuspects() {
+		for _, n := range networks {
 			g.Go(func() error {
-				h.record(name, e.suspect, h.judge(ctx, name, e))
+				if isCheck {
+					h.planCheck(ctx, n)
+				}
+				h.runRound(ctx, n)
 				return nil
 			})
 		}
-		_ = g.Wait()                    // the trials return no error
-		_ = loop.Sleep(ctx, trialPause) // Wait notices the end of ctx
+		_ = g.Wait() // the rounds return no error
+		var next <-chan time.Time
+		if len(networks) > 0 {
+			next = time.After(time.Until(checked.Add(checkInterval)))
+			_ = loop.Sleep(ctx, trialPause) // Wait notices the end of ctx
+		}
+		if !loop.Wait(ctx, h.wakeup, next) {
+			return nil
+		}
 	}
-	return nil
 }
 
-// takeSuspects returns the networks that need a round of trials.
-func (h *Health) takeSuspects() map[string]exitHealth {
+// followNetworks returns the networks of which this gateway is an exit, and forgets the others.
+func (h *Health) followNetworks() []model.Network {
+	own := slices.DeleteFunc(slices.Clone(h.cfg.Domains().Networks()), func(n model.Network) bool {
+		return !slices.Contains(n.Via, h.cfg.Self)
+	})
+	hadFault := false
+	h.mu.Lock()
+	maps.DeleteFunc(h.networks, func(name string, e exitHealth) bool {
+		isGone := !slices.ContainsFunc(own, func(n model.Network) bool { return n.Name == name })
+		hadFault = hadFault || (isGone && e.fault != nil)
+		return isGone
+	})
+	h.mu.Unlock()
+	if hadFault {
+		h.cfg.Changed()
+	}
+	return own
+}
+
+// planCheck asks for a round at an exit that no device uses. The round tries what devices reach through another exit. If
+// they use none, it only resolves a name, so that the servers of an idle network get no connections.
+func (h *Health) planCheck(ctx context.Context, n model.Network) {
+	if e := h.get(n.Name); e.isInUse() && e.fault == nil {
+		return
+	}
+	elsewhere := h.reachedElsewhere(ctx, n)
+	names := h.cfg.Names(n, 1)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	due := maps.Clone(h.networks)
-	maps.DeleteFunc(due, func(_ string, e exitHealth) bool { return e.suspect == destination{} })
-	for name, e := range due {
-		e.suspect = destination{}
-		h.networks[name] = e
+	e := h.networks[n.Name]
+	for _, to := range slices.Backward(elsewhere) {
+		e = e.withReached(to)
 	}
-	return due
+	switch {
+	case e.due, e.fault != nil: // the suspect stays
+	case len(elsewhere) > 0:
+		e.suspect = elsewhere[0]
+	case len(names) > 0:
+		e.suspect = destination{Name: names[0]}
+	default:
+		return
+	}
+	e.due = true
+	h.networks[n.Name] = e
 }
 
-// record stores the result of a round. A broken exit gets no flows, so it repeats the round until it works.
-func (h *Health) record(network string, suspect destination, fault error) {
+// runRound runs a round of trials, if one is due. A broken exit gets no flows, so it repeats the round until it works.
+func (h *Health) runRound(ctx context.Context, n model.Network) {
 	h.mu.Lock()
-	e := h.networks[network]
-	changed := (e.fault == nil) != (fault == nil)
-	e.fault = fault
-	if fault != nil {
-		e.suspect = suspect
+	before := h.networks[n.Name]
+	e := before
+	e.due = false
+	h.networks[n.Name] = e
+	h.mu.Unlock()
+	if !before.due {
+		return
+	}
+	v := h.judge(ctx, n, before)
+	if ctx.Err() != nil {
+		return
+	}
+	h.mu.Lock()
+	e = h.networks[n.Name]
+	e.verdict = v
+	if v.state == peers.ProbeFailing {
+		e.suspect = before.suspect
+		e.due = true
 		loop.Wake(h.wakeup)
 	}
-	h.networks[network] = e
+	h.networks[n.Name] = e
 	h.mu.Unlock()
-	if !changed {
+	if v.state == before.state {
 		return
 	}
 	h.cfg.Changed()
-	if fault != nil {
-		h.cfg.Log.Warn("the servers of a network are out of reach", "network", network, "err", fault)
+	if v.fault != nil {
+		h.cfg.Log.Warn("the servers of a network are out of reach", "network", n.Name, "err", v.fault)
 	} else {
-		h.cfg.Log.Info("the servers of a network no longer count as out of reach", "network", network)
+		h.cfg.Log.Info("the servers of a network no longer count as out of reach", "network", n.Name)
 	}
 }
 
-// judge runs one round of trials, and returns the fault of this exit, or nil.
-func (h *Health) judge(ctx context.Context, network string, e exitHealth) error {
-	n, ok := h.exitOf(e.suspect.Name)
-	if !ok || n.Name != network || !h.otherExitReaches(ctx, n, e.suspect) {
-		return nil
-	}
-	all := append([]destination{e.suspect}, e.reached...)
-	errs := make([]error, len(all))
-	var g errgroup.Group
-	for i, to := range all {
-		g.Go(func() error {
-			errs[i] = h.try(ctx, to)
-			return nil
-		})
-	}
-	_ = g.Wait() // the trials return no error
-	if slices.Contains(errs, nil) || ctx.Err() != nil {
-		return nil
-	}
-	return fmt.Errorf("%w, while another exit succeeds", errs[0])
-}
-
-// exitOf returns the network of a name. ok is false unless this gateway is one of its exits.
-func (h *Health) exitOf(name string) (_ model.Network, ok bool) {
-	n, ok := h.cfg.Domains().Match(name)
-	return n, ok && slices.Contains(n.Via, h.cfg.Self)
-}
-
-var errReached = errors.New("an exit has reached the destination")
-
-func (h *Health) otherExitReaches(ctx context.Context, n model.Network, to destination) bool {
+// otherExits returns some of the other exits of a network that are reachable.
+func (h *Health) otherExits(n model.Network) []gateway.ID {
 	others := slices.DeleteFunc(h.cfg.Live(), func(id gateway.ID) bool { return !slices.Contains(n.Via, id) })
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	ctx, cancel := context.WithTimeout(ctx, trialWait+trialPause)
-	defer cancel()
-	g, ctx := errgroup.WithContext(ctx)
-	for _, id := range others[:min(len(others), maxAsked)] {
-		g.Go(func() error {
-			if reached, err := kindTry.Call(ctx, h.mesh, id, to); err == nil && reached {
-				return errReached // ends the other calls
-			}
-			return nil
-		})
-	}
-	return g.Wait() != nil
+	return others[:min(len(others), maxAsked)]
 }
 
-// kindTry is the mesh call that asks another exit whether it reaches a destination.
-const kindTry mesh.Method[destination, bool] = "domain-try"
+// kindReached is the mesh call that asks another exit what it has last reached in a network. The answer is empty unless
+// devices use that exit.
+const kindReached mesh.Method[string, []destination] = "domain-reached"
 
-func (h *Health) onTry(ctx context.Context, _ gateway.ID, to destination) (bool, error) {
-	return h.try(ctx, to) == nil, nil
+func (h *Health) onReached(_ context.Context, _ gateway.ID, network string) ([]destination, error) {
+	if e := h.get(network); e.isInUse() {
+		return e.reached, nil
+	}
+	return nil, nil
 }
 
-// try resolves a destination and connects to it, as for a device's flow. It sends no data.
-func (h *Health) try(ctx context.Context, to destination) error {
-	n, ok := h.exitOf(to.Name)
-	if !ok {
-		return fmt.Errorf("this gateway is no exit for %.253q", to.Name)
-	}
-	ctx, cancel := context.WithTimeout(ctx, trialWait)
+func (h *Health) reachedElsewhere(ctx context.Context, n model.Network) []destination {
+	ctx, cancel := context.WithTimeout(ctx, trialPause)
 	defer cancel()
-	servers, err := h.cfg.Resolve(ctx, n, to.Name)
-	switch {
-	case err != nil:
-		return fmt.Errorf("resolve %s: %w", to.Name, err)
-	case len(servers) == 0:
-		return fmt.Errorf("%s has no permitted address", to.Name)
-	case to.Port == 0:
-		return nil
+	for _, id := range h.otherExits(n) {
+		if reached, err := kindReached.Call(ctx, h.mesh, id, n.Name); err == nil && len(reached) > 0 {
+			return reached[:min(len(reached), maxReached)]
+		}
 	}
-	c, _, err := netstack.DialFirst(ctx, h.cfg.Dial, "tcp", servers, to.Port)
-	if err != nil {
-		return fmt.Errorf("connect to %s: %w", to.Name, err)
-	}
-	c.Close()
 	return nil
 }

@@ -321,6 +321,10 @@ func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool
 			add(problem.NetworkDegraded, "check that gateway's resolvers, its uplink and the firewalls on the way",
 				"has servers that gateway %s cannot resolve or reach: %s", e.Gateway,
 				cmp.Or(e.Problem, "see `gatemesh doctor` [at "+e.Gateway+"]"))
+		case e.Health == api.ExitNoServer:
+			add(problem.NetworkDegraded, "check that server, and that gateway's resolvers and uplink",
+				"has a server that gateway %s cannot resolve or reach, and no other is known to work: %s", e.Gateway,
+				cmp.Or(e.Problem, "see `gatemesh doctor` [at "+e.Gateway+"]"))
 		// the failing probe is the gateway's uplink probe, which has its own check
 		case e.Health == api.ExitProbeFails && !n.Probe.IsValid():
 		case e.Health == api.ExitProbeFails && e.Rank > 0:

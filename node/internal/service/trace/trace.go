@@ -76,10 +76,13 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	}
 	name := t.withDomainNetwork(t.resolve(ctx))
 	rule, outcome := t.ruleStep()
-	exit := t.exitStep(ctx)
 	probe := traceStep(api.Skipped, "", "no probe was sent")
 	if !t.serving.IsZero() && outcome.Allowed && !outcome.Locked && !t.pingsDomainNetwork() {
 		probe = t.probeStep(ctx)
+	}
+	exit := t.exitStep(ctx) // the probe may have shown that an exit is broken
+	if _, isSynthetic := t.rules.Domains.At(t.to); isSynthetic {
+		exit, probe = weighDomainExit(exit, probe)
 	}
 	out := api.Trace{
 		Steps:  []api.Check{device, t.loginStep(ctx, outcome), t.fileStep(), name, rule, exit, probe},
@@ -90,6 +93,22 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	}
 	summarize(&out, t.source.Name, want.To)
 	return out, ctx.Err()
+}
+
+// weighDomainExit completes the steps "exit" and "probe" for a domain network. Its exits are judged by earlier connections, so
+// the probe decides whether a doubt about them matters.
+func weighDomainExit(exit, probe api.Check) (_, _ api.Check) {
+	switch {
+	case probe.Result == api.OK && exit.Result == api.Warn:
+		exit.Result = api.OK
+		exit.Hint = ""
+	case probe.Result == api.Fail && exit.Result == api.Warn:
+		exit.Result = api.Fail
+		exit.Hint = "check the exit's resolvers and uplink, and " + exit.Hint
+	case probe.Result == api.Fail && exit.Result == api.OK:
+		probe.Hint = "check that the server is up and listens on that port; trace again to see whether the exit has lost its resolvers or its uplink"
+	}
+	return exit, probe
 }
 
 // summarize sets Result, Step and Summary. The result is OK only if the probe was answered.
@@ -376,6 +395,9 @@ func (t *tracer) withDomainNetwork(step api.Check) api.Check {
 		step.Text += ", but " + obstacle
 		if errors.Is(t.lookupErr, dns.ErrRefused) { // the step "rule" says what is missing
 			step.Hint = "see the steps below"
+			t.choose(n.DomainPrefix().Addr())
+		} else if t.to.IsValid() && !t.rules.MayEnter(t.from, n) && !t.decide(t.from, t.to, t.port).Allowed {
+			// The real address is closed too. The rule to look for, or to advise, is the one for the network.
 			t.choose(n.DomainPrefix().Addr())
 		}
 	case errors.Is(t.lookupErr, dns.ErrServerFailure):

@@ -116,7 +116,7 @@ var reasons = [...]string{
 	NewAddress:     "new handshake: the device's host name has a new address",
 	LastAddress:    "new handshake: the device did not answer at the new address of its host name",
 	Restored:       "new handshake: the clock of SELF jumped forward, or SELF was restored from a snapshot",
-	Readmitted:         "new handshake: the device may connect again",
+	Readmitted:     "new handshake: the device may connect again",
 }
 
 // String returns an explanation in which "SELF" stands for this gateway, and "GATEWAY" for [Transition.Other].
