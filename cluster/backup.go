@@ -314,6 +314,9 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 		}
 		return s.RestorePart(data)
 	})
+	if err == nil {
+		err = s.closeOldSynthetic(ctx, b.Made)
+	}
 	s.NotifyChanged()
 	return b, err
 }

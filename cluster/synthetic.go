@@ -18,13 +18,13 @@ import (
 // The table of synthetic addresses says for which name each address of a domain network stands. An entity's ID is the
 // address. Its only field is a set, which normally has one element: "DAY HOLDER NAME".
 //
-//	        AllocateSynthetic            8 days without use             all members have the removal
-//	free ─────────────────────► in use ────────────────────► removed ──────────────────────────────► free
-//	                            ▲    │ a use on a later day     │
-//	                            └────┴──────────────────────────┘ a use that the remover had not seen
+//	      AllocateSynthetic        8 days without use          see mayFree           all members have that
+//	free ──────────────────► in use ─────────────────► closed ────────────► removed ──────────────────────► free
+//	                          ▲  │ a use on a later day  │                     │
+//	                          └──┴───────────────────────┴─────────────────────┘ a use that the writer had not seen
 //
-// An address is free only while its entity has no cell at all. So the purge of tombstones keeps it from being reused
-// while any gateway may still answer with it. docs/design/domains.md has the reasons.
+// An address is free only while its entity has no cell at all. So it is not reused while any gateway may still answer with
+// it. docs/design/domains.md has the reasons.
 var syntheticKind = declare(kind{
 	name:      "synthetic-address",
 	Kind:      crdt.Kind{IDSize: 4},
@@ -35,6 +35,9 @@ var syntheticKind = declare(kind{
 
 const (
 	fieldUses = "uses"
+
+	// closedName is the name in the element of a closed address. No network has it, so version 0.1.0 refuses the address too.
+	closedName = "-"
 
 	// syntheticDays is the number of whole days after its last use for which an address keeps its name.
 	syntheticDays = 7
@@ -55,9 +58,10 @@ func (s *Store) dayOfUse() int { return dayOf(s.LatestNow().Add(SyntheticUseLast
 
 // syntheticEntry is the state of an address that is not free.
 type syntheticEntry struct {
-	name    string // "": removed, or a merge has left several names
+	name    string // "": closed or removed, or a merge has left several names
 	holder  string // stands for the device that first asked for the name
 	day     int    // of the last use; see dayOf
+	closed  bool
 	removed bool
 }
 
@@ -66,6 +70,12 @@ func (e syntheticEntry) element() string { return fmt.Sprintf("%d %s %s", e.day,
 // decodeSynthetic reads the elements of an entity. A malformed element closes the address, like a second name.
 func decodeSynthetic(elements []string) syntheticEntry {
 	entry := syntheticEntry{removed: len(elements) == 0}
+	uses := filter(elements, func(element string) bool { return !strings.HasSuffix(element, " "+closedName) })
+	if len(uses) > 0 { // a use wins over a concurrent closing
+		elements = uses
+	} else {
+		entry.closed = !entry.removed
+	}
 	for i, element := range elements {
 		words := strings.Split(element, " ")
 		day, err := strconv.ParseUint(words[0], 10, 24)
@@ -80,6 +90,9 @@ func decodeSynthetic(elements []string) syntheticEntry {
 		} else if entry.name != words[2] {
 			entry.name = ""
 		}
+	}
+	if entry.closed {
+		entry.name = ""
 	}
 	return entry
 }
@@ -102,7 +115,8 @@ type syntheticTable struct {
 }
 
 // entryAhead is an entry whose last use is in the future. Its writer's date was wrong, or this gateway's is, so the day is
-// not set back. Instead each day's first use raises it by one, and the entry expires when it has long been unchanged.
+// not set back. Instead each day's first use raises it by the days since the last use here, or by the whole life of an entry
+// if there was none. The entry expires when it has long been unchanged.
 type entryAhead struct {
 	day    int
 	since  time.Time // when this gateway first saw that day
@@ -221,9 +235,10 @@ func (s *Store) UseSynthetic(a netip.Addr) (due bool) {
 	defer x.mu.Unlock()
 	entry := x.byAddress[a]
 	if ahead := x.ahead[a]; entry.name != "" && entry.isAhead(today) && ahead.usedOn != today {
+		passed := min(max(today-ahead.usedOn, 1), syntheticDays+1)
 		ahead.usedOn = today
 		x.ahead[a] = ahead
-		today = entry.day + 1
+		today = entry.day + passed
 	}
 	if entry.name == "" || entry.day >= today || x.used[a].day >= today {
 		return false
@@ -233,8 +248,8 @@ func (s *Store) UseSynthetic(a netip.Addr) (due bool) {
 	return true
 }
 
-// MaintainSynthetic writes the uses that UseSynthetic has recorded, and then removes the names that have not been used
-// for seven whole days. It writes nothing if there is neither. After an error, the uses remain to be written.
+// MaintainSynthetic writes the uses that UseSynthetic has recorded, and then closes or frees the addresses that have not been
+// used for seven whole days. It writes nothing if there is neither. After an error, the uses remain to be written.
 func (s *Store) MaintainSynthetic(ctx context.Context) error {
 	x := &s.synthetic
 	x.mu.RLock()
@@ -253,18 +268,85 @@ func (s *Store) MaintainSynthetic(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("record the use of synthetic addresses: %w", err)
 	}
-	expired := x.expired(used, s.EarliestNow(), s.dayOfUse())
-	if len(expired) == 0 || s.syntheticParts().followsRestore(s.node) { // a backup lacks the latest uses
+	now := s.EarliestNow()
+	expired := x.expired(used, now, s.dayOfUse())
+	if len(expired) == 0 {
+		return nil
+	}
+	parts := s.syntheticParts()
+	if parts.followsRestore(s.node) { // a backup lacks the latest uses
 		return nil
 	}
 	err = s.updateSynthetic(ctx, slices.Collect(maps.Keys(expired)), func(t *tx, a netip.Addr, is syntheticEntry) error {
-		if is.day != expired[a] {
+		switch {
+		case is.removed, is.day != expired[a]:
 			return nil
+		case !is.closed && is.day < dayOf(now)-syntheticDays-1:
+			// It was due earlier, so its writer's date may have been behind. The seven days begin again.
+			return t.closeSynthetic(a, s.dayOfUse())
+		case !is.closed:
+			return t.closeSynthetic(a, min(is.day, dayOf(now)-syntheticDays-1))
+		}
+		e, err := t.Entity(syntheticRef(a))
+		if err != nil || !mayFree(e, parts, now) {
+			return err
 		}
 		return t.PutElements(syntheticRef(a), fieldUses)
 	})
 	if err != nil {
 		return fmt.Errorf("remove unused synthetic addresses: %w", err)
+	}
+	return nil
+}
+
+// closeSynthetic takes an address from its name. The day is the last on which a device may have used it. Unlike
+// PutOnly, PutElements leaves a tombstone also of this replica's own element, which mayFree needs.
+func (t *tx) closeSynthetic(a netip.Addr, day int) error {
+	return t.PutElements(syntheticRef(a), fieldUses, syntheticEntry{name: closedName, holder: "00", day: day}.element())
+}
+
+// mayFree reports whether no gateway can have answered with a closed address unnoticed. The members cannot once the tombstone
+// of its name has been purged. But the purge does not wait for a gateway that has departed, which may still run behind a split.
+func mayFree(e *entity, parts syntheticParts, now time.Time) bool {
+	if e.HasTombstones() {
+		return false
+	}
+	var closed time.Time
+	for _, c := range e.Cells {
+		if at := c.Stamp.WallTime(); at.After(closed) {
+			closed = at
+		}
+	}
+	return !slices.ContainsFunc(parts.allocators[regularGroup], func(a allocator) bool {
+		// A gateway that has joined later has never had the name. An admission in the future shows a wrong date.
+		hasJoinedLater := a.admitted.After(closed) && a.admitted.Before(now)
+		return !a.departed.IsZero() && !hasJoinedLater
+	})
+}
+
+// closeOldSynthetic closes the addresses that may have passed to other names since a backup was made. That includes
+// the entries that were ahead, whose real age is unknown.
+func (s *Store) closeOldSynthetic(ctx context.Context, made time.Time) error {
+	today := s.dayOfUse()
+	isOld := func(e syntheticEntry) bool {
+		return e.name != "" && (e.day < today-syntheticDays || e.isAhead(min(today, dayOf(made))))
+	}
+	var old []netip.Addr
+	s.synthetic.mu.RLock()
+	for a, entry := range s.synthetic.byAddress {
+		if isOld(entry) {
+			old = append(old, a)
+		}
+	}
+	s.synthetic.mu.RUnlock()
+	err := s.updateSynthetic(ctx, old, func(t *tx, a netip.Addr, is syntheticEntry) error {
+		if !isOld(is) {
+			return nil
+		}
+		return t.closeSynthetic(a, today)
+	})
+	if err != nil {
+		return fmt.Errorf("close the old synthetic addresses of the backup: %w", err)
 	}
 	return nil
 }

@@ -47,11 +47,14 @@ func classifySynthetic(a netip.Addr) (group syntheticGroup, forExact bool) {
 // syntheticMemory is how long devices may use an address of which this gateway has never heard.
 const syntheticMemory = (syntheticDays + 1) * 24 * time.Hour
 
+// departedMemory allows a gateway to go on serving devices behind a split for eight days after its removal.
+const departedMemory = 8*24*time.Hour + syntheticMemory
+
 // metaSyntheticPart has the time in Unix seconds at which OpenSyntheticPart has opened each group, or 0. It is not
 // replicated, so a gateway whose store was replaced or restored must first learn again what it has allocated.
 var metaSyntheticPart = [syntheticGroups][]byte{[]byte("msynthetic"), []byte("msynthetic-spare")}
 
-// An allocator is a member, or a gateway that was removed or evicted within syntheticMemory. Such a gateway keeps its
+// An allocator is a member, or a gateway that was removed or evicted within departedMemory. Such a gateway keeps its
 // part, because it may still run behind a split.
 type allocator struct {
 	id       gateway.ID
@@ -69,7 +72,7 @@ type syntheticParts struct {
 
 func (s *Store) syntheticParts() (p syntheticParts) {
 	c := s.config.Load()
-	since := s.EarliestNow().Add(-syntheticMemory)
+	now := s.EarliestNow()
 	departed := map[gateway.ID]time.Time{}
 	for id := range c.admissions() {
 		departed[id] = time.Time{}
@@ -91,24 +94,39 @@ func (s *Store) syntheticParts() (p syntheticParts) {
 		}
 	}
 	restores := restoreTimes(admissions)
-	if i := slices.IndexFunc(restores, since.Before); i >= 0 {
+	if i := slices.IndexFunc(restores, now.Add(-syntheticMemory).Before); i >= 0 {
 		p.recentRestore = restores[i]
 	}
 	for id, at := range departed {
 		_, isRemoved := c.removed[id]
 		// ephemeral gateways may be replaced all the time
-		if !at.IsZero() && (!at.After(since) || (isRemoved && admissions[id].Ephemeral)) {
+		if !at.IsZero() && (now.Sub(at) >= departedMemory || (isRemoved && admissions[id].Ephemeral)) {
 			continue
 		}
 		a := allocator{id: id, admitted: admissions[id].At, departed: at}
 		times := append(writeTimes(id, c.entity(gatewayRef(id))), a.admitted, sponsored[id])
 		a.heard = slices.MaxFunc(times, time.Time.Compare)
+		if a.isLostBefore(restores, now) {
+			continue
+		}
 		p.allocators[regularGroup] = append(p.allocators[regularGroup], a)
 		if len(restores) > 0 && !a.admitted.Before(restores[len(restores)-1]) {
 			p.allocators[spareGroup] = append(p.allocators[spareGroup], a)
 		}
 	}
 	return p
+}
+
+// isLostBefore reports whether a gateway was removed in the recovery after one of the restores, and that recovery is over.
+// The gateway had stopped by the time of the restore, so its part is not kept for departedMemory.
+func (a allocator) isLostBefore(restores []time.Time, now time.Time) bool {
+	if a.departed.IsZero() {
+		return false
+	}
+	return slices.ContainsFunc(restores, func(at time.Time) bool {
+		end := at.Add(syntheticMemory)
+		return a.heard.Before(at) && a.departed.Before(end) && !now.Before(end)
+	})
 }
 
 // restoreTimes returns when gateways were restored from a backup, in order. Apart from the cluster's first gateway, only these
@@ -162,23 +180,39 @@ func (p syntheticParts) owner(a netip.Addr) gateway.ID {
 }
 
 // ownPart returns a function that reports whether a gateway may give an address a name. opened is as metaSyntheticPart.
-//
-// A gateway that had departed before the part was opened may never have heard of this gateway. It then still allocates as
-// if there were only the gateways that it knows, so this gateway leaves those addresses alone.
 func (p syntheticParts) ownPart(self gateway.ID, opened [syntheticGroups]uint64) func(netip.Addr) bool {
-	own := regularGroup
+	spare := p.partOf(self, spareGroup, opened[spareGroup])
 	if opened[regularGroup] == 0 || p.followsRestore(self) {
-		own = spareGroup
+		return spare
 	}
-	unaware := map[gateway.ID][]allocator{} // the allocators that each such gateway is sure to know
-	for _, gone := range p.allocators[own] {
-		if gone.departed.IsZero() || gone.departed.Unix() > int64(opened[own]) {
+	regular := p.partOf(self, regularGroup, opened[regularGroup])
+	for id := range p.unaware(regularGroup, opened[regularGroup]) {
+		// The gateways of a backup that were removed late may leave no regular address.
+		if _, isSinceRestore := findAllocator(p.allocators[spareGroup], id); !isSinceRestore {
+			return func(a netip.Addr) bool { return regular(a) || spare(a) }
+		}
+	}
+	return regular
+}
+
+// unaware returns the gateways that had departed before a part was opened, each with the allocators that it is sure to know.
+// Such a gateway may never have heard of this one, and then still allocates as if there were only those.
+func (p syntheticParts) unaware(group syntheticGroup, opened uint64) map[gateway.ID][]allocator {
+	all := map[gateway.ID][]allocator{}
+	for _, gone := range p.allocators[group] {
+		if gone.departed.IsZero() || gone.departed.Unix() > int64(opened) {
 			continue
 		}
-		unaware[gone.id] = filter(p.allocators[own], func(a allocator) bool { return !a.admitted.After(gone.heard) })
+		all[gone.id] = filter(p.allocators[group], func(a allocator) bool { return !a.admitted.After(gone.heard) })
 	}
+	return all
+}
+
+// partOf is like ownPart, for one group. It leaves out the addresses that an unaware gateway takes for its own.
+func (p syntheticParts) partOf(self gateway.ID, group syntheticGroup, opened uint64) func(netip.Addr) bool {
+	unaware := p.unaware(group, opened)
 	return func(a netip.Addr) bool {
-		if group, _ := classifySynthetic(a); group != own || opened[own] == 0 || p.owner(a) != self {
+		if g, _ := classifySynthetic(a); g != group || opened == 0 || p.owner(a) != self {
 			return false
 		}
 		for id, known := range unaware {
@@ -216,6 +250,9 @@ func (s *Store) OpenSyntheticPart(
 			continue
 		}
 		now := uint64(max(s.LatestNow().Unix(), 1))
+		for _, a := range allocators { // whatever the clocks show, these departures came first
+			now = max(now, uint64(max(a.departed.Unix(), 0)))
+		}
 		err = s.submit(ctx, func(t *tx) error {
 			t.SetNumber(metaSyntheticPart[group], now)
 			return nil

@@ -62,8 +62,12 @@ func (c *testCluster) admitLate(i int, sponsor *Store) *Store {
 
 // restoreAs makes member i from a backup.
 func (c *testCluster) restoreAs(i int, backup []byte) *Store {
+	return c.restoreMember(open(c.t, Config{Node: memberNode(i), Now: c.clock.now}), i, backup)
+}
+
+// restoreMember restores a backup into the empty store of member i.
+func (c *testCluster) restoreMember(s *Store, i int, backup []byte) *Store {
 	c.clock.move(time.Hour)
-	s := open(c.t, Config{Node: memberNode(i), Now: c.clock.now})
 	_, err := s.Restore(c.t.Context(), bytes.NewReader(backup))
 	check(c.t, err)
 	a := memberAdmission(i)
@@ -142,6 +146,37 @@ func TestRestoredGatewayLeavesTheSpareAddressesAfterEightDays(t *testing.T) {
 	c.clock.move(9 * oneDay)
 	if got := g.ask(s, 50); got != 50 {
 		t.Errorf("%d of 50 names get an address nine days later, want all", got)
+	}
+}
+
+// An address that the backup shows as unused for eight days may have passed to another name since.
+func TestRestoreKeepsOnlyRecentSyntheticNames(t *testing.T) {
+	for age, want := range map[time.Duration]bool{0: true, 7 * oneDay: true, 8 * oneDay: false} {
+		c := newTestCluster(t, 1)
+		openParts(t, c.all...)
+		a, err := allocate(t, c.all[0], newGivenNames(t).network, "www.crm.example", 0)
+		check(t, err)
+		var backup bytes.Buffer
+		_, err = c.all[0].Backup(&backup, Backup{Made: c.clock.now()})
+		check(t, err)
+		c.clock.move(age)
+		if _, got := c.restoreAs(5, backup.Bytes()).SyntheticName(a); got != want {
+			t.Errorf("after the restore of a backup that is %v old, the address has its name: %t, want %t", age, got, want)
+		}
+	}
+}
+
+func TestNewNamesWorkAfterALateRemovalOfTheLostGateways(t *testing.T) {
+	c := newTestCluster(t, 1)
+	var backup bytes.Buffer
+	_, err := c.all[0].Backup(&backup, Backup{})
+	check(t, err)
+	s := c.restoreAs(5, backup.Bytes())
+	c.clock.move(10 * oneDay)
+	check(t, s.RemoveGateway(t.Context(), memberNode(0)))
+	openParts(t, s)
+	if got := newGivenNames(t).ask(s, 5); got != 5 {
+		t.Errorf("%d of 5 names get an address after the removal, want all", got)
 	}
 }
 
