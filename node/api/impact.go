@@ -17,6 +17,9 @@ type Impact struct {
 type ImpactWarning struct {
 	Text string `json:"text"`
 	Hint string `json:"hint"`
+	// KeepsAccess says that the devices are not known to lose access: they lose failover, for example.
+	KeepsAccess bool `json:"keeps_access,omitempty"`
+
 	Made string `json:"-"` // the transport sends it as Text once the change has been made; "": Text
 }
 

@@ -68,6 +68,7 @@ func configCommand() *cli.Command {
 					"A secret may be written as file:PATH or env:GATEMESH_SECRET_NAME. This command reads the secret, not the gateway.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
+					&cli.BoolFlag{Name: "fail-on-loss", Usage: "with --dry-run: fail if working devices would lose access"},
 					mergeFlag, secretsDirFlag, yesFlag,
 					&cli.BoolFlag{
 						Name: "remove", Usage: "remove the objects and reset the fields that a section omits",
@@ -266,8 +267,14 @@ func expiryInFile(value any) (text *string, ok bool) {
 	return nil, value == nil
 }
 
+// appliedFile is the gateway's response to a file.
+type appliedFile struct {
+	api.ConfigApplied
+	impact []api.ImpactWarning
+}
+
 // applyFile sends the file named by the command's argument to the gateway to be applied.
-func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
+func applyFile(c *cli.Context, dryRun bool) (out appliedFile, err error) {
 	path, err := oneArg(c)
 	if err != nil {
 		return out, err
@@ -298,10 +305,15 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		out, err = sendConfig(c, s, secretsDir, api.ConfigApply{
+		printImpact := s.OnImpact
+		s.OnImpact = func(warnings []api.ImpactWarning) {
+			out.impact = warnings
+			printImpact(warnings)
+		}
+		out.ConfigApplied, err = sendConfig(c, s, secretsDir, api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})
-		return err
+		return placeInFile(err, b, path)
 	})
 	printWarnings(c, out.Warnings)
 	return out, err
@@ -350,17 +362,47 @@ func configDiff(c *cli.Context) error {
 var errDiffers = errors.New("the cluster differs from the file")
 
 func configApply(c *cli.Context) error {
-	out, err := applyFile(c, c.Bool("dry-run"))
+	dryRun := c.Bool("dry-run")
+	if c.Bool("fail-on-loss") && !dryRun {
+		return usagef("--fail-on-loss needs --dry-run, because nothing may hold up a revocation")
+	}
+	out, err := applyFile(c, dryRun)
 	for _, u := range out.Unresolved {
 		printWarnings(c, []string{u.Object + ": " + strings.Join(u.Fields, ", ")})
 	}
-	if err == nil {
-		err = printChanges(c, out.Changes)
+	if err != nil {
+		return err
 	}
-	if err == nil && len(out.Changes) > 0 && c.Bool("detailed-exitcode") {
+	listed := out.Changes
+	if dryRun && c.Bool("json") {
+		listed = slices.Concat(listed, impactEntries(out.impact))
+	}
+	if listed == nil {
+		listed = []api.ConfigChange{}
+	}
+	if err := printChanges(c, listed); err != nil {
+		return err
+	}
+	losesAccess := slices.ContainsFunc(out.impact, func(w api.ImpactWarning) bool { return !w.KeepsAccess })
+	if losesAccess && c.Bool("fail-on-loss") {
+		return fault.Errorf(fault.NeedsConfirmation, "if that is intended, apply the file", "working devices would lose access")
+	}
+	if len(out.Changes) > 0 && c.Bool("detailed-exitcode") {
 		return &statusError{errDiffers, exitChanged}
 	}
-	return err
+	return nil
+}
+
+// impactEntries returns the impact in the form of changes, so that the JSON of a dry run remains one array.
+func impactEntries(impact []api.ImpactWarning) (all []api.ConfigChange) {
+	for _, w := range impact {
+		what := "loss"
+		if w.KeepsAccess {
+			what = "warning"
+		}
+		all = append(all, api.ConfigChange{What: what, Object: w.Text, Fields: []string{w.Hint}})
+	}
+	return all
 }
 
 func printChanges(c *cli.Context, changes []api.ConfigChange) error {

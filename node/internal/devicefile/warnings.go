@@ -75,11 +75,15 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 	}
 	warn(i.LoseDNS, lose, "DNS")
 	warn(i.LoseRoute, lose, "a route")
+	losses := len(all)
 	warn(i.LoseFailover, lose, "failover")
 	warn(i.NeedFile, need, "a new file")
 	warn(i.Bypass, bypass, "a domain network")
 	warn(i.MayLoseDNS, mayLose, "DNS")
 	warn(i.MayLoseLAN, mayLose, "the local network")
+	for j := losses; j < len(all); j++ {
+		all[j].KeepsAccess = true
+	}
 	return all
 }
 
