@@ -32,10 +32,7 @@ type Change struct {
 // change halfway. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks,
 // SetSettings, AddUser, ChangeUser, ChangeDevices, RestoreDevices and ChangeRules.
 func (w Writer) Apply(ctx context.Context, c Change) error {
-	var steps []step
-	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
-		steps = append(steps, func(t *tx) error { return w.store.editNetworks(t, c.Networks) })
-	}
+	steps := stepsFor(c.Networks.parts(), w.store.editNetworks)
 	if len(c.Settings) > 0 {
 		steps = append(steps, func(t *tx) error { return t.setSettings(c.Settings) })
 	}

@@ -388,7 +388,7 @@ type NetworkEdits struct {
 	Force  bool // apply the edits even if they leave a branch unrouted
 }
 
-// ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
+// ApplyNetworks makes the edits, as [Writer.Apply] does. Errors are those of AddNetwork and RemoveNetwork.
 func (w Writer) ApplyNetworks(ctx context.Context, edits NetworkEdits) error {
 	return w.Apply(ctx, Change{Networks: edits})
 }
