@@ -104,7 +104,6 @@ var grantRetention = map[cluster.GrantKind]time.Duration{
 func (m *Manager) Run(ctx context.Context) error {
 	tick := time.Tick(time.Hour)
 	for loop.Wait(ctx, nil, tick) {
-		m.writes.prune(m.cfg.Now())
 		for kind, d := range grantRetention {
 			err := m.store.PurgeGrants(ctx, kind, m.store.EarliestNow().Add(-d))
 			if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {

@@ -8,15 +8,13 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
-	"maps"
 	"runtime"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"golang.org/x/time/rate"
-
+	"gatemesh/internal/buckets"
 	"gatemesh/internal/fault"
 )
 
@@ -293,24 +291,12 @@ const (
 )
 
 // writeLimits has a token bucket for each person and kind of write. The zero value is ready to use.
-type writeLimits struct {
-	mu      sync.Mutex // guards buckets
-	buckets map[[2]string]*rate.Limiter
-}
+type writeLimits struct{ buckets buckets.Map[[2]string] }
 
 // take counts one write by a person, who is identified by an [api.Caller.ID]. If the person's budget is used up, it
 // returns an *fault.Error with the code TooMany.
 func (w *writeLimits) take(person, kind string, now time.Time) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.buckets == nil {
-		w.buckets = map[[2]string]*rate.Limiter{}
-	}
-	key := [2]string{person, kind}
-	if w.buckets[key] == nil {
-		w.buckets[key] = rate.NewLimiter(rate.Every(writeInterval), writeBurst)
-	}
-	if !w.buckets[key].AllowN(now, 1) {
+	if !w.buckets.Take([2]string{person, kind}, buckets.Limit{Burst: writeBurst, Interval: writeInterval}, now) {
 		return tooManyWrites(kind)
 	}
 	return nil
@@ -318,9 +304,7 @@ func (w *writeLimits) take(person, kind string, now time.Time) error {
 
 // check is like take, but does not count a write.
 func (w *writeLimits) check(person, kind string, now time.Time) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if b := w.buckets[[2]string{person, kind}]; b != nil && b.TokensAt(now) < 1 {
+	if w.buckets.IsUsedUp([2]string{person, kind}, now) {
 		return tooManyWrites(kind)
 	}
 	return nil
@@ -328,11 +312,4 @@ func (w *writeLimits) check(person, kind string, now time.Time) error {
 
 func tooManyWrites(kind string) error {
 	return fault.Errorf(fault.TooMany, "try again in a minute", "your account has made too many %s", kind)
-}
-
-// prune deletes the buckets that are full.
-func (w *writeLimits) prune(now time.Time) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	maps.DeleteFunc(w.buckets, func(_ [2]string, b *rate.Limiter) bool { return b.TokensAt(now) >= writeBurst })
 }

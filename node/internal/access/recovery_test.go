@@ -37,7 +37,7 @@ func TestRecoveryCodes(t *testing.T) {
 		for g.writes.take(own.ID, loginWrites, time.Now()) == nil { // use up her budget of logins
 		}
 		refused(t, logIn(password, first[0]), fault.TooMany, "too many logins") // and spends no code
-		clear(g.writes.buckets)
+		g.writes = writeLimits{}
 		must(t, logIn(password, strings.ToUpper(first[0])))
 		refused(t, logIn(password, first[0]), fault.NeedsCode, "used before")
 		c, err := g.Authenticate(g.ctx, own.Token)

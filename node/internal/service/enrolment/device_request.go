@@ -5,14 +5,11 @@ import (
 	"crypto/hmac"
 	"errors"
 	"fmt"
-	"maps"
-	"sync"
 	"time"
-
-	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/buckets"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
@@ -376,29 +373,11 @@ const (
 var errTooOften = errors.New("the device changes its keys or its clock too often")
 
 // deviceWrites limits the writes that devices request. The zero value is ready to use.
-type deviceWrites struct {
-	mu      sync.Mutex // guards the fields below
-	buckets map[model.DeviceID]*rate.Limiter
-	pruned  time.Time
-}
+type deviceWrites struct{ buckets buckets.Map[model.DeviceID] }
 
 // take counts a write, or returns errTooOften if the device has used up its budget.
 func (w *deviceWrites) take(d model.Device) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.buckets == nil {
-		w.buckets = map[model.DeviceID]*rate.Limiter{}
-	}
-	if time.Since(w.pruned) >= deviceWriteInterval {
-		w.pruned = time.Now()
-		maps.DeleteFunc(w.buckets, func(_ model.DeviceID, b *rate.Limiter) bool {
-			return b.Tokens() >= deviceWriteBurst
-		})
-	}
-	if w.buckets[d.ID] == nil {
-		w.buckets[d.ID] = rate.NewLimiter(rate.Every(deviceWriteInterval), deviceWriteBurst)
-	}
-	if !w.buckets[d.ID].Allow() {
+	if !w.buckets.Take(d.ID, buckets.Limit{Burst: deviceWriteBurst, Interval: deviceWriteInterval}, time.Now()) {
 		return errTooOften
 	}
 	return nil
