@@ -185,7 +185,7 @@ func removedRules(out api.ConfigApplied) string {
 func TestConfigExportsLocalGroups(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
-		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1"}]}`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"force":true,"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1"}]}`)))
 		noError(t, s.store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Name, o.Groups = "dora", []string{"staff"} }))
 		applyTwice(ctx, t, s, api.ConfigApply{}, "")
 	})
@@ -215,7 +215,7 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 		}
 
 		// A rule that names an empty local group does not make the short name valid.
-		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"merge":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"merge":true,"force":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
 		wantRefusal(t, errorOf(apply("ops")), "no known person is in the group")
 		require := func(group string) (api.LoginPolicy, error) {
 			return s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "group:" + group, Lifetime: 60})

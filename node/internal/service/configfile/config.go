@@ -69,6 +69,9 @@ func (s *Service) applyConfig(ctx context.Context, a *configRequest) (out api.Co
 	if err := s.complete(a); err != nil {
 		return out, err
 	}
+	if err := s.fitForeignDevices(a); err != nil {
+		return out, err
+	}
 	if a.passwords, err = s.hashPasswords(ctx, a); err != nil {
 		return out, err
 	}

@@ -34,6 +34,7 @@ type configRequest struct {
 
 	passwords       map[string]string    // from hashPasswords
 	staleNames      map[string]model.Key // the devices of the stale entries that cannot rename them, by the entry's name
+	groups          []string             // of the document's users, also of those that are skipped
 	removedNetworks []string
 	addsEnrolKeys   bool
 }
@@ -113,6 +114,9 @@ func (s *Service) complete(a *configRequest) error {
 	c.Settings = maps.Clone(c.Settings)
 	c.Networks = slices.Clone(c.Networks)
 	c.Users = slices.Clone(c.Users)
+	for _, u := range c.Users {
+		a.groups = append(a.groups, u.Groups...)
+	}
 	c.Receivers = slices.Clone(c.Receivers)
 	c.EnrolKeys = slices.Clone(c.EnrolKeys)
 	if a.ignoreSecrets {

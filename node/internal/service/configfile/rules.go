@@ -3,6 +3,7 @@ package configfile
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -101,8 +102,10 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 		return nil, err
 	}
 	listed := withoutExpired(want.Rules, p.Now)
-	if err := p.Add(newRules(listed)); err != nil {
-		return nil, err
+	for i, r := range newRules(listed) {
+		if err := p.Add([]api.NewRule{r}); err != nil {
+			return nil, aboutRule(listed[i], err)
+		}
 	}
 	have := map[string]model.Rule{}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
@@ -124,6 +127,9 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 		if _, exists := have[r.ID]; !exists && a.marks.IsRemovedRule(r.ID) {
 			a.leaveRemovedRule(w)
 			continue
+		}
+		if err := a.checkGroups(p, r); err != nil {
+			return nil, aboutRule(w, err)
 		}
 		a.completeRule(&r, w, have[r.ID])
 		p.Change.Put = append(p.Change.Put, r)
@@ -221,4 +227,27 @@ func (s *Service) finder(noun string, a *configRequest, state *cluster.State) fu
 		return model.Device{}, fault.Errorf(fault.Invalid, "change that "+noun+", too",
 			"a %s names device %q, which the file removes or renames", noun, name)
 	}
+}
+
+// checkGroups refuses a rule with an unknown group, as the command does. The groups of existing rules are known.
+func (a *configRequest) checkGroups(p *rules.Plan, r model.Rule) error {
+	if a.Force {
+		return nil
+	}
+	for _, end := range []model.Selector{r.From, r.To} {
+		if end.Kind != model.SelectGroup || slices.Contains(a.groups, end.Group()) {
+			continue
+		}
+		if err := p.CheckExists(end, ", or add --force"); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// aboutRule returns an error that names a document's rule as the document spells it.
+func aboutRule(w api.ConfigRule, err error) error {
+	e := fault.From(err)
+	e.Message = strings.TrimPrefix(e.Message, "from "+w.From+" to "+w.To+": ")
+	return fault.About(fmt.Sprintf("from %.200q to %.200q", w.From, w.To), e)
 }
