@@ -281,15 +281,16 @@ func (h *syntheticHistory) syncSides() {
 		if len(members) == 0 {
 			continue
 		}
-		// converge would fail: a member that knows of a newcomer keeps tombstones until the newcomer acknowledges them
-		for _, a := range slices.Concat(members, members) {
-			for _, b := range members {
-				if a != b && pull(h.t, storeState{a}, storeState{b}) {
-					pull(h.t, storeState{a}, storeState{b})
-				}
-			}
+		h.exchange(members)
+		for _, s := range members {
+			check(h.t, s.AcknowledgeTombstones(h.t.Context(), DefaultMaxAbsence))
 		}
-		h.round(members...)
+		if len(members) == len(h.all) {
+			h.exchange(members)
+			h.round(members...) // for the tombstones that the first acknowledgements did not cover
+		} else {
+			h.exchange(members)
+		}
 		for _, a := range members {
 			for _, b := range members {
 				h.inSync[[2]gateway.ID{a.node, b.node}] = true
@@ -297,6 +298,18 @@ func (h *syntheticHistory) syncSides() {
 		}
 		if len(members) == len(h.all) {
 			h.lastWhole = h.clock.now()
+		}
+	}
+}
+
+// exchange lets the members pull from each other. Unlike converge it does not demand equal stores: the members of one side may
+// differ in the tombstones that they keep for the other side.
+func (h *syntheticHistory) exchange(members []*Store) {
+	for _, a := range slices.Concat(members, members) {
+		for _, b := range members {
+			if a != b && pull(h.t, storeState{a}, storeState{b}) {
+				pull(h.t, storeState{a}, storeState{b})
+			}
 		}
 	}
 }
