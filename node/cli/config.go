@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -186,7 +185,9 @@ func toFile(cfg api.Config) configFile {
 // fromFile parses a configuration file. settings lists the valid setting names.
 func fromFile(b []byte, where string, settings []string) (cfg api.Config, err error) {
 	f := configFile{}
-	if err := decodeTOML(b, where, &f, keysOf(typeSchema(reflect.TypeOf(f)))); err != nil {
+	schema := typeSchema(reflect.TypeOf(f))
+	schema.Properties["settings"] = flatSchema(settings)
+	if err := decodeTOML(b, where, &f, schema); err != nil {
 		return cfg, err
 	}
 	if f.Format == 0 {
@@ -509,50 +510,4 @@ func readTOML(path string, stdin io.Reader) ([]byte, error) {
 		return nil, fmt.Errorf("read configuration: %s: %w", path, err)
 	}
 	return b, nil
-}
-
-// decodeTOML decodes b into v and rejects unknown keys. The where argument is the file name used in errors. The keys
-// argument lists the valid keys, which are suggested for a mistyped key.
-func decodeTOML(b []byte, where string, v any, keys []string) error {
-	d := toml.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	err := d.Decode(v)
-	var unknown *toml.StrictMissingError
-	var bad *toml.DecodeError
-	switch {
-	case errors.As(err, &unknown) && len(unknown.Errors) > 0:
-		e := &unknown.Errors[0]
-		line, _ := e.Position()
-		key := e.Key()
-		return unknownKey(where, line, key[len(key)-1], keys)
-	case err != nil && strings.Contains(err.Error(), "should be an array table"): // the library has no type for it
-		return fault.Hintf("to add the first table of a section, delete the section's line such as `user = []`",
-			"%s: %w", where, err)
-	case errors.As(err, &bad):
-		line, column := bad.Position()
-		if strings.Contains(bad.Error(), "U+00C2") { // the library takes the first byte of U+00A0 for a character
-			return fault.Hintf("type a plain space in its place", "%s:%d:%d: a no-break space or a similar character is outside quotes",
-				where, line, column)
-		}
-		return fmt.Errorf("%s:%d:%d: %w", where, line, column, bad)
-	case err != nil:
-		return fmt.Errorf("%s: %w", where, err)
-	}
-	return nil
-}
-
-func unknownKey(where string, line int, key string, keys []string) error {
-	hint := api.DidYouMean(key, keys, "the keys are "+strings.Join(keys, ", "))
-	return fault.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
-}
-
-// lineOf returns the number of the line that sets a key or begins a table.
-func lineOf(b []byte, key string) int {
-	for i, l := range bytes.Split(b, []byte("\n")) {
-		name, _, _ := bytes.Cut(l, []byte("="))
-		if string(bytes.Trim(name, " \t\r\"'[]")) == key {
-			return i + 1
-		}
-	}
-	return 0
 }

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
-	"slices"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -125,19 +124,16 @@ func tableSchema(t reflect.Type) *jsonSchema {
 	return s
 }
 
+// flatSchema returns the schema of a table that has the given keys, and no further tables.
+func flatSchema(keys []string) *jsonSchema {
+	s := &jsonSchema{Type: "object", Properties: map[string]*jsonSchema{}}
+	for _, key := range keys {
+		s.Properties[key] = &jsonSchema{}
+	}
+	return s
+}
+
 func tomlKey(f reflect.StructField) string {
 	key, _, _ := strings.Cut(f.Tag.Get("toml"), ",")
 	return key
-}
-
-// keysOf returns the keys of all tables in a schema, sorted.
-func keysOf(s *jsonSchema) (keys []string) {
-	if s.Items != nil {
-		return keysOf(s.Items)
-	}
-	for key, p := range s.Properties {
-		keys = append(append(keys, key), keysOf(p)...)
-	}
-	slices.Sort(keys)
-	return slices.Compact(keys)
 }

@@ -68,7 +68,7 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 func (s upSettings) read(b []byte, where string) error {
 	all := map[string]any{}
 	keys := settingKeys(s.c.Command)
-	if err := decodeTOML(b, where, &all, keys); err != nil {
+	if err := decodeTOML(b, where, &all, flatSchema(keys)); err != nil {
 		return err
 	}
 	found := slices.SortedFunc(maps.Keys(all), func(a, c string) int { return lineOf(b, a) - lineOf(b, c) })
