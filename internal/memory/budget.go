@@ -9,6 +9,7 @@ import (
 	"context"
 	"fmt"
 	"runtime/debug"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -49,30 +50,32 @@ func (e *ShortageError) Unwrap() error {
 	return fault.New(fault.Unavailable, hint, e.Error(), nil)
 }
 
-// budget admits work that needs much memory.
-type budget struct {
+// Budget admits work that needs much memory. Work waits only for other work of the same Budget.
+type Budget struct {
 	inUse     *semaphore.Weighted // bytes, at most budgetSize
+	promised  atomic.Int64        // bytes that running work may allocate
 	available func() int64        // bytes that the process can still allocate
 	collect   func()              // returns unused memory to the operating system
 }
 
-var process = budget{semaphore.NewWeighted(budgetSize), available, debug.FreeOSMemory}
+// NewBudget returns a Budget that no work uses yet.
+func NewBudget() *Budget {
+	return &Budget{inUse: semaphore.NewWeighted(budgetSize), available: available, collect: debug.FreeOSMemory}
+}
+
+var keyDerivations = NewBudget()
+
+// Run is [Budget.Run] for the key derivations of the whole process.
+func Run(ctx context.Context, size int64, work func() error) error {
+	return keyDerivations.Run(ctx, size, work)
+}
 
 // Run calls work, which allocates about size bytes and keeps none of them, and then returns that memory to the
 // operating system. Calls wait in order of arrival, so that they use at most 128 MiB together. A larger call runs
 // alone, and so does every call while less than the whole budget is available. work must not call Run.
 //
 // Run returns the error of work or of ctx, or a *ShortageError if size bytes do not become available within 3 s.
-func Run(ctx context.Context, size int64, work func() error) error {
-	return process.run(ctx, size, work)
-}
-
-// Check returns a *ShortageError if size bytes do not become available within 3 s, and the error of ctx if ctx ends
-// first. Check reserves nothing. It is for work that waits for a client, and so must not make the callers of [Run]
-// wait.
-func Check(ctx context.Context, size int64) error { return process.check(ctx, size) }
-
-func (b budget) run(ctx context.Context, size int64, work func() error) error {
+func (b *Budget) Run(ctx context.Context, size int64, work func() error) error {
 	if size < negligible {
 		return work()
 	}
@@ -87,13 +90,29 @@ func (b budget) run(ctx context.Context, size int64, work func() error) error {
 	if err := b.check(ctx, size); err != nil {
 		return err
 	}
+	b.promised.Add(size)
+	defer b.promised.Add(-size)
 	defer b.collect()
 	return work()
 }
 
-func (b budget) check(ctx context.Context, size int64) error {
+// RunBeside is like [Budget.Run] for work that waits for a client, and so must make no other work wait. It calls work
+// if size bytes are available beside all that the running work may allocate.
+func (b *Budget) RunBeside(ctx context.Context, size int64, work func() error) error {
+	if size < negligible {
+		return work()
+	}
+	all := b.promised.Add(size)
+	defer b.promised.Add(-size)
+	if err := b.check(ctx, all); err != nil {
+		return err
+	}
+	return work()
+}
+
+func (b *Budget) check(ctx context.Context, size int64) error {
 	needed := size + headroom
-	if size < negligible || b.available() >= needed {
+	if b.available() >= needed {
 		return nil
 	}
 	b.collect()

@@ -20,7 +20,7 @@ type host struct {
 	total, live, garbage, peak int64
 }
 
-func (h *host) budget() budget {
+func (h *host) budget() *Budget {
 	available := func() int64 {
 		h.mu.Lock()
 		defer h.mu.Unlock()
@@ -31,7 +31,7 @@ func (h *host) budget() budget {
 		defer h.mu.Unlock()
 		h.garbage = 0
 	}
-	return budget{semaphore.NewWeighted(budgetSize), available, collect}
+	return &Budget{inUse: semaphore.NewWeighted(budgetSize), available: available, collect: collect}
 }
 
 func (h *host) add(live, garbage int64) {
@@ -72,7 +72,7 @@ func TestConcurrentWork(t *testing.T) {
 				began := time.Now()
 				var all errgroup.Group
 				for _, size := range c.sizes {
-					all.Go(func() error { return b.run(t.Context(), size*mib, h.work(size*mib)) })
+					all.Go(func() error { return b.Run(t.Context(), size*mib, h.work(size*mib)) })
 					synctest.Wait()
 				}
 				if err := all.Wait(); err != nil {
@@ -96,7 +96,7 @@ func TestShortage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := &host{total: 192 * mib, live: 20 * mib, garbage: 100 * mib}
 		b := h.budget()
-		run := func(size int64) error { return b.run(t.Context(), size*mib, h.work(size*mib)) }
+		run := func(size int64) error { return b.Run(t.Context(), size*mib, h.work(size*mib)) }
 		if err := run(128); err != nil {
 			t.Errorf("run with garbage in the way = %v, want nil", err)
 		}
@@ -121,15 +121,39 @@ func TestWaitingEndsWithContext(t *testing.T) {
 		h := &host{total: 4096 * mib}
 		b := h.budget()
 		var first errgroup.Group
-		first.Go(func() error { return b.run(t.Context(), budgetSize, h.work(budgetSize)) })
+		first.Go(func() error { return b.Run(t.Context(), budgetSize, h.work(budgetSize)) })
 		synctest.Wait()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
-		if err := b.run(ctx, 19*mib, h.work(19*mib)); !errors.Is(err, context.DeadlineExceeded) {
+		if err := b.Run(ctx, 19*mib, h.work(19*mib)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("run while the budget is in use = %v, want the context's error", err)
 		}
 		if err := first.Wait(); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// Work that does not wait its turn still leaves room for the work that is running.
+func TestRunBeside(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := &host{total: 300 * mib}
+		b := h.budget()
+		var all errgroup.Group
+		all.Go(func() error { return b.Run(t.Context(), 200*mib, h.work(200*mib)) })
+		synctest.Wait()
+		start := time.Now()
+		if err := b.RunBeside(t.Context(), 50*mib, func() error { return nil }); err != nil || time.Since(start) > 0 {
+			t.Errorf("RunBeside(50 MiB) = %v after %v, want nil at once", err, time.Since(start))
+		}
+		for range 4 {
+			all.Go(func() error { return b.RunBeside(t.Context(), 60*mib, h.work(60*mib)) })
+		}
+		if err := all.Wait(); !errors.As(err, new(*ShortageError)) {
+			t.Errorf("four calls of RunBeside(60 MiB) = %v, want a shortage", err)
+		}
+		if h.peak > h.total {
+			t.Errorf("the work took %d MiB, want at most %d", h.peak/mib, h.total/mib)
 		}
 	})
 }

@@ -1,9 +1,7 @@
 package api
 
 import (
-	"bytes"
 	"cmp"
-	"encoding/json"
 	"io"
 	"net/netip"
 	"slices"
@@ -19,7 +17,7 @@ var (
 	ExportConfig = op[ConfigQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
 	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document",
-		untimed, largeBody)
+		untimed, configBody)
 	// CheckConfig is a dry run of ApplyConfig that compares no secret, so the caller can neither read nor test a
 	// secret. Any text can stand for a secret. A receiver's user and certificates count as secrets.
 	CheckConfig = op[ConfigCheck, ConfigApplied]("POST /v1/config/check", viewers,
@@ -122,26 +120,6 @@ type ConfigCheck struct {
 	Merge  bool   `json:"merge,omitempty"`  // see ConfigApply.Merge
 }
 
-// Limits of a ConfigCheck, which are lower than an administrator's. They suffice for about 20,000 devices.
-const (
-	maxCheckBytes  = 8 << 20
-	maxCheckValues = 200_000
-)
-
-func checkBody(op *Operation) { op.MaxBody = maxCheckBytes }
-
-// UnmarshalJSON limits the number of values, because a decoded list element can be much larger than its JSON.
-func (c *ConfigCheck) UnmarshalJSON(b []byte) error {
-	if bytes.Count(b, []byte(",")) > maxCheckValues {
-		return fault.Errorf(fault.Invalid, "check it with the role admin", "the file has more than %d values",
-			maxCheckValues)
-	}
-	type plain ConfigCheck
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	return d.Decode((*plain)(c))
-}
-
 // ConfigApplied lists what was changed, or in a dry run what would be.
 type ConfigApplied struct {
 	Changes []ConfigChange `json:"changes"`
@@ -181,9 +159,6 @@ type GatewayConfig struct {
 	Dataplane string `json:"dataplane"` // value for --dataplane
 	Cluster   string `json:"cluster"`   // cluster ID
 }
-
-// maxConfig is the maximum size of a configuration, in bytes: about 400,000 devices.
-const maxConfig = 128 << 20
 
 // ConfigQuery is the input of [ExportConfig].
 type ConfigQuery struct {
@@ -317,7 +292,7 @@ func download[In any](pattern string, who Audience, summary string, options ...o
 
 // ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a
 // failure, repeating the request completes the import. Gateways whose port or MTU changes restart a second later.
-var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, largeBody)
+var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, configBody)
 
 // Import is the input of [ImportServer].
 type Import struct {

@@ -40,10 +40,6 @@ type DeviceSelection struct {
 	Except []string `json:"except,omitempty"`
 }
 
-// selectionBody allows a request with MaxBatch names in both lists of a [DeviceSelection]. It is for operations that
-// viewers may call, for which largeBody would be too generous.
-func selectionBody(op *Operation) { op.MaxBody = 8 << 20 }
-
 // MaxPatterns is the maximum number of patterns in a [DeviceSelection].
 const MaxPatterns = 100
 

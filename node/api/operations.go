@@ -70,7 +70,7 @@ type Operation struct {
 
 	Input        reflect.Type  // the type parameter In of the Op
 	Timeout      time.Duration // how long a client waits; 0: without a limit
-	MaxBody      int64         // maximum size of the request body, in bytes
+	Limit        BodyLimit     // of a body that is JSON
 	HTTPSOnly    bool          // not served on the control socket
 	ForTOTPSetup bool          // served even if Caller.TOTPMissing is set
 	ReadOnly     bool          // a POST that changes nothing
@@ -103,9 +103,6 @@ func timeout(d time.Duration) option { return func(op *Operation) { op.Timeout =
 
 // untimed lets a client wait without a limit, for work that grows with the cluster.
 func untimed(op *Operation) { op.Timeout = 0 }
-
-// largeBody allows a request as large as a whole configuration.
-func largeBody(op *Operation) { op.MaxBody = maxConfig }
 
 // readOnly marks a POST that changes nothing, so that its response is not cached.
 func readOnly(op *Operation) { op.ReadOnly = true }
@@ -163,7 +160,7 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 		Out:      out,
 		Input:    in,
 		Timeout:  answerTimeout,
-		MaxBody:  DefaultMaxBody,
+		Limit:    DefaultLimit,
 	}
 	o.Method, o.Path, _ = strings.Cut(pattern, " ")
 	switch {
@@ -201,9 +198,6 @@ func (o Op[In, Out]) Call(ctx context.Context, c Client, ref string, in In) (out
 func (o Op[In, Out]) Do(ctx context.Context, c Client, ref string, in In) error {
 	return c.Exchange(ctx, o.Operation, ref, in, new(Out))
 }
-
-// DefaultMaxBody bounds a request's body, in bytes.
-const DefaultMaxBody = 64 << 10
 
 // answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work
 // grows with the number of devices.

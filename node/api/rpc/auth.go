@@ -60,11 +60,8 @@ const recheckInterval = 500 * time.Millisecond
 func RemoteHandler(
 	s WebService, identify func(context.Context, api.Caller) context.Context, log *slog.Logger,
 ) http.Handler {
-	mux := &Router{
-		service: s,
-		log:     log,
-		guard:   func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) },
-	}
+	mux := newRouter(s, log)
+	mux.guard = func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }
 	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		Refuse(w, fault.Errorf(fault.NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway,
@@ -120,13 +117,28 @@ func authorize(
 		}
 		ctx, cancel := context.WithCancel(identify(api.WithCaller(r.Context(), c), c))
 		defer cancel()
+		ctx = context.WithValue(ctx, checkKey{}, check)
 		if op.Stream {
-			go cancelWhen(ctx, cancel, func() bool { _, err := check(); return err != nil })
+			go cancelWhen(ctx, cancel, func() bool { return authorizeAgain(ctx) != nil })
 		}
 		r = r.WithContext(ctx)
-		r.Body = recheckedBody{r.Body, check}
+		r.Body = recheckedBody{r.Body, ctx}
 		next.ServeHTTP(w, r)
 	})
+}
+
+type checkKey struct{}
+
+// authorizeAgain returns a [*fault.Error] if the caller of a request has lost access since the request began.
+func authorizeAgain(ctx context.Context) error {
+	check, ok := ctx.Value(checkKey{}).(func() (api.Caller, error))
+	if !ok { // the control socket
+		return nil
+	}
+	if _, err := check(); err != nil {
+		return asError(err)
+	}
+	return nil
 }
 
 // recheckedBody is a request body that authorizes the caller again at EOF, and returns an error if access was revoked.
@@ -134,14 +146,14 @@ func authorize(
 // EOF is early enough, because every operation reads the whole body before it acts.
 type recheckedBody struct {
 	io.ReadCloser
-	check func() (api.Caller, error)
+	ctx context.Context // of the request
 }
 
 func (b recheckedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if errors.Is(err, io.EOF) {
-		if _, refusal := b.check(); refusal != nil {
-			return 0, asError(refusal)
+		if refusal := authorizeAgain(b.ctx); refusal != nil {
+			return 0, refusal
 		}
 	}
 	return n, err
@@ -212,13 +224,19 @@ func setBrowserCookie(w http.ResponseWriter, value string) {
 	}
 }
 
-// maxLoginBody bounds what is read from a caller who has not logged in, in bytes.
-const maxLoginBody = 4 << 10
+// readLogin decodes the body of a caller who has not logged in into the value that in points to.
+func (m *Router) readLogin(w http.ResponseWriter, r *http.Request, in any) error {
+	text, err := m.readBody(w, r, 4<<10)
+	if err != nil {
+		return err
+	}
+	return decodeBody(text, in)
+}
 
 func serveLogin[In any](mux *Router, o api.Op[In, api.Caller], login func(*http.Request, In) (api.NewLogin, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		var in In
-		if err := readBody(w, r, maxLoginBody, &in); err != nil {
+		if err := mux.readLogin(w, r, &in); err != nil {
 			return err
 		}
 		l, err := login(r, in)
@@ -256,7 +274,7 @@ const RefusalCookie = "__Host-gatemesh-refusal"
 func serveConfirmLogin(mux *Router, s OpenIDLogins) {
 	mux.add(api.ConfirmLogin.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		var code api.OneTimeCode
-		if err := readBody(w, r, maxLoginBody, &code); err != nil {
+		if err := mux.readLogin(w, r, &code); err != nil {
 			return err
 		}
 		code.Browser = cookie(r, browserCookie)

@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -13,10 +11,8 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"reflect"
 	"slices"
 	"strconv"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -30,9 +26,10 @@ type Adviser interface {
 	FlagAdvice() api.FlagAdvice
 }
 
-// decodingOverhead estimates the memory that decoding takes, as a multiple of the body's size. The decoder's buffer
-// grows by doubling, and the decoded value comes on top.
-const decodingOverhead = 5
+// Budgeted is implemented by a [Service] that has several handlers, so that their large requests wait for each other.
+type Budgeted interface {
+	RequestBudget() *memory.Budget
+}
 
 // Service implements the operations.
 type Service interface {
@@ -44,7 +41,7 @@ type Service interface {
 // s is also an [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not
 // started if the client has stopped waiting for it.
 func Handler(s Service, log *slog.Logger) http.Handler {
-	mux := &Router{service: s, log: log}
+	mux := newRouter(s, log)
 	s.Routes(mux)
 	return &mux.mux
 }
@@ -54,8 +51,17 @@ type Router struct {
 	service any
 	log     *slog.Logger
 	guard   func(*api.Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
+	budget  *memory.Budget                                  // admits large requests
 	mux     http.ServeMux
 	added   []*api.Operation
+}
+
+func newRouter(s Service, log *slog.Logger) *Router {
+	m := &Router{service: s, log: log, budget: memory.NewBudget()}
+	if shared, ok := s.(Budgeted); ok {
+		m.budget = shared.RequestBudget()
+	}
+	return m
 }
 
 // add registers serve as the handler of op. serve may return an error only if it has written nothing.
@@ -96,76 +102,6 @@ func (m *Router) add(op *api.Operation, serve func(http.ResponseWriter, *http.Re
 		h = m.guard(op, h)
 	}
 	m.mux.Handle(op.String(), h)
-}
-
-// readInput returns a pointer to the input of a request: see [api.Op].
-func readInput(op *api.Operation, w http.ResponseWriter, r *http.Request) (in any, err error) {
-	in = reflect.New(op.Input).Interface()
-	if file, ok := in.(*io.Reader); ok {
-		*file = r.Body
-		return in, nil
-	}
-	if _, none := in.(*api.None); none || op.In != nil {
-		return in, readBody(w, r, op.MaxBody, in)
-	}
-	if err := decodeQuery(r.URL.Query(), in); err != nil {
-		return nil, err
-	}
-	return in, readBody(w, r, api.DefaultMaxBody, new(api.None))
-}
-
-// readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any
-// may be a secret.
-func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err error) {
-	if err := memory.Check(r.Context(), decodingOverhead*min(r.ContentLength, limit)); err != nil {
-		return fmt.Errorf("request of %d bytes: %w", r.ContentLength, err)
-	}
-	body := http.MaxBytesReader(w, r.Body, limit)
-	if _, none := in.(*api.None); !none {
-		err = decode(body, in)
-	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the response
-		_, err = io.Copy(io.Discard, body)
-	}
-	var refusal *fault.Error
-	var large *http.MaxBytesError
-	var syntax *json.SyntaxError
-	var mismatch *json.UnmarshalTypeError
-	switch {
-	case err == nil:
-		return nil
-	case errors.As(err, &refusal): // from a recheckedBody
-		return refusal
-	case errors.As(err, &large):
-		return fault.Errorf(fault.Invalid, "", "request: it is longer than %d bytes", large.Limit)
-	case errors.As(err, &syntax):
-		return fault.Errorf(fault.Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
-	// malformed base64 comes as a type error
-	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)):
-		return fault.Errorf(fault.Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
-	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
-		return fault.Errorf(fault.Invalid, "", "request: its JSON is missing or incomplete")
-	case errors.Is(err, errSecondValue) || strings.HasPrefix(err.Error(), "json: unknown field"):
-		return fault.Errorf(fault.Invalid, "", "request: %.100s", err)
-	}
-	return fault.Errorf(fault.Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
-}
-
-var errSecondValue = errors.New("more than one JSON value")
-
-// decode reads exactly one JSON value and refuses fields that it does not know.
-func decode(r io.Reader, v any) error {
-	d := json.NewDecoder(r)
-	d.DisallowUnknownFields()
-	if err := d.Decode(v); err != nil {
-		return err
-	}
-	_, err := d.Token()
-	if refusal, ok := errors.AsType[*fault.Error](err); ok {
-		return refusal
-	} else if !errors.Is(err, io.EOF) {
-		return errSecondValue
-	}
-	return nil
 }
 
 // replyWith sends v as JSON if err is nil, and otherwise returns err.
@@ -467,11 +403,11 @@ type untypedHandler func(ctx context.Context, ref string, in any) (out any, err 
 // serve is the body of [Serve].
 func (m *Router) serve(op *api.Operation, f untypedHandler) {
 	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput(op, w, r)
-		if err != nil {
+		var out any
+		err := m.withInput(op, w, r, func(in any) (err error) {
+			out, err = callWithImpact(w, r, f, in)
 			return err
-		}
-		out, err := callWithImpact(w, r, f, in)
+		})
 		if err != nil || !op.Paged {
 			return replyWith(w, out, err)
 		}

@@ -27,7 +27,7 @@ const TotalHeader = "Gatemesh-Total"
 // matches. The items are sent as they are yielded, so a long list is never in memory as a whole.
 func ServePage[Q, T any](mux *Router, o api.Op[Q, []T], f func(context.Context, Q) (iter.Seq[T], int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		q, err := readInput(o.Operation, w, r)
+		q, err := mux.readInput(o.Operation, w, r)
 		if err != nil {
 			return err
 		}
@@ -196,7 +196,7 @@ func ServeEdit[In, Out, Thing any](mux *Router, o api.Op[In, Out], edit func(con
 func (m *Router) serveEdit(op *api.Operation, edit untypedHandler, read func(context.Context, string) (any, error)) {
 	var conditional sync.Mutex // held from the comparison to the end of the edit
 	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput(op, w, r)
+		in, err := m.readInput(op, w, r)
 		if err != nil {
 			return err
 		}

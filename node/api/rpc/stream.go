@@ -47,7 +47,7 @@ func ServeDownload[In any](mux *Router, o api.Download[In], f func(context.Conte
 // serveDownload is the body of [ServeDownload].
 func (m *Router) serveDownload(o *api.Operation, f func(ctx context.Context, in any, w io.Writer) error) {
 	m.add(o, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput(o, w, r)
+		in, err := m.readInput(o, w, r)
 		if err != nil {
 			return err
 		}

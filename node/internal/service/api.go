@@ -155,7 +155,7 @@ type API struct {
 // New builds the subjects from the parts that s has and the parts in cfg. Pass the result to [Server.Start].
 func New(s *Server, cfg Config) *API {
 	a := &API{
-		answers:     answers{s.cfg.Store, s.cfg.FlagAdvice},
+		answers:     s.answers,
 		Audit:       s.audit,
 		Bundle:      s.bundle,
 		Events:      s.stream,

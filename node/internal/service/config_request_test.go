@@ -205,8 +205,6 @@ func TestCheckTestsNoSecret(t *testing.T) {
 
 func TestCheckIsBounded(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		many := `{"config":{"devices":[` + strings.Repeat("{},", 200_001) + `{}]}}`
-		wantRefusal(t, json.Unmarshal([]byte(many), new(api.ConfigCheck)), "more than 200000 values")
 		long := api.Config{Settings: map[string]string{"require-login": strings.Repeat(" ", 1<<20)}}
 		wantRefusal(t, errorOf(s.ConfigFile.CheckConfig(t.Context(), api.ConfigCheck{Config: long})), "is longer than")
 	})

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/memory"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/access"
@@ -44,6 +45,7 @@ type ServerConfig struct {
 // that cannot join its cluster, and refuses the others with [fault.Unavailable].
 type Server struct {
 	cfg     ServerConfig
+	answers answers
 	members *members.List
 	audit   *audit.Service
 	stream  *events.Stream
@@ -56,7 +58,7 @@ type Server struct {
 
 // NewServer returns a Server, which can accept requests immediately.
 func NewServer(cfg ServerConfig) *Server {
-	s := &Server{cfg: cfg}
+	s := &Server{cfg: cfg, answers: answers{cfg.Store, cfg.FlagAdvice, memory.NewBudget()}}
 	s.members = members.New(members.Config{
 		Self:       cfg.Self,
 		Store:      cfg.Store,
@@ -78,7 +80,7 @@ func NewServer(cfg ServerConfig) *Server {
 		Members:     s.members,
 		Waiting:     s.notStarted,
 	})
-	s.serve(earlyAPI{answers{cfg.Store, cfg.FlagAdvice}, s})
+	s.serve(earlyAPI{s.answers, s})
 	return s
 }
 
@@ -144,11 +146,15 @@ func (e earlyAPI) Routes(r *rpc.Router) {
 	rpc.RefuseOthers(r, s.notStarted)
 }
 
-// answers implements [rpc.AnswerCache] and [rpc.Adviser].
+// answers implements [rpc.AnswerCache], [rpc.Adviser] and [rpc.Budgeted].
 type answers struct {
 	store  *cluster.Store
 	advice api.FlagAdvice
+	budget *memory.Budget
 }
+
+// RequestBudget implements [rpc.Budgeted].
+func (a answers) RequestBudget() *memory.Budget { return a.budget }
 
 // FlagAdvice implements [rpc.Adviser].
 func (a answers) FlagAdvice() api.FlagAdvice { return a.advice }

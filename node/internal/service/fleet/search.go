@@ -22,6 +22,7 @@ import (
 
 const (
 	maxSearchWords = 16
+	maxSearchBytes = 4 << 10
 	minKeyWord     = 4 // minimum length for matching a key prefix; shorter words match too often by chance
 )
 
@@ -152,6 +153,8 @@ func (s *Service) errNoMatch(q *api.DeviceQuery) error {
 
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	switch {
+	case len(q.Search) > maxSearchBytes:
+		return fault.Errorf(fault.Invalid, "use shorter words", "a search has at most %d bytes", maxSearchBytes)
 	case len(words) > maxSearchWords:
 		return fault.Errorf(fault.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
 	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
