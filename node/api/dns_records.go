@@ -33,6 +33,7 @@ type DNSRecord struct {
 
 // DNSRecordChange is the input of [ChangeDNSRecord].
 type DNSRecordChange struct {
+	Name    string   `json:"name,omitempty"`          // if it is given, it must be the name in the path
 	Targets []string `json:"targets" required:"true"` // all that the name is to have, as in a [NewDNSRecord]
 }
 

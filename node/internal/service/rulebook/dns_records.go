@@ -1,6 +1,7 @@
 package rulebook
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -57,6 +58,14 @@ func (s *Service) AddDNSRecord(ctx context.Context, want api.NewDNSRecord) (api.
 
 // ChangeDNSRecord implements [api.ChangeDNSRecord].
 func (s *Service) ChangeDNSRecord(ctx context.Context, ref string, want api.DNSRecordChange) (api.DNSRecord, error) {
+	current, err := s.ShowDNSRecord(ctx, ref)
+	if err != nil {
+		return api.DNSRecord{}, err
+	}
+	requested, _ := model.ParseRecordName(want.Name) // an invalid name is refused below
+	if err := request.CheckSameName("DNS record", current.Name, cmp.Or(requested, want.Name)); err != nil {
+		return api.DNSRecord{}, err
+	}
 	if err := s.changeRecords(ctx, func(p *rules.RecordPlan) error { return p.Replace(ref, want.Targets) }); err != nil {
 		return api.DNSRecord{}, err
 	}

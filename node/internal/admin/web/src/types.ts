@@ -483,6 +483,7 @@ export interface DNSRecord {
 }
 
 export interface DNSRecordChange {
+  name?: string
   targets: Array<string> | null
 }
 
