@@ -308,6 +308,7 @@ func (r *backupReader) end(body []byte, b Backup, sum []byte) (Backup, error) {
 // their tombstones have been purged. Restore blocks until Run is running. If ctx is canceled, Restore stops between two
 // parts and keeps what it has merged.
 func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
+	synthetic := s.synthetic.entries()
 	b, err := ReadBackup(r, func(data []byte) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
@@ -315,7 +316,7 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 		return s.RestorePart(data)
 	})
 	if err == nil {
-		err = s.closeOldSynthetic(ctx, b.Made)
+		err = s.closeOldSynthetic(ctx, b.Made, synthetic)
 	}
 	s.NotifyChanged()
 	return b, err

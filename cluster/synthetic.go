@@ -325,8 +325,9 @@ func mayFree(e *entity, parts syntheticParts, now time.Time) bool {
 }
 
 // closeOldSynthetic closes the addresses that may have passed to other names since a backup was made. That includes
-// the entries that were ahead, whose real age is unknown.
-func (s *Store) closeOldSynthetic(ctx context.Context, made time.Time) error {
+// the entries that were ahead, whose real age is unknown. It spares the names that the store had before the restore:
+// a running cluster knows their latest uses.
+func (s *Store) closeOldSynthetic(ctx context.Context, made time.Time, before map[netip.Addr]syntheticEntry) error {
 	today := s.dayOfUse()
 	isOld := func(e syntheticEntry) bool {
 		return e.name != "" && (e.day < today-syntheticDays || e.isAhead(min(today, dayOf(made))))
@@ -334,7 +335,7 @@ func (s *Store) closeOldSynthetic(ctx context.Context, made time.Time) error {
 	var old []netip.Addr
 	s.synthetic.mu.RLock()
 	for a, entry := range s.synthetic.byAddress {
-		if isOld(entry) {
+		if isOld(entry) && before[a].name != entry.name {
 			old = append(old, a)
 		}
 	}
@@ -349,6 +350,13 @@ func (s *Store) closeOldSynthetic(ctx context.Context, made time.Time) error {
 		return fmt.Errorf("close the old synthetic addresses of the backup: %w", err)
 	}
 	return nil
+}
+
+// entries returns a copy of the table.
+func (x *syntheticTable) entries() map[netip.Addr]syntheticEntry {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return maps.Clone(x.byAddress)
 }
 
 // expired forgets the uses that have been written, and returns the unused addresses, each with the day of its entry.

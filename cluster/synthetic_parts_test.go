@@ -166,6 +166,23 @@ func TestRestoreKeepsOnlyRecentSyntheticNames(t *testing.T) {
 	}
 }
 
+func TestMergedBackupLeavesNamesInUseAlone(t *testing.T) {
+	c := newTestCluster(t, 1)
+	s := c.all[0]
+	openParts(t, s)
+	var backup bytes.Buffer
+	_, err := s.Backup(&backup, Backup{Made: c.clock.now()})
+	check(t, err)
+	c.clock.move(3 * oneDay)
+	a, err := allocate(t, s, newGivenNames(t).network, "www.crm.example", 0)
+	check(t, err)
+	_, err = s.Restore(t.Context(), &backup)
+	check(t, err)
+	if name, _ := s.SyntheticName(a); name != "www.crm.example" {
+		t.Errorf("after merging a backup that is three days old, SyntheticName(%v) = %q, want www.crm.example", a, name)
+	}
+}
+
 func TestNewNamesWorkAfterALateRemovalOfTheLostGateways(t *testing.T) {
 	c := newTestCluster(t, 1)
 	var backup bytes.Buffer
