@@ -226,9 +226,7 @@ func (t *tx) checkMarks(object ref, was protected, value string) error {
 	before, after := was.Entries(was.value), was.Entries(value)
 	for _, m := range marksOf(e, was.Protection) {
 		if m.inForce(was.Protection, before) && was.LoosensEntry(before[m.key], after[m.key]) {
-			name := cmp.Or(titleOf(object, t.Stored(object)), publicRef(object).ID)
-			return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again",
-				"%s %s was changed by hand meanwhile", object.Kind(), name)
+			return errChangedMeanwhile(object.Kind(), cmp.Or(titleOf(object, t.Stored(object)), publicRef(object).ID))
 		}
 	}
 	return nil
@@ -277,6 +275,30 @@ func (s *Store) Marks() (*Marks, error) {
 		return nil
 	})
 	return m, err
+}
+
+// RenewMarks reads the marks in m again, and keeps its agreements. It fails if a user has been changed by hand
+// meanwhile, because a file's users are completed before the lock is taken.
+func (s *Store) RenewMarks(m *Marks) error {
+	fresh, err := s.Marks()
+	if err != nil {
+		return err
+	}
+	for object, e := range fresh.byObject {
+		if object.Kind() != kindUser {
+			continue
+		}
+		if old := m.byObject[object]; old == nil || !slices.Equal(old.Elements(fieldByHand), e.Elements(fieldByHand)) {
+			return errChangedMeanwhile(kindUser, publicRef(object).ID)
+		}
+	}
+	m.byObject = fresh.byObject
+	return nil
+}
+
+func errChangedMeanwhile(kind, name string) error {
+	return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again",
+		"%s %s was changed by hand meanwhile", kind, name)
 }
 
 // ObjectMarks are the marks of one object.

@@ -4,8 +4,13 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
 	"gatemesh/node/api"
+	commit "gatemesh/node/internal/service/change"
 )
 
 // applyExport applies a document with Remove, and returns what the apply has left.
@@ -175,6 +180,56 @@ func TestTagsChangedByHand(t *testing.T) {
 			t.Errorf("the tags are %q, want b", tags)
 		}
 	}, servesPage)
+}
+
+// A restricting tag or group is given by hand while an apply waits for the lock.
+func TestTighteningWhileAnApplyWaits(t *testing.T) {
+	for noun, tighten := range map[string]func(*testService) error{
+		"device": func(s *testService) error {
+			return errorOf(s.Fleet.ChangeDevice(s.t.Context(), "x1", api.DeviceChange{Details: api.Details{Tags: []string{"a", "kiosk"}}}))
+		},
+		"user": func(s *testService) error {
+			c := manualChange{Edit: `"groups":["kiosk","staff"]`}
+			return errorOf(s.Accounts.ChangeUser(s.t.Context(), "x1", requestOf[api.UserChange](c)))
+		},
+	} {
+		t.Run(noun, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				older := s.exportAfter([]manualChange{
+					{"user", 2, `"groups":["kiosk"]`},
+					{"setting", 1, `"client-kill-switch":"kiosk","require-login":"group:local/kiosk=1h"`},
+					{"user", 1, `"groups":["staff"]`},
+					{"device", 1, `"tags":["a"]`},
+				})
+				s.applyExport(older)
+				before := strings.Count(s.exported(), `"kiosk"`)
+				release := make(chan struct{})
+				var all errgroup.Group
+				all.Go(func() error {
+					return s.Committer.Commit(t.Context(), commit.Requester{}, commit.Options{}, func(cluster.Writer) error {
+						<-release
+						return nil
+					})
+				})
+				synctest.Wait()
+				all.Go(func() error { return tighten(s) })
+				synctest.Wait()
+				all.Go(func() error {
+					_, err := s.ConfigFile.ApplyConfig(t.Context(), api.ConfigApply{Config: older, Remove: true})
+					if refused(err, "changed by hand meanwhile") {
+						return nil
+					}
+					return err
+				})
+				synctest.Wait()
+				close(release)
+				noError(t, all.Wait())
+				if strings.Count(s.exported(), `"kiosk"`) != before+1 {
+					t.Errorf("after the apply the %s lacks kiosk: %s", noun, s.exported())
+				}
+			}, servesPage)
+		})
+	}
 }
 
 func TestInvalidValueIsRefusedDespiteATightening(t *testing.T) {

@@ -108,6 +108,33 @@ func TestStaleEntryRestrictsRenewedDevice(t *testing.T) {
 	})
 }
 
+func TestStaleEntryAgreesWithNoChangeByHand(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		name := s.addUrsulas("pc", newPublicKey())
+		must(s.Fleet.SetDetails(s.admin, api.DetailChange{Devices: []string{name}, Tag: []string{"blue", "red"}}))
+		file := s.appliedExport()
+		must(s.Fleet.SetDetails(s.admin, api.DetailChange{Devices: []string{name}, Untag: []string{"red"}}))
+		noError(t, s.renew(s.ursula, name))
+		must(s.ConfigFile.ApplyConfig(s.admin, file))
+		entry := &file.Config.Devices[0]
+		entry.Key = model.KeyString(s.find(name).Key)
+		entry.PresharedKey = nil
+		must(s.ConfigFile.ApplyConfig(s.admin, file))
+		s.wantTags(name, "blue")
+	})
+}
+
+func TestEntryWithoutAKeyGivesNothingToAnotherPersonsKey(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		s.give("pc")
+		id := model.KeyString(s.find("pc").ID)
+		noError(t, s.renew(s.ursula, "pc"))
+		file := document(t, `"merge":true,"devices":[{"name":"pc","id":%q,"tags":["admins"]}]`, id)
+		wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(s.admin, file)), "not by an administrator")
+		s.wantTags("pc", "")
+	})
+}
+
 // Whoever sees a public key in a proposed file can add it as their own device, and then get a new file.
 func TestStaleEntryGivesNothingToWhoeverHadItsKey(t *testing.T) {
 	withStaff(t, func(t *testing.T, s staffed) {

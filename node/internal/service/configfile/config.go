@@ -131,6 +131,9 @@ func (s *Service) commit(ctx context.Context, a *configRequest) (changes []api.C
 		s.writeDevices, s.followOwners, s.writeRules, s.writeRecords,
 	}
 	write := func(w cluster.Writer) (err error) {
+		if err := s.store.RenewMarks(a.marks); err != nil { // the request may have waited for the lock
+			return err
+		}
 		for _, section := range sections {
 			if err := section(ctx, w, a); err != nil {
 				return err

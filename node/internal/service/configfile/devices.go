@@ -171,6 +171,10 @@ func (p *devicePlan) add(e *entry) error {
 	if e.device != nil {
 		w.ID = e.device.ID
 		a.completeDevice(&w, e.device)
+		// An entry that can only restrict has got the device's own values, which would pass for the file's agreement.
+		if !e.isStale() || p.isProven(e) {
+			a.keepDevice(&w, e.device)
+		}
 	} else {
 		w.Return = e.Return
 		a.completeAddedDevice(&w)

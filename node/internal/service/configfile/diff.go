@@ -197,6 +197,11 @@ func (d *differ) addReceiver(name string, was, is cluster.OpaqueSetting) {
 		c.What = api.Added
 	}
 	c.Fields = alert.ReceiverChanges(was, is)
+	for i, field := range c.Fields {
+		if d.forViewer && strings.HasPrefix(field, "user: ") { // it may be a token
+			c.Fields[i] = "user"
+		}
+	}
 	d.changes = append(d.changes, c)
 }
 

@@ -147,10 +147,14 @@ func (m *matcher) matchID(e *entry) error {
 			"the devices %.70q and %.70q have the same id", other.Name, e.Name)
 	}
 	again, err := m.wasAddedAgain(d)
-	if err == nil && !again {
-		m.claim(e, d)
+	if err != nil || again {
+		return err
 	}
-	return err
+	m.claim(e, d)
+	if e.Key == "" && d.Enrolment.Identity == "" { // the entry accepts the present key, whoever has chosen it
+		return m.trust.Check(*d)
+	}
+	return nil
 }
 
 func (m *matcher) matchKey(e *entry) error {

@@ -236,7 +236,6 @@ func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Devi
 		protects := a.protections.needDetail(old, field) || (field == model.DetailOwner && heldByOwner)
 		return a.omit(object, field, protects)
 	})
-	a.keepDevice(w, old)
 	switch {
 	case old.Blocked && (w.Enabled || w.KeepState):
 		a.leaveBlockedDevice(w.Name)
