@@ -23,6 +23,9 @@ type ImpactWarning struct {
 	Made string `json:"-"` // the transport sends it as Text once the change has been made; "": Text
 }
 
+// String returns the text and the hint.
+func (w ImpactWarning) String() string { return w.Text + "; " + w.Hint }
+
 type impactKey struct{}
 
 // WithImpact returns a context whose changes report to i.

@@ -385,7 +385,9 @@ func TestVirtualAddressInConfigFile(t *testing.T) {
 		o.WantRefusal(apply(map[string]string{}, nil), "virtual-addresses")
 		o.WantRefusal(apply(none, nil), `is the NAT address of network "servers"`)
 		moved := map[string]string{"virtual-addresses": "10.0.0.250/24@paris"}
-		o.WantRefusal(apply(moved, nil), `is the NAT address of network "servers"`)
+		forced := api.ConfigApply{Config: api.Config{Settings: moved}, Remove: true, Force: true} // paris has no gateway
+		o.WantRefusal(nodetest.ErrorOf(o.other.API().ConfigFile.ApplyConfig(o.T.Context(), forced)),
+			`is the NAT address of network "servers"`)
 		o.OK(apply(none, []api.ConfigNetwork{}))
 		o.Wait("the removal", time.Second, func() bool { return !holder.HasVirtual() })
 	})

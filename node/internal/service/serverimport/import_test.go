@@ -38,7 +38,8 @@ func TestRefusedImportKeepsInterfaceName(t *testing.T) {
 	defer store.Close()
 	s := NewInstaller(InstallerConfig{Store: store, Dir: dir})
 	noPrivateKey := &cluster.Import{PublicKey: model.Key{1}}
-	if s.install(t.Context(), s.store.Writer, noPrivateKey, &api.WireGuardServer{Interface: "wg0"}, nil, 0) == nil {
+	write := func() error { return store.Import(t.Context(), noPrivateKey) }
+	if s.install(noPrivateKey, &api.WireGuardServer{Interface: "wg0"}, nil, 0, write) == nil {
 		t.Fatal("the import was accepted")
 	}
 	if name := dir.State().TUNName; name != "" {
