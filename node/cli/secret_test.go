@@ -65,7 +65,7 @@ func TestMarkInVariableIsNoPartOfSecret(t *testing.T) {
 }
 
 func TestIdentityMayHaveSpaces(t *testing.T) {
-	id, err := age.GenerateX25519Identity()
+	id, err := age.GenerateHybridIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}
