@@ -125,6 +125,9 @@ func newLimits(branchOf func(netip.Addr) string) limits {
 
 // await waits for a unit of a quota. It returns nil if a query would have no time left for a resolver.
 func await(ctx context.Context, q *netstack.Quota, from netip.Addr) (release func()) {
+	if release = q.Take(from); release != nil { // usually there is room, and then no timer is needed
+		return release
+	}
 	ctx, cancel := context.WithTimeout(ctx, forwardWait-attemptWait)
 	defer cancel()
 	return q.Wait(ctx, from)

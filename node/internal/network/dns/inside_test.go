@@ -2,8 +2,10 @@ package dns
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"github.com/miekg/dns"
+	"golang.org/x/sync/errgroup"
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
@@ -334,5 +337,57 @@ func BenchmarkOwnName(b *testing.B) {
 	room := make([]byte, 0, 2048)
 	for b.Loop() {
 		s.query(room, packet)
+	}
+}
+
+// answeredEngine passes on the packets that the server sends.
+type answeredEngine struct {
+	Engine
+	sent chan []byte
+}
+
+func (e answeredEngine) Send(packet []byte) { e.sent <- packet }
+
+// BenchmarkForwardedName asks for a new name each time. The resolver is on loopback, and answers with the query.
+func BenchmarkForwardedName(b *testing.B) {
+	upstream, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		b.Fatal(err)
+	}
+	s := testServer(upstream.LocalAddr().String())
+	engine := answeredEngine{sent: make(chan []byte)}
+	s.cfg.Engine = engine
+	s.cfg.Dial = new(net.Dialer).DialContext
+	ctx, cancel := context.WithCancel(b.Context())
+	var g errgroup.Group
+	g.Go(func() error { return s.forwardLoop(ctx) })
+	g.Go(func() error {
+		for message := make([]byte, maxDatagram); ; {
+			n, from, err := upstream.ReadFromUDPAddrPort(message)
+			if err != nil {
+				return nil // closed
+			}
+			message[2] |= 0x80 // a response
+			if _, err := upstream.WriteToUDPAddrPort(message[:n], from); err != nil {
+				return err
+			}
+		}
+	})
+	packets := make([][]byte, 1000)
+	for i := range packets {
+		packets[i] = packetOf("100.64.0.4", query(fmt.Sprintf("n%d.example.", i), dns.TypeA, withEDNS))
+	}
+	for i := 0; b.Loop(); i++ {
+		if s.query(nil, packets[i%len(packets)]) != nil {
+			b.Fatal("the query was not forwarded")
+		}
+		<-engine.sent
+	}
+	cancel()
+	if err := errors.Join(upstream.Close(), g.Wait()); err != nil {
+		b.Error(err)
+	}
+	if got := s.Counters().Forwarded; got == 0 {
+		b.Error("no query was answered by the resolver")
 	}
 }
