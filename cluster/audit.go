@@ -92,7 +92,8 @@ const (
 
 // An entity of kind "audit-cut" marks where a hash chain was truncated. The entity's ID is the replica ID. Its cell
 // holds the sequence number of the last deleted record as the rank, and that record's hash as the value. A second cell
-// holds the time by which the records were judged to be old, in Unix milliseconds.
+// holds the time by which the records were judged to be old, in Unix milliseconds. For further cells, see
+// fieldSentPrefix.
 const (
 	kindAuditCut = "audit-cut"
 	fieldCut     = "cut"
@@ -217,13 +218,20 @@ func (s *Store) RecordAudit(ctx context.Context, action, object string) error {
 	})
 }
 
-// audit logs what this transaction has changed so far.
+// audit logs what this transaction has changed so far. The settings from before the transaction apply.
 func (t *tx) audit(by Actor) error {
 	level, err := t.auditLevel()
-	if err != nil || level == model.AuditOff {
+	if err != nil {
+		return err
+	}
+	receiver, _, err := readSetting(t, model.SettingAuditReceiver)
+	if err != nil {
 		return err
 	}
 	for _, r := range t.Changed() {
+		if level == model.AuditOff && !switchesLog(r, string(receiver)) {
+			continue
+		}
 		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
 		if t.restored[r] {
 			rec.Action = "restore"

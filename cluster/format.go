@@ -37,6 +37,7 @@ type feature struct {
 
 // features lists the features of all formats after the first.
 var features = []feature{
+	{name: "a receiver of the audit log", format: 2, kind: kindSetting, id: model.SettingAuditReceiver},
 	{name: "a network's domain below .local", format: 2, kind: KindNetwork, field: fieldDomains, suffix: ".local"},
 	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
 	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},

@@ -22,6 +22,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // The names of package crdt that are part of this package's API.
@@ -151,6 +152,7 @@ type Store struct {
 	ruleIndex      ruleIndex
 	synthetic      syntheticTable
 	departedLimits departedLimits
+	auditChanged   chan struct{} // capacity 1
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
@@ -170,6 +172,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
 	s.Writer = Writer{store: s}
 	s.identity = cfg.Identity
+	s.auditChanged = make(chan struct{}, 1)
 	s.departedLimits = departedLimits{keptDeparted, forgottenBatch}
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
@@ -258,6 +261,9 @@ func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 func (s *Store) publish(changes []crdt.ChangedEntity) {
 	changed := make([]Ref, 0, len(changes))
 	for _, c := range changes {
+		if c.Ref.Kind() == kindAudit {
+			loop.Wake(s.auditChanged)
+		}
 		if !kindOf(c.Ref).silent && !isDevice(c.Ref) {
 			changed = append(changed, publicRef(c.Ref))
 		}

@@ -26,6 +26,7 @@ import (
 	"gatemesh/node/internal/network/routers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/bundle"
 	"gatemesh/node/internal/service/serverimport"
 	"gatemesh/node/internal/session"
@@ -273,26 +274,31 @@ func (n *Node) newClients() {
 	n.store.Subscribe(n.clients.OnChange)
 }
 
-// alertsFile is in the store's directory, so that it is removed with the store when the gateway leaves its cluster.
-const alertsFile = "alerts"
+// These files are in the store's directory, so that they are removed with the store when the gateway leaves its cluster.
+const (
+	alertsFile         = "alerts"
+	auditReceiversFile = "audit-receivers"
+)
 
 // newAlerts creates the alert manager. The mesh must not be running yet.
 func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Manager {
 	sender := notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}
 	m := alert.New(alert.Config{
-		Self:         n.self,
-		Cluster:      membership.ClusterName(joined.ID),
-		Store:        n.store,
-		Now:          n.cfg.Now,
-		Log:          n.log,
-		File:         filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
-		EarliestNow:  n.store.EarliestNow,
-		Mesh:         peers,
-		Send:         sender.Send,
-		Publish:      n.events.Publish,
-		Checks:       n.problems.Checks,
-		Silenced:     n.membership.Silenced,
-		PresumedDead: n.membership.PresumedDead,
+		Self:          n.self,
+		Cluster:       membership.ClusterName(joined.ID),
+		Store:         n.store,
+		Now:           n.cfg.Now,
+		Log:           n.log,
+		File:          filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
+		AuditFile:     filepath.Join(n.cfg.Data, datadir.StoreDir, auditReceiversFile),
+		DescribeAudit: audit.Describe,
+		EarliestNow:   n.store.EarliestNow,
+		Mesh:          peers,
+		Send:          sender.Send,
+		Publish:       n.events.Publish,
+		Checks:        n.problems.Checks,
+		Silenced:      n.membership.Silenced,
+		PresumedDead:  n.membership.PresumedDead,
 		Moves: func(names map[gateway.ID]string) []api.Migration {
 			return n.history.Moves(func(id gateway.ID) string { return names[id] })
 		},

@@ -54,6 +54,7 @@ var SettingProtections = map[string]Protection{
 	SettingJoins:         {Name: "value", loosens: inOrder("off", "on")},
 	SettingJoinHosts:     {Name: "value", loosens: addsHosts},
 	SettingAuditLevel:    {Name: "value", loosens: inOrder(AuditAll, AuditSecurity, AuditOff)},
+	SettingAuditReceiver: {Name: "value", loosens: isDropped},
 	SettingFlowLog:       {Name: "value", loosens: inOrder("on", "off")},
 	SettingFlowLogSyslog: {Name: "value", loosens: isDropped},
 

@@ -113,6 +113,11 @@ var AdminSettings = []AdminSetting{
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
 	{
+		SettingAuditReceiver, "", "none",
+		"name of the syslog or webhook receiver to which gateways send the audit log; see `gatemesh alert`",
+		orNone(checkReceiverName),
+	},
+	{
 		SettingBranchSummary, "", "none",
 		"prefixes that cover all branches, so that adding a branch does not change other devices' files",
 		parses(ParseBranchSummary),
@@ -394,9 +399,10 @@ const MaxInstances = 10_000
 
 // Settings of the audit log, and the default.
 const (
-	SettingAuditLevel = "audit-level" // AuditAll, AuditSecurity or AuditOff
-	SettingAuditDays  = "audit-days"  // days for which records are kept, decimal
-	DefaultAuditDays  = 90
+	SettingAuditLevel    = "audit-level"    // AuditAll, AuditSecurity or AuditOff
+	SettingAuditDays     = "audit-days"     // days for which records are kept, decimal
+	SettingAuditReceiver = "audit-receiver" // name of a receiver of alerts; empty: none
+	DefaultAuditDays     = 90
 )
 
 // Levels of the audit log.

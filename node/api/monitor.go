@@ -224,6 +224,7 @@ type AuditQuery struct {
 // AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.
 type AuditRecord struct {
 	Time     time.Time     `json:"time"`    // by the gateway's clock
+	ID       string        `json:"id"`      // Origin, Run and Seq, separated by slashes; the same at all gateways
 	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
 	Origin   string        `json:"origin"`  // id of the gateway
 	Run      string        `json:"run"`     // random ID, new at each start of that gateway

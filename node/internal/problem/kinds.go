@@ -155,7 +155,7 @@ var (
 	})
 	ReceiverFailing = declare(Kind{
 		Code: "receiver-failing", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
-		Summary: "alerts do not reach a receiver",
+		Summary: "alerts or audit records do not reach a receiver",
 	})
 )
 

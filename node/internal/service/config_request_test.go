@@ -88,7 +88,7 @@ func TestOmittedProtections(t *testing.T) {
 			"totp-roles": "admin", "tag-roles": "a=admin", "login-hours": "1", "owner-grace-hours": "1",
 			"own-devices": "0", "audit-days": "91", "history-days": "91", "history-detail-days": "8",
 			"history-mb": "1001", "flow-log": "on", "flow-log-days": "31", "flow-log-mb": "1001",
-			"flow-log-syslog": "x",
+			"flow-log-syslog": "x", "audit-receiver": "x",
 		} {
 			setting, _ := model.FindAdminSetting(name)
 			check("settings", fmt.Sprintf("%q:%q", name, value), name, fmt.Sprintf("%q:%q", name, setting.Default))

@@ -308,6 +308,11 @@ func (m *Manager) Checks() (all []api.Check) {
 			fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
 			"add the receiver again, or remove it with `gatemesh alert receiver remove "+name+"`"))
 	}
+	for _, c := range m.auditProblems() { // a receiver has one problem at a time
+		if !slices.ContainsFunc(all, func(other api.Check) bool { return other.Name == c.Name && other.Subject == c.Subject }) {
+			all = append(all, c)
+		}
+	}
 	return all
 }
 

@@ -1,4 +1,5 @@
-// Package alert turns persistent problems into alerts, and notifies each receiver once of each alert.
+// Package alert turns persistent problems into alerts, and notifies each receiver once of each alert. It also
+// sends the audit log to a receiver; see audit.go.
 //
 // Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the other gateways.
 // The log is not in the store, because alerts must work while the store is read-only. Each gateway raises and resolves
@@ -17,6 +18,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -27,11 +29,12 @@ import (
 
 // Config configures a Manager. All fields are required.
 type Config struct {
-	Self    gateway.ID
-	Cluster string // the cluster's name
-	Store   *cluster.Store
-	File    string // path of the notification log
-	Now     func() time.Time
+	Self      gateway.ID
+	Cluster   string // the cluster's name
+	Store     *cluster.Store
+	File      string // path of the notification log
+	AuditFile string // path of the saved receivers of the audit log
+	Now       func() time.Time
 	// EarliestNow is the time up to which ages count for deletions. It does not follow a wrong date into the future.
 	EarliestNow func() time.Time
 	Log         *slog.Logger
@@ -39,6 +42,8 @@ type Config struct {
 	Mesh    mesh.Caller
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
+	// DescribeAudit returns an audit record as the API shows it.
+	DescribeAudit func(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord
 
 	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only
 	// resolutions.
@@ -62,6 +67,9 @@ type Manager struct {
 	reading  sync.Mutex    // held while the settings are read
 	changing sync.Mutex    // held during a read-modify-write of the settings
 
+	auditSettings chan struct{} // capacity 1: the settings have changed
+	savingAudit   sync.Mutex    // held while auditTargets is replaced and saved
+
 	mu              sync.Mutex // guards the fields below
 	settings        *settings  // replaced, never modified; writers must also hold m.reading
 	notificationLog *notificationLog
@@ -79,6 +87,8 @@ type Manager struct {
 	gone      map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
 	outboxes  map[string]*outbox   // by receiver
 	counts    Stats
+
+	auditTargets []*auditTarget // the present one first
 }
 
 // New loads the notification log. An unreadable log counts as empty, since the other gateways have copies.
@@ -88,6 +98,7 @@ func New(cfg Config) *Manager {
 		run:             rand.Uint64() | 1,
 		wakeup:          make(chan struct{}, 1),
 		unsaved:         make(chan struct{}, 1),
+		auditSettings:   make(chan struct{}, 1),
 		settings:        &settings{rules: catalogue},
 		notificationLog: newNotificationLog(cfg.Cluster),
 		peers:           map[gateway.ID]*peer{},
@@ -105,10 +116,11 @@ func New(cfg Config) *Manager {
 func (m *Manager) onChange(refs []cluster.Ref) {
 	if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
 		return r.Kind == "admission" || r.Kind == "gateway" ||
-			(r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.AlertPrefix))
+			(r.Kind == "setting" && (strings.HasPrefix(r.ID, cluster.AlertPrefix) || r.ID == model.SettingAuditReceiver))
 	}) {
 		m.stale.Store(true)
 		loop.Wake(m.wakeup)
+		loop.Wake(m.auditSettings)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
@@ -21,7 +22,7 @@ import (
 
 // Each receiver, changed rule and silence is one setting of the store, in JSON.
 const (
-	ReceiverPrefix = cluster.AlertPrefix + "receiver:"
+	ReceiverPrefix = cluster.ReceiverPrefix
 	rulePrefix     = cluster.AlertPrefix + "rule:"
 	silencePrefix  = cluster.AlertPrefix + "silence:"
 )
@@ -105,6 +106,8 @@ type settings struct {
 	receivers []receiver
 	suspended []string // names of receivers that are ignored as untrusted or unreadable
 	silences  []api.Silence
+
+	auditReceiver string // a name; "": none
 }
 
 // current returns the settings, and reads them again if they have changed.
@@ -125,6 +128,7 @@ func readSettings(store *cluster.Store, presumedDead func(gateway.ID) bool) *set
 	names := store.GatewayNames()
 	stored := store.AlertSettings()
 	s := &settings{members: map[gateway.ID]string{}, rules: slices.Clone(catalogue)}
+	s.auditReceiver = store.AdminSetting(model.SettingAuditReceiver)
 	for _, a := range admissions {
 		id := gateway.IDOf(a.Key)
 		if presumedDead(id) {
@@ -271,6 +275,11 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 		aboutReceiver := func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }
 		for _, e := range m.notificationLog.sorted(aboutReceiver) {
 			shown.Problem = notify.Summary(e.public())
+		}
+		for _, c := range slices.Backward(m.auditProblems()) {
+			if c.Subject == r.Name {
+				shown.Problem = c.Text
+			}
 		}
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
 			shown.Problem = o.failure.Message

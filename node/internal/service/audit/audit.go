@@ -112,13 +112,15 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	})
 	out := make([]api.AuditRecord, len(found))
 	for i, r := range found {
-		out[i] = auditRecord(r, names)
+		out[i] = Describe(r, names)
 	}
 	return out, err
 }
 
-func auditRecord(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
+// Describe returns a record as the API shows it. names has the names of the gateways.
+func Describe(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
 	a := api.AuditRecord{
+		ID:       fmt.Sprintf("%s/%s/%d", r.Origin, runText(r.Run), r.Seq),
 		Time:     r.Time,
 		Gateway:  members.Name(r.Origin, names),
 		Origin:   r.Origin.String(),

@@ -4,6 +4,7 @@ package settings
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"maps"
 	"net/netip"
@@ -23,6 +24,7 @@ import (
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
@@ -120,9 +122,11 @@ func Describe(name, was, is string) api.ConfigChange {
 	return api.ConfigChange{What: api.Changed, Object: "setting " + name, Fields: []string{text}}
 }
 
-// checkFlowLogReceiver refuses a receiver that cannot take the flow log. One that does not exist may be added later.
-func (s *Service) checkFlowLogReceiver(name string) error {
-	if name == "" {
+// checkReceivers refuses a receiver that cannot take the log that the changed settings send to it. One that does not
+// exist may be added later.
+func (s *Service) checkReceivers(settings map[string][]byte) error {
+	flows, audit := string(settings[model.SettingFlowLogSyslog]), string(settings[model.SettingAuditReceiver])
+	if flows == "" && audit == "" {
 		return nil
 	}
 	all, err := s.cfg.Alerts.Receivers()
@@ -130,8 +134,11 @@ func (s *Service) checkFlowLogReceiver(name string) error {
 		return err
 	}
 	for _, r := range all {
-		if r.Name == name && r.Kind != api.ToSyslog {
-			return fault.Errorf(fault.Invalid, "choose a receiver of the kind syslog", "receiver %q cannot take the flow log", name)
+		if r.Name == flows && r.Kind != api.ToSyslog {
+			return fault.Errorf(fault.Invalid, "choose a receiver of the kind syslog", "receiver %q cannot take the flow log", flows)
+		}
+		if err := notify.CheckAudit(r.Kind, r.Server); r.Name == audit && err != nil {
+			return fault.About(fmt.Sprintf("receiver %q", audit), err)
 		}
 	}
 	return nil
@@ -196,7 +203,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}
-	if err := s.checkFlowLogReceiver(string(settings[model.SettingFlowLogSyslog])); err != nil {
+	if err := s.checkReceivers(settings); err != nil {
 		return out, err
 	}
 	participants, err := s.CheckVirtualSetting(ctx, settings, force)

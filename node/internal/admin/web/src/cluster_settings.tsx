@@ -69,10 +69,10 @@ function RoutesInput({ setting: s, label, example }: { setting: Setting; label: 
   )
 }
 
-const ReceiverInput = ({ setting: s, label, kind }: { setting: Setting; label: string; kind: string }) => (
+const ReceiverInput = ({ setting: s, label, kinds }: { setting: Setting; label: string; kinds: string[] }) => (
   <Loaded read={useRead(urlOf("listReceivers"))}>
     {all => {
-      const names = ["", ...all.filter(r => r.kind == kind).map(r => r.name)]
+      const names = ["", ...all.filter(r => kinds.includes(r.kind)).map(r => r.name)]
       const initial = names.includes(s.value) ? s.value : ""
       return (
         <Choice stacked label={label} name={s.name} options={names.map(name => [name, name || "Nobody"])} initial={initial} />
@@ -88,7 +88,7 @@ function Input({ setting: s }: { setting: Setting }) {
   const field = { label, name: s.name, required: !s.empty, defaultValue: s.value, hint: usual }
   if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
   if ("routes" in input) return <RoutesInput setting={s} label={label} example={input.routes} />
-  if ("receiver" in input) return <ReceiverInput setting={s} label={label} kind={input.receiver} />
+  if ("receiver" in input) return <ReceiverInput setting={s} label={label} kinds={input.receiver} />
   if ("text" in input) return <Field {...field} placeholder={input.text} />
   if ("lines" in input) {
     const lines = (input.commas ? wordsOf(s.value) : listOf(s.value)).join("\n")

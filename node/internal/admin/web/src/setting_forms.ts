@@ -7,7 +7,7 @@ export type SettingInput =
   | { lines: string; commas?: true } // a list, with an example. commas: an entry may contain commas, so only spaces separate entries
   | { routes: string } // a full tunnel, or a split tunnel with a list of prefixes; with an example
   | { text: string } // with an example
-  | { receiver: string } // a receiver of this kind, or none
+  | { receiver: string[] } // a receiver of one of these kinds, or none
 
 export interface SettingForm {
   label: string
@@ -326,6 +326,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
         ],
       },
     },
+    "audit-receiver": {
+      label: "Send the audit log to",
+      help: "A webhook, or syslog over TCP or TLS. Add the receiver under Alerts. It first gets all records that are still kept.",
+      keywords: "SIEM",
+      input: { receiver: ["syslog", "webhook"] },
+      empty: "Nobody",
+    },
     "audit-days": {
       label: "Keep the audit log for",
       help: "Older records are deleted.",
@@ -367,7 +374,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       label: "Send the flow log to",
       help: "A syslog receiver. Add the receiver under Alerts.",
       keywords: "SIEM",
-      input: { receiver: "syslog" },
+      input: { receiver: ["syslog"] },
       empty: "Nobody",
     },
   },

@@ -152,6 +152,7 @@ export interface AuditFault {
 
 export interface AuditRecord {
   time: string
+  id: string
   gateway: string
   origin: string
   run: string

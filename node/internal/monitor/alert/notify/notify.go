@@ -37,7 +37,7 @@ type Sender struct {
 }
 
 // Send sends a message, and returns nil if the receiver has accepted it. For syslog, nil means only that the receiver
-// has not refused the message. The error may be a [Partial] or a [Busy].
+// has not refused an alert, and that it has read audit records. The error may be a [Partial] or a [Busy].
 func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -45,10 +45,12 @@ func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	}
 	ctx, allow, cancel := withLimit(ctx)
 	defer cancel()
-	switch r.Kind {
-	case api.ToEmail:
+	switch {
+	case r.Kind == api.ToEmail:
 		err = s.mail(ctx, allow, r, u, m)
-	case api.ToSyslog:
+	case r.Kind == api.ToSyslog && len(m.Audit) > 0:
+		err = s.sendAudit(ctx, r, u, m)
+	case r.Kind == api.ToSyslog:
 		err = s.syslog(ctx, r, u, syslogLine(m))
 	default:
 		err = s.post(ctx, r, u, m)
@@ -161,6 +163,9 @@ type Message struct {
 	Alerts  []api.ClusterAlert `json:"alerts"` // at least one
 	// in a Resolved message: how many alerts of the Firing message still fire
 	Open int `json:"remaining,omitempty"`
+
+	// Audit, unless it is empty, is sent instead of alerts. The receiver must pass [CheckAudit].
+	Audit []api.AuditRecord `json:"audit,omitempty"`
 }
 
 // severity returns the alerts' severity, or "info" if they are resolved.

@@ -46,6 +46,17 @@ func (s Sender) SendSyslog(ctx context.Context, r api.NewReceiver, lines []strin
 }
 
 func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines ...string) error {
+	c, err := s.writeSyslog(ctx, r, u, lines)
+	if err != nil {
+		return err
+	}
+	_ = c.Close() // the server has not refused the messages
+	return nil
+}
+
+// writeSyslog writes messages, and returns the connection if the server does not refuse them. The connection is closed
+// when ctx ends.
+func (s Sender) writeSyslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines []string) (net.Conn, error) {
 	network := "tcp"
 	if u.Scheme == "udp" {
 		network = "udp"
@@ -53,13 +64,12 @@ func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines
 	began := time.Now()
 	c, err := s.dial(ctx, network, u.Host)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	wait := min(refusalWait+3*time.Since(began), maxRefusalWait)
 	if u.Scheme == "tls" {
 		c = tls.Client(c, tlsConfig(r, u))
 	}
-	defer c.Close()
 	for _, line := range lines {
 		switch {
 		case network == "udp":
@@ -69,10 +79,10 @@ func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines
 			line = fmt.Sprintf("%d %s", len(line), line) // RFC 5425 section 4.3, RFC 6587 section 3.4.1
 		}
 		if _, err := c.Write([]byte(line)); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	return awaitRefusal(c, u.Scheme, wait)
+	return c, awaitRefusal(c, u.Scheme, wait)
 }
 
 // awaitRefusal returns nil if the server neither answers nor closes the connection within the given time. The wait is
@@ -154,7 +164,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 		hint = "check the receiver's kind, URL and secret"
 	}
 	if resp.StatusCode == http.StatusTooManyRequests {
-		hint = "the service limits the rate of messages; alerts are sent again later"
+		hint = "the service limits the rate of messages; they are sent again later"
 	}
 	err = fault.Hintf(hint, "the server answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
 	if wait := outbound.RetryAfter(resp.Header, MaxRetryAfter); wait > 0 {
@@ -205,6 +215,10 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 		u = below(u, "api/v2/alerts")
 		payload = alertmanager(m)
 	default:
+		if len(m.Audit) > 0 {
+			payload = auditMessage{m.Cluster, m.Sender, m.Time, m.Audit}
+			break
+		}
 		payload = struct {
 			Message
 			Severity string `json:"severity"`

@@ -1,0 +1,180 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// asAnna returns a context whose requests the audit log attributes to a person.
+func (a *alerted) asAnna() context.Context {
+	return cluster.WithActor(a.T.Context(), cluster.Actor{Name: "anna"})
+}
+
+func (a *alerted) setAsAnna(g *nodetest.Gateway, name, value string) {
+	a.T.Helper()
+	a.must(g.API().Settings.ChangeSettings(a.asAnna(), map[string]string{name: value}))
+}
+
+// record writes an audit record about an object at a gateway.
+func (a *alerted) record(g *nodetest.Gateway, object string) {
+	a.T.Helper()
+	a.OK(g.Store().RecordAudit(a.asAnna(), "show", object))
+}
+
+// audited returns the audit records that a host has accepted.
+func (a *alerted) audited(host string) (all []api.AuditRecord) {
+	a.with(func() {
+		for _, m := range a.got[host] {
+			all = append(all, m.Audit...)
+		}
+	})
+	return all
+}
+
+// wantAudited waits, and checks how many records about an object a host has accepted.
+func (a *alerted) wantAudited(wait time.Duration, host, object string, want int) {
+	a.T.Helper()
+	time.Sleep(wait)
+	got := slices.DeleteFunc(a.audited(host), func(r api.AuditRecord) bool { return r.Object != object })
+	if len(got) != want {
+		a.T.Fatalf("after %v, %s has %d records about %q, want %d: %+v", wait, host, len(got), object, want, got)
+	}
+}
+
+func (a *alerted) wantReceiverProblem(g *nodetest.Gateway, want string) {
+	a.T.Helper()
+	if got := a.ProblemNamed(g, "receiver-failing"); !strings.Contains(got, want) || (want == "" && got != "") {
+		a.T.Fatalf("the problem receiver-failing at %s is %q, want %q", g.Name, got, want)
+	}
+}
+
+// withAuditReceiver runs a subtest with a cluster that has sent its audit log to the host "hook".
+func withAuditReceiver(t *testing.T, name string, gateways int, test func(*alerted)) {
+	withAlerts(t, name, gateways, func(a *alerted) {
+		a.record(a.Last(), "earlier")
+		a.setAsAnna(a.Last(), "audit-receiver", "hook")
+		a.wantAudited(10*time.Second, "hook", "earlier", 1)
+		test(a)
+	})
+}
+
+func TestAuditReachesReceiver(t *testing.T) {
+	t.Parallel()
+	withAuditReceiver(t, "once, with the ID of the list", 2, func(a *alerted) {
+		a.record(a.Last(), "x")
+		a.wantAudited(3*time.Second, "hook", "x", 1)
+		a.Gateways[0].Stop()
+		a.start(a.Gateways[0])
+		time.Sleep(time.Minute)
+		var got, want []string
+		for _, r := range a.audited("hook") {
+			got = append(got, r.ID)
+		}
+		for _, r := range nodetest.Must(a.Last().API().Audit.ListAudit(a.T.Context(), api.AuditQuery{})) {
+			want = append(want, r.ID)
+		}
+		slices.Sort(got)
+		slices.Sort(want)
+		if !slices.Equal(got, want) {
+			a.T.Errorf("the webhook has the records %q, want %q", got, want)
+		}
+	})
+	withAuditReceiver(t, "after an outage and the death of the author", 2, func(a *alerted) {
+		a.with(func() { a.answers["hook"] = http.StatusBadGateway })
+		for range 300 {
+			a.record(a.Gateways[0], "x")
+		}
+		time.Sleep(3 * time.Minute)
+		a.wantReceiverProblem(a.Gateways[0], "gets no audit records")
+		a.kill(a.Gateways[0])
+		a.with(func() { a.answers["hook"] = 0 })
+		a.wantAudited(time.Minute, "hook", "x", 300)
+	})
+	withAuditReceiver(t, "from a gateway that reaches it", 2, func(a *alerted) {
+		a.with(func() { a.cut[a.Gateways[0].Name] = true })
+		a.record(a.Gateways[0], "x")
+		a.wantAudited(30*time.Second, "hook", "x", 1)
+	})
+	withAuditReceiver(t, "from both sides of a split", 2, func(a *alerted) {
+		a.Split(a.Sides(a.Last()))
+		a.record(a.Gateways[0], "left")
+		a.record(a.Gateways[1], "right")
+		a.wantAudited(30*time.Second, "hook", "left", 1)
+		a.wantAudited(0, "hook", "right", 1)
+		a.Heal()
+		a.wantAudited(time.Minute, "hook", "right", 1)
+	})
+}
+
+func TestSwitchingOffIsSent(t *testing.T) {
+	t.Parallel()
+	withAuditReceiver(t, "the logs", 1, func(a *alerted) {
+		a.setAsAnna(a.Last(), "flow-log", "on")
+		a.setAsAnna(a.Last(), "audit-level", "off")
+		a.setAsAnna(a.Last(), "flow-log", "off")
+		a.wantAudited(3*time.Second, "hook", "setting audit-level", 1)
+		a.wantAudited(0, "hook", "setting flow-log", 2)
+	})
+	const receiver = "setting alert-receiver:hook"
+	for name, c := range map[string]struct {
+		change func(*alerted)
+		object string
+	}{
+		"the setting": {func(a *alerted) { a.setAsAnna(a.Last(), "audit-receiver", "none") }, "setting audit-receiver"},
+		"a removal":   {func(a *alerted) { a.OK(a.Last().API().Alerts.RemoveReceiver(a.asAnna(), "hook")) }, receiver},
+		"another URL": {func(a *alerted) {
+			a.must(a.Last().API().Alerts.ChangeReceiver(a.asAnna(), "hook", api.ReceiverChange{URL: new("http://other/")}))
+		}, receiver},
+	} {
+		withAuditReceiver(t, name+", during an outage and before a restart", 1, func(a *alerted) {
+			a.with(func() { a.got["hook"], a.answers["hook"] = nil, http.StatusBadGateway })
+			c.change(a)
+			time.Sleep(10 * time.Second)
+			a.record(a.Last(), "later")
+			a.kill(a.Last())
+			a.with(func() { a.answers["hook"] = 0 })
+			a.start(a.Last())
+			a.wantAudited(time.Minute, "hook", c.object, 1)
+			a.wantAudited(0, "hook", "later", 0)
+			if name == "another URL" {
+				a.wantAudited(0, "other", "earlier", 1)
+			}
+		})
+	}
+	withAlerts(t, "a receiver that has never worked is forgotten", 1, func(a *alerted) {
+		a.with(func() { a.answers["hook"] = http.StatusNotFound })
+		a.setAsAnna(a.Last(), "audit-receiver", "hook")
+		time.Sleep(10 * time.Second)
+		a.setAsAnna(a.Last(), "audit-receiver", "none")
+		time.Sleep(10 * time.Second)
+		a.with(func() { a.answers["hook"] = 0 })
+		a.wantAudited(time.Minute, "hook", "setting audit-receiver", 0)
+		a.wantReceiverProblem(a.Last(), "")
+	})
+}
+
+func TestUnfitAuditReceiver(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "refused or reported", 1, func(a *alerted) {
+		g := a.Last()
+		for want, r := range map[string]api.NewReceiver{
+			"cannot take the audit log": {Name: "chat", Kind: api.ToSlack, URL: "https://chat/x"},
+			"over UDP":                  {Name: "udp", Kind: api.ToSyslog, URL: "udp://logs"},
+		} {
+			a.must(g.API().Alerts.AddReceiver(a.T.Context(), r))
+			_, err := g.API().Settings.ChangeSettings(a.T.Context(), map[string]string{"audit-receiver": r.Name})
+			a.WantRefusal(err, want)
+		}
+		a.setAsAnna(g, "audit-receiver", "typo")
+		time.Sleep(10 * time.Second)
+		a.wantReceiverProblem(g, `"typo" gets no audit records: it does not exist`)
+	})
+}
