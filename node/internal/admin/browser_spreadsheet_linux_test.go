@@ -58,5 +58,5 @@ func TestBrowserSpreadsheet(t *testing.T) {
 	p.click("Devices", "Select all 6", "More actions for the selection", "Renew files")
 	p.upload("Their current files", utf16("laptop.conf", laptop))
 	p.click("Renew files")
-	p.see("Renewed the files of 6 devices")
+	p.see("Made new files for 6 devices")
 }
