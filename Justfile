@@ -70,3 +70,7 @@ bench:
 # Compare with wireguard-go, OpenVPN and, if the host has it, the kernel's WireGuard (root)
 peers *flags:
     go run -C bench/peers . {{flags}}
+
+# Measure the administration of a large fleet (root)
+admin *flags: build
+    go run ./bench/admin -program bin/gatemesh {{flags}}
