@@ -78,9 +78,61 @@ func (f *Filter) WithMembers(removed, added []Member) *Filter {
 			next.classes = *next.classes.With(p, k)
 		}
 	}
-	next.changeMembers(removed, withoutSets, store)
-	next.changeMembers(added, withSets, store)
+	for _, m := range removed {
+		next.changeMember(m, withoutSets, store)
+	}
+	for _, m := range added {
+		next.changeMember(m, withSets, store)
+	}
 	return &next
+}
+
+// addMembers adds all members to a filter that has none, and is not in use yet. Unlike WithMembers, it is made for many
+// members. It does not fill f.memberClasses, so a member that is added later gets a second class with the same rules.
+func (f *Filter) addMembers(members []Member) {
+	classes := make(map[membershipKey]*class, len(members))
+	twins := map[*class]*class{} // so that the pools of IPv4 and IPv6 share their members' classes
+	for _, member := range members {
+		var key membershipKey
+		var k *class
+		sets := withSets(nil, member.allSets())
+		if len(sets) == 0 {
+			continue
+		}
+		key.sets = encodeSets(sets)
+		for _, a := range member.Addresses {
+			p := netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen())
+			if known, exact := f.classes.Get(p); exact { // the policy or another member has the address
+				m := known.membershipOrBase(exact)
+				f.classes.Insert(p, f.memberClass(membership{m.base, withSets(m.sets, sets)}))
+				continue
+			}
+			if base := twinOf(f.classOf(p.Addr()), twins); base != key.base.class {
+				key.base.class = base
+				if k = classes[key]; k == nil {
+					k = f.newMemberClass(membership{key.base, sets})
+					classes[key] = k
+				}
+			}
+			f.classes.Insert(p, k)
+		}
+	}
+}
+
+// twinOf returns one class for all classes of devices with the same traits and rules. known has the earlier results.
+func twinOf(k *class, known map[*class]*class) *class {
+	if twin := known[k]; twin != nil {
+		return twin
+	}
+	twin := k
+	for _, other := range known {
+		if k.traits&isDevice != 0 && other.traits == k.traits &&
+			slices.Equal(other.from.words, k.from.words) && slices.Equal(other.to.words, k.to.words) {
+			twin = other
+		}
+	}
+	known[k] = twin
+	return twin
 }
 
 func withSets(sets, added []int) []int {
@@ -99,33 +151,18 @@ func withoutSets(sets, removed []int) []int {
 	return sets
 }
 
-// changeMembers applies withSets or withoutSets to the addresses of members, in a filter that is not in use yet. The
+// changeMember applies withSets or withoutSets to the addresses of a member, in a filter that is not in use yet. The
 // store function writes an entry of f.classes; a nil class deletes the entry.
-func (f *Filter) changeMembers(members []Member, change func(a, b []int) []int, store func(netip.Prefix, *class)) {
-	type transition struct {
-		from  *class
-		exact bool
-		sets  string
-	}
-	results := map[transition]*class{} // most addresses have one of a few transitions
-	for _, member := range members {
-		sets := member.allSets()
-		t := transition{sets: encodeSets(sets)}
-		for _, a := range member.Addresses {
-			p := netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen())
-			t.from, t.exact = f.classes.Get(p)
-			if !t.exact {
-				t.from = f.classOf(p.Addr())
-			}
-			k, known := results[t]
-			if !known {
-				m := t.from.membershipOrBase(t.exact)
-				k = f.memberClass(membership{m.base, change(m.sets, sets)})
-				results[t] = k
-			}
-			if k != nil || t.exact {
-				store(p, k)
-			}
+func (f *Filter) changeMember(member Member, change func(a, b []int) []int, store func(netip.Prefix, *class)) {
+	for _, a := range member.Addresses {
+		p := netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen())
+		from, exact := f.classes.Get(p)
+		if !exact {
+			from = f.classOf(p.Addr())
+		}
+		m := from.membershipOrBase(exact)
+		if k := f.memberClass(membership{m.base, change(m.sets, member.allSets())}); k != nil || exact {
+			store(p, k)
 		}
 	}
 }
@@ -137,7 +174,7 @@ func (k *class) membershipOrBase(exact bool) membership {
 	return membership{base: baseClass{k, exact}}
 }
 
-// memberClass returns the class that all addresses with this membership share, or nil if these addresses need no entry
+// memberClass returns the class of the addresses with this membership, or nil if these addresses need no entry
 // in f.classes.
 func (f *Filter) memberClass(m membership) *class {
 	if len(m.sets) == 0 {
@@ -149,15 +186,22 @@ func (f *Filter) memberClass(m membership) *class {
 	key := membershipKey{m.base, encodeSets(m.sets)}
 	k := f.memberClasses.Get(key)
 	if k == nil {
-		k = f.classWithSets(m.base.class, m.sets)
-		k.membership = new(m)
+		k = f.newMemberClass(m)
 		f.memberClasses = f.memberClasses.With(key, k)
 	}
 	return k
 }
 
+func (f *Filter) newMemberClass(m membership) *class {
+	k := f.classWithSets(m.base.class, m.sets)
+	k.membership = &m
+	return k
+}
+
 func (f *Filter) classWithSets(base *class, sets []int) *class {
-	k := &class{traits: base.traits, from: base.from.clone(), to: base.to.clone()}
+	n := len(base.from.words)
+	words := append(append(make([]uint64, 0, 2*n), base.from.words...), base.to.words...)
+	k := &class{traits: base.traits, from: ruleSet{base.from.used, words[:n:n]}, to: ruleSet{base.to.used, words[n:]}}
 	for _, i := range sets {
 		switch i {
 		case requiredSet:

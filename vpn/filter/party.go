@@ -1,6 +1,7 @@
 package filter
 
 import (
+	"encoding/binary"
 	"iter"
 	"net/netip"
 )
@@ -67,3 +68,54 @@ func (p Party) IsDestination() bool { return p.to.used != 0 }
 // Connects reports whether either of two parties of devices may initiate some flow to the other. Both must come from
 // this Filter.
 func (f *Filter) Connects(a, b Party) bool { return f.betweenDevices || a.SharesRule(b) }
+
+// PartyAround returns the Party of all addresses in some prefixes, whether they belong to devices or not.
+func (f *Filter) PartyAround(prefixes ...netip.Prefix) Party {
+	party := f.PartyOf()
+	add := func(c *class) {
+		party.add(c)
+		party.add(c.asDevice)
+	}
+	for _, p := range prefixes {
+		if c, ok := f.classes.LookupPrefix(p); ok {
+			add(c)
+		}
+		for _, c := range f.classes.Subnets(p) {
+			add(c)
+		}
+		if f.classOf(p.Addr()).traits&isNAT64 != 0 && p.IsSingleIP() {
+			add(f.classOf(netip.AddrFrom4([4]byte(p.Addr().AsSlice()[12:]))))
+		}
+	}
+	return party
+}
+
+// Add adds the rules of another party of the same Filter. It also changes the copies of p.
+func (p *Party) Add(other Party) {
+	p.from.addAll(other.from)
+	p.to.addAll(other.to)
+}
+
+// AppendStanding appends to b what the filter knows about a device's address with regard to a party. Addresses with the
+// same result get the same verdicts for flows with the party, and agree in Resolves, LoginOf and [Party.IsDestination].
+// Unlike a Class, the result does not depend on the other rules, so most devices of a large fleet share one of a few.
+func (f *Filter) AppendStanding(b []byte, device netip.Addr, toward Party) []byte {
+	k := f.classOf(device)
+	b = f.appendStanding(b, k, toward)
+	if k.asDevice != k {
+		b = f.appendStanding(b, k.asDevice, toward)
+	}
+	return b
+}
+
+func (f *Filter) appendStanding(b []byte, k *class, toward Party) []byte {
+	const noWord = 0
+	for i, from := range k.from.words {
+		from &= toward.to.words[i] | f.resolving.words[i]
+		to := k.to.words[i] & toward.from.words[i]
+		if from|to != 0 {
+			b = binary.AppendUvarint(binary.AppendUvarint(binary.AppendUvarint(b, uint64(i+1)), from), to)
+		}
+	}
+	return append(b, noWord, byte(k.traits), byte(k.traits>>8), byte(min(k.to.used, 1)))
+}

@@ -241,7 +241,7 @@ func Compile(p Policy) *Filter {
 	c.addLogin(f, p.Login, firstExempt)
 	f.sets = c.addSets(p)
 	c.classify(f)
-	f.changeMembers(p.Members, withSets, f.classes.Insert)
+	f.addMembers(p.Members)
 	addPorts(f, p.Rules)
 	return f
 }
