@@ -77,8 +77,16 @@ func ownerOf(s source, e *entity) (Owner, error) {
 	if err != nil {
 		return Owner{}, err
 	}
-	o.Disabled = !user.Alive() || userID(o.Name, user) != o.Person || userDisabled(user)
+	o.Disabled = enabledUserID(o.Name, user) != o.Person || o.Person == ""
 	return o, nil
+}
+
+// enabledUserID returns User.ID, or "" if the user is disabled or removed.
+func enabledUserID(name string, user *entity) string {
+	if !user.Alive() || userDisabled(user) {
+		return ""
+	}
+	return userID(name, user)
 }
 
 func readOwner(s source, id string) (Owner, error) {
@@ -104,12 +112,23 @@ func (s *Store) Owners() ([]Owner, error) { return s.State().Owners() }
 // Owners is like [Store.Owners].
 func (v *State) Owners() (all []Owner, err error) {
 	err = v.store.View(func(txn snapshot) error {
+		enabled := map[string]string{} // the results of enabledUserID
+		err := v.each(txn, kindUser, func(name []byte, e *entity) error {
+			enabled[string(name)] = enabledUserID(string(name), e)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
 		return v.each(txn, kindOwner, func(_ []byte, e *entity) error {
-			o, err := ownerOf(v.writes.Over(txn), e)
+			o := decodeOwner(e)
+			if o.Method == MethodPassword { // as in ownerOf
+				o.Disabled = enabled[o.Name] != o.Person || o.Person == ""
+			}
 			if o.ID != "" {
 				all = append(all, o)
 			}
-			return err
+			return nil
 		})
 	})
 	return all, err

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -97,7 +98,29 @@ func (v *State) each(txn snapshot, kind string, fn func(id []byte, e *entity) er
 	written := map[ref]struct{}{}
 	v.writes.ListRefs(kind, written)
 	if len(written) == 0 {
-		return crdt.EachOf(txn, kind, fn) // the faster way
+		return crdt.EachOf(txn, kind, fn)
 	}
-	return crdt.EachIn(v.writes.Over(txn), kind, fn)
+	// One scan is much faster than a look-up of each entity.
+	all := map[ref]*entity{}
+	err := crdt.EachOf(txn, kind, func(id []byte, e *entity) error {
+		all[crdt.RefOf(kind, id)] = e
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	for r := range written {
+		if all[r], err = v.writes.Over(txn).Entity(r); err != nil {
+			return err
+		}
+	}
+	for _, r := range slices.Sorted(maps.Keys(all)) {
+		if len(all[r].Cells) == 0 {
+			continue
+		}
+		if err := fn(r.ID(), all[r]); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
@@ -53,8 +54,9 @@ type Manager struct {
 	adding   sync.Mutex // held from counting a person's devices until the new one is stored
 	granting sync.Mutex // held from counting grants until the new one is stored
 
-	loginLink   loginLink
-	offboardDue chan struct{} // capacity 1; wakes RunOffboarding
+	loginLink     loginLink
+	offboardDue   chan struct{} // capacity 1; wakes RunOffboarding
+	peopleChanges atomic.Uint64 // counts the commits that change a user or an owner
 }
 
 // New returns a Manager that is subscribed to store changes.
@@ -81,6 +83,9 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	}
 	if kinds["user"] || kinds["setting"] {
 		m.endSetupIfDone()
+	}
+	if kinds["user"] || kinds["owner"] {
+		m.peopleChanges.Add(1)
 	}
 	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds["token"] || kinds[string(cluster.GrantInvitation)] {
 		loop.Wake(m.offboardDue)

@@ -3,6 +3,7 @@ package access
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"time"
 
@@ -156,10 +157,10 @@ func (m *Manager) enabledDevices(keys []model.Key) (enabled []model.Key, err err
 // a gateway that lags behind still sees a disabled owner as enabled, and would undo the work of the other gateways.
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
-	disabled := map[string]bool{}
+	var state offboarding
 	for loop.Sleep(ctx, offboardDelay) == nil {
 		var retry <-chan time.Time
-		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
+		if err := m.offboardAll(ctx, &state); err != nil && ctx.Err() == nil {
 			retry = time.After(offboardRetry)
 			if !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly
 				m.cfg.Log.Error("cannot disable the devices of disabled owners", "err", err)
@@ -172,25 +173,43 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	return nil
 }
 
-// offboardAll runs one offboarding pass. The map holds the IDs of the owners that were seen as disabled; the caller
-// must keep it between passes.
-func (m *Manager) offboardAll(ctx context.Context, disabled map[string]bool) error {
-	owners, err := m.store.Owners()
-	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled && !disabled[o.ID] })
-	if err != nil || len(owners) == 0 {
-		return err
+// offboarding is what RunOffboarding keeps between passes.
+type offboarding struct {
+	disabled   map[string]bool // by ID, the owners who are disabled, and as false those who have been enabled since
+	peopleRead uint64          // the value of Manager.peopleChanges at which disabled was read
+}
+
+// offboardAll runs one offboarding pass. It reads the owners only if one has changed, and not for each changed device.
+func (m *Manager) offboardAll(ctx context.Context, s *offboarding) error {
+	if changes := m.peopleChanges.Load(); s.disabled == nil || changes != s.peopleRead {
+		owners, err := m.store.Owners()
+		if err != nil {
+			return err
+		}
+		disabled := map[string]bool{}
+		for _, o := range owners {
+			if _, was := s.disabled[o.ID]; was || o.Disabled {
+				disabled[o.ID] = o.Disabled
+			}
+		}
+		*s = offboarding{disabled, changes}
+	}
+	if len(s.disabled) == 0 {
+		return nil
 	}
 	all, err := m.OwnedResources()
-	for _, o := range owners {
-		if err != nil {
-			break
+	if err != nil {
+		return err
+	}
+	for _, id := range slices.Sorted(maps.Keys(s.disabled)) {
+		if s.disabled[id] {
+			err = m.offboard(ctx, all[id])
+		} else if err = m.store.SetOwnedDevices(ctx, all[id].Devices); err == nil {
+			delete(s.disabled, id)
 		}
-		if o.Disabled {
-			disabled[o.ID] = true
-			err = m.offboard(ctx, all[o.ID])
-		} else if err = m.store.SetOwnedDevices(ctx, all[o.ID].Devices); err == nil {
-			delete(disabled, o.ID)
+		if err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }

@@ -18,14 +18,6 @@ func (s *Service) fitForeignDevices(a *configRequest) error {
 	if err != nil {
 		return err
 	}
-	owners, err := s.store.Owners()
-	if err != nil {
-		return err
-	}
-	knownOwners := map[string]bool{} // also removed people, so that no device passes to a namesake
-	for _, o := range owners {
-		knownOwners[o.ID] = true
-	}
 	users := indexByName(a.Config.Users, userName)
 	prefixes := pool.All()
 	isForeign := func(text string) bool {
@@ -44,10 +36,14 @@ func (s *Service) fitForeignDevices(a *configRequest) error {
 		}
 		d.Addresses = slices.DeleteFunc(slices.Clone(d.Addresses), isForeign)
 		readdressed = append(readdressed, d.Name)
-		if d.Owner == nil || knownOwners[d.Owner.ID] {
+		if d.Owner == nil {
 			continue
 		}
-		if _, listed := users[d.Owner.Name]; listed {
+		known, err := s.store.Owner(d.Owner.ID) // also a removed person, so that no device passes to a namesake
+		if err != nil {
+			return err
+		}
+		if _, listed := users[d.Owner.Name]; listed && known.ID == "" {
 			d.Owner = &api.Owner{Name: d.Owner.Name}
 		}
 	}

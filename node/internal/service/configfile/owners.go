@@ -78,11 +78,15 @@ func (s *Service) followOwners(ctx context.Context, w cluster.Writer, _ *configR
 	if err != nil {
 		return err
 	}
-	before, err := disabledOwners(s.store.State())
-	if err != nil {
-		return err
+	changesPeople := slices.ContainsFunc(o.Changed, cluster.OfKind("user", "owner"))
+	if !changesPeople && len(o.Devices) == 0 {
+		return nil
 	}
-	after, err := disabledOwners(o.State)
+	before, err := disabledOwners(s.store.State())
+	after := before
+	if err == nil && changesPeople {
+		after, err = disabledOwners(o.State)
+	}
 	if err != nil || len(before)+len(after) == 0 {
 		return err
 	}

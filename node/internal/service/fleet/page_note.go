@@ -56,12 +56,14 @@ func (s *Service) mayBeOfAdministrator(caller api.Caller, d model.Device, c *rul
 	if caller.Role != "" && caller.Role != api.RoleAdmin {
 		return false
 	}
-	users, _ := s.store.Users() // after an error only the note is missing
-	admins := slices.DeleteFunc(users, func(u cluster.User) bool { return u.Role != api.RoleAdmin })
+	isAdmin := func(u cluster.User) bool { return u.Role == api.RoleAdmin }
 	if d.OwnerID != "" {
 		owner := c.People[d.OwnerID]
-		isOwner := func(u cluster.User) bool { return owner.Source == model.SourceLocal && owner.Name == u.Name }
-		return d.OwnerID == caller.ID || slices.ContainsFunc(admins, isOwner)
+		if d.OwnerID == caller.ID || owner.Source != model.SourceLocal {
+			return d.OwnerID == caller.ID
+		}
+		user, _ := s.store.User(owner.Name) // after an error only the note is missing
+		return isAdmin(user)
 	}
 	listsPort := func(r model.Rule) bool {
 		return r.IsActive() && slices.Contains(r.To.Ports, model.Ports{Protocol: "tcp", First: port, Last: port})
@@ -69,5 +71,9 @@ func (s *Service) mayBeOfAdministrator(caller api.Caller, d model.Device, c *rul
 	if d.Tags != "" || len(d.Networks) > 0 || slices.ContainsFunc(c.Rules, listsPort) {
 		return false
 	}
-	return caller.Role == api.RoleAdmin || len(admins) > 0 || s.store.CountDevices() == 1
+	if caller.Role == api.RoleAdmin || s.store.CountDevices() == 1 {
+		return true
+	}
+	users, _ := s.store.Users()
+	return slices.ContainsFunc(users, isAdmin)
 }
