@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"net/netip"
@@ -8,6 +9,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
 )
 
 // A draft collects the steps of a change, and what they write when they run on a snapshot.
@@ -230,6 +232,35 @@ func otherHolder(s source, at []byte, id model.DeviceID) (*entity, error) {
 		return s.Entity(refOfDevice(ids[1]))
 	}
 	return s.Entity(refOfDevice(ids[0]))
+}
+
+// Renewed returns what the change would leave now, after other changes. It fails if one of them has changed an entity
+// that the change writes too, other than a device, because the plan for that entity may no longer be right.
+func (o *Outcome) Renewed(ctx context.Context) (*Outcome, error) {
+	d := o.draft
+	err := d.writer.store.View(func(txn snapshot) error {
+		for r, e := range d.others {
+			if kindOf(r).silent {
+				continue
+			}
+			now, err := txn.Entity(r)
+			if err != nil {
+				return err
+			}
+			if !bytes.Equal(now.Encode(), e.before.Encode()) {
+				return fault.Errorf(fault.Unavailable, "nothing was changed; try again",
+					"%s %s was changed meanwhile", r.Kind(), publicRef(r).ID)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return d.writer.Evaluate(ctx, func(w Writer) error {
+		w.checksResult = d.checked
+		return w.updateAll(ctx, d.steps)
+	})
 }
 
 // Write makes the change, by running the steps of the dry run again. They notice a concurrent write, and may then fail

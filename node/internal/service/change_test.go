@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -16,6 +17,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	commit "gatemesh/node/internal/service/change"
+	"gatemesh/node/internal/service/files"
 )
 
 // Whether a host of a network may connect to a device depends on the network's prefixes and on its mode.
@@ -130,6 +132,62 @@ func TestWhatWaitsForTheLock(t *testing.T) {
 			}
 		}
 	})
+}
+
+// slowWarnings computes warnings in a minute.
+type slowWarnings struct{ *files.Service }
+
+func (s slowWarnings) PrepareWarnings(c files.Change) (func() []api.ImpactWarning, error) {
+	compute, err := s.Service.PrepareWarnings(c)
+	return func() []api.ImpactWarning {
+		time.Sleep(time.Minute)
+		return compute()
+	}, err
+}
+
+// A revocation passes a change whose warnings take long. That change then neither undoes it, nor escapes its checks.
+func TestWarningsHoldUpNoRevocation(t *testing.T) {
+	web := api.NewRule{From: "a", To: "10.99.0.5:tcp/443"}
+	for _, tt := range []struct {
+		name    string
+		slow    api.NewRule
+		confirm bool
+		want    string // a part of the slow change's error
+	}{
+		{name: "by a script", slow: api.NewRule{From: "a", To: "10.99.0.6"}},
+		{name: "by a person", slow: api.NewRule{From: "a", To: "10.99.0.6"}, confirm: true},
+		{name: "the same rule", slow: api.NewRule{From: web.From, To: web.To, Note: "web"}, confirm: true, want: "changed meanwhile"},
+		{name: "an expectation", slow: api.NewRule{From: web.From, To: web.To, Expect: api.Allow}, confirm: true, want: "does not hold"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				s.add("a")
+				s.changeRules(api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}, Add: []api.NewRule{web}})
+				id := must(s.Rulebook.ListRules(t.Context())).Rules[0].ID
+				*s.Committer = *commit.New(commit.Config{
+					Store: s.store, Rules: s.parts.Rules, Access: s.parts.Access, Files: slowWarnings{s.Files},
+				})
+				var slow errgroup.Group
+				slow.Go(func() error {
+					ctx := api.WithImpact(t.Context(), &api.Impact{Confirm: tt.confirm})
+					return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{tt.slow}}))
+				})
+				synctest.Wait()
+				began := time.Now()
+				s.changeRules(api.RuleChange{Remove: []string{id}})
+				if took := time.Since(began); took > time.Second/2 {
+					t.Errorf("the revocation took %v, want at most 0.5 s", took)
+				}
+				if err := slow.Wait(); (err == nil) != (tt.want == "") || !strings.Contains(fmt.Sprint(err), tt.want) {
+					t.Errorf("the slow change got %v, want %q", err, tt.want)
+				}
+				all := must(s.Rulebook.ListRules(t.Context())).Rules
+				if isWritten := len(all) == 1 && all[0].ID != id; isWritten != (tt.want == "") || (!isWritten && len(all) > 0) {
+					t.Errorf("the rules are %+v, want none but that of an accepted change", all)
+				}
+			})
+		})
+	}
 }
 
 // A revocation is made although its caller could be asked, and then says which devices it has locked out.

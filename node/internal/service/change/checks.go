@@ -106,28 +106,32 @@ func Carries(d *model.Device, a netip.Addr) bool {
 	return slices.Contains(d.Addresses, a) || slices.ContainsFunc(d.Networks, contains)
 }
 
-// report tells the requester what a change does to working devices. to may be nil.
-func (c *Committer) report(e evaluation, o Options, to *api.Impact) {
+// prepareReport returns a function that tells the requester what a change does to working devices. to may be nil.
+func (c *Committer) prepareReport(e evaluation, o Options, to *api.Impact) (report func()) {
 	if to == nil {
-		return
+		return func() {}
 	}
-	to.DryRun = o.DryRun
+	var warnings func() []api.ImpactWarning
 	err := e.unreadable
 	if err == nil {
-		to.Warnings, err = c.cfg.Files.Warnings(e.Change)
+		warnings, err = c.cfg.Files.PrepareWarnings(e.Change)
 	}
-	if err != nil { // the change may be the repair
-		to.Warnings = []api.ImpactWarning{{
+	return func() {
+		to.DryRun = o.DryRun
+		if err == nil {
+			to.Warnings = warnings()
+			return
+		}
+		to.Warnings = []api.ImpactWarning{{ // the change may be the repair
 			Text: "the effect on devices is unknown: " + err.Error(),
 			Hint: "run `gatemesh doctor` afterwards",
 		}}
 	}
 }
 
-// needsConfirmation returns an error with the code fault.NeedsConfirmation if there are warnings, and the requester can
-// ask a person. i may be nil.
+// needsConfirmation returns an error with the code fault.NeedsConfirmation if there are warnings.
 func needsConfirmation(i *api.Impact) error {
-	if i == nil || !i.Confirm || len(i.Warnings) == 0 {
+	if len(i.Warnings) == 0 {
 		return nil
 	}
 	var texts []string

@@ -6,9 +6,10 @@ package change
 import (
 	"context"
 	"errors"
-	"sync"
+	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/files"
@@ -20,23 +21,52 @@ type Rules interface {
 	After(before *rules.Compiled, o *cluster.Outcome) (rules.State, error)
 }
 
+// Files judges what a change does to working devices. [files.Service] implements it.
+type Files interface {
+	PrepareWarnings(files.Change) (compute func() []api.ImpactWarning, err error)
+}
+
 // Config holds the dependencies of a Committer. All fields are required.
 type Config struct {
 	Store  *cluster.Store
 	Rules  Rules
 	Access *access.Manager
-	Files  *files.Service
+	Files  Files
 }
 
 // Committer checks and makes changes.
 type Committer struct {
 	cfg  Config
-	lock chan struct{} // capacity 1; held from the dry run of a change until its write has ended
+	lock chan struct{} // capacity 1; held from the dry run of a change until its write has ended, but see confirm
 }
 
 // New returns a Committer.
 func New(cfg Config) *Committer {
 	return &Committer{cfg: cfg, lock: make(chan struct{}, 1)}
+}
+
+// A turn is one change's hold on the lock.
+type turn struct {
+	lock chan struct{}
+	held bool
+}
+
+func (t *turn) take(ctx context.Context) error {
+	select {
+	case t.lock <- struct{}{}:
+		t.held = true
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// end releases the lock if it is held.
+func (t *turn) end() {
+	if t.held {
+		t.held = false
+		<-t.lock
+	}
 }
 
 // Guard says what happens around the write of a change. With every Guard the write has the rights of its Requester, and
@@ -91,14 +121,11 @@ type Options struct {
 //
 // The checks see only the local replica. A breach by concurrent changes at several gateways is reported as a problem.
 func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write func(cluster.Writer) error) error {
-	unlock := func() {}
+	t := &turn{lock: c.lock}
+	defer t.end()
 	if !o.DryRun && (o.Guard == Checked || o.Guard == Locked) {
-		select {
-		case c.lock <- struct{}{}:
-			unlock = sync.OnceFunc(func() { <-c.lock })
-			defer unlock()
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		if err := t.take(ctx); err != nil {
+			return err
 		}
 	}
 	if by.execution != nil && by.execution.Changed.Load() { // IsDone would take that change for an earlier attempt's
@@ -111,7 +138,7 @@ func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write f
 	var err error
 	switch w := c.writer(by, attempt, o); {
 	case o.Guard == Checked:
-		err = c.commitChecked(ctx, w, by, o, write, unlock)
+		err = c.commitChecked(ctx, w, by, o, write, t)
 	case o.Guard == Counted && by.Impact != nil:
 		err = c.commitCounted(ctx, w, by, o, write)
 	case o.DryRun:
@@ -145,10 +172,10 @@ func (c *Committer) writer(by Requester, attempt *cluster.Attempt, o Options) cl
 	return c.cfg.Store.NewWriter(cluster.WriteOptions{Author: author, Attempt: attempt, Progress: o.Progress})
 }
 
-// commitChecked counts the impact of a change that may revoke access only after the write and after unlock. So the
-// count holds up neither this revocation nor the next.
+// commitChecked computes the warnings after the write and without the lock, unless a confirmation depends on them. So they
+// hold up neither this change nor the next, which may be a revocation.
 func (c *Committer) commitChecked(
-	ctx context.Context, w cluster.Writer, by Requester, o Options, write func(cluster.Writer) error, unlock func(),
+	ctx context.Context, w cluster.Writer, by Requester, o Options, write func(cluster.Writer) error, t *turn,
 ) error {
 	e, err := c.evaluate(ctx, w, write)
 	if err != nil {
@@ -157,26 +184,50 @@ func (c *Committer) commitChecked(
 	if err := c.check(e, by, o); err != nil {
 		return err
 	}
-	urgent := e.Outcome.MayRevoke
-	if o.DryRun || !urgent {
-		c.report(e, o, by.Impact)
-	}
+	report := c.prepareReport(e, o, by.Impact)
 	if o.DryRun {
+		report()
 		return nil
 	}
-	if !o.NoConfirmation && !urgent {
-		if err := needsConfirmation(by.Impact); err != nil {
+	asks := by.Impact != nil && by.Impact.Confirm && !o.NoConfirmation && !e.Outcome.MayRevoke
+	if asks {
+		if err := c.confirm(ctx, e, by, o, report, t); err != nil {
 			return err
 		}
 	}
 	err = e.Outcome.Write(ctx)
 	// also after an error, because a large change may have been written in part
 	c.cfg.Access.RegisterAssignedOwners(ctx, assignedOwners(e.Outcome)...)
-	if err == nil && urgent {
-		unlock()
-		c.report(e, o, by.Impact)
+	if err != nil || asks || by.Impact == nil {
+		return err
 	}
-	return err
+	t.end()
+	c.enforce()
+	report()
+	return nil
+}
+
+// maxWarningTime is how long a change may keep the lock while its warnings are computed.
+const maxWarningTime = 100 * time.Millisecond
+
+// confirm calls report, and returns an error if the change needs a confirmation. If report takes long, other changes may
+// pass. The change then waits for the lock again, and is checked again.
+func (c *Committer) confirm(ctx context.Context, e evaluation, by Requester, o Options, report func(), t *turn) error {
+	t.held = false // the timer has the lock
+	release := time.AfterFunc(maxWarningTime, func() { <-c.lock })
+	report()
+	t.held = release.Stop()
+	if err := needsConfirmation(by.Impact); err != nil || t.held {
+		return err
+	}
+	if err := t.take(ctx); err != nil {
+		return err
+	}
+	renewed, err := e.Outcome.Renewed(ctx)
+	if err != nil {
+		return err
+	}
+	return c.check(c.evaluationOf(renewed), by, o)
 }
 
 func (c *Committer) commitCounted(
@@ -192,9 +243,15 @@ func (c *Committer) commitCounted(
 		if err := e.Outcome.Write(ctx); err != nil {
 			return err
 		}
+		c.enforce()
 	}
-	c.report(e, o, by.Impact)
+	c.prepareReport(e, o, by.Impact)()
 	return nil
+}
+
+// enforce puts a written change into effect, so that it need not share the processor with its warnings.
+func (c *Committer) enforce() {
+	_, _ = c.cfg.Rules.Current() // the enforcer reports an error
 }
 
 // evaluation is a change with the states before and after it.
@@ -205,15 +262,21 @@ type evaluation struct {
 
 // evaluate runs a change as a dry run.
 func (c *Committer) evaluate(ctx context.Context, w cluster.Writer, write func(cluster.Writer) error) (e evaluation, err error) {
-	if e.Outcome, err = w.Evaluate(ctx, write); err != nil {
+	outcome, err := w.Evaluate(ctx, write)
+	if err != nil {
 		return e, err
 	}
+	return c.evaluationOf(outcome), nil
+}
+
+func (c *Committer) evaluationOf(o *cluster.Outcome) (e evaluation) {
+	e.Outcome = o
 	e.Stored = c.cfg.Store.State()
 	e.Before, e.unreadable = c.cfg.Rules.Current()
 	if e.unreadable == nil {
 		e.After, e.unreadable = c.cfg.Rules.After(e.Before, e.Outcome)
 	}
-	return e, nil
+	return e
 }
 
 // assignedOwners returns the IDs of the owners that devices get.

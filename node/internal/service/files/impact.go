@@ -21,9 +21,9 @@ type Change struct {
 	After   rules.State
 }
 
-// Warnings returns what a change does to working devices. It may be called before or after the write. It visits all
-// devices only if the change can affect any of them.
-func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
+// PrepareWarnings reads the settings before and after a change, which is cheap. It returns a function that computes what
+// the change does to working devices, and that may be called before or after the write.
+func (s *Service) PrepareWarnings(c Change) (compute func() []api.ImpactWarning, err error) {
 	before, err := s.settingsOf(c.Stored, nil)
 	if err != nil {
 		return nil, err
@@ -32,6 +32,11 @@ func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
 	if err != nil {
 		return nil, err
 	}
+	return func() []api.ImpactWarning { return s.warnings(c, before, after) }, nil
+}
+
+// warnings visits all devices only if the change can affect any of them.
+func (s *Service) warnings(c Change, before, after devicefile.Settings) []api.ImpactWarning {
 	lostVirtual := leaveVirtual(&after, c.Stored, c.Outcome.State.VirtualAddresses())
 	revoked := s.revokedDevices(c)
 	var affected map[model.Key]bool // nil: all
@@ -46,12 +51,12 @@ func (s *Service) Warnings(c Change) ([]api.ImpactWarning, error) {
 	}
 	devices := s.workingBefore(c.Outcome, affected)
 	if len(devices) == 0 {
-		return nil, nil
+		return nil
 	}
 	impact := devicefile.NewState(before, c.Before).ImpactOf(after, c.After, devices, revoked)
 	impact.Revoked, impact.Unused = s.splitRevoked(impact.Revoked, devices, revoked)
 	impact.LoseEntry = s.sendersTo(lostVirtual, devices)
-	return append(cutOffBranches(c, revoked), impact.Warnings()...), nil
+	return append(cutOffBranches(c, revoked), impact.Warnings()...)
 }
 
 // splitRevoked divides the revoked devices into those that have connected, and those of which no handshake is known.
