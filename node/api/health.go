@@ -198,9 +198,10 @@ type Check struct {
 var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,
 	"Get a diagnostics archive of all gateways, for a bug report", timeout(diagnosticsTimeout))
 
-// DiagnosticsQuery selects what an [Archive] may reveal.
+// DiagnosticsQuery selects what an [Archive] has.
 type DiagnosticsQuery struct {
-	KeepNames bool `query:"keep_names"` // don't pseudonymise people, devices, hosts and public addresses
+	KeepNames  bool `query:"keep_names"`  // don't pseudonymise people, devices, hosts and public addresses
+	CPUProfile bool `query:"cpu_profile"` // first profile each gateway's CPU for ten seconds
 }
 
 // Archive is the diagnostics of a cluster.

@@ -438,6 +438,7 @@ func diagnosticsCommand() *cli.Command {
 		Flags: []cli.Flag{
 			&cli.BoolFlag{Name: "list", Usage: "only list the contents"},
 			&cli.BoolFlag{Name: "keep-names", Usage: "use no pseudonyms; do not publish such an archive"},
+			&cli.BoolFlag{Name: "cpu-profile", Usage: "first profile each gateway's CPU for ten seconds"},
 			yesFlag, jsonFlag,
 		},
 		Action: diagnostics,
@@ -451,7 +452,8 @@ func diagnostics(c *cli.Context) error {
 	}
 	var a api.Archive
 	err = ask(c, func(s *rpc.Client) (err error) {
-		a, err = api.Diagnostics.Call(c.Context, s, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
+		q := api.DiagnosticsQuery{KeepNames: c.Bool("keep-names"), CPUProfile: c.Bool("cpu-profile")}
+		a, err = api.Diagnostics.Call(c.Context, s, "", q)
 		return err
 	})
 	if err != nil {

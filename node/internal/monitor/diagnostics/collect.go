@@ -86,13 +86,13 @@ func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[gatew
 
 // Collect returns an archive of the gateways' reports, noting any gateway that did not report. Only one collection runs
 // at a time.
-func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames bool) (api.Archive, error) {
+func (c *Collector) Collect(ctx context.Context, gateways []Gateway, q api.DiagnosticsQuery) (api.Archive, error) {
 	if !c.collecting.TryLock() {
 		return api.Archive{}, fault.Errorf(fault.TooMany, "try again in a minute",
 			"this gateway is collecting diagnostics already")
 	}
 	defer c.collecting.Unlock()
-	o := options{KeepNames: keepNames}
+	o := options{KeepNames: q.KeepNames, Profile: q.CPUProfile}
 	rand.Read(o.Key[:])
 	all, cancel := context.WithTimeout(ctx, totalTimeout)
 	defer cancel()
@@ -114,7 +114,7 @@ func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames b
 	if err := errors.Join(g.Wait(), ctx.Err()); err != nil {
 		return api.Archive{}, err
 	}
-	return pack(results, c.cfg.Now(), keepNames)
+	return pack(results, c.cfg.Now(), q.KeepNames)
 }
 
 // fetch returns another gateway's report. It does not pass on that gateway's error texts, which are not scrubbed.
@@ -205,13 +205,15 @@ const (
 type options struct {
 	Key       [32]byte `json:"key"` // the key from which pseudonyms are derived
 	KeepNames bool     `json:"keep_names"`
+	Profile   bool     `json:"profile,omitempty"`
 }
 
 // reportFile is a Part after reading and scrubbing. A report is the gzipped JSON array of one gateway's files.
 type reportFile struct {
 	Name    string `json:"name"`
 	Content string `json:"content"`
-	Problem string `json:"problem"` // why Content is missing or incomplete
+	Binary  []byte `json:"binary,omitempty"` // in the place of Content
+	Problem string `json:"problem"`          // why Content is missing or incomplete
 }
 
 // begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A
@@ -238,6 +240,10 @@ func begin[T any](ctx context.Context, read func(context.Context) (T, error)) fu
 
 // report generates this gateway's report.
 func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
+	var files []reportFile
+	if o.Profile { // first, so that it does not show the reading of the parts
+		files = append(files, profileCPU(ctx))
+	}
 	ctx, cancel := context.WithTimeoutCause(ctx, partTimeout, fmt.Errorf("no answer within %v", partTimeout))
 	defer cancel()
 	parts := c.cfg.Parts
@@ -254,9 +260,8 @@ func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
 			s.learnDevices(e)
 		}
 	}
-	files := make([]reportFile, len(parts))
 	for i, p := range parts {
-		files[i] = s.file(p.Name, contents[i], errs[i])
+		files = append(files, s.file(p.Name, contents[i], errs[i]))
 	}
 	var b bytes.Buffer
 	w := gzip.NewWriter(&b)
@@ -308,7 +313,7 @@ func decodeReport(report []byte) (files []reportFile, err error) {
 	for seen := map[string]bool{}; d.More(); {
 		var f reportFile
 		if len(files) == maxFiles || d.Decode(&f) != nil || !fileName.MatchString(f.Name) ||
-			seen[f.Name] || len(f.Content) > maxFile {
+			seen[f.Name] || len(f.Content)+len(f.Binary) > maxFile {
 			return nil, errReport
 		}
 		f.Problem = printable.Text(shorten(f.Problem))
@@ -365,6 +370,7 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 			g.Problem = err.Error()
 		}
 		for _, f := range files {
+			f.Content += string(f.Binary)
 			g.Files = append(g.Files, api.ArchivedFile{Name: f.Name, Size: len(f.Content), Problem: f.Problem})
 			if f.Content == "" {
 				continue

@@ -203,14 +203,14 @@ func TestCollect(t *testing.T) {
 			{"endless", answers(make([]byte, pieceSize), nil)},
 			{"../evil", answers(gzipped(`[{"name":"../../x.sh","content":"x"}]`), nil)},
 			{"silent", func(ctx context.Context, _ Request) ([]byte, error) {
-				_, err := own.Collect(ctx, nil, false)
+				_, err := own.Collect(ctx, nil, api.DiagnosticsQuery{})
 				if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.TooMany {
 					t.Errorf("a second Collect at the same time = %v, want the code %s", err, fault.TooMany)
 				}
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}},
-		}, false)
+		}, api.DiagnosticsQuery{})
 		if err != nil {
 			t.Fatalf("Collect: %v", err)
 		}

@@ -173,7 +173,7 @@ func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.
 		defer cancel()
 		s.cfg.Audit.Record(brief, "show", "diagnostics")
 	}
-	return s.collector.Collect(ctx, all, q.KeepNames)
+	return s.collector.Collect(ctx, all, q)
 }
 
 func (s *Service) ownName() string {

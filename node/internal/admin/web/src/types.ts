@@ -1594,7 +1594,7 @@ export interface Operations {
   createLoginLink: { args: [ref: string]; out: Link }
   createOwnEnrolKey: { args: [body: Input<NewOwnEnrolKey>]; out: OwnEnrolKey }
   createToken: { args: [body: Input<NewJoinToken>]; out: MintedJoinToken }
-  diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
+  diagnostics: { args: [query?: { keep_names?: boolean; cpu_profile?: boolean }]; out: Archive }
   doctor: { args: []; out: Array<Check> }
   draftEpoch: { args: [body: Input<EpochChange>]; out: EpochDraft }
   drainGateway: { args: [body: Input<Drain>]; out: Drained }
