@@ -95,7 +95,7 @@ func (n *Node) convertData() error {
 		return fault.Hintf("no data is lost; free space on that volume, then start again", "%w", err)
 	}
 	if damage, ok := errors.AsType[*cluster.DamageError](err); ok && !damage.IsHostFailure() {
-		return fault.Hintf("nothing was changed; keep this directory, and join the updated cluster with an empty one, "+
+		return fault.Hintf("nothing was changed; keep this directory, and start with an empty one and --key or --join, "+
 			"or restore a backup into an empty one", "%w", err)
 	}
 	if _, ok := errors.AsType[*cluster.InUseError](err); ok {
