@@ -63,6 +63,28 @@ func TestHavingFollowedEnds(t *testing.T) {
 	})
 }
 
+// The gateways still have the NAT mappings of the earlier file's backup peers.
+func TestFileWithoutBackupsEndsTheYes(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "after the device has loaded it", 2, 0, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		private, file := f.EnrolWith(a, "anna", api.FileOptions{})
+		connect := func() *nodetest.Device {
+			return f.RepliesWithin(time.Second, f.Connect(1, private, file, a, nodetest.AsWritten, nodetest.Behind(vpntest.Symmetric)))
+		}
+		d := connect()
+		time.Sleep(30 * time.Second)
+		f.RepliesWithin(time.Second, d)
+		f.WantAssessment(true, "")
+		file = nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+		time.Sleep(time.Second)
+		d.Close()
+		connect()
+		time.Sleep(5 * time.Second)
+		f.WantAssessment(false, "be cut off (anna)")
+	})
+}
+
 func TestDeviceThatDoesNotComeBack(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "it is never connected, and is named", 1, 0, func(f *nodetest.Fleet) {

@@ -203,11 +203,23 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 	for _, id := range o.takers {
 		if survives(id) {
 			f.gateway = true
-			f.path = f.path || slices.Contains(outlook.Trusted, id)
+			f.path = f.path || (slices.Contains(outlook.Trusted, id) && keepsMapping(&file, id))
 			f.backend = f.backend || a.sessions.BalancerOf(id) == f.balancer
 		}
 	}
 	return f
+}
+
+// keepsMapping reports whether a device with a file may go on sending to a gateway. A mapping outlasts its backup peer
+// when the device loads a file without that peer.
+func keepsMapping(f *model.DeviceFile, id gateway.ID) bool {
+	if f.Client != nil { // our client learns of gateways by itself
+		return true
+	}
+	if f.Gateway == id || f.Names(id) {
+		return true
+	}
+	return f.Earlier != nil && keepsMapping(f.Earlier, id)
 }
 
 // UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but
