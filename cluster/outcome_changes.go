@@ -61,7 +61,8 @@ func objectChange(r ref, was, is *entity) (c ObjectChange, audited bool) {
 	}
 	for _, f := range rec.Changes {
 		isNewName := f.Field == fieldName && c.Change == ChangeAdded
-		if f.Field == fieldCreated || f.Field == fieldRuleID || isNewName {
+		isOnlyKey := f.Field == fieldFile && f.Before == f.After // the file has no endpoint
+		if f.Field == fieldCreated || f.Field == fieldRuleID || isNewName || isOnlyKey {
 			continue
 		}
 		f = asInFile(r, was, is, f)

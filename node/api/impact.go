@@ -1,6 +1,9 @@
 package api
 
-import "context"
+import (
+	"context"
+	"strings"
+)
 
 // Impact carries what a change would do to working devices from the operation to its transport.
 type Impact struct {
@@ -16,7 +19,7 @@ type Impact struct {
 // ImpactWarning says how many working devices a change affects in one way.
 type ImpactWarning struct {
 	Text string `json:"text"`
-	Hint string `json:"hint"`
+	Hint string `json:"hint"` // "" for a revocation
 	// KeepsAccess says that the devices are not known to lose access: they lose failover, for example.
 	KeepsAccess bool `json:"keeps_access,omitempty"`
 
@@ -24,7 +27,7 @@ type ImpactWarning struct {
 }
 
 // String returns the text and the hint.
-func (w ImpactWarning) String() string { return w.Text + "; " + w.Hint }
+func (w ImpactWarning) String() string { return strings.TrimSuffix(w.Text+"; "+w.Hint, "; ") }
 
 type impactKey struct{}
 

@@ -95,7 +95,10 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 	client.OnStored = func(s rpc.Stored) { fmt.Fprint(c.App.ErrWriter, storedText(s)) }
 	client.OnImpact = func(warnings []api.ImpactWarning) {
 		for _, w := range warnings {
-			fmt.Fprintf(c.App.ErrWriter, "warning: %s\nhint: %s\n", w.Text, w.Hint)
+			fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", w.Text)
+			if w.Hint != "" {
+				fmt.Fprintf(c.App.ErrWriter, "hint: %s\n", w.Hint)
+			}
 		}
 	}
 	if mayAsk(c) {

@@ -1,6 +1,7 @@
 package devicefile
 
 import (
+	"net/netip"
 	"path"
 	"slices"
 	"strings"
@@ -214,5 +215,29 @@ func TestPublicGatewayJoinsOffices(t *testing.T) {
 	f.Client = &model.Client{Backups: f.Backups}
 	if got := namesOf(all.ClientBackups(model.Key{1}, f)); !strings.HasPrefix(got, "ab") {
 		t.Errorf("a client gets the backups %q, want a and b among them", got)
+	}
+}
+
+// A file without backup gateways is marked only if the cluster has written it, and if its endpoint does not move.
+func TestWhichFilesWithoutBackupsAreMarked(t *testing.T) {
+	const virtual = "192.0.2.100"
+	s := company{gateways: "a b"}.state()
+	for i := range s.Gateways {
+		s.Gateways[i].Virtual = []netip.Addr{netip.MustParseAddr(virtual)}
+	}
+	for name, tt := range map[string]struct {
+		file            model.DeviceFile
+		explains, marks bool
+	}{
+		"issued":                         {fileAtA, true, true},
+		"issued, at a virtual address":   {model.DeviceFile{Endpoint: virtual + ":1"}, false, false},
+		"imported":                       {model.DeviceFile{Imported: true, Endpoint: "a:1"}, true, false},
+		"imported, at a virtual address": {model.DeviceFile{Imported: true, Endpoint: virtual + ":1"}, false, false},
+		"from a configuration file":      {model.DeviceFile{}, true, false},
+	} {
+		f := find(s.judgeEntry(&tt.file), api.FileLacksBackups)
+		if (f != nil) != tt.explains || (f != nil && f.NewFile) != tt.marks {
+			t.Errorf("%s: the finding is %+v; want one: %v, and the mark: %v", name, f, tt.explains, tt.marks)
+		}
 	}
 }

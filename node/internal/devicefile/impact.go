@@ -110,10 +110,8 @@ func Concerned(before *rules.Compiled, next rules.State, addedOrRevoked map[mode
 	return keys
 }
 
-var revocation = Finding{
-	Text: "a disabled or removed device cannot connect",
-	Hint: "to let it in again, run `gatemesh device enable NAME`, or after a removal run `gatemesh device restore NAME`",
-}
+// revocation is no fault, so its warning has no hint.
+var revocation Finding
 
 // needLogin counts the devices that a change locks, except for the revoked devices.
 func needLogin(groups []*group, locked map[model.Key]bool) (a Affected) {

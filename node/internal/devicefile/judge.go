@@ -204,7 +204,12 @@ func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
 		all = append(all, needsFile(api.FileOldKey, "the device uses a key of the cluster that has been replaced"))
 	}
 	reason := s.Gateways.Problem(*f)
-	if reason != "" {
+	switch {
+	case reason == "":
+	case reason == api.FileLacksBackups && len(f.Backups) == 0 && s.Gateways.EntryOf(*f).Holders > 1: // the endpoint moves
+	case reason == api.FileLacksBackups && IsForeign(*f): // it works as it did with one server
+		all = append(all, Finding{Reason: reason, Text: entryTexts[reason], Hint: RenewHint, Minor: true})
+	default:
 		all = append(all, needsFile(reason, "%s", entryTexts[reason]))
 	}
 	switch {

@@ -119,11 +119,11 @@ func (a Affected) warningAbout(subject string, v verb, object string) api.Impact
 	text := func(verb string) string {
 		return fmt.Sprintf("%s %s %s: %s", subject, verb, object, names)
 	}
-	return api.ImpactWarning{
-		Text: text(v.proposed),
-		Made: text(api.ByNumber(a.Count, v.one, v.several)),
-		Hint: a.Cause.Text + "; " + a.Cause.Hint,
+	w := api.ImpactWarning{Text: text(v.proposed), Made: text(api.ByNumber(a.Count, v.one, v.several))}
+	if a.Cause != revocation {
+		w.Hint = a.Cause.Text + "; " + a.Cause.Hint
 	}
+	return w
 }
 
 // object says what is lost, as in "part of the access to the network office and the internet".

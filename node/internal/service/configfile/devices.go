@@ -105,6 +105,9 @@ func (s *Service) planDevices(a *configRequest, state *cluster.State) ([]cluster
 		want:    make([]cluster.DesiredDevice, 0, len(entries)),
 		spared:  map[*model.Device]bool{},
 	}
+	if keys := state.WireGuardKeys(); len(keys) > 0 && keys.Rotated() {
+		p.newFile.ClusterKey = keys[0].Public
+	}
 	for i := range entries {
 		if err := p.add(&entries[i]); err != nil {
 			return nil, err
@@ -135,6 +138,7 @@ type devicePlan struct {
 	trust   rules.NameTrust
 	own     func(model.Key) error // refuses the cluster's own keys
 	people  settings.PeopleFunc
+	newFile model.DeviceFile // of a new device; without a key, the device would be taken to use the cluster's first
 
 	want    []cluster.DesiredDevice
 	devices []*model.Device // for each of want, the device that is changed, or nil
@@ -177,6 +181,7 @@ func (p *devicePlan) add(e *entry) error {
 		}
 	} else {
 		w.Return = e.Return
+		w.File = p.newFile
 		a.completeAddedDevice(&w)
 	}
 	p.want = append(p.want, w)
