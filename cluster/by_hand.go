@@ -75,6 +75,8 @@ func (t *tx) protectionsOf(r ref, e *entity) ([]protected, error) {
 		return t.protectionsOfSetting(string(r.ID()), e)
 	case kind == model.KindRule:
 		return []protected{{model.RuleProtection, flagText(e.Alive())}}, nil
+	case kind == model.KindSet:
+		return []protected{{model.MemberProtection, strings.Join(e.Elements(fieldMembers), " ")}}, nil
 	case kind == kindUser && e.Alive():
 		groups := strings.Join(groupsOf(e), ",")
 		return []protected{
@@ -217,6 +219,9 @@ func (t *tx) isExpiredRule(object ref) bool {
 // is newer than the plan.
 func (t *tx) checkMarks(object ref, was protected, value string) error {
 	if was.Name == model.RestrictingMembership.Name { // only the plan knows which tags and groups restrict
+		return nil
+	}
+	if was.Name == model.MemberProtection.Name { // another member may cover a marked one; see Marks.RefusedMembers
 		return nil
 	}
 	e, err := t.Entity(marksRef(object))

@@ -99,6 +99,8 @@ func (e draftEntity) mayRevoke(r ref) bool {
 		return false
 	case r.Kind() == kindUser:
 		return true
+	case r.Kind() == model.KindSet:
+		return slices.ContainsFunc(e.before.Elements(fieldMembers), func(m string) bool { return !e.after.Has(fieldMembers, m) })
 	case r.Kind() == model.KindRule && e.after.Elements(fieldRuleDisabled) != nil:
 		return true
 	}

@@ -40,6 +40,8 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 		return !e.Alive()
 	case c.IsRemoval() && hasFlag(r, c.Field, narrows):
 		return false
+	case r.Kind() == model.KindSet:
+		return c.IsRemoval()
 	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:

@@ -55,7 +55,7 @@ func (s *Store) SelectableDevices() []model.Key {
 	return s.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Tags != "" || d.OwnerID != "" || d.RuleID != "" })
 }
 
-// Rulebook returns defaults, rules and expectations of one committed state.
+// Rulebook returns defaults, sets, rules and expectations of one committed state.
 func (s *Store) Rulebook() (model.Rulebook, error) { return s.State().Rulebook() }
 
 // Rulebook is like [Store.Rulebook].
@@ -78,6 +78,9 @@ func (v *State) Rulebook() (b model.Rulebook, err error) {
 		}
 		b.Defaults, err = readDefaults(v.writes.Over(txn))
 		if err != nil {
+			return err
+		}
+		if b.Sets, err = v.readSets(txn); err != nil {
 			return err
 		}
 		if err := read(model.KindRule, &b.Rules); err != nil {
@@ -261,11 +264,12 @@ func (t *tx) putDefaults(set model.Defaults) error {
 	})
 }
 
-// ruleIndex tracks the addresses that rules and DNS records name. Allocation skips these addresses, so that a new device
+// ruleIndex tracks the addresses that rules, sets and DNS records name. Allocation skips these addresses, so that a new device
 // inherits neither access nor a name. The index is in memory only; loadRuleIndex builds it.
 type ruleIndex struct {
 	named     atomic.Pointer[namedPrefixes]
 	byRule    map[string][]netip.Prefix // by ID; only the committer changes it
+	bySet     map[string][]netip.Prefix // by name; likewise
 	byRecords []netip.Prefix            // likewise
 }
 
@@ -283,7 +287,7 @@ func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Pre
 	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
 }
 
-// NamedByRules returns a function that reports whether a rule or a DNS record names an address, alone or in a prefix
+// NamedByRules returns a function that reports whether a rule, a set or a DNS record names an address, alone or in a prefix
 // that does not cover the whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
 func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 	pool, err := s.Pool()
@@ -311,6 +315,14 @@ func (s *Store) loadRuleIndex() error {
 	if err != nil {
 		return err
 	}
+	x.bySet = map[string][]netip.Prefix{}
+	err = s.Each(model.KindSet, func(id []byte, e *entity) error {
+		x.noteSet(id, e)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
 	err = s.View(func(txn snapshot) error {
 		e, err := crdt.ReadEntity(txn, settingRef(settingDNSRecords))
 		x.noteRecords(e)
@@ -327,6 +339,9 @@ func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	for _, c := range changes {
 		if !isDevice(c.Ref) && c.Ref.Kind() == model.KindRule {
 			x.note(c.Ref.ID(), c.Entity)
+			stale = true
+		} else if !isDevice(c.Ref) && c.Ref.Kind() == model.KindSet {
+			x.noteSet(c.Ref.ID(), c.Entity)
 			stale = true
 		} else if c.Ref == records {
 			x.noteRecords(c.Entity)
@@ -352,6 +367,14 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 	}
 }
 
+// noteSet records the members of a set, also if no rule names the set yet. e may be nil.
+func (x *ruleIndex) noteSet(name []byte, e *entity) {
+	delete(x.bySet, string(name))
+	if e != nil {
+		x.bySet[string(name)] = membersOf(e)
+	}
+}
+
 // noteRecords records the addresses in settingDNSRecords. e may be nil.
 func (x *ruleIndex) noteRecords(e *entity) {
 	x.byRecords = nil
@@ -370,9 +393,11 @@ func (x *ruleIndex) publish() {
 	for _, p := range x.byRecords {
 		n.prefixes.Insert(p, p)
 	}
-	for _, prefixes := range x.byRule {
-		for _, p := range prefixes {
-			n.prefixes.Insert(p, p.Masked())
+	for _, byID := range []map[string][]netip.Prefix{x.byRule, x.bySet} {
+		for _, prefixes := range byID {
+			for _, p := range prefixes {
+				n.prefixes.Insert(p, p.Masked())
+			}
 		}
 	}
 	x.named.Store(n)

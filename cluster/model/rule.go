@@ -160,9 +160,10 @@ func (d Device) RuleIDOrNew() string {
 	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
 }
 
-// Rulebook holds the defaults, rules and expectations.
+// Rulebook holds the defaults, sets, rules and expectations.
 type Rulebook struct {
 	Defaults
+	Sets                Sets
 	Rules, Expectations []Rule   // the oldest first
 	Unreadable          []string // IDs of entries that this version cannot decode; they allow nothing
 }
@@ -185,7 +186,7 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 	for _, id := range c.Remove {
 		removed[id] = true
 	}
-	after := Rulebook{Defaults: b.Defaults.With(c.Defaults)}
+	after := Rulebook{Defaults: b.Defaults.With(c.Defaults), Sets: b.Sets}
 	after.Unreadable = filter(b.Unreadable, func(id string) bool { return !removed[id] })
 	for _, r := range slices.Concat(b.Rules, b.Expectations, c.Put) {
 		if removed[r.ID] {

@@ -21,6 +21,7 @@ const (
 	SelectUser     SelectorKind = "user"    // the devices that a person owns, and their networks
 	SelectGroup    SelectorKind = "group"   // the devices that the members of a group own, and their networks
 	SelectNetwork  SelectorKind = "network" // a network behind gateways
+	SelectSet      SelectorKind = "set"     // the members of a named set of addresses and prefixes
 	SelectDomain   SelectorKind = "domain"  // a host name of a domain network; only the destination of an expectation
 	SelectPrefix   SelectorKind = "prefix"
 	SelectDevices  SelectorKind = "devices"
@@ -43,7 +44,7 @@ const (
 // Selector is one end of a rule.
 type Selector struct {
 	Kind   SelectorKind
-	Name   string       // name of the tag, group, network or host, or the device's or person's name when the rule was written
+	Name   string       // name of the tag, group, network, set or host, or the device's or person's name when the rule was written
 	Device string       // the device's RuleID; empty until Name has been resolved
 	Person string       // the person's ID; empty until Name has been resolved
 	Prefix netip.Prefix // set if Kind is SelectPrefix
@@ -61,7 +62,7 @@ type Ports struct {
 
 func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 
-// ParseSelector parses a selector such as "anna", "device:anna", "tag:branch", "network:servers", "10.0.0.0/8" or
+// ParseSelector parses a selector such as "anna", "device:anna", "tag:branch", "network:servers", "set:tills", "10.0.0.0/8" or
 // "fd00::1", or one of the words "devices", "gateways", "internet" and "any". Ports may follow after a colon, as in
 // "tcp/443,8000-8100,udp/53,icmp". They always begin with a protocol, so they cannot be confused with part of an IPv6
 // address. An IPv6 address with ports must be in brackets.
@@ -69,7 +70,8 @@ func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 // In "user:anna" and "group:ops", the name may begin with its source, as in "group:oidc/ops". A colon or percent sign
 // in such a name must be percent-encoded.
 //
-// A host name needs ports, as in "domain:pay.example:tcp/443", because "domain:tcp" is a device with its ports.
+// A host name needs ports, as in "domain:pay.example:tcp/443", because "domain:tcp" is a device with its ports. So is
+// "set:tcp".
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
@@ -89,7 +91,7 @@ func ParseSelector(text string) (s Selector, err error) {
 		if s, ok, err = parseAddressSelector(host); !ok || (!hasPorts && !strings.HasSuffix(text, "]")) {
 			err = errors.New("want an address or prefix in the brackets, as in [fd00::5]:tcp/443")
 		}
-	case hasPorts && slices.Contains(namedKinds, kind):
+	case hasPorts && slices.Contains(namedKinds, kind), hasPorts && kind == SelectSet && !isPorts(ports):
 		host, ports, hasPorts = strings.Cut(ports, ":")
 		s, err = parseNamedSelector(kind, host)
 	case kind == SelectDomain && strings.Contains(ports, ":"):
@@ -98,7 +100,7 @@ func ParseSelector(text string) (s Selector, err error) {
 	case strings.Contains(text, "::") || strings.Count(text, ":") > 6:
 		err = errors.New("an IPv6 address with ports must be in brackets, as in [fd00::5]:tcp/443")
 	case strings.Contains(ports, ":"):
-		err = fmt.Errorf("%.40q is not device, tag, user, group or network", host)
+		err = fmt.Errorf("%.40q is not device, tag, user, group, network or set", host)
 	case slices.Contains(selectorWords, kind):
 		s.Kind = kind
 	default:
@@ -230,7 +232,7 @@ func (s Selector) String() string {
 		if err == nil && bare.Kind == SelectDevice && bare.Name == s.Name && bare.Ports != nil {
 			text = s.Name
 		}
-	case SelectTag, SelectNetwork, SelectDomain:
+	case SelectTag, SelectNetwork, SelectSet, SelectDomain:
 		text += ":" + s.Name
 	case SelectUser, SelectGroup:
 		name := nameEscaper.Replace(s.Name)

@@ -34,6 +34,7 @@ type Config struct {
 	Settings map[string]string `json:"settings"` // values by name; see ListSettings
 	Networks []ConfigNetwork   `json:"networks,omitzero"`
 	Devices  []ConfigDevice    `json:"devices"`
+	Sets     []NewSet          `json:"sets,omitzero"`
 	Rules    *ConfigRules      `json:"rules,omitempty"`
 	// AllDevices means that Devices also covers the devices that have enrolled, or that people have added for
 	// themselves. Otherwise such a device stays as it is, unless Devices lists it.
@@ -108,7 +109,7 @@ type ConfigApply struct {
 	Remove bool `json:"remove"`
 	// Merge keeps the objects and fields that Config omits. A device that Config lists without a key keeps its key.
 	Merge bool `json:"merge,omitempty"`
-	// apply even if the change locks the caller out, removes a network that a rule or branch uses, or adds a virtual
+	// apply even if the change locks the caller out, removes a network or set that a rule or branch uses, or adds a virtual
 	// address that is in use
 	Force bool `json:"force,omitempty"`
 }
@@ -203,6 +204,23 @@ var (
 	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster",
 		untimed)
 )
+
+// ExportServer returns the file of a wg-quick server that serves the devices with their present files, and keeps to the
+// access rules. Like a backup, it has secrets in the clear.
+var ExportServer = op[None, PlainServer]("GET /v1/backup/wg-quick", admins, "Get the file of a plain WireGuard server", untimed)
+
+// PlainServer is the result of [ExportServer].
+type PlainServer struct {
+	Text   string       `json:"text" multiline:"true"` // the file, with the private key and the preshared keys
+	Peers  int          `json:"peers"`                 // number of devices in the file
+	Losses []ServerLoss `json:"losses"`                // what does not carry over by itself
+}
+
+// ServerLoss is something that a [PlainServer] lacks or needs.
+type ServerLoss struct {
+	Text  string   `json:"text"`  // for people
+	Names []string `json:"names"` // of the devices, networks, rules or DNS records that it concerns
+}
 
 // Restored describes a backup and what it changed.
 type Restored struct {

@@ -1,8 +1,14 @@
 package api
 
+import (
+	"slices"
+
+	"gatemesh/internal/fault"
+)
+
 // These operations control which flows are allowed between devices and networks. A rule's source or destination is a
-// device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address or prefix, devices, gateways, internet or
-// any. A destination may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
+// device's name, tag:NAME, user:NAME, group:NAME, network:NAME, set:NAME, an address or prefix, devices, gateways,
+// internet or any. A destination may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
 var (
 	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
 	ShowRule  = op[None, Rule]("GET /v1/rules/{ref}", staff, "Show a rule or an expectation")
@@ -58,6 +64,36 @@ type NewRule struct {
 // IsDisabled reports whether Disabled is set to true.
 func (r NewRule) IsDisabled() bool { return r.Disabled != nil && *r.Disabled }
 
+// RuleList stands for a [NewRule] from each of its sources to each of its destinations.
+type RuleList struct {
+	From    []string `json:"from" required:"true"` // the sources
+	To      []string `json:"to" required:"true"`   // the destinations, each with its ports
+	Expect  string   `json:"expect,omitempty"`     // as in a NewRule
+	Note    string   `json:"note,omitempty"`       // as in a NewRule
+	Expires string   `json:"expires,omitempty"`    // as in a NewRule
+}
+
+// maxExpanded limits the rules that the lists of one request or file stand for. No cluster can have more.
+const maxExpanded = 4500
+
+// AppendRules appends the rules of the list to "to", source by source.
+func (l RuleList) AppendRules(to []NewRule) ([]NewRule, error) {
+	if len(l.From) == 0 || len(l.To) == 0 {
+		return nil, fault.Errorf(fault.Invalid, "", "a rule needs at least one source and one destination")
+	}
+	if n := len(l.From) * len(l.To); n > 1 && n > maxExpanded-len(to) {
+		return nil, fault.Errorf(fault.Invalid, "use tags or sets", "the lists stand for more than %d rules", maxExpanded)
+	}
+	for i, source := range l.From {
+		for j, destination := range l.To {
+			if slices.Index(l.From, source) == i && slices.Index(l.To, destination) == j {
+				to = append(to, NewRule{From: source, To: destination, Expect: l.Expect, Note: l.Note, Expires: l.Expires})
+			}
+		}
+	}
+	return to, nil
+}
+
 // Rule is a rule or an expectation.
 type Rule struct {
 	ID string `json:"id"` // identifies the rule
@@ -70,6 +106,8 @@ type Rule struct {
 type RuleChange struct {
 	// adding an existing rule updates its Expect and Disabled, and its Note if one is given
 	Add []NewRule `json:"add,omitempty"`
+	// AddLists has further rules for Add, each with several sources and destinations.
+	AddLists []RuleList `json:"add_lists,omitempty"`
 	// OnlyNew refuses the change if a rule in Add exists already.
 	OnlyNew bool `json:"only_new,omitempty"`
 	// Replace is the ID prefix of a rule whose place the one rule in Add takes. That rule stays disabled or enabled, unless
@@ -86,6 +124,18 @@ type RuleChange struct {
 	DryRun bool `json:"dry_run,omitempty"`
 }
 
+// Expanded returns the change with the rules of AddLists in Add.
+func (c RuleChange) Expanded() (_ RuleChange, err error) {
+	c.Add = slices.Clip(c.Add)
+	for _, list := range c.AddLists {
+		if c.Add, err = list.AppendRules(c.Add); err != nil {
+			return c, err
+		}
+	}
+	c.AddLists = nil
+	return c, nil
+}
+
 // RulesChanged is the result of a [RuleChange].
 type RulesChanged struct {
 	Added    []Rule       `json:"added"` // the rules of Add, Enable and Disable
@@ -96,8 +146,8 @@ type RulesChanged struct {
 
 // RuleTest describes flows.
 type RuleTest struct {
-	From string `query:"from" required:"true"` // a device, a tag or an address
-	To   string `query:"to" required:"true"`   // a device, a gateway, an address or a name of a domain network, with :443 for TCP, :udp/53 or :icmp
+	From string `query:"from" required:"true"` // a device, a tag, a set or an address
+	To   string `query:"to" required:"true"`   // a device, a gateway, a set, an address or a name of a domain network, with :443 for TCP, :udp/53 or :icmp
 }
 
 // RuleVerdict is the answer to a [RuleTest].
@@ -116,8 +166,8 @@ type FlowVerdict struct {
 	Alike   int    `json:"alike"`   // number of further flows with the same decision
 }
 
-// AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, an
-// address, gateways or internet.
+// AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, set:NAME,
+// an address, gateways or internet.
 type AccessQuery struct {
 	From string `query:"from" flag:"from SOURCE" help:"list what this source can reach"`
 	To   string `query:"to" flag:"to DESTINATION" help:"list who can reach this destination"`

@@ -34,7 +34,7 @@ func configCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			fixedFormat(derive(api.ExportConfig, cli.Command{
 				Name:  "export",
-				Usage: "print settings, networks, rules, DNS records, users, receivers, enrol keys and devices as TOML",
+				Usage: "print settings, networks, sets, rules, DNS records, users, receivers, enrol keys and devices as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
@@ -74,7 +74,7 @@ func configCommand() *cli.Command {
 					},
 					&cli.BoolFlag{
 						Name:  "force",
-						Usage: "apply even if it locks you out, leaves no administrator, or removes a network that is in use",
+						Usage: "apply even if it locks you out, leaves no administrator, or removes a network or set that is in use",
 					},
 					&cli.BoolFlag{
 						Name:  "detailed-exitcode",
@@ -85,6 +85,12 @@ func configCommand() *cli.Command {
 				Action: configApply,
 			},
 			schemaCommand(),
+			fixedFormat(derive(api.ExportServer, cli.Command{
+				Name: "wg-quick", Usage: "print the file of a plain WireGuard server that can replace the cluster",
+				Description: "It serves the devices with their present files, and keeps to the access rules with nftables.\n" +
+					"What does not carry over is listed. The file has the private key and all preshared keys. The cluster is not changed.",
+				Flags: []cli.Flag{&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"}},
+			}, nil, exportServer)),
 		},
 	}
 }
@@ -100,6 +106,7 @@ type configFile struct {
 
 	Settings   *map[string]any      `toml:"settings" help:"settings of all gateways"`
 	Networks   []api.ConfigNetwork  `toml:"network" help:"networks behind gateways"`
+	Sets       []api.NewSet         `toml:"set" help:"named sets of addresses and prefixes, for rules"`
 	Rules      *rulesTable          `toml:"rules,omitzero" help:"defaults, rules that allow traffic, and expectations that no change may break"`
 	DNSRecords []api.NewDNSRecord   `toml:"dns-record" help:"names that the gateways resolve for devices"`
 	Users      []api.ConfigUser     `toml:"user" help:"people who log in with a password"`
@@ -146,12 +153,24 @@ func exportConfig(o *output, cfg api.Config) error {
 	})
 }
 
+func exportServer(o *output, server api.PlainServer) error {
+	for _, l := range server.Losses {
+		o.notef("warning: %s: %s\n", l.Text, api.NameFew(l.Names))
+	}
+	o.notef("note: the server has %s; it has no failover and no name server, and forwards IPv6 only if its host does\n",
+		count(server.Peers, "peer"))
+	return o.export(func(w io.Writer) error {
+		_, err := io.WriteString(w, server.Text)
+		return err
+	})
+}
+
 func toFile(cfg api.Config) configFile {
 	settings := map[string]any{}
 	f := configFile{
 		Format: configFormat, Settings: &settings, Rules: toRulesTable(cfg.Rules), Users: cfg.Users,
 		Networks: cfg.Networks, Receivers: cfg.Receivers, AllDevices: cfg.AllDevices,
-		DNSRecords: cfg.DNSRecords,
+		DNSRecords: cfg.DNSRecords, Sets: cfg.Sets,
 	}
 	for name, v := range cfg.Settings {
 		settings[name] = v
@@ -199,6 +218,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	}
 	cfg = api.Config{
 		Networks:   f.Networks,
+		Sets:       f.Sets,
 		DNSRecords: f.DNSRecords,
 		Users:      f.Users,
 		Receivers:  f.Receivers,
@@ -432,8 +452,8 @@ type rulesTable struct {
 }
 
 type ruleTable struct {
-	From    string  `toml:"from"`
-	To      string  `toml:"to"`
+	From    any     `toml:"from" help:"a source, or a list of sources"`
+	To      any     `toml:"to" help:"a destination with its ports, or a list of them"`
 	Verdict string  `toml:"verdict,omitempty"` // only for an expectation
 	Note    *string `toml:"note,omitempty"`
 
@@ -467,22 +487,51 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 		return nil, nil // the file says nothing about rules
 	}
 	out := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: t.Devices, Networks: t.Networks}}
+	var pairs []api.NewRule // of all entries, so that their limit holds for the whole file
 	for i, r := range slices.Concat(t.Allow, t.Expect) {
+		list := api.RuleList{From: endsInFile(r.From), To: endsInFile(r.To)}
+		if list.From == nil || list.To == nil {
+			return nil, fault.Hintf(`write them like from = "tag:shop" or to = ["10.0.0.5:tcp/443", "set:dns"]`,
+				"%s: from %.80s to %.80s: each must be text, or a list of texts that is not empty", where, fmt.Sprint(r.From), fmt.Sprint(r.To))
+		}
 		if (r.Verdict == "") != (i < len(t.Allow)) {
 			return nil, fault.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
-				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
+				"%s: from %.80q to %.80q: wrong verdict", where, list.From[0], list.To[0])
 		}
-		rule := api.ConfigRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled}
+		rule := api.ConfigRule{Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled}
 		expires, ok := expiryInFile(r.Expires)
 		if !ok || r.Expires == "" { // an empty variable in a template must not mean never
-			return nil, fmt.Errorf("%s: from %.80q to %.80q: expires must be a date or a time", where, r.From, r.To)
+			return nil, fmt.Errorf("%s: from %.80q to %.80q: expires must be a date or a time", where, list.From[0], list.To[0])
 		}
 		if expires != nil {
 			rule.Expires = *expires
 		}
-		out.Rules = append(out.Rules, rule)
+		var err error
+		if pairs, err = list.AppendRules(pairs); err != nil {
+			return nil, fault.About(where, err)
+		}
+		for _, pair := range pairs[len(out.Rules):] {
+			rule.From, rule.To = pair.From, pair.To
+			out.Rules = append(out.Rules, rule)
+		}
 	}
 	return out, nil
+}
+
+// endsInFile returns the texts of the key "from" or "to", or nil unless it is a text or a list of some texts.
+func endsInFile(value any) (texts []string) {
+	items, isList := value.([]any)
+	if !isList {
+		items = []any{value}
+	}
+	for _, item := range items {
+		text, ok := item.(string)
+		if !ok {
+			return nil
+		}
+		texts = append(texts, text)
+	}
+	return texts
 }
 
 // maxTOML bounds a configuration file, in bytes.

@@ -16,7 +16,9 @@ import (
 
 // nounOfTable has the words with which errors name the objects of a file.
 var nounOfTable = map[string]string{
+	"setting":   "setting",
 	"network":   "network",
+	"set":       "set",
 	"device":    "device",
 	"user":      "user",
 	"receiver":  "receiver",
@@ -72,32 +74,32 @@ func placeInFile(err error, file []byte, where string) error {
 // fileEntry is a table of a file, or one setting.
 type fileEntry struct {
 	table   string
-	offset  uint32            // in the file
-	offsets map[string]uint32 // by key
-	texts   map[string]string // the values that are strings, by key
+	offset  uint32              // in the file
+	offsets map[string]uint32   // by key
+	texts   map[string][]string // the values that are strings or lists of strings, by key
 }
 
-// subject returns the words with which an error names the entry; "": none.
-func (e *fileEntry) subject() string {
-	switch e.table {
-	case "setting":
-		return fmt.Sprintf("setting %q", e.texts["name"])
-	case "rules.allow", "rules.expect":
-		return fmt.Sprintf("from %q to %q", e.texts["from"], e.texts["to"])
-	}
+// subjects returns the words with which an error can name the entry.
+func (e *fileEntry) subjects() (all []string) {
 	if noun, ok := nounOfTable[e.table]; ok {
-		return fmt.Sprintf("%s %q", noun, e.texts["name"])
+		return []string{fmt.Sprintf("%s %q", noun, strings.Join(e.texts["name"], ""))}
 	}
-	return ""
+	for _, from := range e.texts["from"] {
+		for _, to := range e.texts["to"] {
+			all = append(all, fmt.Sprintf("from %q to %q", from, to))
+		}
+	}
+	return all
 }
 
 // firstNamed returns the entry that a message names first, or nil. Of two entries with one name it returns the later.
 func firstNamed(entries []*fileEntry, message string) (first *fileEntry) {
 	least := len(message)
 	for _, e := range entries {
-		subject := e.subject()
-		if at := strings.Index(message, subject); subject != "" && at >= 0 && at <= least {
-			first, least = e, at
+		for _, subject := range e.subjects() {
+			if at := strings.Index(message, subject); at >= 0 && at <= least {
+				first, least = e, at
+			}
 		}
 	}
 	return first
@@ -112,7 +114,7 @@ func entriesOf(file []byte) (all []*fileEntry) {
 		n := p.Expression()
 		key, offset := dottedKey(n)
 		if n.Kind != unstable.KeyValue {
-			table = &fileEntry{table: key, offset: offset, offsets: map[string]uint32{}, texts: map[string]string{}}
+			table = &fileEntry{table: key, offset: offset, offsets: map[string]uint32{}, texts: map[string][]string{}}
 			all = append(all, table)
 			continue
 		}
@@ -120,12 +122,15 @@ func entriesOf(file []byte) (all []*fileEntry) {
 			continue
 		}
 		if table.table == "settings" {
-			all = append(all, &fileEntry{table: "setting", offset: offset, texts: map[string]string{"name": key}})
+			all = append(all, &fileEntry{table: "setting", offset: offset, texts: map[string][]string{"name": {key}}})
 			continue
 		}
 		table.offsets[key] = offset
 		if value := n.Value(); value.Kind == unstable.String {
-			table.texts[key] = string(value.Data)
+			table.texts[key] = []string{string(value.Data)}
+		}
+		for items := n.Value().Children(); items.Next(); {
+			table.texts[key] = append(table.texts[key], string(items.Node().Data))
 		}
 	}
 	return all

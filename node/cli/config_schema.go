@@ -60,6 +60,13 @@ func configSchema() *jsonSchema {
 			AnyOf:       []*jsonSchema{{Type: "string"}, {Type: "integer"}},
 		}
 	}
+	for _, table := range []string{"allow", "expect"} {
+		for _, key := range []string{"from", "to"} {
+			end := s.Properties["rules"].Properties[table].Items.Properties[key]
+			end.Type = ""
+			end.AnyOf = []*jsonSchema{{Type: "string"}, typeSchema(reflect.TypeFor[[]string]())}
+		}
+	}
 	verdicts := []string{api.Allow, api.Deny}
 	for path, values := range map[string][]string{
 		"user.role": api.Roles, "rules.devices": verdicts, "rules.networks": verdicts, "rules.expect.verdict": verdicts,

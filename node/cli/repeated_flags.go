@@ -30,8 +30,10 @@ func collectsValues(f cli.Flag) bool {
 	case *cli.StringSliceFlag:
 		return true
 	case *cli.GenericFlag:
-		_, ok := f.Value.(*groupRoles)
-		return ok
+		switch f.Value.(type) {
+		case *groupRoles, *ruleEnds:
+			return true
+		}
 	}
 	return false
 }

@@ -16,8 +16,9 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-const endsHelp = "An END is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
-	"devices, gateways, internet or any. user:NAME and group:NAME select the devices that those people own.\n" +
+const endsHelp = "An END is a device's NAME (with the networks behind it), tag:NAME, network:NAME, set:NAME, an address,\n" +
+	"a prefix, devices, gateways, internet or any. user:NAME and group:NAME select the devices that those people own.\n" +
+	"With --from or --to repeated, a rule is added from each source to each destination.\n" +
 	"--to may be followed by ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
 	"Put an IPv6 address in brackets if ports follow: [fd00::/64]:tcp/22. Replies to allowed flows pass automatically.\n" +
 	"Link-local addresses are allowed only by a link-local prefix. A gateway's mesh and admin ports are allowed only by a\n" +
@@ -30,14 +31,26 @@ const noDefaults = "No defaults are set: devices reach each other and all networ
 var (
 	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one-line comment"}
 	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out"}
-	flowFlags    = []cli.Flag{
-		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME, user:NAME, group:NAME or an address"},
-		&cli.StringFlag{
-			Name:  "to",
-			Usage: "`HOST:PORT` destination: a device, an address or a name of a domain network, with a port such as 443, udp/53 or icmp",
-		},
-	}
 )
+
+const (
+	flowSourceHelp      = "`SOURCE` a device, tag:NAME, user:NAME, group:NAME, set:NAME or an address"
+	flowDestinationHelp = "`HOST:PORT` destination: a device, set:NAME, an address or a name of a domain network, with a port such as 443, udp/53 or icmp"
+)
+
+// ruleEnds collects a repeated --from or --to. A StringSliceFlag would split ports, and a group's DN, at their commas.
+type ruleEnds []string
+
+func (e *ruleEnds) String() string { return strings.Join(*e, " ") }
+
+func (e *ruleEnds) Set(text string) error {
+	*e = append(*e, text)
+	return nil
+}
+
+func endsFlag(name, usage string) cli.Flag {
+	return &cli.GenericFlag{Name: name, Usage: usage + "; may be repeated", Value: new(ruleEnds)}
+}
 
 func ruleCommand() *cli.Command {
 	return &cli.Command{
@@ -45,11 +58,11 @@ func ruleCommand() *cli.Command {
 		Description: "Rules only allow, so their order does not matter. Two defaults apply to the flows that no rule allows.",
 		Subcommands: []*cli.Command{
 			{
-				Name: "allow", Usage: "allow flows from a source to a destination", Description: endsHelp,
+				Name: "allow", Usage: "allow flows from sources to destinations", Description: endsHelp,
 				Action: ruleAdd(""),
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "from", Usage: "`END` source of the flows"},
-					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` destination of the flows"},
+					endsFlag("from", "`END` source of the flows"),
+					endsFlag("to", "`END[:PORTS]` destination of the flows"),
 					&cli.StringFlag{
 						Name:  "expires",
 						Usage: "`WHEN` end the access, also of open flows: after 4h, 0h30m or 7d, after a date, or at a time in RFC 3339",
@@ -64,6 +77,7 @@ func ruleCommand() *cli.Command {
 				Usage: "remove rules or expectations; established flows that the rules allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, warnOfRemainingRules),
+			ruleSetCommand(),
 			ruleLoginCommand(),
 			derive(api.ChangeRules, cli.Command{
 				Name:      "disable",
@@ -93,7 +107,9 @@ func ruleCommand() *cli.Command {
 				Description: "--to may also be a gateway, or a name of a domain network.\n" +
 					"The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.\n" +
 					"This tests only the rules. `gatemesh device trace` follows the whole way, and sends a probe.",
-				Flags: append(slices.Clone(flowFlags), jsonFlag),
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "from", Usage: flowSourceHelp}, &cli.StringFlag{Name: "to", Usage: flowDestinationHelp}, jsonFlag,
+				},
 			},
 			accessCommand(),
 			expectCommand(),
@@ -103,11 +119,13 @@ func ruleCommand() *cli.Command {
 
 // expectCommand returns `rule expect`, which accepts its flags before and after the verdict.
 func expectCommand() *cli.Command {
-	flags := append(slices.Clone(flowFlags), ruleNoteFlag,
-		&cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag)
+	flags := []cli.Flag{
+		endsFlag("from", flowSourceHelp), endsFlag("to", flowDestinationHelp), ruleNoteFlag,
+		&cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag,
+	}
 	return &cli.Command{
 		Name: "expect", Usage: "store a test that the rules must keep passing", Flags: flags,
-		Description: "A change of rules, defaults, tags or networks is refused if it would break an expectation.\n" +
+		Description: "A change of rules, defaults, tags, sets or networks is refused if it would break an expectation.\n" +
 			"`gatemesh rule list` shows the expectations, and `gatemesh rule remove` removes them.",
 		Subcommands: []*cli.Command{
 			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
@@ -138,22 +156,44 @@ func flowEnds(c *cli.Context) (from, to string, err error) {
 
 func ruleAdd(expect string) cli.ActionFunc {
 	return func(c *cli.Context) error {
-		from, to, err := flowEnds(c)
+		if _, _, err := flowEnds(c); err != nil {
+			return err
+		}
+		expires, err := ruleExpiry(c)
 		if err != nil {
 			return err
 		}
-		rule := api.NewRule{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}
-		if rule.Expires, err = ruleExpiry(c); err != nil {
+		list := api.RuleList{
+			From:    *c.Generic("from").(*ruleEnds),
+			To:      *c.Generic("to").(*ruleEnds),
+			Expect:  expect,
+			Note:    givenAt(c, "note").String("note"),
+			Expires: expires,
+		}
+		change := api.RuleChange{Force: givenAt(c, "force").Bool("force")}
+		if change.Add, err = list.AppendRules(nil); err != nil {
 			return err
 		}
-		change := api.RuleChange{Add: []api.NewRule{rule}, Force: givenAt(c, "force").Bool("force")}
-		return callAndPrint(c, api.ChangeRules, "", change, func(o *output, out api.RulesChanged) error {
-			added := out.Added[0]
-			warnOfRule(c.App.ErrWriter, added, out.Defaults)
-			o.asJSON(added)
-			return o.printf("%s\n", shortRuleID(added))
-		})
+		return callAndPrint(c, api.ChangeRules, "", change, printAddedRules)
 	}
+}
+
+// printAddedRules prints an ID on each line. With --json, one rule is an object, and several are an array.
+func printAddedRules(o *output, out api.RulesChanged) error {
+	if len(out.Added) == 1 {
+		warnOfRule(o.App.ErrWriter, out.Added[0], out.Defaults)
+		o.asJSON(out.Added[0])
+		return o.printf("%s\n", shortRuleID(out.Added[0]))
+	}
+	o.asJSON(out.Added)
+	var ids strings.Builder
+	for _, r := range out.Added {
+		if r.Problem != "" {
+			fmt.Fprintf(o.App.ErrWriter, "warning: from %s to %s: %s\n", r.From, r.To, r.Problem)
+		}
+		fmt.Fprintln(&ids, shortRuleID(r))
+	}
+	return o.printf("%s", &ids)
 }
 
 // ruleExpiry reads the flag --expires. It returns "" for never.
@@ -220,7 +260,7 @@ func readEnabledRules(c *cli.Context, change *api.RuleChange) error {
 func accessCommand() *cli.Command {
 	cmd := derive(api.ListAccess, cli.Command{
 		Name: "access", Usage: "list what a source can reach, or who can reach a destination; or export all access",
-		Description: "Give either --from or --to: a device's name, network:NAME, an address, gateways or internet.\n" +
+		Description: "Give either --from or --to: a device's name, network:NAME, set:NAME, an address, gateways or internet.\n" +
 			"--csv prints one row for each device and each of its rules and defaults, with the device's owner.",
 		Flags: []cli.Flag{
 			&cli.BoolFlag{Name: "csv", Usage: "export the access of all devices as CSV, for an audit"},

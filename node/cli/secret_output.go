@@ -12,7 +12,7 @@ import (
 
 // secretPrinters are the commands that can write a secret to standard output. So can every command with --secrets.
 var secretPrinters = []string{
-	"api-token create", "backup", "device add", "device file", "device invite", "device rekey", "enrol-key create",
+	"api-token create", "backup", "config wg-quick", "device add", "device file", "device invite", "device rekey", "enrol-key create",
 	"enrol-key print", "gateway adoption-code", "key generate", "key show", "token create", "user login-link",
 	"user recovery-codes", "user setup-link",
 }

@@ -105,6 +105,7 @@ func TestExportIsReadBack(t *testing.T) {
 		Settings:   map[string]string{"a": "", "b": "007"},
 		Networks:   []api.ConfigNetwork{},
 		Devices:    []api.ConfigDevice{},
+		Sets:       []api.NewSet{},
 		Rules:      &api.ConfigRules{},
 		Users:      []api.ConfigUser{},
 		Receivers:  []api.ConfigReceiver{},

@@ -484,6 +484,11 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 			g.t.Fatal(err)
 		}
 	}
+	for _, name := range []string{"kept", "gone"} {
+		if err := api.AddToSet.Do(ctx, socket, "", api.NewSet{Name: name, Members: []string{"10.98.0.5"}}); err != nil {
+			g.t.Fatal(err)
+		}
+	}
 	device := func(name string) string {
 		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
 	}
@@ -501,6 +506,10 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"GET /v1/dns/records/{ref}":          {"kept.test", "", 200},
 		"PATCH /v1/dns/records/{ref}":        {"kept.test", `{"targets":["10.98.0.5"]}`, 200},
 		"DELETE /v1/dns/records/{ref}":       {"gone.test", "", 200},
+		"POST /v1/sets":                      {"", `{"name":"tills","members":["10.98.0.5"]}`, 200},
+		"GET /v1/sets/{ref}":                 {"kept", "", 200},
+		"PATCH /v1/sets/{ref}":               {"kept", `{"members":["10.98.0.5"]}`, 200},
+		"DELETE /v1/sets/{ref}":              {"gone", "", 200},
 		"PATCH /v1/alert-rules/{ref}":        {"cpu", `{"threshold":80}`, 200},
 		"POST /v1/alerts/test":               {"", `{"receiver":"nobody"}`, 404},
 		"POST /v1/receivers":                 {"", `{"name":"log","kind":"syslog","url":"udp://127.0.0.1:9"}`, 200},

@@ -48,6 +48,7 @@ func collections() map[string]collection {
 				"secret":"` + canary + `"}`,
 		},
 		"/rules":    {member: "rules", ref: "id"},
+		"/sets":     {create: `{"name":"tills","members":["10.98.0.5"]}`},
 		"/settings": {},
 		"/silences": {ref: "id", create: `{"seconds":3600}`},
 		"/tokens":   {ref: "id", create: `{}`},

@@ -311,3 +311,38 @@ func TestBrowserEditing(t *testing.T) {
 	s.Eventually(patience, "the gateway stops", g.Process.Ended)
 	g.Kill() // tells the lab that the exit was expected
 }
+
+// TestBrowserSets adds a set, uses it in a list of rules, narrows it, and prepares the file of a plain server.
+func TestBrowserSets(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", "admin")
+	g.CLI("device", "add", "nas")
+
+	p.click("Access rules", "Add set")
+	p.fill("Set name", "tills")
+	p.fill("Members", "10.77.1.48/28, 10.77.2.50")
+	p.click("Add set")
+	p.inspect("Added set:tills.", "10.77.1.48/28, 10.77.2.50")
+
+	p.click("Add rule", "From", "set:tills", "Another source")
+	p.fill("From (2)", "10.77.9.9")
+	p.fill("To", "nas")
+	p.fill("Ports", "443")
+	p.inspect()
+	p.photograph("rule-lists")
+	p.click("Add rule")
+	p.inspect("Added 2 rules.", "In 1 rule")
+	p.photograph("sets")
+
+	p.click("Actions for set:tills", "Edit")
+	p.fill("Members", "10.77.2.50")
+	p.click("Save")
+	p.see("Saved set:tills.")
+	s.Must(!strings.Contains(g.CLI("rule", "set", "list"), "10.77.1.48"), "the edit removes the member")
+
+	p.goTo("backups")
+	p.click("Prepare server file")
+	p.inspect("It has 1 peer,", "need the server at")
+	p.photograph("leave")
+}

@@ -25,6 +25,7 @@ type company struct {
 	defaults model.Defaults
 	rules    []string          // "FROM TO"
 	networks map[string]string // the prefixes of each network; a final "routed" switches masquerading off
+	sets     map[string]string // the members of each set
 	tags     map[string]string // of each device
 	branches map[string]string // the prefix behind a device
 	groups   map[string]string // the group of the person who owns the device of the same name
@@ -56,7 +57,7 @@ func prefixesIn(text string) (all []netip.Prefix) {
 
 // with returns a copy of the company after an edit.
 func (c company) with(edit func(*company)) company {
-	for _, m := range []*map[string]string{&c.networks, &c.tags, &c.branches, &c.groups} {
+	for _, m := range []*map[string]string{&c.networks, &c.sets, &c.tags, &c.branches, &c.groups} {
 		own := map[string]string{}
 		maps.Copy(own, *m)
 		*m = own
@@ -93,7 +94,7 @@ func (c company) devices() (all []*model.DeviceRecord) {
 
 func (c company) ruleState() rules.State {
 	s := rules.State{
-		Rulebook: model.Rulebook{Defaults: c.defaults},
+		Rulebook: model.Rulebook{Defaults: c.defaults, Sets: model.Sets{}},
 		People:   model.People{},
 		Branches: map[model.Key][]netip.Prefix{},
 		Networks: map[string][]netip.Prefix{},
@@ -118,6 +119,9 @@ func (c company) ruleState() rules.State {
 	for _, text := range c.rules {
 		from, to, _ := strings.Cut(text, " ")
 		s.Rules = append(s.Rules, model.Rule{ID: text, From: selector(from), To: selector(to)})
+	}
+	for name, text := range c.sets {
+		s.Sets[name] = prefixesIn(text)
 	}
 	for name, text := range c.networks {
 		s.Networks[name] = prefixesIn(text)

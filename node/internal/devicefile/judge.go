@@ -121,8 +121,10 @@ func (s *State) prepare() {
 	c.devices = union(s.Routes.Ranges.Remaining(s.Routes.Branches), s.Routes.Pool)
 	c.networks = slices.Clone(s.Routes.Offered)
 	for _, r := range s.rules.Rules {
-		if p := r.To.Prefix; p.Bits() > 0 && r.IsActive() && !c.devices.ContainsPrefix(p) {
-			c.networks = append(c.networks, p)
+		for _, p := range s.rules.Sets.Prefixes(r.To) {
+			if p.Bits() > 0 && r.IsActive() && !c.devices.ContainsPrefix(p) {
+				c.networks = append(c.networks, p)
+			}
 		}
 	}
 	slices.SortFunc(c.networks, netip.Prefix.Compare)

@@ -16,7 +16,10 @@ import (
 var (
 	someEnds = []string{
 		"tag:a", "devices", "internet", "network:office", "tag:b", "any", "group:ops", "printer", "gateways", "network:saas",
-		"10.99.0.5", "10.0.0.0/8", "203.0.113.0/24", "10.20.0.0/25", "100.64.0.2/31", "fd09::/64",
+		"10.99.0.5", "10.0.0.0/8", "203.0.113.0/24", "10.20.0.0/25", "100.64.0.2/31", "fd09::/64", "set:x", "set:y",
+	}
+	someSets = []string{
+		"10.99.0.5/32 100.64.0.2/31", "10.20.0.0/25 203.0.113.0/24", "10.0.0.0/8 fd09::/64", "10.99.0.5/32", "100.64.0.3/32",
 	}
 	somePorts    = []string{"", ":tcp/443", ":icmp", ":tcp/400-500,udp/53", ":tcp/444-8443", ":udp", ":tcp/8443"}
 	someNetworks = map[string][]string{
@@ -57,6 +60,8 @@ func editAtRandom(t *rapid.T, c *company, kind string) {
 	case "network":
 		name := pick(t, "network", "office", "saas")
 		c.networks[name] = pick(t, "prefixes", someNetworks[name]...)
+	case "set":
+		c.sets[pick(t, "set", "x", "y")] = pick(t, "members", someSets...)
 	case "remove network":
 		delete(c.networks, pick(t, "network", "office", "saas"))
 	case "tag":
@@ -73,7 +78,7 @@ func editAtRandom(t *rapid.T, c *company, kind string) {
 func randomCompany(t *rapid.T) company {
 	return company{}.with(func(c *company) {
 		c.files = map[string]model.DeviceFile{"carl": fileWithRoutes(pick(t, "routes", someRoutes...))}
-		for _, kind := range []string{"network", "network", "tag", "tag", "tag", "tag", "group", "group", "branch"} {
+		for _, kind := range []string{"network", "network", "tag", "tag", "tag", "tag", "group", "group", "branch", "set", "set", "set"} {
 			editAtRandom(t, c, kind)
 		}
 		for range rapid.IntRange(1, 8).Draw(t, "rules") {
@@ -227,7 +232,7 @@ func (tr trial) check(t *rapid.T, d *model.DeviceRecord, impact Impact) {
 // A warning names a device if and only if the filter stops allowing one of the device's flows.
 func TestLostAccessAgreesWithFilter(t *testing.T) {
 	kinds := rapid.SampledFrom([]string{
-		"remove rule", "tag", "network", "defaults", "remove network", "group", "branch", "revoke", "add rule",
+		"remove rule", "tag", "network", "defaults", "remove network", "group", "branch", "revoke", "add rule", "set",
 	})
 	rapid.Check(t, func(t *rapid.T) {
 		before := randomCompany(t)
@@ -249,7 +254,7 @@ func TestLostAccessAgreesWithFilter(t *testing.T) {
 
 // Leaving out the devices that are not concerned changes no warning.
 func TestConcernedDevicesSuffice(t *testing.T) {
-	kinds := rapid.SampledFrom([]string{"remove rule", "add rule", "group", "tag", "revoke"})
+	kinds := rapid.SampledFrom([]string{"remove rule", "add rule", "group", "tag", "revoke", "set"})
 	narrowed := 0
 	rapid.Check(t, func(t *rapid.T) {
 		before := randomCompany(t)

@@ -53,7 +53,10 @@ func (r *Range) listed() bool { return r != nil && r.Owner.Kind != "" && r.Prefi
 func (r *Range) isAnonymous() bool { return r.Owner.Kind == model.SelectPrefix }
 
 // belongsTo reports whether the subject of an access list includes a range.
-func (r *Range) belongsTo(subject model.Selector) bool {
+func (r *Range) belongsTo(subject model.Selector, sets model.Sets) bool {
+	if subject.Kind == model.SelectSet {
+		return slices.ContainsFunc(sets[subject.Name], func(p netip.Prefix) bool { return model.Covers(p, r.Prefix) })
+	}
 	if subject.Kind == model.SelectPrefix {
 		return r.Prefix == subject.Prefix
 	}
@@ -69,9 +72,11 @@ func (r *Range) belongsTo(subject model.Selector) bool {
 
 // CheckSubject returns an error unless a selector can be the subject of [Compiled.Access].
 func CheckSubject(s model.Selector) error {
-	kinds := []model.SelectorKind{model.SelectDevice, model.SelectNetwork, model.SelectGateways, model.SelectInternet}
+	kinds := []model.SelectorKind{
+		model.SelectDevice, model.SelectNetwork, model.SelectSet, model.SelectGateways, model.SelectInternet,
+	}
 	if len(s.Ports) > 0 || (!s.Prefix.IsSingleIP() && !slices.Contains(kinds, s.Kind)) {
-		return errors.New("it must be one device, network or address, gateways or internet, without ports")
+		return errors.New("it must be one device, network, set or address, gateways or internet, without ports")
 	}
 	return nil
 }
@@ -101,7 +106,7 @@ func (c *Compiled) Access(
 		}
 		return c.accessOf(own, peer, openings)
 	}
-	owned := slices.DeleteFunc(slices.Clone(ranges), func(r *Range) bool { return !r.belongsTo(subject) })
+	owned := slices.DeleteFunc(slices.Clone(ranges), func(r *Range) bool { return !r.belongsTo(subject, c.Sets) })
 	if len(owned) > maxAccessPairs/max(1, len(ranges)) {
 		return nil, ErrTooMuchAccess
 	}
@@ -114,7 +119,7 @@ func (c *Compiled) Access(
 			switch {
 			case len(a.Ports) == 0:
 			case peer.isAnonymous() && peer.parent.listed() && !peer.Local && a.samePorts(between(own, peer.parent)):
-			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) &&
+			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject, c.Sets) &&
 				a.samePorts(between(own.parent, peer)):
 			case len(all) == maxAccess:
 				return nil, ErrTooMuchAccess
@@ -194,10 +199,8 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 		add(unlisted, appendSingles(nil, []netip.Addr{at.Addr()}))
 	}
 	for _, r := range c.Rules {
-		for _, end := range []model.Selector{r.From, r.To} {
-			if end.Kind == model.SelectPrefix && r.IsActive() {
-				add(anonymous, []netip.Prefix{end.Prefix})
-			}
+		if r.IsActive() {
+			add(anonymous, c.namedPrefixes(r))
 		}
 	}
 	for _, to := range c.LoginPolicy.Destinations {
@@ -213,9 +216,7 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 		add(of(model.SelectNetwork, name), prefixes)
 	}
 	add(unlisted, slices.Concat(allPrefixes(c.Reserved), c.Pool, c.unassigned())) // addresses that nothing has
-	if subject.Kind == model.SelectPrefix {
-		add(anonymous, []netip.Prefix{subject.Prefix})
-	}
+	add(anonymous, c.Sets.Prefixes(subject))
 	for _, d := range devices {
 		r := of(model.SelectDevice, d.Name)
 		r.Key = d.Key

@@ -45,13 +45,19 @@ func (c *Compiled) branchTable() *branchTable {
 }
 
 // merged returns the shortest sorted list with the same addresses.
-func merged(prefixes []netip.Prefix) []netip.Prefix {
+func merged(prefixes []netip.Prefix) []netip.Prefix { return setOf(prefixes).Prefixes() }
+
+func setOf(prefixes []netip.Prefix) *netipx.IPSet {
 	var b netipx.IPSetBuilder
 	for _, p := range prefixes {
 		b.AddPrefix(p)
 	}
+	return built(&b)
+}
+
+func built(b *netipx.IPSetBuilder) *netipx.IPSet {
 	set, _ := b.IPSet() // the error only reports invalid prefixes, which are omitted
-	return set.Prefixes()
+	return set
 }
 
 // BranchPrefixes returns the addresses that are routed to branches, sorted. The slice is shared.

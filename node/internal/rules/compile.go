@@ -143,16 +143,19 @@ func (c *Compiled) resolve() filter.Policy {
 			continue
 		}
 		from, to := set(r.From), set(r.To)
+		destinations := c.Sets.Expand(r.To)
 		p.Rules = append(p.Rules, filter.Rule{
 			From:     from,
 			To:       to,
 			Ports:    filterPorts(r.To.Ports),
-			Resolves: c.isInternet(r.To) || c.isNameServer(r.To),
+			Resolves: c.isInternet(r.To) || slices.ContainsFunc(destinations, c.isNameServer),
 		})
 		c.origins = append(c.origins, i)
-		if ports, ok := c.named(r.To); ok {
-			p.Rules = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true})
-			c.origins = append(c.origins, i)
+		for _, end := range destinations {
+			if ports, ok := c.named(end); ok {
+				p.Rules = append(p.Rules, filter.Rule{From: from, To: set(end), Ports: ports, Names: true})
+				c.origins = append(c.origins, i)
+			}
 		}
 	}
 	if len(c.LoginPolicy.Requirements) > 0 {

@@ -19,7 +19,7 @@ func (c *Compiled) Concerned(next State, addedOrRevoked map[model.Key]bool) (key
 		s.Rules, s.Records, s.People = nil, nil, nil
 		return s
 	}
-	if !same(rest(c.State), rest(next)) || c.MayMoveNames(next) {
+	if !same(rest(c.State), rest(next)) || c.MayMoveNames(next) { // also if a set differs
 		return nil, true
 	}
 
@@ -56,7 +56,9 @@ func (c *Compiled) Concerned(next State, addedOrRevoked map[model.Key]bool) (key
 	}
 	for _, r := range changedRules(c.Rules, next.Rules) {
 		x.addEnds(r)
-		x.addSharers(r.To)
+		for _, to := range c.Sets.Expand(r.To) {
+			x.addSharers(to)
+		}
 	}
 	if x.all {
 		return nil, true
@@ -125,8 +127,10 @@ func (x *concern) addEnds(r model.Rule) {
 		switch end.Kind {
 		case model.SelectDevices, model.SelectAny:
 			x.all = true
-		case model.SelectPrefix:
-			x.addPrefix(end.Prefix)
+		case model.SelectPrefix, model.SelectSet:
+			for _, p := range c.Sets.Prefixes(end) {
+				x.addPrefix(p)
+			}
 		default:
 			for _, a := range c.attributesOf(end, c.selected) {
 				x.addDevicesWith(a)

@@ -83,6 +83,8 @@ func MissingEnd(c *Compiled, end model.Selector) string {
 		return ""
 	case end.Kind == model.SelectTag:
 		return "no device has the tag " + end.Name
+	case end.Kind == model.SelectSet:
+		return "the set " + end.Name + " has no members"
 	case end.Kind == model.SelectGroup:
 		return "no known person is in the group " + end.Name
 	case end.Kind == model.SelectUser && strings.Contains(end.Name, "/"): // in a directory

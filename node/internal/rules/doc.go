@@ -9,8 +9,10 @@
 //   - rules.go: [Compiled] tests flows and expectations, and says what a rule adds
 //   - login.go, names.go, access.go: which devices are locked, and what a device can reach
 //   - profile.go, peers.go, losses.go: which devices are alike, and which flows a change takes from them
+//   - sets.go: named sets of addresses
 //   - ends.go, people.go: parsing the source and destination of a rule
 //   - plan.go: turning an administrator's input into a change of the store
+//   - nftables.go: the rules for a plain WireGuard server
 //   - describe.go: rules and verdicts in words
 //   - privileges.go: which devices a role may write, given what the rules name
 //

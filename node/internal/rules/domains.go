@@ -21,12 +21,10 @@ func (c *Compiled) MayEnter(from netip.Addr, n model.Network) bool {
 func (c *Compiled) AnyMayEnter(hosts []netip.Prefix, n model.Network) bool {
 	for _, p := range hosts {
 		for i := range c.Rules {
-			from := c.Rules[i].From.Prefix
-			if !from.Overlaps(p) {
-				continue
-			}
-			if c.MayEnter(slices.MaxFunc([]netip.Addr{p.Addr(), from.Addr()}, netip.Addr.Compare), n) {
-				return true
+			for _, from := range c.Sets.Prefixes(c.Rules[i].From) {
+				if from.Overlaps(p) && c.MayEnter(slices.MaxFunc([]netip.Addr{p.Addr(), from.Addr()}, netip.Addr.Compare), n) {
+					return true
+				}
 			}
 		}
 	}
@@ -62,8 +60,10 @@ func (c *Compiled) addressesOfName(name string) []netip.Addr {
 	}
 	all := []netip.Addr{n.DomainPrefix().Addr()}
 	for i := range c.Rules {
-		if a := c.Rules[i].To.Prefix.Addr(); n.DomainPrefix().Contains(a) && !slices.Contains(all, a) {
-			all = append(all, a)
+		for _, to := range c.Sets.Prefixes(c.Rules[i].To) {
+			if a := to.Addr(); n.DomainPrefix().Contains(a) && !slices.Contains(all, a) {
+				all = append(all, a)
+			}
 		}
 	}
 	return all
@@ -73,15 +73,16 @@ func (c *Compiled) addressesOfName(name string) []netip.Addr {
 // A router that may resolve all names gets the real addresses, which its other hosts may need.
 func (c *Compiled) forwarderProblem(r model.Rule) string {
 	i := slices.IndexFunc(c.Domains.Networks(), func(n model.Network) bool { return n.Name == r.To.Name })
-	if r.From.Kind != model.SelectPrefix || r.To.Kind != model.SelectNetwork || i < 0 {
+	if r.To.Kind != model.SelectNetwork || i < 0 {
 		return ""
 	}
 	n := c.Domains.Networks()[i]
 	getsRealAddresses := func(router netip.Addr) bool {
 		return router.Is4() && !c.MayEnter(router, n) && c.MayResolve(router, nil)
 	}
+	hosts := setOf(c.Sets.Prefixes(r.From))
 	for key, networks := range c.Branches {
-		if slices.ContainsFunc(networks, r.From.Prefix.Overlaps) && slices.ContainsFunc(c.Routers[key], getsRealAddresses) {
+		if slices.ContainsFunc(networks, hosts.OverlapsPrefix) && slices.ContainsFunc(c.Routers[key], getsRealAddresses) {
 			return "no effect on hosts that ask their router, which gets the real addresses for its other hosts; " +
 				"give these hosts the gateways' address in the tunnel as their resolver"
 		}

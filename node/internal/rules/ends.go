@@ -31,9 +31,11 @@ type Ends struct {
 func (e *Ends) Parse(which, text string) (model.Selector, error) {
 	end, err := model.ParseSelector(text)
 	if err != nil {
-		hint := "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		hint := "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, set:NAME, an address, a prefix, devices, gateways, internet or any"
 		if _, ok := errors.AsType[model.PortsError](err); ok {
 			hint = "correct the ports"
+		} else if strings.Contains(text, ",") {
+			hint = "give each source and each destination by itself: only ports are separated by commas"
 		}
 		return end, fault.Errorf(fault.Invalid, hint, "%s %.80q: %v", which, text, err)
 	}
@@ -70,7 +72,7 @@ func (e *Ends) ofRule(fromText, toText string) (from, to model.Selector, err err
 }
 
 // barePort matches a destination that has a port but no protocol and cannot be an IPv6 address.
-var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|domain:|network:|tag:)?[^:]+):(\d+)$`)
+var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|domain:|network:|set:|tag:)?[^:]+):(\d+)$`)
 
 // OfFlow parses the source and destination of a test or an expectation. A port without a protocol means TCP.
 func (e *Ends) OfFlow(fromText, toText string) (from, to model.Selector, err error) {
@@ -108,7 +110,7 @@ func (p *Plan) ofExpectation(fromText, toText string) (from, to model.Selector, 
 	return from, to, nil
 }
 
-// CheckExists refuses a tag, group or network that does not exist. orForce is appended to the hint for a tag or group.
+// CheckExists refuses a tag, group, network or set that does not exist. orForce is appended to the hint for a tag or group.
 func (e *Ends) CheckExists(end model.Selector, orForce string) error {
 	switch {
 	case e.Compiled.Exists(end):
@@ -122,6 +124,10 @@ func (e *Ends) CheckExists(end model.Selector, orForce string) error {
 		names := slices.Sorted(maps.Keys(e.Compiled.Networks))
 		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"),
 			"no network is called %q", end.Name)
+	case end.Kind == model.SelectSet:
+		names := slices.Sorted(maps.Keys(e.Compiled.Sets))
+		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh rule set list` lists them"),
+			"no set with members is called %q", end.Name)
 	}
 	return nil
 }

@@ -134,24 +134,27 @@ func (c *Comparison) findSuccessors() {
 // matchesOf returns the rules of one version that match an address.
 func (c *Comparison) matchesOf(rules *Compiled, a netip.Addr) *matches {
 	key := filterClass{rules, rules.filter.ClassOf(a)}
-	if m := c.matches[key]; m != nil {
-		return m
+	if c.matches[key] == nil {
+		c.matches[key] = rules.matchesOf(a)
 	}
+	return c.matches[key]
+}
+
+func (c *Compiled) matchesOf(a netip.Addr) *matches {
 	host := netip.PrefixFrom(a, a.BitLen())
-	party := rules.filter.PartyOfNetwork(host)
-	if rules.IsDevice(a) {
-		party = rules.filter.PartyOf(host)
+	party := c.filter.PartyOfNetwork(host)
+	if c.IsDevice(a) {
+		party = c.filter.PartyOf(host)
 	}
 	m := new(matches)
 	for end, indices := range []iter.Seq[int]{party.RulesFrom(), party.RulesTo()} {
 		for i := range indices {
-			if i < len(rules.origins) { // the further rules stand for exemptions from the login
-				m[end] = append(m[end], rules.origins[i])
+			if i < len(c.origins) { // the further rules stand for exemptions from the login
+				m[end] = append(m[end], c.origins[i])
 			}
 		}
 		m[end] = slices.Compact(m[end])
 	}
-	c.matches[key] = m
 	return m
 }
 
@@ -409,6 +412,10 @@ func (c *Comparison) explainRule(l Loss, i int, p *peer, stays bool) Loss {
 	to := c.before.Text(r.To)
 	rule := "the rule from " + from + " to " + to
 	_, networkExists := c.after.Networks[p.place.network]
+	isSet := r.To.Kind == model.SelectSet // no network takes addresses out of a set
+	if l.Inbound {
+		isSet = r.From.Kind == model.SelectSet
+	}
 	switch {
 	case p.gone:
 		l.Cause = goneCause
@@ -417,7 +424,7 @@ func (c *Comparison) explainRule(l Loss, i int, p *peer, stays bool) Loss {
 		l.Remedies = []string{ruleFlags(from, to) + expiryFlag(r)}
 	case !stays:
 		l.Cause = rule + " no longer selects the device"
-	case !networkExists || c.hasLeft(p):
+	case !networkExists || c.hasLeft(p) || isSet:
 		l.Cause = rule + " no longer selects all these addresses"
 	default:
 		l.Moved = true

@@ -60,7 +60,7 @@ func (s State) isInternet(to model.Selector) bool {
 	case model.SelectNetwork:
 		return slices.ContainsFunc(s.Networks[to.Name], model.IsDefaultRoute)
 	default:
-		return to.Kind == model.SelectPrefix && model.IsDefaultRoute(to.Prefix)
+		return slices.ContainsFunc(s.Sets.Prefixes(to), model.IsDefaultRoute)
 	}
 }
 
@@ -105,6 +105,6 @@ func selectsOnlyDevices(s model.Selector) bool {
 }
 
 func (c *Compiled) maySelectDevices(s model.Selector) bool {
-	inPool := s.Kind == model.SelectPrefix && slices.ContainsFunc(c.Pool, s.Prefix.Overlaps)
-	return selectsOnlyDevices(s) || s.Kind == model.SelectAny || inPool
+	inPool := func(p netip.Prefix) bool { return slices.ContainsFunc(c.Pool, p.Overlaps) }
+	return selectsOnlyDevices(s) || s.Kind == model.SelectAny || slices.ContainsFunc(c.Sets.Prefixes(s), inPool)
 }

@@ -243,7 +243,7 @@ func placesOf(before, after *Compiled) func(netip.Addr) place {
 func (s State) prefixes() []netip.Prefix {
 	public, private, special := filter.WellKnownPrefixes()
 	all := slices.Concat(everywhere, public, private, special, s.Pool, s.Outside, s.Links, s.Synthetic,
-		allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
+		allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved), allPrefixes(s.Sets))
 	for _, r := range s.Rules {
 		for _, end := range []model.Selector{r.From, r.To} {
 			if end.Kind == model.SelectPrefix {

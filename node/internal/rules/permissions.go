@@ -106,16 +106,24 @@ func (c *Compiled) pagePorts() string {
 }
 
 // Of yields the permissions of a device and of the networks behind it: the rules, oldest first, and then the defaults.
-// A standby router has the permissions of its branch's networks. The values are shared.
+// A standby router has the permissions of its branch's networks. A set is replaced by its members; of a source, only by
+// those that the device has. The values are shared.
 func (p *Permissions) Of(d *model.Device) iter.Seq[*Permission] {
 	return func(yield func(*Permission) bool) {
-		var last *Permission // one rule can be two adjacent rules of the filter
+		own := p.c.prefixesOf(d)
+		isOwn := func(from model.Selector) bool { return slices.ContainsFunc(own, from.Prefix.Overlaps) }
+		var last *Permission // one rule can be several adjacent rules of the filter
 		for i := range p.c.partyOf(d).RulesFrom() {
 			next := p.byRule[p.c.origins[i]]
-			if next != nil && next != last && !yield(next) {
-				return
+			if next == nil || next == last {
+				continue
 			}
 			last = next
+			for member := range p.c.expand(next, isOwn, func(model.Selector) bool { return true }) {
+				if !yield(member) {
+					return
+				}
+			}
 		}
 		for _, next := range p.common {
 			if !yield(next) {
@@ -128,18 +136,49 @@ func (p *Permissions) Of(d *model.Device) iter.Seq[*Permission] {
 	}
 }
 
+// expand yields a permission for each pair of members of the sets that its rule names. The functions choose the members.
+func (c *Compiled) expand(p *Permission, isSource, isDestination func(model.Selector) bool) iter.Seq[*Permission] {
+	return func(yield func(*Permission) bool) {
+		if p.Rule.From.Kind != model.SelectSet && p.Rule.To.Kind != model.SelectSet {
+			yield(p)
+			return
+		}
+		destinations := slices.DeleteFunc(c.Sets.Expand(p.Rule.To), func(to model.Selector) bool { return !isDestination(to) })
+		for _, from := range c.Sets.Expand(p.Rule.From) {
+			if p.Rule.From.Kind == model.SelectSet && !isSource(from) {
+				continue
+			}
+			for _, to := range destinations {
+				to.Ports = nil
+				member := *p
+				member.Source = c.Text(from)
+				member.Destination = c.Text(to)
+				if !yield(&member) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // OfOtherHosts returns the permissions by which hosts that are not devices may open flows to devices.
 func (p *Permissions) OfOtherHosts() []*Permission {
 	c := p.c
+	isOther := func(from model.Selector) bool {
+		_, others := c.sides(from)
+		return others
+	}
+	isDevice := func(to model.Selector) bool {
+		devices, _ := c.sides(to)
+		return devices
+	}
 	var all []*Permission
 	for _, next := range p.byRule {
 		if next == nil || !c.Exists(next.Rule.From) {
 			continue
 		}
-		_, fromOthers := c.sides(next.Rule.From)
-		toDevices, _ := c.sides(next.Rule.To)
-		if fromOthers && toDevices {
-			all = append(all, next)
+		if isOther(next.Rule.From) && isDevice(next.Rule.To) {
+			all = slices.AppendSeq(all, c.expand(next, isOther, isDevice))
 		}
 	}
 	var sources []string

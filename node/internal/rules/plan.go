@@ -15,7 +15,7 @@ import (
 // Plan converts an administrator's rule input to a store change.
 type Plan struct {
 	*Ends
-	AnyTag, AnyNetwork bool // accept tags and groups, or networks, that do not exist
+	AnyTag, AnyNetwork bool // accept tags and groups, or networks and sets, that do not exist
 	Trust              NameTrust
 	Operators          *OperatorChoices // nil: the administrator accepts them
 	Now                time.Time        // see [cluster.Store.LatestNow]
@@ -28,8 +28,11 @@ func (p *Plan) AddChange(want api.RuleChange) error {
 	if err := p.SetDefaults(want.Defaults); err != nil {
 		return err
 	}
+	want, err := want.Expanded()
+	if err != nil {
+		return err
+	}
 	if want.Replace != "" {
-		var err error
 		if want, err = p.expandReplace(want); err != nil {
 			return err
 		}
@@ -152,7 +155,7 @@ func (p *Plan) Add(rules []api.NewRule) error {
 		}
 		for _, end := range []model.Selector{from, to} {
 			if ((end.Kind == model.SelectTag || end.Kind == model.SelectGroup) && !p.AnyTag) ||
-				(end.Kind == model.SelectNetwork && !p.AnyNetwork) {
+				((end.Kind == model.SelectNetwork || end.Kind == model.SelectSet) && !p.AnyNetwork) {
 				if err := p.CheckExists(end, ", or add --force"); err != nil {
 					return err
 				}
@@ -230,7 +233,7 @@ func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 func (p *Plan) CheckLimits() error {
 	switch was, is := p.Compiled.Rulebook, p.Compiled.With(p.Change); {
 	case len(is.Rules) > max(model.MaxRules, len(was.Rules)):
-		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists",
+		return fault.Errorf(fault.Invalid, "combine rules by using tags, sets and port lists",
 			"a cluster has at most %d rules", model.MaxRules)
 	case len(is.Expectations) > max(model.MaxExpectations, len(was.Expectations)):
 		return fault.Errorf(fault.Invalid, "use a tag to cover several devices",
@@ -259,12 +262,11 @@ func CheckBreaches(before, after *Compiled) error {
 		"%s", BreachText(after, "would break", broken))
 }
 
-// CheckUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not
-// checked, because they cannot refer to networks.
-func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
-	for _, name := range networks {
+// CheckUnnamed returns an error if a rule refers to any of the networks or sets that are to be removed.
+func CheckUnnamed(c *Compiled, rules []model.Rule, kind model.SelectorKind, removed ...string) error {
+	for _, name := range removed {
 		var naming []string
-		names := func(end model.Selector) bool { return end.Kind == model.SelectNetwork && end.Name == name }
+		names := func(end model.Selector) bool { return end.Kind == kind && end.Name == name }
 		for _, r := range rules {
 			if !r.Expired && (names(r.From) || names(r.To)) {
 				naming = append(naming, Text(c, r))
@@ -272,7 +274,7 @@ func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
 		}
 		if len(naming) > 0 {
 			return fault.Errorf(fault.Invalid, "remove them first, or add --force: they then match nothing",
-				"network %q is used by %s", name, api.NameFew(naming))
+				"%s %q is used by %s", kind, name, api.NameFew(naming))
 		}
 	}
 	return nil

@@ -336,8 +336,8 @@ func (s State) set(end model.Selector, x selection) (set filter.Set) {
 	case model.SelectDevice, model.SelectTag, model.SelectUser, model.SelectGroup:
 	case model.SelectNetwork:
 		set = s.networkSet(s.Networks[end.Name], x)
-	case model.SelectPrefix:
-		set.Prefixes = []netip.Prefix{end.Prefix}
+	case model.SelectPrefix, model.SelectSet:
+		set.Prefixes = slices.Clone(s.Sets.Prefixes(end))
 	case model.SelectDevices:
 		set.Devices = true
 	case model.SelectGateways:

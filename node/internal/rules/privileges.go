@@ -120,7 +120,7 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 	case p.Named.targets[d.RuleIDOrNew()]:
 		reason = "a DNS record refers to the device"
 	case address >= 0:
-		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule or a DNS record", d.Addresses[address])
+		reason = fmt.Sprintf("it may not use the address %s, which is used in a rule, a set or a DNS record", d.Addresses[address])
 	case reason == "":
 		return nil
 	}

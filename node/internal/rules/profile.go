@@ -34,7 +34,8 @@ func (s State) Profiler() *Profiler {
 	p := &Profiler{named: map[string]bool{}}
 	var ends []model.Selector
 	for _, r := range s.Rules {
-		ends = append(ends, r.From, r.To)
+		ends = append(ends, s.Sets.Expand(r.From)...)
+		ends = append(ends, s.Sets.Expand(r.To)...)
 	}
 	for _, r := range s.LoginPolicy.Requirements {
 		ends = append(ends, r.Devices)
@@ -179,13 +180,15 @@ func (c *Compiled) WithNewDevice(d model.Device) (*Compiled, model.Device) {
 	return c, d
 }
 
-// partyOf returns the addresses for which a device carries packets. A standby may have to carry those of its branch.
-func (c *Compiled) partyOf(d *model.Device) filter.Party {
+func (c *Compiled) partyOf(d *model.Device) filter.Party { return c.filter.PartyOf(c.prefixesOf(d)...) }
+
+// prefixesOf returns the addresses for which a device carries packets. A standby may have to carry those of its branch.
+func (c *Compiled) prefixesOf(d *model.Device) []netip.Prefix {
 	networks := slices.Clone(c.Branches[d.Key])
 	if d.IsStandby() {
 		networks = model.BranchPrefixesOf(d.Networks)
 	}
-	return c.filter.PartyOf(appendSingles(networks, d.Addresses)...)
+	return appendSingles(networks, d.Addresses)
 }
 
 // AcceptsConnections reports whether a rule, a routed network, or a default that an administrator has set lets others
@@ -214,8 +217,10 @@ func (c *Compiled) ReachesNothing(d *model.Device) bool {
 		return false
 	}
 	for i := range c.partyOf(d).RulesFrom() {
-		if c.leadsSomewhere(c.Rules[c.origins[i]].To, d) {
-			return false
+		for _, to := range c.Sets.Expand(c.Rules[c.origins[i]].To) {
+			if c.leadsSomewhere(to, d) {
+				return false
+			}
 		}
 	}
 	return true

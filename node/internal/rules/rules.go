@@ -11,7 +11,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// Exists reports whether the device, tag, person, group or network that a selector names exists.
+// Exists reports whether the device, tag, person, group, network or set that a selector names exists.
 func (c *Compiled) Exists(s model.Selector) bool {
 	switch s.Kind {
 	case model.SelectDevice, model.SelectTag:
@@ -25,6 +25,8 @@ func (c *Compiled) Exists(s model.Selector) bool {
 	case model.SelectNetwork:
 		_, ok := c.Networks[s.Name]
 		return ok
+	case model.SelectSet:
+		return len(c.Sets[s.Name]) > 0
 	default:
 		return true
 	}
@@ -66,13 +68,15 @@ type Outcome struct {
 
 // CheckFlow returns an error unless the source and destination of a test or expectation describe a finite set of flows.
 func CheckFlow(from, to model.Selector) error {
-	single := func(s model.Selector) bool { return s.Kind == model.SelectDevice || s.Prefix.IsSingleIP() }
+	single := func(s model.Selector) bool {
+		return s.Kind == model.SelectDevice || s.Kind == model.SelectSet || s.Prefix.IsSingleIP()
+	}
 	switch {
 	case !single(from) && from.Kind != model.SelectTag &&
 		from.Kind != model.SelectUser && from.Kind != model.SelectGroup:
-		return errors.New("the source must be a device, a tag, a user, a group or one address")
+		return errors.New("the source must be a device, a tag, a user, a group, a set or one address")
 	case !single(to) && to.Kind != model.SelectDomain:
-		return errors.New("the destination must be a device, one address or a name of a domain network")
+		return errors.New("the destination must be a device, a set, one address or a name of a domain network")
 	case len(to.Ports) != 1 || (to.Ports[0].Protocol != "icmp" && to.Ports[0].First != to.Ports[0].Last):
 		return errors.New("the destination needs one port, or icmp")
 	case to.Kind == model.SelectDomain && to.Ports[0].Protocol == "icmp":
@@ -132,10 +136,13 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 }
 
 // Addresses returns the address of a selector for one address, the own addresses of the selected devices, or the
-// addresses that stand for a host name.
+// addresses that stand for a set or a host name.
 func (c *Compiled) Addresses(s model.Selector) (all []netip.Addr) {
 	if s.Kind == model.SelectPrefix {
 		return []netip.Addr{s.Prefix.Addr()}
+	}
+	if s.Kind == model.SelectSet {
+		return c.addressesOfSet(s.Name)
 	}
 	if s.Kind == model.SelectDomain {
 		return c.addressesOfName(s.Name)
@@ -237,31 +244,38 @@ const (
 func (c *Compiled) Effect(r model.Rule) Effect {
 	fromDevices, fromOthers := c.sides(r.From)
 	toDevices, toOthers := c.sides(r.To)
-	_, names := c.named(r.To)
+	names := slices.ContainsFunc(c.Sets.Expand(r.To), c.mustBeNamed)
+	isUnrouted := func(from model.Selector) bool {
+		_, others := c.sides(from)
+		return others && !c.isRouted(from)
+	}
 	switch {
 	case !fromDevices && !toDevices:
 		return NeverAsked
 	case names, fromDevices && toDevices && c.Devices == model.Deny,
 		((fromDevices && toOthers) || (fromOthers && toDevices)) && c.Defaults.Networks == model.Deny,
-		fromOthers && toDevices && !c.Unset() && !c.isRouted(r.From):
+		fromOthers && toDevices && !c.Unset() && slices.ContainsFunc(c.Sets.Expand(r.From), isUnrouted):
 		return Opens
 	}
 	return AllowedAnyway
 }
 
+// mustBeNamed reports whether a destination opens what is normally closed; see State.named.
+func (c *Compiled) mustBeNamed(to model.Selector) bool {
+	_, ok := c.named(to)
+	return ok
+}
+
 // allowedByDefaults reports which of the defaults allow any of a rule's flows.
 func (c *Compiled) allowedByDefaults(r model.Rule) (devices, networks bool) {
 	fromDevices, fromOthers := c.sides(r.From)
-	toDevices, toOthers := c.sides(r.To)
-	if _, names := c.named(r.To); names { // no default opens what a rule must name
-		return false, false
-	}
+	toDevices, toOthers := c.sides(slices.DeleteFunc(c.Sets.Expand(r.To), c.mustBeNamed)...) // no default opens those
 	devices = fromDevices && toDevices && c.Devices != model.Deny
 	if c.Defaults.Networks == model.Deny {
 		return devices, false
 	}
 	outbound := fromDevices && toOthers
-	inbound := fromOthers && toDevices && (c.Unset() || c.overlapsRouted(r.From))
+	inbound := fromOthers && toDevices && (c.Unset() || slices.ContainsFunc(c.Sets.Expand(r.From), c.overlapsRouted))
 	return devices, outbound || inbound
 }
 
@@ -290,9 +304,20 @@ func (c *Compiled) isRouted(s model.Selector) bool {
 	})
 }
 
-// sides reports whether a selector may match device addresses, and whether it may match other addresses.
-func (c *Compiled) sides(s model.Selector) (devices, others bool) {
+// sides reports whether any of the selectors may match device addresses, and whether any may match other addresses.
+func (c *Compiled) sides(selectors ...model.Selector) (devices, others bool) {
+	for _, s := range selectors {
+		d, o := c.sidesOf(s)
+		devices = devices || d
+		others = others || o
+	}
+	return devices, others
+}
+
+func (c *Compiled) sidesOf(s model.Selector) (devices, others bool) {
 	switch s.Kind {
+	case model.SelectSet:
+		return c.sides(c.Sets.Expand(s)...)
 	case model.SelectDevice, model.SelectTag, model.SelectUser, model.SelectGroup, model.SelectDevices:
 		return true, false
 	case model.SelectAny:

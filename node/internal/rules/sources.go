@@ -26,7 +26,7 @@ func (s *staleRules) note(ref cluster.Ref) bool {
 		if key, err := model.ParseKey(ref.ID); err == nil {
 			s.noteDevice(key)
 		}
-	case model.KindRule, model.KindExpectation:
+	case model.KindRule, model.KindExpectation, model.KindSet:
 		s.rulebook = true
 	case "setting":
 		s.rulebook = true

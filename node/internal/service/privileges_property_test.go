@@ -102,7 +102,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	}
 	must(w.s.Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin", "own-devices": "10"}))
 	must(w.s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
-	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula"}
+	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula", "set:chosen"}
 	if withGroup {
 		sources = append(sources, "group:annas")
 	}
@@ -121,7 +121,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 }
 
 // privilegedDevices are the names of the original devices that an operator could not have made.
-var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "standby", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address"}
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "standby", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address", "in-set", "in-unused-set"}
 
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
@@ -138,6 +138,9 @@ func (w *rightsWorld) reset() {
 	addressed.Addresses = []string{"100.64.9.9"}
 	published := device("published-address")
 	published.Addresses = []string{"100.64.9.11"}
+	inSet, inUnusedSet := device("in-set"), device("in-unused-set")
+	inSet.Addresses = []string{"100.64.9.12"}
+	inUnusedSet.Addresses = []string{"100.64.9.14"}
 	branch := device("branch")
 	branch.Networks = branchNetwork("10.20.0.0/16")
 	standby := device("standby", "standby-for", "branch", "probe", "10.20.0.1")
@@ -145,6 +148,8 @@ func (w *rightsWorld) reset() {
 	stopped.Enabled = new(false)
 	devices := []api.ConfigDevice{
 		addressed,
+		inSet,
+		inUnusedSet,
 		branch,
 		standby,
 		stopped,
@@ -161,9 +166,10 @@ func (w *rightsWorld) reset() {
 		device("olgas", "tags", "laptop", "owner", w.owners["olga"]),
 		device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
 	}
+	sets := []api.NewSet{{Name: "chosen", Members: []string{"100.64.9.12/31"}}, {Name: "unused", Members: []string{"100.64.9.14"}}}
 	records := []api.NewDNSRecord{{Name: "wiki.test", Targets: []string{"published", "100.64.9.11"}}}
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
-	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules, DNSRecords: records}} {
+	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Sets: sets, Rules: rules, DNSRecords: records}} {
 		c.AllDevices = true
 		must(w.s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
@@ -201,7 +207,7 @@ func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
 		"untag":         tags,
 		"owner":         append(slices.Sorted(maps.Values(w.owners)), ""),
 		"expires":       {"", "2040-01-01T00:00:00Z"},
-		"addresses":     {"100.64.9.9", "100.64.9.10", "100.64.9.11"},
+		"addresses":     {"100.64.9.9", "100.64.9.10", "100.64.9.11", "100.64.9.12", "100.64.9.13"},
 		"note":          {"a note"},
 		"dns":           {"203.0.113.53"},
 		"endpoint":      {"203.0.113.1:1"},

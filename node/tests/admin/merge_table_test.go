@@ -241,6 +241,7 @@ func ruleSubject() subject {
 	}
 	return subject{"rule", 1000, setUp, []edit{
 		changes(change, "", `{"force":true,"add":[{`+rule+`,"note":"$side"}]}`),
+		changes(change, "", `{"force":true,"add_lists":[{"from":["tag:$name"],"to":["internet"],"note":"list of $side"}]}`),
 		restricts(change, "", `{"disable":["$rule"]}`, keeps("Disabled")),
 		restricts(change, "", `{"remove":["$rule"]}`, removal),
 		lifts(change, "", `{"enable":["$rule"]}`),
@@ -348,6 +349,9 @@ var withoutEdits = map[string][]*api.Operation{
 		api.CreateOwnEnrolKey.Operation, api.AddDNSRecord.Operation, api.RemoveDNSRecord.Operation, api.LogOutPerson.Operation,
 	},
 	"it adds and removes elements of a set, as AddDNSRecord and RemoveDNSRecord do": {api.ChangeDNSRecord.Operation},
+	"it adds and removes members of a set; package cluster tests their merge": {
+		api.AddToSet.Operation, api.ChangeSet.Operation, api.RemoveSet.Operation,
+	},
 	"it replaces a secret, of which the later write wins": {
 		api.SetPassword.Operation, api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewRecoveryCodes.Operation,
 		api.RenewOwnRecoveryCodes.Operation,

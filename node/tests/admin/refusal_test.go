@@ -74,6 +74,8 @@ func requestsInTwoParts() []twoParts {
 		{api.ChangeRules.Operation, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
 		{api.AddDNSRecord.Operation, "", `{"name":"wiki.test","targets":["one"]}`, `{"targets":["one","nobody"]}`, ""},
 		{api.ChangeDNSRecord.Operation, "wiki.test", `{"targets":["10.99.0.5"]}`, `{"targets":["10.99.0.6","nobody"]}`, ""},
+		{api.AddToSet.Operation, "", `{"name":"tills","members":["10.99.0.5"]}`, `{"members":["10.99.0.6","one"]}`, ""},
+		{api.ChangeSet.Operation, "tills", `{"members":["10.99.0.7"]}`, `{"members":["10.99.0.8","10.99.0.1/24"]}`, ""},
 		{api.RequireLogin.Operation, "", `{"devices":"tag:kiosk","lifetime":3600,"force":true}`, `{"lifetime":1}`, ""},
 		{api.ChangeSettings.Operation, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
 		{api.ChangeGateway.Operation, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},

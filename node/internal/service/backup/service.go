@@ -1,4 +1,5 @@
-// Package backup writes backups, and restores a backup or some of its objects into a running cluster.
+// Package backup writes backups, and restores a backup or some of its objects into a running cluster. It also
+// writes the file of a plain WireGuard server.
 package backup
 
 import (
@@ -54,6 +55,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, _ api.None, w io.Writer) error {
 		return s.Backup(ctx, w)
 	})
+	rpc.Serve(r, api.ExportServer, request.NoInput(s.ExportServer))
 	rpc.Serve(r, api.Restore, request.ByInput(s.Restore))
 	rpc.Serve(r, api.RestoreObjects, request.ByInput(s.RestoreObjects))
 	rpc.ServeDownload(r, api.EncryptedBackup, s.EncryptedBackup)

@@ -37,6 +37,9 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	if out.DNSRecords, err = s.configRecords(ctx); err != nil {
 		return out, err
 	}
+	if out.Sets, err = s.configSets(ctx); err != nil {
+		return out, err
+	}
 	out.Rules, err = s.configRules()
 	out.Devices = s.configDevices(api.ConfigQuery{Secrets: secrets})
 	return out, err
@@ -128,7 +131,7 @@ func (s *Service) askGateways(ctx context.Context, a *configRequest) (settings.P
 func (s *Service) commit(ctx context.Context, a *configRequest) (changes []api.ConfigChange, err error) {
 	sections := []func(context.Context, cluster.Writer, *configRequest) error{
 		s.writeUsers, s.writeNetworksAndSettings, s.writeReceivers, s.writeEnrolKeys,
-		s.writeDevices, s.followOwners, s.writeRules, s.writeRecords,
+		s.writeDevices, s.followOwners, s.writeSets, s.writeRules, s.writeRecords,
 	}
 	write := func(w cluster.Writer) (err error) {
 		if err := s.store.RenewMarks(a.marks); err != nil { // the request may have waited for the lock

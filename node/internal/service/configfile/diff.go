@@ -15,7 +15,7 @@ import (
 
 // sectionOrder lists the beginnings of the objects in a diff, in their order. Any other object follows them.
 var sectionOrder = []string{
-	"setting", "network", "device", "user", "defaults", "rule", "expectation", "DNS", "receiver", "enrol",
+	"setting", "network", "device", "user", "set", "defaults", "rule", "expectation", "DNS", "receiver", "enrol",
 }
 
 // differ words the changes of an outcome. The audit log has IDs where a document has names, and keeps receivers, DNS
@@ -24,6 +24,7 @@ type differ struct {
 	before, after *cluster.State
 	compiled      *rules.Compiled       // before the change
 	rules         map[string]model.Rule // by ID, as they are after the change, or else before it
+	sets          model.Sets            // after the change
 	names         map[string]string     // of gateways and branches, by ID
 	forViewer     bool
 
@@ -51,6 +52,7 @@ func (s *Service) diff(w cluster.Writer, a *configRequest) ([]api.ConfigChange, 
 	if err != nil {
 		return nil, err
 	}
+	d.sets = book.Sets
 	for _, r := range slices.Concat(d.compiled.Rules, d.compiled.Expectations, book.Rules, book.Expectations) {
 		d.rules[r.ID] = r
 	}
@@ -85,6 +87,9 @@ func (d *differ) add(c cluster.ObjectChange) {
 		return
 	case model.KindRule, model.KindExpectation:
 		d.addRule(c)
+		return
+	case model.KindSet:
+		d.addSet(c)
 		return
 	case "device", "user", cluster.KindNetwork, string(cluster.GrantEnrolKey):
 	default:

@@ -36,6 +36,7 @@ type configRequest struct {
 	staleNames      map[string]model.Key // the devices of the stale entries that cannot rename them, by the entry's name
 	groups          []string             // of the document's users, also of those that are skipped
 	removedNetworks []string
+	removedSets     []string
 	addsEnrolKeys   bool
 }
 

@@ -68,7 +68,11 @@ func (s *Service) writeRules(ctx context.Context, w cluster.Writer, a *configReq
 		return err
 	}
 	if !a.Force && !a.DryRun {
-		if err := rules.CheckUnnamed(c, c.With(p.Change).Rules, a.removedNetworks...); err != nil {
+		after := c.With(p.Change)
+		if err := rules.CheckUnnamed(c, after.Rules, model.SelectNetwork, a.removedNetworks...); err != nil {
+			return err
+		}
+		if err := rules.CheckUnnamed(c, slices.Concat(after.Rules, after.Expectations), model.SelectSet, a.removedSets...); err != nil {
 			return err
 		}
 	}
@@ -118,6 +122,7 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 	planned := p.Change.Put
 	p.Change.Put = nil
 	var ids []string
+	index := map[string]int{}  // in p.Change.Put, by ID
 	for i, w := range listed { // p.Add has put one rule for each
 		r, ok := a.keepPeople(planned[i], w, namesakes, have)
 		ids = append(ids, r.ID)
@@ -131,18 +136,28 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 		if err := a.checkGroups(p, r); err != nil {
 			return nil, aboutRule(w, err)
 		}
+		if _, exists := have[r.ID]; !exists {
+			if err := a.checkSets(p, r); err != nil {
+				return nil, aboutRule(w, err)
+			}
+		}
+		if at, repeated := index[r.ID]; repeated { // lists may overlap; the first entry has the note
+			first := &p.Change.Put[at]
+			if first.Expect != r.Expect {
+				return nil, aboutRule(w, fault.Errorf(fault.Invalid, "delete one of them", "the file expects both verdicts"))
+			}
+			first.Disabled = first.Disabled || r.Disabled
+			continue
+		}
+		index[r.ID] = len(p.Change.Put)
 		a.completeRule(&r, w, have[r.ID])
 		p.Change.Put = append(p.Change.Put, r)
 	}
 	if !a.Merge && !a.omitsRules {
 		a.marks.AgreeWithRules(ids)
 	}
-	wanted := map[string]bool{}
-	for _, r := range p.Change.Put {
-		wanted[r.ID] = true
-	}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		if !wanted[r.ID] && !a.Merge && !r.ExpiredAt(p.Now) {
+		if _, wanted := index[r.ID]; !wanted && !a.Merge && !r.ExpiredAt(p.Now) {
 			p.Change.Remove = append(p.Change.Remove, r.ID)
 		}
 	}

@@ -15,10 +15,10 @@ import (
 	"gatemesh/node/internal/service/enrolment"
 )
 
-// maxSection limits the networks, users, receivers and enrol keys of a document, each.
+// maxSection limits the networks, sets, users, receivers and enrol keys of a document, each.
 const maxSection = 10_000
 
-// checkSections refuses a document with too many networks, users, receivers or enrol keys, with a name twice, or with a
+// checkSections refuses a document with too many objects in a section, with a name twice, or with a
 // setting that is too long to be parsed.
 func checkSections(c api.Config) error {
 	for name, value := range c.Settings {
@@ -28,6 +28,9 @@ func checkSections(c api.Config) error {
 		}
 	}
 	if err := checkSection("network", c.Networks, networkName); err != nil {
+		return err
+	}
+	if err := checkSection("set", c.Sets, setName); err != nil {
 		return err
 	}
 	if err := checkSection("user", c.Users, userName); err != nil {
@@ -40,6 +43,7 @@ func checkSections(c api.Config) error {
 }
 
 func networkName(n api.ConfigNetwork) string   { return n.Name }
+func setName(s api.NewSet) string              { return s.Name }
 func userName(u api.ConfigUser) string         { return u.Name }
 func receiverName(r api.ConfigReceiver) string { return r.Name }
 func enrolKeyName(k api.ConfigEnrolKey) string { return k.Name }

@@ -57,7 +57,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	})
 	if err == nil && p == nil {
 		// Commit has skipped a repeated request, whose answer still needs the plan. Its rules exist by now.
-		p, err = s.planChange(api.RuleChange{Add: want.Add, Force: want.Force})
+		p, err = s.planChange(api.RuleChange{Add: want.Add, AddLists: want.AddLists, Force: want.Force})
 	}
 	if err != nil || want.DryRun {
 		return out, request.DeviceError("", err)

@@ -1,4 +1,4 @@
-// Package rulebook implements the operations on access rules, login requirements and DNS records.
+// Package rulebook implements the operations on access rules, their sets, login requirements and DNS records.
 package rulebook
 
 import (
@@ -62,6 +62,13 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.TestRules, request.ByInput(s.TestRules))
 	rpc.Serve(r, api.ListAccess, request.ByInput(s.ListAccess))
 	rpc.ServeDownload(r, api.ExportAccess, s.ExportAccess)
+	rpc.Serve(r, api.ListSets, request.NoInput(s.ListSets))
+	rpc.Serve(r, api.ShowSet, request.ByRef(s.ShowSet))
+	rpc.Serve(r, api.AddToSet, request.ByInput(s.AddToSet))
+	rpc.ServeEdit(r, api.ChangeSet, s.ChangeSet, s.ShowSet)
+	rpc.Serve(r, api.RemoveSet, func(ctx context.Context, name string, q api.SetRemoval) (api.None, error) {
+		return nil, s.RemoveSet(ctx, name, q)
+	})
 	rpc.Serve(r, api.ShowLoginPolicy, request.NoInput(s.ShowLoginPolicy))
 	rpc.Serve(r, api.RequireLogin, request.ByInput(s.RequireLogin))
 	rpc.Serve(r, api.ListDNSRecords, request.NoInput(s.ListDNSRecords))

@@ -331,6 +331,8 @@ const commands: Record<string, Maker> = {
   }),
   "rule list": rules,
   "rule login": rules,
+  "rule set add": rules,
+  "rule set list": rules,
   "rule remove": form("Remove the rule or expectation", may.administer, async a => removeRule(await call("showRule", a.args[0]))),
   status: view("Overview", "", may.watch),
   "token create": addGateway,

@@ -2,12 +2,12 @@
 import { useEffect, useRef, useState } from "preact/hooks"
 import { call, request, urlOf } from "./api"
 import { Chooser } from "./chooser"
-import { notify } from "./dialog"
+import { attempt, notify } from "./dialog"
 import { base64Of, download } from "./files"
 import { Choice, chosenFile, confirm, Field, Form, NewPassword, newPassword, type Submission, type Values } from "./form"
 import { count, lastDay, moment, names } from "./format"
 import type { BackupObject, RestoredObjects } from "./types"
-import { Badge, Card, Empty, Facts, Note } from "./ui"
+import { Badge, Card, Empty, Facts, Note, Said } from "./ui"
 
 async function backUp(v: Values, s: Submission) {
   const answer = await request(urlOf("encryptedBackup", {}), {
@@ -17,6 +17,31 @@ async function backUp(v: Values, s: Submission) {
   download(`gatemesh-${lastDay(new Date().toISOString())}.age`, await answer.blob())
   s.form.reset()
   notify("Created the backup. It cannot be read without its passphrase.")
+}
+
+async function leave() {
+  const server = await call("exportServer")
+  confirm(
+    "Download the file of a plain server?",
+    <>
+      <p>
+        It has {count(server.peers, "peer")}, the access rules, the private key and all preshared keys, and is not encrypted. The
+        server has no failover and no name server, and forwards IPv6 only if its host does.
+      </p>
+      {server.losses?.map(l => (
+        <Note tone="warn">
+          <Said text={`${l.text}: ${names(l.names ?? [])}`} />
+        </Note>
+      ))}
+    </>,
+    {
+      submit: "Download wg0.conf",
+      async run() {
+        download("wg0.conf", server.text)
+        return "Downloaded wg0.conf. Keep it private."
+      },
+    },
+  )
 }
 
 interface Upload {
@@ -144,6 +169,9 @@ export function Backup() {
               ]}
             />
           </Form>
+        </Card>
+        <Card title="Leave" lead="The file of a plain wg-quick server that serves the devices with their present files.">
+          <button onClick={() => attempt(leave)}>Prepare server file</button>
         </Card>
       </div>
       {chosen && <Missing key={chosen.n} backup={chosen.backup} found={chosen.found} />}

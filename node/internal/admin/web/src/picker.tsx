@@ -7,9 +7,9 @@ import { useRead } from "./live"
 import type { Device } from "./types"
 
 /** The kinds of selectors. Addresses and prefixes can always be typed. */
-export type Kind = "group" | "user" | "tag" | "network" | "device" | "devices" | "gateways" | "internet" | "any"
+export type Kind = "group" | "user" | "tag" | "network" | "set" | "device" | "devices" | "gateways" | "internet" | "any"
 
-export const allKinds: Kind[] = ["group", "tag", "network", "user", "device", "devices", "gateways", "internet", "any"]
+export const allKinds: Kind[] = ["group", "tag", "network", "set", "user", "device", "devices", "gateways", "internet", "any"]
 
 interface Suggestion {
   selector: string
@@ -40,6 +40,7 @@ function useSuggestions(kinds: Kind[], text: string): Suggestion[] {
     people = useRead(wants("user") && may.administer() && urlOf("listPeople"), pace).data ?? [],
     tags = useRead(wants("tag") && urlOf("listRules"), pace).data?.tags ?? [],
     networks = useRead(wants("network") && urlOf("listNetworks"), pace).data ?? [],
+    sets = useRead(wants("set") && urlOf("listSets"), pace).data ?? [],
     search = text.replace(/^device:/, "").slice(0, 190),
     devices = useRead(urlOf("listDevices", { q: search, limit: perKind }), pace).data ?? []
   // Branches get their own search, or a large fleet would crowd them out. Every network of a branch contains a slash.
@@ -49,6 +50,7 @@ function useSuggestions(kinds: Kind[], text: string): Suggestion[] {
     user: people.map(p => ({ selector: p.selector, about: "Person with " + count(p.devices, "device") })),
     tag: tags.map(tag => ({ selector: "tag:" + tag, about: "Devices with this tag" })),
     network: networks.map(n => ({ selector: "network:" + n.name, about: n.prefixes?.join(", ") ?? "" })),
+    set: sets.map(s => ({ selector: "set:" + s.name, about: "Set with " + count(s.members?.length ?? 0, "member") })),
     device: [...branches, ...devices.filter(d => !branches.some(b => b.id == d.id))].map(d => ({
       selector: deviceSelector(d.name),
       about: isBranch(d) ? "Branch with " + d.networks!.join(", ") : "Device " + (d.addresses?.[0] ?? ""),
@@ -65,11 +67,12 @@ interface PickerProps {
   kinds: Kind[]
   initial?: string
   hint?: string
+  optional?: boolean
   onPick?: (selector: string) => void
 }
 
 /** A combobox as in the ARIA Authoring Practices. */
-export function Picker({ kinds, initial = "", onPick, ...field }: PickerProps) {
+export function Picker({ kinds, initial = "", optional, onPick, ...field }: PickerProps) {
   const [text, setText] = useState(initial),
     [search, setSearch] = useState<string>(), // undefined while the list is closed
     [active, setActive] = useState(-1)
@@ -98,7 +101,7 @@ export function Picker({ kinds, initial = "", onPick, ...field }: PickerProps) {
     <div class="picker">
       <Field
         {...field}
-        required
+        required={!optional}
         placeholder="Choose, or type a name or address"
         role="combobox"
         aria-autocomplete="list"

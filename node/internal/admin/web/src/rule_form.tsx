@@ -1,8 +1,9 @@
 // The dialog that adds or edits a rule or an expectation.
+import { useState } from "preact/hooks"
 import { call } from "./api"
 import { Choice, confirm, Field, listOf, type Submission, type Values } from "./form"
 import { localTime } from "./format"
-import { allKinds, Picker } from "./picker"
+import { allKinds, type Kind, Picker } from "./picker"
 import type { Input, Rule, RuleChange, RulesChanged } from "./types"
 
 export const changeRules = (change: Input<RuleChange>, s?: Submission) => call("changeRules", { ...change, force: s?.forced })
@@ -22,6 +23,37 @@ function joinPorts(selector: string, text: string) {
   return `${isIPv6 ? `[${selector}]` : selector}:${ports.replace(/(^|icmp,)(?=\d)/g, "$1tcp/")}`
 }
 
+interface EndsProps {
+  label: string
+  name: "from" | "to"
+  kinds: Kind[]
+  initial?: string
+  several: boolean
+}
+
+/** The fields for the sources or the destinations. The further ones are called from2, from3 and so on. */
+function Ends({ several, ...first }: EndsProps) {
+  const [further, setFurther] = useState<number[]>([])
+  const noun = first.name == "from" ? "source" : "destination"
+  return (
+    <>
+      <Picker {...first} />
+      {further.map(n => (
+        <Picker key={n} label={`${first.label} (${n})`} name={first.name + n} kinds={first.kinds} optional />
+      ))}
+      {several && (
+        <p>
+          <button type="button" class="quiet" onClick={() => setFurther([...further, further.length + 2])}>
+            Another {noun}
+          </button>
+        </p>
+      )}
+    </>
+  )
+}
+
+const endsOf = (v: Values, name: string) => Object.keys(v).flatMap(key => (key.replace(/\d+$/, "") == name && v[key]) || [])
+
 function Fields({ rule: r }: { rule: Partial<Rule> }) {
   const [to, ports] = splitPorts(r.to ?? "")
   return (
@@ -31,8 +63,14 @@ function Fields({ rule: r }: { rule: Partial<Rule> }) {
           ? "An expectation is a test that the cluster keeps. A change that would break it is refused."
           : "A rule allows flows from a source to a destination, and their replies."}
       </p>
-      <Picker label="From" name="from" initial={r.from} kinds={r.expect ? ["group", "tag", "user", "device"] : allKinds} />
-      <Picker label="To" name="to" initial={to} kinds={r.expect ? ["device"] : allKinds} />
+      <Ends
+        label="From"
+        name="from"
+        several={!r.id}
+        initial={r.from}
+        kinds={r.expect ? ["group", "tag", "set", "user", "device"] : allKinds}
+      />
+      <Ends label="To" name="to" several={!r.id} initial={to} kinds={r.expect ? ["set", "device"] : allKinds} />
       <Field
         label={r.expect ? "Port" : "Ports"}
         name="ports"
@@ -90,12 +128,16 @@ export const remainingText = ({ remaining }: RulesChanged) =>
 
 export const kindOf = (r: Partial<Rule>) => (r.expect ? "expectation" : "rule")
 
-/** Adds a rule, or an expectation if `preset` has a verdict. */
+/** Adds a rule from each source to each destination, or expectations if `preset` has a verdict. */
 export const addRule = (preset: Partial<Rule> = {}) =>
   confirm(preset.expect ? "Add an expectation" : "Add a rule", <Fields rule={preset} />, {
     submit: "Add " + kindOf(preset),
     force: "Add anyway",
-    run: (v, s) => changeRules({ add: [entered(v)], only_new: true }, s).then(() => `Added the ${kindOf(preset)}.`),
+    async run(v, s) {
+      const list = { ...entered(v), from: endsOf(v, "from"), to: endsOf(v, "to").map(to => joinPorts(to, v.ports)) }
+      const n = (await changeRules({ add_lists: [list], only_new: true }, s)).added?.length ?? 0
+      return n > 1 ? `Added ${n} ${kindOf(preset)}s.` : `Added the ${kindOf(preset)}.`
+    },
   })
 
 /** Replaces a rule in one request, so flows that both versions allow are not interrupted. */

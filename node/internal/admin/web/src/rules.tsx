@@ -11,6 +11,7 @@ import { useRead } from "./live"
 import { route } from "./route"
 import { addRule, changeRules, editRule, kindOf, remainingText, splitPorts } from "./rule_form"
 import { byName } from "./series"
+import { SetCard } from "./sets"
 import type { Rule, RuleDefaults, RuleVerdict } from "./types"
 import { Badge, Card, Checks, Empty, Facts, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Search, Table } from "./ui"
 
@@ -232,7 +233,7 @@ function TestCard({ rules }: { rules: object }) {
       lead="Shows which rule or default applies. No packet is sent. Trace, on a device's page, follows the whole way.">
       <Form submit="Test" run={test}>
         <div class="pair">
-          <Field label="Source" name="from" required hint="A device, tag:NAME or an address." />
+          <Field label="Source" name="from" required hint="A device, tag:NAME, set:NAME or an address." />
           <Field label="Destination and port" name="to" required hint="Such as 10.99.0.5:443, crm.example:443 or anna:icmp." />
         </div>
         <div role="status">{verdict && <Checks checks={findings} />}</div>
@@ -246,6 +247,7 @@ const Rulebook = () => (
     {book => (
       <div class="stack">
         <RuleCard rules={book.rules ?? []} />
+        <SetCard />
         <LoginRequirements />
         <div class="columns">
           <DefaultCard now={book.defaults} />

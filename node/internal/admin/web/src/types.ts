@@ -39,6 +39,12 @@ export interface Address {
   why: string
 }
 
+export interface AddressSet {
+  name: string
+  members: Array<string> | null
+  rules: Array<string> | null
+}
+
 export interface AddressStatus {
   private_endpoint: string
   container: boolean
@@ -292,6 +298,7 @@ export interface Config {
   settings: Record<string, string> | null
   networks?: Array<ConfigNetwork> | null
   devices: Array<ConfigDevice> | null
+  sets?: Array<NewSet> | null
   rules?: ConfigRules | null
   all_devices?: boolean
   users?: Array<ConfigUser> | null
@@ -1524,6 +1531,11 @@ export interface NewRule {
   disabled?: boolean | null
 }
 
+export interface NewSet {
+  name: string
+  members: Array<string> | null
+}
+
 export interface NewSilence {
   rule?: string
   category?: string
@@ -1570,6 +1582,7 @@ export interface Operations {
   addOwnDevice: { args: [body: Input<NewOwnDevice>]; out: FileContents }
   addReceiver: { args: [body: Input<NewReceiver>]; out: Receiver }
   addSilence: { args: [body: Input<NewSilence>]; out: Silence }
+  addToSet: { args: [body: Input<NewSet>]; out: AddressSet }
   addUser: { args: [body: Input<NewUser>]; out: User }
   applyConfig: { args: [body: Input<ConfigApply>]; out: ConfigApplied }
   backup: { args: []; out: string }
@@ -1582,6 +1595,7 @@ export interface Operations {
   changeOwnPassword: { args: [body: Input<PasswordChange>]; out: unknown }
   changeReceiver: { args: [ref: string, body: Input<ReceiverChange>]; out: Receiver }
   changeRules: { args: [body: Input<RuleChange>]; out: RulesChanged }
+  changeSet: { args: [ref: string, body: Input<SetChange>, query?: { expect?: string }]; out: AddressSet }
   changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
   changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
   checkConfig: { args: [body: Input<ConfigCheck>]; out: ConfigApplied }
@@ -1603,6 +1617,7 @@ export interface Operations {
   exportAccess: { args: []; out: string }
   exportConfig: { args: [query?: { secrets?: boolean; all_devices?: boolean }]; out: Config }
   exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
+  exportServer: { args: []; out: PlainServer }
   finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
   importServer: { args: [body: Input<Import>]; out: ImportPlan }
   inspectGateway: { args: [body: Input<AdoptionTarget>]; out: AdoptionCandidate }
@@ -1632,6 +1647,7 @@ export interface Operations {
   listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
   listRemovedDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<RemovedDevice> }
   listRules: { args: []; out: Rulebook }
+  listSets: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AddressSet> }
   listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
   listSilences: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Silence> }
   listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<JoinToken> }
@@ -1660,6 +1676,7 @@ export interface Operations {
   removeOwnDevice: { args: [ref: string]; out: unknown }
   removePreference: { args: [ref: string]; out: Policy }
   removeReceiver: { args: [ref: string]; out: unknown }
+  removeSet: { args: [ref: string, query?: { members?: string; force?: boolean }]; out: unknown }
   removeSilence: { args: [ref: string]; out: unknown }
   removeUser: { args: [ref: string]; out: unknown }
   renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: FileContents }
@@ -1725,6 +1742,7 @@ export interface Operations {
   showProgress: { args: []; out: Progress }
   showReceiver: { args: [ref: string]; out: Receiver }
   showRule: { args: [ref: string]; out: Rule }
+  showSet: { args: [ref: string]; out: AddressSet }
   showSetting: { args: [ref: string]; out: Setting }
   showSilence: { args: [ref: string]; out: Silence }
   showStatus: { args: []; out: Status }
@@ -1845,6 +1863,12 @@ export interface Ping {
   finding: string
   hint: string
   advice?: Array<Part> | null
+}
+
+export interface PlainServer {
+  text: string
+  peers: number
+  losses: Array<ServerLoss> | null
 }
 
 export interface Policy {
@@ -2036,6 +2060,7 @@ export interface Rule {
 
 export interface RuleChange {
   add?: Array<NewRule> | null
+  add_lists?: Array<RuleList> | null
   only_new?: boolean
   replace?: string
   remove?: Array<string> | null
@@ -2049,6 +2074,14 @@ export interface RuleChange {
 export interface RuleDefaults {
   devices?: string
   networks?: string
+}
+
+export interface RuleList {
+  from: Array<string> | null
+  to: Array<string> | null
+  expect?: string
+  note?: string
+  expires?: string
 }
 
 export interface RuleVerdict {
@@ -2069,6 +2102,11 @@ export interface RulesChanged {
   remaining?: Array<Rule> | null
 }
 
+export interface ServerLoss {
+  text: string
+  names: Array<string> | null
+}
+
 export interface SessionRecord {
   gateway: string
   from: string
@@ -2077,6 +2115,12 @@ export interface SessionRecord {
   cause: string
   proxied: boolean
   mtu: number
+}
+
+export interface SetChange {
+  name?: string
+  members: Array<string> | null
+  force?: boolean
 }
 
 export interface Setting {
