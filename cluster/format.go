@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"cmp"
 	"slices"
 	"strconv"
@@ -33,6 +34,7 @@ type feature struct {
 	word   string // one of the words of the value, such as a role
 	prefix string // the start of one of these words
 	suffix string // the end of one of these words
+	text   string // any part of the value
 }
 
 // features lists the features of all formats after the first.
@@ -42,7 +44,18 @@ var features = []feature{
 	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
 	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},
 	{name: "an expectation for a domain", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "domain:"},
+	{name: "the setting " + model.SettingOperatorGroups, format: 2, kind: kindSetting, id: model.SettingOperatorGroups},
+	// An older gateway lets operators change an auditor's devices. It gives an auditor in a directory the role of another
+	// group, or takes them for somebody who has left.
+	{name: "the role auditor", format: 2, restricts: true, field: fieldRole, word: model.RoleAuditor},
+	{name: "the role auditor", format: 2, restricts: true, kind: kindSetting, id: model.SettingLDAP, text: auditorsGroup},
+	{name: "the role auditor", format: 2, restricts: true, kind: kindSetting, id: model.SettingOIDC, text: auditorsGroup},
+	{name: "the role auditor", format: 2, kind: kindSetting, id: model.SettingTOTPRoles, word: model.RoleAuditor},
+	{name: "the role auditor", format: 2, kind: kindSetting, id: model.SettingFlowLogRoles, word: model.RoleAuditor},
 }
+
+// auditorsGroup is in the JSON of a directory's settings if they give the role auditor to a group.
+const auditorsGroup = `":"` + model.RoleAuditor + `"`
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.
 func (f *feature) has(r ref, c *cell) bool {
@@ -56,9 +69,9 @@ func (f *feature) has(r ref, c *cell) bool {
 		return false
 	}
 	if c.Field == existence {
-		return f.word == "" && f.prefix == "" && f.suffix == "" && c.Generation%2 == 1
+		return f.word == "" && f.prefix == "" && f.suffix == "" && f.text == "" && c.Generation%2 == 1
 	}
-	if len(c.Value) == 0 || c.IsRemoval() {
+	if len(c.Value) == 0 || c.IsRemoval() || !bytes.Contains(c.Value, []byte(f.text)) {
 		return false
 	}
 	isSeparator := func(r rune) bool { return strings.ContainsRune(" ,=+", r) }

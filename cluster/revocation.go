@@ -45,8 +45,8 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:
-		return (!c.IsRemoval() || r == settingRef(model.SettingTagRoles)) &&
-			model.Verdict(settingText(c)) != model.Allow
+		entrusts := r == settingRef(model.SettingTagRoles) || r == settingRef(model.SettingOperatorGroups)
+		return (!c.IsRemoval() || entrusts) && model.Verdict(settingText(c)) != model.Allow
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

@@ -42,7 +42,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 		flags |= public
 	}
 	listsRoles := name == model.SettingTagRoles || name == model.SettingTOTPRoles || name == model.SettingFlowLogRoles
-	if isDefault(name) || isLoginDirectory(name) || listsRoles || isLoginPolicy(name) {
+	if isDefault(name) || isLoginDirectory(name) || listsRoles || name == model.SettingOperatorGroups || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags
@@ -295,5 +295,6 @@ func (s *configReader) GatewayPort() uint16 {
 
 // MayReadFlowLog reports whether a role may read the flow log.
 func (s *Store) MayReadFlowLog(role string) bool {
-	return role == model.RoleAdmin || slices.Contains(model.SplitList(s.AdminSetting(model.SettingFlowLogRoles)), role)
+	readers := append(model.SplitList(s.AdminSetting(model.SettingFlowLogRoles)), model.RoleAdmin)
+	return slices.ContainsFunc(readers, func(reader string) bool { return model.RoleIncludes(role, reader) })
 }

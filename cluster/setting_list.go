@@ -40,8 +40,9 @@ var listSettings = map[string]listSetting{
 		stricter:  compareTagRoles,
 		unordered: true,
 	},
-	model.SettingFlowLogRoles: {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
-	model.SettingTOTPRoles:    {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingOperatorGroups: {split: model.SelectorItems, separator: " ", key: strings.Clone, unordered: true},
+	model.SettingFlowLogRoles:   {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingTOTPRoles:      {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
 	model.SettingDownloadLimits: {
 		split:     model.SplitList,
 		separator: ",",

@@ -40,10 +40,10 @@ func (t *tx) deleteUser(r ref, byHand bool) error {
 func userRole(e *entity) string {
 	role := string(e.Value(fieldRole))
 	for _, limit := range e.Elements(fieldRoleLimits) {
-		if role == model.RoleAdmin {
+		if model.RoleIncludes(role, limit) {
 			role = limit
-		} else if limit != role {
-			role = model.LeastRole // operators and viewers each have permissions that the others lack
+		} else if !model.RoleIncludes(limit, role) {
+			role = model.LeastRole
 		}
 	}
 	return role

@@ -49,6 +49,7 @@ var SettingProtections = map[string]Protection{
 
 	SettingRequireLogin:      {Name: "value", loosens: lastsLonger, split: SelectorItems, key: RequirementKey},
 	SettingLoginDestinations: {Name: "value", loosens: isAdded, split: SelectorItems, key: strings.Clone},
+	SettingOperatorGroups:    {Name: "value", loosens: isAdded, split: SelectorItems, key: operatorGroupKey},
 	SettingTagRoles:          {Name: "value", loosens: admitsOperators, split: SplitList, key: TagOfEntry},
 
 	SettingJoins:         {Name: "value", loosens: inOrder("off", "on")},
@@ -140,8 +141,8 @@ func isLater(from, to string) bool {
 
 func isOtherOwner(_, to string) bool { return to != "" }
 
-// addsPermissions compares two roles. Operators and viewers each have permissions that the others lack.
-func addsPermissions(from, to string) bool { return from != RoleAdmin && to != LeastRole }
+// addsPermissions compares two roles.
+func addsPermissions(from, to string) bool { return !RoleIncludes(from, to) && to != LeastRole }
 
 // lastsLonger compares two entries of SettingRequireLogin.
 func lastsLonger(from, to string) bool {

@@ -181,7 +181,7 @@ var AdminSettings = []AdminSetting{
 		between(100, 100_000),
 	},
 	{
-		SettingFlowLogRoles, "", "none", "roles that may read the flow log besides admin: operator, viewer",
+		SettingFlowLogRoles, "", "none", "roles that may read the flow log besides admin: operator, auditor, viewer",
 		checkFlowLogRoles,
 	},
 	{
@@ -229,6 +229,11 @@ var AdminSettings = []AdminSetting{
 	{
 		SettingMaxInstances, "", "none", "maximum number of gateways that serve devices",
 		orNone(between(1, MaxInstances)),
+	},
+	{
+		SettingOperatorGroups, "", "none",
+		"groups whose members' devices operators may add, rekey and enable although rules name groups: group:NAME …",
+		atMost(maxOperatorGroups, ParseOperatorGroups),
 	},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
 	{
@@ -462,7 +467,7 @@ const (
 
 func checkFlowLogRoles(list string) error {
 	for _, role := range SplitList(list) {
-		if err := oneOf("operator", "viewer")(role); err != nil {
+		if err := oneOf("operator", RoleAuditor, RoleViewer)(role); err != nil {
 			return err
 		}
 	}
@@ -482,12 +487,21 @@ const SettingImport = "import"
 // RoleAdmin is the role of a user with all permissions.
 const RoleAdmin = "admin"
 
+// RoleAuditor has the permissions of RoleViewer, and also reads accounts.
+const RoleAuditor, RoleViewer = "auditor", "viewer"
+
+// RoleIncludes reports whether a role has all permissions of another. Operators and viewers each have permissions that
+// the others lack.
+func RoleIncludes(role, other string) bool {
+	return role == other || role == RoleAdmin || (role == RoleAuditor && other == RoleViewer)
+}
+
 // LeastRole is the role with the fewest permissions.
 const LeastRole = "user"
 
 func checkRoles(list string) error {
 	for _, role := range SplitList(list) {
-		if err := oneOf(RoleAdmin, "operator", "viewer", LeastRole)(role); err != nil {
+		if err := oneOf(RoleAdmin, "operator", RoleAuditor, RoleViewer, LeastRole)(role); err != nil {
 			return err
 		}
 	}

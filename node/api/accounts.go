@@ -6,8 +6,8 @@ import (
 
 // These operations manage local users, whose passwords the cluster stores.
 var (
-	ListUsers   = list[None, User]("GET /v1/users", admins, "List users")
-	ShowUser    = op[None, User]("GET /v1/users/{ref}", admins, "Show a user")
+	ListUsers   = list[None, User]("GET /v1/users", auditors, "List users")
+	ShowUser    = op[None, User]("GET /v1/users/{ref}", auditors, "Show a user")
 	AddUser     = op[NewUser, User]("POST /v1/users", admins, "Add a user")
 	SetPassword = op[Password, None]("PUT /v1/users/{ref}/password", admins, "Set a user's password")
 	// RemoveUser also disables the user's own devices, and revokes the invitations that the user has made.
@@ -47,7 +47,7 @@ type NewUser struct {
 	// login name
 	Name string `json:"name" required:"true" arg:"NAME"`
 	// one of Roles; "": RoleUser
-	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"user"`
+	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, auditor, viewer or user" preset:"user"`
 	Password string   `json:"password" required:"true"` // 10 to 256 bytes
 	Groups   []string `json:"groups,omitempty" flag:"group GROUP" help:"local group that the user is in; may be repeated" repeat:"true"`
 }
@@ -72,8 +72,8 @@ var (
 	// link works at this gateway, for SetupTime. It replaces any previous login link.
 	CreateLoginLink = op[None, Link]("POST /v1/users/{ref}/login-link", socketOnly, "Create a link that logs a user in")
 	// ListLogins returns the valid logins, oldest first.
-	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins")
-	ShowLogin   = op[None, Login]("GET /v1/logins/{ref}", admins, "Show an active login")
+	ListLogins  = list[None, Login]("GET /v1/logins", auditors, "List active logins")
+	ShowLogin   = op[None, Login]("GET /v1/logins/{ref}", auditors, "Show an active login")
 	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
 )
 
@@ -93,7 +93,8 @@ type UserChange struct {
 	Groups []string `json:"groups,omitzero"`
 	Join   []string `json:"join,omitempty"`  // local groups to add the user to
 	Leave  []string `json:"leave,omitempty"` // local groups to remove the user from
-	Force  bool     `json:"force,omitempty"` // change the groups even if that locks the caller out
+	// change the groups even if that locks the caller out, or gives access to a device whose key an operator may hold
+	Force bool `json:"force,omitempty"`
 }
 
 // Login is a person's authenticated browser session, or their login for a device that needs one.
@@ -112,8 +113,8 @@ type Login struct {
 var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
-	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens")
-	ShowAPIToken  = op[None, APIToken]("GET /v1/api-tokens/{ref}", admins, "Show an API token, without its secret")
+	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", auditors, "List API tokens")
+	ShowAPIToken  = op[None, APIToken]("GET /v1/api-tokens/{ref}", auditors, "Show an API token, without its secret")
 	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the
 	// token.
 	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
@@ -123,8 +124,8 @@ var (
 type NewAPIToken struct {
 	// unique among the API tokens
 	Name string `json:"name" required:"true" arg:"NAME"`
-	// one of RoleAdmin, RoleOperator or RoleViewer
-	Role string `json:"role" required:"true" flag:"role ROLE" help:"role of the API token: admin, operator or viewer" preset:"viewer"`
+	// one of RoleAdmin, RoleOperator, RoleAuditor or RoleViewer
+	Role string `json:"role" required:"true" flag:"role ROLE" help:"role of the API token: admin, operator, auditor or viewer" preset:"viewer"`
 	// validity in seconds; 0: 90 days
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"`
 }
@@ -288,8 +289,8 @@ var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations",
 		operators, "Create an invitation link for adding one device")
 	// ListInvitations returns the unused invitations, and the used ones whose login lasts, oldest first.
-	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators, "List invitations")
-	ShowInvitation  = op[None, Invitation]("GET /v1/invitations/{ref}", operators,
+	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators|auditors, "List invitations")
+	ShowInvitation  = op[None, Invitation]("GET /v1/invitations/{ref}", operators|auditors,
 		"Show an invitation, without its link")
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
 )
@@ -342,7 +343,7 @@ func (Link) shownOnce() {}
 // These operations configure external user directories: LDAP and OpenID Connect.
 var (
 	// ShowDirectory returns the settings, without their secrets.
-	ShowDirectory = op[None, Directory]("GET /v1/directory", admins,
+	ShowDirectory = op[None, Directory]("GET /v1/directory", auditors,
 		"Show the LDAP server and the OpenID provider, without secrets")
 	// SetDirectory replaces the settings. If a secret in the request is empty, the stored secret is kept, provided that
 	// the server and the account are unchanged.

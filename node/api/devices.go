@@ -508,8 +508,8 @@ var (
 	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys",
 		operators, "Create a key with which devices add themselves")
 	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
-	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
-	ShowEnrolKey  = op[None, EnrolKey]("GET /v1/enrol-keys/{ref}", operators, "Show an enrol key, without its secret")
+	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators|auditors, "List enrol keys")
+	ShowEnrolKey  = op[None, EnrolKey]("GET /v1/enrol-keys/{ref}", operators|auditors, "Show an enrol key, without its secret")
 	// RevokeEnrolKey deletes a key. The devices that have enrolled with it stay.
 	RevokeEnrolKey = op[None, None]("DELETE /v1/enrol-keys/{ref}", operators, "Revoke an enrol key")
 	// ConfirmEnrolKeys makes all keys work again that a restore has brought back.

@@ -240,8 +240,8 @@ var (
 	// CreateToken creates a token. This gateway issues it and counts its uses.
 	CreateToken = op[NewJoinToken, MintedJoinToken]("POST /v1/tokens", admins, "Create a join token")
 	// ListTokens returns all tokens, the oldest first, without their secrets.
-	ListTokens = list[None, JoinToken]("GET /v1/tokens", admins, "List join tokens")
-	ShowToken  = op[None, JoinToken]("GET /v1/tokens/{ref}", admins, "Show a join token, without its secret")
+	ListTokens = list[None, JoinToken]("GET /v1/tokens", auditors, "List join tokens")
+	ShowToken  = op[None, JoinToken]("GET /v1/tokens/{ref}", auditors, "Show a join token, without its secret")
 	// RevokeToken invalidates a token.
 	RevokeToken = op[None, JoinToken]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
 )

@@ -22,12 +22,13 @@ import (
 const (
 	RoleAdmin    = "admin"    // does everything
 	RoleOperator = "operator" // manages devices: the help desk
+	RoleAuditor  = "auditor"  // reads all but secrets
 	RoleViewer   = "viewer"   // reads all but secrets and accounts
 	RoleUser     = "user"     // manages their own devices
 )
 
 // Roles lists all roles. A person in several groups gets whichever of the groups' roles comes first in this list.
-var Roles = []string{RoleAdmin, RoleOperator, RoleViewer, RoleUser}
+var Roles = []string{RoleAdmin, RoleOperator, RoleAuditor, RoleViewer, RoleUser}
 
 // Audience is the set of roles that may call an operation over HTTPS. It is not checked on the control socket.
 type Audience uint8
@@ -37,10 +38,11 @@ const (
 	socketOnly Audience = 0
 	admins     Audience = 1
 	operators           = admins | 2
-	viewers             = admins | 4
+	auditors            = admins | 4
+	viewers             = auditors | 8
 	staff               = operators | viewers
-	people              = staff | 8
-	Anybody             = people | 16
+	people              = staff | 16
+	Anybody             = people | 32
 )
 
 // Has reports whether a includes role; "" is a caller without a login.

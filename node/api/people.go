@@ -8,13 +8,30 @@ var (
 	ListGroups = list[None, Group]("GET /v1/groups", viewers, "List the groups that rules can name")
 	ShowGroup  = op[None, Group]("GET /v1/groups/{ref}", viewers, "Show a group")
 	// ListPeople returns the local users and the known people in directories, sorted by name.
-	ListPeople = list[None, Person]("GET /v1/people", admins, "List the people that rules can name")
+	ListPeople = list[None, Person]("GET /v1/people", auditors, "List the people that rules can name")
 	// ShowPerson takes a person's ID, NAME or SOURCE/NAME.
-	ShowPerson = op[None, PersonDetails]("GET /v1/people/{ref}", admins, "Show a person with their devices and rules")
+	ShowPerson = op[None, PersonDetails]("GET /v1/people/{ref}", auditors, "Show a person with their devices and rules")
 	// LogOutPerson ends all logins of a person: those in browsers, with their personal enrol keys, and those that
 	// unlock devices. The person can log in again. {ref} is as for ShowPerson.
 	LogOutPerson = op[None, EndedLogins]("DELETE /v1/people/{ref}/logins", admins, "End all logins of a person")
 )
+
+// These operations show the people whom the caller can choose as the owner of a device. For an operator, those are the
+// people whom the setting operator-groups entrusts to operators.
+var (
+	// ListOwners returns the people sorted by name.
+	ListOwners = list[None, PossibleOwner]("GET /v1/owners", operators, "List the people who can be given a device")
+	// ShowOwner takes a person's ID, NAME or SOURCE/NAME.
+	ShowOwner = op[None, PossibleOwner]("GET /v1/owners/{ref}", operators, "Show a person who can be given a device")
+)
+
+// PossibleOwner is a person who can be given a device.
+type PossibleOwner struct {
+	ID       string `json:"id"`       // as in Device.OwnerID
+	Name     string `json:"name"`     // login name
+	Source   string `json:"source"`   // one of "local", "ldap" or "oidc"
+	Disabled bool   `json:"disabled"` // the person's devices cannot connect
+}
 
 // EndedLogins is the output of [LogOutPerson].
 type EndedLogins struct {

@@ -24,7 +24,10 @@ func userSetCommand() *cli.Command {
 				Name:  "remove-group",
 				Usage: "`GROUP` remove the user from this local group; may be repeated",
 			},
-			lockOutFlag,
+			&cli.BoolFlag{
+				Name:  lockOutFlag.Name,
+				Usage: "proceed even if it locks you out, or gives access to a device whose key an operator may hold",
+			},
 		},
 	}, readUserChange, nil)
 }
@@ -84,7 +87,7 @@ func readOwner(c *cli.Context, details *api.Details) error {
 // findOwner asks the gateway for the person with a name.
 func findOwner(c *cli.Context, name string) (owner api.Owner, err error) {
 	err = ask(c, func(s *rpc.Client) error {
-		p, err := api.ShowPerson.Call(c.Context, s, name, nil)
+		p, err := api.ShowOwner.Call(c.Context, s, name, nil)
 		owner = api.Owner{ID: p.ID, Name: p.Name}
 		return err
 	})

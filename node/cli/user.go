@@ -19,6 +19,7 @@ func userCommand() *cli.Command {
 	return &cli.Command{
 		Name: "user", Usage: "manage the people who log in with a password, and all logins",
 		Description: "An admin can do everything, including adding gateways with a password. An operator manages devices. A viewer is read-only.\n" +
+			"An auditor is a viewer who also reads people, logins and tokens.\n" +
 			"A user manages only their own devices. To require one-time codes for a role, use `gatemesh cluster set totp-roles`.",
 		Subcommands: []*cli.Command{
 			derive(api.AddUser,

@@ -371,7 +371,7 @@ func TestAuthorisation(t *testing.T) {
 	checkOtherPaths(g, tokens)
 
 	// Good input succeeds for exactly the roles of the document.
-	callers := []string{"nobody", "a forger", api.RoleUser, api.RoleViewer, api.RoleOperator, api.RoleAdmin}
+	callers := []string{"nobody", "a forger", api.RoleUser, api.RoleViewer, api.RoleAuditor, api.RoleOperator, api.RoleAdmin}
 	calls := 0
 	for _, role := range callers {
 		good := goodInputs(g, role)
@@ -403,7 +403,7 @@ func TestAuthorisation(t *testing.T) {
 	}
 
 	// The operations that end a login or the gateway come last.
-	for _, role := range []string{api.RoleUser, api.RoleViewer, api.RoleOperator} {
+	for _, role := range []string{api.RoleUser, api.RoleViewer, api.RoleAuditor, api.RoleOperator} {
 		logout, me := d.Paths["/v1/login"]["delete"], d.Paths["/v1/me"]["get"]
 		if status, _ := d.check(g, logout, role, tokens[role], input{}); status != http.StatusOK {
 			t.Errorf("%s cannot log out", role)
@@ -494,7 +494,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	}
 	own := randomKey()
 	addsOwn := http.StatusOK
-	if me == api.RoleViewer { // only a directory can also give a viewer the role user
+	if me == api.RoleViewer || me == api.RoleAuditor { // only a directory can also give them the role user
 		addsOwn = http.StatusForbidden
 	}
 	password := marshal(testPassword)
@@ -642,7 +642,7 @@ func checkAudit(g *httpsGateway) {
 
 // checkAPIPage compares the table at the end of the page with the operations.
 func checkAPIPage(t *testing.T, all []*operation) {
-	const head = "| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n"
+	const head = "| operation | | admin | operator | auditor | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|:-:|\n"
 	text, err := os.ReadFile("docs/reference/api.md")
 	if err != nil {
 		t.Fatal(err)

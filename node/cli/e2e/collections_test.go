@@ -41,6 +41,7 @@ func collections() map[string]collection {
 		"/logins":      {ref: "id"},
 		"/me/devices":  {member: "devices", create: `{"name":"own","public_key":"` + randomKey() + `"}`},
 		"/networks":    {create: `{"name":"lan","prefixes":["10.98.0.0/24"],"via":["gwa"],"routed":false}`},
+		"/owners":      {ref: "id"},
 		"/people":      {ref: "id"},
 		"/preferences": {list: "/policy", member: "preferences", ref: "tag"},
 		"/receivers": {

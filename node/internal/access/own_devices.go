@@ -64,10 +64,10 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	return own, err
 }
 
-// deviceLimit returns up to how many devices a person may add devices. A device opens networks, so the role viewer alone
-// allows none.
+// deviceLimit returns up to how many devices a person may add devices. A device opens networks, so a role that only
+// reads allows none by itself.
 func (m *Manager) deviceLimit(c api.Caller) (int, error) {
-	if c.Role == api.RoleViewer {
+	if onlyReads(c.Role) {
 		if entitled, err := m.isAlsoUser(c); err != nil || !entitled {
 			return 0, err
 		}

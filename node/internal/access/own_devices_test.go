@@ -51,6 +51,8 @@ func TestViewerWhoIsAlsoAUserAddsDevices(t *testing.T) {
 		{"only a viewer", map[string]string{"staff": api.RoleViewer, "sales": api.RoleUser}, false},
 		{"a user by another group", map[string]string{"staff": api.RoleViewer, "ops": api.RoleUser}, true},
 		{"everybody is a user", map[string]string{"staff": api.RoleViewer, api.EveryGroup: api.RoleUser}, true},
+		{"only an auditor", map[string]string{"staff": api.RoleAuditor, "ops": api.RoleViewer}, false},
+		{"an auditor who is a user", map[string]string{"staff": api.RoleAuditor, "ops": api.RoleUser}, true},
 		{"an operator", map[string]string{"staff": api.RoleOperator}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -63,7 +64,7 @@ func (m *Manager) setParent(ctx context.Context, g *cluster.Grant) (err error) {
 // grant itself.
 func (m *Manager) roleOf(g cluster.Grant) (string, error) {
 	role, err := m.limitRole(g.Role, g.Parent)
-	if err == nil && role == api.RoleViewer && g.Kind != cluster.GrantAPIToken {
+	if err == nil && onlyReads(role) && g.Kind != cluster.GrantAPIToken {
 		return "", suspension("its creator may no longer add devices")
 	}
 	return role, err
@@ -119,31 +120,55 @@ func (m *Manager) limitRole(role string, parent cluster.Parent) (string, error) 
 }
 
 // lesserRole returns the role of a grant that has only the rights that both roles have, or "" if there is no such role.
-// Neither of operator and viewer includes the other, and no grant acts with the role user.
+// No grant acts with the role user.
 func lesserRole(a, b string) string {
-	if a == api.RoleAdmin {
+	if model.RoleIncludes(a, b) {
 		a, b = b, a
 	}
-	if (b != api.RoleAdmin && b != a) || checkRole(a, grantRoles) != nil {
+	if !model.RoleIncludes(b, a) || checkRole(a, grantRoles) != nil {
 		return ""
 	}
 	return a
 }
 
 // grantRoles are the roles with which a grant can act.
-var grantRoles = []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}
+var grantRoles = []string{api.RoleAdmin, api.RoleOperator, api.RoleAuditor, api.RoleViewer}
 
-// IsAdministrator reports whether the person with the given [cluster.PersonID] is known to have the role admin.
-func (m *Manager) IsAdministrator(person string) (bool, error) {
-	o, err := m.store.Owner(person)
-	if err != nil || o.ID == "" {
-		return false, err
+// onlyReads reports whether a role gives no right to add a device.
+func onlyReads(role string) bool { return role == api.RoleViewer || role == api.RoleAuditor }
+
+// RolesOfPeople returns a function for one request. It returns the role of the person with a [cluster.PersonID], or ""
+// if none is known.
+func (m *Manager) RolesOfPeople() func(person string) (string, error) {
+	ofLogins := sync.OnceValues(m.rolesOfDirectoryLogins)
+	return func(person string) (string, error) {
+		o, err := m.store.Owner(person)
+		if err != nil {
+			return "", err
+		}
+		if o.ID == "" { // a person in a directory has no record before their first device
+			roles, err := ofLogins()
+			return roles[person], err
+		}
+		role, err := m.ownerRole(o)
+		if errors.Is(err, model.ErrNotFound) { // a removed user
+			return "", nil
+		}
+		return role, err
 	}
-	role, err := m.ownerRole(o)
-	if errors.Is(err, model.ErrNotFound) { // a removed user
-		return false, nil
+}
+
+// rolesOfDirectoryLogins returns the role of each person's latest login at a directory, by [cluster.PersonID].
+func (m *Manager) rolesOfDirectoryLogins() (map[string]string, error) {
+	logins, err := m.store.Grants(cluster.GrantLogin) // oldest first
+	d := m.usableDirectory()
+	roles := map[string]string{}
+	for _, g := range logins {
+		if m.isDirectoryLogin(d, g) {
+			roles[cluster.PersonID(g.Method, g.Person)] = m.directoryRole(d, g)
+		}
 	}
-	return role == api.RoleAdmin, err
+	return roles, err
 }
 
 // ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups

@@ -51,6 +51,12 @@ func TestBrowserRoles(t *testing.T) {
 			buttons:    everybody + staff + reading,
 		},
 		{
+			role: "auditor",
+			navigation: watching + settings + "Gateways, Keys, Conflicts, Audit log, Health, " +
+				"Invitations, Enrol keys, Users, Single sign-on, API tokens",
+			buttons: everybody + staff + reading,
+		},
+		{
 			role: "admin",
 			navigation: watching + settings + "Gateways, All devices, Invitations, Enrol keys, " +
 				"Users, Single sign-on, API tokens, Keys, Backups, Conflicts, Audit log, Health",
@@ -85,6 +91,23 @@ func TestBrowserRoles(t *testing.T) {
 			p.inspect("This page does not exist, or your role may not see it.")
 		}
 		p.open("about:blank") // an open page takes the others' CPU
+	}
+}
+
+// The help desk invites a person of an entrusted group, and is offered nobody else.
+func TestBrowserHelpDesk(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	s.user(g, "sam", "user").open("about:blank")
+	g.CLI("user", "set", "sam", "--add-group", "staff")
+	g.CLI("rule", "allow", "--from", "group:staff", "--to", "10.99.0.1")
+	g.CLI("cluster", "set", "operator-groups", "group:staff")
+	p := s.user(g, "olga", "operator")
+	p.click("Devices", "Invite")
+	const options = `[...document.querySelectorAll("select[name=owner] option")].map(o => o.text)`
+	p.until(options + ".length > 0")
+	if got, want := read[[]string](p, options), []string{"Nobody", "sam (Local user)"}; !slices.Equal(got, want) {
+		t.Errorf("the owners to choose from are %q, want %q", got, want)
 	}
 }
 

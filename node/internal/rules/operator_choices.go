@@ -50,7 +50,7 @@ func (o *OperatorChoices) firstSelection(named NamedEnds, end model.Selector) fu
 		}
 		return func(d model.Device) bool { return d.OwnerID != "" && d.OwnerID == end.Person }
 	case model.SelectGroup:
-		if named.anyGroup {
+		if len(named.groups) > 0 { // see CheckTrustHolds
 			return nil
 		}
 		return func(d model.Device) bool { return d.OwnerID != "" } // any owner may join the group later

@@ -30,15 +30,18 @@ type Privileges struct {
 	Rights
 	Compiled *Compiled
 	Named    NamedEnds
-	TagRoles map[string][]string   // see model.SettingTagRoles
-	IsNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
-	IsAdmin  func(person string) (bool, error)
+	TagRoles map[string][]string                 // see model.SettingTagRoles
+	IsNamed  func(netip.Addr) bool               // see cluster.Store.NamedByRules
+	RoleOf   func(person string) (string, error) // returns "" if no role is known
+
+	Entrusted []string                     // see model.EntrustedGroups
+	People    func() (model.People, error) // includes the people in a directory who have no device yet
 }
 
 // NamedEnds holds what rules and DNS records name, whether the rules are in effect or not.
 type NamedEnds struct {
 	devices, tags, people map[string]bool // by RuleID, name and ID
-	anyGroup              bool
+	groups                map[string]bool // by qualified name
 	targets               map[string]bool // the devices in DNS records, by RuleID
 }
 
@@ -48,6 +51,7 @@ func (s State) NamedEnds() NamedEnds {
 		devices: map[string]bool{},
 		tags:    map[string]bool{},
 		people:  map[string]bool{},
+		groups:  map[string]bool{},
 		targets: map[string]bool{},
 	}
 	for _, r := range s.Records {
@@ -65,7 +69,7 @@ func (s State) NamedEnds() NamedEnds {
 			case model.SelectUser:
 				n.people[end.Person] = true
 			case model.SelectGroup:
-				n.anyGroup = true
+				n.groups[end.Group()] = true
 			default:
 			}
 		}
@@ -102,6 +106,9 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 	}
 	hint := "it needs the role admin"
 	reason, err := p.ownerPrivilege(d.OwnerID)
+	if reason == ownerIsNamed && !p.Named.people[d.OwnerID] {
+		hint += "; an administrator can entrust groups to operators with the setting " + model.SettingOperatorGroups
+	}
 	address := slices.IndexFunc(d.Addresses, p.IsNamed)
 	tags := slices.DeleteFunc(d.Tags.List(), p.mayAssign)
 	switch {
@@ -140,9 +147,8 @@ func (p *Privileges) mayAssign(tag string) bool {
 }
 
 // ownerPrivilege returns why the role may not make a device for the owner with the given ID, or "" if it may. The ID ""
-// means no owner. Any rule with a group counts, because the person may join that group later, and a directory does not
-// ask an administrator first. An administrator's device is privileged even without a rule: its resolver and routes
-// decide where the administrator's password goes.
+// means no owner. The device of an administrator or an auditor is privileged even without a rule: its resolver and
+// routes decide where that person's password goes.
 func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
 	switch {
 	case id != "" && id == p.Owner:
@@ -151,13 +157,20 @@ func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
 		return "it may only add devices of one's own", nil
 	case id == "":
 		return "", nil
-	case p.Named.anyGroup || p.Named.people[id]:
-		return "it may not choose this owner, because rules give access by user or group", nil
+	case p.Named.people[id]:
+		return ownerIsNamed, nil
 	}
-	if admin, err := p.IsAdmin(id); err != nil || !admin {
+	if reason, err := p.groupPrivilege(id); err != nil || reason != "" {
+		return reason, err
+	}
+	switch role, err := p.RoleOf(id); role {
+	case api.RoleAdmin:
+		return "it may not choose an administrator as the owner", err
+	case api.RoleAuditor:
+		return "it may not choose an auditor as the owner", err
+	default:
 		return "", err
 	}
-	return "it may not choose an administrator as the owner", nil
 }
 
 // mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for

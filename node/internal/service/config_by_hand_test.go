@@ -59,6 +59,7 @@ func TestOlderFileLoosensNothing(t *testing.T) {
 		setting("login-destinations", "192.0.2.7:tcp/443", ""),
 		setting("tag-roles", "till=operator", ""),
 		setting("tag-roles", "", "till=admin"),
+		setting("operator-groups", "group:local/staff group:oidc/sales", "group:oidc/sales"),
 		setting("joins", "on", "off"),
 		setting("join-hosts", "", "192.0.2.0/24"),
 		setting("join-hosts", "192.0.2.0/24", "192.0.2.0/25"),

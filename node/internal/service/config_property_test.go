@@ -288,7 +288,7 @@ var manualEdits = map[string][]string{
 // settingEdits returns edits for every setting: the default, and the sample values that the setting accepts.
 func settingEdits() (edits []string) {
 	samples := strings.Fields(`3 1300 on off admin viewer a.example 10.77.0.0/16 192.0.2.9 a=2M a=admin a=a.example:1
-		tag:a=12h absent weighted vrrp any a=site:b 203.0.113.9/24`)
+		tag:a=12h absent weighted vrrp any a=site:b 203.0.113.9/24 group:local/staff`)
 	for _, x := range model.AdminSettings {
 		values := slices.DeleteFunc(slices.Clone(samples), func(v string) bool { return x.Check(v) != nil })
 		if len(values) == 0 {

@@ -31,10 +31,10 @@ import (
 // operations' types, so a later operation or field is covered without a change here.
 func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 	t.Parallel()
-	for _, withGroup := range []bool{false, true}[:testenv.Size(1, 2)] { // a rule with a group forbids an operator much else
-		t.Run(fmt.Sprint("a rule names a group: ", withGroup), func(t *testing.T) {
+	for _, variant := range []rightsVariant{noGroupRule, helpDesk, groupRule}[:testenv.Size(2, 3)] {
+		t.Run(string(variant), func(t *testing.T) {
 			withService(t, func(t *testing.T, s *testService) {
-				w := newRightsWorld(s, withGroup)
+				w := newRightsWorld(s, variant)
 				const requestsPerRound = 80
 				for range testenv.Size(12, 40) {
 					w.reset()
@@ -48,10 +48,24 @@ func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 						t.Errorf("%s has never succeeded; add values for its fields to rightsWorld.reset", op)
 					}
 				}
+				for _, source := range w.entrusted {
+					if !w.served[source] {
+						t.Errorf("the help desk has never given a device the access of %s", source)
+					}
+				}
 			}, servesPage)
 		})
 	}
 }
+
+// A rightsVariant says what a rightsWorld does with groups.
+type rightsVariant string
+
+const (
+	noGroupRule rightsVariant = "no rule names a group"
+	groupRule   rightsVariant = "a rule names a group" // that forbids an operator much else
+	helpDesk    rightsVariant = "a group and a tag are entrusted to operators"
+)
 
 // needSecrets are the operations that random input does not get past.
 var needSecrets = []*api.Operation{api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewOwnRecoveryCodes.Operation, api.ConfirmLogin.Operation}
@@ -66,6 +80,8 @@ type rightsWorld struct {
 	succeeded  map[*api.Operation]bool
 	owners     map[string]string // values of the detail "owner", by name
 	rules      []api.ConfigRule
+	entrusted  []string        // the sources of rules whose access an operator may give to a device
+	served     map[string]bool // those of them whose access a new key has got
 
 	// reset sets the fields below.
 	tokens   map[string]string                 // login tokens, by name
@@ -77,13 +93,15 @@ type rightsWorld struct {
 	sent     []string                          // the successful requests
 }
 
-func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
+func newRightsWorld(s *testService, variant rightsVariant) *rightsWorld {
+	withGroup := variant != noGroupRule
 	w := &rightsWorld{
 		t:         s.t,
 		s:         s,
 		random:    rand.New(rand.NewPCG(1, 2)),
 		succeeded: map[*api.Operation]bool{},
 		owners:    map[string]string{},
+		served:    map[string]bool{},
 	}
 	w.handler = rpc.RemoteHandler(w.s.API, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
@@ -106,6 +124,10 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	if withGroup {
 		sources = append(sources, "group:annas")
 	}
+	if variant == helpDesk {
+		w.entrustStaff()
+		sources = slices.Concat(sources, w.entrusted, []string{"group:finance"})
+	}
 	for i, from := range sources {
 		r := api.ConfigRule{From: from, To: fmt.Sprint("10.99.0.", i+1)}
 		if withGroup != (i%2 == 0) { // each source has a rule that expires in one of the two worlds
@@ -120,8 +142,34 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	return w
 }
 
+// entrustStaff entrusts the group staff and the tag kiosk to operators. Of the group's members, only sam and sue have
+// nothing else: anna is an administrator, audrey an auditor, vip has a rule, and fiona is in a group with a rule. nora is
+// in no group.
+func (w *rightsWorld) entrustStaff() {
+	ctx := w.t.Context()
+	for _, user := range []api.NewUser{
+		{Name: "sam", Groups: []string{"staff"}},
+		{Name: "sue", Groups: []string{"staff", "choir"}},
+		{Name: "fiona", Groups: []string{"staff", "finance"}},
+		{Name: "audrey", Groups: []string{"staff"}, Role: api.RoleAuditor},
+		{Name: "nora"},
+	} {
+		user.Password = "korrekt pferd"
+		w.owners[user.Name] = must(w.s.Accounts.AddUser(ctx, user)).ID + " " + user.Name
+	}
+	for _, name := range []string{"anna", "vip"} {
+		must(w.s.Accounts.ChangeUser(ctx, name, api.UserChange{Join: []string{"staff"}}))
+	}
+	trust := map[string]string{"operator-groups": "group:staff", "tag-roles": "reserved=admin,kiosk=operator"}
+	must(w.s.Settings.ChangeSettings(ctx, trust))
+	w.entrusted = []string{"group:staff", "tag:kiosk"}
+}
+
+// privilegedOwners are the people for whom an operator makes no device in any variant.
+var privilegedOwners = []string{"anna", "vip", "fiona", "audrey", "nora"}
+
 // privilegedDevices are the names of the original devices that an operator could not have made.
-var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "standby", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address", "in-set", "in-unused-set"}
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "standby", "stopped", "expired", "future", "own-admins", "own-reserved", "published", "published-address", "in-set", "in-unused-set", "fionas", "audreys", "noras"}
 
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
@@ -167,6 +215,11 @@ func (w *rightsWorld) reset() {
 		device("ursulas", "tags", "laptop", "owner", w.owners["ursula"]),
 	}
 	sets := []api.NewSet{{Name: "chosen", Members: []string{"100.64.9.12/31"}}, {Name: "unused", Members: []string{"100.64.9.14"}}}
+	if w.entrusted != nil {
+		for _, name := range []string{"sam", "sue", "fiona", "audrey", "nora"} {
+			devices = append(devices, device(name+"s", "owner", w.owners[name]))
+		}
+	}
 	records := []api.NewDNSRecord{{Name: "wiki.test", Targets: []string{"published", "100.64.9.11"}}}
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Sets: sets, Rules: rules, DNSRecords: records}} {
@@ -193,7 +246,7 @@ func (w *rightsWorld) reset() {
 
 // fieldValues returns the values from which text fields are filled, by JSON name.
 func (w *rightsWorld) fieldValues(names, keys []string) map[string][]string {
-	tags := []string{"admins", "reserved", "laptop", "other", "sales"}
+	tags := []string{"admins", "reserved", "laptop", "other", "sales", "kiosk"}
 	return map[string][]string{
 		"ref":           names,
 		"name":          names,
@@ -251,7 +304,12 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 	w.digest = w.s.store.Digest()
 	now := w.access()
 	for access := range now {
-		if !w.granted[access] {
+		_, source, _ := strings.Cut(access, " reaches the server for ")
+		switch {
+		case w.granted[access]:
+		case role == api.RoleOperator && slices.Contains(w.entrusted, source):
+			w.served[source] = true
+		default:
 			w.fail("there is new access: %s", access)
 		}
 	}
@@ -270,7 +328,7 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 		switch {
 		case original != nil && slices.Contains(privilegedDevices, original.Name):
 			w.fail("the privileged device %s was changed", original.Name)
-		case d.Tags.Has("admins") || d.Tags.Has("reserved") || d.Owner == "anna" || len(d.Networks) > 0 || d.IsStandby():
+		case d.Tags.Has("admins") || d.Tags.Has("reserved") || slices.Contains(privilegedOwners, d.Owner) || len(d.Networks) > 0 || d.IsStandby():
 			w.fail("%s has a privilege: %+v", d.Name, d.Device)
 		case i >= 0 && before[i].Tags.Has("laptop") && (!d.Tags.Has("laptop") || d.OwnerID != before[i].OwnerID):
 			w.fail("%s needs its owner's login no more", d.Name)

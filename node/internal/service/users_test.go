@@ -62,6 +62,7 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 		}
 		for _, c := range []struct{ role, ofParent, ofChild string }{
 			{role: api.RoleOperator, ofParent: api.RoleOperator, ofChild: suspended}, // an operator cannot read the audit log
+			{role: api.RoleAuditor, ofParent: api.RoleAuditor, ofChild: api.RoleViewer},
 			{role: api.RoleViewer, ofParent: api.RoleViewer, ofChild: api.RoleViewer},
 			{role: api.RoleUser, ofParent: suspended, ofChild: suspended},
 			{role: api.RoleAdmin, ofParent: api.RoleAdmin, ofChild: api.RoleViewer},

@@ -100,6 +100,29 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	return out, err
 }
 
+// ListOwners implements [api.ListOwners].
+func (s *Service) ListOwners(ctx context.Context) ([]api.PossibleOwner, error) {
+	people, err := s.cfg.Committer.PossibleOwners(change.RequesterOf(ctx))
+	all := make([]api.PossibleOwner, 0, len(people))
+	for _, p := range people {
+		all = append(all, possibleOwner(p))
+	}
+	slices.SortFunc(all, func(a, b api.PossibleOwner) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID))
+	})
+	return all, err
+}
+
+// ShowOwner implements [api.ShowOwner].
+func (s *Service) ShowOwner(ctx context.Context, ref string) (api.PossibleOwner, error) {
+	p, err := s.cfg.Committer.OwnerFinder(change.RequesterOf(ctx))(ref)
+	return possibleOwner(p), err
+}
+
+func possibleOwner(p model.Person) api.PossibleOwner {
+	return api.PossibleOwner{ID: p.ID, Name: p.Name, Source: p.Source, Disabled: p.Disabled}
+}
+
 // LogOutPerson implements [api.LogOutPerson].
 func (s *Service) LogOutPerson(ctx context.Context, ref string) (out api.EndedLogins, err error) {
 	people, err := s.cfg.Access.People()

@@ -61,6 +61,8 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowGroup, request.ByRef(s.ShowGroup))
 	rpc.Serve(r, api.ListPeople, request.NoInput(s.ListPeople))
 	rpc.Serve(r, api.ShowPerson, request.ByRef(s.ShowPerson))
+	rpc.Serve(r, api.ListOwners, request.NoInput(s.ListOwners))
+	rpc.Serve(r, api.ShowOwner, request.ByRef(s.ShowOwner))
 	rpc.Serve(r, api.LogOutPerson, request.ByRef(s.LogOutPerson))
 	rpc.Serve(r, api.AddUser, request.ByInput(s.AddUser))
 	rpc.Serve(r, api.SetPassword, func(ctx context.Context, name string, p api.Password) (api.None, error) {

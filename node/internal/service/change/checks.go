@@ -13,8 +13,9 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
-// check refuses a change that breaks an expectation, adds a rule whose expiry ends nothing or, unless it is forced, locks
-// the requester out. The lock-out must be found now: after the write, no response would reach the requester.
+// check refuses a change that breaks an expectation, or adds a rule whose expiry ends nothing. Unless the change is
+// forced, it also refuses one that locks the requester out, or gives operators more than is entrusted to them. The
+// lock-out must be found now: after the write, no response would reach the requester.
 func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	if e.unreadable != nil {
 		if mayRepairRules(e.Outcome) {
@@ -24,6 +25,9 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	}
 	if !o.Force {
 		if err := c.checkStaysConnected(e.Outcome, by.From); err != nil {
+			return err
+		}
+		if err := c.checkTrustHolds(e); err != nil {
 			return err
 		}
 	}
@@ -49,6 +53,16 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %stcp/%d`, or add --force", by.From, to, by.To.Port())
 	return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s",
 		by.To, by.From)
+}
+
+// checkTrustHolds calls [rules.CheckTrustHolds] if a group is entrusted to operators before or after a change.
+func (c *Committer) checkTrustHolds(e evaluation) error {
+	const name = model.SettingOperatorGroups
+	entrusted := e.Outcome.State.AdminSetting(name)
+	if entrusted == "" && e.Stored.AdminSetting(name) == "" {
+		return nil
+	}
+	return rules.CheckTrustHolds(e.Before.State, e.After, model.EntrustedGroups(entrusted), c.cfg.Store.Devices)
 }
 
 // mayRepairRules reports whether a change writes only settings and gateways. While the rules cannot be read, all

@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"sync"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/access"
@@ -92,7 +94,10 @@ func (c *Committer) Privileges(r rules.Rights) (*rules.Privileges, error) {
 		Named:    current.NamedEnds(),
 		TagRoles: tagRoles,
 		IsNamed:  isNamed,
-		IsAdmin:  c.cfg.Access.IsAdministrator,
+		RoleOf:   c.cfg.Access.RolesOfPeople(),
+
+		Entrusted: model.EntrustedGroups(c.cfg.Store.AdminSetting(model.SettingOperatorGroups)),
+		People:    sync.OnceValues(c.cfg.Access.People),
 	}, nil
 }
 
@@ -120,6 +125,37 @@ func (c *Committer) CheckAhead(by Requester, action string, devices ...model.Dev
 		err = p.MayHaveMade(action, devices[i])
 	}
 	return err
+}
+
+// PossibleOwners returns the people whom a requester may look up as the owner of a device.
+func (c *Committer) PossibleOwners(by Requester) (model.People, error) {
+	p, err := c.Privileges(by.Rights)
+	switch {
+	case err != nil:
+		return nil, err
+	case p == nil:
+		return c.cfg.Access.People()
+	}
+	return p.EntrustedPeople()
+}
+
+// OwnerFinder returns a function that finds one of PossibleOwners by ID or name. Its error does not tell an operator
+// whether another person exists.
+func (c *Committer) OwnerFinder(by Requester) func(ref string) (model.Person, error) {
+	readPeople := sync.OnceValues(func() (model.People, error) { return c.PossibleOwners(by) })
+	return func(ref string) (model.Person, error) {
+		people, err := readPeople()
+		if err != nil {
+			return model.Person{}, err
+		}
+		p, err := rules.PersonByRef(people, ref)
+		if fault.CodeOf(err) == fault.NotFound && !rules.IsUnlimited(by.Rights.Role) {
+			return p, fault.Errorf(fault.NotFound,
+				"a person in a directory must log in once; an administrator entrusts groups with the setting "+model.SettingOperatorGroups,
+				"no person who is entrusted to operators is called %.70q", ref)
+		}
+		return p, err
+	}
 }
 
 // Adding returns the options for adding a device, of which only the tags, the owner and the networks matter. Without

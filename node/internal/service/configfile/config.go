@@ -115,7 +115,9 @@ func (s *Service) askGateways(ctx context.Context, a *configRequest) (settings.P
 		return nil, nil
 	}
 	want := maps.Clone(a.Config.Settings)
-	delete(want, model.SettingRequireLogin) // it may name the groups of new users
+	// These may name the groups of new users.
+	delete(want, model.SettingRequireLogin)
+	delete(want, model.SettingOperatorGroups)
 	changed, err := s.cfg.Settings.Changed(want, s.cfg.Access.People)
 	if err != nil {
 		return nil, err

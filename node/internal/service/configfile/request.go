@@ -127,7 +127,7 @@ func (s *Service) complete(a *configRequest) error {
 		return err
 	}
 	a.completeSettings(have.Settings)
-	resolved, _ := s.cfg.Settings.WithLoginGroups(c.Settings, s.cfg.Access.People) // the plan reports an error
+	resolved, _ := s.cfg.Settings.WithGroups(c.Settings, s.cfg.Access.People) // the plan reports an error
 	a.keepSettings(have.Settings, resolved)
 	if a.protections, err = s.protectionsWith(c.Settings); err != nil {
 		return err
@@ -456,8 +456,10 @@ type protections struct {
 
 // protectionsWith returns the protections that apply once a document's settings are written.
 func (s *Service) protectionsWith(settings map[string]string) (p protections, err error) {
-	// An error leaves the stored settings in effect here. The plan, which knows the new users, reports any real error.
-	settings, _ = s.cfg.Settings.WithLoginGroups(settings, s.cfg.Access.People)
+	settings, err = s.cfg.Settings.WithGroups(settings, s.cfg.Access.People)
+	if err != nil { // The plan, which knows the new users, reports any real error.
+		settings = nil // the stored settings stay in effect here
+	}
 	setting := func(name string) string {
 		if value, ok := settings[name]; ok {
 			return value

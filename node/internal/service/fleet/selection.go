@@ -9,7 +9,6 @@ import (
 	"path"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,7 +16,6 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/change"
 	"gatemesh/node/internal/service/request"
 )
@@ -242,17 +240,9 @@ func (s *Service) ParseDevices(ctx context.Context, f api.CSVFile) ([]api.BatchD
 	if err != nil {
 		return nil, err
 	}
-	readPeople := sync.OnceValues(s.cfg.Access.People)
+	find := s.cfg.Committer.OwnerFinder(change.RequesterOf(ctx))
 	return all, api.FindOwners(all, func(name string) (api.Owner, error) {
-		if role := api.CallerOf(ctx).Role; role != "" && role != api.RoleAdmin { // as for api.ShowPerson
-			return api.Owner{}, fault.Errorf(fault.Forbidden, "fill in the column owner_id, or ask an administrator",
-				"only an administrator may look a person up")
-		}
-		people, err := readPeople()
-		if err != nil {
-			return api.Owner{}, err
-		}
-		p, err := rules.PersonByRef(people, name)
+		p, err := find(name)
 		return api.Owner{ID: p.ID, Name: p.Name}, err
 	})
 }

@@ -83,7 +83,7 @@ func (s *Service) Routes(r *rpc.Router) {
 // Changed returns the settings in want that differ from the cluster's.
 func (s *Service) Changed(want map[string]string, people PeopleFunc) (map[string][]byte, error) {
 	settings := map[string][]byte{}
-	want, err := s.WithLoginGroups(want, people)
+	want, err := s.WithGroups(want, people)
 	if err != nil {
 		return nil, err
 	}
@@ -279,9 +279,54 @@ func (s *Service) onPool(_ context.Context, _ gateway.ID, payload []byte) ([]byt
 	return nil, nil
 }
 
-// WithLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
-// of a directory's group would otherwise mean a local group, and no device would need a login.
-func (s *Service) WithLoginGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
+// WithGroups returns the settings with the names of groups resolved as in rules. The short name of a directory's group
+// would otherwise mean a local group. With an error, it returns what it could resolve.
+func (s *Service) WithGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
+	settings, unresolved := s.withOperatorGroups(settings, planned)
+	resolved, err := s.withLoginGroups(settings, planned)
+	if err != nil {
+		return settings, err
+	}
+	return resolved, unresolved
+}
+
+// withOperatorGroups writes each group that is entrusted to operators with its source, so that the stored text never
+// comes to mean a namesake. An entry that it cannot resolve stays as it is.
+func (s *Service) withOperatorGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
+	const name = model.SettingOperatorGroups
+	want, _ := model.ParseOperatorGroups(settings[name]) // the caller reports invalid text
+	if len(want) == 0 {
+		return settings, nil
+	}
+	people, err := planned()
+	if err != nil {
+		return settings, err
+	}
+	groups := s.cfg.Rulebook.Groups(people)
+	stored := model.EntrustedGroups(s.store.AdminSetting(name))
+	var unresolved error
+	entries := make([]string, len(want))
+	for i, entry := range want {
+		entries[i] = entry.String()
+		id := entry.Group()
+		if !slices.Contains(stored, id) {
+			if id, err = rulebook.FindLoginGroup(groups, entry.Name, "write group:local/NAME"); err != nil {
+				unresolved = fault.About("setting "+name, err)
+				continue
+			}
+		}
+		if source, _ := model.SplitSource(id); source == "" {
+			id = model.SourceLocal + "/" + id
+		}
+		entries[i] = model.Selector{Kind: model.SelectGroup, Name: id}.String()
+	}
+	settings = maps.Clone(settings)
+	settings[name] = strings.Join(entries, " ")
+	return settings, unresolved
+}
+
+// withLoginGroups resolves the groups of new login requirements.
+func (s *Service) withLoginGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
 	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
 		return settings, nil

@@ -216,7 +216,7 @@ const dnsSettings: Record<string, string> = {
 
 const alertRules = view("Alert rules", "alerts/rules", may.watch)
 const alerts = view("Alerts", "alerts", may.watch)
-const apiTokens = view("API tokens", "settings/tokens", may.administer)
+const apiTokens = view("API tokens", "settings/tokens", may.audit)
 const dns = view("DNS", "dns", may.watch)
 const enrolKeys = view("Enrol keys", "enrol-keys", may.operate)
 const gatewayList = view("Gateways", "gateways", may.view)
@@ -226,7 +226,7 @@ const networks = view("Networks", "networks", may.watch)
 const receivers = view("Receivers", "alerts/receivers", may.watch)
 const rules = view("Access rules", "rules", may.watch)
 const settings = view("Settings", "settings", may.view)
-const users = view("Users", "users", may.administer)
+const users = view("Users", "users", may.audit)
 const addGateway = form("Add a gateway", may.administer, () => show(<AddGateway />))
 const replaceKey = (kind: "cluster" | "wireguard", name: string) =>
   form(`Replace the ${name}`, may.administer, () => rotate(kind))
@@ -275,7 +275,7 @@ const commands: Record<string, Maker> = {
     href: given(ref) ? deviceLink(ref) : devicesLink({}),
   }),
   "device trace": formFor(device, "Trace from %", d => show(<TraceDialog device={d} />)),
-  directory: view("Single sign-on", "sso", may.administer),
+  directory: view("Single sign-on", "sso", may.audit),
   dns,
   "dns set": a => {
     const [flag, value] = Object.entries(a.flags)[0] ?? []

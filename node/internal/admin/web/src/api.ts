@@ -14,11 +14,18 @@ const hasRole = (...roles: string[]) => roles.includes(me.value?.role ?? "")
 export const may = {
   administer: () => hasRole("admin"),
   operate: () => hasRole("admin", "operator"),
-  view: () => hasRole("admin", "viewer"),
-  watch: () => hasRole("admin", "operator", "viewer"),
+  audit: () => hasRole("admin", "auditor"),
+  view: () => hasRole("admin", "auditor", "viewer"),
+  watch: () => hasRole("admin", "operator", "auditor", "viewer"),
 }
 
-export const roles: Record<string, string> = { admin: "Administrator", operator: "Operator", viewer: "Viewer", user: "User" }
+export const roles: Record<string, string> = {
+  admin: "Administrator",
+  operator: "Operator",
+  auditor: "Auditor",
+  viewer: "Viewer",
+  user: "User",
+}
 
 /** An API error with a hint. The code is a fault.Code, or "unreachable". */
 export class Refusal extends Error {

@@ -72,15 +72,15 @@ function currentPage() {
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
   if (section == "fleet") return <Fleet />
   if (section == "removed") return <RemovedDevices />
-  if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
-  if (section == "invitations" && may.operate()) return <Invitations />
-  if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
+  if (section == "people" && ref && may.audit()) return <PersonPage key={ref} id={ref} />
+  if (section == "invitations" && (may.operate() || may.audit())) return <Invitations />
+  if (section == "enrol-keys" && (may.operate() || may.audit())) return <EnrolKeys />
   if (section == "gateways" && may.view()) return <Gateways />
   if (section == "networks") return <Networks />
   if (section == "rules") return <Rules />
   if (section == "dns") return <DNSPage />
-  if (section == "sso" && may.administer()) return <SingleSignOn />
-  if (section == "users" && may.administer()) return headed("Users", "Who may log in, and with which role.", <Users />)
+  if (section == "sso" && may.audit()) return <SingleSignOn />
+  if (section == "users" && may.audit()) return headed("Users", "Who may log in, and with which role.", <Users />)
   if (section == "audit" && may.view()) return headed("Audit log", "Who changed what, at any gateway.", <Audit />)
   if (section == "backups" && may.administer())
     return headed("Backups", "Save and restore the cluster's configuration.", <Backup />)

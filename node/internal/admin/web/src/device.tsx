@@ -240,7 +240,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
     : d.enrolment?.pending
       ? ["Approve", () => attempt(() => call("setDetails", { devices: [d.id], approve: true }), `Approved ${d.name}.`)]
       : ["Enable", () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`)],
-  may.administer() && ["Change owner", () => changeOwner(d)],
+  ["Change owner", () => changeOwner(d)],
   may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
   may.administer() && !!d.standby_for && ["Make primary", () => promote(d)],
   may.administer() &&

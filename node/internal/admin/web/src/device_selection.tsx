@@ -263,7 +263,10 @@ export function SelectionBar({ filter, total }: { filter: Filter; total: number 
         ["Remove", () => attempt(() => remove(selection)), true],
       ]
     : [exporting]
-  const more: (MenuItem | false)[] = [may.administer() && ["Set owner", opening(setOwner)], ["Renew files", opening(renewFiles)]]
+  const more: (MenuItem | false)[] = [
+    ["Set owner", opening(setOwner)],
+    ["Renew files", opening(renewFiles)],
+  ]
   return (
     <div class={n ? "selected some" : "selected"} role="group" aria-label="Selection">
       <span role="status">{n ? <b>{number(n)} selected</b> : count(total, "device")}</span>

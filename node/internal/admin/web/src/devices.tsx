@@ -46,8 +46,8 @@ export function DevicesHeading() {
           </>,
         )}
         {tab("fleet", "Health by tag")}
-        {may.operate() && tab("invitations", "Invitations")}
-        {may.operate() && tab("enrol-keys", "Enrol keys")}
+        {(may.operate() || may.audit()) && tab("invitations", "Invitations")}
+        {(may.operate() || may.audit()) && tab("enrol-keys", "Enrol keys")}
         {tab("removed", "Removed")}
       </nav>
     </>

@@ -1,6 +1,6 @@
 // Single sign-on by user directories: LDAP and OpenID Connect.
 import { useState } from "preact/hooks"
-import { asRefusal, call, Refusal, roles, urlOf } from "./api"
+import { asRefusal, call, may, Refusal, roles, urlOf } from "./api"
 import { SettingsCard } from "./cluster_settings"
 import { show } from "./dialog"
 import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
@@ -233,12 +233,14 @@ function Server({
       title={titles[kind]}
       lead={lead}
       actions={
-        <>
-          {server && <button onClick={() => disconnect(directory, kind)}>Disconnect {short}</button>}
-          <button onClick={() => show(<EditServer was={directory} kind={kind} />)}>
-            {server ? "Edit" : "Connect"} {short}
-          </button>
-        </>
+        may.administer() && (
+          <>
+            {server && <button onClick={() => disconnect(directory, kind)}>Disconnect {short}</button>}
+            <button onClick={() => show(<EditServer was={directory} kind={kind} />)}>
+              {server ? "Edit" : "Connect"} {short}
+            </button>
+          </>
+        )
       }>
       {server && <Facts of={{ ...facts, Roles: groups }} />}
     </Card>

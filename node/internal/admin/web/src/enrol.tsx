@@ -1,6 +1,6 @@
 // Adding devices, and handing their files over.
 import { useId, useRef, useState } from "preact/hooks"
-import { asRefusal, call, may, Refusal, urlOf } from "./api"
+import { asRefusal, call, Refusal, urlOf } from "./api"
 import { useFacets } from "./device_filter"
 import { Dialog, Done, show } from "./dialog"
 import {
@@ -377,7 +377,7 @@ export function AddDevice() {
       <p>The device gets an address, and you get its file or QR code.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-laptop" />
       <KindField />
-      {may.administer() && <OwnerSelect />}
+      <OwnerSelect />
       <TagsField />
       <DetailFields />
       <More>
@@ -517,7 +517,7 @@ export function AddDevices() {
         />
       )}
       <KindField initial="other" />
-      {may.administer() && <OwnerSelect />}
+      <OwnerSelect />
       <TagsField />
       <DetailFields />
       <More>

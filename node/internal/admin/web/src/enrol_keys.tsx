@@ -100,7 +100,7 @@ export function EnrolKeys() {
     <>
       <DevicesHeading />
       <div class="toolbar">
-        <button onClick={() => show(<CreateKey />)}>Create enrol key</button>
+        {may.operate() && <button onClick={() => show(<CreateKey />)}>Create enrol key</button>}
         {may.administer() && read.data?.some(k => k.state == "unconfirmed") && (
           <button onClick={confirmRestored}>Confirm restored keys</button>
         )}
@@ -118,7 +118,7 @@ export function EnrolKeys() {
                 { head: "Used", cell: k => `${number(k.spent)} of ${number(k.uses)}` },
                 { head: "Created by", class: "lg", cell: k => k.created_by },
                 { head: "Expires", class: "md", cell: k => <When time={k.expires} /> },
-                { head: "Actions", class: "act", cell: k => <button onClick={() => revoke(k)}>Revoke</button> },
+                may.operate() && { head: "Actions", class: "act", cell: k => <button onClick={() => revoke(k)}>Revoke</button> },
               ]}
             />
           )}

@@ -431,7 +431,7 @@ export function Gateways() {
         <VirtualAddresses />
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>
         <Evictions />
-        {may.administer() && <JoinTokens />}
+        {may.audit() && <JoinTokens />}
       </div>
     </>
   )

@@ -1,5 +1,5 @@
 // Invitations: links that each add one device.
-import { call, urlOf } from "./api"
+import { call, may, urlOf } from "./api"
 import { DevicesHeading } from "./devices"
 import { confirm } from "./form"
 import { useRead } from "./live"
@@ -48,7 +48,7 @@ export function Invitations() {
                   head: "Expires",
                   cell: i => (i.state == "open" ? <When time={i.expires} /> : <Badge tone="warn">{i.state}</Badge>),
                 },
-                { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
+                may.operate() && { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
               ]}
             />
           )}

@@ -1,5 +1,5 @@
 // The dialog that creates an invitation.
-import { call, may } from "./api"
+import { call } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { DetailFields, detailsOf, TagsField } from "./enrol"
 import { confirm, Field, FormDialog, Select, type Values } from "./form"
@@ -58,7 +58,7 @@ export function Invite() {
     <FormDialog title="Invite somebody" submit="Create link" run={create}>
       <p>You get a link with which somebody adds one device, without an account. The key is generated in their browser.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
-      {may.administer() && <OwnerSelect />}
+      <OwnerSelect />
       <TagsField />
       <DetailFields />
       <Select

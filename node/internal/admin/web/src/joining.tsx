@@ -1,6 +1,6 @@
 // Adding gateways: join tokens and adoption.
 import { useState } from "preact/hooks"
-import { call, Refusal, urlOf } from "./api"
+import { call, may, Refusal, urlOf } from "./api"
 import { attempt, Dialog, Done, show } from "./dialog"
 import { Choice, confirm, Field, FormDialog, More, Select, Tick, type Values } from "./form"
 import { count, moment, names } from "./format"
@@ -215,7 +215,11 @@ export function JoinTokens() {
             ),
           },
           { head: "Expires", class: "md", cell: t => usable(t) && <When time={t.expires} /> },
-          { head: "Actions", class: "act", cell: t => usable(t) && <button onClick={() => revoke(t)}>Revoke</button> },
+          may.administer() && {
+            head: "Actions",
+            class: "act",
+            cell: t => usable(t) && <button onClick={() => revoke(t)}>Revoke</button>,
+          },
         ]}
       />
     </Card>

@@ -9,19 +9,20 @@ import { Loaded, Note } from "./ui"
 import { sources } from "./users"
 
 export const OwnerLink = ({ device: d }: { device: Device }) =>
-  may.administer() ? <a href={personLink(d.owner_id)}>{d.owner}</a> : <>{d.owner}</>
+  may.audit() ? <a href={personLink(d.owner_id)}>{d.owner}</a> : <>{d.owner}</>
 
 const optionOf = (owner: Owner) => JSON.stringify(owner)
 
 /** Returns the owner that the value of an OwnerSelect stands for. The empty owner is nobody. */
 export const ownerOf = (value: string): Owner => (value ? JSON.parse(value) : {})
 
-/** Read its value with ownerOf. With `required`, nothing is chosen at first. */
+/** Read its value with ownerOf. With `required`, nothing is chosen at first. An operator gets the entrusted people. */
 export function OwnerSelect({ device: d, required }: { device?: Device; required?: boolean }) {
   const current = d?.owner_id ? optionOf({ id: d.owner_id, name: d.owner }) : ""
   return (
-    <Loaded read={useRead(urlOf("listPeople"))}>
+    <Loaded read={useRead(urlOf("listOwners"))}>
       {people => {
+        if (!people.length && !d && !required && !may.administer()) return null
         const options: [string, string][] = [["", required ? "Choose…" : "Nobody"]]
         if (required) options.push([optionOf({}), "Nobody"])
         if (current) options.push([current, `${d!.owner} (current owner)`])

@@ -1,5 +1,5 @@
 // The page of one person: a local user, or a person in a directory.
-import { call, roles, urlOf } from "./api"
+import { call, may, roles, urlOf } from "./api"
 import { deviceActions, DeviceState, Marks } from "./device"
 import { Menu } from "./dialog"
 import { confirm } from "./form"
@@ -47,15 +47,15 @@ function Details({ person: p }: { person: PersonDetails }) {
   return (
     <>
       <Heading title={p.name} lead={sources[p.source] + (user ? " · " + (roles[user.role] ?? user.role) : "")}>
-        <button onClick={() => logOut(p)}>End all logins</button>
-        {user && toggle && (
+        {may.administer() && <button onClick={() => logOut(p)}>End all logins</button>}
+        {may.administer() && user && toggle && (
           <>
             <button onClick={() => changeGroups(user)}>Change groups</button>
             <button onClick={toggle[1]}>{toggle[0]}</button>
             <Menu label={"Actions for " + p.name} items={userActions(user)} />
           </>
         )}
-        {!user && p.totp && <button onClick={() => resetTOTP(p, p.id)}>Switch codes off</button>}
+        {may.administer() && !user && p.totp && <button onClick={() => resetTOTP(p, p.id)}>Switch codes off</button>}
       </Heading>
       <div class="stack">
         {p.disabled && (
@@ -125,7 +125,11 @@ const Devices = ({ person: p }: { person: PersonDetails }) => (
         { head: "State", cell: d => <DeviceState device={d} /> },
         { head: "Address", class: "md", cell: d => d.addresses?.[0] },
         { head: "Last seen", class: "md", cell: d => <When time={d.last_seen} none="none known" /> },
-        { head: "Actions", class: "act", cell: d => <Menu label={"Actions for " + d.name} items={deviceActions(d)} /> },
+        may.administer() && {
+          head: "Actions",
+          class: "act",
+          cell: d => <Menu label={"Actions for " + d.name} items={deviceActions(d)} />,
+        },
       ]}
     />
   </Card>

@@ -37,7 +37,7 @@ function useSuggestions(kinds: Kind[], text: string): Suggestion[] {
   const wants = (kind: Kind) => kinds.includes(kind),
     pace = { every: Infinity, on: [] }
   const groups = useRead(wants("group") && may.view() && urlOf("listGroups"), pace).data ?? [],
-    people = useRead(wants("user") && may.administer() && urlOf("listPeople"), pace).data ?? [],
+    people = useRead(wants("user") && may.audit() && urlOf("listPeople"), pace).data ?? [],
     tags = useRead(wants("tag") && urlOf("listRules"), pace).data?.tags ?? [],
     networks = useRead(wants("network") && urlOf("listNetworks"), pace).data ?? [],
     sets = useRead(wants("set") && urlOf("listSets"), pace).data ?? [],

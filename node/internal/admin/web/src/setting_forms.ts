@@ -63,6 +63,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { lines: "kiosk=operator\nservers=admin" },
       empty: "No tags listed",
     },
+    "operator-groups": {
+      label: "Groups that operators serve",
+      help: "Operators may add, rekey and enable the devices of these groups' members. They can then reach whatever these groups reach.",
+      keywords: "help desk, delegation, RBAC permissions",
+      input: { lines: "group:staff\ngroup:oidc/sales", commas: true },
+      empty: "None",
+    },
   },
   "Speed limits": {
     "download-limits": {
@@ -277,6 +284,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
         ticks: [
           ["admin", "Administrator"],
           ["operator", "Operator"],
+          ["auditor", "Auditor"],
           ["viewer", "Viewer"],
           ["user", "User"],
         ],
@@ -365,6 +373,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: {
         ticks: [
           ["operator", "Operator"],
+          ["auditor", "Auditor"],
           ["viewer", "Viewer"],
         ],
       },

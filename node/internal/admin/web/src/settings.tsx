@@ -12,7 +12,7 @@ import { APITokens } from "./users"
 
 const pages: [to: string, label: string, page: FunctionComponent, allowed: () => boolean][] = [
   ["cluster", "Cluster", ClusterSettings, may.view],
-  ["tokens", "API tokens", APITokens, may.administer],
+  ["tokens", "API tokens", APITokens, may.audit],
   ["keys", "Keys", Keys, may.view],
   ["conflicts", "Conflicts", Conflicts, may.view],
   ["health", "Health", Health, may.view],

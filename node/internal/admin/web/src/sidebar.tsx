@@ -50,8 +50,8 @@ function groups(): [title: string, items: Item[]][] {
     [
       "Administration",
       [
-        { to: "users", icon: "users", label: "Users", allowed: may.administer() },
-        { to: "sso", icon: "key", label: "Single sign-on", allowed: may.administer() },
+        { to: "users", icon: "users", label: "Users", allowed: may.audit() },
+        { to: "sso", icon: "key", label: "Single sign-on", allowed: may.audit() },
         { to: "backups", icon: "backups", label: "Backups", allowed: may.administer() },
         { to: "settings", icon: "settings", label: "Settings", allowed: may.view(), count: o?.conflicts, warn: true },
       ],

@@ -1,6 +1,6 @@
 // Access: users, their logins, and API tokens.
 import { methods, showRecoveryCodes } from "./account"
-import { call, me, roles, urlOf } from "./api"
+import { call, may, me, roles, urlOf } from "./api"
 import { Dialog, Done, Menu, type MenuItem, show } from "./dialog"
 import { Choice, confirm, expecting, Field, listOf, NewPassword, newPassword, Select } from "./form"
 import { count, date, names } from "./format"
@@ -12,6 +12,7 @@ import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from ".
 const powers: Record<string, string> = {
   admin: "Has full access.",
   operator: "Manages devices: the help desk.",
+  auditor: "Reads everything except secrets, also people and tokens.",
   viewer: "Reads everything except secrets and accounts.",
   user: "Manages only their own devices.",
 }
@@ -211,10 +212,12 @@ export const Users = () => (
       title="Users"
       lead="Users whose password is stored in the cluster. They can log in even while your directory is down."
       actions={
-        <button class="primary" onClick={addUser}>
-          <Icon name="plus" />
-          Add user
-        </button>
+        may.administer() && (
+          <button class="primary" onClick={addUser}>
+            <Icon name="plus" />
+            Add user
+          </button>
+        )
       }>
       <Loaded read={useRead(urlOf("listUsers"), withDevices)}>
         {rows => (
@@ -253,7 +256,7 @@ export const Users = () => (
                   ),
               },
               { head: "Added", class: "lg", cell: u => date(u.created) },
-              {
+              may.administer() && {
                 head: "Access",
                 class: "act md",
                 cell(u) {
@@ -267,7 +270,11 @@ export const Users = () => (
                   )
                 },
               },
-              { head: "Actions", class: "act", cell: u => <Menu label={"Actions for " + u.name} items={userActions(u)} /> },
+              may.administer() && {
+                head: "Actions",
+                class: "act",
+                cell: u => <Menu label={"Actions for " + u.name} items={userActions(u)} />,
+              },
             ]}
           />
         )}
@@ -296,7 +303,7 @@ export const Users = () => (
               { head: "From", class: "md", cell: l => l.address },
               { head: "Began", cell: l => <When time={l.created} /> },
               { head: "Ends", class: "md", cell: l => <When time={l.expires} /> },
-              {
+              may.administer() && {
                 head: "Actions",
                 class: "act",
                 cell: l =>
@@ -361,10 +368,12 @@ export const APITokens = () => (
       </>
     }
     actions={
-      <button class="primary" onClick={createToken}>
-        <Icon name="plus" />
-        Create token
-      </button>
+      may.administer() && (
+        <button class="primary" onClick={createToken}>
+          <Icon name="plus" />
+          Create token
+        </button>
+      )
     }>
     <Loaded read={useRead(urlOf("listAPITokens"))}>
       {rows => (
@@ -400,7 +409,7 @@ export const APITokens = () => (
               head: "Expires",
               cell: t => (t.state == "open" ? <When time={t.expires} /> : <Badge tone="warn">{t.state}</Badge>),
             },
-            {
+            may.administer() && {
               head: "Actions",
               class: "act",
               cell: t => (

@@ -1,0 +1,28 @@
+package api
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+)
+
+// An auditor may call what a viewer may call. Beyond that, an auditor only reads.
+func TestAuditorIsAViewerWhoReadsMore(t *testing.T) {
+	for _, op := range All {
+		auditor, viewer := op.Audience.Has(RoleAuditor), op.Audience.Has(RoleViewer)
+		if viewer && !auditor {
+			t.Errorf("%s is open to viewers, but not to auditors", op)
+		}
+		if auditor && !viewer && (op.Method != http.MethodGet || !isAboutAccounts(op.Path)) {
+			t.Errorf("%s is open to auditors, but is no request that reads accounts", op)
+		}
+	}
+}
+
+func isAboutAccounts(path string) bool {
+	switch strings.TrimSuffix(strings.TrimPrefix(path, "/v1/"), "/{ref}") {
+	case "users", "people", "logins", "directory", "api-tokens", "tokens", "invitations", "enrol-keys":
+		return true
+	}
+	return false
+}

@@ -1,0 +1,160 @@
+package service_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+// helpDeskWorld has rules for the groups staff and finance and for the user vip. Each user has a device with their name.
+type helpDeskWorld struct {
+	*testService
+	operator context.Context
+	owners   map[string]*api.Owner
+}
+
+func newHelpDeskWorld(s *testService) helpDeskWorld {
+	ctx := s.t.Context()
+	w := helpDeskWorld{testService: s, owners: map[string]*api.Owner{}}
+	w.operator = api.WithCaller(ctx, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+	for _, u := range []api.NewUser{
+		{Name: "sam", Groups: []string{"staff", "choir"}},
+		{Name: "fiona", Groups: []string{"staff", "finance"}},
+		{Name: "vip", Groups: []string{"staff"}},
+		{Name: "anna", Groups: []string{"staff"}, Role: api.RoleAdmin},
+		{Name: "audrey", Groups: []string{"staff"}, Role: api.RoleAuditor},
+		{Name: "nora"},
+	} {
+		u.Password = "korrekt pferd"
+		owner := &api.Owner{ID: must(s.Accounts.AddUser(ctx, u)).ID, Name: u.Name}
+		w.owners[u.Name] = owner
+		must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: u.Name, PublicKey: newPublicKey(), Details: api.Details{Owner: owner}}))
+	}
+	s.changeRules(api.RuleChange{Add: []api.NewRule{
+		{From: "group:staff", To: "10.99.0.1"}, {From: "group:finance", To: "10.99.0.2"}, {From: "user:vip", To: "10.99.0.3"},
+	}})
+	return w
+}
+
+func (w helpDeskWorld) entrust(groups string) error {
+	return errorOf(w.Settings.ChangeSettings(w.t.Context(), map[string]string{"operator-groups": groups}))
+}
+
+// serve tries the work of a help desk for a person, and returns the results by task.
+func (w helpDeskWorld) serve(name string) map[string]error {
+	details := api.Details{Owner: w.owners[name]}
+	must(w.Fleet.ChangeDevice(w.operator, name, api.DeviceChange{Enabled: new(false)}))
+	return map[string]error{
+		"enable": errorOf(w.Fleet.ChangeDevice(w.operator, name, api.DeviceChange{Enabled: new(true)})),
+		"rekey":  errorOf(w.Fleet.RekeyDevice(w.operator, name, api.NewKey{PublicKey: newPublicKey()})),
+		"renew":  errorOf(w.Enrolment.CreateInvitation(w.operator, api.NewInvitation{Device: name, Renew: true})),
+		"invite": errorOf(w.Enrolment.CreateInvitation(w.operator, api.NewInvitation{Device: name + "-2", Details: details})),
+		"add":    errorOf(w.Fleet.AddDevice(w.operator, api.NewDevice{Name: fmt.Sprint("new-", w.store.CountDevices()), PublicKey: newPublicKey(), Details: details})),
+	}
+}
+
+func TestHelpDeskServesOnlyEntrustedPeople(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		wantServed := func(when string, want ...string) {
+			t.Helper()
+			for name := range w.owners {
+				results := w.serve(name)
+				results["look up"] = errorOf(s.Accounts.ShowOwner(w.operator, name))
+				for task, err := range results {
+					switch served := slices.Contains(want, name); {
+					case served && err != nil:
+						t.Errorf("%s: %s for %s = %v, want nil", when, task, name, err)
+					case !served && task == "look up":
+						wantRefusal(t, err, "no person who is entrusted to operators is called")
+					case !served:
+						wantForbidden(t, when+": "+task+" for "+name, err)
+					}
+				}
+			}
+			var listed []string
+			for _, p := range must(s.Accounts.ListOwners(w.operator)) {
+				listed = append(listed, p.Name)
+			}
+			if !slices.Equal(listed, want) {
+				t.Errorf("%s: ListOwners() = %q, want %q", when, listed, want)
+			}
+		}
+		wantServed("without trust")
+		noError(t, w.entrust("group:staff"))
+		wantServed("with staff entrusted", "sam")
+		noError(t, w.entrust("none"))
+		wantServed("after the trust was withdrawn")
+	}, servesPage)
+}
+
+func TestOperatorGroupsAreResolved(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		wantRefusal(t, w.entrust("group:stafff"), `no known person is in the group "stafff"`)
+		for value, want := range map[string]string{
+			"tag:kiosk":          "tags belong in the setting tag-roles",
+			"user:sam":           "is not like group:NAME",
+			"group:staff:tcp/22": "is not like group:NAME",
+		} {
+			if err := w.entrust(value); err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("setting operator-groups to %s = %v, want %q", value, err, want)
+			}
+		}
+
+		// A file may entrust the group of a user whom it adds.
+		const file = `"merge":true,"settings":{"operator-groups":"group:staff, group:new group:oidc/sales"},` +
+			`"users":[{"name":"ned","initial_password":"korrekt pferd","groups":["new"]}]`
+		s.apply(file)
+		const want = "group:local/new group:local/staff group:oidc/sales"
+		if got := s.store.AdminSetting("operator-groups"); got != want {
+			t.Errorf("the stored setting is %q, want %q", got, want)
+		}
+		if again := must(s.ConfigFile.ApplyConfig(t.Context(), document(t, file))); len(again.Changes) > 0 {
+			t.Errorf("a second apply has changed %v, want nothing", again.Changes)
+		}
+	})
+}
+
+// An operator may hold the key of a device that they have rekeyed. No administrator gives it more without knowing.
+func TestHelpDeskGainsNothingByLaterChanges(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		w := newHelpDeskWorld(s)
+		noError(t, w.entrust("group:staff"))
+		must(s.Fleet.RekeyDevice(w.operator, "sam", api.NewKey{PublicKey: newPublicKey()}))
+		link := must(s.Enrolment.CreateInvitation(w.operator, api.NewInvitation{Device: "later", Details: api.Details{Owner: w.owners["sam"]}}))
+		join := func(name, group string, force bool) error {
+			return errorOf(s.Accounts.ChangeUser(admin, name, api.UserChange{Join: []string{group}, Force: force}))
+		}
+		allow := func(from string) error {
+			return errorOf(s.Rulebook.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: from, To: "10.99.0.9"}}}))
+		}
+		const refusal = "an operator has chosen the tags, owner or key of sam"
+		wantRefusal(t, join("sam", "finance", false), refusal)
+		wantRefusal(t, allow("group:choir"), refusal)
+		wantRefusal(t, allow("user:sam"), refusal)
+		for _, file := range []string{
+			`"merge":true,"users":[{"name":"sam","groups":["staff","finance"]}]`,
+			`"merge":true,"users":[{"name":"sam","groups":["finance"]}],"settings":{"operator-groups":""}`,
+			`"merge":true,"rules":{"rules":[{"from":"10.99.0.9","to":"group:choir"}]}`,
+		} {
+			wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(admin, document(t, "%s", file))), refusal)
+		}
+
+		noError(t, allow("group:staff"))
+		noError(t, join("sam", "cyclists", false)) // no rule names it
+		noError(t, join("nora", "finance", false)) // no operator has touched her device
+		noError(t, w.entrust("group:staff group:choir"))
+		noError(t, allow("group:choir"))
+
+		noError(t, join("sam", "finance", true))
+		code := api.LinkCode{Code: link.URL[len("https://a/#/invite/"):]}
+		guest := api.WithCaller(admin, must(s.Accounts.LoginWithCode(admin, code)).Caller)
+		wantForbidden(t, "an invitation from before", errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()})))
+	}, servesPage)
+}
