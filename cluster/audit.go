@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -12,8 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
-
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
@@ -23,6 +20,8 @@ import (
 type Actor struct {
 	Name   string // "user root (0)", "gateway"
 	Source string // "control socket, process 4711"; may be empty
+	// Message is what the author has said about the change, such as the ID of a commit. It may be empty.
+	Message string
 }
 
 type actorKey struct{}
@@ -78,6 +77,7 @@ type wireAudit struct {
 	Changes [][3]string `cbor:"6,keyasint,omitempty"`
 	Level   string      `cbor:"7,keyasint"`
 	Before  []byte      `cbor:"8,keyasint"`
+	Message string      `cbor:"9,keyasint,omitempty"`
 }
 
 // An audit record is stored as the only cell of an entity of kind "audit". The entity's ID consists of the replica ID
@@ -126,13 +126,14 @@ func auditHash(id, body []byte) [32]byte {
 // encode returns the value of a record's cell, and sets the record's hash.
 func (r *AuditRecord) encode(id []byte) ([]byte, error) {
 	w := wireAudit{
-		Time:   r.Time.UnixMilli(),
-		Actor:  brief(r.Actor.Name),
-		Source: brief(r.Actor.Source),
-		Action: brief(r.Action),
-		Object: brief(r.Object),
-		Level:  r.Level,
-		Before: r.Before[:],
+		Time:    r.Time.UnixMilli(),
+		Actor:   brief(r.Actor.Name),
+		Source:  brief(r.Actor.Source),
+		Action:  brief(r.Action),
+		Object:  brief(r.Object),
+		Level:   r.Level,
+		Before:  r.Before[:],
+		Message: brief(r.Actor.Message),
 	}
 	for _, c := range r.Changes[:min(len(r.Changes), maxAuditChanges)] {
 		w.Changes = append(w.Changes, [3]string{brief(c.Field), brief(c.Before), brief(c.After)})
@@ -179,14 +180,14 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 	if len(w.Before) != len(r.Before) || len(w.Changes) > maxAuditChanges {
 		return r, errAuditRecord
 	}
-	for _, s := range []string{w.Actor, w.Source, w.Action, w.Object, w.Level} {
+	for _, s := range []string{w.Actor, w.Source, w.Action, w.Object, w.Level, w.Message} {
 		if len(s) > maxAuditText {
 			return r, errAuditRecord
 		}
 	}
 	r.Time = time.UnixMilli(w.Time).UTC()
 	r.Before = [32]byte(w.Before)
-	r.Actor = Actor{w.Actor, w.Source}
+	r.Actor = Actor{w.Actor, w.Source, w.Message}
 	r.Action = w.Action
 	r.Object = w.Object
 	r.Level = w.Level
@@ -373,86 +374,4 @@ func auditText(r ref, c *cell) string {
 		return text
 	}
 	return "set"
-}
-
-// AuditQuery selects records. Its zero value selects all.
-type AuditQuery struct {
-	Since, Until time.Time // inclusive; zero: no limit
-	Security     bool      // only records of level AuditSecurity
-	Action       string    // only records with this action; "": any
-	Last         int       // only the newest Last records; 0: all
-}
-
-// SearchAudit returns the matching records, sorted by time, origin, run and sequence number. It omits altered records,
-// which VerifyAudit reports. It must scan all records, because a chain is not in time order after a clock correction.
-// Most records that it does not return are neither decoded nor kept in memory.
-func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
-	trim := func() {
-		slices.SortFunc(found, compareAuditRecords)
-		if q.Last > 0 && len(found) > q.Last {
-			found = slices.Delete(found, 0, len(found)-q.Last)
-			q.Since = found[0].Time
-		}
-	}
-	err = s.View(func(txn snapshot) error {
-		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
-		// newest first, so that the cutoff q.Since soon excludes old records
-		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
-		defer it.Close()
-		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
-			err := it.Item().Value(func(b []byte) error {
-				// skip records that were altered, or deleted by CutAudit
-				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 {
-					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
-				}
-				return nil
-			})
-			if err != nil {
-				return fmt.Errorf("read audit: %w", err)
-			}
-			if q.Last > 0 && len(found)/2 >= q.Last {
-				trim()
-			}
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, err
-	}
-	trim()
-	return found, nil
-}
-
-func compareAuditRecords(a, b AuditRecord) int {
-	return cmp.Or(a.Time.Compare(b.Time), bytes.Compare(a.Origin[:], b.Origin[:]), cmp.Compare(a.Run, b.Run),
-		cmp.Compare(a.Seq, b.Seq))
-}
-
-// appendIfWanted appends the record with the given ID and cell value to found if it matches q.
-func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []AuditRecord {
-	outside := func(t time.Time) bool { return t.Before(q.Since) || (!q.Until.IsZero() && t.After(q.Until)) }
-	if t, ok := peekAuditTime(value); ok && outside(t) {
-		return found
-	}
-	if !bytes.Contains(value, []byte(q.Action)) { // saves decoding most records
-		return found
-	}
-	r, err := decodeAuditRecord(id, value)
-	if err != nil || outside(r.Time) || (q.Security && r.Level != model.AuditSecurity) {
-		return found
-	}
-	if q.Action != "" && r.Action != q.Action {
-		return found
-	}
-	return append(found, r)
-}
-
-// peekAuditTime returns the time of an encoded record without decoding the rest or checking the hash.
-func peekAuditTime(value []byte) (time.Time, bool) {
-	const start = len(AuditRecord{}.Hash) + 1                                // after the CBOR map header
-	ms, ok := bytes.CutPrefix(value[min(start, len(value)):], []byte{1, 27}) // key 1, a number of 8 bytes
-	if !ok || len(ms) < 8 {
-		return time.Time{}, false
-	}
-	return time.UnixMilli(int64(binary.BigEndian.Uint64(ms))), true
 }

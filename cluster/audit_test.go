@@ -210,7 +210,7 @@ func TestAuditTampered(t *testing.T) {
 
 func FuzzRecord(f *testing.F) {
 	id := auditRef(crdt.NewReplicaID(testNode(0), 7), 1).ID()
-	r := AuditRecord{Actor: Actor{"a", "b"}, Action: "set", Changes: []FieldChange{{"f", "x", "y"}}, Level: model.AuditAll}
+	r := AuditRecord{Actor: Actor{"a", "b", "c"}, Action: "set", Changes: []FieldChange{{"f", "x", "y"}}, Level: model.AuditAll}
 	good, err := r.encode(id)
 	check(f, err)
 	f.Add(id, good)

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/cluster/crdt"
@@ -271,6 +272,31 @@ func (d RemovedDevice) KeyAfterRestore() model.Key { return cmp.Or(d.presentKey,
 // first.
 func (s *Store) RemovedDevices() ([]RemovedDevice, error) {
 	return s.removalRecords(func(state deviceState, e *entity) bool { return !e.Alive() || state.hasEnrolledAgain(e) })
+}
+
+// LastRemovedDevice returns the key and the name of the device with a name that was removed last, or model.ErrNotFound.
+// After UndoTime it needs the audit log.
+func (s *Store) LastRemovedDevice(name string) (model.Device, error) {
+	removed, err := s.RemovedDevices()
+	if err != nil {
+		return model.Device{}, err
+	}
+	for _, d := range removed {
+		if d.Name == name {
+			return model.Device{Key: d.Key, Name: name}, nil
+		}
+	}
+	d := model.Device{Name: name}
+	found, err := s.SelectAudit(AuditQuery{Action: "remove", Last: 1, Matches: func(r AuditRecord) bool {
+		text, ok := strings.CutPrefix(r.Object, kindDevice+" "+name+" ")
+		var err error
+		d.Key, err = model.ParseKey(text)
+		return ok && err == nil
+	}})
+	if err == nil && len(found) == 0 {
+		err = model.ErrNotFound
+	}
+	return d, err
 }
 
 // removalRecords returns the removals within UndoTime that match, the latest first. The second argument of match is

@@ -151,6 +151,7 @@ type Store struct {
 	branches       branchIndex
 	ruleIndex      ruleIndex
 	synthetic      syntheticTable
+	auditIndex     auditIndex
 	departedLimits departedLimits
 	auditChanged   chan struct{} // capacity 1
 
@@ -252,6 +253,8 @@ func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 			s.addressConflicts.note(k, v != nil)
 		case atIdempotency:
 			s.idempotency.note(k, v)
+		case crdt.AtEntity:
+			s.auditIndex.note(k)
 		}
 	}
 	s.changedKeys = s.updateDevices(group, changes)

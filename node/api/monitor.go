@@ -205,35 +205,52 @@ type TrafficInterval struct {
 var (
 	// ListAudit returns records, oldest first.
 	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed)
+	// ExportAudit writes each AuditRecord as JSON on a line of its own, oldest first.
+	ExportAudit = download[AuditExport]("GET /v1/audit/export", viewers, "Export audit records as JSON lines", untimed)
 	// VerifyAudit checks the hash chains of all gateways as stored here.
 	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains",
 		untimed)
 )
 
-// AuditQuery selects records. Its zero value selects all.
+// AuditQuery selects records. Its zero value selects all. Page.Search also matches the changes.
 type AuditQuery struct {
+	Page
 	// the earliest time; zero: no limit
 	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
-	Until time.Time `query:"until"` // the latest time; zero: no limit
+	// the latest time; zero: no limit
+	Until time.Time `query:"until" flag:"until TIME" help:"last time to show, in the same formats"`
 	// "security": only security records; else all
 	Level string `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"`
-	// number of newest records; 0: all
+	// leave out what gateways have done on their own, such as publishing their addresses, unless it concerns security
+	NoBookkeeping bool `query:"no_bookkeeping"`
+	// number of newest records among those that match; 0: all
 	Last int `query:"last"`
+}
+
+// AuditExport selects the records of an export. Its zero value selects all.
+type AuditExport struct {
+	// the earliest time; zero: no limit
+	Since time.Time `query:"since" flag:"since TIME" help:"first time to export: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
+	// the latest time; zero: no limit
+	Until time.Time `query:"until" flag:"until TIME" help:"last time to export, in the same formats"`
+	// "security": only security records; else all
+	Level string `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"`
 }
 
 // AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.
 type AuditRecord struct {
-	Time     time.Time     `json:"time"`    // by the gateway's clock
-	ID       string        `json:"id"`      // Origin, Run and Seq, separated by slashes; the same at all gateways
-	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
-	Origin   string        `json:"origin"`  // id of the gateway
-	Run      string        `json:"run"`     // random ID, new at each start of that gateway
-	Seq      uint64        `json:"seq"`     // sequence number within the run, starting at 1
-	Level    string        `json:"level"`   // one of "security" or "all"
-	Actor    string        `json:"actor"`   // who made the change
-	Source   string        `json:"source"`  // how and from where the actor came
-	Action   string        `json:"action"`  // what was done
-	Object   string        `json:"object"`  // to what it was done
+	Time     time.Time     `json:"time"`              // by the gateway's clock
+	ID       string        `json:"id"`                // Origin, Run and Seq, separated by slashes; the same at all gateways
+	Gateway  string        `json:"gateway"`           // its name, or its ID if it has none
+	Origin   string        `json:"origin"`            // id of the gateway
+	Run      string        `json:"run"`               // random ID, new at each start of that gateway
+	Seq      uint64        `json:"seq"`               // sequence number within the run, starting at 1
+	Level    string        `json:"level"`             // one of "security" or "all"
+	Actor    string        `json:"actor"`             // who made the change
+	Source   string        `json:"source"`            // how and from where the actor came
+	Message  string        `json:"message,omitempty"` // what the actor has said about the change; see ConfigApply.Message
+	Action   string        `json:"action"`            // what was done
+	Object   string        `json:"object"`            // to what it was done
 	Changes  []AuditChange `json:"changes,omitempty"`
 	Previous string        `json:"previous"` // hash of the previous record, hex
 	Hash     string        `json:"hash"`     // hex

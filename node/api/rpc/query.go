@@ -59,6 +59,13 @@ func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 	return replyWith(w, page, nil)
 }
 
+// SelectPage applies a Page as [Serve] does for a list. It also returns the number of matches on all pages.
+func SelectPage[T any](items []T, p api.Page) (page []T, total int, err error) {
+	untyped, total, err := selectPage(items, p)
+	page, _ = untyped.([]T) // nil after an error
+	return page, total, err
+}
+
 // selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and
 // returns one page. The items and the page are slices of the same type.
 func selectPage(items any, p api.Page) (page any, total int, err error) {

@@ -31,7 +31,7 @@ func TestAuditorKeepsOlderGatewaysOut(t *testing.T) {
 		},
 		"OpenID": func(s *testService, role string) error {
 			return directory(s, api.Directory{OIDC: &api.OIDC{
-				Issuer: "https://127.0.0.1:1", ClientID: "a", ClientSecret: "b", Groups: map[string]string{"auditor": role},
+				Name: "SSO", Issuer: "https://127.0.0.1:1", ClientID: "a", ClientSecret: "b", Groups: map[string]string{"auditor": role},
 			}})
 		},
 	} {

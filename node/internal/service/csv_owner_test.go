@@ -13,7 +13,7 @@ func TestCSVNamesOwner(t *testing.T) {
 		if want := s.ursulas().Owner; got == nil || *got != *want {
 			t.Errorf("ParseDevices gives the owner %+v, want %+v", got, want)
 		}
-		wantForbidden(t, "an operator's ParseDevices", errorOf(s.Fleet.ParseDevices(s.operator, file)))
+		wantRefusal(t, errorOf(s.Fleet.ParseDevices(s.operator, file)), "no person who is entrusted to operators is called")
 		file.Content = []byte("name,owner\npc,nobody\n")
 		wantRefusal(t, errorOf(s.Fleet.ParseDevices(s.admin, file)), "CSV:2: owner: no person is called")
 	})

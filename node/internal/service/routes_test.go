@@ -28,7 +28,7 @@ func TestEveryOperationIsServed(t *testing.T) {
 func TestControlSocketBeforeStart(t *testing.T) {
 	served := []string{
 		"GET /v1/logins", "GET /v1/api-tokens", "GET /v1/invitations", "GET /v1/audit", "GET /v1/audit/verify",
-		"GET /v1/events", "GET /v1/diagnostics",
+		"GET /v1/audit/export", "GET /v1/events", "GET /v1/diagnostics",
 	}
 	httpsOnly := regexp.MustCompile(`^/v1/(login|me|changes|backup/encrypted|restore/encrypted)(/|$)`)
 	s := new(Server)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -225,7 +226,7 @@ func (s *Service) Namer(names map[gateway.ID]string) func(gateway.ID) string {
 }
 
 // historySubject looks up the named device or gateway and stores it in q. For a device it also returns the name.
-// Removed devices and gateways have a history too. A removed device is found by its key.
+// Removed devices and gateways have a history too.
 func (s *Service) historySubject(of string, names map[gateway.ID]string, q *history.Query) (device string, err error) {
 	if of == "" {
 		return "", nil
@@ -271,10 +272,34 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	case !errors.Is(noGateway, model.ErrNotFound):
 		return "", request.GatewayError(ref, noGateway)
 	}
+	if !onlyGateway {
+		if d, err = s.findOtherwise(ref); !errors.Is(err, model.ErrNotFound) {
+			q.Device = &d.Key
+			return d.Name, err
+		}
+	}
 	slices.Sort(words)
 	return "", fault.Errorf(fault.NotFound,
 		api.DidYouMean(ref, words, "`gatemesh device list` and `gatemesh gateway list` list them"),
 		"no device or gateway is called %.80q", of)
+}
+
+// findOtherwise returns the device that was last heard from an address, or the device with a name that was removed last.
+// Only its key and name are sure to be set. If there is none, the error is model.ErrNotFound.
+func (s *Service) findOtherwise(ref string) (model.Device, error) {
+	if a, err := netip.ParseAddr(ref); err == nil {
+		keys, err := s.cfg.SessionStats.LastHeardFrom(a)
+		switch {
+		case err != nil:
+			return model.Device{}, err
+		case len(keys) == 1:
+			return s.store.Device(keys[0])
+		case len(keys) > 1:
+			return model.Device{}, fault.Errorf(fault.Ambiguous, "choose one from `gatemesh device list "+a.WithZone("").String()+"`",
+				"%d devices were last heard from that address", len(keys))
+		}
+	}
+	return s.store.LastRemovedDevice(ref)
 }
 
 // sessionRecords returns the session records that overlap the query's time range. The second result holds the last

@@ -14,7 +14,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -45,7 +44,8 @@ func New(cfg Config) *Service {
 
 // Routes connects each operation of this package to the method that implements it.
 func (s *Service) Routes(r *rpc.Router) {
-	rpc.Serve(r, api.ListAudit, request.ByInput(s.ListAudit))
+	rpc.ServePage(r, api.ListAudit, s.pageOfAudit)
+	rpc.ServeDownload(r, api.ExportAudit, s.ExportAudit)
 	rpc.Serve(r, api.VerifyAudit, request.NoInput(s.VerifyAudit))
 }
 
@@ -59,7 +59,7 @@ const (
 const Timeout = time.Second
 
 // Actor is the audit log's actor for actions that the gateway takes on its own.
-var Actor = cluster.Actor{Name: "gateway"}
+var Actor = cluster.OwnActor
 
 // Record records a request that does not modify the store. A failure is logged and does not fail the request.
 func (s *Service) Record(ctx context.Context, action, object string) {
@@ -98,25 +98,6 @@ func (s *Service) measureAudit() error {
 // AuditSize returns the size of the audit log in bytes, as of the last hourly clean-up. It is 0 before the first.
 func (s *Service) AuditSize() int64 { return s.auditSize.Load() }
 
-// ListAudit implements [api.ListAudit].
-func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRecord, error) {
-	if q.Level != "" && q.Level != "all" && q.Level != "security" {
-		return nil, fault.Errorf(fault.Invalid, "use all or security", "there is no level %q", q.Level)
-	}
-	names := s.store.GatewayNames()
-	found, err := s.store.SearchAudit(cluster.AuditQuery{
-		Since:    q.Since,
-		Until:    q.Until,
-		Security: q.Level == model.AuditSecurity,
-		Last:     q.Last,
-	})
-	out := make([]api.AuditRecord, len(found))
-	for i, r := range found {
-		out[i] = Describe(r, names)
-	}
-	return out, err
-}
-
 // Describe returns a record as the API shows it. names has the names of the gateways.
 func Describe(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
 	a := api.AuditRecord{
@@ -129,6 +110,7 @@ func Describe(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecor
 		Level:    r.Level,
 		Actor:    r.Actor.Name,
 		Source:   r.Actor.Source,
+		Message:  r.Actor.Message,
 		Action:   r.Action,
 		Object:   r.Object,
 		Previous: hex.EncodeToString(r.Before[:]),

@@ -16,7 +16,10 @@ const spans = [
   [30, "Last 30 days"],
   [0, "All records"],
 ] as const
-const daysAgo = (n: number) => (n ? new Date(Date.now() - n * 86_400_000).toISOString() : "")
+const daysAgo = (n: number, until = "") => (n ? new Date((Date.parse(until) || Date.now()) - n * 86_400_000).toISOString() : "")
+
+/** Returns the last moment of a local day, or "" for the empty value of a date input. */
+const endOfDay = (day: string) => new Date(day + "T23:59:59.999").toJSON() ?? ""
 
 /** Replaces the IDs in a list by the names of the gateways. A former gateway keeps its ID. */
 const gatewayNames = (ids: string) => ids.replace(/\S+/g, id => gateways.value.find(g => g.id == id)?.name ?? id)
@@ -94,9 +97,10 @@ async function verify() {
 }
 
 export function Audit() {
-  const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), offset: 0 })),
+  const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), until: "", no_bookkeeping: true, offset: 0 })),
     [days, setDays] = useState(7)
   const narrow = (by: Partial<typeof filter>) => setFilter({ ...filter, offset: 0, ...by })
+  const choosePeriod = (days: number, until: string) => (setDays(days), narrow({ since: daysAgo(days, until), until }))
   const settings = useSettings()
   // Records have the names of settings, not their labels.
   const labelled = settingsLabelled(filter.q),
@@ -105,7 +109,7 @@ export function Audit() {
   const read = useRead(urlOf("listAudit", { ...filter, q, sort: "-time", limit: pageSize }), {
     on: ["devices", "gateways", "other"],
     gap: 10_000,
-    every: Infinity, // the gateway reads the whole span each time
+    every: Infinity, // a search reads the whole span each time
   })
   const empty = (
     <Empty icon="search" title="No record matches">
@@ -116,18 +120,20 @@ export function Audit() {
     <div>
       <div class="toolbar">
         <Search label="Search the audit log" value={filter.q} onInput={q => narrow({ q })} />
-        <select aria-label="Level" value={filter.level} onChange={e => narrow({ level: e.currentTarget.value })}>
+        <select aria-label="Level" value={filter.no_bookkeeping ? filter.level : "all"} onChange={({ currentTarget: { value } }) => narrow({ level: value, no_bookkeeping: value != "all" })}>
           <option value="">All changes</option>
+          <option value="all">With the gateways' bookkeeping</option>
           <option value="security">Security only</option>
         </select>
         <select
           aria-label="Time"
           value={days}
-          onChange={({ currentTarget: { value } }) => (setDays(+value), narrow({ since: daysAgo(+value) }))}>
+          onChange={e => choosePeriod(+e.currentTarget.value, filter.until)}>
           {spans.map(([n, label]) => (
             <option value={n}>{label}</option>
           ))}
         </select>
+        <input type="date" aria-label="Until" title="Until" onChange={e => choosePeriod(days, endOfDay(e.currentTarget.value))} />
         <Form submit="Verify" run={verify} />
       </div>
       {!meant && labelled.length > 0 && (
@@ -164,6 +170,7 @@ export function Audit() {
                       <small>
                         {r.source} at {r.gateway}
                       </small>
+                      {r.message && <small>“{r.message}”</small>}
                       <small class="sm">{moment(r.time)}</small>
                     </>
                   ),

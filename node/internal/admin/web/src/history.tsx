@@ -132,8 +132,8 @@ const youngAge = 15 * minute
 /** If `fit` is set, the plots leave out the time before the first data. */
 function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) {
   const audit = useRead(
-    may.view() && urlOf("listAudit", { since: h.since, until, sort: "-time", limit: maxChanges }),
-    { on: until ? [] : ["devices", "gateways", "other"], gap: 10_000, every: Infinity }, // the gateway reads the whole log
+    may.view() && urlOf("listAudit", { since: h.since, until, sort: "-time", limit: maxChanges, no_bookkeeping: true }),
+    { on: until ? [] : ["devices", "gateways", "other"], gap: 10_000, every: Infinity },
   )
   const changes = (audit.data ?? []).filter(r => bearsOn(r, h)),
     to = Date.parse(h.until)

@@ -166,6 +166,7 @@ export interface AuditRecord {
   level: string
   actor: string
   source: string
+  message?: string
   action: string
   object: string
   changes?: Array<AuditChange> | null
@@ -1615,6 +1616,7 @@ export interface Operations {
   encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
   evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
   exportAccess: { args: []; out: string }
+  exportAudit: { args: [query?: { since?: string; until?: string; level?: string }]; out: string }
   exportConfig: { args: [query?: { secrets?: boolean; all_devices?: boolean }]; out: Config }
   exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
   exportServer: { args: []; out: PlainServer }
@@ -1627,7 +1629,7 @@ export interface Operations {
   listAddresses: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Address> }
   listAlertRules: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AlertRule> }
   listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
-  listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
+  listAudit: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; since?: string; until?: string; level?: string; no_bookkeeping?: boolean; last?: number }]; out: Array<AuditRecord> }
   listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
   listDNSRecords: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<DNSRecord> }
   listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string; version?: string; not_version?: string }]; out: Array<Device> }
@@ -1643,6 +1645,7 @@ export interface Operations {
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
   listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
   listOwnDevices: { args: []; out: OwnDeviceList }
+  listOwners: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<PossibleOwner> }
   listPeople: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Person> }
   listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
   listRemovedDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<RemovedDevice> }
@@ -1736,6 +1739,7 @@ export interface Operations {
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
   showOwnDevice: { args: [ref: string]; out: Device }
+  showOwner: { args: [ref: string]; out: PossibleOwner }
   showPerson: { args: [ref: string]; out: PersonDetails }
   showPolicy: { args: []; out: Policy }
   showPreference: { args: [ref: string]; out: Preference }
@@ -1879,6 +1883,13 @@ export interface Policy {
 
 export interface PolicyChange {
   policy: string
+}
+
+export interface PossibleOwner {
+  id: string
+  name: string
+  source: string
+  disabled: boolean
 }
 
 export interface Preference {

@@ -1,0 +1,60 @@
+package service_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
+)
+
+func TestPagesOfTheAuditLog(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		time.Sleep(time.Minute)
+		since := time.Now().UTC().Format(time.RFC3339)
+		for i, actor := range []string{"carl", "anna", "bob", "anna", "anna"} {
+			s.Audit.Record(cluster.WithActor(t.Context(), cluster.Actor{Name: actor}), "show", fmt.Sprint(i))
+		}
+		handler := rpc.Handler(s.API, slog.New(slog.DiscardHandler))
+		for query, want := range map[string]string{
+			"":                               "0 1 2 3 4 of 5",
+			"limit=2&offset=1":               "1 2 of 5",
+			"limit=2&offset=1&sort=-time":    "3 2 of 5",
+			"offset=9":                       "of 5",
+			"last=3&limit=2":                 "2 3 of 3",
+			"q=ANNA+show&limit=2&sort=-time": "4 3 of 3",
+			"q=carl&last=1":                  "0 of 1",
+			"sort=-actor&limit=2":            "0 2 of 5",
+			"sort=actor&q=anna&offset=1":     "3 4 of 3",
+			"until=1999-01-01T00:00:00Z":     "of 0",
+		} {
+			answer := httptest.NewRecorder()
+			handler.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "/v1/audit?since="+since+"&"+query, nil))
+			var page []api.AuditRecord
+			noError(t, json.Unmarshal(answer.Body.Bytes(), &page))
+			got := ""
+			for _, r := range page {
+				got += r.Object + " "
+			}
+			if got += "of " + answer.Header().Get(rpc.TotalHeader); got != want {
+				t.Errorf("GET /v1/audit?%s has %q, want %q", query, got, want)
+			}
+		}
+
+		var export, want bytes.Buffer
+		noError(t, s.Audit.ExportAudit(t.Context(), api.AuditExport{}, &export))
+		for _, r := range must(s.Audit.ListAudit(t.Context(), api.AuditQuery{})) {
+			noError(t, json.NewEncoder(&want).Encode(r))
+		}
+		if export.String() != want.String() {
+			t.Errorf("the export is\n%swant\n%s", &export, &want)
+		}
+	})
+}
