@@ -13,7 +13,7 @@ var PingDevice = op[None, Ping]("POST /v1/devices/{ref}/ping", operators, "Ping 
 const PingTimeout = 25 * time.Second
 
 // Line is what a gateway has learned about the line to a device without sending anything. Loss towards the device
-// cannot be known that way; see [PingDevice].
+// cannot be known that way; see [PingDevice] and [Quality].
 type Line struct {
 	Packets   uint64  `json:"packets"`                 // sent by the device, according to WireGuard's counters
 	Lost      uint64  `json:"lost"`                    // the part of Packets that has not arrived
@@ -41,6 +41,9 @@ func (l Line) IsLossy() bool { return l.Lost >= 10 && l.Loss >= 2 }
 type Quality struct {
 	Line
 	MTU int `json:"mtu"` // inside the tunnel, in bytes, as configured
+	// DownloadLoss is the percentage of packets to the device that were lost in the last 10 minutes; nil: unknown. It is
+	// estimated from pings, which a gateway sends to watched devices while its metrics are read.
+	DownloadLoss *float64 `json:"download_loss_percent"`
 }
 
 // Ping is the result of [PingDevice]. A ping is lost if the request or the reply is lost.

@@ -36,7 +36,7 @@ func deviceCommand() *cli.Command {
 					"--wide adds LOSS, RTT, RECEIVED, SENT and ID. The column that the list is sorted by comes early.\n" +
 					"RECEIVED and SENT cover the last 24 hours, at all gateways. RATE is the traffic of the last seconds, in both directions.\n" +
 					"VERSION is that of our client, as the device has last reported it.\n" +
-					"LOSS is that of the upload in the last minute, and RTT is the round trip of the last handshake.",
+					"LOSS is that of the upload / the download; ? is unknown. RTT is the round trip of the last handshake.",
 				Flags: slices.Concat(filterFlags, []cli.Flag{
 					&cli.StringFlag{
 						Name: "sort",

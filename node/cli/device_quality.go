@@ -45,13 +45,33 @@ func lossText(l api.Line) string {
 	return fmt.Sprintf("%.3g %%", l.Loss)
 }
 
+// bothLossesText returns the loss of the upload and of the download, with ? for one that is unknown.
+func bothLossesText(q api.Quality) string {
+	if q.Packets == 0 && q.DownloadLoss == nil {
+		return "-"
+	}
+	up, down := "?", "?"
+	if q.Packets > 0 {
+		up = lossText(q.Line)
+	}
+	if q.DownloadLoss != nil {
+		down = fmt.Sprintf("%.3g %%", *q.DownloadLoss)
+	}
+	return up + " / " + down
+}
+
 // qualityRows adds the rows of `device show` that describe a device's line.
 func qualityRows(row func(name, text string), name string, q api.Quality) {
 	if q.Packets == 0 {
-		row("loss", "unknown: the device has just moved, or has sent too little in the last minute")
+		row("loss", "unknown for the upload: the device has just moved, or has sent too little in the last minute")
 	} else {
 		row("loss", fmt.Sprintf("%s of the upload: %d of %d packets in the last 30 to 60 s",
 			lossText(q.Line), q.Lost, q.Packets))
+	}
+	if q.DownloadLoss == nil {
+		row("", "unknown for the download")
+	} else {
+		row("", fmt.Sprintf("about %.3g %% of the download, by the pings of the last 10 minutes", *q.DownloadLoss))
 	}
 	if q.IsLossy() {
 		row("", fmt.Sprintf("hint: `gatemesh history device/%s` shows since when, and `gatemesh device ping %[1]s` tests both directions", name))

@@ -54,7 +54,7 @@ func deviceColumns(now time.Time) []deviceColumn {
 			name: "loss",
 			sort: "loss",
 			wide: true,
-			cell: func(d *api.Device) string { return lossText(valueOf(d.Quality).Line) },
+			cell: func(d *api.Device) string { return bothLossesText(valueOf(d.Quality)) },
 		},
 		{
 			name: "rtt",

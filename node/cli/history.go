@@ -206,7 +206,7 @@ func printTraffic(w io.Writer, h api.History) error {
 			lossText(line), roundTripText(line.RoundTrip), bar))
 	}
 	rows = append(rows, row("total", "", bytesText(h.Rx), bytesText(h.Tx), "", "", ""))
-	heading := row("traffic from", "mean devices", "upload", "download", "loss", "round trip", "")
+	heading := row("traffic from", "mean devices", "upload", "download", "upload loss", "round trip", "")
 	if err := printTable(w, heading, rows); err != nil {
 		return err
 	}

@@ -147,3 +147,57 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports the problem {{ $labels.code }}"
           description: "`gatemesh status` there says what to do."
+
+      - alert: GatemeshBranchDown
+        expr: |
+          max by (job, branch) (gatemesh_device_up{branch!=""}) == 0
+            and max by (job, branch) (gatemesh_device_expected) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No router of the branch {{ $labels.branch }} is connected"
+          description: Check its power and its internet connection.
+
+      - alert: GatemeshDeviceDown
+        expr: |
+          max by (job, branch, device) (gatemesh_device_up) == 0
+            and max by (job, branch, device) (gatemesh_device_expected) == 1
+            unless on (job, branch) max by (job, branch) (gatemesh_device_up{branch!=""}) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.device }} is always on, but is not connected"
+          description: "`gatemesh device show` says when it was last seen."
+
+      - alert: GatemeshBranchOnStandby
+        expr: max by (job, branch) (gatemesh_device_active_router{role="standby"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The branch {{ $labels.branch }} uses its standby router"
+          description: "`gatemesh history` says why it has switched."
+
+      # The figures of a line cover 10 minutes, so one brief fault does not last for 15.
+      - alert: GatemeshLineLossy
+        expr: max by (job, device, direction) (gatemesh_device_loss_ratio) > 0.05
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.direction }} of {{ $labels.device }} loses {{ $value | humanizePercentage }} of its packets"
+          description: Check its line. `gatemesh device ping` tests it now.
+
+      - alert: GatemeshLineSlow
+        expr: max by (job, device) (gatemesh_device_round_trip_seconds) > 0.3
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A round trip to {{ $labels.device }} takes {{ $value | humanizeDuration }}"
+          description: Its line may be full. `gatemesh history` shows its traffic.
+
+      - alert: GatemeshBackupOld
+        expr: time() - max by (job) (gatemesh_last_backup_timestamp_seconds) > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: No backup was made in the last two days
+          description: Run `gatemesh backup FILE`, and check the timer that should do so.

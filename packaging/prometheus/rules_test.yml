@@ -214,3 +214,68 @@ tests:
         exp_samples:
           - {value: 1, labels: 'ALERTS{alertname="GatemeshFailoverUnsafe", alertstate="firing", severity="warning", job="gatemesh"}'}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 11m, exp_samples: []}
+
+  - name: a branch loses its primary router, then its standby
+    interval: 1m
+    input_series:
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="a", branch="shop", device="shop"}', values: 1 0x20}
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="a", branch="shop", device="shop-b"}', values: 1x14 0x6}
+      - {series: 'gatemesh_device_expected{job="gatemesh", instance="a", branch="shop", device="shop"}', values: 1x21}
+      - {series: 'gatemesh_device_expected{job="gatemesh", instance="a", branch="shop", device="shop-b"}', values: 1x21}
+      - {series: 'gatemesh_device_active_router{job="gatemesh", instance="a", branch="shop", device="shop", role="primary"}', values: 1 0x20}
+      - {series: 'gatemesh_device_active_router{job="gatemesh", instance="a", branch="shop", device="shop-b", role="standby"}', values: 0 1x13 0x6}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: []}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 12m
+        exp_samples:
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshDeviceDown", alertstate="firing", severity="warning", job="gatemesh", branch="shop", device="shop"}'}
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshBranchOnStandby", alertstate="firing", severity="warning", job="gatemesh", branch="shop"}'}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 19m
+        exp_samples:
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshBranchDown", alertstate="firing", severity="critical", job="gatemesh", branch="shop"}'}
+
+  - name: a till is down, one is beyond a split, and a branch may be off
+    interval: 1m
+    input_series:
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="a", device="till1"}', values: 0x5}
+      - {series: 'gatemesh_device_expected{job="gatemesh", instance="a", device="till1"}', values: 1x5}
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="a", device="till2"}', values: 0x5}
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="b", device="till2"}', values: 1x5}
+      - {series: 'gatemesh_device_expected{job="gatemesh", instance="a", device="till2"}', values: 1x5}
+      - {series: 'gatemesh_device_up{job="gatemesh", instance="a", branch="fair", device="fair"}', values: 0x5}
+      - {series: 'gatemesh_device_expected{job="gatemesh", instance="a", branch="fair", device="fair"}', values: 0x5}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 4m
+        exp_samples:
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshDeviceDown", alertstate="firing", severity="warning", job="gatemesh", device="till1"}'}
+
+  - name: a line is slow and loses a fifth of the download; its upload fails briefly
+    interval: 1m
+    input_series:
+      - {series: 'gatemesh_device_loss_ratio{job="gatemesh", instance="a", branch="shop", device="shop", direction="download"}', values: 0.2x20}
+      - {series: 'gatemesh_device_loss_ratio{job="gatemesh", instance="a", branch="shop", device="shop", direction="upload"}', values: 0x5 0.1x10 0x4}
+      - {series: 'gatemesh_device_round_trip_seconds{job="gatemesh", instance="a", branch="shop", device="shop"}', values: 0.4x20}
+      - {series: 'gatemesh_device_round_trip_seconds{job="gatemesh", instance="a", branch="shop", device="shop-b"}', values: 0.04x20}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 16m
+        exp_samples:
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshLineLossy", alertstate="firing", severity="warning", job="gatemesh", device="shop", direction="download"}'}
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshLineSlow", alertstate="firing", severity="warning", job="gatemesh", device="shop"}'}
+
+  - name: the backups stop, and then one gateway makes one
+    interval: 1m # the clock starts at 0, so a backup of 47 hours and 50 minutes ago has a negative time
+    input_series:
+      - {series: 'gatemesh_last_backup_timestamp_seconds{job="gatemesh", instance="a"}', values: -172200x80}
+      - {series: 'gatemesh_last_backup_timestamp_seconds{job="gatemesh", instance="b"}', values: -172200x75 4500x4}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 69m, exp_samples: []}
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 73m
+        exp_samples:
+          - {value: 1, labels: 'ALERTS{alertname="GatemeshBackupOld", alertstate="firing", severity="warning", job="gatemesh"}'}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 78m, exp_samples: []}

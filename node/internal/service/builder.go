@@ -352,6 +352,7 @@ func (b builder) newReport() *report.Service {
 		Exits:        b.Exits,
 		Admin:        b.Admin,
 		Probe:        b.Probe,
+		LastBackup:   b.api.Backup.Last,
 		Activity:     b.api.Activity,
 		Changes:      b.api.Changes,
 		Conflicts:    b.api.Conflicts,

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"net/netip"
 	"slices"
 	"time"
@@ -44,11 +45,17 @@ type Collector struct {
 	engine *vpn.Engine
 	mesh   *mesh.Mesh
 	moves  *migrationTracker
+	pings  pinger
 }
 
 // NewCollector returns a Collector that has counted nothing.
 func NewCollector(cfg CollectorConfig) *Collector {
-	return &Collector{cfg: cfg, table: cfg.Sessions.Table(), moves: newMigrationTracker(cfg.Now)}
+	return &Collector{
+		cfg:   cfg,
+		table: cfg.Sessions.Table(),
+		moves: newMigrationTracker(cfg.Now),
+		pings: pinger{wake: make(chan struct{}, 1), samples: map[model.Key][]pingSample{}},
+	}
 }
 
 // Attach connects the Collector to the engine and the mesh, before either runs.
@@ -84,11 +91,12 @@ type sessionStats struct {
 	RxRate    uint64         `cbor:"8,keyasint,omitempty"` // bytes per second
 	TxRate    uint64         `cbor:"9,keyasint,omitempty"`
 	// time of the last message, in seconds since 1970; 0: unknown
-	Heard     int64         `cbor:"10,keyasint,omitempty"`
-	Expected  uint64        `cbor:"11,keyasint,omitempty"` // see vpn.Quality
-	Lost      uint64        `cbor:"12,keyasint,omitempty"`
-	RoundTrip time.Duration `cbor:"13,keyasint,omitempty"`
-	MTU       uint16        `cbor:"14,keyasint,omitempty"`
+	Heard        int64         `cbor:"10,keyasint,omitempty"`
+	Expected     uint64        `cbor:"11,keyasint,omitempty"` // see vpn.Quality
+	Lost         uint64        `cbor:"12,keyasint,omitempty"`
+	RoundTrip    time.Duration `cbor:"13,keyasint,omitempty"`
+	MTU          uint16        `cbor:"14,keyasint,omitempty"`
+	DownloadLoss *uint8        `cbor:"15,keyasint,omitempty"` // in percent; nil: unknown
 
 	gateway gateway.ID // the gateway that reported it
 }
@@ -107,7 +115,11 @@ func (s Stats) Rate(k model.Key) uint64 { return s.sessions[k].RxRate + s.sessio
 // Quality returns the loss of a device's last 30 to 60 s and its latest round trip; the zero value if they are unknown.
 func (s Stats) Quality(k model.Key) api.Quality {
 	is := s.sessions[k]
-	return api.Quality{Line: api.LineOf(is.Expected, is.Lost, is.RoundTrip), MTU: int(is.MTU)}
+	q := api.Quality{Line: api.LineOf(is.Expected, is.Lost, is.RoundTrip), MTU: int(is.MTU)}
+	if is.DownloadLoss != nil {
+		q.DownloadLoss = new(float64(*is.DownloadLoss))
+	}
+	return q
 }
 
 // Unrecorded returns the bytes from and to a device that its gateway has not yet passed to the history.
@@ -359,6 +371,9 @@ func (c *Collector) ownSessionStats(devices []model.Key) []sessionStats {
 			Lost:      s.Quality.Lost,
 			RoundTrip: s.Quality.RoundTrip,
 			MTU:       uint16(s.MTU),
+		}
+		if loss := c.pings.line(s.Device).DownloadLoss; loss != nil {
+			stats.DownloadLoss = new(uint8(math.Round(*loss * 100)))
 		}
 		if s.LastMessage != vpn.Never {
 			stats.Heard = now.Add(-s.LastMessage).Unix()

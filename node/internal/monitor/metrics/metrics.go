@@ -100,6 +100,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out.networks(c.Networks)
 	out.names(c.DNS)
 	out.devices(c.Devices)
+	out.watched(c.Watched)
 }
 
 // sink emits metrics, prefixing their names with "gatemesh_".
@@ -161,6 +162,7 @@ type Snapshot struct {
 	Dependent  int   // connected devices in the cluster that one gateway's failure would cut off
 	CanLoseOne *bool // the last sample of the redundancy assessment; nil: none
 
+	LastBackup  *time.Time        // zero: there was none lately; nil: unknown
 	Certificate time.Time         // expiry of the admin port's certificate; zero: the port is not open
 	Logins      map[string]uint64 // by outcome
 	Virtual     map[string]bool   // by virtual address: whether this gateway holds it
@@ -174,7 +176,8 @@ type Snapshot struct {
 	Peers    []Peer // all other members, alive or not
 	MeshSent uint64 // bytes
 	Networks []api.Network
-	Devices  []Device // nil unless requested
+	Devices  []Device  // nil unless requested
+	Watched  []Watched // nil where devices must not be named
 }
 
 // FlowLog describes this gateway's flow log. The counters are totals since the start.
@@ -221,6 +224,17 @@ type Device struct {
 	vpn.Session
 }
 
+// Watched is a branch's router, or a device that is always on.
+type Watched struct {
+	Name, Key string
+	Branch    string // "" unless the device is a router
+	Role      string // "primary" or "standby" if the branch has two routers
+	Up        bool
+	Expected  bool // it is always on, and has connected before
+	Active    bool // it has a Role, is up, and carries the branch's traffic
+	Line      devices.Line
+}
+
 func (out sink) gateway(s *Snapshot) {
 	out.gauge("build_info", "Always 1; the labels describe the program.", "version", "goversion")(1, s.Version,
 		runtime.Version())
@@ -248,6 +262,10 @@ func (out sink) gateway(s *Snapshot) {
 	if !s.Certificate.IsZero() {
 		out.gauge("certificate_expiry_timestamp_seconds",
 			"When the certificate of the admin port expires.")(timestamp(s.Certificate))
+	}
+	if s.LastBackup != nil {
+		out.gauge("last_backup_timestamp_seconds",
+			"When any gateway made the last backup; 0 if the audit log has none in 30 days.")(max(timestamp(*s.LastBackup), 0))
 	}
 	out.countBy("logins_total", "Login attempts at this gateway.", "outcome", s.Logins)
 
@@ -427,6 +445,41 @@ func (out sink) devices(all []Device) {
 		sent(float64(d.TxBytes), d.Name, d.Key)
 		if !d.Handshake.IsZero() {
 			handshake(timestamp(d.Handshake), d.Name, d.Key)
+		}
+	}
+}
+
+// watched emits the state of every device, but the line only of those that this gateway serves. The key is a label
+// because two devices may have one name after a split.
+func (out sink) watched(all []Watched) {
+	var (
+		up = out.gauge("device_up", "1 if a branch's router, or a device that is always on, is connected to any gateway.",
+			"device", "key", "branch")
+		expected = out.gauge("device_expected", "1 if the device is always on, and has connected before.",
+			"device", "key", "branch")
+		active = out.gauge("device_active_router", "1 for the one of a branch's two routers that carries its traffic.",
+			"device", "key", "branch", "role")
+		loss = out.gauge("device_loss_ratio",
+			"Share of the packets from (upload) or to (download) the device that were lost in 10 minutes. Missing if unknown.",
+			"device", "key", "branch", "direction")
+		rtt = out.gauge("device_round_trip_seconds",
+			"Mean round trip of the pings to the device in 10 minutes, or else that of its last handshake.",
+			"device", "key", "branch")
+	)
+	for _, d := range all {
+		up(bit(d.Up), d.Name, d.Key, d.Branch)
+		expected(bit(d.Expected), d.Name, d.Key, d.Branch)
+		if d.Role != "" {
+			active(bit(d.Active), d.Name, d.Key, d.Branch, d.Role)
+		}
+		if d.Line.UploadLoss != nil {
+			loss(*d.Line.UploadLoss, d.Name, d.Key, d.Branch, "upload")
+		}
+		if d.Line.DownloadLoss != nil {
+			loss(*d.Line.DownloadLoss, d.Name, d.Key, d.Branch, "download")
+		}
+		if d.Line.RoundTrip > 0 {
+			rtt(d.Line.RoundTrip.Seconds(), d.Name, d.Key, d.Branch)
 		}
 	}
 }

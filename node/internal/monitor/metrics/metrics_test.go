@@ -19,6 +19,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
@@ -37,6 +38,15 @@ func sample() *Snapshot {
 		Logins:      map[string]uint64{"refused": 0},
 		Virtual:     map[string]bool{"192.0.2.9": true},
 		CanLoseOne:  new(true),
+		LastBackup:  new(time.Time),
+		Watched: []Watched{
+			{
+				Name: "shop", Key: "1", Branch: "shop", Role: "primary", Up: true, Active: true,
+				Line: devices.Line{UploadLoss: new(0.0), DownloadLoss: new(0.2), RoundTrip: time.Second},
+			},
+			{Name: "till", Key: "2", Expected: true},
+			{Name: "till", Key: "3"},
+		},
 		Peers: []Peer{
 			{Name: "b", Up: true, RTT: time.Millisecond, ClockKnown: true, ClockOffset: -time.Second / 2, Trunk: vpn.TrunkStats{Up: true}},
 			{Name: "c\xff\"\n", RTT: time.Millisecond},
@@ -58,16 +68,20 @@ func encode(t *testing.T, s *Snapshot, format expfmt.Format) string {
 func TestEncode(t *testing.T) {
 	text := encode(t, sample(), "")
 	for line, want := range map[string]bool{
-		`gatemesh_state{state="active"} 1`:                               true,
-		`gatemesh_state{state="draining"} 0`:                             true,
-		`gatemesh_problems{code="dns-public-name",severity="warning"} 2`: true,
-		`gatemesh_problems{code="dns-fails",severity="critical"} 0`:      true,
-		`gatemesh_peer_clock_offset_seconds{peer="b"} -0.5`:              true,
-		`gatemesh_peer_up{peer="c?\"\n"} 0`:                              true,
-		`gatemesh_peer_round_trip_seconds{peer="c`:                       false, // it is down
-		`gatemesh_network_reachable{network="lan"} 1`:                    true,
-		`gatemesh_network_healthy_gateways{network="lan"} 0`:             true,
-		`gatemesh_taken_devices_total{cause="failover"} 0`:               true, // or increase() would miss the first one
+		`gatemesh_state{state="active"} 1`:                                                         true,
+		`gatemesh_state{state="draining"} 0`:                                                       true,
+		`gatemesh_problems{code="dns-public-name",severity="warning"} 2`:                           true,
+		`gatemesh_problems{code="dns-fails",severity="critical"} 0`:                                true,
+		`gatemesh_peer_clock_offset_seconds{peer="b"} -0.5`:                                        true,
+		`gatemesh_peer_up{peer="c?\"\n"} 0`:                                                        true,
+		`gatemesh_peer_round_trip_seconds{peer="c`:                                                 false, // it is down
+		`gatemesh_network_reachable{network="lan"} 1`:                                              true,
+		`gatemesh_network_healthy_gateways{network="lan"} 0`:                                       true,
+		`gatemesh_taken_devices_total{cause="failover"} 0`:                                         true, // or increase() would miss the first one
+		`gatemesh_device_loss_ratio{branch="shop",device="shop",direction="download",key="1"} 0.2`: true,
+		`gatemesh_device_loss_ratio{branch="",device="till"`:                                       false, // it is unknown
+		`gatemesh_last_backup_timestamp_seconds 0`:                                                 true,
+
 		`go_goroutines `: true,
 		`# EOF`:          false,
 	} {

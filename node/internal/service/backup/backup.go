@@ -25,7 +25,8 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	s.cfg.Audit.Record(ctx, "back up", "cluster")
+	s.cfg.Audit.Record(ctx, auditAction, "cluster")
+	s.times.Expire(ctx)
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
 	return nil
 }

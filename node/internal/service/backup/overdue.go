@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -27,17 +28,35 @@ const (
 // Attach registers the checks.
 func (s *Service) Attach() { s.cfg.Problems.WatchCostly(s.checkOverdue) }
 
-func (s *Service) checkOverdue() []api.Check {
+// recentTimes is like readTimes, but may take an hour to learn of another gateway's backup.
+func (s *Service) recentTimes() ([]time.Time, error) {
 	overdue := s.overdue.Load()
 	life := time.Hour
 	if overdue { // so that a backup soon ends the problem
 		life = time.Minute
 	}
-	times, err := s.times.Get(context.Background(), overdue, life, s.readTimes)
+	return s.times.Get(context.Background(), overdue, life, s.readTimes)
+}
+
+// Last returns when the last backup was made, or the zero time if none was made within backupMemory. It returns nil if
+// the audit log cannot tell. It may read the disk.
+func (s *Service) Last() *time.Time {
+	times, err := s.recentTimes()
+	if err != nil || s.store.AdminSetting(model.SettingAuditLevel) == model.AuditOff { // checkOverdue reports the error
+		return nil
+	}
+	if len(times) == 0 {
+		return new(time.Time)
+	}
+	return new(times[len(times)-1])
+}
+
+func (s *Service) checkOverdue() []api.Check {
+	times, err := s.recentTimes()
 	if err != nil {
 		return problem.Failed("the backups", err)
 	}
-	overdue = isOverdue(times, s.store.EarliestNow())
+	overdue := isOverdue(times, s.store.EarliestNow())
 	s.overdue.Store(overdue)
 	if !overdue {
 		return nil

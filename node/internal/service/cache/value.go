@@ -47,3 +47,14 @@ func (c *Value[T]) Get(
 	}
 	return value, err
 }
+
+// Expire makes the next Get compute the value, unless ctx ends while another Get is computing.
+func (c *Value[T]) Expire(ctx context.Context) {
+	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
+	select {
+	case c.turn <- struct{}{}:
+		c.expires = time.Time{}
+		<-c.turn
+	case <-ctx.Done():
+	}
+}

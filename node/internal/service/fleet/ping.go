@@ -4,12 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -17,6 +15,7 @@ import (
 	"gatemesh/internal/printable"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/vpn"
@@ -89,7 +88,7 @@ func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingRe
 	if err != nil {
 		return pingResult{}, err
 	}
-	from, to := pingAddresses(pool, d.Addresses)
+	from, to := devices.PingAddresses(pool, d.Addresses)
 	if !from.IsValid() {
 		return pingResult{}, errors.New("the device has no address in the pool")
 	}
@@ -100,19 +99,6 @@ func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingRe
 		return pingResult{}, errors.New("the device has moved or disconnected")
 	}
 	return result, context.Cause(ctx)
-}
-
-// pingAddresses returns the first address of a device that is in the pool, and the gateways' address in the same
-// prefix.
-func pingAddresses(pool cluster.Pool, device []netip.Addr) (from, to netip.Addr) {
-	for _, a := range device {
-		for _, prefix := range pool.All() {
-			if own := pool.Gateway(prefix); prefix.Contains(a) && len(own) > 0 {
-				return own[0].Addr(), a
-			}
-		}
-	}
-	return from, to
 }
 
 // ping sends small pings, and then finds the largest size up to mtu that gets a reply. The function echo sends one

@@ -303,7 +303,11 @@ func (s *Service) sortDevices(
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) uint64 { return v.stats.Rate(d.Key) })
 	case "loss":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 {
-			return v.stats.Quality(d.Key).Loss
+			q := v.stats.Quality(d.Key)
+			if q.DownloadLoss == nil {
+				return q.Loss
+			}
+			return max(q.Loss, *q.DownloadLoss)
 		})
 	case "round_trip":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 {

@@ -18,22 +18,27 @@ import (
 
 // Metrics implements [api.Metrics].
 func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) error {
-	b, err := s.Scrape(ctx, q)
+	b, err := s.scrape(ctx, q, true)
 	if err == nil {
 		_, err = w.Write(b)
 	}
 	return err
 }
 
-// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
+// SharedMetrics is like Scrape, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
 // of a core (see loop.CacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
 	return s.metrics.Get(ctx, nil, 0, func() ([]byte, error) { return s.Scrape(ctx, api.MetricsQuery{}) })
 }
 
-// Scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
-// slow reader blocks no other caller.
+// Scrape is like Metrics, but leaves out the watched devices. So it names no device unless q asks for that.
 func (s *Service) Scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
+	return s.scrape(ctx, q, false)
+}
+
+// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
+// slow reader blocks no other caller.
+func (s *Service) scrape(ctx context.Context, q api.MetricsQuery, withWatched bool) ([]byte, error) {
 	select {
 	case s.scraping <- struct{}{}:
 		defer func() { <-s.scraping }()
@@ -41,11 +46,14 @@ func (s *Service) Scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 		return nil, context.Cause(ctx)
 	}
 	m, err := s.snapshot()
-	if err == nil && q.Devices {
-		m.Devices = s.deviceMetrics()
-	}
 	if err != nil {
 		return nil, err
+	}
+	if q.Devices {
+		m.Devices = s.deviceMetrics()
+	}
+	if withWatched {
+		m.Watched = s.cfg.Fleet.WatchedMetrics()
 	}
 	return metrics.Encode(m, q.Format)
 }
@@ -83,6 +91,7 @@ func (s *Service) snapshot() (*metrics.Snapshot, error) {
 	for _, v := range s.cfg.Virtual.All() {
 		m.Virtual[v.Addr.String()] = v.Holder == s.cfg.Self
 	}
+	m.LastBackup = s.lastBackup.Call(s.cfg.LastBackup, s.hasDiskFault)
 	m.MeshSent = s.cfg.Mesh.SentBytes()
 	m.Store = s.storeMetrics()
 	var err error

@@ -77,6 +77,7 @@ type Config struct {
 	Exits       func(model.Network) []api.Exit    // the state of a network's exits
 	Admin       func() *api.AdminPort             // returns nil if the port is off or in use
 	Probe       func(context.Context) []api.Check // sends the probes of Doctor
+	LastBackup  func() *time.Time                 // see backup.Service.Last
 	Activity    *activity.Service
 	Changes     *events.Watcher
 	Conflicts   *conflicts.Service
@@ -93,12 +94,13 @@ type Service struct {
 	store *cluster.Store
 	log   *slog.Logger
 
-	scraping  chan struct{}                // lock (capacity 1), held while metrics are gathered
-	diskUsage loop.Fallback[metrics.Store] // see storeMetrics
-	load      loadHistory
-	trend     atomic.Pointer[redundancy.Trend] // never nil; see redundancyLoop
-	overview  cache.Value[api.Overview]
-	metrics   cache.Value[[]byte]
+	scraping   chan struct{}                // lock (capacity 1), held while metrics are gathered
+	diskUsage  loop.Fallback[metrics.Store] // see storeMetrics
+	lastBackup loop.Fallback[*time.Time]    // of Config.LastBackup, for a disk that hangs
+	load       loadHistory
+	trend      atomic.Pointer[redundancy.Trend] // never nil; see redundancyLoop
+	overview   cache.Value[api.Overview]
+	metrics    cache.Value[[]byte]
 }
 
 // New returns a Service.

@@ -65,7 +65,11 @@ const sessionText = (d: Device) =>
 
 const dash = <span class="soft">–</span>
 
-const lossText = ({ quality: q }: Device) => (q?.packets ? percent(q.loss_percent) : "–")
+function lossText({ quality: q }: Device) {
+  const down = q?.download_loss_percent
+  if (!q?.packets && down == null) return "–"
+  return `↑ ${q?.packets ? percent(q.loss_percent) : "?"} ↓ ${down == null ? "?" : percent(down)}`
+}
 const roundTripText = ({ quality: q }: Device) => (q?.round_trip_ms ? duration(q.round_trip_ms) : "–")
 
 /** A text that the column may cut off. */

@@ -21,7 +21,7 @@ export function LineQuality({ device: d }: { device: Device }) {
   return (
     <Card
       title="Line quality"
-      lead="Measured from the device's own packets. Only a ping sends anything."
+      lead="Measured from the device's own packets. The loss of the download takes pings."
       actions={
         <>
           <a class="button" href={historyLink({ of: "device/" + d.name })}>
@@ -39,6 +39,10 @@ export function LineQuality({ device: d }: { device: Device }) {
           "Upload loss": q.packets
             ? `${percent(q.loss_percent)}: ${number(q.lost)} of ${count(q.packets, "packet")} in the last 30 to 60 s`
             : "unknown: the device has just moved, or has sent too little in the last minute",
+          "Download loss":
+            q.download_loss_percent == null
+              ? "unknown: only branches and always-on devices are pinged, and only while Prometheus reads the metrics"
+              : `about ${percent(q.download_loss_percent)} in the last 10 minutes`,
           "Round trip": q.round_trip_ms
             ? `${duration(q.round_trip_ms)} at the last handshake`
             : "unknown until the next handshake",
