@@ -112,7 +112,12 @@ type ConfigApply struct {
 	// apply even if the change locks the caller out, removes a network or set that a rule or branch uses, or adds a virtual
 	// address that is in use
 	Force bool `json:"force,omitempty"`
+	// Message goes into the audit record of each change, such as the ID of a commit. It is one line of up to 200 bytes.
+	Message string `json:"message,omitempty"`
 }
+
+// MaxApplyMessage is the maximum length of ConfigApply.Message, in bytes.
+const MaxApplyMessage = 200
 
 // ConfigCheck is the input of [CheckConfig]. Its fields are as in [ConfigApply].
 type ConfigCheck struct {

@@ -68,6 +68,7 @@ func configCommand() *cli.Command {
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					&cli.BoolFlag{Name: "fail-on-loss", Usage: "with --dry-run: fail if working devices would lose access"},
+					&cli.StringFlag{Name: "message", Usage: "`TEXT` one line for the audit log, such as the ID of a commit"},
 					mergeFlag, secretsDirFlag, yesFlag,
 					&cli.BoolFlag{
 						Name: "remove", Usage: "remove the objects and reset the fields that a section omits",
@@ -333,6 +334,7 @@ func applyFile(c *cli.Context, dryRun bool) (out appliedFile, err error) {
 		}
 		out.ConfigApplied, err = sendConfig(c, s, secretsDir, api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
+			Message: c.String("message"),
 		})
 		return placeInFile(err, b, path)
 	})

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 
@@ -55,6 +56,29 @@ func TestPagesOfTheAuditLog(t *testing.T) {
 		}
 		if export.String() != want.String() {
 			t.Errorf("the export is\n%swant\n%s", &export, &want)
+		}
+	})
+}
+
+func TestMessageOfAnApply(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		for _, message := range []string{"two\nlines", "\x1b[2J", strings.Repeat("x", api.MaxApplyMessage+1)} {
+			a := document(t, `"merge":true,"settings":{"audit-days":"100"}`)
+			a.Message = message
+			wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(t.Context(), a)), "the message is not one line")
+		}
+		if got := s.store.AdminSetting("audit-days"); got != "90" {
+			t.Errorf("audit-days = %s after the refusals, want 90", got)
+		}
+
+		a := document(t, `"merge":true,"settings":{"audit-days":"100"}`)
+		a.Message = "commit 4f2a91c"
+		anna := cluster.WithActor(t.Context(), cluster.Actor{Name: "anna"})
+		must(s.ConfigFile.ApplyConfig(anna, a))
+		s.Audit.Record(anna, "show", "something else")
+		found := must(s.Audit.ListAudit(anna, api.AuditQuery{Page: api.Page{Search: "4f2a91c"}}))
+		if len(found) != 1 || found[0].Message != a.Message || found[0].Object != "setting audit-days" {
+			t.Errorf("a search for the message finds %+v, want the change of audit-days", found)
 		}
 	})
 }

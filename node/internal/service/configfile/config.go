@@ -56,6 +56,14 @@ func exportedEnabled(enabled bool) *bool {
 
 // ApplyConfig implements [api.ApplyConfig].
 func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.ConfigApplied, error) {
+	if len(a.Message) > api.MaxApplyMessage || !model.IsPrintable(a.Message) {
+		return api.ConfigApplied{}, fault.Errorf(fault.Invalid, "give a commit's ID or subject, not its whole text",
+			"the message is not one line of up to %d bytes", api.MaxApplyMessage)
+	}
+	if actor := cluster.ActorOf(ctx); actor.Name != "" {
+		actor.Message = a.Message
+		ctx = cluster.WithActor(ctx, actor)
+	}
 	return s.applyConfig(ctx, &configRequest{ConfigApply: a})
 }
 

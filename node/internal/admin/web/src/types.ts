@@ -320,6 +320,7 @@ export interface ConfigApply {
   remove: boolean
   merge?: boolean
   force?: boolean
+  message?: string
 }
 
 export interface ConfigChange {
@@ -1916,6 +1917,7 @@ export interface Quality {
   loss_percent: number
   round_trip_ms?: number
   mtu: number
+  download_loss_percent: number | null
 }
 
 export interface Rate {
