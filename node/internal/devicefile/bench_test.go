@@ -30,7 +30,6 @@ func BenchmarkImpactOf(b *testing.B) {
 			state, _ = state.WithDevices(d)
 		}
 		compiled := state.Compile()
-		cohorts := Cohorts(devices)
 		withoutRule := state
 		withoutRule.Rules = state.Rules[:len(state.Rules)-1]
 		closed := state
@@ -42,21 +41,16 @@ func BenchmarkImpactOf(b *testing.B) {
 		}{{"setting", state}, {"remove rule", withoutRule}, {"default deny", closed}, {"untag", untagged}} {
 			b.Run(fmt.Sprintf("%s/%d tags", c.name, tags), func(b *testing.B) {
 				for b.Loop() {
-					NewState(before.settings(), compiled).ImpactOf(before.settings(), c.next, cohorts, nil)
+					NewState(before.settings(), compiled).ImpactOf(before.settings(), c.next, devices, nil)
 				}
 			})
 		}
-		b.Run(fmt.Sprintf("cohorts/%d tags", tags), func(b *testing.B) {
-			for b.Loop() {
-				Cohorts(devices)
-			}
-		})
 	}
 }
 
 // variedFleet returns a cluster in which few of 20,000 devices are alike: each has two tags and an owner. It has 880
 // branches, 120 networks, 120 domain networks, 480 DNS records and 1,000 rules.
-func variedFleet(defaults model.Defaults) (Settings, rules.State, []Cohort) {
+func variedFleet(defaults model.Defaults) (Settings, rules.State, []*model.DeviceRecord) {
 	const devices, branches, networks, sites, people = 20_000, 880, 120, 500, 2000
 	c := company{defaults: defaults, networks: map[string]string{}, rules: []string{"devices gateways:udp/53"}}
 	var domains []model.Network
@@ -117,13 +111,13 @@ func variedFleet(defaults model.Defaults) (Settings, rules.State, []Cohort) {
 	settings.Host.Resolvers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.200:53")}
 	settings.Routes.Synthetic = state.Synthetic
 	settings.Routes.SetNetworks(settings.Routes.Offered, nil, behind, nil)
-	return settings, state, Cohorts(records)
+	return settings, state, records
 }
 
 // BenchmarkVariedFleet makes small changes in a fleet whose devices differ, and judges all of them as the status does.
 func BenchmarkVariedFleet(b *testing.B) {
 	for _, defaults := range []model.Defaults{denyAll, model.FirstDefaults} {
-		settings, state, cohorts := variedFleet(defaults)
+		settings, state, fleet := variedFleet(defaults)
 		compiled := state.Compile()
 		withoutRule := state
 		withoutRule.Rules = state.Rules[:len(state.Rules)-1]
@@ -136,21 +130,23 @@ func BenchmarkVariedFleet(b *testing.B) {
 			b.Run(fmt.Sprintf("%v/%s", defaults.Networks, c.name), func(b *testing.B) {
 				for b.Loop() {
 					keys := Concerned(compiled, c.next, nil, Fleet{OwnClients: func() []model.Key { return nil }})
-					devices := slices.DeleteFunc(slices.Concat(cohorts...), func(d *model.DeviceRecord) bool { return !keys[d.Key] })
+					devices := slices.DeleteFunc(slices.Clone(fleet), func(d *model.DeviceRecord) bool { return !keys[d.Key] })
 					if len(devices) > 0 {
-						NewState(settings, compiled).ImpactOf(settings, c.next, Cohorts(devices), nil)
+						NewState(settings, compiled).ImpactOf(settings, c.next, devices, nil)
 					}
 				}
 			})
 		}
 		b.Run(fmt.Sprintf("%v/all devices", defaults.Networks), func(b *testing.B) {
 			for b.Loop() {
-				NewState(settings, compiled).ImpactOf(settings, withoutRule, cohorts, nil)
+				NewState(settings, compiled).ImpactOf(settings, withoutRule, fleet, nil)
 			}
 		})
 		b.Run(fmt.Sprintf("%v/judge", defaults.Networks), func(b *testing.B) {
 			for b.Loop() {
-				for range NewState(settings, compiled).JudgeAll(cohorts) {
+				state := NewState(settings, compiled)
+				for _, d := range fleet {
+					state.JudgeFile(d)
 				}
 			}
 		})

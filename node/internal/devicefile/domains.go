@@ -52,18 +52,36 @@ func (s *State) ReachedNetworks(d *model.Device) (all []model.Network) {
 // routedNetworks yields the part of ReachedNetworks that the routes cover. The networks are shared.
 func (s *State) routedNetworks(d *model.Device, routes []netip.Prefix) iter.Seq[*model.Network] {
 	return func(yield func(*model.Network) bool) {
-		networks := s.rules.Domains.Networks()
-		from := sourceFor(d, netip.IPv4Unspecified())
-		if !from.IsValid() || !s.Names.Answers() {
-			return
-		}
-		for i := range networks {
-			p := networks[i].DomainPrefix()
-			if s.rules.Reaches(from, p.Addr()) && covers(routes, p) && !yield(&networks[i]) {
+		for _, n := range s.reachedNetworks(d) {
+			if covers(routes, n.DomainPrefix()) && !yield(n) {
 				return
 			}
 		}
 	}
+}
+
+// reachedNetworks is like ReachedNetworks, but its result is shared.
+func (s *State) reachedNetworks(d *model.Device) []*model.Network {
+	networks := s.rules.Domains.Networks()
+	from := sourceFor(d, netip.IPv4Unspecified())
+	if len(networks) == 0 || !from.IsValid() || !s.Names.Answers() {
+		return nil
+	}
+	standing := s.rules.AppendStanding(make([]byte, 0, 64), d, s.domainParty())
+	reached, known := s.cache.reached[string(standing)]
+	if known {
+		return reached
+	}
+	for i := range networks {
+		if s.rules.Reaches(from, networks[i].DomainPrefix().Addr()) {
+			reached = append(reached, &networks[i])
+		}
+	}
+	if s.cache.reached == nil {
+		s.cache.reached = map[string][]*model.Network{}
+	}
+	s.cache.reached[string(standing)] = reached
+	return reached
 }
 
 // routesNetwork reports whether routedNetworks yields any network.
@@ -81,12 +99,12 @@ func (s *State) newRoutes(d *model.Device, f model.DeviceFile) []netip.Prefix {
 
 // canUseNetwork reports whether a new configuration can use a domain network.
 func (s *State) canUseNetwork(d *model.Device, f model.DeviceFile) bool {
-	return !s.rules.Domains.IsEmpty() && s.routesNetwork(d, s.newRoutes(d, f))
+	return len(s.reachedNetworks(d)) > 0 && s.routesNetwork(d, s.newRoutes(d, f))
 }
 
 // networkDomains returns the domains that contain the names of the domain networks that a new configuration can use.
 func (s *State) networkDomains(d *model.Device, f model.DeviceFile) (all []string) {
-	if s.rules.Domains.IsEmpty() {
+	if len(s.reachedNetworks(d)) == 0 {
 		return nil
 	}
 	for n := range s.routedNetworks(d, s.newRoutes(d, f)) {
@@ -244,8 +262,7 @@ type LostAtNames struct {
 // addLostAtNames adds what a group loses at the names that it begins to reach through a domain network. s is the state
 // before the change.
 func (s *State) addLostAtNames(all []LostAtNames, after *State, g *group) []LostAtNames {
-	was := s.accessOf(g.before)
-	networks := after.accessOf(g.after).domainNetworks
+	was, networks := g.was, g.is.domainNetworks
 	isSame := func(a, b *model.Network) bool { return a.Name == b.Name && slices.Equal(a.Domains, b.Domains) }
 	if slices.EqualFunc(was.domainNetworks, networks, isSame) { // each name stays in its network
 		return all

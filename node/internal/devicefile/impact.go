@@ -14,43 +14,65 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
+// deviceChange is a device before and after a change.
+type deviceChange struct {
+	before, after *model.DeviceRecord
+	was, is       *access // nil if the device is revoked
+	revoked       bool
+}
+
 // group is a set of devices that a change affects alike.
 type group struct {
-	before, after *model.DeviceRecord // the first device
-	revoked       bool
-	members       []Cohort
+	deviceChange // of the first device
+	members      []*model.DeviceRecord
 }
 
 // devices yields the members of a group.
 func (g *group) devices(yield func(*model.Device) bool) {
-	for _, cohort := range g.members {
-		for _, d := range cohort {
-			if !yield(&d.Device) {
-				return
-			}
+	for _, d := range g.members {
+		if !yield(&d.Device) {
+			return
 		}
 	}
 }
 
+// groupBy divides devices by a key, and keeps their order.
+func groupBy[K comparable](changes []deviceChange, keyOf func(deviceChange) K) (all []*group) {
+	byKey := map[K]*group{}
+	for _, c := range changes {
+		key := keyOf(c)
+		g := byKey[key]
+		if g == nil {
+			g = &group{deviceChange: c}
+			byKey[key] = g
+			all = append(all, g)
+		}
+		g.members = append(g.members, c.before)
+	}
+	return all
+}
+
 // ImpactOf compares what devices can do in s with what they can do under other settings and rules. It judges one device
-// of each class, and compiles the rules only for these devices.
+// of each group.
 //
 // devices holds the devices that work before the change, and revoked says which of them the change removes or disables.
 // If the settings stay the same, devices may hold only those of [Concerned].
-func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, revoked map[model.Key]bool) Impact {
-	s.prepare()
+func (s *State) ImpactOf(settings Settings, next rules.State, devices []*model.DeviceRecord, revoked map[model.Key]bool) Impact {
+	s = NewState(s.Settings, s.rules)
+	for _, n := range next.Domains.Networks() { // see portsAtNames
+		for _, p := range n.ResolvesTo {
+			s.resolvedTo = append(s.resolvedTo, p.Addr())
+		}
+	}
+	after := NewState(settings, s.rules.Recompile(next))
+	changes := s.deviceChanges(after, devices, revoked)
 	changesEntry := settings.Port != s.Port || PublicEndpointOf(settings.Names) != PublicEndpointOf(s.Names) ||
 		!reflect.DeepEqual(settings.Gateways, s.Gateways)
-	groups := s.groups(next, devices, revoked, changesEntry)
-	keys := make([]model.Key, len(groups))
-	for i, g := range groups {
-		keys[i] = g.before.Key
-	}
-	after := NewState(settings, next.CompileFor(keys))
+	groups := s.groupByFile(after, changes, changesEntry)
 	impact := Impact{atRestart: settings.OldPort != 0 && settings.Port != s.Port}
-	impact.NeedLogin = needLogin(groups, s.rules.LockedBy(next))
-	if len(revoked) > 0 || !next.AllowsTheSame(s.rules.State) {
-		impact.LoseAccess = s.lostAccess(after, groups)
+	impact.NeedLogin = needLogin(changes, s.rules.LockedBy(next))
+	if demoted := s.rules.Demoted(next); len(revoked)+len(demoted) > 0 || !s.rules.KeepsFlows(next) {
+		impact.LoseAccess = s.lostAccess(after, changes, demoted)
 	}
 	movesNames := s.rules.MayMoveNames(next)
 	for _, g := range groups {
@@ -63,7 +85,7 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 			add(&impact.Revoked, &revocation)
 			continue
 		}
-		was, is := s.accessOf(g.before), after.accessOf(g.after)
+		was, is := g.was, g.is
 		add(&impact.LoseDNS, after.lostDNS(g.after, was, is))
 		add(&impact.LoseRoute, after.lostRoute(g.after, was, is))
 		add(&impact.Bypass, newBypass(g.after, was, is))
@@ -75,7 +97,7 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort, 
 		add(&impact.MayLoseLAN, possiblyLostLAN(s.tunnelledBranches(g.before), after.tunnelledBranches(g.after)))
 		cause := newNeed(was.findings, is.findings)
 		if changesEntry {
-			cause = newNeed(s.Judge(g.before), after.Judge(g.after))
+			cause = newNeed(s.JudgeFile(g.before), after.JudgeFile(g.after))
 			add(&impact.LockedOut, lockOut(g.before.File, &s.Settings, &after.Settings))
 			add(&impact.LoseFailover, lostFailover(*g.before.File, s.Gateways, after.Gateways))
 		}
@@ -114,7 +136,7 @@ func Concerned(before *rules.Compiled, next rules.State, addedOrRevoked map[mode
 var revocation Finding
 
 // needLogin counts the devices that a change locks, except for the revoked devices.
-func needLogin(groups []*group, locked map[model.Key]bool) (a Affected) {
+func needLogin(changes []deviceChange, locked map[model.Key]bool) (a Affected) {
 	if len(locked) == 0 {
 		return a
 	}
@@ -122,67 +144,102 @@ func needLogin(groups []*group, locked map[model.Key]bool) (a Affected) {
 		Text: "a locked device reaches only the web page, the name server and the setting login-destinations",
 		Hint: "its owner must log in; `gatemesh rule login list` shows where",
 	}
-	for _, g := range groups {
-		for _, d := range slices.Concat(g.members...) {
-			if locked[d.Key] && !g.revoked {
-				a.Add(cause, Cohort{d})
-			}
+	for _, c := range changes {
+		if locked[c.before.Key] && !c.revoked {
+			a.Add(cause, c.before)
 		}
 	}
 	return a
 }
 
-// groups divides devices by what the present and the next rules can tell about them, and by their files.
-func (s *State) groups(next rules.State, devices []Cohort, revoked map[model.Key]bool, byGateways bool) (all []*group) {
-	type key struct {
-		class
-		next    rules.Profile
-		revoked bool
-		file    *model.DeviceFile // only if byGateways is set
-	}
-	profiler := next.Profiler()
-	changed := next.EditedDevices(s.rules.State)
-	byKey := map[key]*group{}
-	singly := byGateways || profiler.ReadsAddresses() || s.cache.profiler.ReadsAddresses()
-	if !singly && len(changed)+len(revoked) > 0 {
-		devices = isolate(devices, func(d *model.DeviceRecord) bool { return changed[d.Key] || revoked[d.Key] })
-	}
-	for part := range parts(devices, singly) {
-		d := part[0]
-		after := d
-		if changed[d.Key] {
-			after = &model.DeviceRecord{Device: next.Updated(d.Device), File: d.File}
+// deviceChanges judges the devices in s and in a later state.
+func (s *State) deviceChanges(after *State, devices []*model.DeviceRecord, revoked map[model.Key]bool) []deviceChange {
+	edited := after.rules.EditedDevices(s.rules.State)
+	all := make([]deviceChange, len(devices))
+	for i, d := range devices {
+		c := deviceChange{before: d, after: d, revoked: revoked[d.Key]}
+		if edited[d.Key] {
+			c.after = &model.DeviceRecord{Device: after.rules.Updated(d.Device), File: d.File}
 		}
-		k := key{class: classOf(d, s.cache.profiler), next: profiler.Of(&after.Device), revoked: revoked[d.Key]}
-		if byGateways {
-			k.file = d.File
+		if !c.revoked {
+			c.was, c.is = s.accessOf(c.before), after.accessOf(c.after)
 		}
-		g := byKey[k]
-		if g == nil {
-			g = &group{before: d, after: after, revoked: k.revoked}
-			byKey[k] = g
-			all = append(all, g)
-		}
-		g.members = append(g.members, part)
+		all[i] = c
 	}
 	return all
 }
 
-// lostAccess returns which devices the rules of another state deny flows that the rules of s allow.
-func (s *State) lostAccess(after *State, groups []*group) []LostAccess {
+// groupByFile divides devices by what their configurations can do. With byGateways, the gateways in the files count too.
+func (s *State) groupByFile(after *State, changes []deviceChange, byGateways bool) []*group {
+	type key struct {
+		was, is               *access
+		file                  *model.DeviceFile
+		earlierWas, earlierIs *access
+	}
+	return groupBy(changes, func(c deviceChange) key {
+		k := key{was: c.was, is: c.is}
+		if !byGateways {
+			return k
+		}
+		k.file = c.before.File
+		if k.file.Earlier != nil {
+			k.earlierWas, k.earlierIs = s.accessOf(withEarlierFile(c.before)), after.accessOf(withEarlierFile(c.after))
+		}
+		return k
+	})
+}
+
+// groupByRules divides devices by all that the present and the next rules can tell about them, and by their routes.
+func (s *State) groupByRules(after *State, changes []deviceChange) ([]*group, []rules.Group) {
+	type key struct {
+		was, is       *access
+		before, after rules.Class
+		own           *model.DeviceRecord // of a device that is like no other
+	}
+	groups := groupBy(changes, func(c deviceChange) key {
+		before, wasShared := s.rules.ClassOf(&c.before.Device)
+		after, isShared := after.rules.ClassOf(&c.after.Device)
+		if !wasShared || !isShared {
+			return key{own: c.before}
+		}
+		return key{was: c.was, is: c.is, before: before, after: after}
+	})
 	alike := make([]rules.Group, len(groups))
 	for i, g := range groups {
 		alike[i] = rules.Group{First: &g.before.Device, Devices: g.devices, Revoked: g.revoked}
 	}
+	return groups, alike
+}
+
+// lostAccess returns which devices the rules of another state deny flows that the rules of s allow. It compares the routers
+// and the demoted devices first, and then only the devices that their losses concern.
+func (s *State) lostAccess(after *State, changes []deviceChange, demoted map[model.Key]bool) []LostAccess {
+	choose := func(further map[model.Key]bool) (chosen []deviceChange) {
+		for _, c := range changes {
+			if c.before.IsRouter() || c.after.IsRouter() || demoted[c.before.Key] || further[c.before.Key] {
+				chosen = append(chosen, c)
+			}
+		}
+		return chosen
+	}
+	first := choose(nil)
+	groups, alike := s.groupByRules(after, first)
 	comparison := rules.Compare(s.rules, after.rules, alike)
+	concerned, all := comparison.Concerned(alike)
+	if !all {
+		changes = choose(concerned)
+	}
+	if len(changes) > len(first) {
+		groups, alike = s.groupByRules(after, changes)
+		comparison = rules.Compare(s.rules, after.rules, alike)
+	}
 	var tally lossTally
 	for i, g := range groups {
 		if g.revoked {
 			continue
 		}
 		// Our client may begin to route what it has reached outside the tunnel.
-		routes := eitherRoutes(s.accessOf(g.before).routes, after.accessOf(g.after).routes)
-		for _, loss := range comparison.Losses(&g.before.Device, routes) {
+		for _, loss := range comparison.Losses(&g.before.Device, eitherRoutes(g.was.routes, g.is.routes)) {
 			tally.add(loss, i)
 		}
 	}
@@ -193,6 +250,9 @@ func (s *State) lostAccess(after *State, groups []*group) []LostAccess {
 func eitherRoutes(a, b *netipx.IPSet) *netipx.IPSet {
 	if a == nil || b == nil {
 		return nil
+	}
+	if a.Equal(b) {
+		return a
 	}
 	var either netipx.IPSetBuilder
 	either.AddSet(a)
@@ -303,12 +363,11 @@ func possiblyLostDNS(was, is *access) *Finding {
 // that branch, and for which the rules then limit the ports.
 func (s *State) tunnelledBranches(d *model.DeviceRecord) *netipx.IPSet {
 	isStationary := slices.ContainsFunc(s.Stationary, d.Tags.Has)
-	routes := s.accessOf(d).routes
 	if d.File.Client == nil || len(d.Networks) > 0 || isStationary || s.rules.Devices != model.Deny {
 		return union()
 	}
 	allowed := intersection(union(s.rules.AllowedInBranches()(&d.Device)), union(s.rules.BranchPrefixes()))
-	return intersection(allowed, cmp.Or(routes, allowed))
+	return intersection(allowed, cmp.Or(s.accessOf(d).routes, allowed))
 }
 
 // possiblyLostLAN compares two results of tunnelledBranches. It returns nil unless addresses were added.

@@ -170,7 +170,7 @@ func (c company) impactOf(next company) Impact {
 			revoked[d.Key] = true
 		}
 	}
-	return c.state().ImpactOf(next.settings(), next.ruleState(), Cohorts(c.devices()), revoked)
+	return c.state().ImpactOf(next.settings(), next.ruleState(), c.devices(), revoked)
 }
 
 // checkWarnings compares the texts of the warnings, without those about new files, and a part of their hints.

@@ -14,6 +14,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/rules"
+	"gatemesh/vpn/filter"
 )
 
 // RenewHint is the remedy for a device that needs a new file.
@@ -94,29 +95,37 @@ func (s *State) Renewed(d *model.Device, f model.DeviceFile) Configuration {
 	return c
 }
 
-// judgeCache holds what a State has computed. Most devices share one of a few files and profiles.
+// judgeCache holds what a State has computed. See class.go.
 type judgeCache struct {
 	resolvers map[string][]netip.AddrPort // see resolversByDomain
+	reached   map[string][]*model.Network // results of reachedNetworks, by standing
+
+	domainParty, branchParty *filter.Party // nil until they are needed
+	key                      []byte        // a buffer for accessOf
 
 	// prepare sets the fields below.
-	profiler *rules.Profiler
 	peers    func(*model.Device, netip.Prefix) bool // see rules.Compiled.Peers
 	devices  *netipx.IPSet                          // the pool and the branches
 	networks []netip.Prefix                         // behind gateways, or named as a destination by a rule
 	known    *netipx.IPSet                          // the union of networks
 	offered  *netipx.IPSet                          // the networks behind gateways
-	access   map[class]*access
+	byFile   map[*model.DeviceFile]*judgedClass
+	byClass  map[fileClass]*judgedClass
+	parties  map[netip.Prefix]filter.Party
+	isolated map[rules.Class]bool // results of rules.Compiled.ReachesNothing
 	entry    map[*model.DeviceFile][]Finding
 }
 
 func (s *State) prepare() {
 	c := &s.cache
-	if c.profiler != nil {
+	if c.peers != nil {
 		return
 	}
-	c.profiler = s.rules.Profiler()
 	c.peers = s.rules.Peers()
-	c.access = map[class]*access{}
+	c.byFile = map[*model.DeviceFile]*judgedClass{}
+	c.byClass = map[fileClass]*judgedClass{}
+	c.parties = map[netip.Prefix]filter.Party{}
+	c.isolated = map[rules.Class]bool{}
 	c.entry = map[*model.DeviceFile][]Finding{}
 	c.devices = union(s.Routes.Ranges.Remaining(s.Routes.Branches), s.Routes.Pool)
 	c.networks = slices.Clone(s.Routes.Offered)
@@ -133,25 +142,42 @@ func (s *State) prepare() {
 	c.offered = union(s.Routes.Offered)
 }
 
-// Judge returns what does not work with a device's configuration: with its file as it was issued, or with the settings
-// of our own client. A renewal mends nothing until the new file is seen in use. Judge disregards logins,
-// and whether the device is enabled.
+// Judge returns the result of JudgeFile, and whether no rule lets the device reach anything.
 func (s *State) Judge(d *model.DeviceRecord) []Finding {
+	all := s.JudgeFile(d)
+	class, isShared := s.rules.ClassOf(&d.Device)
+	isolated, known := s.cache.isolated[class]
+	if !known || !isShared {
+		isolated = s.rules.ReachesNothing(&d.Device)
+	}
+	if isShared {
+		s.cache.isolated[class] = isolated
+	}
+	if isolated {
+		all = append(all, reachesNothing)
+	}
+	return all
+}
+
+// JudgeFile returns what does not work with a device's configuration: with its file as it was issued, or with the settings
+// of our own client. A renewal mends nothing until the new file is seen in use. It disregards logins,
+// and whether the device is enabled.
+func (s *State) JudgeFile(d *model.DeviceRecord) []Finding {
 	s.prepare()
 	entry, known := s.cache.entry[d.File]
 	if !known {
 		entry = s.judgeEntry(d.File)
 		s.cache.entry[d.File] = entry
 	}
-	a := s.accessOf(d)
-	all := slices.Concat(entry, a.findings)
-	if a.reachesNothing {
-		all = append(all, reachesNothing)
-	}
+	all := slices.Concat(entry, s.accessOf(d).findings)
 	if d.File.Earlier != nil {
-		all = withEarlier(all, s.Judge(&model.DeviceRecord{Device: d.Device, File: d.File.Earlier}))
+		all = withEarlier(all, s.JudgeFile(withEarlierFile(d)))
 	}
 	return all
+}
+
+func withEarlierFile(d *model.DeviceRecord) *model.DeviceRecord {
+	return &model.DeviceRecord{Device: d.Device, File: d.File.Earlier}
 }
 
 // LoadHint is the remedy for a renewed file that has not been seen in use.
@@ -276,23 +302,10 @@ type access struct {
 	publicDNS  bool // the rules allow resolvers on the internet
 	lockedDNS  bool // a split tunnel resolves nothing while the device is locked
 
-	reachesNothing bool // see rules.Compiled.ReachesNothing
-
 	domainNetworks []*model.Network // that the device uses, or would use with a new file
 	bypassed       []string         // the other domain networks that it may reach and routes
 	bypass         Finding          // why it bypasses these
 	refusedDomain  string           // see refusedDomain; only with split DNS
-}
-
-func (s *State) accessOf(d *model.DeviceRecord) *access {
-	s.prepare()
-	key := classOf(d, s.cache.profiler)
-	a := s.cache.access[key]
-	if a == nil {
-		a = s.judgeAccess(&d.Device, *d.File)
-		s.cache.access[key] = a
-	}
-	return a
 }
 
 func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
@@ -305,7 +318,7 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	default:
 		renewed = s.Renewed(d, f)
 	}
-	a := &access{inUse: inUse.Routes, reachesNothing: s.rules.ReachesNothing(d)}
+	a := &access{inUse: inUse.Routes}
 	s.judgeResolvers(a, d, f, inUse, renewed)
 	if inUse.Routes != nil {
 		s.judgeRoutes(a, d, f, inUse, renewed)

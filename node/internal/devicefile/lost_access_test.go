@@ -275,7 +275,7 @@ func TestConcernedDevicesSuffice(t *testing.T) {
 		}
 		narrowed++
 		devices := slices.DeleteFunc(before.devices(), func(d *model.DeviceRecord) bool { return !keys[d.Key] })
-		got := before.state().ImpactOf(after.settings(), after.ruleState(), Cohorts(devices), revoked).Warnings()
+		got := before.state().ImpactOf(after.settings(), after.ruleState(), devices, revoked).Warnings()
 		if want := before.impactOf(after).Warnings(); !reflect.DeepEqual(got, want) {
 			t.Logf("before: %+v\nafter: %+v", before, after)
 			t.Fatalf("the %d concerned devices give %+v, want %+v", len(devices), got, want)

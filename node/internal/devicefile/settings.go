@@ -54,6 +54,8 @@ type State struct {
 	Settings
 	rules *rules.Compiled
 	cache judgeCache
+
+	resolvedTo []netip.Addr // further addresses for partyFor; see ImpactOf
 }
 
 // NewState returns the State with these settings and rules.

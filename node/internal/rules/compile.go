@@ -4,6 +4,7 @@ import (
 	"reflect"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/model"
@@ -23,31 +24,54 @@ type Compiled struct {
 	logins   loginTable
 	expiry   time.Time    // the earliest among the rules that have not expired; zero: none
 	branches *branchTable // shared with earlier rules unless the whole filter was compiled again
+
+	// lastWhole has the last rules for which Recompile has compiled the whole filter. All descendants of one Compile share
+	// it, so the checks of a change, its warnings and the engine need only one such compilation.
+	lastWhole *atomic.Pointer[Compiled]
 }
 
 // Compile resolves and compiles the rules.
-func (s State) Compile() *Compiled { return new(Compiled).Recompile(s) }
+func (s State) Compile() *Compiled {
+	empty := Compiled{lastWhole: new(atomic.Pointer[Compiled])}
+	return empty.Recompile(s)
+}
 
-// Recompile is like s.Compile, but reuses what s has in common with c. If only devices without networks, their logins
-// and the time differ, it does not visit the other devices.
+// Recompile is like s.Compile, but reuses what s has in common with c. If only devices without networks, their logins,
+// the DNS records and the time differ, it does not visit the other devices.
 func (c *Compiled) Recompile(s State) *Compiled {
+	next, complete := c.updated(s)
+	if complete {
+		return next
+	}
+	if last := c.lastWhole.Load(); last != nil && last.branches != c.branches {
+		if next, complete := last.updated(s); complete {
+			return next
+		}
+	}
+	next.selected = s.selection()
+	next.expiry = nextExpiry(s.Rules)
+	policy := next.resolve()
+	next.filter = filter.Compile(policy)
+	next.branches = &branchTable{rules: policy.Rules, sets: policy.Sets}
+	c.lastWhole.Store(next)
+	return next
+}
+
+// updated returns c with another state. Unless complete is true, the whole filter must still be compiled.
+func (c *Compiled) updated(s State) (_ *Compiled, complete bool) {
 	next := *c
 	next.State = s
 	next.Broken = sync.OnceValue(next.breaches)
-	changed := s.selectable.byKey.Changed(c.selectable.byKey)
+	isSame := func(key model.Key) bool { return s.selectable.byKey.Get(key).equal(c.selectable.byKey.Get(key)) }
+	changed := slices.DeleteFunc(s.selectable.byKey.Changed(c.selectable.byKey), isSame) // a dry run has read it too
 	next.logins = c.logins.update(&c.State, &s, changed)
 	for _, key := range next.logins.states.Changed(c.logins.states) {
-		if s.selectable.byKey.Get(key) == c.selectable.byKey.Get(key) {
+		if isSame(key) {
 			changed = append(changed, key)
 		}
 	}
 	if !c.canUpdateFilter(s, changed) {
-		next.selected = s.selection()
-		next.expiry = nextExpiry(s.Rules)
-		policy := next.resolve()
-		next.filter = filter.Compile(policy)
-		next.branches = &branchTable{rules: policy.Rules, sets: policy.Sets}
-		return &next
+		return &next, false
 	}
 	var removed, added []filter.Member
 	for _, key := range changed {
@@ -58,7 +82,7 @@ func (c *Compiled) Recompile(s State) *Compiled {
 		}
 	}
 	next.filter = c.filter.WithMembers(removed, added)
-	return &next
+	return &next, true
 }
 
 // ChangedDevices returns the devices whose attributes or login state differ from those in the earlier rules, which may
@@ -68,7 +92,8 @@ func (c *Compiled) ChangedDevices(earlier *Compiled) (keys []model.Key, complete
 		earlier = new(Compiled)
 	}
 	keys = c.selectable.byKey.Changed(earlier.selectable.byKey)
-	return append(keys, c.logins.states.Changed(earlier.logins.states)...), c.branches == earlier.branches
+	keys = append(keys, c.logins.states.Changed(earlier.logins.states)...)
+	return keys, c.branches == earlier.branches && same(c.Records, earlier.Records)
 }
 
 // Class is equal for two devices only if the rules treat them alike. It is valid for one Compiled.
@@ -101,6 +126,7 @@ func (c *Compiled) canUpdateFilter(s State, changed []model.Key) bool {
 	if slices.ContainsFunc(changed, func(key model.Key) bool { return len(s.Branches[key]) > 0 }) {
 		return false
 	}
+	s.Records = c.Records // the filter does not read them
 	return same(c.withoutDevices(), s.withoutDevices())
 }
 

@@ -178,28 +178,37 @@ func (c *Compiled) connectsDevices(r model.Rule) bool {
 	return from && to
 }
 
+// missingRules returns the active rules that are not active in another list.
+func missingRules(rules, others []model.Rule) (missing []model.Rule) {
+	for i, successor := range successors(rules, others) {
+		if successor < 0 && rules[i].IsActive() {
+			missing = append(missing, rules[i])
+		}
+	}
+	return missing
+}
+
+// successors returns for each rule the index of an active rule with the same ends in another list, or -1.
+func successors(rules, others []model.Rule) (all []int) {
+	ends := func(r model.Rule) [2]string { return [2]string{r.From.String(), r.To.String()} }
+	index := map[[2]string]int{}
+	for i, r := range others {
+		if r.IsActive() {
+			index[ends(r)] = i + 1
+		}
+	}
+	for _, r := range rules {
+		all = append(all, index[ends(r)]-1)
+	}
+	return all
+}
+
 // changedRules returns the rules that are active in only one of two lists.
-func changedRules(before, after []model.Rule) (changed []model.Rule) {
+func changedRules(before, after []model.Rule) []model.Rule {
 	if same(before, after) {
 		return nil
 	}
-	ends := func(r model.Rule) [2]string { return [2]string{r.From.String(), r.To.String()} }
-	addMissing := func(rules, others []model.Rule) {
-		active := map[[2]string]bool{}
-		for _, r := range others {
-			if r.IsActive() {
-				active[ends(r)] = true
-			}
-		}
-		for _, r := range rules {
-			if r.IsActive() && !active[ends(r)] {
-				changed = append(changed, r)
-			}
-		}
-	}
-	addMissing(before, after)
-	addMissing(after, before)
-	return changed
+	return append(missingRules(before, after), missingRules(after, before)...)
 }
 
 // MayMoveNames reports whether a change may take a name from a domain network, for another network or a DNS record.

@@ -81,7 +81,7 @@ func (c *Compiled) withoutExpiring() *Compiled {
 	}
 	s := c.State
 	s.Rules = slices.DeleteFunc(slices.Clone(s.Rules), func(r model.Rule) bool { return !r.Expires.IsZero() })
-	return c.Recompile(s)
+	return s.Compile()
 }
 
 // CheckExpiries returns an error if a change adds or enables a rule whose expiry would not end its flows, because a

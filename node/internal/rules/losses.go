@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// A Group is a set of working devices that have the same [Profile], both before and after a change.
+// A Group is a set of working devices that have the same [Class], both before and after a change.
 type Group struct {
 	First   *model.Device           // one of the devices, as it is before the change
 	Devices iter.Seq[*model.Device] // all of the devices
@@ -60,6 +60,7 @@ type Comparison struct {
 	matches   map[filterClass]*matches
 	byPlace   map[place][]*peer
 	keeping   map[movedEnd][]string // results of keepingRules
+	reasons   map[lostPeer]Loss     // results of explain
 
 	// For outbound and for inbound flows: the peers of each rule before the change, and of the defaults.
 	byRule    [2]map[int][]*bundle
@@ -91,12 +92,13 @@ type filterClass struct {
 type bundle struct {
 	name    string
 	place   place   // of the first peer
+	isPlace bool    // name is that of place
 	peers   []*peer // that the rule or default has allowed
 	dropped []*peer // the part of peers that it may no longer allow
 }
 
-// Compare returns the comparison of two versions of the rules. groups has the working devices, and after
-// must be compiled for the first device of each group.
+// Compare returns the comparison of two versions of the rules. groups has working devices: all routers, and
+// those of [Comparison.Concerned].
 func Compare(before, after *Compiled, groups []Group) *Comparison {
 	c := &Comparison{
 		before:  before,
@@ -105,9 +107,10 @@ func Compare(before, after *Compiled, groups []Group) *Comparison {
 		matches: map[filterClass]*matches{},
 		byPlace: map[place][]*peer{},
 		keeping: map[movedEnd][]string{},
+		reasons: map[lostPeer]Loss{},
 		byRule:  [2]map[int][]*bundle{{}, {}},
 	}
-	c.findSuccessors()
+	c.successor = successors(before.Rules, after.Rules)
 	for _, p := range c.peers.all {
 		c.byPlace[p.place] = append(c.byPlace[p.place], p)
 		c.addPeer(p, outbound)
@@ -116,19 +119,6 @@ func Compare(before, after *Compiled, groups []Group) *Comparison {
 		}
 	}
 	return c
-}
-
-func (c *Comparison) findSuccessors() {
-	ends := func(r model.Rule) [2]string { return [2]string{r.From.String(), r.To.String()} }
-	index := map[[2]string]int{}
-	for i, r := range c.after.Rules {
-		if r.IsActive() {
-			index[ends(r)] = i + 1
-		}
-	}
-	for _, r := range c.before.Rules {
-		c.successor = append(c.successor, index[ends(r)]-1)
-	}
 }
 
 // matchesOf returns the rules of one version that match an address.
@@ -184,7 +174,7 @@ func withPeer(all []*bundle, name string, p *peer, dropped bool) []*bundle {
 	i := slices.IndexFunc(all, func(b *bundle) bool { return b.name == name })
 	if i < 0 {
 		i = len(all)
-		all = append(all, &bundle{name: name, place: p.place})
+		all = append(all, &bundle{name: name, place: p.place, isPlace: name == p.place.String()})
 	}
 	all[i].peers = append(all[i].peers, p)
 	if dropped {
@@ -235,9 +225,15 @@ func (c *Compiled) allowsByDefault(a netip.Addr, d direction) bool {
 // subject is the device whose losses are sought.
 type subject struct {
 	key           model.Key
-	addresses     []netip.Addr  // one of each class, also behind the device
+	addresses     []ownAddress  // one of each class, also behind the device
 	routes        *netipx.IPSet // nil: all
 	routesDevices bool          // routes has a part of the pool other than the gateways' address
+}
+
+// ownAddress is an address of a subject, with the rules that match it before and after the change.
+type ownAddress struct {
+	netip.Addr
+	was, is *matches
 }
 
 func (c *Comparison) subjectOf(d *model.Device, routes *netipx.IPSet) *subject {
@@ -247,7 +243,7 @@ func (c *Comparison) subjectOf(d *model.Device, routes *netipx.IPSet) *subject {
 		key := peerKey{before: c.before.filter.ClassOf(a), after: c.after.filter.ClassOf(a), is4: a.Is4()}
 		if !seen[key] {
 			seen[key] = true
-			s.addresses = append(s.addresses, a)
+			s.addresses = append(s.addresses, ownAddress{a, c.matchesOf(c.before, a), c.matchesOf(c.after, a)})
 		}
 	}
 	if routes != nil {
@@ -267,24 +263,22 @@ func (c *Comparison) subjectOf(d *model.Device, routes *netipx.IPSet) *subject {
 func (c *Comparison) Losses(device *model.Device, routes *netipx.IPSet) (all []Loss) {
 	s := c.subjectOf(device, routes)
 	for _, own := range s.addresses {
-		was := c.matchesOf(c.before, own)
-		is := c.matchesOf(c.after, own)
 		for _, d := range []direction{outbound, inbound} {
-			for _, i := range was[d] {
-				stays := is.has(d, c.successor[i])
+			for _, i := range own.was[d] {
+				stays := own.is.has(d, c.successor[i])
 				for _, b := range c.byRule[d][i] {
 					suspects := b.peers
 					if stays {
 						suspects = b.dropped
 					}
-					if p := c.firstLost(s, own, suspects, d); p != nil {
-						all = append(all, c.explainRule(c.lossOf(s, b, d), i, p, stays))
+					if p := c.firstLost(s, own.Addr, suspects, d); p != nil {
+						all = append(all, c.lossOf(s, lostPeer{b, p, d, i, stays}))
 					}
 				}
 			}
 			for _, b := range c.byDefault[d] {
-				if p := c.firstLost(s, own, b.dropped, d); p != nil {
-					all = append(all, c.explainDefault(c.lossOf(s, b, d), p))
+				if p := c.firstLost(s, own.Addr, b.dropped, d); p != nil {
+					all = append(all, c.lossOf(s, lostPeer{b, p, d, noRule, false}))
 				}
 			}
 		}
@@ -307,31 +301,56 @@ func (c *Comparison) firstLost(s *subject, own netip.Addr, peers []*peer, d dire
 	return nil
 }
 
-// lossOf returns the Loss of a bundle without its explanation.
-func (c *Comparison) lossOf(s *subject, b *bundle, d direction) Loss {
+// lostPeer is the first peer of a bundle with which a subject loses a flow.
+type lostPeer struct {
+	bundle    *bundle
+	peer      *peer
+	direction direction
+	rule      int  // the index of the rule that has allowed the flow, or noRule for a default
+	stays     bool // that rule still selects the subject
+}
+
+const noRule = -1
+
+// lossOf returns the Loss of a bundle.
+func (c *Comparison) lossOf(s *subject, lost lostPeer) Loss {
+	b := lost.bundle
 	named := b.peers
-	if b.name == b.place.String() {
+	if b.isPlace {
 		named = c.byPlace[b.place]
 	}
-	keepsSome := func(own netip.Addr) bool { return c.keepsSome(s, own, named, d) }
-	return Loss{
-		Name:    b.name,
-		Inbound: d == inbound,
-		Partial: slices.ContainsFunc(s.addresses, keepsSome),
-		order:   b.place.kind,
+	l := c.explain(lost)
+	l.Partial = slices.ContainsFunc(s.addresses, func(own ownAddress) bool { return c.keepsSome(s, own, named, lost.direction) })
+	return l
+}
+
+// explain returns a Loss without the field Partial. Its texts are the same for all subjects.
+func (c *Comparison) explain(lost lostPeer) Loss {
+	l, known := c.reasons[lost]
+	if known {
+		return l
 	}
+	l = Loss{Name: lost.bundle.name, Inbound: lost.direction == inbound, order: lost.bundle.place.kind}
+	if lost.rule == noRule {
+		l = c.explainDefault(l, lost.peer)
+	} else {
+		l = c.explainRule(l, lost.rule, lost.peer, lost.stays)
+	}
+	c.reasons[lost] = l
+	return l
 }
 
 // keepsSome reports whether the next filter allows some flow between an address of the subject and one of the peers.
-func (c *Comparison) keepsSome(s *subject, own netip.Addr, peers []*peer, d direction) bool {
-	is := c.matchesOf(c.after, own)
-	selectsDevice := func(rule int) bool { return is.has(d, rule) }
+func (c *Comparison) keepsSome(s *subject, own ownAddress, peers []*peer, d direction) bool {
+	selectsDevice := func(rule int) bool { return own.is.has(d, rule) }
 	for _, p := range peers {
-		mayKeep := p.nextDefault[d] || slices.ContainsFunc(p.nextRules[1-d], selectsDevice)
-		if !mayKeep || p.gone || p.is4 != own.Is4() || !p.isRoutedBy(s) {
+		if p.gone || p.is4 != own.Is4() {
 			continue
 		}
-		for f := range c.flows(own, p, d) {
+		if mayKeep := p.nextDefault[d] || slices.ContainsFunc(p.nextRules[1-d], selectsDevice); !mayKeep || !p.isRoutedBy(s) {
+			continue
+		}
+		for f := range c.flows(own.Addr, p, d) {
 			if c.after.passes(f) {
 				return true
 			}

@@ -1,92 +1,31 @@
 package rules
 
 import (
+	"encoding/binary"
 	"iter"
 	"net/netip"
 	"slices"
-	"strings"
+	"strconv"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
 )
 
-// Profile is what the rules can tell about a device. They give the same access to devices with equal profiles, apart
-// from logins. So a question about a whole fleet needs only one device of each profile. Unlike a [Class], a Profile
-// needs no compiled filter.
-type Profile struct {
-	tags      model.Tags
-	person    string    // the owner's ID if a rule names the owner, or else the owner's groups
-	own       string    // the key of a device that is like no other
-	addresses [2]uint32 // for IPv4 and IPv6: 0 without an address, or else 1 + the number of the narrowest rule's prefix
+// PartyAround returns the rules that match some address of the prefixes.
+func (c *Compiled) PartyAround(prefixes ...netip.Prefix) filter.Party {
+	return c.filter.PartyAround(prefixes...)
 }
 
-// Profiler computes the profiles of devices under one State. The zero value stands for a state without rules.
-type Profiler struct {
-	people    model.People    // nil if no rule selects by owner
-	named     map[string]bool // IDs of the people named in rules
-	prefixes  prefixmap.Map[uint32]
-	byAddress bool // prefixes is not empty
-}
-
-// Profiler returns the Profiler for the rules of s.
-func (s State) Profiler() *Profiler {
-	p := &Profiler{named: map[string]bool{}}
-	var ends []model.Selector
-	for _, r := range s.Rules {
-		ends = append(ends, s.Sets.Expand(r.From)...)
-		ends = append(ends, s.Sets.Expand(r.To)...)
-	}
-	for _, r := range s.LoginPolicy.Requirements {
-		ends = append(ends, r.Devices)
-	}
-	for i, end := range ends {
-		switch {
-		case end.Kind == model.SelectUser, end.Kind == model.SelectGroup:
-			p.people = s.People
-			p.named[end.Person] = true
-		case end.Kind == model.SelectPrefix && slices.ContainsFunc(s.Pool, end.Prefix.Overlaps):
-			p.prefixes.Insert(end.Prefix, uint32(i+1))
-			p.byAddress = true
-		}
-	}
-	return p
-}
-
-// ReadsAddresses reports whether devices that differ only in their addresses can have different profiles.
-func (p *Profiler) ReadsAddresses() bool { return p.byAddress }
-
-// Of returns the profile of a device.
-func (p *Profiler) Of(d *model.Device) Profile {
-	if d.RuleID != "" || len(d.Networks) > 0 {
-		return Profile{own: string(d.Key[:])}
-	}
-	profile := Profile{tags: d.Tags, person: p.person(d.OwnerID)}
+// AppendStanding appends to b what the rules can tell about a device without networks, with regard to a party. Devices
+// with the same result get the same verdicts for flows with the party. They also agree in their need for a login, in
+// AcceptsConnections, and in whether a rule lets them resolve names.
+func (c *Compiled) AppendStanding(b []byte, d *model.Device, toward filter.Party) []byte {
+	b = binary.AppendUvarint(b, uint64(len(d.Addresses)))
 	for _, a := range d.Addresses {
-		slot := &profile.addresses[a.BitLen()/128]
-		if *slot != 0 { // an imported device may have several addresses of one version
-			return Profile{own: string(d.Key[:])}
-		}
-		if p.byAddress {
-			*slot, _ = p.prefixes.Lookup(a)
-		}
-		*slot++
+		b = c.filter.AppendStanding(append(b, byte(a.BitLen())), a, toward)
 	}
-	return profile
-}
-
-func (p *Profiler) person(id string) string {
-	if p.people == nil {
-		return ""
-	}
-	switch owner, known := p.people[id]; {
-	case !known || owner.Disabled:
-		return ""
-	case p.named[id]:
-		return "\x00" + id
-	default:
-		return strings.Join(owner.Groups, "\x00")
-	}
+	_, needsLogin := c.Login(d.Key)
+	return strconv.AppendBool(b, needsLogin)
 }
 
 // EditedDevices returns the keys of the devices whose tags, owner or networks differ in an earlier state, or that a
@@ -104,16 +43,6 @@ func (s State) EditedDevices(earlier State) map[model.Key]bool {
 		}
 	}
 	return changed
-}
-
-// AllowsTheSame reports whether two states have the same rules, and the same devices, people and networks to select.
-func (s State) AllowsTheSame(other State) bool {
-	rest := func(s State) State {
-		s = s.withoutDevices()
-		s.LoginPolicy = model.LoginPolicy{}
-		return s
-	}
-	return len(s.selectable.byKey.Changed(other.selectable.byKey)) == 0 && same(rest(s), rest(other))
 }
 
 // DevicesOfRevokedPeople yields the devices whose owners are enabled in an earlier state, but disabled or removed in s.
@@ -148,21 +77,6 @@ func (s State) Updated(d model.Device) model.Device {
 		d.Networks = model.Unmapped(prefixes)
 	}
 	return d
-}
-
-// CompileFor compiles the rules for some devices only, as if nobody had logged in. The result is right for flows
-// between these devices, branches and networks. Its cost does not grow with the fleet.
-func (s State) CompileFor(devices []model.Key) *Compiled {
-	all := s.selectable
-	s.selectable = deviceIndex{}
-	s.DeviceLogins = nil
-	for _, key := range devices {
-		s.selectable = s.selectable.with(key, all.byKey.Get(key))
-	}
-	for key := range s.Branches {
-		s.selectable = s.selectable.with(key, all.byKey.Get(key))
-	}
-	return s.Compile()
 }
 
 // WithNewDevice returns rules that know a device before it is added, and the device with provisional addresses.

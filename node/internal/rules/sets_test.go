@@ -81,7 +81,6 @@ func observations(t *testing.T, c *Compiled, devices []model.Device) map[string]
 		others = append(others, row(p))
 	}
 	all["OfOtherHosts"] = others
-	profiler := c.Profiler()
 	for _, d := range devices {
 		var rows []string
 		for p := range c.Permissions().Of(&d) {
@@ -90,7 +89,6 @@ func observations(t *testing.T, c *Compiled, devices []model.Device) map[string]
 		all["Permissions "+d.Name] = rows
 		all["ReachesNothing "+d.Name] = c.ReachesNothing(&d)
 		all["AllowedInBranches "+d.Name] = c.AllowedInBranches()(&d)
-		all["Profile "+d.Name] = slices.IndexFunc(devices, func(o model.Device) bool { return profiler.Of(&o) == profiler.Of(&d) })
 	}
 	access, err := c.Access(t.Context(), model.Selector{Kind: model.SelectDevice, Name: "shop"}, false, devices)
 	if err != nil {

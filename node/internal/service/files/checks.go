@@ -2,7 +2,6 @@ package files
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -126,41 +125,18 @@ func (s *Service) checkFilePorts() []api.Check {
 const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +
 	"a new file with `gatemesh device file NAME`"
 
-// accessLife bounds the age of the result of checkAccess, which also depends on the expiry of devices.
-const accessLife = 10 * time.Minute
-
 // checkAccess reports the devices that lack a resolver or a route.
 func (s *Service) checkAccess() []api.Check {
-	inputs := fmt.Sprint(s.cfg.Changes.StoreVersion(), s.cfg.DNS.Host(), s.cfg.DNS.ResolversFail())
-	checks, err := s.access.Get(context.Background(), inputs, accessLife, s.judgeFleet)
+	v, err := s.fleetVerdict(context.Background())
 	if err != nil {
 		return problem.Failed("the configurations of devices", err)
-	}
-	return slices.Clone(checks)
-}
-
-func (s *Service) judgeFleet() ([]api.Check, error) {
-	state, err := s.State()
-	if err != nil {
-		return nil, err
-	}
-	var dns, routes devicefile.Affected
-	for cohort, findings := range state.JudgeAll(s.workingDevices(nil)) {
-		count := func(a *devicefile.Affected, reasons ...string) {
-			matches := func(f devicefile.Finding) bool { return !f.Minor && slices.Contains(reasons, f.Reason) }
-			if i := slices.IndexFunc(findings, matches); i >= 0 {
-				a.Add(findings[i], cohort)
-			}
-		}
-		count(&dns, api.FileLacksDNS)
-		count(&routes, api.FileLacksRoute, api.FileOldRoutes)
 	}
 	report := func(kind *problem.Kind, a devicefile.Affected, what string) []api.Check {
 		return kind.If(a.Count > 0, a.Cause.Hint, "%s %s %s (%s): %s", api.CountDevices(a.Count),
 			api.ByNumber(a.Count, "has", "have"), what, api.NameFew(a.Names), a.Cause.Text)
 	}
 	return slices.Concat(
-		report(problem.DevicesLackDNS, dns, "no usable resolver"),
-		report(problem.DevicesLackRoutes, routes, "wrong routes"),
-	), nil
+		report(problem.DevicesLackDNS, v.lackDNS, "no usable resolver"),
+		report(problem.DevicesLackRoutes, v.lackRoutes, "wrong routes"),
+	)
 }

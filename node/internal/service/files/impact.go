@@ -61,18 +61,18 @@ func (s *Service) warnings(c Change, before, after devicefile.Settings) []api.Im
 
 // splitRevoked divides the revoked devices into those that have connected, and those of which no handshake is known.
 func (s *Service) splitRevoked(
-	all devicefile.Affected, devices []devicefile.Cohort, revoked map[model.Key]bool,
+	all devicefile.Affected, devices []*model.DeviceRecord, revoked map[model.Key]bool,
 ) (used, unused devicefile.Affected) {
 	if all.Count == 0 {
 		return used, unused
 	}
-	for _, d := range slices.Concat(devices...) {
+	for _, d := range devices {
 		switch {
 		case !revoked[d.Key]:
 		case s.cfg.SessionStats.LastHandshake(d.Key).IsZero():
-			unused.Add(all.Cause, devicefile.Cohort{d})
+			unused.Add(all.Cause, d)
 		default:
-			used.Add(all.Cause, devicefile.Cohort{d})
+			used.Add(all.Cause, d)
 		}
 	}
 	return used, unused
@@ -137,7 +137,7 @@ func (s *Service) revokedDevices(c Change) map[model.Key]bool {
 
 // workingBefore is like workingDevices, but has the devices of a change as they were before it. It leaves out the
 // devices that get another key: their old files are meant to stop working.
-func (s *Service) workingBefore(o *cluster.Outcome, only map[model.Key]bool) (working []devicefile.Cohort) {
+func (s *Service) workingBefore(o *cluster.Outcome, only map[model.Key]bool) []*model.DeviceRecord {
 	changed := map[model.Key]bool{}
 	var former []*model.DeviceRecord
 	for _, d := range o.Devices {
@@ -154,19 +154,10 @@ func (s *Service) workingBefore(o *cluster.Outcome, only map[model.Key]bool) (wo
 		}
 	}
 	slices.SortFunc(former, func(a, b *model.DeviceRecord) int { return model.CompareNames(a.Name, b.Name) })
-	working = devicefile.Cohorts(former)
 	isChanged := func(d *model.DeviceRecord) bool { return changed[d.Key] }
 	only = maps.Clone(only)
 	maps.DeleteFunc(only, func(key model.Key, _ bool) bool { return changed[key] })
-	for _, cohort := range s.workingDevices(only) {
-		if len(changed) > 0 && slices.ContainsFunc(cohort, isChanged) {
-			cohort = slices.DeleteFunc(slices.Clone(cohort), isChanged)
-		}
-		if len(cohort) > 0 {
-			working = append(working, cohort)
-		}
-	}
-	return working
+	return append(former, slices.DeleteFunc(s.workingDevices(only), isChanged)...)
 }
 
 // leaveVirtual takes those virtual addresses from the gateways of some settings that a new list no longer allows them.
@@ -197,7 +188,7 @@ func leaveVirtual(to *devicefile.Settings, stored *cluster.State, next model.Vir
 
 // sendersTo returns the devices whose packets last arrived at one of the addresses. Their files do not tell
 // that if a port forward or a host name leads there.
-func (s *Service) sendersTo(addresses []netip.Addr, devices []devicefile.Cohort) (senders devicefile.Affected) {
+func (s *Service) sendersTo(addresses []netip.Addr, devices []*model.DeviceRecord) (senders devicefile.Affected) {
 	if len(addresses) == 0 {
 		return senders
 	}
@@ -205,9 +196,9 @@ func (s *Service) sendersTo(addresses []netip.Addr, devices []devicefile.Cohort)
 		Text: "the change removes that virtual address from its gateways",
 		Hint: "keep the address in the list until no file, port forward or DNS record leads to it",
 	}
-	for _, d := range slices.Concat(devices...) {
+	for _, d := range devices {
 		if row, _ := s.cfg.Sessions.Table().Latest(d.Key); slices.Contains(addresses, row.Local) {
-			senders.Add(cause, devicefile.Cohort{d})
+			senders.Add(cause, d)
 		}
 	}
 	return senders

@@ -14,7 +14,10 @@ import (
 // Judge returns what does not work with a device's configuration. For a device that may not connect, only its key
 // matters, because the key decides whether the device can return.
 func (s *Service) Judge(state *devicefile.State, d *model.DeviceRecord) []devicefile.Finding {
-	all := state.Judge(d)
+	return s.relevant(d, state.Judge(d))
+}
+
+func (s *Service) relevant(d *model.DeviceRecord, all []devicefile.Finding) []devicefile.Finding {
 	if s.mayConnect(d) {
 		return all
 	}
@@ -25,27 +28,51 @@ func (s *Service) Judge(state *devicefile.State, d *model.DeviceRecord) []device
 
 // NeedsFile reports whether a new file would help a device.
 func (s *Service) NeedsFile(state *devicefile.State, d *model.DeviceRecord) bool {
-	return slices.ContainsFunc(s.Judge(state, d), func(f devicefile.Finding) bool { return f.NewFile })
+	return slices.ContainsFunc(s.relevant(d, state.JudgeFile(d)), wantsNewFile)
 }
 
-// countLife bounds the age of the result of CountNeedingFile, which also depends on the expiry of devices and rules.
-const countLife = time.Minute
+func wantsNewFile(f devicefile.Finding) bool { return f.NewFile }
 
-// CountNeedingFile returns the number of devices for which NeedsFile holds. It reads all devices again after a
-// change, or after countLife. It reads no session.
+// CountNeedingFile returns the number of devices for which NeedsFile holds.
 func (s *Service) CountNeedingFile(ctx context.Context) (int, error) {
+	v, err := s.fleetVerdict(ctx)
+	return v.needFile, err
+}
+
+// fleetVerdict sums up the findings about all devices.
+type fleetVerdict struct {
+	needFile            int
+	lackDNS, lackRoutes devicefile.Affected // of the working devices
+}
+
+// verdictLife bounds the age of a fleetVerdict, which also depends on the expiry of devices and rules.
+const verdictLife = time.Minute
+
+// fleetVerdict reads all devices again after a change, or after verdictLife. It reads no session.
+func (s *Service) fleetVerdict(ctx context.Context) (fleetVerdict, error) {
 	inputs := fmt.Sprint(s.cfg.Changes.StoreVersion(), s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways()),
 		s.cfg.DNS.Host(), s.cfg.DNS.ResolversFail())
-	return s.needingFile.Get(ctx, inputs, countLife, func() (n int, err error) {
-		state, err := s.State()
-		if err != nil {
-			return 0, err
+	return s.verdict.Get(ctx, inputs, verdictLife, s.judgeFleet)
+}
+
+func (s *Service) judgeFleet() (v fleetVerdict, err error) {
+	state, err := s.State()
+	if err != nil {
+		return v, err
+	}
+	for _, d := range s.store.Devices() {
+		findings := s.relevant(d, state.JudgeFile(d))
+		if slices.ContainsFunc(findings, wantsNewFile) {
+			v.needFile++
 		}
-		for _, d := range s.store.Devices() {
-			if s.NeedsFile(state, d) {
-				n++
+		count := func(a *devicefile.Affected, reasons ...string) {
+			matches := func(f devicefile.Finding) bool { return !f.Minor && slices.Contains(reasons, f.Reason) }
+			if i := slices.IndexFunc(findings, matches); i >= 0 {
+				a.Add(findings[i], d)
 			}
 		}
-		return n, nil
-	})
+		count(&v.lackDNS, api.FileLacksDNS)
+		count(&v.lackRoutes, api.FileLacksRoute, api.FileOldRoutes)
+	}
+	return v, nil
 }

@@ -13,7 +13,6 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/devices"
@@ -62,9 +61,7 @@ type Service struct {
 	hostNames   hostNames
 	stranded    faultyDevices
 	oldPorts    faultyDevices
-	access      cache.Value[[]api.Check]         // see checkAccess
-	cohorts     cache.Value[[]devicefile.Cohort] // of all devices
-	needingFile cache.Value[int]
+	verdict     cache.Value[fleetVerdict]
 }
 
 // New returns a Service.

@@ -2,11 +2,9 @@ package files
 
 import (
 	"cmp"
-	"context"
 	"net/netip"
 	"slices"
 	"strconv"
-	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -103,27 +101,22 @@ func (s *Service) ports(setting string) (port, old uint16) {
 }
 
 // workingDevices returns the devices that may connect. If only is not nil, it returns no other devices.
-func (s *Service) workingDevices(only map[model.Key]bool) (working []devicefile.Cohort) {
-	var all []devicefile.Cohort
+func (s *Service) workingDevices(only map[model.Key]bool) []*model.DeviceRecord {
+	var all []*model.DeviceRecord
 	if only != nil {
-		all = devicefile.Cohorts(s.store.DevicesWithKeys(only))
+		all = s.store.DevicesWithKeys(only)
 	} else {
-		const life = 24 * time.Hour // only a change of a device makes the result wrong
-		all, _ = s.cohorts.Get(context.Background(), s.cfg.Changes.StoreVersion().Devices, life,
-			func() ([]devicefile.Cohort, error) { return devicefile.Cohorts(s.store.Devices()), nil })
+		all = slices.Clone(s.store.Devices())
 	}
-	for _, cohort := range all {
-		if s.mayConnect(cohort[0]) {
-			working = append(working, cohort)
-		}
-	}
-	return working
+	return slices.DeleteFunc(all, func(d *model.DeviceRecord) bool { return !s.mayConnect(d) })
 }
 
 // CountWorkingDevices returns the number of devices that are enabled and have not expired.
 func (s *Service) CountWorkingDevices() (n int) {
-	for _, cohort := range s.workingDevices(nil) {
-		n += len(cohort)
+	for _, d := range s.store.Devices() {
+		if s.mayConnect(d) {
+			n++
+		}
 	}
 	return n
 }
