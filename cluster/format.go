@@ -44,6 +44,9 @@ var features = []feature{
 	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
 	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},
 	{name: "an expectation for a domain", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "domain:"},
+	{name: "a set of addresses", format: 2, restricts: true, kind: model.KindSet},
+	{name: "a rule for a set", format: 2, kind: model.KindRule, field: fieldEnds, prefix: "set:"},
+	{name: "an expectation for a set", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "set:"},
 	{name: "the setting " + model.SettingOperatorGroups, format: 2, kind: kindSetting, id: model.SettingOperatorGroups},
 	// An older gateway lets operators change an auditor's devices. It gives an auditor in a directory the role of another
 	// group, or takes them for somebody who has left.

@@ -23,15 +23,6 @@ var setKind = declare(kind{
 	fields: []field{{name: fieldMembers, flags: public | revokes | crdt.Unbounded | lasting}},
 })
 
-// A gateway that knows no sets would give a member's address to a new device.
-func init() {
-	features = append(features,
-		feature{name: "a set of addresses", format: 2, restricts: true, kind: model.KindSet},
-		feature{name: "a rule for a set", format: 2, kind: model.KindRule, field: fieldEnds, prefix: "set:"},
-		feature{name: "an expectation for a set", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "set:"},
-	)
-}
-
 func setRef(name string) ref { return setKind.ref([]byte(name)) }
 
 // membersOf returns the sorted members of a set. It skips an element with another spelling, which no removal would find.
