@@ -67,8 +67,8 @@ type RemovedDevice struct {
 }
 
 // DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags,
-// addresses, an address behind a branch and a key prefix; a word such as tag:branch matches exactly that tag, and a
-// pattern such as till-* matches whole names. Page.Sort is one of DeviceSorts; the default is name.
+// addresses, an address behind a branch, the last public address and a key prefix; a word such as tag:branch matches
+// exactly that tag, and a pattern such as till-* matches whole names. Page.Sort is one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
 	State   string `query:"state" json:"state,omitempty"`     // one of DeviceStates

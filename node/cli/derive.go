@@ -17,6 +17,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/internal/atomicfile"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -85,6 +86,35 @@ func deriveUntyped(
 		return callAndPrintUntyped(c, op, firstOf(args), value.Interface(), show)
 	}
 	return cmd
+}
+
+// deriveDownload is like derive, for a command that copies a download to standard output or to the file of --out.
+func deriveDownload[In any](op api.Download[In], cmd cli.Command, check func(In) error) *cli.Command {
+	fields := inputFields(op.Input)
+	for _, f := range fields {
+		cmd.Flags = append(cmd.Flags, inputFlag(f))
+	}
+	cmd.Flags = append(cmd.Flags, &cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"})
+	cmd.Action = func(c *cli.Context) error {
+		if _, err := arguments(c); err != nil {
+			return err
+		}
+		var in In
+		for _, f := range fields {
+			if err := readField(c, f, reflect.ValueOf(&in).Elem().FieldByIndex(f.Index)); err != nil {
+				return err
+			}
+		}
+		if err := check(in); err != nil {
+			return err
+		}
+		return ask(c, func(s *rpc.Client) error {
+			o := output{Context: c, stdout: c.App.Writer}
+			err := o.export(func(w io.Writer) error { return rpc.Download(c.Context, s, op, in, w) })
+			return fault.About("the export is incomplete", err)
+		})
+	}
+	return &cmd
 }
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.

@@ -30,7 +30,7 @@ func deviceCommand() *cli.Command {
 			deviceAddCommand(),
 			derive(api.ListDevices, cli.Command{
 				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
-				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key,\n" +
+				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be its last public address or a prefix of its key,\n" +
 					"or an address behind it.\n" +
 					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.\n" +
 					"--wide adds LOSS, RTT, RECEIVED, SENT and ID. The column that the list is sorted by comes early.\n" +

@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"io"
 	"slices"
@@ -28,6 +27,7 @@ func historyCommand() *cli.Command {
 	return derive(api.ShowHistory, cli.Command{
 		Name: "history", Usage: "show past failures, migrations, alerts and traffic", ArgsUsage: "[DEVICE|GATEWAY]",
 		Description: "Without a name it shows the cluster's history. A device's history also shows which gateway served it when.\n" +
+			"A device is also found by its last public address, and by its name after it was removed.\n" +
 			"Every gateway has a full copy. The settings history-days, history-detail-days and history-mb define how much is kept.\n\n" +
 			"Example, for a problem at 3 am: gatemesh history --since 02:30 --until 03:30",
 		Flags: []cli.Flag{
@@ -221,23 +221,33 @@ func auditCommand() *cli.Command {
 			"and for how long; see `gatemesh cluster show`.",
 		Subcommands: []*cli.Command{
 			derive(api.ListAudit, cli.Command{
-				Name: "list", Usage: "list records, oldest first",
-				Flags: []cli.Flag{&cli.IntFlag{Name: "last", Usage: "`N` number of records; 0 for all", Value: 100}},
+				Name: "list", Usage: "list records, oldest first", ArgsUsage: "[WORD...]",
+				Description: "Each WORD must be in a record: in its actor, source, action, object, changes or message.",
+				Flags: []cli.Flag{
+					&cli.IntFlag{Name: "last", Usage: "`N` number of records; 0 for all", Value: 100},
+					&cli.BoolFlag{Name: "all", Usage: "include what gateways record about themselves, as --json always does"},
+				},
 			}, readAuditQuery, auditTable),
 			derive(api.VerifyAudit, cli.Command{Name: "verify", Usage: "check that no record was changed or removed"},
 				nil, printAuditReport),
-			fixedFormat(derive(api.ListAudit, cli.Command{
-				Name: "export", Usage: "print all records as JSON, one per line",
-				Flags: []cli.Flag{&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"}},
-			}, readAuditQuery, exportAudit)),
+			auditExportCommand(),
 		},
 	}
 }
 
 func readAuditQuery(c *cli.Context, q *api.AuditQuery) error {
+	q.Search = strings.Join(c.Args().Slice(), " ")
 	q.Last = c.Int("last")
-	if q.Level != "all" && q.Level != "security" {
-		return usagef("unknown level %q; use all or security", q.Level)
+	q.NoBookkeeping = !c.Bool("all") && !c.Bool("json")
+	return checkAuditQuery(q.Level, q.Since, q.Until)
+}
+
+func checkAuditQuery(level string, since, until time.Time) error {
+	if level != "all" && level != "security" {
+		return usagef("unknown level %q; use all or security", level)
+	}
+	if !until.IsZero() && until.Before(since) {
+		return usagef("--until is before --since")
 	}
 	return nil
 }
@@ -249,8 +259,12 @@ var auditTable = asTable("No audit records found.",
 		if r.Action == "log in" || r.Action == "log out" {
 			object = strings.TrimPrefix(object, "login ")
 		}
+		source := dash(r.Source)
+		if r.Message != "" {
+			source += fmt.Sprintf(" %q", r.Message)
+		}
 		return table.Row{
-			localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, object, changesText(r.Changes),
+			localTime(r.Time), r.Gateway, r.Actor, source, r.Action, object, changesText(r.Changes),
 		}
 	})
 
@@ -277,16 +291,9 @@ func auditValue(field, value string) string {
 	return time.UnixMilli(ms).Format(time.DateTime)
 }
 
-func exportAudit(o *output, records []api.AuditRecord) error {
-	return o.export(func(w io.Writer) error {
-		e := json.NewEncoder(w)
-		for _, r := range records {
-			if err := e.Encode(r); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+func auditExportCommand() *cli.Command {
+	return deriveDownload(api.ExportAudit, cli.Command{Name: "export", Usage: "print all records as JSON, one per line"},
+		func(q api.AuditExport) error { return checkAuditQuery(q.Level, q.Since, q.Until) })
 }
 
 func printAuditReport(o *output, r api.AuditReport) error {

@@ -57,6 +57,13 @@ func TestSearchConnectedDevices(t *testing.T) {
 			wantFound(f, q, want)
 		}
 
+		// A device is found by its public address, also at another gateway than its own.
+		wantFound(f, api.DeviceQuery{Page: api.Page{Search: laptop.Addr.String()}}, "laptop")
+		wantFound(f, api.DeviceQuery{Page: api.Page{Search: laptop.Addr.String() + " phone"}}, "")
+		if h, err := a.API().Activity.History(ctx, api.HistoryQuery{Of: laptop.Addr.String()}); h.Device != "laptop" {
+			f.T.Errorf("History(%s) is that of %q (%v), want laptop", laptop.Addr, h.Device, err)
+		}
+
 		// Search, show and list say the same about each device.
 		found, _, _ := a.API().Fleet.SearchDevices(ctx, api.DeviceQuery{})
 		listed, _ := b.API().Fleet.ListDevices(ctx)

@@ -69,10 +69,14 @@ func (s *Service) findDevices(
 	if err != nil {
 		return nil, v, err
 	}
+	heard, err := s.heardFrom(words)
+	if err != nil {
+		return nil, v, err
+	}
 	for _, d := range s.store.Devices() {
 		served := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
 		tagged := q.Tag == "" || d.Tags.Has(q.Tag) || (q.Tag == api.NoTag && d.Tags == "")
-		if served && tagged && matchesVersion(d, q) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
+		if served && tagged && matchesVersion(d, q) && matches(d, words, heard) && atGateway(d) && inState(d) && wasSeen(d) {
 			found = append(found, d)
 		}
 	}
@@ -169,10 +173,38 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	return nil
 }
 
-// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a
-// prefix of the key, or as a pattern (see [api.IsPattern]).
-func matches(d *model.DeviceRecord, words []string) bool {
+// heardAt is a device, and a word of a search that is its last public address.
+type heardAt struct {
+	device model.Key
+	word   string
+}
+
+// heardFrom returns the devices that were last heard from the addresses among the words of a search.
+func (s *Service) heardFrom(words []string) (map[heardAt]bool, error) {
+	heard := map[heardAt]bool{}
 	for _, w := range words {
+		a, err := netip.ParseAddr(w)
+		if err != nil {
+			continue
+		}
+		keys, err := s.cfg.SessionStats.LastHeardFrom(a)
+		if err != nil {
+			return nil, err
+		}
+		for _, key := range keys {
+			heard[heardAt{key, w}] = true
+		}
+	}
+	return heard, nil
+}
+
+// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a
+// prefix of the key, as the public address, or as a pattern (see [api.IsPattern]).
+func matches(d *model.DeviceRecord, words []string, heard map[heardAt]bool) bool {
+	for _, w := range words {
+		if heard[heardAt{d.Key, w}] {
+			continue
+		}
 		if api.IsPattern(w) && len(w) <= MaxPattern && MatchesPattern(w, strings.ToLower(d.Name), d.Tags) {
 			continue
 		}
