@@ -65,13 +65,16 @@ func (t *NFTables) match(field string, addresses *netipx.IPSet, is4 bool) (_ str
 // returns the rules that it leaves out in whole or in part: those that expire, and those that open what is always closed.
 func (c *Compiled) AddFirewall(t *NFTables, noNAT []netip.Prefix) (omitted []model.Rule) {
 	const chain = "access"
-	var devices, routed, closed netipx.IPSetBuilder
+	var devices, resolving, routed, closed netipx.IPSetBuilder
 	ends := make([][2]netipx.IPSetBuilder, len(c.Rules))
 	for _, r := range c.uniformRanges(everywhere) {
 		a := r.From()
 		switch {
 		case c.IsDevice(a):
 			devices.AddRange(r)
+			if c.MayResolve(a, nil) { // the server's name server forwards whatever it is asked
+				resolving.AddRange(r)
+			}
 		case filter.IsSpecial(a), c.IsSynthetic(a) && !slices.Contains(c.Inner, a):
 			closed.AddRange(r)
 		}
@@ -103,7 +106,7 @@ func (c *Compiled) AddFirewall(t *NFTables, noNAT []netip.Prefix) (omitted []mod
 	t.Addf("add rule @@ access ct state established,related accept")
 	inner := setOf(appendSingles(nil, append(slices.Clip(c.Inner), model.ResolverAddress)))
 	t.AddRule(chain, nil, inner, "meta l4proto { icmp, ipv6-icmp } @th,0,8 { 8, 128 } accept") // echo requests
-	t.AddRule(chain, nil, inner, "meta l4proto { tcp, udp } th dport 53 accept")
+	t.AddRule(chain, built(&resolving), inner, "meta l4proto { tcp, udp } th dport 53 accept")
 	t.AddRule(chain, nil, built(&closed), "drop")
 	guarded := map[uint16][]netip.Addr{}
 	for _, at := range c.guarded() {

@@ -80,6 +80,10 @@ func TestFirewallAgreesWithFilter(t *testing.T) {
 				}
 				for _, port := range []uint16{22, 53, 443, 8443} {
 					d := c.filter.Explain(from, to, filter.TCP, port)
+					// The gateways refuse such queries in their name server, and the plain server in its firewall.
+					if d.Reason == filter.ByInner && port == 53 && !c.MayResolve(from, nil) {
+						d.Allowed = false
+					}
 					isReported := d.Reason == filter.ByRule &&
 						slices.ContainsFunc(omitted, func(r model.Rule) bool { return r.ID == c.Rules[c.origins[d.Rule]].ID })
 					if got := accepts(from, to, port); got != d.Allowed && (got || !isReported) {

@@ -36,9 +36,13 @@ type plainServer struct {
 func (s *Service) ExportServer(ctx context.Context) (out api.PlainServer, err error) {
 	devices := s.store.Devices() // first, so that the rules know all of these devices
 	p := plainServer{store: s.store, keys: s.store.WireGuardKeys(), losses: map[string][]string{}}
-	if p.rules, err = s.cfg.Rulebook.Current(); err != nil {
+	current, err := s.cfg.Rulebook.Current()
+	if err != nil {
 		return out, err
 	}
+	state := current.State
+	state.Standbys = nil // none stands in for its primary at a plain server
+	p.rules = current.Recompile(state)
 	pool, err := s.store.PoolInUse()
 	if err != nil {
 		return out, err
@@ -105,6 +109,8 @@ func (p *plainServer) addPeer(d *model.DeviceRecord) {
 		p.loseIf(slices.Contains(model.SplitList(cmp.Or(file.Issued.DNS, file.DNS)), a.String()), d.Name,
 			"these devices need a name server at "+a.String())
 	}
+	p.loseIf(!p.rules.MayResolve(cmp.Or(d.Addresses...), nil), d.Name,
+		"these devices get no DNS from the server, because the rules do not let their queries reach the internet")
 	var own netipx.IPSetBuilder
 	for _, a := range d.Addresses {
 		own.Add(a)
