@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/prefixmap"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -31,6 +32,9 @@ func (s *Service) writeSets(ctx context.Context, w cluster.Writer, a *configRequ
 	}
 	c, err := s.cfg.Rulebook.Current()
 	if err != nil {
+		return err
+	}
+	if err := s.store.RenewMarks(a.marks); err != nil { // they must be no older than the sets
 		return err
 	}
 	var edits []model.SetEdit
@@ -60,7 +64,56 @@ func (s *Service) writeSets(ctx context.Context, w cluster.Writer, a *configRequ
 	if err := rules.CheckSetLimits(c.Sets, edits); err != nil {
 		return err
 	}
+	if err := s.checkAllocated(w, a, edits); err != nil {
+		return err
+	}
 	return w.ChangeSets(ctx, edits)
+}
+
+// checkAllocated refuses a new member that has an address which the same document has just had allocated. The allocator
+// avoids only the members that are stored.
+func (s *Service) checkAllocated(w cluster.Writer, a *configRequest, edits []model.SetEdit) error {
+	pool, err := s.store.PoolInUse()
+	if err != nil {
+		return err
+	}
+	var added prefixmap.Map[string]
+	isAny := false
+	for _, edit := range edits {
+		for _, member := range edit.Add {
+			// A member that covers the pool means all devices.
+			if slices.ContainsFunc(pool.All(), func(p netip.Prefix) bool { return p.Overlaps(member) && p.Bits() < member.Bits() }) {
+				added.Insert(member, edit.Name)
+				isAny = true
+			}
+		}
+	}
+	if !isAny {
+		return nil
+	}
+	chosen := map[netip.Addr]bool{}
+	for _, d := range a.Config.Devices {
+		for _, text := range d.Addresses {
+			address, _ := netip.ParseAddr(text) // the devices' section has been checked
+			chosen[address] = true
+		}
+	}
+	o, err := w.Outcome()
+	if err != nil {
+		return err
+	}
+	for _, d := range o.Devices {
+		if d.Before != nil || d.After == nil {
+			continue
+		}
+		for _, address := range d.After.Addresses {
+			if set, isMember := added.Lookup(address); isMember && !chosen[address] {
+				return fault.Errorf(fault.Invalid, "apply the set before you add the device, or give the device its addresses",
+					"device %q would be allocated %s, which the file adds to the set %q", d.After.Name, address, set)
+			}
+		}
+	}
+	return nil
 }
 
 // keepSet returns the members of a set after the apply. A member of the document is left out if it would bring back an

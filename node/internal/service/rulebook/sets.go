@@ -86,7 +86,10 @@ func (s *Service) RemoveSet(ctx context.Context, name string, want api.SetRemova
 			return edit, fault.Errorf(fault.NotFound, "`gatemesh rule set list` lists the members; a prefix is removed as a whole",
 				"set %q has no member %s", name, api.NameFew(model.MemberTexts(others)))
 		}
-		return model.SetEdit{Name: name, Remove: removed}, nil
+		if len(c.Sets.Edit(name, removed).Remove) == 0 && !want.Force { // without members the set is gone
+			err = rules.CheckUnnamed(c, slices.Concat(c.Rules, c.Expectations), model.SelectSet, name)
+		}
+		return model.SetEdit{Name: name, Remove: removed}, err
 	})
 }
 
