@@ -47,7 +47,7 @@ var features = []feature{
 	{name: "a set of addresses", format: 2, restricts: true, kind: model.KindSet},
 	{name: "a rule for a set", format: 2, kind: model.KindRule, field: fieldEnds, prefix: "set:"},
 	{name: "an expectation for a set", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "set:"},
-	{name: "the setting " + model.SettingOperatorGroups, format: 2, kind: kindSetting, id: model.SettingOperatorGroups},
+	{name: "the setting " + model.SettingOperatorGroups, format: 2, restricts: true, kind: kindSetting, id: model.SettingOperatorGroups},
 	// An older gateway lets operators change an auditor's devices. It gives an auditor in a directory the role of another
 	// group, or takes them for somebody who has left.
 	{name: "the role auditor", format: 2, restricts: true, field: fieldRole, word: model.RoleAuditor},

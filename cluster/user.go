@@ -376,7 +376,8 @@ func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) err
 	})
 }
 
-// RequiresTOTP reports whether SettingTOTPRoles names a role.
+// RequiresTOTP reports whether SettingTOTPRoles names a role. An auditor is a viewer too.
 func (s *Store) RequiresTOTP(role string) bool {
-	return slices.Contains(model.SplitList(s.AdminSetting(model.SettingTOTPRoles)), role)
+	roles := model.SplitList(s.AdminSetting(model.SettingTOTPRoles))
+	return slices.Contains(roles, role) || (role == model.RoleAuditor && slices.Contains(roles, model.RoleViewer))
 }

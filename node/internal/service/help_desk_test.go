@@ -6,8 +6,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	commit "gatemesh/node/internal/service/change"
 )
 
 // helpDeskWorld has rules for the groups staff and finance and for the user vip. Each user has a device with their name.
@@ -146,6 +150,10 @@ func TestHelpDeskGainsNothingByLaterChanges(t *testing.T) {
 			wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(admin, document(t, "%s", file))), refusal)
 		}
 
+		noError(t, w.entrust(""))
+		wantRefusal(t, join("sam", "finance", false), refusal)
+		noError(t, w.entrust("group:staff"))
+
 		noError(t, allow("group:staff"))
 		noError(t, join("sam", "cyclists", false)) // no rule names it
 		noError(t, join("nora", "finance", false)) // no operator has touched her device
@@ -156,5 +164,33 @@ func TestHelpDeskGainsNothingByLaterChanges(t *testing.T) {
 		code := api.LinkCode{Code: link.URL[len("https://a/#/invite/"):]}
 		guest := api.WithCaller(admin, must(s.Accounts.LoginWithCode(admin, code)).Caller)
 		wantForbidden(t, "an invitation from before", errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()})))
+	}, servesPage)
+}
+
+// An operator's change passes a first rule whose warnings take long.
+func TestOperatorChoosesWhileAFirstRuleWaits(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		s.add("db1", "db")
+		*s.Committer = *commit.New(commit.Config{
+			Store: s.store, Rules: s.parts.Rules, Access: s.parts.Access, Files: slowWarnings{s.Files},
+		})
+		var slow errgroup.Group
+		slow.Go(func() error {
+			ctx := api.WithImpact(t.Context(), &api.Impact{Confirm: true})
+			return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "tag:db", To: "10.99.0.9"}}}))
+		})
+		synctest.Wait()
+		must(s.Fleet.AddDevice(w.operator, api.NewDevice{Name: "mine", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"db"}}}))
+		wantRefusal(t, slow.Wait(), "an operator has added or changed a device meanwhile")
+	}, servesPage)
+}
+
+func TestAuditorNeedsTheCodesOfAViewer(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		must(s.Settings.ChangeSettings(t.Context(), map[string]string{"totp-roles": "viewer"}))
+		if !s.store.RequiresTOTP(api.RoleAuditor) {
+			t.Error("with totp-roles viewer, RequiresTOTP(auditor) = false, want true")
+		}
 	}, servesPage)
 }

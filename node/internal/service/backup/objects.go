@@ -78,7 +78,7 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, dryR
 	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
-	o := change.Options{DryRun: dryRun, Force: true, NoConfirmation: true}
+	o := change.Options{DryRun: dryRun, MayLockOut: true, NoConfirmation: true}
 	return s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
 		return w.Apply(ctx, c)
 	})

@@ -23,10 +23,13 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 		}
 		return e.unreadable
 	}
-	if !o.Force {
+	mayLockOut := o.Force || o.MayLockOut
+	if !mayLockOut {
 		if err := c.checkStaysConnected(e.Outcome, by.From); err != nil {
 			return err
 		}
+	}
+	if !o.Force {
 		if err := c.checkTrustHolds(e); err != nil {
 			return err
 		}
@@ -34,7 +37,7 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	if err := rules.CheckExpiries(e.Before, e.After); err != nil {
 		return err
 	}
-	inTunnel := !o.Force && e.Before.IsDevice(by.From) && e.Before.Allows(by.From, by.To)
+	inTunnel := !mayLockOut && e.Before.IsDevice(by.From) && e.Before.Allows(by.From, by.To)
 	if (len(e.After.Expectations) == 0 && !inTunnel) || e.After.Equal(e.Before.State) {
 		return nil
 	}
@@ -55,14 +58,28 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 		by.To, by.From)
 }
 
-// checkTrustHolds calls [rules.CheckTrustHolds] if a group is entrusted to operators before or after a change.
+// checkTrustHolds calls [rules.CheckTrustHolds], also if no group is entrusted: an operator's keys outlast the trust.
 func (c *Committer) checkTrustHolds(e evaluation) error {
-	const name = model.SettingOperatorGroups
-	entrusted := e.Outcome.State.AdminSetting(name)
-	if entrusted == "" && e.Stored.AdminSetting(name) == "" {
-		return nil
-	}
+	entrusted := e.Outcome.State.AdminSetting(model.SettingOperatorGroups)
 	return rules.CheckTrustHolds(e.Before.State, e.After, model.EntrustedGroups(entrusted), c.cfg.Store.Devices)
+}
+
+// hasOperatorChosen reports whether an operator has chosen the key, tags or owner of a device between two snapshots.
+func hasOperatorChosen(before, after []*model.DeviceRecord) bool {
+	type choice struct {
+		key   model.Key
+		tags  model.Tags
+		owner string
+	}
+	known := map[choice]bool{}
+	for _, d := range before {
+		if d.SetByOperator {
+			known[choice{d.Key, d.Tags, d.OwnerID}] = true
+		}
+	}
+	return slices.ContainsFunc(after, func(d *model.DeviceRecord) bool {
+		return d.SetByOperator && !known[choice{d.Key, d.Tags, d.OwnerID}]
+	})
 }
 
 // mayRepairRules reports whether a change writes only settings and gateways. While the rules cannot be read, all

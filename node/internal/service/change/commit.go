@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
@@ -96,8 +97,10 @@ type Options struct {
 	DryRun bool
 	// Diff marks a dry run that only compares. It has an administrator's rights, and works on a read-only store.
 	Diff bool
-	// Force accepts a change that locks the requester out.
+	// Force accepts a change that locks the requester out, or that gives operators more than is entrusted to them.
 	Force bool
+	// MayLockOut accepts only the former.
+	MayLockOut bool
 	// NoConfirmation keeps a change from waiting for a person. A change that may revoke access never waits.
 	NoConfirmation bool
 	// IsFile is as in [cluster.Author].
@@ -213,6 +216,7 @@ const maxWarningTime = 100 * time.Millisecond
 // confirm calls report, and returns an error if the change needs a confirmation. If report takes long, other changes may
 // pass. The change then waits for the lock again, and is checked again.
 func (c *Committer) confirm(ctx context.Context, e evaluation, by Requester, o Options, report func(), t *turn) error {
+	devices := c.cfg.Store.Devices()
 	t.held = false // the timer has the lock
 	release := time.AfterFunc(maxWarningTime, func() { <-c.lock })
 	report()
@@ -222,6 +226,10 @@ func (c *Committer) confirm(ctx context.Context, e evaluation, by Requester, o O
 	}
 	if err := t.take(ctx); err != nil {
 		return err
+	}
+	// The operation has checked the choices of operators while it made its draft, which is not made again.
+	if hasOperatorChosen(devices, c.cfg.Store.Devices()) {
+		return fault.Errorf(fault.Unavailable, "repeat the change", "an operator has added or changed a device meanwhile")
 	}
 	renewed, err := e.Outcome.Renewed(ctx)
 	if err != nil {

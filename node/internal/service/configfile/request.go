@@ -501,6 +501,9 @@ func (p protections) needGroups(groups []string) bool {
 }
 
 func (p protections) needRole(role string) bool {
+	if role == api.RoleAuditor && slices.Contains(p.roles, api.RoleViewer) { // see cluster.Store.RequiresTOTP
+		role = api.RoleViewer
+	}
 	return slices.Contains(p.roles, role) && !slices.Contains(p.roles, api.RoleUser)
 }
 
