@@ -88,14 +88,14 @@ func (s *Service) selectEntries(q api.AuditQuery) ([]cluster.AuditEntry, error) 
 
 // hasWords reports whether each of the words, which are in lower case, is in one of the texts of a record.
 func hasWords(r api.AuditRecord, words []string) bool {
-	texts := []string{r.ID, r.Gateway, r.Level, r.Actor, r.Source, r.Action, r.Object, r.Message}
+	texts := []string{r.Gateway, r.Level, r.Actor, r.Source, r.Action, r.Object, r.Message}
 	for _, c := range r.Changes {
 		texts = append(texts, c.Field, c.Before, c.After)
 	}
 	text := strings.ToLower(strings.Join(texts, "\n"))
 	for _, w := range words {
-		// a short word, such as "add" or a number, is in many hashes by chance
-		isHash := len(w) >= 8 && (strings.Contains(r.Hash, w) || strings.Contains(r.Previous, w))
+		// a short word, such as "add" or a number, is in many IDs and hashes by chance
+		isHash := len(w) >= 8 && strings.Contains(r.ID+"\n"+r.Hash+"\n"+r.Previous, w)
 		if !isHash && !strings.Contains(text, w) {
 			return false
 		}
