@@ -39,6 +39,7 @@ func TestSmallCommitsWriteLittle(t *testing.T) {
 	const step, commits = 256 << 10, 8
 	for filled := 0; filled < 2*logSize-4*step; filled += step {
 		commit(step)
+		commit(100) // Badger begins a new log only with the commit after the one that has filled the old
 		// The bytes of the table to which Badger converts a full log are not those of a commit.
 		for start := time.Now(); ; time.Sleep(time.Millisecond) {
 			if _, err := os.Stat(filepath.Join(dir, logName(newestLog(dir)-1))); err != nil {
