@@ -97,7 +97,14 @@ async function verify() {
 }
 
 export function Audit() {
-  const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), until: "", no_bookkeeping: true, offset: 0 })),
+  const [filter, setFilter] = useState(() => ({
+      q: "",
+      level: "",
+      since: daysAgo(7),
+      until: "",
+      no_bookkeeping: true,
+      offset: 0,
+    })),
     [days, setDays] = useState(7)
   const narrow = (by: Partial<typeof filter>) => setFilter({ ...filter, offset: 0, ...by })
   const choosePeriod = (days: number, until: string) => (setDays(days), narrow({ since: daysAgo(days, until), until }))
@@ -120,15 +127,15 @@ export function Audit() {
     <div>
       <div class="toolbar">
         <Search label="Search the audit log" value={filter.q} onInput={q => narrow({ q })} />
-        <select aria-label="Level" value={filter.no_bookkeeping ? filter.level : "all"} onChange={({ currentTarget: { value } }) => narrow({ level: value, no_bookkeeping: value != "all" })}>
+        <select
+          aria-label="Level"
+          value={filter.no_bookkeeping ? filter.level : "all"}
+          onChange={({ currentTarget: { value } }) => narrow({ level: value, no_bookkeeping: value != "all" })}>
           <option value="">All changes</option>
           <option value="all">With the gateways' bookkeeping</option>
           <option value="security">Security only</option>
         </select>
-        <select
-          aria-label="Time"
-          value={days}
-          onChange={e => choosePeriod(+e.currentTarget.value, filter.until)}>
+        <select aria-label="Time" value={days} onChange={e => choosePeriod(+e.currentTarget.value, filter.until)}>
           {spans.map(([n, label]) => (
             <option value={n}>{label}</option>
           ))}

@@ -100,7 +100,14 @@ export function RemovedDevices() {
             columns={[
               { head: "Name", class: "name", cell: Name },
               { head: "Details", class: "md details", cell: d => <span title={detailsText(d)}>{detailsText(d)}</span> },
-              { head: "Removed", cell: d => <a href={"#/history?of=" + encodeURIComponent("device/" + d.name)} title="Show its history"><When time={d.removed} /></a> },
+              {
+                head: "Removed",
+                cell: d => (
+                  <a href={"#/history?of=" + encodeURIComponent("device/" + d.name)} title="Show its history">
+                    <When time={d.removed} />
+                  </a>
+                ),
+              },
               { head: "By", class: "md where-served", cell: d => d.removed_by },
             ]}
             empty={
