@@ -28,6 +28,16 @@
 // importedSessions.mu before opener.mu. Engine.mu, handshakeQueue.mu and Engine.life are held alone. As an exception,
 // Reopen opens the port under Engine.life.
 //
-// docs/design/engine.md explains floods, batching, faults and the transfer of sessions. docs/design/wireguard.md lists
-// every rule of the protocol with its file and tests.
+// On Linux, a packet is encrypted or decrypted in place, and copied only when a super-packet of the TUN is split. If the
+// bind or the TUN lacks the batch functions, the portable ones of the wireguard module are used for it. All code
+// between the two is the same in both cases.
+//
+//	UDP_GRO: datagrams of one sender side by side ─► decrypted in place ─► BatchWriter ─► vnet header, pieces ─► writev
+//	UDP_SEGMENT: messages side by side ◄─ encrypted in place ◄─ Splitter ◄─ vnet header, super-packet ◄─ read
+//
+// The send deadline is compared after encryption, so a process that was stopped sends nothing when it continues. It
+// does not apply to trunks, because no third gateway has their keys.
+//
+// docs/design/engine.md explains floods, trunks, overload and the transfer of sessions. testdata/rules.md lists every
+// rule of the protocol with its file and tests.
 package vpn

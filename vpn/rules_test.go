@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// values are the constants that docs/design/wireguard.md names.
+// values are the constants that testdata/rules.md names.
 var values = map[string]any{
 	"RekeyAfterMessages":  uint64(RekeyAfterMessages),
 	"RejectAfterMessages": uint64(RejectAfterMessages),
@@ -33,10 +33,10 @@ var values = map[string]any{
 	"keepaliveSize":       keepaliveSize,
 }
 
-// TestRules fails if docs/design/wireguard.md names a test or a file that does not exist, a constant with another value, or a
+// TestRules fails if testdata/rules.md names a test or a file that does not exist, a constant with another value, or a
 // rule without a test.
 func TestRules(t *testing.T) {
-	page, err := os.ReadFile("../docs/design/wireguard.md")
+	page, err := os.ReadFile("testdata/rules.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -3,7 +3,16 @@
 // result depends on a clock.
 //
 // An [Epoch] is one signed record, and names its parents by their hashes. A [Chain] is a set of epochs with all their
-// ancestors. docs/design/epochs.md has the reasons.
+// ancestors. docs/design/trust.md has the reasons.
+//
+// An epoch has two parts. The proposal has everything that decides: parents, issuer, members, evictions and keys. The
+// signing key signs it, and its hash is the epoch's ID. The issuer adds the metadata at the commit, and signs it
+// together with the ID and the other signatures. So an administrator can sign a draft with an offline key, while the
+// base of a renewal is still the data at the moment of the commit.
+//
+// Before a peer is admitted, each page of epochs is merged by itself. That gives a sender no new power, because any
+// sender can withhold later epochs. A thief can sign one of its own epochs in two ways; a client that has the other
+// version then downloads the whole chain each time.
 package epoch
 
 import (

@@ -3,6 +3,10 @@
 //
 // Each gateway announces a beacon that is authenticated with the cluster key. Beacons can be
 // replayed, so a found address proves nothing: package mesh authenticates the gateway there.
+//
+// A gateway caches no records, so announcements take no memory, and each response carries all records of its sender.
+// That is why the package uses a DNS parser and no mDNS library. It departs from RFC 6762: it answers at once, and
+// ignores known answers and the QU bit. A reflector that splits responses loses beacons.
 package discovery
 
 import (

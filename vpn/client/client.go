@@ -10,6 +10,10 @@
 // A device with an enrol key first fetches its configuration from a gateway's device port (device_port.go). After a
 // failed search, the client queries that port to learn whether the cluster refuses the device.
 //
+// Over a WebSocket, UDP is probed by a handshake with a gateway's own key, so a failed probe does not affect the
+// session. Every second round of a search begins with TCP, because UDP that passes in only one direction would use up
+// the initiation.
+//
 // A [Store] persists the client's state. A [Client] runs the tunnel between a conn.Bind and a [Network], which package
 // host or package proxy implements. docs/how-to/client.md describes the behaviour for users.
 package client

@@ -10,7 +10,7 @@
 // the package: the session's [Keys], and the chaining key in the result of [Incoming.Opened].
 //
 // The caller checks each message's type, length and mac1 first; a message that is too short causes a panic. The caller
-// also refuses replays, by comparing timestamps. docs/design/cryptography.md is the guide for a review.
+// also refuses replays, by comparing timestamps. docs/design/trust.md is the guide for a review.
 package noise
 
 import (

@@ -1,5 +1,5 @@
 // Package offload moves the packets of established flows between the network cards and the engine, past the host's IP
-// stack. docs/design/flow-offload.md has the reasons.
+// stack. docs/design/engine.md has the reasons.
 //
 //	              ┌─ kernel: conntrack, rules, routes, NAT ─ witness ─ TUN, UDP socket ─┐
 //	card ─ gate ──┤                                                                     ├─ engine
@@ -16,6 +16,23 @@
 //
 // An inner flow is a TCP connection or UDP flow in the tunnel. An outer flow consists of the WireGuard datagrams of one
 // endpoint.
+//
+// A lease covers only packets for which the kernel would decide as it did for the recorded ones:
+//
+//   - No larger than the largest recent one, so that the kernel fragments or refuses, without a copy of its MTU logic.
+//   - With the same hop limit and DSCP, so that an expiring packet gets its ICMP error, and a packet whose header a
+//     rule would rewrite does not match.
+//   - From the same card and Ethernet address, so that the reverse path filter and rules on interfaces hold.
+//   - Without options, fragments, SYN, FIN, RST or URG, so that conntrack follows the connection.
+//
+// The gate decides once for each packet. A socket filter with a separate drop would decide twice, and would lose or
+// duplicate a packet if a lease ended in between. The gate compares the lease with the clock itself, and the kernel
+// removes the programs with the process, so the flows of a stopped or killed process return to the kernel.
+//
+// Conntrack misses the offloaded packets. A flow's entry is made liberal, or the connection would hang when it returns
+// to the kernel. Conntrack also shortens an entry's life while data is unacknowledged, and the acknowledgement may be
+// offloaded. So the entry gets its full lifetime again after each segment that went through the kernel, and when the
+// flow is retired. That stops when one end has been silent for longer than a lease, so that a dead connection expires.
 package offload
 
 import "time"

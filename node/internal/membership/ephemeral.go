@@ -16,7 +16,7 @@ import (
 // behind a network split, and a removal loses the changes that only it has. A refused connection proves nothing: a
 // firewall may have rejected it. So a removal needs a majority, which at most one side of a split has. Without a
 // majority the gateway is only marked as presumed dead, until it returns or cluster.DefaultMaxAbsence has passed.
-// docs/design/membership.md has the argument.
+// docs/design/trust.md has the argument.
 const (
 	ephemeralTimeout = 10 * time.Minute
 	ephemeralCheck   = time.Minute

@@ -1,6 +1,6 @@
 // Package control implements the protocol with which a client fetches its configuration from the cluster: UDP datagrams
 // inside the tunnel, sent to a fixed address that the serving gateway answers itself. See
-// docs/reference/client-protocol.md.
+// docs/design/client.md.
 //
 // WireGuard authenticates and encrypts the datagrams, and gateways drop packets that spoof the server's address.
 // [Client] is the device's side; [Request] and [Encoded] are the gateway's. Both sides exchange whole IP packets.
