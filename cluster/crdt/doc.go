@@ -49,4 +49,15 @@
 //
 // docs/design/replication.md explains why this converges and what can be lost. The simulator that tests it is in
 // package cluster.
+//
+// Superseded cells are not kept. Two rules make that safe. A delta is read from one snapshot, and holds every stored
+// cell above the receiver's vector, even cells beyond the sender's own vector. And the receiver advances its vector
+// only with the last part of a complete delta, if it still has everything in the vector for which the delta was made.
+//
+// New generations are taken from the clock, and a tombstone is acknowledged only when the clock is beyond its
+// generation. So a new generation is above all purged tombstones, unless all members had a date in the future, or the
+// writer believes a date in the past. The entity can then lose to its old tombstone at a member that has not purged it.
+//
+// Members that have excluded each other purge at different times, so equal vectors may differ in tombstones and in
+// concurrent additions until a repair spreads them.
 package crdt

@@ -3,6 +3,9 @@
 // Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the
 // volume first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
 // Its Health reports a disk that hangs or has failed, and a [Txn] checks the files that it reads.
+//
+// For that it keeps a copy of each table's index and a checksum of each block, a few percent of the tables' size. A
+// block is checked for each read: to remember the result would leave time for damage between the check and the read.
 package disk
 
 import (

@@ -4,7 +4,7 @@ import "gatemesh/cluster/model"
 
 // Router is the state of one of the two routers of a branch, as the gateway that serves the router has recorded it. The
 // zero value is the state of a new router, and of every other device. A device's state passes from row to row, so it
-// outlasts a takeover. See docs/design/routers.md.
+// outlasts a takeover. See docs/design/failover.md.
 type Router struct {
 	// Term orders the two routers: the router with the greater term is active, and the primary if the terms are equal.
 	Term uint32 `cbor:"1,keyasint,omitempty"`

@@ -66,7 +66,8 @@ func TestLabClients(t *testing.T) {
 	lab.Measure(killed.P(1) <= 2*time.Second, "back within 2 s of the holder's death: %v", killed)
 }
 
-// TestLabKernelClient does the same with the Linux kernel's WireGuard in emulated machines.
+// TestLabKernelClient does the same with the Linux kernel's WireGuard in emulated machines. It needs -lab.kernel,
+// qemu-system-x86 and busybox-static.
 func TestLabKernelClient(t *testing.T) {
 	if *kernelRelease == "" {
 		t.Skip("-lab.kernel names no release")

@@ -7,6 +7,20 @@
 //	branches, networks       ─► Host         ─► the kernel's routes and NAT
 //
 // See docs/how-to/networks.md for the administrator's view.
+//
+// A gateway that hears neither gateways nor devices, as while the LAN's switch restarts, counts no exit as lost. When
+// its isolation ends, the exits get restartWait to return.
+//
+// A device that changes to the other side of a split may come without its pins. Its open TCP connections to a network
+// are then pinned to its former gateway, if that is an exit of the network. That guess holds unless the device had
+// moved before.
+//
+// Private addresses outside the networks have an affinity of their own, which a gateway at another location does not
+// follow. A device that has returned from a failover would otherwise look for its office's LAN at the other site.
+//
+// The routes that signal to a routing daemon are in the main table, because FRR 8.4 does not withdraw those of another
+// table when their interface vanishes. They are copies, because a daemon ignores the protocol "kernel", and so misses a
+// route's change to it.
 package network
 
 import (

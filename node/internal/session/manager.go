@@ -10,6 +10,15 @@
 // One mutex orders the steps and their effects. The packet path (Lookup, Forward, OnWanted, OnUnknown), the fence and
 // the heartbeat never take that mutex. It is taken before the locks of the engine, the store and the [vip.Keeper], so
 // nothing that holds one of those may step or inspect the core.
+//
+// After a gap of more than a second in its heartbeat loop, a gateway must not use a session that has arrived meanwhile.
+// If the gap exceeds a second plus the gateway's slack, the mesh replaces the links, which ends their calls. Otherwise
+// the links stay, and calls are refused until the peer has echoed a heartbeat from after the gap; the echo travels
+// behind all earlier calls. If each gap replaced the links, an overloaded cluster would never recover, because the
+// handshakes of the new links would cause the next gap.
+//
+// If the TUN interface or a socket fails, the engine stops, and not the gateway. The gateway moves its devices as in a
+// drain, and opens the data plane again with growing pauses.
 package session
 
 import (

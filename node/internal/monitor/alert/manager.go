@@ -5,6 +5,10 @@
 // The log is not in the store, because alerts must work while the store is read-only. Each gateway raises and resolves
 // alerts for its own problems. The live gateway with the lowest ID handles cluster-wide problems, and also sends the
 // messages. Every other gateway waits, and sends a message only if the log still does not show it as delivered.
+//
+// A gateway that was asked for a pause by Retry-After sends last afterwards, because the limit may apply only to its
+// address. If a gateway of the smaller side of a split crashes, that side raises a second alert with its own ID, so a
+// restart does not resolve the first alert until the sides meet again. Sides of equal size use the same ID.
 package alert
 
 import (

@@ -8,4 +8,12 @@
 //   - [SilenceMonitor] finds the devices that should be heard and are not: a device that is always on, many devices
 //     that fall silent together, and those that have not come back after the loss of a gateway. The serving gateway of a device records in the session table when the device has fallen silent,
 //     so every gateway draws the same conclusions without asking the other gateways.
+//
+// An alarm is broadcast by the gateway that sees the symptom. It is on no board of problems, because it must outlast
+// that gateway, and each further board costs traffic while idle. Traffic counters are queried and not replicated,
+// because they change constantly and are seldom read.
+//
+// The side of a split that loses the devices keeps their keys for three minutes, and no message tells it that they have
+// left. So while a gateway is outranked, or doubts that the others are dead, it counts no device that has been silent
+// for 37 s.
 package devices

@@ -6,7 +6,14 @@
 //	        names, rule, translation      └─► syslog
 //
 // The packet path only updates the table in memory, so a slow or full disk delays no packet. Each gateway keeps its own
-// records, and a search asks all gateways. docs/design/flow-log.md has the reasons.
+// records, and a search asks all gateways. docs/design/decisions.md has the reasons.
+//
+// The filter's table would not do, because it holds hashes and moves with the device. The pass asks conntrack for the
+// translation, which keeps a closed connection for at least 10 s. The userspace data plane reports its translations
+// itself, because its sockets close at once. A flow between devices is counted at the gateway of the lower address.
+//
+// Open flows are searched in memory, and only final records on disk. So a flow has one record, and a search merges
+// nothing.
 package flowlog
 
 import (

@@ -15,6 +15,11 @@
 //
 // The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does
 // not compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
+//
+// A tunnelResolver is asked with the device's address. Leaving port 53 to it would lose the published names and the
+// rules, and a socket of the host would make all devices one client.
+//
+// Whoever may connect to a device may look up its name. A setting of its own would be a second list of the same hosts.
 package dns
 
 import (

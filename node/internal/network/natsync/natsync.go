@@ -1,5 +1,11 @@
 // Package natsync copies the kernel's NAT mappings from the gateway that holds a NAT address to the gateways that can
-// take the address over, so that connections survive the move. See docs/design/connections.md.
+// take the address over, so that connections survive the move. See docs/design/failover.md.
+//
+// A new holder gives its copies the full lifetime. A host drops packets for the address that match no mapping, or it
+// would answer a server with a reset. Datagrams for ports below 1024 pass, because the host may offer a service there.
+//
+// A holder that is cut off from the mesh cannot carry the other gateways' flows. It gives the address up, but only once
+// another gateway probes for it on the LAN, which proves that the others are alive.
 package natsync
 
 import (

@@ -9,4 +9,9 @@
 //     devices
 //
 // Package network orders the exits of a network by the results.
+//
+// The source probe is kept apart from the network's probe, so that a target which ignores the second source cannot hide
+// the result of the first. Its eight misses outlast the failover of a virtual address. A holder at which a NAT address
+// has worked keeps the address, which may work nowhere else. So does a holder with a hook, because a provider can take
+// minutes. Only the IP version of the probe is tested; the NAT address of the other version moves along.
 package probe

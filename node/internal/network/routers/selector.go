@@ -8,7 +8,17 @@
 //   - selector.go: the [Selector] sends the probes, writes the rows, and reports changes of the active router
 //   - status.go: the state of a branch for the API, and its problems
 //
-// The reasons are in docs/design/routers.md.
+// The reasons are in docs/design/failover.md.
+//
+// A term belongs to a pairing, a number that changes when a device becomes a standby. So a former standby does not
+// become active by an old term, and a new key for the primary does not take the branch from an active standby.
+//
+// When a split heals, the links return one by one, so a third gateway may bring the other router's new term while that
+// router is still absent. The wait then starts again, or the two gateways would outbid each other. They still do, about
+// every 5 s, for as long as they get each other's rows but have neither a link nor a relay.
+//
+// A split or a restore can leave a standby whose probe address is outside the networks, a second standby, or no
+// primary. The older standby then counts, and the problem "branches" reports the rest.
 package routers
 
 import (

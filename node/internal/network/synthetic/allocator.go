@@ -1,10 +1,18 @@
 // Package synthetic is the run time of the networks that are named by domains. An [Allocator] gives each name a synthetic
-// address, and an [Exit] carries the flows to such addresses. docs/design/domains.md explains both.
+// address, and an [Exit] carries the flows to such addresses. docs/design/decisions.md explains both.
 //
 //	query ─► name server ─► Allocator ─► store, here or at another gateway
 //	packet ─► engine ─► Exit ─► Allocator: the name ─► name server: the permitted addresses ─► host socket
 //
 // Names in this package are lower case, without a final dot.
+//
+// An answer is sent after 2 s even without a second copy of its entry: one hanging disk must not stop all new names.
+// Only a name that has a permitted address gets an entry, which limits the writes that a device can cause. A gateway
+// that cannot write, or whose part is full, asks another gateway for the address.
+//
+// An entry outlives its network, so the exit checks for each connection that the name still belongs to the network that
+// has the address. If a merge leaves two names at one address, as after the restore of an old backup, the address is
+// closed, and both names get new ones.
 package synthetic
 
 import (

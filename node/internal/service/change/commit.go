@@ -1,6 +1,20 @@
 // Package change is the one way in which an operation writes the configuration. Nothing is predicted: a change is run as
 // a dry run of its real transactions, the checks read the outcome, and then the change is written. See
-// docs/design/changes.md.
+// docs/design/replication.md.
+//
+// The draft keeps its steps, and the write runs them again in the committer, where they notice a concurrent write. An
+// address that the draft has allocated may differ then, so an operation reads its answer from the store. Duplicates are
+// looked for only in what the change touches, because a split may have left others.
+//
+// A change that may ask a person keeps the lock for at most 0.1 s while its warnings are computed. After that it is
+// checked on a new draft, and refused if another change has meanwhile written the same rule, network or setting. The
+// check that an administrator remains is part of the transaction, because a revocation takes no lock.
+//
+// A request makes one change because its idempotency key is stored with that change. After a crash between two changes,
+// a repetition would skip both.
+//
+// Evictions, the disables by a directory, a gateway's own record and the merge of a whole backup do not use Commit.
+// node/cli/e2e/writes_test.go lists the exceptions with their reasons.
 package change
 
 import (

@@ -9,6 +9,26 @@
 //	handshake.go  when this gateway initiates           proxy.go      routes through another gateway
 //	partition.go  the evidence for package split: have the peers died, or is this gateway cut off?
 //	burst.go      what waits while many devices connect at once
+//
+// The core reads the engine and the store through [Readers]. Copies would double the memory for each device. It visits
+// all devices in one step only after an event for which no device may wait: a gateway fails or returns, the network is
+// lost, or an address moves.
+//
+// Only a gateway that may still serve devices holds back handshakes: one that is silent, or whose host refuses
+// connections while it replies through its trunk. Probes of the WireGuard port are not authenticated, so they choose
+// proxies and never decide a takeover.
+//
+// A reconnect burst is steered, and not left to rebalancing: after a transfer, the connections that a device has just
+// opened would cross a trunk. In a burst an initiation gets only one response, because each copy costs three X25519
+// operations.
+//
+// The scheduled rekeys of idle devices are replicated together, once a second. If the serving gateway dies within that
+// second, a replay of the rekey's initiation can get one response, which only the device can read. Rekeys behind a load
+// balancer or an announced address do not wait, because any gateway may need the new receiver index.
+//
+// Successors ignore preferences; the serving gateway transfers a device to its preferred gateway later. An initiation
+// cannot say which name a client has looked up, so a client that is assigned by name reports that through the tunnel.
+// After a change, another gateway therefore serves the device for about three seconds.
 package core
 
 import (

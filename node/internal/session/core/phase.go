@@ -20,7 +20,17 @@ import (
 // gateway whose row has the lower (Term, Gateway) yields.
 type Phase uint8
 
-// The values of Phase. docs/design/failover.md has a diagram.
+// The values of Phase, and the main transitions:
+//
+//	None ─────────── a handshake is confirmed ─────────────────────► Active
+//	None ─────────── the gateway is down, no keys are held ────────► Initiating ── confirmed ──► Active
+//	None ─────────── it is down or draining, keys are held ────────► Claimed ───── heard ──────► Active
+//	Claimed ──────── no answer: the claim is withdrawn ────────────► Initiating
+//	Active ───────── another gateway claims the device ────────────► Passive
+//	Active ───────── a transfer begins ────────────────────────────► Transferring
+//	Transferring ─── the successor replies, or does not ───────────► Transferred, or Active
+//	Passive, Transferred ─── the device stays: a new handshake ────► Active
+//	Passive, Transferred ─── another gateway has heard the device ─► None
 const (
 	None         Phase = iota // no keys, or the keys are about to be dropped
 	Initiating                // a handshake was started, and nothing is claimed

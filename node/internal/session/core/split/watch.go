@@ -2,7 +2,13 @@
 // from them. A [Watch] ranks the sides, advances a [State], and sums both up in a [Policy].
 //
 // The comparison of the sides is not a quorum: each side serves any device that contacts it. It only keeps the sides
-// from fighting over devices that reach both. docs/design/sessions.md has the rules.
+// from fighting over devices that reach both. docs/design/failover.md has the rules.
+//
+// A gateway that was isolated or outnumbered gives its links up to three seconds to return before it claims anything.
+// It waits less only if it is no longer outnumbered, and no peer is linked to a missing gateway.
+//
+// A last survivor whose handshakes all go unanswered cannot tell whether it is able to receive. Like an outranked side,
+// it tries again after 1, 5 and 21 minutes, and every 16 minutes from then on if a tested device was taken back.
 package split
 
 import (
