@@ -15,6 +15,10 @@
 //	user.go          a typical kind
 //	audit*.go        the audit log
 //	epoch.go         evictions and new keys begin an epoch; membership.go says who is a member
+//	device_table.go  what a handshake reads
+//	branch.go        which networks behind devices are routed; standby_write.go checks a standby router
+//	by_hand.go       what was tightened by hand, and stays so when a configuration file is applied
+//	device_return.go what a configuration file does with a removed device; device_removal.go, what a restore does
 //
 // docs/design/replication.md explains why this converges, what can be lost, and how
 // evictions, tokens and keys survive a partition.

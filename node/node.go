@@ -16,6 +16,18 @@
 //	  - datadir knows the files in the data directory.
 //
 // The reconciler applies every store change, local or replicated, to the running components.
+//
+// After `up` has read its flags, a gateway joins through these functions:
+//
+//	run in startup.go                            starts the components in stages, membership first
+//	joinOrCreate in internal/membership/join.go  returns to the saved cluster, joins one, or creates one
+//	enter in internal/membership/entry.go        asks members in rounds; every way into a cluster ends here
+//	Join and serveJoin in package mesh           prove and verify knowledge of the key or token
+//	Accept in internal/membership/admit.go       checks the cluster's settings, and counts the use of a token
+//	Admit in package cluster                     stores the admission; the response carries the whole configuration
+//
+// pool.go chooses the addresses that are routed into the tunnel, import.go checks the host for an import and restarts
+// the gateway after it, and history.go turns events into the history.
 package node
 
 import (

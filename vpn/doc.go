@@ -40,4 +40,23 @@
 //
 // docs/design/engine.md explains floods, trunks, overload and the transfer of sessions. testdata/rules.md lists every
 // rule of the protocol with its file and tests.
+//
+// A packet from a device to a server behind another gateway passes these functions:
+//
+//	transport in receive.go      decrypts the message
+//	fromDevice in forward.go     checks the source address, runs the filter, and finds the next hop
+//	exitHop in exits.go          picks the flow's exit, or the device's exit for a new flow
+//	sendTrunk in trunk_batch.go  encrypts the packet for that gateway, with other small packets of the batch
+//	fromGateway in forward.go    writes the packet to the TUN interface there
+//	fromHost in forward.go       routes the reply to the device's current serving gateway
+//
+// Further subjects:
+//
+//	backup_peer.go  what a backup peer may do
+//	proxy.go        datagrams for a device's serving gateway
+//	meter.go        a device's rate and totals
+//	quality.go      loss and round trip
+//	flow_count.go   the counts for the flow log
+//	speed_limit.go  speed limits
+//	overload.go     whose packets are dropped under overload
 package vpn

@@ -2,6 +2,9 @@
 // CAP_NET_ADMIN. Package netstack is the data plane without privileges.
 //
 //	devices ◄─► gateway ◄─► Dataplane ◄─► routes, nft ◄─► networks of the host
+//
+// plan_linux.go computes the plan that package host applies, including what a stopped gateway leaves in the kernel.
+// links_linux.go, forwarding_linux.go and rules_linux.go decide what the host forwards, translates and drops.
 package kernel
 
 import (

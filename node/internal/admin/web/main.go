@@ -4,6 +4,35 @@
 // It also writes the OpenAPI document. The build tag keeps esbuild out of `go test ./...`.
 //
 //	go generate ./node/internal/admin
+//
+// The page is TSX for Preact. Building it needs only Go, because the libraries are copies in third_party. Checking its
+// types needs Node, and `npm run format` fixes the formatting:
+//
+//	cd node/internal/admin/web && npm install && npm run check
+//
+// Commit dist, which the gateway embeds. .ci/lint fails if it is stale, and a test if the compressed page exceeds maxPage.
+//
+// Begin at app.tsx, which gives each role its pages, and sidebar.tsx. api.ts calls operations with their types, and
+// live.ts keeps answers current. Private keys never leave the browser (files.ts). A command in a hint becomes a link, or
+// a button that opens a form, by the table in actions.tsx. TestBrowserEveryHintLeadsToItsPlace fails if a hint has a
+// command that is neither in that table nor known to need the command line.
+//
+// The content security policy allows no inline script, no style attribute in HTML, no data: image and no other host.
+// Colours are the variables in base.css. Look at a change at 1280, 1024 and 390 px, light and dark. With more than 16
+// gateways (isLarge in series.ts), the plots have a band for each site, and the map has tiles instead of lines. This
+// saves every view of the demo at 1280 and 390 px:
+//
+//	just browser DemoViews -images.dir DIR
+//
+// # The search of the documentation
+//
+// docs.ts is a bundle of its own, which only the documentation loads. When the search field gets the focus, the browser
+// fetches the text of all sections from the gateway, and indexes it with MiniSearch. So no index is committed, and a
+// query costs the gateway nothing.
+//
+// Headings and guides rank highest. If a search misses its answer, put the reader's term into the heading or the text,
+// or else among the synonyms in docs_index.ts, and add the search to TestBrowserDocsSearch. The search of the settings
+// reads the keywords in setting_forms.ts.
 package main
 
 import (

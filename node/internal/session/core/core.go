@@ -9,6 +9,10 @@
 //	handshake.go  when this gateway initiates           proxy.go      routes through another gateway
 //	partition.go  the evidence for package split: have the peers died, or is this gateway cut off?
 //	burst.go      what waits while many devices connect at once
+//	dial.go       which gateway initiates handshakes with a device that has an endpoint
+//	reconnect.go  which devices a gateway contacts when it starts
+//	rebalance.go  which devices move to a gateway that joins or returns
+//	reach.go      which gateway's address a device may learn, also behind a load balancer
 //
 // The core reads the engine and the store through [Readers]. Copies would double the memory for each device. It visits
 // all devices in one step only after an event for which no device may wait: a gateway fails or returns, the network is
