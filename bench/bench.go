@@ -1,6 +1,6 @@
 // Package bench measures whole gateways from the outside.
 //
-// It is the load generator behind `gatemesh bench`, see docs/how-to/bench.md. [Start] starts a cluster of child
+// It is the load generator behind `gatemesh bench`, see docs/performance.md. [Start] starts a cluster of child
 // processes and [Reach] connects to a running cluster. [Run] then adds devices through the API, measures with them over
 // UDP, and removes them again. [Demo] uses the same parts for `gatemesh demo`.
 //

@@ -1,12 +1,5 @@
 # The plots of docs/performance.md. Enter the new figures, and run `gnuplot bench/plots.gp` in the top directory.
 
-# From `just peers -parts 'cut at 3,usual cut'`: seconds until 99 % are served, as median, minimum and maximum.
-$power_cut <<END
-"one wireguard-go"                 12.0  12.0  12.0  0x9aa3ad
-"three gateways"                    3.5   3.4   3.8  0x5b9bd5
-"three gateways, no backup peers"   2.8   2.8   2.9  0x5b9bd5
-END
-
 # From `gatemesh bench capacity --json`: devices and p99_ms of each trial.
 $capacity <<END
 100 0.483
@@ -83,11 +76,3 @@ do for [column = 2:3] {
 }
 unset multiplot
 unset key
-
-set terminal svg size 720,200 font "sans-serif,13" background "white"
-set output "docs/images/power-cut.svg"
-set xlabel "seconds until 99 % of 10,000 devices are served"
-unset ylabel
-set style fill solid noborder
-plot [0:14] [2.6:-0.6] $power_cut using ($2/2):0:($2/2):(0.3):5:ytic(1) with boxxyerror linecolor rgb variable, \
-	$power_cut using 2:0:3:4 with xerrorbars pointtype 0 linecolor "black"

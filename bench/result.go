@@ -14,7 +14,20 @@ import (
 	"gatemesh/internal/printable"
 )
 
-// Result is what a run has measured. Its JSON is described in docs/reference/bench.md.
+// Result is what a run has measured. docs/performance.md lists the keys of its JSON.
+//
+// A device is served once its first ping is answered, and protected once it has also completed a handshake with each of
+// its backup gateways. That is the device's view, and does not show whether the successor has a copy of the keys. A run
+// waits for the timeout until its devices are served, and four times as long until they are protected. A ping is lost
+// if it is unanswered about a second after the last ping. Quantiles are up to 1 % too high.
+//
+// CPU time and memory come from the gateways' metrics, and are those of the whole process. Over a control socket only
+// the local gateway reports them. Memory is resident at the end, and so may be below the peak. The memory for each
+// device is the gateways' mean growth, divided by all devices of the run. A part of that growth does not depend on the
+// number of devices, so it takes thousands of devices to size a gateway.
+//
+// The generator is a bottleneck if it left out 1 % of the pings, if it used 85 % of its cores together with temporary
+// gateways, or if 1 % of its work was 20 ms late. A full network link looks like a limit of the cluster.
 type Result struct {
 	Kind    string    `json:"kind"`
 	Title   string    `json:"title"`             // what was done

@@ -33,7 +33,7 @@ func benchCommand() *cli.Command {
 		Name: "bench", Usage: "measure a cluster with many WireGuard devices",
 		Description: "It starts temporary gateways on this machine, without privileges, and deletes them afterwards. With --running,\n" +
 			"--socket or --server it puts load on a running cluster instead: it prints its plan, and runs it only with --yes.\n" +
-			"The devices that it adds are removed again, also after Ctrl-C. See docs/how-to/bench.md.",
+			"The devices that it adds are removed again, also after Ctrl-C. See docs/performance.md.",
 		Subcommands: []*cli.Command{
 			kind(bench.Connect, "measure connection time when all devices connect at once",
 				"This simulates the end of a power cut. "+

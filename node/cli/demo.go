@@ -23,7 +23,7 @@ func demoCommand() *cli.Command {
 		Description: "It starts three gateways and 60 simulated WireGuard devices, without privileges, and prints a link to the web page.\n" +
 			"It kills a gateway, shows how long the devices got no replies, and starts the gateway again. Then the key k kills a\n" +
 			"gateway, s starts it again, and q quits. The gateways and their data are deleted at the end. " +
-			"See docs/how-to/bench.md.",
+			"See docs/performance.md.",
 		Flags: []cli.Flag{&cli.StringFlag{
 			Name: "duration", Usage: "`DURATION` play for this long without reading keys, and exit",
 			DefaultText: "until q; " + unattendedDemo.String() + " without a terminal",
