@@ -10,7 +10,8 @@ import (
 )
 
 // authorityKey is the KeyKind of the certificate authority's key. The key is stored as a [SharedKey]. It is not part of
-// the [Keyring], because it is not rotated in stages.
+// the [Keyring], because it is not rotated in stages. Certificates are derived from it and not stored, so gateways need
+// not agree on more.
 const authorityKey KeyKind = "authority"
 
 // ErrNotMember is returned if this gateway is evicted or suspended, so that no member would take the write.

@@ -2,7 +2,8 @@
 // replicates states and admits new members.
 //
 // The package is independent of the data that it carries: replicated data implements [State], [Config.Admit] decides
-// who is a member, and [Config.Heartbeat] supplies the payload of heartbeats.
+// who is a member, and [Config.Heartbeat] supplies the payload of heartbeats. It is one package, because its parts
+// share too many identifiers to be split.
 //
 //	            one port, TCP and UDP
 //	UDP ───────────────────────────────► serf (gossip membership)

@@ -1,5 +1,6 @@
 // Package hashtrie provides an immutable map. A changed map shares most of its memory with the original, so a change
 // takes logarithmic time, and the differences between two versions are found without visiting all entries.
+// The B-tree and the radix tree among our dependencies offer no such comparison.
 package hashtrie
 
 import (

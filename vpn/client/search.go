@@ -79,7 +79,8 @@ func (a *Client) search(ctx context.Context) *control.Pong {
 }
 
 // tryUplinks runs a round on each uplink in turn, until a round succeeds or is interrupted. It returns the finished
-// round that has succeeded, or else the one that says most about the failure.
+// round that has succeeded, or else the one that says most about the failure. Uplinks do not race, because the first
+// copy of an initiation that reaches a gateway uses it up, even if that uplink carries nothing back.
 func (a *Client) tryUplinks(ctx context.Context, number int, reachedByTCP bool) (best *round, interrupted bool) {
 	a.woke.clear()
 	a.networkChanged.clear()

@@ -20,6 +20,9 @@ import (
 // All that the client sends outside the tunnel leaves through an uplink: datagrams, TCP connections and DNS queries.
 // Normally the host's routes decide. If no gateway answers that way, the client tries the other interfaces that have a
 // default route. On an uplink without IPv4 it sends to IPv4 addresses through NAT64.
+//
+// The client changes no route to choose an uplink: the host's network manager owns the default routes, and a probe of
+// the preferred uplink must run while the tunnel uses another.
 
 // nameServerGap is how long a lookup waits for one source before it also asks the next.
 const nameServerGap = 400 * time.Millisecond

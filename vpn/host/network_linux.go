@@ -55,7 +55,8 @@ const maxRemoteRoutes = 1000
 //
 // A host that runs a routing daemon may have a million routes, some of which change every second. If a family has more
 // than maxRemoteRoutes remote routes (see [netmon.IsRemote]), Network.Routes has only those of them that overlap a
-// watched prefix.
+// watched prefix. The routes are read and not mirrored, because Linux removes IPv4 routes without a notification when a
+// link goes down.
 func ReadNetwork(watched ...netip.Prefix) (n Network, err error) {
 	if n, err = ReadLinks(); err != nil {
 		return n, err

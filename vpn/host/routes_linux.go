@@ -121,6 +121,8 @@ func setPolicy(owned []PolicyRule, p Plan, s State) error {
 	return err
 }
 
+// listRules returns the policy rules without their actions, which netlink.RuleList omits. So a rule is judged by its
+// table. A rule such as "unreachable" has the table 0, which has no routes.
 func listRules() ([]netlink.Rule, error) {
 	return Dump("policy rules", func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
 }

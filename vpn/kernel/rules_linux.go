@@ -102,7 +102,8 @@ var (
 
 // firstRules returns the rules that begin the chains "prerouting" and "forward". They end by accepting the packets that
 // no later rule can match, which are nearly all. A new rule for such packets belongs here, before those that accept.
-// TestEarlyAcceptsSkipNothing checks that.
+// TestEarlyAcceptsSkipNothing checks that. Accepting early saves the CPU time of the later rules, and ends only our own
+// chain, so the host's firewall still sees the packets.
 func firstRules(c Config, h hostLinks) (l nft.Rules) {
 	fromTunnel := nft.InLink.Match(nft.Is, c.Name)
 	routed := untracked(c.Networks, h)

@@ -21,6 +21,8 @@ import (
 // Bind is a conn.Bind of UDP sockets that avoids the copies and allocations of conn.StdNetBind. It has a socket of each
 // address family per shard. The kernel delivers all datagrams of a device to the same socket (SO_REUSEPORT). Where
 // sockets cannot share a port, as under gVisor, the bind has one shard.
+//
+// conn.StdNetBind also sends to a wrong IPv6 address after it has sent to an IPv4 address.
 type Bind struct {
 	shards int
 	open   atomic.Pointer[socketSet] // nil: closed

@@ -3,6 +3,9 @@
 //
 // Each kind of server has a reader, which passes what it finds to a builder. The builder applies the rules common to
 // all kinds, such as which of two peers gets a duplicate address, and how peers are named.
+//
+// The files of netplan, systemd-networkd and NetworkManager have readers, although `wg showconf` covers any server,
+// because its output lacks the server's addresses, and needs a server that still runs.
 package importer
 
 import (
