@@ -101,7 +101,8 @@ type AdminSetting struct {
 }
 
 // AdminSettings lists the settings that administrators may change, sorted by name. An entry added here appears in
-// `gatemesh cluster`, `gatemesh config` and the audit log. Read its value with cluster.Store.AdminSetting.
+// `gatemesh cluster`, `gatemesh config`, the audit log and docs/reference/settings.md. Read its value with
+// cluster.Store.AdminSetting.
 var AdminSettings = []AdminSetting{
 	{
 		SettingAdminNames, "", "none", "additional host names of the web page, for the cluster's certificate authority",
@@ -190,7 +191,7 @@ var AdminSettings = []AdminSetting{
 		orNone(checkReceiverName),
 	},
 	{
-		SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start",
+		SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start; default: 1420",
 		orNone(between(MinGatewayMTU, MaxGatewayMTU)),
 	},
 	{
@@ -198,7 +199,8 @@ var AdminSettings = []AdminSetting{
 		orNone(oneOf(NATOneToOne, NATAbsent)),
 	},
 	{
-		SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start",
+		SettingGatewayPort, "", "default",
+		"UDP port of gateways without --listen, from their next start; default: 51820",
 		orNone(between(1, 65535)),
 	},
 	{SettingHistoryDays, "90", "", "days for which events and traffic are kept", between(1, 3650)},
