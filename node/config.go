@@ -68,7 +68,7 @@ type Config struct {
 	Join      string                // comma-separated host[:port] of members to join; "": searches the LAN
 	Token     *membership.JoinToken // replaces Key and Join; may be nil
 	Login     *membership.Login     // obtains a join token from the member at Join; may be nil
-	Capacity  int                   // maximum number of devices served; 0: DefaultCapacity
+	Capacity  int                   // devices that the gateway is sized for; 0: DefaultCapacity
 	Replace   string                // name or ID of a dead gateway to replace when joining, or in RestoreInto
 	Standby   bool                  // takes devices only while no active gateway has free capacity
 	Site      string                // location, such as berlin; "": none
@@ -240,7 +240,8 @@ func (c *Config) Flags() (all []Flag) {
 		"`[ADDR]:PORT` UDP and TCP address for DNS queries about the cluster's public name")
 
 	group = GroupTraffic
-	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` maximum number of devices to serve")
+	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity),
+		"`N` devices that this gateway is sized for; exceeded when all gateways are full")
 	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has free capacity")
 	add("site", &c.Site, setting, "none",
 		"`NAME` location of this gateway; devices stay at a site while it has capacity")

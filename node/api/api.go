@@ -225,7 +225,7 @@ type Gateway struct {
 	Draining  bool      `json:"draining"`  // it moves its devices to other gateways
 	ReadOnly  bool      `json:"read_only"` // it refuses changes: its disk is nearly full, hangs or has failed
 	Sessions  int       `json:"sessions"`  // number of devices that it serves
-	Capacity  int       `json:"capacity"`  // maximum number of devices to serve
+	Capacity  int       `json:"capacity"`  // devices it is sized for; exceeded when all gateways are full
 	Public    string    `json:"public"`    // host:port for devices
 	Mesh      string    `json:"mesh"`      // host:port for gateways
 	Admin     string    `json:"admin"`     // URL of its web page; "": it has none

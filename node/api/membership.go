@@ -40,7 +40,7 @@ type RemovedGateway struct {
 type GatewayChange struct {
 	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"`
 	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
-	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"maximum number of devices to serve"`
+	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"devices that the gateway is sized for; exceeded when all gateways are full"`
 	// "": none
 	Site *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"`
 	// Probe has the same format as Gateway.Probe. The response is delayed by up to 3 s to wait for the first probe

@@ -379,7 +379,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 			"Without them, other hosts cannot reach the clients' IPv6 addresses, and --no-nat cuts off the clients' IPv6.")
 	}
 	if plan.Capacity > 0 {
-		add(nil, "A gateway serves only %d devices unless --capacity is set. Unless you set that flag, the import gives this gateway a capacity of %d; set the same capacity on every other gateway.",
+		add(nil, "A gateway counts as full with %d devices unless --capacity is set. Unless you set that flag, the import gives this gateway a capacity of %d; set the same capacity on every other gateway.",
 			node.DefaultCapacity, plan.Capacity)
 	}
 	if len(plan.NoNAT) > 0 && plan.Userspace == "" {

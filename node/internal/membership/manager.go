@@ -124,7 +124,7 @@ const DefaultPool = "100.64.0.0/12"
 // packets from that whole range unless they arrive on Tailscale's own interface.
 const secondPool = "10.71.0.0/16"
 
-// DefaultCapacity is the default maximum number of devices that a gateway serves.
+// DefaultCapacity is the default number of devices with which a gateway counts as full.
 const DefaultCapacity = 1024
 
 // Manager manages one gateway's membership. Call Join, then Start, then Run.

@@ -247,7 +247,7 @@ func (out sink) gateway(s *Snapshot) {
 		state(bit(name == string(s.State)), name)
 	}
 	out.gauge("connected_devices", "Devices that have a session with this gateway.")(float64(s.Connected))
-	out.gauge("capacity_devices", "Maximum number of devices that this gateway serves.")(float64(s.Capacity))
+	out.gauge("capacity_devices", "Number of devices that this gateway is sized for.")(float64(s.Capacity))
 	out.gauge("dependent_devices",
 		"Connected devices in the cluster that are known to lose their connection if one gateway fails.")(float64(s.Dependent))
 	if s.CanLoseOne != nil {

@@ -86,7 +86,7 @@ export const editGateway = (g: Gateway) =>
         required
         min={1}
         defaultValue={String(g.capacity)}
-        hint="The maximum number of devices that it serves."
+        hint="The devices that it is sized for. It serves more when all gateways are full."
       />
       <Field label="Site" name="site" defaultValue={g.site} hint="Gateways at the same location share a site. Optional." />
       <Field
