@@ -186,7 +186,7 @@ func mustWork(lab *labtest.Lab, when string, connections []*labtest.Connection) 
 	lab.Must(len(connections) > 0 && len(lost) == 0, "%s: 0 of %d connections are lost (longest pause %v): %v", when, len(connections), stall, lost)
 }
 
-// TestAnsible follows docs/how-to/update.md: it installs a cluster, updates it under load, and then tries broken
+// TestAnsible follows docs/install.md: it installs a cluster, updates it under load, and then tries broken
 // packages.
 func TestAnsible(t *testing.T) {
 	lab := debianLab(t)
@@ -246,7 +246,7 @@ func TestAnsible(t *testing.T) {
 	lab.Must(slices.Equal(processes(s.hosts), before), "a second run restarts nothing")
 
 	// Broken packages halt the playbook at the first host. The connections that leave at that gateway end with it: see
-	// docs/how-to/connections.md.
+	// docs/availability.md#keep-connections-open.
 	connections = slices.DeleteFunc(connections, func(c *labtest.Connection) bool { return c.Source == s.hosts[0].LAN })
 	mustHalt := func(what, want, reason, deb string, flags ...string) {
 		output := s.play(what, want, deb, append(flags, impatient...)...)

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestDebianClientUnit starts a unit that is ordered after the client's, as on docs/how-to/client.md.
+// TestDebianClientUnit starts a unit that is ordered after the client's, as on docs/client.md.
 func TestDebianClientUnit(t *testing.T) {
 	lab := debianLab(t)
 	gateway, server := lab.Gateway("gw1"), lab.Host("server")

@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// containersPage holds the code blocks of docs/how-to/containers.md.
+// containersPage holds the code blocks of docs/containers.md.
 type containersPage struct {
 	load, build       string
 	prepare, start    string
@@ -46,17 +46,10 @@ func readContainersPage(t *testing.T) containersPage {
 	}
 }
 
-// runOnBridge runs the reference's command for a container with published ports, with or without the options for TUN.
+// runOnBridge runs the page's command for a container with published ports, with or without the options for TUN.
 func (h *containerHost) runOnBridge(dataplane string) {
 	h.t.Helper()
-	page, err := os.ReadFile("../docs/reference/containers.md")
-	if err != nil {
-		h.t.Fatal(err)
-	}
-	blocks := codeBlocks(string(page))["With published ports"]
-	if len(blocks) != 2 {
-		h.t.Fatalf("the reference has %d code blocks on published ports, want 2", len(blocks))
-	}
+	blocks := sectionBlocks(h.t, "With published ports", 2)
 	command := blocks[0]
 	if dataplane == "tun" {
 		command = command[:strings.LastIndex(command, "\n")+1] + blocks[1]

@@ -127,7 +127,7 @@ func TestDebianBackupTimer(t *testing.T) {
 	h.root(`systemctl enable --now gatemesh-backup.timer; systemctl list-timers | grep gatemesh-backup.service
 		dpkg --purge gatemesh; test -z "$(systemctl list-timers --all | grep gatemesh)"; ls /var/lib/gatemesh-backup/*.age`)
 
-	// A new host restores the backup, as in docs/how-to/backups.md.
+	// A new host restores the backup, as in docs/recovery.md#back-up-and-restore.
 	h.root("cp /var/lib/gatemesh-backup/*.age cluster.age")
 	next := bootDebian(t, lab, "gw2", labtest.Internet|labtest.LAN, 2)
 	next.receive(h.home(), "gatemesh_*.deb", "cluster.age", "backup.key")

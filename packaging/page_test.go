@@ -9,20 +9,36 @@ import (
 	"testing"
 )
 
-// installPages returns the pages on installing as one text. Their headings with code are unique.
+// installPages returns the pages and sections on installing as one text. Their headings with code are unique.
 func installPages(t *testing.T) string {
 	t.Helper()
-	var pages []string
-	for _, name := range []string{
-		"install", "containers", "containers-one-host", "kubernetes", "autoscaling", "load-balancer", "reverse-proxy",
-	} {
-		page, err := os.ReadFile("../docs/how-to/" + name + ".md")
-		if err != nil {
-			t.Fatal(err)
-		}
-		pages = append(pages, string(page))
+	return strings.Join([]string{
+		readPage(t, "install.md"),
+		readPage(t, "containers.md"),
+		readSection(t, "availability.md", "Behind a load balancer"),
+		readSection(t, "web-and-api.md", "The web page behind a reverse proxy"),
+	}, "\n")
+}
+
+func readPage(t *testing.T, name string) string {
+	t.Helper()
+	page, err := os.ReadFile("../docs/" + name)
+	if err != nil {
+		t.Fatal(err)
 	}
-	return strings.Join(pages, "\n")
+	return string(page)
+}
+
+// readSection returns a section of the second level, with its heading and its subsections.
+func readSection(t *testing.T, name, heading string) string {
+	t.Helper()
+	line := "## " + heading + "\n"
+	_, rest, found := strings.Cut(readPage(t, name), "\n"+line)
+	if !found {
+		t.Fatalf("%s has no heading %q", name, heading)
+	}
+	section, _, _ := strings.Cut(rest, "\n## ")
+	return line + section
 }
 
 // pageBlocks returns the code blocks under a heading of the pages on installing, up to the next heading of any level.

@@ -24,7 +24,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// balancerHost is the number of the balancer's addresses. docs/how-to/load-balancer.md has the same.
+// balancerHost is the number of the balancer's addresses. docs/availability.md#behind-a-load-balancer has the same.
 const balancerHost = 40
 
 // TestLabBalancer puts three gateways behind each kind of load balancer, with the flags and files of the manual. Six
@@ -83,7 +83,7 @@ func (c *balancedCluster) restoreAll() { c.leaveOut(nil) }
 
 // page returns the code blocks under a heading of the page on load balancers.
 func (c *balancedCluster) page(heading string) (blocks []string) {
-	page, err := os.ReadFile("../../docs/how-to/load-balancer.md")
+	page, err := os.ReadFile("../../docs/availability.md")
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -190,7 +190,7 @@ func (c *balancedCluster) startDNAT(masquerade bool) {
 	// Gateways reach out through a NAT, as in a cloud's private subnet. So a direct answer would lead a device away.
 	c.host.Run("nft", `table ip lb { chain pre { type nat hook prerouting priority -100; };
 		chain post { type nat hook postrouting priority 100; oifname eth0 masquerade fully-random; }; }`)
-	// So would a reply that is in flight when its flow is deleted. The rule of docs/reference/setups.md drops such
+	// So would a reply that is in flight when its flow is deleted. The rule of docs/availability.md drops such
 	// replies. Here it applies for only a second around the deletion, so that it hides no direct answer at other times.
 	c.host.Run("nft", `table ip lb { set removed { type ipv4_addr; timeout 1s; };
 		chain forward { type filter hook forward priority 0; ip saddr @removed udp sport 51820 ct state new drop; }; }`)

@@ -26,7 +26,7 @@ type flowBehaviour struct {
 	observe func(*observer) string
 	want    string // through the TUN, and without a limit also in userspace
 
-	limit       string // the words in which docs/reference/limits.md states a difference; "": none
+	limit       string // the words in which docs/limits.md states a difference; "": none
 	inUserspace string // the result, if there is a limit
 }
 

@@ -195,7 +195,7 @@ func (o *office) workerGateways() []string {
 }
 
 // losesPins reports whether a fault has killed both gateways that know the exit of the worker's connections. That is a known limit;
-// see docs/design/connections.md.
+// see docs/design/failover.md#open-connections.
 func (o *office) losesPins(f faultKind) bool {
 	return f.name == "kill two" && o.pinsAt != nil && slices.Contains(o.killedPair, o.pinsAt[0]) && slices.Contains(o.killedPair, o.pinsAt[1])
 }

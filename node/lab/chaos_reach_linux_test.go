@@ -25,7 +25,7 @@ const (
 	wholeFault     = time.Hour
 )
 
-// exceptions holds the exceptions of docs/reference/limits.md that can arise in this lab, which has one network, busy devices
+// exceptions holds the exceptions of docs/limits.md that can arise in this lab, which has one network, busy devices
 // and short faults. No time is longer than on that page. Each exception ends with its time, or failoverTime after its fault.
 var exceptions = []struct {
 	lasts  time.Duration

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// A company has three gateways and these devices, with the names and addresses of the how-to pages:
+// A company has three gateways and these devices, with the names and addresses of the guides:
 //
 //	anna, laptop  wg-quick with a full tunnel
 //	bob           wg-quick with a split tunnel

@@ -217,7 +217,7 @@ func portsAreFree(g *labtest.Gateway) bool {
 // TestLabFlowOffloadFallback starts gateways with and without the privileges for flow offload.
 func TestLabFlowOffloadFallback(t *testing.T) {
 	var capabilities []string // those of the unit, and then that of the drop-in
-	for _, name := range []string{"packaging/systemd/gatemesh.service", "docs/how-to/flow-offload.md"} {
+	for _, name := range []string{"packaging/systemd/gatemesh.service", "docs/host.md"} {
 		unit, err := os.ReadFile("../../" + name)
 		if err != nil {
 			t.Fatal(err)

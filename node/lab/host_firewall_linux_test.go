@@ -16,7 +16,7 @@ import (
 )
 
 // hostService is a program of Debian that stands between a gateway and its LAN. Firewalls have their default settings, and the ports
-// of docs/how-to/getting-started.md are open.
+// of docs/start.md are open.
 type hostService struct {
 	program string
 	script  string // sets the service up

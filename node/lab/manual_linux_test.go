@@ -14,26 +14,26 @@ import (
 	"time"
 )
 
-// TestLabManual runs the commands of the how-to pages against a company whose devices are connected. After each
+// TestLabManual runs the commands of the guides against a company whose devices are connected. After each
 // command, every device must resolve and reach what it did before, unless the command forbids that. If the command
 // has warned, the lab applies the remedy first. With -v it prints each command, and what the devices gain and lose.
 func TestLabManual(t *testing.T) {
-	for name, pages := range map[string][]string{
+	for name, guides := range map[string][]guide{
 		"closed first": {
-			"production.md", "networks.md", "rules.md", "dns.md", "dns-records.md", "domains.md",
-			"branches.md", "two-routers.md", "config-file.md",
+			productionGuide, networksGuide, rulesGuide, dnsGuide, recordsGuide, domainsGuide,
+			branchesGuide, routersGuide, configFileGuide,
 		},
 		"closed last": {
-			"dns.md", "networks.md", "branches.md", "two-routers.md", "dns-records.md",
-			"rules.md", "production.md", "config-file.md",
+			dnsGuide, networksGuide, branchesGuide, routersGuide, recordsGuide,
+			rulesGuide, productionGuide, configFileGuide,
 		},
-		"names first": {"dns-records.md", "domains.md"},
+		"names first": {recordsGuide, domainsGuide},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCompany(t)
 			c.checkDevices("at the start", nil)
-			for _, page := range pages {
-				c.followHowTo(page)
+			for _, g := range guides {
+				c.followGuide(g)
 			}
 		})
 	}
@@ -61,19 +61,19 @@ var (
 	othersToWiki   = []string{"laptop/wiki", "nas/wiki", "phone/wiki", "till-7/wiki"}
 )
 
-// directions returns the directions for a page, each under a part of its commands.
-func (c *company) directions(page string) map[string]direction {
-	return map[string]func() map[string]direction{
-		"production.md":  c.productionDirections,
-		"networks.md":    c.networksDirections,
-		"rules.md":       c.rulesDirections,
-		"dns.md":         c.dnsDirections,
-		"dns-records.md": c.recordsDirections,
-		"domains.md":     c.domainsDirections,
-		"two-routers.md": c.routersDirections,
-		"branches.md":    c.branchesDirections,
-		"config-file.md": c.configFileDirections,
-	}[page]()
+// directions returns the directions for a guide, each under a part of its commands.
+func (c *company) directions(g guide) map[string]direction {
+	return map[guide]func() map[string]direction{
+		productionGuide: c.productionDirections,
+		networksGuide:   c.networksDirections,
+		rulesGuide:      c.rulesDirections,
+		dnsGuide:        c.dnsDirections,
+		recordsGuide:    c.recordsDirections,
+		domainsGuide:    c.domainsDirections,
+		routersGuide:    c.routersDirections,
+		branchesGuide:   c.branchesDirections,
+		configFileGuide: c.configFileDirections,
+	}[g]()
 }
 
 func (c *company) productionDirections() map[string]direction {
@@ -221,7 +221,7 @@ func (c *company) addPrintedRoutes(output string) {
 	c.sh("wiki", strings.Join(routes, "\n"))
 }
 
-// prepareRemoteCommands follows keys.md, and saves a command that exports variables.
+// prepareRemoteCommands follows docs/recovery.md, and saves a command that exports variables.
 func (c *company) prepareRemoteCommands(export string) {
 	c.write("gw1/remote.env", export)
 	c.sh("gw1", `umask 077
@@ -232,34 +232,34 @@ func (c *company) prepareRemoteCommands(export string) {
 
 // startStandbyRouter makes br1b a connector, as its page says.
 func (c *company) startStandbyRouter(string) {
-	c.sh("br1b", howToExample(c.t, "two-routers.md", "sh"))
+	c.sh("br1b", guideExample(c.t, routersGuide, "sh"))
 	c.load("br1b")
 }
 
 // applyExample returns a script that merges the file on the page on Git into the cluster.
 func (c *company) applyExample() string {
-	return "cat >example.toml <<'END'\n" + howToExample(c.t, "config-file.md", "toml") + `END
+	return "cat >example.toml <<'END'\n" + guideExample(c.t, configFileGuide, "toml") + `END
 		umask 077; mkdir secrets
 		echo https://198.51.100.20/hook >secrets/slack.url
 		tr -d - </proc/sys/kernel/random/uuid >secrets/kiosks
 		GATEMESH_SECRET_ANNA='korrekt pferd' gatemesh config apply --merge example.toml`
 }
 
-// howToExample returns a page's first code block in a language.
-func howToExample(t *testing.T, name, language string) string {
+// guideExample returns a guide's first code block in a language.
+func guideExample(t *testing.T, g guide, language string) string {
 	t.Helper()
-	_, block, ok := strings.Cut(readHowTo(t, name), "```"+language+"\n")
+	_, block, ok := strings.Cut(g.read(t), "```"+language+"\n")
 	if !ok {
-		t.Fatalf("%s has no code block in the language %q", name, language)
+		t.Fatalf("%+v has no code block in the language %q", g, language)
 	}
 	block, _, _ = strings.Cut(block, "```")
 	return block
 }
 
-func (c *company) followHowTo(page string) {
-	directions := c.directions(page)
-	unused := c.directions(page)
-	for _, step := range parseHowTo(readHowTo(c.t, page)) {
+func (c *company) followGuide(g guide) {
+	directions := c.directions(g)
+	unused := c.directions(g)
+	for _, step := range parseGuide(g.read(c.t)) {
 		var d direction
 		for part := range directions {
 			if strings.Contains(step.command, part) {
@@ -267,7 +267,7 @@ func (c *company) followHowTo(page string) {
 				delete(unused, part)
 			}
 		}
-		position := fmt.Sprintf("%s:%d: %s", page, step.line, step.command)
+		position := fmt.Sprintf("%s:%d: %s", g.page, step.line, step.command)
 		output := c.runCommand(position, step, d)
 		c.t.Logf("%s\n%s", position, output)
 		if d.after != nil {
@@ -282,7 +282,7 @@ func (c *company) followHowTo(page string) {
 		}
 	}
 	for part := range unused {
-		c.t.Errorf("%s has no command with %q", page, part)
+		c.t.Errorf("%s has no command with %q", g.page, part)
 	}
 }
 

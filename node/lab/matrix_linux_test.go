@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabMatrix probes every cell of the table "Which traffic passes" in docs/reference/traffic.md: by IPv4 and IPv6, with TCP, UDP and
+// TestLabMatrix probes every cell of the table "Which traffic passes" in docs/rules.md: by IPv4 and IPv6, with TCP, UDP and
 // ICMP, on both data planes, in a new cluster, with both defaults at deny, and with a rule to the internet.
 func TestLabMatrix(t *testing.T) {
 	rows := readMatrix(t)
@@ -64,7 +64,7 @@ type matrixRow struct {
 
 // readMatrix fails the test unless the table has a known word for every source and destination of the lab.
 func readMatrix(t *testing.T) (rows []matrixRow) {
-	page, err := os.ReadFile("../../docs/reference/traffic.md")
+	page, err := os.ReadFile("../../docs/rules.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -50,7 +50,7 @@ type prometheus struct {
 	client *http.Client
 }
 
-// startPrometheus does what docs/how-to/monitoring.md says, with the files of packaging/. Only the interval differs.
+// startPrometheus does what docs/monitoring.md says, with the files of packaging/. Only the interval differs.
 func startPrometheus(t *testing.T, lab *labtest.Lab, g *labtest.Gateway) *prometheus {
 	dir := t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS("../../packaging/prometheus")); err != nil {

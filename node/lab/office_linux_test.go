@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// officeSetups are the columns of the table in docs/reference/setups.md. The first is the control.
+// officeSetups are the columns of the table in docs/availability.md. The first is the control.
 var officeSetups = []struct {
 	name  string
 	start func(*officeSite) officeVPN
@@ -42,7 +42,7 @@ const (
 	endsAtMove  = "**until it moves**" // sessions may break when the virtual address moves
 )
 
-// An officeWork is a row of the table in docs/reference/setups.md.
+// An officeWork is a row of the table in docs/availability.md.
 type officeWork struct {
 	name  string
 	paths func(*officeSite) []officePath
@@ -76,7 +76,7 @@ var officeMoments = []struct {
 }
 
 // TestLabOffice compares the cluster with one plain WireGuard server. It reads the table "Compared with one server" in
-// docs/reference/setups.md, and checks each cell by IPv4 and IPv6: at rest, through a rebalancing and through a rolling
+// docs/availability.md, and checks each cell by IPv4 and IPv6: at rest, through a rebalancing and through a rolling
 // update.
 func TestLabOffice(t *testing.T) {
 	labtest.SkipUnlessLong(t, "a lab runs in real time")
@@ -98,9 +98,9 @@ func TestLabOffice(t *testing.T) {
 	}
 }
 
-// readOfficeTable returns the cells of the table in docs/reference/setups.md, by row and column.
+// readOfficeTable returns the cells of the table in docs/availability.md, by row and column.
 func readOfficeTable(t *testing.T) (rows [][]string) {
-	page, err := os.ReadFile("../../docs/reference/setups.md")
+	page, err := os.ReadFile("../../docs/availability.md")
 	if err != nil {
 		t.Fatal(err)
 	}

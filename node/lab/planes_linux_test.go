@@ -50,7 +50,7 @@ type plane struct {
 // equal, unless the documentation states the difference.
 func TestLabDataPlanesAgree(t *testing.T) {
 	lab := newLab(t)
-	limits, err := os.ReadFile("../../docs/reference/limits.md")
+	limits, err := os.ReadFile("../../docs/limits.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -16,14 +16,14 @@ import (
 
 var forwardedPort = netip.MustParseAddrPort("192.0.2.1:8080")
 
-// portForwardLab has the devices of port-forwards.md, and a guest that may not reach the device web.
+// portForwardLab has the devices of portForwardGuide, and a guest that may not reach the device web.
 type portForwardLab struct {
 	*labtest.Lab
 	gws              []*labtest.Gateway
 	web, anna, guest *labtest.Client
 }
 
-// TestLabManualPortForward runs the commands of port-forwards.md, and checks who reaches the forwarded port.
+// TestLabManualPortForward runs the commands of portForwardGuide, and checks who reaches the forwarded port.
 func TestLabManualPortForward(t *testing.T) {
 	l := portForwardLab{Lab: newLab(t)}
 	l.gws = threeGateways(t, l.Lab)
@@ -68,7 +68,7 @@ func (l portForwardLab) addDevice(t *testing.T, name string) *labtest.Client {
 }
 
 func (l portForwardLab) followPage(t *testing.T, woken func() bool) {
-	for _, step := range parseHowTo(readHowTo(t, "port-forwards.md")) {
+	for _, step := range parseGuide(portForwardGuide.read(t)) {
 		command := strings.ReplaceAll(step.command, "100.64.0.2", l.web.Config.Addresses[0].Addr().String())
 		switch program, args, _ := strings.Cut(command, " "); program {
 		case "sudo":

@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// Three gateways go from the last release to this build as docs/how-to/update.md says, and one of them goes back
+// Three gateways go from the last release to this build as docs/install.md says, and one of them goes back
 // before the last is updated. Connections are open throughout, and all gateways accept changes.
 func TestLabRollingUpdate(t *testing.T) {
 	if *lastRelease == "" {

@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabRouters builds a branch with two routers for each set-up of docs/how-to/two-routers.md and each fault of a
+// TestLabRouters builds a branch with two routers for each set-up of docs/branches.md and each fault of a
 // primary. It reports when new connections work again, and which open connections survive.
 func TestLabRouters(t *testing.T) {
 	for _, plane := range []string{"tun", "userspace"} {

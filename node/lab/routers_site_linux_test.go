@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// A pairKind is a set-up of docs/how-to/two-routers.md.
+// A pairKind is a set-up of docs/branches.md#give-a-branch-a-second-router.
 type pairKind struct {
 	name      string
 	vrrp      bool // false: the routers masquerade
@@ -130,7 +130,7 @@ func (p *routerPair) write(file, text string) {
 
 // example returns the page's code block in a language, with this branch's addresses and interface.
 func (p *routerPair) example(language string) string {
-	block := howToExample(p.t, "two-routers.md", language)
+	block := guideExample(p.t, routersGuide, language)
 	return strings.NewReplacer("10.20.0.", strings.TrimSuffix(p.lan.Addr().String(), "0"), "lan0", p.name).Replace(block)
 }
 

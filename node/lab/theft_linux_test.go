@@ -111,9 +111,9 @@ func (d *drill) awaitKey(g *labtest.Gateway, what string, clients []*drillClient
 	d.t.Logf("%s: %d after %v", what, len(clients), labtest.Round(took))
 }
 
-// TestLabTheftDrill follows docs/how-to/keys.md and docs/how-to/theft.md: it takes the signing key offline, loses a
-// gateway, evicts it, and retires the old WireGuard key. Twenty clients of ours follow by themselves, five of which
-// were off. Only the stock devices are listed for new files.
+// TestLabTheftDrill follows docs/recovery.md: it takes the signing key offline, loses a gateway, evicts it, and retires
+// the old WireGuard key. Twenty clients of ours follow by themselves, five of which were off. Only the stock devices
+// are listed for new files.
 func TestLabTheftDrill(t *testing.T) {
 	const n, off = 20, 5
 	lab := newLab(t)
@@ -121,10 +121,8 @@ func TestLabTheftDrill(t *testing.T) {
 	laptop := lab.Node("laptop", labtest.Internet, 99)
 	first, other, lost := gws[0], gws[1], gws[2]
 	d := &drill{t: t, lab: lab, dir: t.TempDir(), program: first.Program()}
-	keys, err := os.ReadFile("../../docs/how-to/keys.md")
-	d.manual = d.must(string(keys), err)
-	theft, err := os.ReadFile("../../docs/how-to/theft.md")
-	d.manual += d.must(string(theft), err)
+	page, err := os.ReadFile("../../docs/recovery.md")
+	d.manual = d.must(string(page), err)
 	since := time.Now().Add(time.Second).Truncate(time.Second)
 	atLaptop := func(line string) (string, error) {
 		const login = "export GATEMESH_SERVER=https://vpn.example.org:7443 GATEMESH_API_TOKEN=$(cat admin.token) GATEMESH_TRUST=file:ca.pem"
