@@ -1,4 +1,4 @@
-# See docs/how-to/containers.md. packaging/release.sh puts a directory with the same files in the place of the first stage.
+# See docs/containers.md. packaging/release.sh puts a directory with the same files in the place of the first stage.
 ARG GO_IMAGE=docker.io/library/golang:1.27
 
 FROM ${GO_IMAGE} AS build

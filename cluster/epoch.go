@@ -66,7 +66,7 @@ var (
 		"if the epochs under the old key are yours, accept them for the whole cluster with `gatemesh key rotate signing`",
 		"the signing key went offline while other gateways still used the old one")
 	errChainFull error = fault.Errorf(fault.Invalid,
-		"see \"The length of the chain\" in docs/reference/recovery.md",
+		"see docs/recovery.md#the-length-of-the-chain",
 		"the cluster has had too many epochs")
 )
 

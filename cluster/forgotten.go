@@ -15,7 +15,7 @@ import (
 )
 
 // A pool of ephemeral gateways may replace thousands of members, so the records of departed gateways are deleted. Only
-// the ID stays, for good, and counts as removed. docs/design/membership.md has the reasons.
+// the ID stays, for good, and counts as removed. docs/design/trust.md has the reasons.
 const (
 	kindForgotten = "forgotten" // the ID is a hash of the value, so that equal lists of two members are one entity
 	// when the last of the gateways departed, in Unix milliseconds (8 bytes); then their IDs

@@ -14,7 +14,7 @@ import (
 )
 
 // A lineage proves a gateway's membership to a member that lacks the gateway's admission. It is a sequence of
-// statements, each signed by the gateway that the previous statement admits. docs/design/absence.md has the reasons.
+// statements, each signed by the gateway that the previous statement admits. docs/design/trust.md has the reasons.
 //
 // A lineage has fixed offsets, so it has exactly one encoding:
 //

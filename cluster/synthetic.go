@@ -24,7 +24,7 @@ import (
 //	                          └──┴───────────────────────┴─────────────────────┘ a use that the writer had not seen
 //
 // An address is free only while its entity has no cell at all. So it is not reused while any gateway may still answer with
-// it. docs/design/domains.md has the reasons.
+// it. docs/design/decisions.md#domain-networks has the reasons.
 var syntheticKind = declare(kind{
 	name:      "synthetic-address",
 	Kind:      crdt.Kind{IDSize: 4},

@@ -342,7 +342,7 @@ func (h *syntheticHistory) ask(s *Store, name string) {
 	h.answers++
 	h.note(s, "answers with %s for %s", a, name)
 	if group, _ := classifySynthetic(a); group == spareGroup && h.cached[a].name != name {
-		h.backup = nil // see the limit for repeated restores in docs/reference/domains.md
+		h.backup = nil // see the limit for repeated restores in docs/dns.md#after-a-restore
 	}
 	if was, ok := h.cached[a]; ok && was.name != name {
 		h.checkName(a, name)

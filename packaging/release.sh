@@ -16,7 +16,7 @@ export -n COSIGN_PRIVATE_KEY COSIGN_PASSWORD # only cosign gets them
 package_tools=(goreleaser=2.11.2 go-licenses=2.0.1)
 release_tools=(buildah=1.43.0 ca-certificates=2026.10.18 cosign=3.0.4 kubernetes-helm=4.2.0 syft=1.44.0)
 
-# The builds that the tests run; docs/reference/platforms.md says how. Every other build gets "untested" in its name.
+# The builds that the tests run; docs/install.md#what-has-not-been-tried says how. Every other build gets "untested" in its name.
 tested='_(linux_amd64\.tar\.gz|amd64\.(deb|rpm))$|/gatemesh_.*_linux_arm(64)?\.tar\.gz$'
 
 fail() {

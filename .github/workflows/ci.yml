@@ -18,7 +18,7 @@ jobs:
     with:
       command: .ci/run
 
-  # The README's two commands. This job has never been run; see docs/reference/platforms.md.
+  # The README's two commands. This job has never been run; see docs/install.md#what-has-not-been-tried.
   macos:
     runs-on: macos-latest
     timeout-minutes: 45

@@ -180,7 +180,7 @@ func self() string {
 }
 
 // goRun returns the README's command that runs the program from its source. Without the prefix, an older Go may refuse
-// to build. Windows has no such prefix, and docs/how-to/install.md sets the variable for the whole shell there.
+// to build. Windows has no such prefix, and docs/install.md sets the variable for the whole shell there.
 func goRun() string {
 	if os.Getenv("GOTOOLCHAIN") == "auto" && runtime.GOOS != "windows" {
 		return "GOTOOLCHAIN=auto go run ."

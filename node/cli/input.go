@@ -18,7 +18,7 @@ const (
 	emptyInputHint = "redirect a file into the command; `docker exec` and `kubectl exec` pass it on only with -i"
 
 	containerFileHint = "a container does not see the host's files: give - or file:/dev/stdin for the file, or --from - in place of --update, " +
-		"and redirect it through `docker exec -i`; see docs/reference/containers.md"
+		"and redirect it through `docker exec -i`; see docs/containers.md#run-commands-and-pass-files"
 )
 
 // requiredInput is standard input for a command that reads it in place of a file. It returns errEmptyInput if there is

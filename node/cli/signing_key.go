@@ -152,7 +152,7 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 			if i > 0 {
 				_ = os.Remove(paths[0]) // a key that the cluster does not know is harmless
 			}
-			hint := "name a file in a directory that you can write to, on your own machine; see docs/how-to/keys.md"
+			hint := "name a file in a directory that you can write to, on your own machine; see docs/recovery.md#take-the-signing-key-offline"
 			if errors.Is(err, fs.ErrExist) {
 				hint = "name a file that does not exist yet"
 			}

@@ -282,7 +282,7 @@ func doctorCommand() *cli.Command {
 		Description: "It checks ports, reachability, clocks, multicast, forwarding, firewall and disk of the running gateway, or of this\n" +
 			"machine if none runs. A problem is listed under its code; see docs/reference/problems.md. " +
 			"The exit status is 1 if a check fails.\n\n" +
-			"With --production it lists only the problems, and then the checklist of docs/how-to/production.md. " +
+			"With --production it lists only the problems, and then the checklist of docs/production.md. " +
 			"That needs a running gateway\n" +
 			"and the role admin. The exit status is then 1 unless every line but devices-expire is ok.",
 		Flags: []cli.Flag{

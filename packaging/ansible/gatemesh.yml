@@ -1,4 +1,4 @@
-# Installs, joins and updates the hosts of the group "gateways", one at a time. See docs/how-to/update.md.
+# Installs, joins and updates the hosts of the group "gateways", one at a time. See docs/install.md#with-ansible.
 #
 #   ansible-playbook -i inventory gatemesh.yml -e gatemesh_package=$PWD/gatemesh_VERSION_amd64.deb
 #

@@ -1,5 +1,5 @@
 # Gives the gateway of compose.yaml the TUN data plane. Copy it beside that file as compose.override.yaml, before the first start.
-# The host must forward packets; see "Use the TUN data plane" in docs/how-to/containers.md.
+# The host must forward packets; see docs/containers.md#use-the-tun-data-plane.
 #
 # While Docker's FORWARD policy drops the traffic of devices, the container is unhealthy. GATEMESH_OPEN_FIREWALL=true
 # in gatemesh.env lets that traffic pass, also to the unpublished ports of other containers.

@@ -1,4 +1,4 @@
-# One gateway of a cluster. Each host runs this file; see docs/how-to/containers.md.
+# One gateway of a cluster. Each host runs this file; see docs/containers.md.
 name: gatemesh
 
 services:

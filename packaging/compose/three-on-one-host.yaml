@@ -1,4 +1,4 @@
-# Three gateways on one host. See "With Compose" in docs/how-to/containers-one-host.md.
+# Three gateways on one host. See docs/containers.md#with-compose.
 x-gateway: &gateway
   image: localhost/gatemesh
   # With published ports, the host's NAT may keep sending a device to the old address of a container that has restarted.

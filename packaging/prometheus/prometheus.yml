@@ -1,4 +1,4 @@
-# Scrapes the gateways of one cluster. docs/how-to/monitoring.md says where the token and the certificate come from.
+# Scrapes the gateways of one cluster. docs/monitoring.md says where the token and the certificate come from.
 # File names are relative to this file.
 rule_files: [rules.yml]
 

@@ -15,7 +15,7 @@
 // the initiation.
 //
 // A [Store] persists the client's state. A [Client] runs the tunnel between a conn.Bind and a [Network], which package
-// host or package proxy implements. docs/how-to/client.md describes the behaviour for users.
+// host or package proxy implements. docs/client.md describes the behaviour for users.
 package client
 
 import (

@@ -139,7 +139,7 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 	return addresses[max(0, slices.IndexFunc(addresses, func(p netip.Prefix) bool { return p.Addr().Is4() }))].Addr()
 }
 
-// syncBackupPeers maintains a backup peer for each backup gateway (docs/design/nat.md). It also resolves the names of
+// syncBackupPeers maintains a backup peer for each backup gateway (docs/design/failover.md). It also resolves the names of
 // all gateways, so that Client.check can use their addresses. While the tunnel is on a fallback path, it only removes
 // the backup peers.
 func (a *Client) syncBackupPeers(ctx context.Context) error {

@@ -416,7 +416,7 @@ func TestNATAddressKeepsPortsReserved(t *testing.T) {
 	}
 }
 
-// tftpHelper is the table that docs/reference/networks.md gives.
+// tftpHelper is the table that docs/networks.md gives.
 const tftpHelper = `table inet tftp {
 	ct helper tftp { type "tftp" protocol udp; }
 	chain requests { type filter hook prerouting priority filter; iifname "gatemesh0" udp dport 69 ct helper set "tftp"; }

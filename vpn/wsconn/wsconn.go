@@ -2,7 +2,7 @@
 // and server.
 //
 // A binary message holds one or more whole datagrams. Each datagram is preceded by its length, as two big-endian bytes.
-// See docs/how-to/client-networks.md#where-udp-is-blocked.
+// See docs/client.md#where-udp-is-blocked.
 package wsconn
 
 import (

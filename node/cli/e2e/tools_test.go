@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// A workspace is a directory in which other people's tools run the examples of docs/how-to/opentofu.md against a
+// A workspace is a directory in which other people's tools run the examples of docs/web-and-api.md against a
 // gateway. `.ci/full api-tools` installs the tools.
 type workspace struct {
 	*httpsGateway
@@ -35,7 +35,7 @@ func newWorkspace(t *testing.T, programs ...string) *workspace {
 
 // example returns the page's block in a language, with this gateway's address and name.
 func (w *workspace) example(language string) string {
-	page, err := os.ReadFile("docs/how-to/opentofu.md")
+	page, err := os.ReadFile("docs/web-and-api.md")
 	_, rest, found := strings.Cut(string(page), "```"+language+"\n")
 	if !found {
 		w.t.Fatalf("the page has no example in %s: %v", language, err)

@@ -10,28 +10,28 @@ import (
 
 // answers has searches of administrators, and where each is answered.
 var answers = map[string]string{
-	"high availability": "how-to/setups.md",
-	"split tunneling":   "how-to/networks.md#split-tunnel-or-full-tunnel",
-	"site-to-site":      "how-to/branches.md",
-	"2FA":               "how-to/users.md#require-a-second-factor-mfa",
-	"single sign-on":    "how-to/directory.md",
-	"Intune":            "how-to/client-rollout.md",
-	"upgrade clients":   "how-to/client-rollout.md",
-	"kuberntes":         "how-to/kubernetes.md",
-	"keycl":             "how-to/identity-providers.md#keycloak",
+	"high availability": "availability.md",
+	"split tunneling":   "networks.md#split-tunnel-or-full-tunnel",
+	"site-to-site":      "branches.md",
+	"2FA":               "people.md#require-a-second-factor-mfa",
+	"single sign-on":    "people.md#single-sign-on-sso",
+	"Intune":            "client.md#with-intune-group-policy-or-another-mdm",
+	"upgrade clients":   "client.md#roll-out-and-update-the-clients",
+	"kuberntes":         "containers.md#kubernetes",
+	"keycl":             "people.md#keycloak",
 
-	"bulk enroll devices":  "how-to/enrolment.md",
-	"revoke stolen laptop": "how-to/theft.md#a-lost-or-stolen-laptop-or-phone",
-	"firewall ports":       "how-to/getting-started.md#open-the-ports",
-	"SSO Entra ID":         "how-to/identity-providers.md#entra-id",
-	"failover":             "how-to/getting-started.md#test-a-failover",
-	"backup restore":       "how-to/backups.md",
-	"no handshake":         "how-to/help-desk.md#a-device-does-not-connect-no-handshake",
-	"alert offline email":  "how-to/alerts.md",
+	"bulk enroll devices":  "client.md#let-devices-enrol-themselves",
+	"revoke stolen laptop": "recovery.md#a-lost-or-stolen-laptop-or-phone",
+	"firewall ports":       "start.md#open-the-ports",
+	"SSO Entra ID":         "people.md#entra-id",
+	"failover":             "start.md#test-a-failover",
+	"backup restore":       "recovery.md#back-up-and-restore",
+	"no handshake":         "troubleshooting.md#a-device-does-not-connect-no-handshake",
+	"alert offline email":  "monitoring.md#get-alerts",
 
-	"forgot admin password":        "how-to/web-page.md#reset-a-forgotten-password",
-	"temporary access":             "how-to/devices.md#let-a-device-expire",
-	"change public ip of a server": "how-to/gateways.md",
+	"forgot admin password":        "web-and-api.md#reset-a-forgotten-password",
+	"temporary access":             "devices.md#let-a-device-expire",
+	"change public ip of a server": "gateways.md",
 }
 
 // The search is loaded only when it is used, finds each answer among its first three results, and keeps the browser's history.
@@ -48,7 +48,7 @@ func TestBrowserDocsSearch(t *testing.T) {
 	if read[bool](p, script(loaded, "/docs.js")) {
 		t.Error("the page loads the search of the documentation")
 	}
-	p.open(pageOf(g) + "/docs/how-to/users.md")
+	p.open(pageOf(g) + "/docs/people.md")
 	p.inspect("Add a user")
 	if read[bool](p, script(loaded, "/search.json")) {
 		t.Error("the index is loaded before a search")

@@ -69,11 +69,11 @@ func TestDocsSections(t *testing.T) {
 	const source = "# The `a`\n\nOne\n[two](b.md).\n\n## B (C)\n\n    # code\n\n| x | y |\n|-|-|\n| 1 | 2 |\n"
 	got := sectionsIn(t, renderDocs(fstest.MapFS{
 		"README.md":   {Data: []byte("# Index\n")},
-		"how-to/a.md": {Data: []byte(source)},
+		"design/a.md": {Data: []byte(source)},
 	}))
 	want := []docSection{
-		{URL: "how-to/a.md", Page: "The a", Text: "One two."},
-		{URL: "how-to/a.md#b-c", Page: "The a", Heading: "B (C)", Text: "# code x y 1 2"},
+		{URL: "design/a.md", Page: "The a", Text: "One two."},
+		{URL: "design/a.md#b-c", Page: "The a", Heading: "B (C)", Text: "# code x y 1 2"},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("sections in search.json (-want +got):\n%s", diff)

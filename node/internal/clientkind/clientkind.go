@@ -94,7 +94,7 @@ var All = []Kind{
 	{
 		Name: "windows", Title: "Windows", Evidence: Documented, Domains: SearchDomains,
 		BlocksWithOnePeer: true,
-		Note:              "A full tunnel has [one peer](#windows), and needs a moving address.",
+		Note:              "A full tunnel has [one peer](../devices.md#windows), and needs a moving address.",
 	},
 	{Name: "macos", Title: "macOS", Evidence: Documented, Domains: SearchDomains},
 	{Name: "wg-quick", Title: "Linux with wg-quick", Evidence: Run, RunsWGQuick: true},

@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// standIn has the answers of a provider in docs/how-to/identity-providers.md, besides those that all providers give.
+// standIn has the answers of a provider in docs/people.md#openid-connect, besides those that all providers give.
 type standIn struct {
 	scopes              string
 	discovery, id, info claims

@@ -25,7 +25,7 @@ import (
 
 // A member heals a damaged store by receiving a copy beside it, as a newcomer would. It needs no secret for that: each
 // side proves its identity key, and finds the other among its members. So healing admits nobody. The gateway then
-// restarts on the copy. docs/design/damage.md has the reasons.
+// restarts on the copy. docs/design/replication.md#damage has the reasons.
 //
 //	damage at the start ──── roster on disk ─────┐
 //	                                             ├─► ask members ─► check the copy ─► ErrHealed ─► FinishHealing

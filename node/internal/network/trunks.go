@@ -6,7 +6,7 @@
 //	networks, probes, health ─► Exits        ─► which of them reach a network, nearest first
 //	branches, networks       ─► Host         ─► the kernel's routes and NAT
 //
-// See docs/how-to/networks.md for the administrator's view.
+// See docs/networks.md for the administrator's view.
 //
 // A gateway that hears neither gateways nor devices, as while the LAN's switch restarts, counts no exit as lost. When
 // its isolation ends, the exits get restartWait to return.

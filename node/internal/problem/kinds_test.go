@@ -39,7 +39,7 @@ const pageHead = `# Problems
 
 <!-- Generated from node/internal/problem/kinds.go: go test ./node/internal/problem -update -->
 
-Each problem has a code. ~gatemesh status~, ~gatemesh doctor~, [alerts](../how-to/alerts.md), [~/healthz~](../how-to/monitoring.md#health) and the
+Each problem has a code. ~gatemesh status~, ~gatemesh doctor~, [alerts](../monitoring.md#get-alerts), [~/healthz~](../monitoring.md#health) and the
 metric ~gatemesh_problems~ all use that code. ~status~ and the web page list the problems of all gateways, each with its details and a hint.
 
 * **of**: one *gateway*, or the whole *cluster*.

@@ -16,5 +16,5 @@
 //   - describe.go: rules and verdicts in words
 //   - privileges.go: which devices a role may write, given what the rules name
 //
-// Only the Enforcer has side effects. See docs/how-to/rules.md for the administrator's view.
+// Only the Enforcer has side effects. See docs/rules.md for the administrator's view.
 package rules

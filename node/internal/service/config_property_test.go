@@ -130,7 +130,7 @@ func checkRefusal(refusal error, omitted []string) error {
 }
 
 // omittedProtections returns the protections of the current configuration that an export omits, as a refusal names them.
-// It covers the fields that manualChanges can set. See docs/reference/config-file.md.
+// It covers the fields that manualChanges can set. See docs/config-file.md.
 func omittedProtections(export, current api.Config) (fields []string) {
 	for _, n := range current.Networks {
 		omitsRouted := func(e api.ConfigNetwork) bool { return e.Name == n.Name && e.Routed == nil }

@@ -1,4 +1,4 @@
-# See docs/how-to/kubernetes.md.
+# See docs/containers.md#kubernetes.
 
 # The image that was built from the Dockerfile, with its tag. Required.
 image: ""

@@ -92,7 +92,7 @@ type Gateway struct {
 	Name      string   `cbor:"1,keyasint"`
 	Endpoint  string   `cbor:"2,keyasint"`           // HOST:PORT
 	PublicKey [32]byte `cbor:"3,keyasint"`           // the gateway's own key; zero: none
-	Backup    bool     `cbor:"4,keyasint,omitempty"` // keep a backup peer for this gateway (docs/design/nat.md)
+	Backup    bool     `cbor:"4,keyasint,omitempty"` // keep a backup peer for this gateway (docs/design/failover.md)
 	Down      bool     `cbor:"5,keyasint,omitempty"` // a backup gateway that does not seem to be running
 	TCP       string   `cbor:"6,keyasint,omitempty"` // HOST:PORT of the gateway's device port; "" if absent or unknown
 }

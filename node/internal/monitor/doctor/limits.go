@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// These checks warn before a cluster reaches a limit of docs/reference/limits.md.
+// These checks warn before a cluster reaches a limit of docs/limits.md.
 
 func (d *Doctor) checkEnrolKeys(days int) (all []api.Check) {
 	keys, _ := d.parts.EnrolKeys(context.Background()) // other checks report store errors

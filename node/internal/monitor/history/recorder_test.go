@@ -37,7 +37,7 @@ func (e *evenEngine) unrecorded() time.Duration {
 	return time.Duration(seconds * float64(time.Second))
 }
 
-// These are the figures of docs/how-to/monitoring.md: what a kill can lose, and what recording costs. With more devices
+// These are the figures of docs/monitoring.md: what a kill can lose, and what recording costs. With more devices
 // the recorder takes each device's traffic less often, so that it writes a bounded number of records per second.
 func TestWhatIsNotYetRecorded(t *testing.T) {
 	const (

@@ -153,7 +153,7 @@ func TestEveryCounterIsShown(t *testing.T) {
 
 // TestNamedMetricsExist keeps dashboard, rules and guide true.
 func TestNamedMetricsExist(t *testing.T) {
-	const page = "../../../../docs/how-to/monitoring.md"
+	const page = "../../../../docs/monitoring.md"
 	text := encode(t, sample(), "")
 	for _, file := range []string{packaging + "grafana/gatemesh.json", packaging + "prometheus/rules.yml", page} {
 		names := regexp.MustCompile(`\b(gatemesh|go)_\w+`).FindAllString(read(t, file), -1)

@@ -193,7 +193,7 @@ func (s *Service) signing() api.SigningKey {
 	return out
 }
 
-const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/reference/recovery.md"
+const splitHint = "decide which side is yours, and see docs/recovery.md#epochs-that-disagree"
 
 // checkEpochs reports that this gateway waits for the data of an epoch, or that gateways follow different epochs.
 func (s *Service) checkEpochs() (found []api.Check) {
@@ -216,7 +216,7 @@ func (s *Service) checkEpochs() (found []api.Check) {
 			fmt.Sprintf("the chain of %d epochs is %d %% full; rotations are refused from 75 %% on",
 				len(st.Chain.All()), full),
 			"find out what replaces keys so often with `gatemesh audit`, "+
-				"and see \"The length of the chain\" in docs/reference/recovery.md"))
+				"and see docs/recovery.md#the-length-of-the-chain"))
 	}
 	if len(ignored) > 0 {
 		x := ignored[0]

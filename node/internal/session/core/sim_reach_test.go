@@ -23,7 +23,7 @@ type exception struct {
 	last func(d *simDevice, network int) time.Time
 }
 
-// exceptions is the list in docs/reference/limits.md.
+// exceptions is the list in docs/limits.md.
 var exceptions = []exception{
 	{"A fault begins or ends", 5 * time.Second, func(d *simDevice, _ int) time.Time { return d.faults.last }},
 	{"A gateway begins to stutter", 15 * time.Second, func(d *simDevice, _ int) time.Time { return d.faults.stutter }},
@@ -38,7 +38,7 @@ var exceptions = []exception{
 
 // TestExceptionsAreDocumented compares the list with the table for users.
 func TestExceptionsAreDocumented(t *testing.T) {
-	page := string(must(os.ReadFile("../../../../docs/reference/limits.md")))
+	page := string(must(os.ReadFile("../../../../docs/limits.md")))
 	_, section, _ := strings.Cut(page, "## When a device does not reach a network")
 	section, _, _ = strings.Cut(section, "\n## ")
 	var got, want []string

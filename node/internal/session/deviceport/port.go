@@ -1,6 +1,6 @@
 // Package deviceport implements a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only
 // while Config.Wanted returns true. It serves the handlers registered with Handle, never the admin API. See
-// docs/reference/client-protocol.md.
+// docs/design/client.md.
 //
 // The TLS keys are derived from the cluster's WireGuard keys. So all gateways share the TLS keys. An eviction creates a
 // new WireGuard key, and with it a TLS key that the evicted gateway lacks. Retiring a WireGuard key invalidates the pin

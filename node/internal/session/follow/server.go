@@ -1,5 +1,5 @@
 // Package follow implements the gateway side of the protocol that keeps clients' configurations up to date
-// (vpn/client/control, docs/reference/client-protocol.md). It caches the configuration of each client that this gateway
+// (vpn/client/control, docs/design/client.md). It caches the configuration of each client that this gateway
 // serves, answers requests from the cache, pushes changes, and stores what clients report.
 package follow
 

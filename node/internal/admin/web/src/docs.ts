@@ -1,5 +1,5 @@
 // The search field of the documentation. Only the documentation loads this script, and queries stay in the browser.
-import { type Match, newIndex, split, termOf } from "./docs_index"
+import { directoryOf, type Match, newIndex, split, termOf } from "./docs_index"
 
 const root = new URL("docs/", import.meta.url)
 const field = document.querySelector("input")!
@@ -40,12 +40,12 @@ function excerpt({ text, terms }: Match) {
   return element("p", best ? "… " : "", ...marked, best + excerptSize < parts.length ? "…" : "")
 }
 
-const directories: Record<string, string> = { "how-to": "How-to guide", tutorials: "Tutorial", design: "Design" }
+const directories: Record<string, string> = { "": "Guide", tutorials: "Tutorial", design: "Design" }
 
 function item(match: Match) {
   const link = element("a", match.heading || match.page)
   link.href = new URL(match.url, root).href
-  const directory = directories[match.url.split("/")[0]] ?? "Reference"
+  const directory = directories[directoryOf(match)] ?? "Reference"
   return element("li", link, element("small", directory, match.heading && " · " + match.page), excerpt(match))
 }
 

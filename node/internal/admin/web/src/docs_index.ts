@@ -55,8 +55,11 @@ export function termOf(word: string) {
   return preferred.get(stem) ?? stem
 }
 
+/** Returns the directory of a section's page; "" for a guide. */
+export const directoryOf = (section: Section) => section.url.split("/").slice(0, -1).join("/")
+
 /** Weights by directory. Most readers want to get something done. */
-const weights: Record<string, number> = { "how-to": 1.6, design: 0.5 }
+const weights: Record<string, number> = { "": 1.6, design: 0.5 }
 
 const maxMatches = 20
 const maxOfPage = 2
@@ -74,7 +77,7 @@ export async function newIndex(sections: Section[]) {
   return (query: string): Match[] => {
     const results = index.search(query, {
       boost: { title: 2.5 },
-      boostDocument: id => weights[sections[id].url.split("/")[0]] ?? 1,
+      boostDocument: id => weights[directoryOf(sections[id])] ?? 1,
       // A word that occurs nowhere is incomplete or misspelt.
       prefix: term => !known.has(term),
       fuzzy: term => !known.has(term) && term.length > 4 && 0.2,

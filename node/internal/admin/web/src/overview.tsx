@@ -122,7 +122,7 @@ function Assessment({ o }: { o: Overview }) {
       {o.can_lose_one && !critical ? (
         <p>
           <Said text={o.because} /> <Said text={o.connections.text} />{" "}
-          <a href="docs/how-to/production.md" target="_blank">
+          <a href="docs/production.md" target="_blank">
             Checklist for production
           </a>
         </p>

@@ -100,7 +100,7 @@ function ClientSteps({ enrolKey: { key, expires }, connected }: { enrolKey: OwnE
   return (
     <div class="stack">
       <p>
-        <a href="docs/how-to/client.md#enrol-your-own-computer" target="_blank">
+        <a href="docs/client.md#enrol-your-own-computer" target="_blank">
           Install the client
         </a>
         , and run this{windows && " as administrator"}. It works once, until {moment(expires)}
