@@ -1,6 +1,8 @@
 package e2e
 
 import (
+	"bytes"
+	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
@@ -10,15 +12,10 @@ import (
 	"testing"
 )
 
-// TestDocsLinks fails if a link leads to a file or a heading that does not exist, if the index omits a page, or if the
-// README is too long.
-func TestDocsLinks(t *testing.T) {
-	var (
-		link        = regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]+))?\)`)
-		heading     = regexp.MustCompile(`(?m)^#+ (.+)$`)
-		punctuation = regexp.MustCompile(`[^\pL\pN _-]`)
-	)
-	texts, anchors := map[string]string{}, map[string][]string{}
+// readPages returns the text of each Markdown file in the top directory and in docs, by path.
+func readPages(t *testing.T) map[string]string {
+	t.Helper()
+	texts := map[string]string{}
 	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md"} {
 		pages, _ := filepath.Glob(pattern) // fails only for a bad pattern
 		for _, page := range pages {
@@ -26,13 +23,29 @@ func TestDocsLinks(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			page = filepath.ToSlash(page)
-			texts[page] = string(text)
-			for _, m := range heading.FindAllStringSubmatch(string(text), -1) {
-				anchors[page] = append(anchors[page], strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-"))
-			}
+			texts[filepath.ToSlash(page)] = string(text)
 		}
 	}
+	return texts
+}
+
+var (
+	headingLine = regexp.MustCompile(`(?m)^#+ (.+)$`)
+	notInAnchor = regexp.MustCompile(`[^\pL\pN _-]`)
+)
+
+// hasAnchor reports whether a page has a heading with the given anchor.
+func hasAnchor(text, anchor string) bool {
+	return slices.ContainsFunc(headingLine.FindAllStringSubmatch(text, -1), func(m []string) bool {
+		return strings.ReplaceAll(notInAnchor.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-") == anchor
+	})
+}
+
+// TestDocsLinks fails if a link leads to a file or a heading that does not exist, if the index omits a page, or if the
+// README is too long.
+func TestDocsLinks(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]+))?\)`)
+	texts := readPages(t)
 	for page, text := range texts {
 		for _, m := range link.FindAllStringSubmatch(text, -1) {
 			target, anchor := page, m[2]
@@ -41,7 +54,7 @@ func TestDocsLinks(t *testing.T) {
 			}
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s: link: %v", page, err)
-			} else if anchor != "" && !slices.Contains(anchors[target], anchor) {
+			} else if anchor != "" && !hasAnchor(texts[target], anchor) {
 				t.Errorf("%s: %s has no heading #%s", page, target, anchor)
 			}
 		}
@@ -54,20 +67,83 @@ func TestDocsLinks(t *testing.T) {
 	}
 }
 
-// TestDocsAreShort fails if a how-to page takes more than five minutes to read, at 180 words a minute.
-func TestDocsAreShort(t *testing.T) {
-	const limit = 900
-	pages, _ := filepath.Glob("docs/how-to/*.md") // fails only for a bad pattern
-	if len(pages) == 0 {
-		t.Fatal("docs/how-to has no pages")
-	}
-	for _, page := range pages {
-		text, err := os.ReadFile(page)
+// TestDocsNamedInSource fails if a hint, a comment or any other text names a page or a heading that does not exist.
+func TestDocsNamedInSource(t *testing.T) {
+	// The expression omits the paths of URLs, which may be those of another site or of a test's own pages.
+	reference := regexp.MustCompile(`(?:^|[^\w/]|\.\./)(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+	skipped := []string{".git", "bin", "dist", "node/cli/e2e/testdata/compatibility"}
+	texts := readPages(t)
+	found := 0
+	err := fs.WalkDir(os.DirFS("."), ".", func(name string, d fs.DirEntry, err error) error {
 		if err != nil {
-			t.Fatal(err)
+			return err
 		}
-		if n := len(strings.Fields(string(text))); n > limit {
-			t.Errorf("%s has %d words, want at most %d: split the page, or move text to docs/reference or docs/design", page, n, limit)
+		if d.IsDir() && slices.Contains(skipped, name) {
+			return fs.SkipDir
+		}
+		if !d.Type().IsRegular() {
+			return nil
+		}
+		source, err := os.ReadFile(name)
+		if err != nil {
+			return err
+		}
+		if isBinary := bytes.Contains(source, []byte{0}); isBinary || !bytes.Contains(source, []byte("docs/")) {
+			return nil
+		}
+		for _, m := range reference.FindAllStringSubmatch(string(source), -1) {
+			found++
+			page, anchor := m[1], m[2]
+			if text, exists := texts[page]; !exists {
+				t.Errorf("%s names %s, which does not exist", name, page)
+			} else if anchor != "" && !hasAnchor(text, anchor) {
+				t.Errorf("%s: %s has no heading #%s", name, page, anchor)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatalf("read the source: %v", err)
+	}
+	if found == 0 {
+		t.Error("the source names no page, want some")
+	}
+}
+
+// TestDocsWordTotals limits the words that are written by hand. The limits are totals, because a limit for each page
+// only moves text to further pages.
+func TestDocsWordTotals(t *testing.T) {
+	const (
+		forUsers = "the pages for users"
+		design   = "docs/design"
+		topLevel = "the pages in the top directory"
+		readme   = "README.md"
+	)
+	generated := []string{
+		"docs/reference/api.md", "docs/reference/commands.md", "docs/reference/kinds.md",
+		"docs/reference/problems.md", "docs/reference/settings.md",
+	}
+	words := map[string]int{}
+	for page, text := range readPages(t) {
+		if slices.Contains(generated, page) {
+			continue
+		}
+		n := len(strings.Fields(text))
+		switch path.Dir(page) {
+		case ".":
+			words[topLevel] += n
+		case design:
+			words[design] += n
+		default:
+			words[forUsers] += n
+		}
+		if page == readme {
+			words[readme] = n
+		}
+	}
+	for part, limit := range map[string]int{forUsers: 48_000, design: 20_000, topLevel: 7_000, readme: 1_000} {
+		if n := words[part]; n == 0 || n > limit {
+			t.Errorf("%s: %d words, want 1 to %d", part, n, limit)
 		}
 	}
 }
