@@ -22,6 +22,7 @@ type Session struct {
 	Gateway  gateway.ID
 	Term     uint64         // see Store.Stamp; the row with the greatest (Term, Gateway) names the serving gateway
 	Claimed  bool           // the device was taken over, and the new serving gateway has received nothing from it yet
+	Resumed  bool           // the claim has replaced the row by which this gateway was the last to hear the device
 	Released bool           // the gateway stopped serving: keys expired, device removed or transferred
 	Index    uint32         // receiver index of the serving gateway's current keys; 0: none
 	Previous uint32         // receiver index of the previous keys, which late messages may use; 0: none
@@ -125,7 +126,7 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 	return t
 }
 
-// Put writes a row of this gateway. It sets Gateway, and keeps Silent.
+// Put writes a row of this gateway. It sets Gateway, and keeps Silent and Resumed.
 func (t *Table) Put(s Session) {
 	t.PutBatched(s)
 	t.Publish()
@@ -137,6 +138,7 @@ func (t *Table) PutBatched(s Session) {
 	defer t.mu.Unlock()
 	if r := t.rowOf(t.writers[t.self], s.Device); r != nil {
 		s.Silent = fromMillis(r.silent)
+		s.Resumed = r.resumed
 	}
 	t.put(s)
 }
@@ -154,6 +156,7 @@ func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s.Claimed = false
+	s.Resumed = false
 	s.Silent = time.Time{}
 	s.Term = t.nextTerm(s.Device, stamp)
 	t.put(s)
@@ -470,6 +473,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
 		s.Claimed = true
+		s.Resumed = t.resumes(s)
 		s.Released = false
 		s.Term = max(t.nextTerm(s.Device, stamp), s.Term+1)
 		t.put(s)

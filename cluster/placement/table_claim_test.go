@@ -159,3 +159,42 @@ func TestBatchedRows(t *testing.T) {
 	ours.Renew(2)
 	expect("after Renew", true, 5)
 }
+
+// A move fails, and the first gateway claims the device again. All tables still know who has heard it last.
+func TestClaimKeepsWhoHeardTheDevice(t *testing.T) {
+	a, b := table(0, 1), table(1, 1)
+	row := session(0, 1)
+	row.Released = false
+	row.Proxy = testNode(2)
+	want := func(when string, heardBy int, proxy gateway.ID) {
+		t.Helper()
+		converge(t, a, b)
+		for _, in := range []*Table{a, b} {
+			got, ok := in.Confirmed(row.Device)
+			if !ok || got.Gateway != testNode(heardBy) || got.Proxy != proxy {
+				t.Errorf("%s: Confirmed() = %+v, %t, want the row of gateway %d with the proxy %v", when, got, ok, heardBy, proxy)
+			}
+		}
+	}
+	a.Confirm(row, 100)
+	want("at first", 0, row.Proxy)
+	b.Claim([]Session{row}, 200)
+	want("after another gateway's claim", 0, row.Proxy)
+	b.Withdraw(row.Device)
+	a.Claim([]Session{row}, 300)
+	want("after its own claim", 0, row.Proxy)
+	own, _ := a.Own(row.Device)
+	b.Claim([]Session{own}, 400)
+	want("after a claim that copies that claim", 0, row.Proxy)
+	b.Confirm(own, 500)
+	want("after the other gateway has heard it", 1, row.Proxy)
+	a.Claim([]Session{own}, 600)
+	want("after a claim of the gateway that heard it earlier", 1, row.Proxy)
+
+	direct := row
+	direct.Proxy = gateway.ID{}
+	b.Claim([]Session{direct}, 700)
+	if got, ok := b.Confirmed(row.Device); ok {
+		t.Errorf("after a claim by another route, Confirmed() = %+v, want none", got)
+	}
+}

@@ -8,12 +8,25 @@ import (
 )
 
 // A claim says where a device should be, and not where it is. The methods in this file look past claims, to the row of
-// the gateway that has heard the device.
+// the gateway that has heard the device. A gateway has only one row for a device. So if it claims a device that it was
+// the last to hear, as after a move that has failed, the claim stands for the row that it replaces.
+
+// resumes reports whether a claim of this gateway stands for the row that it replaces. t.mu is held.
+func (t *Table) resumes(claim Session) bool {
+	heard := t.confirmed(claim.Device)
+	if heard == nil || heard.writer.writer != t.self || heard.released {
+		return false
+	}
+	return heard.shared.Value().proxy == claim.Proxy // the device was not heard by another route
+}
 
 // confirmed returns the highest-ranking row that a message from the device has confirmed, or nil. t.mu is held.
 func (t *Table) confirmed(k model.Key) (best *row) {
 	for r := range t.rowsOf(k) {
-		if r.claimed || r.term == 0 || t.newest[r.writer.node] != r.writer {
+		if t.newest[r.writer.node] != r.writer {
+			continue
+		}
+		if isClaim := r.claimed || r.term == 0; isClaim && !r.resumed {
 			continue
 		}
 		if best == nil || r.outranks(best) {
@@ -23,7 +36,7 @@ func (t *Table) confirmed(k model.Key) (best *row) {
 	return best
 }
 
-// Confirmed is like Latest, but skips claims, whether they are pending or withdrawn.
+// Confirmed is like Latest, but skips claims, whether they are pending or withdrawn, unless they are Resumed.
 func (t *Table) Confirmed(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

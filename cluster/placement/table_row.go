@@ -25,6 +25,7 @@ type row struct {
 	index         uint32
 	previousIndex uint32
 	claimed       bool
+	resumed       bool
 	released      bool
 	roaming       Roaming
 
@@ -57,6 +58,7 @@ func (r *row) set(s Session) {
 	r.index = s.Index
 	r.previousIndex = s.Previous
 	r.claimed = s.Claimed
+	r.resumed = s.Resumed
 	r.released = s.Released
 	r.roaming = s.Roaming
 }
@@ -69,6 +71,7 @@ func (r *row) session() Session {
 		Gateway:   r.writer.node,
 		Term:      r.term,
 		Claimed:   r.claimed,
+		Resumed:   r.resumed,
 		Released:  r.released,
 		Index:     r.index,
 		Previous:  r.previousIndex,

@@ -16,6 +16,7 @@ func TestRowKeepsEveryField(t *testing.T) {
 		Gateway:   gateway.ID{2},
 		Term:      3,
 		Claimed:   true,
+		Resumed:   true,
 		Released:  true,
 		Index:     4,
 		Previous:  5,

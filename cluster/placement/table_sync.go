@@ -79,6 +79,7 @@ type wireRow struct {
 	Home      []byte  `cbor:"17,keyasint,omitempty"`
 	Silent    int64   `cbor:"18,keyasint,omitempty"`
 	Router    Router  `cbor:"19,keyasint,omitzero"`
+	Resumed   bool    `cbor:"20,keyasint,omitempty"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -265,6 +266,7 @@ func wireOf(r *row) wireRow {
 		Handshake: millis(s.Handshake),
 		Silent:    millis(s.Silent),
 		Claimed:   s.Claimed,
+		Resumed:   s.Resumed,
 		Index:     s.Index,
 		Previous:  s.Previous,
 		Reset:     s.Reset,
@@ -314,6 +316,7 @@ func (w wireRow) session(serving gateway.ID) (Session, error) {
 		Handshake: fromMillis(w.Handshake),
 		Silent:    fromMillis(w.Silent),
 		Claimed:   w.Claimed,
+		Resumed:   w.Resumed,
 		Index:     w.Index,
 		Previous:  w.Previous,
 		Reset:     w.Reset,
