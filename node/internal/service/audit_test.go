@@ -7,7 +7,10 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -80,5 +83,26 @@ func TestMessageOfAnApply(t *testing.T) {
 		if len(found) != 1 || found[0].Message != a.Message || found[0].Object != "setting audit-days" {
 			t.Errorf("a search for the message finds %+v, want the change of audit-days", found)
 		}
+	})
+}
+
+// A gateway with a full disk still gives its secrets, so that an administrator can save the cluster. That leaves a trace.
+func TestExportFromFullDiskIsLogged(t *testing.T) {
+	var free atomic.Uint64
+	free.Store(200 << 20)
+	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	noError(t, err)
+	t.Cleanup(func() { log.Close() })
+	withService(t, func(t *testing.T, s *testService) {
+		free.Store(40 << 20)        // too little to write, enough to close
+		time.Sleep(3 * time.Second) // until the store has looked at the disk
+		must(s.Backup.ExportServer(cluster.WithActor(t.Context(), cluster.Actor{Name: "anna"})))
+		const want = `action=show object="WireGuard key and preshared keys, as the file of a wg-quick server" actor=anna`
+		if got := string(must(os.ReadFile(log.Name()))); !strings.Contains(got, want) {
+			t.Errorf("after ExportServer the log is\n%s\nwant a line with %s", got, want)
+		}
+	}, func(h *host) {
+		h.log = log
+		h.disk = func(string) (uint64, uint64, error) { return free.Load(), 200 << 20, nil }
 	})
 }

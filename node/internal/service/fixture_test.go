@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"io"
 	"log/slog"
 	"net/netip"
 	"path/filepath"
@@ -68,6 +69,7 @@ type host struct {
 
 	now      func() time.Time // the wall clock; nil: time.Now
 	logLevel slog.Level
+	log      io.Writer // nil: the output of the test
 }
 
 func servesPage(h *host) { h.page = true }
@@ -147,12 +149,15 @@ func newTestService(t *testing.T, h host) *testService {
 	if h.now == nil {
 		h.now = time.Now
 	}
+	if h.log == nil {
+		h.log = t.Output()
+	}
 	w := &wiring{t: t, net: meshtest.NewNetwork(1).Host(hostAddr), storeDir: t.TempDir()}
 	w.ServerConfig = service.ServerConfig{
 		Version: "test",
 		Started: h.now(),
 		Now:     h.now,
-		Log:     slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: h.logLevel})),
+		Log:     slog.New(slog.NewTextHandler(h.log, &slog.HandlerOptions{Level: h.logLevel})),
 		Peers:   &peers.Tracker{Now: h.now},
 		Events:  events.NewBroadcaster(h.now),
 	}

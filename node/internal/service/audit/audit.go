@@ -61,11 +61,13 @@ const Timeout = time.Second
 // Actor is the audit log's actor for actions that the gateway takes on its own.
 var Actor = cluster.OwnActor
 
-// Record records a request that does not modify the store. A failure is logged and does not fail the request.
+// Record records a request that does not modify the store. A failure does not fail the request: a read-only store must
+// still give a backup. The gateway's log then takes the record's place.
 func (s *Service) Record(ctx context.Context, action, object string) {
-	// the store logs ErrReadOnly itself
-	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
-		s.log.Error("write audit", "action", action, "object", object, "err", err)
+	if err := s.store.RecordAudit(ctx, action, object); err != nil {
+		by := cluster.ActorOf(ctx)
+		s.log.Warn("request is missing from the audit log",
+			"action", action, "object", object, "actor", by.Name, "source", by.Source, "err", err)
 	}
 }
 
