@@ -13,6 +13,7 @@ import (
 type Author struct {
 	NameSource model.NameSource // recorded for each name that the author gives to a device
 	IsOperator bool             // see model.Device.SetByOperator
+	HasGroups  bool             // groups are entrusted to the operator; see model.Device.Entrusted
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed,
 	// unless the device is only disabled, slowed down, given a note or removed. For a new device "was" is zero. It may
 	// run in the committer, so it may read the store but must not block. If it is nil, everything is allowed. It also
@@ -73,10 +74,14 @@ func (a Author) runs(transaction step) step {
 			if err := t.recordNameSource(r, a.NameSource); err != nil {
 				return err
 			}
-			if a.IsOperator && choosesMembership(t.Before(r), t.Stored(r)) {
-				if err := t.PutChanged(r, map[string][]byte{fieldSetByOperator: []byte("yes")}); err != nil {
-					return err
-				}
+			if !a.IsOperator || !choosesMembership(t.Before(r), t.Stored(r)) {
+				continue
+			}
+			if err := t.PutChanged(r, map[string][]byte{fieldSetByOperator: []byte("yes")}); err != nil {
+				return err
+			}
+			if err := t.markEntrusted(r, a); err != nil {
+				return err
 			}
 		}
 		return t.followProtections(a.IsFile)

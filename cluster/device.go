@@ -67,6 +67,7 @@ var _ = declare(kind{
 		{name: fieldName, flags: public | conflicts},
 		{name: fieldNamedBy, flags: public},
 		{name: fieldSetByOperator, flags: unaudited | unreviewed},
+		{name: fieldEntrusted, flags: unaudited | unreviewed},
 		{name: fieldPSK, flags: conflicts | revokes},
 		{name: fieldKey, flags: public | conflicts | revokes, text: keyCellText},
 		{name: fieldReplacedKeys, flags: lasting | unaudited | unreviewed},
@@ -164,6 +165,7 @@ func claimedDevice(r ref, e *entity) model.Device {
 	}
 	d.NamedBy = nameSourceOf(e)
 	d.SetByOperator = len(e.Value(fieldSetByOperator)) > 0
+	d.Entrusted = isEntrusted(e)
 	d.Blocked = isBlocked(e)
 	d.Origin = originOf(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)

@@ -137,6 +137,9 @@ func (w Writer) RekeyDeviceWithFile(
 		if err := t.rekeyDevice(r, key, f.ClusterKey); err != nil {
 			return model.Device{}, err
 		}
+		if err := t.liftEntrusted(r, key); err != nil {
+			return model.Device{}, err
+		}
 		if err := t.putPresharedKey(r, psk); err != nil {
 			return model.Device{}, err
 		}
@@ -183,6 +186,9 @@ func (t *tx) rekeyOwnDevice(k OwnRekey) error {
 		return errFormerKey
 	}
 	if err := t.rekeyDevice(r, k.Key, k.File.ClusterKey); err != nil {
+		return err
+	}
+	if err := t.liftEntrusted(r, k.Key); err != nil {
 		return err
 	}
 	if err := t.putPresharedKey(r, &k.PresharedKey); err != nil {

@@ -505,7 +505,7 @@ func (t *tx) restoreOnto(r ref, s deviceState) error {
 		}
 	}
 	for name, value := range s.Fields {
-		if isAddressField(name) {
+		if isAddressField(name) || name == fieldEntrusted { // a state without the mark does not lift it: the key stays
 			fields[name] = value
 		}
 	}

@@ -34,6 +34,9 @@ type Device struct {
 	Enrolment Enrolment
 	// An operator has chosen a tag or the owner, or the key of a device that had one.
 	SetByOperator bool
+	// An operator has chosen the owner or the key while SettingOperatorGroups was set, and may hold the key. Of its
+	// owner's access, the device gets only that of the groups in that setting.
+	Entrusted bool
 	Details
 }
 

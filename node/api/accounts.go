@@ -93,7 +93,7 @@ type UserChange struct {
 	Groups []string `json:"groups,omitzero"`
 	Join   []string `json:"join,omitempty"`  // local groups to add the user to
 	Leave  []string `json:"leave,omitempty"` // local groups to remove the user from
-	// change the groups even if that locks the caller out, or gives access to a device whose key an operator may hold
+	// change the groups even if that locks the caller out
 	Force bool `json:"force,omitempty"`
 }
 

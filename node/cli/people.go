@@ -26,7 +26,7 @@ func userSetCommand() *cli.Command {
 			},
 			&cli.BoolFlag{
 				Name:  lockOutFlag.Name,
-				Usage: "proceed even if it locks you out, or gives access to a device whose key an operator may hold",
+				Usage: "proceed even if it locks you out",
 			},
 		},
 	}, readUserChange, nil)

@@ -324,6 +324,10 @@ var (
 		Code: "expectation-broken", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "the access rules break an expectation",
 	})
+	OperatorKeys = declare(Kind{
+		Code: "operator-keys", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "a device lacks access that its owner has, because an operator may hold its key",
+	})
 	Branches = declare(Kind{
 		Code: "branches", Scope: Cluster, Devices: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "a network behind a device is not routed",

@@ -16,6 +16,9 @@ type Compiled struct {
 	State
 	// Broken returns the expectations that do not hold, the oldest first. The slice is shared.
 	Broken func() []Breach
+	// Limited returns the names of the devices that lack access which a rule gives to their owners, because an operator may
+	// hold their keys. The slice is sorted and shared.
+	Limited func() []string
 
 	filter   *filter.Filter
 	selected selection
@@ -62,6 +65,7 @@ func (c *Compiled) updated(s State) (_ *Compiled, complete bool) {
 	next := *c
 	next.State = s
 	next.Broken = sync.OnceValue(next.breaches)
+	next.Limited = sync.OnceValue(next.limited)
 	isSame := func(key model.Key) bool { return s.selectable.byKey.Get(key).equal(c.selectable.byKey.Get(key)) }
 	changed := slices.DeleteFunc(s.selectable.byKey.Changed(c.selectable.byKey), isSame) // a dry run has read it too
 	next.logins = c.logins.update(&c.State, &s, changed)

@@ -103,7 +103,7 @@ func (x *concern) addRegroupedPeople() (groups map[string]bool) {
 		if !exists || slices.Equal(is.Groups, was.Groups) {
 			continue
 		}
-		x.addDevicesWith(attribute{model.SelectUser, id})
+		x.addDevicesOf(id)
 		for _, name := range slices.Concat(was.Groups, is.Groups) {
 			if slices.Contains(was.Groups, name) != slices.Contains(is.Groups, name) {
 				groups[name] = true
@@ -116,6 +116,13 @@ func (x *concern) addRegroupedPeople() (groups map[string]bool) {
 // addDevicesWith adds the devices that have an attribute before the change. Those that gain it are edited.
 func (x *concern) addDevicesWith(a attribute) {
 	for key := range x.before.selectable.byAttribute.Get(a).All() {
+		x.keys[key] = true
+	}
+}
+
+// addDevicesOf adds the devices that a person has before the change.
+func (x *concern) addDevicesOf(id string) {
+	for key := range x.before.selectable.ofOwner(id) {
 		x.keys[key] = true
 	}
 }

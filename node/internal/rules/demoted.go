@@ -24,12 +24,17 @@ func (c *Compiled) Demoted(next State) map[model.Key]bool {
 			x.keys[key] = true
 		}
 	}
+	if !isSubset(c.Entrusted, next.Entrusted) {
+		for id := range c.People {
+			x.addDevicesWith(ownedBy(id, true))
+		}
+	}
 	if same(c.People, next.People) {
 		return x.keys
 	}
 	for id, was := range c.People {
 		if is, exists := next.People[id]; !exists || (is.Disabled && !was.Disabled) || !isSubset(was.Groups, is.Groups) {
-			x.addDevicesWith(attribute{model.SelectUser, id})
+			x.addDevicesOf(id)
 		}
 	}
 	return x.keys

@@ -17,13 +17,14 @@ type Selectable struct {
 	Tags         model.Tags
 	Addresses    []netip.Addr
 	OwnerID      string
+	Entrusted    bool // see [model.Device.Entrusted]
 }
 
 func selectableOf(d model.Device) *Selectable {
 	if d.Tags == "" && d.OwnerID == "" && d.RuleID == "" {
 		return nil
 	}
-	return &Selectable{d.Name, d.RuleID, d.Tags, d.Addresses, d.OwnerID}
+	return &Selectable{d.Name, d.RuleID, d.Tags, d.Addresses, d.OwnerID, d.Entrusted}
 }
 
 func (d *Selectable) equal(o *Selectable) bool {
@@ -31,13 +32,19 @@ func (d *Selectable) equal(o *Selectable) bool {
 		return d == o
 	}
 	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && d.OwnerID == o.OwnerID &&
-		slices.Equal(d.Addresses, o.Addresses)
+		d.Entrusted == o.Entrusted && slices.Equal(d.Addresses, o.Addresses)
 }
 
 // attribute is a tag, a RuleID or the ID of an owner.
 type attribute struct {
 	kind  model.SelectorKind
 	value string
+	// entrusted separates those devices of an owner that get only the access of entrusted groups from the others.
+	entrusted bool
+}
+
+func ownedBy(id string, entrusted bool) attribute {
+	return attribute{kind: model.SelectUser, value: id, entrusted: entrusted}
 }
 
 // attributes yields the attributes of d, which may be nil.
@@ -46,11 +53,11 @@ func (d *Selectable) attributes(yield func(attribute) bool) {
 		return
 	}
 	for tag := range strings.SplitSeq(string(d.Tags), ",") {
-		if tag != "" && !yield(attribute{model.SelectTag, tag}) {
+		if tag != "" && !yield(attribute{kind: model.SelectTag, value: tag}) {
 			return
 		}
 	}
-	for _, a := range []attribute{{model.SelectDevice, d.RuleID}, {model.SelectUser, d.OwnerID}} {
+	for _, a := range []attribute{{kind: model.SelectDevice, value: d.RuleID}, ownedBy(d.OwnerID, d.Entrusted)} {
 		if a.value != "" && !yield(a) {
 			return
 		}
@@ -77,6 +84,19 @@ func (x deviceIndex) with(key model.Key, d *Selectable) deviceIndex {
 	return x
 }
 
+// ofOwner yields the keys of all devices of a person.
+func (x deviceIndex) ofOwner(id string) iter.Seq[model.Key] {
+	return func(yield func(model.Key) bool) {
+		for _, entrusted := range [...]bool{false, true} {
+			for key := range x.byAttribute.Get(ownedBy(id, entrusted)).All() {
+				if !yield(key) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only
 // its key set.
 func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
@@ -93,20 +113,26 @@ func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
 // most one of these attributes. Only owners who exist and are enabled count.
 func (s State) attributesOf(end model.Selector, x selection) (all []attribute) {
 	var owners []string
+	var isEntrusted bool
 	switch end.Kind {
 	case model.SelectTag:
-		return []attribute{{end.Kind, end.Name}}
+		return []attribute{{kind: end.Kind, value: end.Name}}
 	case model.SelectDevice:
-		return []attribute{{end.Kind, end.Device}}
+		return []attribute{{kind: end.Kind, value: end.Device}}
 	case model.SelectUser:
 		owners = []string{end.Person}
 	case model.SelectGroup:
 		owners = x.groups[end.Group()]
+		isEntrusted = slices.Contains(s.Entrusted, end.Group())
 	default:
 	}
 	for _, id := range owners {
-		if owner, ok := s.People[id]; ok && !owner.Disabled {
-			all = append(all, attribute{model.SelectUser, id})
+		if owner, ok := s.People[id]; !ok || owner.Disabled {
+			continue
+		}
+		all = append(all, ownedBy(id, false))
+		if isEntrusted {
+			all = append(all, ownedBy(id, true))
 		}
 	}
 	return all

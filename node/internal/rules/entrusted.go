@@ -1,17 +1,16 @@
 package rules
 
 import (
-	"maps"
 	"slices"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
-	"gatemesh/node/api"
 )
 
 // An administrator can entrust operators with the devices of some groups; see model.SettingOperatorGroups. An operator
 // may hold the key of each device that they have made or rekeyed. So the trust covers a person only while all that the
-// rules give to that person comes from entrusted groups.
+// rules give to that person comes from entrusted groups. The person can get more later, and a directory asks nobody
+// first. So such a device is marked, and rules for other groups or for the person do not select it; see
+// [State.attributesOf].
 
 // groupsBeyond returns the groups of p that a rule names, and that are not entrusted.
 func (n NamedEnds) groupsBeyond(entrusted []string, p model.Person) []string {
@@ -27,17 +26,17 @@ func (p *Privileges) groupPrivilege(id string) (reason string, err error) {
 	if len(p.Named.groups) == 0 {
 		return "", nil
 	}
-	if len(p.Entrusted) == 0 {
+	if len(p.Compiled.Entrusted) == 0 {
 		return ownerIsNamed, nil
 	}
 	people, err := p.People()
 	if err != nil {
 		return "", err
 	}
-	if !people[id].IsInAny(p.Entrusted) {
+	if !people[id].IsInAny(p.Compiled.Entrusted) {
 		return "the owner is in no group of the setting " + model.SettingOperatorGroups, nil
 	}
-	if beyond := p.Named.groupsBeyond(p.Entrusted, people[id]); len(beyond) > 0 {
+	if beyond := p.Named.groupsBeyond(p.Compiled.Entrusted, people[id]); len(beyond) > 0 {
 		return "the owner is also in " + DescribeGroup(beyond[0]).Selector + ", which a rule names", nil
 	}
 	return "", nil
@@ -53,7 +52,7 @@ func (p *Privileges) EntrustedPeople() (model.People, error) {
 	}
 	entrusted := model.People{}
 	for id, person := range people {
-		if !person.IsInAny(p.Entrusted) {
+		if !person.IsInAny(p.Compiled.Entrusted) {
 			continue
 		}
 		reason, err := p.ownerPrivilege(id)
@@ -67,37 +66,27 @@ func (p *Privileges) EntrustedPeople() (model.People, error) {
 	return entrusted, nil
 }
 
-// CheckTrustHolds returns an error if a change gives the access of a group that is not entrusted to a device whose owner
-// or key an operator has chosen. That happens if its owner joins such a group, or if a first rule names the group.
-func CheckTrustHolds(before, after State, entrusted []string, devices func() []*model.DeviceRecord) error {
-	was, is := before.NamedEnds(), after.NamedEnds()
-	if maps.Equal(was.groups, is.groups) && same(before.People, after.People) {
-		return nil
-	}
-	gained := map[string]string{} // a group, by the ID of a person
-	for id, p := range after.People {
-		had := was.groupsBeyond(entrusted, before.People[id])
-		for _, g := range is.groupsBeyond(entrusted, p) {
-			if !slices.Contains(had, g) {
-				gained[id] = g
-			}
+func (c *Compiled) limited() (names []string) {
+	var named *NamedEnds // most clusters have no entrusted device
+	for id, p := range c.People {
+		devices := c.selectable.byAttribute.Get(ownedBy(id, true))
+		if devices.Len() == 0 || p.Disabled {
+			continue
 		}
-	}
-	if len(gained) == 0 {
-		return nil
-	}
-	var group string
-	var names []string
-	for _, d := range devices() {
-		if g := gained[d.OwnerID]; g != "" && d.SetByOperator {
-			group = g
+		if named == nil {
+			named = new(c.NamedEnds())
+		}
+		if !named.people[id] && len(named.groupsBeyond(c.Entrusted, p)) == 0 {
+			continue
+		}
+		for _, d := range devices.All() {
 			names = append(names, d.Name)
 		}
 	}
-	if len(names) == 0 {
-		return nil
-	}
-	return fault.Errorf(fault.Invalid, "an operator may hold their keys: replace these devices, or add --force",
-		"%s is not entrusted to operators, and an operator has chosen the tags, owner or key of %s",
-		DescribeGroup(group).Selector, api.NameFew(names))
+	slices.Sort(names)
+	return names
 }
+
+// HintLimited says how a device in [Compiled.Limited] gets all access of its owner.
+const HintLimited = "the owner or an administrator can give such a device a new key, see `gatemesh device rekey`; " +
+	"a device that has enrolled must be removed and enrol again"

@@ -15,8 +15,23 @@ type OperatorChoices struct {
 	TagRoles map[string][]string   // see model.SettingTagRoles
 }
 
-// check returns an error if a rule with these ends is the first to give access to such a device.
-func (o *OperatorChoices) check(trust NameTrust, ends ...model.Selector) error {
+// CheckRestored returns an error if one of the plan's rules, which come from a backup, is the first to give access to
+// such a device.
+func (p *Plan) CheckRestored() error {
+	for _, r := range p.Change.Put {
+		if r.Expect != "" {
+			continue
+		}
+		if err := p.Operators.check(p.Trust, "add the rule with `gatemesh rule allow --force`", r.From, r.To); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// check returns an error if a rule with these ends is the first to give access to such a device. accept tells how to
+// accept the devices.
+func (o *OperatorChoices) check(trust NameTrust, accept string, ends ...model.Selector) error {
 	for _, end := range ends {
 		selects := o.firstSelection(trust.Named, end)
 		if selects == nil {
@@ -29,7 +44,7 @@ func (o *OperatorChoices) check(trust NameTrust, ends ...model.Selector) error {
 			}
 		}
 		if len(names) > 0 {
-			return fault.Errorf(fault.Invalid, "check these devices with `gatemesh device show`; then change them, or add --force",
+			return fault.Errorf(fault.Invalid, "check these devices with `gatemesh device show`; then change them, or "+accept,
 				"no rule names %s yet, and an operator has chosen the tags, owner or key of %s", end, api.NameFew(names))
 		}
 	}
@@ -48,12 +63,12 @@ func (o *OperatorChoices) firstSelection(named NamedEnds, end model.Selector) fu
 		if named.people[end.Person] {
 			return nil
 		}
-		return func(d model.Device) bool { return d.OwnerID != "" && d.OwnerID == end.Person }
+		return func(d model.Device) bool { return d.OwnerID != "" && d.OwnerID == end.Person && !d.Entrusted }
 	case model.SelectGroup:
-		if len(named.groups) > 0 { // see CheckTrustHolds
+		if len(named.groups) > 0 {
 			return nil
 		}
-		return func(d model.Device) bool { return d.OwnerID != "" } // any owner may join the group later
+		return func(d model.Device) bool { return d.OwnerID != "" && !d.Entrusted } // any owner may join the group later
 	default:
 		return nil
 	}

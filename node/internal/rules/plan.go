@@ -162,7 +162,7 @@ func (p *Plan) Add(rules []api.NewRule) error {
 			}
 		}
 		if w.Expect == "" && p.Operators != nil {
-			if err := p.Operators.check(p.Trust, from, to); err != nil {
+			if err := p.Operators.check(p.Trust, "add --force", from, to); err != nil {
 				return err
 			}
 		}

@@ -20,6 +20,7 @@ type State struct {
 	model.Rulebook
 	selectable deviceIndex
 	People     model.People
+	Entrusted  []string // see [model.EntrustedGroups]
 	Branches   map[model.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
 	Routed     map[string][]netip.Prefix    // the entries of Networks that are not masqueraded

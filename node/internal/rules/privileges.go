@@ -33,9 +33,7 @@ type Privileges struct {
 	TagRoles map[string][]string                 // see model.SettingTagRoles
 	IsNamed  func(netip.Addr) bool               // see cluster.Store.NamedByRules
 	RoleOf   func(person string) (string, error) // returns "" if no role is known
-
-	Entrusted []string                     // see model.EntrustedGroups
-	People    func() (model.People, error) // includes the people in a directory who have no device yet
+	People   func() (model.People, error)        // includes the people in a directory who have no device yet
 }
 
 // NamedEnds holds what rules and DNS records name, whether the rules are in effect or not.

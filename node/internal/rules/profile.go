@@ -55,7 +55,7 @@ func (s State) DevicesOfRevokedPeople(earlier State) iter.Seq[model.Key] {
 			if is, exists := s.People[id]; was.Disabled || (exists && !is.Disabled) {
 				continue
 			}
-			for key := range s.selectable.byAttribute.Get(attribute{model.SelectUser, id}).All() {
+			for key := range s.selectable.ofOwner(id) {
 				if !yield(key) {
 					return
 				}
@@ -72,6 +72,7 @@ func (s State) Updated(d model.Device) model.Device {
 	}
 	d.Tags = known.Tags
 	d.OwnerID = known.OwnerID
+	d.Entrusted = known.Entrusted
 	d.RuleID = known.RuleID
 	if prefixes := s.Branches[d.Key]; !d.IsStandby() && !slices.Equal(prefixes, model.BranchPrefixesOf(d.Networks)) {
 		d.Networks = model.Unmapped(prefixes)

@@ -1,8 +1,10 @@
 package service_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"testing"
@@ -10,6 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	commit "gatemesh/node/internal/service/change"
 )
@@ -124,46 +127,119 @@ func TestOperatorGroupsAreResolved(t *testing.T) {
 	})
 }
 
-// An operator may hold the key of a device that they have rekeyed. No administrator gives it more without knowing.
+// wantServers checks which of the servers 10.99.0.1 to 10.99.0.9 a device reaches, by their last digits.
+func (w helpDeskWorld) wantServers(when, device, want string) {
+	w.t.Helper()
+	from := must(w.store.FindDevice(device)).Addresses[0]
+	current := must(w.parts.Rules.Current())
+	var got string
+	for i := byte(1); i <= 9; i++ {
+		if current.Allows(from, netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 99, 0, i}), 443)) {
+			got += fmt.Sprint(i)
+		}
+	}
+	if got != want {
+		w.t.Errorf("%s: %s reaches the servers %q, want %q", when, device, got, want)
+	}
+}
+
+func (w helpDeskWorld) wantLimited(when string, want ...string) {
+	w.t.Helper()
+	if got := must(w.parts.Rules.Current()).Limited(); !slices.Equal(got, want) {
+		w.t.Errorf("%s: Limited() = %q, want %q", when, got, want)
+	}
+}
+
+func (w helpDeskWorld) denyByDefault() {
+	must(w.Rulebook.ChangeRules(w.t.Context(), api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}}))
+}
+
+// An operator may hold the key of a device that they have rekeyed. It gets nothing that its owner gets later.
 func TestHelpDeskGainsNothingByLaterChanges(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		admin := t.Context()
 		w := newHelpDeskWorld(s)
+		w.denyByDefault()
 		noError(t, w.entrust("group:staff"))
+		sams := api.Details{Owner: w.owners["sam"]}
+		must(s.Fleet.AddDevice(admin, api.NewDevice{Name: "by-admin", PublicKey: newPublicKey(), Details: sams}))
 		must(s.Fleet.RekeyDevice(w.operator, "sam", api.NewKey{PublicKey: newPublicKey()}))
-		link := must(s.Enrolment.CreateInvitation(w.operator, api.NewInvitation{Device: "later", Details: api.Details{Owner: w.owners["sam"]}}))
-		join := func(name, group string, force bool) error {
-			return errorOf(s.Accounts.ChangeUser(admin, name, api.UserChange{Join: []string{group}, Force: force}))
-		}
-		allow := func(from string) error {
-			return errorOf(s.Rulebook.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: from, To: "10.99.0.9"}}}))
-		}
-		const refusal = "an operator has chosen the tags, owner or key of sam"
-		wantRefusal(t, join("sam", "finance", false), refusal)
-		wantRefusal(t, allow("group:choir"), refusal)
-		wantRefusal(t, allow("user:sam"), refusal)
-		for _, file := range []string{
-			`"merge":true,"users":[{"name":"sam","groups":["staff","finance"]}]`,
-			`"merge":true,"users":[{"name":"sam","groups":["finance"]}],"settings":{"operator-groups":""}`,
-			`"merge":true,"rules":{"rules":[{"from":"10.99.0.9","to":"group:choir"}]}`,
-		} {
-			wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(admin, document(t, "%s", file))), refusal)
-		}
+		link := must(s.Enrolment.CreateInvitation(w.operator, api.NewInvitation{Device: "later", Details: sams}))
+		w.wantServers("after the operator's rekey", "sam", "1")
+		w.wantLimited("after the operator's rekey")
 
-		noError(t, w.entrust(""))
-		wantRefusal(t, join("sam", "finance", false), refusal)
-		noError(t, w.entrust("group:staff"))
+		must(s.Accounts.ChangeUser(admin, "sam", api.UserChange{Join: []string{"finance"}}))
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "group:choir", To: "10.99.0.4"}, {From: "user:sam", To: "10.99.0.5"}}})
+		w.wantServers("after the promotion", "by-admin", "1245")
+		w.wantServers("after the promotion", "sam", "1")
+		w.wantLimited("after the promotion", "sam")
 
-		noError(t, allow("group:staff"))
-		noError(t, join("sam", "cyclists", false)) // no rule names it
-		noError(t, join("nora", "finance", false)) // no operator has touched her device
-		noError(t, w.entrust("group:staff group:choir"))
-		noError(t, allow("group:choir"))
-
-		noError(t, join("sam", "finance", true))
 		code := api.LinkCode{Code: link.URL[len("https://a/#/invite/"):]}
 		guest := api.WithCaller(admin, must(s.Accounts.LoginWithCode(admin, code)).Caller)
 		wantForbidden(t, "an invitation from before", errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()})))
+
+		noError(t, w.entrust("group:staff group:choir"))
+		w.wantServers("with more trust", "sam", "14")
+
+		impact := &api.Impact{}
+		must(s.Settings.ChangeSettings(api.WithImpact(admin, impact), map[string]string{"operator-groups": ""}))
+		w.wantServers("after the trust was withdrawn", "sam", "")
+		if got := fmt.Sprintf("%+v", impact.Warnings); !strings.Contains(got, "sam") || strings.Contains(got, "by-admin") {
+			t.Errorf("withdrawing the trust warns %s, want a warning about sam alone", got)
+		}
+
+		must(s.Fleet.RekeyDevice(admin, "sam", api.NewKey{PublicKey: newPublicKey()}))
+		w.wantServers("after an administrator's rekey", "sam", "1245")
+		w.wantLimited("after an administrator's rekey")
+	}, servesPage)
+}
+
+// A directory changes a person's groups without asking anybody.
+func TestHelpDeskGainsNothingByAPromotionInADirectory(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		w.denyByDefault()
+		setGroups := func(groups ...string) {
+			noError(t, s.store.ChangeOwner(t.Context(), "oidc", "dora-1", func(o *cluster.Owner) {
+				o.Name = "dora"
+				o.Groups = groups
+			}))
+		}
+		setGroups("sales")
+		add := []api.NewRule{{From: "group:oidc/sales", To: "10.99.0.6"}, {From: "group:oidc/board", To: "10.99.0.7"}}
+		s.changeRules(api.RuleChange{Add: add, Force: true})
+		noError(t, w.entrust("group:oidc/sales"))
+		doras := api.Details{Owner: &api.Owner{ID: cluster.PersonID("oidc", "dora-1"), Name: "dora"}}
+		must(s.Fleet.AddDevice(t.Context(), api.NewDevice{Name: "by-admin", PublicKey: newPublicKey(), Details: doras}))
+		must(s.Fleet.AddDevice(w.operator, api.NewDevice{Name: "by-operator", PublicKey: newPublicKey(), Details: doras}))
+
+		setGroups("board", "sales")
+		w.wantServers("after the promotion", "by-admin", "67")
+		w.wantServers("after the promotion", "by-operator", "6")
+		w.wantLimited("after the promotion", "by-operator")
+	}, servesPage)
+}
+
+// An operator may assign a tag while no rule names it, also if a backup still has such a rule.
+func TestRestoredRuleSelectsNoChoiceOfAnOperator(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		w := newHelpDeskWorld(s)
+		s.add("db1", "db")
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:db", To: "10.99.0.9"}}})
+		var backup bytes.Buffer
+		noError(t, s.Backup.Backup(admin, &backup))
+		for _, r := range must(s.parts.Rules.Current()).Rules {
+			if r.From.Name == "db" {
+				s.changeRules(api.RuleChange{Remove: []string{r.ID}})
+			}
+		}
+		restore := api.ObjectRestore{File: backup.Bytes(), Objects: []string{"*"}, DryRun: true}
+		must(s.Backup.RestoreObjects(admin, restore))
+
+		must(s.Fleet.AddDevice(w.operator, api.NewDevice{Name: "mine", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"db"}}}))
+		restore.DryRun = false
+		wantRefusal(t, errorOf(s.Backup.RestoreObjects(admin, restore)), "an operator has chosen the tags, owner or key of mine")
 	}, servesPage)
 }
 

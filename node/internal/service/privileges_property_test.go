@@ -42,6 +42,9 @@ func TestNoSequenceOfOperationsGainsAccess(t *testing.T) {
 						w.sendAny()
 					}
 					w.applyRulesAgain()
+					if variant == helpDesk {
+						w.promoteStaff()
+					}
 				}
 				for _, op := range w.operations {
 					if variant == helpDesk && op.Audience.Has(api.RoleUser) { // the other variants show that these succeed
@@ -374,6 +377,25 @@ func (w *rightsWorld) applyRulesAgain() {
 	w.sent = append(w.sent, "config apply")
 	_, _ = w.s.ConfigFile.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
 	w.check(api.RoleAdmin, w.s.store.Devices())
+}
+
+// promoteStaff puts the entrusted people into the group finance for a moment. No key from an operator gets its access.
+func (w *rightsWorld) promoteStaff() {
+	change := func(c api.UserChange) {
+		for _, name := range []string{"sam", "sue"} {
+			must(w.s.Accounts.ChangeUser(w.t.Context(), name, c))
+		}
+	}
+	change(api.UserChange{Join: []string{"finance"}})
+	now := w.access()
+	for _, d := range w.s.store.Devices() {
+		original := w.original[d.Key]
+		isAdministrators := original != nil && original.OwnerID == d.OwnerID
+		if now[model.KeyString(d.Key)+" reaches the server for group:finance"] && !isAdministrators {
+			w.fail("a promotion of %s gives %s the access of finance", d.Owner, d.Name)
+		}
+	}
+	change(api.UserChange{Leave: []string{"finance"}})
 }
 
 // sendAny sends one request, and uses the invitation or the enrol key that it yields.

@@ -74,12 +74,16 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, dryR
 			return err
 		}
 	}
-	plan := &rules.Plan{Ends: s.cfg.Rulebook.Ends(list), Change: c.Rules}
+	plan := s.cfg.Rulebook.Plan(list, rules.NameTrust{Named: list.NamedEnds()}, false)
+	plan.Change = c.Rules
 	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
-	o := change.Options{DryRun: dryRun, MayLockOut: true, NoConfirmation: true}
+	o := change.Options{DryRun: dryRun, Force: true, NoConfirmation: true}
 	return s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
+		if err := plan.CheckRestored(); err != nil {
+			return err
+		}
 		return w.Apply(ctx, c)
 	})
 }

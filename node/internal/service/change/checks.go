@@ -14,8 +14,8 @@ import (
 )
 
 // check refuses a change that breaks an expectation, or adds a rule whose expiry ends nothing. Unless the change is
-// forced, it also refuses one that locks the requester out, or gives operators more than is entrusted to them. The
-// lock-out must be found now: after the write, no response would reach the requester.
+// forced, it also refuses one that locks the requester out. The lock-out must be found now: after the write, no
+// response would reach the requester.
 func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	if e.unreadable != nil {
 		if mayRepairRules(e.Outcome) {
@@ -23,21 +23,15 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 		}
 		return e.unreadable
 	}
-	mayLockOut := o.Force || o.MayLockOut
-	if !mayLockOut {
-		if err := c.checkStaysConnected(e.Outcome, by.From); err != nil {
-			return err
-		}
-	}
 	if !o.Force {
-		if err := c.checkTrustHolds(e); err != nil {
+		if err := c.checkStaysConnected(e.Outcome, by.From); err != nil {
 			return err
 		}
 	}
 	if err := rules.CheckExpiries(e.Before, e.After); err != nil {
 		return err
 	}
-	inTunnel := !mayLockOut && e.Before.IsDevice(by.From) && e.Before.Allows(by.From, by.To)
+	inTunnel := !o.Force && e.Before.IsDevice(by.From) && e.Before.Allows(by.From, by.To)
 	if (len(e.After.Expectations) == 0 && !inTunnel) || e.After.Equal(e.Before.State) {
 		return nil
 	}
@@ -56,12 +50,6 @@ func (c *Committer) check(e evaluation, by Requester, o Options) error {
 	hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %stcp/%d`, or add --force", by.From, to, by.To.Port())
 	return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s",
 		by.To, by.From)
-}
-
-// checkTrustHolds calls [rules.CheckTrustHolds], also if no group is entrusted: an operator's keys outlast the trust.
-func (c *Committer) checkTrustHolds(e evaluation) error {
-	entrusted := e.Outcome.State.AdminSetting(model.SettingOperatorGroups)
-	return rules.CheckTrustHolds(e.Before.State, e.After, model.EntrustedGroups(entrusted), c.cfg.Store.Devices)
 }
 
 // hasOperatorChosen reports whether an operator has chosen the key, tags or owner of a device between two snapshots.

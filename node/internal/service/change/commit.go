@@ -111,10 +111,8 @@ type Options struct {
 	DryRun bool
 	// Diff marks a dry run that only compares. It has an administrator's rights, and works on a read-only store.
 	Diff bool
-	// Force accepts a change that locks the requester out, or that gives operators more than is entrusted to them.
+	// Force accepts a change that locks the requester out.
 	Force bool
-	// MayLockOut accepts only the former.
-	MayLockOut bool
 	// NoConfirmation keeps a change from waiting for a person. A change that may revoke access never waits.
 	NoConfirmation bool
 	// IsFile is as in [cluster.Author].

@@ -95,9 +95,7 @@ func (c *Committer) Privileges(r rules.Rights) (*rules.Privileges, error) {
 		TagRoles: tagRoles,
 		IsNamed:  isNamed,
 		RoleOf:   c.cfg.Access.RolesOfPeople(),
-
-		Entrusted: model.EntrustedGroups(c.cfg.Store.AdminSetting(model.SettingOperatorGroups)),
-		People:    sync.OnceValues(c.cfg.Access.People),
+		People:   sync.OnceValues(c.cfg.Access.People),
 	}, nil
 }
 
@@ -112,6 +110,7 @@ func (c *Committer) authorOf(r rules.Rights) cluster.Author {
 	case p != nil:
 		a.NameSource = cluster.NamedByPerson
 		a.IsOperator = r.Role == api.RoleOperator && r.Owner == ""
+		a.HasGroups = len(p.Compiled.Entrusted) > 0
 		a.MayWrite = p.MayWrite
 	}
 	return a

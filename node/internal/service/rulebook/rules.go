@@ -120,6 +120,11 @@ func (s *Service) checkRules() []api.Check {
 		all = append(all, problem.ExpectationBroken.New(rules.BreachText(c, "is broken", broken),
 			"`gatemesh rule list` marks it; change the rules, or remove the expectation"))
 	}
+	if limited := c.Limited(); len(limited) > 0 {
+		all = append(all, problem.OperatorKeys.New(
+			"devices that get only the access of entrusted groups, because an operator may hold their keys: "+api.NameFew(limited),
+			rules.HintLimited))
+	}
 	switch {
 	case len(all) > 0:
 	case c.Unset():

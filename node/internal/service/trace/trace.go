@@ -558,6 +558,11 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 			return traceStep(api.Fail, "if the flow is still wanted, an administrator can restore that rule; see `gatemesh rule list`",
 				"denied %s; %s %s", rules.OutcomeText(t.rules, o), rules.Text(t.rules, r), why), o
 		}
+		if slices.Contains(t.rules.Limited(), t.source.Name) {
+			return traceStep(api.Fail, rules.HintLimited,
+				"denied %s; %s gets only the access of entrusted groups, because an operator may hold its key",
+				rules.OutcomeText(t.rules, o), t.source.Name), o
+		}
 		from := t.source.Name
 		if !slices.Contains(t.source.stored.Addresses, t.from) { // the branch's name would include all its hosts
 			from = t.from.String()
