@@ -327,7 +327,7 @@ func (c *company) checkLossesWereNamed(position, output string, lost []string) {
 // heedWarnings repairs the losses that a command has announced, so that the later commands have something to break.
 // Devices that still work keep their old files.
 func (c *company) heedWarnings(output string) {
-	if !strings.Contains(output, " working device") {
+	if !regexp.MustCompile(`warning: \d+ device`).MatchString(output) {
 		return
 	}
 	losesDNS := warnedOf(output, "lost DNS")

@@ -178,7 +178,7 @@ func TestBrowserNetworks(t *testing.T) {
 	p.inspect("Allowed", "network:servers:tcp/443")
 
 	p.click("Networks", "Actions for servers", "Remove", "Remove network", "Remove anyway")
-	p.see("1 working device would lose access to the network servers: till")
+	p.see("1 device would lose access to the network servers: till")
 	p.click("Remove anyway")
 	p.see("No networks behind gateways")
 	p.click("Access rules", "Actions for tag:shop to network:servers:tcp/443", "Remove", "Remove rule")

@@ -216,10 +216,10 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			rules:    []string{"tag:contractor 10.99.0.5:tcp/80", "devices gateways:udp/53"},
 			change:   func(c *company) { c.defaults = denyAll },
 			want: []string{
-				"2 working devices would lose access to the network office: anna, ben",
-				"3 working devices would lose access to the internet and private addresses outside the networks: anna, ben, carl",
-				"5 working devices would lose access to the gateways: anna, ben, carl, printer, shop",
-				"1 working device would lose part of the access to the network office: carl",
+				"2 devices would lose access to the network office: anna, ben",
+				"3 devices would lose access to the internet and private addresses outside the networks: anna, ben, carl",
+				"5 devices would lose access to the gateways: anna, ben, carl, printer, shop",
+				"1 device would lose part of the access to the network office: carl",
 			},
 			hint: "`gatemesh rule allow --from DEVICE --to network:office`",
 		},
@@ -227,7 +227,7 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			name:   "a network takes a prefix out of the internet",
 			rules:  []string{"tag:staff internet", "tag:contractor internet:tcp/443"},
 			change: func(c *company) { c.networks["saas"] = "203.0.113.64/26" },
-			want:   []string{"3 working devices would lose access to the network saas: anna, ben, carl"},
+			want:   []string{"3 devices would lose access to the network saas: anna, ben, carl"},
 			hint: "`gatemesh rule allow --from tag:staff --to network:saas` and " +
 				"`gatemesh rule allow --from tag:contractor --to network:saas:tcp/443`",
 		},
@@ -235,21 +235,21 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			name:   "a new network also has addresses that were closed",
 			rules:  []string{"tag:staff internet:tcp/443"},
 			change: func(c *company) { c.networks["saas"] = "203.0.113.64/26 10.50.0.0/24" },
-			want:   []string{"2 working devices would lose access to the network saas: anna, ben"},
+			want:   []string{"2 devices would lose access to the network saas: anna, ben"},
 			hint:   "with `gatemesh rule allow --from tag:staff --to 203.0.113.64/26:tcp/443`",
 		},
 		{
 			name:   "a closed network gets a prefix of the internet",
 			rules:  []string{"tag:staff internet"},
 			change: func(c *company) { c.networks["office"] = "10.99.0.0/24 203.0.113.64/26" },
-			want:   []string{"2 working devices would lose access to the network office: anna, ben"},
+			want:   []string{"2 devices would lose access to the network office: anna, ben"},
 			hint:   "with `gatemesh rule allow --from tag:staff --to 203.0.113.64/26`",
 		},
 		{
 			name:   "a new network takes a part of a source, and has other addresses",
 			rules:  []string{"network:office tag:staff:tcp/22"},
 			change: func(c *company) { c.networks["lab"] = "10.99.0.128/25 10.50.0.0/24" },
-			want:   []string{"2 working devices would lose access from the network lab: anna, ben"},
+			want:   []string{"2 devices would lose access from the network lab: anna, ben"},
 			hint:   "with `gatemesh rule allow --from 10.99.0.128/25 --to tag:staff:tcp/22`",
 		},
 		{
@@ -258,8 +258,8 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			rules:    []string{"devices network:office", "devices internet", "devices 10.0.0.0/8"},
 			change:   func(c *company) { c.defaults = denyAll },
 			want: []string{
-				"5 working devices would lose access to the gateways: anna, ben, carl, printer, shop",
-				"3 working devices would lose part of the access to private addresses outside the networks: anna, ben, carl",
+				"5 devices would lose access to the gateways: anna, ben, carl, printer, shop",
+				"3 devices would lose part of the access to private addresses outside the networks: anna, ben, carl",
 			},
 			hint: "`gatemesh rule allow --from DEVICE --to gateways:tcp/PORT`",
 		},
@@ -267,7 +267,7 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			name:   "each of the lost ends has a remedy",
 			rules:  []string{"tag:staff internet", "tag:staff network:office"},
 			change: func(c *company) { c.rules = nil },
-			want:   []string{"2 working devices would lose access to the network office and the internet: anna, ben"},
+			want:   []string{"2 devices would lose access to the network office and the internet: anna, ben"},
 			hint:   "--to network:office` and `gatemesh rule allow --from tag:staff --to internet`",
 		},
 		{
@@ -279,21 +279,21 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			name:   "a network is removed",
 			rules:  []string{"tag:staff network:office"},
 			change: func(c *company) { delete(c.networks, "office") },
-			want:   []string{"2 working devices would lose access to the network office: anna, ben"},
+			want:   []string{"2 devices would lose access to the network office: anna, ben"},
 			hint:   "the rule from tag:staff to network:office no longer selects",
 		},
 		{
 			name:   "the rule for a host is removed",
 			rules:  []string{"tag:contractor [fd09::5]:tcp/80"},
 			change: removeLastRule,
-			want:   []string{"1 working device would lose access to fd09::5: carl"},
+			want:   []string{"1 device would lose access to fd09::5: carl"},
 			hint:   "`gatemesh rule allow --from tag:contractor --to '[fd09::5]:tcp/80'`",
 		},
 		{
 			name:   "one port is closed",
 			rules:  []string{"tag:staff network:office:tcp/1-442,444-65535", "tag:staff network:office:tcp"},
 			change: removeLastRule,
-			want:   []string{"2 working devices would lose part of the access to the network office: anna, ben"},
+			want:   []string{"2 devices would lose part of the access to the network office: anna, ben"},
 		},
 		{
 			name:   "other rules cover a removed rule",
@@ -304,34 +304,34 @@ func TestWarningsOfLostAccess(t *testing.T) {
 			name:   "a source is untagged",
 			rules:  []string{"tag:staff internet"},
 			change: func(c *company) { c.tags["ben"] = "" },
-			want:   []string{"1 working device would lose access to the internet: ben"},
+			want:   []string{"1 device would lose access to the internet: ben"},
 		},
 		{
 			name:   "a destination is untagged",
 			rules:  []string{"tag:staff tag:printers:tcp/631"},
 			change: func(c *company) { c.tags["printer"] = "" },
-			want:   []string{"2 working devices would lose access to tag:printers: anna, ben"},
+			want:   []string{"2 devices would lose access to tag:printers: anna, ben"},
 		},
 		{
 			name:   "a rule from a network is removed",
 			rules:  []string{"tag:staff internet", "network:office tag:staff:tcp/22"},
 			change: removeLastRule,
-			want:   []string{"2 working devices would lose access from the network office: anna, ben"},
+			want:   []string{"2 devices would lose access from the network office: anna, ben"},
 		},
 		{
 			name:   "a branch is disabled",
 			rules:  []string{"tag:staff 10.20.0.0/24"},
 			change: func(c *company) { c.revoked = []string{"shop"} },
 			want: []string{
-				"1 working device would be locked out: shop",
-				"2 working devices would lose access to 10.20.0.0/24: anna, ben",
+				"1 device would be locked out: shop",
+				"2 devices would lose access to 10.20.0.0/24: anna, ben",
 			},
 		},
 		{
 			name:   "one device of a cohort is disabled",
 			rules:  []string{"devices any"},
 			change: func(c *company) { c.revoked = []string{"ben"} },
-			want:   []string{"1 working device would be locked out: ben"},
+			want:   []string{"1 device would be locked out: ben"},
 		},
 		{
 			name:   "the only device with a tag had a rule to that tag",
@@ -360,7 +360,7 @@ func TestWarningOfLostRoute(t *testing.T) {
 		},
 	}
 	after := before.with(func(c *company) { c.allowedIPs = "cluster" })
-	want := []string{"1 working device would lose a route: anna"}
+	want := []string{"1 device would lose a route: anna"}
 	checkWarnings(t, before.impactOf(after), want, "no longer routes 10.98.0.0/24")
 }
 
@@ -437,8 +437,8 @@ func TestWarningOfAChangeThatWasMade(t *testing.T) {
 		got = append(got, w.Made)
 	}
 	want := []string{
-		"1 working device is locked out: anna",
-		"4 working devices have lost access to the internet: ben, carl, printer, shop",
+		"1 device is locked out: anna",
+		"4 devices have lost access to the internet: ben, carl, printer, shop",
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("the warnings are %q, want %q", got, want)

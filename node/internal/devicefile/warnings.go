@@ -111,7 +111,7 @@ var (
 )
 
 func (a Affected) warning(v verb, object string) api.ImpactWarning {
-	return a.warningAbout(fmt.Sprintf("%d working %s", a.Count, api.ByNumber(a.Count, "device", "devices")), v, object)
+	return a.warningAbout(api.CountDevices(a.Count), v, object)
 }
 
 func (a Affected) warningAbout(subject string, v verb, object string) api.ImpactWarning {

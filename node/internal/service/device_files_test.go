@@ -334,7 +334,7 @@ func TestHarmfulChangeWaitsForConfirmation(t *testing.T) {
 			device     string
 		}{{tagging("full"), "full"}, {removingRules, "phone"}} {
 			noError(t, c.revocation.run(ctx, f.testService))
-			wantWarning(t, impact.Warnings, "1 working device would lose DNS", c.device)
+			wantWarning(t, impact.Warnings, "1 device would lose DNS", c.device)
 		}
 	})
 }
@@ -379,9 +379,9 @@ func TestWarningsOfPossibleLosses(t *testing.T) {
 			change
 			effect, device string
 		}{
-			{setting("require-login", "tag:desk=8h"), "1 working device may lose DNS", "split"},
-			{defaults(api.Deny, api.Deny), "1 working device may lose DNS", "full"},
-			{allowing("devices", "router:tcp/443"), "1 working device may lose the local network", "client"},
+			{setting("require-login", "tag:desk=8h"), "1 device may lose DNS", "split"},
+			{defaults(api.Deny, api.Deny), "1 device may lose DNS", "full"},
+			{allowing("devices", "router:tcp/443"), "1 device may lose the local network", "client"},
 		} {
 			wantWarning(t, f.warningsOf(c.change), c.effect, c.device)
 		}
@@ -393,12 +393,12 @@ func TestWarningsCountEachDeviceOfACohort(t *testing.T) {
 		anna := s.add("anna").Device
 		s.add("ben")
 		s.add("carl")
-		wantWarning(t, s.warningsOf(setting("device-mtu", "1380")), "3 working devices would need a new file", "carl")
+		wantWarning(t, s.warningsOf(setting("device-mtu", "1380")), "3 devices would need a new file", "carl")
 
 		// A rule for one address takes its device out of the cohort.
 		s.add("dora")
 		s.makeChanges(allowing(anna.Addresses[0], "internet"))
-		wantWarning(t, s.warningsOf(defaults(api.Deny, api.Deny)), "3 working devices would lose DNS", "ben")
+		wantWarning(t, s.warningsOf(defaults(api.Deny, api.Deny)), "3 devices would lose DNS", "ben")
 	}, hasResolvers)
 }
 

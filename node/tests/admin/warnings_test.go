@@ -177,7 +177,7 @@ func TestChangesOfGatewaysWarnOfFailover(t *testing.T) {
 		f.Enrol(a, "anna")
 		f.EnrolWith(a, "single", api.FileOptions{NoBackups: new(true)})
 		ctx := api.WithImpact(f.T.Context(), &api.Impact{Confirm: true})
-		const want = "1 working device would lose failover: anna; 1 working device would need a new file: anna"
+		const want = "1 device would lose failover: anna; 1 device would need a new file: anna"
 
 		_, err := a.API().Gateways.ChangeGateway(ctx, b.Name, api.GatewayChange{Capacity: new(7)})
 		f.OK(err)
@@ -254,7 +254,7 @@ func TestRemovalTellsWorkingDevicesFromUnusedOnes(t *testing.T) {
 			got = append(got, w.Text)
 		}
 		want := []string{
-			"1 working device would be locked out: d1",
+			"1 device would be locked out: d1",
 			"2 devices with no known handshake would be locked out: spare1, spare2",
 		}
 		if !slices.Equal(got, want) {
