@@ -88,5 +88,7 @@ func (c *Compiled) limited() (names []string) {
 }
 
 // HintLimited says how a device in [Compiled.Limited] gets all access of its owner.
-const HintLimited = "the owner or an administrator can give such a device a new key, see `gatemesh device rekey`; " +
-	"a device that has enrolled must be removed and enrol again"
+func HintLimited(device string) string {
+	return "its owner can get a new file on the web page, or an administrator can run `gatemesh device rekey " + device +
+		"`; a device that has enrolled must be removed and enrol again"
+}

@@ -123,7 +123,7 @@ func (s *Service) checkRules() []api.Check {
 	if limited := c.Limited(); len(limited) > 0 {
 		all = append(all, problem.OperatorKeys.New(
 			"devices that get only the access of entrusted groups, because an operator may hold their keys: "+api.NameFew(limited),
-			rules.HintLimited))
+			rules.HintLimited(limited[0])))
 	}
 	switch {
 	case len(all) > 0:

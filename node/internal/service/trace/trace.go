@@ -559,7 +559,7 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 				"denied %s; %s %s", rules.OutcomeText(t.rules, o), rules.Text(t.rules, r), why), o
 		}
 		if slices.Contains(t.rules.Limited(), t.source.Name) {
-			return traceStep(api.Fail, rules.HintLimited,
+			return traceStep(api.Fail, rules.HintLimited(t.source.Name),
 				"denied %s; %s gets only the access of entrusted groups, because an operator may hold its key",
 				rules.OutcomeText(t.rules, o), t.source.Name), o
 		}
