@@ -85,8 +85,10 @@ type FileCheck struct {
 type Affected struct {
 	Devices []AffectedDevice `json:"devices"`
 	DryRun  bool             `json:"dry_run"` // nothing was changed
-	// Owners are the owners of the devices if the request disables devices. Their logins stay valid; see LogOutPerson.
-	Owners []Owner `json:"owners,omitempty"`
+	// Owners are the owners of the devices if the request disables devices. Their logins stay valid without
+	// DetailChange.LogOut.
+	Owners      []Owner `json:"owners,omitempty"`
+	EndedLogins int     `json:"ended_logins,omitempty"` // how many valid logins DetailChange.LogOut has ended
 }
 
 // AffectedDevice is a device in [Affected].

@@ -264,6 +264,8 @@ type DetailChange struct {
 	Tag     []string `json:"tag,omitempty"`     // tags to add to each device
 	Untag   []string `json:"untag,omitempty"`   // tags to remove from each device
 	Enabled *bool    `json:"enabled,omitempty"` // as in a DeviceChange
+	// LogOut also ends all logins of the owners of the devices that the request disables. It needs the role admin.
+	LogOut bool `json:"log_out,omitempty"`
 	// approve the devices that await approval, which Enabled does not
 	Approve bool `json:"approve,omitempty"`
 	// Primary makes a standby router the primary of its branch, with the branch's rules and restrictions. The former

@@ -272,7 +272,7 @@ func TestBrowserStolenLaptopAndAudit(t *testing.T) {
 	}
 }
 
-func TestBrowserAdministratorEndsOwnLoginsLast(t *testing.T) {
+func TestBrowserAdministratorEndsOwnLoginsToo(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	admin := s.user(g, "anna", "admin")

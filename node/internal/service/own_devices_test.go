@@ -80,6 +80,33 @@ func newKeys() api.OwnRenewal {
 	return api.OwnRenewal{PublicKey: newPublicKey(), PresharedKey: newPublicKey()}
 }
 
+func TestDisablingEndsLoginsInOneRequest(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		stolen := must(s.Accounts.Login(t.Context(), api.Credentials{Name: "ursula", Password: "korrekt pferd"}))
+		s.give("pc")
+		want := func(when string, works bool) {
+			t.Helper()
+			_, err := s.Accounts.Authenticate(t.Context(), stolen.Token)
+			if enabled := must(s.store.FindDevice("pc")).Enabled; enabled != works || (err == nil) != works {
+				t.Errorf("%s: the device is enabled: %t, and Authenticate = %v; want both to work: %t", when, enabled, err, works)
+			}
+		}
+		c := api.DetailChange{Devices: []string{"pc"}, LogOut: true}
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(s.admin, c)), "only for disabling")
+		c.Enabled = new(false)
+		wantForbidden(t, "an operator's log_out", errorOf(s.Fleet.SetDetails(s.operator, c)))
+		c.DryRun = true
+		must(s.Fleet.SetDetails(s.admin, c))
+		want("after two refusals and a dry run", true)
+
+		c.DryRun = false
+		if got := must(s.Fleet.SetDetails(s.admin, c)).EndedLogins; got != 2 {
+			t.Errorf("SetDetails has ended %d logins, want 2", got)
+		}
+		want("after the request", false)
+	})
+}
+
 func TestStolenLoginAddsNoDeviceAfterLogout(t *testing.T) {
 	withStaff(t, func(t *testing.T, s staffed) {
 		ctx := t.Context()

@@ -242,8 +242,15 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	if err != nil {
 		return api.Affected{}, err
 	}
+	disables := c.Enabled != nil && !*c.Enabled
+	if c.LogOut && !disables {
+		return api.Affected{}, fault.Errorf(fault.Invalid, "set enabled to false", "log_out is only for disabling devices")
+	}
+	if role := api.CallerOf(ctx).Role; c.LogOut && !rules.IsUnlimited(role) {
+		return api.Affected{}, fault.Errorf(fault.Forbidden, "it needs the role admin", "the role %s may not end logins", role)
+	}
 	out := s.affected(selected, c.DryRun)
-	if c.Enabled != nil && !*c.Enabled {
+	if disables {
 		out.Owners = ownersOf(s.cfg.Rulebook.LatestPeople(), selected)
 	}
 	if c.Primary {
@@ -265,7 +272,30 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	progress, end := s.trackProgress(ctx, len(devices))
 	defer end()
 	o := change.Options{DryRun: c.DryRun, Force: c.Force, Progress: progress}
-	return out, selectionError(s.changeDevices(ctx, devices, edit, o))
+	if err := s.changeDevices(ctx, devices, edit, o); err != nil {
+		return out, selectionError(err)
+	}
+	if c.LogOut && !c.DryRun {
+		out.EndedLogins, err = s.logOutOwners(ctx, out.Owners)
+	}
+	return out, err
+}
+
+// logOutOwners ends the logins of the owners of devices that were just disabled, and counts the valid ones.
+func (s *Service) logOutOwners(ctx context.Context, owners []api.Owner) (ended int, err error) {
+	by := change.RequesterOf(ctx).WithoutKey()
+	ctx = context.WithoutCancel(ctx) // the caller may be one of the owners
+	for _, owner := range owners {
+		err := s.cfg.Committer.Commit(ctx, by, change.Options{Guard: change.Direct}, func(w cluster.Writer) error {
+			n, err := s.cfg.Access.LogOutPerson(ctx, w, owner.ID)
+			ended += n
+			return err
+		})
+		if err != nil {
+			return ended, fmt.Errorf("the devices are disabled, but the logins of %s may still be valid: %w", owner.Name, err)
+		}
+	}
+	return ended, nil
 }
 
 // parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.

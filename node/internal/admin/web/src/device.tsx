@@ -12,7 +12,7 @@ import { bytes, capital, ending, endOfDay, lastDay, moment, names, percent, rate
 import { inviteToRenew } from "./invite"
 import { kindOf } from "./kinds"
 import { isDemo, useRead } from "./live"
-import { changeOwner, logOutOwners, OwnerLink, OwnerLogins } from "./owner"
+import { changeOwner, endedLogins, OwnerLink, OwnerLogins } from "./owner"
 import { LineQuality } from "./quality"
 import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
@@ -170,8 +170,8 @@ export const disableDevice = (d: Device) =>
       submit: "Disable device",
       force: "Disable anyway",
       async run(v, s) {
-        const disabled = await call("setDetails", { devices: [d.id], enabled: false, force: s.forced })
-        return `Disabled ${d.name}.` + (await logOutOwners(v, disabled))
+        const disabled = await call("setDetails", { devices: [d.id], enabled: false, log_out: !!v.log_out, force: s.forced })
+        return `Disabled ${d.name}.` + endedLogins(v, disabled)
       },
     },
   )

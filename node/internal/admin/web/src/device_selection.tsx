@@ -11,7 +11,7 @@ import { downloadCSV } from "./files"
 import { Choice, confirm, Effects, Field, FormDialog, listOf, type Submission, valuesOf } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
 import type { Read } from "./live"
-import { logOutOwners, OwnerLogins, ownerOf, OwnerSelect } from "./owner"
+import { endedLogins, OwnerLogins, ownerOf, OwnerSelect } from "./owner"
 import { ProgressBar, withProgress } from "./progress"
 import { renewFiles } from "./renew_files"
 import type { Affected, DetailChange, Device, DeviceSelection } from "./types"
@@ -71,8 +71,7 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
 /** Changes the selected devices, and returns the notice, which begins with the verb. */
 async function change(selection: DeviceSelection, verb: string, c: Omit<DetailChange, "devices">, s: Submission) {
   const values = valuesOf(s.form)
-  const affected = await withProgress(call("setDetails", { devices: null, ...selection, ...c, force: s.forced }))
-  const loggedOut = await logOutOwners(values, affected)
+  const affected = await withProgress(call("setDetails", { devices: null, ...selection, ...c, log_out: !!values.log_out, force: s.forced }))
   const all = affected.devices ?? []
   const same = all.filter(d => d.unchanged).length,
     expired = c.enabled ? all.filter(d => d.expired).length : 0
@@ -80,7 +79,7 @@ async function change(selection: DeviceSelection, verb: string, c: Omit<DetailCh
   return (
     `${verb} ${count(all.length - same, "device")}${same ? `; ${number(same)} unchanged` : ""}.` +
     (expired ? ` Expired and still refused: ${number(expired)}.` : "") +
-    loggedOut
+    endedLogins(values, affected)
   )
 }
 

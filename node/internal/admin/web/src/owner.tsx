@@ -1,5 +1,5 @@
 // The owner of a device.
-import { asRefusal, call, may, me, Refusal, urlOf } from "./api"
+import { call, may, urlOf } from "./api"
 import { confirm, Select, Tick, type Values } from "./form"
 import { count } from "./format"
 import { useRead } from "./live"
@@ -61,19 +61,5 @@ export function OwnerLogins({ name }: { name?: string }) {
   )
 }
 
-/** Does what was chosen in OwnerLogins, after the devices were disabled. It returns a sentence for the notice, or "". */
-export async function logOutOwners(v: Values, disabled: Affected) {
-  if (!v.log_out) return ""
-  const owners = disabled.owners ?? []
-  const isMe = (owner: Owner) => owner.id == me.peek()?.id
-  let ended = 0
-  // The user's own logins come last, because no request succeeds after they have ended.
-  for (const owner of [...owners.filter(o => !isMe(o)), ...owners.filter(isMe)]) {
-    try {
-      ended += (await call("logOutPerson", owner.id!)).logins
-    } catch (e) {
-      throw new Refusal(`disabled, but the logins of ${owner.name} may still be valid: ${asRefusal(e).message}`, "try again")
-    }
-  }
-  return ` Ended ${count(ended, "login")}.`
-}
+/** Returns a sentence for the notice if the option of OwnerLogins was chosen, or "". */
+export const endedLogins = (v: Values, disabled: Affected) => (v.log_out ? ` Ended ${count(disabled.ended_logins ?? 0, "login")}.` : "")

@@ -91,6 +91,7 @@ export interface Affected {
   devices: Array<AffectedDevice> | null
   dry_run: boolean
   owners?: Array<Owner> | null
+  ended_logins?: number
 }
 
 export interface AffectedDevice {
@@ -523,6 +524,7 @@ export interface DetailChange {
   tag?: Array<string> | null
   untag?: Array<string> | null
   enabled?: boolean | null
+  log_out?: boolean
   approve?: boolean
   primary?: boolean
   reset_clock?: boolean
