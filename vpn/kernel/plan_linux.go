@@ -225,8 +225,8 @@ func (c Config) planAnnouncement(p *host.Plan, s host.State) {
 // The first rule serves a device behind a branch. Its datagrams arrive through the tunnel interface, and replies are
 // bound to that interface. The second rule selects the bypass table. It matches on the port rather than on a firewall
 // mark, so that it also applies when the reverse path filter checks datagrams from outside. Linux passes ports to that
-// filter only if some rule without "iif lo" matches on ports, and the first rule is such a rule (see
-// docs/design/decisions.md).
+// filter only if some rule without "iif lo" matches on ports, and the first rule is such a rule. So it must stay,
+// or a strict rp_filter drops those datagrams (Linux 7.3: fib_rule_requires_fldissect in include/net/fib_rules.h).
 //
 // A host without branches gets no rule, because any custom policy rule slows down all route lookups.
 const (
