@@ -5,7 +5,6 @@ package packaging_test
 import (
 	"fmt"
 	"net/netip"
-	"os"
 	"regexp"
 	"slices"
 	"strconv"
