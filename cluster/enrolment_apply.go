@@ -12,12 +12,17 @@ import (
 
 // EnrolTerms says what an enrol key allows.
 type EnrolTerms struct {
-	Uses      int        `cbor:"1,keyasint"` // how many devices may enrol
-	Tags      model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
-	Approve   bool       `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
-	Ephemeral bool       `cbor:"-"`          // devices are removed some time after their last session
-	// a machine's identifiers count as its identity; the key is kept after its expiry
-	Stateless bool `cbor:"-"`
+	Uses int        `cbor:"1,keyasint"` // how many devices may enrol
+	Tags model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
+
+	EnrolOptions `cbor:"-"` // see putTerms
+}
+
+// EnrolOptions are the terms that need no check. The API has them under the same names; see package patch.
+type EnrolOptions struct {
+	Approve   bool // devices are disabled until somebody approves them
+	Ephemeral bool // devices are removed some time after their last session
+	Stateless bool // a machine's identifiers count as its identity; the key is kept after its expiry
 }
 
 // EnrolKeyEdits are the changes of enrol keys in a [Change].

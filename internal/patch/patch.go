@@ -13,15 +13,20 @@ import (
 
 // Apply copies the fields that the struct src does not omit into the struct to which dst points. Either of two fields
 // may be a pointer to the type of the other. Apply panics if dst lacks a field, which is a mistake of the program.
-func Apply(dst, src any) {
-	target := reflect.ValueOf(dst).Elem()
-	for field, value := range reflect.ValueOf(src).Fields() {
-		to := target.FieldByName(field.Name)
-		if !to.IsValid() {
-			panic(fmt.Sprintf("%T has no field %s", dst, field.Name))
+func Apply(dst, src any) { copyFields(dst, src, reflect.TypeOf(src)) }
+
+// Take is like Apply, but copies only the fields that dst has. It panics if src lacks one of them.
+func Take(dst, src any) { copyFields(dst, src, reflect.TypeOf(dst).Elem()) }
+
+func copyFields(dst, src any, fieldsOf reflect.Type) {
+	for field := range fieldsOf.Fields() {
+		to := reflect.ValueOf(dst).Elem().FieldByName(field.Name)
+		from := reflect.ValueOf(src).FieldByName(field.Name)
+		if !to.IsValid() || !from.IsValid() {
+			panic(fmt.Sprintf("%T or %T has no field %s", dst, src, field.Name))
 		}
-		if !value.IsZero() {
-			allocated(to).Set(reflect.Indirect(value))
+		if !from.IsZero() {
+			allocated(to).Set(reflect.Indirect(from))
 		}
 	}
 }

@@ -38,6 +38,19 @@ func TestApply(t *testing.T) {
 	}
 }
 
+func TestTake(t *testing.T) {
+	type part struct {
+		Uses int
+		On   bool
+	}
+	got := part{Uses: 2, On: true}
+	change := table{Name: "b", On: new(false)}
+	Take(&got, change)
+	if want := (part{Uses: 2}); got != want {
+		t.Errorf("Take of %+v gives %+v, want %+v", change, got, want)
+	}
+}
+
 func TestExportAndReset(t *testing.T) {
 	var got table
 	Apply(&got, resource{Uses: 2, Tags: []string{"x", "y"}})

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 )
 
@@ -19,15 +20,19 @@ import (
 func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range all {
-		out = append(out, api.ConfigEnrolKey{
-			Name:      g.Name,
-			Expires:   g.Expires.Format(time.RFC3339),
-			Uses:      &g.Enrol.Uses,
-			Tags:      append([]string{}, g.Enrol.Tags.List()...),
-			Approve:   &g.Enrol.Approve,
-			Ephemeral: &g.Enrol.Ephemeral,
-			Stateless: &g.Enrol.Stateless,
-		})
+		c := api.ConfigEnrolKey{
+			Name:    g.Name,
+			Expires: g.Expires.Format(time.RFC3339),
+			Uses:    &g.Enrol.Uses,
+			Tags:    g.Enrol.Tags.List(),
+		}
+		patch.Apply(&c, g.Enrol.EnrolOptions)
+		for _, f := range patch.Fields(&c) {
+			if f.IsOmitted() { // an export states every term
+				f.Reset()
+			}
+		}
+		out = append(out, c)
 	}
 	slices.SortStableFunc(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(out, func(a, b api.ConfigEnrolKey) bool { return a.Name == b.Name }), err
@@ -170,15 +175,7 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 				"it cannot have %d uses", *c.Uses)
 		}
 	}
-	if c.Approve != nil {
-		g.Enrol.Approve = *c.Approve
-	}
-	if c.Ephemeral != nil {
-		g.Enrol.Ephemeral = *c.Ephemeral
-	}
-	if c.Stateless != nil {
-		g.Enrol.Stateless = *c.Stateless
-	}
+	patch.Take(&g.Enrol.EnrolOptions, c)
 	if c.Tags != nil {
 		g.Enrol.Tags, err = model.Tags("").With(c.Tags, nil)
 	}

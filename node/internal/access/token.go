@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/patch"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
@@ -185,16 +186,11 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 	}
 	secret = newSecret("")
 	g := cluster.Grant{
-		Kind: cluster.GrantEnrolKey,
-		Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
-		Enrol: cluster.EnrolTerms{
-			Uses:      cmp.Or(k.Uses, 1),
-			Tags:      tags,
-			Approve:   k.Approve,
-			Ephemeral: k.Ephemeral,
-			Stateless: k.Stateless,
-		},
+		Kind:  cluster.GrantEnrolKey,
+		Name:  cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
+		Enrol: cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags},
 	}
+	patch.Take(&g.Enrol.EnrolOptions, k)
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
 		return out, "", err
 	}
@@ -246,13 +242,11 @@ func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {
 		Uses:      g.Enrol.Uses,
 		Spent:     g.Used,
 		Tags:      g.Enrol.Tags.List(),
-		Approve:   g.Enrol.Approve,
-		Ephemeral: g.Enrol.Ephemeral,
-		Stateless: g.Enrol.Stateless,
 		CreatedBy: g.From,
 		Created:   g.Created.Truncate(time.Second),
 		Expires:   g.Expires,
 	}
+	patch.Apply(&k, g.Enrol.EnrolOptions)
 	switch _, err := m.CheckEnrolKey(g); {
 	case g.Kind == cluster.GrantRestoredKey:
 		k.State = api.EnrolKeyUnconfirmed

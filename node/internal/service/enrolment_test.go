@@ -2,11 +2,13 @@ package service_test
 
 import (
 	"context"
+	"reflect"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/vpntest"
@@ -163,4 +165,39 @@ func TestEnrolKeyHasItsMakersPresentRole(t *testing.T) {
 		must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleOperator)}))
 		wantEnrolment(t, s, key, control.DeviceRefused, api.TokenOpen)
 	})
+}
+
+// An option that the store or one of the API's structs has forgotten fails here.
+func TestEnrolKeyKeepsEachOption(t *testing.T) {
+	for option := range reflect.TypeFor[cluster.EnrolOptions]().Fields() {
+		t.Run(option.Name, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				ctx := t.Context()
+				field := func(p any) reflect.Value { return reflect.ValueOf(p).Elem().FieldByName(option.Name) }
+				isListed := func() bool { return field(&must(s.Enrolment.ListEnrolKeys(ctx))[0]).Bool() }
+
+				want := api.NewEnrolKey{Name: "fleet"}
+				field(&want).SetBool(true)
+				must(s.Enrolment.CreateEnrolKey(ctx, want))
+				if !isListed() {
+					t.Errorf("ListEnrolKeys after CreateEnrolKey(%+v) has the option off, want on", want)
+				}
+
+				keys := must(s.ConfigFile.Config(ctx, false)).EnrolKeys
+				if !field(&keys[0]).Elem().Bool() {
+					t.Errorf("the export has the option off, want on")
+				}
+
+				field(&keys[0]).Elem().SetBool(false)
+				applyTwice(ctx, t, s, api.ConfigApply{Config: api.Config{EnrolKeys: keys}},
+					"changed enrol key fleet "+api.FieldChangeText(strings.ToLower(option.Name), "true", "false"))
+				if isListed() {
+					t.Errorf("ListEnrolKeys after a file with false has the option on, want off")
+				}
+				if exported := must(s.ConfigFile.Config(ctx, false)).EnrolKeys; field(&exported[0]).IsNil() {
+					t.Errorf("the export omits the option, want false")
+				}
+			})
+		})
+	}
 }
