@@ -31,14 +31,9 @@ func lastAddress(prefix netip.Prefix) netip.Addr {
 	return last
 }
 
-// Allocate returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns
-// the network address, the gateways' own (.1) or the broadcast address. Errors: ErrPoolFull, *PoolError.
-func Allocate(pool netip.Prefix, key model.Key, taken func(netip.Addr) bool) (netip.Addr, error) {
-	return allocate4(pool, key, nil, taken)
-}
-
-// allocate4 is like Allocate, but skips addresses that an access rule names specifically (see
-// namedPrefixes.singlesOut).
+// allocate4 returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns
+// the network address, the gateways' own (.1), the broadcast address, or an address that an access rule names
+// specifically (see namedPrefixes.singlesOut). Errors: ErrPoolFull, *PoolError.
 func allocate4(
 	pool netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool,
 ) (netip.Addr, error) {

@@ -341,13 +341,6 @@ type branchIndex struct {
 // are shared and must not be modified. See KindBranch for change notifications.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
-// BranchPrefixes returns two lists over all branches: the prefixes in Branch.Prefixes, oldest claim first, and the
-// prefixes from [Branch.Reserved]. Both lists come from the same snapshot. They are shared and must not be modified.
-func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
-	t := s.branches.table.Load()
-	return t.prefixes, t.reserved
-}
-
 // Branch returns a device's entry in Branches, or the zero value. It does no I/O.
 func (s *Store) Branch(key model.Key) Branch { return s.branches.table.Load().byKey[key] }
 

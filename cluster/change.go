@@ -23,8 +23,6 @@ type Change struct {
 	Restore   []RemovedDevice // as for RestoreDevices
 	Owned     []Owned
 	Rules     model.RuleChange
-
-	DNSRecords model.DNSRecordChange
 }
 
 // Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then
@@ -48,7 +46,7 @@ func (w Writer) Apply(ctx context.Context, c Change) error {
 	for _, o := range c.Owned {
 		steps = append(steps, o.steps()...)
 	}
-	steps = slices.Concat(steps, ruleSteps(c.Rules), recordSteps(c.DNSRecords))
+	steps = append(steps, ruleSteps(c.Rules)...)
 	return w.checkingResult().updateAll(ctx, steps)
 }
 

@@ -447,7 +447,6 @@ type Access struct {
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
 	// backup gateways of the device's client or, without one, of its last configuration file
 	Backups   []gateway.ID
-	Endpoint  netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
 	Received  model.Received // see SaveContacts; Timestamp is zero if none was received since the last clock reset
 	Expires   time.Time      // zero: never
 	Keepalive uint16         // in seconds; 0: never
@@ -482,9 +481,6 @@ func (s *Store) Access(key model.Key) (Access, error) {
 	a.Download, a.Upload = s.SpeedLimits(&d.Details)
 	for i, addr := range d.Addresses {
 		a.Addresses[i] = netip.PrefixFrom(addr, addr.BitLen())
-	}
-	if at, err := netip.ParseAddrPort(d.File.Endpoint); err == nil {
-		a.Endpoint = at.Addr()
 	}
 	const leastMTU = 576 // RFC 791; files and settings are replicated unchecked
 	if mtu := cmp.Or(d.File.MTU, defaultMTU); mtu >= leastMTU && mtu <= model.MaxGatewayMTU {

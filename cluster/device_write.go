@@ -146,7 +146,7 @@ func (t *tx) createDevice(wanted model.DeviceID, key model.Key, fields map[strin
 			return model.Device{}, err
 		}
 	}
-	return deviceOf(allocating{t, id}, r, t.Stored(r))
+	return claimedDevice(r, t.Stored(r)), nil
 }
 
 // allocateMissing adds newly allocated addresses to fields.
@@ -162,21 +162,6 @@ func (t *tx) allocateMissing(key model.Key, fields map[string][]byte) error {
 		fields[f] = a.AsSlice()
 	}
 	return nil
-}
-
-// allocating is the reader with which createDevice builds its result. It answers every lookup in the address index with
-// the new device's ID. The real index is updated only at the end of the transaction, so it does not list the new device
-// yet. With the real index, deviceOf would omit the device's addresses from the result.
-type allocating struct {
-	reader
-	id model.DeviceID
-}
-
-func (c allocating) Get(key []byte) ([]byte, error) {
-	if len(key) > 0 && key[0] == atAddress {
-		return c.id[:], nil
-	}
-	return c.reader.Get(key)
 }
 
 // checkNameFree returns an *ExistsError if a device has the name, other than the device with the given key.

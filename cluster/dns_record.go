@@ -35,21 +35,17 @@ func parseDNSRecords(value string) (all []model.DNSRecord) {
 	return all
 }
 
-// ChangeDNSRecords applies a change. Errors: ErrNotFound (wrapped) for a device.
-func (w Writer) ChangeDNSRecords(ctx context.Context, c model.DNSRecordChange) error {
-	return w.updateAll(ctx, recordSteps(c))
-}
-
 // recordsPerStep keeps a step well below the size of a transaction.
 const recordsPerStep = 100
 
-// recordSteps adds before it removes, so that a name whose target changes never falls back to the resolvers.
-func recordSteps(c model.DNSRecordChange) []step {
-	return slices.Concat(
+// ChangeDNSRecords applies a change. It adds before it removes, so that a name whose target changes never falls back to
+// the resolvers. Errors: ErrNotFound (wrapped) for a device.
+func (w Writer) ChangeDNSRecords(ctx context.Context, c model.DNSRecordChange) error {
+	return w.updateAll(ctx, slices.Concat(
 		stepsFor(c.Named, (*tx).putRuleID),
 		stepsFor(slices.Collect(slices.Chunk(c.Add, recordsPerStep)), (*tx).addDNSRecords),
 		stepsFor(slices.Collect(slices.Chunk(c.Remove, recordsPerStep)), (*tx).removeDNSRecords),
-	)
+	))
 }
 
 func (t *tx) addDNSRecords(records []model.DNSRecord) error {

@@ -123,15 +123,15 @@ func TestAddresses(t *testing.T) {
 	seen := map[netip.Addr]bool{}
 	for i := range 500 {
 		k := testKey(i)
-		a, err := Allocate(pool, k, free)
+		a, err := allocate4(pool, k, nil, free)
 		check(t, err)
-		b, _ := Allocate(pool, k, func(x netip.Addr) bool { return x == a })
+		b, _ := allocate4(pool, k, nil, func(x netip.Addr) bool { return x == a })
 		a6 := Address6(ula, k)
 		if !pool.Contains(a) || !pool.Contains(b) {
-			t.Fatalf("key %d: Allocate returned %s and %s, want both in %s", i, a, b, pool)
+			t.Fatalf("key %d: allocate4 returned %s and %s, want both in %s", i, a, b, pool)
 		}
 		if a == b {
-			t.Fatalf("key %d: Allocate returned %s, which is taken", i, a)
+			t.Fatalf("key %d: allocate4 returned %s, which is taken", i, a)
 		}
 		if !ula.Contains(a6) {
 			t.Fatalf("key %d: Address6 = %s, want an address in %s", i, a6, ula)
@@ -142,7 +142,7 @@ func TestAddresses(t *testing.T) {
 		seen[a6] = true
 	}
 	// Addresses are part of the format and must never change.
-	wantEqual(t, "Allocate", must(Allocate(pool, model.Key{1}, free)), addr(goldenIPv4))
+	wantEqual(t, "allocate4", must(allocate4(pool, model.Key{1}, nil, free)), addr(goldenIPv4))
 	wantEqual(t, "Address6", Address6(ula, model.Key{1}), addr(goldenIPv6))
 }
 

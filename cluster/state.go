@@ -88,7 +88,8 @@ func (v *State) HasDeviceIn(prefix netip.Prefix) (found bool, err error) {
 // Branches is like [Store.Branches].
 func (v *State) Branches() []Branch { return v.branches.all }
 
-// BranchPrefixes is like [Store.BranchPrefixes].
+// BranchPrefixes returns two lists over all branches: the prefixes in Branch.Prefixes, oldest claim first, and the
+// prefixes from [Branch.Reserved]. They are shared and must not be modified.
 func (v *State) BranchPrefixes() (usable, reserved []netip.Prefix) {
 	return v.branches.prefixes, v.branches.reserved
 }

@@ -7,7 +7,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/netip"
 	"time"
 
@@ -90,8 +89,7 @@ type JoinConfig struct {
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an
 	// error, Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
-	State    State        // receives the member's complete "config" state
-	Log      *slog.Logger // nil means slog.Default
+	State    State // receives the member's complete "config" state
 }
 
 func (cfg JoinConfig) withDefaults() (_ JoinConfig, err error) {

@@ -148,7 +148,6 @@ func joining(n *meshtest.Network, name string, i int) (mesh.JoinConfig, *history
 		Format:     3,
 		Network:    n.Host(meshtest.Addr(i)),
 		State:      s,
-		Log:        testLog(name),
 	}, s
 }
 

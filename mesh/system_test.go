@@ -91,7 +91,7 @@ func TestSystemNetwork(t *testing.T) {
 
 	d := newHistory("d")
 	data, local, err := mesh.Join(t.Context(), mesh.JoinConfig{
-		Key: key("d"), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: "d", State: d, Log: testLog("d"),
+		Key: key("d"), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: "d", State: d,
 	}, b.Addr())
 	if err != nil || string(data) != "hi" {
 		t.Errorf("Join() = %q, %v, want %q", data, err, "hi")

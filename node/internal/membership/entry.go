@@ -228,7 +228,6 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			Format:       cluster.Format,
 			Ephemeral:    m.cfg.Ephemeral,
 			Network:      m.cfg.Network,
-			Log:          m.log.With("component", "mesh"),
 			MayChangeKey: req.mayChangeKey,
 			Removed:      req.removed,
 			Asking:       req.asking,

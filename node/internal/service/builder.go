@@ -41,7 +41,6 @@ func (b builder) newChanges() *events.Watcher {
 
 func (b builder) newAlerts() *alerts.Service {
 	return alerts.New(alerts.Config{
-		Store:     b.Store,
 		Committer: b.api.Committer,
 		Outbound:  b.Outbound,
 		Alerts:    b.Alerts,
@@ -175,7 +174,6 @@ func (b builder) newTrust() *trust.Service {
 		Replication:         b.Replication,
 		Authority:           b.Authority,
 		Audit:               b.api.Audit,
-		Files:               b.api.Files,
 		Members:             b.members,
 	})
 }

@@ -17,7 +17,6 @@ import (
 
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
-	Store     *cluster.Store
 	Committer *change.Committer
 	Outbound  outbound.Dialer // validates server addresses before they are stored
 	Alerts    *alert.Manager
@@ -25,13 +24,12 @@ type Config struct {
 
 // Service implements the operations of this package.
 type Service struct {
-	cfg   Config
-	store *cluster.Store
+	cfg Config
 }
 
 // New returns a Service.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, store: cfg.Store}
+	return &Service{cfg: cfg}
 }
 
 // Routes connects each operation of this package to the method that implements it.

@@ -30,7 +30,6 @@ type Config struct {
 
 // Service writes, reads and trims the audit log.
 type Service struct {
-	cfg   Config
 	store *cluster.Store
 	log   *slog.Logger
 
@@ -39,7 +38,7 @@ type Service struct {
 
 // New returns a Service.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, store: cfg.Store, log: cfg.Log}
+	return &Service{store: cfg.Store, log: cfg.Log}
 }
 
 // Routes connects each operation of this package to the method that implements it.

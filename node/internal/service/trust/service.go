@@ -20,7 +20,6 @@ import (
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/change"
-	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
@@ -50,7 +49,6 @@ type Config struct {
 	Replication         *replication.Monitor
 	Authority           func(context.Context) (api.Authority, error)
 	Audit               *audit.Service
-	Files               *files.Service
 	Members             *members.List
 }
 
