@@ -41,15 +41,8 @@ func (w Writer) MarkListed(ctx context.Context, keys []model.Key) error {
 		}
 	}
 	keys = filter(keys, func(key model.Key) bool { return unmarked[key] })
-	return w.updateEach(ctx, keys, func(t *tx, key model.Key) error {
-		r, e, err := deviceWithKey(t, key)
-		if errors.Is(err, model.ErrNotFound) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		if hasUnlistedKey(r, e) {
+	return w.updateExisting(ctx, keys, func(t *tx, key model.Key, r ref) error {
+		if hasUnlistedKey(r, t.Stored(r)) {
 			if err := t.Put(r, fieldListedKey, key[:]); err != nil {
 				return err
 			}

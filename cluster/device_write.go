@@ -391,6 +391,20 @@ func (w Writer) updateEach(ctx context.Context, keys []model.Key, change func(*t
 	return w.updateAll(ctx, stepsFor(keys, change))
 }
 
+// updateExisting is like updateEach, but skips the keys that no device has. The transaction has read the device.
+func (w Writer) updateExisting(ctx context.Context, keys []model.Key, change func(*tx, model.Key, ref) error) error {
+	return w.updateEach(ctx, keys, func(t *tx, key model.Key) error {
+		r, _, err := deviceWithKey(t, key)
+		if errors.Is(err, model.ErrNotFound) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		return change(t, key, r)
+	})
+}
+
 // checkAddressesFree returns an *AddressError unless the addresses of the new or removed device d are available.
 func (t *tx) checkAddressesFree(d model.Device) error {
 	pool, err := t.pool()

@@ -395,18 +395,5 @@ func (s *Store) ForgetResentWrites(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for some := range slices.Chunk(obsolete, undoBatch) {
-		err := s.submit(ctx, s.unlessReadOnly(func(t *tx) error {
-			for _, r := range some {
-				if err := t.Delete(r); err != nil {
-					return err
-				}
-			}
-			return nil
-		}))
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return s.submitInParts(ctx, undoBatch, stepsFor(obsolete, (*tx).Delete))
 }

@@ -257,7 +257,7 @@ func (t *tx) deleteGrant(r ref) error {
 // is deleted only once, by the same clock that set its expiry. A stateless enrol key stays, because its devices need it
 // at each boot.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
-	var ids []model.GrantID
+	var expired []ref
 	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
@@ -267,17 +267,15 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 			by := e.Get(fieldTerms).Stamp.Replica.Node()
 			gone, err := v.departed(txn, by)
 			if gone || by == s.node {
-				ids = append(ids, model.GrantID(id))
+				expired = append(expired, grantRef(kind, model.GrantID(id)))
 			}
 			return err
 		})
 	})
-	for some := range slices.Chunk(ids, 256) {
-		if err == nil {
-			err = s.submit(ctx, s.unlessReadOnly(func(t *tx) error { return t.deleteGrants(kind, some) }))
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	return s.submitInParts(ctx, 256, stepsFor(expired, (*tx).deleteGrant))
 }
 
 // Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point

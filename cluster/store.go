@@ -336,6 +336,16 @@ func (s *Store) submit(ctx context.Context, run func(*tx) error) error {
 	return s.Submit(ctx, s.adapt(run))
 }
 
+// submitInParts submits steps in transactions of at most size steps, unless the store is read-only.
+func (s *Store) submitInParts(ctx context.Context, size int, steps []step) error {
+	for part := range slices.Chunk(steps, size) {
+		if err := s.submit(ctx, s.unlessReadOnly(sequence(part))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // updateNow is like submit, for use within maintain.
 func (s *Store) updateNow(run func(*tx) error) error { return s.SubmitNow(s.adapt(run)) }
 

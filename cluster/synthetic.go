@@ -387,22 +387,11 @@ func (x *syntheticTable) expired(written map[netip.Addr]syntheticEntry, now time
 func (s *Store) updateSynthetic(
 	ctx context.Context, all []netip.Addr, write func(*tx, netip.Addr, syntheticEntry) error,
 ) error {
-	for addresses := range slices.Chunk(all, syntheticPerWrite) {
-		err := s.submit(ctx, s.unlessReadOnly(func(t *tx) error {
-			for _, a := range addresses {
-				e, err := t.Entity(syntheticRef(a))
-				if err != nil {
-					return err
-				}
-				if err := write(t, a, decodeSynthetic(e.Elements(fieldUses))); err != nil {
-					return err
-				}
-			}
-			return nil
-		}))
+	return s.submitInParts(ctx, syntheticPerWrite, stepsFor(all, func(t *tx, a netip.Addr) error {
+		e, err := t.Entity(syntheticRef(a))
 		if err != nil {
 			return err
 		}
-	}
-	return nil
+		return write(t, a, decodeSynthetic(e.Elements(fieldUses)))
+	}))
 }

@@ -112,13 +112,7 @@ func (r *Keyring) hasHad(kind KeyKind) bool {
 // SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices
 // that no longer exist.
 func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[model.Key]model.Key) error {
-	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device model.Key) error {
-		r, _, err := deviceWithKey(t, device)
-		if errors.Is(err, model.ErrNotFound) {
-			return nil
-		} else if err != nil {
-			return err
-		}
+	return s.updateExisting(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device model.Key, r ref) error {
 		return t.Put(r, fieldKeyInUse, []byte(KeyText(byDevice[device])))
 	})
 }

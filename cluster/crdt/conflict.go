@@ -178,18 +178,10 @@ func (s *Store) trimConflicts() error {
 	})
 	old = old[:len(old)-MaxConflicts]
 	s.log.Warn("conflict list is full; dropping the oldest", "listed", MaxConflicts, "gone", len(old))
-	for some := range slices.Chunk(old, 512) {
-		err := s.SubmitNow(func(t *Tx) error {
-			for _, r := range some {
-				if err := t.Delete(r.Ref); err != nil && !errors.Is(err, ErrForged) {
-					return err
-				}
-			}
-			return nil
-		})
-		if err != nil {
+	return submitInBatches(s.SubmitNow, old, 512, func(t *Tx, c PlacedCell) error {
+		if err := t.Delete(c.Ref); !errors.Is(err, ErrForged) {
 			return err
 		}
-	}
-	return nil
+		return nil
+	})
 }
