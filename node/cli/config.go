@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -305,7 +304,7 @@ func applyFile(c *cli.Context, dryRun bool) (out appliedFile, err error) {
 	if merge && c.Bool("remove") {
 		return out, usagef("--merge removes nothing; it cannot be used with --remove")
 	}
-	b, err := readTOML(path, c.App.Reader)
+	b, err := readTOML(c, path)
 	if err != nil {
 		return out, err
 	}
@@ -540,16 +539,12 @@ func endsInFile(value any) (texts []string) {
 const maxTOML = 128 << 20
 
 // readTOML returns the text of a file; "-" is stdin.
-func readTOML(path string, stdin io.Reader) ([]byte, error) {
-	in := stdin
-	if path != "-" {
-		f, err := os.Open(path)
-		if err != nil {
-			return nil, fmt.Errorf("read configuration: %w", err)
-		}
-		defer f.Close()
-		in = f
+func readTOML(c *cli.Context, path string) ([]byte, error) {
+	in, _, err := openInput(c, path)
+	if err != nil {
+		return nil, fmt.Errorf("read configuration: %w", err)
 	}
+	defer in.Close()
 	b, err := io.ReadAll(io.LimitReader(in, maxTOML+1))
 	if err == nil && len(b) > maxTOML {
 		err = fmt.Errorf("larger than %d bytes", maxTOML)

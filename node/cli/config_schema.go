@@ -20,16 +20,13 @@ func schemaCommand() *cli.Command {
 	return &cli.Command{
 		Name: "schema", Usage: "print the JSON Schema of the file, for editors",
 		Description: "Save it as " + schemaFile + " beside the file, whose first line names it. No gateway is needed.",
-		Action: func(c *cli.Context) error {
-			if _, err := arguments(c); err != nil {
-				return err
-			}
+		Action: withoutArgs(func(c *cli.Context) error {
 			b, err := json.MarshalIndent(configSchema(), "", "  ")
 			if err == nil {
 				_, err = fmt.Fprintf(c.App.Writer, "%s\n", b)
 			}
 			return err
-		},
+		}),
 	}
 }
 

@@ -292,15 +292,11 @@ func readOldFile(c *cli.Context) (wgquick.File, error) {
 
 // readDeviceFile reads a device's configuration. The path "-" is standard input.
 func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
-	r := c.App.Reader
-	if path != "-" {
-		f, err := os.Open(path)
-		if err != nil {
-			return wgquick.File{}, err
-		}
-		defer f.Close()
-		r = f
+	r, _, err := openInput(c, path)
+	if err != nil {
+		return wgquick.File{}, err
 	}
+	defer r.Close()
 	b, err := io.ReadAll(io.LimitReader(r, maxDeviceFile+1))
 	if err != nil {
 		return wgquick.File{}, err

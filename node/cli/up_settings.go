@@ -57,7 +57,7 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 	if path == "" {
 		return s, nil
 	}
-	b, err := readTOML(path, c.App.Reader)
+	b, err := readTOML(c, path)
 	if err != nil {
 		return s, err
 	}
