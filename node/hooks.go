@@ -65,7 +65,7 @@ func (h *Hooks) setDefaults() {
 		h.Resolve = net.DefaultResolver.LookupNetIP
 	}
 	if h.Probe == nil {
-		h.Probe = probeNetwork
+		h.Probe = probe.Neighbours
 	}
 	if h.DialDNS == nil {
 		h.DialDNS = net.DefaultResolver.Dial // if a program redirects its own queries, the forwarded queries follow

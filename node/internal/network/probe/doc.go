@@ -7,6 +7,7 @@
 //   - paths.go, path.go: [Paths] probes the way that devices' packets take through the host and the trunks
 //   - uplink.go, evacuation.go: [Uplink] and [Evacuation] decide whether a gateway with failing probes gives up its
 //     devices
+//   - neighbour_linux.go: [Neighbours] tells a gateway that hears no other whether it is cut off itself
 //
 // Package network orders the exits of a network by the results.
 //

@@ -1,4 +1,4 @@
-package node
+package probe
 
 import (
 	"context"
@@ -12,15 +12,15 @@ import (
 	"gatemesh/internal/loop"
 )
 
-const probeTimeout = 500 * time.Millisecond
+const neighbourTimeout = 500 * time.Millisecond
 
-// probeNetwork reports whether this host receives any packet on the interfaces that lead to the given addresses. To
+// Neighbours reports whether this host receives any packet on the interfaces that lead to the given addresses. To
 // provoke a packet, it makes the kernel send ARP requests or neighbour solicitations to the next hops. If that is
 // impossible (no privileges, or a link without neighbours), it returns true.
 //
 // If no addresses are given, it probes the default IPv4 router, if there is one. So even a gateway without devices can
 // detect that it is cut off, and avoid taking a virtual address.
-func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
+func Neighbours(ctx context.Context, toward []netip.Addr) bool {
 	if len(toward) == 0 {
 		toward = defaultRouters()
 	}
@@ -43,7 +43,7 @@ func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 			received[index] = packetsReceived(link)
 		}
 	}
-	for pause := time.Millisecond; len(toward) > 0 && pause < probeTimeout; pause *= 2 {
+	for pause := time.Millisecond; len(toward) > 0 && pause < neighbourTimeout; pause *= 2 {
 		if loop.Sleep(ctx, pause) != nil {
 			return false
 		}
