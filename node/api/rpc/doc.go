@@ -8,7 +8,7 @@
 //
 //   - handler.go: routing, request bodies, idempotency keys and deadlines
 //   - auth.go: authorization, login cookies and OpenID redirects
-//   - query.go: URL parameters, pages of lists and conditional edits
+//   - query.go, list.go, edit.go: URL parameters, pages of lists and conditional edits
 //   - stream.go: responses that are files or endless streams
 //   - errors.go: the response to a refused request
 //   - client.go: the client, its retry and its check of certificates

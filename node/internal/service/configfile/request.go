@@ -1,20 +1,15 @@
 package configfile
 
 import (
-	"cmp"
-	"crypto/rand"
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/patch"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/rules"
 )
 
 // configRequest is a request to apply a document. Its methods decide about all that the document omits. The plans keep
@@ -339,74 +334,6 @@ func (a *configRequest) completeDefaults(w api.RuleDefaults, old model.Defaults,
 	return w
 }
 
-// skipObjectsWithoutSecrets drops the objects that cannot be added because the document omits their secrets, as an
-// export does. Otherwise one removed user would make every earlier export useless.
-func (a *configRequest) skipObjectsWithoutSecrets(have api.Config, now time.Time) error {
-	c := &a.Config
-	users, err := skipNew(a, "user", &c.Users, have.Users, userName, func(u api.ConfigUser) bool {
-		// a directory's person of the same name would get the skipped user's devices
-		hasNamesake := slices.ContainsFunc(a.protections.people.Find(u.Name), func(p model.Person) bool {
-			return p.Source != model.SourceLocal
-		})
-		return u.Password == "" && u.InitialPassword == "" && !hasNamesake
-	})
-	if err != nil {
-		return err
-	}
-	a.skipRulesOf(users)
-	if _, err := skipNew(a, "receiver", &c.Receivers, have.Receivers, receiverName, alert.LacksSecret); err != nil {
-		return err
-	}
-	_, err = skipNew(a, "enrol key", &c.EnrolKeys, have.EnrolKeys, enrolKeyName, func(k api.ConfigEnrolKey) bool {
-		expires, err := time.Parse(time.RFC3339, k.Expires) // the plan handles invalid and expired keys
-		return k.Secret == "" && err == nil && expires.After(now)
-	})
-	return err
-}
-
-// skipNew drops the new objects that lack a secret from one section, and returns their names. It fails if the section
-// also removes an object, because the author may have renamed that object, whose secret would be lost.
-func skipNew[T any](
-	a *configRequest, noun string, want *[]T, have []T, name func(T) string, lacksSecret func(T) bool,
-) (skipped []string, err error) {
-	removed := indexByName(have, name)
-	remaining := (*want)[:0]
-	for _, w := range *want {
-		if _, exists := removed[name(w)]; exists || !lacksSecret(w) {
-			remaining = append(remaining, w)
-		} else {
-			skipped = append(skipped, name(w))
-			a.leave(noun+" "+name(w), "is not added, because the file lacks its secret")
-		}
-		delete(removed, name(w))
-	}
-	*want = remaining
-	if len(skipped) > 0 && len(removed) > 0 && !a.isDiff() {
-		return nil, fault.Errorf(fault.Invalid, "write its secret into the file, or delete it from the file",
-			"%s %.70q has no secret, so it cannot replace %s", noun, skipped[0],
-			api.NameFew(slices.Sorted(maps.Keys(removed))))
-	}
-	return skipped, nil
-}
-
-// skipRulesOf drops the rules that name one of the local users.
-func (a *configRequest) skipRulesOf(users []string) {
-	if a.Config.Rules == nil || len(users) == 0 {
-		return
-	}
-	slices.Sort(users)
-	namesUser := func(text string) bool {
-		end, _ := model.ParseSelector(text) // the plan reports invalid text
-		source, name := model.SplitSource(end.Name)
-		_, found := slices.BinarySearch(users, name)
-		return found && end.Kind == model.SelectUser && end.Person == "" &&
-			(source == "" || source == model.SourceLocal)
-	}
-	for _, r := range a.dropRules(func(r api.ConfigRule) bool { return namesUser(r.From) || namesUser(r.To) }) {
-		a.leave(ruleObject(r), "is not added, because its user is not added")
-	}
-}
-
 // dropRules takes the matching rules out of the document, which must have the section, and returns them.
 func (a *configRequest) dropRules(match func(api.ConfigRule) bool) (dropped []api.ConfigRule) {
 	remaining := &api.ConfigRules{Defaults: a.Config.Rules.Defaults}
@@ -420,101 +347,4 @@ func (a *configRequest) dropRules(match func(api.ConfigRule) bool) (dropped []ap
 	a.Config.Rules = remaining
 	a.omitsRules = a.omitsRules || len(dropped) > 0
 	return dropped
-}
-
-// replaceSecrets makes the plans independent of the values of the document's secrets. An existing object keeps its
-// secret, and a new object gets a random secret. For receivers, see [alert.PlanOptions].
-func (a *configRequest) replaceSecrets(have api.Config) {
-	c := &a.Config
-	for i, u := range c.Users {
-		if cmp.Or(u.Password, u.InitialPassword) != "" {
-			c.Users[i].Password = ""
-			c.Users[i].InitialPassword = rand.Text()
-		}
-	}
-	keys := indexByName(have.EnrolKeys, enrolKeyName)
-	for i, k := range c.EnrolKeys {
-		c.EnrolKeys[i].Secret = ""
-		if _, exists := keys[k.Name]; !exists && k.Secret != "" {
-			c.EnrolKeys[i].Secret = rand.Text()
-		}
-	}
-	c.Devices = slices.Clone(c.Devices)
-	for i := range c.Devices {
-		c.Devices[i].PresharedKey = nil
-	}
-}
-
-// protections lists what the settings for logins, one-time codes and the kill switch select. A device or a person
-// escapes such a setting by losing the tag, group, owner or role.
-type protections struct {
-	tags, groups, roles []string
-	logins              []model.LoginRequirement
-	people              model.People
-	leavers             map[string]bool // names of the users whose devices the document disables; see leaversOf
-}
-
-// protectionsWith returns the protections that apply once a document's settings are written.
-func (s *Service) protectionsWith(settings map[string]string) (p protections, err error) {
-	settings, err = s.cfg.Settings.WithGroups(settings, s.cfg.Access.People)
-	if err != nil { // The plan, which knows the new users, reports any real error.
-		settings = nil // the stored settings stay in effect here
-	}
-	setting := func(name string) string {
-		if value, ok := settings[name]; ok {
-			return value
-		}
-		return s.store.AdminSetting(name)
-	}
-	p.tags, _ = model.ParseTagList(setting(model.SettingClientKillSwitch))
-	p.roles = model.SplitList(setting(model.SettingTOTPRoles))
-	p.logins, _ = model.ParseLoginRequirements(setting(model.SettingRequireLogin))
-	for _, r := range p.logins {
-		if r.Devices.Kind == model.SelectTag {
-			p.tags = append(p.tags, r.Devices.Name)
-		} else {
-			p.groups = append(p.groups, r.Devices.Group())
-		}
-	}
-	p.people, err = s.cfg.Access.People()
-	return p, err
-}
-
-// leaversOf returns the names of the users that a section of users omits or disables. A nil section changes no user.
-func leaversOf(want, have []api.ConfigUser) map[string]bool {
-	leavers := map[string]bool{}
-	for _, u := range have {
-		leavers[u.Name] = want != nil
-	}
-	for _, u := range want {
-		leavers[u.Name] = isFalse(u.Enabled)
-	}
-	return leavers
-}
-
-func (p protections) needTags(tags []string) bool {
-	return slices.ContainsFunc(tags, func(tag string) bool { return slices.Contains(p.tags, tag) })
-}
-
-func (p protections) needGroups(groups []string) bool {
-	return slices.ContainsFunc(groups, func(group string) bool { return slices.Contains(p.groups, group) })
-}
-
-func (p protections) needRole(role string) bool {
-	if role == api.RoleAuditor && slices.Contains(p.roles, api.RoleViewer) { // see cluster.Store.RequiresTOTP
-		role = api.RoleViewer
-	}
-	return slices.Contains(p.roles, role) && !slices.Contains(p.roles, api.RoleUser)
-}
-
-func (p protections) needDetail(d *model.Device, name string) bool {
-	switch name {
-	case model.DetailTags:
-		return p.needTags(d.Tags.List())
-	case model.DetailOwner:
-		return p.leavers[d.Owner] || slices.ContainsFunc(p.logins, func(r model.LoginRequirement) bool {
-			return rules.RequiresLogin(r, &rules.Selectable{OwnerID: d.OwnerID}, p.people)
-		})
-	}
-	return name == model.DetailExpires
 }
