@@ -74,11 +74,13 @@ func (a Author) runs(transaction step) step {
 			if err := t.recordNameSource(r, a.NameSource); err != nil {
 				return err
 			}
-			if !a.IsOperator || !choosesMembership(t.Before(r), t.Stored(r)) {
+			if !a.IsOperator {
 				continue
 			}
-			if err := t.PutChanged(r, map[string][]byte{fieldSetByOperator: []byte("yes")}); err != nil {
-				return err
+			if choosesMembership(t.Before(r), t.Stored(r)) {
+				if err := t.PutChanged(r, map[string][]byte{fieldSetByOperator: []byte("yes")}); err != nil {
+					return err
+				}
 			}
 			if err := t.markEntrusted(r, a); err != nil {
 				return err

@@ -16,14 +16,13 @@ func isEntrusted(e *entity) bool {
 	return len(mark) > 0 && !bytes.Equal(mark, e.Value(fieldKey))
 }
 
-// markEntrusted sets Device.Entrusted if an operator's transaction has chosen the owner of a device, or the key of a
-// device with an owner.
+// markEntrusted sets Device.Entrusted if an operator's transaction has chosen the key or the owner of a device. A device
+// without an owner is marked too, because an administrator may give it one later.
 func (t *tx) markEntrusted(r ref, a Author) error {
 	was, is := t.Before(r), t.Stored(r)
-	if len(is.Value(model.DetailOwner)) == 0 {
-		return nil
-	}
-	if was.Alive() && !wrote(was, is, fieldKey) && !wrote(was, is, model.DetailOwner) {
+	choseKey := !was.Alive() || wrote(was, is, fieldKey)
+	choseOwner := wrote(was, is, model.DetailOwner) && len(is.Value(model.DetailOwner)) > 0
+	if !choseKey && !choseOwner {
 		return nil
 	}
 	if !a.HasGroups && len(is.Value(fieldEntrusted)) == 0 { // Device.SetByOperator guards the first rule for a group

@@ -220,6 +220,27 @@ func TestHelpDeskGainsNothingByAPromotionInADirectory(t *testing.T) {
 	}, servesPage)
 }
 
+// An operator who may not serve a person makes the device without an owner, and asks an administrator for the rest.
+func TestHelpDeskGainsNothingByALaterOwner(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		w.denyByDefault()
+		noError(t, w.entrust("group:staff"))
+		must(s.Fleet.AddDevice(w.operator, api.NewDevice{Name: "added", PublicKey: newPublicKey()}))
+		s.add("rekeyed")
+		must(s.Fleet.RekeyDevice(w.operator, "rekeyed", api.NewKey{PublicKey: newPublicKey()}))
+		s.add("disabled")
+		must(s.Fleet.ChangeDevice(w.operator, "disabled", api.DeviceChange{Enabled: new(false)}))
+		must(s.Fleet.ChangeDevice(w.operator, "disabled", api.DeviceChange{Enabled: new(true)}))
+
+		for name, want := range map[string]string{"added": "1", "rekeyed": "1", "disabled": "12"} {
+			must(s.Fleet.ChangeDevice(t.Context(), name, api.DeviceChange{Details: api.Details{Owner: w.owners["fiona"]}}))
+			w.wantServers("with an owner in finance", name, want)
+		}
+		w.wantLimited("with an owner in finance", "added", "rekeyed")
+	}, servesPage)
+}
+
 // An operator may assign a tag while no rule names it, also if a backup still has such a rule.
 func TestRestoredRuleSelectsNoChoiceOfAnOperator(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
