@@ -316,6 +316,12 @@ func (t *tx) rekeyDesired(r ref, w DesiredDevice) error {
 			"run `gatemesh device remove "+w.Name+"`; the next apply then adds the new key as a new device",
 			fmt.Sprintf("device %q is blocked, so it cannot get another key", w.Name), ErrBlocked)
 	}
+	// A file neither sets nor lifts Device.Entrusted: it may be an export with an earlier key of an operator.
+	if !isEntrusted(e) {
+		if err := t.liftEntrusted(r, w.Key); err != nil {
+			return err
+		}
+	}
 	return t.rekeyDevice(r, w.Key, model.Key{})
 }
 

@@ -241,6 +241,24 @@ func TestHelpDeskGainsNothingByALaterOwner(t *testing.T) {
 	}, servesPage)
 }
 
+func TestKeyFromAFileChangesNoAccess(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		w := newHelpDeskWorld(s)
+		w.denyByDefault()
+		noError(t, w.entrust("group:staff"))
+		must(s.Fleet.RekeyDevice(w.operator, "sam", api.NewKey{PublicKey: newPublicKey()}))
+		must(s.Accounts.ChangeUser(t.Context(), "sam", api.UserChange{Join: []string{"finance"}}))
+		applyKey := func() {
+			s.apply(`"merge":true,"devices":[{"name":"sam","key":%q,"owner":{"name":"sam"}}]`, newPublicKey())
+		}
+		applyKey()
+		w.wantServers("after a file has replaced an operator's key", "sam", "1")
+		must(s.Fleet.RekeyDevice(t.Context(), "sam", api.NewKey{PublicKey: newPublicKey()}))
+		applyKey()
+		w.wantServers("after a file has replaced an administrator's key", "sam", "12")
+	}, servesPage)
+}
+
 // An operator may assign a tag while no rule names it, also if a backup still has such a rule.
 func TestRestoredRuleSelectsNoChoiceOfAnOperator(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
