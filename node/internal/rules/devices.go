@@ -84,12 +84,12 @@ func (x deviceIndex) with(key model.Key, d *Selectable) deviceIndex {
 	return x
 }
 
-// ofOwner yields the keys of all devices of a person.
-func (x deviceIndex) ofOwner(id string) iter.Seq[model.Key] {
-	return func(yield func(model.Key) bool) {
+// ofOwner yields all devices of a person.
+func (x deviceIndex) ofOwner(id string) iter.Seq2[model.Key, *Selectable] {
+	return func(yield func(model.Key, *Selectable) bool) {
 		for _, entrusted := range [...]bool{false, true} {
-			for key := range x.byAttribute.Get(ownedBy(id, entrusted)).All() {
-				if !yield(key) {
+			for key, d := range x.byAttribute.Get(ownedBy(id, entrusted)).All() {
+				if !yield(key, d) {
 					return
 				}
 			}
@@ -112,30 +112,39 @@ func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
 // attributesOf returns the attributes by which a device, tag, user or group selector selects devices. A device has at
 // most one of these attributes. Only owners who exist and are enabled count.
 func (s State) attributesOf(end model.Selector, x selection) (all []attribute) {
-	var owners []string
-	var isEntrusted bool
 	switch end.Kind {
 	case model.SelectTag:
 		return []attribute{{kind: end.Kind, value: end.Name}}
 	case model.SelectDevice:
 		return []attribute{{kind: end.Kind, value: end.Device}}
-	case model.SelectUser:
-		owners = []string{end.Person}
-	case model.SelectGroup:
-		owners = x.groups[end.Group()]
-		isEntrusted = slices.Contains(s.Entrusted, end.Group())
 	default:
 	}
-	for _, id := range owners {
-		if owner, ok := s.People[id]; !ok || owner.Disabled {
-			continue
-		}
+	isEntrusted := end.Kind == model.SelectGroup && slices.Contains(s.Entrusted, end.Group())
+	for _, id := range s.ownersOf(end, x) {
 		all = append(all, ownedBy(id, false))
 		if isEntrusted {
 			all = append(all, ownedBy(id, true))
 		}
 	}
 	return all
+}
+
+// ownersOf returns the IDs of the people whom a user or group selector names, if they exist and are enabled.
+func (s State) ownersOf(end model.Selector, x selection) (enabled []string) {
+	var named []string
+	switch end.Kind {
+	case model.SelectUser:
+		named = []string{end.Person}
+	case model.SelectGroup:
+		named = x.groups[end.Group()]
+	default:
+	}
+	for _, id := range named {
+		if owner, ok := s.People[id]; ok && !owner.Disabled {
+			enabled = append(enabled, id)
+		}
+	}
+	return enabled
 }
 
 // devicesOf yields the devices that a device, tag, user or group selector selects, in no order.

@@ -259,6 +259,26 @@ func TestKeyFromAFileChangesNoAccess(t *testing.T) {
 	}, servesPage)
 }
 
+// A test asks about all devices of a person, although a rule for that person would not select them all.
+func TestRuleTestsSeeTheKeysOfOperators(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		w := newHelpDeskWorld(s)
+		w.denyByDefault()
+		noError(t, w.entrust("group:staff"))
+		must(s.Fleet.RekeyDevice(w.operator, "sam", api.NewKey{PublicKey: newPublicKey()}))
+		for _, from := range []string{"user:sam", "group:choir"} {
+			test := api.RuleTest{From: from, To: "10.99.0.1:443"}
+			if got, err := s.Rulebook.TestRules(admin, test); err != nil || !got.Allowed {
+				t.Errorf("TestRules(%+v) = %+v, %v, want allowed", test, got, err)
+			}
+		}
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "user:sam", To: "10.99.0.8:tcp/443", Expect: api.Deny}}})
+		opens := api.RuleChange{Add: []api.NewRule{{From: "group:staff", To: "10.99.0.8"}}}
+		wantRefusal(t, errorOf(s.Rulebook.ChangeRules(admin, opens)), "expectation")
+	}, servesPage)
+}
+
 // An operator may assign a tag while no rule names it, also if a backup still has such a rule.
 func TestRestoredRuleSelectsNoChoiceOfAnOperator(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
