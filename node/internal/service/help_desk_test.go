@@ -279,6 +279,33 @@ func TestRuleTestsSeeTheKeysOfOperators(t *testing.T) {
 	}, servesPage)
 }
 
+func TestTraceBlamesAnOperatorsKeyOnlyIfANewKeyHelps(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		admin := t.Context()
+		w := newHelpDeskWorld(s)
+		w.denyByDefault()
+		noError(t, w.entrust("group:staff"))
+		must(s.Fleet.RekeyDevice(w.operator, "sam", api.NewKey{PublicKey: newPublicKey()}))
+		must(s.Accounts.ChangeUser(admin, "sam", api.UserChange{Join: []string{"finance"}}))
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "user:vip", To: "group:finance:tcp/22"}}})
+		for _, c := range []struct {
+			from, to string
+			blames   bool
+		}{
+			{"sam", "10.99.0.2:443", true},
+			{"sam", "10.99.0.3:443", false},
+			{"vip", "sam:22", true},
+			{"vip", "sam:23", false},
+		} {
+			steps := must(s.Trace.TraceDevice(admin, c.from, api.TraceRequest{To: c.to})).Steps
+			rule := steps[slices.IndexFunc(steps, func(step api.Check) bool { return step.Name == "rule" })]
+			if got := strings.Contains(rule.Text, "sam gets only the access of entrusted groups"); got != c.blames {
+				t.Errorf("the trace from %s to %s says %q; blames the key: %t, want %t", c.from, c.to, rule.Text, got, c.blames)
+			}
+		}
+	}, servesPage)
+}
+
 // An operator may assign a tag while no rule names it, also if a backup still has such a rule.
 func TestRestoredRuleSelectsNoChoiceOfAnOperator(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {

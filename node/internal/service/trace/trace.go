@@ -396,7 +396,7 @@ func (t *tracer) withDomainNetwork(step api.Check) api.Check {
 		if errors.Is(t.lookupErr, dns.ErrRefused) { // the step "rule" says what is missing
 			step.Hint = "see the steps below"
 			t.choose(n.DomainPrefix().Addr())
-		} else if t.to.IsValid() && !t.rules.MayEnter(t.from, n) && !t.decide(t.from, t.to, t.port).Allowed {
+		} else if t.to.IsValid() && !t.rules.MayEnter(t.from, n) && !decide(t.rules, t.from, t.to, t.port).Allowed {
 			// The real address is closed too. The rule to look for, or to advise, is the one for the network.
 			t.choose(n.DomainPrefix().Addr())
 		}
@@ -527,11 +527,11 @@ func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 }
 
 // decide returns what the rules say about a flow. The result is zero if there is no such flow.
-func (t *tracer) decide(from, to netip.Addr, port model.Ports) rules.Outcome {
+func decide(c *rules.Compiled, from, to netip.Addr, port model.Ports) rules.Outcome {
 	end := func(a netip.Addr, ports ...model.Ports) model.Selector {
 		return model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports}
 	}
-	if outcomes := t.rules.Test(end(from), end(to, port)); len(outcomes) > 0 {
+	if outcomes := c.Test(end(from), end(to, port)); len(outcomes) > 0 {
 		return outcomes[0]
 	}
 	return rules.Outcome{}
@@ -541,7 +541,7 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 	if !t.to.IsValid() {
 		return notResolved, rules.Outcome{}
 	}
-	o := t.decide(t.from, t.to, t.port)
+	o := decide(t.rules, t.from, t.to, t.port)
 	switch {
 	case t.from == t.to:
 		return traceStep(api.Fail, "choose another destination", "%s is the source itself", t.to), o
@@ -558,10 +558,10 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 			return traceStep(api.Fail, "if the flow is still wanted, an administrator can restore that rule; see `gatemesh rule list`",
 				"denied %s; %s %s", rules.OutcomeText(t.rules, o), rules.Text(t.rules, r), why), o
 		}
-		if slices.Contains(t.rules.Limited(), t.source.Name) {
-			return traceStep(api.Fail, rules.HintLimited(t.source.Name),
+		if name, found := t.limitedEnd(); found {
+			return traceStep(api.Fail, rules.HintLimited(name),
 				"denied %s; %s gets only the access of entrusted groups, because an operator may hold its key",
-				rules.OutcomeText(t.rules, o), t.source.Name), o
+				rules.OutcomeText(t.rules, o), name), o
 		}
 		from := t.source.Name
 		if !slices.Contains(t.source.stored.Addresses, t.from) { // the branch's name would include all its hosts
@@ -575,6 +575,28 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 		return traceStep(api.Fail, hint, "denied %s", rules.OutcomeText(t.rules, o)), o
 	}
 	return traceStep(api.OK, "", "allowed %s", rules.OutcomeText(t.rules, o)), o
+}
+
+// limitedEnd returns the name of the device at an end of a denied flow, if the rules would allow the flow once that device
+// has a key that no operator holds.
+func (t *tracer) limitedEnd() (name string, found bool) {
+	ends := []model.Device{t.source.stored}
+	if key, ok := t.deviceAt(t.to); ok {
+		if d, err := t.store.Device(key); err == nil { // the exit step reports an error
+			ends = append(ends, d)
+		}
+	}
+	for _, d := range ends {
+		if !d.Entrusted {
+			continue
+		}
+		d.Entrusted = false
+		rekeyed, _ := t.rules.WithDevices(d)
+		if decide(t.rules.Recompile(rekeyed), t.from, t.to, t.port).Allowed {
+			return d.Name, true
+		}
+	}
+	return "", false
 }
 
 // exitStep says where the flow leaves the cluster: at a device, at the exit of a network, or at any gateway.
@@ -739,7 +761,7 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 				if number == filter.ICMP {
 					port.Last = math.MaxUint16 // as a rule's icmp
 				}
-				o := t.decide(d.From, d.To.Addr(), port)
+				o := decide(t.rules, d.From, d.To.Addr(), port)
 				out.To = rules.DestinationText(rules.Outcome{To: d.To.Addr(), Port: port})
 				out.Why = rules.ReasonText(t.rules, o)
 				if o.Allowed && !o.Locked {
