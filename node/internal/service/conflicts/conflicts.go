@@ -172,6 +172,9 @@ func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
 
 func side(s cluster.ConflictSide, names map[gateway.ID]string) api.ConflictSide {
 	out := api.ConflictSide{Value: s.Text, Secret: s.Secret}
+	if s.Omitted && !s.Secret { // an empty value would read as a deletion
+		out.Value = "(too large to keep)"
+	}
 	if s.Node.IsZero() {
 		return out
 	}
