@@ -48,6 +48,14 @@
 //
 //	just peers -only wireguard-go,gatemesh,offload,userspace,trunk -parts 'fleet saturated,bulk' -seconds 1
 //
+// The parts "dns" and "domain" need dnsmasq, and run only if -parts names them. In "dns", the client asks for 20,000
+// different names, 32 at a time, which the gateway forwards to a resolver in pf-g2. A plain WireGuard server has
+// dnsmasq beside it. "Whole host" is the CPU time of tunnel, name server and cards. "Name server's process" is that of
+// dnsmasq alone, or of gatemesh, which is also the tunnel. The part "domain" compares the stream of "bulk" with one to
+// the same server in a domain network.
+//
+//	just peers -only gatemesh,wireguard-go -parts dns,domain
+//
 // The part "line" puts a line with a rate, a delay, loss and reordering (see -line) between client and gateway. It
 // measures one TCP stream with CUBIC, and echoes on a second connection beside it. "line websocket" compares our own
 // client's WebSocket with its UDP, and "line dataplane" the userspace data plane with the TUN. The part "client"

@@ -27,6 +27,8 @@ type job struct {
 	Fleet  []fleetLoad // if not empty, the devices connect at once, and each load is a phase
 	Exit   bool        // the fleet's server is behind exitLink, instead of on the devices' link
 	Flood  *floodJob   // if not nil, it replaces Phases
+
+	Queries *queryJob // if not nil, it is the only phase
 }
 
 type playedDevice struct {
@@ -49,7 +51,9 @@ type outcome struct {
 	// and roundTrips
 	Waits []float64
 
-	Sent, Delivered int // fleet and flood only: packets
+	Sent, Delivered int // fleet and flood: packets; queries: queries and answers
+
+	Resolved netip.Addr // queries only: the address in the last answer
 }
 
 // loadChild is a process of this program in the client's namespace.

@@ -61,7 +61,7 @@ func parse() (o options) {
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
 	flag.StringVar(&o.parts, "parts", "traffic,bulk,userspace,line,client,unmerged,fleet,flood,handshakes,powercut",
-		"what to measure; the name of a power cut, a fleet's load or a client's path is a part, too, and so is delay: the round trips of traffic")
+		"what to measure; the name of a power cut, a fleet's load or a client's path is a part, too, and so are dns, domain, and delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -184,6 +184,11 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			r.failed(c.name, round, fmt.Errorf("flood: %w", err))
 		}
 	}
+	if strings.Contains(o.parts, "dns") {
+		if err := l.queries(c, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("dns: %w", err))
+		}
+	}
 	for _, cut := range powerCuts {
 		chosen := slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)
 		if c.name != "fork" && chosen {
@@ -228,6 +233,11 @@ func (l *lab) roundOfPaths(c candidate, o options, add func(string, float64), fa
 	if slices.Contains(parts, "userspace") {
 		if err := l.userspace(c, o, add); err != nil {
 			failed(fmt.Errorf("userspace: %w", err))
+		}
+	}
+	if slices.Contains(parts, "domain") {
+		if err := l.domain(c, o, add); err != nil {
+			failed(fmt.Errorf("domain: %w", err))
 		}
 	}
 	for _, paths := range comparisons {

@@ -54,6 +54,9 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	if j.Flood != nil {
 		return floodPhases(j)
 	}
+	if j.Queries != nil {
+		return append(phases, j.Queries.run), nil
+	}
 	players := make([]player, len(j.Devices))
 	for i, d := range j.Devices {
 		from := cmp.Or(d.From, netip.MustParseAddr(clientOuter))
