@@ -61,7 +61,7 @@ func newBufferPool(size int, branch func(netip.Addr) string) *bufferPool {
 
 // open adds one direction of a device's connection. The caller must call close on the result.
 func (p *bufferPool) open(device netip.Addr, sizes bufferSizes, queue tcpQueue) *tcpBuffer {
-	b := &tcpBuffer{pool: p, device: device, sizes: sizes, queue: queue, target: -1}
+	b := &tcpBuffer{pool: p, device: device, branch: p.units.branchOf(device), sizes: sizes, queue: queue, target: -1}
 	b.beginCopy()
 	b.endCopy(0)
 	p.mu.Lock()
@@ -105,6 +105,7 @@ type tcpQueue interface {
 type tcpBuffer struct {
 	pool   *bufferPool
 	device netip.Addr
+	branch string // of device, when the connection began
 	sizes  bufferSizes
 	queue  tcpQueue
 
@@ -136,13 +137,13 @@ func (b *tcpBuffer) copySize(units int) int {
 func (b *tcpBuffer) beginCopy() int {
 	b.mu.Lock()
 	held := len(b.units)
-	room := b.pool.units.room(b.device)
+	room := b.pool.units.room(b.device, b.branch)
 	wanted := b.unitsFor(max(b.sizes.initial, b.justified()))
 	if wanted > held {
 		wanted = min(wanted, b.unitsFor(max(b.sizes.initial, b.queue.useful())))
 	}
 	for range min(wanted-held, (room-held+1)/2) {
-		if release := b.pool.units.Take(b.device); release != nil {
+		if release := b.pool.units.take(b.device, b.branch); release != nil {
 			b.units = append(b.units, release)
 		}
 	}

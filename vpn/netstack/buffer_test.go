@@ -252,3 +252,21 @@ func TestUserspaceWarnsOfLimit(t *testing.T) {
 		t.Errorf("the log is %q, want one warning with limit=%d", got, limit)
 	}
 }
+
+// Config.Branch may read the store, which would cost a stream a tenth of its CPU time.
+func TestBufferLooksUpItsBranchOnce(t *testing.T) {
+	lookups := 0
+	p := newBufferPool(16<<20, func(netip.Addr) string {
+		lookups++
+		return "shop"
+	})
+	b := p.open(netip.MustParseAddr("10.0.0.1"), sendSizes, new(fakeQueue))
+	defer b.close()
+	copyInTurn(b)
+	if lookups != 1 {
+		t.Errorf("the branch was looked up %d times, want 1", lookups)
+	}
+	if got := p.units.byBranch["shop"]; got == 0 || got != len(b.units) {
+		t.Errorf("the branch holds %d units, want all %d of the buffer, and some", got, len(b.units))
+	}
+}

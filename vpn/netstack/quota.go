@@ -43,8 +43,10 @@ func NewQuota(all, each int, branchOf func(netip.Addr) string) *Quota {
 }
 
 // Take reserves one unit for src and returns a function that releases it, or nil if a limit is reached.
-func (q *Quota) Take(src netip.Addr) (release func()) {
-	branch := q.branchOf(src)
+func (q *Quota) Take(src netip.Addr) (release func()) { return q.take(src, q.branchOf(src)) }
+
+// take is like Take, for a caller that knows the branch of src.
+func (q *Quota) take(src netip.Addr, branch string) (release func()) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.takeLocked(src, branch)
@@ -116,8 +118,7 @@ func (q *Quota) takeLocked(src netip.Addr, branch string) (release func()) {
 
 // room returns how far src is below its tightest limit, in units. The result is negative if the limit has fallen below
 // what src holds.
-func (q *Quota) room(src netip.Addr) int {
-	branch := q.branchOf(src)
+func (q *Quota) room(src netip.Addr, branch string) int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.roomLocked(src, branch)

@@ -4,13 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/bits"
 	"net"
 	"net/netip"
 	"os"
+	"sync"
 	"syscall"
 	"time"
 
-	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 
@@ -136,14 +137,7 @@ func copyData(dst io.Writer, src io.Reader, await func() error, b *tcpBuffer) er
 		if err := await(); err != nil {
 			return err
 		}
-		view := buffer.NewViewSize(b.beginCopy())
-		n, err := src.Read(view.AsSlice())
-		if n > 0 {
-			if _, failure := dst.Write(view.AsSlice()[:n]); failure != nil {
-				err = failure
-			}
-		}
-		view.Release()
+		n, err := copyOnce(dst, src, b.beginCopy())
 		b.endCopy(n)
 		if err == io.EOF {
 			return nil
@@ -152,4 +146,24 @@ func copyData(dst io.Writer, src io.Reader, await func() error, b *tcpBuffer) er
 			return err
 		}
 	}
+}
+
+// copyBuffers has, at index i, the *[]byte of length 1<<i. gVisor's pool would clear a buffer for each use.
+var copyBuffers [17]sync.Pool
+
+// copyOnce reads at most size bytes, which is at most maxCopy, and writes them. It returns the number of bytes read.
+func copyOnce(dst io.Writer, src io.Reader, size int) (int, error) {
+	i := bits.Len(uint(size - 1))
+	b, ok := copyBuffers[i].Get().(*[]byte)
+	if !ok {
+		b = new(make([]byte, 1<<i))
+	}
+	defer copyBuffers[i].Put(b)
+	n, err := src.Read((*b)[:size])
+	if n > 0 {
+		if _, err := dst.Write((*b)[:n]); err != nil {
+			return n, err
+		}
+	}
+	return n, err
 }
