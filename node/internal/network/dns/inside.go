@@ -272,18 +272,36 @@ func (s *Server) upstreams(chosen []*resolver) []netip.AddrPort {
 	return all
 }
 
-// forwardLoop forwards the queries that came over UDP.
+// forwardWorkers is the number of goroutines that wait for queries. A new goroutine would grow its stack several times.
+const forwardWorkers = 32
+
+// forwardLoop forwards the queries that came over UDP. While all workers are busy, a query gets a goroutine of its own.
 func (s *Server) forwardLoop(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	for q := range loop.Receive(ctx, s.queries) {
+	workers := make(chan waitingQuery)
+	defer close(workers)
+	for range forwardWorkers {
 		wg.Go(func() {
-			defer q.release()
-			q.answer.payload = s.passOn(ctx, q.answer.to.Addr(), q.request, q.datagramSize())
-			s.cfg.Engine.Send(q.answer.appendTo(nil))
+			for q := range workers {
+				s.answerWaiting(ctx, q)
+			}
 		})
 	}
+	for q := range loop.Receive(ctx, s.queries) {
+		select {
+		case workers <- q:
+		default:
+			wg.Go(func() { s.answerWaiting(ctx, q) })
+		}
+	}
 	return nil
+}
+
+func (s *Server) answerWaiting(ctx context.Context, q waitingQuery) {
+	defer q.release()
+	q.answer.payload = s.passOn(ctx, q.answer.to.Addr(), q.request, q.datagramSize())
+	s.cfg.Engine.Send(q.answer.appendTo(nil))
 }
 
 // answerStream is the answerFunc of the inside server.
