@@ -4,8 +4,6 @@ import (
 	"crypto/cipher"
 	"reflect"
 	"sync/atomic"
-
-	"gatemesh/vpn/noise"
 )
 
 // keyedCipher is the key for one direction of a keypair, and the cipher made from that key. Session export reads the
@@ -17,9 +15,9 @@ type keyedCipher struct {
 }
 
 // init moves key into c, and leaves zeros in its place.
-func (c *keyedCipher) init(key *Key) {
+func (c *keyedCipher) init(key *Key, newAEAD func(*Key) cipher.AEAD) {
 	c.key = *key
-	c.aead = noise.NewAEAD(key)
+	c.aead = newAEAD(key)
 	c.users.Store(1)
 	clear(key[:])
 }
@@ -57,24 +55,19 @@ func (l *cipherLoan) end() {
 	*l = cipherLoan{}
 }
 
-// eraseAEAD overwrites the key inside x/crypto's cipher, which has no method for that. It relies on a struct whose
-// first field is the key. If that ever changes, the cipher's copy is left to the garbage collector and a test fails,
-// but sessions are unaffected.
+// eraseAEAD overwrites the key inside a cipher, which has no method for that.
 func eraseAEAD(aead cipher.AEAD) {
-	if key := aeadKey(aead); key != nil {
-		clear(key[:])
+	if c, ok := aead.(*aesGCM); ok {
+		zero(c.block)
+		aead = c.AEAD
 	}
+	zero(aead)
 }
 
-// aeadKey returns the key inside x/crypto's cipher, or nil if the cipher has another layout. Use it only to erase.
-func aeadKey(aead cipher.AEAD) *Key {
-	v := reflect.ValueOf(aead)
-	if v.Kind() != reflect.Pointer || v.Elem().Kind() != reflect.Struct || v.Elem().NumField() == 0 {
-		return nil
+// zero overwrites the struct to which a library's cipher points. If a library ever keeps its key elsewhere, that copy is
+// left to the garbage collector and a test fails, but sessions are unaffected.
+func zero(c any) {
+	if v := reflect.ValueOf(c); v.Kind() == reflect.Pointer {
+		v.Elem().SetZero()
 	}
-	field := v.Elem().Field(0)
-	if field.Type() != reflect.TypeFor[[len(Key{})]byte]() {
-		return nil
-	}
-	return (*Key)(field.Addr().UnsafePointer())
 }

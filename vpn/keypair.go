@@ -31,13 +31,18 @@ type keypair struct {
 	opener       opener
 }
 
+// newKeypair returns a keypair with WireGuard's cipher.
 func newKeypair(p *peer, id *clusterIdentity, k *noise.Keys, created time.Duration, initiator bool) *keypair {
+	return chaChaSuite.newKeypair(p, id, k, created, initiator)
+}
+
+func (s *suite) newKeypair(p *peer, id *clusterIdentity, k *noise.Keys, created time.Duration, initiator bool) *keypair {
 	kp := &keypair{peer: p, identity: id, local: k.Local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
 	kp.sealer.remote = k.Remote
-	kp.sealer.limit.Store(kp.sealer.counters.End())
-	kp.sealer.init(&k.Send)
-	kp.opener.init(&k.Receive)
+	kp.sealer.limit.Store(min(kp.sealer.counters.End(), s.maxMessages))
+	kp.sealer.init(&k.Send, s.newAEAD)
+	kp.opener.init(&k.Receive, s.newAEAD)
 	return kp
 }
 
@@ -53,8 +58,9 @@ func (kp *keypair) usable(now time.Duration) bool {
 // is nearly used up, or if this gateway initiated kp more than RekeyAfterTime ago. RekeyAfterMessages needs no check,
 // because a counter range ends long before it.
 func (kp *keypair) stale(now time.Duration) bool {
-	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() ||
-		(kp.initiator && now-kp.created > RekeyAfterTime)
+	limit := kp.sealer.limit.Load()
+	margin := min(counterMargin, limit/2) // AES-GCM has fewer counters than counterMargin
+	return kp.sealer.next.Load()+margin > limit || (kp.initiator && now-kp.created > RekeyAfterTime)
 }
 
 // erase overwrites both keys, once running seal and open calls have finished. A cipher that a part has borrowed is

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"slices"
 	"sync"
 	"testing"
@@ -141,6 +142,19 @@ func TestNoCounterIsUsedTwice(t *testing.T) {
 	if n := d.sealer.next.Load(); n != writers*each {
 		t.Errorf("the next counter is %d, want %d", n, writers*each)
 	}
+}
+
+// aeadKey returns the key inside x/crypto's cipher, or nil if the cipher has another layout.
+func aeadKey(aead cipher.AEAD) *Key {
+	v := reflect.ValueOf(aead)
+	if v.Kind() != reflect.Pointer || v.Elem().Kind() != reflect.Struct || v.Elem().NumField() == 0 {
+		return nil
+	}
+	field := v.Elem().Field(0)
+	if field.Type() != reflect.TypeFor[[len(Key{})]byte]() {
+		return nil
+	}
+	return (*Key)(field.Addr().UnsafePointer())
 }
 
 func TestEraseOverwritesKeys(t *testing.T) {

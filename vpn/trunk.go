@@ -27,6 +27,10 @@ type Trunk struct {
 	// handshake succeeds. A change applies from the next handshake.
 	Secrets []Key
 
+	// AES makes this gateway choose AES-GCM when it responds to the member. Set it if both gateways have [HasAES]. As an
+	// initiator, this gateway follows the member's choice. A change applies from the next handshake.
+	AES bool
+
 	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was
 	// room. See [Engine.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
 	Fallback func(packet []byte) bool

@@ -18,10 +18,6 @@ const (
 	maxFormerKeys = 4
 )
 
-// trunkPSK derives a preshared key from one of Trunk.Secrets. The preshared key also separates trunk handshakes from
-// backup peer handshakes, which use the same gateway key.
-func trunkPSK(secret Key) *Key { return new(noise.DeriveKey("gatemesh trunk v2", secret)) }
-
 // dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a
 // little later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
 func (kp *keypair) dueAtTrunk(now time.Duration) bool {
@@ -92,7 +88,7 @@ func (e *Engine) answerTrunk(t *trunk, in *noise.Incoming, from *endpoint) {
 	if member == nil || member.Key != in.Device || len(member.Secrets) == 0 {
 		return
 	}
-	m, err := e.acceptTrunk(member.peer, trunkPSK(member.Secrets[0]), in, from)
+	m, err := e.acceptTrunk(member, in, from)
 	if err != nil {
 		e.countRefused(err)
 		return
@@ -102,7 +98,8 @@ func (e *Engine) answerTrunk(t *trunk, in *noise.Incoming, from *endpoint) {
 
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
 // counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
-func (e *Engine) acceptTrunk(p *peer, psk *Key, in *noise.Incoming, from *endpoint) ([]byte, error) {
+func (e *Engine) acceptTrunk(member *trunkMember, in *noise.Incoming, from *endpoint) ([]byte, error) {
+	p := member.peer
 	id := e.trunks.identity
 	now := e.now()
 	p.mu.Lock()
@@ -124,14 +121,15 @@ func (e *Engine) acceptTrunk(p *peer, psk *Key, in *noise.Incoming, from *endpoi
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.Respond(psk, local)
+	chosen := member.suites()[0]
+	m, k, err := in.Respond(chosen.psk(member.Secrets[0]), local)
 	if err != nil {
 		e.indices.release(local)
 		return nil, err
 	}
 	p.noteUnconfirmed(ts)
 	e.eraseKeypairs(p.next)
-	p.next = newKeypair(p, id, &k, now, false)
+	p.next = chosen.newKeypair(p, id, &k, now, false)
 	p.nextTimestamp = ts
 	p.candidate = from
 	p.lastInitiation = now
@@ -159,9 +157,10 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	p.mu.Lock()
 	out := p.pending
 	var k noise.Keys
+	var chosen *suite
 	err := noise.ErrForged
 	if out != nil && out.Local == le.Uint32(m[8:]) && !out.timedOut(now) {
-		k, err = p.trunk.finish(id, out, m)
+		k, chosen, err = p.trunk.finish(id, out, m)
 	}
 	if err != nil {
 		p.mu.Unlock()
@@ -171,23 +170,28 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	e.pending.remove(out.Local)
 	out.Erase()
 	p.pending = nil
-	kp := newKeypair(p, id, &k, now, true)
+	kp := chosen.newKeypair(p, id, &k, now, true)
 	e.indices.put(kp)
 	e.useAtTrunk(p, kp, from, now)
 	p.mu.Unlock()
 	e.sendTrunkKeepalive(p, now)
 }
 
-// finish derives the keys from a response. The response does not name its preshared key, so each secret is tried.
-func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (noise.Keys, error) {
-	if member := t.member.Load(); member != nil {
+// finish derives the keys from a response, and finds the suite that the responder has chosen. The response does not name
+// its preshared key, so each secret is tried with each suite.
+func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (noise.Keys, *suite, error) {
+	member := t.member.Load()
+	if member == nil {
+		return noise.Keys{}, nil, noise.ErrForged
+	}
+	for _, s := range member.suites() {
 		for _, secret := range member.Secrets {
-			if k, err := id.Finish(out.Outgoing, trunkPSK(secret), response); err == nil {
-				return k, nil
+			if k, err := id.Finish(out.Outgoing, s.psk(secret), response); err == nil {
+				return k, s, nil
 			}
 		}
 	}
-	return noise.Keys{}, noise.ErrForged
+	return noise.Keys{}, nil, noise.ErrForged
 }
 
 // confirmTrunk is confirmKeypair for a trunk.

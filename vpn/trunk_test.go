@@ -1,6 +1,7 @@
 package vpn_test
 
 import (
+	"fmt"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -18,6 +19,7 @@ type site struct {
 	id              vpn.PartnerID
 	private, public vpn.Key
 	secrets         []vpn.Key
+	aes             bool // Trunk.AES for the other site
 	lan             netip.Addr
 	got             atomic.Int64 // packets that reached its TUN
 	segments        atomic.Int64 // calls of Config.Segment
@@ -56,6 +58,7 @@ func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 		Incarnation: o.Incarnation(),
 		Addrs:       addrs,
 		Secrets:     s.secrets,
+		AES:         s.aes,
 		Fallback: func(p []byte) bool {
 			p = slices.Clone(p)
 			time.AfterFunc(time.Millisecond, func() { far.FromFallback(s.id, [][]byte{p}) })
@@ -171,6 +174,64 @@ func TestTrunkRekeys(t *testing.T) {
 				}
 				if initiations < 4 || initiations > 8 {
 					t.Errorf("%d initiations in 450 s, want 4 to 8", initiations)
+				}
+			})
+		})
+	}
+}
+
+// The two ends may disagree, as when one has not heard the other's report yet.
+func TestTrunkFollowsTheRespondersCipher(t *testing.T) {
+	for _, tt := range []struct{ initiator, responder bool }{{false, false}, {false, true}, {true, false}, {true, true}} {
+		t.Run(fmt.Sprintf("AES %+v", tt), func(t *testing.T) {
+			onBothPaths(t, func(t *testing.T, w *world) {
+				a, b := w.site(1), w.site(2)
+				a.aes, b.aes = tt.initiator, tt.responder
+				a.meet(b)
+				b.meet(a)
+				if err := a.RenewTrunk(t.Context(), b.id); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(10 * time.Millisecond)
+				wantFlow(t, "after the handshake", 100, time.Millisecond, bothWays(a, b), 0, 0)
+				vpn.WantFields(t, "TrunkUsesAES", []vpn.Field{
+					{"initiator", a.TrunkUsesAES(b.id), tt.responder},
+					{"responder", b.TrunkUsesAES(a.id), tt.responder},
+				})
+			})
+		})
+	}
+}
+
+func TestTrunkKeepsTheUsageLimitOfAES(t *testing.T) {
+	const limit = 1 << 24
+	for _, sender := range []string{"initiator", "responder"} {
+		t.Run(sender, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := newWorld(t)
+				a, b := w.site(1), w.site(2)
+				a.aes, b.aes = true, true
+				a.meet(b)
+				b.meet(a)
+				if err := a.RenewTrunk(t.Context(), b.id); err != nil {
+					t.Fatal(err)
+				}
+				if sender == "responder" {
+					a, b = b, a
+				}
+				time.Sleep(time.Second)
+				a.TrunkCounter(b.id).Store(limit / 2)
+				wantFlow(t, "at half of the limit", 100, time.Millisecond, oneWay(a, b), 0, 0)
+				if next := a.TrunkCounter(b.id).Load(); next > 200 {
+					t.Errorf("the next counter is %d, want that of new keys", next)
+				}
+
+				time.Sleep(time.Second)
+				used := a.TrunkCounter(b.id)
+				used.Store(limit)
+				wantFlow(t, "at the limit", 100, time.Millisecond, oneWay(a, b), 0, 3)
+				if n := used.Load() - limit; n != 0 {
+					t.Errorf("%d messages were sealed beyond the limit", n)
 				}
 			})
 		})

@@ -121,7 +121,7 @@ func (t *Trunks) OnPeers() {
 	view := t.cfg.Peers.View()
 	for was, is := range view.Changes(t.view) {
 		if was.Alive() != is.Alive() || was.Port.Addr != is.Port.Addr ||
-			was.Report.Incarnation != is.Report.Incarnation {
+			was.Report.Incarnation != is.Report.Incarnation || was.Report.AES != is.Report.AES {
 			loop.Wake(t.changed)
 		}
 	}
@@ -264,6 +264,7 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 			Incarnation: g.Report.Incarnation,
 			Addrs:       append(trunkAddrs(g.Port.Addr, end.Gateway, t.cfg.Engine.Port()), t.named[id]...),
 			Secrets:     end.secrets,
+			AES:         vpn.HasAES && g.Report.AES,
 			Fallback:    end.meshFallback.put,
 		})
 		if g.Alive() {

@@ -31,6 +31,7 @@ type Report struct {
 	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
 	Port        uint16 `cbor:"13,keyasint,omitempty"` // the WireGuard port
 	Backlog     bool   `cbor:"27,keyasint,omitempty"` // devices connect faster than it answers their initiations
+	AES         bool   `cbor:"32,keyasint,omitempty"` // it wants AES-GCM on its trunks
 
 	Address  AddressKind        `cbor:"14,keyasint,omitempty"` // the kind of its public address
 	Virtual  []vip.Claim        `cbor:"15,keyasint,omitempty"`

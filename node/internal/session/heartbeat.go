@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/snapshot"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
 )
 
 // Heartbeat returns the payload of a heartbeat and renews the send lease (see [core.Fence]). The mesh calls it for
@@ -43,6 +44,7 @@ func (m *Manager) Heartbeat() []byte {
 		Full:        m.Has(full),
 		Incarnation: m.engine.Incarnation(),
 		Port:        m.engine.Port(),
+		AES:         vpn.HasAES,
 		ReadOnly:    m.store.Room().ReadOnly,
 		Clock:       m.cfg.Now().UnixMicro(),
 		Address:     address,
