@@ -131,7 +131,7 @@ func deviceSubject() subject {
 		changes(api.RenewDeviceFile.Operation, "$name", `{"mtu":1280}`),
 		changes(file, "", inFile("devices", `"note":"filed by $side","preshared_key":"$key"`)),
 		restricts(one, "$name", `{"enabled":false}`, keeps("Enabled")),
-		restricts(many, "", `{"devices":["$name"],"enabled":false}`, keeps("Enabled")),
+		restricts(many, "", `{"devices":["$name"],"enabled":false,"log_out":true}`, keeps("Enabled")),
 		restricts(file, "", inFile("devices", `"enabled":false`), keeps("Enabled")),
 		restricts(one, "$name", `{"expires":"2030-01-01T00:00:00Z"}`, keeps("Expires")),
 		restricts(many, "", `{"devices":["$name"],"tag":["needs-login"]}`, keeps("Tags/needs-login")),
