@@ -40,7 +40,7 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 	}
 	b.Tags = c.Tags()
 	for _, id := range c.Unreadable {
-		b.Rules = append(b.Rules, api.Rule{ID: id, Problem: "this version cannot read it, so it allows nothing"})
+		b.Rules = append(b.Rules, describeUnreadable(id))
 	}
 	return b, nil
 }
@@ -260,13 +260,27 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 }
 
 // ShowRule implements [api.ShowRule].
-func (s *Service) ShowRule(ctx context.Context, ref string) (api.Rule, error) {
-	book, err := s.ListRules(ctx)
+func (s *Service) ShowRule(_ context.Context, ref string) (api.Rule, error) {
+	c, err := s.Current()
 	if err != nil {
 		return api.Rule{}, err
 	}
-	all := slices.Concat(book.Rules, book.Expectations)
-	return request.FindObject(all, "rule", ref, func(x api.Rule) (string, string) { return "", x.ID })
+	all := slices.Concat(c.Rules, c.Expectations)
+	for _, id := range c.Unreadable {
+		all = append(all, model.Rule{ID: id})
+	}
+	r, err := request.FindObject(all, "rule", ref, func(x model.Rule) (string, string) { return "", x.ID })
+	if err != nil {
+		return api.Rule{}, err
+	}
+	if slices.Contains(c.Unreadable, r.ID) {
+		return describeUnreadable(r.ID), nil
+	}
+	return rules.Describe(c, []model.Rule{r})[0], nil
+}
+
+func describeUnreadable(id string) api.Rule {
+	return api.Rule{ID: id, Problem: "this version cannot read it, so it allows nothing"}
 }
 
 // Groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
