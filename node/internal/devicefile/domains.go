@@ -350,14 +350,71 @@ func describeLostPorts(had, kept []model.Ports) string {
 	return strings.Join(lost, " and ")
 }
 
-// addLostNames counts a group for each network that it goes on reaching, but from which a change takes names. s is the state
-// before the change.
-func (s *State) addLostNames(all []LostAtNames, after *State, g *group) []LostAtNames {
+// A movedName is a domain whose names a change takes from a domain network.
+type movedName struct {
+	to    *model.Network // nil: no network answers for the names
+	cause Finding
+}
+
+// movedNames returns the names that each domain network of s loses in a later state, by the network's name.
+func (s *State) movedNames(after *State) map[string][]movedName {
+	var further []string
+	for _, n := range after.rules.Domains.Networks() {
+		further = append(further, n.Domains...)
+	}
+	for _, r := range after.rules.Records {
+		if !slices.ContainsFunc(s.rules.Records, func(o model.DNSRecord) bool { return o.Name == r.Name }) {
+			further = append(further, r.Name)
+		}
+	}
+	moved := map[string][]movedName{}
 	for _, n := range s.rules.Domains.Networks() {
-		if !s.usesNetwork(g.before, n) {
+		for _, domain := range n.Domains {
+			if from, m := s.moveOf(after, domain); from == n.Name {
+				moved[from] = append(moved[from], m)
+			}
+		}
+	}
+	for _, domain := range further {
+		if from, m := s.moveOf(after, domain); from != "" {
+			moved[from] = append(moved[from], m)
+		}
+	}
+	return moved
+}
+
+// moveOf returns the network that loses the names of a domain in a later state; "" if none does.
+func (s *State) moveOf(after *State, domain string) (from string, m movedName) {
+	name := strings.Replace(domain, "*.", anyLabel, 1)
+	was, ok := s.rules.Domains.Match(name)
+	if !ok || s.rules.RecordHides(was, name) {
+		return "", m
+	}
+	switch is, ok := after.rules.Domains.Match(name); {
+	case !ok:
+		m.cause = Finding{Text: domain + " is no longer in any network", Hint: "check the spelling of the network's domains"}
+	case after.rules.RecordHides(is, name):
+		m.cause = Finding{Text: "a DNS record now answers for " + domain, Hint: "give the record another name"}
+	case is.Name != was.Name:
+		m.to = &is
+		m.cause = Finding{
+			Text: domain + " is now in the network " + is.Name,
+			Hint: "`gatemesh rule allow --from DEVICE --to network:" + is.Name + ":tcp/PORT` keeps the access",
+		}
+	default:
+		return "", m
+	}
+	return was.Name, m
+}
+
+// addLostNames counts a group for each network that it goes on reaching, but from which a change takes names. s is the state
+// before the change, and moved is the result of its method movedNames.
+func (s *State) addLostNames(all []LostAtNames, after *State, g *group, moved map[string][]movedName) []LostAtNames {
+	for _, n := range s.rules.Domains.Networks() {
+		if len(moved[n.Name]) == 0 || !s.usesNetwork(g.before, n) {
 			continue
 		}
-		cause, isLost := s.lostName(after, g.after, n)
+		cause, isLost := after.lostName(g.after, n, moved[n.Name])
 		if !isLost {
 			continue
 		}
@@ -381,37 +438,16 @@ func (s *State) usesNetwork(d *model.DeviceRecord, n model.Network) bool {
 	return s.rules.Reaches(from, to) || s.rules.AnyMayEnter(s.rules.Branches[d.Key], n)
 }
 
-// lostName explains one name of a network that a device no longer gets after a change. The loss of the whole network is a
-// loss of access instead.
-func (s *State) lostName(after *State, d *model.DeviceRecord, n model.Network) (_ Finding, isLost bool) {
-	isKept := func(o model.Network) bool { return o.Name == n.Name && after.usesNetwork(d, o) }
-	if !slices.ContainsFunc(after.rules.Domains.Networks(), isKept) {
+// lostName explains one of the moved names of a network that a device no longer gets in s. The loss of the whole network is
+// a loss of access instead.
+func (s *State) lostName(d *model.DeviceRecord, n model.Network, moved []movedName) (_ Finding, isLost bool) {
+	isKept := func(o model.Network) bool { return o.Name == n.Name && s.usesNetwork(d, o) }
+	if !slices.ContainsFunc(s.rules.Domains.Networks(), isKept) {
 		return Finding{}, false
 	}
-	domains := slices.Clone(n.Domains)
-	for _, other := range after.rules.Domains.Networks() {
-		domains = append(domains, other.Domains...)
-	}
-	for _, r := range after.rules.Records {
-		if !slices.ContainsFunc(s.rules.Records, func(o model.DNSRecord) bool { return o.Name == r.Name }) {
-			domains = append(domains, r.Name)
-		}
-	}
-	for _, domain := range domains {
-		name := strings.Replace(domain, "*.", anyLabel, 1)
-		if was, ok := s.rules.Domains.Match(name); !ok || was.Name != n.Name || s.rules.RecordHides(was, name) {
-			continue
-		}
-		switch is, ok := after.rules.Domains.Match(name); {
-		case !ok:
-			return Finding{Text: domain + " is no longer in any network", Hint: "check the spelling of the network's domains"}, true
-		case after.rules.RecordHides(is, name):
-			return Finding{Text: "a DNS record now answers for " + domain, Hint: "give the record another name"}, true
-		case !after.usesNetwork(d, is):
-			return Finding{
-				Text: domain + " is now in the network " + is.Name,
-				Hint: "`gatemesh rule allow --from DEVICE --to network:" + is.Name + ":tcp/PORT` keeps the access",
-			}, true
+	for _, m := range moved {
+		if m.to == nil || !s.usesNetwork(d, *m.to) {
+			return m.cause, true
 		}
 	}
 	return Finding{}, false

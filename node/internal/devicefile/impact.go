@@ -74,7 +74,10 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []*model.D
 	if demoted := s.rules.Demoted(next); len(revoked)+len(demoted) > 0 || !s.rules.KeepsFlows(next) {
 		impact.LoseAccess = s.lostAccess(after, changes, demoted)
 	}
-	movesNames := s.rules.MayMoveNames(next)
+	var moved map[string][]movedName
+	if s.rules.MayMoveNames(next) {
+		moved = s.movedNames(after)
+	}
 	for _, g := range groups {
 		add := func(to *Affected, cause *Finding) {
 			if cause != nil {
@@ -89,8 +92,8 @@ func (s *State) ImpactOf(settings Settings, next rules.State, devices []*model.D
 		add(&impact.LoseDNS, after.lostDNS(g.after, was, is))
 		add(&impact.LoseRoute, after.lostRoute(g.after, was, is))
 		add(&impact.Bypass, newBypass(g.after, was, is))
-		if movesNames {
-			impact.LoseNames = s.addLostNames(impact.LoseNames, after, g)
+		if len(moved) > 0 {
+			impact.LoseNames = s.addLostNames(impact.LoseNames, after, g, moved)
 		}
 		impact.LoseAtNames = s.addLostAtNames(impact.LoseAtNames, after, g)
 		add(&impact.MayLoseDNS, possiblyLostDNS(was, is))
