@@ -64,21 +64,19 @@ func (d *Selectable) attributes(yield func(attribute) bool) {
 	}
 }
 
-type deviceMap = hashtrie.Map[model.Key, *Selectable]
-
 // deviceIndex holds the selectable devices. It is immutable.
 type deviceIndex struct {
-	byKey       deviceMap
-	byAttribute hashtrie.Map[attribute, deviceMap]
+	byKey       hashtrie.Map[model.Key, *Selectable]
+	byAttribute hashtrie.Map[attribute, hashtrie.Map[model.Key, bool]]
 }
 
 // with returns the index with a device replaced or, if d is nil, removed.
 func (x deviceIndex) with(key model.Key, d *Selectable) deviceIndex {
-	for a := range x.byKey.Get(key).attributes {
-		x.byAttribute = x.byAttribute.With(a, x.byAttribute.Get(a).With(key, nil))
-	}
-	for a := range d.attributes {
-		x.byAttribute = x.byAttribute.With(a, x.byAttribute.Get(a).With(key, d))
+	was, is := slices.Collect(x.byKey.Get(key).attributes), slices.Collect(d.attributes)
+	for _, a := range slices.Concat(was, is) {
+		if has := slices.Contains(is, a); has != slices.Contains(was, a) {
+			x.byAttribute = x.byAttribute.With(a, x.byAttribute.Get(a).With(key, has))
+		}
 	}
 	x.byKey = x.byKey.With(key, d)
 	return x
@@ -88,8 +86,8 @@ func (x deviceIndex) with(key model.Key, d *Selectable) deviceIndex {
 func (x deviceIndex) ofOwner(id string) iter.Seq2[model.Key, *Selectable] {
 	return func(yield func(model.Key, *Selectable) bool) {
 		for _, entrusted := range [...]bool{false, true} {
-			for key, d := range x.byAttribute.Get(ownedBy(id, entrusted)).All() {
-				if !yield(key, d) {
+			for key := range x.byAttribute.Get(ownedBy(id, entrusted)).All() {
+				if !yield(key, x.byKey.Get(key)) {
 					return
 				}
 			}
@@ -151,8 +149,8 @@ func (s State) ownersOf(end model.Selector, x selection) (enabled []string) {
 func (c *Compiled) devicesOf(s model.Selector) iter.Seq[*Selectable] {
 	return func(yield func(*Selectable) bool) {
 		for _, a := range c.attributesOf(s, c.selected) {
-			for _, d := range c.selectable.byAttribute.Get(a).All() {
-				if !yield(d) {
+			for key := range c.selectable.byAttribute.Get(a).All() {
+				if !yield(c.selectable.byKey.Get(key)) {
 					return
 				}
 			}

@@ -79,8 +79,8 @@ func (c *Compiled) limited() (names []string) {
 		if !named.people[id] && len(named.groupsBeyond(c.Entrusted, p)) == 0 {
 			continue
 		}
-		for _, d := range devices.All() {
-			names = append(names, d.Name)
+		for key := range devices.All() {
+			names = append(names, c.selectable.byKey.Get(key).Name)
 		}
 	}
 	slices.Sort(names)
