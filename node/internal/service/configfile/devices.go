@@ -102,6 +102,7 @@ func (s *Service) planDevices(a *configRequest, state *cluster.State) ([]cluster
 		trust:   rules.TrustOfDocument(c, api.Config{}), // a stale entry confirms no name
 		own:     s.cfg.Fleet.OwnKeys().Check,
 		people:  s.peopleOf(state),
+		owners:  map[string]model.Person{},
 		want:    make([]cluster.DesiredDevice, 0, len(entries)),
 		spared:  map[*model.Device]bool{},
 	}
@@ -138,7 +139,8 @@ type devicePlan struct {
 	trust   rules.NameTrust
 	own     func(model.Key) error // refuses the cluster's own keys
 	people  settings.PeopleFunc
-	newFile model.DeviceFile // of a new device; without a key, the device would be taken to use the cluster's first
+	owners  map[string]model.Person // the people found so far, by their name in the document
+	newFile model.DeviceFile        // of a new device; without a key, the device would be taken to use the cluster's first
 
 	want    []cluster.DesiredDevice
 	devices []*model.Device // for each of want, the device that is changed, or nil
@@ -210,7 +212,7 @@ func (p *devicePlan) parse(e *entry) (w cluster.DesiredDevice, err error) {
 	if e.device == nil && old != nil && old.Enabled && len(p.request.protections.people.Find(old.Owner)) == 0 {
 		old = nil
 	}
-	if err := ownerByName(&c, old, p.people); err != nil {
+	if err := p.ownerByName(&c, old); err != nil {
 		return w, err
 	}
 	c.StandbyFor = nil

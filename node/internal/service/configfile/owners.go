@@ -11,12 +11,11 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
-	"gatemesh/node/internal/service/settings"
 )
 
 // ownerByName finds the ID of an owner that w gives only by name. If the owner of the device "old" already has that
 // name, w keeps that owner, so a later user with the name of a removed user does not inherit devices. old may be nil.
-func ownerByName(w *api.ConfigDevice, old *model.Device, people settings.PeopleFunc) error {
+func (p *devicePlan) ownerByName(w *api.ConfigDevice, old *model.Device) error {
 	if w.Owner == nil || w.Owner.ID != "" || w.Owner.Name == "" {
 		return nil
 	}
@@ -24,13 +23,19 @@ func ownerByName(w *api.ConfigDevice, old *model.Device, people settings.PeopleF
 		w.Owner = &api.Owner{ID: old.OwnerID, Name: old.Owner}
 		return nil
 	}
-	all, err := people()
-	if err != nil {
-		return err
+	person, known := p.owners[w.Owner.Name]
+	if !known {
+		all, err := p.people()
+		if err != nil {
+			return err
+		}
+		if person, err = rules.FindPerson(all, w.Owner.Name); err != nil {
+			return fault.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
+		}
+		p.owners[w.Owner.Name] = person
 	}
-	person, err := rules.FindPerson(all, w.Owner.Name)
 	w.Owner = &api.Owner{ID: person.ID, Name: person.Name}
-	return fault.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
+	return nil
 }
 
 // disabledOwners returns the IDs of the owners who are disabled or removed.
