@@ -5,6 +5,8 @@ import (
 	"errors"
 	"net"
 	"slices"
+	"sort"
+	"sync"
 	"time"
 
 	"gatemesh/cluster"
@@ -238,8 +240,11 @@ func (s *Service) Run(ctx context.Context) error {
 	watch := &ephemeralWatch{lastSeen: map[model.Key]time.Time{}}
 	for {
 		var failure error
-		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k model.Key) bool { // keys that fail are retried
-			err := s.reviewDevice(ctx, k, watch.lastSeen)
+		keys = append(keys, changed.Take()...)
+		// Read after the keys: a later change comes with the next keys.
+		devices := sync.OnceValue(s.store.Devices)
+		keys = slices.DeleteFunc(keys, func(k model.Key) bool { // keys that fail are retried
+			err := s.reviewDevice(ctx, k, devices(), watch.lastSeen)
 			if err != nil {
 				failure = err
 			}
@@ -263,7 +268,7 @@ func (s *Service) Run(ctx context.Context) error {
 // reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment
 // at another gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique.
 // And it keeps the device in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
-func (s *Service) reviewDevice(ctx context.Context, k model.Key, lastSeen map[model.Key]time.Time) error {
+func (s *Service) reviewDevice(ctx context.Context, k model.Key, all []*model.DeviceRecord, lastSeen map[model.Key]time.Time) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, model.ErrNotFound) {
 		delete(lastSeen, k)
@@ -289,7 +294,16 @@ func (s *Service) reviewDevice(ctx context.Context, k model.Key, lastSeen map[mo
 	} else if !known {
 		lastSeen[k] = time.Now()
 	}
+	if !isSharedName(all, d.Name) {
+		return nil
+	}
 	return s.store.SettleName(ctx, d.Name)
+}
+
+// isSharedName reports whether several of the devices from [cluster.Store.Devices] have a name.
+func isSharedName(all []*model.DeviceRecord, name string) bool {
+	first := sort.Search(len(all), func(i int) bool { return model.CompareNames(all[i].Name, name) >= 0 })
+	return first+1 < len(all) && all[first+1].Name == name
 }
 
 // removeEphemeral removes the ephemeral devices tracked by w that have been without a session for too long.
