@@ -327,16 +327,25 @@ func nameAction(rec *AuditRecord) {
 	}
 }
 
-// fieldChanges lists the fields that differ.
-func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
-	fields := make([]string, 0, 16)
-	for _, e := range []*entity{was, is} {
+// touchedFields returns the fields and sets with a cell that has no equal in the other entity, sorted.
+func touchedFields(was, is *entity) (fields []string) {
+	add := func(e, other *entity) {
 		for i := range e.Cells {
-			fields = append(fields, crdt.BaseField(e.Cells[i].Field))
+			c := &e.Cells[i]
+			if o := other.Get(c.Field); o == nil || !c.HasEffectOf(o) {
+				fields = append(fields, crdt.BaseField(c.Field))
+			}
 		}
 	}
+	add(was, is)
+	add(is, was)
 	slices.Sort(fields)
-	for _, f := range slices.Compact(fields) {
+	return slices.Compact(fields)
+}
+
+// fieldChanges lists the fields that differ.
+func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
+	for _, f := range touchedFields(was, is) {
 		a, b := auditedCell(was, f), auditedCell(is, f)
 		if f == "" || hasFlag(r, f, unaudited) {
 			continue

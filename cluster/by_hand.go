@@ -129,6 +129,9 @@ func (t *tx) protectionsOfSetting(name string, e *entity) ([]protected, error) {
 // it checks them instead.
 func (t *tx) followProtections(isFile bool) error {
 	for _, r := range t.Changed() {
+		if isDevice(r) && keepsDetails(t.Before(r), t.Stored(r)) {
+			continue
+		}
 		was, err := t.protectionsOf(r, t.Before(r))
 		if err != nil {
 			return err

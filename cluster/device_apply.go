@@ -188,8 +188,9 @@ func (s *Store) editSteps(edits []DeviceEdit) []step {
 
 // edit applies one edit. It returns ErrDevicesChanged if the device differs from the plan.
 func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) error {
+	var r ref // of the device that is changed
 	if e.Old != nil {
-		_, is, err := deviceWithKey(t, e.Old.Key)
+		at, is, err := deviceWithKey(t, e.Old.Key)
 		if errors.Is(err, model.ErrNotFound) {
 			return fmt.Errorf("%w: %q was removed", ErrDevicesChanged, e.Old.Name)
 		}
@@ -203,6 +204,7 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 		if e.New == nil {
 			return t.removeRecorded(e.Old.Key, false)
 		}
+		r = at
 	}
 	if err := t.checkPlanned(e, planned); err != nil {
 		return err
@@ -216,7 +218,7 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 			return &AddressError{e.New.Name, a, "is needed by the host of gateway " + gateway}
 		}
 	}
-	err = t.applyDesired(e.Old, *e.New, created)
+	err = t.applyDesired(r, e.Old, *e.New, created)
 	if e.imported { // an import keeps the networks that cannot be routed
 		clear(t.routers)
 	}
@@ -263,8 +265,8 @@ func (t *tx) checkPlanned(e DeviceEdit, planned map[model.Key]bool) error {
 }
 
 // applyDesired adds or changes a device. It neither approves the device nor lifts a block, and does not enable a device
-// that it adds.
-func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time) error {
+// that it adds. r is the ref of old, which the transaction must have read.
+func (t *tx) applyDesired(r ref, old *model.Device, w DesiredDevice, created time.Time) error {
 	restores := old == nil && w.Former != nil
 	if old == nil {
 		d, err := t.addDesired(w, cmp.Or(w.Created, created))
@@ -273,11 +275,11 @@ func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time)
 		}
 		old = &d
 		w.KeepState = w.Enabled || (restores && w.KeepState)
+		if r, _, err = deviceWithKey(t, d.Key); err != nil {
+			return err
+		}
 	}
-	r, e, err := deviceWithKey(t, old.Key)
-	if err != nil {
-		return err
-	}
+	e := t.Stored(r)
 	if old.Key != w.Key {
 		if err := t.rekeyDesired(r, w); err != nil {
 			return err

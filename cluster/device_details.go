@@ -11,6 +11,11 @@ import (
 
 func isDetail(field string) bool { return slices.Contains(model.DetailNames, crdt.BaseField(field)) }
 
+// keepsDetails reports whether a device exists in both states, and none of its details was touched.
+func keepsDetails(was, is *entity) bool {
+	return was.Alive() && is.Alive() && !slices.ContainsFunc(touchedFields(was, is), isDetail)
+}
+
 // detailsOf returns the details of a device. Cells are replicated unchecked, so it skips invalid ones.
 func detailsOf(e *entity) model.Details {
 	if !slices.ContainsFunc(e.Cells, func(c cell) bool { return isDetail(c.Field) }) {
@@ -38,7 +43,7 @@ func detailsOf(e *entity) model.Details {
 
 // tagsOf returns the valid tags of a device. After concurrent additions there may be more than MaxTags.
 func tagsOf(e *entity) model.Tags {
-	return model.Tags(strings.Join(filter(e.Elements(model.DetailTags), model.TagSyntax.MatchString), ","))
+	return model.Tags(strings.Join(filter(e.Elements(model.DetailTags), model.IsTag), ","))
 }
 
 // detailText returns the value of a detail's cell, safe to print.

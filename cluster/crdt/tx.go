@@ -144,8 +144,10 @@ func (t *Tx) Entity(r Ref) (*Entity, error) {
 	if err != nil {
 		return nil, err
 	}
+	t.before[r] = e
+	const added = 2 // cells that a typical write adds
+	e = &Entity{append(make([]Cell, 0, len(e.Cells)+added), e.Cells...)}
 	t.entities[r] = e
-	t.before[r] = e.Clone()
 	return e, nil
 }
 

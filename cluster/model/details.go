@@ -272,12 +272,24 @@ const MaxTags = 32
 // Tags are the tags of a device: sorted, and separated by commas.
 type Tags string
 
-// TagSyntax matches a valid tag, or the name of a local group.
-var TagSyntax = regexp.MustCompile(`^[a-z0-9]([a-z0-9_.-]{0,30}[a-z0-9])?$`)
+// IsTag reports whether s is a valid tag, or the name of a local group: at most 32 lower-case letters and digits, between
+// which there may be '_', '.' and '-'.
+func IsTag(s string) bool {
+	for i, c := range []byte(s) {
+		isInside := i > 0 && i < len(s)-1
+		switch {
+		case 'a' <= c && c <= 'z', '0' <= c && c <= '9':
+		case isInside && (c == '_' || c == '.' || c == '-'):
+		default:
+			return false
+		}
+	}
+	return len(s) > 0 && len(s) <= 32
+}
 
 // CheckTag returns an error if tag is not a valid tag.
 func CheckTag(tag string) error {
-	if !TagSyntax.MatchString(tag) {
+	if !IsTag(tag) {
 		return fmt.Errorf("%.40q is not a valid tag: want up to 32 lower-case letters, digits, '-', '_' and '.'", tag)
 	}
 	return nil

@@ -105,7 +105,7 @@ const MaxGroups = 64
 
 // CheckGroup returns a *GroupError unless name can be a local group's name.
 func CheckGroup(name string) error {
-	if !TagSyntax.MatchString(name) {
+	if !IsTag(name) {
 		return fault.Errorf(fault.Invalid, "",
 			"%.40q is not a valid group: want up to 32 lower-case letters, digits, '-', '_' and '.'", name)
 	}
