@@ -128,25 +128,14 @@ const auditRecordsPerRead = 256
 // error. A slow consumer holds up nothing.
 func (s *Store) ReadAudit(entries []AuditEntry) iter.Seq2[AuditRecord, error] {
 	return func(yield func(AuditRecord, error) bool) {
-		var records []AuditRecord
 		for some := range slices.Chunk(entries, auditRecordsPerRead) {
-			records = records[:0]
-			err := s.View(func(txn snapshot) error {
-				for _, e := range some {
-					if r, ok, err := readAuditRecord(txn, e.auditID); err != nil {
-						return err
-					} else if ok {
-						records = append(records, r)
-					}
-				}
-				return nil
-			})
+			records, err := s.readAuditRecords(some)
 			if err != nil {
 				yield(AuditRecord{}, err)
 				return
 			}
-			for _, r := range records {
-				if !yield(r, nil) {
+			for _, e := range some {
+				if r := records[e.auditID]; r != nil && !yield(*r, nil) {
 					return
 				}
 			}
@@ -154,10 +143,32 @@ func (s *Store) ReadAudit(entries []AuditEntry) iter.Seq2[AuditRecord, error] {
 	}
 }
 
+// readAuditRecords returns the intact records of some entries. It reads them chain by chain, as the store has them.
+func (s *Store) readAuditRecords(entries []AuditEntry) (map[auditID]*AuditRecord, error) {
+	chains := map[unique.Handle[crdt.ReplicaID]][]auditID{}
+	for _, e := range entries {
+		chains[e.replica] = append(chains[e.replica], e.auditID)
+	}
+	records := make(map[auditID]*AuditRecord, len(entries))
+	return records, s.View(func(txn snapshot) error {
+		from := crdt.NewReadahead(txn)
+		for _, chain := range chains {
+			for _, id := range chain {
+				if r, ok, err := readAuditRecord(from, id); err != nil {
+					return err
+				} else if ok {
+					records[id] = &r
+				}
+			}
+		}
+		return nil
+	})
+}
+
 // readAuditRecord returns a record, and false if it is missing, deleted or altered.
-func readAuditRecord(txn snapshot, id auditID) (_ AuditRecord, ok bool, _ error) {
+func readAuditRecord(from reader, id auditID) (_ AuditRecord, ok bool, _ error) {
 	at := auditRef(id.replica.Value(), id.seq)
-	b, err := txn.Get(crdt.EntityKey(at))
+	b, err := from.Get(crdt.EntityKey(at))
 	if err != nil {
 		return AuditRecord{}, false, fmt.Errorf("read audit: %w", err)
 	}

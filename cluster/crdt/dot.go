@@ -100,8 +100,28 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c 
 // replicas.
 func eachDotFrom(txn Snapshot, firsts []dot, fn func(r Ref, e *Entity, c *Cell) bool) error {
 	reader := dotReader{txn: txn}
+	return eachIndexedFrom(txn, firsts, func(write dot, r Ref) (bool, error) { return reader.each(write, r, fn) })
+}
+
+// eachIndexedFrom calls fn with the entries of the index for the given writes and the later writes of their replicas,
+// until fn returns false. It must do so with an error.
+func eachIndexedFrom(txn Snapshot, firsts []dot, fn func(write dot, r Ref) (more bool, err error)) error {
+	eachFrom := func(first dot) (more bool, err error) {
+		it := txn.NewIterator(Prefixed(KeyAt(AtDot, first.replica[:])))
+		defer it.Close()
+		for it.Seek(first.key(AtDot, "")); it.Valid(); it.Next() {
+			id, seq, r, ok := CutDot(it.Item().Key())
+			if !ok {
+				continue
+			}
+			if more, err := fn(dot{id, seq}, r); !more {
+				return false, err
+			}
+		}
+		return true, nil
+	}
 	for _, first := range firsts {
-		if more, err := reader.eachFrom(first, fn); !more {
+		if more, err := eachFrom(first); !more {
 			return err
 		}
 	}
@@ -113,22 +133,6 @@ type dotReader struct {
 	txn    Snapshot
 	last   Ref
 	entity *Entity // of last; successive writes often change one entity
-}
-
-// eachFrom is like each for a write and the later writes of its replica.
-func (d *dotReader) eachFrom(first dot, fn func(r Ref, e *Entity, c *Cell) bool) (more bool, err error) {
-	it := d.txn.NewIterator(Prefixed(KeyAt(AtDot, first.replica[:])))
-	defer it.Close()
-	for it.Seek(first.key(AtDot, "")); it.Valid(); it.Next() {
-		id, seq, r, ok := CutDot(it.Item().Key())
-		if !ok {
-			continue
-		}
-		if more, err := d.each(dot{id, seq}, r, fn); !more {
-			return false, err
-		}
-	}
-	return true, nil
 }
 
 // each calls fn with the cells of one write and entity. The result more is false after an error, and if fn has returned
@@ -152,7 +156,9 @@ func (d *dotReader) each(write dot, r Ref, fn func(r Ref, e *Entity, c *Cell) bo
 		}
 	}
 	if !found {
-		return false, fmt.Errorf("index lists a missing cell of %s", r.Kind())
+		return false, errMissingCell(r)
 	}
 	return true, nil
 }
+
+func errMissingCell(r Ref) error { return fmt.Errorf("index lists a missing cell of %s", r.Kind()) }

@@ -1,8 +1,10 @@
 package crdt
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
+	"iter"
 	"slices"
 )
 
@@ -97,6 +99,20 @@ func measureCells(list []byte, limit int) (count, size int, err error) {
 	return count, size, nil
 }
 
+// encodingsOf yields the encodings of the cells in a list that measureCells has accepted. Each is valid until the next.
+func encodingsOf(list []byte) iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		raw := make([]byte, 0, 512)
+		for s := (scanner{rest: list}); len(s.rest) > 0; {
+			raw = raw[:s.number(uint64(len(raw)))]
+			raw = append(raw, s.sized(maxCell)...)
+			if !yield(raw) {
+				return
+			}
+		}
+	}
+}
+
 // decodeCells decodes a list of cells whose encodings have at most limit bytes in all. The result does not retain list.
 // An error wraps ErrInvalidPart.
 func decodeCells(list []byte, limit int) ([]Cell, error) {
@@ -104,31 +120,47 @@ func decodeCells(list []byte, limit int) ([]Cell, error) {
 	if err != nil {
 		return nil, err
 	}
-	cells := make([]Cell, count)
+	cells := make([]Cell, 0, count)
 	encodings := make([]byte, 0, size)
-	s := scanner{rest: list}
-	var raw []byte
-	for i := range cells {
+	for raw := range encodingsOf(list) {
 		start := len(encodings)
-		encodings = append(encodings, raw[:s.number(uint64(len(raw)))]...)
-		encodings = append(encodings, s.sized(maxCell)...)
-		raw = slices.Clip(encodings[start:])
-		if cells[i], err = decodeCell(raw); err != nil {
+		encodings = append(encodings, raw...)
+		c, err := decodeCell(slices.Clip(encodings[start:]))
+		if err != nil {
 			return nil, err
 		}
+		cells = append(cells, c)
+	}
+	return cells, nil
+}
+
+// appendCellsOf is like decodeCells for a stored entity, but decodes only the cells of one write, and appends them.
+func appendCellsOf(cells []Cell, list []byte, write dot) ([]Cell, error) {
+	if _, _, err := measureCells(list, maxMergedEntity); err != nil {
+		return nil, err
+	}
+	for raw := range encodingsOf(list) {
+		if seq, _ := binary.Uvarint(raw[stampSize:]); seq != write.seq || decodeStamp(raw).Replica != write.replica {
+			continue
+		}
+		c, err := decodeCell(slices.Clip(bytes.Clone(raw)))
+		if err != nil {
+			return nil, err
+		}
+		cells = append(cells, c)
 	}
 	return cells, nil
 }
 
 // Encode returns the stored form: the list of the entity's cells.
 func (e *Entity) Encode() []byte {
-	list := make([]byte, 0, e.size()+4)
+	list := make([]byte, 0, 2048) // on the stack; a change may retain the result for each device
 	var previous []byte
 	for i := range e.Cells {
 		list = appendCell(list, previous, e.Cells[i].Raw)
 		previous = e.Cells[i].Raw
 	}
-	return list
+	return bytes.Clone(list)
 }
 
 // DecodeEntity reads the stored form. The result does not retain b.
