@@ -189,7 +189,6 @@ func (f *fleet) rows() []row {
 		{name: "device.add.branch", run: command("device add nb# --tag branch --networks 10.200.#.0/24")},
 		{name: "device.file", run: command("device file d5#0 --update files/d5#0.conf")},
 		{name: "user.set.group", run: command("user set u1# --add-group g3")},
-		{name: "user.disable", run: command("user disable u2# --yes")},
 		{name: "status.after-write", before: command("device set d9 --tag s#"), run: command("status")},
 		{name: "status.after-rule", before: command("rule allow --from tag:site4 --to 10.1.1.1:tcp/5#"), run: command("status")},
 		request("rule.allow", "PATCH rules", `{"add": [{"from": "tag:site2", "to": "network:lan1:tcp/9#"}]}`),
@@ -221,6 +220,7 @@ func (f *fleet) rows() []row {
 		{name: "connected.status", before: connect, run: command("status")},
 		{name: "connected.list", before: connect, run: command("device list --limit 50")},
 		{name: "connected.history", before: connect, run: command("history")},
+		{name: "user.disable", run: command("user disable u2# --yes")}, // last: the user's devices can no longer connect
 	}
 }
 
