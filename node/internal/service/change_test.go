@@ -145,6 +145,49 @@ func (s slowWarnings) PrepareWarnings(c files.Change) (func() []api.ImpactWarnin
 	}, err
 }
 
+// observedWarnings calls a function in the place of computing warnings.
+type observedWarnings func()
+
+func (observe observedWarnings) PrepareWarnings(files.Change) (func() []api.ImpactWarning, error) {
+	return func() []api.ImpactWarning { observe(); return nil }, nil
+}
+
+// The warnings of a written change are computed after a change that has waited for the lock, unless that one takes long.
+func TestWarningsYieldToWaitingChanges(t *testing.T) {
+	for _, tt := range []struct{ next, want time.Duration }{
+		{next: 0, want: 0},
+		{next: 200 * time.Millisecond, want: 200 * time.Millisecond},
+		{next: time.Minute, want: 500 * time.Millisecond},
+	} {
+		t.Run(tt.next.String(), func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				var written time.Time
+				var delay time.Duration
+				c := commit.New(commit.Config{
+					Store: s.store, Rules: s.parts.Rules, Access: s.parts.Access,
+					Files: observedWarnings(func() { delay = time.Since(written) }),
+				})
+				var next errgroup.Group
+				noError(t, c.Commit(t.Context(), commit.Requester{Impact: &api.Impact{}}, commit.Options{}, func(cluster.Writer) error {
+					next.Go(func() error {
+						return c.Commit(t.Context(), commit.Requester{}, commit.Options{}, func(cluster.Writer) error {
+							time.Sleep(tt.next)
+							return nil
+						})
+					})
+					synctest.Wait()
+					written = time.Now()
+					return nil
+				}))
+				noError(t, next.Wait())
+				if delay != tt.want {
+					t.Errorf("with a waiting change of %v, the warnings began after %v, want %v", tt.next, delay, tt.want)
+				}
+			})
+		})
+	}
+}
+
 // A revocation passes a change whose warnings take long. That change then neither undoes it, nor escapes its checks.
 func TestWarningsHoldUpNoRevocation(t *testing.T) {
 	web := api.NewRule{From: "a", To: "10.99.0.5:tcp/443"}

@@ -84,6 +84,20 @@ func (t *turn) end() {
 	}
 }
 
+// maxYield is how long the warnings of a written change wait for other changes.
+const maxYield = 500 * time.Millisecond
+
+// yield ends the turn, and lets the changes go first that wait for the lock. One of them may be a revocation, which would
+// otherwise share the processor and the garbage collector with the warnings.
+func (t *turn) yield(ctx context.Context) {
+	t.end()
+	ctx, cancel := context.WithTimeout(ctx, maxYield)
+	defer cancel()
+	if t.take(ctx) == nil {
+		t.end()
+	}
+}
+
 // Guard says what happens around the write of a change. With every Guard the write has the rights of its Requester, and
 // a repeated request writes only once.
 type Guard int
@@ -216,7 +230,7 @@ func (c *Committer) commitChecked(
 	if err != nil || asks || by.Impact == nil {
 		return err
 	}
-	t.end()
+	t.yield(ctx)
 	c.enforce()
 	report()
 	return nil
