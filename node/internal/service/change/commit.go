@@ -87,10 +87,9 @@ func (t *turn) end() {
 // maxYield is how long the warnings of a written change wait for other changes.
 const maxYield = 500 * time.Millisecond
 
-// yield ends the turn, and lets the changes go first that wait for the lock. One of them may be a revocation, which would
-// otherwise share the processor and the garbage collector with the warnings.
+// yield lets the changes go first that wait for the lock, after the turn has ended. One of them may be a revocation, which
+// would otherwise share the processor and the garbage collector with the warnings.
 func (t *turn) yield(ctx context.Context) {
-	t.end()
 	ctx, cancel := context.WithTimeout(ctx, maxYield)
 	defer cancel()
 	if t.take(ctx) == nil {
@@ -230,8 +229,9 @@ func (c *Committer) commitChecked(
 	if err != nil || asks || by.Impact == nil {
 		return err
 	}
-	t.yield(ctx)
+	t.end()
 	c.enforce()
+	t.yield(ctx)
 	report()
 	return nil
 }
