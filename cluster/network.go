@@ -416,8 +416,12 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 			return err
 		}
 	}
+	after, err := t.networks()
+	if err != nil {
+		return err
+	}
 	for i, n := range edits.Put {
-		if err := s.checkNetwork(t, was[i], n); err != nil {
+		if err := s.checkNetwork(t, was[i], n, after); err != nil {
 			return err
 		}
 	}
@@ -483,13 +487,10 @@ func (t *tx) network(name string) (model.Network, error) {
 	return all[i], nil
 }
 
-// checkNetwork validates a change of a network against its previous value. It checks only prefixes that have changed.
+// checkNetwork validates a change of a network against its previous value, and all networks after the change. It checks
+// only prefixes that have changed.
 // Concurrent edits during a partition can leave networks that overlap, and such a network must remain editable.
-func (s *Store) checkNetwork(t *tx, was, n model.Network) error {
-	all, err := t.networks()
-	if err != nil {
-		return err
-	}
+func (s *Store) checkNetwork(t *tx, was, n model.Network, all []model.Network) error {
 	if slices.ContainsFunc(all, func(o model.Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
 		return networkError(n.Name, "names a gateway that has left the cluster", "list only current members in --via")
 	}
