@@ -22,7 +22,7 @@ func (p *Plan) CheckRestored() error {
 		if r.Expect != "" {
 			continue
 		}
-		if err := p.Operators.check(p.Trust, "add the rule with `gatemesh rule allow --force`", r.From, r.To); err != nil {
+		if err := p.Operators.check(p.Trust, "add the rule again with `gatemesh rule allow`, which can be forced", r.From, r.To); err != nil {
 			return err
 		}
 	}
