@@ -298,9 +298,9 @@ func TestBrowserEditing(t *testing.T) {
 	p.inspect("No setting matches")
 
 	p.open(read[string](p, `probe.find("Documentation").href`))
-	p.inspect("prints, for every command", "cluster set")
+	p.inspect("Settings apply to all gateways", "cluster set")
 	p.click("All documentation")
-	p.seeNo("prints, for every command")
+	p.seeNo("Settings apply to all gateways")
 
 	p.open(pageOf(g))
 	p.click("Gateways", "Actions for berlin", "Reset")
