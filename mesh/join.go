@@ -477,8 +477,8 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 	if err := w.write(joinFrameTimeout, encode(kindAccept, acceptBody{data})); err != nil {
 		return fmt.Errorf("send answer: %w", err)
 	}
-	if m.cfg.JoinDelta != nil {
-		for data, err := range m.cfg.JoinDelta() {
+	if s := m.cfg.States[joinState]; s != nil {
+		for data, err := range s.Delta(nil) {
 			if err != nil {
 				w.refuse(refusedFailed, "cannot read the replicated state")
 				return fmt.Errorf("read state: %w", err)

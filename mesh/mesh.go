@@ -59,7 +59,6 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"fmt"
-	"iter"
 	"log/slog"
 	"maps"
 	"net/netip"
@@ -116,9 +115,6 @@ type Config struct {
 	// States are the replicated states, by name. Two gateways exchange the states that both have. A newcomer receives
 	// the state named "config" when it joins.
 	States map[string]State
-
-	// JoinDelta yields the parts of the state "config" for a newcomer. If it is nil, they are that state's Delta(nil).
-	JoinDelta func() iter.Seq2[[]byte, error]
 
 	// ExclusionCause returns an explanation of at most 256 bytes for an evicted, removed or suspended peer. The peer
 	// receives the explanation as Event.Cause. ExclusionCause may be nil, and may return nil.
@@ -241,9 +237,6 @@ func (c Config) withDefaults() (Config, error) {
 	c.Version = clip(c.Version)
 	if c.Voucher == nil {
 		c.Voucher = func(gateway.ID, bool) []byte { return nil }
-	}
-	if s := c.States[joinState]; s != nil && c.JoinDelta == nil {
-		c.JoinDelta = func() iter.Seq2[[]byte, error] { return s.Delta(nil) }
 	}
 	if len(c.States) > maxNames {
 		return c, errors.New("too many states")

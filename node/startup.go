@@ -195,7 +195,6 @@ func (n *Node) openMesh(s *startup) error {
 		AnswerHello:    n.membership.AnswerHello,
 
 		States:        states,
-		JoinDelta:     n.store.DeltaByEntity,
 		SingleGateway: n.isAlone(),
 		Heartbeat:     n.heartbeat,
 		Counter:       n.sessions.SteeredBy,

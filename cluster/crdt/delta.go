@@ -96,24 +96,10 @@ func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 // Delta yields nothing. An error ends the iteration; for a malformed digest the error is ErrInvalidPart. Close blocks
 // until the iteration has ended. A damaged store yields only a *disk.DamagedError.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
-	return s.deltaOf(digest, (*packer).addMissing)
-}
-
-// DeltaByEntity is like Delta(nil), but yields the cells entity by entity. So it reads the store in one scan, and the
-// receiver writes each entity once, however often the entity was changed. The cells of one transaction may be in
-// different parts, so the receiver must not be in service.
-func (s *Store) DeltaByEntity() iter.Seq2[[]byte, error] {
-	return s.deltaOf(nil, func(p *packer, txn Snapshot, _ []dot) error { return p.addEntities(txn) })
-}
-
-// addCells adds to a delta the cells of the given writes and of the later writes of their replicas.
-type addCells func(p *packer, txn Snapshot, firsts []dot) error
-
-func (s *Store) deltaOf(digest []byte, add addCells) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		from, theirs, err := decodeDigest(digest)
 		if err == nil {
-			err = s.View(func(txn Snapshot) error { return s.delta(txn, from, theirs, add, yield) })
+			err = s.View(func(txn Snapshot) error { return s.delta(txn, from, theirs, yield) })
 		}
 		if err != nil && !errors.Is(err, errStopped) {
 			yield(nil, err)
@@ -124,7 +110,7 @@ func (s *Store) deltaOf(digest []byte, add addCells) iter.Seq2[[]byte, error] {
 // errStopped means that the consumer stopped an iteration.
 var errStopped = errors.New("stopped by the consumer")
 
-func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, add addCells, yield func([]byte, error) bool) error {
+func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yield func([]byte, error) bool) error {
 	intact := func() error { return unlessDamaged(txn.txn, s.Damage()) }
 	if err := intact(); err != nil {
 		return err
@@ -153,11 +139,11 @@ func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, add
 	if !cells {
 		return nil
 	}
-	return s.sendCells(txn, from, p, add)
+	return s.sendCells(txn, from, p)
 }
 
 // sendCells sends the cells that a vector does not cover, and the last part.
-func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer, add addCells) error {
+func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
 	if theirs.isEmpty() {
 		if _, err := s.verifyChecksum(txn); err != nil {
 			return err
@@ -180,7 +166,7 @@ func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer, add add
 	if cloned {
 		s.suspectClone(own)
 	}
-	if err := add(p, txn, missing.cells); err != nil {
+	if err := p.addMissing(txn, missing.cells); err != nil {
 		return err
 	}
 	if theirs.isEmpty() && p.cells != stored { // the receiver may drop the cells that a full delta lacks
@@ -192,22 +178,22 @@ func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer, add add
 	return p.last(missing.from, missing.heads)
 }
 
-// packer builds the parts of a delta from batches of cells. A batch is in one part, so that its cells become visible
-// together.
+// packer builds the parts of a delta in the order of each replica's writes, because the receiver may be in service: a
+// restored gateway is, even while it joins. Cells of one transaction share a part, so that they become visible together.
 type packer struct {
 	yield  func([]byte, error) bool
 	intact func() error // called before each part is sent; nil: the caller checks the store
 	proof  []byte
-	limit  int // maximum bytes of a part that holds several batches
+	limit  int // maximum bytes of a part that holds several transactions
 	id     [8]byte
 	index  uint64
 	cells  uint64 // added so far
 
-	part, batch         []PlacedCell // cells of finished batches, and of the current one
-	partSize, batchSize int
+	part, transaction         []PlacedCell // cells of finished transactions, and of the current one
+	partSize, transactionSize int
 }
 
-// addMissing implements addCells with a batch for each transaction.
+// addMissing adds the cells of the given writes and of the later writes of their replicas.
 func (p *packer) addMissing(txn Snapshot, firsts []dot) error {
 	entities := NewReadahead(txn)
 	var cells []Cell
@@ -222,7 +208,7 @@ func (p *packer) addMissing(txn Snapshot, firsts []dot) error {
 		if len(cells) == 0 {
 			return false, errMissingCell(r)
 		}
-		if len(p.batch) > 0 && p.batch[0].Cell.dot() != write {
+		if len(p.transaction) > 0 && p.transaction[0].Cell.dot() != write {
 			if err := p.pack(); err != nil {
 				return false, err
 			}
@@ -240,43 +226,31 @@ func (p *packer) addMissing(txn Snapshot, firsts []dot) error {
 	return p.pack()
 }
 
-// addEntities adds all cells, with a batch for each entity.
-func (p *packer) addEntities(txn Snapshot) error {
-	return EachEntity(txn, nil, func(r Ref, e *Entity) error {
-		for i := range e.Cells {
-			if err := p.add(r, &e.Cells[i]); err != nil {
-				return err
-			}
-		}
-		return p.pack()
-	})
-}
-
-// add adds a cell to the current batch.
+// add adds a cell to the current transaction.
 func (p *packer) add(r Ref, c *Cell) error {
 	p.cells++
-	p.batch = append(p.batch, PlacedCell{r, *c})
-	p.batchSize += len(r) + len(c.Raw) + cellOverhead
-	if p.batchSize > maxTransaction || len(p.batch) == maxPartCells/2 {
-		return p.pack() // a large entity, or a transaction of a program version with other limits
+	p.transaction = append(p.transaction, PlacedCell{r, *c})
+	p.transactionSize += len(r) + len(c.Raw) + cellOverhead
+	if p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2 {
+		return p.pack() // oversized transaction, written by a program version with other limits
 	}
 	return nil
 }
 
-// pack ends the current batch. It adds the batch to the part, or starts a new part with it.
+// pack ends the current transaction. It adds the transaction to the part, or starts a new part with it.
 func (p *packer) pack() error {
-	if len(p.batch) == 0 {
+	if len(p.transaction) == 0 {
 		return nil
 	}
-	if len(p.part) > 0 && (p.partSize+p.batchSize > p.limit || len(p.part)+len(p.batch) > maxPartCells) {
+	if len(p.part) > 0 && (p.partSize+p.transactionSize > p.limit || len(p.part)+len(p.transaction) > maxPartCells) {
 		if err := p.send(wirePart{}); err != nil {
 			return err
 		}
 	}
-	p.part = append(p.part, p.batch...)
-	p.partSize += p.batchSize
-	p.batch = p.batch[:0]
-	p.batchSize = 0
+	p.part = append(p.part, p.transaction...)
+	p.partSize += p.transactionSize
+	p.transaction = p.transaction[:0]
+	p.transactionSize = 0
 	return nil
 }
 

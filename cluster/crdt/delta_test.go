@@ -108,39 +108,6 @@ func fillSeveralParts(t *testing.T, s *Store) {
 	}
 }
 
-// DeltaByEntity fills an empty replica, and has an entity in one part although its writes are far apart.
-func TestDeltaByEntity(t *testing.T) {
-	a, b := openReplica(t, 0), openReplica(t, 1)
-	put := func(r Ref, field string, value []byte) {
-		check(t, a.Submit(t.Context(), func(tx *Tx) error { return tx.Put(r, field, value) }))
-	}
-	edited := settingRef("edited")
-	put(edited, "first", nil)
-	fillSeveralParts(t, a)
-	put(edited, "last", nil)
-	for i := range maxPartCells + 1 { // more than a part can hold
-		put(settingRef("large"), fmt.Sprint(i), nil)
-	}
-	partsWithEdited := 0
-	for p, err := range a.DeltaByEntity() {
-		check(t, err)
-		if slices.ContainsFunc(must(DecodeCells(p)), func(c PlacedCell) bool { return c.Ref == edited }) {
-			partsWithEdited++
-		}
-		if behind, err := b.Merge(p); behind || err != nil {
-			t.Fatalf("Merge() = %t, %v, want false, nil", behind, err)
-		}
-	}
-	if partsWithEdited != 1 {
-		t.Errorf("DeltaByEntity() has an entity in %d parts, want 1", partsWithEdited)
-	}
-	checkSameCells(t, a, b)
-	checkIndexes(t, b)
-	if n := cellsFor(t, b, a); n != 0 {
-		t.Errorf("after DeltaByEntity(), Delta() yields %d cells, want none", n)
-	}
-}
-
 // TestDeltaForAnother: a delta made for a replica that knew more is merged but does not advance the vector.
 func TestDeltaForAnother(t *testing.T) {
 	ctx := context.Background()
