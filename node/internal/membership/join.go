@@ -39,7 +39,7 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	if err := m.replaceLostKey(ctx); err != nil {
 		return c, nil, err
 	}
-	c, ok, err := LoadCluster(m.store, m.self)
+	c, ok, err := m.joinedCluster()
 	if err != nil {
 		return c, nil, fmt.Errorf("read the cluster's settings: %w", err)
 	}
@@ -82,6 +82,25 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	}
 	c.Joined = true
 	return c, []netip.AddrPort{member.addr}, err
+}
+
+// joinedCluster is like LoadCluster, but ok is also false if a join was interrupted after this gateway's admission had
+// arrived. The rest of the data may have rules and revocations, so the gateway must not serve devices without it.
+func (m *Manager) joinedCluster() (c Cluster, ok bool, err error) {
+	c, ok, err = LoadCluster(m.store, m.self)
+	if !ok || m.cfg.Dir.State().Join == nil {
+		return c, ok, err
+	}
+	if len(m.store.Admissions()) == 1 { // it has found no member, and has created the cluster
+		return c, true, nil
+	}
+	known, err := m.store.KnownWrites()
+	for replica := range known {
+		if replica.Node() != m.self { // the vector arrives after all cells
+			return c, true, nil
+		}
+	}
+	return c, false, err
 }
 
 // joinAsNewcomer joins the cluster that the flags name, and returns the member that has admitted this gateway. It

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"slices"
@@ -116,6 +117,74 @@ func TestJoinStopsAfterTheChain(t *testing.T) {
 	}
 	if got := m.partialCluster(); got != "01" {
 		t.Errorf("partialCluster() = %q, want 01", got)
+	}
+}
+
+// A delta has the writes gateway by gateway, so a newcomer's admission may arrive before another member's writes.
+func TestJoinStopsAfterTheAdmission(t *testing.T) {
+	noError := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	// pull merges a delta, and calls merged after each part.
+	pull := func(to, from *Manager, merged func()) {
+		t.Helper()
+		for part, err := range from.store.Delta(to.store.Digest()) {
+			noError(err)
+			_, err := to.store.Merge(part)
+			noError(err)
+			merged()
+		}
+	}
+	first, ctx := running(t)
+	_, err := first.createCluster(ctx)
+	noError(err)
+	admit := func() *Manager {
+		time.Sleep(2 * time.Millisecond) // for a later incarnation
+		m, _ := running(t)
+		noError(AdmitSelf(ctx, first.store, m.cfg.Identity, m.self.String(), time.Now()))
+		return m
+	}
+	second := admit()
+	pull(second, first, func() {})
+	for i := range 64 { // more than a part holds
+		noError(second.store.SetSettings(ctx, map[string][]byte{fmt.Sprint("large-", i): make([]byte, 32<<10)}))
+	}
+	pull(first, second, func() {})
+
+	m := admit()
+	m.cfg.Key = new(NewClusterKey())
+	noError(m.recordJoin("01"))
+	var admitted, joined []bool // after each part
+	pull(m, first, func() {
+		_, ok, err := LoadCluster(m.store, m.self)
+		noError(err)
+		admitted = append(admitted, ok)
+		_, ok, err = m.joinedCluster()
+		noError(err)
+		joined = append(joined, ok)
+	})
+	last := len(joined) - 1
+	if slices.Index(admitted, true) >= last {
+		t.Fatalf("after each part the admission is there: %v, want it before the last part", admitted)
+	}
+	if slices.Index(joined, true) != last {
+		t.Errorf("after each part joinedCluster() gives %v, want true only after the last", joined)
+	}
+}
+
+// A gateway that has searched for members, and is stopped just after it has created a cluster, is in that cluster.
+func TestCreationAfterARecordedJoin(t *testing.T) {
+	m, ctx := running(t)
+	m.cfg.Key = new(NewClusterKey())
+	_, err := m.createCluster(ctx)
+	if err := errors.Join(err, m.recordJoin("")); err != nil {
+		t.Fatal(err)
+	}
+	if _, ok, err := m.joinedCluster(); !ok || err != nil {
+		t.Errorf("joinedCluster() = %t, %v, want true, nil", ok, err)
 	}
 }
 
