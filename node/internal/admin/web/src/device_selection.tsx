@@ -71,7 +71,9 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
 /** Changes the selected devices, and returns the notice, which begins with the verb. */
 async function change(selection: DeviceSelection, verb: string, c: Omit<DetailChange, "devices">, s: Submission) {
   const values = valuesOf(s.form)
-  const affected = await withProgress(call("setDetails", { devices: null, ...selection, ...c, log_out: !!values.log_out, force: s.forced }))
+  const affected = await withProgress(
+    call("setDetails", { devices: null, ...selection, ...c, log_out: !!values.log_out, force: s.forced }),
+  )
   const all = affected.devices ?? []
   const same = all.filter(d => d.unchanged).length,
     expired = c.enabled ? all.filter(d => d.expired).length : 0

@@ -62,4 +62,5 @@ export function OwnerLogins({ name }: { name?: string }) {
 }
 
 /** Returns a sentence for the notice if the option of OwnerLogins was chosen, or "". */
-export const endedLogins = (v: Values, disabled: Affected) => (v.log_out ? ` Ended ${count(disabled.ended_logins ?? 0, "login")}.` : "")
+export const endedLogins = (v: Values, disabled: Affected) =>
+  v.log_out ? ` Ended ${count(disabled.ended_logins ?? 0, "login")}.` : ""
