@@ -96,6 +96,7 @@ func newOffice(t *testing.T) *office {
 	o.loadWorker("device", "add", "worker", "--tag", "staff")
 	o.worker.Up()
 	g.CLI("rule", "allow", "--from", "tag:staff", "--to", "network:servers")
+	g.CLI("rule", "allow", "--from", "devices", "--to", "gateways:udp/53") // the only resolver once the internet is closed
 	g.CLI("rule", "default", "--networks", "deny")
 	o.waitRemote()
 	o.lab.Observe(2 * time.Second) // successors get their copies
