@@ -55,6 +55,16 @@ func updateInTurn(t *testing.T, lab *labtest.Lab, hosts []*debianHost, update fu
 	lab.Must(len(log.Lost) == 0, "the updates lose no ping: %d lost, %d answered", len(log.Lost), len(log.Replies))
 }
 
+// updatePackage installs the package in the directory dist with a script, and waits until the gateway accepts devices.
+func updatePackage(lab *labtest.Lab, h *debianHost, dist, install string) {
+	h.receive(dist, "gatemesh_*.deb", "checksums.txt")
+	h.admin(install)
+	lab.Eventually(debianLimit, h.Name+" passes the health check", func() bool {
+		_, err := h.try("admin", "sudo gatemesh gateway healthcheck")
+		return err == nil
+	})
+}
+
 func mustBeAsBefore(lab *labtest.Lab, h *debianHost, before string) {
 	h.t.Helper()
 	changed := differences(before, h.state())
@@ -84,14 +94,7 @@ func TestDebianPackage(t *testing.T) {
 	onAllDebians(t, hosts, start)
 	awaitServing(lab, hosts)
 	lab.Must(strings.Contains(hosts[0].root("ls /sys/class/net"), "gatemesh0"), "the gateway has its TUN interface")
-	updateInTurn(t, lab, hosts, func(h *debianHost) {
-		h.receive(next, "gatemesh_*.deb", "checksums.txt")
-		h.admin(install)
-		lab.Eventually(debianLimit, h.Name+" passes the health check", func() bool {
-			_, err := h.try("admin", "sudo gatemesh gateway healthcheck")
-			return err == nil
-		})
-	})
+	updateInTurn(t, lab, hosts, func(h *debianHost) { updatePackage(lab, h, next, install) })
 
 	t.Log(hosts[0].root(`grep VmHWM /proc/$(systemctl show --value --property=MainPID gatemesh)/status; du -sh /usr/bin/gatemesh /var/lib/gatemesh`))
 
@@ -101,6 +104,39 @@ func TestDebianPackage(t *testing.T) {
 	hosts[0].admin("sudo apt-get purge gatemesh") // while the gateway runs
 	for i, h := range hosts {
 		mustBeAsBefore(lab, h, before[i])
+	}
+}
+
+// The units, settings and data that the last release has installed are not those that this build would install.
+func TestDebianUpdateFromLastRelease(t *testing.T) {
+	lab := debianLab(t)
+	blocks := sectionBlocks(t, "From a package", 4)
+	install, makeKey, start := blocks[0], blocks[1], blocks[2]
+	old, next := lastRelease(t), releaseOf(t, newVersion)
+	hosts := threeDebians(t, lab)
+	for _, h := range hosts {
+		h.receive(old, "gatemesh_*.deb", "checksums.txt")
+		h.admin(install)
+	}
+	shareKey(hosts, makeKey)
+	onAllDebians(t, hosts, start)
+	awaitServing(lab, hosts)
+
+	added := []string{"laptop"} // by updateInTurn
+	updateInTurn(t, lab, hosts, func(h *debianHost) {
+		before, after := "before-"+h.Name, "after-"+h.Name
+		h.root("gatemesh device add $1", before)
+		updatePackage(lab, h, next, install)
+		h.root("gatemesh device add $1", after)
+		added = append(added, before, after)
+	})
+	for _, h := range hosts {
+		for _, name := range added {
+			lab.Eventually(debianLimit, h.Name+" has the device "+name, func() bool {
+				_, err := h.try("root", "gatemesh device show $1", name)
+				return err == nil
+			})
+		}
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/internal/releasetest"
 	"gatemesh/internal/testenv"
 )
 
@@ -77,6 +78,23 @@ func releaseOf(t *testing.T, version string) string {
 		bashIn(t, repository, "packaging/release.sh --packages")
 		bashIn(t, repository, `rm -rf "$1" && mkdir -p "$1" && mv dist "$1" && mv "$1/dist" "$2"`, kept, dist)
 	}
+	return dist
+}
+
+// lastRelease returns the directory dist of `just package` for the last release, which needs the history of the repository.
+func lastRelease(t *testing.T) string {
+	t.Helper()
+	testenv.SkipUnlessLong(t, "a release takes a minute")
+	testenv.NeedPrograms(t, "git", "micromamba")
+	commit := releasetest.Commits[len(releasetest.Commits)-1]
+	dist := labCache(t, "release-"+commit)
+	if _, err := os.Stat(dist); err == nil {
+		return dist
+	}
+	// The tag only has to be lower than those of the working tree.
+	bashIn(t, "..", `git clone --quiet --no-tags . "$1" && cd "$1" && git checkout --quiet "$2" && git tag v0.0.1
+		packaging/release.sh --packages
+		mkdir -p "$(dirname "$3")" && mv dist "$3.new" && mv "$3.new" "$3"`, t.TempDir(), commit, dist)
 	return dist
 }
 
