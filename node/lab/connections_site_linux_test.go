@@ -125,10 +125,14 @@ func (s *serverSite) must(err error) {
 	}
 }
 
-// deviceFile adds a device and returns its configuration file.
+// deviceFile adds a device and returns its configuration file, which names the first gateway.
 func (s *serverSite) deviceFile(name string, flags ...string) string {
-	g := s.gws[0]
-	file := g.CLI(append([]string{"device", "add", name, "--tag", "staff", "--allowed-ips", serverNetworks, "--endpoint", g.Public().String()}, flags...)...)
+	return s.deviceFileToward(s.gws[0], name, flags...)
+}
+
+// deviceFileToward is like deviceFile, with the gateway that the file names.
+func (s *serverSite) deviceFileToward(g *labtest.Gateway, name string, flags ...string) string {
+	file := s.gws[0].CLI(append([]string{"device", "add", name, "--tag", "staff", "--allowed-ips", serverNetworks, "--endpoint", g.Public().String()}, flags...)...)
 	waitEnrolled(s.lab, s.gws)
 	return file
 }

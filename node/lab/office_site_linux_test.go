@@ -262,11 +262,11 @@ func (c *officeCluster) declare(flags ...string) *officeCluster {
 }
 
 func (c *officeCluster) addDevice(name string, networks []netip.Prefix) labtest.Config {
-	flags := []string{"--tag", name, "--endpoint", c.first.Public().String()}
+	flags := []string{"--tag", name}
 	if networks != nil {
 		flags = append(flags, "--networks", networks[0].String()+","+networks[1].String())
 	}
-	conf, err := labtest.ParseConfig(c.deviceFile(name, flags...))
+	conf, err := labtest.ParseConfig(c.deviceFileToward(c.first, name, flags...))
 	c.must(err)
 	return conf
 }
