@@ -19,6 +19,8 @@ import (
 func TestDebianClientUnit(t *testing.T) {
 	lab := debianLab(t)
 	gateway, server := lab.Gateway("gw1"), lab.Host("server")
+	server.ServeDNS(server.LAN, labtest.NoSuchName) // a full tunnel works only with a resolver
+	gateway.NameServers(server.LAN.String(), "")
 	gateway.Start("--name", "gw1", "--public", gateway.Public().String())
 	device := bootDebian(t, lab, "device", labtest.Internet, 50)
 	gateway.WaitReady()

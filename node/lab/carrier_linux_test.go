@@ -36,7 +36,7 @@ func newCarrierLab(t *testing.T) *carrierLab {
 	testenv.NeedPrograms(t, "wg-quick", "dnsmasq", "dhclient", "dig")
 	l.dir = t.TempDir()
 	resolver := l.Node("resolver", labtest.LAN, 210)
-	serveDNS(t, resolver, resolver.LAN, answerAnything)
+	resolver.ServeDNS(resolver.LAN, answerAnything)
 	l.gateway = l.Gateway("gw1")
 	l.gateway.NameServers(resolver.LAN.String(), "")
 

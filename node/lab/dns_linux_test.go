@@ -31,7 +31,7 @@ type dnsLab struct {
 func newDNSLab(t *testing.T, dataplane string) *dnsLab {
 	l := &dnsLab{Lab: newLab(t), t: t}
 	resolver := l.Node("resolver", labtest.LAN, 210)
-	serveDNS(t, resolver, resolver.LAN, answerAnything)
+	resolver.ServeDNS(resolver.LAN, answerAnything)
 	g := l.Gateway("gw1")
 	g.NameServers(resolver.LAN.String(), "")
 	g.Start("--name", g.Name, "--public", g.Public().String(), "--dataplane", dataplane, "--dns", ":53")
@@ -42,23 +42,6 @@ func newDNSLab(t *testing.T, dataplane string) *dnsLab {
 	l.device = l.Client("anna", g.AddDevice("Anna").Toward(g.Public()))
 	connect(t, l.Lab, []*labtest.Client{l.device})
 	return l
-}
-
-// serveDNS runs a resolver on a node until the test ends.
-func serveDNS(t *testing.T, n *labtest.Node, a netip.Addr, handle dns.HandlerFunc) {
-	at := netip.AddrPortFrom(a, 53)
-	listener, err := n.Listen(at)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, s := range []*dns.Server{{Listener: listener}, {PacketConn: n.ListenUDP(at)}} {
-		started := make(chan struct{})
-		s.Handler = handle
-		s.NotifyStartedFunc = func() { close(started) }
-		go s.ActivateAndServe()
-		<-started
-		t.Cleanup(func() { s.Shutdown() })
-	}
 }
 
 // answerAnything gives names in example.com one address, and long.example.com more than a datagram holds.
@@ -131,7 +114,7 @@ func TestLabDNS(t *testing.T) {
 			inside("getent ahosts www.example.com long.example.com", "203.0.113.1 STREAM www.example.com", "203.0.113.200")
 
 			if dataplane == "tun" { // a resolver on a device
-				serveDNS(t, l.device.Node, conf.Addresses[0].Addr(), answerAnything)
+				l.device.ServeDNS(conf.Addresses[0].Addr(), answerAnything)
 				g.CLI("rule", "allow", "--from", "gateways", "--to", "Anna:udp/53,tcp/53")
 				g.CLI("dns", "set", "--resolvers", "anna.example.com="+v4+",example.com="+g.Addr.String()+":1")
 				inside("dig +short nas.anna.example.com; dig www.example.com", "203.0.113.1 ;", "SERVFAIL")
@@ -206,7 +189,7 @@ func TestLabDNSForNetworks(t *testing.T) {
 
 	// The host's own resolver has port 53.
 	g.Stop()
-	serveDNS(t, g.Node, netip.IPv4Unspecified(), answerAnything)
+	g.ServeDNS(netip.IPv4Unspecified(), answerAnything)
 	g.Start("--dns", "none")
 	g.WaitReady()
 	await(office, v4)
@@ -357,7 +340,7 @@ func TestLabDNSLoad(t *testing.T) {
 func TestLabDNSSilentResolver(t *testing.T) {
 	l := newDNSLab(t, "tun")
 	silent := l.Node("silent", labtest.LAN, 211)
-	serveDNS(t, silent, silent.LAN, func(dns.ResponseWriter, *dns.Msg) {})
+	silent.ServeDNS(silent.LAN, func(dns.ResponseWriter, *dns.Msg) {})
 	l.gateway.CLI("dns", "set", "--resolvers", "lab.example="+silent.LAN.String())
 	socket := l.device.ListenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
 	ask := func(name string) {
@@ -400,7 +383,7 @@ func TestLabCallAtName(t *testing.T) {
 	lab := newLab(t)
 	var address atomic.Pointer[netip.Addr]
 	resolver := lab.Node("resolver", labtest.LAN, 210)
-	serveDNS(t, resolver, resolver.LAN, func(w dns.ResponseWriter, q *dns.Msg) {
+	resolver.ServeDNS(resolver.LAN, func(w dns.ResponseWriter, q *dns.Msg) {
 		m := new(dns.Msg).SetReply(q)
 		if asked := q.Question[0]; asked.Qtype == dns.TypeA {
 			m.Answer = []dns.RR{&dns.A{Hdr: dns.RR_Header{Name: asked.Name, Rrtype: dns.TypeA, Class: dns.ClassINET}, A: address.Load().AsSlice()}}

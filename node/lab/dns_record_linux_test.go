@@ -43,7 +43,7 @@ func answerAliases(w dns.ResponseWriter, q *dns.Msg) {
 func TestLabThinClientRecordsAndAliases(t *testing.T) {
 	l := newOfficeLab(t, "cluster")
 	company := l.Node("company", labtest.LAN, 210)
-	serveDNS(t, company, company.LAN, answerAliases)
+	company.ServeDNS(company.LAN, answerAliases)
 	g := l.gateway
 	g.CLI("dns", "set", "--inside", "on", "--resolvers", "corp.example="+company.LAN.String())
 	g.CLI("cluster", "set", "device-dns=100.64.0.1,~corp.example")

@@ -42,7 +42,7 @@ type domainLab struct {
 func newDomainLab(t *testing.T, dataplane string, gateways int) *domainLab {
 	l := &domainLab{Lab: newLab(t), t: t}
 	resolver := l.Node("resolver", labtest.LAN, 210)
-	serveDNS(t, resolver, resolver.LAN, l.answer)
+	resolver.ServeDNS(resolver.LAN, l.answer)
 	l.hosting = l.Node("hosting", labtest.Internet, 240)
 	l.hosting.Run("ip", "address", "add", "fd77::240/64", "dev", "eth0", "nodad")
 	for _, a := range []string{hostedFirst, hostedSecond, hostedIPv6} {

@@ -2,8 +2,12 @@ package labtest
 
 import (
 	"errors"
+	"net/netip"
 	"os"
 	"path/filepath"
+
+	"github.com/miekg/dns"
+	"golang.org/x/sync/errgroup"
 )
 
 // mountResolver is a script that replaces /etc/resolv.conf, and must run in its own mount namespace. $0 is a directory
@@ -28,4 +32,33 @@ func (g *Gateway) NameServers(direct, behindStub string) {
 		g.lab.tb.Fatalf("%s: set name servers: %v", g.Name, err)
 	}
 	g.wrapper = []string{"unshare", "--mount", "--propagation=slave", "sh", "-ec", mountResolver, run}
+}
+
+// ServeDNS runs a resolver at an address of the node until the test ends.
+func (n *Node) ServeDNS(a netip.Addr, handle dns.HandlerFunc) {
+	tb := n.lab.tb
+	tb.Helper()
+	at := netip.AddrPortFrom(a, 53)
+	listener, err := n.Listen(at)
+	if err != nil {
+		tb.Fatalf("%s: listen at %v: %v", n.Name, at, err)
+	}
+	for _, s := range []*dns.Server{{Listener: listener}, {PacketConn: n.ListenUDP(at)}} {
+		started := make(chan struct{})
+		s.Handler = handle
+		s.NotifyStartedFunc = func() { close(started) }
+		var serving errgroup.Group
+		serving.Go(s.ActivateAndServe)
+		<-started
+		tb.Cleanup(func() {
+			if err := errors.Join(s.Shutdown(), serving.Wait()); err != nil {
+				tb.Errorf("%s: stop the resolver at %v: %v", n.Name, at, err)
+			}
+		})
+	}
+}
+
+// NoSuchName is a handler for ServeDNS that knows no name.
+func NoSuchName(w dns.ResponseWriter, q *dns.Msg) {
+	_ = w.WriteMsg(new(dns.Msg).SetRcode(q, dns.RcodeNameError)) // the client notices a lost answer
 }
