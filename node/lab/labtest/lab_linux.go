@@ -87,6 +87,7 @@ type Lab struct {
 	gateways, clients, hosts, ports, pings int // made so far
 
 	offloaded map[*Process]uint64 // packets of each gateway with a TUN interface; see -lab.offload
+	missed    atomic.Bool         // a target of Measure was missed
 }
 
 // labs counts the labs of this process. The counter interfaces numbers the TUN devices. Their names must be unique on
@@ -170,6 +171,7 @@ func (l *Lab) Measure(met bool, format string, args ...any) {
 	statement := fmt.Sprintf(format, args...)
 	l.tb.Logf("target %s: %s", outcomeText(met), statement)
 	if !met {
+		l.missed.Store(true)
 		l.record(missesVariable, statement)
 	}
 }

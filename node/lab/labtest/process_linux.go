@@ -74,14 +74,14 @@ func (p *Process) wait() {
 	close(p.done)
 }
 
-// close kills the process at the end of the test. If the test has failed, it prints the last lines of the process's
-// log.
+// close kills the process at the end of the test. If the test has failed or missed a target, it prints the last lines of
+// the process's log.
 func (p *Process) close() {
 	if !p.wanted && p.Ended() {
 		p.lab.tb.Errorf("%s ended by itself: %v", p.Name, p.err)
 	}
 	p.Kill()
-	if p.lab.tb.Failed() {
+	if p.lab.tb.Failed() || p.lab.missed.Load() {
 		p.lab.tb.Logf("last lines of %s:\n%s", p.Name, p.tail())
 	}
 }
