@@ -91,7 +91,7 @@ func (m *Manager) joinedCluster() (c Cluster, ok bool, err error) {
 	if !ok || m.cfg.Dir.State().Join == nil {
 		return c, ok, err
 	}
-	if len(m.store.Admissions()) == 1 { // it has found no member, and has created the cluster
+	if all := m.store.Admissions(); len(all) == 1 && all[0].Sponsor == m.self { // it has created the cluster
 		return c, true, nil
 	}
 	known, err := m.store.KnownWrites()

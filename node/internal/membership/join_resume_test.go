@@ -120,59 +120,88 @@ func TestJoinStopsAfterTheChain(t *testing.T) {
 	}
 }
 
-// A delta has the writes gateway by gateway, so a newcomer's admission may arrive before another member's writes.
-func TestJoinStopsAfterTheAdmission(t *testing.T) {
-	noError := func(err error) {
-		t.Helper()
+// pull merges a delta, and calls merged after each part.
+func pull(t *testing.T, to, from *Manager, merged func()) {
+	t.Helper()
+	for part, err := range from.store.Delta(to.store.Digest()) {
+		if err == nil {
+			_, err = to.store.Merge(part)
+		}
 		if err != nil {
-			t.Fatal(err)
+			t.Fatalf("merge a delta: %v", err)
 		}
+		merged()
 	}
-	// pull merges a delta, and calls merged after each part.
-	pull := func(to, from *Manager, merged func()) {
-		t.Helper()
-		for part, err := range from.store.Delta(to.store.Digest()) {
-			noError(err)
-			_, err := to.store.Merge(part)
-			noError(err)
-			merged()
-		}
-	}
-	first, ctx := running(t)
-	_, err := first.createCluster(ctx)
-	noError(err)
-	admit := func() *Manager {
-		time.Sleep(2 * time.Millisecond) // for a later incarnation
-		m, _ := running(t)
-		noError(AdmitSelf(ctx, first.store, m.cfg.Identity, m.self.String(), time.Now()))
-		return m
-	}
-	second := admit()
-	pull(second, first, func() {})
-	for i := range 64 { // more than a part holds
-		noError(second.store.SetSettings(ctx, map[string][]byte{fmt.Sprint("large-", i): make([]byte, 32<<10)}))
-	}
-	pull(first, second, func() {})
+}
 
-	m := admit()
+// writeSeveralParts writes more than a part of a delta holds.
+func writeSeveralParts(t *testing.T, m *Manager) {
+	t.Helper()
+	for i := range 64 {
+		if err := m.store.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("large-", i): make([]byte, 32<<10)}); err != nil {
+			t.Fatalf("write a large setting: %v", err)
+		}
+	}
+}
+
+// wantJoinedOnlyAtTheEnd lets m get the data of a member, in which its admission comes before the last part.
+func wantJoinedOnlyAtTheEnd(t *testing.T, m, member *Manager) {
+	t.Helper()
 	m.cfg.Key = new(NewClusterKey())
-	noError(m.recordJoin("01"))
+	if err := m.recordJoin("01"); err != nil {
+		t.Fatalf("record the join: %v", err)
+	}
 	var admitted, joined []bool // after each part
-	pull(m, first, func() {
-		_, ok, err := LoadCluster(m.store, m.self)
-		noError(err)
-		admitted = append(admitted, ok)
-		_, ok, err = m.joinedCluster()
-		noError(err)
-		joined = append(joined, ok)
+	pull(t, m, member, func() {
+		_, isAdmitted, loadErr := LoadCluster(m.store, m.self)
+		_, isJoined, joinErr := m.joinedCluster()
+		if err := errors.Join(loadErr, joinErr); err != nil {
+			t.Fatalf("load the cluster: %v", err)
+		}
+		admitted, joined = append(admitted, isAdmitted), append(joined, isJoined)
 	})
 	last := len(joined) - 1
-	if slices.Index(admitted, true) >= last {
+	if !slices.Contains(admitted[:last], true) {
 		t.Fatalf("after each part the admission is there: %v, want it before the last part", admitted)
 	}
 	if slices.Index(joined, true) != last {
 		t.Errorf("after each part joinedCluster() gives %v, want true only after the last", joined)
 	}
+}
+
+// A delta has the writes gateway by gateway, so a newcomer's admission may arrive before another member's writes.
+func TestJoinStopsAfterTheAdmission(t *testing.T) {
+	first, ctx := running(t)
+	if _, err := first.createCluster(ctx); err != nil {
+		t.Fatal(err)
+	}
+	admit := func() *Manager {
+		time.Sleep(2 * time.Millisecond) // for a later incarnation
+		m, _ := running(t)
+		if err := AdmitSelf(ctx, first.store, m.cfg.Identity, m.self.String(), time.Now()); err != nil {
+			t.Fatal(err)
+		}
+		return m
+	}
+	second := admit()
+	pull(t, second, first, func() {})
+	writeSeveralParts(t, second)
+	pull(t, first, second, func() {})
+	wantJoinedOnlyAtTheEnd(t, admit(), first)
+}
+
+// The newcomer's admission may be the only one so far, as if it had created the cluster.
+func TestJoinStopsAfterTheDepartureOfTheFounder(t *testing.T) {
+	founder, ctx := running(t)
+	m, _ := running(t)
+	if _, err := founder.createCluster(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(founder.admit(ctx, cluster.Admission{Key: m.publicKey(), Name: "newcomer"}), founder.store.Leave(ctx)); err != nil {
+		t.Fatal(err)
+	}
+	writeSeveralParts(t, founder)
+	wantJoinedOnlyAtTheEnd(t, m, founder)
 }
 
 // A gateway that has searched for members, and is stopped just after it has created a cluster, is in that cluster.
