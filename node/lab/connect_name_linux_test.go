@@ -18,7 +18,7 @@ import (
 func TestLabConnectByName(t *testing.T) {
 	const name = "terminal-server.example"
 	lab := newLab(t)
-	gws := threeGateways(t, lab)
+	gws := gatewaysWithResolver(t, lab)
 	server := lab.Host("server")
 	gws = append(gws, addGateway(lab, "gw4", gws[0]))
 	waitOneCluster(lab, gws)

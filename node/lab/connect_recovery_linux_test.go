@@ -27,6 +27,15 @@ type connectClient struct {
 	process            *labtest.Process
 }
 
+// gatewaysWithResolver is like threeGateways. Without a resolver, a client with a full tunnel would be degraded.
+func gatewaysWithResolver(t *testing.T, lab *labtest.Lab) []*labtest.Gateway {
+	gws := threeGateways(t, lab)
+	resolver := lab.Node("resolver", labtest.LAN, 210)
+	resolver.ServeDNS(resolver.LAN, labtest.NoSuchName)
+	gws[0].CLI("dns", "set", "--resolvers", resolver.LAN.String())
+	return gws
+}
+
 // newConnectClient adds a device at g. The client is not started.
 func newConnectClient(t *testing.T, lab *labtest.Lab, g *labtest.Gateway, name string, router labtest.Router) *connectClient {
 	t.Helper()
@@ -103,7 +112,7 @@ func awaitReply(lab *labtest.Lab, ping *labtest.Ping, t time.Time, what string) 
 // TestLabConnectOrder restarts a client under each condition of its search, and looks where its first initiation goes.
 func TestLabConnectOrder(t *testing.T) {
 	lab := newLab(t)
-	gws := threeGateways(t, lab)
+	gws := gatewaysWithResolver(t, lab)
 	server := lab.Host("server")
 	for len(gws) < 10 {
 		gws = append(gws, addGateway(lab, fmt.Sprintf("gw%d", len(gws)+1), gws[0]))
@@ -200,7 +209,7 @@ func TestLabConnectOrder(t *testing.T) {
 // TestLabConnectGatewaysReplaced replaces all gateways, one by one, by gateways with other addresses.
 func TestLabConnectGatewaysReplaced(t *testing.T) {
 	lab := newLab(t)
-	gws := threeGateways(t, lab)
+	gws := gatewaysWithResolver(t, lab)
 	server := lab.Host("server")
 	clients := make([]*connectClient, 30)
 	for i := range clients {
@@ -284,7 +293,7 @@ func clockTimes(times ...time.Time) (texts []string) {
 func TestLabConnectGaps(t *testing.T) {
 	const interval, patience = 10 * time.Millisecond, 20 * time.Second
 	lab := newLab(t)
-	gws := threeGateways(t, lab)
+	gws := gatewaysWithResolver(t, lab)
 	server := lab.Host("server")
 	client := newConnectClient(t, lab, gws[0], "connect", labtest.NoRouter)
 	stock := lab.Client("stock", gws[0].AddDevice("stock"))
@@ -365,7 +374,7 @@ func TestLabConnectFrozen(t *testing.T) {
 		t.Skip("it takes ten minutes; -lab.full runs this test")
 	}
 	lab := newLab(t)
-	gws := threeGateways(t, lab)
+	gws := gatewaysWithResolver(t, lab)
 	server := lab.Host("server")
 	stock := lab.Client("stock", gws[0].AddDevice("stock"))
 	var clients []*connectClient
