@@ -203,12 +203,19 @@ type Setting struct {
 // must encrypt it before writing it to a disk.
 var (
 	// Backup returns a consistent copy while the gateway keeps running. After an error the output is incomplete.
-	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
+	Backup = download[BackupQuery]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
+	// ConfirmBackup records that the caller has stored the backup that it got with [BackupQuery.Confirm].
+	ConfirmBackup = op[None, None]("POST /v1/backup/confirm", admins, "Record that a backup has been stored")
 	// Restore merges a backup into the cluster. If the backup is damaged or belongs to another cluster, Restore fails
 	// without changing anything.
 	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster",
 		untimed)
 )
+
+// BackupQuery says when a backup counts as made.
+type BackupQuery struct {
+	Confirm bool `query:"confirm"` // only with POST /backup/confirm, instead of when it has been sent
+}
 
 // ExportServer returns the file of a wg-quick server that serves the devices with their present files, and keeps to the
 // access rules. Like a backup, it has secrets in the clear.

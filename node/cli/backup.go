@@ -59,11 +59,15 @@ func backup(c *cli.Context, path string) error {
 		} else {
 			err = atomicfile.Replace(path, write)
 		}
-		if err == nil {
-			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n",
-				b.Cluster, count(b.Devices, "device"), b.Records)
+		if err != nil {
+			return err
 		}
-		return err
+		fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n",
+			b.Cluster, count(b.Devices, "device"), b.Records)
+		if err := api.ConfirmBackup.Do(c.Context, s, "", nil); err != nil { // the backup is good nevertheless
+			fmt.Fprintf(c.App.ErrWriter, "warning: cannot tell the gateway that the backup is stored: %v\n", err)
+		}
+		return nil
 	})
 }
 
@@ -82,7 +86,7 @@ func encryptBackup(ctx context.Context, s *rpc.Client, w io.Writer, to []age.Rec
 		pr.CloseWithError(err)
 		checked <- err
 	}()
-	err = rpc.Download(ctx, s, api.Backup, nil, io.MultiWriter(enc, pw))
+	err = rpc.Download(ctx, s, api.Backup, api.BackupQuery{Confirm: true}, io.MultiWriter(enc, pw))
 	pw.CloseWithError(err) // a nil error means EOF
 	bad := <-checked
 	if err == nil {

@@ -471,7 +471,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	if err != nil {
 		g.t.Fatal(err)
 	}
-	if err := rpc.Download(ctx, socket, api.Backup, nil, &backup); err != nil {
+	if err := rpc.Download(ctx, socket, api.Backup, api.BackupQuery{}, &backup); err != nil {
 		g.t.Fatal(err)
 	}
 	if err := api.ChangeSettings.Do(ctx, socket, "", map[string]string{"flow-log-roles": "operator,viewer"}); err != nil {
@@ -519,6 +519,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"DELETE /v1/silences/{ref}":          {"01234567", "", 404},
 		"POST /v1/api-tokens":                {"", `{"name":"robot","role":"viewer"}`, 200},
 		"DELETE /v1/api-tokens/{ref}":        {"robot", "", 200},
+		"POST /v1/backup/confirm":            {"", "", 200},
 		"POST /v1/backup/encrypted":          {"", `{"passphrase":` + password + `}`, 200},
 		"POST /v1/batch":                     {"", `{"devices":[` + device("unplanned") + `]}`, 400},
 		"PATCH /v1/batch":                    {"", `{"devices":["` + me + `-kept"],"note":"a note"}`, 200},

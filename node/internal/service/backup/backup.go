@@ -20,15 +20,28 @@ import (
 )
 
 // Backup implements [api.Backup].
-func (s *Service) Backup(ctx context.Context, w io.Writer) error {
+func (s *Service) Backup(ctx context.Context, w io.Writer) error { return s.send(ctx, w, auditAction) }
+
+// ConfirmBackup implements [api.ConfirmBackup].
+func (s *Service) ConfirmBackup(ctx context.Context) (api.None, error) {
+	s.record(ctx, auditAction)
+	return nil, nil
+}
+
+// send writes a backup to w, and records that under an action of the audit log.
+func (s *Service) send(ctx context.Context, w io.Writer, action string) error {
 	b, err := s.store.Backup(w, cluster.Backup{Cluster: s.cfg.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version})
 	if err != nil {
 		return err
 	}
-	s.cfg.Audit.Record(ctx, auditAction, "cluster")
-	s.times.Expire(ctx)
+	s.record(ctx, action)
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
 	return nil
+}
+
+func (s *Service) record(ctx context.Context, action string) {
+	s.cfg.Audit.Record(ctx, action, "cluster")
+	s.times.Expire(ctx)
 }
 
 // Restore implements [api.Restore]. It reads the whole backup into a file and checks it before merging anything.

@@ -14,6 +14,8 @@ import (
 // were made regularly have stopped.
 const (
 	auditAction = "back up"
+	// downloadAction records that the secrets have left the gateway, in a backup that may never reach a disk.
+	downloadAction = "download backup"
 
 	day = 24 * time.Hour
 	// backupMemory is how far back the audit log is read. A problem ends when its backups are older.

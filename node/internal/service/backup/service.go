@@ -52,9 +52,13 @@ func New(cfg Config) *Service {
 
 // Routes connects each operation of this package to the method that implements it.
 func (s *Service) Routes(r *rpc.Router) {
-	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, _ api.None, w io.Writer) error {
+	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, q api.BackupQuery, w io.Writer) error {
+		if q.Confirm {
+			return s.send(ctx, w, downloadAction)
+		}
 		return s.Backup(ctx, w)
 	})
+	rpc.Serve(r, api.ConfirmBackup, request.NoInput(s.ConfirmBackup))
 	rpc.Serve(r, api.ExportServer, request.NoInput(s.ExportServer))
 	rpc.Serve(r, api.Restore, request.ByInput(s.Restore))
 	rpc.Serve(r, api.RestoreObjects, request.ByInput(s.RestoreObjects))

@@ -1589,7 +1589,7 @@ export interface Operations {
   addToSet: { args: [body: Input<NewSet>]; out: AddressSet }
   addUser: { args: [body: Input<NewUser>]; out: User }
   applyConfig: { args: [body: Input<ConfigApply>]; out: ConfigApplied }
-  backup: { args: []; out: string }
+  backup: { args: [query?: { confirm?: boolean }]; out: string }
   beginOpenID: { args: []; out: unknown }
   changeAlertRule: { args: [ref: string, body: Input<AlertRuleChange>]; out: AlertRule }
   changeDNSRecord: { args: [ref: string, body: Input<DNSRecordChange>, query?: { expect?: string }]; out: DNSRecord }
@@ -1604,6 +1604,7 @@ export interface Operations {
   changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
   checkConfig: { args: [body: Input<ConfigCheck>]; out: ConfigApplied }
   checkFiles: { args: [body: Input<FileCheck>]; out: Affected }
+  confirmBackup: { args: []; out: unknown }
   confirmEnrolKeys: { args: []; out: ConfirmedEnrolKeys }
   confirmLogin: { args: [body: Input<OneTimeCode>]; out: unknown }
   createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
