@@ -102,7 +102,8 @@ func TestLabIPv4OnlyDevice(t *testing.T) {
 	up := func(name string, flags ...string) error {
 		name = fmt.Sprint(name, os.Getpid()) // all namespaces share the directory of wireguard-go's sockets
 		file := filepath.Join(t.TempDir(), name+".conf")
-		if err := os.WriteFile(file, []byte(g.CLI(append([]string{"device", "add", name}, flags...)...)), 0o600); err != nil {
+		add := []string{"device", "add", name, "--dns", "none"} // wg-quick would change this machine's resolver
+		if err := os.WriteFile(file, []byte(g.CLI(append(add, flags...)...)), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { n.Try("", "ip", "link", "del", name) }) // ends wireguard-go
