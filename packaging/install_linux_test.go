@@ -266,6 +266,8 @@ func TestDebianClientPackage(t *testing.T) {
 	server := lab.Host("server")
 	gateway.receive(old, programOf)
 	gateway.admin("sudo ./gatemesh service install; sudo gatemesh enrol-key create >enrol.key")
+	server.ServeDNS(server.LAN, labtest.NoSuchName) // a full tunnel works only with a resolver
+	gateway.root("gatemesh dns set --resolvers $1", server.LAN.String())
 
 	device := bootDebian(t, lab, "device", labtest.Internet, 50)
 	before := device.state()
