@@ -145,6 +145,7 @@ func TestLabDiskFullLog(t *testing.T) {
 	want := map[string]int{
 		"disk nearly full: changes are refused, devices are still served": 1,
 		"disk has room again: changes are accepted":                       1,
+		"request is missing from the audit log":                           changes, // in place of each record
 	}
 	if !maps.Equal(lines, want) {
 		t.Errorf("the log's lines about the disk are %v, want %v", lines, want)
