@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -95,19 +96,14 @@ func TestLabIPv4OnlyDevice(t *testing.T) {
 	g.Start("--public", g.Public().String())
 	g.WaitReady()
 	n.Run("sysctl", "net.ipv6.conf.all.disable_ipv6=1", "net.ipv6.conf.default.disable_ipv6=1")
-	stock, err := labtest.Module.Path()
-	if err != nil {
-		t.Fatal(err)
-	}
 	up := func(name string, flags ...string) error {
 		name = fmt.Sprint(name, os.Getpid()) // all namespaces share the directory of wireguard-go's sockets
 		file := filepath.Join(t.TempDir(), name+".conf")
-		add := []string{"device", "add", name, "--dns", "none"} // wg-quick would change this machine's resolver
-		if err := os.WriteFile(file, []byte(g.CLI(append(add, flags...)...)), 0o600); err != nil {
+		if err := os.WriteFile(file, []byte(g.CLI(append([]string{"device", "add", name}, flags...)...)), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { n.Try("", "ip", "link", "del", name) }) // ends wireguard-go
-		_, err := n.Try("", "env", "WG_QUICK_USERSPACE_IMPLEMENTATION="+stock, "wg-quick", "up", file)
+		_, err := n.Try("", slices.Concat([]string{"env"}, wgQuickEnv(t), []string{"wg-quick", "up", file})...)
 		return err
 	}
 	if err := up("both"); err == nil || !strings.Contains(err.Error(), "ip -6 address add") {

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -108,15 +109,25 @@ func (c *kindClient) load(file string) {
 	}
 }
 
+// wgQuickEnv returns the variables with which wg-quick runs wireguard-go, and leaves this machine's resolver alone.
+func wgQuickEnv(t *testing.T) []string {
+	t.Helper()
+	program, err := labtest.Module.Path()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "resolvconf"), []byte("#!/bin/sh\n[ \"$1\" != -a ] || cat >/dev/null\n"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	return []string{"WG_QUICK_USERSPACE_IMPLEMENTATION=" + program, "PATH=" + dir + ":" + os.Getenv("PATH")}
+}
+
 func (c *kindClient) start() {
 	to := c.echo
 	switch c.program {
 	case realWGQuick: // the process namespace ends the daemon with the test
-		program, err := labtest.Module.Path()
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		c.process = c.home.Start(filepath.Base(c.file), []string{"WG_QUICK_USERSPACE_IMPLEMENTATION=" + program}, "unshare", "--pid", "--fork", "--kill-child", "sh", "-ec",
+		c.process = c.home.Start(filepath.Base(c.file), wgQuickEnv(c.t), "unshare", "--pid", "--fork", "--kill-child", "sh", "-ec",
 			`wg-quick up "$0"; echo running; exec sleep infinity`, c.file)
 		c.lab.Eventually(recoverLimit, c.name+": wg-quick is done", func() bool { return strings.HasSuffix(c.process.Log(), "running\n") })
 	case realXray:
@@ -133,7 +144,7 @@ func (c *kindClient) start() {
 
 func (c *kindClient) stop() {
 	if c.program == realWGQuick {
-		c.home.Run("wg-quick", "down", c.file)
+		c.home.Run(slices.Concat([]string{"env"}, wgQuickEnv(c.t), []string{"wg-quick", "down", c.file})...)
 	}
 	if c.stock == nil {
 		c.process.Kill()
