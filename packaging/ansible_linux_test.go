@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/lab/labtest"
@@ -238,7 +239,7 @@ func TestAnsible(t *testing.T) {
 	s.play("update", allChanged, next)
 	mustWork(lab, "after the update", connections)
 	for _, g := range s.gateways() {
-		lab.Must(g.Format == 2, "%s runs the next version: format %d", g.Name, g.Format)
+		lab.Must(g.Format == cluster.Format+1, "%s runs the next version: format %d", g.Name, g.Format)
 	}
 	s.awaitEvenLoad()
 	before = processes(s.hosts)
