@@ -347,3 +347,44 @@ func TestLabPortForwards(t *testing.T) {
 		})
 	}
 }
+
+// A router admits nothing from the new address, but does admit the device's backup gateways.
+func TestLabNewAddressBehindNAT(t *testing.T) {
+	patient(t)
+	for _, mesh := range []string{"same address", "LAN"} {
+		t.Run(mesh, func(t *testing.T) {
+			lab := newLab(t)
+			gws := []*labtest.Gateway{lab.Gateway("gw1"), lab.Gateway("gw2"), lab.Gateway("gw3")}
+			var join []string
+			for _, g := range gws {
+				flags, at := []string{"--name", g.Name}, g.Addr
+				if mesh == "LAN" {
+					flags, at = append(flags, "--public", g.Public().String(), "--mesh", g.LAN.String()+":7946"), g.LAN
+				}
+				g.Start(append(flags, join...)...)
+				g.WaitReady()
+				join = []string{"--key", g.Key(), "--join", at.String()}
+			}
+			waitOneCluster(lab, gws)
+			gws[0].CLI("gateway", "policy", "prefer", "gw1", "--tag", "home", "--force")
+			conf := gws[0].AddDevice("laptop", "--tag", "home")
+			waitEnrolled(lab, gws)
+			home := lab.Home("laptop", labtest.PortKept)
+			home.Stock(labtest.Module, conf).Up()
+			ping := home.Ping(inner, pingEvery)
+			lab.Eventually(recoverLimit, "gw1 serves the laptop, whose router admits all gateways", func() bool {
+				shown := gws[0].CLI("device", "show", "laptop")
+				return strings.Contains(shown, "gw1, gw2, gw3\nfailover   if gw1 dies")
+			})
+
+			lease(gws[0], 11)
+			lab.Observe(100 * time.Millisecond) // replies that were on their way
+			took := awaitReply(lab, ping, time.Now(), "the laptop is served again")
+			lab.Measure(took <= 4*time.Second, "the laptop is served again within 4 s: %v", labtest.Round(took))
+			served := time.Now()
+			lab.Observe(10 * time.Second) // its preference draws it back, through a proxy
+			gap, _ := ping.Log().Gap(served, time.Now())
+			lab.Measure(gap <= 3*time.Second, "afterwards it pauses for at most 3 s: %v", labtest.Round(gap))
+		})
+	}
+}

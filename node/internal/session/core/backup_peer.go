@@ -85,7 +85,7 @@ func (c *Core) suspectReload(d *device, row placement.Session) {
 	}
 	unsafe := func(n gateway.ID) bool { return !c.maySendDirectly(n, row) }
 	if !f.Gateway.IsZero() || !slices.ContainsFunc(c.liveMappings(d.key), unsafe) {
-		c.notePresence(d, presence{reloaded: true})
+		c.notePresence(d, presence{deadEndpoint: true})
 	}
 }
 

@@ -106,7 +106,8 @@ func (c *Core) recoverDevices() {
 
 // onAddressesLost moves devices from the lost addresses of this gateway to its new address. No gateway takes them over
 // if the mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address
-// that it refuses.
+// that it refuses. But a NAT may not admit the new address, so a device that is not heard there gets a handshake from
+// one of its other backup gateways.
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
 func (c *Core) onAddressesLost(lost []netip.Addr) {
@@ -126,6 +127,9 @@ func (c *Core) onAddressesLost(lost []netip.Addr) {
 			requests[i].Devices = append(requests[i].Devices, row.Device)
 		case d.phase.sends():
 			c.repeatKeepalive(d)
+			c.setPath(d.key, c.self, netip.AddrPort{}) // the mapping leads to the lost address
+			d.decision = nil                           // no handshake is under way there
+			c.notePresence(d, presence{deadEndpoint: true})
 		}
 	}
 	for _, r := range requests {

@@ -20,12 +20,13 @@ import (
 
 // presence is a message from a backup peer which shows that a device is online and may be unserved.
 type presence struct {
-	at       time.Time
-	waited   time.Duration // for the end of a reconnect burst
-	boot     int64         // see Path.Boot; after a restart, the device may have lost all its keys
-	late     bool          // with boot: the backup peer may be connecting at a retry; see Core.noteBoot
-	moved    bool          // the device has changed networks, so its endpoint may no longer work; see hasMoved
-	reloaded bool          // the device may send to a dead endpoint again; see Core.suspectReload
+	at     time.Time
+	waited time.Duration // for the end of a reconnect burst
+	boot   int64         // see Path.Boot; after a restart, the device may have lost all its keys
+	late   bool          // with boot: the backup peer may be connecting at a retry; see Core.noteBoot
+	moved  bool          // the device has changed networks, so its endpoint may no longer work; see hasMoved
+
+	deadEndpoint bool // the device may send to an address at which no gateway is; see Core.suspectReload
 }
 
 // noteBoot notes a presence for the backup peer of gateway n, which has made keys out of schedule. Either the device has
@@ -83,7 +84,7 @@ func (c *Core) mayHideReboot(d *device) bool {
 // retry. A device that is still silent has rebooted after all, and cannot reach the endpoint in its file.
 func (c *Core) checkReboot(d *device) {
 	if d.phase.sends() && c.read.Activity(d.key).Silence >= keepaliveWait {
-		c.notePresence(d, presence{reloaded: true})
+		c.notePresence(d, presence{deadEndpoint: true})
 	}
 }
 
@@ -264,7 +265,7 @@ func (c *Core) castsDoubt(d *device, n presence, row placement.Session) bool {
 	case n.boot != 0:
 		return true
 	}
-	return n.reloaded && !c.underWay(d)
+	return n.deadEndpoint && !c.underWay(d)
 }
 
 // awaitsLastPath reports whether a device should return to its last gateway but has no NAT mapping for it yet. A waking

@@ -370,6 +370,33 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 	}
 }
 
+func TestBackupGatewayCallsADeviceAtALostAddress(t *testing.T) {
+	lost, other := netip.MustParseAddr("192.0.2.1"), gateway.ID{2}
+	for _, c := range []struct {
+		name    string
+		silence time.Duration
+		want    []RequestDial
+	}{
+		{name: "is not heard at the new address", silence: time.Second, want: []RequestDial{{other, loneDevice}}},
+		{name: "follows", silence: 0},
+	} {
+		l := newLoneCore()
+		l.peerServes(other)
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Local: lost, At: l.clock})
+		l.input(BackupPeerEvent{Device: loneDevice, Endpoint: loneEndpoint})
+		l.input(PathReport{Sender: other, Paths: []Path{{Device: loneDevice, Endpoint: loneEndpoint}}})
+		l.activity.Silence = 0
+		l.pass(time.Second)
+		l.effects = nil
+		l.activity.Silence = c.silence
+		l.input(AddressesLost{lost})
+		l.pass(time.Second)
+		if got := emitted[RequestDial](l); !slices.Equal(got, c.want) {
+			t.Errorf("a device that %s causes the requests %v, want %v", c.name, got, c.want)
+		}
+	}
+}
+
 func TestReconnectionYieldsToABacklog(t *testing.T) {
 	l := newLoneCore()
 	l.around.Settings.Admissions = []Admission{{ID: l.self}}
