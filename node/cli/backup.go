@@ -64,6 +64,7 @@ func backup(c *cli.Context, path string) error {
 		}
 		fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n",
 			b.Cluster, count(b.Devices, "device"), b.Records)
+		s.OnStored = nil                                                    // its message would seem to be about the file
 		if err := api.ConfirmBackup.Do(c.Context, s, "", nil); err != nil { // the backup is good nevertheless
 			fmt.Fprintf(c.App.ErrWriter, "warning: cannot tell the gateway that the backup is stored: %v\n", err)
 		}
