@@ -106,12 +106,12 @@ func (c *Core) recoverDevices() {
 
 // onAddressesLost moves devices from the lost addresses of this gateway to its new address. No gateway takes them over
 // if the mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address
-// that it refuses. But a NAT may not admit the new address, so a device that is not heard there gets a handshake from
-// one of its other backup gateways.
+// that it refuses. But a NAT may not admit the new address; see leaveToBackup.
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
 func (c *Core) onAddressesLost(lost []netip.Addr) {
 	var requests []RequestKeepalive // one for each gateway, because a link queues only so many messages
+	var delay time.Duration         // spreads the requests for handshakes, for the same reason
 	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
 	// the order of the effects must not depend on chance
 	for _, row := range slices.SortedFunc(c.table.Served(), byDevice) {
@@ -127,14 +127,37 @@ func (c *Core) onAddressesLost(lost []netip.Addr) {
 			requests[i].Devices = append(requests[i].Devices, row.Device)
 		case d.phase.sends():
 			c.repeatKeepalive(d)
-			c.setPath(d.key, c.self, netip.AddrPort{}) // the mapping leads to the lost address
-			d.decision = nil                           // no handshake is under way there
-			c.notePresence(d, presence{deadEndpoint: true})
+			if c.mayLeaveToBackup(row) {
+				c.leaveToBackup(d, delay)
+				delay += takeoverTime
+			}
 		}
 	}
 	for _, r := range requests {
 		c.emit(r)
 	}
+}
+
+// mayLeaveToBackup reports whether the row's address is known to be lost, and another gateway can safely call its device.
+func (c *Core) mayLeaveToBackup(row placement.Session) bool {
+	if !row.Local.IsValid() { // the socket does not tell, so each change of the host's addresses counts as a loss
+		return false
+	}
+	if row.Claimed { // the address is still that of the former gateway
+		return false
+	}
+	calls := func(n gateway.ID) bool { return n != c.self && c.maySendDirectly(n, row) }
+	return slices.ContainsFunc(c.liveMappings(row.Device), calls)
+}
+
+// leaveToBackup has another backup gateway start a handshake with a device that has sent to a lost address, unless the
+// device is heard first. An idle device answers no keepalive, so it moves even if it has followed.
+func (c *Core) leaveToBackup(d *device, delay time.Duration) {
+	c.setPath(d.key, c.self, netip.AddrPort{}) // the mapping leads to the lost address
+	d.decision = nil                           // no handshake is under way there
+	c.notePresence(d, presence{deadEndpoint: true, waited: delay})
+	c.setDeviceTimer(d, timerPresence, presenceWait+delay)
+	c.setDeviceTimer(d, timerReboot, keepaliveWait+delay) // tries again, because the request may be lost
 }
 
 // replaceKeys starts a handshake with each device to which this gateway sends, the most recently heard first.

@@ -21,7 +21,7 @@ import (
 // presence is a message from a backup peer which shows that a device is online and may be unserved.
 type presence struct {
 	at     time.Time
-	waited time.Duration // for the end of a reconnect burst
+	waited time.Duration // for the end of a reconnect burst, or for its turn
 	boot   int64         // see Path.Boot; after a restart, the device may have lost all its keys
 	late   bool          // with boot: the backup peer may be connecting at a retry; see Core.noteBoot
 	moved  bool          // the device has changed networks, so its endpoint may no longer work; see hasMoved

@@ -373,26 +373,33 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 func TestBackupGatewayCallsADeviceAtALostAddress(t *testing.T) {
 	lost, other := netip.MustParseAddr("192.0.2.1"), gateway.ID{2}
 	for _, c := range []struct {
-		name    string
-		silence time.Duration
-		want    []RequestDial
+		name         string
+		local        netip.Addr
+		silence      time.Duration
+		other        peers.AddressKind
+		first, later int // requests within a second, and within a minute
 	}{
-		{name: "is not heard at the new address", silence: time.Second, want: []RequestDial{{other, loneDevice}}},
-		{name: "follows", silence: 0},
+		{name: "is not heard at the new address", local: lost, silence: time.Minute, first: 1, later: 2},
+		{name: "follows", local: lost},
+		{name: "sends to an unknown address", silence: time.Minute},
+		{name: "would learn a private address", local: lost, silence: time.Minute, other: PrivateAddress},
 	} {
 		l := newLoneCore()
-		l.peerServes(other)
-		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Local: lost, At: l.clock})
+		report := peers.Report{Load: peers.Load{Capacity: 10}, Serving: true, Incarnation: 1, Address: c.other}
+		l.meshEvent(mesh.Heartbeat, mesh.Member{ID: other, Status: mesh.Alive, Linked: true, Synced: true, Heartbeat: report.Encode()})
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Local: c.local, At: l.clock})
+		l.activity.Silence = 0
 		l.input(BackupPeerEvent{Device: loneDevice, Endpoint: loneEndpoint})
 		l.input(PathReport{Sender: other, Paths: []Path{{Device: loneDevice, Endpoint: loneEndpoint}}})
-		l.activity.Silence = 0
 		l.pass(time.Second)
 		l.effects = nil
 		l.activity.Silence = c.silence
-		l.input(AddressesLost{lost})
+		l.input(AddressesLost{c.local})
 		l.pass(time.Second)
-		if got := emitted[RequestDial](l); !slices.Equal(got, c.want) {
-			t.Errorf("a device that %s causes the requests %v, want %v", c.name, got, c.want)
+		first := len(emitted[RequestDial](l))
+		l.pass(time.Minute)
+		if later := len(emitted[RequestDial](l)); first != c.first || later != c.later {
+			t.Errorf("a device that %s causes %d requests at once and %d in all, want %d and %d", c.name, first, later, c.first, c.later)
 		}
 	}
 }
