@@ -64,6 +64,7 @@ func TestLeaversInActiveDirectory(t *testing.T) {
 	s.AddGroup(t, "sales", "nina")
 	s.Set(t, directorytest.DN("vpn-users"), "member", directorytest.DN("ursula"), directorytest.DN("sales"))
 	s.Settings.BindDN = "gatemesh@lab.test"
+	s.Settings.Groups[directorytest.DN("vpn-viewers")] = api.RoleUser // a viewer may add no device
 	s.AddGroup(t, "machines", "gatemesh")
 	withGateway(t, func(t *testing.T, g testGateway) {
 		g.useDirectory(api.Directory{LDAP: &s.Settings})
