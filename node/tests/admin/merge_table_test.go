@@ -335,7 +335,7 @@ func clusterSubject() subject {
 // withoutEdits lists, by reason, the operations that may write and that no subject has.
 var withoutEdits = map[string][]*api.Operation{
 	"it changes no configuration": slices.Concat(withoutTwoParts["it changes no configuration"], []*api.Operation{
-		api.NewTOTP.Operation, api.Resync.Operation, api.PingDevice.Operation,
+		api.NewTOTP.Operation, api.Resync.Operation, api.PingDevice.Operation, api.ConfirmBackup.Operation,
 	}),
 	"it creates an object; package cluster tests concurrent creations": {
 		api.AddDevices.Operation, api.AddOwnDevice.Operation, api.ImportServer.Operation, api.AddNetwork.Operation, api.CreateEnrolKey.Operation,
