@@ -556,6 +556,7 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 		}
 
 		// The rate is bounded, for each source and in all.
+		time.Sleep(time.Second) // refills the bucket of the ping, which a random hash may give to the next source too
 		told.Store(0)
 		for i := range 3000 {
 			from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 51, byte(i >> 8), byte(i)}), 1)
