@@ -306,6 +306,7 @@ func TestKnownNameFollowsItsResolver(t *testing.T) {
 					t.Errorf("got %q after %v, want %q within 2 s", got, time.Since(began), c.want)
 				}
 				time.Sleep(maxCachedLife * time.Second)
+				synctest.Wait() // the lookups have read the field
 				f.exchange = working
 				if got := askForAddress(t, s, memberAddress, name); got != known {
 					t.Errorf("after the name's return: got %q, want %q", got, known)
