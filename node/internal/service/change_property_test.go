@@ -48,6 +48,13 @@ func TestCommandAndFileAgree(t *testing.T) {
 		domainsEdit("crm", []string{"b.example"}, true),
 		networkEdit("crm", "10.98.0.0/24", masqueraded),
 	}))
+	// few name a group before it has a member
+	noError(t, agrees.run(t, []pairedEdit{
+		ruleEdit(api.NewRule{From: "group:g", To: "d2"}),
+		ruleEdit(api.NewRule{From: "group:g", To: "d2:22", Expect: api.Deny}),
+		ruleEdit(api.NewRule{From: "group:g", To: "tag:a"}),
+		ruleEdit(api.NewRule{From: "group:g", To: "d2"}),
+	}))
 	// and few give a branch a standby router
 	noError(t, agrees.run(t, []pairedEdit{
 		deviceEdit("d1", `"standby_for":"d0","probe":"10.20.0.1"`),
@@ -281,13 +288,20 @@ func networkRemoval(name string) pairedEdit {
 	}
 }
 
+// ruleEdit adds a rule. Only the command needs Force for a tag that no device has. Force also accepts an unknown group,
+// so the file gets it too if the rule names both.
 func ruleEdit(r api.NewRule) pairedEdit {
+	namesTag := strings.HasPrefix(r.From, "tag:") || strings.HasPrefix(r.To, "tag:")
+	namesGroup := strings.HasPrefix(r.From, "group:")
+	section := api.ConfigRules{Rules: []api.ConfigRule{{From: r.From, To: r.To, Expect: r.Expect, Expires: r.Expires}}}
 	return pairedEdit{
 		name: fmt.Sprint("rule from ", r.From, " to ", r.To, " ", r.Expect, r.Expires),
-		command: func(ctx context.Context, s *testService) error { // a file may name tags that no device has
-			return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{r}, Force: true}))
+		command: func(ctx context.Context, s *testService) error {
+			return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{r}, Force: namesTag}))
 		},
-		file: merging(api.Config{Rules: &api.ConfigRules{Rules: []api.ConfigRule{{From: r.From, To: r.To, Expect: r.Expect, Expires: r.Expires}}}}),
+		file: func(*testService) api.ConfigApply {
+			return api.ConfigApply{Config: api.Config{Rules: &section}, Merge: true, Force: namesTag && namesGroup}
+		},
 	}
 }
 
