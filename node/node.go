@@ -282,7 +282,8 @@ func (n *Node) Run(ctx context.Context) error {
 	release := context.AfterFunc(ctx, n.endRun)
 	err := g.Wait()
 	release()
-	if err != nil && !errors.Is(err, context.Canceled) {
+	// The store ends together with the components, so a write that was cut short returns either error.
+	if err != nil && !errors.Is(err, context.Canceled) && !errors.Is(err, cluster.ErrClosed) {
 		return err
 	}
 	if ctx.Err() != nil {
