@@ -99,6 +99,8 @@ func TestHealingFromOfficesKeepsGatewaysOut(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		berlin.Start(nodetest.WithoutKey)
 		wantCopyFrom(f, public, source)
+		f.WaitReady(time.Minute, public, berlin)
+		f.WantRefusal(thief.Failure(time.Minute), "was evicted")
 	})
 
 	withOffices(t, "an evicted gateway gets no copy", func(f *nodetest.Fleet, public, berlin, paris *nodetest.Gateway) {
