@@ -76,21 +76,31 @@ func ParseDomain(s string) (string, error) {
 // parseOwnDomain is like ParseDomain, but rejects special-use domains that devices do not send to a name server.
 func parseOwnDomain(s string) (string, error) {
 	domain, err := ParseDomain(s)
-	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
-	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
-		return "", fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s",
-			last, DefaultDNSDomain)
+	if err != nil {
+		return "", err
 	}
-	return domain, err
+	if err := checkNotSpecialUse(domain); err != nil {
+		return "", err
+	}
+	return domain, nil
 }
 
-// parseResolvableDomain is like parseOwnDomain, for a domain that somebody else has chosen. Such a domain may be below .local,
-// as those of Kubernetes and of many Windows networks are.
-func parseResolvableDomain(s string) (string, error) {
-	if domain, err := ParseDomain(s); err == nil && strings.HasSuffix(domain, ".local") {
-		return domain, nil
+// checkNotSpecialUse rejects a parsed domain that devices do not send to a name server.
+func checkNotSpecialUse(domain string) error {
+	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
+	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
+		return fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s", last, DefaultDNSDomain)
 	}
-	return parseOwnDomain(s)
+	return nil
+}
+
+// checkResolvable is like checkNotSpecialUse, for a domain that somebody else has chosen. Such a domain may be below .local,
+// as those of Kubernetes and of many Windows networks are.
+func checkResolvable(domain string) error {
+	if strings.HasSuffix(domain, ".local") {
+		return nil
+	}
+	return checkNotSpecialUse(domain)
 }
 
 // ParsePort reads a port from 1 to 65535.

@@ -25,11 +25,11 @@ type DNSRecord struct {
 // ParseRecordName returns the name of a DNSRecord in its normal form.
 func ParseRecordName(s string) (string, error) {
 	domain, isWildcard := strings.CutPrefix(s, "*.")
-	if _, err := ParseDomain(domain); err != nil {
+	domain, err := ParseDomain(domain)
+	if err != nil {
 		return "", fmt.Errorf("%.80q is not a name such as wiki.corp.example or *.apps.corp.example", s)
 	}
-	domain, err := parseResolvableDomain(domain)
-	if err != nil {
+	if err := checkResolvable(domain); err != nil {
 		return "", err
 	}
 	if isWildcard {

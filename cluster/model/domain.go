@@ -31,11 +31,11 @@ var DefaultSyntheticRange = netip.MustParsePrefix("198.18.0.0/16")
 // depth. The result is in lower case, without a final dot.
 func ParseNetworkDomain(s string) (string, error) {
 	name, isWildcard := strings.CutPrefix(s, "*.")
-	if _, err := ParseDomain(name); err != nil {
+	name, err := ParseDomain(name)
+	if err != nil {
 		return "", fmt.Errorf("%.80q is not a domain such as %s", s, networkDomainExample)
 	}
-	name, err := parseResolvableDomain(name)
-	if err != nil {
+	if err := checkResolvable(name); err != nil {
 		return "", err
 	}
 	if isWildcard {
