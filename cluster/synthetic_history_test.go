@@ -55,7 +55,7 @@ type cachedName struct {
 // that addresses collide unless the parts are disjoint, and that they are reused.
 func TestSyntheticAddressKeepsItsName(t *testing.T) {
 	reused := 0
-	for seed := range uint64(testenv.Size(8, 200)) {
+	for seed := range uint64(testenv.Size(3, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			h := newSyntheticHistory(t, seed, "198.18.0.0/28")
 			for range 250 {
@@ -77,7 +77,7 @@ func TestSyntheticAddressKeepsItsName(t *testing.T) {
 // The same holds if gateways are also restored, replaced in a split, and have wrong dates. Entries may then be lost.
 func TestSyntheticAddressKeepsItsNameThroughFaults(t *testing.T) {
 	total := map[string]int{}
-	for seed := range uint64(testenv.Size(8, 200)) {
+	for seed := range uint64(testenv.Size(3, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			h := newSyntheticHistory(t, seed, "198.18.0.0/27")
 			for range 500 {

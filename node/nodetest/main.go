@@ -2,6 +2,7 @@ package nodetest
 
 import (
 	"flag"
+	"runtime"
 	"runtime/debug"
 	"strconv"
 	"testing"
@@ -17,6 +18,10 @@ func Main(m *testing.M) {
 	access.PasswordMemory = 64
 	agefile.WorkFactor = 10
 	testenv.Oversubscribe()
+	// Gateways on the fake clock wake each other all the time, which costs a third more CPU time between threads.
+	if !testenv.Long() {
+		runtime.GOMAXPROCS(1)
+	}
 	// each store takes 64 MB to write a table, so many clusters at once exhaust the address space
 	if strconv.IntSize == 32 {
 		_ = flag.Set("test.parallel", "2") // cannot fail

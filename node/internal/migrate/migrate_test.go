@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"filippo.io/age"
@@ -42,7 +43,15 @@ func unpack(t testing.TB, commit, archive string) string {
 	return dir
 }
 
+// openedBackups has the results of backupOf by commit, because the key's derivation takes half a second.
+var openedBackups sync.Map
+
 func backupOf(commit string) []byte {
+	open, _ := openedBackups.LoadOrStore(commit, sync.OnceValue(func() []byte { return openBackup(commit) }))
+	return slices.Clone(open.(func() []byte)())
+}
+
+func openBackup(commit string) []byte {
 	sealed := must(os.ReadFile(filepath.Join(releasetest.Dir(commit), "backup.age")))
 	passphrase := must(age.NewScryptIdentity("a sentence is a good one"))
 	return must(io.ReadAll(must(age.Decrypt(bytes.NewReader(sealed), passphrase))))

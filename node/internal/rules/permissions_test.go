@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv"
 )
 
 // A target is an address, with the destinations that include it according to the manual.
@@ -122,7 +123,7 @@ func TestPermissionsAgreeWithFilter(t *testing.T) {
 func TestPermissionsOfALargeFleet(t *testing.T) {
 	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	s, devices := withFleet(ruleState(t, closed,
-		"tag:sales internet:tcp/400-500", "tag:dev network:dmz", "group:ops gateways:tcp/22,8443", "100.64.16.0/20 tag:branch:icmp"), 20_000)
+		"tag:sales internet:tcp/400-500", "tag:dev network:dmz", "group:ops gateways:tcp/22,8443", "100.64.16.0/20 tag:branch:icmp"), testenv.Size(5000, 20_000))
 	c := s.Compile()
 	permissions := c.Permissions()
 	for i := range devices {

@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 )
 
 func TestBackupsThatStopAreReported(t *testing.T) {
+	testenv.SkipUnlessLong(t, "runs a gateway for three days of the fake clock")
 	withService(t, func(t *testing.T, s *testService) {
 		timer := cluster.WithActor(t.Context(), cluster.Actor{Name: "timer"})
 		wantReported := func(when string, want bool) {

@@ -7,10 +7,12 @@ import (
 	"testing"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 )
 
 func TestNetworksWithinTheLimitsFitOneApply(t *testing.T) {
+	testenv.SkipUnlessLong(t, "applies the largest number of networks and domains")
 	const domainNetworks = 64
 	withService(t, func(t *testing.T, s *testService) {
 		var c api.Config

@@ -84,7 +84,7 @@ func (c *meteredCluster) cost(what string, limit, times int, pause time.Duration
 // other of a death.
 func TestCostOfEachGatewayIsBounded(t *testing.T) {
 	t.Parallel()
-	n := testenv.Size(12, 60)
+	n := testenv.Size(6, 60)
 	if *growthGateways > 0 {
 		n = *growthGateways
 	}

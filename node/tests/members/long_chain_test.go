@@ -14,6 +14,7 @@ import (
 
 // Gateway b has missed a chain of several pages, and holds that a was removed. So b can learn the chain only before it admits a.
 func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
+	testenv.SkipUnlessLong(t, "signs and verifies hundreds of epochs")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 44)
@@ -26,11 +27,7 @@ func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		nodetest.NoError(t, b.Store().RemoveGateway(t.Context(), a.Store().Replica().Node()))
 		b.Stop()
-		epochs := 300
-		if testenv.Long() {
-			epochs = 1000
-		}
-		a.AddEpochs(t, epochs, 10)
+		a.AddEpochs(t, 1000, 10)
 		chain := a.Store().Epochs().Chain
 		if size := len(chain.Encode()); size <= mesh.MaxHelloAnswer {
 			t.Fatalf("the chain of %d bytes fits into one answer", size)

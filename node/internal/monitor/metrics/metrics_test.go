@@ -96,6 +96,7 @@ func TestEncode(t *testing.T) {
 
 // The parsers are Prometheus's own. OpenMetrics 1.0, section "MetricFamily", wants each family's name to be unique.
 func TestBothFormatsParse(t *testing.T) {
+	testenv.SkipUnlessLong(t, "the parser of OpenMetrics takes seconds")
 	for _, accept := range []string{"text/plain;version=0.0.4", "application/openmetrics-text;version=1.0.0"} {
 		format := expfmt.Format(Negotiate(http.Header{"Accept": {accept}}))
 		text := encode(t, sample(), format)

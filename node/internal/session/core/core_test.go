@@ -39,7 +39,7 @@ func TestSimulatorScripts(t *testing.T) {
 	for _, path := range must(filepath.Glob("testdata/*.txt")) {
 		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
 			text := string(must(os.ReadFile(path)))
-			runs := testenv.Size(3, 100)
+			runs := testenv.Size(1, 100)
 			if strings.Contains(text, " seed=") {
 				runs = 1
 			}
