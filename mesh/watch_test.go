@@ -208,12 +208,16 @@ func TestOnlyRingNeighborsAreLate(t *testing.T) {
 		for _, sender := range []int{4, 1} {
 			watcher.mesh.WatchAll()
 			from, to := hosts(r.all[sender]), hosts(watcher)
-			watched, others := 0, 0
-			for range 30 {
+			holdBack := func(period time.Duration) {
 				r.net.CutOneWay(from, to)
-				time.Sleep(298 * time.Millisecond)
+				time.Sleep(period - 2*time.Millisecond)
 				r.net.Heal(from, to)
 				time.Sleep(2 * time.Millisecond)
+			}
+			holdBack(mesh.HeartbeatInterval) // or the first gap is up to an interval longer, which every watcher reports
+			watched, others := 0, 0
+			for range 30 {
+				holdBack(300 * time.Millisecond)
 				if !r.all[5].sees(r.all[sender]).Unwatched {
 					watched++
 				}
