@@ -121,9 +121,10 @@ func TestPermissionsAgreeWithFilter(t *testing.T) {
 }
 
 func TestPermissionsOfALargeFleet(t *testing.T) {
+	size := testenv.Size(5000, 20_000)
 	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	s, devices := withFleet(ruleState(t, closed,
-		"tag:sales internet:tcp/400-500", "tag:dev network:dmz", "group:ops gateways:tcp/22,8443", "100.64.16.0/20 tag:branch:icmp"), testenv.Size(5000, 20_000))
+		"tag:sales internet:tcp/400-500", "tag:dev network:dmz", "group:ops gateways:tcp/22,8443", "100.64.16.0/20 tag:branch:icmp"), size)
 	c := s.Compile()
 	permissions := c.Permissions()
 	for i := range devices {
