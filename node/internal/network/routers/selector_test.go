@@ -58,6 +58,16 @@ func TestClaimedRouterIsAbsent(t *testing.T) {
 	w.wantActive("after four claims", w.standby)
 }
 
+// After the restart, the primary's first gateway counts as serving it again, and sees its probes fail.
+func TestRowOfAnEndedRunHidesNoFailure(t *testing.T) {
+	w := workingWorld(t)
+	w.connect(w.primary, w.gateways[2])
+	w.run(time.Second)
+	w.gateways[2].start()
+	w.run(switchTime)
+	w.wantActive("after the restart of the primary's second gateway", w.standby)
+}
+
 // Only a reply through the probed router counts: a VRRP backup reaches the LAN, but the LAN does not answer through it.
 func TestBackupOfVRRPStaysInactive(t *testing.T) {
 	w := workingWorld(t)
