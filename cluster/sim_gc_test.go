@@ -105,7 +105,25 @@ func (w *world) stayDeleted(g, witness *testGateway) {
 	}
 }
 
-// followsFromPurge reports whether other disks may lack cells of an entity until a repair. Members that have excluded each other purge
+// awaitsRepair reports whether other disks may lack cells of an entity until a repair.
+func (w *world) awaitsRepair(g *testGateway, r ref) bool {
+	if w.churn {
+		return w.followsFromPurge(g, r)
+	}
+	return g.entity(r).HasTombstones() && !g.canPurge()
+}
+
+// canPurge reports whether a gateway can use all acknowledgements. It cannot if one came in a delta that broke off, and the writes
+// before it were lost with a disk. The gateway then keeps tombstones that others have purged by an earlier acknowledgement.
+func (g *testGateway) canPurge() (known bool) {
+	g.w.check(g.store.View(func(txn crdt.Snapshot) (err error) {
+		_, known, err = g.store.AcknowledgedByAll(txn)
+		return err
+	}))
+	return known
+}
+
+// followsFromPurge reports whether a difference can come from churn. Members that have excluded each other purge
 // at different times. So one may still have a tombstone, or have an addition that the tombstone has ended only elsewhere.
 func (w *world) followsFromPurge(g *testGateway, r ref) bool {
 	e := g.entity(r)

@@ -138,7 +138,7 @@ func (w *world) quiet() {
 			w.equal()
 			return
 		}
-		if n >= 8 && w.churn && w.difference(w.followsFromPurge) == "" {
+		if n >= 8 && w.difference(w.awaitsRepair) == "" {
 			w.repair()
 		}
 	}
