@@ -6,11 +6,13 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // The trials run from the smallest to the largest fleet, and each is at most a third larger than the trial before.
 func TestFleetSizes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		largest := rapid.IntRange(1, MaxDevices).Draw(t, "largest")
 		smallest := rapid.IntRange(max(1, largest/searchRange), largest).Draw(t, "smallest")
 		sizes := fleetSizes(smallest, largest)

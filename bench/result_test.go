@@ -14,13 +14,14 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/node/api"
 	"gatemesh/vpn/vpntest"
 )
 
 // A quantile is at most 1 % too high, and each duration is counted in its bin.
 func TestHistogram(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var h histogram
 		var all []time.Duration
 		for _, n := range rapid.SliceOfN(rapid.Int64Range(0, MaxDuration.Microseconds()), 1, 200).Draw(t, "µs") {

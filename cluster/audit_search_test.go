@@ -12,6 +12,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // TestSearchAudit compares with a filter over all records, of two gateways whose clocks stand still and are set back.
@@ -38,7 +39,7 @@ func TestSearchAudit(t *testing.T) {
 	wantLen(t, "records", all, 11*2+12) // CutAudit has deleted the first of a's twelve rounds
 	slices.SortStableFunc(all, func(a, b AuditRecord) int { return a.Time.Compare(b.Time) })
 	limit := rapid.OneOf(rapid.Just(time.Time{}), rapid.Map(rapid.Int64Range(0, 11), at))
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		q := AuditQuery{
 			Since:         limit.Draw(t, "since"),
 			Until:         limit.Draw(t, "until"),

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 )
 
 var (
@@ -48,7 +49,7 @@ func TestDesired(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), testPool.String())
 	keys := []int{0, 1, 2, 3, 4, 5}
 	unused := len(keys)
-	rapid.Check(t, func(r *rapid.T) {
+	seeded.Check(t, func(r *rapid.T) {
 		var want []DesiredDevice
 		names := rapid.Permutation([]string{"a", "b", "c", "d", "e", "f"}).Draw(r, "names")
 		hosts := rapid.Permutation([]string{"10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.7"}).Draw(r, "hosts")

@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // keyed creates the first keys of the cluster.
@@ -153,7 +154,7 @@ func FuzzKeyring(f *testing.F) {
 
 // One secret has different IDs as different kinds of key.
 func TestKeyIDs(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		a := [32]byte(rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "secret"))
 		if KeyIDOf(GossipKey, a) == KeyIDOf(JoinKey, a) {
 			t.Error("KeyIDOf is the same for a gossip key and a cluster key")

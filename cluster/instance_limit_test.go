@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func TestServingAfterASplit(t *testing.T) {
@@ -27,7 +28,7 @@ func TestServingAfterASplit(t *testing.T) {
 }
 
 func TestServingLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(0, 8).Draw(t, "members")
 		members := make([]Instance, n)
 		for i := range members {

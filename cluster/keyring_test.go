@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // ringOf returns a keyring with keys of the given generations, which are also their IDs.
@@ -195,7 +196,7 @@ func (a *ringReplica) ring() *Keyring {
 // TestKeyringLaws lets members rotate, lose contact, synchronize in pairs and take steps in any order. No key is
 // removed while an awaited member uses no newer one, and when all meet again, one key remains that all use.
 func TestKeyringLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(2, 5).Draw(t, "members")
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
 		var members []gateway.ID

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func copyBoard[T any](t interface{ Fatal(...any) }, from, to *Board[T]) {
@@ -25,7 +26,7 @@ func copyBoard[T any](t interface{ Fatal(...any) }, from, to *Board[T]) {
 
 // The clock stands still, so a restarted gateway begins below the versions of its former process.
 func TestBoardsConverge(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		rapid.SyncTest(t, func(t *rapid.T) {
 			boards := make([]*Board[int], 3)
 			last := make([]int, 3) // the last value that each gateway has set

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-func seeded(s string) ed25519.PrivateKey {
+func keyOf(s string) ed25519.PrivateKey {
 	sum := sha256.Sum256([]byte(s))
 	return ed25519.NewKeyFromSeed(sum[:])
 }
@@ -84,7 +84,7 @@ func frame(k kind, body []byte) []byte {
 
 // A proof is valid on one connection only, even between the same two gateways.
 func TestProofsOfTwoConnectionsDiffer(t *testing.T) {
-	newcomer, member := seeded("newcomer"), seeded("member")
+	newcomer, member := keyOf("newcomer"), keyOf("member")
 	prove := func() string {
 		a, b := net.Pipe()
 		defer a.Close()
@@ -111,7 +111,7 @@ func TestProofsOfTwoConnectionsDiffer(t *testing.T) {
 func TestManInTheMiddleOfAJoin(t *testing.T) {
 	welcomed := atomic.Int32{}
 	m, err := New(Config{
-		Key: seeded("member"), Listen: "127.0.0.1:0", Cluster: [16]byte{1},
+		Key: keyOf("member"), Listen: "127.0.0.1:0", Cluster: [16]byte{1},
 		Secrets: func(string, []byte) ([][32]byte, error) { return [][32]byte{{3}}, nil },
 		Accept:  func(context.Context, Newcomer) ([]byte, error) { welcomed.Add(1); return nil, nil },
 	})
@@ -122,10 +122,10 @@ func TestManInTheMiddleOfAJoin(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- m.Run(ctx) }()
 	t.Cleanup(func() { stop(); <-done; m.Close() })
-	at, seen := startManInTheMiddle(t, seeded("middle"), m.Addr())
-	pin := sha256.Sum256(seeded("member").Public().(ed25519.PublicKey))
+	at, seen := startManInTheMiddle(t, keyOf("middle"), m.Addr())
+	pin := sha256.Sum256(keyOf("member").Public().(ed25519.PublicKey))
 	join := func(addr netip.AddrPort, c Credential) error {
-		_, _, err := Join(t.Context(), JoinConfig{Key: seeded("newcomer"), Credential: c}, addr)
+		_, _, err := Join(t.Context(), JoinConfig{Key: keyOf("newcomer"), Credential: c}, addr)
 		return err
 	}
 	token := Credential{Kind: CredentialToken, ID: []byte("claims"), Secret: [32]byte{3}}
@@ -153,7 +153,7 @@ func TestManInTheMiddleOfAJoin(t *testing.T) {
 
 	// The man in the middle has the token and answers the newcomer himself.
 	own, err := New(Config{
-		Key: seeded("middle"), Listen: "127.0.0.1:0", Cluster: [16]byte{1}, Secrets: m.cfg.Secrets, Accept: m.cfg.Accept,
+		Key: keyOf("middle"), Listen: "127.0.0.1:0", Cluster: [16]byte{1}, Secrets: m.cfg.Secrets, Accept: m.cfg.Accept,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/noise"
 	"gatemesh/vpn/vpntest"
 
@@ -283,7 +284,7 @@ func (h *heldRange) String() string {
 // takeovers, returns, restarts and time.
 func TestNoHistoryUsesACounterTwice(t *testing.T) {
 	var taken, deep int // takeovers, and the longest chain of them
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		x := &tree{t: rt, used: make(map[[2]uint64]bool), given: make(map[[2]uint64]bool)}
 		for i := range x.gateways {
 			x.start(t, i)

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/vpntest"
 
 	"pgregory.net/rapid"
@@ -25,7 +26,7 @@ func number(d *handshakeMessage) uint32 { return le.Uint32(d.bytes[4:]) }
 // TestFairQueue compares the queue with a model: a list for each source address, served in turn. When the queue is full,
 // a longest list loses its oldest message.
 func TestFairQueue(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		const limit = 12
 		q := newFairQueue(limit)
 		lists := map[netip.Addr][]*handshakeMessage{}

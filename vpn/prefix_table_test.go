@@ -8,10 +8,11 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/prefixmap"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func TestPrefixTableIsATrie(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var table prefixTable[int]
 		model := new(prefixmap.Map[*int])
 		addr := rapid.Custom(func(t *rapid.T) netip.Addr {

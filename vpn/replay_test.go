@@ -5,11 +5,13 @@ import (
 
 	"golang.zx2c4.com/wireguard/replay"
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // A window gives the same answers as wireguard-go's replay filter for any counters in any order.
 func TestWindowEqualsTheFilter(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var w window
 		var f replay.Filter
 		near := rapid.Uint64Range(0, 2*smallWindow)

@@ -10,6 +10,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/noise"
 	"gatemesh/vpn/packet"
@@ -87,7 +88,7 @@ func TestTrunkMessagesKeepOrderAndFitThePath(t *testing.T) {
 		viaFallback = append(viaFallback, slices.Clone(pkt))
 		return true
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		out.sent = nil
 		viaFallback = nil
 		to.awaited.Store(0)

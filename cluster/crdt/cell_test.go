@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // someCells draws cells of a few replicas: every combination of generations, ranks, fields and equal times.
@@ -49,7 +51,7 @@ func (e *Entity) hash() string { return hex.EncodeToString(e.Encode()) }
 
 // TestMergeLaws: the same cells in any order, number and grouping give one state.
 func TestMergeLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		cells := someCells(t)
 		want := merged(cells...).hash()
 		if got := merged(rapid.Permutation(cells).Draw(t, "order")...).hash(); got != want {
@@ -68,7 +70,7 @@ func TestMergeLaws(t *testing.T) {
 
 // TestMergeAccounts: the cells that merge reports as taken and gone add up to the stored ones.
 func TestMergeAccounts(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		e := &Entity{}
 		stored := map[uint64]bool{} // by seq
 		for _, c := range someCells(t) {
@@ -136,7 +138,7 @@ func TestEditsSurviveABadClock(t *testing.T) {
 // The clock always advances, however the wall clock steps. Received stamps push it at most MaxOffset beyond the latest
 // time that the wall clock has shown.
 func TestClock(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		wall := time.UnixMilli(1_000_000)
 		c := newClock(func() time.Time { return wall }, time.Now, 0)
 		last := uint64(0)
@@ -172,7 +174,7 @@ func TestSeen(t *testing.T) {
 			Replica: NewReplicaID(testNode(rapid.IntRange(0, maxSupersedes-1).Draw(t, "node")), rapid.Uint64Range(0, 1).Draw(t, "incarnation")),
 		}
 	}), 0, 40)
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		a, b := some.Draw(t, "a"), some.Draw(t, "b")
 		want := newestPerNode(a, b)
 		if got := newestPerNode(newestPerNode(b), newestPerNode(a), a); !reflect.DeepEqual(got, want) {

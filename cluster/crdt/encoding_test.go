@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // plainCell returns a valid cell, not yet encoded.
@@ -18,7 +20,7 @@ func plainCell(field string) Cell {
 }
 
 func TestCellRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		cells := someCells(t)
 		for i, c := range cells {
 			c.Suspended = rapid.Bool().Draw(t, "suspended")

@@ -9,12 +9,13 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // TestStable: acknowledgedByAll is the entrywise minimum of the awaited members' acknowledgements. A member is awaited
 // unless another member has excluded it, and it has not acknowledged that exclusion yet.
 func TestStable(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		all := members{}
 		for i := range rapid.IntRange(0, 4).Draw(t, "members") {
 			a := ack{replica: NewReplicaID(testNode(i), 1), acknowledged: Vector{}}

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // In any order of reads, a Readahead returns what a look-up returns.
@@ -18,7 +20,7 @@ func TestReadahead(t *testing.T) {
 	}))
 	key := rapid.SampledFrom([]string{"za", "zb", "za0", "za1", "za2", "za3", "za\xff", "za1x", "za1y", "zb0", "zb1", "zb2"})
 	check(t, s.View(func(txn Snapshot) error {
-		rapid.Check(t, func(t *rapid.T) {
+		seeded.Check(t, func(t *rapid.T) {
 			r := NewReadahead(txn)
 			for _, key := range rapid.SliceOf(key).Draw(t, "keys") {
 				want := must(txn.Get([]byte(key)))

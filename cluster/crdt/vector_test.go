@@ -15,6 +15,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // vectorOfRuns returns a vector in which each gateway has the same number of runs.
@@ -59,7 +60,7 @@ func TestSummaryLaws(t *testing.T) {
 		return NewReplicaID(testNode(rapid.IntRange(0, 3).Draw(t, "gateway")), rapid.Uint64Range(0, 12).Draw(t, "run"))
 	})
 	departed := func(n gateway.ID) bool { return n == testNode(0) || n == testNode(1) }
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		sender := Vector(rapid.MapOfN(replica, rapid.Uint64Range(1, 3), 5, 30).Draw(t, "sender"))
 		differences := rapid.MapOfN(replica, rapid.Uint64Range(0, 3), 0, 3).Draw(t, "differences")
 		reader := maps.Clone(sender)

@@ -4,12 +4,14 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // A store turns read-only below minFree, and writable again at resumeFree. In between it stays as it was. The ballast
 // and the required free space leave most of any volume usable.
 func TestReadOnlyHysteresis(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		total := rapid.Uint64Range(1<<20, 1<<44).Draw(t, "total")
 		minFree, ballast := limitsOf(total)
 		resumeFree := minFree + minFree/4

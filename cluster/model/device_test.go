@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // CompareNames sorts the numbers in names by their value, and is a total order.
@@ -14,7 +16,7 @@ func TestCompareNames(t *testing.T) {
 		t.Errorf("CompareNames sorts as %q, want %q", slices.SortedFunc(slices.Values(want), CompareNames), want)
 	}
 	name := rapid.StringMatching(`[019a-]{0,4}`)
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		all := rapid.SliceOfN(name, 8, 8).Draw(t, "names")
 		slices.SortFunc(all, CompareNames)
 		for i, a := range all {

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // loadsOf returns gateways with the given sessions and a capacity of 1000.
@@ -133,7 +134,7 @@ func TestPlanReturn(t *testing.T) {
 	if want := []int{0, 4, 2}; !slices.Equal(got, want) {
 		t.Errorf("PlanReturn() moves %v devices to the gateways, want %v", got, want)
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		room := rapid.IntRange(-2, minBatch).Draw(t, "room")
 		loads := loadsOf(append([]int{1000 - room}, rapid.SliceOfN(rapid.IntRange(minBatch, 50), 1, 6).Draw(t, "donors")...)...)
 		returned := 0
@@ -148,7 +149,7 @@ func TestPlanReturn(t *testing.T) {
 
 // Whichever gateways plan at the same time, no gateway passes its share, and all gateways end within one session of their shares.
 func TestRebalancingConverges(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		loads := loadsOf(rapid.SliceOfN(rapid.IntRange(0, 120), 2, 7).Draw(t, "sessions")...)
 		for i := range loads {
 			loads[i].Capacity = rapid.SampledFrom([]int{10, 100, 1000, 3000}).Draw(t, "capacity")
@@ -198,7 +199,7 @@ func TestRebalancingConverges(t *testing.T) {
 
 // All gateways plan at the same time, round after round. Each device has an exit, and each gateway is the exit of its share.
 func TestPlanToExitsSettles(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(2, 6).Draw(t, "gateways")
 		share := rapid.IntRange(1, 40).Draw(t, "share")
 		exits := make([]int, n*share)

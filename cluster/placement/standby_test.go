@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 
 	"pgregory.net/rapid"
 )
@@ -76,7 +77,7 @@ func drawWeighted(t *rapid.T) (all []Candidate) {
 // Active gateways with room come first, then standby ones with room, then the others, and all gateways compute the
 // same order.
 func TestSuccessorsLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		all := drawWeighted(t)
 		device := testKey(rapid.IntRange(0, 99).Draw(t, "device"))
 		dead := testNode(rapid.IntRange(0, 8).Draw(t, "dead"))

@@ -16,6 +16,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // tai returns a TAI64N timestamp that grows with n.
@@ -417,7 +418,7 @@ func TestExpireForgetsItsCutoff(t *testing.T) {
 // The result is always the same.
 func TestSessionLaws(t *testing.T) {
 	const devices, nodes = 4, 3
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var all [][]byte
 		writers := map[writer]*Table{}
 		for range rapid.IntRange(1, 20).Draw(t, "writes") {

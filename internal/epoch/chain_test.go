@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func identity(i int) ed25519.PrivateKey { return Secret{0: 1, 1: byte(i)}.SigningKey() }
@@ -83,7 +84,7 @@ func union(a, b Chain) Chain {
 // However gateways issue epochs and exchange chains, a chain only grows, and takes no epoch of an issuer that it knows to be evicted
 // unless a later one vouches for it. As long as no issuer is evicted, merging is a union.
 func TestLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		start, _ := first()
 		chains := slices.Repeat([]Chain{start}, members)
 		issuers := rapid.IntRange(0, 2)

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // grow returns a chain with n further epochs of gateway i. Every fourth is a renewal, which evicts a gateway.
@@ -183,7 +185,7 @@ func TestFullChain(t *testing.T) {
 }
 
 func TestSet(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		const size = 4 * wordSize
 		model := map[int]bool{}
 		draw := func() set {

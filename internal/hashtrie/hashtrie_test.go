@@ -6,11 +6,13 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 func TestVersionsAgreeWithBuiltInMaps(t *testing.T) {
 	const keys = 300
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		// Each version is made from a random earlier version, by setting or removing a range of keys.
 		versions := []Map[int, int]{{}}
 		models := []map[int]int{{}}

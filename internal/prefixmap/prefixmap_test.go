@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // prefixes draws from a few dozen addresses of each family, so that many prefixes overlap.
@@ -35,7 +37,7 @@ func longest(all map[netip.Prefix]int, p netip.Prefix) (value int, found bool) {
 }
 
 func TestAgreesWithLinearSearch(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var m Map[int]
 		var s Set
 		model := map[netip.Prefix]int{}

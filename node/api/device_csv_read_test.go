@@ -12,6 +12,8 @@ import (
 	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // csvNow is an evening west of UTC, where it is already the next day.
@@ -180,7 +182,7 @@ func asSpreadsheet(t *rapid.T, clean [][]string) (content string, own []string) 
 }
 
 func TestSpreadsheetGivesTheSameDevices(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		clean := cleanTable(t)
 		want, err := ReadDeviceCSV(strings.NewReader(csvText(t, clean, ',')), "f", csvNow)
 		if err != nil || len(want) != len(clean)-1 {
@@ -206,7 +208,7 @@ func TestSpreadsheetGivesTheSameDevices(t *testing.T) {
 }
 
 func TestMistypedHeadingIsRefused(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		rows := cleanTable(t)
 		heading := &rows[0][rapid.IntRange(0, len(rows[0])-1).Draw(t, "column")]
 		h := *heading
@@ -227,7 +229,7 @@ func TestMistypedHeadingIsRefused(t *testing.T) {
 
 // Whatever form a date has, it is read as itself or refused.
 func TestDateIsNeverMisread(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		date := csvNow.AddDate(0, 0, rapid.IntRange(0, 20_000).Draw(t, "days"))
 		layouts := append([]string{"02.01.2006", "01/02/2006", "02/01/06", "06-01-02", "1/2/06", "2-Jan-06"}, dateLayouts...)
 		cell := date.Format(rapid.SampledFrom(layouts).Draw(t, "layout"))

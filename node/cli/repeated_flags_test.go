@@ -9,6 +9,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 func TestRepeatedFlags(t *testing.T) {
@@ -77,7 +79,7 @@ func TestNoTypedValueIsLost(t *testing.T) {
 		_, isText := f.flag.(*cli.StringFlag)
 		return !isText && !takesList(f.flag)
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		f := all[rapid.IntRange(0, len(all)-1).Draw(t, "flag")]
 		flag := f.flag.Names()[0]
 		values := rapid.SliceOfNDistinct(rapid.StringMatching(`[a-z=:-]{1,3}`), 1, 3, rapid.ID).Draw(t, "values")

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // withoutMembers returns the equivalent policy that lists the members' addresses as prefixes.
@@ -40,7 +42,7 @@ func classTable(f *Filter) map[netip.Prefix][]any {
 
 // After any changes by WithMembers, a filter has the classes that Compile makes from the members' addresses as prefixes.
 func TestMembersEqualPrefixes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		addrs := rapid.Map(rapid.SampledFrom(someFamilies.Draw(t, "family")), addr)
 		members := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Member {
 			return Member{

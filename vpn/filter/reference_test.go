@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -202,7 +203,7 @@ type packetAt struct {
 
 // The compiled filter gives the same verdicts as the reference, for random policies and packets.
 func TestAgainstReference(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		family := someFamilies.Draw(t, "family")
 		addrs := rapid.Map(rapid.SampledFrom(family), addr)
 		devices := rapid.Map(rapid.SampledFrom(family[1:]), addr)

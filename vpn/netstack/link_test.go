@@ -15,6 +15,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/packet"
 	"gatemesh/vpn/packet/packettest"
 	"gatemesh/vpn/tun"
@@ -24,7 +25,7 @@ import (
 // However the stack's buffers divide a super-packet, the result is the packets that would have been sent one by one.
 func TestSplitPieces(t *testing.T) {
 	flags := []byte{0, packettest.PSH, packettest.PSH | packettest.FIN, packettest.CWR, packettest.ECE, byte(header.TCPFlagRst)}
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		whole := packettest.Shape{
 			Protocol:   packet.ProtocolTCP,
 			TTL:        64,

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/testenv/seeded"
 )
 
 // lowOrder returns every encoding of the points of low order on the curve and its twist (https://cr.yp.to/ecdh.html):
@@ -50,7 +52,7 @@ func TestX25519LibrariesAgree(t *testing.T) {
 		}
 		return k
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		scalar := key.Draw(t, "scalar")
 		librariesAgree(t, scalar, key.Draw(t, "point"))
 		librariesAgree(t, newEphemeral().scalar, newEphemeral().scalar)

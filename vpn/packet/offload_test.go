@@ -10,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/packet/packettest"
 )
 
@@ -132,7 +133,7 @@ func samePacket(a, b []byte) bool {
 	return bytes.Equal(a, b)
 }
 
-func TestCoalescedPacketsComeBack(t *testing.T) { rapid.Check(t, coalescedPacketsComeBack) }
+func TestCoalescedPacketsComeBack(t *testing.T) { seeded.Check(t, coalescedPacketsComeBack) }
 
 func FuzzCoalesce(f *testing.F) { f.Fuzz(rapid.MakeFuzz(coalescedPacketsComeBack)) }
 

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/node/api"
 )
 
@@ -92,7 +93,7 @@ func TestFirewallRulesInAnyOrder(t *testing.T) {
 			t.Errorf("%s is read as %q, want %q", pattern, got, want)
 		}
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		pattern := rapid.SampledFrom(slices.Sorted(maps.Keys(firewallCases))).Draw(t, "command")
 		parts := strings.Split(pattern, "|")
 		options := parts[1 : len(parts)-1]

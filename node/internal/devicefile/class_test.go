@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/node/internal/rules"
 )
 
@@ -45,7 +46,7 @@ func (c company) withNames(resolver, domains string) (Settings, rules.State) {
 
 // A device is judged in a fleet as it is judged alone, although the fleet shares results.
 func TestSharedJudgementIsExact(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		before := randomCompany(t)
 		file := randomFile(t)
 		for _, name := range deviceNames {

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/filter"
 )
@@ -234,7 +235,7 @@ func TestLostAccessAgreesWithFilter(t *testing.T) {
 	kinds := rapid.SampledFrom([]string{
 		"remove rule", "tag", "network", "defaults", "remove network", "group", "branch", "revoke", "add rule", "set",
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		before := randomCompany(t)
 		after := before.with(func(c *company) {
 			for _, kind := range rapid.SliceOfN(kinds, 1, 3).Draw(t, "changes") {
@@ -256,7 +257,7 @@ func TestLostAccessAgreesWithFilter(t *testing.T) {
 func TestConcernedDevicesSuffice(t *testing.T) {
 	kinds := rapid.SampledFrom([]string{"remove rule", "add rule", "group", "tag", "revoke", "set"})
 	narrowed := 0
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		before := randomCompany(t)
 		after := before.with(func(c *company) {
 			for _, kind := range rapid.SliceOfN(kinds, 1, 2).Draw(t, "changes") {

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func drawPayload(t *rapid.T) tokenPayload {
@@ -35,7 +36,7 @@ func drawPayload(t *rapid.T) tokenPayload {
 
 // The text of a token parses to the same token, and is refused if it is cut short or has one wrong letter.
 func TestJoinTokenText(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		key := NewClusterKey()
 		made, err := newJoinToken(key, drawPayload(t))
 		if err != nil {

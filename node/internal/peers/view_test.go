@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
@@ -103,7 +104,7 @@ func TestTransitions(t *testing.T) {
 
 // Whatever evidence arrives, views are immutable and sorted, and a gateway that is not alive is used for nothing.
 func TestLaws(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var v View
 		for i := range rapid.IntRange(1, 30).Draw(t, "steps") {
 			id := gateway.ID{rapid.ByteRange(1, 4).Draw(t, "id")}

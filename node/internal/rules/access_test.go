@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // TestAccessAgreesWithFilter compares access lists with the filter's verdicts about single flows, for random rules.
@@ -42,7 +43,7 @@ func TestAccessAgreesWithFilter(t *testing.T) {
 	for _, port := range []uint16{53, 399, 400, 443, 500, 501, 8443, 8444, 65535} {
 		flows = append(flows, model.Ports{Protocol: "tcp", First: port})
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		s := ruleState(t, model.Defaults{Devices: verdicts.Draw(rt, "devices"), Networks: verdicts.Draw(rt, "networks")},
 			rapid.SliceOfN(rules, 0, 6).Draw(rt, "rules")...)
 		c := s.Compile()

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // A client may leave an address to its LAN exactly if the address is a branch's, and the filter lets nothing pass.
@@ -23,7 +24,7 @@ func TestAllowedInBranchesAgreesWithFilter(t *testing.T) {
 	own := netip.MustParseAddr("100.64.0.7")
 	till := model.Device{Key: model.Key{2}, Addresses: []netip.Addr{own}, Details: model.Details{Tags: "till"}}
 	inner := model.Network{Name: "inner", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.20.9.0/24")}}
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		defaults := model.Defaults{Devices: oneOf(rt, "devices", model.Deny, model.Deny, model.Allow)}
 		s, _ := ruleState(t, defaults, rapid.SliceOfN(rules, 0, 4).Draw(rt, "rules")...).WithDevices(till)
 		s = s.WithNetworks(cluster.NetworkEdits{Put: []model.Network{inner}})

@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/filter"
 )
 
@@ -116,7 +117,7 @@ func answers(c *Compiled) (all []any) {
 func TestRecompileEqualsCompile(t *testing.T) {
 	first, _ := ruleState(t, model.FirstDefaults).WithDevices(model.Device{Key: model.Key{1}})
 	first.Expectations = []model.Rule{{From: someEnds[0], To: mustSelector(t, "100.64.0.8:icmp"), Expect: model.Deny}}
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		s := first
 		devices := map[model.Key]model.Device{}
 		for _, kind := range changeKinds {

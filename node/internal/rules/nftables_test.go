@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/filter"
 )
 
@@ -49,7 +50,7 @@ func nftAccepts(t *testing.T, commands []string) func(from, to netip.Addr, port 
 
 // The firewall opens nothing that the filter closes, and closes only what belongs to a rule that it reports.
 func TestFirewallAgreesWithFilter(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		s, _ := randomSets(t, rt)
 		for i := range rapid.IntRange(0, 3).Draw(rt, "further rules") {
 			s.Rules = append(s.Rules, model.Rule{

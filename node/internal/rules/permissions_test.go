@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // A target is an address, with the destinations that include it according to the manual.
@@ -100,7 +101,7 @@ func TestPermissionsAgreeWithFilter(t *testing.T) {
 		return sources.Draw(t, "from") + " " + destinations.Draw(t, "to") + ports.Draw(t, "ports")
 	})
 	verdicts := rapid.SampledFrom([]model.Verdict{model.Allow, model.Deny})
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		var defaults model.Defaults
 		if rapid.IntRange(0, 9).Draw(rt, "defaults") < 9 {
 			defaults = model.Defaults{Devices: verdicts.Draw(rt, "devices"), Networks: verdicts.Draw(rt, "networks")}

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn/filter"
 )
 
@@ -108,7 +109,7 @@ func observations(t *testing.T, c *Compiled, devices []model.Device) map[string]
 }
 
 func TestSetActsLikeARuleForEachMember(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		s, devices := randomSets(t, rt)
 		got, want := observations(t, s.Compile(), devices), observations(t, withoutSets(s).Compile(), devices)
 		for question := range want {
@@ -121,7 +122,7 @@ func TestSetActsLikeARuleForEachMember(t *testing.T) {
 
 // A test with a set finds each verdict that any of the set's addresses gets.
 func TestTestOfASetFindsEveryVerdict(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	seeded.Check(t, func(rt *rapid.T) {
 		s, _ := randomSets(t, rt)
 		c := s.Compile()
 		const server = "10.20.3.4"

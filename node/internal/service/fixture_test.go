@@ -21,6 +21,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node/api"
@@ -118,7 +119,7 @@ func (p property[Case]) check(t *testing.T, cases *rapid.Generator[Case], shortS
 		}
 		return
 	}
-	rapid.Check(t, func(r *rapid.T) {
+	seeded.Check(t, func(r *rapid.T) {
 		if err := p.run(t, cases.Draw(r, "case")); err != nil {
 			r.Fatal(err)
 		}

@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 )
 
 var testAddr = netip.MustParseAddr("192.0.2.100")
@@ -165,7 +166,7 @@ func (m *segmentModel) kernels() (n int) {
 
 // After any faults the address settles at one gateway, to which the router sends.
 func TestElectionHistories(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		m := newSegmentModel(rapid.Permutation([]byte{1, 2, 3, 4}).Draw(t, "MACs")...)
 		settling := time.Second
 		for range rapid.IntRange(1, 12).Draw(t, "faults") {

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn"
 )
 
@@ -23,7 +24,7 @@ func TestAmounts(t *testing.T) {
 			t.Fatalf("amount %d has the value %d, want less than the next amount's %d", a, a.value(), next)
 		}
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		n := rapid.Uint64Max(1e15).Draw(t, "n")
 		if got := amountOf(n).value(); math.Abs(float64(got)-float64(n)) > float64(n)/2048 {
 			t.Fatalf("amountOf(%d) has the value %d, want an error of at most one part in 2048", n, got)
@@ -57,7 +58,7 @@ var anyRow = rapid.Custom(func(t *rapid.T) (r row) {
 
 // Equal rows must be equal bytes: else gateways would fetch each other's day files for ever.
 func TestRowsAreACRDT(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		a, b, c := anyRow.Draw(t, "a"), anyRow.Draw(t, "b"), anyRow.Draw(t, "c")
 		before := encode(a)
 		for law, sides := range map[string][2]row{

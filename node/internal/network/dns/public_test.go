@@ -18,6 +18,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
+	"gatemesh/internal/testenv/seeded"
 )
 
 func testZone(name string) *publicZone {
@@ -93,7 +94,7 @@ func checkDatagram(t interface{ Fatalf(string, ...any) }, z *publicZone, q []byt
 
 // TestNoAmplification also holds that an A query gets an address wherever one fits.
 func TestNoAmplification(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		z := testZone(rapid.StringMatching(`([a-z]{1,40}\.){2,4}`).Draw(t, "zone"))
 		name := rapid.SampledFrom([]string{z.name, z.name, z.name, z.servers[0].name, "x." + z.name, "."}).Draw(t, "name")
 		kind := rapid.SampledFrom([]uint16{dns.TypeA, dns.TypeA, dns.TypeAAAA, dns.TypeNS, dns.TypeSOA, dns.TypeANY}).Draw(t, "type")

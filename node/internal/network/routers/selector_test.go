@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv/seeded"
 )
 
 // switchTime is how long a switch may take after a router has failed.
@@ -325,7 +326,7 @@ func TestProblems(t *testing.T) {
 
 // After any history, the gateways that reach each other agree on the active router. That router works if either router does.
 func TestGatewaysAgreeAfterAnyHistory(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
 		router := func() *testRouter { return rapid.SampledFrom([]*testRouter{w.primary, w.standby}).Draw(t, "router") }
 		anyGateway := func() *testGateway { return w.gateways[rapid.IntRange(0, 2).Draw(t, "gateway")] }

@@ -8,12 +8,13 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv/seeded"
 	"gatemesh/vpn"
 )
 
 // Whenever backlogs come, backup peers get time for a retry, and rebalancing gets time for a round.
 func TestBacklogsPostponeNothingForever(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	seeded.Check(t, func(t *rapid.T) {
 		var b burst
 		var free time.Duration // since anything has last waited
 		now := startTime
