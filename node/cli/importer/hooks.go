@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 
 	"mvdan.cc/sh/v3/syntax"
 
@@ -160,99 +161,105 @@ var (
 	forwards     = regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toOther + `)*` + accept)
 )
 
-// explanations holds patterns that are tried in order on a command's normal form. A pattern that classifies a command
-// as harmless must match the whole command, because any option outside the match might restrict what clients can reach.
-var explanations = []struct {
+// A hookPattern says what the commands do that it matches.
+type hookPattern struct {
 	pattern *regexp.Regexp
 	effect  Effect
 	here    string
-}{
-	{regexp.MustCompile(firewall + `.*\b(?i:drop|reject|deny|limit)\b`), Restricts, hereRestricts},
-	{
-		regexp.MustCompile(`^ip .*\b(blackhole|prohibit|unreachable)\b|^tc |^ip( -[46])? rule `), Restricts,
-		"gatemesh does not run this hook, so the clients' packets are no longer confined by it: make the same change on each gateway, for the gateway's interface",
-	},
-	{regexp.MustCompile(`^(true|:|exit( \d+)?|sleep \S+|(echo|logger) [^>$]*)$`), Covered, "not needed"},
-	{
-		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.forwarding)=1)+$|^echo 1 > /proc/sys/net/\S+forward(ing)?$`), Covered,
-		"gatemesh switches forwarding on by itself",
-	},
-	{
-		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp))=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
-		"gatemesh does not switch proxy ARP on: put the setting into /etc/sysctl.d",
-	},
-	{
-		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp|proxy_ndp))=1)+$|` +
-			`^echo 1 > /proc/sys/net/\S+/proxy_ndp$|` +
-			`^ip( -6)? n\w* (add|replace) (proxy \S*:\S* dev \S+|dev \S+ proxy \S*:\S*)$|` +
-			`^systemctl (re)?start (ndppd|ndpresponder)(\.service)?$`), ProxiesNDP,
-		"this hook must stay, because gatemesh is no NDP proxy: have the host run it at boot",
-	},
-	{
-		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades,
-		hereNAT,
-	},
-	{
-		regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`),
-		Masquerades, hereNAT,
-	},
-	{
-		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat( ip6?)? to) \S+$`),
-		Masquerades,
-		"gatemesh masquerades by itself, but to the address of the outgoing interface: to keep another address, put this SNAT rule into the host's firewall",
-	},
-	{
-		natToClients, Manual,
-		"gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for the gateway's interface",
-	},
-	{
-		regexp.MustCompile(firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
-		"gatemesh does not forward ports: put this rule into the host's firewall, for the gateway's interface",
-	},
-	{
-		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
-		"this rule applies NAT to only some packets; gatemesh masquerades all traffic from devices, so devices may reach more than before",
-	},
-	{
-		regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered,
-		"gatemesh clamps the TCP MSS to the tunnel's MTU by itself",
-	},
-	{
-		regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toTunnel + `)+` + accept), Manual,
-		"for traffic between clients; " + hereFirewall,
-	},
-	{forwards, Manual, hereFirewall},
-	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
-	{
-		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
-		"if the host's firewall blocks forwarding, the gateway's flag --open-firewall lets replies through; connections to devices need this rule for the gateway's interface",
-	},
-	{
-		regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,
-		"this rule lets only some packets through, but --open-firewall lets all through: do not use that flag, and put this rule into each gateway's firewall, for the gateway's interface",
-	},
-	{
-		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule +
-			`(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
-		"gatemesh opens no ports, not even with --open-firewall: if the host's firewall needs this rule, make it permanent there",
-	},
-	{
-		regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts,
-		"the zone controls what clients may reach: add the gateway's interface to it on each gateway",
-	},
-	{
-		regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual,
-		"needed only if you keep rules in this table or chain",
-	},
-	{
-		regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered,
-		"gatemesh routes the devices' addresses by itself",
-	},
-	{
-		regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual,
-		"gatemesh routes the networks in a client's AllowedIPs by itself; any other network needs `gatemesh device set NAME --networks`",
-	},
 }
+
+// explanations returns patterns that are tried in order on a command's normal form. A pattern that classifies a command
+// as harmless must match the whole command, because any option outside the match might restrict what clients can reach.
+// They are compiled at the first call, or each start of the program would take milliseconds longer.
+var explanations = sync.OnceValue(func() []hookPattern {
+	return []hookPattern{
+		{regexp.MustCompile(firewall + `.*\b(?i:drop|reject|deny|limit)\b`), Restricts, hereRestricts},
+		{
+			regexp.MustCompile(`^ip .*\b(blackhole|prohibit|unreachable)\b|^tc |^ip( -[46])? rule `), Restricts,
+			"gatemesh does not run this hook, so the clients' packets are no longer confined by it: make the same change on each gateway, for the gateway's interface",
+		},
+		{regexp.MustCompile(`^(true|:|exit( \d+)?|sleep \S+|(echo|logger) [^>$]*)$`), Covered, "not needed"},
+		{
+			regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.forwarding)=1)+$|^echo 1 > /proc/sys/net/\S+forward(ing)?$`), Covered,
+			"gatemesh switches forwarding on by itself",
+		},
+		{
+			regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp))=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
+			"gatemesh does not switch proxy ARP on: put the setting into /etc/sysctl.d",
+		},
+		{
+			regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp|proxy_ndp))=1)+$|` +
+				`^echo 1 > /proc/sys/net/\S+/proxy_ndp$|` +
+				`^ip( -6)? n\w* (add|replace) (proxy \S*:\S* dev \S+|dev \S+ proxy \S*:\S*)$|` +
+				`^systemctl (re)?start (ndppd|ndpresponder)(\.service)?$`), ProxiesNDP,
+			"this hook must stay, because gatemesh is no NDP proxy: have the host run it at boot",
+		},
+		{
+			regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades,
+			hereNAT,
+		},
+		{
+			regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`),
+			Masquerades, hereNAT,
+		},
+		{
+			regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat( ip6?)? to) \S+$`),
+			Masquerades,
+			"gatemesh masquerades by itself, but to the address of the outgoing interface: to keep another address, put this SNAT rule into the host's firewall",
+		},
+		{
+			natToClients, Manual,
+			"gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for the gateway's interface",
+		},
+		{
+			regexp.MustCompile(firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
+			"gatemesh does not forward ports: put this rule into the host's firewall, for the gateway's interface",
+		},
+		{
+			regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
+			"this rule applies NAT to only some packets; gatemesh masquerades all traffic from devices, so devices may reach more than before",
+		},
+		{
+			regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered,
+			"gatemesh clamps the TCP MSS to the tunnel's MTU by itself",
+		},
+		{
+			regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toTunnel + `)+` + accept), Manual,
+			"for traffic between clients; " + hereFirewall,
+		},
+		{forwards, Manual, hereFirewall},
+		{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
+		{
+			regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
+			"if the host's firewall blocks forwarding, the gateway's flag --open-firewall lets replies through; connections to devices need this rule for the gateway's interface",
+		},
+		{
+			regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,
+			"this rule lets only some packets through, but --open-firewall lets all through: do not use that flag, and put this rule into each gateway's firewall, for the gateway's interface",
+		},
+		{
+			regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule +
+				`(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
+			"gatemesh opens no ports, not even with --open-firewall: if the host's firewall needs this rule, make it permanent there",
+		},
+		{
+			regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts,
+			"the zone controls what clients may reach: add the gateway's interface to it on each gateway",
+		},
+		{
+			regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual,
+			"needed only if you keep rules in this table or chain",
+		},
+		{
+			regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered,
+			"gatemesh routes the devices' addresses by itself",
+		},
+		{
+			regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual,
+			"gatemesh routes the networks in a client's AllowedIPs by itself; any other network needs `gatemesh device set NAME --networks`",
+		},
+	}
+})
 
 var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*(forward\w*|proxy_arp|proxy_ndp)=0|echo 0 > /proc/sys/net|systemctl stop (ndppd|ndpresponder))\b`)
 
@@ -260,7 +267,7 @@ func explanation(key, command string) (Effect, string) {
 	if strings.HasSuffix(key, "Down") && undoes.MatchString(command) {
 		return Covered, "not needed: it cleans up after the old server"
 	}
-	for _, e := range explanations {
+	for _, e := range explanations() {
 		if e.pattern.MatchString(command) {
 			return e.effect, e.here
 		}

@@ -205,14 +205,17 @@ func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
 	return s.cfg.Fleet.ActiveRouter(branch), ok
 }
 
-var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]{1,253}))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
+// maxHostName is the length of the longest name in DNS. As a count in the pattern, it would slow each start of the program.
+const maxHostName = 253
+
+var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]+))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
 
 // parseDestination parses [api.TraceRequest.To].
 func parseDestination(text string) (host string, port model.Ports, err error) {
 	if a, err := netip.ParseAddr(text); err == nil && a.Is6() {
 		text = "[" + text + "]"
 	}
-	if m := destinationSyntax.FindStringSubmatch(text); m != nil {
+	if m := destinationSyntax.FindStringSubmatch(text); m != nil && len(m[2]) <= maxHostName {
 		if m[3] != "" {
 			m[4] = "tcp/" + m[3]
 		}
