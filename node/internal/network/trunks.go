@@ -58,12 +58,20 @@ const (
 	maxResolved     = 4
 )
 
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	FromFallback(from vpn.PartnerID, packets [][]byte)
+	Port() uint16
+	RenewTrunk(ctx context.Context, id vpn.PartnerID) error
+	SetTrunks(members ...vpn.Trunk)
+}
+
 // TrunksConfig configures Trunks. All fields are required.
 type TrunksConfig struct {
 	Self   gateway.ID
 	Store  *cluster.Store
 	Peers  *peers.Tracker
-	Engine *vpn.Engine
+	Engine Engine
 	Mesh   *mesh.Mesh
 	Log    *slog.Logger
 

@@ -104,7 +104,7 @@ type AlarmConfig struct {
 // Attach and Run.
 type AlarmMonitor struct {
 	cfg      AlarmConfig
-	engine   *vpn.Engine
+	engine   Engine
 	mesh     *mesh.Mesh
 	symptoms symptoms
 	alarms   alarms
@@ -120,7 +120,7 @@ func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 }
 
 // Attach connects the AlarmMonitor to the engine and the mesh, before either runs.
-func (m *AlarmMonitor) Attach(engine *vpn.Engine, network *mesh.Mesh) {
+func (m *AlarmMonitor) Attach(engine Engine, network *mesh.Mesh) {
 	m.engine = engine
 	m.mesh = network
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))

@@ -14,7 +14,6 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
-	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 )
 
@@ -29,7 +28,7 @@ const (
 type FileConfig struct {
 	Self     gateway.ID
 	Store    *cluster.Store
-	Sessions *session.Manager
+	Sessions Sessions
 	Log      *slog.Logger
 }
 

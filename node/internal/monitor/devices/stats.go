@@ -25,12 +25,31 @@ import (
 	"gatemesh/vpn"
 )
 
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	IsConnected(row placement.Session, now time.Time) bool
+	IsVirtual(addr netip.Addr) bool
+	MayHaveLeft(row placement.Session) bool
+	Outlook(row placement.Session) core.Outlook
+	RouteLives(row placement.Session) bool
+	Table() *placement.Table
+	Transitions(devices ...model.Key) []core.Transition
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Activity(k vpn.Key) vpn.Activity
+	EchoDevice(ctx context.Context, k vpn.Key, from netip.Addr, to netip.Addr, size int) bool
+	Session(k vpn.Key) vpn.Session
+	Sessions() []vpn.Session
+}
+
 // CollectorConfig is what a Collector needs. All fields are required.
 type CollectorConfig struct {
 	Self     gateway.ID
 	Store    *cluster.Store
 	Peers    *peers.Tracker
-	Sessions *session.Manager
+	Sessions Sessions
 	Alarms   func() []Alarm
 	Migrated func(Migration)  // called when a migration to this gateway changes; must not block
 	Now      func() time.Time // the wall clock
@@ -42,7 +61,7 @@ type CollectorConfig struct {
 type Collector struct {
 	cfg    CollectorConfig
 	table  *placement.Table
-	engine *vpn.Engine
+	engine Engine
 	mesh   *mesh.Mesh
 	moves  *migrationTracker
 	pings  pinger
@@ -59,7 +78,7 @@ func NewCollector(cfg CollectorConfig) *Collector {
 }
 
 // Attach connects the Collector to the engine and the mesh, before either runs.
-func (c *Collector) Attach(engine *vpn.Engine, network *mesh.Mesh) {
+func (c *Collector) Attach(engine Engine, network *mesh.Mesh) {
 	c.engine = engine
 	c.mesh = network
 	kindSessionStats.Handle(network, c.onStatsRequest)

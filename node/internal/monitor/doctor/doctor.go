@@ -26,10 +26,27 @@ import (
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/kernel"
 )
+
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	BalancerOf(id gateway.ID) core.Balancer
+	BothDialOut(id gateway.ID) bool
+	DialsOut(id gateway.ID) bool
+	Gateways() []session.Gateway
+	Has(c session.Condition) bool
+	OnInternet(id gateway.ID) bool
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Port() uint16
+	Stats() vpn.Stats
+}
 
 // Config holds the dependencies that a Doctor has from the start. All fields but Network are required.
 type Config struct {
@@ -38,7 +55,7 @@ type Config struct {
 	Peers           *peers.Tracker
 	Store           *cluster.Store
 	Membership      *membership.Manager
-	Sessions        *session.Manager
+	Sessions        Sessions
 	Alarms          *devices.AlarmMonitor
 	Assessor        *redundancy.Assessor
 	Expiry          *expiry.Tracker
@@ -72,7 +89,7 @@ type Parts struct {
 type Doctor struct {
 	cfg    Config
 	parts  Parts
-	engine *vpn.Engine
+	engine Engine
 	mesh   *mesh.Mesh
 
 	// Only checks of scope Gateway use the windows, and these run one at a time.
@@ -91,7 +108,7 @@ func New(cfg Config) *Doctor {
 }
 
 // Attach registers the other checks, and the mesh handlers. The mesh must not be running yet.
-func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
+func (d *Doctor) Attach(engine Engine, links *mesh.Mesh, parts Parts) {
 	d.engine = engine
 	d.mesh = links
 	d.parts = parts

@@ -2,6 +2,7 @@ package redundancy
 
 import (
 	"cmp"
+	"iter"
 	"log/slog"
 	"maps"
 	"slices"
@@ -27,17 +28,31 @@ type Store interface {
 	Now() time.Time
 }
 
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	BalancerOf(id gateway.ID) core.Balancer
+	EntryOf(row placement.Session) gateway.ID
+	Forecasts(rows []placement.Session) iter.Seq2[placement.Session, session.Forecast]
+	Gateways() []session.Gateway
+	MayHaveLeft(row placement.Session) bool
+	Outlook(row placement.Session) core.Outlook
+	Outlooks(rows []placement.Session) iter.Seq2[placement.Session, core.Outlook]
+	Prospects(row placement.Session) []core.Prospect
+	RouteLives(row placement.Session) bool
+	Table() *placement.Table
+}
+
 // Assessor makes the assessments. It is safe for concurrent use.
 type Assessor struct {
 	self     gateway.ID
 	store    Store
-	sessions *session.Manager
+	sessions Sessions
 	stats    *devices.Collector
 	exposure atomic.Pointer[cachedExposure] // nil: none yet
 }
 
 // NewAssessor returns the Assessor of gateway self.
-func NewAssessor(self gateway.ID, store Store, sessions *session.Manager, stats *devices.Collector) *Assessor {
+func NewAssessor(self gateway.ID, store Store, sessions Sessions, stats *devices.Collector) *Assessor {
 	return &Assessor{self: self, store: store, sessions: sessions, stats: stats}
 }
 

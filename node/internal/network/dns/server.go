@@ -113,7 +113,7 @@ type Server struct {
 	limits   limits
 	queries  chan waitingQuery
 	segments chan []byte    // TCP packets of devices and of the tunnelResolver
-	stack    chan *tcpStack // segmentLoop sends its stack, or nil before it creates the stack
+	dialer   chan tcpDialer // segmentLoop sends the dialer of its stack, or nil before it creates the stack
 
 	wakeup   chan struct{} // capacity 1
 	applying sync.Mutex    // held while the view is rebuilt; taken before mu
@@ -151,7 +151,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s.watch.wakeup = make(chan struct{}, 1)
 	s.networks.wakeup = make(chan struct{}, 1)
-	s.stack = make(chan *tcpStack)
+	s.dialer = make(chan tcpDialer)
 	s.host.get()
 	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))

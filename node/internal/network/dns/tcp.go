@@ -150,7 +150,7 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 	case <-ctx.Done():
 		return nil
 	case first = <-s.segments:
-	case s.stack <- nil:
+	case s.dialer <- nil:
 	}
 	t, err := newTCPStack(nil)
 	if err != nil {
@@ -164,13 +164,14 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 	if first != nil {
 		t.receive(first)
 	}
+	dial := t.dial
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case packet := <-s.segments:
 			t.receive(packet)
-		case s.stack <- t:
+		case s.dialer <- dial:
 		}
 	}
 }
@@ -184,23 +185,20 @@ func (s *Server) sendSegment(b []byte) {
 	}
 }
 
+// A tcpDialer is [tcpStack.dial].
+type tcpDialer func(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error)
+
 // dialHost connects to the tunnelResolver from a device's address.
 func (s *Server) dialHost(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error) {
-	var t *tcpStack
-	for t == nil {
+	var dial tcpDialer
+	for dial == nil {
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case t = <-s.stack:
+		case dial = <-s.dialer:
 		}
 	}
-	protocol := ipv6.ProtocolNumber
-	if from.Is4() {
-		protocol = ipv4.ProtocolNumber
-	}
-	local := tcpip.FullAddress{NIC: nic, Addr: toStack(from)}
-	remote := tcpip.FullAddress{NIC: nic, Addr: toStack(to.Addr()), Port: to.Port()}
-	return gonet.DialTCPWithBind(ctx, t.stack, local, remote, protocol)
+	return dial(ctx, from, to)
 }
 
 const nic = 1 // the only interface of a tcpStack
@@ -266,6 +264,16 @@ func (t *tcpStack) sendAll(ctx context.Context, send func([]byte)) {
 		v.Release()
 		p.DecRef()
 	}
+}
+
+func (t *tcpStack) dial(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error) {
+	protocol := ipv6.ProtocolNumber
+	if from.Is4() {
+		protocol = ipv4.ProtocolNumber
+	}
+	local := tcpip.FullAddress{NIC: nic, Addr: toStack(from)}
+	remote := tcpip.FullAddress{NIC: nic, Addr: toStack(to.Addr()), Port: to.Port()}
+	return gonet.DialTCPWithBind(ctx, t.stack, local, remote, protocol)
 }
 
 func (t *tcpStack) close() {

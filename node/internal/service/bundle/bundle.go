@@ -35,6 +35,11 @@ import (
 	"gatemesh/vpn/kernel"
 )
 
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Stats() vpn.Stats
+}
+
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
 	Self        gateway.ID
@@ -83,7 +88,7 @@ type OwnDiagnostics struct {
 // Sources are the parts of a started gateway that a bundle describes.
 type Sources struct {
 	Mesh      *mesh.Mesh
-	Engine    *vpn.Engine
+	Engine    Engine
 	Host      func() (kernel.Status, bool) // returns false if the data plane is not TUN
 	Activity  *activity.Service
 	Alerts    *alerts.Service

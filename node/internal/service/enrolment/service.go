@@ -21,14 +21,19 @@ import (
 	"gatemesh/node/internal/service/change"
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/request"
-	"gatemesh/node/internal/session"
+	"gatemesh/vpn"
 )
+
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	Lookup(k vpn.Key) (vpn.Device, bool)
+}
 
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
 	Store        *cluster.Store
 	Committer    *change.Committer
-	Sessions     *session.Manager
+	Sessions     Sessions
 	SessionStats *devices.Collector
 	Expiry       *expiry.Tracker
 	Access       *access.Manager

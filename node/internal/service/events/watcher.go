@@ -7,14 +7,21 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/session"
 )
 
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	Gateways() []session.Gateway
+	Table() *placement.Table
+}
+
 // WatcherConfig holds the dependencies of a Watcher. All fields are required.
 type WatcherConfig struct {
-	Sessions *session.Manager
+	Sessions Sessions
 	Events   *Broadcaster
 	Store    *cluster.Store
 }

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -23,9 +25,23 @@ import (
 	"gatemesh/node/internal/service/cache"
 	"gatemesh/node/internal/service/events"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/vip"
-	"gatemesh/vpn"
 )
+
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	BalancerOf(id gateway.ID) core.Balancer
+	DialsOut(id gateway.ID) bool
+	Gateways() []session.Gateway
+	HasPrivateAddress(member model.Gateway) bool
+	Table() *placement.Table
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Port() uint16
+}
 
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
@@ -33,13 +49,13 @@ type Config struct {
 	Store        *cluster.Store
 	Membership   *membership.Manager
 	Peers        *peers.Tracker
-	Sessions     *session.Manager
+	Sessions     Sessions
 	SessionStats *devices.Collector
 	Expiry       *expiry.Tracker
 	Virtual      *vip.Keeper
 	Listen       string // address for devices, as configured; "": the cluster's port
 	Log          *slog.Logger
-	Engine       *vpn.Engine
+	Engine       Engine
 	Mesh         *mesh.Mesh
 	DNS          *dns.Server
 	Changes      *events.Watcher

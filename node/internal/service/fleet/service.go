@@ -3,7 +3,9 @@
 package fleet
 
 import (
+	"context"
 	"log/slog"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -35,13 +37,25 @@ import (
 	"gatemesh/vpn"
 )
 
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	Gateways() []session.Gateway
+	WatchedSince() (time.Time, error)
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	EchoDevice(ctx context.Context, k vpn.Key, from netip.Addr, to netip.Addr, size int) bool
+	Session(k vpn.Key) vpn.Session
+}
+
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
 	Self         gateway.ID
 	Store        *cluster.Store
 	Committer    *change.Committer
 	Members      *members.List
-	Sessions     *session.Manager
+	Sessions     Sessions
 	SessionStats *devices.Collector
 	Silence      *devices.SilenceMonitor
 	Assessor     *redundancy.Assessor
@@ -51,7 +65,7 @@ type Config struct {
 	History      *history.History
 	Now          func() time.Time
 	Log          *slog.Logger
-	Engine       *vpn.Engine
+	Engine       Engine
 	Mesh         *mesh.Mesh
 	Audit        *audit.Service
 	Changes      *events.Watcher

@@ -33,6 +33,25 @@ import (
 	"gatemesh/vpn"
 )
 
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	BothDialOut(id gateway.ID) bool
+	CheckDrain() error
+	CloseExit(grace time.Duration)
+	Count(id gateway.ID) int
+	Drain(ctx context.Context) (moved int, left []model.Key)
+	Has(c session.Condition) bool
+	Ready() bool
+	Undrain() (devices int)
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	ConnectionsAt(id vpn.PartnerID) int
+	ProbeConnections(exit vpn.PartnerID)
+	TrunkStats(id vpn.PartnerID) vpn.TrunkStats
+}
+
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
 	Self       gateway.ID
@@ -40,13 +59,13 @@ type Config struct {
 	Committer  *change.Committer
 	Membership *membership.Manager
 	Peers      *peers.Tracker
-	Sessions   *session.Manager
+	Sessions   Sessions
 	Assessor   *redundancy.Assessor
 	Virtual    *vip.Keeper
 	Outbound   outbound.Dialer // validates server addresses before they are stored
 	Started    time.Time
 	Log        *slog.Logger
-	Engine     *vpn.Engine
+	Engine     Engine
 	Mesh       *mesh.Mesh
 	Uplink     *probe.Uplink
 	DNS        *dns.Server

@@ -39,9 +39,29 @@ import (
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
+
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	BalancerOf(id gateway.ID) core.Balancer
+	Count(id gateway.ID) int
+	DialsOut(id gateway.ID) bool
+	Distant() []peers.Gateway
+	Gateways() []session.Gateway
+	SoleRelays(of gateway.ID) []gateway.ID
+	State() (s session.State, reason string)
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Count() int
+	Session(k vpn.Key) vpn.Session
+	Stats() vpn.Stats
+	TrunkStats(id vpn.PartnerID) vpn.TrunkStats
+}
 
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
@@ -49,7 +69,7 @@ type Config struct {
 	Store        *cluster.Store
 	Membership   *membership.Manager
 	Peers        *peers.Tracker
-	Sessions     *session.Manager
+	Sessions     Sessions
 	SessionStats *devices.Collector
 	Assessor     *redundancy.Assessor
 	Virtual      *vip.Keeper
@@ -67,7 +87,7 @@ type Config struct {
 	FlagAdvice  api.FlagAdvice
 	Cluster     membership.Cluster
 	Dataplane   string // the data plane in use
-	Engine      *vpn.Engine
+	Engine      Engine
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
 	DNS         *dns.Server

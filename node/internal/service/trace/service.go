@@ -20,13 +20,19 @@ import (
 	"gatemesh/vpn"
 )
 
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Denials(device vpn.Key) []vpn.Denial
+	Trace(ctx context.Context, device vpn.Key, f vpn.Flow, payload []byte) vpn.TraceResult
+}
+
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
 	Self         gateway.ID
 	Store        *cluster.Store
 	SessionStats *devices.Collector
 	Now          func() time.Time
-	Engine       *vpn.Engine
+	Engine       Engine
 	Mesh         *mesh.Mesh
 	Exits        func(model.Network) []api.Exit // the state of a network's exits
 	Audit        *audit.Service

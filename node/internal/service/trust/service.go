@@ -23,8 +23,18 @@ import (
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
-	"gatemesh/vpn"
 )
+
+// Sessions is the part of [session.Manager] that this package uses.
+type Sessions interface {
+	Evacuate(ctx context.Context) (moved int, left int)
+	Has(c session.Condition) bool
+}
+
+// Engine is the part of [vpn.Engine] that this package uses.
+type Engine interface {
+	Port() uint16
+}
 
 // Config holds the dependencies of a Service. All fields are required.
 type Config struct {
@@ -33,7 +43,7 @@ type Config struct {
 	Committer           *change.Committer
 	Membership          *membership.Manager
 	Peers               *peers.Tracker
-	Sessions            *session.Manager
+	Sessions            Sessions
 	Access              *access.Manager
 	Problems            *problem.Table
 	Listen              string // address for devices, as configured; "": the cluster's port
@@ -44,7 +54,7 @@ type Config struct {
 	Log                 *slog.Logger
 	Stop                func() // stops this gateway
 	Cluster             membership.Cluster
-	Engine              *vpn.Engine
+	Engine              Engine
 	Mesh                *mesh.Mesh
 	Replication         *replication.Monitor
 	Authority           func(context.Context) (api.Authority, error)
