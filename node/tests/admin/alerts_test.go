@@ -698,6 +698,7 @@ func TestSilence(t *testing.T) {
 }
 
 func TestRedundancyAlert(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestAssessmentComesTrue")
 	t.Parallel()
 	const rule = "failover-unsafe"
 	wantMetric := func(a *alerted, want float64) {

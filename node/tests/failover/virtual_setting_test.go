@@ -147,6 +147,7 @@ func TestRemovalOfVirtualAddress(t *testing.T) {
 }
 
 func TestVirtualAddressStaysAtItsSite(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestVirtualAddress")
 	t.Parallel()
 	berlin := func(c *node.Config) { c.Site = "berlin" }
 	paris := func(c *node.Config) { c.Site = "paris" }

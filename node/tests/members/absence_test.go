@@ -183,6 +183,7 @@ func TestEvictedAbsentMemberNamesTheCommand(t *testing.T) {
 
 // A former member that believes no refusal can draw devices to itself, so the members that refuse it report it.
 func TestMembersReportAFormerGatewayThatRuns(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestRestoreReplacesNoLivingGateway")
 	inPools(t, []string{
 		"off replace evict replace",
 		"off replace remove renew replace replace",

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/health"
@@ -262,6 +263,7 @@ func TestLoneGatewayForwardsOnAFaultyDisk(t *testing.T) {
 // All gateways are on one storage system, which stops when only one of them has stored a change. That gateway is idle,
 // and so still reports that its disk works.
 func TestSharedStorageStopsNobody(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestRevocationOnAFaultyDisk")
 	t.Parallel()
 	for name, fault := range diskFaults {
 		nodetest.WithFleet(t, name, 0, 0, func(f *nodetest.Fleet) {

@@ -205,6 +205,7 @@ func TestRefusalDelaysNoReplacement(t *testing.T) {
 }
 
 func TestMembersDisagreeWhetherAGatewayIsAlive(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestRestoreReplacesNoLivingGateway")
 	t.Parallel()
 	withExit(t, "a short outage is no death", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
 		spare := replaceOutOfReach(f, "c")

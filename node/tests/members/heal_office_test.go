@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -71,6 +72,7 @@ func TestHealingFromOffices(t *testing.T) {
 }
 
 func TestHealingFromOfficesKeepsGatewaysOut(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestHealingKeepsGatewaysOut")
 	t.Parallel()
 	withOffices(t, "no copy from an evicted office", func(f *nodetest.Fleet, public, berlin, thief *nodetest.Gateway) {
 		source := nodetest.IDOf(berlin)

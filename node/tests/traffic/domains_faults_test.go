@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -114,6 +115,7 @@ func breaking(gateway, lost string, broken *atomic.Bool) func(*node.Config) {
 }
 
 func TestUnusedExitIsJudged(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestConnectionsLeaveABrokenExit")
 	t.Parallel()
 	for _, c := range []struct {
 		name, lost string

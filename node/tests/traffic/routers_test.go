@@ -75,6 +75,7 @@ func TestStandbyRouterTakesOver(t *testing.T) {
 // No fault of a gateway makes the other router active. Only the devices may begin flows to the LAN's port 5, so a reply
 // from that port shows that the flow has survived.
 func TestGatewayFaultSwitchesNoRouter(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestChangeOfGatewayCausesNoSwitch")
 	t.Parallel()
 	faults := map[string]func(*routerSite, *nodetest.Gateway){
 		"kill":      func(_ *routerSite, g *nodetest.Gateway) { g.Kill() },
@@ -170,6 +171,7 @@ func TestRoutersInASplit(t *testing.T) {
 
 // Both routers reach both sides, so each side may take them over.
 func TestHealedSplitLeavesThePrimaryActive(t *testing.T) {
+	testenv.SkipUnlessLong(t, "further cases beside TestEachSideOfASplitUsesItsRouter")
 	t.Parallel()
 	for i := range testenv.Size(2, 20) {
 		length := 8*time.Second + time.Duration(i)*1130*time.Millisecond
