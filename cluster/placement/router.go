@@ -40,9 +40,8 @@ func (t *Table) Router(k model.Key, pairing uint16) Router {
 	return Router{Pairing: pairing}
 }
 
-// router returns the state in a device's highest ranking row that has one, in any run of any gateway, unless the serving
-// gateway has a state of that pairing. The result has the greatest term of the pairing, because a former gateway may have
-// raised the term during a takeover. t.mu is held.
+// router returns the state in a device's highest ranking row that has one, in any run of any gateway. The result has the
+// greatest term of that pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
 func (t *Table) router(k model.Key) Router {
 	var best *row
 	for r := range t.rowsOf(k) {
@@ -54,9 +53,10 @@ func (t *Table) router(k model.Key) Router {
 		return Router{}
 	}
 	state := best.router()
-	// A row of an ended run can outrank the serving row, but its state never changes again.
+	// A row of an ended run can outrank the serving row, but its gateway sends no more probes.
 	if r := t.serving(k); r != nil && r.router() != (Router{}) && r.router().Pairing == state.Pairing {
-		state = r.router()
+		state.Probe = r.router().Probe
+		state.Lossy = r.router().Lossy
 	}
 	for r := range t.rowsOf(k) {
 		if r.router().Pairing == state.Pairing {
