@@ -31,6 +31,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -261,7 +262,11 @@ func (n *Node) Run(ctx context.Context) error {
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), audit.Actor))
 	defer stop()
 	g, gctx := errgroup.WithContext(inner)
-	g.Go(func() error { return n.store.Run(gctx) })
+	var storeErr error
+	g.Go(func() error {
+		storeErr = n.store.Run(gctx)
+		return storeErr
+	})
 	g.Go(func() error { return n.run(gctx, g) })
 	g.Go(func() error {
 		defer stop()
@@ -282,8 +287,10 @@ func (n *Node) Run(ctx context.Context) error {
 	release := context.AfterFunc(ctx, n.endRun)
 	err := g.Wait()
 	release()
-	// The store ends together with the components, so a write that was cut short returns either error.
-	if err != nil && !errors.Is(err, context.Canceled) && !errors.Is(err, cluster.ErrClosed) {
+	if errors.Is(err, cluster.ErrClosed) { // a write has noticed that the store has failed or was stopped
+		err = cmp.Or(storeErr, gctx.Err())
+	}
+	if err != nil && !errors.Is(err, context.Canceled) {
 		return err
 	}
 	if ctx.Err() != nil {
