@@ -113,8 +113,8 @@ func (w *world) awaitsRepair(g *testGateway, r ref) bool {
 	return g.entity(r).HasTombstones() && !g.canPurge()
 }
 
-// canPurge reports whether a gateway can use all acknowledgements. It cannot if one came in a delta that broke off, and the writes
-// before it were lost with a disk. The gateway then keeps tombstones that others have purged by an earlier acknowledgement.
+// canPurge reports whether a gateway has every write that precedes the members' acknowledgements. A rolled-back disk can
+// lose such writes for good. The gateway then keeps tombstones that others have purged by an earlier acknowledgement.
 func (g *testGateway) canPurge() (known bool) {
 	g.w.check(g.store.View(func(txn crdt.Snapshot) (err error) {
 		_, known, err = g.store.AcknowledgedByAll(txn)

@@ -70,7 +70,7 @@ func runSeeds(t *testing.T, few int, scenario func(*world)) {
 
 // TestSimulatorPast runs histories that once violated an invariant.
 func TestSimulatorPast(t *testing.T) {
-	seeds := []uint64{80, 908, 1146, 1456, 1635, 2038, 2203, 2834, 4304, 5940, 6481, 7264, 154}
+	seeds := []uint64{80, 154, 908, 1146, 1456, 1635, 2038, 2203, 2834, 4304, 5940, 6481, 7264}
 	for _, seed := range testenv.Size(seeds[:3], seeds) {
 		if err := newWorld(seed).simulate(); err != nil {
 			t.Error(err)

@@ -161,7 +161,7 @@ var (
 	forwards     = regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toOther + `)*` + accept)
 )
 
-// A hookPattern says what the commands do that it matches.
+// hookPattern classifies the commands that match a pattern.
 type hookPattern struct {
 	pattern *regexp.Regexp
 	effect  Effect
@@ -170,7 +170,7 @@ type hookPattern struct {
 
 // explanations returns patterns that are tried in order on a command's normal form. A pattern that classifies a command
 // as harmless must match the whole command, because any option outside the match might restrict what clients can reach.
-// They are compiled at the first call, or each start of the program would take milliseconds longer.
+// They are compiled on first use, to keep the program's start fast.
 var explanations = sync.OnceValue(func() []hookPattern {
 	return []hookPattern{
 		{regexp.MustCompile(firewall + `.*\b(?i:drop|reject|deny|limit)\b`), Restricts, hereRestricts},

@@ -75,7 +75,6 @@ func TestStandbyRouterTakesOver(t *testing.T) {
 // No fault of a gateway makes the other router active. Only the devices may begin flows to the LAN's port 5, so a reply
 // from that port shows that the flow has survived.
 func TestGatewayFaultSwitchesNoRouter(t *testing.T) {
-	testenv.SkipUnlessLong(t, "further cases beside TestChangeOfGatewayCausesNoSwitch")
 	t.Parallel()
 	faults := map[string]func(*routerSite, *nodetest.Gateway){
 		"kill":      func(_ *routerSite, g *nodetest.Gateway) { g.Kill() },
@@ -109,7 +108,7 @@ func TestGatewayFaultSwitchesNoRouter(t *testing.T) {
 		s.wantSwitches(s.Last(), "", switches...)
 	}
 	for fault := range faults {
-		withRouters(t, fault+" at the primary", routerSetup{gateways: 3, long: fault == "power off"}, func(s *routerSite) {
+		withRouters(t, fault+" at the primary", routerSetup{gateways: 3, long: fault != "restart"}, func(s *routerSite) {
 			survives(s, s.primary, fault)
 		})
 		withRouters(t, fault+" at an active standby", routerSetup{gateways: 3, long: fault != "power off"}, func(s *routerSite) {

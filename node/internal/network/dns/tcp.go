@@ -185,7 +185,7 @@ func (s *Server) sendSegment(b []byte) {
 	}
 }
 
-// A tcpDialer is [tcpStack.dial].
+// tcpDialer dials through a tcpStack. It is a function, so that the importers of Server need not compile gVisor's generic types.
 type tcpDialer func(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error)
 
 // dialHost connects to the tunnelResolver from a device's address.

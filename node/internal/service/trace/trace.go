@@ -205,7 +205,7 @@ func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
 	return s.cfg.Fleet.ActiveRouter(branch), ok
 }
 
-// maxHostName is the length of the longest name in DNS. As a count in the pattern, it would slow each start of the program.
+// maxHostName is the length of the longest name in DNS. It is checked separately, because {1,253} is slow to compile.
 const maxHostName = 253
 
 var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]+))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
