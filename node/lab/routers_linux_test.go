@@ -86,6 +86,23 @@ func TestLabRoutersReturn(t *testing.T) {
 	}
 }
 
+// TestLabRoutersLateMasquerade adds a standby's NAT rule only after probes have passed through the standby.
+func TestLabRoutersLateMasquerade(t *testing.T) {
+	patient(t)
+	r := newRoutersRun(t, "tun", 1)
+	c := r.add(pairKind{name: "masquerade"}, pairFault{})
+	r.start()
+	standby := c.routers[1]
+	standby.Run("sh", "-ec", "nft flush chain ip branch out; conntrack -F")
+	standby.Run("nft", "add rule ip branch out ct state new counter") // keeps connection tracking on
+	c.cutLAN()
+	r.lab.Eventually(recoverLimit, "a probe passes the standby without NAT", func() bool {
+		return strings.Contains(standby.Run("conntrack", "-L", "-p", "icmp"), "UNREPLIED")
+	})
+	standby.Run("sh", "-ec", c.example("sh"))
+	r.lab.Eventually(recoverLimit, "a new connection through the standby", func() bool { return c.paths[0].works(labtest.Busy) })
+}
+
 // TestLabRoutersLoseGateway cuts off the gateway of the primaries. Neither keepalived nor the other gateway may take that
 // for a fault of a router.
 func TestLabRoutersLoseGateway(t *testing.T) {
@@ -294,6 +311,15 @@ func (r *routersRun) switches(c *pairCase) (texts []string) {
 	return texts
 }
 
+// describe returns what the gateway and the standby's host say about the path to a branch's LAN.
+func (r *routersRun) describe(c *pairCase) string {
+	g := r.lastGateway()
+	standby := g.CLI("device", "show", c.names()[1])
+	trace, err := g.TryCLI("device", "trace", "laptop", c.hostAddress.String())
+	host := c.routers[1].Run("sh", "-c", "ip -s address; ip route show table all; ip neighbour; nft list ruleset")
+	return fmt.Sprintf("%s%s%v\n%s", standby, trace, err, host)
+}
+
 func (r *routersRun) report() {
 	var table labtest.Table
 	table.Row("set-up", "fault", "direction", "new TCP", "new UDP", "open connections that are lost")
@@ -309,7 +335,7 @@ func (r *routersRun) report() {
 				r.t.Errorf("%s: connections from %s are lost: %s; want that all survive", what, path.name, path.lost())
 			}
 			if slices.Contains(path.back[:], 0) {
-				r.t.Errorf("%s: new connections from %s do not work within %v", what, path.name, recoverLimit)
+				r.t.Errorf("%s: new connections from %s do not work within %v\n%s", what, path.name, recoverLimit, r.describe(c))
 			}
 			all = append(all, path.back[:]...)
 			table.Row(c.pairKind.name, c.fault.name, path.name,
