@@ -238,7 +238,7 @@ func (g *Gateway) CLI(args ...string) string {
 	g.lab.tb.Helper()
 	out, err := g.TryCLI(args...)
 	if err != nil {
-		g.lab.tb.Fatalf("%s: gatemesh %s: %v", g.Name, strings.Join(args, " "), err)
+		g.lab.tb.Fatalf("%s: gatemesh %s: %v\n%s", g.Name, strings.Join(args, " "), err, out)
 	}
 	return out
 }
