@@ -26,10 +26,10 @@ END
 
 # From TestCostOfEachGatewayIsBounded: gateways, and kB/s of each while idle and with four rekeys a second.
 $mesh <<END
-3   3.1  7.1
-10  4.6  8.6
-30  4.2  8.3
-60  4.2  8.1
+3   3.1  7.0
+10  4.6  8.5
+30  4.3  8.7
+60  4.3  8.1
 END
 
 # From the table of idle devices: thousands of devices, anonymous MB and % of a core of each gateway.
