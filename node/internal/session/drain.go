@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/session/core"
+	"gatemesh/vpn"
 )
 
 const (
@@ -121,9 +122,12 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 	m.Set(Draining, true) // /readyz fails from now on
 	m.cfg.Publish(api.Event{Kind: api.EventDraining, GatewayID: m.self.String()})
 	m.waitRelieved(ctx)
-	m.waitForTransfers(ctx, stall)
-	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
-	left, _ = m.remainingDevices()
+	left = m.waitForTransfers(ctx, stall)
+	ceased := false
+	if m.BalancerOf(m.self).Address != "" {
+		ceased = m.waitForBalancer(ctx, deadline)
+		left, _ = m.remainingDevices()
+	}
 	if ceased { // omit proxied devices that missed a keepalive: they are off, or send elsewhere
 		left = slices.DeleteFunc(left, func(k model.Key) bool {
 			row, _ := m.table.Serving(k)
@@ -144,24 +148,32 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 	return left
 }
 
-// waitForTransfers waits until every device has been heard by its new gateway. It gives up if the number of remaining
-// devices does not fall within the stall timeout, if no other gateway reaches them, or if there is no successor.
-func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
+// waitForTransfers waits until every device has been heard by its new gateway, and returns the others. It gives up if the
+// number of remaining devices does not fall within the stall timeout, if no other gateway reaches them, or if there is
+// no successor.
+func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) []model.Key {
 	tick := time.Tick(drainPoll)
+	lastMovable := time.Now()
 	for fewest, since := -1, time.Now(); ; {
-		devices, kept := m.remainingDevices()
-		left := len(devices)
-		if fewest < 0 || left < fewest {
-			fewest = left
+		left, kept := m.remainingDevices()
+		if fewest < 0 || len(left) < fewest {
+			fewest = len(left)
 			since = time.Now()
 		}
-		done := left == kept || !m.Has(Draining)
+		if len(left) > kept {
+			lastMovable = time.Now()
+		}
+		// A successor that has heard a device through this gateway goes on trying the direct path.
+		unreachable := time.Since(lastMovable) > vpn.DirectTrial
 		stalled := time.Since(since) >= stall
-		if done || stalled || len(core.LinkedSuccessors(m.peers.View())) == 0 {
-			return
+		if len(left) == 0 || unreachable || stalled {
+			return left
+		}
+		if !m.Has(Draining) || len(core.LinkedSuccessors(m.peers.View())) == 0 {
+			return left
 		}
 		if !loop.Wait(ctx, nil, tick) {
-			return
+			return left
 		}
 	}
 }

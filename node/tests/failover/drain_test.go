@@ -1,6 +1,7 @@
 package failover
 
 import (
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -65,6 +66,41 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 		wantEqual(t, "the number of devices at c when the drain returns", nodetest.Count(t, own, a, b, c)["c"], 0)
 		wantGapAtMost(t, stop, 800*time.Millisecond)
 		nodetest.AtRest(t, devices, a, b, c)
+	})
+}
+
+// A datagram reaches the draining gateway after its device has moved. The successor gets it through that gateway, and has to
+// find the direct path again. The device is not left behind.
+func TestDrainWaitsForTheDirectPath(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "two gateways", 2, 1, func(f *nodetest.Fleet) {
+		d := f.Devices[0]
+		from, to := f.Gateways[0], f.Gateways[1]
+		if d.At(f.T, from, to) == to {
+			from, to = to, from
+		}
+		time.Sleep(6 * time.Second)
+		var late atomic.Pointer[vpntest.Datagram]
+		f.Internet.Tap(func(g vpntest.Datagram) {
+			if g.From.Addr() == d.Addr {
+				late.CompareAndSwap(nil, &g)
+			}
+		})
+		f.Internet.CutOneWay(d.Addr, from.Addr, true)
+		d.Ping(nodetest.Inner, time.Millisecond)
+		f.Internet.CutOneWay(d.Addr, from.Addr, false)
+		stop := nodetest.PingSteadily(f.Devices)
+		defer stop()
+		time.AfterFunc(45*time.Millisecond, func() { // just before the drain counts its devices
+			f.Internet.CutOneWay(to.Addr, d.Addr, true)
+			g := late.Load()
+			f.Internet.Send(g.From, g.To, g.Payload)
+		})
+		time.AfterFunc(300*time.Millisecond, func() { f.Internet.CutOneWay(to.Addr, d.Addr, false) })
+		wantDrained(f.T, drain(f.T, from), 1, 0)
+		time.Sleep(300 * time.Millisecond)
+		from.Kill()
+		wantReply(f.T, d)
 	})
 }
 
