@@ -31,7 +31,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -287,8 +286,11 @@ func (n *Node) Run(ctx context.Context) error {
 	release := context.AfterFunc(ctx, n.endRun)
 	err := g.Wait()
 	release()
-	if errors.Is(err, cluster.ErrClosed) { // a write has noticed that the store has failed or was stopped
-		err = cmp.Or(storeErr, gctx.Err())
+	if storeErr != nil && !errors.Is(storeErr, context.Canceled) { // a write may have returned cluster.ErrClosed first
+		return storeErr
+	}
+	if errors.Is(err, cluster.ErrClosed) { // the stop has interrupted a write
+		err = gctx.Err()
 	}
 	if err != nil && !errors.Is(err, context.Canceled) {
 		return err
