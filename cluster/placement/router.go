@@ -34,36 +34,51 @@ const (
 func (t *Table) Router(k model.Key, pairing uint16) Router {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r := t.router(k); r.Pairing == pairing {
-		return r
-	}
-	return Router{Pairing: pairing}
+	return t.router(k, pairing)
 }
 
-// router returns the state in a device's highest ranking row that has one, in any run of any gateway. The result has the
-// greatest term of that pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
-func (t *Table) router(k model.Key) Router {
+// router returns the state in a device's highest ranking row of that pairing, in any run of any gateway. The result has
+// the greatest term of the pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
+func (t *Table) router(k model.Key, pairing uint16) Router {
 	var best *row
+	var term uint32
 	for r := range t.rowsOf(k) {
-		if r.router() != (Router{}) && (best == nil || r.outranks(best)) {
+		if !r.hasRouter() || r.router().Pairing != pairing {
+			continue
+		}
+		term = max(term, r.router().Term)
+		if best == nil || r.outranks(best) {
 			best = r
 		}
 	}
 	if best == nil {
-		return Router{}
+		return Router{Pairing: pairing}
 	}
 	state := best.router()
+	state.Term = term
 	// A row of an ended run can outrank the serving row, but its gateway sends no more probes.
-	if r := t.serving(k); r != nil && r.router() != (Router{}) && r.router().Pairing == state.Pairing {
+	if r := t.serving(k); r != nil && r.hasRouter() && r.router().Pairing == pairing {
 		state.Probe = r.router().Probe
 		state.Lossy = r.router().Lossy
 	}
+	return state
+}
+
+// pairing returns the pairing whose state passes to a device's next row, or 0 if no row has a state. t.mu is held.
+func (t *Table) pairing(k model.Key) uint16 {
+	if r := t.serving(k); r != nil && r.hasRouter() {
+		return r.router().Pairing // only the serving gateway follows a change of the pairing
+	}
+	var best *row
 	for r := range t.rowsOf(k) {
-		if r.router().Pairing == state.Pairing {
-			state.Term = max(state.Term, r.router().Term)
+		if r.hasRouter() && (best == nil || r.outranks(best)) {
+			best = r
 		}
 	}
-	return state
+	if best == nil {
+		return 0
+	}
+	return best.router().Pairing
 }
 
 // SetRouter records the state of a router. It does nothing unless this gateway serves the device.

@@ -199,7 +199,7 @@ func (t *Table) LastHeard(k model.Key) (Session, bool) {
 
 // put writes a row of this gateway, which keeps the device's Router. t.mu is held.
 func (t *Table) put(s Session) {
-	s.Router = t.router(s.Device)
+	s.Router = t.router(s.Device, t.pairing(s.Device))
 	t.write(s)
 }
 

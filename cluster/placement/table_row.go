@@ -92,6 +92,8 @@ func (r *row) session() Session {
 
 func (r *row) router() Router { return r.shared.Value().router }
 
+func (r *row) hasRouter() bool { return r.router() != (Router{}) }
+
 // writerRows holds one writer's latest row for each device.
 type writerRows struct {
 	writer

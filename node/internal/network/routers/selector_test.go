@@ -69,6 +69,24 @@ func TestRowOfAnEndedRunHidesNoFailure(t *testing.T) {
 	w.wantActive("after the restart of the primary's second gateway", w.standby)
 }
 
+func TestRowOfAnEndedRunHidesNoNewPairing(t *testing.T) {
+	w := workingWorld(t)
+	w.connect(w.standby, w.gateways[2])
+	w.run(time.Second)
+	w.gateways[2].start()
+	w.standby.at = w.gateways[1]
+	w.branch.Standby.Pairing++
+	w.primary.lostLAN = true
+	w.run(2 * switchTime)
+	w.wantActive("after the primary has lost its LAN", w.standby)
+
+	row, _ := w.gateways[1].table.Own(w.standby.key)
+	w.gateways[1].table.Put(row)
+	w.run(reviewInterval)
+	w.wantActive("after a rekey of the standby", w.standby)
+	w.wantSwitches("after a rekey of the standby", 1)
+}
+
 // Only a reply through the probed router counts: a VRRP backup reaches the LAN, but the LAN does not answer through it.
 func TestBackupOfVRRPStaysInactive(t *testing.T) {
 	w := workingWorld(t)
