@@ -66,6 +66,26 @@ func TestKernelSecondClientLeavesResolvConf(t *testing.T) {
 	})
 }
 
+func TestKernelFullTunnelDropsLocalQueries(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		// The machine's other links are TUN devices, which count as other VPNs.
+		m.ip("link add eth0 type veth peer name router", "link set router up", "link set eth0 up", "addr add 192.168.7.2/24 dev eth0")
+		m.open(fullTunnel())
+		for port, want := range map[string]error{
+			"53":  unix.EPERM,
+			"853": unix.EPERM, // DNS over QUIC
+			"123": nil,
+		} {
+			conn, err := net.Dial("udp", "192.168.7.1:"+port)
+			must(t, err)
+			if _, err := conn.Write([]byte{0}); !errors.Is(err, want) {
+				t.Errorf("a write to %s returns %v, want %v", conn.RemoteAddr(), err, want)
+			}
+			must(t, conn.Close())
+		}
+	})
+}
+
 func TestKernelResolvConfFile(t *testing.T) {
 	inNamespace(t, func(m machine) {
 		const cafe = "nameserver 192.168.1.99\n"

@@ -185,7 +185,7 @@ func dnsRules(tunnel string, s Settings, n network, fallback []netip.Addr) (l nf
 		nft.OutLink.In(slices.Concat([]string{"lo", tunnel}, n.guests, n.tunnels)), nft.Accept)
 	for _, f := range nft.Families {
 		l.Add("output", "within the branch", f.In(nft.Destination, s.Networks), nft.Accept)
-		for _, port := range []nft.Term{nft.UDPTo(53), nft.TCPTo(53), nft.TCPTo(853)} {
+		for _, port := range []nft.Term{nft.UDPTo(53), nft.TCPTo(53), nft.UDPTo(853), nft.TCPTo(853)} {
 			l.Add("output", "query outside the tunnel", f.In(nft.Destination, blocked), port, nft.Counter, nft.Drop)
 		}
 	}
