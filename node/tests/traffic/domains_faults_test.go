@@ -187,6 +187,7 @@ func TestOnlyExitIsJudged(t *testing.T) {
 			wantEqual(f.T, "the step that fails first", trace.Step, "exit")
 
 			broken.Store(false)
+			time.Sleep(500 * time.Millisecond) // until then, a lookup may share a trial's query that was lost before the repair
 			wantTrace(f, "after the repair", traceName(f, d.Name, "", 1), "")
 			wantServer(f, "after the repair", d, address, hostedServer(1))
 			time.Sleep(3 * time.Second)
