@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -28,7 +27,7 @@ const (
 	demoKind     = "demo" // also the devices' note, and the name of the administrator
 	demoGateways = 3
 	demoDevices  = 60
-	demoInterval = 20 * time.Millisecond  // time between a device's pings
+	demoInterval = 20 * time.Millisecond  // least time between a device's pings; see pingInterval
 	demoPingSize = 512                    // bytes
 	demoTimeout  = 30 * time.Second       // how long to wait for a device that gets no reply
 	demoSettle   = time.Second            // see awaitRecovery
@@ -115,16 +114,34 @@ func (d *demoRun) play(ctx context.Context) error {
 	defer func() { stop(); _ = g.Wait() }() // the goroutines return no errors
 	g.Go(func() error { d.hosts.run(ctx, d.fleet.devices, listeners); return nil })
 	d.fleet.countPings()
-	g.Go(func() error {
-		d.sendPings(ctx, d.devices, math.MaxInt64, float64(demoInterval)/float64(len(d.devices)), demoPingSize)
-		return nil
-	})
+	g.Go(func() error { d.ping(ctx); return nil })
 	d.panel = newPanel(d.members, d.servingGateways(ctx, d.devices), d.demo.Keys != nil)
 	if d.Progress.width > 0 {
 		g.Go(func() error { d.refresh(ctx); return nil })
 	}
 	d.Progress.showPanel(d.panelLines)
 	return d.follow(ctx, script(time.Now(), d.demo.Duration))
+}
+
+// ping lets the devices ping in turn, until ctx is done.
+func (d *demoRun) ping(ctx context.Context) {
+	for ctx.Err() == nil {
+		gap := float64(pingInterval(d.devices)) / float64(len(d.devices))
+		d.sendPings(ctx, d.devices, int64(len(d.devices)), gap, demoPingSize)
+	}
+}
+
+// pingInterval returns the time between a device's pings: the median of the devices' latest round trips, and at least
+// demoInterval. At a fixed rate, the pings would fill the sockets' buffers on a slow machine, and delay all other
+// packets by seconds. There must be a device.
+func pingInterval(devices []*fleetDevice) time.Duration {
+	roundTrips := make([]time.Duration, len(devices))
+	for i, device := range devices {
+		seen := device.read()
+		roundTrips[i] = seen.heard - seen.answered
+	}
+	slices.Sort(roundTrips)
+	return max(demoInterval, roundTrips[len(roundTrips)/2])
 }
 
 // introduce prints what is running, and the link to the page.
@@ -375,8 +392,12 @@ func (d *demoRun) refresh(ctx context.Context) {
 }
 
 func (d *demoRun) panelLines() []string {
-	const patience = 5 * demoInterval
-	replies := replies{pings: d.fleet.pings.Load().answered.Load(), silent: map[string]bool{}}
+	replies := replies{
+		pings:    d.fleet.pings.Load().answered.Load(),
+		interval: pingInterval(d.devices),
+		silent:   map[string]bool{},
+	}
+	patience := 5 * replies.interval
 	for _, device := range silent(d.devices, d.fleet.now()-patience) {
 		replies.silent[device.id] = true
 	}

@@ -153,8 +153,9 @@ type panel struct {
 
 // replies is what the devices observe at the moment.
 type replies struct {
-	pings  int64           // number of answered pings
-	silent map[string]bool // IDs of the devices that get no replies
+	pings    int64           // number of answered pings
+	interval time.Duration   // time between a device's pings
+	silent   map[string]bool // IDs of the devices that get no replies
 }
 
 func newPanel(gateways []api.Gateway, serving map[string]string, keyboard bool) panel {
@@ -185,7 +186,7 @@ func (p *panel) lines(r replies, now time.Time) []string {
 		lines = append(lines, p.row(name, r.silent))
 	}
 	lines = append(lines, "", fmt.Sprintf("  %s get replies. Each pings every %s; %d pings answered.",
-		share(len(p.serving)-len(r.silent), len(p.serving), "device"), span(demoInterval), r.pings))
+		share(len(p.serving)-len(r.silent), len(p.serving), "device"), span(r.interval), r.pings))
 	lines = append(lines, "  "+text.FgYellow.Sprint(p.countdown(now)))
 	if p.keyboard {
 		key := func(key rune, effect string) string { return text.ReverseVideo.Sprintf(" %c ", key) + " " + effect }

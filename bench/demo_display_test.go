@@ -23,13 +23,14 @@ func TestPanelShowsWhatTheDevicesObserve(t *testing.T) {
 	p.update(gateways, []api.Device{{ID: "phone", Gateway: "gw1"}, {ID: "visitor", Gateway: "gw1"}})
 	now := time.Now()
 	p.next = step{at: now.Add(2500 * time.Millisecond), key: KeyStart}
-	got := withoutColours(p.lines(replies{pings: 7, silent: map[string]bool{"scanner": true}}, now))
+	seen := replies{pings: 7, interval: 40 * time.Millisecond, silent: map[string]bool{"scanner": true}}
+	got := withoutColours(p.lines(seen, now))
 	want := []string{
 		"",
 		"  gw1 alive     2 ●●",
 		"  gw2 killed    1 ○",
 		"",
-		"  2 of 3 devices get replies. Each pings every 20 ms; 7 pings answered.",
+		"  2 of 3 devices get replies. Each pings every 40 ms; 7 pings answered.",
 		"  The gateway will be started again in 3 s.",
 	}
 	if diff := cmp.Diff(want, got); diff != "" {

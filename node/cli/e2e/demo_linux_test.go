@@ -153,8 +153,7 @@ func (d *terminalDemo) checkCompany() {
 	}
 }
 
-// The test is not parallel: with the race detector, gateways that share two cores with the script tests cannot answer the demo's
-// 3,000 pings per second.
+// The test is not parallel: the demo's pings take most of two cores, and with the race detector all.
 //
 // Any gateway may be killed: if two gateways have paused, all devices are at the third, even if that gateway serves the page.
 func TestDemoInTerminal(t *testing.T) {
