@@ -19,11 +19,12 @@ import (
 
 // TestLabRouters builds a branch with two routers for each set-up of docs/branches.md and each fault of a
 // primary. It reports when new connections work again, and which open connections survive.
+//
+// The subtests are not parallel: two of them saturate two slow cores, and no new connection then opens in time.
 func TestLabRouters(t *testing.T) {
 	for _, plane := range []string{"tun", "userspace"} {
 		for gateways := 1; gateways <= 2; gateways++ {
 			t.Run(fmt.Sprint(plane, "-", gateways), func(t *testing.T) {
-				patient(t)
 				r := newRoutersRun(t, plane, gateways)
 				var cases []*pairCase
 				for _, kind := range pairKinds {
