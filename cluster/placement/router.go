@@ -37,17 +37,24 @@ func (t *Table) Router(k model.Key, pairing uint16) Router {
 	return t.router(k, pairing)
 }
 
-// router returns the state in a device's highest ranking row of that pairing, in any run of any gateway. The result has
-// the greatest term of the pairing, because a former gateway may have raised the term during a takeover. t.mu is held.
+// router returns the state in the serving row or, if that has none of the pairing, in the highest ranking row that has.
+// Term and Independent only grow, and a former gateway may have raised them, so they come from all rows. t.mu is held.
 func (t *Table) router(k model.Key, pairing uint16) Router {
+	serving := t.serving(k)
 	var best *row
 	var term uint32
+	var independent bool
 	for r := range t.rowsOf(k) {
 		if !r.hasRouter() || r.router().Pairing != pairing {
 			continue
 		}
 		term = max(term, r.router().Term)
-		if best == nil || r.outranks(best) {
+		independent = independent || r.router().Independent
+		switch {
+		case best == nil, r == serving:
+			best = r
+		case best == serving: // a row of an ended run can outrank it, but no longer changes
+		case r.outranks(best):
 			best = r
 		}
 	}
@@ -56,11 +63,7 @@ func (t *Table) router(k model.Key, pairing uint16) Router {
 	}
 	state := best.router()
 	state.Term = term
-	// A row of an ended run can outrank the serving row, but its gateway sends no more probes.
-	if r := t.serving(k); r != nil && r.hasRouter() && r.router().Pairing == pairing {
-		state.Probe = r.router().Probe
-		state.Lossy = r.router().Lossy
-	}
+	state.Independent = independent
 	return state
 }
 

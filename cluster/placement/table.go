@@ -276,8 +276,12 @@ func (t *Table) latest(k model.Key) (best *row) {
 	return best
 }
 
+// outranks orders rows by their terms, then by their gateways, and then by their runs.
 func (r *row) outranks(o *row) bool {
-	return r.term > o.term || (r.term == o.term && bytes.Compare(r.writer.node[:], o.writer.node[:]) > 0)
+	if r.term != o.term {
+		return r.term > o.term
+	}
+	return r.writer.compare(o.writer.writer) > 0
 }
 
 // ServedBy returns the sessions that a gateway serves, unsorted.

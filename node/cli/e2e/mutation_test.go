@@ -39,7 +39,7 @@ func inFailover(name, file, old, new string) mutation {
 var mutations = []mutation{
 	inFailover("no fence", "fence.go", "return now.Add(FenceLease)", "return now.Add(time.Hour)"),
 	inFailover("overlapping counter ranges", "vpn/session_export.go", "r.first + uint64(n)*sub.size()", "r.first + uint64(n-1)*sub.size()"),
-	inFailover("an old term wins", "cluster/placement/table.go", "return r.term > o.term ||", "return r.term < o.term ||"),
+	inFailover("an old term wins", "cluster/placement/table.go", "return r.term > o.term", "return r.term < o.term"),
 	inFailover("terms follow the clock alone", "cluster/placement/table.go", "return max(stamp, r.term+1)", "return stamp"),
 	inFailover("a claim does not stop the former serving gateway", "phase.go", "c.enter(d, Passive, ClaimedElsewhere, row.Gateway)\n", ""),
 	inFailover("a claim does not pause the engine", "phase.go", "		c.emit(Pause(d.key))\n", ""),
