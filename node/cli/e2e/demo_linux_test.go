@@ -3,7 +3,6 @@ package e2e
 import (
 	"bytes"
 	"crypto/tls"
-	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -16,77 +15,24 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"gatemesh/internal/testenv"
 )
 
-// demoPatience bounds each wait, so that a broken demo fails the test instead of hanging.
-const demoPatience = time.Minute
-
 // terminalDemo is `gatemesh demo` in a pseudo-terminal.
 type terminalDemo struct {
-	t               *testing.T
-	cmd             *exec.Cmd
-	keyboard, inner *os.File // the two ends of the terminal
-	tmp             string
-	unread          []byte // output after the last match
+	*terminal
+	tmp string
 }
 
 func startDemo(t *testing.T) *terminalDemo {
-	d := &terminalDemo{t: t, cmd: exec.Command("gatemesh", "demo")}
+	d := &terminalDemo{terminal: newTerminal(t, "demo")}
 	var err error
 	d.tmp, err = os.MkdirTemp("", "gm") // a unix socket's path is short
 	d.must(err)
 	t.Cleanup(func() { _ = os.RemoveAll(d.tmp) })
-	fd, err := unix.Open("/dev/ptmx", unix.O_RDWR|unix.O_NOCTTY|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
-	if err != nil {
-		testenv.Missing(t, "this test needs a pseudo-terminal: %v", err)
-	}
-	d.keyboard = os.NewFile(uintptr(fd), "terminal")
-	t.Cleanup(func() { _ = d.keyboard.Close() })
-	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
-	d.must(err)
-	d.must(unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
-	d.must(unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 80}))
-	d.inner, err = os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	d.must(err)
-	t.Cleanup(func() { _ = d.inner.Close() })
-	d.cmd.Stdin, d.cmd.Stdout, d.cmd.Stderr = d.inner, d.inner, d.inner
-	d.cmd.Env = append(os.Environ(), "TMPDIR="+d.tmp, "NO_COLOR=1", "FORCE_COLOR=")
-	d.must(d.cmd.Start())
-	t.Cleanup(func() { _ = d.cmd.Process.Kill() })
+	d.cmd.Env = append(d.cmd.Env, "TMPDIR="+d.tmp)
+	d.start()
 	return d
-}
-
-func (d *terminalDemo) must(err error) {
-	d.t.Helper()
-	if err != nil {
-		d.t.Fatal(err)
-	}
-}
-
-func (d *terminalDemo) press(key string) {
-	_, err := io.WriteString(d.keyboard, key)
-	d.must(err)
-}
-
-// expect reads the output up to the next match of pattern, and returns the match and its groups.
-func (d *terminalDemo) expect(pattern string) []string {
-	d.t.Helper()
-	re := regexp.MustCompile(pattern)
-	buffer := make([]byte, 4096)
-	d.must(d.keyboard.SetReadDeadline(time.Now().Add(demoPatience)))
-	for !re.Match(d.unread) {
-		n, err := d.keyboard.Read(buffer)
-		if err != nil {
-			d.t.Fatalf("no match of %q: %v; the output ends with %q", pattern, err, d.unread[max(0, len(d.unread)-2000):])
-		}
-		d.unread = append(d.unread, buffer[:n]...)
-	}
-	match := re.FindStringSubmatch(string(d.unread))
-	d.unread = d.unread[re.FindIndex(d.unread)[1]:]
-	return match
 }
 
 // leftovers returns the demo's files and gateway processes.
@@ -106,11 +52,7 @@ func (d *terminalDemo) checkCleanExit() {
 	d.t.Helper()
 	d.expect("their data is deleted")
 	d.must(d.cmd.Wait())
-	modes, err := unix.IoctlGetTermios(int(d.inner.Fd()), unix.TCGETS)
-	d.must(err)
-	if modes.Lflag&unix.ECHO == 0 || modes.Lflag&unix.ICANON == 0 {
-		d.t.Error("the terminal is still in raw mode")
-	}
+	d.checkRestored()
 	if left := d.leftovers(); len(left) > 0 {
 		d.t.Errorf("left behind: %v", left)
 	}
@@ -147,7 +89,7 @@ func (d *terminalDemo) checkCompany() {
 		if download.MatchString(out) {
 			return
 		}
-		if time.Since(began) > demoPatience {
+		if time.Since(began) > terminalPatience {
 			d.t.Fatalf("history flows prints\n%s\nwant a download from a server", out)
 		}
 	}
@@ -210,7 +152,7 @@ func TestDemoLeavesNothingBehind(t *testing.T) {
 			}
 			_ = d.cmd.Wait() // reports the signal
 			for began := time.Now(); len(d.leftovers()) > 0; time.Sleep(50 * time.Millisecond) {
-				if time.Since(began) > demoPatience {
+				if time.Since(began) > terminalPatience {
 					t.Fatalf("left behind: %v", d.leftovers())
 				}
 			}
