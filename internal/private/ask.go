@@ -46,12 +46,14 @@ func readAnswer(prompts io.Writer, name string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	fmt.Fprintf(prompts, "%s: ", name)
+	// The editor has nothing to show. It would make empty writes, which block on a terminal of gVisor.
 	line, err := term.NewTerminal(struct {
 		io.Reader
 		io.Writer
-	}{os.Stdin, prompts}, "").ReadPassword(name + ": ")
+	}{os.Stdin, io.Discard}, "").ReadPassword("")
+	fmt.Fprint(prompts, "\r\n")
 	if errors.Is(err, io.EOF) {
-		fmt.Fprint(prompts, "\r\n")
 		err = nil
 	}
 	return line, errors.Join(err, term.Restore(fd, before))

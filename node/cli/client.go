@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -297,15 +298,8 @@ func mayAsk(c *cli.Context) bool {
 // skips the question in scripts; it appears in the hint.
 func confirm(c *cli.Context, question, flag string) error {
 	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
-	line := make(chan string, 1)
-	// a signal doesn't interrupt the read, so the goroutine may leak until exit
-	go func() { line <- readAnswer(os.Stdin) }()
-	answer := ""
-	select {
-	case answer = <-line:
-	case <-c.Done():
-	}
-	if !isTerminal(os.Stdin) || c.Err() != nil {
+	answer, err := awaitInput(c.Context, func() (string, error) { return readAnswer(os.Stdin), nil })
+	if !isTerminal(os.Stdin) || err != nil {
 		fmt.Fprintln(c.App.ErrWriter)
 	}
 	switch strings.ToLower(strings.TrimSpace(answer)) {
@@ -315,6 +309,28 @@ func confirm(c *cli.Context, question, flag string) error {
 		return fault.Hintf("use "+flag, "nothing was changed: this needs a confirmation")
 	}
 	return errors.New("nothing was changed")
+}
+
+var errInterrupted = errors.New("interrupted")
+
+// awaitInput returns the result of read, or errInterrupted once ctx is done. A signal does not interrupt a read from
+// standard input, so read may then run until the process exits.
+func awaitInput(ctx context.Context, read func() (string, error)) (string, error) {
+	type result struct {
+		text string
+		err  error
+	}
+	done := make(chan result, 1)
+	go func() {
+		text, err := read()
+		done <- result{text, err}
+	}()
+	select {
+	case r := <-done:
+		return r.text, r.err
+	case <-ctx.Done():
+		return "", errInterrupted
+	}
 }
 
 // readAnswer reads one line of at most 64 bytes. It does not read ahead, because further input may be for the next

@@ -162,14 +162,24 @@ func (s secret) hint() string {
 	return hint
 }
 
+// ask reads a line without echo. It does not use the line editor of private.Ask, which drops a passphrase's tabs.
 func (s secret) ask(c *cli.Context, prompt string) (string, error) {
+	fd := int(os.Stdin.Fd())
+	before, err := term.GetState(fd)
+	if err != nil {
+		return "", fmt.Errorf("read %s: %w", s.what, err)
+	}
+	defer func() { _ = term.Restore(fd, before) }() // for an interrupted read; fails if the terminal is gone
 	fmt.Fprintf(c.App.ErrWriter, "%s: ", prompt)
-	b, err := term.ReadPassword(int(os.Stdin.Fd()))
+	line, err := awaitInput(c.Context, func() (string, error) {
+		b, err := term.ReadPassword(fd)
+		return string(b), err
+	})
 	fmt.Fprintln(c.App.ErrWriter)
 	if err != nil {
 		return "", fmt.Errorf("read %s: %w", s.what, err)
 	}
-	return s.check(string(b), "the input")
+	return s.check(line, "the input")
 }
 
 // check validates text, and removes the line ending of a one-line secret and the blank lines after it. The where
