@@ -206,6 +206,10 @@ func (t *tcpStack) listen() (err error) {
 	if err := t.SetTransportProtocolOption(tcp.ProtocolNumber, new(tcpip.TCPMaxRTOOption(maxRTO))); err != nil {
 		return fmt.Errorf("limit the retransmission timeout: %s", err)
 	}
+	// RACK is off. After a loss, its tail loss probe can leave a FIN without a timer, and the reader waits forever.
+	if err := t.SetTransportProtocolOption(tcp.ProtocolNumber, new(tcpip.TCPRecovery(0))); err != nil {
+		return fmt.Errorf("choose the loss detection: %s", err)
+	}
 	if err := t.CreateNIC(nic, t.link); err != nil {
 		return fmt.Errorf("create interface: %s", err)
 	}

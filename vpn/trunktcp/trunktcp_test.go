@@ -18,16 +18,21 @@ import (
 
 const maxSegment = 1199
 
-// connected returns stacks with the IDs {0}, {1} and so on. Their path takes 5 ms and loses every 50th segment.
+// connected returns stacks whose path loses every 50th segment.
 func connected(t *testing.T, n int) []*Stack {
-	stacks := make([]*Stack, n)
 	var sent atomic.Int64
+	return connectedLosing(t, n, func(header.TCP) bool { return sent.Add(1)%50 == 0 })
+}
+
+// connectedLosing returns stacks with the IDs {0}, {1} and so on. Their path takes 5 ms.
+func connectedLosing(t *testing.T, n int, loses func(header.TCP) bool) []*Stack {
+	stacks := make([]*Stack, n)
 	for i := range stacks {
 		send := func(to gateway.ID, segment []byte) {
 			if len(segment) > maxSegment {
 				t.Errorf("a segment has %d bytes, want at most %d", len(segment), maxSegment)
 			}
-			if sent.Add(1)%50 == 0 {
+			if loses(segment) {
 				return
 			}
 			segment = slices.Clone(segment)
@@ -73,6 +78,48 @@ func TestConnections(t *testing.T) {
 			in.Close()
 		}
 	})
+}
+
+func TestCloseArrivesAfterLosses(t *testing.T) {
+	for segment := range int64(20) {
+		for fins := range int64(4) {
+			synctest.Test(t, func(t *testing.T) {
+				if err := closeWithLosses(t, segment, fins); err != nil {
+					t.Errorf("with data segment %d and %d FINs lost, the reader gets %v, want the end", segment, fins, err)
+				}
+			})
+		}
+	}
+}
+
+// closeWithLosses writes to a connection and closes it, and returns the error of reading to its end. The path loses the
+// data segment with the given number, which counts from 1, and the first FINs.
+func closeWithLosses(t *testing.T, lostSegment, lostFINs int64) error {
+	var segments, fins atomic.Int64
+	stacks := connectedLosing(t, 2, func(segment header.TCP) bool {
+		if segment.Flags().Contains(header.TCPFlagFin) {
+			return fins.Add(1) <= lostFINs
+		}
+		return len(segment.Payload()) > 0 && segments.Add(1) == lostSegment
+	})
+	out, err := stacks[1].Dial(t.Context(), gateway.ID{0})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := out.Write(make([]byte, 20<<10)); err != nil { // fits into the send buffer
+		t.Fatal(err)
+	}
+	out.Close()
+	in, _, err := stacks[0].Accept(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer in.Close()
+	if err := in.SetDeadline(time.Now().Add(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	_, err = io.ReadAll(in)
+	return err
 }
 
 func TestAcceptEndsWithItsContext(t *testing.T) {
