@@ -223,7 +223,7 @@ func (r *routersRun) start() {
 			for _, pattern := range pairPatterns {
 				conn, err := path.server.Open(path.client, path.to, pattern, recoverLimit)
 				if err != nil {
-					r.t.Fatalf("%s: %v", c.pairKind.name, err)
+					r.t.Fatalf("%s: open a %s connection from %s: %v", c.pairKind.name, pattern, path.name, err)
 				}
 				r.t.Cleanup(conn.Close)
 				path.open = append(path.open, conn)
