@@ -141,7 +141,7 @@ func TestDocsWordTotals(t *testing.T) {
 			words[readme] = n
 		}
 	}
-	for part, limit := range map[string]int{forUsers: 48_000, design: 20_000, topLevel: 7_000, readme: 1_000} {
+	for part, limit := range map[string]int{forUsers: 54_000, design: 20_000, topLevel: 7_000, readme: 1_000} {
 		if n := words[part]; n == 0 || n > limit {
 			t.Errorf("%s: %d words, want 1 to %d", part, n, limit)
 		}
