@@ -10,7 +10,7 @@ import (
 
 // Format is the data format of a simulated future version, which has one more kind of entity. It is used to test
 // clusters of mixed versions.
-const Format = 3
+const Format = 4
 
 const kindNext = "next"
 

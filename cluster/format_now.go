@@ -3,4 +3,4 @@
 package cluster
 
 // Format is the newest data format that this version understands.
-const Format = 2
+const Format = 3

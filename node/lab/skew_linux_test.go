@@ -51,11 +51,11 @@ func TestLabVersions(t *testing.T) {
 	waitBothDevices(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
-			return g.Name == "b" && g.Protocol == 8 && g.Format == 2
+			return g.Name == "b" && g.Protocol == 8 && g.Format == 3
 		})
 	})
-	wantVersions(t, a, versions{Protocol: "8-9", Format: 3, Older: []string{"b"}})
-	wantVersions(t, b, versions{Protocol: "8", Format: 2})
+	wantVersions(t, a, versions{Protocol: "8-9", Format: 4, Older: []string{"b"}})
+	wantVersions(t, b, versions{Protocol: "8", Format: 3})
 	write(a, "green")
 	waitLogged(a, "which is not understood by b")
 
@@ -83,8 +83,8 @@ func TestLabVersions(t *testing.T) {
 	b.Start()
 	b.WaitReady()
 	waitBothDevices(b)
-	if s := b.Status(); s.Format != 2 {
-		t.Errorf("after the downgrade b has the format %d, want 2", s.Format)
+	if s := b.Status(); s.Format != 3 {
+		t.Errorf("after the downgrade b has the format %d, want 3", s.Format)
 	}
 	write(c, "red")
 	waitLogged(c, "which is not understood by b")
@@ -104,7 +104,7 @@ func TestLabVersions(t *testing.T) {
 	d := lab.Gateway("d")
 	d.Start("--name", "d", "--key", a.Key(), "--join", a.Addr.String())
 	d.Process.MayEnd()
-	waitLogged(d, "data format 3")
+	waitLogged(d, "data format 4")
 	if b.Ready() || d.Ready() {
 		t.Errorf("ready: b %v, d %v; want neither", b.Ready(), d.Ready())
 	}
