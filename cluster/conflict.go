@@ -37,9 +37,14 @@ const (
 	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
 	// the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
 	Dropped Reason = "dropped"
+	// like Dropped, but the write is a restriction, and is in effect; the other side undoes it; see dropped_kept.go
+	Kept Reason = "kept"
 	// a gateway has replaced its damaged store, whose last changes may be lost; see replaced_store.go
 	StoreReplaced Reason = "store replaced"
 )
+
+// HasChanges reports whether the conflicts with this reason have Changes.
+func (r Reason) HasChanges() bool { return r == Dropped || r == Kept }
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote
 // without seeing the other's change. See Reason for all cases.
@@ -52,12 +57,12 @@ type Conflict struct {
 	Stands ConflictSide // the write in effect
 	Other  ConflictSide // the lost write
 	IDs    []string     // for SameName, the device keys
-	// Changes describes, for Dropped, each change that taking the other side would make. It has no secret.
+	// Changes describes each change that taking the other side would make; see Reason.HasChanges. It has no secret.
 	Changes []string
 	// Revokes says, for Dropped, that the write may have taken access away.
 	Revokes bool
 
-	renewal epoch.ID // for Dropped
+	renewal epoch.ID // for Dropped and Kept
 	order   crdt.Stamp
 	holders idList      // for SameKey, the devices of the two sides
 	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
@@ -162,6 +167,8 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 	c.Other.Omitted = l.Omitted
 	by := e.Get(l.Cell.Field)
 	switch {
+	case isCopy(&l.Cell): // its record lists it
+		return c, false
 	// the element applies again, or has been removed
 	case l.Cell.IsLasting() && (e.Alive() || by == nil || by.IsRemoval()):
 		return c, false
@@ -276,7 +283,7 @@ func (w Writer) ResolveConflict(ctx context.Context, id string, other bool) (Con
 				"neither side can be chosen")
 		case c.Reason == SameKey:
 			return t.resolveSharedKey(c, other)
-		case c.Reason == Dropped:
+		case c.Reason.HasChanges():
 			return w.store.resolveDropped(t, c, other)
 		case c.Reason == StoreReplaced:
 			return t.dismissReplacedStore(c, other)

@@ -15,7 +15,7 @@ import (
 
 // A member that enters a renewal drops the writes of third gateways that the base lacks, because it cannot tell them
 // from forgeries. It keeps them aside, in records that are replicated like other entities. dropped_conflict.go lists
-// and applies the records.
+// and applies the records. The exception is a restriction, which stays in effect; see dropped_kept.go.
 
 // kindDropped is the kind of a record. The ID is a hash of the value, so members that drop the same write make the same
 // record.
@@ -58,6 +58,24 @@ type droppedRecord struct {
 	// By is the replica that had no room, in a record without cells. Dismissing the record must not hide what other
 	// members drop later.
 	By crdt.ReplicaID `cbor:"7,keyasint,omitzero"`
+
+	// Version 0.2.0 ignores Cause. It lists and applies the cells of every record as dropped writes, with the same effect.
+	Cause recordCause `cbor:"8,keyasint,omitempty"`
+}
+
+// A recordCause says why the cells of a record are not in effect.
+type recordCause uint8
+
+const (
+	causeDropped recordCause = iota // a renewal has dropped them
+	causeKept                       // they would undo a restriction that was kept
+)
+
+func (c recordCause) reason() Reason {
+	if c == causeKept {
+		return Kept
+	}
+	return Dropped
 }
 
 // droppedCell is a cell in a droppedRecord. The value may be a secret.
@@ -130,8 +148,16 @@ func decodeDropped(id []byte, e *entity) (d droppedRecord, ok bool) {
 		return droppedRecord{}, false
 	}
 	return d, !slices.ContainsFunc(d.cells(), func(c cell) bool {
-		return c.Stamp.Time >= crdt.MaxCount || !isKeptAside(r, &c)
+		return c.Stamp.Time >= crdt.MaxCount || !d.mayHold(r, &c)
 	})
+}
+
+// mayHold reports whether a record with this cause can have a cell.
+func (d *droppedRecord) mayHold(r ref, c *cell) bool {
+	if d.Cause == causeKept { // one command applies all these records, so a forged one must be able to do nothing else
+		return isRestriction(r, c) && isCopy(c) && c.IsRemoval()
+	}
+	return isKeptAside(r, c)
 }
 
 // isKeptAside reports whether a dropped cell is worth a record. That is not so for what gateways write on their own,
@@ -161,10 +187,11 @@ func isKeptAside(r ref, c *cell) bool {
 func isCreation(c cell) bool { return c.Field == existence && c.Generation%2 == 1 }
 
 // keepDropped implements [crdt.Schema.Dropped].
-func keepDropped(t *crdt.Tx, drop crdt.Drop) error {
+func keepDropped(t *crdt.Tx, drop crdt.Drop) (err error) {
 	switch drop.Ref.Kind() {
 	case kindDropped: // the member that made the record may never return either
-		if d, ok := decodeDropped(drop.Ref.ID(), drop.Was); ok {
+		// A copy that is dropped too gets a copy and a record of its own.
+		if d, ok := decodeDropped(drop.Ref.ID(), drop.Was); ok && d.Cause != causeKept {
 			return putDropped(t, drop.Renewal.ID, []droppedRecord{d})
 		}
 		return nil
@@ -184,6 +211,9 @@ func keepDropped(t *crdt.Tx, drop crdt.Drop) error {
 		if id := drop.Ref.ID(); drop.Was.Generation() > 0 && len(id) == len(gateway.ID{}) {
 			return putDropped(t, drop.Renewal.ID, forgottenRecords(drop.Renewal, []gateway.ID{gateway.ID(id)}))
 		}
+	}
+	if drop.Others, err = (&tx{Tx: t}).keepRestrictions(drop); err != nil {
+		return err
 	}
 	return putDropped(t, drop.Renewal.ID, droppedRecords(drop))
 }
@@ -395,5 +425,5 @@ func (s *Store) ForgetResentWrites(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return s.submitInParts(ctx, undoBatch, stepsFor(obsolete, (*tx).Delete))
+	return s.submitInParts(ctx, undoBatch, stepsFor(obsolete, (*tx).forgetRecord))
 }

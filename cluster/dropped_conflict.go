@@ -3,7 +3,9 @@ package cluster
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -20,14 +22,14 @@ import (
 // something. A record may be forged, so applying must write only what the list shows. Both take their cells from
 // droppedRecord.missing.
 
-// droppedConflicts returns the conflicts whose reason is Dropped, unsorted.
+// droppedConflicts returns the conflicts of the records, unsorted.
 func droppedConflicts(txn snapshot) (all []Conflict, err error) {
 	err = crdt.EachOf(txn, kindDropped, func(id []byte, record *entity) error {
 		d, ok := decodeDropped(id, record)
 		if !ok {
 			return nil
 		}
-		c := Conflict{ID: hex.EncodeToString(id), Reason: Dropped, renewal: d.Renewal}
+		c := Conflict{ID: hex.EncodeToString(id), Reason: d.Cause.reason(), renewal: d.Renewal}
 		if len(d.Cells) == 0 {
 			c.Ref = Ref{kindEpoch, d.Renewal.String()}
 			c.Revokes = d.Revokes
@@ -123,6 +125,10 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 		return false // likewise; but where the person has no secret, the stale secret prevents logins without a code
 	case !c.IsLasting() && c.Generation < e.Generation() && !e.Alive():
 		return false
+	case d.Cause == causeKept && !e.Alive():
+		return false
+	case d.Cause != causeDropped && isCopy(c) && hasOriginal(e, crdt.BaseField(c.Field), string(c.Value)):
+		return false // the restriction does not depend on the copy
 	case c.IsRemoval():
 		return now != nil && now.IsAddition() && now.Rank < c.Rank
 	case c.IsAddition():
@@ -173,6 +179,11 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	if cells[0].Field != existence && r.Kind() != kindAdmission {
 		c.Field = strings.Join(slices.Compact(labels), " ")
 	}
+	if d.Cause == causeKept { // the author has written what stands, and nobody has written the other side
+		c.Stands = c.Other
+		c.Stands.Text = brief(d.changeText(e.Get(cells[0].Field)))
+		c.Other = ConflictSide{Text: c.Other.Text}
+	}
 }
 
 // changeTexts describes what applying the cell c does to the entity e. The parameter first is the first of the missing
@@ -220,7 +231,7 @@ func (d *droppedRecord) changeText(c *cell) string {
 	return label + ": remove " + text
 }
 
-// droppedBy sets the fields Dropped and MoreDropped of the review of a renewal.
+// droppedBy sets the fields Dropped, MoreDropped and Kept of the review of a renewal.
 func (r *Review) droppedBy(txn snapshot, renewal epoch.ID) error {
 	all, err := droppedConflicts(txn)
 	for _, c := range all {
@@ -228,21 +239,31 @@ func (r *Review) droppedBy(txn snapshot, renewal epoch.ID) error {
 		case c.renewal != renewal:
 		case c.Ref.Kind == kindEpoch:
 			r.MoreDropped = true
+		case c.Reason == Kept:
+			r.Kept = append(r.Kept, c.writtenBy(c.Stands))
 		default:
-			r.Dropped = append(r.Dropped, WrittenEntity{
-				Ref:    c.Ref,
-				Name:   c.Name,
-				Fields: strings.Split(c.Field, " "),
-				By:     c.Other.Node,
-				At:     c.Other.At,
-			})
+			r.Dropped = append(r.Dropped, c.writtenBy(c.Other))
 		}
 	}
 	return err
 }
 
-// resolveDropped ends a conflict whose reason is Dropped. It first applies the dropped writes if the parameter apply is
-// true.
+func (c Conflict) writtenBy(side ConflictSide) WrittenEntity {
+	return WrittenEntity{Ref: c.Ref, Name: c.Name, Fields: strings.Split(c.Field, " "), By: side.Node, At: side.At}
+}
+
+// TakeOthers takes the other side of conflicts for which [Reason.HasChanges] is true, atomically like Apply. It skips
+// those that have been resolved meanwhile. The errors are those of ResolveConflict.
+func (w Writer) TakeOthers(ctx context.Context, all []Conflict) error {
+	return w.updateAll(ctx, stepsFor(all, func(t *tx, c Conflict) error {
+		if err := w.store.resolveDropped(t, c, true); !errors.Is(err, model.ErrNotFound) {
+			return err
+		}
+		return nil
+	}))
+}
+
+// resolveDropped ends the conflict of a record. It first applies the record's cells if the parameter apply is true.
 func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 	id, err := hex.DecodeString(c.ID)
 	if err != nil {
@@ -257,7 +278,11 @@ func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 	switch {
 	case !ok:
 		return fmt.Errorf("conflict %q: %w", c.ID, model.ErrNotFound)
+	case !apply && d.Cause == causeDropped:
 	case !apply:
+		if err := t.confirmCopies(&d); err != nil {
+			return err
+		}
 	case len(d.Cells) == 0 || d.Omitted:
 		return fault.Errorf(fault.Invalid, "repeat the changes yourself, then dismiss this entry",
 			"there was no room to keep the dropped values")

@@ -28,13 +28,17 @@ func droppedList(s *Store) string {
 	return strings.Join(all, ", ")
 }
 
-// ordinaryConflicts returns the conflicts whose reason is not Dropped.
+// ordinaryConflicts returns the conflicts that are not of records.
 func ordinaryConflicts(s *Store) []Conflict {
-	return filter(must(s.Conflicts()), func(c Conflict) bool { return c.Reason != Dropped })
+	return filter(must(s.Conflicts()), func(c Conflict) bool { return !c.Reason.HasChanges() })
 }
 
+// resolveAll applies or dismisses the dropped writes, and confirms the kept restrictions.
 func resolveAll(t *testing.T, s *Store, other bool) {
 	t.Helper()
+	for _, c := range listedAs(s, Kept) {
+		check(t, second(s.ResolveConflict(t.Context(), c.ID, false)))
+	}
 	for _, c := range must(s.Conflicts()) {
 		check(t, second(s.ResolveConflict(t.Context(), c.ID, other)))
 	}
@@ -55,7 +59,7 @@ func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *testClust
 
 // Writes that a renewal drops are listed, until they are dismissed, applied, or sent again by their author.
 func TestDroppedWritesAreKeptAside(t *testing.T) {
-	const listed = "device added added, device disabled enabled: false!, device removed removed!, device renamed name: other"
+	const listed = "device added added, device removed removed!, device renamed name: other"
 	ctx, psk := t.Context(), model.Key{'s', 'e', 'c', 'r', 'e', 't'}
 	before := func(s *Store) {
 		for i, name := range []string{"disabled", "removed", "renamed"} {
@@ -74,7 +78,7 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		then    func(*testCluster)
 		devices string
 	}{
-		"dismissed": {func(c *testCluster) { resolveAll(t, c.all[0], false) }, "disabled removed renamed"},
+		"dismissed": {func(c *testCluster) { resolveAll(t, c.all[0], false) }, "disabled(off) removed(off) renamed"},
 		"applied": {func(c *testCluster) {
 			resolveAll(t, c.all[0], true)
 			wantEqual(t, "the added device, compared with its author's", must(c.all[0].Device(testKey(3))), must(c.all[3].Device(testKey(3))))
@@ -93,8 +97,8 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		check(t, a.ForgetResentWrites(ctx))
 		conflicts := fmt.Sprint(sameConflicts(t, c.all[:3]...))
 		wantEqual(t, "dropped writes", droppedList(a), listed)
-		wantLen(t, "dropped writes in the review", must(a.Review(a.Renewals()[0], time.Time{})).Dropped, 4)
-		wantEqual(t, "devices", deviceStates(a), "disabled removed renamed")
+		wantLen(t, "dropped writes in the review", must(a.Review(a.Renewals()[0], time.Time{})).Dropped, 3)
+		wantEqual(t, "devices", deviceStates(a), "disabled(off) removed(off) renamed")
 		wantContains(t, "conflicts", conflicts, "psk: (secret)")
 		wantOmits(t, "conflicts", conflicts, model.KeyString(psk))
 		x.then(c)
@@ -209,10 +213,6 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 		"tag": {
 			func(s *Store) error { return s.ChangeTags(ctx, []model.Key{k}, nil, []string{"ops"}) },
 			func(s *Store) bool { return must(s.Device(k)).Tags == "" },
-		},
-		"disabled twice": {
-			func(s *Store) error { return errors.Join(s.EnableDevice(ctx, k, false), s.EnableDevice(ctx, k, false)) },
-			func(s *Store) bool { return !must(s.Device(k)).Enabled },
 		},
 		"key": {
 			func(s *Store) error { return second(s.RekeyDevice(ctx, k, testKey(1))) },
@@ -520,6 +520,9 @@ func FuzzDroppedRecord(f *testing.F) {
 		d.add(cell{Generation: 1, Seq: 1})
 		d.add(cell{Field: fieldName, Generation: 1, Seq: 1, Value: []byte("laptop")})
 		d.add(cell{Field: fieldOff + "#1", Rank: 1, Seq: 2, Value: []byte(offDisabled)})
+		f.Add(d.encode())
+		d = droppedRecord{Ref: []byte(r), Final: true, Cause: causeKept}
+		d.add(cell{Field: fieldOff + copyMark + "1", Rank: 2, Value: []byte(offDisabled)})
 		f.Add(d.encode())
 	}
 	f.Fuzz(func(t *testing.T, value []byte) {

@@ -65,6 +65,8 @@ const (
 	unreviewed                              // Review leaves out changes
 	// the elements of the set only take access away, so a removal revokes nothing
 	narrows
+	// each write of the field also records the value in a set that restricts, and the set decides
+	mirrored
 
 	// for fields that administrators set, not those that gateways report about themselves
 	conflicts = crdt.ListConflicts

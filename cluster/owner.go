@@ -164,6 +164,17 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []model.Key) error {
 	return s.updateEach(ctx, keys, (*tx).followOwner)
 }
 
+// CatchUpOwnedDevices is like SetOwnedDevices, for a caller that has only noticed the state of the owners. It leaves a
+// restriction that a renewal has kept, because the owner may be enabled only since the renewal has dropped a write.
+func (s *Store) CatchUpOwnedDevices(ctx context.Context, keys []model.Key) error {
+	return s.updateEach(ctx, keys, func(t *tx, key model.Key) error {
+		if _, e, err := deviceWithKey(t, key); err == nil && hasCopy(e, fieldOff, offOwner) {
+			return nil
+		}
+		return t.followOwner(key)
+	})
+}
+
 func (t *tx) followOwner(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
 	if errors.Is(err, model.ErrNotFound) {

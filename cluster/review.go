@@ -34,6 +34,9 @@ type Review struct {
 	Dropped []WrittenEntity
 	// MoreDropped says that Dropped is incomplete, because there was no room to keep all dropped writes.
 	MoreDropped bool
+	// Kept are the restrictions that a member had and the issuer lacked, and that are in effect. Each is also a
+	// [Conflict].
+	Kept []WrittenEntity
 	// NotInSync is EpochRequest.NotInSync.
 	NotInSync []gateway.ID
 	// Groups are the memberships that FinishEpoch has ended, as "USER GROUP", sorted.
@@ -60,7 +63,8 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 			if !strings.HasPrefix(c.Field, fieldLate) || malformed != nil {
 				continue
 			}
-			some, err := writesBy(txn, c.Stamp.Replica.Node(), vector, late.Has)
+			isLate := func(c *cell) bool { return late.Has(c) && !(isCopy(c) && c.IsAddition()) }
+			some, err := writesBy(txn, c.Stamp.Replica.Node(), vector, isLate)
 			r.Late = append(r.Late, some...)
 			if err != nil {
 				return err
@@ -75,7 +79,7 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 		r.Groups, err = undoneGroups(txn, x.Epoch)
 		return err
 	})
-	for _, all := range [][]WrittenEntity{r.Written, r.Late, r.Dropped} {
+	for _, all := range [][]WrittenEntity{r.Written, r.Late, r.Dropped, r.Kept} {
 		slices.SortFunc(all, func(a, b WrittenEntity) int {
 			return cmp.Or(b.At.Compare(a.At), compareRefs(a.Ref, b.Ref))
 		})

@@ -32,8 +32,8 @@ func TestDroppedRevocationsAreListed(t *testing.T) {
 		return slices.Compact(names)
 	}
 	converge(t, a, b)
-	wantEqual(t, "dropped writes", listed(), []string{"added", "disabled", "removed"})
-	wantEqual(t, "devices", deviceStates(b), "disabled removed renamed")
+	wantEqual(t, "dropped writes", listed(), []string{"added", "removed"})
+	wantEqual(t, "devices", deviceStates(b), "disabled(off) removed renamed")
 	converge(t, a, b, author)
 	wantLen(t, "dropped writes after the author's return", listed(), 0)
 	wantEqual(t, "devices after the author's return", deviceStates(a), "added disabled(off) renamed")

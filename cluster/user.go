@@ -63,8 +63,8 @@ var userTable = declareTable(
 		}...),
 	},
 	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
-	columnOf(fieldRole, public|revokes|crdt.Unbounded, asText, func(u *User) *string { return &u.Role }),
-	columnOf(fieldDisabled, public|revokes|crdt.Unbounded, asFlag, func(u *User) *bool { return &u.Disabled }),
+	columnOf(fieldRole, public|revokes|mirrored|crdt.Unbounded, asText, func(u *User) *string { return &u.Role }),
+	columnOf(fieldDisabled, public|revokes|mirrored|crdt.Unbounded, asFlag, func(u *User) *bool { return &u.Disabled }),
 	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see tx.marked
 	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
 )

@@ -317,6 +317,7 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 	err = t.listConflicts()
 	if err == nil && len(drop.Others)+len(drop.Own)+len(drop.Purged) > 0 {
 		err = t.schema.Dropped(t, drop)
+		t.losses = nil // what the schema keeps of a deleted entity is no concurrent write
 	}
 	if t.seq > 0 {
 		x.kept[t.Replica] = t.seq
