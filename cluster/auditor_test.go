@@ -2,9 +2,6 @@ package cluster
 
 import (
 	"testing"
-
-	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
 )
 
 func TestConcurrentRolesLeaveTheLeast(t *testing.T) {
@@ -28,14 +25,5 @@ func TestConcurrentRolesLeaveTheLeast(t *testing.T) {
 		if got := must(a.User("anna")).Role; got != tt.want {
 			t.Errorf("the roles %s and %s merge to %s, want %s", tt.a, tt.b, got, tt.want)
 		}
-	}
-}
-
-func TestOperatorGroupsWaitForAllGateways(t *testing.T) {
-	s := open(t, Config{Node: testNode(0)})
-	admitWithFormat(t, s, 1, "old", 1)
-	err := s.SetSettings(t.Context(), map[string][]byte{model.SettingOperatorGroups: []byte("group:local/staff")})
-	if fault.CodeOf(err) != fault.Unavailable {
-		t.Errorf("SetSettings() beside a gateway of format 1 = %v, want a refusal", err)
 	}
 }

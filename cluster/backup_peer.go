@@ -16,12 +16,8 @@ import (
 // Whoever can derive these keys has the cluster key, and can already pose as the cluster to the same files. An eviction
 // replaces them together with that key, and retiring that key retires them.
 
-const (
-	// derivedKeysFormat is the first data format whose gateways answer derived keys.
-	derivedKeysFormat = 2
-	// maxReplaced bounds model.Gateway.Replaced.
-	maxReplaced = 64
-)
+// maxReplaced bounds model.Gateway.Replaced.
+const maxReplaced = 64
 
 // backupPeerKey returns the private key of a backup peer (RFC 5869). Files hold the public key, so the derivation must
 // never change.
@@ -63,15 +59,6 @@ func (c *configSnapshot) deriveBackupPeerKeys() BackupPeerKeys {
 		}
 	}
 	return all
-}
-
-// DerivesBackupPeerKeys reports whether new files get derived keys. Until all gateways answer these, an update can be
-// taken back, and files get the gateways' own keys.
-func (s *Store) DerivesBackupPeerKeys() bool { return len(s.WithoutFormat(derivedKeysFormat)) == 0 }
-
-// AnswersBackupPeer reports whether a gateway answers the key that file f has for its backup peer.
-func AnswersBackupPeer(g model.Gateway, f model.DeviceFile) bool {
-	return !f.DerivedKeys || g.Format >= derivedKeysFormat
 }
 
 // withReplaced returns model.Gateway.Replaced for the gateway that replaces old.

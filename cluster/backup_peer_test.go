@@ -17,14 +17,6 @@ func TestBackupPeerKeyNeverChanges(t *testing.T) {
 	wantEqual(t, "backupPeerKey", hex.EncodeToString(got[:]), "aa7a01ba0168fa21469f39c05af82434b2db13f8ddfe6952e2c420d5140359f6")
 }
 
-func TestKeysAreDerivedOnceAllGatewaysAnswerThem(t *testing.T) {
-	s := open(t, Config{Node: testNode(0)})
-	admitWithFormat(t, s, 1, "other", derivedKeysFormat-1)
-	wantEqual(t, "DerivesBackupPeerKeys during the update", s.DerivesBackupPeerKeys(), false)
-	admitWithFormat(t, s, 1, "other", derivedKeysFormat)
-	wantEqual(t, "DerivesBackupPeerKeys after the update", s.DerivesBackupPeerKeys(), true)
-}
-
 func TestOriginOutlastsAnyNumberOfReplacements(t *testing.T) {
 	g := model.Gateway{Node: testNode(0)}
 	for i := 1; i <= 2*maxReplaced; i++ {

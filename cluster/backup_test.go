@@ -112,7 +112,7 @@ func TestBadBackup(t *testing.T) {
 	}
 	refused(append(bytes.Clone(good), 0), "longer")
 	newer := bytes.Clone(good)
-	at := bytes.Index(newer, []byte{0xa4, 1, BackupFormat, 2})
+	at := bytes.Index(newer, []byte{0xa4, 1, BackupFormat + OldestFormat - 1, 2})
 	newer[at+2] = BackupFormat + Format
 	wantEqual(t, "Newer", refused(newer, "newer").Newer, true)
 	older := bytes.Clone(good)

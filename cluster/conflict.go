@@ -155,6 +155,10 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the
 // lost value equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
+	if l.Ref == settingRef(SettingRequiredFormat) { // the greatest format stands, and nobody may choose another
+		return c, false
+	}
+
 	c = Conflict{
 		ID:     id,
 		Reason: Overwritten,

@@ -53,9 +53,6 @@ func (w Writer) Evaluate(ctx context.Context, write func(Writer) error) (*Outcom
 	if err := d.check(); err != nil {
 		return nil, err
 	}
-	if err := d.addStandbyCopies(ctx); err != nil {
-		return nil, err
-	}
 	return d.outcome()
 }
 

@@ -3,6 +3,7 @@ package cluster
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"slices"
 	"strconv"
 	"strings"
@@ -37,28 +38,12 @@ type feature struct {
 	text   string // any part of the value
 }
 
-// features lists the features of all formats after the first.
-var features = []feature{
-	{name: "a receiver of the audit log", format: 2, kind: kindSetting, id: model.SettingAuditReceiver},
-	{name: "a network's domain below .local", format: 2, kind: KindNetwork, field: fieldDomains, suffix: ".local"},
-	{name: "a DNS record below .local", format: 2, kind: kindSetting, id: settingDNSRecords, suffix: ".local"},
-	{name: "a standby router", format: noCopyFormat, restricts: true, kind: kindDevice, field: fieldStandbyNetworks, word: noCopy},
-	{name: "an expectation for a domain", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "domain:"},
-	{name: "a set of addresses", format: 2, restricts: true, kind: model.KindSet},
-	{name: "a rule for a set", format: 2, kind: model.KindRule, field: fieldEnds, prefix: "set:"},
-	{name: "an expectation for a set", format: 2, kind: model.KindExpectation, field: fieldEnds, prefix: "set:"},
-	{name: "the setting " + model.SettingOperatorGroups, format: 2, restricts: true, kind: kindSetting, id: model.SettingOperatorGroups},
-	// An older gateway lets operators change an auditor's devices. It gives an auditor in a directory the role of another
-	// group, or takes them for somebody who has left.
-	{name: "the role auditor", format: 2, restricts: true, field: fieldRole, word: model.RoleAuditor},
-	{name: "the role auditor", format: 2, restricts: true, kind: kindSetting, id: model.SettingLDAP, text: auditorsGroup},
-	{name: "the role auditor", format: 2, restricts: true, kind: kindSetting, id: model.SettingOIDC, text: auditorsGroup},
-	{name: "the role auditor", format: 2, kind: kindSetting, id: model.SettingTOTPRoles, word: model.RoleAuditor},
-	{name: "the role auditor", format: 2, kind: kindSetting, id: model.SettingFlowLogRoles, word: model.RoleAuditor},
-}
+// OldestFormat is the oldest data format with which a gateway may run beside this version: that of 0.2.0. This version
+// writes the features up to it without asking, so every cluster requires it. Data of older formats still opens.
+const OldestFormat = 2
 
-// auditorsGroup is in the JSON of a directory's settings if they give the role auditor to a group.
-const auditorsGroup = `":"` + model.RoleAuditor + `"`
+// features lists the features of the formats after OldestFormat.
+var features = []feature{}
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.
 func (f *feature) has(r ref, c *cell) bool {
@@ -91,9 +76,6 @@ func (f *feature) has(r ref, c *cell) bool {
 // WithoutFormat returns the admitted gateways that do not understand a format yet. A gateway that is presumed dead does
 // not count: if it returns, it is like an older gateway that joins.
 func (s *Store) WithoutFormat(format int) []Admission {
-	if format <= 1 {
-		return nil
-	}
 	c := s.config.Load()
 	entries := map[gateway.ID]model.Gateway{}
 	for _, g := range c.gateways() {
@@ -102,7 +84,8 @@ func (s *Store) WithoutFormat(format int) []Admission {
 	var older []Admission
 	for _, a := range c.admitted() {
 		id := gateway.IDOf(a.Key)
-		understood := entries[id].Format
+		// A gateway that has not reported its format yet has at least passed the check of its join.
+		understood := cmp.Or(entries[id].Format, OldestFormat)
 		if id == s.node {
 			understood = Format
 		}
@@ -134,9 +117,7 @@ func (s *Store) mayWrite(t *crdt.Tx, r ref, c *cell) error {
 		if !f.restricts {
 			continue
 		}
-		// By its rank, the greatest format wins over concurrent writes.
-		raised := cell{Field: fieldValue, Rank: uint64(f.format), Value: []byte(strconv.Itoa(f.format))}
-		if err := t.Write(settingRef(SettingRequiredFormat), raised); err != nil {
+		if err := writeRequiredFormat(t, f.format); err != nil {
 			return err
 		}
 	}
@@ -158,14 +139,37 @@ const SettingRequiredFormat = "required-format"
 // RequiredFormat returns the oldest data format with which a gateway may serve this cluster.
 func (s *Store) RequiredFormat() int {
 	format, _ := readRequiredFormat(s.config.Load()) // reading a snapshot cannot fail
-	return format
+	return max(format, OldestFormat)
 }
 
+// RequireOldestFormat stores that the cluster requires OldestFormat, unless it requires that or more already. Members of
+// the last release accept older gateways until they read this.
+func (s *Store) RequireOldestFormat(ctx context.Context) error {
+	if stored, _ := readRequiredFormat(s.config.Load()); stored >= OldestFormat {
+		return nil
+	}
+
+	return s.update(ctx, func(t *tx) error {
+		stored, err := readRequiredFormat(t)
+		if err != nil || stored >= OldestFormat {
+			return err
+		}
+		return writeRequiredFormat(t.Tx, OldestFormat)
+	})
+}
+
+// readRequiredFormat returns the stored value of SettingRequiredFormat, or 0 if there is none.
 func readRequiredFormat(from source) (int, error) {
 	e, err := from.Entity(settingRef(SettingRequiredFormat))
 	if err != nil {
 		return 0, err
 	}
-	format, _ := strconv.Atoi(string(e.Value(fieldValue))) // missing until a feature restricts access
-	return max(format, 1), nil
+	format, _ := strconv.Atoi(string(e.Value(fieldValue)))
+	return format, nil
+}
+
+func writeRequiredFormat(t *crdt.Tx, format int) error {
+	// By its rank, the greatest format wins over concurrent writes.
+	c := cell{Field: fieldValue, Rank: uint64(format), Value: []byte(strconv.Itoa(format))}
+	return t.Write(settingRef(SettingRequiredFormat), c)
 }

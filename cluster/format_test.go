@@ -98,8 +98,8 @@ func TestFeatureWaitsForAllGateways(t *testing.T) {
 			if err := putCell(t, s, c.uses.r, c.uses.field, c.uses.value); err != nil {
 				t.Errorf("write of %q after the update = %v, want nil", c.uses, err)
 			}
-			if got := s.RequiredFormat(); got != 1 {
-				t.Errorf("RequiredFormat() = %d, want 1: the feature restricts nothing", got)
+			if got := s.RequiredFormat(); got != OldestFormat {
+				t.Errorf("RequiredFormat() = %d, want %d: the feature restricts nothing", got, OldestFormat)
 			}
 		})
 	}
@@ -109,8 +109,9 @@ func TestRestrictionRaisesRequiredFormat(t *testing.T) {
 	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: kindUser, field: "curfew"})
 	s := open(t, Config{Node: testNode(0)})
 	admitWithFormat(t, s, 1, "old", Format-1)
-	if err := putCell(t, s, userRef("anna"), "curfew", "22:00"); err == nil || s.RequiredFormat() != 1 {
-		t.Errorf("write beside an old gateway = %v with RequiredFormat() = %d, want a refusal and 1", err, s.RequiredFormat())
+	if err := putCell(t, s, userRef("anna"), "curfew", "22:00"); err == nil || s.RequiredFormat() != OldestFormat {
+		t.Errorf("write beside an old gateway = %v with RequiredFormat() = %d, want a refusal and %d",
+			err, s.RequiredFormat(), OldestFormat)
 	}
 	admitWithFormat(t, s, 1, "old", Format)
 	check(t, putCell(t, s, userRef("anna"), "curfew", "22:00"))
@@ -122,4 +123,23 @@ func TestRestrictionRaisesRequiredFormat(t *testing.T) {
 	if err := putCell(t, s, userRef("bob"), "curfew", "21:00"); err != nil {
 		t.Errorf("write beside a gateway that is refused = %v, want nil", err)
 	}
+}
+
+// Members of the last release read the stored value. Storing it never lowers it, also not across a split.
+func TestOldestFormatIsStoredAsRequired(t *testing.T) {
+	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: kindUser, field: "curfew"})
+	a, b := openReplica(t, 0), openReplica(t, 1)
+	stored := func(s *Store) int { return must(readRequiredFormat(s.config.Load())) }
+
+	check(t, putCell(t, b, userRef("anna"), "curfew", "22:00"))
+	check(t, b.RequireOldestFormat(t.Context()))
+	wantEqual(t, "the stored format after a restriction", stored(b), Format)
+
+	check(t, a.RequireOldestFormat(t.Context()))
+	wantEqual(t, "the stored format of a new cluster", stored(a), OldestFormat)
+	wantEqual(t, "IsConfigured of a new cluster", must(a.IsConfigured()), false)
+
+	pull(t, storeState{a}, storeState{b})
+	wantEqual(t, "the stored format after the merge", stored(a), Format)
+	wantLen(t, "the conflicts after the merge", must(a.Conflicts()), 0)
 }

@@ -60,16 +60,3 @@ func TestFullSetIsReplaced(t *testing.T) {
 		wantEqual(t, "members", strings.Join(model.MemberTexts(must(s.Rulebook()).Sets["big"]), " "), strings.Join(members, " "))
 	}
 }
-
-// A gateway that knows no sets would give a member's address to a new device, so it must be updated first, and stay out.
-func TestSetNeedsAllGatewaysUpdated(t *testing.T) {
-	s := openReplica(t, 0)
-	old := admitWithFormat(t, s, 1, "old", 1)
-	edits := []model.SetEdit{{Name: "tills", Add: must(model.ParseMembers([]string{"10.1.0.1"}))}}
-	if err := s.ChangeSets(t.Context(), edits); err == nil || !strings.Contains(err.Error(), "not understood by old") {
-		t.Errorf("ChangeSets beside an older gateway = %v, want a refusal that names it", err)
-	}
-	check(t, s.PutGateway(t.Context(), model.Gateway{Node: old, Name: "old", Format: Format}))
-	check(t, s.ChangeSets(t.Context(), edits))
-	wantEqual(t, "required format", s.RequiredFormat(), 2)
-}

@@ -238,31 +238,6 @@ func TestPromoteStandby(t *testing.T) {
 	}
 }
 
-// A gateway of format 1 needs a copy of the networks in the standby, and must stay out once a standby lacks the copy.
-func TestStandbyHasACopyOnlyForOlderGateways(t *testing.T) {
-	s := twoRouters(t, openReplica(t, 0))
-	wantCopy := func(when, want string, required int) {
-		t.Helper()
-		check(t, s.View(func(txn snapshot) error {
-			e := must(txn.Entity(refOfDevice(testKey(2))))
-			wantEqual(t, "the copy "+when, string(e.Value(fieldStandbyNetworks)), want)
-			return nil
-		}))
-		wantEqual(t, "RequiredFormat "+when, s.RequiredFormat(), required)
-	}
-	older := admitWithFormat(t, s, 1, "older", 1)
-	check(t, setBehind(t, s, 1, "10.20.0.0/16"))
-	check(t, changeOne(t, s, 2, asStandby(1, "10.20.0.1")))
-	wantCopy("of a new standby", "10.20.0.0/16", 1)
-	check(t, setBehind(t, s, 1, "10.20.0.0/17"))
-	wantCopy("after a change of the primary", "10.20.0.0/17", 1)
-
-	check(t, s.PutGateway(t.Context(), model.Gateway{Node: older, Name: "older", Format: Format}))
-	check(t, setBehind(t, s, 1, "10.20.0.0/18"))
-	wantCopy("after the update", noCopy, noCopyFormat)
-	wantEqual(t, "the standby's networks", networksOf(s, 2), "10.20.0.0/18")
-}
-
 func TestStandbyHasItsNetworksAfterARestart(t *testing.T) {
 	cfg := Config{Dir: t.TempDir(), Node: testNode(0)}
 	s, stop := start(t, cfg)

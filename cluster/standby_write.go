@@ -146,40 +146,6 @@ func (c branchClaim) checkFits(primary branchClaim, standbys []branchClaim) erro
 	return nil
 }
 
-// Only gateways of format 1 read fieldStandbyNetworks, as a copy of the primary's networks. To them a standby without the
-// copy is an ordinary device, which an operator may take over. So the value noCopy is a feature that restricts.
-const (
-	fieldStandbyNetworks = "standby-networks"
-	noCopy               = "no-copy"
-	noCopyFormat         = 2
-)
-
-// addStandbyCopies adds a step that writes fieldStandbyNetworks for each standby that gets other networks.
-func (d *draft) addStandbyCopies(ctx context.Context) error {
-	o, err := d.outcome()
-	if err != nil {
-		return err
-	}
-	store := d.writer.store
-	var steps []step
-	for _, device := range o.Devices {
-		standby := device.After
-		if standby == nil || !standby.IsStandby() || len(standby.Networks) == 0 {
-			continue
-		}
-		if device.keepsClaim() && slices.Equal(device.Before.Networks, standby.Networks) {
-			continue
-		}
-		steps = append(steps, func(t *tx) error {
-			value := noCopy
-			if store.RequiredFormat() < noCopyFormat && len(store.WithoutFormat(noCopyFormat)) > 0 {
-				value = joinNetworks(standby.Networks)
-			}
-			return t.PutChanged(refOfDevice(standby.ID), map[string][]byte{fieldStandbyNetworks: []byte(value)})
-		})
-	}
-	if steps == nil {
-		return nil
-	}
-	return d.run(ctx, steps)
-}
+// fieldStandbyNetworks is neither read nor written. Stores of 0.1.0 and 0.2.0 have it in each standby router, so it stays
+// declared, which keeps it out of the audit log and of reviews.
+const fieldStandbyNetworks = "standby-networks"

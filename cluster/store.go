@@ -44,13 +44,11 @@ const (
 
 // See package crdt.
 var (
-	SameEpochs       = crdt.SameEpochs
-	SameVector       = crdt.SameVector
-	ErrClosed        = crdt.ErrClosed
-	ErrInvalidPart   = crdt.ErrInvalidPart
-	ErrNeedsFullSync = crdt.ErrNeedsFullSync
-	ErrTooLarge      = crdt.ErrTooLarge
-	ErrForged        = crdt.ErrForged
+	SameVector     = crdt.SameVector
+	ErrClosed      = crdt.ErrClosed
+	ErrInvalidPart = crdt.ErrInvalidPart
+	ErrTooLarge    = crdt.ErrTooLarge
+	ErrForged      = crdt.ErrForged
 )
 
 // Short names for what nearly every file uses.
@@ -358,9 +356,10 @@ func (s *Store) Subscribe(fn func([]Ref)) {
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
-// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the named
-// initial settings. Deleted entities count until their tombstones are purged.
+// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log, the required
+// format and the named initial settings. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
+	initial = append(slices.Clip(initial), SettingRequiredFormat)
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
 			isInitial := r.Kind() == kindSetting && slices.Contains(initial, string(r.ID()))

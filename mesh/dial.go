@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/printable"
 )
 
 var errAnotherGateway = errors.New("connected to an unexpected gateway")
@@ -220,6 +221,10 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 	if code == refusedSuspended {
 		text = m.formatMismatch(theirs)
 	}
+	if code == refusedSuspended && text != "" { // the code only makes the peer stop serving; the cause is its version
+		e.Reason = fmt.Sprintf("by us: the peer runs version %s, and the cluster requires data format %d",
+			printable.Text(theirs.Version), m.cfg.RequiredFormat())
+	}
 	id := gateway.IDOf(w.key)
 	r := refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(id, code)}
 	if code == refusedCopy {
@@ -270,10 +275,10 @@ func (m *Mesh) formatMismatch(theirs hello) string {
 		return ""
 	}
 	required := m.cfg.RequiredFormat()
-	if max(theirs.Format, 1) >= required {
+	if theirs.Format >= required {
 		return ""
 	}
-	return fmt.Sprintf("the cluster requires data format %d; update this gateway to %s", required, m.cfg.Version)
+	return fmt.Sprintf("the cluster requires data format %d; update this gateway to version %s", required, m.cfg.Version)
 }
 
 // keepBulk redials the bulk connection until the link closes.

@@ -1,6 +1,25 @@
 package mesh
 
-import "github.com/hashicorp/serf/serf"
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/serf/serf"
+)
+
+// Members returns all other members, ordered by ID.
+func (m *Mesh) Members() []Member {
+	now := time.Now()
+	m.mu.Lock()
+	list := make([]Member, 0, len(m.peers))
+	for _, p := range m.peers {
+		list = append(list, p.member(now))
+	}
+	m.mu.Unlock()
+	slices.SortFunc(list, func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
+	return list
+}
 
 // HearGossip gives m an event of serf about another gateway.
 func HearGossip(m *Mesh, kind serf.EventType, about *Mesh) {

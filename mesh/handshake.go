@@ -55,7 +55,7 @@ type hello struct {
 	// ID of a link on which the dialer hears nothing, although the receiver may; only on a control connection in a trunk
 	Silent []byte `cbor:"21,keyasint,omitempty"`
 
-	// the newest data format that the sender understands; 0 means 1
+	// the newest data format that the sender understands
 	Format int `cbor:"24,keyasint,omitempty"`
 
 	Outside netip.AddrPort `cbor:"22,keyasint,omitzero"`  // see Addrs.Outside
@@ -229,7 +229,7 @@ func parseRefusal(body []byte) error {
 }
 
 // protoMin and protoMax are the oldest and newest protocol versions that this program supports. Version 8 is that of
-// 0.1.0; clusters of earlier releases stop for their update.
+// 0.2.0. 0.1.0 speaks it too, and is refused for its data format; see Config.RequiredFormat.
 const protoMin = 8
 
 // Protocol returns the range of protocol versions that this program supports.

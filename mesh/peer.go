@@ -215,19 +215,6 @@ func (m *Mesh) deliverEvents(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Members returns all other members, ordered by ID.
-func (m *Mesh) Members() []Member {
-	now := time.Now()
-	m.mu.Lock()
-	list := make([]Member, 0, len(m.peers))
-	for _, p := range m.peers {
-		list = append(list, p.member(now))
-	}
-	m.mu.Unlock()
-	slices.SortFunc(list, func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
-	return list
-}
-
 const (
 	maxPeerAddrs = 8
 	maxPeers     = 4096 // serf's members are not authenticated, so their number must be bounded

@@ -112,7 +112,7 @@ func TestOlderFormatIsSuspended(t *testing.T) {
 		if !errors.Is(err, want) {
 			t.Errorf("admit(a hello with format %d) = %v, want %v", format, err, want)
 		}
-		if err != nil && !strings.Contains(err.Error(), "update this gateway to 0.9.0") {
+		if err != nil && !strings.Contains(err.Error(), "update this gateway to version 0.9.0") {
 			t.Errorf("admit(a hello with format %d) = %v, want the version to install", format, err)
 		}
 	}

@@ -49,7 +49,7 @@ func (o flowGateway) answered(flows *filter.Flows, n int) (count int) {
 	for id := range n {
 		var p filter.Packet
 		p.Parse(vpntest.EchoReply(vpntest.EchoRequest(flowDevice, flowServer, uint16(id), 0, nil)))
-		if o.rules.Pass(&p, filter.ToDevice, flows, o.now()) {
+		if passes, _ := o.rules.Evaluate(&p, filter.ToDevice, flows, o.now()); passes {
 			count++
 		}
 	}

@@ -25,7 +25,7 @@ type Gateway struct {
 	Started  time.Time // to the millisecond; zero: never
 	Standby  bool      // the gateway serves devices only while no active gateway has room
 	Applied  string    // last applied settings, in an encoding that only the gateway itself reads
-	Format   int       // newest data format that the gateway understands; 0 (not reported) means 1
+	Format   int       // newest data format that the gateway understands; 0: not reported yet
 
 	// ConfirmedPublic is the value that an administrator last gave to Public, which may equal the detected address.
 	ConfirmedPublic string

@@ -69,3 +69,9 @@ func filter[T any](all []T, keep func(T) bool) (some []T) {
 	}
 	return some
 }
+
+// confirm makes this gateway serve a device, and publishes the row.
+func (t *Table) confirm(s Session, stamp uint64) {
+	t.ConfirmBatched(s, stamp)
+	t.Publish()
+}

@@ -15,14 +15,14 @@ func TestRouterIsWhatTheServingGatewayHasSet(t *testing.T) {
 		"another gateway took over and restarted": func(t *testing.T, serving *Table) {
 			other := table(1, 1)
 			converge(t, serving, other)
-			other.Confirm(row, 2)
+			other.confirm(row, 2)
 			converge(t, serving, other)
 			converge(t, serving, table(1, 2))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			serving, peer := table(0, 1), table(2, 1)
-			serving.Confirm(row, 1)
+			serving.confirm(row, 1)
 			serving.SetRouter(row.Device, first)
 			converge(t, serving, peer)
 			endRun(t, serving)
@@ -45,10 +45,10 @@ func TestRouterKeepsWhatAnEndedRunHasLearnt(t *testing.T) {
 	row := session(0, 1)
 	row.Released = false
 	first, second := table(0, 1), table(1, 1)
-	first.Confirm(row, 1)
+	first.confirm(row, 1)
 	first.SetRouter(row.Device, Router{Pairing: 1, Term: 1})
 	converge(t, first, second)
-	second.Confirm(row, 2)
+	second.confirm(row, 2)
 	want := Router{Pairing: 1, Term: 2, Independent: true}
 	second.SetRouter(row.Device, want)
 	converge(t, first, second)
@@ -64,7 +64,7 @@ func TestLaterRunWinsATie(t *testing.T) {
 	row.Released = false
 	row.Endpoint = netip.MustParseAddrPort("192.0.2.1:1")
 	ours := table(0, 1)
-	ours.Confirm(row, 1)
+	ours.confirm(row, 1)
 	ours.Renew(0)
 
 	row, _ = ours.Own(row.Device)

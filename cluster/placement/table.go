@@ -143,15 +143,9 @@ func (t *Table) PutBatched(s Session) {
 	t.put(s)
 }
 
-// Confirm writes a row that makes this gateway serve the device. The row's Term is the given stamp, raised if
+// ConfirmBatched writes a row that makes this gateway serve the device. The row's Term is the given stamp, raised if
 // necessary above the terms of all known rows of the device. So the new row wins even if this gateway's clock is
-// behind. Confirm clears Silent.
-func (t *Table) Confirm(s Session, stamp uint64) {
-	t.ConfirmBatched(s, stamp)
-	t.Publish()
-}
-
-// ConfirmBatched is to Confirm what PutBatched is to Put.
+// behind. ConfirmBatched clears Silent. As with PutBatched, the row may not be replicated until Publish is called.
 func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -468,7 +462,7 @@ func (t *Table) removeRow(r *row) {
 	t.noteMove(r.device)
 }
 
-// Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
+// Claim takes over devices for this gateway, which may then send to them. Like ConfirmBatched, it writes rows that make this
 // gateway serve them, but it also sets their Claimed field. Each new row's Term exceeds the Terms in this
 // table, and also the Term of the given session, because the previous serving gateway's row may not have reached this
 // table yet. The previous serving gateway keeps its session until the device has sent something to the new serving

@@ -27,7 +27,7 @@ func TestClaim(t *testing.T) {
 	}
 
 	s, _ := a.Serving(testKey(0))
-	a.Confirm(s, 3)
+	a.confirm(s, 3)
 	if s := wantServing(t, a, testKey(0), testNode(0), 501); s.Claimed {
 		t.Error("the row is still marked as claimed after Confirm")
 	}
@@ -138,7 +138,7 @@ func TestBatchedRows(t *testing.T) {
 			t.Errorf("%s: the peer has index %d, want %d", when, got.Index, index)
 		}
 	}
-	ours.Confirm(row(1), 1)
+	ours.confirm(row(1), 1)
 	ours.ConfirmBatched(row(2), 2)
 	expect("a batched row replaces a row that the peer lacks", true, 2)
 
@@ -176,7 +176,7 @@ func TestClaimKeepsWhoHeardTheDevice(t *testing.T) {
 			}
 		}
 	}
-	a.Confirm(row, 100)
+	a.confirm(row, 100)
 	want("at first", 0, row.Proxy)
 	b.Claim([]Session{row}, 200)
 	want("after another gateway's claim", 0, row.Proxy)
@@ -186,7 +186,7 @@ func TestClaimKeepsWhoHeardTheDevice(t *testing.T) {
 	own, _ := a.Own(row.Device)
 	b.Claim([]Session{own}, 400)
 	want("after a claim that copies that claim", 0, row.Proxy)
-	b.Confirm(own, 500)
+	b.confirm(own, 500)
 	want("after the other gateway has heard it", 1, row.Proxy)
 	a.Claim([]Session{own}, 600)
 	want("after a claim of the gateway that heard it earlier", 1, row.Proxy)

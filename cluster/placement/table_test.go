@@ -260,11 +260,11 @@ func TestEarlierRunAhead(t *testing.T) {
 func TestRenewAfterRestore(t *testing.T) {
 	lost, restored, peer := table(1, 5), table(1, 5), table(2, 1)
 	for device := range 3 {
-		lost.Confirm(session(device, 0), 10)
+		lost.confirm(session(device, 0), 10)
 	}
 	converge(t, lost, peer)
 	restored.Renew(0)
-	restored.Confirm(session(7, 0), 20)
+	restored.confirm(session(7, 0), 20)
 	converge(t, restored, peer)
 	if _, served := peer.Serving(session(7, 0).Device); !served {
 		t.Error("the peer has ignored the restored gateway's new row")
@@ -280,7 +280,7 @@ func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 	const devices = 2*maxRows + 1
 	serving, peer, third := table(1, 5), table(2, 1), table(3, 1)
 	for device := range devices {
-		serving.Confirm(session(device, 0), 10)
+		serving.confirm(session(device, 0), 10)
 	}
 	converge(t, serving, peer, third)
 	serving.Renew(0)
@@ -297,7 +297,7 @@ func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 			checkIndexes(t, s)
 		}
 	}
-	serving.Confirm(session(devices, 0), 20)
+	serving.confirm(session(devices, 0), 20)
 	converge(t, serving, peer, third)
 	if n := third.Count(testNode(1)); n != devices+1 {
 		t.Errorf("in the end the gateway serves %d devices, want %d", n, devices+1)
@@ -307,11 +307,11 @@ func TestRenewKeepsServingGatewaysBetweenParts(t *testing.T) {
 // A gateway dies between two parts of its new run. Another peer has had an earlier state of that run as a whole.
 func TestUnfinishedRunConverges(t *testing.T) {
 	earlier, serving, peer, third := table(1, 5), table(1, 6), table(2, 1), table(3, 1)
-	earlier.Confirm(session(0, 0), 10)
+	earlier.confirm(session(0, 0), 10)
 	converge(t, earlier, peer, third)
 	converge(t, serving, third)
 	for device := range maxRows + 1 {
-		serving.Confirm(session(device+1, 0), 20)
+		serving.confirm(session(device+1, 0), 20)
 	}
 	for part := range serving.Delta(peer.Digest()) {
 		if _, err := peer.Merge(part); err != nil {
@@ -628,13 +628,13 @@ func TestConfirmOvertakes(t *testing.T) {
 	if _, ok := a.Own(k); ok {
 		t.Fatal("Own() returns another gateway's row")
 	}
-	a.Confirm(Session{Device: k, Handshake: at}, 5)
+	a.confirm(Session{Device: k, Handshake: at}, 5)
 	wantServing(t, a, k, gateway.ID{1}, 1<<40+1)
 	if s, ok := a.Own(k); !ok || s.Term != 1<<40+1 {
 		t.Fatalf("Own() = %+v, %t, want a term just above the other gateway's", s, ok)
 	}
 
 	// A stamp that is great enough is the term.
-	a.Confirm(Session{Device: k, Handshake: at}, 1<<41)
+	a.confirm(Session{Device: k, Handshake: at}, 1<<41)
 	wantServing(t, a, k, gateway.ID{1}, 1<<41)
 }

@@ -212,7 +212,6 @@ func newDevices(c *cli.Context) ([]api.BatchDevice, error) {
 	}
 	if ignored := devices[0].Ignored; ignored != nil {
 		fmt.Fprintf(c.App.ErrWriter, "note: ignored in %s: %s\n", name, strings.Join(ignored, ", "))
-		devices[0].Ignored = nil // an older gateway does not know the field
 	}
 	for _, d := range devices {
 		if d.Expires != nil {

@@ -77,7 +77,7 @@ func (f *fleet) createKey(want api.NewEnrolKey) *control.EnrolKey {
 
 // list returns the devices that the last gateway has.
 func (f *fleet) list() []api.Device {
-	all, err := f.gateways[len(f.gateways)-1].API().Fleet.ListDevices(f.t.Context())
+	all, err := f.gateways[len(f.gateways)-1].ListDevices(f.t.Context())
 	f.must(err)
 	return all
 }

@@ -124,7 +124,7 @@ func TestDegradedIsShownAtTheGateways(t *testing.T) {
 		expect := func(when, cause string) {
 			w.t.Helper()
 			for _, g := range w.gateways {
-				list, err := g.API().Fleet.ListDevices(w.t.Context())
+				list, err := g.ListDevices(w.t.Context())
 				w.must(err)
 				d := list[0]
 				if d.Client.Degraded != cause {

@@ -63,7 +63,7 @@ func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 		want := func(device, alert string) {
 			f.t.Helper()
 			time.Sleep(15 * time.Second)
-			devices, _, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{State: "stranded"})
+			devices, _, err := g.SearchDevices(ctx, api.DeviceQuery{State: "stranded"})
 			f.must(err)
 			status, err := g.Status(ctx)
 			f.must(err)

@@ -102,10 +102,25 @@ func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
 	return shown
 }
 
+// ListDevices returns all devices.
+func (g *Gateway) ListDevices(ctx context.Context) ([]api.Device, error) {
+	all, _, err := g.SearchDevices(ctx, api.DeviceQuery{})
+	return all, err
+}
+
+// SearchDevices returns the page of devices that a query asks for, and the number of matches on all pages.
+func (g *Gateway) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	page, total, err := g.API().Fleet.PageOfDevices(ctx, q)
+	if err != nil {
+		return nil, 0, err
+	}
+	return slices.Collect(page), total, nil
+}
+
 // Search returns the names that a query finds, separated by spaces.
 func (f *Fleet) Search(at *Gateway, q api.DeviceQuery) string {
 	f.T.Helper()
-	page, total, err := at.API().Fleet.SearchDevices(f.T.Context(), q)
+	page, total, err := at.SearchDevices(f.T.Context(), q)
 	if err != nil {
 		f.T.Fatalf("SearchDevices(%+v) at %s: %v", q, at.Name, err)
 	}

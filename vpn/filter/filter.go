@@ -1,7 +1,7 @@
 // Package filter decides which packets may pass between devices and networks.
 //
 //	Policy ── Compile ─► Filter ─┐
-//	bytes ─── Parse ───► Packet ─┼─ Pass ─► yes or no
+//	bytes ─── Parse ───► Packet ─┼─ Evaluate ─► yes or no
 //	          a device's Flows ◄─┘
 //
 // [Compile] sorts addresses into classes. Each class has two bit sets: the rules that match it as source, and those
@@ -51,7 +51,7 @@ type Direction uint8
 const (
 	FromDevice Direction = iota
 	ToDevice
-	FromNetwork // for Pass and Evaluate: like ToDevice, but denied if the source is a device address
+	FromNetwork // for Evaluate: like ToDevice, but denied if the source is a device address
 )
 
 func (d Direction) opposite() Direction { return d ^ 1 }
@@ -181,7 +181,7 @@ func (f *Filter) ends(p *Packet, d Direction) (src, dst end) {
 	return src, dst
 }
 
-// Explain returns the verdict that Pass would give the first packet of a new flow. If protocol is ICMP, the packet is
+// Explain returns the verdict that Evaluate would give the first packet of a new flow. If protocol is ICMP, the packet is
 // taken to be an echo request.
 func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) Decision {
 	if f == nil {
@@ -337,13 +337,7 @@ func firstCommon(used uint64, a, b, c, d []uint64) int {
 	return -1
 }
 
-// Pass reports whether a packet may pass, and records the initiator of its flow in the device's flows.
-func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
-	passes, _ := f.Evaluate(p, d, flows, now)
-	return passes
-}
-
-// PassesWithoutFlows reports whether Pass would let a packet pass to a device that has no flows. It records nothing.
+// PassesWithoutFlows reports whether Evaluate would let a packet pass to a device that has no flows. It records nothing.
 func (f *Filter) PassesWithoutFlows(p *Packet) bool {
 	if f == nil {
 		return true
@@ -366,7 +360,8 @@ type Facts struct {
 	Uncached   bool // the verdict was not cached; for a flow that passes, that is so about once a second
 }
 
-// Evaluate is like Pass, and also returns facts that cost nothing more.
+// Evaluate reports whether a packet may pass, and records the initiator of its flow in the device's flows. It also
+// returns facts that cost nothing more.
 func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duration) (passes bool, facts Facts) {
 	if f == nil {
 		return true, Facts{}

@@ -122,10 +122,10 @@ func TestNothingGetsRoundRulesAndGuards(t *testing.T) {
 		for _, c := range f.guardCases() {
 			t.Run(f.anna.String()+"/"+c.name, func(t *testing.T) {
 				p := parsed(t, c.packet)
-				if got := strict.Pass(p, FromDevice, new(Flows), start); got != c.office {
+				if got := strict.passes(p, FromDevice, new(Flows), start); got != c.office {
 					t.Errorf("under the office's rules, Pass = %v, want %v", got, c.office)
 				}
-				if got := open.Pass(p, FromDevice, new(Flows), start); got != c.open {
+				if got := open.passes(p, FromDevice, new(Flows), start); got != c.open {
 					t.Errorf("with open defaults, Pass = %v, want %v", got, c.open)
 				}
 				if got := open.Guards(p); got == c.open {
@@ -144,7 +144,7 @@ func TestAnswers(t *testing.T) {
 		now := start
 		check := func(what string, b []byte, d Direction, want bool) {
 			t.Helper()
-			if got := filter.Pass(parsed(t, b), d, flows, now); got != want {
+			if got := filter.passes(parsed(t, b), d, flows, now); got != want {
 				t.Errorf("%v, %s: Pass = %v, want %v", f.anna, what, got, want)
 			}
 		}
@@ -244,8 +244,8 @@ func TestPassDoesNotAllocate(t *testing.T) {
 		for _, b := range packets {
 			var p Packet
 			p.Parse(b)
-			filter.Pass(&p, FromDevice, flows, now)
-			filter.Pass(&p, ToDevice, flows, now)
+			filter.passes(&p, FromDevice, flows, now)
+			filter.passes(&p, ToDevice, flows, now)
 			filter.Guards(&p)
 			filter.IsDevice(p.Dst)
 			flows.Pin(&p, FromDevice, Pin{Exit: exitOf(flows, &p, now) + 1}, now)
@@ -264,7 +264,7 @@ func BenchmarkPacket(b *testing.B) {
 		for name, step := range map[string]func(){
 			"parse":      func() { p.Parse(packet) },
 			"first":      func() { filter.pass(p, FromDevice, flows, start) },
-			"remembered": func() { filter.Pass(p, FromDevice, flows, start) },
+			"remembered": func() { filter.passes(p, FromDevice, flows, start) },
 			"is device":  func() { filter.IsDevice(p.Dst) },
 		} {
 			b.Run([]string{"IPv4/", "IPv6/"}[i]+name, func(b *testing.B) {
@@ -274,4 +274,10 @@ func BenchmarkPacket(b *testing.B) {
 			})
 		}
 	}
+}
+
+// passes returns the verdict of Evaluate.
+func (f *Filter) passes(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
+	passes, _ := f.Evaluate(p, d, flows, now)
+	return passes
 }

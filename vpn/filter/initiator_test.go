@@ -48,7 +48,7 @@ func (s *deviceGateway) wantPass(what string, want bool, packets ...[]byte) {
 		if p.Src == s.device {
 			d = FromDevice
 		}
-		if got := s.filter.Pass(p, d, s.flows, s.now); got != want {
+		if got := s.filter.passes(p, d, s.flows, s.now); got != want {
 			s.t.Errorf("%s, from %v at the gateway of %v: Pass = %v, want %v", what, p.Src, s.device, got, want)
 		}
 	}

@@ -47,7 +47,7 @@ func TestLockedDevice(t *testing.T) {
 			{"from an exempt port", tcp(f.server, f.anna, 8443, 22, tcpSYN), FromNetwork, false, true},
 		} {
 			for filter, want := range map[*Filter]bool{locked: c.locked, unlocked: c.unlocked} {
-				if got := filter.Pass(parsed(t, c.packet), c.direction, new(Flows), start); got != want {
+				if got := filter.passes(parsed(t, c.packet), c.direction, new(Flows), start); got != want {
 					t.Errorf("%v, %s, locked %v: Pass = %v, want %v", f.anna, c.name, filter == locked, got, want)
 				}
 			}
@@ -73,13 +73,13 @@ func TestLockEndsOpenFlows(t *testing.T) {
 			out := parsed(t, tcp(f.anna, to.Addr(), 40000, to.Port(), tcpACK))
 			back := parsed(t, tcp(to.Addr(), f.anna, to.Port(), 40000, tcpACK))
 			syn := parsed(t, tcp(f.anna, to.Addr(), 40000, to.Port(), tcpSYN))
-			if !unlocked.Pass(syn, FromDevice, &flows, start) || !unlocked.Pass(back, FromNetwork, &flows, start) {
+			if !unlocked.passes(syn, FromDevice, &flows, start) || !unlocked.passes(back, FromNetwork, &flows, start) {
 				t.Fatalf("%v: the flow does not open", to)
 			}
-			if got := locked.Pass(out, FromDevice, &flows, start); got != survives {
+			if got := locked.passes(out, FromDevice, &flows, start); got != survives {
 				t.Errorf("after the lock, Pass(a segment to %v) = %v, want %v", to, got, survives)
 			}
-			if got := locked.Pass(back, FromNetwork, &flows, start); got != survives {
+			if got := locked.passes(back, FromNetwork, &flows, start); got != survives {
 				t.Errorf("after the lock, Pass(a segment from %v) = %v, want %v", to, got, survives)
 			}
 		}

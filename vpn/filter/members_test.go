@@ -79,10 +79,10 @@ func TestRemovedMemberLosesCachedVerdict(t *testing.T) {
 	f := Compile(Policy{Sets: []Set{{}, {Internet: true}}, Rules: []Rule{{From: 0, To: 1}}, Members: members})
 	var p Packet
 	p.Parse(udp(device, addr("8.8.8.8"), 1000, 53))
-	if !f.Pass(&p, FromDevice, flows, start) {
+	if !f.passes(&p, FromDevice, flows, start) {
 		t.Fatal("the member's packet is dropped")
 	}
-	if f.WithMembers(members, nil).Pass(&p, FromDevice, flows, start) {
+	if f.WithMembers(members, nil).passes(&p, FromDevice, flows, start) {
 		t.Error("the packet passes after the member's removal")
 	}
 }

@@ -37,7 +37,7 @@ func TestNAT64UsesTheEmbeddedAddress(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			p := parsed(t, tcp(anna, addr(c.to), 40000, c.port, tcpSYN))
 			for name, f := range filters {
-				if got, want := f.Pass(p, FromDevice, new(Flows), start), slices.Contains(c.passes, name); got != want {
+				if got, want := f.passes(p, FromDevice, new(Flows), start), slices.Contains(c.passes, name); got != want {
 					t.Errorf("filter %q: Pass(SYN to port %d of %s) = %v, want %v", name, c.port, c.to, got, want)
 				}
 			}

@@ -119,14 +119,14 @@ func FuzzPass(f *testing.F) {
 		flows.UsePin(&p, FromDevice, start)
 		about, isError := p.About()
 		for _, a := range families {
-			if src == a.bob && (!isError || about == src) && filter.Pass(&p, FromDevice, &flows, start) {
+			if src == a.bob && (!isError || about == src) && filter.passes(&p, FromDevice, &flows, start) {
 				t.Errorf("a packet from Bob passes: %+v", p)
 			}
-			if dst == a.bob && filter.Pass(&p, ToDevice, &flows, start) {
+			if dst == a.bob && filter.passes(&p, ToDevice, &flows, start) {
 				t.Errorf("a packet to Bob passes: %+v", p)
 			}
 		}
-		if dst.IsLinkLocalUnicast() && (filter.Pass(&p, FromDevice, &flows, start) || !filter.Guards(&p)) {
+		if dst.IsLinkLocalUnicast() && (filter.passes(&p, FromDevice, &flows, start) || !filter.Guards(&p)) {
 			t.Errorf("a packet to a link-local address passes, or is not guarded: %+v", p)
 		}
 	})

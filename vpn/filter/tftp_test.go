@@ -55,9 +55,9 @@ func TestTFTPTransferHasThePinOfItsRequest(t *testing.T) {
 			filter := Compile(p)
 			flows := new(Flows)
 			want := Pin{Exit: 7, Inbound: c.asked == ToDevice}
-			filter.Pass(parsed(t, c.request), c.asked, flows, start)
+			filter.passes(parsed(t, c.request), c.asked, flows, start)
 			flows.Pin(parsed(t, c.request), c.asked, want, start)
-			if !filter.Pass(parsed(t, c.data), c.asked.opposite(), flows, start) {
+			if !filter.passes(parsed(t, c.data), c.asked.opposite(), flows, start) {
 				t.Error("the first packet of the transfer is dropped")
 			}
 			if got := flows.PinOf(parsed(t, c.data), c.asked.opposite(), start); got != want {

@@ -102,42 +102,7 @@ func (s *State) dnsLine(d *model.Device, f model.DeviceFile) []string {
 	if chosen == "" && !s.getsResolver(d, f, isSafe) && !forNetworks {
 		chosen = cmp.Or(f.Issued.DNS, noDNS)
 	}
-	line := s.completeDNS(chosen, d, f)
-	if len(resolversOf(model.SplitList(chosen))) > 0 {
-		return line
-	}
-	return s.withIPv6First(line, d, f)
-}
-
-// withIPv6First puts the IPv6 address of the gateways' resolver first, if the line begins with its IPv4 address and
-// wg-quick may route that address outside the tunnel. That happens in a full tunnel on a carrier's NAT, because the
-// route of the link takes precedence over a default route.
-//
-// The line has such an address only until all gateways answer at model.ResolverAddress.
-//
-// A route to the IPv4 address is no remedy. The address is often that of the carrier's router and DHCP server, and with
-// strict reverse-path filtering the device then loses its lease. The IPv4 address stays in the line, because a file for
-// wg-quick is also loaded by clients without IPv6.
-func (s *State) withIPv6First(line []string, d *model.Device, f model.DeviceFile) []string {
-	resolvers := resolversOf(line)
-	i := slices.IndexFunc(s.Inner, netip.Addr.Is6)
-	switch {
-	case len(resolvers) == 0, !model.IsCarrierNAT(resolvers[0]), i < 0, f.IPv4Only:
-		return line
-	case !clientkind.Of(f.Kind).RunsWGQuick, !s.isFullTunnel(d, f):
-		return line
-	case !s.Names.Answers(): // the host's own program may lack IPv6
-		return line
-	}
-	inner6 := s.Inner[i]
-	from4 := sourceFor(d, resolvers[0])
-	from6 := sourceFor(d, inner6)
-	isRouted := contains(wgquick.Routes(s.Routes.allowedIPs(f, d.Networks), false), inner6)
-	if !isRouted || !from6.IsValid() || s.innerService(from6).lacksNamesOf(s.innerService(from4)) {
-		return line
-	}
-	rest := slices.DeleteFunc(line, func(entry string) bool { return entry == inner6.String() })
-	return slices.Insert(rest, 0, inner6.String())
+	return s.completeDNS(chosen, d, f)
 }
 
 // clientDNS returns the resolvers and domains of our own client. Unlike a file, it follows every change, so in a
@@ -291,8 +256,8 @@ func (s *State) innerResolvers(d *model.Device, f model.DeviceFile) (line []stri
 // take precedence over the tunnel's, and a stub resolver may ask all servers of the line, so no address of that range
 // may remain. A program on the host answers only at s.Inner.
 func (s *State) resolverFor(inner netip.Addr) netip.Addr {
-	if model.IsCarrierNAT(inner) && s.Resolver.IsValid() && (s.Names.Answers() || !s.Host.AtTunnel) {
-		return s.Resolver
+	if model.IsCarrierNAT(inner) && (s.Names.Answers() || !s.Host.AtTunnel) {
+		return model.ResolverAddress
 	}
 	return inner
 }

@@ -17,9 +17,9 @@ func TestClientDNSWithRecords(t *testing.T) {
 		rules           []string
 		want            string
 	}{
-		{why: "a split tunnel that is refused other names", allowedIPs: "100.64.0.0/16", want: "100.64.0.1, ~wiki.corp.example"},
-		{why: "a full tunnel that is refused other names", want: "100.64.0.1"},
-		{why: "a full tunnel that may resolve", rules: []string{"devices gateways:udp/53"}, want: "100.64.0.1"},
+		{why: "a split tunnel that is refused other names", allowedIPs: "100.64.0.0/16", want: "192.0.0.53, ~wiki.corp.example"},
+		{why: "a full tunnel that is refused other names", want: "192.0.0.53"},
+		{why: "a full tunnel that may resolve", rules: []string{"devices gateways:udp/53"}, want: "192.0.0.53"},
 	} {
 		cluster := company{defaults: denyAll, rules: c.rules, allowedIPs: c.allowedIPs}
 		settings := cluster.settings()

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
@@ -238,7 +237,7 @@ func (all Gateways) Problem(f model.DeviceFile) string {
 			return api.FileNamesFormer
 		case g.Public != b.Endpoint:
 			moved = true
-		case all.protects(g.Node, f) && g.HasGatewayKey() && cluster.AnswersBackupPeer(g.Gateway, f):
+		case all.protects(g.Node, f) && g.HasGatewayKey():
 			living++
 		}
 	}
@@ -281,10 +280,7 @@ func (all Gateways) Strands(f model.DeviceFile) bool {
 		known := func(g Gateway) bool { return slices.Contains(c.Endpoints, model.HashEndpoint(g.Public)) }
 		return len(c.Endpoints) > 0 && !slices.ContainsFunc(all, known) && all.ByEndpoint(f.Endpoint).Node.IsZero()
 	}
-	lives := func(b model.BackupGateway) bool {
-		g := all.ByNode(b.Node)
-		return g.Alive && cluster.AnswersBackupPeer(g.Gateway, f)
-	}
+	lives := func(b model.BackupGateway) bool { return all.ByNode(b.Node).Alive }
 	endpointIsDead := !f.Gateway.IsZero() && !all.ByNode(f.Gateway).Alive && !all.ByEndpoint(f.Endpoint).Alive
 	return (endpointIsDead || OmitsEndpoint(f)) && !slices.ContainsFunc(f.Backups, lives)
 }

@@ -254,7 +254,7 @@ func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
 	if f.Client == nil && s.HasOldName(f) && !OmitsEndpoint(*f) {
 		all = append(all, needsFile(api.FileOldEndpoint, "%s is no longer the cluster's public name", f.Endpoint))
 	}
-	if s.DerivesKeys && !f.DerivedKeys && OmitsEndpoint(*f) {
+	if !f.DerivedKeys && OmitsEndpoint(*f) {
 		all = append(all, needsFile(api.FileNotRestorable,
 			"the file has no endpoint, and no gateway that is restored from a backup has the keys of its backup peers"))
 	}

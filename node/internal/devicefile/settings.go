@@ -34,15 +34,11 @@ type Settings struct {
 	Names    model.DNS    // the cluster's own name servers
 	Host     HostDNS      // of this gateway, which stands for all gateways
 	Inner    []netip.Addr // the gateways' addresses inside the tunnel
-	// Resolver is model.ResolverAddress if all gateways answer there, and otherwise zero.
-	Resolver netip.Addr
-	Port     uint16 // the setting gateway-port
-	OldPort  uint16 // the port that gateways give up when they restart; 0: none
+	Port     uint16       // the setting gateway-port
+	OldPort  uint16       // the port that gateways give up when they restart; 0: none
 
 	// the probe address of each branch that has a standby router, by the branch's prefixes; may be nil
 	Probes map[netip.Prefix]netip.Addr
-
-	DerivesKeys bool // new files have [model.DeviceFile.DerivedKeys]
 
 	Stationary    []string     // the setting client-stationary
 	FormerVirtual []netip.Addr // the virtual addresses that were removed

@@ -117,9 +117,9 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
 		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
 	}
-	if required := m.store.RequiredFormat(); max(c.Format, 1) < required {
+	if required := m.store.RequiredFormat(); c.Format < required {
 		return nil, &mesh.RefusedError{
-			Reason: fmt.Sprintf("the cluster restricts access in ways that need data format %d", required),
+			Reason: fmt.Sprintf("the cluster requires data format %d, which this version does not support", required),
 			Hint:   "update this gateway to " + m.cfg.Version,
 		}
 	}

@@ -59,6 +59,9 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	if errors.Is(err, mesh.ErrIDTaken) && m.mayChangeKey() {
 		return c, nil, m.restartWithNewID(ctx)
 	}
+	if err == nil && m.isClusterTooOld() {
+		err = errClusterTooOld
+	}
 	if err != nil && ctx.Err() == nil {
 		err = m.revertJoin(err)
 	}
@@ -94,6 +97,9 @@ func (m *Manager) joinedCluster() (c Cluster, ok bool, err error) {
 	if all := m.store.Admissions(); len(all) == 1 && all[0].Sponsor == m.self { // it has created the cluster
 		return c, true, nil
 	}
+	if m.isClusterTooOld() { // only another request shows whether the members have been updated since
+		return c, false, nil
+	}
 	known, err := m.store.KnownWrites()
 	for replica := range known {
 		if replica.Node() != m.self { // the vector arrives after all cells
@@ -101,6 +107,25 @@ func (m *Manager) joinedCluster() (c Cluster, ok bool, err error) {
 		}
 	}
 	return c, false, err
+}
+
+var errClusterTooOld = fault.Hintf("update the cluster's gateways first, and then start this gateway again",
+	"the cluster runs version 0.1.0, which cannot run beside this version")
+
+// isClusterTooOld reports whether this gateway would refuse all other members. They would then take themselves for
+// suspended, and stop serving devices. A member does not state its data format in a join, so only its entry shows it.
+func (m *Manager) isClusterTooOld() bool {
+	found := false
+	for _, g := range m.store.Members() {
+		if g.Node == m.self || g.Format == 0 { // 0: that gateway has not started yet
+			continue
+		}
+		if g.Format >= cluster.OldestFormat {
+			return false
+		}
+		found = true
+	}
+	return found
 }
 
 // joinAsNewcomer joins the cluster that the flags name, and returns the member that has admitted this gateway. It

@@ -198,6 +198,9 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			ConfirmedPublic: g.ConfirmedPublic,
 		}
 	})
+	if err == nil {
+		err = m.store.RequireOldestFormat(ctx)
+	}
 	if err != nil {
 		m.ownEntry.CompareAndSwap(nil, &own)
 		return fmt.Errorf("write own entry: %w", err)

@@ -57,19 +57,22 @@ func TestDeviceRoutesFollowTableAndStore(t *testing.T) {
 		}
 	}
 	now := time.Now()
-	table.Confirm(placement.Session{Device: anna, Handshake: now}, 1)
+	table.ConfirmBatched(placement.Session{Device: anna, Handshake: now}, 1)
+	table.Publish()
 	table.WatchMoves()
 	update("the serving gateway has no trunk", 0)
 	o.SetRoutable([]gateway.ID{other})
 	update("the serving gateway has a trunk", 1, address, branch)
-	table.Confirm(placement.Session{Device: anna, Handshake: now}, 2)
+	table.ConfirmBatched(placement.Session{Device: anna, Handshake: now}, 2)
+	table.Publish()
 	update("new keys", 0, address, branch)
 	o.SetRoutable(nil)
 	update("the serving gateway is dead", 0)
 	o.SetRoutable([]gateway.ID{other})
 	update("the serving gateway is back", 0, address, branch)
 
-	table.Confirm(placement.Session{Device: ben, Handshake: now}, 3)
+	table.ConfirmBatched(placement.Session{Device: ben, Handshake: now}, 3)
+	table.Publish()
 	update("ben connects with a network that was anna's", 1, address, branch)
 	stored[anna] = []netip.Prefix{address}
 	o.OnChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(anna)}})

@@ -100,7 +100,7 @@ func applyRefused(ctx context.Context, t *testing.T, s *testService, a api.Confi
 func (s *testService) wantEnabled(want string) {
 	s.t.Helper()
 	var names []string
-	for _, d := range must(s.Fleet.ListDevices(s.t.Context())) {
+	for _, d := range must(s.listDevices(s.t.Context())) {
 		if d.Enabled {
 			names = append(names, d.Name)
 		}

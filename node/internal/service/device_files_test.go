@@ -190,6 +190,12 @@ func TestFullTunnelNamesAResolverThatFails(t *testing.T) {
 	}, hasResolvers)
 }
 
+// asOfFirstRelease returns a file as 0.1.0 has issued it, which named the resolver at the pool's first address.
+func asOfFirstRelease(f model.DeviceFile) model.DeviceFile {
+	f.Issued.DNS = strings.ReplaceAll(f.Issued.DNS, model.ResolverAddress.String(), "100.64.0.1")
+	return f
+}
+
 // A file that names 100.64.0.1 works almost everywhere, so the other address is no reason for a new file.
 func TestFileWithResolverInThePoolIsNotMarked(t *testing.T) {
 	for _, mode := range []string{"forward", "on"} {
@@ -199,9 +205,8 @@ func TestFileWithResolverInThePoolIsNotMarked(t *testing.T) {
 					s.makeChanges(setting("dns", mode), setting("device-allowed-ips", routes))
 					s.add("anna")
 					d := must(s.store.FindDevice("anna"))
-					before := must(s.Files.State())
-					before.Resolver = netip.Addr{} // as while a gateway runs 0.1.0
-					file := before.Issue(&d, s.store.DeviceFile(d.Key))
+					file := must(s.Files.State()).Issue(&d, s.store.DeviceFile(d.Key))
+					file = asOfFirstRelease(file)
 					if !strings.Contains(file.Issued.DNS, "100.64.0.1") {
 						t.Fatalf("the file has DNS = %s, want 100.64.0.1", file.Issued.DNS)
 					}
@@ -292,7 +297,7 @@ func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withLivingFleet(t, func(t *testing.T, f *livingFleet) {
 				f.makeChanges(c.changes...)
-				found, _, err := f.Fleet.SearchDevices(t.Context(), api.DeviceQuery{State: "needs-file"})
+				found, _, err := f.searchDevices(t.Context(), api.DeviceQuery{State: "needs-file"})
 				noError(t, err)
 				var marked []string
 				for _, d := range found {

@@ -13,10 +13,24 @@ import (
 	"gatemesh/node/api"
 )
 
+func (s *testService) listDevices(ctx context.Context) ([]api.Device, error) {
+	all, _, err := s.searchDevices(ctx, api.DeviceQuery{})
+	return all, err
+}
+
+// searchDevices returns the page of devices that a query asks for, and the number of matches on all pages.
+func (s *testService) searchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	page, total, err := s.Fleet.PageOfDevices(ctx, q)
+	if err != nil {
+		return nil, 0, err
+	}
+	return slices.Collect(page), total, nil
+}
+
 // search returns the names that a query finds.
 func (s *testService) search(q api.DeviceQuery) string {
 	s.t.Helper()
-	page, total, err := s.Fleet.SearchDevices(s.t.Context(), q)
+	page, total, err := s.searchDevices(s.t.Context(), q)
 	if err != nil {
 		s.t.Fatalf("SearchDevices(%+v): %v", q, err)
 	}
@@ -82,7 +96,7 @@ func TestSearchDevices(t *testing.T) {
 		} {
 			s.wantFound(q, want)
 		}
-		found, _, err := s.Fleet.SearchDevices(ctx, sorted("address"))
+		found, _, err := s.searchDevices(ctx, sorted("address"))
 		noError(t, err)
 		byAddress := func(a, b api.Device) int {
 			return netip.MustParseAddr(a.Addresses[0]).Compare(netip.MustParseAddr(b.Addresses[0]))
@@ -91,7 +105,7 @@ func TestSearchDevices(t *testing.T) {
 			t.Errorf("SearchDevices = %+v, want the order of the addresses", found)
 		}
 		for _, q := range []api.DeviceQuery{{State: "asleep"}, sorted("-colour"), words(strings.Repeat("x ", 17))} {
-			if _, _, err := s.Fleet.SearchDevices(ctx, q); err == nil {
+			if _, _, err := s.searchDevices(ctx, q); err == nil {
 				t.Errorf("%+v is accepted", q)
 			}
 		}

@@ -115,7 +115,7 @@ func TestEnrolmentNeedsThePrivateKey(t *testing.T) {
 		if state := s.Enrolment.AnswerDevice(t.Context(), "", r).State; state != control.DeviceRefused {
 			t.Errorf("the device is %q, want %q", state, control.DeviceRefused)
 		}
-		if all := must(s.Fleet.ListDevices(t.Context())); len(all) > 0 {
+		if all := must(s.listDevices(t.Context())); len(all) > 0 {
 			t.Errorf("the refused request has added %+v", all)
 		}
 	})

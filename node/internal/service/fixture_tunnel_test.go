@@ -57,7 +57,8 @@ func (t *tunnel) passes(from, to netip.Addr, protocol uint8, port uint16) bool {
 	p.Parse(b)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.filter.Pass(&p, filter.FromDevice, new(filter.Flows), 0)
+	passes, _ := t.filter.Evaluate(&p, filter.FromDevice, new(filter.Flows), 0)
+	return passes
 }
 
 // resolves reports whether the name server tells a device an address of a name.

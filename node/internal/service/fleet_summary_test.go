@@ -24,7 +24,7 @@ func addVersions(s *testService) {
 }
 
 func namesFound(s *testService, q api.DeviceQuery) (names []string) {
-	found, _, err := s.Fleet.SearchDevices(s.t.Context(), q)
+	found, _, err := s.searchDevices(s.t.Context(), q)
 	noError(s.t, err)
 	for _, d := range found {
 		names = append(names, d.Name)

@@ -87,7 +87,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			} {
 				wantForbidden(t, what, err)
 			}
-			if all := must(s.Fleet.ListDevices(admin)); len(all) != 6 {
+			if all := must(s.listDevices(admin)); len(all) != 6 {
 				t.Errorf("after the refusals, ListDevices = %+v, want the administrator's 6 devices", all)
 			}
 

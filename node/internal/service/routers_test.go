@@ -38,7 +38,7 @@ func TestStandbyIsShownWithItsBranch(t *testing.T) {
 		if d.Routers == nil || *d.Routers != want {
 			t.Errorf("ShowDevice gives the routers %+v, want %+v", d.Routers, want)
 		}
-		if _, n, err := s.Fleet.SearchDevices(ctx, api.DeviceQuery{State: "branch"}); n != 1 {
+		if _, n, err := s.searchDevices(ctx, api.DeviceQuery{State: "branch"}); n != 1 {
 			t.Errorf("SearchDevices finds %d branches (%v), want 1", n, err)
 		}
 		csv := must(s.Fleet.ExportDevices(ctx, api.DeviceSelection{Devices: []string{"br1b"}})).CSV

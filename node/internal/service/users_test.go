@@ -151,7 +151,7 @@ func TestPeopleKeepToTheirOwn(t *testing.T) {
 			t.Errorf("the limit of own devices is %d, want the default of 5", own.Limit)
 		}
 		noError(t, s.Fleet.RemoveOwnDevice(anna, laptop.Device.ID))
-		if all := must(s.Fleet.ListDevices(anna)); len(all) != 1 {
+		if all := must(s.listDevices(anna)); len(all) != 1 {
 			t.Errorf("after the removal, ListDevices = %+v, want only the server", all)
 		}
 	})

@@ -170,7 +170,8 @@ func BenchmarkTakeOver(b *testing.B) {
 		theirs := placement.NewTable(dead.ID, 1, nil)
 		for i, k := range keys {
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}), 4000)
-			theirs.Confirm(placement.Session{Device: k, Endpoint: at, Handshake: time.Now(), Index: uint32(i + 1)}, 1)
+			theirs.ConfirmBatched(placement.Session{Device: k, Endpoint: at, Handshake: time.Now(), Index: uint32(i + 1)}, 1)
+			theirs.Publish()
 			if _, err := m.engine.Import(export(m.engine.Incarnation(), k, uint32(i+1), uint64(i+1), at)); err != nil {
 				b.Fatal(err)
 			}

@@ -584,7 +584,7 @@ func TestChangeReceiver(t *testing.T) {
 func (a *alerted) wantListed(q api.DeviceQuery, want ...string) {
 	a.T.Helper()
 	for _, g := range a.Gateways {
-		found, _, err := g.API().Fleet.SearchDevices(a.T.Context(), q)
+		found, _, err := g.SearchDevices(a.T.Context(), q)
 		var names []string
 		for _, d := range found {
 			names = append(names, d.Name)

@@ -61,7 +61,7 @@ func TestInvitedDeviceIsToldWhereToLogIn(t *testing.T) {
 		if page == "" || !strings.Contains(e.Text, "open "+page+"\n") {
 			f.T.Errorf("the file does not name the page %q:\n%s", page, e.Text)
 		}
-		if _, n, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
+		if _, n, err := g.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
 			f.T.Errorf("%d devices are locked, want d1 and new: %v", n, err)
 		}
 	})

@@ -65,8 +65,8 @@ func TestSearchConnectedDevices(t *testing.T) {
 		}
 
 		// Search, show and list say the same about each device.
-		found, _, _ := a.API().Fleet.SearchDevices(ctx, api.DeviceQuery{})
-		listed, _ := b.API().Fleet.ListDevices(ctx)
+		found, _, _ := a.SearchDevices(ctx, api.DeviceQuery{})
+		listed, _ := b.ListDevices(ctx)
 		for i, d := range found {
 			if shown, _ := a.API().Fleet.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) {
 				f.T.Errorf("SearchDevices has %+v\nShowDevice has %+v", d, shown)
@@ -154,7 +154,7 @@ func TestSelectConnectedDevices(t *testing.T) {
 			f.RepliesWithin(time.Second, f.Devices[0])
 		}
 		time.Sleep(2 * time.Second)
-		busiest, _, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
+		busiest, _, err := g.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
 		f.OK(err)
 		if rate := busiest[0].Rate; rate == nil || rate.Rx == 0 {
 			f.T.Errorf("the busiest device has the rate %+v, want received bytes", rate)

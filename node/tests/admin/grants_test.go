@@ -195,7 +195,7 @@ func TestEachSideOfASplitSpendsUses(t *testing.T) {
 		}
 		f.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		f.Wait("both uses and two names", time.Minute, func() bool {
-			devices := nodetest.Must(a.API().Fleet.ListDevices(t.Context()))
+			devices := nodetest.Must(a.ListDevices(t.Context()))
 			return nodetest.Must(a.API().Enrolment.ListEnrolKeys(t.Context()))[0].Spent == 2 && len(devices) == 2 && devices[0].Name != devices[1].Name
 		})
 	})

@@ -108,7 +108,7 @@ func TestImportAtStart(t *testing.T) {
 		f.Last().Stop()
 		f.Last().Start(s.atStart)
 		f.WaitReady(5*time.Second, f.Last())
-		if all, err := f.Last().API().Fleet.ListDevices(f.T.Context()); err != nil || len(all) > 0 {
+		if all, err := f.Last().ListDevices(f.T.Context()); err != nil || len(all) > 0 {
 			f.T.Errorf("after the restart, ListDevices = %d devices, %v, want none", len(all), err)
 		}
 	}, s.atStart)

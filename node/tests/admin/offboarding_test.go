@@ -20,7 +20,7 @@ import (
 func wantEnabled(t *testing.T, want string, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	for _, g := range gateways {
-		all, err := g.API().Fleet.ListDevices(t.Context())
+		all, err := g.ListDevices(t.Context())
 		nodetest.NoError(t, err)
 		var names []string
 		for _, d := range all {

@@ -28,7 +28,7 @@ func BenchmarkPage(b *testing.B) {
 	}
 	search := func(q api.DeviceQuery) {
 		q.Limit = 50
-		_, _, err := a.API().Fleet.SearchDevices(b.Context(), q)
+		_, _, err := a.SearchDevices(b.Context(), q)
 		must(err)
 	}
 	overview := func() { _, err := a.API().Report.Overview(b.Context()); must(err) }
@@ -57,7 +57,7 @@ func BenchmarkPage(b *testing.B) {
 	run("connected by traffic", 0, func() { search(api.DeviceQuery{State: "connected", Page: api.Page{Sort: "-traffic"}}) })
 	run("by address", 0, func() { search(api.DeviceQuery{Page: api.Page{Sort: "address"}}) })
 	run("problems", 0, func() { search(api.DeviceQuery{State: "problems"}) })
-	run("all", 0, func() { _, err := a.API().Fleet.ListDevices(b.Context()); must(err) })
+	run("all", 0, func() { _, err := a.ListDevices(b.Context()); must(err) })
 }
 
 // largeCluster returns the first of three gateways, on the real clock.

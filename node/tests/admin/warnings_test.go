@@ -86,7 +86,7 @@ func TestStrandedDevices(t *testing.T) {
 		if got := f.Search(b, api.DeviceQuery{State: "connected"}); got != "new" {
 			f.T.Errorf("the connected devices are %q, want new", got)
 		}
-		for _, d := range nodetest.Must(b.API().Fleet.ListDevices(ctx)) {
+		for _, d := range nodetest.Must(b.ListDevices(ctx)) {
 			if (d.Gateway != "") != (d.Name == "new") {
 				f.T.Errorf("%s is listed at gateway %q, want a gateway only for the device new", d.Name, d.Gateway)
 			}

@@ -83,7 +83,7 @@ func (s *scripted) handshake(g *nodetest.Gateway, clock time.Time) ([]byte, bool
 func wantMarks(t *testing.T, gateways []*nodetest.Gateway, want ...string) {
 	t.Helper()
 	for _, g := range gateways {
-		if all, err := g.API().Fleet.ListDevices(t.Context()); err != nil || !slices.Equal(all[0].Problems, want) {
+		if all, err := g.ListDevices(t.Context()); err != nil || !slices.Equal(all[0].Problems, want) {
 			t.Errorf("%s lists %+v, %v; want the marks %q", g.Name, all, err, want)
 		}
 	}

@@ -2,11 +2,11 @@ package failover
 
 import (
 	"bytes"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -89,31 +89,25 @@ func TestRestoreBringsEachKindBack(t *testing.T) {
 	})
 }
 
-// A file that is made during an update from 0.1.0 is like one from before it.
+// The backup peers in a file from 0.1.0 have the gateways' own keys.
 func TestFileWithTheGatewaysOwnKeys(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "works and is marked", 2, 0, func(f *nodetest.Fleet) {
-		a, b := f.Gateways[0], f.Gateways[1]
-		other := a.Store().Members()[1]
-		setFormat := func(format int) {
-			f.OK(a.Store().EditGateway(f.T.Context(), other.Node, func(g *model.Gateway) { g.Format = format }))
+		store := f.Gateways[0].Store()
+		withOwnKeys := func(i int, o api.FileOptions) *nodetest.Device {
+			file, switchOn := ofKind(f, i, o)
+			for j, peer := range file.Backups {
+				g := store.Members()[slices.IndexFunc(store.Members(), func(g model.Gateway) bool { return g.Name == peer.Name })]
+				file.Backups[j].PublicKey = model.KeyString(g.WireGuard)
+			}
+			key := nodetest.Must(store.FindDevice(fmt.Sprint("d", i))).Key
+			record := store.DeviceFile(key)
+			record.DerivedKeys = false
+			f.OK(store.SetDeviceFile(f.T.Context(), key, record))
+			f.OK(store.ConfirmFiles(f.T.Context(), map[model.Key]*model.DeviceFile{key: &record}))
+			return switchOn()
 		}
-		b.Stop()
-		setFormat(1)
-		file, switchOn := ofKind(f, 1, api.FileOptions{For: new("android")})
-		_, laptop := ofKind(f, 2, api.FileOptions{})
-		hasOwnKey := func(p api.BackupGateway) bool { return p.PublicKey == model.KeyString(other.WireGuard) }
-		if !slices.ContainsFunc(file.Backups, hasOwnKey) {
-			f.T.Errorf("during the update, a new file has the peers %+v, want the own key of %s", file.Backups, other.Name)
-		}
-		if d := nodetest.Must(a.API().Fleet.ShowDevice(f.T.Context(), "d1")); d.Has(api.FileNotRestorable) {
-			f.T.Error("during the update, the phone is marked although no new file would help")
-		}
-
-		setFormat(cluster.Format)
-		b.Start()
-		f.WaitReady(15*time.Second, a, b)
-		f.Devices = append(f.Devices, switchOn(), laptop())
+		f.Devices = append(f.Devices, withOwnKeys(1, api.FileOptions{For: new("android")}), withOwnKeys(2, api.FileOptions{}))
 		f.WantMark("after the update", "d1", api.FileNotRestorable, true)
 		f.WantMark("after the update", "d2", api.NeedsFile, false)
 

@@ -298,6 +298,6 @@ func TestDeviceAddedDuringAdoption(t *testing.T) {
 			t.Error("no device was added during the adoption")
 		}
 		w.Enrol(x, "tablet") // x accepts changes again
-		wantLen(t, "the devices at x", nodetest.Must(x.API().Fleet.ListDevices(ctx)), 2)
+		wantLen(t, "the devices at x", nodetest.Must(x.ListDevices(ctx)), 2)
 	})
 }

@@ -155,7 +155,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		if !added.Load() {
 			t.Fatal("no device was added, so the test shows nothing")
 		}
-		devices := nodetest.Must(c.API().Fleet.ListDevices(t.Context()))
+		devices := nodetest.Must(c.ListDevices(t.Context()))
 		wantEqual(t, "the device at c", wantOne(t, "the devices at c", devices).Name, "phone")
 	})
 }

@@ -117,7 +117,7 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 		w.Enrol(b, "afterwards")
 		time.Sleep(2 * time.Minute)
 		for g, want := range map[*nodetest.Gateway]int{a: 1, b: 1, away: 0, thief: 0} {
-			if got := len(nodetest.Must(g.API().Fleet.ListDevices(t.Context()))); got != want {
+			if got := len(nodetest.Must(g.ListDevices(t.Context()))); got != want {
 				t.Errorf("%s has %d devices, want %d", g.Name, got, want)
 			}
 		}
@@ -149,7 +149,7 @@ func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
 		w.WaitReady(time.Minute, a, b, away)
 		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, away) })
 		for _, g := range []*nodetest.Gateway{a, b, away} {
-			devices := nodetest.Must(g.API().Fleet.ListDevices(t.Context()))
+			devices := nodetest.Must(g.ListDevices(t.Context()))
 			wantEqual(t, "the device at "+g.Name, wantOne(t, "the devices at "+g.Name, devices).Name, "own")
 			eviction := nodetest.Must(g.API().Trust.ListEvictions(t.Context()))[0]
 			late := wantOne(t, "the late changes at "+g.Name, eviction.Late)
@@ -320,7 +320,7 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		}
 		x.Start(at(a))
 		w.WaitReady(10*time.Second, a, x)
-		list := nodetest.Must(x.API().Fleet.ListDevices(t.Context()))
+		list := nodetest.Must(x.ListDevices(t.Context()))
 		wantEqual(t, "the number of devices at x", len(list), devices)
 	})
 }

@@ -352,7 +352,7 @@ func TestReturningMemberTakesTheBaseOfANewcomer(t *testing.T) {
 		newcomer.Reconnect()
 		w.Wait("the data has arrived", 2*time.Minute, func() bool { return !awaitsEpoch(t, away) })
 		w.WaitReady(time.Minute, away, newcomer)
-		wantLen(t, "the devices at the returning member", nodetest.Must(away.API().Fleet.ListDevices(t.Context())), 1)
+		wantLen(t, "the devices at the returning member", nodetest.Must(away.ListDevices(t.Context())), 1)
 	})
 }
 

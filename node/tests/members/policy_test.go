@@ -216,7 +216,7 @@ func TestResetTakesNoChanges(t *testing.T) {
 		wantFailure(t, c, 10*time.Second, membership.ErrLeft.Error())
 		have := map[string]bool{}
 		for _, g := range []*nodetest.Gateway{a, b} {
-			list, err := g.API().Fleet.ListDevices(t.Context())
+			list, err := g.ListDevices(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -65,7 +65,7 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 		w.Wait("the problem ends", time.Minute, func() bool { return !isCritical() })
 		time.Sleep(time.Second)
 		var devices []string
-		for _, d := range nodetest.Must(a.API().Fleet.ListDevices(ctx)) {
+		for _, d := range nodetest.Must(a.ListDevices(ctx)) {
 			if d.Enabled {
 				devices = append(devices, d.Name)
 			}

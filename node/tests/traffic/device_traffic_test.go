@@ -99,7 +99,7 @@ func TestDeviceTraffic(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 		}
 		rate := float64(busy.Peer(f.T).TxBytes-before.TxBytes) / time.Since(began).Seconds()
-		list, _, err := other.API().Fleet.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
+		list, _, err := other.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
 		f.OK(err)
 		wantEqual(t, "the first device by rate", list[0].Name, busy.Name)
 		if got := float64(list[0].Rate.Rx); math.Abs(got/rate-1) > 0.05 {

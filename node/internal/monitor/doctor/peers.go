@@ -208,23 +208,28 @@ func (d *Doctor) checkCorrection() []api.Check {
 			"and then reconnects only by its own", c.To.UTC().Format(time.RFC3339), c.From.UTC().Format(time.RFC3339))
 }
 
+// checkVersions reports the gateways that an update has not reached.
 func (d *Doctor) checkVersions() []api.Check {
-	older := d.cfg.Store.WithoutFormat(cluster.Format)
-	if len(older) == 0 {
-		return []api.Check{problem.Passed("versions", "all gateways understand data format %d", cluster.Format)}
+	without := func(format int) (names []string) {
+		for _, a := range d.cfg.Store.WithoutFormat(format) {
+			names = append(names, a.Name)
+		}
+		return names
 	}
-	names := make([]string, len(older))
-	for i, a := range older {
-		names[i] = a.Name
-	}
-	if d.cfg.Store.RequiredFormat() == cluster.Format {
+
+	required := d.cfg.Store.RequiredFormat()
+	if refused := without(required); len(refused) > 0 {
 		return problem.Versions.If(true, "update these gateways, or remove them",
-			"these gateways are refused, because the cluster restricts access in ways that need data format %d: %s",
-			cluster.Format, api.NameFew(names))
+			"these gateways are refused, because the cluster requires data format %d: %s", required, api.NameFew(refused))
 	}
-	return problem.Versions.If(true, "update these gateways when convenient",
-		"data format %d is not used yet, because these gateways do not support it: %s",
-		cluster.Format, api.NameFew(names))
+
+	if older := without(cluster.Format); len(older) > 0 {
+		return problem.Versions.If(true, "update these gateways when convenient",
+			"data format %d is not used yet, because these gateways do not support it: %s",
+			cluster.Format, api.NameFew(older))
+	}
+
+	return []api.Check{problem.Passed("versions", "all gateways understand data format %d", cluster.Format)}
 }
 
 // checkReplicas reports gateways whose data lags or differs. A gateway that is not connected always lags, and is a

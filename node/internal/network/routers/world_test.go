@@ -143,7 +143,8 @@ func (w *world) stamp() uint64 {
 // connect makes a gateway the one that serves a router.
 func (w *world) connect(r *testRouter, g *testGateway) {
 	r.at = g
-	g.table.Confirm(placement.Session{Device: r.key, Handshake: w.now}, w.stamp())
+	g.table.ConfirmBatched(placement.Session{Device: r.key, Handshake: w.now}, w.stamp())
+	g.table.Publish()
 }
 
 // run lets time pass. After each interval the gateways exchange their rows and review the branch.

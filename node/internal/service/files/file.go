@@ -41,8 +41,8 @@ func (s *Service) PlanClient(key model.Key) (model.DeviceFile, error) {
 		return model.DeviceFile{}, err
 	}
 	settings.Gateways = s.clientGateways()
-	settings.DerivesKeys = false // the client learns the keys of new gateways by itself
 	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{})
+	f.DerivedKeys = false // the client learns the keys of new gateways by itself
 	f.Backups = settings.Gateways.Backups(key, f)
 	return f, err
 }
@@ -74,7 +74,7 @@ func (s *Service) planFileWith(
 	}
 	gateways := settings.Gateways
 	f.ClusterKey = current
-	f.DerivedKeys = settings.DerivesKeys
+	f.DerivedKeys = true
 	f.Stored = nil
 	f.Earlier = nil
 	f.Imported = false

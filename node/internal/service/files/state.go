@@ -60,10 +60,6 @@ func (s *Service) settingsOf(from *cluster.State, coming []netip.Prefix) (device
 			out.SetProbe(b.Prefixes, b.Standby.Probe)
 		}
 	}
-	out.DerivesKeys = s.store.DerivesBackupPeerKeys()
-	if len(s.store.WithoutFormat(2)) == 0 { // 0.1.0 does not answer there
-		out.Resolver = model.ResolverAddress
-	}
 	out.FormerVirtual = from.FormerVirtualAddresses()
 	out.MTU, _ = strconv.Atoi(value(model.SettingDeviceMTU))
 	out.Stationary, _ = model.ParseTagList(value(model.SettingClientStationary))

@@ -24,15 +24,6 @@ import (
 	"gatemesh/vpn"
 )
 
-// ListDevices returns all devices, as [api.ListDevices] does for an empty query.
-func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
-	all, v, err := s.allDevices(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return s.devices(ctx, all, v), nil
-}
-
 // allDevices returns all devices, and a view with current traffic counters.
 func (s *Service) allDevices(ctx context.Context) ([]*model.DeviceRecord, deviceView, error) {
 	conflicts, err := s.cfg.Conflicts.Index(ctx)
@@ -438,9 +429,9 @@ func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error
 	return d, err
 }
 
-// pageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
+// PageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
 // counters.
-func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) (iter.Seq[api.Device], int, error) {
+func (s *Service) PageOfDevices(ctx context.Context, q api.DeviceQuery) (iter.Seq[api.Device], int, error) {
 	find := s.allDevices
 	if q != (api.DeviceQuery{}) {
 		find = func(ctx context.Context) ([]*model.DeviceRecord, deviceView, error) { return s.findDevices(ctx, q) }

@@ -26,16 +26,6 @@ const (
 	minKeyWord     = 4 // minimum length for matching a key prefix; shorter words match too often by chance
 )
 
-// SearchDevices implements [api.ListDevices]. Rates, LastSeen and Since may be some seconds old.
-func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
-	found, v, err := s.findDevices(ctx, q)
-	if err != nil {
-		return nil, 0, err
-	}
-	from, to := q.Bounds(len(found))
-	return s.devices(ctx, found[from:to], v), len(found), nil
-}
-
 // findDevices returns the devices that match q on all pages, in the order of q.
 func (s *Service) findDevices(
 	ctx context.Context, q api.DeviceQuery,

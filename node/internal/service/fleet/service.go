@@ -113,7 +113,7 @@ func (s *Service) Attach() {
 
 // Routes connects each operation of this package to the method that implements it.
 func (s *Service) Routes(r *rpc.Router) {
-	rpc.ServePage(r, api.ListDevices, s.pageOfDevices)
+	rpc.ServePage(r, api.ListDevices, s.PageOfDevices)
 	rpc.Serve(r, api.ShowDevice, s.ShowDeviceWith)
 	rpc.Serve(r, api.AddDevice, request.ByInput(s.AddDevice))
 	rpc.ServeEdit(r, api.ChangeDevice, s.ChangeDevice, s.ShowDevice)

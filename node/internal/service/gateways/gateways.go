@@ -79,7 +79,7 @@ func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 		Started:   g.Started,
 		Role:      members.RoleOf(g.Standby),
 		Addresses: []string{},
-		Format:    max(1, g.Format),
+		Format:    g.Format,
 		Holds:     s.heldBy(g.Node),
 	}
 	out.Probe = cluster.ProbeText(g.Probe)

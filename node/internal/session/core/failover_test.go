@@ -37,7 +37,8 @@ func newSurvivor(devices int) *survivor {
 
 func (s *survivor) confirmAtDead(device int) {
 	key := model.Key{byte(device), byte(device >> 8), 1}
-	s.dead.Confirm(placement.Session{Device: key, Endpoint: loneEndpoint, Handshake: s.clock}, 1)
+	s.dead.ConfirmBatched(placement.Session{Device: key, Endpoint: loneEndpoint, Handshake: s.clock}, 1)
+	s.dead.Publish()
 }
 
 func (s *survivor) pull(from *placement.Table) {

@@ -86,7 +86,8 @@ func (l *loneCore) peerExits(id gateway.ID) {
 // servedBy makes a peer serve the device, and gives this gateway the standby copy.
 func (l *loneCore) servedBy(t *testing.T, id gateway.ID) {
 	theirs := placement.NewTable(id, 1, nil)
-	theirs.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, 1)
+	theirs.ConfirmBatched(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, 1)
+	theirs.Publish()
 	l.mergeRows(t, theirs)
 	l.activity.HasImport = true
 }
@@ -128,7 +129,8 @@ func TestOnlyProxies(t *testing.T) {
 			row.Proxy = l.self
 		}
 		theirs := placement.NewTable(gateway.ID{2}, 1, nil)
-		theirs.Confirm(row, 1)
+		theirs.ConfirmBatched(row, 1)
+		theirs.Publish()
 		if c.claimed {
 			theirs.Claim([]placement.Session{row}, 2)
 		}
@@ -440,7 +442,8 @@ func TestDeviceThatRevertsAfterASplitIsTakenBack(t *testing.T) {
 		}
 		l.input(RemoteRows(changed))
 	}
-	tester.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, l.stamp()+1)
+	tester.ConfirmBatched(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, l.stamp()+1)
+	tester.Publish()
 	replicate()
 	l.sessionEvent(vpn.Ended)
 	tester.Withdraw(loneDevice)

@@ -200,7 +200,8 @@ func TestHeldTakeoversAreReviewedInParts(t *testing.T) {
 	theirs := placement.NewTable(deadPeer, 1, nil)
 	for i := range manyDevices {
 		key := numberedKey(manyDevices + i)
-		theirs.Confirm(placement.Session{Device: key, Endpoint: loneEndpoint, Proxy: b.self, Handshake: b.clock}, 1)
+		theirs.ConfirmBatched(placement.Session{Device: key, Endpoint: loneEndpoint, Proxy: b.self, Handshake: b.clock}, 1)
+		theirs.Publish()
 	}
 	for part := range theirs.Delta(nil) {
 		must(b.table.Merge(part))

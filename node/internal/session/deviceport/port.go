@@ -255,15 +255,6 @@ func (p *Port) certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 	return all[max(0, slices.IndexFunc(all, asked))], nil
 }
 
-// Pin returns the pin of the current key, even while the port is closed. It returns zero if there is no valid key.
-func (p *Port) Pin() control.Pin {
-	secrets := p.cfg.Secrets()
-	if len(secrets) == 0 {
-		return control.Pin{}
-	}
-	return PinOf(secrets[0])
-}
-
 // Limits on unauthenticated connections, which carry no device session.
 const (
 	maxUnauthenticated = 1024 // maximum number open at once

@@ -51,7 +51,7 @@ func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
 			return c
 		}
 		connect := func(datagrams ...[]byte) *fakeStream {
-			c := tls.Client(dial(), control.TLSConfig(p.Pin()))
+			c := tls.Client(dial(), control.TLSConfig(PinOf([32]byte{1})))
 			if err := c.HandshakeContext(t.Context()); err != nil {
 				t.Fatal(err)
 			}
