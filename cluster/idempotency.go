@@ -62,14 +62,23 @@ func (s *Store) SaveAnswer(ctx context.Context, id IdempotencyKey, answer []byte
 	})
 }
 
-// IsRepeated reports whether a write with this key was done within the last day.
-func (s *Store) IsRepeated(id IdempotencyKey) (done bool, err error) {
+// IsRepeated reports whether a write with this key was done within the last day. If so, all readers see that write.
+func (s *Store) IsRepeated(ctx context.Context, id IdempotencyKey) (done bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		b, err := txn.Get(idempotencyKey(id))
 		done = b != nil
 		return err
 	})
-	return done, err
+	if err != nil || !done {
+		return false, err
+	}
+
+	// The database shows a commit before the tables in memory do. A store that refuses writes refuses the barrier too,
+	// but the earlier write is still done.
+	if err := s.Barrier(ctx); err != nil && s.DiskRefusal() == nil {
+		return false, fmt.Errorf("wait for the earlier attempt: %w", err)
+	}
+	return true, nil
 }
 
 // SavedAnswer returns the stored answer to a request, nil if there is none.

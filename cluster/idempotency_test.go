@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/cluster/model"
@@ -122,4 +124,35 @@ func TestEntityBound(t *testing.T) {
 	}
 	wantErrorIs(t, "growing an entity to half a megabyte", err, ErrTooLarge)
 	checkConsistent(t, s)
+}
+
+// The sender of a write may give up and repeat its request while the store still publishes that write.
+func TestRepeatedWriteIsPublished(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, stop := start(t, Config{Dir: t.TempDir(), Node: testNode(0)})
+		defer stop()
+		withPool(t, s, "100.64.0.0/10")
+
+		id := IdempotencyKey{1}
+		publishing := make(chan struct{})
+		var published atomic.Bool
+		s.Subscribe(func(refs []Ref) {
+			if slices.ContainsFunc(refs, func(r Ref) bool { return r.Kind == kindDevice }) {
+				close(publishing)
+				time.Sleep(time.Second)
+				published.Store(true)
+			}
+		})
+
+		var first sync.WaitGroup
+		defer first.Wait()
+		first.Go(func() {
+			w := s.NewWriter(WriteOptions{Attempt: &Attempt{Key: id}})
+			wantErrorIs(t, "the first attempt", second(w.AddDesiredDevice(t.Context(), DesiredDevice{Name: "a", Key: testKey(0)})), nil)
+		})
+
+		<-publishing
+		wantEqual(t, "IsRepeated", must(s.IsRepeated(t.Context(), id)), true)
+		wantEqual(t, "whether the write is published when IsRepeated returns", published.Load(), true)
+	})
 }

@@ -52,6 +52,7 @@ type Router struct {
 	log     *slog.Logger
 	guard   func(*api.Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
 	budget  *memory.Budget                                  // admits large requests
+	running runningRequests
 	mux     http.ServeMux
 	added   []*api.Operation
 }
@@ -91,7 +92,7 @@ func (m *Router) add(op *api.Operation, serve func(http.ResponseWriter, *http.Re
 		h = withStoredHeader(w, h)
 	}
 	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent {
-		h = idempotent(h, cache, m.log)
+		h = idempotent(h, cache, &m.running, m.log)
 	}
 	dropped := m.log
 	if op.Audience == api.Anybody { // anybody could flood the log by disconnecting
@@ -160,8 +161,8 @@ func ExecutionOf(ctx context.Context) *Execution {
 	return e
 }
 
-// idempotent serves a repeated request from the cache m.
-func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler {
+// idempotent serves a repeated request from the cache m. A repetition that overlaps the first request waits for it.
+func idempotent(next http.Handler, m AnswerCache, running *runningRequests, log *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key := r.Header.Get(IdempotencyHeader)
 		if key == "" {
@@ -182,24 +183,42 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		id := requestID(api.CallerOf(r.Context()).ID+" "+key, r.Method, r.URL, body)
-		if answer, err := m.CachedAnswer(r.Context(), id); err != nil {
-			log.Error("cannot read the cached response to a request", "err", err)
-		} else if answer != nil {
-			w.Header().Set("Content-Type", "application/json")
-			_, _ = w.Write(answer) // fails only if the client has disconnected
+		r = r.WithContext(WithRequest(r.Context(), id))
+		r.Body = io.NopCloser(bytes.NewReader(body))
+
+		kept := &answerRecorder{ResponseWriter: w}
+		err = running.alone(r.Context(), id, func() { answerOnce(next, m, kept, r, log) })
+		if err != nil {
+			Refuse(w, err)
 			return
 		}
-		r.Body = io.NopCloser(bytes.NewReader(body))
-		kept := &answerRecorder{ResponseWriter: w}
-		next.ServeHTTP(kept, r.WithContext(WithRequest(r.Context(), id)))
-		if kept.cacheable {
-			// Cache the response even if the client has disconnected: it will retry.
-			if err := m.CacheAnswer(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
-				log.Warn("cannot cache the response to a request", "err", err)
-			}
-		}
+
+		// The turn has ended, so a client that does not read holds up no repetition.
 		kept.send()
 	})
+}
+
+// answerOnce records the cached response to a request. If there is none, it records and caches the response of next.
+func answerOnce(next http.Handler, m AnswerCache, kept *answerRecorder, r *http.Request, log *slog.Logger) {
+	id := ExecutionOf(r.Context()).Request
+	answer, err := m.CachedAnswer(r.Context(), id)
+	if err != nil {
+		log.Error("cannot read the cached response to a request", "err", err)
+	} else if answer != nil {
+		kept.Header().Set("Content-Type", "application/json")
+		kept.answer.Write(answer)
+		return
+	}
+
+	next.ServeHTTP(kept, r)
+	if !kept.cacheable {
+		return
+	}
+
+	// Cache the response even if the client has disconnected: it will retry.
+	if err := m.CacheAnswer(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
+		log.Warn("cannot cache the response to a request", "err", err)
+	}
 }
 
 // answerRecorder buffers a response until it has been cached.

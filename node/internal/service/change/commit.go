@@ -159,7 +159,7 @@ func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write f
 	if by.execution != nil && by.execution.Changed.Load() { // IsDone would take that change for an earlier attempt's
 		return cluster.ErrSecondChange
 	}
-	if done, err := c.IsDone(by); done || err != nil {
+	if done, err := c.IsDone(ctx, by); done || err != nil {
 		return err
 	}
 	attempt := by.newAttempt()
@@ -184,11 +184,11 @@ func (c *Committer) Commit(ctx context.Context, by Requester, o Options, write f
 }
 
 // IsDone reports whether an earlier attempt of a request has made its change.
-func (c *Committer) IsDone(by Requester) (bool, error) {
+func (c *Committer) IsDone(ctx context.Context, by Requester) (bool, error) {
 	if by.execution == nil {
 		return false, nil
 	}
-	return c.cfg.Store.IsRepeated(cluster.IdempotencyKey(by.execution.Request))
+	return c.cfg.Store.IsRepeated(ctx, cluster.IdempotencyKey(by.execution.Request))
 }
 
 func (c *Committer) writer(by Requester, attempt *cluster.Attempt, o Options) cluster.Writer {

@@ -153,7 +153,7 @@ func ownersOf(people model.People, devices []model.Device) []api.Owner {
 // unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt
 // may have renamed, removed or restored the devices, so that the selection no longer matches.
 func (s *Service) unlessRepeated(ctx context.Context, err error) error {
-	if done, failure := s.cfg.Committer.IsDone(change.RequesterOf(ctx)); done || failure != nil {
+	if done, failure := s.cfg.Committer.IsDone(ctx, change.RequesterOf(ctx)); done || failure != nil {
 		return failure
 	}
 	return err
