@@ -23,6 +23,7 @@ import (
 	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
+	"gatemesh/internal/stall"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
@@ -96,7 +97,7 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 		}
 	})
 	defer stop()
-	if err := srv.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+	if err := srv.Serve(stall.Listener(l)); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("control socket: %w", err)
 	}
 	return nil
@@ -104,6 +105,7 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 
 // connContext implements [http.Server.ConnContext]. It attaches the peer's user and process ID for the audit log.
 func connContext(ctx context.Context, c net.Conn) context.Context {
+	c = c.(*stall.Conn).Conn
 	a := cluster.Actor{Name: "unknown", Source: "control socket"}
 	name, pid, ok := peerOf(c)
 	if ok {

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"gatemesh/internal/fault"
-	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
 
@@ -28,7 +27,7 @@ type WebService interface {
 // Authenticator identifies the sender of an HTTPS request.
 type Authenticator interface {
 	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is
-	// called for every request, again once the body has been read, and every recheckInterval during a stream.
+	// called for every request, again once the body has been read, and every recheckInterval while a response is open.
 	Authenticate(ctx context.Context, token string) (api.Caller, error)
 }
 
@@ -51,9 +50,6 @@ const (
 	browserCookie = "__Host-gatemesh-browser" // Credentials.Browser
 	openIDCookie  = "__Host-gatemesh-oidc"    // OpenIDStart.Secret
 )
-
-// recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
-const recheckInterval = 500 * time.Millisecond
 
 // RemoteHandler is like [Handler], but for HTTPS. It serves each operation only to the operation's [api.Audience]. The
 // identify function adds the caller's identity to the request's context, for use by other packages.
@@ -85,7 +81,7 @@ func cookie(r *http.Request, name string) string {
 	return ""
 }
 
-// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller
+// authorize passes a request to next if its caller is in the operation's audience. It ends the response when the caller
 // loses access.
 func authorize(
 	op *api.Operation, next http.Handler, a Authenticator, identify func(context.Context, api.Caller) context.Context,
@@ -115,15 +111,15 @@ func authorize(
 		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 			c.Local, _ = netip.ParseAddrPort(at.String())
 		}
-		ctx, cancel := context.WithCancel(identify(api.WithCaller(r.Context(), c), c))
-		defer cancel()
+		ctx := identify(api.WithCaller(r.Context(), c), c)
 		ctx = context.WithValue(ctx, checkKey{}, check)
-		if op.Stream {
-			go cancelWhen(ctx, cancel, func() bool { return authorizeAgain(ctx) != nil })
-		}
 		r = r.WithContext(ctx)
 		r.Body = recheckedBody{r.Body, ctx}
-		next.ServeHTTP(w, r)
+		if op.Audience == api.Anybody {
+			next.ServeHTTP(w, r)
+			return
+		}
+		serveUntilRevoked(op, next, w, r)
 	})
 }
 
@@ -157,17 +153,6 @@ func (b recheckedBody) Read(p []byte) (int, error) {
 		}
 	}
 	return n, err
-}
-
-// cancelWhen polls revoked every recheckInterval until ctx ends, and calls cancel if it returns true.
-func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
-	tick := time.NewTicker(recheckInterval)
-	defer tick.Stop()
-	for loop.Wait(ctx, nil, tick.C) {
-		if revoked() {
-			cancel()
-		}
-	}
 }
 
 func forbidden(op *api.Operation, role string) error {

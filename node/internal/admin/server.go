@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/stall"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -41,6 +42,7 @@ type Config struct {
 const (
 	headerTimeout = 10 * time.Second // includes the TLS handshake
 	bodyTimeout   = 10 * time.Second // time to read the body of an unauthenticated request
+	idleTimeout   = time.Minute      // between two requests
 	maxHeader     = 32 << 10         // bytes
 	maxFrame      = 16 << 10         // maximum bytes per HTTP/2 frame; each connection buffers this much, and maxUnread
 	maxUnread     = 128 << 10        // maximum bytes of unread request bodies
@@ -50,19 +52,18 @@ const (
 func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	stopping, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
-	conns := limitConnections(l)
+	conns := limitConnections(stall.Listener(l))
 	srv := &http.Server{
-		Handler:           endReads(ctx, Handler(cfg)),
+		Handler:           stall.Streams(endReads(ctx, Handler(cfg))),
 		TLSConfig:         conns.limitHTTP2(cfg.TLS),
 		ReadHeaderTimeout: headerTimeout,
-		IdleTimeout:       time.Minute,
+		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    maxHeader,
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams:          32,
 			MaxReadFrameSize:              maxFrame,
 			MaxReceiveBufferPerConnection: maxUnread,
 			SendPingTimeout:               30 * time.Second,
-			WriteByteTimeout:              30 * time.Second,
 		},
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		// Mostly browsers that distrust the certificate.
@@ -154,23 +155,19 @@ func Handler(cfg Config) http.Handler {
 	})
 }
 
-// plainTimeout is the write and idle timeout of a plain HTTP port.
-const plainTimeout = time.Minute
-
 // ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux]
 // patterns to handlers.
 func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
 	srv := &http.Server{
 		Handler:        newMux(routes),
 		ReadTimeout:    headerTimeout,
-		WriteTimeout:   plainTimeout,
-		IdleTimeout:    plainTimeout,
+		IdleTimeout:    idleTimeout,
 		MaxHeaderBytes: maxHeader,
 		ErrorLog:       slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
 	defer srv.Close()
 	defer context.AfterFunc(ctx, func() { srv.Close() })()
-	err := srv.Serve(limitConnections(l))
+	err := srv.Serve(limitConnections(stall.Listener(l)))
 	if ctx.Err() == nil {
 		return fmt.Errorf("plain port: %w", err)
 	}
