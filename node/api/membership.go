@@ -164,6 +164,9 @@ type Eviction struct {
 	// their authors have not sent them again. Each is also a [Conflict].
 	Dropped     []WrittenRecord `json:"dropped"`
 	MoreDropped bool            `json:"more_dropped"` // Dropped is incomplete
+	// Kept lists restrictions that a member had and the gateway in By did not, newest first. They are in effect, and may
+	// be forged. Each is also a [Conflict].
+	Kept []WrittenRecord `json:"kept"`
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
 	Groups []string   `json:"groups"`
 	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given

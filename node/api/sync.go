@@ -77,7 +77,14 @@ var (
 	ShowConflict  = op[None, Conflict]("GET /v1/conflicts/{ref}", viewers, "Show a conflict")
 	// ResolveConflict resolves a conflict. The ref is a prefix of its ID, at least 6 digits.
 	ResolveConflict = op[Resolution, Conflict]("POST /v1/conflicts/{ref}/resolve", admins, "Resolve a conflict")
+	// UndoKept takes the other side of all conflicts whose reason is "kept".
+	UndoKept = op[None, Resolved]("POST /v1/conflicts/undo", admins, "Undo the restrictions that evictions have kept")
 )
+
+// Resolved is the result of resolving several conflicts.
+type Resolved struct {
+	Conflicts []Conflict `json:"conflicts"` // as they were listed
+}
 
 // ListAddresses returns the addresses of all devices, including addresses that a device lost to another device.
 var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the addresses of devices")
@@ -85,7 +92,7 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
 	ID string `json:"id"` // the same at all gateways
-	// "overwritten", "deleted", "readdressed", "same name", "same key", "dropped", "store replaced"
+	// "overwritten", "deleted", "readdressed", "same name", "same key", "dropped", "kept", "store replaced"
 	Reason string `json:"reason"`
 	Kind   string `json:"kind"` // "device", "gateway" or "setting"
 	// a device's public key, a gateway's ID, a setting's name, or the name that several devices share
@@ -96,7 +103,8 @@ type Conflict struct {
 	Other  ConflictSide `json:"other"`         // the value that has lost
 	IDs    []string     `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
 	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all
-	// keys has dropped a change that its gateway lacked. Such a change may be forged.
+	// keys has dropped a change that its gateway lacked. Such a change may be forged. If Reason is "kept", that change
+	// is a restriction and still in effect, and Changes undo it.
 	Changes []string `json:"changes,omitempty"`
 	Revokes bool     `json:"revokes,omitempty"` // the dropped change may have taken access away
 }

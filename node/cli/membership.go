@@ -311,6 +311,10 @@ func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	if err := printWritten(w, heading, e.Late); err != nil {
 		return err
 	}
+	heading = "These restrictions were kept, and may be forged; review them with `gatemesh cluster conflicts`"
+	if err := printWritten(w, heading, e.Kept); err != nil {
+		return err
+	}
 	err := printWritten(w, "These changes were dropped; apply or dismiss each with `gatemesh cluster conflicts`",
 		e.Dropped)
 	if e.MoreDropped {

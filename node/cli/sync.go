@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -115,40 +116,73 @@ func conflictsCommand() *cli.Command {
 			"Also listed: devices with the same name or key, and devices that got another address.\n" +
 			"All gateways list the same conflicts; the newest 1000 are kept.\n\n" +
 			"The reason \"dropped\" marks a change that the gateway of an eviction or of `key rotate all` lacked. The change is not in effect,\n" +
-			"and may be forged. It is kept until it is resolved, or until the gateway that made it sends it again.\n\n" +
+			"and may be forged. It is listed until it is resolved, or until the gateway that made it sends it again.\n" +
+			"If such a change disables or otherwise restricts a device, user or rule, it stays in effect, with the reason \"kept\".\n\n" +
 			"The reason \"store replaced\" says that a gateway has replaced its damaged store, and lost the changes that only it had.\n" +
 			"Resolving the entry dismisses it.",
 		Subcommands: []*cli.Command{
 			derive(api.ResolveConflict, cli.Command{
 				Name: "resolve", Usage: "resolve a conflict by keeping one of the two values", ArgsUsage: "ID",
-				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped change is applied with --take other, and otherwise dismissed.",
+				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped change is applied with --take other, and otherwise dismissed.\n" +
+					"A kept restriction is undone with --take other, and otherwise confirmed.",
 			}, checkResolution, nil),
+			derive(api.UndoKept, cli.Command{
+				Name: "undo", Usage: "undo all restrictions that an eviction has kept",
+				Description: "A thief may have forged them. First confirm those that you recognise, with `gatemesh cluster conflicts resolve ID`.",
+			}, nil, printResolved("No restrictions are kept.")),
 		},
 	}, nil, printConflicts)
 }
 
-// printConflicts prints the table, and then all that applying each dropped change would do.
+// changeSections are the reasons of the conflicts that have changes, each with the text above those changes.
+var changeSections = []struct{ reason, title string }{
+	{"dropped", "Dropped changes are not in effect, and may be forged. Apply one with `gatemesh cluster conflicts resolve ID --take other`,\n" +
+		"or dismiss it without --take:"},
+	{"kept", "Kept restrictions are in effect, and may be forged. Confirm one with `gatemesh cluster conflicts resolve ID`.\n" +
+		"`gatemesh cluster conflicts undo` ends all the others, by these changes:"},
+}
+
+// printConflicts prints the table, and then all that taking the other side would do, for the conflicts that say so.
 func printConflicts(o *output, all []api.Conflict) error {
 	if err := conflictTable(o, all); err != nil {
 		return err
 	}
-	title := "\nDropped changes are not in effect, and may be forged. Apply one with `gatemesh cluster conflicts resolve ID --take other`,\n" +
-		"or dismiss it without --take:\n"
-	for _, c := range all {
-		if len(c.Changes) == 0 {
+	for _, section := range changeSections {
+		some := slices.DeleteFunc(slices.Clone(all), func(c api.Conflict) bool { return c.Reason != section.reason })
+		if len(some) == 0 {
 			continue
 		}
+		if err := printConflictChanges(o, "\n"+section.title, some); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func printConflictChanges(o *output, title string, all []api.Conflict) error {
+	if err := o.printf("%s\n", title); err != nil {
+		return err
+	}
+	for _, c := range all {
 		warning := ""
 		if c.Revokes {
 			warning = " (may have revoked access)"
 		}
-		details := strings.Join(c.Changes, "; ")
-		if err := o.printf("%s  %.8s  %s %s%s: %s\n", title, c.ID, c.Kind, c.Name, warning, details); err != nil {
+		if err := o.printf("  %.8s  %s %s%s: %s\n", c.ID, c.Kind, c.Name, warning, strings.Join(c.Changes, "; ")); err != nil {
 			return err
 		}
-		title = ""
 	}
 	return nil
+}
+
+// printResolved returns a printer of the changes that resolving several conflicts has made.
+func printResolved(none string) printer[api.Resolved] {
+	return func(o *output, r api.Resolved) error {
+		if len(r.Conflicts) == 0 {
+			return o.printf("%s\n", none)
+		}
+		return printConflictChanges(o, "Resolved "+count(len(r.Conflicts), "conflict")+":", r.Conflicts)
+	}
 }
 
 var conflictTable = asTable("No conflicts.",

@@ -43,7 +43,7 @@ var directWrites = []struct{ reason, places, methods string }{
 	},
 	{
 		"a directory disables people, and devices follow their owners",
-		"node/internal/access", "ChangeOwner SetOwnedDevices",
+		"node/internal/access", "CatchUpOwnedDevices ChangeOwner SetOwnedDevices",
 	},
 	{"a directory ends the logins of devices", "node/internal/access/directory_recheck.go", "Writer"},
 	{"one-time codes and recovery codes belong to logins", "node/internal/access/totp.go", "ChangeAccount Writer"},

@@ -204,7 +204,7 @@ func (m *Manager) offboardAll(ctx context.Context, s *offboarding) error {
 	for _, id := range slices.Sorted(maps.Keys(s.disabled)) {
 		if s.disabled[id] {
 			err = m.offboard(ctx, all[id])
-		} else if err = m.store.SetOwnedDevices(ctx, all[id].Devices); err == nil {
+		} else if err = m.store.CatchUpOwnedDevices(ctx, all[id].Devices); err == nil {
 			delete(s.disabled, id)
 		}
 		if err != nil {

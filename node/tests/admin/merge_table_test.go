@@ -360,7 +360,9 @@ var withoutEdits = map[string][]*api.Operation{
 		api.SetDirectory.Operation, api.AddReceiver.Operation, api.ChangeReceiver.Operation, api.RemoveReceiver.Operation,
 	},
 	"it changes a device as the operations of the subject do": {api.RemoveOwnDevice.Operation, api.RenewOwnDevice.Operation},
-	"it is itself a merge, or follows a merge":                {api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation},
+	"it is itself a merge, or follows a merge": {
+		api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation, api.UndoKept.Operation,
+	},
 	"it changes members or shared keys, which have their own rules for a split": {
 		api.SetRole.Operation, api.RemoveGateway.Operation, api.AddGateway.Operation, api.EvictGateway.Operation, api.ReadmitGateway.Operation,
 		api.ResetGateway.Operation, api.JoinCluster.Operation, api.RotateKey.Operation, api.DraftEpoch.Operation, api.RetireKey.Operation,

@@ -7,11 +7,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
 
-// Gateway c is cut off while b disables a device and adds another, and then stops. The keys are replaced at c.
+// Gateway c is cut off while b removes a device and adds another, and then stops. The keys are replaced at c.
 func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -44,7 +45,7 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 		}
 
 		// The renewal drops b's changes. They are reported, and can be applied again.
-		nodetest.Must(b.API().Fleet.ChangeDevice(ctx, "stolen", api.DeviceChange{Enabled: new(false)}))
+		nodetest.NoError(t, b.Store().RemoveDevices(ctx, []model.Key{nodetest.Must(b.Store().FindDevice("stolen")).Key}))
 		w.Enrol(b, "fresh")
 		time.Sleep(time.Second)
 		b.Stop()

@@ -70,9 +70,9 @@ func (s *Service) checkConflicts() []api.Check {
 	if err != nil {
 		return problem.Failed("conflicts", err)
 	}
-	all := checkDropped(x.All)
+	all := slices.Concat(checkDropped(x.All), checkKept(x.All))
 	for _, c := range x.All {
-		if c.Reason == cluster.Dropped {
+		if c.Reason.HasChanges() {
 			continue
 		}
 		if c.Reason == cluster.StoreReplaced {
@@ -119,6 +119,61 @@ func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
 			len(others), api.NameFew(others)), hint))
 	}
 	return found
+}
+
+// checkKept reports all kept restrictions as one problem.
+func checkKept(conflicts []cluster.Conflict) []api.Check {
+	objects := objectsOf(withReason(conflicts, cluster.Kept))
+	if len(objects) == 0 {
+		return nil
+	}
+	return []api.Check{problem.Conflict.About(string(cluster.Kept),
+		fmt.Sprintf("restrictions were kept when the keys were replaced, and may be forged (%d): %s",
+			len(objects), api.NameFew(objects)),
+		"`gatemesh cluster conflicts` lists them; resolve those that you recognise, and end the others with `gatemesh cluster conflicts undo`")}
+}
+
+func withReason(conflicts []cluster.Conflict, reason cluster.Reason) []cluster.Conflict {
+	return slices.DeleteFunc(slices.Clone(conflicts), func(c cluster.Conflict) bool { return c.Reason != reason })
+}
+
+// objectsOf names the objects of conflicts, sorted and each once.
+func objectsOf(conflicts []cluster.Conflict) (objects []string) {
+	for _, c := range conflicts {
+		objects = append(objects, c.Ref.Kind+" "+cmp.Or(c.Name, c.Ref.ID))
+	}
+	slices.Sort(objects)
+	return slices.Compact(objects)
+}
+
+// UndoKept implements [api.UndoKept].
+func (s *Service) UndoKept(ctx context.Context) (api.Resolved, error) {
+	return s.takeOthers(ctx, cluster.Kept)
+}
+
+// takeOthers takes the other side of all conflicts with a reason.
+func (s *Service) takeOthers(ctx context.Context, reason cluster.Reason) (api.Resolved, error) {
+	all, err := s.store.Conflicts()
+	if err != nil {
+		return api.Resolved{}, err
+	}
+	all = withReason(all, reason)
+
+	o := change.Options{Force: true, NoConfirmation: true}
+	err = s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
+		return w.TakeOthers(ctx, all)
+	})
+	if err != nil {
+		return api.Resolved{}, err
+	}
+	s.log.Info("conflicts resolved", "reason", reason, "count", len(all), "take", api.TakeOther)
+
+	names := s.store.GatewayNames()
+	out := api.Resolved{Conflicts: make([]api.Conflict, 0, len(all))}
+	for _, c := range all {
+		out.Conflicts = append(out.Conflicts, conflict(c, names))
+	}
+	return out, nil
 }
 
 // ResolveConflict implements [api.ResolveConflict].

@@ -156,6 +156,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 		Files:       files,
 		Dropped:     written(review.Dropped, names),
 		MoreDropped: review.MoreDropped,
+		Kept:        written(review.Kept, names),
 	}
 	e.NotInSync = members.Names(review.NotInSync, names)
 	if !v.Node.IsZero() {

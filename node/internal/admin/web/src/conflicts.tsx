@@ -2,7 +2,8 @@
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { attempt } from "./dialog"
-import { moment } from "./format"
+import { confirm } from "./form"
+import { count, moment } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
 import type { Conflict, ConflictSide } from "./types"
@@ -18,14 +19,23 @@ const reasons: Record<string, string> = {
     "The gateway replaced its damaged store. Changes that only it had are lost: repeat those that the audit log lacks.",
   dropped:
     "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
+  kept: "This restriction was kept when the keys were replaced. It is in effect, and may be forged. Undoing it makes these changes:",
+}
+
+// The conflicts that are one entry rather than two values: the title, and the buttons for the other side and the winner.
+const entries: Record<string, { title: string; other?: string; winner: string }> = {
+  dropped: { title: "Dropped change", other: "Apply", winner: "Dismiss" },
+  kept: { title: "Kept restriction", other: "Undo", winner: "Confirm" },
+  "store replaced": { title: "Damaged store", winner: "Dismiss" },
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
   const resolve = (take: string) => attempt(() => call("resolveConflict", c.id, { take }), "Resolved the conflict.")
-  const dropped = c.reason == "dropped"
-  if (dropped || c.reason == "store replaced")
+  const entry = entries[c.reason]
+  const written = c.other.at ? c.other : c.stands
+  if (entry)
     return (
-      <Card title={`${dropped ? "Dropped change" : "Damaged store"}: ${c.kind} ${c.name}`} lead={reasons[c.reason]}>
+      <Card title={`${entry.title}: ${c.kind} ${c.name}`} lead={reasons[c.reason]}>
         <div class="stack">
           {c.revokes && <Note tone="fail">The change may have revoked access.</Note>}
           <ul class="list">
@@ -35,15 +45,15 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
               </li>
             ))}
           </ul>
-          {c.other.at && (
+          {written.at && (
             <small>
-              {moment(c.other.at)} at {c.other.gateway}
+              {moment(written.at)} at {written.gateway}
             </small>
           )}
           {may.administer() && (
             <div class="actions">
-              {dropped && <button onClick={() => resolve("other")}>Apply</button>}
-              <button onClick={() => resolve("winner")}>Dismiss</button>
+              {entry.other && <button onClick={() => resolve("other")}>{entry.other}</button>}
+              <button onClick={() => resolve("winner")}>{entry.winner}</button>
             </div>
           )}
         </div>
@@ -83,6 +93,13 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
   )
 }
 
+const undoKept = () =>
+  confirm(
+    "Undo all kept restrictions?",
+    <p>The devices, users and rules work again. First confirm those that you recognise.</p>,
+    { submit: "Undo all", run: () => call("undoKept").then(r => `Undid ${count(r.conflicts?.length ?? 0, "restriction")}.`) },
+  )
+
 export function Conflicts() {
   const [offset, setOffset] = useState(0)
   const read = useRead(urlOf("listConflicts", { offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
@@ -93,8 +110,14 @@ export function Conflicts() {
       </Empty>
     </div>
   )
+  const has = (reason: string) => may.administer() && read.data?.some(c => c.reason == reason)
   return (
     <>
+      {has("kept") && (
+        <div class="actions">
+          <button onClick={undoKept}>Undo all kept restrictions</button>
+        </div>
+      )}
       <Loaded read={read}>{all => (all.length ? all.map(c => <ConflictCard key={c.id} conflict={c} />) : none)}</Loaded>
       <Pager offset={offset} total={read.total} onMove={setOffset} />
     </>

@@ -100,6 +100,10 @@ function Review({ eviction: e }: { eviction: Eviction }) {
       <Changes all={e.written} label={`Review its ${count(e.written?.length ?? 0, "recent change")}`} />
       <Changes all={e.late} label={`Review ${count(e.late?.length ?? 0, "change")} at gateways that had not heard of it`} />
       <Changes
+        all={e.kept}
+        label={`Confirm or undo ${count(e.kept?.length ?? 0, "kept restriction")} under Settings, Conflicts`}
+      />
+      <Changes
         all={e.dropped}
         label={`Apply or dismiss ${count(e.dropped?.length ?? 0, "dropped change")} under Settings, Conflicts`}
       />

@@ -852,6 +852,7 @@ export interface Eviction {
   not_in_sync: Array<string> | null
   dropped: Array<WrittenRecord> | null
   more_dropped: boolean
+  kept: Array<WrittenRecord> | null
   groups: Array<string> | null
   since: string | null
   suspended: Array<JoinedGateway> | null
@@ -1761,6 +1762,7 @@ export interface Operations {
   testReceivers: { args: [body: Input<ReceiverTest>]; out: Array<Check> }
   testRules: { args: [query?: { from?: string; to?: string }]; out: RuleVerdict }
   traceDevice: { args: [ref: string, body: Input<TraceRequest>]; out: Trace }
+  undoKept: { args: []; out: Resolved }
   verifyAudit: { args: []; out: AuditReport }
   watch: { args: []; out: ChangedTopics }
 }
@@ -2014,6 +2016,10 @@ export interface ResetDone {
 
 export interface Resolution {
   take: string
+}
+
+export interface Resolved {
+  conflicts: Array<Conflict> | null
 }
 
 export interface Restored {
