@@ -13,7 +13,7 @@ import (
 )
 
 // Commits lists the releases, the oldest first. Each has a folder of that name.
-var Commits = []string{"eddcc650", "166a9dcc", "a02a82e9", "fd95a8e2", "ba4a4488", "c907a08d"}
+var Commits = []string{"eddcc650", "166a9dcc", "a02a82e9", "fd95a8e2", "ba4a4488", "c907a08d", "47fa0855"}
 
 // Dir returns the absolute path of a folder of test data, or of their parent if name is "".
 func Dir(name string) string {

@@ -13,6 +13,7 @@ var sums = map[string]string{
 	"0.1.0":    "5113890afbbc56117fae489451bbacf0",
 	"0.2.0":    "35bce5bbcb8f5a7510f76a3966f1de5d",
 	"166a9dcc": "57afc8da713d9fd76f657bdb8d4d3dd4",
+	"47fa0855": "9babcfeca30a20ca7f161936188eb6ad",
 	"a02a82e9": "1d7e28f253ab81cb1820478fe2d372ee",
 	"ba4a4488": "163587ae7507e21caeea3c74c51de5cd",
 	"c907a08d": "2d2a57ab1fad971c591c161d7c78e1bd",

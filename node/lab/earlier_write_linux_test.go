@@ -48,6 +48,7 @@ const (
 	releaseSecret  = "a sentence is a good one" // of users, backups and directories
 	firstWithUsers = "166a9dcc"                 // also has groups, enrol keys and our client
 	firstWithEpoch = "a02a82e9"
+	firstWithSets  = "47fa0855" // 0.2.0, which also has auditors
 )
 
 // A releaseLab is a lab with the machines of a release's test data.
@@ -295,6 +296,20 @@ func (c *releaseLab) writeObjects(r release) {
 		c.run(a, "rule disable "+rule.ID)
 		c.save("enrol-key", "enrol-key create --name kiosks --uses 5 --tag kiosks --expires 3650d")
 		c.run(a, "enrol-key create --name guarded --uses 5 --approve --ephemeral --expires 3650d")
+	}
+	if r.since(firstWithSets) {
+		for _, command := range []string{
+			"rule set add scales 10.20.0.16/28 10.20.0.7 10.20.0.8",
+			"rule set remove scales 10.20.0.8",
+			"rule allow --from set:scales --to network:office:tcp/443",
+			"device add shop-standby --standby-for shop --probe 10.20.0.1",
+			"dns add wiki.corp.example 10.30.0.5",
+			"user add carla --role auditor",
+			"cluster set operator-groups group:staff",
+			"cluster set client-kill-switch tills",
+		} {
+			c.run(a, command)
+		}
 	}
 	c.run(a, "device add last")
 }

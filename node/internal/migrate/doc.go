@@ -8,6 +8,9 @@
 //	fd95a8e2  6      6       2           2
 //	ba4a4488  7      7       3           2
 //	0.1.0     7      8       4           2
+//	0.2.0     7      8       4           2
+//
+// Each data format after the first that a cluster requires adds one to the numbers of its backups and of state.json.
 //
 // A store or a backup before format 6 is read into a replica in memory, which steps convert from one format to the next.
 // Format 6 is converted in place. The later formats differ only in their numbers.

@@ -61,14 +61,15 @@ func openBackup(commit string) []byte {
 func TestNewestFolderHasCurrentFormats(t *testing.T) {
 	newest := releasetest.Commits[len(releasetest.Commits)-1]
 	dir := unpack(t, newest, "a.zip")
-	if _, version, err := readState(dir); version != datadir.StateVersion {
-		t.Errorf("state.json of %s has the version %d (%v), want %d", newest, version, err, datadir.StateVersion)
+	const later = 1 // the data formats after the first that the folder's cluster requires
+	if _, version, err := readState(dir); version != datadir.StateVersion+later {
+		t.Errorf("state.json of %s has the version %d (%v), want %d", newest, version, err, datadir.StateVersion+later)
 	}
 	if err := withStore(cluster.Config{Dir: filepath.Join(dir, datadir.StoreDir), Log: quiet}, func(*cluster.Store) error { return nil }); err != nil {
 		t.Errorf("open the store of %s without a conversion: %v", newest, err)
 	}
-	if format := cluster.BackupFormatOf(bytes.NewReader(backupOf(newest))); format != cluster.BackupFormat {
-		t.Errorf("the backup of %s has the format %d, want %d", newest, format, cluster.BackupFormat)
+	if format := cluster.BackupFormatOf(bytes.NewReader(backupOf(newest))); format != cluster.BackupFormat+later {
+		t.Errorf("the backup of %s has the format %d, want %d", newest, format, cluster.BackupFormat+later)
 	}
 }
 
