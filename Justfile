@@ -52,7 +52,7 @@ browser pattern="." *flags:
     GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/internal/admin {{flags}}
 
 # Make the README's screenshot and recording from the demo of the last commit, built as this version (root)
-images version="v0.2.0" warmup="30s":
+images version="v0.3.0" warmup="30s":
     t=$(mktemp -d) && trap 'rm -rf "$t"' EXIT && git clone -q . "$t" && git -C "$t" tag -f {{version}} && go build -C "$t" -buildvcs=true -o bin/gatemesh . && GATEMESH_LAB_PROGRAM="$t/bin/gatemesh" GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run 'TestBrowserImages$' ./node/internal/admin -images.dir "$PWD/docs/images" -images.warmup {{warmup}}
 
 # Run every fuzzer for some seconds

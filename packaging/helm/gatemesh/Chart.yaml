@@ -2,5 +2,5 @@ apiVersion: v2
 name: gatemesh
 description: A cluster of WireGuard gateways
 type: application
-version: 0.2.0
+version: 0.3.0
 kubeVersion: ">=1.26.0-0" # for a load balancer with TCP and UDP
