@@ -30,8 +30,16 @@ func (u User) Codes() Codes {
 }
 
 var directoryAccountKind = declare(kind{
-	name: "directory-account", noun: "directory account", audit: dropIfUnchanged, // the ID is the PersonID, decoded
-	Kind: crdt.Kind{NeedsEpoch: func(_ []byte, c *cell) bool { return c.Field == fieldTOTP && len(c.Value) == 0 }},
+	name: "directory-account", // the ID is the PersonID, decoded
+
+	noun:        "directory account",
+	protections: unprotected,
+	mayRevoke:   whenDeleted,
+	backup:      restoredWithAll,
+	private:     &privateRule{privateOfAccount},
+
+	audit: dropIfUnchanged,
+	Kind:  crdt.Kind{NeedsEpoch: func(_ []byte, c *cell) bool { return c.Field == fieldTOTP && len(c.Value) == 0 }},
 	fields: []field{
 		{name: fieldName, flags: public},
 		{name: fieldTOTP, flags: conflicts | revokes},

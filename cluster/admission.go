@@ -27,8 +27,16 @@ const (
 const kindAdmission = "admission" // the ID is the gateway's
 
 var _ = declare(kind{
-	name:      kindAdmission,
-	automatic: true,
+	name: kindAdmission,
+
+	noun:        kindGateway,
+	protections: unprotected,
+	mayRevoke:   whenDeleted,
+	backup:      restoredWithAll,
+	private:     nothingPrivate,
+
+	inSnapshot: true,
+	automatic:  true,
 	Kind: crdt.Kind{
 		Membership:     true,
 		NoFutureStamps: true,
@@ -44,7 +52,6 @@ var _ = declare(kind{
 		{name: "*", flags: revokes},
 	},
 	title: admissionTitle,
-	noun:  kindGateway,
 	audit: auditAdmission,
 	index: (*tx).indexAdmission,
 })

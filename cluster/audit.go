@@ -101,8 +101,8 @@ const (
 )
 
 var (
-	_ = declare(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
-	_ = declare(kind{
+	_ = declareInternal(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
+	_ = declareInternal(kind{
 		name:      kindAuditCut,
 		Kind:      crdt.Kind{NeedsEpoch: isFinalDeletion},
 		flags:     unaudited | unreviewed,
@@ -147,13 +147,16 @@ func (r *AuditRecord) encode(id []byte) ([]byte, error) {
 }
 
 // brief shortens a text to maxAuditText bytes.
-func brief(s string) string {
+func brief(s string) string { return shortened(s, maxAuditText) }
+
+// shortened returns a text in at most limit bytes, or only an ellipsis if that is longer.
+func shortened(s string, limit int) string {
 	s = strings.ToValidUTF8(s, "?")
-	if len(s) <= maxAuditText {
+	if len(s) <= limit {
 		return s
 	}
 	const dots = "…"
-	return strings.ToValidUTF8(s[:maxAuditText-len(dots)], "") + dots
+	return strings.ToValidUTF8(s[:max(limit-len(dots), 0)], "") + dots
 }
 
 var errAuditRecord = errors.New("is damaged")
@@ -242,6 +245,7 @@ func (t *tx) audit(by Actor) error {
 			continue
 		}
 		rec.Actor = by
+		t.putInWords(r, rec.Changes)
 		if err := t.appendAudit(rec); err != nil {
 			return err
 		}
@@ -288,7 +292,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	if k.flags&unaudited != 0 {
 		return AuditRecord{}
 	}
-	object := cmp.Or(k.noun, r.Kind()) + " " + cmp.Or(titleOf(r, is), titleOf(r, was))
+	object := nounOf(r) + " " + cmp.Or(titleOf(r, is), titleOf(r, was))
 	rec := AuditRecord{Level: model.AuditSecurity, Action: "change", Object: object, Changes: fieldChanges(r, was, is)}
 	switch {
 	case is.Alive() && !was.Alive():
@@ -300,7 +304,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		k.audit(&rec, r.ID(), was, is)
 	}
 	nameAction(&rec)
-	rec.Object = strings.Join(strings.Fields(rec.Object+" "+currentRef(r, is, was).ID), " ")
+	id := currentRef(r, is, was).ID
+	rec.Object = strings.Join(strings.Fields(shortened(rec.Object, maxAuditText-len(id)-1)+" "+id), " ")
 	return rec
 }
 

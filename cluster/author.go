@@ -57,6 +57,7 @@ func nameSourceOf(e *entity) model.NameSource {
 // runs returns a step that runs a whole transaction, and then applies the author to the devices that it has changed.
 func (a Author) runs(transaction step) step {
 	return func(t *tx) error {
+		t.isFile = a.IsFile
 		if err := transaction(t); err != nil {
 			return err
 		}
@@ -86,7 +87,7 @@ func (a Author) runs(transaction step) step {
 				return err
 			}
 		}
-		return t.followProtections(a.IsFile)
+		return t.followProtections()
 	}
 }
 

@@ -10,14 +10,36 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// MissingObjects are the devices, networks and rules that a backup has and the store lacks. [Store.Apply] can add them
-// as new writes.
+// A backupRule declares what a backup restores of a kind.
+type backupRule struct {
+	// missing adds an entity of a backup to m, if the store lacks it. If it is nil, the entity cannot be chosen.
+	missing func(m *MissingObjects, x savedEntity) error
+}
+
+// Values of kind.backup, for the kinds that cannot be chosen.
+var (
+	restoredWithAll = &backupRule{}
+	neverRestored   = &backupRule{} // see crdt.Kind.NotRestored
+)
+
+// savedEntity is an entity in a backup and in the store.
+type savedEntity struct {
+	ref           ref
+	saved, stored *entity
+
+	txn        snapshot // the store
+	membership *membership
+}
+
+// MissingObjects are the devices, networks, sets and rules that a backup has and the store lacks. They can be added as new
+// writes.
 type MissingObjects struct {
 	// Devices are sorted by name. A device that was removed within UndoTime has its state at the removal. Any other
 	// device has its state in the backup, but is disabled: the store no longer knows whether the device was restricted
 	// between the backup and the removal.
 	Devices  []RemovedDevice
 	Networks []model.Network // by name; Via omits the gateways that have departed
+	Sets     []model.SetEdit // by name; each adds all members of a set that has none
 	Rules    []model.Rule    // with the expectations, by ID
 }
 
@@ -28,8 +50,7 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 	b, err = ReadBackup(backup, func(part []byte) error {
 		cells, err := crdt.DecodeCells(part)
 		for _, c := range cells {
-			if isDevice(c.Ref) ||
-				slices.Contains([]string{KindNetwork, model.KindRule, model.KindExpectation}, c.Ref.Kind()) {
+			if kindOf(c.Ref).backup.missing != nil {
 				saved[c.Ref] = cmp.Or(saved[c.Ref], &entity{})
 				saved[c.Ref].Merge(c.Cell)
 			}
@@ -41,7 +62,11 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 	}
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		for _, r := range slices.Sorted(maps.Keys(saved)) {
-			if err := missing.add(txn, v, r, saved[r]); err != nil {
+			stored, err := txn.Entity(r)
+			if err != nil {
+				return err
+			}
+			if err := kindOf(r).backup.missing(&missing, savedEntity{r, saved[r], stored, txn, v}); err != nil {
 				return err
 			}
 		}
@@ -49,33 +74,48 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 	})
 	slices.SortStableFunc(missing.Devices, func(a, b RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(missing.Networks, func(a, b model.Network) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(missing.Sets, func(a, b model.SetEdit) int { return cmp.Compare(a.Name, b.Name) })
 	return b, missing, err
 }
 
-// add adds an entity of the backup, if the store lacks the entity.
-func (m *MissingObjects) add(txn snapshot, v *membership, r ref, saved *entity) error {
-	stored, err := txn.Entity(r)
-	switch {
-	case err != nil || !saved.Alive():
-		return err
-	case isDevice(r):
-		return m.addDevice(txn, model.DeviceID(r.ID()), saved, stored)
-	case stored.Alive():
-	case r.Kind() != KindNetwork:
-		if rule, ok := decodeRule(r.Kind(), r.ID(), saved); ok {
-			rule.Disabled = rule.Disabled || stored.Elements(fieldRuleDisabled) != nil
-			m.Rules = append(m.Rules, rule)
-		}
-	case model.CheckName(string(r.ID())) == nil:
-		var n model.Network
-		n, err = v.networkOf(txn, string(r.ID()), saved)
-		m.Networks = append(m.Networks, n)
+func missingRule(m *MissingObjects, x savedEntity) error {
+	if !x.saved.Alive() || x.stored.Alive() {
+		return nil
 	}
+
+	if rule, ok := decodeRule(x.ref.Kind(), x.ref.ID(), x.saved); ok {
+		rule.Disabled = rule.Disabled || isRuleDisabled(x.stored)
+		m.Rules = append(m.Rules, rule)
+	}
+	return nil
+}
+
+func missingNetwork(m *MissingObjects, x savedEntity) error {
+	name := string(x.ref.ID())
+	if !x.saved.Alive() || x.stored.Alive() || model.CheckName(name) != nil {
+		return nil
+	}
+
+	n, err := x.membership.networkOf(x.txn, name, x.saved)
+	m.Networks = append(m.Networks, n)
 	return err
 }
 
-func (m *MissingObjects) addDevice(txn snapshot, id model.DeviceID, saved, stored *entity) error {
-	record, err := txn.Entity(removalKind.ref(id[:]))
+func missingSet(m *MissingObjects, x savedEntity) error {
+	name, members := string(x.ref.ID()), membersOf(x.saved)
+	if len(members) > 0 && len(membersOf(x.stored)) == 0 && model.CheckSetName(name) == nil {
+		m.Sets = append(m.Sets, model.SetEdit{Name: name, Add: members})
+	}
+	return nil
+}
+
+func missingDevice(m *MissingObjects, x savedEntity) error {
+	if !x.saved.Alive() {
+		return nil
+	}
+
+	id, saved, stored := model.DeviceID(x.ref.ID()), x.saved, x.stored
+	record, err := x.txn.Entity(removalKind.ref(id[:]))
 	if err != nil {
 		return err
 	}

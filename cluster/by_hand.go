@@ -27,7 +27,7 @@ import (
 // The kind is no feature of a format. An older gateway forwards the marks, and a tightening must not wait for an update.
 const kindByHand = "by-hand"
 
-var byHandKind = declare(kind{
+var byHandKind = declareInternal(kind{
 	name:      kindByHand,
 	flags:     unaudited | unreviewed,
 	automatic: true,
@@ -67,42 +67,16 @@ type protected struct {
 	value string
 }
 
-// protectionsOf returns the protections of an object in the state e, always in the same order. It returns nil for a
-// user, network or device that does not exist.
+// protectionsOf calls kind.protections.
 func (t *tx) protectionsOf(r ref, e *entity) ([]protected, error) {
-	switch kind := r.Kind(); {
-	case kind == kindSetting:
-		return t.protectionsOfSetting(string(r.ID()), e)
-	case kind == model.KindRule:
-		return []protected{{model.RuleProtection, flagText(e.Alive())}}, nil
-	case kind == model.KindSet:
-		return []protected{{model.MemberProtection, strings.Join(e.Elements(fieldMembers), " ")}}, nil
-	case kind == kindUser && e.Alive():
-		groups := strings.Join(groupsOf(e), ",")
-		return []protected{
-			{model.RoleProtection, userRole(e)},
-			{model.GrantingMembership, groups},
-			{model.RestrictingMembership, groups},
-		}, nil
-	case kind == KindNetwork && e.Alive():
-		all := []protected{{model.RoutedProtection, string(e.Value(fieldRouted))}}
-		if len(e.Value(fieldDomains)) > 0 {
-			all = append(all, protected{model.ResolvesToProtection, string(e.Value(fieldResolvesTo))})
-		}
-		return all, nil
-	case isDevice(r) && e.Alive():
-		d := detailsOf(e)
-		return []protected{
-			{model.ExpiryProtection, d.ExpiresText()},
-			{model.OwnerProtection, d.OwnerID},
-			{model.GrantingMembership, string(d.Tags)},
-			{model.RestrictingMembership, string(d.Tags)},
-		}, nil
-	}
-	return nil, nil
+	return kindOf(r).protections(t, r.ID(), e)
 }
 
-func (t *tx) protectionsOfSetting(name string, e *entity) ([]protected, error) {
+// unprotected implements kind.protections for a kind that a configuration file may change freely, or not at all.
+func unprotected(*tx, []byte, *entity) ([]protected, error) { return nil, nil }
+
+func (t *tx) protectionsOfSetting(id []byte, e *entity) ([]protected, error) {
+	name := string(id)
 	value, isSet := settingValue(name, e)
 	if isDefault(name) {
 		if isSet {
@@ -114,20 +88,20 @@ func (t *tx) protectionsOfSetting(name string, e *entity) ([]protected, error) {
 		}
 		return []protected{{model.DefaultProtection, string(unset.Networks)}}, err
 	}
-	p, ok := model.SettingProtections[name]
-	if !ok {
+
+	s := model.SettingNamed(name)
+	if !s.IsProtected() {
 		return nil, nil
 	}
 	if !isSet {
-		known, _ := model.FindAdminSetting(name)
-		return []protected{{p, known.Default}}, nil
+		return []protected{{s.Protection, s.Default}}, nil
 	}
-	return []protected{{p, string(value)}}, nil
+	return []protected{{s.Protection, string(value)}}, nil
 }
 
 // followProtections updates the marks of the objects that a transaction has changed. If the transaction applies a file,
 // it checks them instead.
-func (t *tx) followProtections(isFile bool) error {
+func (t *tx) followProtections() error {
 	for _, r := range t.Changed() {
 		if isDevice(r) && keepsDetails(t.Before(r), t.Stored(r)) {
 			continue
@@ -152,12 +126,12 @@ func (t *tx) followProtections(isFile bool) error {
 		for i, p := range is {
 			switch {
 			case p.value == was[i].value:
-			case isFile:
+			case t.isFile:
 				err = t.checkMarks(r, was[i], p.value)
 			default:
-				err = t.putMarks(r, was[i], p.value)
+				err = t.bookkeeping(r, func() error { return t.putMarks(r, was[i], p.value) })
 			}
-			if err != nil && !errors.Is(err, crdt.ErrForged) { // a forged mark must not hold up a tightening
+			if err != nil {
 				return err
 			}
 		}
@@ -173,13 +147,14 @@ func (t *tx) putMarks(object ref, was protected, value string) error {
 		return err
 	}
 	before, after := was.Entries(was.value), was.Entries(value)
+	var undone []string
 	for _, m := range marksOf(e, was.Protection) {
-		if m.inForce(was.Protection, after) {
-			continue
+		if !m.inForce(was.Protection, after) {
+			undone = append(undone, m.element())
 		}
-		if err := t.Remove(at, fieldByHand, m.element()); err != nil {
-			return err
-		}
+	}
+	if err := t.Remove(at, fieldByHand, undone...); err != nil {
+		return err
 	}
 	if t.isExpiredRule(object) { // no file adds it
 		return nil
@@ -189,25 +164,11 @@ func (t *tx) putMarks(object ref, was protected, value string) error {
 			return err
 		}
 	}
-	return t.limitMarks(at)
+	return t.Remove(at, fieldByHand, oldestBeyond(e, fieldByHand, maxMarks)...)
 }
 
 // maxMarks limits the marks of one object. Without a file, a mark would stay for each tag that a device has ever had.
 const maxMarks = 512
-
-// limitMarks removes the oldest marks beyond maxMarks. The transaction must have read the entity.
-func (t *tx) limitMarks(at ref) error {
-	additions := slices.Collect(t.Stored(at).Additions(fieldByHand))
-	if len(additions) <= maxMarks {
-		return nil
-	}
-	slices.SortFunc(additions, func(a, b *cell) int { return b.Stamp.Compare(a.Stamp) })
-	var oldest []string
-	for _, c := range additions[maxMarks:] {
-		oldest = append(oldest, string(c.Value))
-	}
-	return t.Remove(at, fieldByHand, oldest...)
-}
 
 // isExpiredRule reports whether an object was an expired rule before the transaction.
 func (t *tx) isExpiredRule(object ref) bool {

@@ -17,7 +17,7 @@ func settingLoginHours(t *testing.T, w Writer, hours string) error {
 func plannedLoginHours(s *Store, hours string) (string, *Marks) {
 	const name = model.SettingLoginHours
 	marks := must(s.Marks())
-	return marks.OfSetting(name).Keep(model.SettingProtections[name], s.AdminSetting(name), hours), marks
+	return marks.OfSetting(name).Keep(model.SettingNamed(name).Protection, s.AdminSetting(name), hours), marks
 }
 
 func TestTighteningBetweenPlanAndApply(t *testing.T) {

@@ -96,6 +96,8 @@ var fullSizeTests = []string{
 	"TestFullEntityCanBeRestricted",
 	"TestLargeGroup",
 	"TestOutdated",
+	"TestSetAtItsLimits",
+	"TestUnmergedSetGrantsNothing",
 	"TestPipelineSplits",
 }
 
@@ -338,6 +340,9 @@ func checkConsistent(t testing.TB, s *Store) {
 			if c.Field != "" && c.Generation < e.Generation() && !c.IsLasting() {
 				t.Errorf("%q has a cell of generation %d, want only generation %d", k, c.Generation, e.Generation())
 			}
+		}
+		if value := removedIndexValue(r, e); value != nil {
+			want[string(removedKey(r))] = value
 		}
 		if r.Kind() == crdt.KindConflict && e.Alive() {
 			conflicts++

@@ -17,7 +17,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
+var _ = declareInternal(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
 	resolved := rec.Action == "remove"
 	rec.Action = "resolve"
 	rec.Changes = nil
@@ -35,6 +35,8 @@ const (
 	Readdressed Reason = "readdressed" // an older device keeps the address; this one got a new one
 	SameName    Reason = "same name"   // several devices have one name
 	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
+	// another gateway added or restored the object without having seen its removal by hand; see added_again.go
+	AddedAgain Reason = "added again"
 	// the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
 	Dropped Reason = "dropped"
 	// like Dropped, but the write is a restriction, and is in effect; the other side undoes it; see dropped_kept.go
@@ -65,6 +67,8 @@ type Conflict struct {
 	renewal epoch.ID // for Dropped and Kept
 	order   crdt.Stamp
 	holders idList      // for SameKey, the devices of the two sides
+	entity  ref         // for AddedAgain
+	parts   []string    // likewise
 	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
 }
 
@@ -149,7 +153,11 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	if err != nil {
 		return nil, err
 	}
-	return slices.Concat(all, names, lists, keys, dropped, stores), nil
+	again, err := addedAgainConflicts(txn)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat(all, names, lists, keys, dropped, stores, again), nil
 }
 
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the
@@ -291,6 +299,8 @@ func (w Writer) ResolveConflict(ctx context.Context, id string, other bool) (Con
 			return w.store.resolveDropped(t, c, other)
 		case c.Reason == StoreReplaced:
 			return t.dismissReplacedStore(c, other)
+		case c.Reason == AddedAgain:
+			return t.resolveAddedAgain(c, other)
 		case c.entries != nil:
 			return t.resolveEntries(c, other)
 		}

@@ -56,12 +56,25 @@ const minPrefix = 6
 const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name:      kindDevice,
+	name: kindDevice,
+
+	noun:        kindDevice,
+	protections: deviceProtections,
+	mayRevoke:   always, // but see DeviceOutcome.mayRevoke
+	backup:      &backupRule{missingDevice},
+	private:     &privateRule{func(w *PrivateWords, _ []byte, e *entity) { w.addDevice(e.Value) }},
+
 	Kind:      crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
 	idText:    keyID,
 	currentID: func(e *entity) string { return KeyText(keyOf(e)) },
 	audit:     auditDevice,
 	index:     (*tx).reindex,
+	removal: &removalRules{
+		parts:   wholeEntity,
+		confirm: func(t *tx, r ref, _ []string) error { return t.Add(r, fieldBlocked, blockMark) },
+		undo:    func(t *tx, r ref) error { return t.PutElements(r, fieldBlocked) },
+		outcome: "disabled",
+	},
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
 		{name: fieldName, flags: public | conflicts},
@@ -75,6 +88,7 @@ var _ = declare(kind{
 		{name: fieldShortExpiry, flags: unaudited | unreviewed},
 		{name: fieldOff, flags: public | conflicts | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
 		{name: fieldBlocked, flags: public | restricts | lasting},
+		removedField,
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
@@ -88,16 +102,30 @@ var _ = declare(kind{
 		},
 		{name: fieldEarlierFile, flags: unaudited | unreviewed},
 		{name: fieldClient, flags: unaudited},
-		{name: fieldCreated, flags: public},
+		{name: fieldCreated, flags: public, inWords: timeInWords},
 		{name: fieldOrigin, flags: public | unaudited},
-		{name: fieldRuleID, flags: public},
+		{name: fieldRuleID, flags: public | unaudited},
 		{name: fieldKeyInUse, flags: public},
-		{name: fieldClockReset, flags: public},
+		{name: fieldClockReset, flags: public, inWords: timeInWords},
 		{name: fieldEnrolment, flags: public},
 		{name: fieldIdentity, flags: public | revokes | lasting},
 		{name: fieldEnrolKeys, flags: public},
 	}...),
 })
+
+func deviceProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
+	if !e.Alive() {
+		return nil, nil
+	}
+
+	d := detailsOf(e)
+	return []protected{
+		{model.ExpiryProtection, d.ExpiresText()},
+		{model.OwnerProtection, d.OwnerID},
+		{model.GrantingMembership, string(d.Tags)},
+		{model.RestrictingMembership, string(d.Tags)},
+	}, nil
+}
 
 // detailFields declares a field for each of the details.
 func detailFields() (all []field) {
@@ -109,6 +137,9 @@ func detailFields() (all []field) {
 			f.text = nil
 		case model.DetailStandbyFor:
 			f.flags |= revokes
+			f.inWords = deviceInWords
+		case model.DetailOwner:
+			f.inWords = ownerInWords
 		case model.DetailExpires:
 			f.flags |= restricts | lasting
 			f.text = nil

@@ -17,7 +17,8 @@ const (
 	blockMark    = "yes"
 )
 
-func isBlocked(e *entity) bool { return len(e.Elements(fieldBlocked)) > 0 }
+// isBlocked is also true for a device that was added again concurrently with its removal by hand.
+func isBlocked(e *entity) bool { return len(e.Elements(fieldBlocked)) > 0 || isAddedAgain(e) }
 
 // ErrBlocked says that a device cannot get a key, because the device or the key is blocked.
 var ErrBlocked error = fault.Errorf(fault.Invalid,

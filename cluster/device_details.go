@@ -96,12 +96,3 @@ func (t *tx) putExpiry(r ref, text string) error {
 	}
 	return t.PutChanged(r, map[string][]byte{fieldShortExpiry: []byte(text)})
 }
-
-// compareTagRoles orders two entries of SettingTagRoles, an entry for administrators alone first.
-func compareTagRoles(a, b string) int {
-	admitsOperators := func(entry string) string {
-		_, roles, _ := strings.Cut(entry, "=")
-		return flagText(strings.Contains(roles, "operator"))
-	}
-	return strings.Compare(admitsOperators(a), admitsOperators(b))
-}

@@ -49,7 +49,7 @@ func TestFullEntityCanBeRestricted(t *testing.T) {
 	check(t, s.AddUser(t.Context(), "anna", model.RoleAdmin, "hash"))
 	for r, set := range map[ref]string{deviceRef(testKey(0)): model.DetailTags, userRef("anna"): fieldUsedTOTP} {
 		for i, size := 0, 32<<10; size > 0; i++ {
-			err := s.update(t.Context(), func(t *tx) error { return t.PutElements(r, set, fmt.Sprintf("%*d", size, i)) })
+			err := s.update(t.Context(), func(t *tx) error { return t.Add(r, set, fmt.Sprintf("%*d", size, i)) })
 			if errors.Is(err, ErrTooLarge) {
 				size /= 2
 			} else {

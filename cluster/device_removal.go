@@ -26,12 +26,16 @@ const UndoTime = 30 * 24 * time.Hour
 // earlier one.
 const kindRemoval = "removed-device"
 
-var removalKind = declare(kind{
+var removalKind = declareInternal(kind{
 	name:   kindRemoval,
 	Kind:   crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true},
 	flags:  unaudited,
 	silent: true,
 	idText: keyID,
+	private: &privateRule{func(w *PrivateWords, _ []byte, e *entity) {
+		state, _ := decodeRemoval(e)
+		w.addDevice(func(field string) []byte { return state.Fields[field] })
+	}},
 	fields: []field{{name: fieldValue, flags: crdt.Unbounded}, {name: fieldByHand, flags: crdt.Unbounded | lasting}},
 	title: func(_ []byte, e *entity) string {
 		state, _ := decodeRemoval(e)
@@ -159,8 +163,26 @@ func (t *tx) removeDevice(key model.Key) error {
 		return err
 	}
 	was := e.Clone()
-	if err := t.removeRecorded(key, true); err != nil || originOf(was) != model.FromFile {
+	if err := t.removeRecorded(key, true); err != nil {
 		return err
+	}
+	if err := t.noteRemoved(r, wholePart); err != nil {
+		return err
+	}
+
+	// A key that is not the device's first becomes another entity if it is added again.
+	other, isFree, err := t.removedOfKey(key)
+	if err != nil {
+		return err
+	}
+	if source, _ := identityOf(was); isFree && other != r && source == "" {
+		if err := t.noteRemoved(other, wholePart); err != nil {
+			return err
+		}
+	}
+
+	if originOf(was) != model.FromFile {
+		return nil
 	}
 	return t.leaveBlock(r, was)
 }
@@ -224,8 +246,13 @@ func (t *tx) forgetRemoval(id model.DeviceID) error {
 	return t.dropMarksOfRemoved(refOfDevice(id))
 }
 
-// ForgetRemovedDevices deletes the removal records that are older than UndoTime. Call it regularly.
+// ForgetRemovedDevices deletes the removal records that are older than UndoTime, and what else removals by hand have
+// left for that time. Call it regularly.
 func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
+	if err := s.forgetOldRemoved(ctx); err != nil {
+		return err
+	}
+
 	limit := s.EarliestNow().Add(-UndoTime)
 	isOld := func(e *entity) bool { // not by the record's value, which may arrive in a later part of a delta
 		return e.Alive() && e.Get(existence).Stamp.WallTime().Before(limit)
@@ -355,6 +382,9 @@ func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 	}
 	// not the block that the removal has left
 	sets[fieldBlocked] = append(s.elements(fieldBlocked), e.SuspendedElements(fieldBlocked)...)
+	if s.Sets[fieldRemovedParts] != nil { // the device was blocked as a conflict
+		sets[fieldBlocked] = append(sets[fieldBlocked], blockMark)
+	}
 	sets[model.DetailTags] = append(tags, e.SuspendedElements(model.DetailTags)...)
 	for _, set := range restrictions {
 		sets[set] = slices.Concat(s.elements(set), e.SuspendedElements(set), e.Elements(set))

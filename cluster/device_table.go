@@ -291,6 +291,7 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 	if d.Enrolment.Identity == "" { // such a device has a new key after each boot, and a file finds it by its ID
 		d.ReservedKeys = formerKeys(&d.Device, e.Elements(fieldReplacedKeys), e.Value(fieldListedKey))
 	}
+	d.Enabled = d.Enabled && !s.IsUnmerged(r)
 	d.HasUnlistedKey = hasUnlistedKey(r, e)
 	d.HasShortExpiry = isShortExpiry(e, d.Details)
 	if c := e.Get(fieldClockReset); c != nil {

@@ -138,6 +138,9 @@ func (t *tx) createDevice(wanted model.DeviceID, key model.Key, fields map[strin
 	if err := t.Create(r); err != nil {
 		return model.Device{}, err
 	}
+	if err := t.PutElements(r, fieldRemovedParts); err != nil {
+		return model.Device{}, err
+	}
 	if err := t.reindexKey(id, model.Key{}, key); err != nil {
 		return model.Device{}, err
 	}
@@ -246,6 +249,9 @@ func (t *tx) enable(r ref) error {
 		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errEnrolledTwice)
 	}
 	if err := t.lift(r, offDisabled, offOwner); err != nil {
+		return err
+	}
+	if err := t.PutElements(r, fieldRemovedParts); err != nil {
 		return err
 	}
 	return t.PutElements(r, fieldBlocked)

@@ -8,18 +8,6 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// settingDNSRecords lists the DNS records. It is not an AdminSetting, because a record binds a device by its ID, as a
-// rule does.
-const settingDNSRecords = "dns-records"
-
-func recordKey(entry string) string {
-	r, err := model.ParseDNSRecord(entry)
-	if err != nil {
-		return entry
-	}
-	return r.Key()
-}
-
 // DNSRecords returns the records, sorted by [model.DNSRecord.Key]. It leaves out entries that this version cannot read.
 func (s *configReader) DNSRecords() []model.DNSRecord {
 	value, _ := s.config.Load().setting(settingDNSRecords)
@@ -50,7 +38,7 @@ func (w Writer) ChangeDNSRecords(ctx context.Context, c model.DNSRecordChange) e
 
 func (t *tx) addDNSRecords(records []model.DNSRecord) error {
 	for _, r := range records {
-		const position = "0 " // see listSetting.unordered
+		const position = "0 " // see model.Merge.Unordered
 		if err := t.Add(settingRef(settingDNSRecords), fieldValue, position+r.String()); err != nil {
 			return err
 		}
@@ -69,21 +57,11 @@ func (t *tx) removeDNSRecords(records []model.DNSRecord) error {
 	}
 	var kept []string
 	for c := range e.Additions(fieldValue) {
-		if !removed[recordKey(entryText(c))] {
+		if !removed[model.DNSRecordKey(entryText(c))] {
 			kept = append(kept, string(c.Value))
 		}
 	}
 	return t.PutElements(settingRef(settingDNSRecords), fieldValue, kept...)
-}
-
-// withoutCommonEntries reduces two values of settingDNSRecords to the entries in which they differ.
-func withoutCommonEntries(before, after string) (removed, added string) {
-	only := func(in, other string) string {
-		others := strings.Fields(other)
-		isCommon := func(entry string) bool { return slices.Contains(others, entry) }
-		return strings.Join(slices.DeleteFunc(strings.Fields(in), isCommon), " ")
-	}
-	return only(before, after), only(after, before)
 }
 
 // IsDNSRecords reports whether a setting holds the DNS records.

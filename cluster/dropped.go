@@ -21,7 +21,7 @@ import (
 // record.
 const kindDropped = crdt.KindDropped
 
-var _ = declare(kind{
+var _ = declareInternal(kind{
 	name:      kindDropped,
 	Kind:      crdt.Kind{NoFutureStamps: true},
 	noun:      "dropped change",

@@ -32,7 +32,7 @@ const (
 // evictions.
 const maxFullForRotation = 75
 
-var _ = declare(kind{
+var _ = declareInternal(kind{
 	name:      kindEpoch,
 	flags:     unreviewed,
 	automatic: true,

@@ -32,11 +32,12 @@ const (
 // A member that has missed a renewal may have acted on departures that a thief has forged. So it does not send again
 // what it has forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes
 // entities.
-var _ = declare(kind{
-	name:      kindForgotten,
-	flags:     unaudited | unreviewed,
-	automatic: true,
-	Kind:      crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
+var _ = declareInternal(kind{
+	name:       kindForgotten,
+	flags:      unaudited | unreviewed,
+	automatic:  true,
+	inSnapshot: true,
+	Kind:       crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
 })
 
 func forgottenID(value []byte) []byte {

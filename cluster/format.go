@@ -32,6 +32,7 @@ type feature struct {
 	kind   string
 	id     string
 	field  string // the name of a field or a set
+	inSet  bool   // the cell adds an element to a set
 	word   string // one of the words of the value, such as a role
 	prefix string // the start of one of these words
 	suffix string // the end of one of these words
@@ -43,7 +44,10 @@ type feature struct {
 const OldestFormat = 2
 
 // features lists the features of the formats after OldestFormat.
-var features = []feature{}
+var features = []feature{
+	{name: "a lasting removal by hand", format: removedFormat, restricts: true, field: fieldRemovedParts},
+	{name: "a kill switch that merges by tag", format: 3, restricts: true, kind: kindSetting, id: model.SettingClientKillSwitch, inSet: true},
+}
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.
 func (f *feature) has(r ref, c *cell) bool {
@@ -54,6 +58,9 @@ func (f *feature) has(r ref, c *cell) bool {
 		return false
 	}
 	if f.field != "" && f.field != crdt.BaseField(c.Field) {
+		return false
+	}
+	if f.inSet && !c.InSet() {
 		return false
 	}
 	if c.Field == existence {
@@ -95,6 +102,13 @@ func (s *Store) WithoutFormat(format int) []Admission {
 		}
 	}
 	return older
+}
+
+// allUnderstand reports whether the features of a format can be written. Until then, an operation that has always existed
+// must write what it wrote before.
+func (t *tx) allUnderstand(format int) (bool, error) {
+	required, err := readRequiredFormat(t)
+	return required >= format || len(t.store.WithoutFormat(format)) == 0, err
 }
 
 // mayWrite implements [crdt.Schema.MayWrite]. It returns a *fault.Error for a cell that a member would misread.

@@ -29,11 +29,19 @@ func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
 
 var gatewayTable = declareTable(
 	kind{
-		name:      kindGateway,
-		Kind:      crdt.Kind{IDSize: len(gateway.ID{}), NeedsEpoch: isFinalDeletion},
-		automatic: true,
-		fields:    []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
-		audit:     auditGateway,
+		name: kindGateway,
+
+		noun:        kindGateway,
+		protections: unprotected,
+		mayRevoke:   whenDeleted,
+		backup:      restoredWithAll,
+		private:     &privateRule{privateOfGateway},
+
+		inSnapshot: true,
+		Kind:       crdt.Kind{IDSize: len(gateway.ID{}), NeedsEpoch: isFinalDeletion},
+		automatic:  true,
+		fields:     []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
+		audit:      auditGateway,
 	},
 	columnOf(fieldName, public|conflicts, asText, func(g *model.Gateway) *string { return &g.Name }),
 	columnOf("public", public|conflicts, asText, func(g *model.Gateway) *string { return &g.Public }),
@@ -44,7 +52,7 @@ var gatewayTable = declareTable(
 	columnOf("arch", public, asText, func(g *model.Gateway) *string { return &g.Arch }),
 	columnOf("hostname", public, asText, func(g *model.Gateway) *string { return &g.Hostname }),
 	columnOf("version", public, asText, func(g *model.Gateway) *string { return &g.Version }),
-	columnOf("started", public, asTime, func(g *model.Gateway) *time.Time { return &g.Started }),
+	columnOf("started", public, asTime, func(g *model.Gateway) *time.Time { return &g.Started }).saidAs(timeInWords),
 	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }},
 		func(g *model.Gateway) *bool { return &g.Standby }),
 	columnOf("told", unaudited, asText, func(g *model.Gateway) *string { return &g.Applied }),
@@ -52,7 +60,8 @@ var gatewayTable = declareTable(
 	columnOf("wireguard", public, codec[model.Key]{KeyText, keyOfText}, func(g *model.Gateway) *model.Key {
 		return &g.WireGuard
 	}),
-	columnOf("replaced", public, asList(gateway.ParseID), func(g *model.Gateway) *[]gateway.ID { return &g.Replaced }),
+	columnOf("replaced", public, asList(gateway.ParseID), func(g *model.Gateway) *[]gateway.ID { return &g.Replaced }).
+		saidAs(gatewaysInWords),
 	columnOf("admin", public, asText, func(g *model.Gateway) *string { return &g.Admin }),
 	columnOf("admin-url", public, asText, func(g *model.Gateway) *string { return &g.AdminURL }),
 	columnOf("dataplane", public, asText, func(g *model.Gateway) *string { return &g.Dataplane }),

@@ -38,12 +38,19 @@ func (k GrantKind) IsLogin() bool { return k == GrantLogin || k == GrantDeviceLo
 
 var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:      declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
-	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken), noun: "API token"}, revokes),
+	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken), noun: "API token", private: nothingPrivate}, revokes),
 	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey), noun: "enrol key", fields: termFields}, revokes),
+	GrantEnrolKey: declareGrant(kind{
+		name:    string(GrantEnrolKey),
+		noun:    "enrol key",
+		private: nothingPrivate,
+		fields:  termFields,
+	}, revokes),
 	GrantRestoredKey: declareGrant(kind{
 		name:      string(GrantRestoredKey),
 		noun:      "restored enrol key",
+		backup:    restoredWithAll, // it gives no access
+		private:   nothingPrivate,
 		fields:    termFields,
 		flags:     unreviewed,
 		automatic: true,
@@ -65,7 +72,11 @@ var grantTables = map[GrantKind]table[GrantState]{
 // declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant.
 // A restore skips grants, because they may have been revoked since the backup.
 func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
-	k.NotRestored = k.name != string(GrantRestoredKey) // which gives no access
+	k.noun = cmp.Or(k.noun, k.name)
+	k.protections = unprotected
+	k.mayRevoke = whenDeleted
+	k.backup = cmp.Or(k.backup, neverRestored)
+	k.private = cmp.Or(k.private, privateName)
 	k.fields = append(k.fields, field{name: existence, flags: deletion}, field{name: fieldName, flags: public},
 		field{name: fieldTerms})
 	k.audit = func(rec *AuditRecord, id []byte, was, is *entity) {
@@ -347,7 +358,9 @@ func (v *membership) grantOf(kind GrantKind, id model.GrantID, w *wireTerms, e *
 
 // grantAction returns the audit action and changes for a grant. An empty action means that there is nothing to log.
 func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) {
-	if before, after := auditText(r, was.Get(fieldRole)), auditText(r, is.Get(fieldRole)); before != after {
+	// The role in any other grant is its creator's.
+	givesRole := GrantKind(r.Kind()) == GrantLogin || GrantKind(r.Kind()) == GrantAPIToken
+	if before, after := auditText(r, was.Get(fieldRole)), auditText(r, is.Get(fieldRole)); givesRole && before != after {
 		changes = append(changes, FieldChange{fieldRole, before, after})
 	}
 	login := GrantKind(r.Kind()).IsLogin()
@@ -369,6 +382,9 @@ func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) 
 		}
 		if login {
 			return "log in", changes
+		}
+		if GrantKind(r.Kind()) == GrantInvitation {
+			changes = append(changes, invitedDetails(w)...)
 		}
 		return "add", changes
 	case was.Get(fieldSpentBy) == nil && is.Get(fieldSpentBy) != nil:

@@ -210,19 +210,29 @@ const (
 
 var (
 	_ = declare(kind{
-		name:      kindKey,
-		Kind:      crdt.Kind{NotSetAside: true},
-		automatic: true,
-		audit:     auditKey,
+		name: kindKey,
+
+		noun:        "key",
+		protections: unprotected,
+		mayRevoke:   whenDeleted,
+		backup:      restoredWithAll,
+		private:     &privateRule{privateOfKey},
+
+		inSnapshot:   true,
+		isRevocation: func(_ []byte, c *cell) bool { return c.Rank%2 == 1 },
+		Kind:         crdt.Kind{NotSetAside: true},
+		automatic:    true,
+		audit:        auditKey,
 		fields: []field{
 			{name: existence, flags: revokes}, {name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"},
 		},
 	})
-	_ = declare(kind{
-		name:      kindKeyStatus,
-		Kind:      crdt.Kind{NeedsEpoch: isFinalDeletion},
-		flags:     unaudited | unreviewed,
-		automatic: true,
+	_ = declareInternal(kind{
+		name:       kindKeyStatus,
+		inSnapshot: true,
+		Kind:       crdt.Kind{NeedsEpoch: isFinalDeletion},
+		flags:      unaudited | unreviewed,
+		automatic:  true,
 	})
 )
 

@@ -13,20 +13,37 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the
-// review of an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and
-// writes it.
+// A kind declares one type of entity to the store. Replication, the audit log, conflicts, the review of an evicted
+// gateway's writes, configuration files, backups, diagnostics and subscriber notifications follow from the declaration.
+// Each kind is declared in the file that reads and writes it.
 type kind struct {
-	crdt.Kind // replication rules; the function declare completes Flags and NotSetAside
+	crdt.Kind // replication rules; the function declare completes Flags, NotSetAside and NotRestored
 
-	name   string
-	fields []field    // the first matching entry applies; an undeclared field has no flags, so it is secret
-	flags  crdt.Flags // flags for all fields, even undeclared ones: unaudited or unreviewed
+	name string
 
-	automatic bool // gateways write it on their own, so IsConfigured ignores it
-	silent    bool // subscribers are not notified
+	// How it merges. By default the later write of each field wins, and an addition wins over a concurrent removal.
+	fields  []field       // the first matching entry applies; an undeclared field has no flags, so it is secret
+	flags   crdt.Flags    // flags for all fields, even undeclared ones: unaudited or unreviewed
+	removal *removalRules // nil unless a removal by hand wins
 
-	noun string // what the audit log calls an entity; "": name
+	// Each of these must be given; see [Declarations].
+
+	// noun is what the audit log calls an entity.
+	noun string
+	// protections says what loosens an entity in the state e, always in the same order; see by_hand.go. It returns nil
+	// for an entity that does not exist, unless its absence is protected.
+	protections func(t *tx, id []byte, e *entity) ([]protected, error)
+	// mayRevoke implements [Outcome.MayRevoke] for one entity.
+	mayRevoke func(was, is *entity) bool
+	// backup says what a backup restores.
+	backup *backupRule
+	// private adds what diagnostics must hide of an entity, which may be deleted.
+	private *privateRule
+
+	internal   bool // see declareInternal
+	automatic  bool // gateways write it on their own, so IsConfigured ignores it
+	silent     bool // subscribers are not notified
+	inSnapshot bool // a configSnapshot has it
 
 	// The functions may be nil.
 
@@ -42,6 +59,9 @@ type kind struct {
 	// entity's title; the ID is appended afterwards. Action and Object must read as an order, such as "admit gateway
 	// gw3". Setting Action to "" drops the record.
 	audit func(rec *AuditRecord, id []byte, was, is *entity)
+	// isRevocation reports whether a cell of a field with the flag "revokes" may revoke access. By default each does,
+	// unless it belongs to the creation of its entity.
+	isRevocation func(id []byte, c *cell) bool
 	// index updates local indexes at the end of each transaction that has changed an entity.
 	index func(*tx, ref) error
 }
@@ -55,6 +75,8 @@ type field struct {
 	flags crdt.Flags
 	label string             // name shown in conflicts and reviews; if empty, the cell's field name is shown
 	text  func(*cell) string // formats a public value; if nil, the value is shown as it is
+	// inWords replaces the IDs and numbers in the text of a value, for the audit log. It may be nil.
+	inWords func(t *tx, text string) string
 }
 
 // Flags of fields.
@@ -79,14 +101,58 @@ const (
 var kinds = map[string]*kind{}
 
 // unknownKind stands for the kinds of newer versions.
-var unknownKind kind
+var unknownKind = kind{protections: unprotected, mayRevoke: whenDeleted, backup: restoredWithAll, private: nothingPrivate}
 
 // declare adds a kind to kinds.
 func declare(k kind) *kind {
 	k.Flags = func(name string) crdt.Flags { return k.field(name).flags }
 	k.NotSetAside = k.NotSetAside || k.flags&unreviewed != 0
+	k.NotRestored = k.backup == neverRestored
 	kinds[k.name] = &k
 	return &k
+}
+
+// declareInternal declares a kind that gateways keep for their own purposes, and that is no part of the configuration.
+// Unless k says otherwise, it protects nothing, has nothing private, and only a whole backup restores it.
+func declareInternal(k kind) *kind {
+	k.internal = true
+	k.noun = cmp.Or(k.noun, k.name)
+	k.protections = unprotected
+	k.mayRevoke = whenDeleted
+	k.backup = restoredWithAll
+	k.private = cmp.Or(k.private, nothingPrivate)
+	return declare(k)
+}
+
+// A Declaration describes a declared kind of entity.
+type Declaration struct {
+	Kind     string
+	Internal bool     // gateways keep it for their own purposes
+	Restored bool     // a whole backup restores it
+	Chosen   bool     // MissingObjects lists it
+	Lacks    []string // the parts that the declaration must have, and does not
+}
+
+// Declarations returns all kinds of entities, by name.
+func Declarations() (all []Declaration) {
+	for _, name := range sortedKeys(kinds) {
+		k := kinds[name]
+		has := map[string]bool{
+			"noun":        k.noun != "",
+			"protections": k.protections != nil,
+			"mayRevoke":   k.mayRevoke != nil,
+			"backup":      k.backup != nil,
+			"private":     k.private != nil,
+		}
+		all = append(all, Declaration{
+			Kind:     name,
+			Internal: k.internal,
+			Restored: !k.NotRestored,
+			Chosen:   k.backup != nil && k.backup.missing != nil,
+			Lacks:    filter(sortedKeys(has), func(part string) bool { return !has[part] }),
+		})
+	}
+	return all
 }
 
 func kindOf(r ref) *kind {
@@ -182,6 +248,9 @@ func labelOf(r ref, name string) string {
 	return cmp.Or(kindOf(r).field(name).label, crdt.BaseField(name))
 }
 
+// nounOf returns what the audit log calls an entity's kind.
+func nounOf(r ref) string { return cmp.Or(kindOf(r).noun, r.Kind()) }
+
 // titleOf returns the display name of an entity, or "".
 func titleOf(r ref, e *entity) string {
 	if title := kindOf(r).title; title != nil {
@@ -237,6 +306,12 @@ func columnOf[T, V any](name string, flags crdt.Flags, c codec[V], at func(*T) *
 		func(v *T) string { return c.format(*at(v)) },
 		func(v *T, s string) { *at(v) = c.parse(s) },
 	}
+}
+
+// saidAs returns the column with the given field.inWords.
+func (c column[T]) saidAs(inWords func(*tx, string) string) column[T] {
+	c.inWords = inWords
+	return c
 }
 
 // declareTable declares a kind with columns. k.fields lists any further fields, which the table does not read or write.

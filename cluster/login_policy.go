@@ -9,10 +9,6 @@ import (
 	"gatemesh/cluster/model"
 )
 
-func isLoginPolicy(setting string) bool {
-	return setting == model.SettingRequireLogin || setting == model.SettingLoginDestinations
-}
-
 // LoginPolicy returns the policy. Unreadable requirements are an error, because ignoring them would grant access.
 func (s *configReader) LoginPolicy() (p model.LoginPolicy, err error) {
 	c := s.config.Load()

@@ -20,11 +20,19 @@ import (
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
-	name:   KindNetwork,
-	idText: nameID,
+	name: KindNetwork,
+
+	noun:        KindNetwork,
+	protections: networkProtections,
+	mayRevoke:   never,
+	backup:      &backupRule{missingNetwork},
+	private:     &privateRule{privateOfNetwork},
+
+	inSnapshot: true,
+	idText:     nameID,
 	fields: []field{
 		{name: fieldPrefixes, flags: networkFlags},
-		{name: fieldVia, flags: networkFlags},
+		{name: fieldVia, flags: networkFlags, inWords: gatewaysInWords},
 		{name: fieldProbe, flags: networkFlags},
 		{name: fieldRouted, flags: networkFlags},
 		{name: fieldNAT, flags: networkFlags},
@@ -34,6 +42,18 @@ var networkKind = declare(kind{
 		{name: "*", flags: revokes},
 	},
 })
+
+func networkProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
+	if !e.Alive() {
+		return nil, nil
+	}
+
+	all := []protected{{model.RoutedProtection, string(e.Value(fieldRouted))}}
+	if len(e.Value(fieldDomains)) > 0 {
+		all = append(all, protected{model.ResolvesToProtection, string(e.Value(fieldResolvesTo))})
+	}
+	return all, nil
+}
 
 const networkFlags = public | conflicts | revokes
 

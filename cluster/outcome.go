@@ -59,7 +59,7 @@ func (d *draft) outcome() (*Outcome, error) {
 		if !kindOf(r).silent {
 			o.Changed = append(o.Changed, publicRef(r))
 		}
-		o.MayRevoke = o.MayRevoke || e.mayRevoke(r)
+		o.MayRevoke = o.MayRevoke || kindOf(r).mayRevoke(e.before, e.after)
 	}
 	_, changesConfig := d.writes[string(metaConfigVersion)]
 	if changesConfig {
@@ -92,20 +92,10 @@ func (d *draft) outcome() (*Outcome, error) {
 	return o, nil
 }
 
-// mayRevoke implements [Outcome.MayRevoke] for an entity that is no device.
-func (e draftEntity) mayRevoke(r ref) bool {
-	switch {
-	case r.Kind() == KindNetwork:
-		return false
-	case r.Kind() == kindUser:
-		return true
-	case r.Kind() == model.KindSet:
-		return slices.ContainsFunc(e.before.Elements(fieldMembers), func(m string) bool { return !e.after.Has(fieldMembers, m) })
-	case r.Kind() == model.KindRule && e.after.Elements(fieldRuleDisabled) != nil:
-		return true
-	}
-	return e.before.Alive() && !e.after.Alive()
-}
+// Values of kind.mayRevoke.
+func never(_, _ *entity) bool          { return false }
+func always(_, _ *entity) bool         { return true }
+func whenDeleted(was, is *entity) bool { return was.Alive() && !is.Alive() }
 
 // isRouter reports whether the device is a branch or a standby, before or after the change.
 func (d DeviceOutcome) isRouter() bool {

@@ -11,11 +11,12 @@ import (
 // ObjectChange is what the audit log records of one entity, for a whole change.
 type ObjectChange struct {
 	Kind   string
+	ID     string // as in Ref
 	Name   string // before the change; the ID if the entity has no name
 	Object string // its noun and its name, such as "device laptop"
 	Change string // ChangeAdded, ChangeRemoved or ChangeEdited
 	// Fields has the names and the values of a configuration file. A secret has neither Before nor After. The fields of
-	// a removed object are left out, and so are the store's own: the time of creation and a device's ID in rules.
+	// a removed object are left out, and so is the time of creation.
 	Fields []FieldChange
 }
 
@@ -44,11 +45,11 @@ func (o *Outcome) EachChange(fn func(ObjectChange)) error {
 
 func objectChange(r ref, was, is *entity) (c ObjectChange, audited bool) {
 	rec := auditRecordOf(r, was, is)
-	c = ObjectChange{Kind: r.Kind(), Name: cmp.Or(titleOf(r, was), titleOf(r, is)), Object: rec.Object, Change: ChangeEdited}
+	c = ObjectChange{Kind: r.Kind(), ID: publicRef(r).ID, Name: cmp.Or(titleOf(r, was), titleOf(r, is)), Object: rec.Object, Change: ChangeEdited}
 	if c.Name == "" {
-		c.Name = publicRef(r).ID
+		c.Name = c.ID
 	} else {
-		c.Object = cmp.Or(kindOf(r).noun, r.Kind()) + " " + c.Name
+		c.Object = nounOf(r) + " " + c.Name
 	}
 	switch rec.Action {
 	case "":
@@ -62,7 +63,7 @@ func objectChange(r ref, was, is *entity) (c ObjectChange, audited bool) {
 	for _, f := range rec.Changes {
 		isNewName := f.Field == fieldName && c.Change == ChangeAdded
 		isOnlyKey := f.Field == fieldFile && f.Before == f.After // the file has no endpoint
-		if f.Field == fieldCreated || f.Field == fieldRuleID || isNewName || isOnlyKey {
+		if f.Field == fieldCreated || isNewName || isOnlyKey {
 			continue
 		}
 		f = asInFile(r, was, is, f)

@@ -49,7 +49,18 @@ func PersonID(method, person string) string {
 // ErrRestricted says that an owner cannot remove a device, because it is disabled or has expired.
 var ErrRestricted = errors.New("the device is disabled or has expired")
 
-var _ = declare(kind{name: kindOwner, fields: []field{{name: fieldValue}}, audit: auditOwner})
+var _ = declare(kind{
+	name: kindOwner,
+
+	noun:        kindOwner,
+	protections: unprotected,
+	mayRevoke:   whenDeleted,
+	backup:      restoredWithAll,
+	private:     &privateRule{privateOfOwner},
+
+	fields: []field{{name: fieldValue}},
+	audit:  auditOwner,
+})
 
 func ownerRef(id string) ref {
 	n, _ := gateway.ParseID(id) // an invalid ID refers to no record

@@ -26,7 +26,7 @@ func (v *State) People() (model.People, error) {
 				Source:   model.SourceLocal,
 				Name:     string(name),
 				Groups:   groupsOf(e),
-				Disabled: userDisabled(e),
+				Disabled: userDisabled(e) || v.store.IsUnmerged(userRef(string(name))),
 			}
 			return nil
 		})

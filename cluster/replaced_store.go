@@ -12,7 +12,7 @@ import (
 // were. It writes a record, which every gateway lists as a conflict until an administrator dismisses it.
 
 // replacedStoreKind is the kind of such a record. The ID is random. The value names the directory of the damaged store.
-var replacedStoreKind = declare(kind{
+var replacedStoreKind = declareInternal(kind{
 	name:      "replaced",
 	Kind:      crdt.Kind{IDSize: 16, NoFutureStamps: true},
 	noun:      "damaged store",

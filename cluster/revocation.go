@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"gatemesh/cluster/crdt"
-	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -40,13 +39,8 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 		return !e.Alive()
 	case c.IsRemoval() && hasFlag(r, c.Field, narrows):
 		return false
-	case r.Kind() == model.KindSet:
-		return c.IsRemoval()
-	case r.Kind() == kindKey:
-		return c.Rank%2 == 1
-	case r.Kind() == kindSetting:
-		entrusts := r == settingRef(model.SettingTagRoles) || r == settingRef(model.SettingOperatorGroups)
-		return (!c.IsRemoval() || entrusts) && model.Verdict(settingText(c)) != model.Allow
+	case kindOf(r).isRevocation != nil:
+		return kindOf(r).isRevocation(r.ID(), c)
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

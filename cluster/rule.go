@@ -29,19 +29,75 @@ const (
 )
 
 var ruleFields = []field{
-	{name: fieldEnds, flags: public},
+	{name: fieldEnds, flags: public | unaudited}, // see ruleTitle
 	{name: fieldExpect, flags: public | conflicts},
 	{name: model.DetailNote, flags: public | conflicts, text: detailText},
 }
 
 var (
-	_ = declare(kind{name: model.KindRule, fields: append([]field{
-		{name: existence, flags: revokes},
-		{name: fieldRuleDisabled, flags: public | restricts | lasting},
-		{name: fieldRuleExpires, flags: public},
-	}, ruleFields...)})
-	_ = declare(kind{name: model.KindExpectation, fields: ruleFields})
+	_ = declare(kind{
+		name: model.KindRule,
+
+		noun:        model.KindRule,
+		protections: ruleProtections,
+		mayRevoke:   func(was, is *entity) bool { return whenDeleted(was, is) || isRuleDisabled(is) },
+		backup:      &backupRule{missingRule},
+		private:     &privateRule{privateOfRule},
+
+		title: ruleTitle,
+		removal: &removalRules{
+			parts:   wholeEntity,
+			confirm: func(t *tx, r ref, _ []string) error { return t.Add(r, fieldRuleDisabled, flagText(true)) },
+			outcome: "disabled",
+		},
+		fields: append([]field{
+			{name: existence, flags: revokes},
+			{name: fieldRuleDisabled, flags: public | restricts | lasting},
+			{name: fieldRuleExpires, flags: public},
+			removedField,
+		}, ruleFields...),
+	})
+	_ = declare(kind{
+		name: model.KindExpectation,
+
+		noun:        model.KindExpectation,
+		protections: unprotected,
+		mayRevoke:   whenDeleted,
+		backup:      &backupRule{missingRule},
+		private:     &privateRule{privateOfRule},
+
+		title:  ruleTitle,
+		fields: ruleFields,
+	})
 )
+
+func ruleProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
+	return []protected{{model.RuleProtection, flagText(e.Alive())}}, nil
+}
+
+// endsOf returns those ends of a rule that this version can read.
+func endsOf(e *entity) (ends []model.Selector) {
+	for text := range strings.FieldsSeq(string(e.Value(fieldEnds))) {
+		if end, err := model.ParseSelector(text); err == nil {
+			ends = append(ends, end)
+		}
+	}
+	return ends
+}
+
+// ruleTitle says what a rule or an expectation is about, with the names that its ends had when it was written.
+func ruleTitle(_ []byte, e *entity) string {
+	ends := endsOf(e)
+	if len(ends) != 2 {
+		return ""
+	}
+
+	verdict := model.Allow
+	if model.Verdict(e.Value(fieldExpect)) == model.Deny {
+		verdict = model.Deny
+	}
+	return fmt.Sprintf("%s from %s to %s", verdict, ends[0].ByName(), ends[1].ByName())
+}
 
 func ruleIDOf(e *entity) string {
 	if id := string(e.Value(fieldRuleID)); model.IsRuleID(id) {
@@ -68,6 +124,7 @@ func (v *State) Rulebook() (b model.Rulebook, err error) {
 					return nil
 				}
 				if r, ok := decodeRule(kind, id, e); ok {
+					r.Unmerged = v.store.isUnmergedRule(crdt.RefOf(kind, id), r)
 					*into = append(*into, r)
 					created[r.ID] = e.Generation()
 				} else {
@@ -116,9 +173,11 @@ func decodeRule(kind string, id []byte, e *entity) (model.Rule, bool) {
 	if r, err = r.WithExpiry(string(e.Value(fieldRuleExpires))); err != nil {
 		return model.Rule{}, false
 	}
-	r.Disabled = e.Elements(fieldRuleDisabled) != nil
+	r.Disabled = isRuleDisabled(e)
 	return r, r.Kind() == kind && r.ID == hex.EncodeToString(id)
 }
+
+func isRuleDisabled(e *entity) bool { return e.Elements(fieldRuleDisabled) != nil || isAddedAgain(e) }
 
 // ChangeRules applies a change. A large change takes several transactions, ordered so that flows allowed both before
 // and after are never interrupted. Errors: ErrNotFound (wrapped) for a device.
@@ -149,6 +208,18 @@ func (t *tx) putRule(r model.Rule) error {
 		return err
 	}
 	at := crdt.RefOf(r.Kind(), id)
+	e, err := t.Entity(at)
+	if err != nil {
+		return err
+	}
+
+	// A file may be the very one that has added the rule again, so it does not decide that conflict.
+	if !t.isFile || !isAddedAgain(e) {
+		if err := t.PutElements(at, fieldRemovedParts); err != nil {
+			return err
+		}
+	}
+
 	if err := t.Create(at); err != nil {
 		return err
 	}
@@ -172,17 +243,19 @@ func (t *tx) removeRule(text string) error {
 	if err != nil {
 		return err
 	}
-	if err := t.Delete(crdt.RefOf(model.KindRule, id)); err != nil {
+	at := crdt.RefOf(model.KindRule, id)
+	if err := t.Delete(at); err != nil {
 		return err
 	}
-	return t.Delete(crdt.RefOf(model.KindExpectation, id))
-}
+	if err := t.Delete(crdt.RefOf(model.KindExpectation, id)); err != nil {
+		return err
+	}
 
-// Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
-const (
-	settingDefaultDevices  = "default-devices"
-	settingDefaultNetworks = "default-networks"
-)
+	if t.isFile || !t.Before(at).Alive() || t.isExpiredRule(at) {
+		return nil
+	}
+	return t.noteRemoved(at, wholePart)
+}
 
 // RuleDefaultOf returns the field of [model.Defaults] that a setting holds: "devices", "networks", or "" for none.
 func RuleDefaultOf(setting string) string {
@@ -248,7 +321,7 @@ func readDefault(r reader, name string) (model.Verdict, error) {
 }
 
 // putDefaults stores both defaults, so that a later import changes neither. A Deny wins over a concurrent Allow;
-// see defaultVerdict.
+// see [model.OtherSettings].
 func (t *tx) putDefaults(set model.Defaults) error {
 	was, err := readDefaults(t)
 	if err != nil {
@@ -359,9 +432,8 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 	if e == nil || !e.Alive() {
 		return
 	}
-	from, to, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
-	for _, text := range []string{from, to} { // also of a rule that only a newer version understands
-		if end, err := model.ParseSelector(text); err == nil && end.Kind == model.SelectPrefix {
+	for _, end := range endsOf(e) { // also of a rule that only a newer version understands
+		if end.Kind == model.SelectPrefix {
 			x.byRule[string(id)] = append(x.byRule[string(id)], end.Prefix)
 		}
 	}
@@ -371,7 +443,7 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 func (x *ruleIndex) noteSet(name []byte, e *entity) {
 	delete(x.bySet, string(name))
 	if e != nil {
-		x.bySet[string(name)] = membersOf(e)
+		x.bySet[string(name)] = parseMembers(e.Elements(fieldMembers)) // a conflict may let a member in
 	}
 }
 
@@ -381,7 +453,7 @@ func (x *ruleIndex) noteRecords(e *entity) {
 	if e == nil {
 		return
 	}
-	for _, r := range parseDNSRecords(listSettings[settingDNSRecords].value(e)) {
+	for _, r := range parseDNSRecords(listValue(settingDNSRecords, e)) {
 		if r.Address().IsValid() {
 			x.byRecords = append(x.byRecords, r.Target.Prefix)
 		}

@@ -17,17 +17,48 @@ import (
 const fieldMembers = "members"
 
 var setKind = declare(kind{
-	name:   model.KindSet,
-	idText: nameID,
-	audit:  auditSet,
-	fields: []field{{name: fieldMembers, flags: public | revokes | crdt.Unbounded | lasting}},
+	name: model.KindSet,
+
+	noun:        model.KindSet,
+	protections: setProtections,
+	mayRevoke:   losesMember,
+	backup:      &backupRule{missingSet},
+	private:     nothingPrivate,
+
+	isRevocation: func(_ []byte, c *cell) bool { return c.IsRemoval() },
+	idText:       nameID,
+	audit:        auditSet,
+	removal: &removalRules{
+		parts:   func(e *entity) []string { return e.Elements(fieldMembers) },
+		confirm: func(t *tx, r ref, members []string) error { return t.Remove(r, fieldMembers, members...) },
+		outcome: "removed",
+	},
+	fields: []field{{name: fieldMembers, flags: public | revokes | crdt.Unbounded | lasting}, removedField},
 })
+
+func setProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
+	return []protected{{model.MemberProtection, strings.Join(memberTextsOf(e), " ")}}, nil
+}
+
+func losesMember(was, is *entity) bool {
+	members := is.Elements(fieldMembers)
+	return slices.ContainsFunc(was.Elements(fieldMembers), func(m string) bool { return !containsSorted(members, m) })
+}
 
 func setRef(name string) ref { return setKind.ref([]byte(name)) }
 
-// membersOf returns the sorted members of a set. It skips an element with another spelling, which no removal would find.
-func membersOf(e *entity) (all []netip.Prefix) {
-	for _, text := range e.Elements(fieldMembers) {
+// memberTextsOf returns the sorted elements of a set, without those that were added again after a removal by hand.
+func memberTextsOf(e *entity) []string {
+	removed := e.Elements(fieldRemovedParts)
+	return slices.DeleteFunc(e.Elements(fieldMembers), func(text string) bool { return containsSorted(removed, text) })
+}
+
+// membersOf returns the sorted members of a set.
+func membersOf(e *entity) []netip.Prefix { return parseMembers(memberTextsOf(e)) }
+
+// parseMembers returns sorted members. It skips an element with another spelling, which no removal would find.
+func parseMembers(elements []string) (all []netip.Prefix) {
+	for _, text := range elements {
 		if member, err := model.ParseMembers([]string{text}); err == nil && model.MemberTexts(member)[0] == text {
 			all = append(all, member...)
 		}
@@ -91,14 +122,35 @@ func (w Writer) ChangeSets(ctx context.Context, edits []model.SetEdit) error {
 	var additions, removals []step
 	for _, edit := range edits {
 		at := setRef(edit.Name)
-		additions = append(additions, stepsFor(model.MemberTexts(edit.Add), func(t *tx, member string) error {
-			return t.Add(at, fieldMembers, member)
-		})...)
+		for members := range slices.Chunk(model.MemberTexts(edit.Add), membersPerStep) {
+			additions = append(additions, func(t *tx) error { return t.addMembers(at, members) })
+		}
 		for members := range slices.Chunk(model.MemberTexts(edit.Remove), membersPerStep) {
-			removals = append(removals, func(t *tx) error { return t.Remove(at, fieldMembers, members...) })
+			removals = append(removals, func(t *tx) error { return t.removeMembers(at, members) })
 		}
 	}
 	return w.updateAll(ctx, slices.Concat(additions, removals))
+}
+
+func (t *tx) addMembers(set ref, members []string) error {
+	for _, member := range members {
+		if err := t.Add(set, fieldMembers, member); err != nil {
+			return err
+		}
+	}
+	return t.Unlimited(func() error { return t.Remove(set, fieldRemovedParts, members...) })
+}
+
+func (t *tx) removeMembers(set ref, members []string) error {
+	// Each gateway of a split may have added each member.
+	if err := t.Unlimited(func() error { return t.Remove(set, fieldMembers, members...) }); err != nil {
+		return err
+	}
+
+	if t.isFile {
+		return nil
+	}
+	return t.noteRemoved(set, members...)
 }
 
 // RefusedMembers returns the members in "want" that would bring back an address which was removed from a set by hand.

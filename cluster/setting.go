@@ -15,11 +15,29 @@ const (
 	fieldValue  = "value"
 )
 
+const (
+	settingULA             = model.SettingULA
+	settingDNSRecords      = model.SettingDNSRecords
+	settingFormerVirtual   = model.SettingFormerVirtual
+	settingDefaultDevices  = model.SettingDefaultDevices
+	settingDefaultNetworks = model.SettingDefaultNetworks
+	AlertPrefix            = model.AlertPrefix
+)
+
 var _ = declare(kind{
 	name: kindSetting,
+
+	noun:        kindSetting,
+	protections: (*tx).protectionsOfSetting,
+	mayRevoke:   never,
+	backup:      restoredWithAll,
+	private:     &privateRule{privateOfSetting},
+
+	inSnapshot:   true,
+	isRevocation: settingRevokes,
 	Kind: crdt.Kind{
 		NoFutureStamps: true,
-		NeedsEpoch:     func(id []byte, _ *cell) bool { return isDirectory(string(id)) },
+		NeedsEpoch:     func(id []byte, _ *cell) bool { return isSummarized(string(id)) },
 	},
 	idText:  nameID,
 	flagsOf: settingFlags,
@@ -32,33 +50,37 @@ var _ = declare(kind{
 	},
 })
 
-// settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public
-// count as secrets.
+// settingFlags returns the flags that follow from a setting's declaration.
 func settingFlags(name string) (flags crdt.Flags) {
-	_, isAdminSetting := model.FindAdminSetting(name)
-	isRecord := name == settingULA || name == model.SettingImport || name == settingFormerVirtual ||
-		name == settingDNSRecords || name == SettingRequiredFormat
-	if isAdminSetting || isRecord || isDefault(name) {
+	s := model.SettingNamed(name)
+	if s.Privacy == model.Public || s.Privacy == model.NamesHosts {
 		flags |= public
 	}
-	listsRoles := name == model.SettingTagRoles || name == model.SettingTOTPRoles || name == model.SettingFlowLogRoles
-	if isDefault(name) || isLoginDirectory(name) || listsRoles || name == model.SettingOperatorGroups || isLoginPolicy(name) {
+	if s.Effect == model.Revokes {
 		flags |= revokes
 	}
 	return flags
 }
 
+// settingRevokes reports whether a cell of a setting with [model.Revokes] may revoke access.
+func settingRevokes(name []byte, c *cell) bool {
+	// The value before is unknown.
+	s := model.SettingNamed(string(name))
+	if !c.InSet() || !s.IsProtected() {
+		return true
+	}
+
+	// The change of an entry is a tightening if the opposite change loosens.
+	if c.IsRemoval() {
+		return s.Protection.LoosensEntry("", entryText(c))
+	}
+	return s.Protection.LoosensEntry(entryText(c), "")
+}
+
 // auditSetting shows the summary of an OpaqueSetting in place of its value, and a list in place of its elements.
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
-	if l, ok := listSettings[string(id)]; ok {
-		rec.Changes = nil
-		c := FieldChange{fieldValue, l.value(was), l.value(is)}
-		if string(id) == settingDNSRecords { // the list is too long to repeat in each record
-			c.Before, c.After = withoutCommonEntries(c.Before, c.After)
-		}
-		if c.Before != c.After {
-			rec.Changes = []FieldChange{c}
-		}
+	if l, ok := listOf(string(id)); ok {
+		rec.Changes = l.changes(string(id), was, is)
 	}
 	dropIfUnchanged(rec, id, was, is)
 	if rec.Action != "" {
@@ -71,14 +93,11 @@ func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
 		return otherwise
 	}
 	for i, c := range rec.Changes {
-		if c.Field == fieldValue && isDirectory(string(id)) {
+		if c.Field == fieldValue && isSummarized(string(id)) {
 			rec.Changes[i] = FieldChange{fieldValue, summary(was, c.Before), summary(is, c.After)}
 		}
 	}
 }
-
-// settingULA is the setting with the IPv6 prefix of device addresses.
-const settingULA = "ula"
 
 // AdminSetting returns the value of a setting in AdminSettings, or its default.
 func (s *configReader) AdminSetting(name string) string { return s.config.Load().adminSetting(name) }
@@ -129,7 +148,7 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 }
 
 func settingValue(name string, e *entity) (value []byte, ok bool) {
-	if l, ok := listSettings[name]; ok {
+	if l, ok := listOf(name); ok {
 		value := l.value(e)
 		return []byte(value), value != ""
 	}
@@ -172,7 +191,7 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 	}
 	for _, name := range sortedKeys(values) {
-		if l, ok := listSettings[name]; ok {
+		if l, ok := listOf(name); ok {
 			if err := l.put(t, settingRef(name), string(values[name])); err != nil {
 				return err
 			}
@@ -197,15 +216,13 @@ func (t *tx) setSettings(values map[string][]byte) error {
 	return nil
 }
 
-// AlertPrefix is the name prefix of alert settings. Their values are also encoded as an OpaqueSetting.
-const AlertPrefix = "alert-"
-
 func isLoginDirectory(setting string) bool {
 	return setting == model.SettingLDAP || setting == model.SettingOIDC
 }
 
-func isDirectory(setting string) bool {
-	return isLoginDirectory(setting) || strings.HasPrefix(setting, AlertPrefix)
+// isSummarized reports whether a setting's value is an OpaqueSetting.
+func isSummarized(setting string) bool {
+	return model.SettingNamed(setting).Privacy == model.Summarized
 }
 
 // OpaqueSetting is the value of a setting that the store does not parse: SettingLDAP, SettingOIDC, or an alert setting.

@@ -12,81 +12,21 @@ import (
 // A listSetting is a setting whose value is a list that merges by entry. The field "value" is a set (see package crdt).
 // Each element consists of an entry's position in the list, a space, and the entry. Concurrent writes can leave several
 // entries with one key.
-type listSetting struct {
-	split     func(value string) []string
-	separator string
-	key       func(entry string) string // says what an entry is about
-	// stricter orders two entries with one key, the stricter first. If it is nil, the later write wins, and the other
-	// write is listed as a conflict.
-	stricter func(a, b string) int
-	// unordered means that all entries have one position, and so are sorted by key. No entry is then written again
-	// because it has moved.
-	unordered bool
+//
+// A list with Merge.Since may also have entries in a plain cell "value". That is all that older gateways read, so it is
+// written until all are updated. The next write moves its entries into the set.
+type listSetting struct{ model.Merge }
+
+// listOf returns how a setting merges, and whether that is by entry.
+func listOf(name string) (listSetting, bool) {
+	m := model.SettingNamed(name).Merge
+	return listSetting{m}, m.IsList()
 }
 
-var listSettings = map[string]listSetting{
-	settingDNSRecords:        {split: strings.Fields, separator: " ", key: recordKey, stricter: strings.Compare, unordered: true},
-	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: model.TagOfEntry},
-	model.SettingRequireLogin: {
-		split:     model.SelectorItems,
-		separator: " ",
-		key:       model.RequirementKey,
-		stricter:  model.CompareLifetimes,
-	},
-	model.SettingTagRoles: {
-		split:     model.SplitList,
-		separator: ",",
-		key:       model.TagOfEntry,
-		stricter:  compareTagRoles,
-		unordered: true,
-	},
-	model.SettingOperatorGroups: {split: model.SelectorItems, separator: " ", key: strings.Clone, unordered: true},
-	model.SettingFlowLogRoles:   {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
-	model.SettingTOTPRoles:      {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
-	model.SettingDownloadLimits: {
-		split:     model.SplitList,
-		separator: ",",
-		key:       model.TagOfEntry,
-		stricter:  compareTagLimits,
-		unordered: true,
-	},
-	model.SettingUploadLimits: {
-		split:     model.SplitList,
-		separator: ",",
-		key:       model.TagOfEntry,
-		stricter:  compareTagLimits,
-		unordered: true,
-	},
-	model.SettingVirtualAddresses: {split: model.SplitList, separator: ",", key: virtualKey, unordered: true},
-	settingFormerVirtual:          {split: strings.Fields, separator: " ", key: strings.Clone},
-	settingDefaultDevices:         defaultVerdict,
-	settingDefaultNetworks:        defaultVerdict,
-}
-
-// defaultVerdict is a list of one entry, of which "allow" is the least strict.
-var defaultVerdict = listSetting{
-	split: strings.Fields,
-	key:   func(string) string { return "" },
-	stricter: func(a, b string) int {
-		return strings.Compare(flagText(a == string(model.Allow)), flagText(b == string(model.Allow)))
-	},
-}
-
-// NormalSetting returns the value that a setting has after the given value was written.
-func NormalSetting(name, value string) string {
-	if l, ok := listSettings[name]; ok {
-		return strings.Join(l.texts(value), l.separator)
-	}
-	return value
-}
-
-// texts returns the entries of a value, in the order that they have once they are stored.
-func (l listSetting) texts(value string) []string {
-	all := l.split(value)
-	if l.unordered {
-		slices.SortFunc(all, func(a, b string) int { return strings.Compare(l.key(a), l.key(b)) })
-	}
-	return slices.Compact(all)
+// listValue returns the value of a setting that merges by entry.
+func listValue(name string, e *entity) string {
+	l, _ := listOf(name)
+	return l.value(e)
 }
 
 // listEntry is a stored entry of a listSetting.
@@ -113,13 +53,18 @@ func (l listSetting) entries(e *entity) (list, lost []listEntry) {
 	for c := range e.Additions(fieldValue) {
 		number, text, _ := strings.Cut(string(c.Value), " ")
 		position, _ := strconv.ParseUint(number, 10, 63)
-		all = append(all, listEntry{position, l.key(text), text, c})
+		all = append(all, listEntry{position, l.Key(text), text, c})
+	}
+	if plain := e.Get(fieldValue); plain != nil && l.Since > 0 {
+		for _, text := range l.Split(string(plain.Value)) {
+			all = append(all, listEntry{0, l.Key(text), text, plain})
+		}
 	}
 	slices.SortStableFunc(all, func(a, b listEntry) int {
 		if a.key != b.key {
 			return strings.Compare(a.key, b.key)
-		} else if l.stricter != nil {
-			return l.stricter(a.text, b.text)
+		} else if l.Stricter != nil {
+			return l.Stricter(a.text, b.text)
 		}
 		return b.cell.Stamp.Compare(a.cell.Stamp)
 	})
@@ -141,7 +86,7 @@ func (l listSetting) value(e *entity) string {
 	for i, entry := range list {
 		texts[i] = entry.text
 	}
-	return strings.Join(texts, l.separator)
+	return strings.Join(texts, l.Separator)
 }
 
 // put writes the entries that differ from the stored entries, or that have moved behind a later entry.
@@ -150,13 +95,19 @@ func (l listSetting) put(t *tx, r ref, value string) error {
 	if err != nil {
 		return err
 	}
+	if l.Since > 0 {
+		if done, err := l.putPlain(t, r, value); done || err != nil {
+			return err
+		}
+	}
+
 	list, lost := l.entries(e)
 	var elements []string
 	var last listEntry
-	for _, text := range l.texts(value) {
-		next := listEntry{position: last.position + 1, key: l.key(text), text: text}
+	for _, text := range l.Entries(value) {
+		next := listEntry{position: last.position + 1, key: l.Key(text), text: text}
 		i := slices.IndexFunc(list, func(old listEntry) bool { return old.key == next.key })
-		if l.unordered {
+		if l.Unordered {
 			next.position = 0
 		} else if i >= 0 && last.compare(list[i]) < 0 {
 			next.position = list[i].position
@@ -171,11 +122,35 @@ func (l listSetting) put(t *tx, r ref, value string) error {
 	return t.PutElements(r, fieldValue, elements...)
 }
 
+// putPlain writes the plain cell of a list with Merge.Since, and reports whether nothing is left to write. The transaction
+// must have read the setting.
+func (l listSetting) putPlain(t *tx, r ref, value string) (done bool, err error) {
+	value = l.Normal(value)
+	if l.value(t.Stored(r)) == value {
+		return true, nil
+	}
+
+	updated, err := t.allUnderstand(l.Since)
+	if err != nil {
+		return false, err
+	}
+
+	if !updated {
+		return true, t.Put(r, fieldValue, []byte(value))
+	}
+	return false, t.PutChanged(r, map[string][]byte{fieldValue: nil})
+}
+
 // listConflicts returns the entries of lists that a concurrent write of another entry with the same key has put out of
 // effect.
 func listConflicts(s source) (all []Conflict, err error) {
-	for name, l := range listSettings {
-		r := settingRef(name)
+	for _, setting := range slices.Concat(model.AdminSettings, model.OtherSettings) {
+		l, isList := listOf(setting.Name)
+		if !isList {
+			continue
+		}
+
+		r := settingRef(setting.Name)
 		e, err := s.Entity(r)
 		if err != nil {
 			return nil, err
@@ -183,7 +158,7 @@ func listConflicts(s source) (all []Conflict, err error) {
 		list, lost := l.entries(e)
 		for _, other := range lost {
 			stands := list[slices.IndexFunc(list, func(entry listEntry) bool { return entry.key == other.key })]
-			if l.stricter != nil || stands.text == other.text {
+			if l.Stricter != nil || stands.text == other.text {
 				continue
 			}
 			all = append(all, Conflict{
@@ -221,4 +196,25 @@ func settingText(c *cell) string {
 		return entryText(c)
 	}
 	return string(c.Value)
+}
+
+// changes returns the change of the list for the audit log. Of a list that is too long for a record, or that has no
+// setting of its own in commands, it shows only the entries that differ.
+func (l listSetting) changes(name string, was, is *entity) []FieldChange {
+	before, after := l.value(was), l.value(is)
+	if before == after {
+		return nil
+	}
+
+	_, isAdminSetting := model.FindAdminSetting(name)
+	if isAdminSetting && max(len(before), len(after)) <= maxAuditText {
+		return []FieldChange{{fieldValue, before, after}}
+	}
+
+	only := func(in, other string) string {
+		others := slices.Sorted(slices.Values(l.Split(other)))
+		isCommon := func(entry string) bool { return containsSorted(others, entry) }
+		return strings.Join(slices.DeleteFunc(l.Split(in), isCommon), l.Separator)
+	}
+	return []FieldChange{{fieldValue, only(before, after), only(after, before)}}
 }

@@ -40,13 +40,12 @@ type configSnapshot struct {
 	backupPeerKeys  func() BackupPeerKeys
 }
 
-// snapshotKinds are the kinds that a configSnapshot has. A change of the epochs counts as a change of an admission; see
-// epochsChanged.
-var snapshotKinds = []string{
-	kindGateway, kindAdmission, kindForgotten, kindSetting, KindNetwork, kindKey, kindKeyStatus,
+// isInSnapshot reports whether a configSnapshot has an entity. A change of the epochs counts as a change of an admission;
+// see epochsChanged.
+func isInSnapshot(r ref) bool {
+	k := kinds[r.Kind()]
+	return k != nil && k.inSnapshot
 }
-
-func isInSnapshot(r ref) bool { return slices.Contains(snapshotKinds, r.Kind()) }
 
 // Get implements [crdt.Source], as do Entity and ListRefs. So the functions that decode within a transaction also
 // decode a snapshot, and return no error then.
@@ -117,8 +116,10 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 // readConfigSnapshot builds the snapshot of a committed state.
 func readConfigSnapshot(txn snapshot) (_ *configSnapshot, err error) {
 	refs := map[ref]struct{}{}
-	for _, kind := range snapshotKinds {
-		txn.ListRefs(kind, refs)
+	for name, k := range kinds {
+		if k.inSnapshot {
+			txn.ListRefs(name, refs)
+		}
 	}
 	keys := slices.Clone(snapshotKeys)
 	all := []crdt.ChangedEntity{}

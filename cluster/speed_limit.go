@@ -1,26 +1,10 @@
 package cluster
 
-import (
-	"cmp"
-	"math"
-	"strings"
-
-	"gatemesh/cluster/model"
-)
-
-// compareTagLimits orders two entries for one tag, the lower speed first and an invalid speed last.
-func compareTagLimits(a, b string) int {
-	speed := func(entry string) model.Speed {
-		_, text, _ := strings.Cut(entry, "=")
-		s, _ := model.ParseSpeed(text)
-		return cmp.Or(s, math.MaxUint64)
-	}
-	return cmp.Or(cmp.Compare(speed(a), speed(b)), strings.Compare(a, b))
-}
+import "gatemesh/cluster/model"
 
 // tagLimitsOf returns the valid entries of a setting. Cells are replicated unchecked.
 func tagLimitsOf(setting string, e *entity) model.TagLimits {
-	all, _ := model.ParseTagLimits(listSettings[setting].value(e))
+	all, _ := model.ParseTagLimits(listValue(setting, e))
 	return all
 }
 

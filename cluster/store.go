@@ -76,6 +76,7 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	r key                      last route of a connected device, see device_contact.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
 //	j ref field                the same for a user's membership in a group
+//	v ref                      an entity of which a part was removed by hand, see added_again.go
 const (
 	atKey             = 'k'
 	atSharedKey       = 'y'
@@ -87,6 +88,7 @@ const (
 	atLastRoute       = 'r'
 	atIdempotency     = 'o'
 	atFirstSeen       = 'j'
+	atRemoved         = 'v'
 )
 
 var (
@@ -180,6 +182,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds:           replicationRules(),
 		MayWrite:        s.mayWrite,
+		AllPurgeEarly:   s.allPurgeEarly,
 		Members:         s.admittedNodes,
 		Departed:        s.Departed,
 		EpochsChanged:   s.epochsChanged,
@@ -233,6 +236,7 @@ func (s *Store) load() error {
 func (s *Store) updateIndexes(t *tx) error {
 	changed := t.Changed()
 	for _, r := range changed {
+		t.indexRemoved(r)
 		if index := kindOf(r).index; index != nil {
 			if err := index(t, r); err != nil {
 				return err
@@ -297,6 +301,8 @@ func (s *Store) maintain(ctx context.Context, now time.Time) error {
 // tx is a transaction with cached state for address allocation.
 type tx struct {
 	*crdt.Tx
+	store            *Store
+	isFile           bool                    // see Author.IsFile
 	config           *configSnapshot         // as published when the transaction began
 	branches         *branchTable            // as committed; nil: unknown
 	devices          *deviceTable            // as committed
@@ -317,6 +323,7 @@ type tx struct {
 func (s *Store) newTx(t *crdt.Tx) *tx {
 	return &tx{
 		Tx:       t,
+		store:    s,
 		config:   s.config.Load(),
 		branches: s.branches.table.Load(),
 		devices:  &s.devices,
@@ -395,7 +402,7 @@ func must[T any](v T, err error) T {
 }
 
 // The acknowledgements of tombstones, which package crdt writes.
-var _ = declare(kind{name: crdt.KindAck, flags: unaudited | unreviewed, automatic: true})
+var _ = declareInternal(kind{name: crdt.KindAck, flags: unaudited | unreviewed, automatic: true})
 
 // ReadOnlyReason returns the error of a store that is read-only because this gateway is leaving or was evicted, as
 // opposed to a full disk. The error wraps ErrReadOnly.

@@ -25,7 +25,7 @@ import (
 //
 // An address is free only while its entity has no cell at all. So it is not reused while any gateway may still answer with
 // it. docs/design/decisions.md#domain-networks has the reasons.
-var syntheticKind = declare(kind{
+var syntheticKind = declareInternal(kind{
 	name:      "synthetic-address",
 	Kind:      crdt.Kind{IDSize: 4},
 	flags:     unaudited | unreviewed,

@@ -95,7 +95,14 @@ type wireMint struct {
 }
 
 var tokenKind = declare(kind{
-	name:   kindToken,
+	name: kindToken,
+
+	noun:        "join token",
+	protections: unprotected,
+	mayRevoke:   whenDeleted,
+	backup:      restoredWithAll,
+	private:     nothingPrivate,
+
 	audit:  auditToken,
 	fields: []field{{name: fieldMint}, {name: fieldUsed + "*"}, {name: fieldRevoked, flags: revokes | crdt.Unbounded}},
 })

@@ -52,7 +52,14 @@ type User struct {
 
 var userTable = declareTable(
 	kind{
-		name:   kindUser,
+		name: kindUser,
+
+		noun:        kindUser,
+		protections: userProtections,
+		mayRevoke:   always,
+		backup:      restoredWithAll,
+		private:     &privateRule{privateOfUser},
+
 		idText: nameID,
 		audit:  auditUser,
 		index:  (*tx).indexGroups,
@@ -62,12 +69,25 @@ var userTable = declareTable(
 			{name: "*", flags: revokes},
 		}...),
 	},
-	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
+	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }).saidAs(timeInWords),
 	columnOf(fieldRole, public|revokes|mirrored|crdt.Unbounded, asText, func(u *User) *string { return &u.Role }),
 	columnOf(fieldDisabled, public|revokes|mirrored|crdt.Unbounded, asFlag, func(u *User) *bool { return &u.Disabled }),
 	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see tx.marked
 	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
 )
+
+func userProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
+	if !e.Alive() {
+		return nil, nil
+	}
+
+	groups := strings.Join(groupsOf(e), ",")
+	return []protected{
+		{model.RoleProtection, userRole(e)},
+		{model.GrantingMembership, groups},
+		{model.RestrictingMembership, groups},
+	}, nil
+}
 
 func userRef(name string) ref { return crdt.RefOf(kindUser, []byte(name)) }
 
@@ -290,7 +310,7 @@ func (s *Store) User(name string) (u User, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		e, err := userTable.existing(txn, []byte(name))
 		if err == nil {
-			u = v.userOf(name, e)
+			u = s.userOf(v, name, e)
 		}
 		return err
 	})
@@ -304,12 +324,19 @@ func (s *Store) Users() (all []User, err error) {
 			if !e.Alive() {
 				return nil
 			}
-			all = append(all, v.userOf(string(id), e))
+			all = append(all, s.userOf(v, string(id), e))
 			return nil
 		})
 	})
 	slices.SortFunc(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
 	return all, err
+}
+
+// userOf is like [membership.userOf], but also disables a user who is unmerged.
+func (s *Store) userOf(v *membership, name string, e *entity) User {
+	u := v.userOf(name, e)
+	u.Disabled = u.Disabled || s.IsUnmerged(userRef(name))
+	return u
 }
 
 func (v *membership) userOf(name string, e *entity) User {

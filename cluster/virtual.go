@@ -9,19 +9,6 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// settingFormerVirtual lists the addresses that were removed from [model.SettingVirtualAddresses], the oldest first.
-// It keeps the last [model.MaxVirtualAddresses].
-const settingFormerVirtual = "former-virtual-addresses"
-
-// virtualKey is the key of an entry of [model.SettingVirtualAddresses].
-func virtualKey(entry string) string {
-	v, err := model.ParseVirtualAddress(entry)
-	if err != nil {
-		return entry
-	}
-	return v.Addr().String()
-}
-
 // decodeVirtual skips malformed entries, because replicated values are not validated.
 func decodeVirtual(value string) (all model.VirtualAddresses) {
 	for _, entry := range model.SplitList(value) {
@@ -54,7 +41,7 @@ func (t *tx) readVirtual() (value string, former []netip.Addr, err error) {
 		if err != nil {
 			return "", nil, err
 		}
-		values = append(values, listSettings[name].value(e))
+		values = append(values, listValue(name, e))
 	}
 	return values[0], splitAddrs(values[1], netip.ParseAddr), nil
 }
@@ -72,7 +59,8 @@ func (t *tx) recordFormerVirtual(next string) error {
 	}
 	former = slices.DeleteFunc(former, decodeVirtual(next).Has)
 	former = former[max(0, len(former)-model.MaxVirtualAddresses):]
-	return listSettings[settingFormerVirtual].put(t, settingRef(settingFormerVirtual), joinAddrs(former))
+	l, _ := listOf(settingFormerVirtual)
+	return l.put(t, settingRef(settingFormerVirtual), joinAddrs(former))
 }
 
 // dropStaleParticipants prepares the gateways' records for a new value of [model.SettingVirtualAddresses]. The record of

@@ -22,11 +22,11 @@ const (
 	maxField = 64       // bytes of a field's name
 	maxArray = 8192     // elements of an array in CBOR
 
-	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of the maximum commit size,
-	// so that the entity still fits in one commit after several gateways have added to it during a partition.
-	maxEntity = 256 << 10
+	// maxEntity limits the size in bytes of an entity after a local write, without the removals from its sets. So the
+	// entity can still be stored after several gateways have added to it during a partition.
+	maxEntity = maxMergedEntity / 4
 	// maxMergedEntity limits the size in bytes of any stored entity. Both limits count the whole encoding of each cell.
-	maxMergedEntity = maxBytes
+	maxMergedEntity = 1 << 20
 )
 
 // Deterministic CBOR (RFC 8949, section 4.2.1), with limits.
@@ -208,7 +208,7 @@ func (e *Entity) Value(field string) []byte {
 }
 
 // Generation returns the number that orders the entity's creations and deletions (its "causal length" in CRDT terms).
-// The number is odd while the entity exists, even once it is deleted, and 0 if it was never created.
+// Odd: the entity exists. Even: it was deleted. 0: it was never created.
 func (e *Entity) Generation() uint64 {
 	if len(e.Cells) > 0 && e.Cells[0].Field == "" {
 		return e.Cells[0].Generation
@@ -246,10 +246,20 @@ func (e *Entity) Merge(c Cell) (taken bool, gone []Cell) {
 	return true, gone
 }
 
-// size returns the total encoded size of the entity's cells.
-func (e *Entity) size() (n int) {
+// Size returns the total encoded size of the entity's cells.
+func (e *Entity) Size() (n int) {
 	for i := range e.Cells {
 		n += len(e.Cells[i].Raw)
+	}
+	return n
+}
+
+// liveSize is like Size, but leaves out the removals from sets, which purgeEarly limits.
+func (e *Entity) liveSize() (n int) {
+	for i := range e.Cells {
+		if c := &e.Cells[i]; !c.IsRemoval() || c.IsSuspended() {
+			n += len(c.Raw)
+		}
 	}
 	return n
 }

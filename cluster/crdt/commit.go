@@ -16,8 +16,8 @@ const (
 	MaxGroup = 256 // requests in one commit
 	// maxEntries and maxBytes limit one Badger transaction, below Badger's own limits of 15 % of a memory table.
 	maxEntries = 10_000
-	maxBytes   = 1 << 20
-	largeGroup = maxBytes / 8 // size in bytes above which writing a group takes longer than syncing it
+	maxBytes   = maxMergedEntity + 128<<10 // the largest entity, with its indexes and an audit record
+	largeGroup = 128 << 10                 // size in bytes above which writing a group takes longer than syncing it
 )
 
 // request is one transaction for the committer.

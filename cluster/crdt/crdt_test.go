@@ -40,6 +40,7 @@ func testSchema() Schema {
 		MayWrite:        func(*Tx, Ref, *Cell) error { return nil },
 		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		Departed:        func(gateway.ID) bool { return false },
+		AllPurgeEarly:   func(*Tx) (bool, error) { return true, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
 		EpochsChanged:   func(*Tx, Epochs, Epochs) error { return nil },
 		Dropped:         func(*Tx, Drop) error { return nil },

@@ -245,27 +245,6 @@ func TestLargeEntities(t *testing.T) {
 	}
 	converge(t, a, b)
 	checkSameCells(t, a, b)
-
-	// Grow one entity until it fits no transaction.
-	for i := range 8 {
-		fields := map[string]int{}
-		for j := range 3 {
-			fields[fmt.Sprint(i, "-", j)] = 60 << 10
-		}
-		part := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i)}, fields)
-		if _, err := b.Merge(part); err != nil {
-			if !errors.Is(err, ErrTooLarge) {
-				t.Fatalf("Merge(part %d) = %v, want ErrTooLarge", i, err)
-			}
-			to := Vector{NewReplicaID(testNode(50), 1): 3}.wire()
-			last := wirePartOf(t, wirePart{Delta: 7, Index: uint64(i) + 1, Last: true, From: &wireSummary{}, To: &to}, nil)
-			if behind, err := b.Merge(last); !behind || err != nil {
-				t.Errorf("Merge(the part after a refused part) = %t, %v, want true, nil", behind, err)
-			}
-			return
-		}
-	}
-	t.Fatal("Merge() has accepted all parts of an oversized entity, want ErrTooLarge")
 }
 
 // TestCloneSeenByDigest: a digest that is ahead of our own writes reveals a clone.

@@ -39,6 +39,8 @@
 //	set.go           a field that is a set, and merges by element
 //	conflict.go      a write loses to a concurrent one
 //	gc.go            tombstones are purged when all members have acknowledged them
+//	early_purge.go   a set has more removals than an entity can hold
+//	unmerged.go      the concurrent writes of an entity are too large together
 //	fullsync.go      a replica returns after tombstones were purged without it
 //	epochs.go        replicas exchange cells only within an epoch; chain.go stores and sends the epochs
 //	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that

@@ -130,16 +130,16 @@ func TestPartBounds(t *testing.T) {
 func TestMergedEntityStaysReadable(t *testing.T) {
 	s := openReplica(t, 0)
 	r := settingRef("large")
-	var err error
-	for i := 0; err == nil && i < 2*maxMergedEntity/minCell; {
+	for i := 0; !s.IsUnmerged(r) && i < 2*maxMergedEntity/minCell; {
 		var cells []PlacedCell
 		for ; len(cells) < maxPartCells; i++ {
 			cells = append(cells, PlacedCell{r, plainCell(strconv.Itoa(1e6 + i)).Encoded()})
 		}
-		_, err = s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)})))
+		_, err := s.Merge(must(Encoder.Marshal(wirePart{Cells: encodePlaced(cells)})))
+		check(t, err)
 	}
-	if !errors.Is(err, ErrTooLarge) {
-		t.Errorf("Merge() of ever more cells = %v, want ErrTooLarge", err)
+	if !s.IsUnmerged(r) {
+		t.Error("IsUnmerged() = false after Merge() of ever more cells, want true")
 	}
 	checkIndexes(t, s)
 }
@@ -230,8 +230,8 @@ func FuzzCells(f *testing.F) {
 			return
 		}
 		e := &Entity{cells}
-		if e.size() > limit {
-			t.Fatalf("decodeCells() returns %d bytes, want at most %d", e.size(), limit)
+		if e.Size() > limit {
+			t.Fatalf("decodeCells() returns %d bytes, want at most %d", e.Size(), limit)
 		}
 		if back, err := DecodeEntity(e.Encode()); err != nil || !reflect.DeepEqual(back, e) {
 			t.Fatalf("DecodeEntity(Encode()) = %+v, %v, want %+v", back, err, e)

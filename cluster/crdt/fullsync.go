@@ -283,14 +283,20 @@ func (t *Tx) DropAll(gone []PlacedCell) error {
 		if err := t.drop(g.Ref, e, i); err != nil {
 			return err
 		}
-		h, err := t.head(g.Cell.Stamp.Replica)
-		if err != nil {
+		if err := t.notePurged(&g.Cell); err != nil {
 			return err
 		}
-		if g.Cell.Seq <= h.Seq {
-			h.Purged = max(h.Purged, g.Cell.Seq)
-			t.SetHead(g.Cell.Stamp.Replica, h)
-		}
 	}
+	return nil
+}
+
+// notePurged raises Head.Purged for a cell that is purged, if the vector covers the cell.
+func (t *Tx) notePurged(c *Cell) error {
+	h, err := t.head(c.Stamp.Replica)
+	if err != nil || c.Seq > h.Seq {
+		return err
+	}
+	h.Purged = max(h.Purged, c.Seq)
+	t.SetHead(c.Stamp.Replica, h)
 	return nil
 }

@@ -192,7 +192,7 @@ func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 }
 
 func tombstonesOf(r Ref, e *Entity) (all []tombstone) {
-	size := e.size()
+	size := e.Size()
 	if e.IsTombstone() {
 		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool {
 			return c.IsLasting() && (c.IsAddition() || c.IsSuspended())
@@ -242,14 +242,17 @@ func (s *Store) purgeTombstones() error {
 			if len(cells) == 0 {
 				return true
 			}
-			count++
-			if count == 1 || gone[len(gone)-1].Ref != m.ref {
+			if count == 0 || gone[len(gone)-1].Ref != m.ref {
+				if count > 0 && size+m.size > purgeBytes {
+					return false
+				}
 				size += m.size
 			}
+			count++
 			for _, c := range cells {
 				gone = append(gone, PlacedCell{m.ref, c})
 			}
-			return count < purgeBatch && size < purgeBytes
+			return count < purgeBatch
 		})
 		if err != nil || len(gone) == 0 {
 			break

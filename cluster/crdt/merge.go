@@ -41,6 +41,7 @@ type part struct {
 	// set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
 	fullSync bool
 	dropped  bool // the cells that the full sync lacks have been dropped
+	changed  int  // set by merge: the number of entities that the part has changed
 }
 
 // DecodePart decodes a part. An error wraps ErrInvalidPart.
@@ -133,20 +134,30 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	s.fullSync.merging.RLock()
 	behind, err = s.commitPart(&p)
 	s.fullSync.merging.RUnlock()
-	if err != nil || !p.fullSync {
+	if err == nil && p.fullSync {
+		behind, err = s.completeFullSync(&p)
+	}
+	if err != nil || behind || !p.last {
 		return behind, err
 	}
+
+	// The vector has advanced.
+	return false, errors.Join(s.purgeLarge(), s.forgetMerged())
+}
+
+// completeFullSync drops the cells that a full sync lacks, and advances the vector. p is its last part.
+func (s *Store) completeFullSync(p *part) (behind bool, err error) {
 	s.fullSync.merging.Lock()
 	defer s.fullSync.merging.Unlock()
-	kept := s.fullSync.hashesOf(&p)
+	kept := s.fullSync.hashesOf(p)
 	if kept == nil {
 		return true, nil // another delta completed the full sync meanwhile
 	}
-	if err := s.dropPurged(kept, &p); err != nil {
+	if err := s.dropPurged(kept, p); err != nil {
 		return false, err
 	}
 	p.dropped = true
-	if behind, err = s.commitPart(&p); err != nil || behind {
+	if behind, err = s.commitPart(p); err != nil || behind {
 		return behind, err
 	}
 	return false, s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
@@ -163,14 +174,29 @@ func (s *Store) commitPart(p *part) (behind bool, err error) {
 	r.received = p.received
 	r.failed = func() { s.incoming.drop(p.delta); p.complete = false }
 	err = s.enqueue(context.Background(), r)
-	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
-		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received, proof: p.proof}
+
+	// One entity is too large by itself. Merge the others, unless the part is of a backup, which nobody sends again.
+	if large, ok := errors.AsType[*entityTooLargeError](err); ok && p.received && !p.repair {
+		if err := s.receive(func(t *Tx) error { return s.beginPause(t, large.ref) }); err != nil {
+			return false, err
+		}
+		return s.commitPart(p)
+	}
+
+	// The entities are too large together.
+	if errors.Is(err, ErrTooLarge) && len(p.cells) > 1 {
+		half := middleOf(p.cells)
+		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received, repair: p.repair, proof: p.proof}
 		if _, err := s.commitPart(&first); err != nil {
 			return false, err
 		}
+
 		p.cells = p.cells[half:]
-		return s.commitPart(p)
+		behind, err = s.commitPart(p)
+		p.changed += first.changed
+		return behind, err
 	}
+
 	if err != nil {
 		return false, err
 	}
@@ -180,11 +206,30 @@ func (s *Store) commitPart(p *part) (behind bool, err error) {
 	return behind, nil
 }
 
+// middleOf returns an index that splits at least two cells. It is between two writes if there are several, so that the
+// cells of one write become visible together.
+func middleOf(cells []PlacedCell) int {
+	var starts []int
+	for i := 1; i < len(cells); i++ {
+		if cells[i].Cell.dot() != cells[i-1].Cell.dot() {
+			starts = append(starts, i)
+		}
+	}
+	if len(starts) == 0 {
+		return len(cells) / 2
+	}
+	return starts[len(starts)/2]
+}
+
 // merge is the transaction of Merge.
 func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
+	t.merges = true
 	p.advancing = false
 	if err := t.accepts(p.proof); err != nil {
 		return false, err
+	}
+	if p.index == 0 && !p.cellsOnly {
+		s.endPauses()
 	}
 	if err := s.detectRollback(t, p.cells); err != nil {
 		return false, err
@@ -202,10 +247,16 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 		if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart skipped these
 			continue // stored, superseded, or deleted and purged
 		}
+		if s.unmerged.skips(&r) {
+			continue
+		}
 		if err := t.applyReceived(r.Ref, r.Cell); err != nil {
 			return false, err
 		}
 	}
+	p.changed = len(t.refs)
+	s.large.note(t)
+	s.purgeDue = s.purgeDue || p.repair // purged tombstones may have returned
 	if err := s.detectClone(t, p); err != nil {
 		return false, err
 	}
@@ -237,15 +288,15 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 	}
 	var due []ReplicaID
 	for id, seq := range p.to {
-		if seq > ours.head(id, pending).Seq {
+		if s.unmerged.capped(id, seq) > ours.head(id, pending).Seq {
 			due = append(due, id)
 		}
 	}
 	slices.SortFunc(due, compareRuns)
 	for _, id := range due[:min(len(due), MaxReplicas)] {
 		h := ours.head(id, pending)
-		h.Seq = p.to[id]
-		h.Purged = max(h.Purged, p.purged[id])
+		h.Seq = s.unmerged.capped(id, p.to[id])
+		h.Purged = min(max(h.Purged, p.purged[id]), h.Seq)
 		t.SetHead(id, h)
 	}
 	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must

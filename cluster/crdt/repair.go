@@ -2,10 +2,10 @@ package crdt
 
 import (
 	"bytes"
-	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 )
 
 // Anti-entropy repair. Replicas with equal vectors must have equal cells, unless this code is broken. The
@@ -47,7 +47,7 @@ func (s *Store) BucketHashes() (b BucketHashes, err error) {
 
 // RepairPage returns one page of the cells in the given buckets, encoded for RepairCells as a part of at most 256 KiB.
 // The parameter after is the cursor to resume from, or nil for the first page. The result upTo is the cursor for the
-// next page, or nil on the last page.
+// next page, or nil on the last page. A cursor is the ref and the field of the last cell that was sent.
 func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error) {
 	if s.fullSync.isRequested() {
 		return nil, nil, ErrNeedsFullSync
@@ -60,31 +60,33 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 			return err
 		}
 		p.proof = st.Proof
+		first, _, _ := CutRef(after)
 		it := txn.NewIterator(Prefixed([]byte{AtEntity}))
 		defer it.Close()
-		for it.Seek(append([]byte{AtEntity}, after...)); it.Valid(); it.Next() {
+		for it.Seek(EntityKey(first)); it.Valid(); it.Next() {
 			r, _, ok := CutRef(it.Item().Key()[1:])
-			if !ok || bytes.IndexByte(buckets, r.bucket()) < 0 || string(r) == string(after) {
+			if !ok || bytes.IndexByte(buckets, r.bucket()) < 0 {
 				continue
 			}
 			e, err := ReadEntity(txn, r)
 			if err != nil {
 				return err
 			}
-			var size int
-			for i := range e.Cells {
-				size += len(r) + len(e.Cells[i].Raw) + cellOverhead
-			}
-			full := p.partSize+size > MaxPart-partOverhead || len(p.part)+len(e.Cells) > maxPartCells
-			if full && len(p.part) > 0 {
+
+			cells := slices.DeleteFunc(e.Cells, func(c Cell) bool { return r == first && string(r)+c.Field <= string(after) })
+			fitting := p.fitting(r, cells)
+
+			// An entity is split only if it does not fit a page of its own.
+			if fitting < len(cells) && len(p.part) > 0 {
 				return nil
 			}
-			for i := range e.Cells {
-				p.part = append(p.part, PlacedCell{r, e.Cells[i]})
+
+			for _, c := range cells[:fitting] {
+				p.part = append(p.part, PlacedCell{r, c})
+				p.partSize += len(r) + len(c.Raw) + cellOverhead
+				upTo = []byte(string(r) + c.Field)
 			}
-			p.partSize += size
-			upTo = []byte(r)
-			if full {
+			if fitting < len(cells) {
 				return nil
 			}
 		}
@@ -100,6 +102,18 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	return part, upTo, err
 }
 
+// fitting returns how many of an entity's cells still fit into the page.
+func (p *packer) fitting(r Ref, cells []Cell) int {
+	size := p.partSize
+	for i := range cells {
+		size += len(r) + len(cells[i].Raw) + cellOverhead
+		if size > MaxPart-partOverhead || len(p.part)+i == maxPartCells {
+			return i
+		}
+	}
+	return len(cells)
+}
+
 // RepairCells merges a page from another replica's RepairPage, including cells that the version vector already covers.
 // It returns how many entities changed.
 func (s *Store) RepairCells(b []byte) (changed int, err error) {
@@ -113,19 +127,10 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	defer s.leave()
 	p.cellsOnly = true
 	p.repair = true
-	r := newRequest(func(t *Tx) error {
-		if _, err := s.merge(t, &p); err != nil {
-			return err
-		}
-		changed = len(t.refs)
-		s.purgeDue = true // purged tombstones may have returned
-		return nil
-	})
-	r.local = false
-	if err := s.enqueue(context.Background(), r); err != nil {
+	if _, err := s.commitPart(&p); err != nil {
 		return 0, fmt.Errorf("repair: %w", err)
 	}
-	return changed, nil
+	return p.changed, s.purgeLarge()
 }
 
 // MaxMissing is the maximum number of cells that Store.Missing counts.

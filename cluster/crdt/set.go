@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"iter"
 	"slices"
+	"sort"
 	"strings"
 )
 
@@ -25,6 +26,10 @@ import (
 // purged either. Any removal of the element outranks the suspension, and is purged as usual. So the suspended elements
 // are always those that a restore may bring back, however late it comes.
 const setMark = "#"
+
+// rankBits is the number of bits by which an addition's rank shifts its sequence number. That leaves room for the
+// writes of one transaction, and for the steps below.
+const rankBits = 16
 
 // What a write adds to the rank of an addition. A removal wins over concurrent deletions, and over the restores that
 // undo them.
@@ -64,14 +69,29 @@ func (c *Cell) HasEffectOf(o *Cell) bool {
 // Additions yields the additions to a set that no removal has undone. Several additions may have the same element.
 func (e *Entity) Additions(set string) iter.Seq[*Cell] {
 	return func(yield func(*Cell) bool) {
-		for i := range e.Cells {
-			c := &e.Cells[i]
-			inSet := strings.HasPrefix(c.Field, set) && strings.HasPrefix(c.Field[len(set):], setMark)
-			if inSet && c.IsAddition() && !yield(c) {
+		cells := e.cellsOf(set)
+		for i := range cells {
+			if c := &cells[i]; c.Rank%2 == 1 && !yield(c) {
 				return
 			}
 		}
 	}
+}
+
+// cellsOf returns the additions and removals of a set, which are adjacent in e.Cells.
+func (e *Entity) cellsOf(set string) []Cell {
+	isBefore := func(field string) bool {
+		rest, isLonger := strings.CutPrefix(field, set)
+		return field < set || (isLonger && rest < setMark)
+	}
+	first := sort.Search(len(e.Cells), func(i int) bool { return !isBefore(e.Cells[i].Field) })
+	cells := e.Cells[first:]
+
+	isInSet := func(field string) bool {
+		rest, isLonger := strings.CutPrefix(field, set)
+		return isLonger && strings.HasPrefix(rest, setMark)
+	}
+	return cells[:sort.Search(len(cells), func(i int) bool { return !isInSet(cells[i].Field) })]
 }
 
 // Elements returns the elements of a set, sorted; nil: none.
@@ -123,30 +143,47 @@ func (t *Tx) PutOnly(r Ref, set, element string) error {
 
 // add writes an addition to this replica's cell with the given key, and removes the other additions that it replaces.
 func (t *Tx) add(r Ref, set, key, element string, replaces func(*Cell) bool) error {
-	sum := sha256.Sum256(append(t.Replica[:], key...))
-	field := set + setMark + hex.EncodeToString(sum[:12])
+	field := elementField(t.Replica, set, key)
 	if err := t.removeIf(r, set, func(c *Cell) bool { return replaces(c) && c.Field != field }); err != nil {
 		return err
 	}
 	if err := t.takeSeq(); err != nil {
 		return err
 	}
-	rank := t.seq << 16 // leaves room for the writes of one transaction
+	rank := t.seq << rankBits
 	if old := t.entities[r].Get(field); old != nil {
 		rank = max(rank, old.Rank+1)
 	}
 	return t.Write(r, Cell{Field: field, Rank: rank | 1, Value: []byte(element)})
 }
 
+// elementField returns the name of the cell in which a replica adds the elements with a key to a set.
+func elementField(writer ReplicaID, set, key string) string {
+	sum := sha256.Sum256(append(writer[:], key...))
+	return set + setMark + hex.EncodeToString(sum[:12])
+}
+
 // Remove removes elements from a set. It skips those that the set does not have.
 func (t *Tx) Remove(r Ref, set string, elements ...string) error {
-	return t.removeElements(r, set, func(c *Cell) bool { return slices.Contains(elements, string(c.Value)) })
+	return t.removeElements(r, set, hasValueIn(elements))
+}
+
+// hasValueIn returns a function that reports whether a cell adds or removes one of the elements.
+func hasValueIn(elements []string) func(*Cell) bool {
+	sorted := slices.Sorted(slices.Values(elements))
+	return func(c *Cell) bool {
+		_, found := slices.BinarySearch(sorted, string(c.Value))
+		return found
+	}
 }
 
 // PutElements makes a set have exactly the given elements. It writes only the differences, so concurrent changes of
 // other elements stay.
 func (t *Tx) PutElements(r Ref, set string, elements ...string) error {
-	err := t.removeElements(r, set, func(c *Cell) bool { return !slices.Contains(elements, string(c.Value)) })
+	stays := hasValueIn(elements)
+	err := t.Unlimited(func() error { // merges may have left any number of elements
+		return t.removeElements(r, set, func(c *Cell) bool { return !stays(c) })
+	})
 	for _, element := range elements {
 		if err == nil && !t.entities[r].Has(set, element) {
 			err = t.Add(r, set, element)
@@ -163,8 +200,18 @@ func (t *Tx) removeElements(r Ref, set string, match func(*Cell) bool) error {
 	if err != nil {
 		return err
 	}
-	for _, c := range e.Cells { // Write replaces the cell in its place
-		if !c.IsRemoval() || BaseField(c.Field) != set || !match(&c) || !e.Has(set, string(c.Value)) {
+	var removed []string
+	for c := range e.Additions(set) {
+		if match(c) {
+			removed = append(removed, string(c.Value))
+		}
+	}
+	if len(removed) == 0 {
+		return nil
+	}
+	isRemoved := hasValueIn(removed)
+	for _, c := range e.cellsOf(set) { // Write replaces the cell in its place
+		if c.Rank%2 == 1 || !isRemoved(&c) {
 			continue
 		}
 		own, err := t.wrote(r, &c)

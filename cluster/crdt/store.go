@@ -120,6 +120,8 @@ type Store struct {
 	summary epochSummary // as committed
 
 	fullSync fullSync
+	unmerged unmergedEntities
+	large    largeEntities
 	bases    incomingBases
 	chains   incomingChains
 	ignored  sync.Map // ignoredEpochs by the gateway.ID of their sender
@@ -157,6 +159,7 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		stopped:  make(chan struct{}),
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
+	s.unmerged.byRef = map[Ref]*unmergedEntity{}
 	err = s.verifyAtOpen()
 	if err == nil {
 		err = s.load(cfg.Now, cfg.Monotonic)
@@ -412,7 +415,7 @@ func (s *Store) Room() disk.Room { return s.volume.Room() }
 func (s *Store) Usage() (size, commits uint64) { return disk.Size(s.dir), s.commits.Load() }
 
 // Schema defines the meaning of a store's entities. All functions must be set. The committer calls them, so they may
-// read the store, but must not block or call Submit. DryRun also calls MayWrite and Finish.
+// read the store, but must not block or call Submit. DryRun also calls MayWrite, AllPurgeEarly and Finish.
 type Schema struct {
 	Kinds Kinds
 
@@ -425,6 +428,8 @@ type Schema struct {
 	// Members returns the gateways that have an admission, and whether each has departed. Tombstones are kept until the
 	// members have acknowledged them.
 	Members func(Source) (departed map[gateway.ID]bool, err error)
+	// AllPurgeEarly reports whether all members limit the removals that an entity keeps; see early_purge.go.
+	AllPurgeEarly func(*Tx) (bool, error)
 	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
 	// EpochsChanged is called in each transaction that changes the epochs. It must not write cells.
@@ -488,7 +493,8 @@ const (
 	ListConflicts Flags = 1 << iota // list a write that loses to a concurrent one; see conflict.go
 	// the field is a set, whose additions outlast a deletion that has not seen them; see set.go
 	Lasting
-	Unbounded // the field can be written even if its entity has reached the size limit
+	// the field can be written even if its entity has reached the size limit; its writer must limit its values
+	Unbounded
 	FirstFreeFlag
 )
 

@@ -32,6 +32,8 @@ type Tx struct {
 
 	receiving bool // the cell that is being applied comes from another replica
 	dry       bool // in a dry run, cells are not hashed
+	merges    bool // the transaction merges a part
+	unlimited bool // see Unlimited
 }
 
 // txHead is a head cached in a transaction.
@@ -333,7 +335,7 @@ func (t *Tx) delete(r Ref, value []byte, suspend bool) error {
 	if err := t.Write(r, Cell{Generation: e.Generation() + 1, Value: value}); err != nil {
 		return err
 	}
-	return t.removeLasting(r, e, suspend)
+	return t.Unlimited(func() error { return t.removeLasting(r, e, suspend) })
 }
 
 // Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used, except in a
@@ -386,14 +388,29 @@ func (t *Tx) Write(r Ref, c Cell) error {
 	c.Seq = t.seq
 	c = c.Encoded()
 	exempt := c.Field == "" || c.IsRemoval() || kind.has(c.Field, Unbounded)
-	if n := e.size() + len(c.Raw); n > maxEntity && !exempt {
-		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
+	if !exempt {
+		if n := e.liveSize() + len(c.Raw); n > maxEntity {
+			return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
+		}
 	}
 	t.written += len(r) + len(c.Raw) + cellOverhead
-	if t.written > maxTransaction {
+	if t.written > maxTransaction && !t.unlimited {
 		return fmt.Errorf("transaction beyond %d bytes: %w", maxTransaction, ErrTooLarge)
 	}
 	return t.apply(r, c)
+}
+
+// Unlimited calls write, whose cells may exceed the limit of a transaction. It is for writes that follow from a change
+// and whose number depends on what merges have left, so that they cannot make the change fail. Only the first of them
+// count towards the limit, and other replicas may receive a transaction with more in several parts.
+func (t *Tx) Unlimited(write func() error) error {
+	const counted = maxTransaction / 8
+	was, before := t.unlimited, t.written
+	t.unlimited = true
+	err := write()
+	t.unlimited = was
+	t.written = min(t.written, before+counted)
+	return err
 }
 
 // takeSeq gives the transaction its sequence number, unless it has one.
@@ -414,6 +431,9 @@ func (t *Tx) takeSeq() error {
 // finish writes the entities and the indexes.
 func (t *Tx) finish() error {
 	for _, r := range t.Changed() {
+		if err := t.purgeEarly(r); err != nil {
+			return err
+		}
 		if err := t.store(r); err != nil {
 			return err
 		}
@@ -434,8 +454,8 @@ func (t *Tx) finish() error {
 // store writes an entity, or deletes it if it has no cells.
 func (t *Tx) store(r Ref) error {
 	e := t.entities[r]
-	if n := e.size(); n > maxMergedEntity {
-		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxMergedEntity)
+	if n := e.Size(); n > maxMergedEntity {
+		return &entityTooLargeError{r, n}
 	}
 	var b []byte
 	if len(e.Cells) > 0 {

@@ -240,13 +240,12 @@ const SettingClientKillSwitch = "client-kill-switch"
 // take an attached subnet with the addresses of a branch for that branch.
 const SettingClientStationary = "client-stationary"
 
+// maxListedTags limits SettingClientKillSwitch and SettingClientStationary.
+const maxListedTags = 256
+
 // ParseTagList reads a list of tags such as "kiosk, till".
 func ParseTagList(s string) ([]string, error) {
-	const maxTags = 256
 	tags := SplitList(s)
-	if len(tags) > maxTags {
-		return nil, fmt.Errorf("too many tags: %d, the limit is %d", len(tags), maxTags)
-	}
 	for _, tag := range tags {
 		if err := CheckTag(tag); err != nil {
 			return nil, err

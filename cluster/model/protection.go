@@ -23,7 +23,7 @@ type Protection struct {
 	key   func(entry string) string
 }
 
-// Protections of objects other than settings.
+// Protections of objects other than the AdminSettings.
 var (
 	RuleProtection    = Protection{Name: "rule", loosens: isAdded} // the value is not empty if the rule exists
 	DefaultProtection = Protection{Name: "default", loosens: func(from, _ string) bool { return from == string(Deny) }}
@@ -41,34 +41,12 @@ var (
 	ResolvesToProtection = Protection{Name: "resolves-to", loosens: addsHosts}
 )
 
-// SettingProtections has the protections of the AdminSettings, by name. Callers must not change it.
-var SettingProtections = map[string]Protection{
-	SettingClientKillSwitch: listProtection("value", isDropped),
-	SettingTOTPRoles:        listProtection("value", isDropped),
-	SettingFlowLogRoles:     listProtection("value", isAdded),
+// Unprotected is the Protection of a setting none of whose values allows more than another.
+var Unprotected = Protection{Name: "none"}
 
-	SettingRequireLogin:      {Name: "value", loosens: lastsLonger, split: SelectorItems, key: RequirementKey},
-	SettingLoginDestinations: {Name: "value", loosens: isAdded, split: SelectorItems, key: strings.Clone},
-	SettingOperatorGroups:    {Name: "value", loosens: isAdded, split: SelectorItems, key: operatorGroupKey},
-	SettingTagRoles:          {Name: "value", loosens: admitsOperators, split: SplitList, key: TagOfEntry},
-
-	SettingJoins:         {Name: "value", loosens: inOrder("off", "on")},
-	SettingJoinHosts:     {Name: "value", loosens: addsHosts},
-	SettingAuditLevel:    {Name: "value", loosens: inOrder(AuditAll, AuditSecurity, AuditOff)},
-	SettingAuditReceiver: {Name: "value", loosens: isDropped},
-	SettingFlowLog:       {Name: "value", loosens: inOrder("on", "off")},
-	SettingFlowLogSyslog: {Name: "value", loosens: isDropped},
-
-	SettingAuditDays:         {Name: "value", loosens: isLess},
-	SettingFlowLogDays:       {Name: "value", loosens: isLess},
-	SettingFlowLogMB:         {Name: "value", loosens: isLess},
-	SettingHistoryDays:       {Name: "value", loosens: isLess},
-	SettingHistoryDetailDays: {Name: "value", loosens: isLess},
-	SettingHistoryMB:         {Name: "value", loosens: isLess},
-
-	SettingLoginHours:      {Name: "value", loosens: isGreater},
-	SettingOwnDevices:      {Name: "value", loosens: isGreater},
-	SettingOwnerGraceHours: {Name: "value", loosens: isGreater},
+// loosensIf returns the Protection of a setting that is no list.
+func loosensIf(loosens func(from, to string) bool) Protection {
+	return Protection{Name: "value", loosens: loosens}
 }
 
 func listProtection(name string, loosens func(from, to string) bool) Protection {

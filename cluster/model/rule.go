@@ -50,6 +50,9 @@ type Rule struct {
 	Expires time.Time
 	// Expired is not stored. The reader of the rules sets it by its own clock; see ExpiredAt.
 	Expired bool
+	// Unmerged is not stored. It says that this gateway lacks changes of the rule, or of a set that the rule names,
+	// because they are too large. The rule then allows nothing.
+	Unmerged bool
 }
 
 // NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an
@@ -139,7 +142,7 @@ func (r Rule) PermanentID() string {
 func (r *Rule) ExpiredAt(now time.Time) bool { return !r.Expires.IsZero() && !now.Before(r.Expires) }
 
 // IsActive reports whether the rule is neither disabled nor expired.
-func (r *Rule) IsActive() bool { return !r.Disabled && !r.Expired }
+func (r *Rule) IsActive() bool { return !r.Disabled && !r.Expired && !r.Unmerged }
 
 // Kind returns KindRule or KindExpectation.
 func (r Rule) Kind() string {

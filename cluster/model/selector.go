@@ -277,3 +277,10 @@ func FormatPorts(all []Ports) string {
 	}
 	return strings.Join(items, ",")
 }
+
+// ByName returns the selector without the ID of its device or person, so that it prints the name that it had when it was
+// written.
+func (s Selector) ByName() Selector {
+	s.Device, s.Person = "", ""
+	return s
+}

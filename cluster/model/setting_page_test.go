@@ -13,7 +13,7 @@ var update = flag.Bool("update", false, "write docs/reference/settings.md")
 
 const settingsPageHead = `# Settings
 
-<!-- Generated from cluster/model/setting.go: go test ./cluster/model -run TestSettingsPage -update -->
+<!-- Generated from cluster/model/setting_table.go: go test ./cluster/model -run TestSettingsPage -update -->
 
 Settings apply to all gateways. ~gatemesh cluster show~ lists their values, and ~gatemesh cluster set NAME VALUE~ changes one.
 A [configuration file](../config-file.md) has them under ~[settings]~, and loosens no [protection](../config-file.md#protections) by omitting it.
@@ -33,7 +33,7 @@ func TestSettingsPage(t *testing.T) {
 		if value := cmp.Or(s.Default, s.Empty); value != "" {
 			byDefault = "`" + value + "`"
 		}
-		if _, listed := SettingProtections[s.Name]; listed || s.Protects("any other value") {
+		if s.IsProtected() || s.KeptIfOmitted {
 			protection = "yes"
 		}
 		fmt.Fprintf(&page, "| `%s` | %s | %s | %s |\n", s.Name, byDefault, s.Meaning, protection)

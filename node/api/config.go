@@ -301,13 +301,14 @@ type RestoredObjects struct {
 const (
 	ObjectDevice  = "device"
 	ObjectNetwork = "network"
+	ObjectSet     = "set"
 	ObjectRule    = "rule" // also an expectation
 )
 
 // BackupObject is an object as RestoreObjects adds it.
 type BackupObject struct {
 	Kind     string `json:"kind"`     // one of ObjectDevice, …
-	ID       string `json:"id"`       // a device's public key, a network's name, or a rule's ID
+	ID       string `json:"id"`       // a device's public key, the name of a network or a set, or a rule's ID
 	Name     string `json:"name"`     // of a rule: the beginning of its ID
 	Details  string `json:"details"`  // a summary for people
 	Disabled bool   `json:"disabled"` // the object is restored disabled

@@ -58,13 +58,20 @@ func errLargeSet(name string) error {
 
 // CheckSetLimits refuses edits that enlarge the sets beyond their limits. After a split they may be beyond them already.
 func CheckSetLimits(sets model.Sets, edits []model.SetEdit) error {
-	growth := 0
 	for _, edit := range edits {
 		n := len(edit.Add) - len(edit.Remove)
 		if n > 0 && len(sets[edit.Name])+n > model.MaxSetMembers {
 			return errLargeSet(edit.Name)
 		}
-		growth += n
+	}
+	return CheckMembersOfAll(sets, edits)
+}
+
+// CheckMembersOfAll is like CheckSetLimits, but checks only the limit of all sets together.
+func CheckMembersOfAll(sets model.Sets, edits []model.SetEdit) error {
+	growth := 0
+	for _, edit := range edits {
+		growth += len(edit.Add) - len(edit.Remove)
 	}
 	if growth > 0 && len(allPrefixes(sets))+growth > model.MaxMembersOfAll {
 		return fault.Errorf(fault.Invalid, "use prefixes", "all sets together have at most %d members", model.MaxMembersOfAll)

@@ -313,7 +313,7 @@ func TestConfigEnrolKeys(t *testing.T) {
 		applyRefused(ctx, t, s, file("hush", expires), "26 to 64")
 		applyRefused(ctx, t, s, file(first, `"uses":2`), "needs an expiry")
 		applyTwice(ctx, t, s, file(first, expires),
-			"added enrol key kiosks role: none → admin, expires: none → 2001-01-01T00:00:00Z, uses: 0 → 1")
+			"added enrol key kiosks expires: none → 2001-01-01T00:00:00Z, uses: 0 → 1")
 		wantRefusal(t, errorOf(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second})), "not the secret")
 		key := printed(first)
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenUsed)
@@ -326,7 +326,7 @@ func TestConfigEnrolKeys(t *testing.T) {
 		}
 
 		applyTwice(ctx, t, s, file(second, expires), "removed enrol key kiosks; "+
-			"added enrol key kiosks role: none → admin, expires: none → 2001-01-01T00:00:00Z, uses: 0 → 2, approve: false → true")
+			"added enrol key kiosks expires: none → 2001-01-01T00:00:00Z, uses: 0 → 2, approve: false → true")
 		wantEnrolment(t, s, key, control.KeyUnknown, api.TokenOpen)
 		wantEnrolment(t, s, printed(second), control.DevicePending, api.TokenOpen)
 		noError(t, s.Enrolment.RevokeEnrolKey(ctx, "kiosks"))

@@ -79,16 +79,24 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, dryR
 	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
+	if err := rules.CheckMembersOfAll(list.Sets, m.Sets); err != nil { // a merge may have left more than one set's limit
+		return err
+	}
 	o := change.Options{DryRun: dryRun, Force: true, NoConfirmation: true}
 	return s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
 		if err := plan.CheckRestored(); err != nil {
 			return err
 		}
-		return w.Apply(ctx, c)
+
+		// The sets come last: a restore of members takes no access away, and a rule for a set without members allows nothing.
+		if err := w.Apply(ctx, c); err != nil {
+			return err
+		}
+		return w.ChangeSets(ctx, m.Sets)
 	})
 }
 
-// describeObjects returns the API form of the objects: devices, then networks, then rules.
+// describeObjects returns the API form of the objects: devices, networks, sets and then rules.
 func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 	all := []api.BackupObject{}
 	for _, d := range m.Devices {
@@ -116,11 +124,16 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			Details: cmp.Or(strings.Join(n.Domains, " "), strings.Trim(fmt.Sprint(n.Prefixes), "[]")),
 		})
 	}
+	for _, set := range m.Sets {
+		all = append(all, api.BackupObject{
+			Kind:    api.ObjectSet,
+			ID:      set.Name,
+			Name:    set.Name,
+			Details: api.NameFew(model.MemberTexts(set.Add)),
+		})
+	}
 	for _, r := range m.Rules {
-		// Without their IDs, the selectors print their names.
-		r.From.Device, r.From.Person = "", ""
-		r.To.Device, r.To.Person = "", ""
-		details := fmt.Sprintf("from %s to %s%s", r.From, r.To, rules.Until(r))
+		details := fmt.Sprintf("from %s to %s%s", r.From.ByName(), r.To.ByName(), rules.Until(r))
 		if r.Expect != "" {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)
 		}
@@ -173,8 +186,8 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 		kind, _, _ := strings.Cut(entry, ":")
 		_, malformed := path.Match(entry, "")
 		if malformed != nil || len(entry) > fleet.MaxPattern ||
-			!slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
-			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *",
+			!slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectSet, api.ObjectRule}, kind) {
+			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, set:tills, rule:ID or *",
 				"%.70q selects no kind of object", entry)
 		}
 		c.used[entry] = false
@@ -192,6 +205,7 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 	m.Networks = slices.DeleteFunc(m.Networks, func(n model.Network) bool {
 		return !c.has(api.ObjectNetwork, n.Name, n.Name, "")
 	})
+	m.Sets = slices.DeleteFunc(m.Sets, func(set model.SetEdit) bool { return !c.has(api.ObjectSet, set.Name, set.Name, "") })
 	m.Rules = slices.DeleteFunc(m.Rules, func(r model.Rule) bool {
 		return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "")
 	})

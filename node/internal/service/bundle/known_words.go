@@ -11,7 +11,6 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
-	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/diagnostics"
@@ -19,35 +18,21 @@ import (
 
 // knownWords returns the secrets and names to redact from this gateway's diagnostics.
 func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
-	k.Secrets = slices.Clone(s.cfg.Diagnostics.Secrets)
-	k.Public = []string{s.ownName()}
-	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k),
-		s.knownReceivers(&k))
+	words, err := s.store.PrivateWords()
+	k.Secrets = slices.Concat(s.cfg.Diagnostics.Secrets, words.Secrets)
+	k.Names = words.Names
+	k.Public = append(words.Public, s.ownName())
+
+	hostname, _ := os.Hostname() // if this fails, the diagnostics cannot contain the hostname either
+	knownHosts(&k, slices.Concat(words.Hosts, s.cfg.Diagnostics.Hosts, []string{hostname})...)
+
+	err = errors.Join(err, s.knownDirectories(&k), s.knownFormer(&k), s.knownReceivers(&k))
 	return k, err
 }
 
-// knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format
-// instead.
-func (s *Service) knownKeys(k *diagnostics.Known) error {
-	ring := s.store.Keyring()
-	for _, key := range slices.Concat(ring.Keys, ring.Undeleted) {
-		k.Secrets = append(k.Secrets, string(key.Secret[:]))
-	}
-	return nil
-}
-
-// knownPeople adds the names and secrets of users, active logins and directories.
-func (s *Service) knownPeople(k *diagnostics.Known) error {
-	users, err := s.store.Users()
-	for _, u := range users {
-		k.Names = append(k.Names, u.Name)
-		k.Secrets = append(k.Secrets, u.Verifier, u.TOTP)
-	}
-	logins, err2 := s.store.Grants(cluster.GrantLogin)
-	for _, g := range logins {
-		k.Names = append(k.Names, g.Name)
-	}
-	d, err3 := s.cfg.Access.Directory()
+// knownDirectories adds the names and secrets in the settings of the directories.
+func (s *Service) knownDirectories(k *diagnostics.Known) error {
+	d, err := s.cfg.Access.Directory()
 	if l := d.LDAP; l != nil {
 		k.Secrets = append(k.Secrets, l.BindPassword)
 		knownServer(k, l.URL)
@@ -60,32 +45,6 @@ func (s *Service) knownPeople(k *diagnostics.Known) error {
 		k.Secrets = append(k.Secrets, o.ClientSecret)
 		k.Names = append(k.Names, o.Name)
 		knownServer(k, o.Issuer)
-	}
-	return errors.Join(err, err2, err3)
-}
-
-// knownDevices adds the devices, which are often named after people.
-func (s *Service) knownDevices(k *diagnostics.Known) error {
-	for _, d := range s.store.Devices() {
-		k.Names = append(k.Names, d.Name, d.Owner)
-		knownHosts(k, d.Endpoint)
-	}
-	for _, r := range s.store.DNSRecords() {
-		knownHosts(k, r.Domain())
-		if r.Target.Kind == model.SelectDevice {
-			k.Names = append(k.Names, r.Target.Name)
-		}
-	}
-	book, err := s.store.Rulebook()
-	for _, r := range slices.Concat(book.Rules, book.Expectations) {
-		for _, end := range []model.Selector{r.From, r.To} {
-			if end.Kind == model.SelectDevice { // the device may have been removed
-				k.Names = append(k.Names, end.Name)
-			}
-			if end.Kind == model.SelectDomain {
-				knownHosts(k, end.Name)
-			}
-		}
 	}
 	return err
 }
@@ -110,28 +69,6 @@ func (s *Service) knownFormer(k *diagnostics.Known) error {
 		}
 	}
 	return nil
-}
-
-// knownPlaces adds the names of gateways, sites, networks and hosts to k.
-func (s *Service) knownPlaces(k *diagnostics.Known) error {
-	hostname, _ := os.Hostname() // if this fails, the diagnostics cannot contain the hostname either
-	knownHosts(k, hostname)
-	knownHosts(k, s.cfg.Diagnostics.Hosts...)
-	for _, g := range s.store.Gateways() {
-		k.Public = append(k.Public, g.Name, g.Site)
-		knownHosts(k, g.Hostname, g.Public)
-	}
-	networks, err := s.store.Networks()
-	for _, n := range networks {
-		k.Public = append(k.Public, n.Name)
-	}
-	for _, name := range []string{
-		model.SettingAdminNames, model.SettingDeviceDNS, model.SettingDNSDomain, model.SettingDNSResolvers,
-	} {
-		value, _ := s.store.Setting(name)
-		knownHosts(k, strings.FieldsFunc(string(value), func(r rune) bool { return strings.ContainsRune(", =", r) })...)
-	}
-	return err
 }
 
 // knownReceivers adds the alert receivers. A webhook's URL is a secret.

@@ -43,17 +43,17 @@ func (a *configRequest) keepSettings(have, resolved map[string]string) {
 		return
 	}
 	for _, x := range model.AdminSettings {
-		p, protects := model.SettingProtections[x.Name]
-		if !protects {
+		if !x.IsProtected() {
 			continue
 		}
+		p := x.Protection
 		marks := a.marks.OfSetting(x.Name)
 		want, listed := a.Config.Settings[x.Name]
 		if !listed {
 			a.agreeByOmission(marks, p, have[x.Name], x.Default)
 			continue
 		}
-		if x.Check(want) != nil {
+		if x.CheckChange(have[x.Name], want) != nil {
 			continue
 		}
 		if value, kept := keep(marks, p, have[x.Name], cmp.Or(resolved[x.Name], want)); kept {

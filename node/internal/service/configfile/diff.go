@@ -133,7 +133,7 @@ func (d *differ) withNames(field, value string) string {
 }
 
 func (d *differ) addRule(c cluster.ObjectChange) {
-	r := d.rules[c.Name]
+	r := d.rules[c.ID]
 	if c.Change == api.Removed {
 		if !r.Expired { // a document says nothing about expired rules
 			d.append(c.Change, rules.Text(d.compiled, r))
@@ -141,16 +141,10 @@ func (d *differ) addRule(c cluster.ObjectChange) {
 		return
 	}
 	isInObject := func(f cluster.FieldChange) bool {
-		return f.Field == "ends" || (c.Change == api.Added && (f.Field == "expect" || f.Field == "expires"))
+		return c.Change == api.Added && (f.Field == "expect" || f.Field == "expires")
 	}
-	object := ruleObject(api.ConfigRule{From: byName(r.From), To: byName(r.To), Expect: string(r.Expect)})
+	object := ruleObject(api.ConfigRule{From: r.From.ByName().String(), To: r.To.ByName().String(), Expect: string(r.Expect)})
 	d.append(c.Change, object+rules.Until(r), slices.DeleteFunc(c.Fields, isInObject)...)
-}
-
-// byName returns a selector with the name that it had when it was written.
-func byName(s model.Selector) string {
-	s.Device, s.Person = "", ""
-	return s.String()
 }
 
 func (d *differ) addSetting(c cluster.ObjectChange) {
@@ -217,7 +211,7 @@ func (d *differ) addRecords() {
 	}
 	for _, r := range d.after.DNSRecords() {
 		if _, stays := removed[r.Key()]; !stays {
-			d.append(api.Added, rules.RecordObject(r.Name, byName(r.Target)))
+			d.append(api.Added, rules.RecordObject(r.Name, r.Target.ByName().String()))
 		}
 		delete(removed, r.Key())
 	}

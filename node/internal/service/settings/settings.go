@@ -97,10 +97,10 @@ func (s *Service) Changed(want map[string]string, people PeopleFunc) (map[string
 			return nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "),
 				"there is no setting %q", name)
 		}
-		if err := setting.Check(want[name]); err != nil {
+		if err := setting.CheckChange(s.store.AdminSetting(name), want[name]); err != nil {
 			return nil, fault.Errorf(fault.Invalid, valueHint(name, want[name]), "setting %q %v", name, err)
 		}
-		if s.store.AdminSetting(name) != cluster.NormalSetting(name, want[name]) {
+		if s.store.AdminSetting(name) != setting.Merge.Normal(want[name]) {
 			settings[name] = []byte(want[name])
 		}
 	}
