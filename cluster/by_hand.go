@@ -337,22 +337,34 @@ func (m *Marks) AgreeWithRules(listed []string) {
 
 // EndMarks ends the marks with which an applied file has agreed. It skips those whose entry has been tightened since.
 func (w Writer) EndMarks(ctx context.Context, m *Marks) error {
-	return w.updateAll(ctx, stepsFor(m.agreed, func(t *tx, a agreement) error {
-		e, err := t.Entity(a.object)
-		if err != nil {
-			return err
-		}
-		all, err := t.protectionsOf(a.object, e)
-		if err != nil {
-			return err
-		}
-		i := slices.IndexFunc(all, func(p protected) bool { return p.Name == a.protection })
-		if i < 0 || all[i].LoosensEntry(all[i].Entries(all[i].value)[a.key], a.entry) {
-			return nil
-		}
-		if err := t.Remove(marksRef(a.object), fieldByHand, a.element()); !errors.Is(err, crdt.ErrForged) {
-			return err
-		}
-		return nil
+	byObject := map[ref][]agreement{}
+	for _, a := range m.agreed {
+		byObject[a.object] = append(byObject[a.object], a)
+	}
+	return w.updateAll(ctx, stepsFor(sortedKeys(byObject), func(t *tx, object ref) error {
+		return t.endMarks(object, byObject[object])
 	}))
+}
+
+// endMarks is EndMarks for one object.
+func (t *tx) endMarks(object ref, agreed []agreement) error {
+	e, err := t.Entity(object)
+	if err != nil {
+		return err
+	}
+	all, err := t.protectionsOf(object, e)
+	if err != nil {
+		return err
+	}
+
+	var ended []string
+	for _, p := range all {
+		entries := p.Entries(p.value)
+		for _, a := range agreed {
+			if a.protection == p.Name && !p.LoosensEntry(entries[a.key], a.entry) {
+				ended = append(ended, a.element())
+			}
+		}
+	}
+	return t.bookkeeping(object, func() error { return t.Remove(marksRef(object), fieldByHand, ended...) })
 }
