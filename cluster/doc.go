@@ -18,6 +18,7 @@
 //	device_table.go  what a handshake reads
 //	branch.go        which networks behind devices are routed; standby_write.go checks a standby router
 //	by_hand.go       what was tightened by hand, and stays so when a configuration file is applied
+//	added_again.go   a removal by hand wins over a concurrent addition
 //	device_return.go what a configuration file does with a removed device; device_removal.go, what a restore does
 //
 // docs/design/replication.md explains why this converges, what can be lost, and how

@@ -128,6 +128,9 @@ func TestDocsWordTotals(t *testing.T) {
 		if slices.Contains(generated, page) {
 			continue
 		}
+		if page == "CHANGELOG.md" { // it keeps all releases, so only the newest counts
+			text = strings.Split(text, "\n## ")[1]
+		}
 		n := len(strings.Fields(text))
 		switch path.Dir(page) {
 		case ".":
@@ -141,7 +144,7 @@ func TestDocsWordTotals(t *testing.T) {
 			words[readme] = n
 		}
 	}
-	for part, limit := range map[string]int{forUsers: 54_000, design: 20_000, topLevel: 7_000, readme: 1_000} {
+	for part, limit := range map[string]int{forUsers: 54_000, design: 20_000, topLevel: 6_500, readme: 1_000} {
 		if n := words[part]; n == 0 || n > limit {
 			t.Errorf("%s: %d words, want 1 to %d", part, n, limit)
 		}
