@@ -20,7 +20,8 @@ var otherWrites = strings.Fields(`
 	FinishEpoch PinEpoch VouchForSource VouchForUnknown
 	AllocateSynthetic MaintainSynthetic OpenSyntheticPart
 	ChooseAddresses
-	CutAudit ForgetRemovedDevices ForgetResentWrites IsRepeated MarkAuditSent NoteWatching PutNext RecordAudit RecordReplacedStore SaveAnswer SaveContacts`)
+	CutAudit ForgetRemovedDevices ForgetResentWrites IsRepeated MarkAuditSent NoteWatching PutNext RecordAudit RecordReplacedStore
+	RequireOldestFormat SaveAnswer SaveContacts`)
 
 // directWrites lists who may write the configuration without change.Committer.Commit. A place is a file or a folder.
 // "Writer" and "NewWriter" stand for handing the store's own Writer to a function.

@@ -189,8 +189,8 @@ func TestDefaultDNSOfAClient(t *testing.T) {
 			t.Errorf("the file %+v gets the resolvers and domains %v %v, want %s", f, config.DNS, config.Domains, want)
 		}
 	}
-	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, "[192.0.0.53] []")
 	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}, "[] []")
 	configs.rules.state.Host.Fails = true
-	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Issued: model.FileLines{DNS: "100.64.0.1"}}, "[100.64.0.1] []")
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Issued: model.FileLines{DNS: "100.64.0.1"}}, "[192.0.0.53] []")
 }
