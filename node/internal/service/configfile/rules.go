@@ -121,6 +121,10 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 	}
 	planned := p.Change.Put
 	p.Change.Put = nil
+	isNotRemoved := func(id string) bool {
+		_, exists := have[id]
+		return exists || !a.marks.IsRemovedRule(id)
+	}
 	var ids []string
 	index := map[string]int{}  // in p.Change.Put, by ID
 	for i, w := range listed { // p.Add has put one rule for each
@@ -129,9 +133,14 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 		if !ok {
 			continue
 		}
-		if _, exists := have[r.ID]; !exists && a.marks.IsRemovedRule(r.ID) {
-			a.leaveRemovedRule(w)
-			continue
+		readings := []string{r.ID}
+		if _, exists := have[r.ID]; !exists {
+			readings = idsInAllZones(r, w)
+			if removed := slices.DeleteFunc(slices.Clone(readings), isNotRemoved); len(removed) > 0 {
+				ids = append(ids, removed...)
+				a.leaveRemovedRule(w)
+				continue
+			}
 		}
 		if err := a.checkGroups(p, r); err != nil {
 			return nil, aboutRule(w, err)
@@ -150,10 +159,11 @@ func (s *Service) planRules(a *configRequest, state *cluster.State) (*rules.Plan
 			continue
 		}
 		index[r.ID] = len(p.Change.Put)
-		a.completeRule(&r, w, have[r.ID])
+		a.completeRule(&r, w, predecessor(readings, have))
 		p.Change.Put = append(p.Change.Put, r)
 	}
-	if !a.Merge && !a.omitsRules {
+	appliesElsewhere := slices.ContainsFunc(want.Rules, func(w api.ConfigRule) bool { return expiresElsewhere(w, p.Now) })
+	if !a.Merge && !a.omitsRules && !appliesElsewhere {
 		a.marks.AgreeWithRules(ids)
 	}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
@@ -205,10 +215,12 @@ func (a *configRequest) keepPeople(
 
 // withoutExpired returns a document's rules that have not expired. The others may name devices that are long gone.
 func withoutExpired(all []api.ConfigRule, now time.Time) []api.ConfigRule {
-	return slices.DeleteFunc(slices.Clone(all), func(r api.ConfigRule) bool {
-		expires, err := model.ParseRuleExpiry(r.Expires) // the plan reports invalid text
-		return err == nil && r.Expect == "" && !now.Before(expires)
-	})
+	return slices.DeleteFunc(slices.Clone(all), func(r api.ConfigRule) bool { return hasExpired(r, now) })
+}
+
+func hasExpired(r api.ConfigRule, now time.Time) bool {
+	expires, err := model.ParseRuleExpiry(r.Expires) // the plan reports invalid text
+	return err == nil && r.Expect == "" && !now.Before(expires)
 }
 
 func newRules(all []api.ConfigRule) []api.NewRule {
