@@ -265,6 +265,13 @@ func (s *Store) reassignDue(now time.Time) error {
 // reassign assigns new addresses to the devices affected by one key of addressConflicts, in one transaction per device.
 // For the parameter all, see reassignLoser.
 func (s *Store) reassign(key string, all bool) error {
+	unfinished, err := s.unfinishedWrites()
+	if errors.Is(err, ErrClosed) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+
 	at := []byte(key[1:])
 	more := true
 	for n := 0; more && n < maxReassigned; n++ {
@@ -272,7 +279,7 @@ func (s *Store) reassign(key string, all bool) error {
 			if key[0] == atMissingAddress {
 				more, err = t.assignMissing(at)
 			} else {
-				more, err = t.reassignLoser(at, all)
+				more, err = t.reassignLoser(at, all, unfinished)
 			}
 			if err == nil && s.actor != nil {
 				err = t.audit(*s.actor)
@@ -297,8 +304,8 @@ func (s *Store) reassign(key string, all bool) error {
 
 // reassignLoser assigns a new address to one device that lost the conflicting address, and reports whether it found
 // such a device. If the parameter all is false, it considers only devices to which this gateway had assigned the
-// address.
-func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
+// address. It skips the claims that unfinished changes have written: a later part frees the address.
+func (t *tx) reassignLoser(conflict []byte, all bool, unfinished map[dot]bool) (done bool, err error) {
 	a, ok := netip.AddrFromSlice(conflict)
 	if !ok {
 		return false, nil
@@ -317,7 +324,7 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 			return false, err
 		}
 		c := claimOf(e, a)
-		if id == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
+		if id == keeper || c == nil || unfinished[dotOf(c)] || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
 		// the device needs a new configuration

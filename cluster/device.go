@@ -64,6 +64,8 @@ var _ = declare(kind{
 	backup:      &backupRule{missingDevice},
 	private:     &privateRule{func(w *PrivateWords, _ []byte, e *entity) { w.addDevice(e.Value) }},
 
+	decidesFlows: true,
+
 	Kind:      crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
 	idText:    keyID,
 	currentID: func(e *entity) string { return KeyText(keyOf(e)) },

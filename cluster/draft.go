@@ -267,7 +267,7 @@ func (o *Outcome) Write(ctx context.Context) error {
 	w := d.writer
 	w.split = d.split
 	if !slices.ContainsFunc(d.devices, (*draftDevice).changesRouter) {
-		return w.updateAll(ctx, d.steps)
+		return d.write(ctx, w)
 	}
 	// No transaction can check the claims of branches. Of two requests for one network, only one must succeed.
 	select {
@@ -282,5 +282,5 @@ func (o *Outcome) Write(ctx context.Context) error {
 			return err
 		}
 	}
-	return w.updateAll(ctx, d.steps)
+	return d.write(ctx, w)
 }

@@ -45,6 +45,8 @@ const OldestFormat = 2
 
 // features lists the features of the formats after OldestFormat.
 var features = []feature{
+	{name: "a change that takes effect as a whole", format: undoFormat, restricts: true, kind: kindUndo, field: fieldUndoSplit},
+
 	{name: "a lasting removal by hand", format: removedFormat, restricts: true, field: fieldRemovedParts},
 	{name: "a kill switch that merges by tag", format: 3, restricts: true, kind: kindSetting, id: model.SettingClientKillSwitch, inSet: true},
 }

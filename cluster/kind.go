@@ -45,6 +45,8 @@ type kind struct {
 	silent     bool // subscribers are not notified
 	inSnapshot bool // a configSnapshot has it
 
+	decidesFlows bool // a Job may write it, and the access rules read it; see undo.go
+
 	// The functions may be nil.
 
 	// idText formats an ID; the default is hex.

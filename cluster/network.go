@@ -28,6 +28,8 @@ var networkKind = declare(kind{
 	backup:      &backupRule{missingNetwork},
 	private:     &privateRule{privateOfNetwork},
 
+	decidesFlows: true,
+
 	inSnapshot: true,
 	idText:     nameID,
 	fields: []field{

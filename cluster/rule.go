@@ -44,6 +44,8 @@ var (
 		backup:      &backupRule{missingRule},
 		private:     &privateRule{privateOfRule},
 
+		decidesFlows: true,
+
 		title: ruleTitle,
 		removal: &removalRules{
 			parts:   wholeEntity,

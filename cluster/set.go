@@ -25,6 +25,8 @@ var setKind = declare(kind{
 	backup:      &backupRule{missingSet},
 	private:     nothingPrivate,
 
+	decidesFlows: true,
+
 	isRevocation: func(_ []byte, c *cell) bool { return c.IsRemoval() },
 	idText:       nameID,
 	audit:        auditSet,

@@ -33,6 +33,8 @@ var _ = declare(kind{
 	backup:      restoredWithAll,
 	private:     &privateRule{privateOfSetting},
 
+	decidesFlows: true,
+
 	inSnapshot:   true,
 	isRevocation: settingRevokes,
 	Kind: crdt.Kind{

@@ -151,16 +151,19 @@ type Store struct {
 	branches       branchIndex
 	ruleIndex      ruleIndex
 	synthetic      syntheticTable
+	undoIndex      undoIndex
+	afterJobPart   func() // see SplitJobs; nil outside tests
 	auditIndex     auditIndex
 	departedLimits departedLimits
 	auditChanged   chan struct{} // capacity 1
 
-	mu          sync.Mutex // guards subscribers
-	subscribers []func([]Ref)
+	mu                             sync.Mutex // guards the fields below
+	subscribers, steadySubscribers []func([]Ref)
 
 	// The committer's state, loaded by Open.
 	addressConflicts addressConflicts
 	changedKeys      []model.Key // the keys whose devices the last commit has changed, added or removed
+	changedRefs      []Ref       // what the last commit has changed, for the subscribers
 	idempotency      idempotencyLog
 	actor            *Actor // actor of the context passed to Run
 }
@@ -193,6 +196,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		Finish:          s.adapt(s.updateIndexes),
 		Committed:       s.remember,
 		Changed:         s.publish,
+		Published:       func() { s.notify(&s.subscribers) },
 		Maintain:        s.maintain,
 		NextMaintenance: s.addressConflicts.wait,
 	})
@@ -262,7 +266,7 @@ func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 	s.changedKeys = s.updateDevices(group, changes)
 }
 
-// publish updates the indexes in memory after a commit, and notifies the subscribers.
+// publish updates the indexes in memory after a commit, and notifies the steady subscribers.
 func (s *Store) publish(changes []crdt.ChangedEntity) {
 	changed := make([]Ref, 0, len(changes))
 	for _, c := range changes {
@@ -277,11 +281,15 @@ func (s *Store) publish(changes []crdt.ChangedEntity) {
 		changed = append(changed, Ref{kindDevice, model.KeyString(key)})
 	}
 	s.ruleIndex.follow(changes)
+	s.undoIndex.note(changes)
 	s.synthetic.follow(changes)
 	if s.noteBranchClaims(s.changedKeys) || s.branches.isAffectedBy(changes) {
 		changed = append(changed, s.publishBranches()...)
 	}
-	s.notify(changed)
+
+	slices.SortFunc(changed, compareRefs)
+	s.changedRefs = slices.Compact(changed)
+	s.notify(&s.steadySubscribers)
 }
 
 // maintain implements [crdt.Schema.Maintain].
@@ -363,6 +371,13 @@ func (s *Store) Subscribe(fn func([]Ref)) {
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
+// SubscribeSteady is like Subscribe, but fn is called first, and before [crdt.Store.Steady] shows the commit to a reader.
+func (s *Store) SubscribeSteady(fn func([]Ref)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.steadySubscribers = append(slices.Clip(s.steadySubscribers), fn)
+}
+
 // IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log, the required
 // format and the named initial settings. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
@@ -377,18 +392,16 @@ func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	return configured, err
 }
 
-// notify calls the subscribers with what changed.
-func (s *Store) notify(refs []Ref) {
-	if len(refs) == 0 {
+// notify calls one of the lists of subscribers with what the last commit has changed.
+func (s *Store) notify(list *[]func([]Ref)) {
+	if len(s.changedRefs) == 0 {
 		return
 	}
-	slices.SortFunc(refs, compareRefs)
-	refs = slices.Compact(refs)
 	s.mu.Lock()
-	subscribers := s.subscribers
+	subscribers := *list
 	s.mu.Unlock()
 	for _, fn := range subscribers {
-		fn(refs)
+		fn(s.changedRefs)
 	}
 }
 

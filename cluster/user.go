@@ -60,6 +60,8 @@ var userTable = declareTable(
 		backup:      restoredWithAll,
 		private:     &privateRule{privateOfUser},
 
+		decidesFlows: true,
+
 		idText: nameID,
 		audit:  auditUser,
 		index:  (*tx).indexGroups,

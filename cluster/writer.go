@@ -15,6 +15,9 @@ type Writer struct {
 	split   bool   // a dry run has shown that the change needs several transactions, and that all of them succeed
 
 	checksResult bool // see checkingResult
+
+	job  *Job     // see AsJob; nil: the parts of a change take effect one by one
+	undo *undoLog // of the job's change, while it is written
 }
 
 // WriteOptions say for whom a Writer writes.
@@ -77,7 +80,7 @@ func (w Writer) update(ctx context.Context, run step) error {
 // updateAlways is like update, but has no dry run, and also works on a read-only store, unless the disk is full.
 func (w Writer) updateAlways(ctx context.Context, run step) error {
 	return w.options.Attempt.change(func(key IdempotencyKey) error {
-		return w.store.submitAudited(ctx, w.store.idempotent(key, w.options.Author.runs(run)))
+		return w.store.submitAudited(ctx, w.store.idempotent(key, w.undo.records(w.options.Author.runs(run))))
 	})
 }
 

@@ -27,7 +27,8 @@ type Config struct {
 	MTU        int          // inside the tunnel, in bytes; 0: 1420
 	Lookup     LookupFunc   // required
 	Steer      SteerFunc    // nil: every initiation is answered here
-	// called without locks before an enrolled device is sent a response or initiation; may block; nil: none
+	// called without locks before an enrolled device is sent a response or initiation, and before Refresh gives its session
+	// other addresses; may block; nil: none
 	BeforeHandshake func(Key)
 	Stale           StaleFunc // nil: none
 	// receives events from several goroutines; must not block or call Close; nil: none

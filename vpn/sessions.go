@@ -339,6 +339,9 @@ func (e *Engine) refresh(keys ...Key) {
 		p.mu.Unlock()
 	}
 	for _, p := range rest {
+		if p.changed {
+			e.beforeHandshake(p.Key)
+		}
 		p.mu.Lock()
 		if !p.dead.Load() {
 			e.assignAddresses(p.peer, p.changed)

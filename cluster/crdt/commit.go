@@ -160,15 +160,26 @@ func (s *Store) send(o Overlay, done chan<- error) error {
 	return nil
 }
 
-// publish makes a commit visible to readers, then notifies the mesh, the subscribers and finally the writers.
-func (s *Store) publish(g *group) {
-	s.commits.Add(1)
-	s.schema.Committed(g.writes, g.changes)
-	s.remember(g.writes)
-	if g.push {
-		s.NotifyChanged()
+// publish makes a commit visible to readers, then notifies the mesh, the subscribers and finally the writers. onDisk is
+// false if the group is only kept in memory.
+func (s *Store) publish(g *group, onDisk bool) {
+	s.makeVisible(func() {
+		if onDisk {
+			s.db.Publish()
+		}
+		s.clock.raised(g.ceiling)
+		s.commits.Add(1)
+		s.schema.Committed(g.writes, g.changes)
+		s.remember(g.writes)
+		if g.push {
+			s.NotifyChanged()
+		}
+		s.schema.Changed(g.changes)
+	})
+
+	if s.schema.Published != nil {
+		s.schema.Published()
 	}
-	s.schema.Changed(g.changes)
 	for i, r := range g.done {
 		r.done <- g.failed[i]
 	}
@@ -492,11 +503,7 @@ func (p *pipeline) finish(err error) {
 		return
 	}
 	p.committing = nil
-	if !p.inMemory {
-		p.store.db.Publish()
-	}
-	p.store.clock.raised(g.ceiling)
-	p.store.publish(g)
+	p.store.publish(g, !p.inMemory)
 	if len(p.next.done) == 0 { // no further commit would retry a request that takeTime has deferred
 		p.retry()
 	}

@@ -142,6 +142,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	}
 
 	// The vector has advanced.
+	s.unmerged.noteReceived(p.to)
 	return false, errors.Join(s.purgeLarge(), s.forgetMerged())
 }
 

@@ -119,6 +119,7 @@ type Store struct {
 
 	summary epochSummary // as committed
 
+	visible  publishLock
 	fullSync fullSync
 	unmerged unmergedEntities
 	large    largeEntities
@@ -159,6 +160,7 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		stopped:  make(chan struct{}),
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
+	s.visible.held = make(chan struct{}, 1)
 	s.unmerged.byRef = map[Ref]*unmergedEntity{}
 	err = s.verifyAtOpen()
 	if err == nil {
@@ -449,6 +451,8 @@ type Schema struct {
 	Committed func(Overlay, []ChangedEntity)
 	// Changed receives the entities changed by a commit, after Digest has changed and before the writers return.
 	Changed func([]ChangedEntity)
+	// Published is called after each Changed, when [Store.Steady] no longer waits for the commit. It may be nil.
+	Published func()
 	// Maintain is called between commits with the context of Run, and may call SubmitNow. An error ends Run.
 	Maintain func(ctx context.Context, now time.Time) error
 	// NextMaintenance returns the delay after which Maintain is called even if nothing is committed.

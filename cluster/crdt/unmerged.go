@@ -29,10 +29,12 @@ func (e *entityTooLargeError) Error() string {
 
 func (e *entityTooLargeError) Unwrap() error { return ErrTooLarge }
 
-// unmergedEntities holds the entities that are unmerged. Only the committer changes it.
+// unmergedEntities holds the entities that are unmerged. Only the committer changes byRef.
 type unmergedEntities struct {
-	mu    sync.RWMutex // guards byRef; the committer reads without it
+	mu    sync.RWMutex // guards the fields below; the committer reads byRef without it
 	byRef map[Ref]*unmergedEntity
+	// received is what the vector would be without the unmerged entities. It is nil while there are none.
+	received Vector
 }
 
 // unmergedEntity is an entity of which this replica lacks cells that it has received.
@@ -136,6 +138,41 @@ func (all *unmergedEntities) capped(id ReplicaID, seq uint64) uint64 {
 		}
 	}
 	return seq
+}
+
+// noteReceived records the vector of a delta that has been merged.
+func (all *unmergedEntities) noteReceived(to Vector) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	if len(all.byRef) == 0 {
+		all.received = nil
+		return
+	}
+
+	if all.received == nil {
+		all.received = Vector{}
+	}
+	for id, seq := range to {
+		all.received[id] = max(all.received[id], seq)
+	}
+}
+
+// HasReceived reports whether the store has all writes up to v, apart from the cells of unmerged entities.
+func (s *Store) HasReceived(txn Snapshot, v Vector) (bool, error) {
+	for id, seq := range v {
+		head, err := txn.Get(HeadKey(id))
+		if err != nil {
+			return false, err
+		}
+
+		s.unmerged.mu.RLock()
+		received := s.unmerged.received[id]
+		s.unmerged.mu.RUnlock()
+		if max(DecodeHead(head).Seq, received) < seq {
+			return false, nil
+		}
+	}
+	return true, nil
 }
 
 // forgetMerged takes the entities off the list whose lacking cells the vector now covers.

@@ -86,6 +86,8 @@ type Filter struct {
 	exempt ruleSet                 // the rules that stand for Login.Exempt
 
 	betweenDevices, withNetworks, noServices bool
+
+	bound *bound // see Within; nil: none
 }
 
 // class is a set of addresses that the policy treats alike.
@@ -142,6 +144,7 @@ const (
 	ByDevices                  // Policy.BetweenDevices
 	ByNetworks                 // Policy.WithNetworks
 	ByInbound                  // to a device from outside Policy.Routed
+	ByBound                    // see [Filter.Within]
 )
 
 // Decision is the result of Explain.
@@ -191,13 +194,20 @@ func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) De
 		dstPort = 0
 	}
 	src, dst = src.Unmap().WithZone(""), dst.Unmap().WithZone("")
-	return f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
+	d := f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
+	if f.bound != nil {
+		return stricter(d, f.bound.explain(src, dst, protocol, dstPort))
+	}
+	return d
 }
 
 // Reaches reports whether src may open a flow of any protocol and port to dst, without regard to Policy.Login.
 func (f *Filter) Reaches(src, dst netip.Addr) bool {
 	if f == nil {
 		return true
+	}
+	if b := f.bound; b != nil && (b.closes(src, dst) || !b.other.Reaches(src, dst)) {
+		return false
 	}
 	from := f.classOf(src)
 	to := end{f.classOf(dst), &dst}
@@ -211,6 +221,9 @@ func (f *Filter) MayConnect(src, dst netip.Addr) bool {
 	if f == nil {
 		return true
 	}
+	if b := f.bound; b != nil && (b.closes(src, dst) || !b.other.MayConnect(src, dst)) {
+		return false
+	}
 	from := f.classOf(src)
 	to := end{f.classOf(dst), &dst}
 	return f.decide(from, to, TCP, somePort).Allowed || f.decide(from, to, UDP, somePort).Allowed
@@ -219,7 +232,13 @@ func (f *Filter) MayConnect(src, dst netip.Addr) bool {
 // Resolves reports whether a device's address is the source of a rule with Rule.Resolves, or Policy.WithNetworks is
 // set. It disregards Policy.Login.
 func (f *Filter) Resolves(src netip.Addr) bool {
-	if f == nil || f.withNetworks {
+	if f == nil {
+		return true
+	}
+	if b := f.bound; b != nil && (b.closed.Contains(src) || !b.other.Resolves(src)) {
+		return false
+	}
+	if f.withNetworks {
 		return true
 	}
 	from := f.classOf(src).from
@@ -448,6 +467,9 @@ func (f *Filter) decideBoth(p *Packet, d Direction) (forth Decision, allowed dir
 	if f.decide(dst.class, src, p.Protocol, srcPort).Allowed {
 		allowed |= only(d.opposite())
 	}
+	if f.bound != nil {
+		return f.bound.limit(forth, allowed, p, d)
+	}
 	return forth, allowed
 }
 
@@ -462,7 +484,7 @@ func (f *Filter) Guards(p *Packet) bool {
 	if f == nil {
 		return false
 	}
-	if p.kind == untrusted {
+	if p.kind == untrusted || (f.bound != nil && f.bound.other.Guards(p)) {
 		return true
 	}
 	dst := end{f.classOf(p.Dst), &p.Dst}

@@ -20,7 +20,7 @@ var otherWrites = strings.Fields(`
 	FinishEpoch PinEpoch VouchForSource VouchForUnknown
 	AllocateSynthetic MaintainSynthetic OpenSyntheticPart
 	ChooseAddresses
-	CutAudit ForgetRemovedDevices ForgetResentWrites IsRepeated MarkAuditSent NoteWatching PutNext RecordAudit RecordReplacedStore
+	CutAudit ForgetFinishedChanges ForgetRemovedDevices ForgetResentWrites IsRepeated MarkAuditSent NoteWatching PutNext RecordAudit RecordReplacedStore
 	RequireOldestFormat SaveAnswer SaveContacts`)
 
 // directWrites lists who may write the configuration without change.Committer.Commit. A place is a file or a folder.

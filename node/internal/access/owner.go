@@ -159,6 +159,11 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
 	var state offboarding
 	for loop.Sleep(ctx, offboardDelay) == nil {
+		// A later part of the change may give a removed user's devices to somebody else.
+		if m.store.IsChangeRunning() {
+			continue
+		}
+
 		var retry <-chan time.Time
 		if err := m.offboardAll(ctx, &state); err != nil && ctx.Err() == nil {
 			retry = time.After(offboardRetry)

@@ -28,6 +28,10 @@ type Compiled struct {
 	expiry   time.Time    // the earliest among the rules that have not expired; zero: none
 	branches *branchTable // shared with earlier rules unless the whole filter was compiled again
 
+	// These concern unfinished changes; see unfinished.go. Recompile clears them.
+	holdsBack bool           // the rules leave out such a change
+	enforced  *filter.Filter // see [Enforcer.AsEnforced]; nil: the same as filter
+
 	// lastWhole has the last rules for which Recompile has compiled the whole filter. All descendants of one Compile share
 	// it, so the checks of a change, its warnings and the engine need only one such compilation.
 	lastWhole *atomic.Pointer[Compiled]
@@ -64,6 +68,7 @@ func (c *Compiled) Recompile(s State) *Compiled {
 func (c *Compiled) updated(s State) (_ *Compiled, complete bool) {
 	next := *c
 	next.State = s
+	next.holdsBack, next.enforced = false, nil
 	next.Broken = sync.OnceValue(next.breaches)
 	next.Limited = sync.OnceValue(next.limited)
 	isSame := func(key model.Key) bool { return s.selectable.byKey.Get(key).equal(c.selectable.byKey.Get(key)) }

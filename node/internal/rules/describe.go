@@ -111,6 +111,10 @@ func ReasonText(c *Compiled, o Outcome) string {
 	case o.Locked:
 		o.Locked = false
 		return ReasonText(c, o) + "; but it is blocked until the device's owner has logged in"
+	case o.Reason == filter.ByBound && o.Allowed:
+		return "a change that denies it is still being written"
+	case o.Reason == filter.ByBound:
+		return "only a change that is not finished allows it; see `gatemesh status`"
 	case o.Reason == filter.ByPage:
 		return "a device that needs a login may always reach the web page"
 	case o.Reason == filter.ByInner:

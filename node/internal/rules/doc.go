@@ -6,6 +6,7 @@
 //   - policy.go: a [State] holds the rules and all that they select; devices.go indexes its devices
 //   - compile.go: a State becomes a filter, which is updated when devices change
 //   - enforcer.go: the [Enforcer] keeps the engine's filter current; sources.go reads what has changed in the store
+//   - unfinished.go: what the engine enforces while the store has only some parts of a change
 //   - rules.go: [Compiled] tests flows and expectations, and says what a rule adds
 //   - login.go, names.go, access.go: which devices are locked, and what a device can reach
 //   - profile.go, peers.go, losses.go: which devices are alike, and which flows a change takes from them

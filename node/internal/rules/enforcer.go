@@ -50,13 +50,15 @@ type Enforcer struct {
 	latest atomic.Pointer[Compiled] // see Latest
 
 	updating sync.Mutex // guards the fields below; taken before mu
-	current  *Compiled
+	current  *Compiled  // as stored
+	held     heldBack
 	host     OwnHost
 	gateways gatewayLists
 	outdated bool // see SetOutdated
 
-	mu    sync.Mutex // guards stale
-	stale staleRules
+	mu      sync.Mutex // guards the fields below
+	stale   staleRules
+	reading staleRules // what the running update has taken from stale
 }
 
 // NewEnforcer installs the initial filter in the engine.
@@ -75,12 +77,23 @@ func NewEnforcer(cfg Config) (*Enforcer, error) {
 		stale:   staleRules{all: true},
 	}
 	r.latest.Store(r.current)
+	cfg.Store.SubscribeSteady(r.noteChange)
 	cfg.Store.Subscribe(r.onChange)
 	_, err = r.Current()
 	return r, err
 }
 
-// onChange is called by the store before a write is acknowledged. It does not block.
+// noteChange makes sure that no update reads some of a commit's entities without the others. It does not block.
+func (r *Enforcer) noteChange(refs []cluster.Ref) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, ref := range refs {
+		r.stale.note(ref)
+	}
+}
+
+// onChange is called by the store before a write is acknowledged. It notes the entities again, because the logins of devices
+// depend on earlier subscribers. It does not block.
 func (r *Enforcer) onChange(refs []cluster.Ref) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -195,7 +208,7 @@ func (r *Enforcer) setHost(is OwnHost) (changed bool) {
 }
 
 // Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules,
-// except that it denies all flows while the store is outdated or unreadable.
+// except while a change is unfinished; see unfinished.go. It denies all flows while the store is outdated or unreadable.
 func (r *Enforcer) Current() (*Compiled, error) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
@@ -207,6 +220,12 @@ func (r *Enforcer) Readable() *Compiled {
 	if c, err := r.Current(); err == nil { // Run reports the error
 		return c
 	}
+	return r.Latest()
+}
+
+// Enforced is like Readable, but returns the rules as Latest does.
+func (r *Enforcer) Enforced() *Compiled {
+	_, _ = r.Current() // Run reports the error
 	return r.Latest()
 }
 
@@ -254,30 +273,49 @@ func (r *Enforcer) SetOutdated(is bool) {
 // update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The
 // caller holds r.updating.
 func (r *Enforcer) update(always bool) (*Compiled, error) {
-	stale := r.swapStale(staleRules{})
+	var state State
+	var differs, heldDiffers bool
+	var err error
+	r.cfg.Store.Steady(func() {
+		stale := r.beginReading()
+		if state, differs, err = r.readStored(stale); err == nil {
+			r.held, heldDiffers, err = r.readHeldBack(stale)
+		}
+	})
+	defer r.endReading(err)
+	if err != nil {
+		r.held = heldBack{}
+		r.denyAll()
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+
+	if differs {
+		r.current = r.current.Recompile(state)
+	}
+	if !differs && !heldDiffers && !always {
+		return r.current, nil
+	}
+
+	enforced := r.held.enforced(r.current)
+	if r.outdated {
+		r.denyAll()
+	} else {
+		r.cfg.SetFilter(enforced.filter, enforced.Unset())
+	}
+	r.latest.Store(enforced)
+	if differs || heldDiffers {
+		r.cfg.Changed()
+	}
+	return r.current, nil
+}
+
+// readStored returns the state of the store, and whether it may differ from r.current. The caller holds r.updating.
+func (r *Enforcer) readStored(stale staleRules) (_ State, differs bool, err error) {
 	stored := r.cfg.Store.State()
 	if stale.all || stale.gateways {
 		r.gateways = readGateways(stored)
 	}
-	state, differs, err := r.sources(stored).read(r.current, stale)
-	if err != nil {
-		r.swapStale(staleRules{all: true})
-		r.denyAll()
-		return nil, fmt.Errorf("read rules: %w", err)
-	}
-	if differs {
-		r.current = r.current.Recompile(state)
-		defer r.cfg.Changed()
-	}
-	switch {
-	case !differs && !always:
-	case r.outdated:
-		r.denyAll()
-	default:
-		r.cfg.SetFilter(r.current.filter, r.current.Unset())
-	}
-	r.latest.Store(r.current)
-	return r.current, nil
+	return r.sources(stored).read(r.current, stale)
 }
 
 // denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been
@@ -290,9 +328,32 @@ func (r *Enforcer) denyAll() {
 	r.cfg.SetFilter(filter.Compile(p), false)
 }
 
-func (r *Enforcer) swapStale(next staleRules) (last staleRules) {
+// beginReading returns what has changed since the last update.
+func (r *Enforcer) beginReading() staleRules {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	last, r.stale = r.stale, next
-	return last
+	r.reading, r.stale = r.stale, staleRules{}
+	return r.reading
+}
+
+// endReading ends an update. After an error, the next one reads everything.
+func (r *Enforcer) endReading(err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reading = staleRules{}
+	r.stale.all = r.stale.all || err != nil
+}
+
+// Include makes sure that the filter is no older than a device as the caller has read it. Call it before the device gets a
+// session or an address. Run updates the filter only after a pause. Until then, a new device would be allowed what needs a
+// login, or what the change that has added it has closed.
+func (r *Enforcer) Include(key model.Key) {
+	r.cfg.Store.AwaitReported()
+	r.mu.Lock()
+	_, isStale := r.stale.devices[key]
+	_, isBeingRead := r.reading.devices[key]
+	r.mu.Unlock()
+	if isStale || isBeingRead {
+		_, _ = r.Current() // after an error the filter denies everything, and Run reports the error
+	}
 }

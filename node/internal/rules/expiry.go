@@ -50,18 +50,19 @@ func nextExpiry(rules []model.Rule) (next time.Time) {
 	return next
 }
 
-// changeDue reports whether a login state or a rule has changed by itself since the last update.
+// changeDue reports whether a login state or a rule has changed by itself since the last update. An unfinished change can
+// stop or end at any time, without a change of an entity.
 func (r *Enforcer) changeDue() bool {
 	c := r.Latest()
 	now := r.cfg.Now()
-	return c.logins.changeDue(now) || !isMarked(c.Rules, now)
+	return c.holdsBack || c.logins.changeDue(now) || !isMarked(c.Rules, now)
 }
 
 // changeTimer returns a channel that fires no later than when a login state or a rule changes by itself. It returns nil
 // if no such change is ahead, or if the last update has failed, because all traffic is dropped then.
 func (r *Enforcer) changeTimer(failed bool) <-chan time.Time {
 	c := r.Latest()
-	if failed || (c.logins.change.IsZero() && c.expiry.IsZero()) {
+	if failed || (!c.holdsBack && c.logins.change.IsZero() && c.expiry.IsZero()) {
 		return nil
 	}
 	wait := clockPoll

@@ -194,26 +194,9 @@ func (r sources) readLogins(s *State, stale staleRules) (differs bool, err error
 	return differs, err
 }
 
-// Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an
-// update.
+// Latest returns the rules that the last successful update has given to the engine, so without unfinished changes. Unlike
+// Current, it neither reads the store nor waits for an update.
 func (r *Enforcer) Latest() *Compiled { return r.latest.Load() }
-
-// Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device
-// gets a session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a
-// login.
-func (r *Enforcer) Include(key model.Key) {
-	latest := r.Latest()
-	if len(latest.LoginPolicy.Requirements) == 0 {
-		return
-	}
-	if d, err := r.cfg.Store.Device(key); err != nil || selectableOf(d).equal(latest.selectable.byKey.Get(key)) {
-		return
-	}
-	// the store may not have reported the change yet
-	r.onChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(key)}})
-
-	_, _ = r.Current() // after an error the filter denies everything, and Run reports the error
-}
 
 // Login returns the login state of a device, and whether the device needs a login.
 func (c *Compiled) Login(key model.Key) (state LoginState, required bool) {

@@ -105,7 +105,7 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 			if src.Is4() != dst.Is4() || src == dst {
 				continue
 			}
-			d := c.filter.Explain(src, dst, protocolNumbers[port.Protocol], port.First)
+			d := c.explain(src, dst, port)
 			if i, ok := index[class{d, src.Is4()}]; ok {
 				all[i].Alike++
 				if src.Less(all[i].From) { // keep the example deterministic

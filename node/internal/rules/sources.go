@@ -85,7 +85,7 @@ func (r sources) read(c *Compiled, stale staleRules) (_ State, differs bool, err
 	keys := slices.Collect(maps.Keys(stale.devices))
 	if stale.all {
 		s = State{}
-		keys = r.cfg.Store.SelectableDevices()
+		keys = append(keys, r.cfg.Store.SelectableDevices()...)
 	}
 	devices := make([]model.Device, len(keys))
 	for i, key := range keys {

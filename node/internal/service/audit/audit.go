@@ -79,7 +79,8 @@ func (s *Service) Run(ctx context.Context) error {
 			own := time.Duration(min(days, 100*365)) * day
 			_, err = s.store.CutAudit(ctx, own, own+otherAuditExtra)
 		}
-		err = errors.Join(err, s.measureAudit(), s.store.ForgetRemovedDevices(ctx), s.store.ForgetResentWrites(ctx))
+		err = errors.Join(err, s.measureAudit(), s.store.ForgetRemovedDevices(ctx), s.store.ForgetResentWrites(ctx),
+			s.store.ForgetFinishedChanges(ctx))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			s.log.Error("delete old records", "err", err)
 		}

@@ -45,7 +45,7 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 	if missing, err = chooseObjects(missing, q.Objects); err != nil {
 		return out, err
 	}
-	if err := s.addObjects(ctx, missing, q.DryRun); err != nil {
+	if err := s.addObjects(ctx, missing, b.Made, q.DryRun); err != nil {
 		return out, fleet.RestoreError(missing.Devices, err)
 	}
 	out.Objects = describeObjects(missing)
@@ -57,8 +57,9 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 	return out, nil
 }
 
-// addObjects writes the objects as one change, with the checks of a configuration document.
-func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, dryRun bool) error {
+// addObjects writes the objects as one change, with the checks of a configuration document. If it stops halfway, any
+// further restore from the backup that was made at the given time finishes it.
+func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, made time.Time, dryRun bool) error {
 	c := cluster.Change{
 		Networks: cluster.NetworkEdits{Put: m.Networks},
 		Restore:  m.Devices,
@@ -87,6 +88,9 @@ func (s *Service) addObjects(ctx context.Context, m cluster.MissingObjects, dryR
 		if err := plan.CheckRestored(); err != nil {
 			return err
 		}
+
+		w.AsJob(change.NewJob("restore from a backup", made.UnixMilli(),
+			change.SectionNetworks, change.SectionDevices, change.SectionSets, change.SectionRules))
 
 		// The sets come last: a restore of members takes no access away, and a rule for a set without members allows nothing.
 		if err := w.Apply(ctx, c); err != nil {

@@ -77,6 +77,7 @@ func (s *Service) applyConfig(ctx context.Context, a *configRequest) (out api.Co
 	if err := checkSections(a.Config); err != nil {
 		return out, err
 	}
+	a.job = jobOf(a.ConfigApply)
 	if err := s.complete(a); err != nil {
 		return out, err
 	}
@@ -108,6 +109,7 @@ func (s *Service) applyConfig(ctx context.Context, a *configRequest) (out api.Co
 			return out, fmt.Errorf("record what the applied file lists: %w", err)
 		}
 		out.Warnings = append(out.Warnings, s.cfg.Settings.AwaitParticipants(ctx, participants)...)
+		out.Warnings = append(out.Warnings, s.warnOfUnfinished()...)
 		s.log.Info("configuration applied", "changes", len(out.Changes))
 		if a.addsEnrolKeys { // a device may use a new key at any gateway
 			s.cfg.Replication.AwaitApplied(ctx)
@@ -140,10 +142,12 @@ func (s *Service) askGateways(ctx context.Context, a *configRequest) (settings.P
 // before it have written.
 func (s *Service) commit(ctx context.Context, a *configRequest) (changes []api.ConfigChange, err error) {
 	sections := []func(context.Context, cluster.Writer, *configRequest) error{
-		s.writeUsers, s.writeNetworksAndSettings, s.writeReceivers, s.writeEnrolKeys,
+		s.writeUsers, s.writeNetworksAndSettings, s.writeReceivers,
 		s.writeDevices, s.followOwners, s.writeSets, s.writeRules, s.writeRecords,
+		s.writeEnrolKeys, // last, so that no device enrols with a new key's tags under the old rules
 	}
 	write := func(w cluster.Writer) (err error) {
+		w.AsJob(a.job)
 		if err := s.store.RenewMarks(a.marks); err != nil { // the request may have waited for the lock
 			return err
 		}

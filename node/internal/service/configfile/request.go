@@ -18,6 +18,7 @@ type configRequest struct {
 	api.ConfigApply
 	ignoreSecrets bool // see api.CheckConfig
 
+	job         cluster.Job
 	protections protections
 	marks       *cluster.Marks
 	omitsRules  bool     // the copy of the document lacks rules that the document has

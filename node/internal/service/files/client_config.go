@@ -258,7 +258,7 @@ func (s *clientSettings) gatewaysFor(
 // refreshRules reads the rules, and returns the URL of the page if some device needs a login. If the rules cannot be
 // read, they stay as they are.
 func (c *ClientConfigs) refreshRules() (page string) {
-	current := c.service.cfg.Rules.Readable()
+	current := c.service.cfg.Rules.Enforced()
 	if current != c.rules.compiled {
 		c.rules = newClientRules(current, c.settings.Settings)
 	}

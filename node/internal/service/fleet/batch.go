@@ -272,7 +272,8 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	progress, end := s.trackProgress(ctx, len(devices))
 	defer end()
 	o := change.Options{DryRun: c.DryRun, Force: c.Force, Progress: progress}
-	if err := s.changeDevices(ctx, devices, edit, o); err != nil {
+	job := change.NewJob("change of several devices", []any{c.Devices, c.Filter, c.Except, edit}, change.SectionDevices)
+	if err := s.changeDevices(ctx, devices, edit, o, &job); err != nil {
 		return out, selectionError(err)
 	}
 	if c.LogOut && !c.DryRun {
@@ -373,10 +374,13 @@ func selectionError(err error) error {
 	return request.DeviceError("", err)
 }
 
-// changeDevices applies change c to the devices in one transaction, and chooses the guard of o. The rules read only the
-// tags, the owner and the networks of a device, so nothing holds up a change without these, such as a disable.
+// changeDevices applies change c to the devices, and chooses the guard of o. The rules read only the tags, the owner and
+// the networks of a device, so nothing holds up a change without these, such as a disable.
+//
+// A rule may connect a device that has its new tags with one that still has its old ones. So such a change is made as the
+// given job, which is nil for a single device.
 func (s *Service) changeDevices(
-	ctx context.Context, devices []model.Device, c cluster.DeviceChange, o change.Options,
+	ctx context.Context, devices []model.Device, c cluster.DeviceChange, o change.Options, job *cluster.Job,
 ) error {
 	_, setsTags := c.Details[model.DetailTags]
 	_, setsOwner := c.Details[model.DetailOwner]
@@ -388,6 +392,9 @@ func (s *Service) changeDevices(
 	}
 	keys := keysOf(devices)
 	err := s.cfg.Committer.Commit(ctx, change.RequesterOf(ctx), o, func(w cluster.Writer) error {
+		if retags && job != nil {
+			w.AsJob(*job)
+		}
 		return w.ChangeDevices(ctx, keys, c)
 	})
 	if err == nil && !o.DryRun && c.Networks != nil && len(devices) > 0 {

@@ -212,7 +212,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		return api.Device{}, errAwaitsApproval(d)
 	}
 	if !isEmpty(edit) { // an empty change also succeeds on a read-only store
-		if err := s.changeDevices(ctx, []model.Device{d}, edit, change.Options{DryRun: c.DryRun}); err != nil {
+		if err := s.changeDevices(ctx, []model.Device{d}, edit, change.Options{DryRun: c.DryRun}, nil); err != nil {
 			return api.Device{}, request.DeviceError(ref, err)
 		}
 	}

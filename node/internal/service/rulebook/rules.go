@@ -27,6 +27,9 @@ func (s *Service) Current() (*rules.Compiled, error) {
 	return s.cfg.Rules.Current()
 }
 
+// AsEnforced is [rules.Enforcer.AsEnforced].
+func (s *Service) AsEnforced(c *rules.Compiled) *rules.Compiled { return s.cfg.Rules.AsEnforced(c) }
+
 // ListRules implements [api.ListRules].
 func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 	c, err := s.Current()
@@ -223,7 +226,7 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	if state, differs := c.WithDevices(ends.Named...); differs {
 		c = c.Recompile(state)
 	}
-	outcomes := c.Test(from, to)
+	outcomes := s.AsEnforced(c).Test(from, to)
 	if len(outcomes) == 0 {
 		return v, fault.Errorf(fault.Invalid, "choose a source and a destination with addresses of the same IP version",
 			"there is no flow from %s to %s", t.From, t.To)

@@ -51,7 +51,7 @@ func New(cfg Config) *Service {
 
 // Attach registers the checks.
 func (s *Service) Attach() {
-	s.cfg.Problems.Watch(problem.Cluster, s.checkRules, s.checkLoginPolicy)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkRules, s.checkLoginPolicy, s.checkUnfinished)
 }
 
 // Routes connects each operation of this package to the method that implements it.

@@ -162,6 +162,7 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 	if t.rules, err = s.cfg.Rulebook.Current(); err != nil {
 		return nil, err
 	}
+	t.rules = s.cfg.Rulebook.AsEnforced(t.rules)
 	t.names = s.store.GatewayNames()
 	return t, nil
 }
