@@ -255,6 +255,7 @@ func isLocalKey(k []byte) bool {
 	}
 	local := [][]byte{
 		crdt.MetaCeiling, crdt.MetaDates, metaDisk, crdt.MetaRestored, metaAudit, metaConfigVersion,
+		crdt.MetaAbsence, crdt.MetaPurged,
 		crdt.MetaEpochs, crdt.MetaEpochSummary, crdt.MetaHeadsVersion, metaSyntheticPart[regularGroup], metaSyntheticPart[spareGroup],
 	}
 	return slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) })

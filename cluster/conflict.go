@@ -41,12 +41,14 @@ const (
 	Dropped Reason = "dropped"
 	// like Dropped, but the write is a restriction, and is in effect; the other side undoes it; see dropped_kept.go
 	Kept Reason = "kept"
+	// a gateway that the others had stopped waiting for has made this write, which would give access; see dropped_held.go
+	Held Reason = "held"
 	// a gateway has replaced its damaged store, whose last changes may be lost; see replaced_store.go
 	StoreReplaced Reason = "store replaced"
 )
 
 // HasChanges reports whether the conflicts with this reason have Changes.
-func (r Reason) HasChanges() bool { return r == Dropped || r == Kept }
+func (r Reason) HasChanges() bool { return r == Dropped || r == Kept || r == Held }
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote
 // without seeing the other's change. See Reason for all cases.

@@ -88,14 +88,20 @@ var _ = declare(kind{
 		{name: fieldReplacedKeys, flags: lasting | unaudited | unreviewed},
 		{name: fieldListedKey, flags: unaudited | unreviewed},
 		{name: fieldShortExpiry, flags: unaudited | unreviewed},
-		{name: fieldOff, flags: public | conflicts | restricts | lasting | unaudited, label: "enabled", text: enabledText}, // see auditDevice
+		{
+			name:       fieldOff,
+			flags:      public | conflicts | restricts | lasting | unaudited, // see auditDevice
+			label:      "enabled",
+			text:       enabledText,
+			disabledBy: offDisabled,
+		},
 		{name: fieldBlocked, flags: public | restricts | lasting},
 		removedField,
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
-		{name: fieldNetworks, flags: public | conflicts | revokes, text: networksText},
+		{name: fieldNetworks, flags: public | conflicts | revokes | grants, text: networksText},
 		{name: fieldStandbyNetworks, flags: unaudited | unreviewed},
 		{
 			name:  fieldFile,

@@ -16,6 +16,7 @@ import (
 // A member that enters a renewal drops the writes of third gateways that the base lacks, because it cannot tell them
 // from forgeries. It keeps them aside, in records that are replicated like other entities. dropped_conflict.go lists
 // and applies the records. The exception is a restriction, which stays in effect; see dropped_kept.go.
+// The records also hold the writes of a gateway that returns late; see dropped_held.go.
 
 // kindDropped is the kind of a record. The ID is a hash of the value, so members that drop the same write make the same
 // record.
@@ -61,6 +62,8 @@ type droppedRecord struct {
 
 	// Version 0.2.0 ignores Cause. It lists and applies the cells of every record as dropped writes, with the same effect.
 	Cause recordCause `cbor:"8,keyasint,omitempty"`
+	// Created says that the cells enable an entity whose creation is held back.
+	Created bool `cbor:"9,keyasint,omitempty"`
 }
 
 // A recordCause says why the cells of a record are not in effect.
@@ -69,11 +72,15 @@ type recordCause uint8
 const (
 	causeDropped recordCause = iota // a renewal has dropped them
 	causeKept                       // they would undo a restriction that was kept
+	causeHeld                       // a gateway has returned late with them
 )
 
 func (c recordCause) reason() Reason {
-	if c == causeKept {
+	switch c {
+	case causeKept:
 		return Kept
+	case causeHeld:
+		return Held
 	}
 	return Dropped
 }
@@ -148,14 +155,17 @@ func decodeDropped(id []byte, e *entity) (d droppedRecord, ok bool) {
 		return droppedRecord{}, false
 	}
 	return d, !slices.ContainsFunc(d.cells(), func(c cell) bool {
-		return c.Stamp.Time >= crdt.MaxCount || !d.mayHold(r, &c)
+		return c.Stamp.Time >= crdt.MaxCount || !d.mayHave(r, &c)
 	})
 }
 
-// mayHold reports whether a record with this cause can have a cell.
-func (d *droppedRecord) mayHold(r ref, c *cell) bool {
+// mayHave reports whether a record with this cause can have a cell.
+func (d *droppedRecord) mayHave(r ref, c *cell) bool {
 	if d.Cause == causeKept { // one command applies all these records, so a forged one must be able to do nothing else
 		return isRestriction(r, c) && isCopy(c) && c.IsRemoval()
+	}
+	if d.Cause == causeHeld {
+		return mayHold(r)
 	}
 	return isKeptAside(r, c)
 }
@@ -190,8 +200,8 @@ func isCreation(c cell) bool { return c.Field == existence && c.Generation%2 == 
 func keepDropped(t *crdt.Tx, drop crdt.Drop) (err error) {
 	switch drop.Ref.Kind() {
 	case kindDropped: // the member that made the record may never return either
-		// A copy that is dropped too gets a copy and a record of its own.
-		if d, ok := decodeDropped(drop.Ref.ID(), drop.Was); ok && d.Cause != causeKept {
+		// A copy that is dropped too gets a copy and a record of its own, and a held write is sent again by its author.
+		if d, ok := decodeDropped(drop.Ref.ID(), drop.Was); ok && d.Cause == causeDropped {
 			return putDropped(t, drop.Renewal.ID, []droppedRecord{d})
 		}
 		return nil

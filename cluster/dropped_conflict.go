@@ -125,7 +125,7 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 		return false // likewise; but where the person has no secret, the stale secret prevents logins without a code
 	case !c.IsLasting() && c.Generation < e.Generation() && !e.Alive():
 		return false
-	case d.Cause == causeKept && !e.Alive():
+	case d.Cause != causeDropped && canBeDisabled(ref(d.Ref)) && !e.Alive():
 		return false
 	case d.Cause != causeDropped && isCopy(c) && hasOriginal(e, crdt.BaseField(c.Field), string(c.Value)):
 		return false // the restriction does not depend on the copy
@@ -178,6 +178,14 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	c.Changes = slices.Compact(c.Changes)
 	if cells[0].Field != existence && r.Kind() != kindAdmission {
 		c.Field = strings.Join(slices.Compact(labels), " ")
+	}
+	if d.Created {
+		c.Changes = d.creationTexts(e)
+		c.Other.Text = ChangeAdded
+		c.Field = ""
+	}
+	if d.Cause == causeHeld { // what a gateway revokes is never held back
+		c.Revokes = false
 	}
 	if d.Cause == causeKept { // the author has written what stands, and nobody has written the other side
 		c.Stands = c.Other
@@ -256,10 +264,11 @@ func (c Conflict) writtenBy(side ConflictSide) WrittenEntity {
 // those that have been resolved meanwhile. The errors are those of ResolveConflict.
 func (w Writer) TakeOthers(ctx context.Context, all []Conflict) error {
 	return w.updateAll(ctx, stepsFor(all, func(t *tx, c Conflict) error {
-		if err := w.store.resolveDropped(t, c, true); !errors.Is(err, model.ErrNotFound) {
-			return err
+		err := w.store.resolveDropped(t, c, true)
+		if err == nil || errors.Is(err, model.ErrNotFound) {
+			return nil
 		}
-		return nil
+		return fault.About(fmt.Sprintf("conflict %.8s", c.ID), err)
 	}))
 }
 

@@ -244,7 +244,8 @@ func (t *tx) changeOf(r ref, field string, from, to *entity) (*protectedChange, 
 		return nil, err
 	}
 
-	isOfField := func(p protected) bool { return p.Name == labelOf(r, field) }
+	// A protection has the name of its field, unless the entity is nothing but one value.
+	isOfField := func(p protected) bool { return p.Name == labelOf(r, field) || crdt.BaseField(field) == fieldValue }
 	i, j := slices.IndexFunc(was, isOfField), slices.IndexFunc(is, isOfField)
 	if i < 0 || j < 0 {
 		return nil, nil

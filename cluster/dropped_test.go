@@ -159,8 +159,13 @@ func TestRemovalPurgedAfterRenewalIsListed(t *testing.T) {
 		pull(t, storeState{issuer}, storeState{remover})
 		pull(t, storeState{adder}, storeState{remover})
 	}
-	c.equal()
+	converge(t, issuer, adder)
 	wantEqual(t, "dropped writes", droppedList(issuer), "device laptop tags: remove ops!")
+
+	// The remover has stopped waiting for the adder, so it holds the addition back.
+	c.equal()
+	wantEqual(t, "tags", must(issuer.Device(testKey(0))).Tags, "")
+	wantEqual(t, "held changes", changesListedAs(issuer, Held), "device laptop: tags: add ops")
 }
 
 // A dropped departure is listed, whatever is left of it.

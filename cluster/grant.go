@@ -77,7 +77,7 @@ func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 	k.mayRevoke = whenDeleted
 	k.backup = cmp.Or(k.backup, neverRestored)
 	k.private = cmp.Or(k.private, privateName)
-	k.fields = append(k.fields, field{name: existence, flags: deletion}, field{name: fieldName, flags: public},
+	k.fields = append(k.fields, field{name: existence, flags: deletion | grants}, field{name: fieldName, flags: public},
 		field{name: fieldTerms})
 	k.audit = func(rec *AuditRecord, id []byte, was, is *entity) {
 		rec.Action, rec.Changes = grantAction(k.ref(id), was, is)

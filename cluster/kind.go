@@ -77,6 +77,8 @@ type field struct {
 	flags crdt.Flags
 	label string             // name shown in conflicts and reviews; if empty, the cell's field name is shown
 	text  func(*cell) string // formats a public value; if nil, the value is shown as it is
+	// disabledBy is, in a set that restricts, the element that disables the entity; "": none does.
+	disabledBy string
 	// inWords replaces the IDs and numbers in the text of a value, for the audit log. It may be nil.
 	inWords func(t *tx, text string) string
 }
@@ -91,6 +93,8 @@ const (
 	narrows
 	// each write of the field also records the value in a set that restricts, and the set decides
 	mirrored
+	// the creation of the entity gives access; or the field is a list, separated by spaces, of which each entry does
+	grants
 
 	// for fields that administrators set, not those that gateways report about themselves
 	conflicts = crdt.ListConflicts

@@ -54,7 +54,7 @@ var (
 		},
 		fields: append([]field{
 			{name: existence, flags: revokes},
-			{name: fieldRuleDisabled, flags: public | restricts | lasting},
+			{name: fieldRuleDisabled, flags: public | restricts | lasting, disabledBy: flagText(true)},
 			{name: fieldRuleExpires, flags: public},
 			removedField,
 		}, ruleFields...),

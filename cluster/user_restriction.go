@@ -18,7 +18,7 @@ const fieldRoleLimits = "role-limits"
 // userRestrictions declares the sets. auditUser logs their effect.
 var userRestrictions = []field{
 	{name: fieldRoleLimits, flags: public | restricts | lasting | unaudited, label: fieldRole},
-	{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText},
+	{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText, disabledBy: offDisabled},
 	{name: fieldBlocked, flags: public | restricts | lasting | unaudited},
 }
 

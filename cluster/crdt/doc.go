@@ -42,6 +42,7 @@
 //	early_purge.go   a set has more removals than an entity can hold
 //	unmerged.go      the concurrent writes of an entity are too large together
 //	fullsync.go      a replica returns after tombstones were purged without it
+//	absence.go       which members those were purged without; late.go holds back what they have written meanwhile
 //	epochs.go        replicas exchange cells only within an epoch; chain.go stores and sends the epochs
 //	base.go          a replica enters a new epoch; displaced.go remembers its own writes for that
 //	limit.go         a thief writes the greatest possible numbers

@@ -240,7 +240,11 @@ func (s *Store) endFullSync(t *Tx) error {
 // edited cells remain without a generation cell. They count as a tombstone, and are purged later.
 func (s *Store) dropPurged(received map[uint64]struct{}, last *part) error {
 	var gone []PlacedCell
-	err := s.View(func(txn Snapshot) error {
+	var late bool
+	err := s.View(func(txn Snapshot) (err error) {
+		if late, err = s.purgesLate(txn, last); err != nil {
+			return err
+		}
 		return EachEntity(txn, nil, func(r Ref, e *Entity) error {
 			for _, c := range e.Cells {
 				if _, ok := received[c.Hash(r)]; !ok && last.to.Has(&c) {
@@ -258,6 +262,9 @@ func (s *Store) dropPurged(received map[uint64]struct{}, last *part) error {
 		r := newRequest(func(t *Tx) error {
 			if err := t.accepts(last.proof); err != nil {
 				return err
+			}
+			if late {
+				return t.dropLate(some)
 			}
 			return t.DropAll(some)
 		})

@@ -257,7 +257,12 @@ func (s *Store) purgeTombstones() error {
 		if err != nil || len(gone) == 0 {
 			break
 		}
-		err = s.SubmitNow(func(t *Tx) error { return t.DropAll(gone) })
+		err = s.SubmitNow(func(t *Tx) error {
+			if err := s.notePurgedRevocations(t, gone); err != nil {
+				return err
+			}
+			return t.DropAll(gone)
+		})
 		s.log.Debug("tombstones purged", "count", count)
 	}
 	return err
@@ -428,8 +433,8 @@ func (s *Store) members(t *Tx) (members, error) {
 	return all, nil
 }
 
-// acknowledge writes this replica's acknowledgement if it has none yet, if there are unacknowledged tombstones, if a
-// member is to be excluded, or if force is set. A maxAbsence of zero excludes nobody.
+// acknowledge writes this replica's acknowledgement if it has none yet, if there are unacknowledged tombstones, if the
+// exclusions change, or if force is set. A maxAbsence of zero excludes nobody.
 func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 	all, err := s.members(t)
 	if err != nil {
@@ -474,9 +479,6 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 			wanted = true
 		}
 	}
-	if !wanted {
-		return nil
-	}
 	for n, exclusions := range all.exclusions() { // an exclusion must outlast the gateway that has written it
 		first := slices.MinFunc(exclusions, func(a, b exclusion) int {
 			return dot{a.replica, a.seq}.compare(dot{b.replica, b.seq})
@@ -485,11 +487,22 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 			excluded[n] = first
 		}
 	}
+
+	// Which members repeat an exclusion, and that they have ended it, tells others what to hold back; see absence.go.
+	isLifted := func(o exclusion) bool { _, stays := excluded[o.node]; return !stays }
+	if !wanted && len(excluded) == len(own.excluded) && !slices.ContainsFunc(own.excluded, isLifted) {
+		return s.updateAbsence(t, old)
+	}
+
 	needed := slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas))
-	return s.writeAck(t, ack{
+	err = s.writeAck(t, ack{
 		acknowledged: acknowledgedPart(have, s.vector.listed, needed),
 		excluded:     slices.Collect(maps.Values(excluded)),
 	})
+	if err != nil {
+		return err
+	}
+	return s.updateAbsence(t, old)
 }
 
 // needs reports whether a tombstone must not be purged yet, because this replica's clock could create the entity again

@@ -44,6 +44,8 @@ var (
 	MetaEpochSummary = []byte("msummary")
 	MetaRestored     = []byte("mforeign")   // the cells came from a backup, see fullsync.go
 	MetaHeadsVersion = []byte("mheads")     // raised by each transaction that changes a head
+	MetaAbsence      = []byte("mabsence")   // see absence.go
+	MetaPurged       = []byte("mpurged")    // see purgedRevocations
 	metaAdvancing    = []byte("madvancing") // the vector is partly advanced, see Store.advanceVector
 )
 

@@ -119,6 +119,11 @@ func (s *Store) takePart(p part) (behind bool, err error) {
 	}
 	hasCells, hasVector := s.runs.state()
 	s.fullSync.observe(p, hasCells, hasVector)
+	if err := s.takeLate(&p); errors.Is(err, ErrOtherEpoch) {
+		return behind, nil
+	} else if err != nil {
+		return false, err
+	}
 	gap, err := s.mergePart(p)
 	if errors.Is(err, disk.ErrReadOnly) { // retry: a local change in the same group may have caused the refusal
 		gap, err = s.mergePart(p)
@@ -143,7 +148,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 
 	// The vector has advanced.
 	s.unmerged.noteReceived(p.to)
-	return false, errors.Join(s.purgeLarge(), s.forgetMerged())
+	return false, errors.Join(s.purgeLarge(), s.forgetMerged(), s.noteReturns(p.to))
 }
 
 // completeFullSync drops the cells that a full sync lacks, and advances the vector. p is its last part.

@@ -127,6 +127,9 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	defer s.leave()
 	p.cellsOnly = true
 	p.repair = true
+	if _, _, err := s.splitLate(&p); err != nil { // a delta brings those
+		return 0, fmt.Errorf("repair: %w", err)
+	}
 	if _, err := s.commitPart(&p); err != nil {
 		return 0, fmt.Errorf("repair: %w", err)
 	}

@@ -121,6 +121,7 @@ type Store struct {
 
 	visible  publishLock
 	fullSync fullSync
+	late     lateCells
 	unmerged unmergedEntities
 	large    largeEntities
 	bases    incomingBases
@@ -442,6 +443,12 @@ type Schema struct {
 	// Dropped is called while the replica enters a renewal, after it has dropped writes from an entity. The function
 	// may write entities of KindDropped, of at most 128 KiB together.
 	Dropped func(*Tx, Drop) error
+	// MayHold reports whether Hold must see the late cells of an entity; see late.go. Any goroutine may call it.
+	MayHold func(Ref) bool
+	// Hold is called when late cells have changed an entity, which is given as it was before. It may write cells.
+	Hold func(t *Tx, r Ref, was *Entity) error
+	// Revokes reports whether a cell of a tombstone has taken away access that another replica could grant again.
+	Revokes func(Ref, *Cell) bool
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
 	// Reading is called with each committed state that is about to be read, in the reader's goroutine. The state may

@@ -79,6 +79,8 @@ var (
 	ResolveConflict = op[Resolution, Conflict]("POST /v1/conflicts/{ref}/resolve", admins, "Resolve a conflict")
 	// UndoKept takes the other side of all conflicts whose reason is "kept".
 	UndoKept = op[None, Resolved]("POST /v1/conflicts/undo", admins, "Undo the restrictions that evictions have kept")
+	// AcceptHeld takes the other side of all conflicts whose reason is "held".
+	AcceptHeld = op[None, Resolved]("POST /v1/conflicts/accept", admins, "Accept the changes of gateways that were long away")
 )
 
 // Resolved is the result of resolving several conflicts.
@@ -92,7 +94,8 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
 	ID string `json:"id"` // the same at all gateways
-	// "overwritten", "deleted", "readdressed", "same name", "same key", "dropped", "kept", "store replaced"
+	// "overwritten", "deleted", "readdressed", "same name", "same key", "added again", "dropped", "kept", "held",
+	// "store replaced"
 	Reason string `json:"reason"`
 	Kind   string `json:"kind"` // "device", "gateway" or "setting"
 	// a device's public key, a gateway's ID, a setting's name, or the name that several devices share
@@ -104,7 +107,8 @@ type Conflict struct {
 	IDs    []string     `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
 	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all
 	// keys has dropped a change that its gateway lacked. Such a change may be forged. If Reason is "kept", that change
-	// is a restriction and still in effect, and Changes undo it.
+	// is a restriction and still in effect, and Changes undo it. If Reason is "held", a gateway that was away for over
+	// 30 days has made the change, which would give access.
 	Changes []string `json:"changes,omitempty"`
 	Revokes bool     `json:"revokes,omitempty"` // the dropped change may have taken access away
 }

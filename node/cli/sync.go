@@ -118,18 +118,24 @@ func conflictsCommand() *cli.Command {
 			"The reason \"dropped\" marks a change that the gateway of an eviction or of `key rotate all` lacked. The change is not in effect,\n" +
 			"and may be forged. It is listed until it is resolved, or until the gateway that made it sends it again.\n" +
 			"If such a change disables or otherwise restricts a device, user or rule, it stays in effect, with the reason \"kept\".\n\n" +
+			"The reason \"held\" marks a change that would give access, and that was made at a gateway which was away for over 30 days.\n" +
+			"It may bring back what was removed meanwhile, so it waits for you. A device, user or rule that was added is disabled until then.\n\n" +
 			"The reason \"store replaced\" says that a gateway has replaced its damaged store, and lost the changes that only it had.\n" +
 			"Resolving the entry dismisses it.",
 		Subcommands: []*cli.Command{
 			derive(api.ResolveConflict, cli.Command{
 				Name: "resolve", Usage: "resolve a conflict by keeping one of the two values", ArgsUsage: "ID",
-				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped change is applied with --take other, and otherwise dismissed.\n" +
+				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped or held change is applied with --take other, and otherwise dismissed.\n" +
 					"A kept restriction is undone with --take other, and otherwise confirmed.",
 			}, checkResolution, nil),
 			derive(api.UndoKept, cli.Command{
 				Name: "undo", Usage: "undo all restrictions that an eviction has kept",
 				Description: "A thief may have forged them. First confirm those that you recognise, with `gatemesh cluster conflicts resolve ID`.",
 			}, nil, printResolved("No restrictions are kept.")),
+			derive(api.AcceptHeld, cli.Command{
+				Name: "accept", Usage: "apply all held changes of gateways that were away for over 30 days",
+				Description: "They may bring back what was removed meanwhile. First dismiss those, with `gatemesh cluster conflicts resolve ID`.",
+			}, nil, printResolved("No changes are held.")),
 		},
 	}, nil, printConflicts)
 }
@@ -140,6 +146,8 @@ var changeSections = []struct{ reason, title string }{
 		"or dismiss it without --take:"},
 	{"kept", "Kept restrictions are in effect, and may be forged. Confirm one with `gatemesh cluster conflicts resolve ID`.\n" +
 		"`gatemesh cluster conflicts undo` ends all the others, by these changes:"},
+	{"held", "Held changes come from a gateway that was away for over 30 days, and give no access yet. Dismiss one with\n" +
+		"`gatemesh cluster conflicts resolve ID`. `gatemesh cluster conflicts accept` applies all the others:"},
 }
 
 // printConflicts prints the table, and then all that taking the other side would do, for the conflicts that say so.

@@ -535,6 +535,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/config":                    {"", `{"dry_run":true}`, 200},
 		"POST /v1/conflicts/{ref}/resolve":   {"0123456789", `{"take":"winner"}`, 404},
 		"POST /v1/conflicts/undo":            {"", "", 200},
+		"POST /v1/conflicts/accept":          {"", "", 200},
 		"PUT /v1/policy":                     {"", `{"policy":"least-loaded"}`, 200},
 		"PUT /v1/preferences/{ref}":          {"branch", `{"prefer":"site:berlin","force":true}`, 200},
 		"DELETE /v1/preferences/{ref}":       {"sales", "", 404},

@@ -361,7 +361,7 @@ var withoutEdits = map[string][]*api.Operation{
 	},
 	"it changes a device as the operations of the subject do": {api.RemoveOwnDevice.Operation, api.RenewOwnDevice.Operation},
 	"it is itself a merge, or follows a merge": {
-		api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation, api.UndoKept.Operation,
+		api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation, api.UndoKept.Operation, api.AcceptHeld.Operation,
 	},
 	"it changes members or shared keys, which have their own rules for a split": {
 		api.SetRole.Operation, api.RemoveGateway.Operation, api.AddGateway.Operation, api.EvictGateway.Operation, api.ReadmitGateway.Operation,

@@ -70,7 +70,7 @@ func (s *Service) checkConflicts() []api.Check {
 	if err != nil {
 		return problem.Failed("conflicts", err)
 	}
-	all := slices.Concat(checkDropped(x.All), checkKept(x.All))
+	all := slices.Concat(checkDropped(x.All), checkKept(x.All), checkHeld(x.All))
 	for _, c := range x.All {
 		if c.Reason.HasChanges() {
 			continue
@@ -133,6 +133,18 @@ func checkKept(conflicts []cluster.Conflict) []api.Check {
 		"`gatemesh cluster conflicts` lists them; resolve those that you recognise, and end the others with `gatemesh cluster conflicts undo`")}
 }
 
+// checkHeld reports all held changes as one problem.
+func checkHeld(conflicts []cluster.Conflict) []api.Check {
+	objects := objectsOf(withReason(conflicts, cluster.Held))
+	if len(objects) == 0 {
+		return nil
+	}
+	return []api.Check{problem.Conflict.About(string(cluster.Held),
+		fmt.Sprintf("changes of a gateway that was away for over 30 days would give access, and are held back (%d): %s",
+			len(objects), api.NameFew(objects)),
+		"`gatemesh cluster conflicts` lists them; dismiss those that you do not want, and take the others with `gatemesh cluster conflicts accept`")}
+}
+
 func withReason(conflicts []cluster.Conflict, reason cluster.Reason) []cluster.Conflict {
 	return slices.DeleteFunc(slices.Clone(conflicts), func(c cluster.Conflict) bool { return c.Reason != reason })
 }
@@ -149,6 +161,11 @@ func objectsOf(conflicts []cluster.Conflict) (objects []string) {
 // UndoKept implements [api.UndoKept].
 func (s *Service) UndoKept(ctx context.Context) (api.Resolved, error) {
 	return s.takeOthers(ctx, cluster.Kept)
+}
+
+// AcceptHeld implements [api.AcceptHeld].
+func (s *Service) AcceptHeld(ctx context.Context) (api.Resolved, error) {
+	return s.takeOthers(ctx, cluster.Held)
 }
 
 // takeOthers takes the other side of all conflicts with a reason.

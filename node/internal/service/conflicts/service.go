@@ -61,6 +61,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowConflict, request.ByRef(s.ShowConflict))
 	rpc.Serve(r, api.ResolveConflict, s.ResolveConflict)
 	rpc.Serve(r, api.UndoKept, request.NoInput(s.UndoKept))
+	rpc.Serve(r, api.AcceptHeld, request.NoInput(s.AcceptHeld))
 	rpc.Serve(r, api.SyncStatus, request.NoInput(s.SyncStatus))
 	rpc.Serve(r, api.Resync, request.ByRef(s.Resync))
 }

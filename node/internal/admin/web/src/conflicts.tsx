@@ -15,17 +15,20 @@ const reasons: Record<string, string> = {
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
   "same key": "Two devices got one key. The key is refused until you choose a device, which removes the other.",
+  "added again": "It was removed by hand at one gateway and added at another. It grants nothing until you take the other value.",
   "store replaced":
     "The gateway replaced its damaged store. Changes that only it had are lost: repeat those that the audit log lacks.",
   dropped:
     "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
   kept: "This restriction was kept when the keys were replaced. It is in effect, and may be forged. Undoing it makes these changes:",
+  held: "This change was made at a gateway that was away for over 30 days. It gives no access until you accept it.",
 }
 
 // The conflicts that are one entry rather than two values: the title, and the buttons for the other side and the winner.
 const entries: Record<string, { title: string; other?: string; winner: string }> = {
   dropped: { title: "Dropped change", other: "Apply", winner: "Dismiss" },
   kept: { title: "Kept restriction", other: "Undo", winner: "Confirm" },
+  held: { title: "Held change", other: "Accept", winner: "Dismiss" },
   "store replaced": { title: "Damaged store", winner: "Dismiss" },
 }
 
@@ -100,6 +103,12 @@ const undoKept = () =>
     { submit: "Undo all", run: () => call("undoKept").then(r => `Undid ${count(r.conflicts?.length ?? 0, "restriction")}.`) },
   )
 
+const acceptHeld = () =>
+  confirm("Accept all held changes?", <p>They may bring back what was removed meanwhile. First dismiss those.</p>, {
+    submit: "Accept all",
+    run: () => call("acceptHeld").then(r => `Accepted ${count(r.conflicts?.length ?? 0, "change")}.`),
+  })
+
 export function Conflicts() {
   const [offset, setOffset] = useState(0)
   const read = useRead(urlOf("listConflicts", { offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
@@ -113,9 +122,10 @@ export function Conflicts() {
   const has = (reason: string) => may.administer() && read.data?.some(c => c.reason == reason)
   return (
     <>
-      {has("kept") && (
+      {(has("kept") || has("held")) && (
         <div class="actions">
-          <button onClick={undoKept}>Undo all kept restrictions</button>
+          {has("kept") && <button onClick={undoKept}>Undo all kept restrictions</button>}
+          {has("held") && <button onClick={acceptHeld}>Accept all held changes</button>}
         </div>
       )}
       <Loaded read={read}>{all => (all.length ? all.map(c => <ConflictCard key={c.id} conflict={c} />) : none)}</Loaded>

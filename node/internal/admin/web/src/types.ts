@@ -1579,6 +1579,7 @@ export interface OneTimeCode {
 }
 
 export interface Operations {
+  acceptHeld: { args: []; out: Resolved }
   addDNSRecord: { args: [body: Input<NewDNSRecord>]; out: DNSRecord }
   addDevice: { args: [body: Input<NewDevice>]; out: FileContents }
   addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
