@@ -1,6 +1,7 @@
 package crdt
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"slices"
@@ -214,4 +215,28 @@ func TestEntityBeyondOnePageIsRepaired(t *testing.T) {
 		after = next
 	}
 	wantFeed(t, elements, b)
+}
+
+// Gateways exchange nothing while their digests are equal. That must not happen while both wait for a full sync.
+func TestBothSidesAwaitAFullSync(t *testing.T) {
+	c := openSetReplicas(t, 2)
+	a, b := c.all[0], c.all[1]
+	for round := range 6 {
+		for side, s := range c.all {
+			check(t, putFeed(t, s, batchOf(side, round)))
+		}
+	}
+
+	// The deltas cross, so both get the same cells, and learn that they have missed a purge.
+	toA, toB := parts(t, b, a.Digest()), parts(t, a, b.Digest())
+	for s, delta := range map[*Store][][]byte{a: toA, b: toB} {
+		for _, p := range delta {
+			_, err := s.Merge(p)
+			check(t, err)
+		}
+	}
+
+	if bytes.Equal(a.Digest(), b.Digest()) {
+		t.Error("the digests are equal, although neither replica covers the other's writes")
+	}
 }

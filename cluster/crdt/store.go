@@ -323,11 +323,16 @@ func (s *Store) remember(group Overlay) {
 
 // publishState updates the cached results of Digest and Mark.
 func (s *Store) publishState() {
-	v := s.vector
+	v, hash := s.vector, s.stateHash
+
+	// The empty vector requests all cells. Two replicas that both request them can have the same cells, and equal digests
+	// would tell each that nothing is missing. So the hash differs by replica meanwhile.
 	if s.fullSync.isRequested() {
 		v = vectorSummary{}
+		hash ^= s.Replica().Incarnation()
 	}
-	s.digest.Store(new(encodeDigest(v, s.stateHash, s.summary.public())))
+
+	s.digest.Store(new(encodeDigest(v, hash, s.summary.public())))
 	// Until the current incarnation has written, the mark stays at the last write of the previous one.
 	if own := s.runs.table.get(s.Replica()); own.Seq > 0 {
 		s.mark.Store(&Mark{s, own.id, own.Seq})
