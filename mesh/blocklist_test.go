@@ -144,7 +144,7 @@ func vouching(c *mesh.Config) {
 		}
 		return []byte("short")
 	}
-	c.HelloData = func() []byte { return make([]byte, mesh.MaxHelloData) }
+	c.HelloData = func(gateway.ID) []byte { return make([]byte, mesh.MaxHelloData) }
 	c.AnswerHello = func(question []byte) []byte { return question }
 }
 

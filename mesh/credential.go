@@ -13,6 +13,9 @@ import (
 const (
 	CredentialKey   = "key"   // the cluster key; has no ID
 	CredentialToken = "token" // a join token; its ID is the encoded payload
+	// CredentialRestored is the cluster key, proven by a gateway that was restored from a backup. It has no ID. Version
+	// 0.2.0 admits whoever proves a CredentialKey, and refuses this kind.
+	CredentialRestored = "restored"
 	// CredentialMember has no ID, and its secret is public. Config.Accept must take only a key that is a member's.
 	CredentialMember = "member"
 )

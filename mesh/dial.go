@@ -172,7 +172,7 @@ func (m *Mesh) ownHello(w *wire, c class, nonce [16]byte) hello {
 	m.mu.Unlock()
 	h.Apart = m.isApart(w)
 	if c == classControl && m.cfg.HelloData != nil {
-		h.HelloData = m.cfg.HelloData()
+		h.HelloData = m.cfg.HelloData(gateway.IDOf(w.key))
 	}
 	return h
 }

@@ -131,7 +131,7 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	return c
 }
 
-// aliveFilter keeps malformed names and blocked members out of serf.
+// aliveFilter keeps malformed names, blocked members and ignored gateways out of serf.
 type aliveFilter struct{ m *Mesh }
 
 // NotifyAlive implements [memberlist.AliveDelegate]. memberlist calls it with a lock held, see
@@ -143,6 +143,9 @@ func (f aliveFilter) NotifyAlive(n *memberlist.Node) error {
 	}
 	if f.m.isBlocked(id) {
 		return ErrEvicted
+	}
+	if ignores := f.m.cfg.Ignores; ignores != nil && ignores(id) {
+		return errors.New("the gateway is ignored")
 	}
 	return nil
 }

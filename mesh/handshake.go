@@ -111,6 +111,7 @@ const (
 	refusedCopy      reason = 24 // an earlier process with the same key still runs
 	refusedIDTaken   reason = 30 // see ErrIDTaken
 	refusedAlive     reason = 31 // see AliveError; the text is the gateway's name
+	refusedApproval  reason = 32 // see NeedsApproval
 	refusedFailed    reason = 11 // authenticated, but an error occurred; the text has the details
 )
 
@@ -150,6 +151,8 @@ func (r reason) String() string {
 		return ErrIDTaken.Error()
 	case refusedAlive:
 		return "the newcomer has removed a running gateway"
+	case refusedApproval:
+		return "an administrator must admit this gateway"
 	case refusedFailed:
 		return "error at the other gateway"
 	}
@@ -187,6 +190,8 @@ type RefusedError struct {
 	cause []byte
 	byUs  bool
 
+	authenticated bool // set by Join
+
 	original netip.AddrPort
 	voucher  []byte
 }
@@ -196,6 +201,18 @@ func (e *RefusedError) Error() string { return "refused: " + e.Reason }
 
 // VersionMismatch reports whether the gateways have no version of the protocol in common.
 func (e *RefusedError) VersionMismatch() bool { return e.code == refusedVersion }
+
+// NeedsApproval returns the error with which Config.Accept refuses a newcomer until an administrator approves it. The
+// refusal is not final.
+func NeedsApproval(hint string) error {
+	return &RefusedError{Reason: refusedApproval.String(), Hint: hint, code: refusedApproval}
+}
+
+// NeedsApproval reports whether a member that has proven the credential waits for an administrator.
+func (e *RefusedError) NeedsApproval() bool { return e.code == refusedApproval && e.authenticated }
+
+// Failed reports whether the other gateway could not decide, because of an error or because it is not ready.
+func (e *RefusedError) Failed() bool { return e.code == refusedFailed }
 
 // parseRefusal decodes a refusal. It always returns an error: a *RefusedError, or a decoding error.
 func parseRefusal(body []byte) error {
@@ -478,6 +495,8 @@ func (w *wire) refuseFor(err error) {
 	var refused *RefusedError
 	var alive *AliveError
 	switch {
+	case errors.As(err, &refused) && refused.code == refusedApproval:
+		r = refusal{Code: refusedApproval, Hint: refused.Hint}
 	case errors.As(err, &refused):
 		r = refusal{Code: refusedPolicy, Text: refused.Reason, Hint: refused.Hint}
 	case errors.As(err, &alive):

@@ -85,7 +85,7 @@ type JoinConfig struct {
 	Removed []gateway.ID
 	// Asking is called once a gateway has answered, and before the request is sent that may admit this gateway. If it
 	// returns an error, Join fails with that error. It may be nil.
-	Asking func() error
+	Asking func(member gateway.ID) error
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an
 	// error, Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
@@ -188,7 +188,7 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 		return nil, ErrWrongMember
 	}
 	if cfg.Asking != nil {
-		if err := cfg.Asking(); err != nil {
+		if err := cfg.Asking(gateway.IDOf(w.key)); err != nil {
 			return nil, err
 		}
 	}
@@ -196,6 +196,7 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 	defer func() {
 		var refused *RefusedError
 		if errors.As(err, &refused) {
+			refused.authenticated = authenticated
 			refused.Final = authenticated && refused.code == refusedPolicy
 		}
 	}()

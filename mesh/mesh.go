@@ -140,9 +140,13 @@ type Config struct {
 	// OnHelloData gets the hello data of a peer that has proven its key, but may not be a member, before Admit is
 	// called. It may block, and until it returns it may ask the peer for more. AnswerHello answers such a question in
 	// at most MaxHelloAnswer bytes. All three may be nil.
-	HelloData   func() []byte
+	HelloData   func(peer gateway.ID) []byte
 	OnHelloData func(from gateway.ID, data []byte, ask Ask)
 	AnswerHello func(question []byte) []byte
+
+	// Ignores reports whether gossip about a gateway is dropped. This gateway then spreads nothing about it either. It
+	// must not call the Mesh, and may be nil.
+	Ignores func(gateway.ID) bool
 
 	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data
 	// for the newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns

@@ -81,6 +81,7 @@ func (n *Node) newMembership() {
 		CheckParent:     func(p cluster.Parent) error { return n.access.CheckJoinToken(p) },
 		DamageChanged:   func() { n.problems.Wake() },
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
+		HasDevices:      func() bool { return n.sessions.Served() > 0 },
 		RoleChanged:     func() { n.sessions.Changed() },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
 		Publish:         n.events.Publish,

@@ -294,9 +294,9 @@ func CheckBackup(r io.Reader) (api.Restored, error) { return backup.CheckBackup(
 func ExplainBackup(err error) error { return backup.ExplainBackup(err) }
 
 // RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or
-// missing. The result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit
-// it once they respond. If cfg.Replace is set, the new gateway replaces the gateway named there after its start, unless
-// that gateway is alive. On error the directory is left unchanged.
+// missing. The result is a new gateway in the backup's cluster. It exchanges no changes with the old members
+// until an administrator admits it. After its start it replaces the gateway that cfg.Replace names, or else the backup's
+// only gateway, unless that gateway is alive. On error the directory is left unchanged.
 func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
 	entries, err := os.ReadDir(cfg.Data)
 	switch {
@@ -403,12 +403,18 @@ func clearDir(dir string, missing bool) error {
 }
 
 // planReplacement records that the gateway is to replace the gateway named by Config.Replace. Without that option it
-// only reports which former gateway ran on this host.
+// replaces the backup's only gateway. Of several gateways, it only reports which one ran on this host.
 func (n *Node) planReplacement(out *api.Restored) (err error) {
-	if n.cfg.Replace != "" {
-		out.Replaced, err = membership.PlanReplacement(n.store, n.dir, n.self, n.cfg.Replace)
+	ref := n.cfg.Replace
+	if only, ok := membership.OnlyOther(n.store, n.self); ok && ref == "" {
+		ref = only.String()
+	}
+
+	if ref != "" {
+		out.Replaced, err = membership.PlanReplacement(n.store, n.dir, n.self, ref)
 		return err
 	}
+
 	hostname, _ := os.Hostname() // on error, no former gateway is suggested
 	own, _ := net.InterfaceAddrs()
 	var addrs []netip.Addr

@@ -190,6 +190,7 @@ func (n *Node) openMesh(s *startup) error {
 		Adoption:       n.membership.Adoption(),
 		Login:          n.membership.AcceptLogin,
 		ExclusionCause: n.membership.ExclusionCause,
+		Ignores:        n.membership.IsApart,
 		HelloData:      n.membership.HelloData,
 		OnHelloData:    n.membership.OnHelloData,
 		AnswerHello:    n.membership.AnswerHello,
@@ -547,6 +548,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	if err := n.sessions.WaitSynced(ctx, wait); err != nil {
 		return nil // the gateway is being stopped
 	}
+	n.membership.WaitProbed(ctx)
 	n.membership.WarnUnconfirmedTokens()
 	n.changes.countInstances()
 	n.sessions.Set(session.Starting, false)

@@ -130,9 +130,9 @@ var (
 	EvictGateway = op[EvictOptions, Eviction]("POST /v1/gateways/{ref}/evict", admins, "Evict a gateway")
 	// ListEvictions returns all evictions and replacements of all keys, the newest first.
 	ListEvictions = list[None, Eviction]("GET /v1/evictions", viewers, "List evictions")
-	// ReadmitGateway admits a suspended gateway, by name or ID. At a gateway that was away, it names a member that has
-	// joined since, and from which the cluster's data may come.
-	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended gateway again")
+	// ReadmitGateway admits a suspended gateway by name or ID, or a restored gateway by ID. At a gateway that was away, it
+	// names a member that has joined since, and from which the cluster's data may come.
+	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended or restored gateway")
 )
 
 // EvictOptions is the input of [EvictGateway].
@@ -211,7 +211,7 @@ type Exposure struct {
 	Done   bool   `json:"done"`   // the eviction has already replaced the secret
 }
 
-// Readmitted is a gateway that was suspended and is a member again.
+// Readmitted is a gateway that was suspended or restored, and is a member again.
 type Readmitted struct {
 	Name string `json:"name"` // the gateway's name
 	ID   string `json:"id"`   // the gateway's ID

@@ -104,19 +104,20 @@ func restoreCommand() *cli.Command {
 		Name: "restore", Usage: "restore a backup", ArgsUsage: "FILE|-",
 		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
 			"later deletions are not undone. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
-			"cluster. Start it with the command that is printed; it serves devices at once and contacts the cluster's other members.\n" +
+			"cluster. Start it with the command that is printed; it serves devices unless it finds a living member. It exchanges no\n" +
+			"changes with the members until `gateway admit` at one of them. The backup of a cluster's only gateway takes its place.\n" +
 			"After the loss of all gateways, restore one with --as, and give --replace NAME to `up` or `service install` at the others.\n" +
 			"A gateway that is alive is not replaced. For a drill, begin with --list, and start a restored gateway only without a network.\n\n" +
-			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
+			"--only undoes the removal of chosen devices, networks, sets and rules in a running cluster. It shows them, and asks for confirmation.\n" +
 			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
 			&cli.BoolFlag{
 				Name:  "list",
-				Usage: "list the devices, networks and rules that the backup has and the cluster lacks; without a gateway, only check the backup",
+				Usage: "list the devices, networks, sets and rules that the backup has and the cluster lacks; without a gateway, only check the backup",
 			},
 			&cli.StringSliceFlag{
 				Name:  "only",
-				Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME or rule:ID; NAME may be a pattern; may be repeated",
+				Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME, set:NAME or rule:ID; NAME may be a pattern; may be repeated",
 			},
 			&cli.BoolFlag{
 				Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing",
@@ -198,8 +199,9 @@ const restoredKeysNote = "note: API tokens, invitations and logins are not resto
 	"hint: unless a member of the cluster is left, check `gatemesh enrol-key list` after the start, " +
 	"and run `gatemesh enrol-key confirm`"
 
-const drillNote = "note: for a drill, start it only without a network: it joins the running cluster, " +
-	"calls the devices that have --call-at, and sends alerts"
+const drillNote = "note: if a member of the cluster still runs, this gateway waits for `gatemesh gateway admit` there; " +
+	"for a drill, start it without a network, because while it finds no member it calls the devices that have --call-at, " +
+	"and sends alerts"
 
 func restoreAll(c *cli.Context, plain io.Reader) error {
 	r, dir, err := restoreTo(c, plain)
@@ -256,7 +258,7 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 			return printJSON(c.App.Writer, r)
 		case r.DryRun && len(r.Objects) == 0:
 			_, err = fmt.Fprintln(c.App.Writer,
-				"Nothing to restore: the cluster already has every device, network and rule of the backup.")
+				"Nothing to restore: the cluster already has every device, network, set and rule of the backup.")
 			return err
 		case r.DryRun:
 			defer fmt.Fprintf(c.App.ErrWriter, "%s from the backup of %s. Nothing was changed.\n",

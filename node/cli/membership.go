@@ -348,8 +348,10 @@ func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
 
 func admitCommand() *cli.Command {
 	return derive(api.ReadmitGateway, cli.Command{
-		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME|ID",
-		Description: "At a gateway that was away and refuses the members that have joined since, give the ID of one of these members. This\n" +
+		Name: "admit", Usage: "admit a gateway that was restored from a backup, or that an eviction has suspended", ArgsUsage: "NAME|ID",
+		Description: "For a restored gateway, give the ID that `gatemesh status` shows, at a member of the original cluster. The two sides then\n" +
+			"merge their changes, including all that was removed at the restored gateway.\n\n" +
+			"At a gateway that was away and refuses the members that have joined since, give the ID of one of these members. This\n" +
 			"gateway then takes the cluster's data from there. `gatemesh gateway list -v` at that member shows the ID.",
 	}, nil, func(o *output, g api.Readmitted) error { return o.printf("admitted %s (%s)\n", dash(g.Name), g.ID) })
 }

@@ -32,8 +32,8 @@ func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	id := gateway.IDOf(key)
 	a, ok := m.store.Admitted(id)
 	// One member may have admitted this gateway while another has refused it. A link would spread the removal.
-	if m.staysOut.Load() && a.Sponsor != m.self {
-		return errors.New("this restored gateway has removed a gateway that is alive")
+	if m.staysOut.Load() && m.store.SideOf(id) != cluster.OwnSide {
+		return errStaysOut
 	}
 	if ok || m.store.IsProvisional(id) {
 		return nil
@@ -86,9 +86,14 @@ func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 	return m.store.Lineage(1)
 }
 
-// AdmitUnknown lets a gateway connect of which the store has no record, and reports whether id is such a gateway. The
-// caller vouches for that gateway. Nothing is written, because the gateway brings its own admission along.
+// AdmitUnknown lets in a gateway that asks for an approval, or of which the store has no record, and reports whether id
+// is such a gateway. The caller vouches for that gateway. Unless it asks, nothing is written, because it brings its own
+// admission along.
 func (m *Manager) AdmitUnknown(ctx context.Context, id gateway.ID) (found bool, err error) {
+	if found, err = m.approveRequest(ctx, id); found {
+		return true, err
+	}
+
 	if found, err = m.store.VouchForUnknown(ctx, id); found {
 		loop.Wake(m.provisional)
 		m.mesh.Recheck()
@@ -145,12 +150,29 @@ var errNoLongerMember = &mesh.RefusedError{
 func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	ctx, _ = m.store.PinEpoch(ctx) // the credential is checked again below
 	id := gateway.IDOf(c.Key)
-	if _, ok := m.store.Admitted(id); ok {
-		return nil
-	}
 	if m.store.Departed(id) {
 		return errNoLongerMember
 	}
+
+	if m.crossesSides(c) {
+		return m.admitIfApproved(ctx, c)
+	}
+
+	if _, ok := m.store.Admitted(id); ok {
+		return nil
+	}
+
+	// A newcomer that searches the LAN must end up in the original.
+	if m.waiting.Load() {
+		return errNotInUse
+	}
+
+	return m.checkAndAdmit(ctx, c)
+}
+
+// checkAndAdmit applies the checks of a join, and records the admission.
+func (m *Manager) checkAndAdmit(ctx context.Context, c mesh.Newcomer) error {
+	id := gateway.IDOf(c.Key)
 	if err := m.checkRemovedAreDead(c.Removed); err != nil {
 		return err
 	}
@@ -331,7 +353,7 @@ func (m *Manager) joinRules() (r joinRules, err error) {
 // clients can trigger the call.
 func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 	switch kind {
-	case mesh.CredentialKey:
+	case mesh.CredentialKey, mesh.CredentialRestored:
 		keys, err := m.clusterKeys()
 		return keys, m.refuseWithoutKey(err)
 	case mesh.CredentialToken:

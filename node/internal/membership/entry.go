@@ -28,7 +28,7 @@ import (
 //	--key                  on the LAN     this gateway           final        nobody is there, and the key is unused
 //	join at a restart      as named       the gateway's next key mismatch
 //	join through the API   one member     the gateway's next key temporary
-//	restore                of the backup  this gateway, again    mustAct      nobody is left
+//	restore                of the backup  this gateway, again    never        nobody is left, and it is in use
 //
 // An adoption and a merge into an older duplicate only schedule a reset. The next start then takes the first way.
 
@@ -66,7 +66,7 @@ func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
 	logged := map[string]bool{}
 	for pause := backoff.Min; ; pause = backoff.Next(pause) {
 		r := e.try(ctx)
-		if i := slices.Index(r.results, nil); i >= 0 && !slices.ContainsFunc(r.results, isAliveError) {
+		if i := slices.Index(r.results, nil); i >= 0 {
 			return r.targets[i], nil
 		}
 		if ctx.Err() != nil {
@@ -160,6 +160,8 @@ func targetAddrs(targets []joinTarget) (addrs []netip.AddrPort) {
 type joinSecret struct {
 	key   *ClusterKey
 	token *JoinToken
+	// restored is set if the key is from a backup.
+	restored bool
 	// memberOf is the ID of a cluster of which the gateway is a member already. If it is set, no secret is proven.
 	memberOf *[16]byte
 }
@@ -175,6 +177,9 @@ func (s joinSecret) credential(to joinTarget) mesh.Credential {
 	}
 	if s.token != nil {
 		return s.token.Credential(fingerprint)
+	}
+	if s.restored {
+		return mesh.Credential{Kind: mesh.CredentialRestored, Secret: *s.key, Fingerprint: fingerprint}
 	}
 	return mesh.Credential{Secret: *s.key, Fingerprint: fingerprint}
 }
@@ -198,8 +203,12 @@ type joinRequest struct {
 	mayChangeKey bool         // see [mesh.JoinConfig]
 	removed      []gateway.ID // see [mesh.JoinConfig]
 	// store receives the cluster's data. If store is nil, the data is discarded, and the admission alone is a success.
-	store  *cluster.Store
-	asking func() error // see [mesh.JoinConfig]
+	store    *cluster.Store
+	together bool // ask all members at once
+	// asking is [mesh.JoinConfig.Asking] for the target at an address. failed gets the error of a target as soon as it is
+	// known. Both may be nil.
+	asking func(netip.AddrPort, gateway.ID) error
+	failed func(netip.AddrPort, error)
 	// check may refuse a member's cluster. chosen is called for the one member whose data is accepted, before any data
 	// is stored. Both may be nil.
 	check, chosen func(clusterID []byte) error
@@ -209,7 +218,11 @@ type joinRequest struct {
 // admitted the key. Only one member's data is accepted, so that a store never mixes two clusters.
 func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joinTarget) []error {
 	var taken atomic.Bool
-	return staggered(ctx, targets, func(ctx context.Context, i int) error {
+	delay := joinStagger
+	if req.together {
+		delay = 0
+	}
+	return staggered(ctx, targets, delay, func(ctx context.Context, i int) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		limit := joinTimeout
@@ -230,7 +243,9 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			Network:      m.cfg.Network,
 			MayChangeKey: req.mayChangeKey,
 			Removed:      req.removed,
-			Asking:       req.asking,
+		}
+		if req.asking != nil {
+			cfg.Asking = func(id gateway.ID) error { return req.asking(targets[i].addr, id) }
 		}
 		if req.store != nil {
 			cfg.State = durableStore{req.store}
@@ -247,6 +262,9 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 		err := targets[i].join(ctx, cfg)
 		if admitted && req.store == nil {
 			return nil
+		}
+		if err != nil && req.failed != nil {
+			req.failed(targets[i].addr, err)
 		}
 		return err
 	})
@@ -280,23 +298,25 @@ func (s durableStore) Merge(part []byte) (bool, error) {
 	return behind, err
 }
 
-// staggered calls contact concurrently with the index of each target, each call somewhat later than the previous call,
-// and returns the results. The first success or *mesh.AliveError cancels the other calls.
-func staggered(ctx context.Context, targets []joinTarget, contact func(ctx context.Context, i int) error) []error {
+// staggered calls contact concurrently with the index of each target, each call up to delay later than the previous call,
+// and returns the results. The first success cancels the other calls.
+func staggered(
+	ctx context.Context, targets []joinTarget, delay time.Duration, contact func(ctx context.Context, i int) error,
+) []error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	results := make([]error, len(targets))
 	var g errgroup.Group
 	for i, target := range targets {
 		g.Go(func() error {
-			err := loop.Sleep(ctx, time.Duration(i)*min(joinStagger, maxStagger/time.Duration(len(targets))))
+			err := loop.Sleep(ctx, time.Duration(i)*min(delay, maxStagger/time.Duration(len(targets))))
 			if err == nil {
 				err = contact(ctx, i)
 			}
 			if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 				err = fmt.Errorf("no answer from %s", target.addr)
 			}
-			if err == nil || isAliveError(err) {
+			if err == nil {
 				cancel()
 			}
 			results[i] = err
@@ -311,7 +331,7 @@ func staggered(ctx context.Context, targets []joinTarget, contact func(ctx conte
 // result for each target. It sends no secret.
 func (m *Manager) identify(ctx context.Context, targets []joinTarget) (joinTarget, []error) {
 	ids := make([]gateway.ID, len(targets))
-	results := staggered(ctx, targets, func(ctx context.Context, i int) (err error) {
+	results := staggered(ctx, targets, joinStagger, func(ctx context.Context, i int) (err error) {
 		ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 		defer cancel()
 		ids[i], err = mesh.Identify(ctx, m.cfg.Identity, m.cfg.Network, targets[i].addr)

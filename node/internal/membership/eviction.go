@@ -173,9 +173,9 @@ func (m *Manager) isMember(id gateway.ID) bool {
 	return admitted || m.store.IsProvisional(id)
 }
 
-// Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not
-// send to devices or take over devices.
-func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
+// Silenced reports whether this gateway appears to be evicted or suspended, is a copy, or was restored and waits for
+// its admission. A silenced gateway must not send to devices or take over devices.
+func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() || m.waiting.Load() }
 
 // OnMeshEvent handles a mesh event. It does not block.
 func (m *Manager) OnMeshEvent(e mesh.Event) {
@@ -202,6 +202,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	case mesh.Synced:
 		m.store.ConfirmTokens()
 		loop.Wake(m.entryChanged) // for followRename
+		loop.Wake(m.synced)
 	default:
 	}
 	m.eviction.mu.Unlock()
@@ -286,7 +287,7 @@ func (m *Manager) watchEviction(ctx context.Context) error {
 		case time.Since(since) >= evictionGrace:
 			return m.stopEvicted()
 		}
-		if m.Silenced() {
+		if m.eviction.silenced.Load() {
 			again = time.After(evictionPoll)
 		}
 		if !loop.Wait(ctx, m.eviction.changed, again) {

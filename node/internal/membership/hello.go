@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"errors"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/problem"
 )
 
@@ -16,8 +18,13 @@ import (
 // gateway with another chain asks for the epochs that it lacks, page by page. Each page is stored by itself, which is
 // as if the sender had no later epochs.
 
-// HelloData implements [mesh.Config.HelloData].
-func (m *Manager) HelloData() []byte {
+// HelloData implements [mesh.Config.HelloData]. A restored copy has the original's signing key, so the original would
+// accept the epochs of a drill. The copy therefore offers its epochs only to its own gateways.
+func (m *Manager) HelloData(peer gateway.ID) []byte {
+	if !m.cfg.Peers.Of(peer).Linked() && m.store.SideOf(peer) != cluster.OwnSide {
+		return nil
+	}
+
 	chain := m.store.Epochs().Chain
 	if chain.IsZero() {
 		return nil
@@ -28,6 +35,12 @@ func (m *Manager) HelloData() []byte {
 
 // OnHelloData implements [mesh.Config.OnHelloData].
 func (m *Manager) OnHelloData(from gateway.ID, theirs []byte, ask mesh.Ask) {
+	// Nor does a copy take the original's epochs. An unknown gateway may be a newer member of the copy, from which a late
+	// member must learn of an eviction. The restored gateway is no late member.
+	if m.IsApart(from) || (m.store.SideOf(from) == cluster.UnknownSide && m.Phase() == datadir.Restored) {
+		return
+	}
+
 	chain := m.store.Epochs().Chain
 	if hash := chain.Hash(); chain.IsZero() || bytes.Equal(hash[:], theirs) {
 		return

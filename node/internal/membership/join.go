@@ -228,7 +228,7 @@ func (m *Manager) askForCluster(ctx context.Context, targets []joinTarget) ([]er
 
 // mayChangeKey reports whether nothing refers to this gateway's key yet.
 func (m *Manager) mayChangeKey() bool {
-	return m.cfg.Dir.State().Member.IsZero() && !m.flagSecret().isBound()
+	return m.cfg.Dir.State().Member != m.self && m.partialCluster() == "" && !m.flagSecret().isBound()
 }
 
 // optionalSeeds resolves --join for a gateway that is already a member, because its stored addresses may be outdated.

@@ -13,7 +13,8 @@
 // Only the uses of a join token are counted in one place, at the gateway that issued the token.
 //
 // entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an
-// adoption. heal.go replaces a damaged store, and sources.go finds the members that may supply the copy. Key rotation
+// adoption. restore.go keeps a gateway from a backup apart until an administrator admits it (approval.go).
+// heal.go replaces a damaged store, and sources.go finds the members that may supply the copy. Key rotation
 // (keyrotation.go) and the removal of ephemeral gateways (ephemeral.go) are types of their own, which the Manager runs.
 package membership
 
@@ -105,6 +106,8 @@ type Config struct {
 	// Starting reports whether the gateway is still looking for the other members after its start. It may be nil, which
 	// means false.
 	Starting func() bool
+	// HasDevices reports whether the gateway serves a device now.
+	HasDevices func() bool
 	// RoleChanged is called when the gateway became a standby or an active gateway.
 	RoleChanged func()
 	// SilencedChanged is called when [Manager.Silenced] has changed.
@@ -163,6 +166,11 @@ type Manager struct {
 	unrelated  atomic.Pointer[gateway.ID] // see CheckFirstEpoch; nil until such a member has connected
 	staysOut   atomic.Bool                // [datadir.Alive.Removed], for Admit, which must not wait for the disk
 
+	answers   *answers         // of the original's members, if this gateway was restored
+	waitingMu sync.Mutex       // held while waiting is computed
+	waiting   atomic.Bool      // this restored gateway serves no devices, because the original is alive
+	requests  approvalRequests // of other gateways
+
 	healing healing
 
 	resetMu sync.Mutex // held while a reset is scheduled
@@ -176,6 +184,7 @@ type Manager struct {
 	linksChanged    chan struct{} // for redialMembers
 	provisional     chan struct{} // for recheckProvisional
 	rosterChanged   chan struct{} // for keepRoster
+	synced          chan struct{} // for recordSponsor
 }
 
 // New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
@@ -203,6 +212,8 @@ func New(cfg Config) *Manager {
 		linksChanged:    make(chan struct{}, 1),
 		provisional:     make(chan struct{}, 1),
 		rosterChanged:   make(chan struct{}, 1),
+		synced:          make(chan struct{}, 1),
+		answers:         newAnswers(),
 	}
 	m.meshPublic.Store(&lookup{})
 	m.staysOut.Store(cfg.Dir.State().Alive.Removed)
@@ -259,6 +270,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
 		m.takePlace,
+		m.recordSponsor,
 		m.deleteOldTokens,
 		m.announce,
 		m.watchOwnAddress,

@@ -94,7 +94,7 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
-	case errors.Is(err, mesh.ErrIDTaken), isAliveError(err):
+	case errors.Is(err, mesh.ErrIDTaken):
 		return gradedError{err, mustAct}
 	case errors.As(err, &refused):
 		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"),

@@ -28,8 +28,8 @@ import (
 //
 // `up --replace` and `restore --as` only record the replacement in the data directory. The running gateway carries it
 // out, once it has had no link to the old gateway for replaceWait. A restored gateway that no member admits takes the
-// old gateway for dead, as after the loss of all gateways. If the members were only out of reach, they refuse the
-// restored gateway later: see checkRemovedAreDead.
+// old gateway for dead, as after the loss of all gateways. If the members were only out of reach, not even an
+// administrator can admit the restored gateway while the old one runs: see checkRemovedAreDead.
 
 const (
 	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to
@@ -112,6 +112,15 @@ func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs 
 	return all[0].Name
 }
 
+// OnlyOther returns the ID of the only member other than self. ok is false if there are none or several.
+func OnlyOther(store *cluster.Store, self gateway.ID) (id gateway.ID, ok bool) {
+	all := otherMembers(store, self)
+	if len(all) != 1 {
+		return id, false
+	}
+	return all[0].Node, true
+}
+
 // PlanReplacement records in dir that this gateway (self) is to replace the member whose name or ID is ref. It returns
 // that member's name, and does not change the store. If there is no such member, the error has a hint.
 func PlanReplacement(store *cluster.Store, dir *datadir.Dir, self gateway.ID, ref string) (string, error) {
@@ -158,10 +167,22 @@ func (m *Manager) takePlace(ctx context.Context) error {
 // replaceUnadmitted carries out the recorded replacement at a restored gateway that no member has admitted for
 // replaceWait. asked is for how long the gateway has tried. It does not wait if it listens at the old gateway's address.
 func (m *Manager) replaceUnadmitted(ctx context.Context, asked time.Duration) {
-	id := m.cfg.Dir.State().Replace
-	if id.IsZero() || m.cfg.Peers.Of(id).Linked() {
+	s := m.cfg.Dir.State()
+	id := s.Replace
+	if id.IsZero() || m.waiting.Load() || m.answers.has(id) {
 		return
 	}
+
+	// A link would spread the removal unchecked, unless it could only be a link to the removed gateway.
+	hasLink := slices.ContainsFunc(m.cfg.Peers.View().Linked(), func(g peers.Gateway) bool {
+		return m.store.SideOf(g.ID) != cluster.OwnSide
+	})
+	hasOthers := slices.ContainsFunc(m.originalMembers(), func(n gateway.ID) bool { return n != id })
+	own, _ := m.store.Admitted(m.self)
+	if hasLink || own.Sponsor != m.self || (s.MayBeAdmitted && hasOthers) {
+		return
+	}
+
 	old, _ := m.store.Gateway(id) // a gateway without a record has no address
 	if asked >= replaceWait || slices.Contains(old.Mesh, m.mesh.Addr()) {
 		m.replace(ctx, id, nil)
@@ -256,7 +277,7 @@ func (m *Manager) CheckReplacement() []api.Check {
 		return []api.Check{problem.ReplacementRefused.New(
 			fmt.Sprintf("the cluster refuses this restored gateway, which has removed %s, because that gateway is alive",
 				api.OneLine(alive.Name)),
-			"after a drill, stop this gateway and delete its data directory; otherwise "+JoinAgainHint)}
+			m.RestoredHint())}
 	case !alive.At.IsZero() && m.Self().Standby && m.cfg.Now().Sub(alive.At) < day:
 		return []api.Check{problem.ReplacementRefused.New(
 			fmt.Sprintf("%s is alive and was not replaced; this gateway has joined as a standby", api.OneLine(alive.Name)),

@@ -57,6 +57,10 @@ var (
 		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "an eviction has suspended gateways, which receive no changes",
 	})
+	AdmissionAwaited = declare(Kind{
+		Code: "admission-awaited", Scope: Gateway, Category: "cluster", AlertAfter: 5 * time.Minute,
+		Summary: "a restored gateway and the original cluster both run, and exchange no changes until an administrator decides",
+	})
 	BackupOutdated = declare(Kind{
 		Code: "backup-outdated", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
 		Summary: "a restored gateway cannot join its cluster, because the backup is older than a change of keys",

@@ -360,9 +360,13 @@ func TestThiefWithoutAGatewayKey(t *testing.T) {
 		thief := p.Gateway(1, "thief") // at the address that the member keeps dialing
 		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: thief.Dir(), Replace: "g2"}, &backup))
 		thief.Start()
-		p.WaitReady(10*time.Second, thief)
+		time.Sleep(10 * time.Second)
 		p.Enrol(thief, "backdoor")
-		p.waitHint(p.last, "mesh-refused", "")
+		if script == "off" {
+			p.waitHint(p.last, "admission-awaited", "")
+		} else {
+			p.waitHint(p.last, "mesh-refused", "")
+		}
 		time.Sleep(2 * time.Minute)
 		wantReady(t, 1, p.last)
 		if got := nodetest.NamesAt(t, p.last); strings.Contains(got, "backdoor") {

@@ -89,6 +89,7 @@ func TestRestoredAfterAddressesChanged(t *testing.T) {
 			t.Fatal(err)
 		}
 		b.Start()
+		admit(t, w, a, b)
 		t.Log("one cluster after", w.WaitReady(5*time.Second, a, b))
 	})
 }

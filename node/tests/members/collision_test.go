@@ -124,6 +124,7 @@ var waysToCollide = []struct {
 		c.seeds.choose(c.collide)
 		nodetest.Must(node.RestoreInto(c.T.Context(), node.Config{Data: c.x.Dir()}, &backup))
 		c.x.Start()
+		admit(c.T, c.World, c.a, c.x)
 	}},
 	{"lost key", func(c collision) {
 		c.x.Start()
@@ -132,6 +133,7 @@ var waysToCollide = []struct {
 		c.OK(os.Remove(filepath.Join(c.x.Dir(), datadir.IdentityFile)))
 		c.seeds.choose(c.collide)
 		c.x.Start(func(cfg *node.Config) { cfg.Replace = "x" })
+		admit(c.T, c.World, c.a, c.x)
 	}},
 }
 

@@ -280,6 +280,7 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 		id := nodetest.Status(f.T, b).ID
 		b.Disconnect()
 		second.Start(func(cfg *node.Config) { cfg.Replace = id })
+		admit(f.T, f.World, a, second)
 		time.Sleep(time.Minute)
 		f.WaitReady(10*time.Second, a, second)
 		b.Reconnect()
@@ -290,6 +291,7 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 		second := copyWithoutKey(f, b)
 		id := nodetest.Status(f.T, b).ID
 		second.Start(func(cfg *node.Config) { cfg.Replace = id })
+		admit(f.T, f.World, a, second)
 		time.Sleep(time.Minute)
 		if err := b.Err(); err != nil {
 			f.T.Errorf("the original has ended: %v", err)

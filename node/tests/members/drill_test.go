@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -98,6 +99,8 @@ func TestRestoreReplacesNoLivingGateway(t *testing.T) {
 		spare := restoreAs(f, "c")
 		spare.Start()
 		time.Sleep(20 * time.Second)
+		admit(f.T, f.World, a, spare)
+		time.Sleep(20 * time.Second)
 		wantUnharmed(f, a, c)
 		waitProblem(f, spare, "replacement-refused", "c is alive")
 		if role := nodetest.Status(f.T, spare).Role; role != api.Standby {
@@ -164,7 +167,11 @@ func TestInterruptedReadmissionRemovesNobody(t *testing.T) {
 		cutOff(f, spare)
 		bringIntoReach(f, spare, a)
 		spare.Start()
-		for end := time.Now().Add(5 * time.Second); len(a.Store().Admissions()) == 3; {
+		awaitRequest(f.World, a, spare)
+		var administrator sync.WaitGroup
+		defer administrator.Wait()
+		administrator.Go(func() { f.OK(tryAdmitID(a, nodetest.IDOf(spare).String())) })
+		for end := time.Now().Add(30 * time.Second); len(a.Store().Admissions()) == 3; {
 			if time.Now().After(end) {
 				f.T.Fatal("the spare host is not admitted")
 			}
@@ -263,15 +270,21 @@ func TestRestoreReplacesADeadGateway(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			spare.Stop() // before the replacement
 			spare.Start()
+			if !late {
+				admit(f.T, f.World, a, spare)
+			}
 			f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
-			bringIntoReach(f, spare, a, b)
+			if late {
+				bringIntoReach(f, spare, a, b)
+				admit(f.T, f.World, a, spare)
+			}
 			wantExit(f, spare, "c")
 		})
 	}
 }
 
 // A device with call-at may have no endpoint to connect to, so a restored gateway must call it. That is why a drill
-// needs a host without a network.
+// must not reach the devices without reaching a member.
 func TestRestoredGatewayCallsDevices(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestDrillTakesNoDevice")
 	t.Parallel()

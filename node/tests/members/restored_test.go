@@ -89,6 +89,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 		a.Reconnect()
 		b.Reconnect()
 	}
+	admit(t, w, a, c)
 	w.Wait("one state", time.Minute, func() bool {
 		return nodetest.NamesAt(t, a) == want && nodetest.NamesAt(t, b) == want && nodetest.NamesAt(t, c) == want
 	})

@@ -32,8 +32,10 @@ type State struct {
 	// has admitted the gateway again.
 	Restored string `json:"restored,omitempty"`
 	// MayBeAdmitted is set while a member may have admitted the restored gateway without its knowledge.
-	MayBeAdmitted bool  `json:"may_be_admitted,omitempty"`
-	Join          *Join `json:"join,omitempty"`
+	MayBeAdmitted bool `json:"may_be_admitted,omitempty"`
+	// Serves is set once the restored gateway has been put to use. It then serves devices even if members are alive.
+	Serves bool  `json:"serves,omitempty"`
+	Join   *Join `json:"join,omitempty"`
 	// Adopted names the directory with the gateway's data from before an adoption, or is "" if the gateway was not
 	// adopted. The flags of an adopted gateway may refer to its old cluster.
 	Adopted string `json:"adopted,omitempty"`
@@ -54,7 +56,8 @@ type State struct {
 type Alive struct {
 	Name string    `json:"name"`
 	At   time.Time `json:"at"`
-	// Removed is set if this gateway's store already held the removal. This gateway must then stay out of the cluster.
+	// Removed is set if this gateway's store already held the removal. This gateway must then stay out of the cluster while
+	// that gateway runs.
 	Removed bool `json:"removed,omitempty"`
 }
 
@@ -222,6 +225,13 @@ func BeginRestore(at time.Time) Transition {
 func FinishRestore(s *State) error {
 	s.Restored = ""
 	s.MayBeAdmitted = false
+	s.Serves = false
+	return nil
+}
+
+// BeginServing records that the restored gateway has been put to use.
+func BeginServing(s *State) error {
+	s.Serves = s.Restored != ""
 	return nil
 }
 
@@ -303,6 +313,7 @@ func (s State) beforeReset() State {
 		Eviction:      s.Eviction,
 		Restored:      s.Restored,
 		MayBeAdmitted: s.MayBeAdmitted,
+		Serves:        s.Serves,
 		Adopted:       s.Adopted,
 		Replace:       s.Replace,
 		Alive:         s.Alive,

@@ -34,6 +34,9 @@ func (d *Doctor) checkRefusals() (all []api.Check) {
 		if time.Since(refusal.At) > refusalListed || d.cfg.Store.Departed(refusal.ID) {
 			continue
 		}
+		if d.cfg.Membership.AwaitsApproval(refusal.ID) {
+			continue
+		}
 		who := "the gateway at"
 		if refusal.ByUs {
 			who = "the connection from"
@@ -98,6 +101,8 @@ func (d *Doctor) refusalHint(r mesh.Refusal) string {
 	case !r.ByUs && !restored && (r.Suspended() || (r.Unknown() && member)):
 		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` [at that gateway]",
 			d.cfg.Self)
+	case !r.ByUs && restored && r.Unknown() && member:
+		return d.cfg.Membership.RestoredHint()
 	case !r.ByUs && cutOff && (r.Unknown() || r.Suspended() || r.Departed()):
 		return "if that gateway is a member of this cluster and goes on refusing, " + membership.JoinAgainHint
 	}
@@ -107,7 +112,7 @@ func (d *Doctor) refusalHint(r mesh.Refusal) string {
 // exclusionHint returns the advice for this gateway if it is silenced.
 func (d *Doctor) exclusionHint() string {
 	if d.cfg.Membership.Phase() == datadir.Restored {
-		return membership.JoinAgainHint
+		return d.cfg.Membership.RestoredHint()
 	}
 	return "run `gatemesh gateway list` [at another gateway] to see why"
 }

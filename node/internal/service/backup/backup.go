@@ -57,17 +57,27 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 	defer os.Remove(f.Name()) // fallback for systems on which the removal below fails while the file is open
 	defer f.Close()
 	_ = os.Remove(f.Name()) // the file holds unencrypted secrets and must not survive a crash
-	b, err := readOwnBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), s.cfg.Cluster)
+	b, err := readOwnBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), s.cfg.Cluster, s.store)
 	if err != nil {
 		return api.Restored{}, err
 	}
 	return s.mergeBackup(ctx, b, f)
 }
 
-// readOwnBackup reads a whole backup. It fails if the backup is damaged or does not belong to the given cluster.
-func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
-	b, err := cluster.ReadBackup(from, nil)
-	return b, checkOwnBackup(b, own, err)
+// readOwnBackup reads a whole backup. It fails if the backup is damaged or does not belong to the given cluster,
+// or was made in a restored copy of it.
+func readOwnBackup(from io.Reader, own membership.Cluster, store *cluster.Store) (cluster.Backup, error) {
+	var otherSide error // counts only if the backup is intact, and of this cluster
+	b, err := cluster.ReadBackup(from, func(part []byte) error {
+		if otherSide == nil {
+			otherSide = store.CheckOwnSide(part)
+		}
+		return nil
+	})
+	if err := checkOwnBackup(b, own, err); err != nil {
+		return b, err
+	}
+	return b, backupError(otherSide)
 }
 
 // checkOwnBackup returns the API error for the result of reading a backup, which must belong to the given cluster.
@@ -126,6 +136,8 @@ func ExplainBackup(err error) error {
 	case errors.Is(err, cluster.ErrOtherEpoch):
 		return fault.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
 			"the backup is of another epoch: a gateway was evicted, or all keys were replaced, in between")
+	case errors.Is(err, cluster.ErrOtherCopy):
+		return fault.Hintf("choose what you need with --list and --only, or admit the restored gateway", "%w", err)
 	case !errors.As(err, &bad):
 		return err
 	case bad.Newer:
@@ -188,7 +200,7 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if err != nil {
 		return api.Restored{}, err
 	}
-	b, err := readOwnBackup(plain, s.cfg.Cluster)
+	b, err := readOwnBackup(plain, s.cfg.Cluster, s.store)
 	if err != nil {
 		return api.Restored{}, err
 	}

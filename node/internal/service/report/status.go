@@ -8,7 +8,6 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/members"
@@ -47,8 +46,8 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	state, reason := s.cfg.Sessions.State()
 	out.Ready = state == session.StateActive || state == session.StateStandby
 	out.NotReady = reason
-	if reason == "" && s.cfg.Membership.Phase() == datadir.Restored {
-		reason = "restored from a backup; no other member of its cluster has admitted it yet"
+	if reason == "" {
+		reason = s.cfg.Membership.RestoredNote()
 	}
 	out.State, out.Reason = string(state), reason
 	pool, err := s.store.PoolInUse()

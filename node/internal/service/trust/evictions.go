@@ -273,7 +273,8 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 			return api.Readmitted{}, request.GatewayError(ref, err)
 		case found:
 			s.cfg.Audit.Record(ctx, "admit", "gateway "+id.String())
-			return api.Readmitted{ID: id.String()}, nil
+			admitted, _ := s.store.Admitted(id) // without a name while its admission is on the way
+			return api.Readmitted{Name: admitted.Name, ID: id.String()}, nil
 		}
 	}
 	if err == nil {
@@ -298,7 +299,7 @@ func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, erro
 	}
 	switch len(found) {
 	case 0:
-		return cluster.Admission{}, fault.Errorf(fault.NotFound, "`gatemesh gateway evicted` lists them",
+		return cluster.Admission{}, fault.Errorf(fault.NotFound, "`gatemesh gateway evicted` lists them; for a restored gateway, give the whole ID",
 			"no suspended gateway is called %q", ref)
 	case 1:
 		return found[0], nil
