@@ -67,6 +67,37 @@ func TestCompaction(t *testing.T) {
 	})
 }
 
+// A store to which little more is written does not keep what was deleted or overwritten.
+func TestFewTablesAreCompactedWithinADay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, v, err := Open(Config{Log: slog.Default()})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer v.Close(db, "")
+		fillUntil := func(tables int) {
+			for v.compactor.newTables() < tables {
+				fillLogs(t, db, v, 1)
+				synctest.Wait()
+			}
+			_ = v.Check()
+			time.Sleep(2 * burstPause)
+		}
+		fillUntil(maxNewTables + 1) // these are compacted at once
+		fillUntil(1)
+
+		time.Sleep(compactInterval - time.Minute)
+		if n := v.compactor.newTables(); n == 0 || n > maxNewTables {
+			t.Fatalf("%d new tables before the day is over, want 1 to %d", n, maxNewTables)
+		}
+
+		time.Sleep(2 * time.Minute)
+		if n := v.compactor.newTables(); n != 0 {
+			t.Errorf("%d new tables after a day, want 0", n)
+		}
+	})
+}
+
 // TestCompactionAwaitsTheEndOfABurst checks that tables are not rewritten while more of them follow.
 func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

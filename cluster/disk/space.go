@@ -286,7 +286,7 @@ func MinFree(total uint64) uint64 {
 
 const (
 	logSize      = 8 << 20 // bytes of a full log, which Badger then writes to one table of level 0
-	maxNewTables = 2       // level-0 tables that are never worth a compaction
+	maxNewTables = 2       // level-0 tables that wait for compactInterval
 	// level-0 tables at which a compaction is due in any store, and writes need room for it
 	manyNewTables = 10
 	burstTables   = 32              // level-0 tables at which a compaction starts even during a burst of writes
@@ -296,6 +296,8 @@ const (
 	burstSpare   = 4
 	burstPause   = 5 * time.Second  // a burst of writes has ended when no log has filled for this long
 	compactRetry = 10 * time.Second // delay before a failed compaction is retried
+	// Even one new table may delete most of the store, whose index is in memory. So none is kept longer than this.
+	compactInterval = 24 * time.Hour
 )
 
 // compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
@@ -389,7 +391,10 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 	// The compactor waits either for a trigger or for the time to retry. The other channel is nil.
 	due := c.due
 	var again <-chan time.Time
+	daily := time.NewTicker(compactInterval)
+	defer daily.Stop()
 	for {
+		overdue := false
 		select {
 		case <-ctx.Done():
 			return
@@ -398,9 +403,11 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 				return
 			}
 		case <-again: // do not wait for trigger: the writer may be stalled by now
+		case <-daily.C:
+			overdue = c.newTables() > 0
 		}
 		due, again = c.due, nil
-		if !c.isDue() { // a trigger during the last compaction
+		if !overdue && !c.isDue() { // a trigger during the last compaction, or a day with few writes
 			continue
 		}
 		if c.room() > c.spare() {
