@@ -60,15 +60,12 @@ func (m meter) next(living []session.Gateway) meter {
 }
 
 func (m meter) sample(now time.Time) loadSample {
-	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, history.NewShares()}
+	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, make([]share, 0, len(m))}
 	for id, r := range m {
 		sum.Sessions += r.Sessions
 		sum.Rx += r.rx
 		sum.Tx += r.tx
-		sum.shares.Devices[id] = float64(r.Sessions)
-		if r.rated {
-			sum.shares.Traffic[id] = float64(r.rx + r.tx)
-		}
+		sum.shares = append(sum.shares, share{id: id, devices: float64(r.Sessions), traffic: float64(r.rx + r.tx), rated: r.rated})
 	}
 	return sum
 }
@@ -76,11 +73,26 @@ func (m meter) sample(now time.Time) loadSample {
 // loadSample is a sample whose shares are kept by gateway ID, so that they follow a gateway that is renamed.
 type loadSample struct {
 	api.LoadSample // without ByGateway
-	shares         history.Shares
+	// The entries for one gateway add up. The maps of history.Shares would take three times the memory for a day.
+	shares []share
+}
+
+// share is a gateway's part of a loadSample.
+type share struct {
+	id               gateway.ID
+	devices, traffic float64
+	rated            bool // traffic is known
 }
 
 func (s loadSample) named(name func(gateway.ID) string) api.LoadSample {
-	s.ByGateway = activity.NamedShares(s.shares, name)
+	sums := history.NewShares()
+	for _, part := range s.shares {
+		sums.Devices[part.id] += part.devices
+		if part.rated {
+			sums.Traffic[part.id] += part.traffic
+		}
+	}
+	s.ByGateway = activity.NamedShares(sums, name)
 	return s.LoadSample
 }
 
@@ -137,7 +149,7 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
 		var sum api.LoadSample
 		n := len(some)
-		shares := history.NewShares()
+		var shares []share
 		for _, s := range some {
 			sum = api.LoadSample{
 				Time:     s.Time,
@@ -145,11 +157,10 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 				Rx:       sum.Rx + s.Rx,
 				Tx:       sum.Tx + s.Tx,
 			}
-			for id, devices := range s.shares.Devices {
-				shares.Devices[id] += devices / float64(n)
-			}
-			for id, traffic := range s.shares.Traffic {
-				shares.Traffic[id] += traffic / float64(n)
+			for _, part := range s.shares {
+				part.devices /= float64(n)
+				part.traffic /= float64(n)
+				shares = append(shares, part)
 			}
 		}
 		mean := api.LoadSample{
