@@ -87,7 +87,7 @@ type backupPeerTable struct {
 
 	mu             sync.Mutex // guards the fields below and what they point to
 	byDevice       *keyed.Set[Key, backupPeer]
-	byIndex        map[uint32]*backupPeer
+	byIndex        keyed.Map[uint32, *backupPeer]
 	expiry         priorityQueue[*backupPeer]
 	changed        []*backupPeer          // peers with a queued event
 	former         map[Key]netip.AddrPort // addresses that wait for a ResumeBackupPeer handshake
@@ -101,7 +101,6 @@ func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 		wake:     make(chan struct{}, 1),
 		filled:   make(chan struct{}, 1),
 		byDevice: keyed.NewSet(func(h *backupPeer) Key { return h.device }),
-		byIndex:  map[uint32]*backupPeer{},
 		resuming: map[uint32]*resumption{},
 		started:  time.Now(),
 	}
@@ -307,7 +306,7 @@ func (t *backupPeerTable) erase(h *backupPeer) {
 
 // eraseKey erases k and frees its index. Called with mu held.
 func (t *backupPeerTable) eraseKey(k *backupPeerKey) {
-	delete(t.byIndex, k.index)
+	t.byIndex.Delete(k.index)
 	*k = backupPeerKey{}
 }
 
@@ -417,7 +416,7 @@ func (t *backupPeerTable) respond(
 	t.eraseKey(&h.next)
 	h.next = backupPeerKey{key: k.Receive, from: from, created: now, index: t.freeIndex()}
 	h.nextTimestamp = ts
-	t.byIndex[h.next.index] = h
+	t.byIndex.Put(h.next.index, h)
 	le.PutUint32(m[4:], h.next.index)
 	static.PutMAC1(m[:])
 	return m[:], nil
@@ -471,7 +470,7 @@ func (t *backupPeerTable) freeIndex() uint32 {
 	for {
 		var random [4]byte
 		rand.Read(random[:])
-		if index := le.Uint32(random[:]) | backupPeerBit; t.byIndex[index] == nil && t.resuming[index] == nil {
+		if index := le.Uint32(random[:]) | backupPeerBit; t.byIndex.Get(index) == nil && t.resuming[index] == nil {
 			return index
 		}
 	}
@@ -487,7 +486,7 @@ func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	h := t.byIndex[index]
+	h := t.byIndex.Get(index)
 	if h == nil {
 		t.noteUnknownSource(addrPort(from))
 		return false
@@ -743,7 +742,7 @@ func (t *backupPeerTable) reopen(r *resumption, k *noise.Keys, now time.Duration
 	h.heard = now
 	h.lastInitiation = now - initiationInterval
 	t.add(h, now)
-	t.byIndex[r.Local] = h
+	t.byIndex.Put(r.Local, h)
 	t.report(h, r.addr)
 	return true
 }

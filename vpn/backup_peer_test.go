@@ -162,7 +162,7 @@ func TestBackupPeerLife(t *testing.T) {
 		s.deliver(s.transport(0), router)
 		s.wantMapping("after a keepalive under expired keys", nowhere)
 		s.wait(eraseAfter)
-		if n := s.engine.backupPeers.byDevice.Len() + len(s.engine.backupPeers.byIndex) + len(s.engine.allPeers()); n != 0 {
+		if n := s.engine.backupPeers.byDevice.Len() + s.engine.backupPeers.byIndex.Len() + len(s.engine.allPeers()); n != 0 {
 			t.Errorf("after eraseAfter, %d entries are left, want 0", n)
 		}
 	})

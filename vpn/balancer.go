@@ -132,7 +132,7 @@ func (e *Engine) holdEarly(m []byte, header uint32, from *partner, now time.Dura
 // passEarly forwards a channel's buffered messages if the channel is open.
 func (e *Engine) passEarly(id channelID) {
 	e.channels.mu.RLock()
-	c := e.channels.byID[id]
+	c := e.channels.byID.Get(id)
 	e.channels.mu.RUnlock()
 	if c == nil {
 		return

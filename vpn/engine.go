@@ -16,6 +16,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/tun"
 	"gatemesh/vpn/udp"
 )
@@ -84,7 +85,7 @@ type Engine struct {
 	pending pendingHandshakes
 
 	mu    sync.Mutex // guards the field below
-	peers map[Key]*peer
+	peers keyed.Map[Key, *peer]
 
 	life struct {
 		sync.Mutex                // guards the fields below
@@ -135,7 +136,6 @@ func New(cfg Config) (*Engine, error) {
 		handshakes:     newHandshakeQueue(),
 		channels:       newChannelTable(),
 		knownSources:   newKnownSources(),
-		peers:          make(map[Key]*peer),
 	}
 	e.routes.init()
 	e.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())

@@ -224,8 +224,8 @@ func TestRequestsAreBounded(t *testing.T) {
 	if r.put(initiationRequest{key: Key{31: 1}, target: endpoints[0]}) || r.put(initiationRequest{peer: new(peer)}) {
 		t.Error("more requests than allowed")
 	}
-	if len(r.calls) != maxRequests {
-		t.Errorf("the queue keeps %d addresses, want %d", len(r.calls), maxRequests)
+	if r.calls.Len() != maxRequests {
+		t.Errorf("the queue keeps %d addresses, want %d", r.calls.Len(), maxRequests)
 	}
 }
 

@@ -267,7 +267,7 @@ func TestDropCancelsInitiate(t *testing.T) {
 			t.Errorf("%s: %d initiations were sent, want %d", when, len(out.sent), want)
 		}
 		e.WantPeers(t, when, want)
-		if n := len(e.initiations.calls); n != 0 {
+		if n := e.initiations.calls.Len(); n != 0 {
 			t.Errorf("%s: %d requests are left, want 0", when, n)
 		}
 	}
@@ -321,7 +321,7 @@ func TestInitiateCalledTwice(t *testing.T) {
 	if !r.begin(second) {
 		t.Error("the second request cannot begin")
 	}
-	if n := len(r.calls); n != 0 {
+	if n := r.calls.Len(); n != 0 {
 		t.Errorf("%d requests are left, want 0", n)
 	}
 }

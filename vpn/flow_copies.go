@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/filter"
 )
 
@@ -209,21 +210,18 @@ func (e *Engine) keepPins(p *peer, now time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// copies from other gateways come first
-	if !elsewhere || m.byDevice[p.Key] != nil || len(m.byDevice) >= maxImportedSessions/2 {
+	if !elsewhere || m.byDevice.Get(p.Key) != nil || m.byDevice.Len() >= maxImportedSessions/2 {
 		return
-	}
-	if m.byDevice == nil {
-		m.byDevice = map[Key]*flowCopy{}
 	}
 	c := &flowCopy{until: now + pinLifetime}
 	c.Adopt(&p.flows, now)
-	m.byDevice[p.Key] = c
+	m.byDevice.Put(p.Key, c)
 }
 
 // importedFlows are the flows of devices that this gateway does not serve at the moment.
 type importedFlows struct {
 	mu       sync.Mutex // lock order: after peer.mu
-	byDevice map[Key]*flowCopy
+	byDevice keyed.Map[Key, *flowCopy]
 	sweepAt  time.Duration
 }
 
@@ -237,16 +235,13 @@ type flowCopy struct {
 func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c := m.byDevice[k]
+	c := m.byDevice.Get(k)
 	if c == nil {
-		if !create || len(m.byDevice) >= maxImportedSessions {
+		if !create || m.byDevice.Len() >= maxImportedSessions {
 			return nil
 		}
-		if m.byDevice == nil {
-			m.byDevice = map[Key]*flowCopy{}
-		}
 		c = new(flowCopy)
-		m.byDevice[k] = c
+		m.byDevice.Put(k, c)
 	}
 	c.until = now + flowCopyLifetime
 	return &c.Flows
@@ -259,9 +254,9 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 // here, p's table has the current flows and stays. Otherwise the copy replaces that table.
 func (m *importedFlows) giveTo(p *peer, wasServed bool, now time.Duration) {
 	m.mu.Lock()
-	c := m.byDevice[p.Key]
+	c := m.byDevice.Get(p.Key)
 	if p.current.Load() != nil {
-		delete(m.byDevice, p.Key)
+		m.byDevice.Delete(p.Key)
 	}
 	m.mu.Unlock()
 	if c == nil || (wasServed && p.flows.Conflicts(&c.Flows)) {
@@ -276,16 +271,16 @@ func (m *importedFlows) expire(now time.Duration) (next time.Duration) {
 	defer m.mu.Unlock()
 	if now >= m.sweepAt {
 		m.sweepAt = now + flowCopySweep
-		for k, c := range m.byDevice {
+		for k, c := range m.byDevice.All() {
 			c.Tidy(now)
 			if now >= c.until {
-				delete(m.byDevice, k)
+				m.byDevice.Delete(k)
 			}
 			m.mu.Unlock() // lets the packet path in; see entries
 			m.mu.Lock()
 		}
 	}
-	if len(m.byDevice) == 0 {
+	if m.byDevice.Len() == 0 {
 		return 0
 	}
 	return m.sweepAt

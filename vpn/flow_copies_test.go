@@ -135,7 +135,7 @@ func FuzzImportFlows(f *testing.F) {
 	e := newStoppedEngine(f, Device{Key: k})
 	f.Fuzz(func(t *testing.T, chunk []byte) {
 		_ = e.ImportFlows(chunk)
-		for held := range e.importedFlows.byDevice {
+		for held := range e.importedFlows.byDevice.All() {
 			if held != k {
 				t.Fatalf("flows of %v are kept", held)
 			}

@@ -9,6 +9,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/noise"
 )
 
@@ -546,19 +547,19 @@ type knownSources struct {
 	seed maphash.Seed // set once
 
 	mu          sync.RWMutex // guards the fields below
-	hashes      map[uint64]struct{}
+	hashes      keyed.Map[uint64, struct{}]
 	initiations [prioritySlots]tokenBucket
 }
 
 func newKnownSources() *knownSources {
-	return &knownSources{seed: maphash.MakeSeed(), hashes: make(map[uint64]struct{})}
+	return &knownSources{seed: maphash.MakeSeed()}
 }
 
 func (s *knownSources) has(addr netip.AddrPort) bool {
 	h := maphash.Comparable(s.seed, addr)
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	_, ok := s.hashes[h]
+	_, ok := s.hashes.Lookup(h)
 	return ok
 }
 
@@ -588,10 +589,10 @@ func (s *knownSources) move(from, to *endpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if from != nil {
-		delete(s.hashes, maphash.Comparable(s.seed, from.addr))
+		s.hashes.Delete(maphash.Comparable(s.seed, from.addr))
 	}
 	if to != nil {
-		s.hashes[maphash.Comparable(s.seed, to.addr)] = struct{}{}
+		s.hashes.Put(maphash.Comparable(s.seed, to.addr), struct{}{})
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn/noise"
 	"gatemesh/vpn/poll"
 )
@@ -113,11 +114,11 @@ type initiationQueue struct {
 
 	mu    sync.Mutex // guards the fields below
 	queue []initiationRequest
-	calls map[Key]*initiateCall // pending Initiate calls that were not cancelled
+	calls keyed.Map[Key, *initiateCall] // pending Initiate calls that were not cancelled
 }
 
 func newInitiationQueue() *initiationQueue {
-	return &initiationQueue{wake: make(chan struct{}, 1), calls: make(map[Key]*initiateCall)}
+	return &initiationQueue{wake: make(chan struct{}, 1)}
 }
 
 // put queues a request and reports whether there was room. If an Initiate for the device is already queued, only its
@@ -126,7 +127,7 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if q.peer == nil {
-		q.call = r.calls[q.key]
+		q.call = r.calls.Get(q.key)
 		if q.call != nil && q.call.queued {
 			q.call.target = q.target
 			q.call.once = q.once
@@ -139,7 +140,7 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	if q.peer == nil {
 		if q.call == nil {
 			q.call = new(initiateCall)
-			r.calls[q.key] = q.call
+			r.calls.Put(q.key, q.call)
 		}
 		*q.call = initiateCall{target: q.target, once: q.once, queued: true}
 	}
@@ -157,7 +158,7 @@ func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 		q = r.queue[0]
 		r.queue[0] = initiationRequest{}
 		r.queue = r.queue[1:]
-		ok = q.call == nil || r.calls[q.key] == q.call
+		ok = q.call == nil || r.calls.Get(q.key) == q.call
 	}
 	if len(r.queue) > 0 {
 		wake(r.wake)
@@ -176,11 +177,11 @@ func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 func (r *initiationQueue) begin(q initiationRequest) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.calls[q.key] != q.call {
+	if r.calls.Get(q.key) != q.call {
 		return false
 	}
 	if !q.call.queued { // otherwise Initiate was called again
-		delete(r.calls, q.key)
+		r.calls.Delete(q.key)
 	}
 	return true
 }
@@ -189,7 +190,7 @@ func (r *initiationQueue) begin(q initiationRequest) bool {
 func (r *initiationQueue) cancel(k Key) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.calls, k)
+	r.calls.Delete(k)
 }
 
 // handshakeWorker handles handshake messages and requests until ctx is done.
@@ -238,28 +239,25 @@ func (e *Engine) handleHandshake(d *handshakeMessage) {
 // pendingHandshakes maps our receiver index to the peer whose response is awaited.
 type pendingHandshakes struct {
 	mu    sync.Mutex // guards the field below
-	peers map[uint32]*peer
+	peers keyed.Map[uint32, *peer]
 }
 
 func (h *pendingHandshakes) put(index uint32, p *peer) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.peers == nil {
-		h.peers = make(map[uint32]*peer)
-	}
-	h.peers[index] = p
+	h.peers.Put(index, p)
 }
 
 func (h *pendingHandshakes) get(index uint32) *peer {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.peers[index]
+	return h.peers.Get(index)
 }
 
 func (h *pendingHandshakes) remove(index uint32) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	delete(h.peers, index)
+	h.peers.Delete(index)
 }
 
 // initiate creates and sends an initiation.

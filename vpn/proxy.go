@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/internal/keyed"
 )
 
 // Between a proxy and a serving gateway, the three reserved bytes of a WireGuard message carry the channel number, much
@@ -259,15 +261,14 @@ type channelTable struct {
 	mu         sync.RWMutex // guards the fields below
 	partners   map[PartnerID]*partner
 	partnersAt map[netip.AddrPort]*partner
-	byID       map[channelID]*channel
-	byDevice   map[Key][]*channel
-	byAddr     map[netip.AddrPort]uplinks
+	byID       keyed.Map[channelID, *channel]
+	byDevice   keyed.Map[Key, []*channel]
+	byAddr     keyed.Map[netip.AddrPort, uplinks]
 }
 
 func newChannelTable() *channelTable {
 	return &channelTable{
 		partners: map[PartnerID]*partner{}, partnersAt: map[netip.AddrPort]*partner{},
-		byID: map[channelID]*channel{}, byDevice: map[Key][]*channel{}, byAddr: map[netip.AddrPort]uplinks{},
 	}
 }
 
@@ -311,19 +312,20 @@ func (t *channelTable) open(c *channel) (uint32, error) {
 		old.needed = c.needed
 		t.link(old, func(u *uplinks) { u.newest = old })
 		return old.number, nil
-	case c.number > maxChannelNumber || t.byID[c.id()] != nil:
+	case c.number > maxChannelNumber || t.byID.Get(c.id()) != nil:
 		return 0, errChannelNumber
 	case old != nil: // the partner has restarted
 		t.close(old)
-	case len(t.byID) >= maxChannels || len(t.byDevice[c.Device]) >= channelsPerDevice:
+	case t.byID.Len() >= maxChannels || len(t.byDevice.Get(c.Device)) >= channelsPerDevice:
 		return 0, errChannels
 	}
-	for c.number == 0 || t.byID[c.id()] != nil {
+	for c.number == 0 || t.byID.Get(c.id()) != nil {
 		var random [4]byte
 		rand.Read(random[:])
 		c.number = le.Uint32(random[:]) & maxChannelNumber
 	}
-	t.byID[c.id()], t.byDevice[c.Device] = c, append(t.byDevice[c.Device], c)
+	t.byID.Put(c.id(), c)
+	t.byDevice.Put(c.Device, append(t.byDevice.Get(c.Device), c))
 	t.link(c, func(u *uplinks) { u.newest = c })
 	return c.number, nil
 }
@@ -333,22 +335,22 @@ func (t *channelTable) link(c *channel, change func(*uplinks)) {
 	if !c.AtProxy {
 		return
 	}
-	u := t.byAddr[c.Addr]
+	u := t.byAddr.Get(c.Addr)
 	change(&u)
-	t.byAddr[c.Addr] = u
+	t.byAddr.Put(c.Addr, u)
 	if u == (uplinks{}) {
-		delete(t.byAddr, c.Addr)
+		t.byAddr.Delete(c.Addr)
 	}
-	t.proxying.Store(len(t.byAddr) > 0)
+	t.proxying.Store(t.byAddr.Len() > 0)
 }
 
 // close removes c from the table. Called with mu held.
 func (t *channelTable) close(c *channel) {
-	delete(t.byID, c.id())
-	rest := slices.DeleteFunc(t.byDevice[c.Device], func(o *channel) bool { return o == c })
-	t.byDevice[c.Device] = rest
+	t.byID.Delete(c.id())
+	rest := slices.DeleteFunc(t.byDevice.Get(c.Device), func(o *channel) bool { return o == c })
+	t.byDevice.Put(c.Device, rest)
 	if len(rest) == 0 {
-		delete(t.byDevice, c.Device)
+		t.byDevice.Delete(c.Device)
 	}
 	t.link(c, func(u *uplinks) {
 		if u.inUse == c {
@@ -370,7 +372,7 @@ func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 		now := e.now()
 		t.mu.Lock()
 		switch {
-		case t.byID[c.id()] != c:
+		case t.byID.Get(c.id()) != c:
 		case used:
 			c.needed = now
 			t.link(c, func(u *uplinks) { u.use(c) })
@@ -391,7 +393,7 @@ func (e *Engine) Channels() (open []Channel) {
 
 func (t *channelTable) list(devices []Key) (channels []*channel) {
 	if len(devices) == 0 {
-		for _, c := range entries(t.mu.RLocker(), t.byID) {
+		for _, c := range entries(t.mu.RLocker(), &t.byID) {
 			channels = append(channels, c)
 		}
 		return channels
@@ -399,7 +401,7 @@ func (t *channelTable) list(devices []Key) (channels []*channel) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for _, k := range devices {
-		channels = append(channels, t.byDevice[k]...)
+		channels = append(channels, t.byDevice.Get(k)...)
 	}
 	return channels
 }
@@ -411,7 +413,7 @@ func (t *channelTable) find(c Channel) *channel {
 }
 
 func (t *channelTable) findLocked(c Channel) *channel {
-	for _, open := range t.byDevice[c.Device] {
+	for _, open := range t.byDevice.Get(c.Device) {
 		if open.Channel == c {
 			return open
 		}
@@ -423,13 +425,13 @@ func (t *channelTable) findLocked(c Channel) *channel {
 func (t *channelTable) numbered(from netip.AddrPort, number uint32, atProxy bool) *channel {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.byID[channelID{t.partnersAt[from], number, atProxy}]
+	return t.byID.Get(channelID{t.partnersAt[from], number, atProxy})
 }
 
 func (t *channelTable) uplinksOf(from netip.AddrPort) uplinks {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.byAddr[from]
+	return t.byAddr.Get(from)
 }
 
 const (

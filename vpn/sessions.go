@@ -118,7 +118,7 @@ func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 func (e *Engine) Silences(least time.Duration) map[Key]time.Duration {
 	silences := map[Key]time.Duration{}
 	now := e.now()
-	for k, p := range entries(&e.mu, e.peers) {
+	for k, p := range entries(&e.mu, &e.peers) {
 		if heard := time.Duration(p.heard.Load()); heard != 0 && now-heard >= least {
 			silences[k] = now - heard
 		}
@@ -131,7 +131,7 @@ func (e *Engine) Count() int { return int(e.confirmed.Load()) }
 
 func (e *Engine) allPeers() []*peer {
 	peers := make([]*peer, 0, e.Count())
-	for _, p := range entries(&e.mu, e.peers) {
+	for _, p := range entries(&e.mu, &e.peers) {
 		peers = append(peers, p)
 	}
 	return peers
@@ -139,10 +139,10 @@ func (e *Engine) allPeers() []*peer {
 
 // entries yields the entries of a map that mu guards. It holds mu only while it advances, so that a scan of all devices
 // does not stall the packet path. As in any range over a map, an entry that is added meanwhile may be skipped.
-func entries[K comparable, V any](mu sync.Locker, m map[K]V) iter.Seq2[K, V] {
+func entries[K comparable, V any](mu sync.Locker, m *keyed.Map[K, V]) iter.Seq2[K, V] {
 	return func(yield func(K, V) bool) {
 		mu.Lock()
-		for k, v := range m {
+		for k, v := range m.All() {
 			mu.Unlock()
 			if !yield(k, v) {
 				return
@@ -169,7 +169,7 @@ func devicesIn[R any](mu sync.Locker, set *keyed.Set[Key, R]) (devices []Key) {
 func (e *Engine) peer(k Key) *peer {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.peers[k]
+	return e.peers.Get(k)
 }
 
 // newPeer creates the state of a device. It costs one X25519 unless the secret is cached.
@@ -203,11 +203,11 @@ func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
 // addPeer publishes p. If its device has a peer already, that one is returned instead.
 func (e *Engine) addPeer(p *peer) *peer {
 	e.mu.Lock()
-	if live := e.peers[p.Key]; live != nil && !live.dead.Load() {
+	if live := e.peers.Get(p.Key); live != nil && !live.dead.Load() {
 		e.mu.Unlock()
 		return live
 	}
-	e.peers[p.Key] = p
+	e.peers.Put(p.Key, p)
 	e.mu.Unlock()
 	erase := e.now() + eraseAfter
 	p.timers.erase.Store(int64(erase))
@@ -398,8 +398,8 @@ func (e *Engine) endSession(p *peer, dropped bool) {
 
 	e.schedule.remove(p)
 	e.mu.Lock()
-	if e.peers[p.Key] == p {
-		delete(e.peers, p.Key)
+	if e.peers.Get(p.Key) == p {
+		e.peers.Delete(p.Key)
 	}
 	e.mu.Unlock()
 }

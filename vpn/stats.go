@@ -203,7 +203,7 @@ func (e *Engine) TakeUsage(least uint64) []Usage {
 // peersWithUsage returns the peers that are new or have carried at least the given number of bytes. Idle peers cause no
 // allocation.
 func (e *Engine) peersWithUsage(least uint64) (peers []*peer) {
-	for _, p := range entries(&e.mu, e.peers) {
+	for _, p := range entries(&e.mu, &e.peers) {
 		taken := p.takenRx.Load() + p.takenTx.Load()
 		if taken == 0 || p.rxBytes.Load()+p.txBytes.Load()-taken >= least {
 			peers = append(peers, p)

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"gatemesh/internal/keyed"
 )
 
 // timers are the deadlines of one device (whitepaper §6.5) in nanoseconds on the engine's clock; 0: not running. The
@@ -382,7 +384,7 @@ func (q *priorityQueue[T]) remove(x T) {
 	last := (*q)[n]
 	var none T
 	(*q)[n] = none
-	*q = (*q)[:n]
+	*q = keyed.Shrink((*q)[:n])
 	if i < n {
 		*last.position() = i
 		(*q)[i] = last

@@ -93,7 +93,7 @@ type Table struct {
 	writers     map[writer]*writerRows
 	newest      map[gateway.ID]*writerRows
 	devices     *keyed.Set[model.Key, row] // the first row of each device; see rowsOf
-	indices     map[uint32]*row            // rows by Index and Previous
+	indices     keyed.Map[uint32, *row]    // rows by Index and Previous
 	unsaved     map[model.Key]struct{}     // devices whose contact has changed since the last TakeContacts
 	urgent      bool                       // a device in unsaved has done more than roam
 	counts      map[gateway.ID]int         // number of devices that a gateway serves
@@ -119,7 +119,6 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		newest:  map[gateway.ID]*writerRows{},
 		devices: keyed.NewSet(func(r *row) model.Key { return r.device }),
 		counts:  map[gateway.ID]int{},
-		indices: map[uint32]*row{},
 		unsaved: map[model.Key]struct{}{},
 	}
 	t.newest[t.self.node] = t.writerOf(t.self)
@@ -519,7 +518,7 @@ func (t *Table) Latest(k model.Key) (Session, bool) {
 func (t *Table) ByIndex(index uint32) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	indexed := t.indices[index]
+	indexed := t.indices.Get(index)
 	if indexed == nil {
 		return Session{}, false
 	}

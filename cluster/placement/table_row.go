@@ -203,7 +203,7 @@ func (t *Table) removeFromDevice(r *row) {
 func (t *Table) addIndices(r *row) {
 	for _, i := range [2]uint32{r.index, r.previousIndex} {
 		if i != 0 {
-			t.indices[i] = r
+			t.indices.Put(i, r)
 		}
 	}
 }
@@ -211,8 +211,8 @@ func (t *Table) addIndices(r *row) {
 // removeIndices removes the receiver indices of r, except those that other rows of the device also have. t.mu is held.
 func (t *Table) removeIndices(r *row) {
 	for _, i := range [2]uint32{r.index, r.previousIndex} {
-		if t.indices[i] == r {
-			delete(t.indices, i)
+		if t.indices.Get(i) == r {
+			t.indices.Delete(i)
 		}
 	}
 	for other := range t.rowsOf(r.device) {

@@ -122,7 +122,7 @@ func checkIndexes(t testing.TB, s *Table) {
 	if got := len(slices.Collect(s.Served())); got != total {
 		t.Fatalf("%d served, want %d", got, total)
 	}
-	for i, r := range s.indices {
+	for i, r := range s.indices.All() {
 		if s.rowOf(r.writer, r.device) != r {
 			t.Fatalf("index %d leads to a removed row", i)
 		}

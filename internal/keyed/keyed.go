@@ -1,7 +1,8 @@
-// Package keyed provides a set of records that are found by a key which each record contains.
+// Package keyed provides containers for the state of devices. Unlike a Go map, they shrink when the devices have gone.
 //
-// A Go map would store each key a second time, in a table that is up to half empty and never shrinks. With the 32-byte
-// keys of devices, a map takes 50 to 105 bytes for each record, and a Set 20 to 30.
+// A [Set] holds records that are found by a key which each record contains, and a [Map] holds anything else. In the place
+// of a Set, a Go map would store each key a second time, in a table that is up to half empty. With the 32-byte keys of
+// devices, a map takes 50 to 105 bytes for each record, and a Set 20 to 30.
 package keyed
 
 import (

@@ -17,6 +17,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -100,7 +101,7 @@ type Tracker struct {
 	newsWakeup chan struct{}            // capacity 1
 
 	mu   sync.Mutex // guards the fields below
-	all  map[model.Key]expiry
+	all  keyed.Map[model.Key, expiry]
 	last time.Time                // the latest time that the advance method has seen since the clock last jumped back
 	next time.Time                // the advance method has nothing to do before this time
 	soon expiryGroup              // enabled devices that are expiring
@@ -113,7 +114,6 @@ func New(cfg Config) *Tracker {
 		cfg:        cfg,
 		changed:    loop.NewPending[model.Key](),
 		newsWakeup: make(chan struct{}, 1),
-		all:        map[model.Key]expiry{},
 	}
 }
 
@@ -121,7 +121,7 @@ func New(cfg Config) *Tracker {
 func (x *Tracker) set(k model.Key, d *model.DeviceRecord) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	old, known := x.all[k]
+	old, known := x.all.Lookup(k)
 	e := expiry{
 		name:    d.Name,
 		enabled: d.Enabled,
@@ -132,10 +132,10 @@ func (x *Tracker) set(k model.Key, d *model.DeviceRecord) {
 		e.stage = old.stage
 	}
 	if !e.at.IsZero() && e != old {
-		x.all[k] = e
+		x.all.Put(k, e)
 		x.next = time.Time{}
 	} else if e.at.IsZero() && known {
-		delete(x.all, k)
+		x.all.Delete(k)
 		x.next = time.Time{}
 	}
 }
@@ -151,11 +151,11 @@ func (x *Tracker) advance(now, started time.Time) (ended []model.Key, wait time.
 	}
 	x.next = now.AddDate(100, 0, 0)
 	x.soon = expiryGroup{}
-	for k, e := range x.all {
+	for k, e := range x.all.All() {
 		was := e.stage
 		for e.stage < expired && !now.Before(e.due()) {
 			e.stage++
-			x.all[k] = e
+			x.all.Put(k, e)
 		}
 		if e.stage > was && e.stage == expired {
 			ended = append(ended, k)
@@ -185,7 +185,7 @@ func (x *Tracker) followClock(now time.Time) {
 	}
 	x.last = now
 	x.next = time.Time{}
-	for k, e := range x.all {
+	for k, e := range x.all.All() {
 		if !now.Before(e.at) {
 			continue
 		}
@@ -193,7 +193,7 @@ func (x *Tracker) followClock(now time.Time) {
 		if now.Before(e.at.Add(-model.ExpiryWarning)) {
 			e.stage = valid
 		}
-		x.all[k] = e
+		x.all.Put(k, e)
 	}
 }
 
@@ -201,7 +201,7 @@ func (x *Tracker) followClock(now time.Time) {
 func (x *Tracker) any() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	return len(x.all) > 0
+	return x.all.Len() > 0
 }
 
 // Expired reports whether this gateway refuses a device because of its expiry.
@@ -213,7 +213,7 @@ func (x *Tracker) HasExpired(k model.Key, expires time.Time) bool {
 		return false
 	}
 	x.mu.Lock()
-	e := x.all[k]
+	e := x.all.Get(k)
 	x.mu.Unlock()
 	return !x.cfg.Now().Before(expires) || (e.stage == expired && e.at.Equal(expires))
 }

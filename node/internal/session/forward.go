@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/vpn"
 )
@@ -20,7 +21,7 @@ const (
 // forwarder sends packets for transferred devices to their successors. The zero value is ready to use.
 type forwarder struct {
 	mu      sync.Mutex // guards the fields below, and keeps packets in order
-	devices map[model.Key]*forwardedDevice
+	devices keyed.Map[model.Key, *forwardedDevice]
 	bytes   int // total size of the buffered packets
 }
 
@@ -33,11 +34,8 @@ type forwardedDevice struct {
 func (f *forwarder) hold(k model.Key) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.devices == nil {
-		f.devices = map[model.Key]*forwardedDevice{}
-	}
-	if f.devices[k] == nil {
-		f.devices[k] = &forwardedDevice{}
+	if f.devices.Get(k) == nil {
+		f.devices.Put(k, &forwardedDevice{})
 	}
 }
 
@@ -45,7 +43,7 @@ func (f *forwarder) hold(k model.Key) {
 func (f *forwarder) start(k model.Key, to gateway.ID, send func(gateway.ID, model.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	d := f.devices[k]
+	d := f.devices.Get(k)
 	if d == nil {
 		return
 	}
@@ -59,11 +57,11 @@ func (f *forwarder) start(k model.Key, to gateway.ID, send func(gateway.ID, mode
 func (f *forwarder) stop(k model.Key) [][]byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	d := f.devices[k]
+	d := f.devices.Get(k)
 	if d == nil {
 		return nil
 	}
-	delete(f.devices, k)
+	f.devices.Delete(k)
 	return f.takeHeld(d)
 }
 
@@ -81,7 +79,7 @@ func (f *forwarder) takeHeld(d *forwardedDevice) [][]byte {
 func (f *forwarder) forward(k model.Key, packet []byte, send func(gateway.ID, model.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	d := f.devices[k]
+	d := f.devices.Get(k)
 	switch {
 	case d == nil:
 	case !d.to.IsZero():

@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 )
 
 // label converts a device or gateway name to a single DNS label. Dots are replaced; otherwise a user could impersonate
@@ -90,44 +91,41 @@ func gatewayID(n gateway.ID) (id model.Key) {
 // hosts indexes devices and gateways by label and by address, using about 400 bytes per host. The zero value is empty.
 type hosts struct {
 	mu        sync.RWMutex // held for one host's lookup or update at a time
-	byID      map[model.Key]*host
+	byID      keyed.Map[model.Key, *host]
 	byLabel   claims[string]
 	byAddress claims[netip.Addr]
 }
 
 // claims maps a label or address to the hosts that claim it, in the order of compareHosts.
-type claims[K comparable] map[K][]*host
+type claims[K comparable] struct{ keyed.Map[K, []*host] }
 
-func (c claims[K]) add(key K, h *host) {
-	i, _ := slices.BinarySearchFunc(c[key], h, compareHosts)
-	c[key] = slices.Insert(c[key], i, h)
+func (c *claims[K]) add(key K, h *host) {
+	i, _ := slices.BinarySearchFunc(c.Get(key), h, compareHosts)
+	c.Put(key, slices.Insert(c.Get(key), i, h))
 }
 
-func (c claims[K]) remove(key K, h *host) {
-	c[key] = slices.DeleteFunc(c[key], func(o *host) bool { return o == h })
-	if len(c[key]) == 0 {
-		delete(c, key)
+func (c *claims[K]) remove(key K, h *host) {
+	rest := slices.DeleteFunc(c.Get(key), func(o *host) bool { return o == h })
+	if len(rest) == 0 {
+		c.Delete(key)
+		return
 	}
+	c.Put(key, rest)
 }
 
 // set replaces the host that has the given ID. If h is nil, the host is removed.
 func (x *hosts) set(id model.Key, h *host) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.byID == nil {
-		x.byID = map[model.Key]*host{}
-		x.byLabel = claims[string]{}
-		x.byAddress = claims[netip.Addr]{}
-	}
-	if old := x.byID[id]; old != nil {
-		delete(x.byID, id)
+	if old := x.byID.Get(id); old != nil {
+		x.byID.Delete(id)
 		x.byLabel.remove(old.label, old)
 		for _, a := range old.addresses {
 			x.byAddress.remove(a, old)
 		}
 	}
 	if h != nil {
-		x.byID[id] = h
+		x.byID.Put(id, h)
 		x.byLabel.add(h.label, h)
 		for _, a := range h.addresses {
 			x.byAddress.add(a, h)
@@ -139,7 +137,7 @@ func (x *hosts) set(id model.Key, h *host) {
 func (x *hosts) named(label string) *host {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	if all := x.byLabel[label]; len(all) > 0 {
+	if all := x.byLabel.Get(label); len(all) > 0 {
 		return all[0]
 	}
 	return nil
@@ -150,8 +148,8 @@ func (x *hosts) named(label string) *host {
 func (x *hosts) at(a netip.Addr) string {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	for _, h := range x.byAddress[a] {
-		if x.byLabel[h.label][0] == h {
+	for _, h := range x.byAddress.Get(a) {
+		if x.byLabel.Get(h.label)[0] == h {
 			return h.label
 		}
 	}
@@ -162,7 +160,7 @@ func (x *hosts) at(a netip.Addr) string {
 func (x *hosts) haveSameHost(a, b netip.Addr) bool {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	return slices.ContainsFunc(x.byAddress[a], func(h *host) bool { return slices.Contains(h.addresses, b) })
+	return slices.ContainsFunc(x.byAddress.Get(a), func(h *host) bool { return slices.Contains(h.addresses, b) })
 }
 
 // insideZone holds the names for which the inside server is authoritative. The domain name itself resolves to the

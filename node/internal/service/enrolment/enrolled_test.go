@@ -26,7 +26,8 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 	} {
 		now := time.Now()
 		removed := false
-		w := ephemeralWatch{lastSeen: map[model.Key]time.Time{{1}: now}}
+		var w ephemeralWatch
+		w.lastSeen.Put(model.Key{1}, now)
 		for _, p := range c.periods {
 			gateways := make(devicefile.Gateways, 4)
 			for i := range p.alive {

@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -226,8 +227,8 @@ const (
 
 // ephemeralWatch tracks when ephemeral devices were last connected.
 type ephemeralWatch struct {
-	lastSeen      map[model.Key]time.Time // last time each device may have been connected, or when tracking began
-	gatewayMissed time.Time               // last time that any gateway was unreachable
+	lastSeen      keyed.Map[model.Key, time.Time] // last time each device may have been connected, or when tracking began
+	gatewayMissed time.Time                       // last time that any gateway was unreachable
 }
 
 // Run gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway
@@ -237,25 +238,26 @@ func (s *Service) Run(ctx context.Context) error {
 	changed := loop.NewPending[model.Key]()
 	s.store.Subscribe(func(refs []cluster.Ref) { changed.Add(cluster.DeviceKeys(refs)...) })
 	keys := s.store.EnrolledDevices()
-	watch := &ephemeralWatch{lastSeen: map[model.Key]time.Time{}}
+	watch := new(ephemeralWatch)
 	for {
 		var failure error
 		keys = append(keys, changed.Take()...)
 		// Read after the keys: a later change comes with the next keys.
 		devices := sync.OnceValue(s.store.Devices)
 		keys = slices.DeleteFunc(keys, func(k model.Key) bool { // keys that fail are retried
-			err := s.reviewDevice(ctx, k, devices(), watch.lastSeen)
+			err := s.reviewDevice(ctx, k, devices(), watch)
 			if err != nil {
 				failure = err
 			}
 			return err == nil
 		})
+		keys = keyed.Shrink(keys)
 		err := errors.Join(failure, s.removeEphemeral(ctx, watch))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly itself
 			s.limitedLog.Warn("cannot rename or remove an enrolled device", "err", err)
 		}
 		var due <-chan time.Time
-		if len(watch.lastSeen)+len(keys) > 0 {
+		if watch.lastSeen.Len()+len(keys) > 0 {
 			due = time.After(ephemeralCheck)
 		}
 		loop.Wait(ctx, changed.C, due)
@@ -267,11 +269,11 @@ func (s *Service) Run(ctx context.Context) error {
 
 // reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment
 // at another gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique.
-// And it keeps the device in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
-func (s *Service) reviewDevice(ctx context.Context, k model.Key, all []*model.DeviceRecord, lastSeen map[model.Key]time.Time) error {
+// And it keeps the device in w.lastSeen exactly while the device is subject to removal as an ephemeral device.
+func (s *Service) reviewDevice(ctx context.Context, k model.Key, all []*model.DeviceRecord, w *ephemeralWatch) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, model.ErrNotFound) {
-		delete(lastSeen, k)
+		w.lastSeen.Delete(k)
 		s.enrolledHere.Delete(k)
 		return nil
 	} else if err != nil {
@@ -286,13 +288,13 @@ func (s *Service) reviewDevice(ctx context.Context, k model.Key, all []*model.De
 			return err
 		}
 	}
-	_, known := lastSeen[k]
+	_, known := w.lastSeen.Lookup(k)
 	// An ephemeral device that is disabled, has an expiry or was changed is never removed. Its client could otherwise
 	// enrol again, and so escape a restriction.
 	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() || d.ChangedSinceEnrolment() {
-		delete(lastSeen, k)
+		w.lastSeen.Delete(k)
 	} else if !known {
-		lastSeen[k] = time.Now()
+		w.lastSeen.Put(k, time.Now())
 	}
 	if !isSharedName(all, d.Name) {
 		return nil
@@ -308,7 +310,7 @@ func isSharedName(all []*model.DeviceRecord, name string) bool {
 
 // removeEphemeral removes the ephemeral devices tracked by w that have been without a session for too long.
 func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error {
-	if len(w.lastSeen) == 0 {
+	if w.lastSeen.Len() == 0 {
 		return nil
 	}
 	gateways := s.cfg.Files.Gateways()
@@ -320,7 +322,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 		if err := s.store.DiscardDevice(ctx, k); err != nil && !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
-		delete(w.lastSeen, k)
+		w.lastSeen.Delete(k)
 		s.log.Info("ephemeral device removed", "id", model.KeyString(k))
 	}
 	return nil
@@ -341,10 +343,10 @@ func (w *ephemeralWatch) observe(
 	if alive < len(gateways) {
 		w.gatewayMissed = now
 	}
-	for k, seen := range w.lastSeen {
+	for k, seen := range w.lastSeen.All() {
 		switch idle := now.Sub(seen); {
 		case connected(k), 2*alive <= len(gateways):
-			w.lastSeen[k] = now
+			w.lastSeen.Put(k, now)
 		case idle >= ephemeralLifeInDoubt, idle >= ephemeralLife && now.Sub(w.gatewayMissed) >= ephemeralLife:
 			remove = append(remove, k)
 		}

@@ -123,7 +123,7 @@ type Core struct {
 	all        []*device                    // the records of devices, oldest first
 	inPhase    int                          // the number of devices whose phase is not None
 	paths      *keyed.Set[model.Key, paths] // of the devices that have a NAT mapping
-	byEndpoint map[netip.AddrPort]*device
+	byEndpoint keyed.Map[netip.AddrPort, *device]
 	gateways   map[gateway.ID]*peer
 	heap       timerHeap
 	timers     timers // those that belong to no device or peer
@@ -156,24 +156,23 @@ type reviewed struct {
 // New returns a Core that knows no sessions. The time is on the monotonic clock, like that of [Core.Step].
 func New(cfg Config, now time.Time) *Core {
 	return &Core{
-		self:       cfg.Self,
-		table:      cfg.Table,
-		read:       cfg.Read,
-		rnd:        rand.New(rand.NewPCG(cfg.Seed, 0)),
-		log:        cfg.Log,
-		started:    now,
-		now:        now,
-		world:      World{Settings: new(Settings)},
-		devices:    keyed.NewSet(func(d *device) model.Key { return d.key }),
-		paths:      keyed.NewSet(func(p *paths) model.Key { return p.device }),
-		byEndpoint: map[netip.AddrPort]*device{},
-		gateways:   map[gateway.ID]*peer{},
-		partition:  partition{watch: split.NewWatch(cfg.Peers, now)},
-		steering:   steering{placer: placement.NewPlacer(cfg.Self)},
-		failover:   failover{planned: deviceQueue{bit: inPlanned}},
-		copies:     copies{queue: deviceQueue{bit: inCopies}, paced: now},
-		moves:      moves{unsettled: deviceQueue{bit: inUnsettled}},
-		toDial:     deviceQueue{bit: inDial},
+		self:      cfg.Self,
+		table:     cfg.Table,
+		read:      cfg.Read,
+		rnd:       rand.New(rand.NewPCG(cfg.Seed, 0)),
+		log:       cfg.Log,
+		started:   now,
+		now:       now,
+		world:     World{Settings: new(Settings)},
+		devices:   keyed.NewSet(func(d *device) model.Key { return d.key }),
+		paths:     keyed.NewSet(func(p *paths) model.Key { return p.device }),
+		gateways:  map[gateway.ID]*peer{},
+		partition: partition{watch: split.NewWatch(cfg.Peers, now)},
+		steering:  steering{placer: placement.NewPlacer(cfg.Self)},
+		failover:  failover{planned: deviceQueue{bit: inPlanned}},
+		copies:    copies{queue: deviceQueue{bit: inCopies}, paced: now},
+		moves:     moves{unsettled: deviceQueue{bit: inUnsettled}},
+		toDial:    deviceQueue{bit: inDial},
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/keyed"
 	"gatemesh/vpn"
 )
 
@@ -120,13 +121,13 @@ func (c *Core) keyedWithin(k model.Key, d time.Duration) bool {
 
 // setEndpoint records where the device of a session is. An invalid address removes the record.
 func (c *Core) setEndpoint(d *device, at netip.AddrPort) {
-	delete(c.byEndpoint, d.endpoint)
-	if other := c.byEndpoint[at]; other != nil {
+	c.byEndpoint.Delete(d.endpoint)
+	if other := c.byEndpoint.Get(at); other != nil {
 		other.endpoint = netip.AddrPort{}
 	}
 	d.endpoint = at
 	if at.IsValid() {
-		c.byEndpoint[at] = d
+		c.byEndpoint.Put(at, d)
 	}
 }
 
@@ -149,7 +150,7 @@ func (c *Core) tidy() {
 		return d.isIdle()
 	})
 	start := c.tidySweep.left
-	c.all = slices.Delete(c.all, start+len(kept), start+len(part))
+	c.all = keyed.Shrink(slices.Delete(c.all, start+len(kept), start+len(part)))
 	c.continueSweep(&c.tidySweep, timerTidy, tidyInterval)
 	if len(c.all) == 0 {
 		c.stop(&c.timers, timerTidy)

@@ -83,7 +83,7 @@ func (c *Core) lead() (lead time.Duration) {
 // that this gateway never sent. So another gateway has claimed the device during a partition, and the device has sent
 // its response here.
 func (c *Core) onUnknownResponse(from netip.AddrPort) {
-	if d := c.byEndpoint[from]; d != nil {
+	if d := c.byEndpoint.Get(from); d != nil {
 		c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
 	}
 }

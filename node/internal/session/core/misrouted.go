@@ -50,7 +50,7 @@ func (c *Core) routeMisrouted(in Misrouted) {
 // gateway cannot reach. A delayed message from this gateway then makes the device roam back. The device now sends here,
 // but with B's keys.
 func (c *Core) rehandshakeAt(from netip.AddrPort) {
-	d := c.byEndpoint[from]
+	d := c.byEndpoint.Get(from)
 	if d == nil || (!d.imported && !c.world.Peers.Any(func(g peers.Gateway) bool { return g.Missed })) {
 		return
 	}

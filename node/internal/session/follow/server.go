@@ -8,9 +8,7 @@ import (
 	"errors"
 	"iter"
 	"log/slog"
-	"maps"
 	"net/netip"
-	"slices"
 	"sync"
 	"time"
 
@@ -18,6 +16,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/keyed"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn"
 	"gatemesh/vpn/client/control"
@@ -58,10 +57,10 @@ type Server struct {
 	name    string
 	pool    []netip.Prefix // the address pool, including its earlier prefixes
 	stale   bool           // Configs needs a Refresh
-	clients map[model.Key]*client
+	clients keyed.Map[model.Key, *client]
 	unread  map[model.Key]*client // clients whose device must be read from the store
-	pushing map[model.Key]*client
-	saving  map[model.Key]*client
+	pushing keyed.Map[model.Key, *client]
+	saving  keyed.Map[model.Key, *client]
 }
 
 // New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
@@ -72,10 +71,7 @@ func New(cfg Config) *Server {
 		changed: make(chan struct{}, 1),
 		unsaved: make(chan struct{}, 1),
 		stale:   true,
-		clients: map[model.Key]*client{},
 		unread:  map[model.Key]*client{},
-		pushing: map[model.Key]*client{},
-		saving:  map[model.Key]*client{},
 	}
 }
 
@@ -100,10 +96,10 @@ func (s *Server) Answer(k vpn.Key, answer, packet []byte) []byte {
 
 // clientOf returns the client of a device, and adds it if it is new. s.mu is held.
 func (s *Server) clientOf(k model.Key) *client {
-	c := s.clients[k]
+	c := s.clients.Get(k)
 	if c == nil {
 		c = newClient(k)
-		s.clients[k] = c
+		s.clients.Put(k, c)
 		s.unread[k] = c
 		loop.Wake(s.arrived)
 	}
@@ -139,12 +135,12 @@ func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 
 // schedule queues a client for the pushes and the write that it needs. s.mu is held.
 func (s *Server) schedule(c *client) {
-	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // the push is new, or is due at once
-		s.pushing[c.key] = c
+	if c.needsPush() && (s.pushing.Get(c.key) == nil || c.nextPush.IsZero()) { // the push is new, or is due at once
+		s.pushing.Put(c.key, c)
 		loop.Wake(s.arrived)
 	}
-	if _, unsaved := c.record(); unsaved && s.saving[c.key] == nil {
-		s.saving[c.key] = c
+	if _, unsaved := c.record(); unsaved && s.saving.Get(c.key) == nil {
+		s.saving.Put(c.key, c)
 		loop.Wake(s.unsaved)
 	}
 }
@@ -169,7 +165,7 @@ func (s *Server) Serving(devices ...model.Key) {
 func (s *Server) Domains(k model.Key) (domains []string, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.clients[k]
+	c := s.clients.Get(k)
 	if c == nil || c.device == nil {
 		return nil, false
 	}
@@ -191,17 +187,17 @@ func (s *Server) OnEvent(e vpn.Event) {
 
 // forget removes a device's client. s.mu is held.
 func (s *Server) forget(k model.Key) {
-	delete(s.clients, k)
+	s.clients.Delete(k)
 	delete(s.unread, k)
-	delete(s.pushing, k)
-	delete(s.saving, k)
+	s.pushing.Delete(k)
+	s.saving.Delete(k)
 }
 
 // OnChange is called by the store after each commit.
 func (s *Server) OnChange(refs []cluster.Ref) {
 	s.mu.Lock()
 	s.markStale() // even a device's networks can change all clients' routes
-	idle := len(s.clients) == 0
+	idle := s.clients.Len() == 0
 	s.mu.Unlock()
 	if idle {
 		return
@@ -215,7 +211,7 @@ func (s *Server) OnChange(refs []cluster.Ref) {
 func (s *Server) markUnread(k model.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if c := s.clients[k]; c != nil {
+	if c := s.clients.Get(k); c != nil {
 		s.unread[k] = c
 		loop.Wake(s.changed)
 	}
@@ -234,7 +230,7 @@ func (s *Server) RulesChanged() { s.GatewaysChanged() }
 // markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
 	s.stale = true
-	if len(s.clients) > 0 {
+	if s.clients.Len() > 0 {
 		loop.Wake(s.changed)
 	}
 }
@@ -304,7 +300,7 @@ func (s *Server) hasNewClient() bool {
 // previous ones, so that pings are still answered.
 func (s *Server) update(engine Engine) (err error) {
 	s.mu.Lock()
-	refresh := s.stale && len(s.clients) > 0
+	refresh := s.stale && s.clients.Len() > 0
 	s.stale = s.stale && !refresh
 	unread := s.unread
 	s.unread = map[model.Key]*client{}
@@ -345,11 +341,11 @@ func (s *Server) refresh() ([]*client, error) {
 	s.name = name
 	s.stale = s.stale || err != nil
 	if changed {
-		return slices.Collect(maps.Values(s.clients)), err
+		return s.clients.Values(), err
 	}
 	var some []*client
 	for _, k := range affected {
-		if c := s.clients[k]; c != nil {
+		if c := s.clients.Get(k); c != nil {
 			some = append(some, c)
 		}
 	}
@@ -359,7 +355,7 @@ func (s *Server) refresh() ([]*client, error) {
 // devices yields the devices of the clients that have a configuration. It does not hold s.mu while it yields.
 func (s *Server) devices(yield func(*model.Device) bool) {
 	s.mu.Lock()
-	clients := slices.AppendSeq(make([]*client, 0, len(s.clients)), maps.Values(s.clients))
+	clients := s.clients.Values()
 	s.mu.Unlock()
 	for _, c := range clients {
 		if c.device != nil && !yield(c.device) { // only this goroutine writes c.device
@@ -379,7 +375,7 @@ func (s *Server) read(c *client, engine Engine) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case s.clients[c.key] != c:
+	case s.clients.Get(c.key) != c:
 	case errors.Is(err, model.ErrNotFound):
 		s.forget(c.key)
 	default:
@@ -412,7 +408,7 @@ func (s *Server) install(
 ) (answers [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.clients[c.key] != c { // the client's session has ended meanwhile
+	if s.clients.Get(c.key) != c { // the client's session has ended meanwhile
 		return nil
 	}
 	pushed := c.versionToPush()
@@ -445,9 +441,9 @@ func (s *Server) push(engine Engine) (next time.Time) {
 	var due []push
 	now := time.Now()
 	s.mu.Lock()
-	for k, c := range s.pushing {
+	for k, c := range s.pushing.All() {
 		if !c.needsPush() {
-			delete(s.pushing, k)
+			s.pushing.Delete(k)
 			continue
 		}
 		if !now.Before(c.nextPush) {
@@ -464,7 +460,7 @@ func (s *Server) push(engine Engine) (next time.Time) {
 		if !engine.Deliver(p.key, control.Push(p.to, p.version)) {
 			s.mu.Lock()
 			// if the client has sent a request, its session is only paused
-			if c := s.clients[p.key]; c != nil && !c.heard {
+			if c := s.clients.Get(p.key); c != nil && !c.heard {
 				s.forget(p.key)
 			}
 			s.mu.Unlock()
@@ -505,14 +501,14 @@ func (s *Server) takeRecords() (records map[model.Key]*model.Client, postponed b
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	records = map[model.Key]*model.Client{}
-	for k, c := range s.saving {
+	for k, c := range s.saving.All() {
 		if r, unsaved := c.record(); unsaved {
 			if !c.saves.Allow() {
 				continue
 			}
 			records[k] = r
 		}
-		delete(s.saving, k)
+		s.saving.Delete(k)
 	}
-	return records, len(s.saving) > 0
+	return records, s.saving.Len() > 0
 }
