@@ -25,7 +25,8 @@ type UndoView struct {
 	writes  crdt.Overlay    // all but the devices
 	config  map[ref]*entity // those of a configSnapshot
 	devices map[ref]undoneDevice
-	owners  map[string]bool // by ID; true for the users whom the changes have added or enabled
+	moved   map[ref]undoneDevice // those of devices for which mayHaveMoved holds; few, even if all get new tags
+	owners  map[string]bool      // by ID; true for the users whom the changes have added or enabled
 
 	byKey    map[model.Key]*model.Device // State.devices
 	branches *branchTable                // without the changes
@@ -44,7 +45,9 @@ func (s *Store) NewUndoView(without []UnfinishedChange) *UndoView {
 		writes:  crdt.Overlay{},
 		config:  map[ref]*entity{},
 		devices: map[ref]undoneDevice{},
+		moved:   map[ref]undoneDevice{},
 		owners:  map[string]bool{},
+		byKey:   map[model.Key]*model.Device{},
 	}
 	for _, c := range without {
 		v.logs = append(v.logs, c.log)
@@ -76,9 +79,6 @@ func (v *UndoView) Update() (_ *State, changed []Ref, err error) {
 		return nil, nil, err
 	}
 
-	if len(replaced) > 0 || v.byKey == nil {
-		v.indexDevices()
-	}
 	state, err := v.state()
 	return state, changed, err
 }
@@ -147,7 +147,7 @@ func (v *UndoView) put(changed []Ref, r ref, stored, earlier *entity) []Ref {
 	}
 
 	was, is := v.devices[r], v.undoDevice(r, stored, earlier)
-	v.devices[r] = is
+	v.replaceDevice(r, was, is)
 	for _, d := range []*model.Device{was.stored, was.earlier, is.stored, is.earlier} {
 		if d == nil {
 			continue
@@ -189,16 +189,37 @@ func (v *UndoView) undoDevice(r ref, stored, earlier *entity) (d undoneDevice) {
 	return d
 }
 
-func (v *UndoView) indexDevices() {
-	v.byKey = make(map[model.Key]*model.Device, len(v.devices))
-	for _, d := range v.devices {
-		if d.stored != nil && v.byKey[d.stored.Key] == nil {
-			v.byKey[d.stored.Key] = nil
-		}
-		if d.earlier != nil {
-			v.byKey[d.earlier.Key] = d.earlier
+// replaceDevice updates the maps of devices.
+func (v *UndoView) replaceDevice(r ref, was, is undoneDevice) {
+	for _, d := range []*model.Device{was.stored, was.earlier} {
+		if d != nil && (v.byKey[d.Key] == nil || v.byKey[d.Key] == was.earlier) { // else another device has had the key
+			delete(v.byKey, d.Key)
 		}
 	}
+	if is.stored != nil && v.byKey[is.stored.Key] == nil {
+		v.byKey[is.stored.Key] = nil
+	}
+	if is.earlier != nil {
+		v.byKey[is.earlier.Key] = is.earlier
+	}
+
+	v.devices[r] = is
+	delete(v.moved, r)
+	if is.mayHaveMoved() {
+		v.moved[r] = is
+	}
+}
+
+// mayHaveMoved reports whether the device is a router, or whether the changes affect when and at which addresses it can
+// connect.
+func (d undoneDevice) mayHaveMoved() bool {
+	was, is := d.earlier, d.stored
+	if was == nil || is == nil {
+		return true
+	}
+
+	isAdmittedAlike := was.Key == is.Key && was.Enabled == is.Enabled && was.Expires.Equal(is.Expires)
+	return was.IsRouter() || !isAdmittedAlike || !slices.Equal(was.Addresses, is.Addresses)
 }
 
 // state lays the earlier entities over the stored state.
@@ -220,7 +241,7 @@ func (v *UndoView) state() (*State, error) {
 		_, isWritten := v.byKey[key]
 		return isWritten
 	})
-	for _, d := range v.devices {
+	for _, d := range v.moved {
 		if d.earlier != nil && d.earlier.IsRouter() {
 			claims[d.earlier.Key] = d.claim
 		}
@@ -242,7 +263,7 @@ func (v *UndoView) state() (*State, error) {
 // The result holds from now until the time "until", unless that is zero, or until the next Update.
 func (v *UndoView) Reassigned(now time.Time, activeRouter func(Branch) model.Key) (all []netip.Prefix, until time.Time) {
 	admitted := map[model.Key]bool{} // the devices that only the changes let in
-	for _, d := range v.devices {
+	for _, d := range v.moved {
 		var was, is []netip.Addr
 		if d.earlier != nil {
 			was = d.earlier.Addresses
