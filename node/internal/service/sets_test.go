@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
 )
 
 func (s *testService) members(name string) string {
@@ -111,6 +112,22 @@ func TestRepeatedRuleInAFileSettles(t *testing.T) {
 		}
 		if got := must(s.Rulebook.ListRules(t.Context())).Rules; len(got) != 1 || got[0].Note != "first" || !got[0].IsDisabled() {
 			t.Errorf("the rules are %+v, want one that is disabled and has the first note", got)
+		}
+	})
+}
+
+func TestExpectationOfARemovedSetIsReported(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		s.add("anna")
+		must(s.Rulebook.AddToSet(t.Context(), api.NewSet{Name: "tills", Members: []string{"10.1.0.1"}}))
+		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "anna", To: "set:tills:443", Expect: api.Allow}}})
+		if found := s.problemsOf(problem.ExpectationBroken); len(found) > 0 {
+			t.Fatalf("before the removal, the broken expectations are %+v, want none", found)
+		}
+
+		noError(t, s.Rulebook.RemoveSet(t.Context(), "tills", api.SetRemoval{Force: true}))
+		if found := s.problemsOf(problem.ExpectationBroken); len(found) != 1 {
+			t.Errorf("after the removal, the broken expectations are %+v, want one", found)
 		}
 	})
 }

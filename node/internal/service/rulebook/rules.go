@@ -123,6 +123,7 @@ func (s *Service) checkRules() []api.Check {
 		all = append(all, problem.ExpectationBroken.New(rules.BreachText(c, "is broken", broken),
 			"`gatemesh rule list` marks it; change the rules, or remove the expectation"))
 	}
+	all = append(all, checkExpectedSets(c)...)
 	if limited := c.Limited(); len(limited) > 0 {
 		all = append(all, problem.OperatorKeys.New(
 			"devices that get only the access of entrusted groups, because an operator may hold their keys: "+api.NameFew(limited),
@@ -139,6 +140,23 @@ func (s *Service) checkRules() []api.Check {
 			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)))
 	}
 	return all
+}
+
+// checkExpectedSets reports the expectations of an allowed flow whose set is gone. They are not among the broken ones,
+// which would refuse the removal of the set.
+func checkExpectedSets(c *rules.Compiled) (found []api.Check) {
+	for _, e := range c.Expectations {
+		for _, end := range []model.Selector{e.From, e.To} {
+			if e.Expect != model.Allow || end.Kind != model.SelectSet || c.Exists(end) {
+				continue
+			}
+
+			text := fmt.Sprintf("%s is broken: %s", rules.Text(c, e), rules.MissingEnd(c, end))
+			found = append(found, problem.ExpectationBroken.About(e.ID, text, "add members to the set, or remove the expectation"))
+			break
+		}
+	}
+	return found
 }
 
 // Ends returns the parser for the sources and destinations of rules. It reads the people only if they are needed.
