@@ -340,6 +340,10 @@ func TestEpochsStayOnTheirSide(t *testing.T) {
 	withCopy(t, "new keys in the original", func(f *nodetest.Fleet, restored, joined *nodetest.Gateway) {
 		a := f.Gateways[0]
 		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{}))
+
+		// Only the gateway that dials sends its epochs before it is refused.
+		a.Stop()
+		a.Start(nodetest.WithoutKey, func(cfg *node.Config) { cfg.Join = restored.Addr.String() + "," + joined.Addr.String() })
 		time.Sleep(30 * time.Second)
 		wantLen(f.T, "the epochs of the restored gateway", restored.Store().Epochs().Chain.All(), 1)
 		wantLen(f.T, "the epochs of the gateway that has joined it", joined.Store().Epochs().Chain.All(), 1)
