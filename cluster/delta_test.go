@@ -56,7 +56,7 @@ func randomWrite(rnd *rand.Rand, s *Store, devices int) error {
 		err = s.PutGateway(ctx, model.Gateway{Node: testNode(rnd.IntN(3)), Name: name, Capacity: rnd.IntN(3)})
 	}
 	var exists *ExistsError
-	if errors.Is(err, errReservedKey) {
+	if errors.Is(err, errReservedKey) || errors.Is(err, ErrSharedKey) {
 		return nil
 	}
 	if errors.Is(err, model.ErrNotFound) || errors.As(err, &exists) || errors.Is(err, ErrPoolFull) {

@@ -324,6 +324,10 @@ var (
 		Code: "access-rules", Scope: Cluster, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "this version cannot read some access rules",
 	})
+	ChangeUnfinished = declare(Kind{
+	Code: "change-unfinished", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+	Summary: "an apply or another large change was left half done, so devices may lack access",
+})
 	ExpectationBroken = declare(Kind{
 		Code: "expectation-broken", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "the access rules break an expectation",
@@ -442,6 +446,10 @@ var (
 	Replication = declare(Kind{
 		Code: "replication", Scope: Gateway, Critical: true, Category: "replication", AlertAfter: time.Minute,
 		Summary: "a connected gateway's data lags or differs",
+	})
+	ObjectUnmerged = declare(Kind{
+		Code: "object-unmerged", Scope: Gateway, Critical: true, Category: "replication", AlertAfter: time.Minute,
+		Summary: "the concurrent changes of one object are too large together, so it grants nothing",
 	})
 	ReplicationRepaired = declare(Kind{
 		Code: "replication-repaired", Scope: Gateway, Category: "replication",
