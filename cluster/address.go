@@ -173,7 +173,7 @@ func (t *tx) reservations() (reservations, error) {
 		return nil, err
 	}
 	t.hostReservations = reservations{}
-	return t.hostReservations, crdt.EachIn(committed, kindGateway, func(id []byte, e *entity) error {
+	return t.hostReservations, crdt.EachIn(committed, KindGateway, func(id []byte, e *entity) error {
 		if len(id) != len(gateway.ID{}) || len(e.Value(fieldReserved)) == 0 {
 			return nil
 		}

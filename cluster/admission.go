@@ -24,12 +24,12 @@ const (
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
 
-const kindAdmission = "admission" // the ID is the gateway's
+const KindAdmission = "admission" // the ID is the gateway's
 
 var _ = declare(kind{
-	name: kindAdmission,
+	name: KindAdmission,
 
-	noun:        kindGateway,
+	noun:        KindGateway,
 	protections: unprotected,
 	mayRevoke:   whenDeleted,
 	backup:      restoredWithAll,
@@ -116,7 +116,7 @@ type wireAdmission struct {
 	Ephemeral bool     `cbor:"9,keyasint,omitempty"`
 }
 
-func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
+func admissionRef(n gateway.ID) ref { return crdt.RefOf(KindAdmission, n[:]) }
 
 // Admit records an admission and replaces an earlier one of the same key. If this gateway is the sponsor of another
 // gateway, it signs the admission. Admit returns ErrEvicted if the gateway was evicted, ErrForgotten, or

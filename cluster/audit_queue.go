@@ -18,11 +18,11 @@ import (
 const fieldSentPrefix = "sent:"
 
 // ReceiverPrefix is the name prefix of the settings that each hold a receiver.
-const ReceiverPrefix = AlertPrefix + "receiver:"
+const ReceiverPrefix = model.AlertPrefix + "receiver:"
 
 // switchesLog reports whether an entity decides what the audit log's receiver with the given name learns.
 func switchesLog(r ref, receiver string) bool {
-	if receiver == "" || r.Kind() != kindSetting {
+	if receiver == "" || r.Kind() != KindSetting {
 		return false
 	}
 	return slices.Contains([]string{

@@ -61,7 +61,7 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 // The oldest key wins so that a key generated during a partition does not replace the key that browsers trust. The
 // result "used" reports whether the cluster has ever had an authority key.
 func readAuthorityKey(s source, v *membership) (oldest SharedKey, used bool, err error) {
-	err = crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
+	err = crdt.EachIn(s, KindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind != authorityKey {
 			return nil

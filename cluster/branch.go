@@ -399,8 +399,8 @@ func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
 	return len(x.claims) > 0 && slices.ContainsFunc(changes, func(c crdt.ChangedEntity) bool {
 		r := c.Ref
 		kind := r.Kind()
-		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission ||
-			r == settingRef(model.SettingPool) || r == settingRef(settingULA)
+		return kind == KindNetwork || kind == KindGateway || kind == KindAdmission ||
+			r == settingRef(model.SettingPool) || r == settingRef(model.SettingULA)
 	})
 }
 
@@ -439,7 +439,7 @@ func (s *Store) publishBranches() (changed []Ref) {
 		s.log.Error("cannot update the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
-		changed = append(changed, Ref{kindDevice, model.KeyString(key)}, Ref{KindBranch, model.KeyString(key)})
+		changed = append(changed, Ref{KindDevice, model.KeyString(key)}, Ref{KindBranch, model.KeyString(key)})
 	}
 	return changed
 }

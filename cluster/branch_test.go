@@ -115,7 +115,7 @@ func TestOlderBranchWins(t *testing.T) {
 	a.Subscribe(func(refs []Ref) { told = append(told, refs...) })
 	removed, err := a.TakeDevices(t.Context(), []model.Key{testKey(3)})
 	check(t, err)
-	for _, kind := range []string{KindBranch, kindDevice} {
+	for _, kind := range []string{KindBranch, KindDevice} {
 		if !slices.Contains(told, Ref{kind, model.KeyString(testKey(1))}) {
 			t.Errorf("subscribers were not told of the %s that has won: %v", kind, told)
 		}

@@ -83,7 +83,7 @@ func (t *tx) protectionsOfSetting(id []byte, e *entity) ([]protected, error) {
 			return []protected{{model.DefaultProtection, string(value)}}, nil
 		}
 		unset, err := unsetDefaults(t)
-		if name == settingDefaultDevices {
+		if name == model.SettingDefaultDevices {
 			return []protected{{model.DefaultProtection, string(unset.Devices)}}, err
 		}
 		return []protected{{model.DefaultProtection, string(unset.Networks)}}, err
@@ -254,11 +254,11 @@ func (s *Store) RenewMarks(m *Marks) error {
 		return err
 	}
 	for object, e := range fresh.byObject {
-		if object.Kind() != kindUser {
+		if object.Kind() != KindUser {
 			continue
 		}
 		if old := m.byObject[object]; old == nil || !slices.Equal(old.Elements(fieldByHand), e.Elements(fieldByHand)) {
-			return errChangedMeanwhile(kindUser, publicRef(object).ID)
+			return errChangedMeanwhile(KindUser, publicRef(object).ID)
 		}
 	}
 	m.byObject = fresh.byObject
@@ -281,7 +281,7 @@ func (m *Marks) OfSetting(name string) ObjectMarks { return ObjectMarks{m, setti
 
 // OfDefaults returns the marks of the two defaults of rules.
 func (m *Marks) OfDefaults() (devices, networks ObjectMarks) {
-	return m.OfSetting(settingDefaultDevices), m.OfSetting(settingDefaultNetworks)
+	return m.OfSetting(model.SettingDefaultDevices), m.OfSetting(model.SettingDefaultNetworks)
 }
 
 // OfUser returns the marks of an existing user.

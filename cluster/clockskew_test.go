@@ -89,7 +89,7 @@ func TestEditsBeatTheFuture(t *testing.T) {
 		converge(t, fast, a, b)
 		wantEqual(t, "state at the gateway with the wrong date", shownState(t, fast, key), name+", "+name+" true 2, 1 in all")
 	}
-	check(t, a.Each(kindDevice, func(_ []byte, e *entity) error {
+	check(t, a.Each(KindDevice, func(_ []byte, e *entity) error {
 		for _, c := range e.Cells {
 			if c.Stamp.WallTime().After(wall.now().Add(time.Minute)) {
 				t.Errorf("%s is stamped %v, want about %v", c.Field, c.Stamp.WallTime(), wall.now())

@@ -17,7 +17,10 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-var _ = declareInternal(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
+// KindConflict is the Ref.Kind of a stored conflict.
+const KindConflict = crdt.KindConflict
+
+var _ = declareInternal(kind{name: KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
 	resolved := rec.Action == "remove"
 	rec.Action = "resolve"
 	rec.Changes = nil
@@ -97,7 +100,7 @@ func (s *Store) ConflictsAbout(d model.Device) ([]Conflict, error) {
 
 // Devices returns the base64 keys of the devices involved in the conflict.
 func (c Conflict) Devices() []string {
-	if c.Ref.Kind == kindDevice && c.Reason != SameName {
+	if c.Ref.Kind == KindDevice && c.Reason != SameName {
 		return []string{c.Ref.ID}
 	}
 	return c.IDs
@@ -165,7 +168,7 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the
 // lost value equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
-	if l.Ref == settingRef(SettingRequiredFormat) { // the greatest format stands, and nobody may choose another
+	if l.Ref == settingRef(model.SettingRequiredFormat) { // the greatest format stands, and nobody may choose another
 		return c, false
 	}
 
@@ -239,7 +242,7 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		c := Conflict{
 			ID:     derivedID(SameName, name),
 			Reason: SameName,
-			Ref:    Ref{kindDevice, name},
+			Ref:    Ref{KindDevice, name},
 			Name:   name,
 			Field:  fieldName,
 		}

@@ -382,7 +382,7 @@ func FuzzLoss(f *testing.F) {
 		return errors.Join(err, t.ListConflict(l))
 	}))
 	mint(f, s, 1)
-	for _, kind := range []string{crdt.KindConflict, kindToken} {
+	for _, kind := range []string{crdt.KindConflict, KindToken} {
 		check(f, s.Each(kind, func(_ []byte, e *entity) error {
 			f.Add(e.Cells[1].Value)
 			return nil

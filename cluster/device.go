@@ -53,12 +53,12 @@ const (
 // minPrefix is the minimum length of an abbreviated key or ID.
 const minPrefix = 6
 
-const kindDevice = "device" // the ID is a DeviceID
+const KindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice,
+	name: KindDevice,
 
-	noun:        kindDevice,
+	noun:        KindDevice,
 	protections: deviceProtections,
 	mayRevoke:   always, // but see DeviceOutcome.mayRevoke
 	backup:      &backupRule{missingDevice},
@@ -189,7 +189,7 @@ func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
 
 // isDevice reports whether r refers to a device that this version can show.
 func isDevice(r ref) bool {
-	return r.Kind() == kindDevice && crdt.Kind{IDSize: len(model.DeviceID{})}.Fits(r)
+	return r.Kind() == KindDevice && crdt.Kind{IDSize: len(model.DeviceID{})}.Fits(r)
 }
 
 // claimedDevice builds a Device from its entity, with all addresses that it claims. A standby has no networks.

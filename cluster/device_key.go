@@ -16,7 +16,7 @@ import (
 	"gatemesh/internal/fault"
 )
 
-func refOfDevice(id model.DeviceID) ref { return crdt.RefOf(kindDevice, id[:]) }
+func refOfDevice(id model.DeviceID) ref { return crdt.RefOf(KindDevice, id[:]) }
 
 func compareIDs(a, b model.DeviceID) int { return bytes.Compare(a[:], b[:]) }
 
@@ -317,7 +317,7 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 		}
 		c := Conflict{
 			Reason:  SameKey,
-			Ref:     Ref{kindDevice, model.KeyString(key)},
+			Ref:     Ref{KindDevice, model.KeyString(key)},
 			Field:   fieldKey,
 			holders: ids[:min(len(ids), 2)],
 		}

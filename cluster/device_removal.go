@@ -315,7 +315,7 @@ func (s *Store) LastRemovedDevice(name string) (model.Device, error) {
 	}
 	d := model.Device{Name: name}
 	found, err := s.SelectAudit(AuditQuery{Action: "remove", Last: 1, Matches: func(r AuditRecord) bool {
-		text, ok := strings.CutPrefix(r.Object, kindDevice+" "+name+" ")
+		text, ok := strings.CutPrefix(r.Object, KindDevice+" "+name+" ")
 		var err error
 		d.Key, err = model.ParseKey(text)
 		return ok && err == nil

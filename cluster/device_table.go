@@ -96,7 +96,7 @@ func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
 	x.init()
 	x.replacements = s.config.Load().replacements()
-	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
+	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(KindDevice)), func(r ref, e *entity) error {
 		if isDevice(r) {
 			s.noteBranchClaims(x.replace(nil, model.DeviceID(r.ID()), s.newRecord(r, e)))
 		}

@@ -136,7 +136,7 @@ func changeLabel(r ref, e *entity, field string) string {
 // displayName returns the name by which administrators know an entity, or else its ID. The result is one short line.
 func displayName(txn snapshot, r ref, e *entity) (name string, err error) {
 	switch name = titleOf(r, e); {
-	case r.Kind() == kindOwner:
+	case r.Kind() == KindOwner:
 		name = decodeOwner(e).Name
 	case isDevice(r) && !e.Alive():
 		at := removalKind.ref(r.ID())

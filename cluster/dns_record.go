@@ -10,7 +10,7 @@ import (
 
 // DNSRecords returns the records, sorted by [model.DNSRecord.Key]. It leaves out entries that this version cannot read.
 func (s *configReader) DNSRecords() []model.DNSRecord {
-	value, _ := s.config.Load().setting(settingDNSRecords)
+	value, _ := s.config.Load().setting(model.SettingDNSRecords)
 	return parseDNSRecords(string(value))
 }
 
@@ -39,7 +39,7 @@ func (w Writer) ChangeDNSRecords(ctx context.Context, c model.DNSRecordChange) e
 func (t *tx) addDNSRecords(records []model.DNSRecord) error {
 	for _, r := range records {
 		const position = "0 " // see model.Merge.Unordered
-		if err := t.Add(settingRef(settingDNSRecords), fieldValue, position+r.String()); err != nil {
+		if err := t.Add(settingRef(model.SettingDNSRecords), fieldValue, position+r.String()); err != nil {
 			return err
 		}
 	}
@@ -47,7 +47,7 @@ func (t *tx) addDNSRecords(records []model.DNSRecord) error {
 }
 
 func (t *tx) removeDNSRecords(records []model.DNSRecord) error {
-	e, err := t.Entity(settingRef(settingDNSRecords))
+	e, err := t.Entity(settingRef(model.SettingDNSRecords))
 	if err != nil {
 		return err
 	}
@@ -61,8 +61,8 @@ func (t *tx) removeDNSRecords(records []model.DNSRecord) error {
 			kept = append(kept, string(c.Value))
 		}
 	}
-	return t.PutElements(settingRef(settingDNSRecords), fieldValue, kept...)
+	return t.PutElements(settingRef(model.SettingDNSRecords), fieldValue, kept...)
 }
 
 // IsDNSRecords reports whether a setting holds the DNS records.
-func IsDNSRecords(setting string) bool { return setting == settingDNSRecords }
+func IsDNSRecords(setting string) bool { return setting == model.SettingDNSRecords }

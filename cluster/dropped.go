@@ -174,20 +174,20 @@ func (d *droppedRecord) mayHave(r ref, c *cell) bool {
 // and for the credentials that a renewal ends anyway.
 func isKeptAside(r ref, c *cell) bool {
 	switch k := kindOf(r); k.name {
-	case kindAdmission:
+	case KindAdmission:
 		return (isRemoval(c) || c.Field == fieldLeft) && len(r.ID()) == len(gateway.ID{})
-	case kindKey:
+	case KindKey:
 		key, gone, _ := decodeSharedKey(r.ID(), &entity{Cells: []cell{*c}})
 		return isDeletion(*c) || (gone && key.Kind == WireGuardKey) // pruneKeys replaces a retirement by a deletion
-	case kindGateway:
+	case KindGateway:
 		by := c.Stamp.Replica.Node()
 		return c.Field != existence && (hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:]))
 	// the key is void, but a configuration file could add it again unless it is deleted for good
 	case string(GrantEnrolKey):
 		return isDeletion(*c) && len(c.Value) > 0
-	case kindSetting:
+	case KindSetting:
 		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
-	case kindRemoval, kindToken, string(GrantAPIToken), string(GrantInvitation):
+	case kindRemoval, KindToken, string(GrantAPIToken), string(GrantInvitation):
 		return false
 	default:
 		return k != &unknownKind && !k.automatic && k.flags&unreviewed == 0
@@ -215,9 +215,9 @@ func keepDropped(t *crdt.Tx, drop crdt.Drop) (err error) {
 			all[i].Omitted = l.Omitted
 		}
 		return putDropped(t, drop.Renewal.ID, all)
-	case kindForgotten:
+	case KindForgotten:
 		return putDropped(t, drop.Renewal.ID, forgottenRecords(drop.Renewal, decodeForgotten(drop.Was).gateways))
-	case kindAdmission:
+	case KindAdmission:
 		if id := drop.Ref.ID(); drop.Was.Generation() > 0 && len(id) == len(gateway.ID{}) {
 			return putDropped(t, drop.Renewal.ID, forgottenRecords(drop.Renewal, []gateway.ID{gateway.ID(id)}))
 		}

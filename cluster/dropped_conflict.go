@@ -61,7 +61,7 @@ func (d *droppedRecord) missing(from reader, e *entity) ([]cell, error) {
 	}
 	switch first := cells[0]; {
 	case first.Field != existence:
-	case ref(d.Ref).Kind() == kindKey:
+	case ref(d.Ref).Kind() == KindKey:
 		if k, gone, ok := decodeSharedKey(ref(d.Ref).ID(), e); !ok || gone || k.Kind != WireGuardKey {
 			return nil, nil
 		}
@@ -115,11 +115,11 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 	switch kind := ref(d.Ref).Kind(); {
 	case c.Field == existence:
 		return false
-	case kind == kindAdmission:
+	case kind == KindAdmission:
 		return e.Get(fieldAdmission) != nil && !hasRemoval(e) && e.Get(fieldLeft) == nil
-	case kind == kindKey:
+	case kind == KindKey:
 		return now == nil || now.Rank == 0
-	case kind == kindUser && c.Field == fieldPassword: // it lacks the mark of the renewal that has dropped it
+	case kind == KindUser && c.Field == fieldPassword: // it lacks the mark of the renewal that has dropped it
 		return false
 	case kind == directoryAccountKind.name && c.Field == fieldTOTP && len(c.Value) > 0 && len(e.Value(fieldTOTP)) > 0:
 		return false // likewise; but where the person has no secret, the stale secret prevents logins without a code
@@ -164,7 +164,7 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 		labels = append(labels, shortLine(labelOf(r, x.Field)))
 		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if
 		// there is an entity.
-		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || r.Kind() == kindKey ||
+		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == KindSetting || r.Kind() == KindKey ||
 			crdt.BaseField(x.Field) == fieldBlocked
 		c.Revokes = c.Revokes ||
 			(exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
@@ -176,7 +176,7 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	c.Name = shortLine(cmp.Or(titleOf(r, e), titleOf(r, after)))
 	c.Other.Text = brief(c.Changes[0])
 	c.Changes = slices.Compact(c.Changes)
-	if cells[0].Field != existence && r.Kind() != kindAdmission {
+	if cells[0].Field != existence && r.Kind() != KindAdmission {
 		c.Field = strings.Join(slices.Compact(labels), " ")
 	}
 	if d.Created {
@@ -225,7 +225,7 @@ func (d *droppedRecord) changeText(c *cell) string {
 		text = "(secret)"
 	}
 	switch {
-	case isDeletion(*c), r.Kind() == kindAdmission, r.Kind() == kindKey:
+	case isDeletion(*c), r.Kind() == KindAdmission, r.Kind() == KindKey:
 		return ChangeRemoved
 	case isCreation(*c):
 		return ChangeAdded
@@ -316,11 +316,11 @@ func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
 		return err
 	}
 	switch first := cells[0]; {
-	case r.Kind() == kindAdmission:
+	case r.Kind() == KindAdmission:
 		return s.removeGateway(t, gateway.ID(r.ID()))
-	case r.Kind() == kindKey:
+	case r.Kind() == KindKey:
 		return t.retireDropped(c, KeyID(r.ID()))
-	case r.Kind() == kindSetting && isLoginDirectory(string(r.ID())) && len(first.Value) > 0:
+	case r.Kind() == KindSetting && isLoginDirectory(string(r.ID())) && len(first.Value) > 0:
 		return fault.Errorf(fault.Invalid, "set the directory again, and dismiss this entry",
 			"the new keys have ended these settings")
 	case isDeletion(first):

@@ -237,9 +237,9 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 		},
 		"default": {
 			func(s *Store) error {
-				return s.SetSettings(ctx, map[string][]byte{settingDefaultNetworks: []byte(model.Deny)})
+				return s.SetSettings(ctx, map[string][]byte{model.SettingDefaultNetworks: []byte(model.Deny)})
 			},
-			func(s *Store) bool { return s.AdminSetting(settingDefaultNetworks) == string(model.Deny) },
+			func(s *Store) bool { return s.AdminSetting(model.SettingDefaultNetworks) == string(model.Deny) },
 		},
 		"gateway": {
 			func(s *Store) error { return s.RemoveGateway(ctx, memberNode(7)) },

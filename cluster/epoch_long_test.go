@@ -76,7 +76,7 @@ func TestLongChain(t *testing.T) {
 	if got := liveEntities(t, a, kindEpoch); got > 2*keptRenewals {
 		t.Errorf("%d entities of epochs, want at most %d", got, 2*keptRenewals)
 	}
-	if got := liveEntities(t, a, kindKey); got > 4*keptFormerKeys {
+	if got := liveEntities(t, a, KindKey); got > 4*keptFormerKeys {
 		t.Errorf("%d entities of keys, want at most %d", got, 4*keptFormerKeys)
 	}
 	wantEqual(t, "kind of the pruned key", ring(t, a).Former[retired.ID], "")

@@ -102,7 +102,7 @@ func (t *tx) pruneKeys(v *membership) error {
 		stamp crdt.Stamp
 	}
 	byKind := map[KeyKind][]formerKey{}
-	err := crdt.EachIn(t, kindKey, func(id []byte, e *entity) error {
+	err := crdt.EachIn(t, KindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		replacedAuthority := k.Kind == authorityKey && !bytes.Equal(k.mark, v.mark())
 		if ok && e.Generation() == 0 && len(v.awaited) == 0 && ((gone && !k.lasting) || replacedAuthority) {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
@@ -168,7 +169,7 @@ func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCel
 	inBase := func(c *cell) bool { return vector.Has(c) || vector.MayOmit(c.Stamp.Replica) }
 	open := func(c *cell) bool { return len(c.Value) > 0 && !isUndone(c.Value) && inBase(c) }
 	recent := func(c *cell) bool { return c.Stamp.WallTime().UnixMilli() >= e.Since }
-	err = crdt.EachIn(t, kindUser, func(name []byte, user *entity) error {
+	err = crdt.EachIn(t, KindUser, func(name []byte, user *entity) error {
 		for _, c := range user.Cells {
 			if _, ok := groupOf(&c); !ok || !user.Alive() || !open(&c) {
 				continue
@@ -188,9 +189,9 @@ func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCel
 	if err != nil {
 		return nil, err
 	}
-	err = crdt.EachIn(t, kindSetting, func(name []byte, setting *entity) error {
+	err = crdt.EachIn(t, KindSetting, func(name []byte, setting *entity) error {
 		c := setting.Get(fieldValue)
-		if !bytes.HasPrefix(name, []byte(AlertPrefix)) || c == nil || !open(c) {
+		if !bytes.HasPrefix(name, []byte(model.AlertPrefix)) || c == nil || !open(c) {
 			return nil
 		}
 		if by := c.Stamp.Replica.Node(); !slices.Contains(e.Evicts, by) && !e.Lists(by) && recent(c) {

@@ -501,9 +501,9 @@ func TestEvictSuspendedGateway(t *testing.T) {
 	thief := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 	check(t, a.Admit(ctx, memberAdmission(2)))
 	converge(t, a, thief)
-	check(t, thief.SetOpaqueSettings(ctx, map[string]OpaqueSetting{AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
+	check(t, thief.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
 	converge(t, a, thief)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(time.Minute)}))
 	check(t, a.Evict(ctx, memberNode(2)))
-	wantEqual(t, "the receiver is suspended", a.OpaqueSetting(AlertPrefix+"receiver").Suspended, true)
+	wantEqual(t, "the receiver is suspended", a.OpaqueSetting(model.AlertPrefix+"receiver").Suspended, true)
 }

@@ -17,7 +17,7 @@ import (
 // A pool of ephemeral gateways may replace thousands of members, so the records of departed gateways are deleted. Only
 // the ID stays, for good, and counts as removed. docs/design/trust.md has the reasons.
 const (
-	kindForgotten = "forgotten" // the ID is a hash of the value, so that equal lists of two members are one entity
+	KindForgotten = "forgotten" // the ID is a hash of the value, so that equal lists of two members are one entity
 	// when the last of the gateways departed, in Unix milliseconds (8 bytes); then their IDs
 	fieldForgotten = "gateways"
 
@@ -33,7 +33,7 @@ const (
 // what it has forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes
 // entities.
 var _ = declareInternal(kind{
-	name:       kindForgotten,
+	name:       KindForgotten,
 	flags:      unaudited | unreviewed,
 	automatic:  true,
 	inSnapshot: true,
@@ -97,7 +97,7 @@ func decodeForgotten(e *entity) (l forgottenList) {
 // readForgotten maps each forgotten gateway to the gateway that has forgotten it.
 func readForgotten(s source) (map[gateway.ID]gateway.ID, error) {
 	var lists []*entity
-	err := crdt.EachIn(s, kindForgotten, func(_ []byte, e *entity) error {
+	err := crdt.EachIn(s, KindForgotten, func(_ []byte, e *entity) error {
 		lists = append(lists, e)
 		return nil
 	})
@@ -134,7 +134,7 @@ func (s *Store) Forgotten() []gateway.ID {
 // countForgotten returns an upper bound on the number of forgotten gateways that departed at or after a time.
 func (c *configSnapshot) countForgotten(since time.Time) (count int) {
 	for r, e := range c.entities {
-		if r.Kind() != kindForgotten {
+		if r.Kind() != KindForgotten {
 			continue
 		}
 		if l := decodeForgotten(e); !l.until.Before(since) {
@@ -197,7 +197,7 @@ func (s *Store) forget(ctx context.Context, plan forgetting, pin string) error {
 	for _, l := range plan.lists {
 		value := l.encode()
 		err := write(func(t *tx) error {
-			return t.Put(crdt.RefOf(kindForgotten, forgottenID(value)), fieldForgotten, value)
+			return t.Put(crdt.RefOf(KindForgotten, forgottenID(value)), fieldForgotten, value)
 		})
 		if err != nil {
 			return err
@@ -238,15 +238,15 @@ func (v *membership) planForgetting(
 	if err != nil {
 		return plan, err
 	}
-	for _, kind := range []string{crdt.KindAck, kindKeyStatus, kindGateway, kindAdmission} {
+	for _, kind := range []string{crdt.KindAck, KindKeyStatus, KindGateway, KindAdmission} {
 		err := crdt.EachOf(txn, kind, func(id []byte, e *entity) error {
 			if len(id) != len(gateway.ID{}) || e.Generation() > 0 {
 				return nil
 			}
 			n := gateway.ID(id)
 			obsolete, err := v.departed(txn, n)
-			if kind == kindGateway || kind == kindAdmission {
-				obsolete = v.isForgotten(n) && !(kind == kindAdmission && sponsors[n])
+			if kind == KindGateway || kind == KindAdmission {
+				obsolete = v.isForgotten(n) && !(kind == KindAdmission && sponsors[n])
 			}
 			if obsolete {
 				plan.obsolete = append(plan.obsolete, crdt.RefOf(kind, id))
@@ -271,7 +271,7 @@ func (v *membership) dueToForget(s source, limits departedLimits) (lists []forgo
 		at   time.Time
 	}
 	var all, deleted []departure
-	err = crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
+	err = crdt.EachIn(s, KindAdmission, func(id []byte, e *entity) error {
 		if len(id) != len(gateway.ID{}) || v.isForgotten(gateway.ID(id)) {
 			return nil
 		}

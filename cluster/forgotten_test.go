@@ -116,13 +116,13 @@ func TestDepartedAreForgotten(t *testing.T) {
 	c.clock.move(100 * 24 * time.Hour)
 	p.tidy()
 	p.tidy()
-	for _, kind := range []string{kindAdmission, kindGateway, kindAuditCut} {
+	for _, kind := range []string{KindAdmission, KindGateway, kindAuditCut} {
 		if n, most := countEntities(t, a, kind), keptDeparted+forgottenBatch+2; n < keptDeparted || n > most {
 			t.Errorf("%d entities of the kind %s, want %d to %d", n, kind, keptDeparted, most)
 		}
 	}
 	wantEqual(t, "acknowledgements", countEntities(t, a, crdt.KindAck), 1)
-	wantEqual(t, "key statuses", countEntities(t, a, kindKeyStatus), 0)
+	wantEqual(t, "key statuses", countEntities(t, a, KindKeyStatus), 0)
 	_, faults, err := a.VerifyAudit()
 	check(t, err)
 	wantLen(t, "faults of the audit log", faults, 0)
@@ -255,8 +255,8 @@ func TestForgedDeletions(t *testing.T) {
 	check(t, errors.Join(honest.Admit(ctx, memberAdmission(2)), honest.RemoveGateway(ctx, removed)))
 	converge(t, c.all...)
 	check(t, modified.submit(ctx, func(t *tx) error {
-		err := crdt.EachIn(t, kindForgotten, func(id []byte, _ *entity) error {
-			return t.Put(crdt.RefOf(kindForgotten, id), fieldForgotten, nil)
+		err := crdt.EachIn(t, KindForgotten, func(id []byte, _ *entity) error {
+			return t.Put(crdt.RefOf(KindForgotten, id), fieldForgotten, nil)
 		})
 		return errors.Join(err, t.deleteFinally([]ref{admissionRef(removed)}),
 			t.Write(gatewayRef(honest.node), cell{Generation: deletedGeneration, Value: []byte("for good")}))

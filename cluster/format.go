@@ -48,7 +48,7 @@ var features = []feature{
 	{name: "a change that takes effect as a whole", format: undoFormat, restricts: true, kind: kindUndo, field: fieldUndoSplit},
 
 	{name: "a lasting removal by hand", format: removedFormat, restricts: true, field: fieldRemovedParts},
-	{name: "a kill switch that merges by tag", format: 3, restricts: true, kind: kindSetting, id: model.SettingClientKillSwitch, inSet: true},
+	{name: "a kill switch that merges by tag", format: 3, restricts: true, kind: KindSetting, id: model.SettingClientKillSwitch, inSet: true},
 }
 
 // has reports whether a cell uses the feature. A cell that deletes or clears something uses none.
@@ -149,9 +149,6 @@ func tooNewFor(f *feature, older []Admission) error {
 		"%s needs data format %d, which is not understood by %s", f.name, f.format, strings.Join(names, ", "))
 }
 
-// SettingRequiredFormat is the setting behind [Store.RequiredFormat]. Only the store writes it.
-const SettingRequiredFormat = "required-format"
-
 // RequiredFormat returns the oldest data format with which a gateway may serve this cluster.
 func (s *Store) RequiredFormat() int {
 	format, _ := readRequiredFormat(s.config.Load()) // reading a snapshot cannot fail
@@ -174,9 +171,9 @@ func (s *Store) RequireOldestFormat(ctx context.Context) error {
 	})
 }
 
-// readRequiredFormat returns the stored value of SettingRequiredFormat, or 0 if there is none.
+// readRequiredFormat returns the stored value of model.SettingRequiredFormat, or 0 if there is none.
 func readRequiredFormat(from source) (int, error) {
-	e, err := from.Entity(settingRef(SettingRequiredFormat))
+	e, err := from.Entity(settingRef(model.SettingRequiredFormat))
 	if err != nil {
 		return 0, err
 	}
@@ -187,5 +184,5 @@ func readRequiredFormat(from source) (int, error) {
 func writeRequiredFormat(t *crdt.Tx, format int) error {
 	// By its rank, the greatest format wins over concurrent writes.
 	c := cell{Field: fieldValue, Rank: uint64(format), Value: []byte(strconv.Itoa(format))}
-	return t.Write(settingRef(SettingRequiredFormat), c)
+	return t.Write(settingRef(model.SettingRequiredFormat), c)
 }

@@ -35,13 +35,13 @@ func (s *Store) PutNext(ctx context.Context, id, value string) error {
 
 // Next returns what PutNext wrote, as text: kind and value.
 func (s *Store) Next() (all []string, err error) {
-	for _, kind := range []string{kindNext, kindGateway, kindSetting} {
+	for _, kind := range []string{kindNext, KindGateway, KindSetting} {
 		err = s.Each(kind, func(id []byte, e *entity) error {
 			field := fieldValue
-			if kind == kindGateway {
+			if kind == KindGateway {
 				field = "next"
 			}
-			if c := e.Get(field); c != nil && (kind != kindSetting || string(id[:min(5, len(id))]) == "next-") {
+			if c := e.Get(field); c != nil && (kind != KindSetting || string(id[:min(5, len(id))]) == "next-") {
 				all = append(all, kind+" "+string(c.Value))
 			}
 			return nil

@@ -51,12 +51,12 @@ func TestFeatureWaitsForAllGateways(t *testing.T) {
 			[]write{{anna, fieldValue, "blue"}},
 		},
 		{
-			feature{name: "a field", kind: kindUser, field: "phone"},
+			feature{name: "a field", kind: KindUser, field: "phone"},
 			write{anna, "phone", "1"},
 			[]write{{anna, "phone", ""}, {anna, "fax", "1"}, {settingRef("a"), "phone", "1"}},
 		},
 		{
-			feature{name: "a setting", kind: kindSetting, id: "colour"},
+			feature{name: "a setting", kind: KindSetting, id: "colour"},
 			write{settingRef("colour"), fieldValue, "blue"},
 			[]write{{settingRef("colour"), fieldValue, ""}, {settingRef("size"), fieldValue, "blue"}},
 		},
@@ -106,7 +106,7 @@ func TestFeatureWaitsForAllGateways(t *testing.T) {
 }
 
 func TestRestrictionRaisesRequiredFormat(t *testing.T) {
-	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: kindUser, field: "curfew"})
+	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: KindUser, field: "curfew"})
 	s := open(t, Config{Node: testNode(0)})
 	admitWithFormat(t, s, 1, "old", Format-1)
 	if err := putCell(t, s, userRef("anna"), "curfew", "22:00"); err == nil || s.RequiredFormat() != OldestFormat {
@@ -127,7 +127,7 @@ func TestRestrictionRaisesRequiredFormat(t *testing.T) {
 
 // Members of the last release read the stored value. Storing it never lowers it, also not across a split.
 func TestOldestFormatIsStoredAsRequired(t *testing.T) {
-	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: kindUser, field: "curfew"})
+	withFeature(t, feature{name: "a curfew", format: Format, restricts: true, kind: KindUser, field: "curfew"})
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	stored := func(s *Store) int { return must(readRequiredFormat(s.config.Load())) }
 

@@ -17,7 +17,7 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-const kindGateway = "gateway" // the ID is the gateway's
+const KindGateway = "gateway" // the ID is the gateway's
 
 // auditGateway keeps the record from reading like an admission or a removal, which have records of their own.
 func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
@@ -29,9 +29,9 @@ func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
 
 var gatewayTable = declareTable(
 	kind{
-		name: kindGateway,
+		name: KindGateway,
 
-		noun:        kindGateway,
+		noun:        KindGateway,
 		protections: unprotected,
 		mayRevoke:   whenDeleted,
 		backup:      restoredWithAll,
@@ -181,7 +181,7 @@ func parseTime(s string) time.Time {
 	return time.UnixMilli(ms).UTC()
 }
 
-func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
+func gatewayRef(n gateway.ID) ref { return crdt.RefOf(KindGateway, n[:]) }
 
 // EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no
 // side effects. Preferences do not follow a change of the name; see [Store.ChangeGateway].
@@ -237,7 +237,7 @@ func cloneGateways(all []model.Gateway) []model.Gateway {
 func (c *configSnapshot) decodeGateways() (all []model.Gateway) {
 	former := c.formerVirtual() // the record of a stopped gateway still lists them
 	for r, e := range c.entities {
-		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || !hasFields(e) {
+		if r.Kind() != KindGateway || !gatewayTable.Fits(r) || !hasFields(e) {
 			continue
 		}
 		n := gateway.ID(r.ID())

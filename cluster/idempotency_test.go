@@ -137,7 +137,7 @@ func TestRepeatedWriteIsPublished(t *testing.T) {
 		publishing := make(chan struct{})
 		var published atomic.Bool
 		s.Subscribe(func(refs []Ref) {
-			if slices.ContainsFunc(refs, func(r Ref) bool { return r.Kind == kindDevice }) {
+			if slices.ContainsFunc(refs, func(r Ref) bool { return r.Kind == KindDevice }) {
 				close(publishing)
 				time.Sleep(time.Second)
 				published.Store(true)

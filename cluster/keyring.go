@@ -192,8 +192,8 @@ func (r *Keyring) waitingFor(
 // of higher rank overwrites it; the ID remains for a while, see pruneKeys. A cluster's first keys are stored as
 // settings. Each member reports its key status in an entity of kind "ring", which only that member writes.
 const (
-	kindKey        = "key"
-	kindKeyStatus  = "ring"
+	KindKey        = "key"
+	KindKeyStatus  = "ring"
 	fieldSecret    = "secret"  // rank 0: the key; rank 1: deleted
 	fieldSkipped   = "behind/" // followed by the ID of a member in SharedKey.Skipped
 	fieldKeyStatus = "ring"
@@ -210,7 +210,7 @@ const (
 
 var (
 	_ = declare(kind{
-		name: kindKey,
+		name: KindKey,
 
 		noun:        "key",
 		protections: unprotected,
@@ -228,7 +228,7 @@ var (
 		},
 	})
 	_ = declareInternal(kind{
-		name:       kindKeyStatus,
+		name:       KindKeyStatus,
 		inSnapshot: true,
 		Kind:       crdt.Kind{NeedsEpoch: isFinalDeletion},
 		flags:      unaudited | unreviewed,
@@ -254,7 +254,11 @@ func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
 }
 
 // firstKeys names the settings that hold a cluster's first keys.
-var firstKeys = map[KeyKind]string{GossipKey: "gossip", JoinKey: "key", WireGuardKey: "wireguard"}
+var firstKeys = map[KeyKind]string{
+	GossipKey:    model.SettingFirstGossipKey,
+	JoinKey:      model.SettingFirstJoinKey,
+	WireGuardKey: model.SettingFirstWireGuardKey,
+}
 
 // KeyID identifies a shared key. It is not secret.
 type KeyID [16]byte
@@ -269,8 +273,8 @@ func KeyIDOf(kind KeyKind, secret [32]byte) KeyID {
 	return KeyID(h.Sum(nil)[:16])
 }
 
-func keyRef(id KeyID) ref           { return crdt.RefOf(kindKey, id[:]) }
-func keyStatusRef(n gateway.ID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
+func keyRef(id KeyID) ref           { return crdt.RefOf(KindKey, id[:]) }
+func keyStatusRef(n gateway.ID) ref { return crdt.RefOf(KindKeyStatus, n[:]) }
 
 // wireKey is the value of fieldSecret in CBOR. A deleted key has only Kind and Lasting.
 type wireKey struct {
@@ -354,7 +358,7 @@ func readKeyring(s source, v *membership) (Keyring, error) {
 	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
 	r.Awaiting = len(v.awaited) > 0
 	r.NeedsAdmin = v.Chain.OfflineKeys() != nil || v.Chain.Disputed() != nil
-	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
+	err := crdt.EachIn(s, KindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind == authorityKey {
 			return nil
@@ -384,7 +388,7 @@ func readKeyring(s source, v *membership) (Keyring, error) {
 		}
 	}
 	r.order(uint64(len(v.Chain.All())))
-	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
+	return r, crdt.EachIn(s, KindKeyStatus, func(id []byte, e *entity) error {
 		if len(id) == len(gateway.ID{}) && hasFields(e) {
 			r.Status[gateway.ID(id)] = decodeKeyStatus(e)
 		}

@@ -83,7 +83,7 @@ func TestKill(t *testing.T) {
 			}
 		}
 	}
-	check(t, s.Each(kindSetting, func(id []byte, _ *entity) error {
+	check(t, s.Each(KindSetting, func(id []byte, _ *entity) error {
 		other := "both/" + string(id)
 		if strings.HasPrefix(string(id), "both/") {
 			other = strings.TrimPrefix(string(id), "both/")

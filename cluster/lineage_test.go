@@ -59,7 +59,7 @@ func TestAcceptLineage(t *testing.T) {
 	check(t, c.all[theLeaver].Leave(ctx))
 	check(t, v.RemoveGateway(ctx, memberNode(theRemoved)))
 	list := forgottenList{gateways: []gateway.ID{memberNode(theForgotten)}}.encode()
-	check(t, v.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(kindForgotten, forgottenID(list)), fieldForgotten, list) }))
+	check(t, v.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(KindForgotten, forgottenID(list)), fieldForgotten, list) }))
 	converge(t, v, awaiting, c.all[theLeaver])
 	c.clock.move(time.Hour)
 	check(t, v.Admit(ctx, memberAdmission(theSuspended)))

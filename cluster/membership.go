@@ -58,7 +58,7 @@ func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s 
 			v.marks[r.ID] = mark[:16]
 		}
 	}
-	return v, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
+	return v, crdt.EachIn(s, KindAdmission, func(id []byte, e *entity) error {
 		if len(id) != len(gateway.ID{}) {
 			return nil
 		}
@@ -187,7 +187,7 @@ func (v *membership) each(s source, fn func(a Admission, valid bool)) error {
 // admissionNodes returns the sorted IDs of all gateways that have an admission, valid or not.
 func admissionNodes(s source) (all []gateway.ID) {
 	found := map[ref]struct{}{}
-	s.ListRefs(kindAdmission, found)
+	s.ListRefs(KindAdmission, found)
 	for _, r := range slices.Sorted(maps.Keys(found)) {
 		if len(r.ID()) == len(gateway.ID{}) {
 			all = append(all, gateway.ID(r.ID()))
@@ -203,7 +203,7 @@ func (s *Store) admittedNodes(from source) (departed map[gateway.ID]bool, err er
 		return nil, err
 	}
 	departed = map[gateway.ID]bool{}
-	return departed, crdt.EachIn(from, kindAdmission, func(id []byte, e *entity) (err error) {
+	return departed, crdt.EachIn(from, KindAdmission, func(id []byte, e *entity) (err error) {
 		if _, ok := decodeAdmission(id, e); ok {
 			departed[gateway.ID(id)], err = v.departed(from, gateway.ID(id))
 		}

@@ -95,7 +95,7 @@ func asInFile(r ref, was, is *entity, c FieldChange) FieldChange {
 		return FieldChange{Field: c.Field}
 	case c.Field == "enabled":
 		return flag(c.Field, c.Before != yesNo(false), c.After != yesNo(false))
-	case c.Field == fieldDisabled && r.Kind() == kindUser:
+	case c.Field == fieldDisabled && r.Kind() == KindUser:
 		return flag("enabled", c.Before == "", c.After == "")
 	case c.Field == fieldRuleDisabled, c.Field == fieldRouted:
 		return flag(c.Field, c.Before != "", c.After != "")

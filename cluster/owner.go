@@ -15,10 +15,10 @@ import (
 )
 
 const (
-	// kindOwner is the kind of the entity that describes a person who can own devices. The entity has one cell, and is
+	// KindOwner is the kind of the entity that describes a person who can own devices. The entity has one cell, and is
 	// never deleted. The reason is that another gateway may add a device while the person is being removed. That device
 	// can arrive at any later time, and its owner must then still be known.
-	kindOwner = "owner" // the ID is Owner.ID, decoded
+	KindOwner = "owner" // the ID is Owner.ID, decoded
 )
 
 // MethodPassword is the [Owner.Method] of a [User].
@@ -50,9 +50,9 @@ func PersonID(method, person string) string {
 var ErrRestricted = errors.New("the device is disabled or has expired")
 
 var _ = declare(kind{
-	name: kindOwner,
+	name: KindOwner,
 
-	noun:        kindOwner,
+	noun:        KindOwner,
 	protections: unprotected,
 	mayRevoke:   whenDeleted,
 	backup:      restoredWithAll,
@@ -64,7 +64,7 @@ var _ = declare(kind{
 
 func ownerRef(id string) ref {
 	n, _ := gateway.ParseID(id) // an invalid ID refers to no record
-	return crdt.RefOf(kindOwner, n[:])
+	return crdt.RefOf(KindOwner, n[:])
 }
 
 // decodeOwner returns the zero Owner for a missing or malformed record.
@@ -124,14 +124,14 @@ func (s *Store) Owners() ([]Owner, error) { return s.State().Owners() }
 func (v *State) Owners() (all []Owner, err error) {
 	err = v.store.View(func(txn snapshot) error {
 		enabled := map[string]string{} // the results of enabledUserID
-		err := v.each(txn, kindUser, func(name []byte, e *entity) error {
+		err := v.each(txn, KindUser, func(name []byte, e *entity) error {
 			enabled[string(name)] = enabledUserID(string(name), e)
 			return nil
 		})
 		if err != nil {
 			return err
 		}
-		return v.each(txn, kindOwner, func(_ []byte, e *entity) error {
+		return v.each(txn, KindOwner, func(_ []byte, e *entity) error {
 			o := decodeOwner(e)
 			if o.Method == MethodPassword { // as in ownerOf
 				o.Disabled = enabled[o.Name] != o.Person || o.Person == ""

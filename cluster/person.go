@@ -16,7 +16,7 @@ func (s *Store) People() (model.People, error) { return s.State().People() }
 func (v *State) People() (model.People, error) {
 	all := model.People{}
 	return all, v.store.View(func(txn snapshot) error {
-		err := v.each(txn, kindUser, func(name []byte, e *entity) error {
+		err := v.each(txn, KindUser, func(name []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
@@ -33,7 +33,7 @@ func (v *State) People() (model.People, error) {
 		if err != nil {
 			return err
 		}
-		return v.each(txn, kindOwner, func(id []byte, e *entity) error {
+		return v.each(txn, KindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
 			if (o.Method != model.SourceLDAP && o.Method != model.SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
 				return nil

@@ -112,7 +112,7 @@ func joinPrefixes(all []netip.Prefix, separator string) string {
 func (s *configReader) Pool() (Pool, error) { return s.config.Load().pool() }
 
 func (c *configSnapshot) pool() (Pool, error) {
-	ula, _ := c.setting(settingULA)
+	ula, _ := c.setting(model.SettingULA)
 	return poolOf(c.entity(settingRef(model.SettingPool)), ula)
 }
 
@@ -216,7 +216,7 @@ func (t *tx) pool() (Pool, error) {
 	if _, err := t.Entity(settingRef(model.SettingPool)); err != nil {
 		return Pool{}, err
 	}
-	ula, _, err := readSetting(t, settingULA)
+	ula, _, err := readSetting(t, model.SettingULA)
 	if err != nil {
 		return Pool{}, err
 	}
@@ -231,7 +231,7 @@ func poolOf(e *entity, ulaText []byte) (p Pool, err error) {
 	}
 	ula, err := netip.ParsePrefix(string(ulaText))
 	if err != nil || !ula.Addr().Is6() || (ula.Bits() != 64 && e.Get(fieldImported) == nil) {
-		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
+		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", model.SettingULA, ErrNoPool)
 	}
 	p.ULA = ula.Masked()
 	for i := range e.Cells {
@@ -488,7 +488,7 @@ func (t *tx) installPool(p Pool) error {
 	if err := t.PutChanged(settingRef(model.SettingPool), fields); err != nil || !p.ULA.IsValid() {
 		return err
 	}
-	return t.setSettings(map[string][]byte{settingULA: []byte(p.ULA.String())})
+	return t.setSettings(map[string][]byte{model.SettingULA: []byte(p.ULA.String())})
 }
 
 // splitPrefixes reads prefixes that are separated by spaces. It skips malformed ones.

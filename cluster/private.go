@@ -121,7 +121,7 @@ func privateOfSetting(w *PrivateWords, id []byte, e *entity) {
 
 	case privacy != model.NamesHosts:
 
-	case name == settingDNSRecords:
+	case name == model.SettingDNSRecords:
 		for _, r := range parseDNSRecords(string(value)) {
 			w.Hosts = append(w.Hosts, r.Domain())
 			w.addSelector(r.Target)

@@ -47,7 +47,7 @@ func replacedStores(txn snapshot) (all []Conflict, err error) {
 			return nil
 		}
 		side := sideOf(replacedStoreKind.ref(id), kept)
-		at := crdt.RefOf(kindGateway, side.Node[:])
+		at := crdt.RefOf(KindGateway, side.Node[:])
 		entry, err := txn.Entity(at)
 		if err != nil {
 			return err

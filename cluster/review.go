@@ -116,7 +116,7 @@ func writesBy(
 }
 
 func undoneGroups(txn snapshot, by epoch.ID) (all []string, err error) {
-	err = crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
+	err = crdt.EachOf(txn, KindUser, func(name []byte, e *entity) error {
 		for _, c := range e.Cells {
 			if group, ok := groupOf(&c); ok && bytes.Equal(c.Value, undoneBy(by)) {
 				all = append(all, string(name)+" "+group)

@@ -268,7 +268,7 @@ func RuleDefaultOf(setting string) string {
 }
 
 func isDefault(setting string) bool {
-	return setting == settingDefaultDevices || setting == settingDefaultNetworks
+	return setting == model.SettingDefaultDevices || setting == model.SettingDefaultNetworks
 }
 
 // Defaults returns the defaults of [Store.Rulebook], without reading the rules.
@@ -299,11 +299,11 @@ func unsetDefaults(r reader) (model.Defaults, error) {
 
 // readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.
 func readDefaultsOver(r reader, d model.Defaults) (model.Defaults, error) {
-	devices, err := readDefault(r, settingDefaultDevices)
+	devices, err := readDefault(r, model.SettingDefaultDevices)
 	if err != nil {
 		return model.Defaults{}, err
 	}
-	networks, err := readDefault(r, settingDefaultNetworks)
+	networks, err := readDefault(r, model.SettingDefaultNetworks)
 	if err != nil {
 		return model.Defaults{}, err
 	}
@@ -334,8 +334,8 @@ func (t *tx) putDefaults(set model.Defaults) error {
 		return nil
 	}
 	return t.setSettings(map[string][]byte{
-		settingDefaultDevices:  []byte(is.Devices),
-		settingDefaultNetworks: []byte(is.Networks),
+		model.SettingDefaultDevices:  []byte(is.Devices),
+		model.SettingDefaultNetworks: []byte(is.Networks),
 	})
 }
 
@@ -399,7 +399,7 @@ func (s *Store) loadRuleIndex() error {
 		return err
 	}
 	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadEntity(txn, settingRef(settingDNSRecords))
+		e, err := crdt.ReadEntity(txn, settingRef(model.SettingDNSRecords))
 		x.noteRecords(e)
 		return err
 	})
@@ -410,7 +410,7 @@ func (s *Store) loadRuleIndex() error {
 // follow updates the index with the rules changed by a commit.
 func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
-	records := settingRef(settingDNSRecords)
+	records := settingRef(model.SettingDNSRecords)
 	for _, c := range changes {
 		if !isDevice(c.Ref) && c.Ref.Kind() == model.KindRule {
 			x.note(c.Ref.ID(), c.Entity)
@@ -449,13 +449,13 @@ func (x *ruleIndex) noteSet(name []byte, e *entity) {
 	}
 }
 
-// noteRecords records the addresses in settingDNSRecords. e may be nil.
+// noteRecords records the addresses in model.SettingDNSRecords. e may be nil.
 func (x *ruleIndex) noteRecords(e *entity) {
 	x.byRecords = nil
 	if e == nil {
 		return
 	}
-	for _, r := range parseDNSRecords(listValue(settingDNSRecords, e)) {
+	for _, r := range parseDNSRecords(listValue(model.SettingDNSRecords, e)) {
 		if r.Address().IsValid() {
 			x.byRecords = append(x.byRecords, r.Target.Prefix)
 		}

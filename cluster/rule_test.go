@@ -67,7 +67,7 @@ func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
 	}
 	set(model.SettingJoins, "on", model.FirstDefaults)
 	set(model.SettingImport, importBegun, model.Defaults{})
-	set(settingDefaultNetworks, "maybe", model.Defaults{Devices: model.Allow, Networks: model.Deny})
+	set(model.SettingDefaultNetworks, "maybe", model.Defaults{Devices: model.Allow, Networks: model.Deny})
 
 	s = openReplica(t, 0)
 	check(t, s.ChangeRules(t.Context(), model.RuleChange{Put: []model.Rule{allowAll("tag:a")}}))

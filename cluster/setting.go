@@ -11,23 +11,14 @@ import (
 )
 
 const (
-	kindSetting = "setting" // the ID is the name
+	KindSetting = "setting" // the ID is the name
 	fieldValue  = "value"
 )
 
-const (
-	settingULA             = model.SettingULA
-	settingDNSRecords      = model.SettingDNSRecords
-	settingFormerVirtual   = model.SettingFormerVirtual
-	settingDefaultDevices  = model.SettingDefaultDevices
-	settingDefaultNetworks = model.SettingDefaultNetworks
-	AlertPrefix            = model.AlertPrefix
-)
-
 var _ = declare(kind{
-	name: kindSetting,
+	name: KindSetting,
 
-	noun:        kindSetting,
+	noun:        KindSetting,
 	protections: (*tx).protectionsOfSetting,
 	mayRevoke:   never,
 	backup:      restoredWithAll,
@@ -135,7 +126,7 @@ func (c *configSnapshot) setting(name string) (value []byte, ok bool) {
 	return settingValue(name, c.entity(settingRef(name)))
 }
 
-func settingRef(name string) ref { return crdt.RefOf(kindSetting, []byte(name)) }
+func settingRef(name string) ref { return crdt.RefOf(KindSetting, []byte(name)) }
 
 func readSetting(r reader, name string) ([]byte, bool, error) {
 	if len(name) > crdt.MaxID {
@@ -268,15 +259,15 @@ func (c *configSnapshot) opaqueSetting(setting string) (d OpaqueSetting) {
 	return d
 }
 
-// AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
+// AlertSettings returns the settings with the model.AlertPrefix that were ever written, by name.
 func (s *Store) AlertSettings() map[string]OpaqueSetting {
 	c := s.config.Load()
 	all := map[string]OpaqueSetting{}
 	for r := range c.entities {
-		if r.Kind() != kindSetting {
+		if r.Kind() != KindSetting {
 			continue
 		}
-		if name := string(r.ID()); strings.HasPrefix(name, AlertPrefix) {
+		if name := string(r.ID()); strings.HasPrefix(name, model.AlertPrefix) {
 			all[name] = c.opaqueSetting(name)
 		}
 	}

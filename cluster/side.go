@@ -98,7 +98,7 @@ func (s *Store) CheckOwnSide(part []byte) error {
 	}
 
 	for _, p := range cells {
-		if p.Ref.Kind() != kindAdmission || p.Cell.Field != fieldAdmission {
+		if p.Ref.Kind() != KindAdmission || p.Cell.Field != fieldAdmission {
 			continue
 		}
 

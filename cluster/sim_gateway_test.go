@@ -322,7 +322,7 @@ func (w *world) begin() {
 	}
 	w.check(w.all[0].store.CreateCluster(ctx, nil))
 	w.check(w.all[0].store.SetSettings(ctx, map[string][]byte{
-		model.SettingPool: []byte(w.params.pool), settingULA: []byte("fd00:1:2:3::/64"),
+		model.SettingPool: []byte(w.params.pool), model.SettingULA: []byte("fd00:1:2:3::/64"),
 	}))
 	w.all[0].look()
 	for _, g := range w.all[1:] {

@@ -499,7 +499,7 @@ func (c *theft) checkOutcome(g *testGateway, writers []*testGateway) {
 	var lost []crdt.LostWrite
 	for r, d := range g.cells {
 		for _, x := range d.entity.Cells {
-			if c.forged[x.Hash(r)] || (r.Kind() == kindSetting && bytes.Equal(x.Value, thiefsValue)) {
+			if c.forged[x.Hash(r)] || (r.Kind() == KindSetting && bytes.Equal(x.Value, thiefsValue)) {
 				g.w.fail("the thief's cell %q of %q is left", x.Field, r)
 			}
 		}

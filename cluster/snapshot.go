@@ -95,7 +95,7 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 		}
 	}
 	forgotten := c.forgotten
-	if slices.ContainsFunc(changes, func(x crdt.ChangedEntity) bool { return x.Ref.Kind() == kindForgotten }) {
+	if slices.ContainsFunc(changes, func(x crdt.ChangedEntity) bool { return x.Ref.Kind() == KindForgotten }) {
 		forgotten = must(readForgotten(next))
 	}
 	next.membership = must(membershipUnder(epochs, forgotten, next))

@@ -18,5 +18,5 @@ func (s *Store) SpeedLimits(d *model.Details) (download, upload model.SpeedLimit
 
 // ChangesTagLimits reports whether r is SettingDownloadLimits or SettingUploadLimits.
 func ChangesTagLimits(r Ref) bool {
-	return r.Kind == kindSetting && (r.ID == model.SettingDownloadLimits || r.ID == model.SettingUploadLimits)
+	return r.Kind == KindSetting && (r.ID == model.SettingDownloadLimits || r.ID == model.SettingUploadLimits)
 }

@@ -98,7 +98,7 @@ var (
 
 // Ref identifies an entity.
 type Ref struct {
-	Kind string // "device", "gateway", "setting", "admission", … or a kind of a newer version
+	Kind string // KindDevice, KindGateway, … or a kind of a newer version
 	ID   string // a device's key in base64, a gateway's ID in hex, a setting's or user's name
 }
 
@@ -110,7 +110,7 @@ func OfKind(kinds ...string) func(Ref) bool {
 // DeviceKeys returns the keys of the devices among refs.
 func DeviceKeys(refs []Ref) (keys []model.Key) {
 	for _, r := range refs {
-		if r.Kind != "device" {
+		if r.Kind != KindDevice {
 			continue
 		}
 		if k, err := model.ParseKey(r.ID); err == nil {
@@ -281,7 +281,7 @@ func (s *Store) publish(changes []crdt.ChangedEntity) {
 		}
 	}
 	for _, key := range s.changedKeys {
-		changed = append(changed, Ref{kindDevice, model.KeyString(key)})
+		changed = append(changed, Ref{KindDevice, model.KeyString(key)})
 	}
 	s.ruleIndex.follow(changes)
 	s.undoIndex.note(changes)
@@ -384,10 +384,10 @@ func (s *Store) SubscribeSteady(fn func([]Ref)) {
 // IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log, the required
 // format and the named initial settings. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
-	initial = append(slices.Clip(initial), SettingRequiredFormat)
+	initial = append(slices.Clip(initial), model.SettingRequiredFormat)
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
-			isInitial := r.Kind() == kindSetting && slices.Contains(initial, string(r.ID()))
+			isInitial := r.Kind() == KindSetting && slices.Contains(initial, string(r.ID()))
 			configured = configured || (!kindOf(r).automatic && !isInitial)
 			return nil
 		})

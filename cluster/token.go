@@ -31,7 +31,7 @@ import (
 // A use is a field named after the gateway that used the token, so a gateway that retries its join spends only one use.
 
 const (
-	kindToken    = "token"
+	KindToken    = "token"
 	fieldMint    = "mint"
 	fieldUsed    = "used/" // followed by the node that used it
 	fieldRevoked = "revoked"
@@ -95,7 +95,7 @@ type wireMint struct {
 }
 
 var tokenKind = declare(kind{
-	name: kindToken,
+	name: KindToken,
 
 	noun:        "join token",
 	protections: unprotected,
@@ -314,7 +314,7 @@ func (s *Store) Token(id TokenID) (tok Token, err error) {
 
 // Tokens returns all tokens, the oldest first.
 func (s *Store) Tokens() (all []Token, err error) {
-	err = s.Each(kindToken, func(id []byte, e *entity) error {
+	err = s.Each(KindToken, func(id []byte, e *entity) error {
 		if w, ok := decodeToken(e); ok && len(id) == len(TokenID{}) {
 			all = append(all, tokenOf(TokenID(id), &w, e))
 		}

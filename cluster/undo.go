@@ -141,13 +141,13 @@ func chunkField(i int) string { return fieldUndoChunk + strconv.Itoa(i) }
 
 // decidesFlows reports whether the access rules may read an entity that a Job writes.
 func decidesFlows(r ref) bool {
-	isSecret := r.Kind() == kindSetting && !hasFlag(r, fieldValue, public)
+	isSecret := r.Kind() == KindSetting && !hasFlag(r, fieldValue, public)
 	return kindOf(r).decidesFlows && !isSecret
 }
 
 // isCredential reports whether a cell is a secret of a device or a user. The rules read none, so no record keeps one.
 func isCredential(r ref, c *cell) bool {
-	if r.Kind() != kindDevice && r.Kind() != kindUser {
+	if r.Kind() != KindDevice && r.Kind() != KindUser {
 		return false
 	}
 	return c.Field != existence && !hasFlag(r, c.Field, public|unaudited)

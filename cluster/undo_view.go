@@ -139,7 +139,7 @@ func (v *UndoView) put(changed []Ref, r ref, stored, earlier *entity) []Ref {
 		if isInSnapshot(r) {
 			v.config[r] = earlier
 		}
-		if name := string(r.ID()); r.Kind() == kindUser && stored.Alive() {
+		if name := string(r.ID()); r.Kind() == KindUser && stored.Alive() {
 			v.owners[PersonID(MethodPassword, userID(name, stored))] = enabledUserID(name, stored) != enabledUserID(name, earlier) &&
 				!userDisabled(stored)
 		}
@@ -153,7 +153,7 @@ func (v *UndoView) put(changed []Ref, r ref, stored, earlier *entity) []Ref {
 			continue
 		}
 
-		at := Ref{kindDevice, model.KeyString(d.Key)}
+		at := Ref{KindDevice, model.KeyString(d.Key)}
 		if len(changed) == 0 || changed[len(changed)-1] != at {
 			changed = append(changed, at)
 		}

@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	kindUser      = "user" // the ID is the name
+	KindUser      = "user" // the ID is the name
 	fieldRole     = "role"
 	fieldPassword = "password"
 	fieldTOTP     = "totp"       // the secret of one-time codes; empty: none
@@ -52,9 +52,9 @@ type User struct {
 
 var userTable = declareTable(
 	kind{
-		name: kindUser,
+		name: KindUser,
 
-		noun:        kindUser,
+		noun:        KindUser,
 		protections: userProtections,
 		mayRevoke:   always,
 		backup:      restoredWithAll,
@@ -91,7 +91,7 @@ func userProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {
 	}, nil
 }
 
-func userRef(name string) ref { return crdt.RefOf(kindUser, []byte(name)) }
+func userRef(name string) ref { return crdt.RefOf(KindUser, []byte(name)) }
 
 // userID returns User.ID.
 func userID(name string, e *entity) string {
@@ -280,7 +280,7 @@ func isAdmin(e *entity) bool { return e.Alive() && userRole(e) == model.RoleAdmi
 
 // keepingAdmin applies [Author.KeepsAdmin] to a step that changes one account, and reads the account if it succeeds.
 func (a Author) keepingAdmin(account ref, change step) step {
-	if !a.KeepsAdmin || account.Kind() != kindUser {
+	if !a.KeepsAdmin || account.Kind() != KindUser {
 		return change
 	}
 	return func(t *tx) error {
@@ -297,7 +297,7 @@ func (a Author) keepingAdmin(account ref, change step) step {
 // checkAdminRemains returns ErrLastAdmin unless some user is an enabled administrator.
 func (t *tx) checkAdminRemains() error {
 	found := false
-	err := crdt.EachIn(t, kindUser, func(_ []byte, e *entity) error {
+	err := crdt.EachIn(t, KindUser, func(_ []byte, e *entity) error {
 		found = found || isAdmin(e)
 		return nil
 	})
@@ -322,7 +322,7 @@ func (s *Store) User(name string) (u User, err error) {
 // Users returns all users, by name.
 func (s *Store) Users() (all []User, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		return crdt.EachOf(txn, kindUser, func(id []byte, e *entity) error {
+		return crdt.EachOf(txn, KindUser, func(id []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}

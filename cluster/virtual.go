@@ -28,15 +28,15 @@ func (s *configReader) VirtualAddresses() model.VirtualAddresses {
 func (s *configReader) FormerVirtualAddresses() []netip.Addr { return s.config.Load().formerVirtual() }
 
 func (c *configSnapshot) formerVirtual() []netip.Addr {
-	value, _ := c.setting(settingFormerVirtual)
+	value, _ := c.setting(model.SettingFormerVirtual)
 	current := decodeVirtual(c.adminSetting(model.SettingVirtualAddresses))
 	return slices.DeleteFunc(splitAddrs(string(value), netip.ParseAddr), current.Has)
 }
 
-// readVirtual returns the value of [model.SettingVirtualAddresses], and the addresses of settingFormerVirtual.
+// readVirtual returns the value of [model.SettingVirtualAddresses], and the addresses of model.SettingFormerVirtual.
 func (t *tx) readVirtual() (value string, former []netip.Addr, err error) {
 	var values []string
-	for _, name := range []string{model.SettingVirtualAddresses, settingFormerVirtual} {
+	for _, name := range []string{model.SettingVirtualAddresses, model.SettingFormerVirtual} {
 		e, err := t.Entity(settingRef(name))
 		if err != nil {
 			return "", nil, err
@@ -46,7 +46,7 @@ func (t *tx) readVirtual() (value string, former []netip.Addr, err error) {
 	return values[0], splitAddrs(values[1], netip.ParseAddr), nil
 }
 
-// recordFormerVirtual updates settingFormerVirtual before [model.SettingVirtualAddresses] gets a new value.
+// recordFormerVirtual updates model.SettingFormerVirtual before [model.SettingVirtualAddresses] gets a new value.
 func (t *tx) recordFormerVirtual(next string) error {
 	value, former, err := t.readVirtual()
 	if err != nil {
@@ -59,8 +59,8 @@ func (t *tx) recordFormerVirtual(next string) error {
 	}
 	former = slices.DeleteFunc(former, decodeVirtual(next).Has)
 	former = former[max(0, len(former)-model.MaxVirtualAddresses):]
-	l, _ := listOf(settingFormerVirtual)
-	return l.put(t, settingRef(settingFormerVirtual), joinAddrs(former))
+	l, _ := listOf(model.SettingFormerVirtual)
+	return l.put(t, settingRef(model.SettingFormerVirtual), joinAddrs(former))
 }
 
 // dropStaleParticipants prepares the gateways' records for a new value of [model.SettingVirtualAddresses]. The record of

@@ -206,7 +206,7 @@ func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string
 		certificates: certificates,
 		changed:      make(chan struct{}, 1),
 	}
-	loop.Follow(n.store.Subscribe, cluster.OfKind("gateway", "admission", "key", "setting"), p.changed)
+	loop.Follow(n.store.Subscribe, cluster.OfKind(cluster.KindGateway, cluster.KindAdmission, cluster.KindKey, cluster.KindSetting), p.changed)
 	if n.cfg.Admin != "" {
 		p.listen()
 	}

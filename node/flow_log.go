@@ -52,7 +52,7 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 	})
 	n.store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
-			return r.Kind == "setting" && strings.HasPrefix(r.ID, model.SettingFlowLog)
+			return r.Kind == cluster.KindSetting && strings.HasPrefix(r.ID, model.SettingFlowLog)
 		}) {
 			l.SettingsChanged()
 		}

@@ -50,7 +50,7 @@ func (n *Node) openHistory() {
 	n.events.Keep = n.history.onEvent
 	limits := []string{model.SettingHistoryDays, model.SettingHistoryDetailDays, model.SettingHistoryMB}
 	n.store.Subscribe(func(refs []cluster.Ref) {
-		isLimit := func(r cluster.Ref) bool { return r.Kind == "setting" && slices.Contains(limits, r.ID) }
+		isLimit := func(r cluster.Ref) bool { return r.Kind == cluster.KindSetting && slices.Contains(limits, r.ID) }
 		if slices.ContainsFunc(refs, isLimit) {
 			n.history.LimitsChanged()
 		}

@@ -321,7 +321,7 @@ func (n *Node) checkRestart(running setup) []api.Check {
 func (n *Node) watchImports() <-chan struct{} {
 	changed := make(chan struct{}, 1)
 	loop.Follow(n.store.Subscribe,
-		func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: model.SettingImport} }, changed)
+		func(r cluster.Ref) bool { return r == cluster.Ref{Kind: cluster.KindSetting, ID: model.SettingImport} }, changed)
 	return changed
 }
 

@@ -46,7 +46,7 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		return deviceRoutes.Run(ctx)
 	}
 	runRouters := func(ctx context.Context) error {
-		changesBranches := cluster.OfKind("device", cluster.KindBranch)
+		changesBranches := cluster.OfKind(cluster.KindDevice, cluster.KindBranch)
 		n.store.Subscribe(func(refs []cluster.Ref) {
 			if slices.ContainsFunc(refs, changesBranches) {
 				n.routers.Wake()

@@ -62,7 +62,7 @@ func (h hostUses) all() []kernel.Use { return slices.Concat(h.servers, h.hops, h
 
 func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	r := &poolRouter{store: store, log: log, changed: make(chan struct{}, 1)}
-	loop.Follow(store.Subscribe, cluster.OfKind("setting", "device", "gateway"), r.changed)
+	loop.Follow(store.Subscribe, cluster.OfKind(cluster.KindSetting, cluster.KindDevice, cluster.KindGateway), r.changed)
 	return r
 }
 

@@ -65,7 +65,7 @@ func (r *reconciler) onChange(refs []cluster.Ref) {
 		r.tagLimits.Store(true)
 		loop.Wake(r.devices.C)
 	}
-	if slices.ContainsFunc(refs, cluster.OfKind("admission", "setting")) {
+	if slices.ContainsFunc(refs, cluster.OfKind(cluster.KindAdmission, cluster.KindSetting)) {
 		r.onMembers()
 	}
 }

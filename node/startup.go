@@ -212,7 +212,7 @@ func (n *Node) openMesh(s *startup) error {
 // openEngine opens the data plane and the port for devices.
 func (n *Node) openEngine(s *startup) error {
 	s.keys = newKeyTracker(n.store, n.log)
-	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), s.keys.changed)
+	loop.Follow(n.store.Subscribe, cluster.OfKind(cluster.KindKey, cluster.KindAdmission), s.keys.changed)
 	keys := s.keys.read()
 	plane, err := openDataplane(&n.cfg, n.pool, n.host, s.setup)
 	if err != nil {

@@ -74,20 +74,20 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	kinds := map[string]bool{}
 	for _, r := range refs {
 		kinds[r.Kind] = true
-		if r.Kind == "setting" {
+		if r.Kind == cluster.KindSetting {
 			m.onDirectoryChange(r.ID)
 		}
 	}
-	if kinds["admission"] {
+	if kinds[cluster.KindAdmission] {
 		m.followMembers()
 	}
-	if kinds["user"] || kinds["setting"] {
+	if kinds[cluster.KindUser] || kinds[cluster.KindSetting] {
 		m.endSetupIfDone()
 	}
-	if kinds["user"] || kinds["owner"] {
+	if kinds[cluster.KindUser] || kinds[cluster.KindOwner] {
 		m.peopleChanges.Add(1)
 	}
-	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds["token"] || kinds[string(cluster.GrantInvitation)] {
+	if kinds[cluster.KindUser] || kinds[cluster.KindOwner] || kinds[cluster.KindDevice] || kinds[cluster.KindToken] || kinds[string(cluster.GrantInvitation)] {
 		loop.Wake(m.offboardDue)
 	}
 }

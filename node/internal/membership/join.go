@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
@@ -425,7 +426,7 @@ func (m *Manager) storeIsEmpty() bool {
 			return false
 		}
 	}
-	_, settings := m.store.Setting(settingCluster)
+	_, settings := m.store.Setting(model.SettingCluster)
 	st := m.store.Epochs()
 	return st.Chain.IsZero() && !settings && m.store.CountDevices() == 0
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/membership/datadir"
@@ -269,7 +270,7 @@ func TestPartialJoin(t *testing.T) {
 	if err := m.recordJoin(""); err != nil {
 		t.Fatal(err)
 	}
-	if err := m.store.SetSettings(ctx, map[string][]byte{settingCluster: make([]byte, 16)}); err != nil {
+	if err := m.store.SetSettings(ctx, map[string][]byte{model.SettingCluster: make([]byte, 16)}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := m.createCluster(ctx); !errors.Is(err, errPartialJoin) {

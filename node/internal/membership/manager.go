@@ -321,14 +321,14 @@ func (m *Manager) newEphemeralWatch() *ephemeralWatch {
 func (m *Manager) OnChange(refs []cluster.Ref) {
 	members := false
 	for _, r := range refs {
-		members = members || slices.Contains([]string{"admission", "forgotten", "key", "ring"}, r.Kind)
-		if r == (cluster.Ref{Kind: "setting", ID: cluster.SettingRequiredFormat}) {
+		members = members || slices.Contains([]string{cluster.KindAdmission, cluster.KindForgotten, cluster.KindKey, cluster.KindKeyStatus}, r.Kind)
+		if r == (cluster.Ref{Kind: cluster.KindSetting, ID: model.SettingRequiredFormat}) {
 			members = true
 		}
-		if r.Kind == "gateway" && r.ID == m.self.String() {
+		if r.Kind == cluster.KindGateway && r.ID == m.self.String() {
 			loop.Wake(m.entryChanged)
 		}
-		if members || r.Kind == "gateway" {
+		if members || r.Kind == cluster.KindGateway {
 			loop.Wake(m.rosterChanged)
 		}
 	}
@@ -389,15 +389,6 @@ type Cluster struct {
 	Created, Joined bool // whether the gateway created or joined the cluster at this start
 }
 
-// Names of the settings.
-const (
-	settingCluster   = "cluster"
-	settingKey       = "key"
-	settingGossip    = "gossip"
-	settingWireGuard = "wireguard"
-	settingULA       = "ula"
-)
-
 // ClusterName returns the display name of a cluster: the first half of its ID, in hex.
 func ClusterName(id [16]byte) string { return hex.EncodeToString(id[:8]) }
 
@@ -419,12 +410,12 @@ func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 	rand.Read(wireGuard)
 	rand.Read(gossip)
 	return map[string][]byte{
-		settingCluster:    c.ID[:],
-		settingKey:        key[:],
-		settingGossip:     gossip,
-		settingWireGuard:  wireGuard,
-		model.SettingPool: []byte(c.Pool.String()),
-		settingULA:        []byte(c.ULA.String()),
+		model.SettingCluster:           c.ID[:],
+		model.SettingFirstJoinKey:      key[:],
+		model.SettingFirstGossipKey:    gossip,
+		model.SettingFirstWireGuardKey: wireGuard,
+		model.SettingPool:              []byte(c.Pool.String()),
+		model.SettingULA:               []byte(c.ULA.String()),
 	}
 }
 
@@ -474,9 +465,9 @@ func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err
 			return err
 		}
 	}
-	read(settingCluster, fixed(c.ID[:]))
-	read(settingWireGuard, func([]byte) error { return nil }) // empty once the first key is retired
+	read(model.SettingCluster, fixed(c.ID[:]))
+	read(model.SettingFirstWireGuardKey, func([]byte) error { return nil }) // empty once the first key is retired
 	read(model.SettingPool, prefix(&c.Pool))
-	read(settingULA, prefix(&c.ULA))
+	read(model.SettingULA, prefix(&c.ULA))
 	return c, ok && err == nil, err
 }

@@ -280,8 +280,8 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	}
 	foreign := token != nil || keyErr != nil // the secret is that of another cluster
 	names := m.store.GatewayNames()
-	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard,
-		model.SettingPool, settingULA, model.SettingVirtualAddresses)
+	configured, err := m.store.IsConfigured(model.SettingCluster, model.SettingFirstJoinKey, model.SettingFirstGossipKey, model.SettingFirstWireGuardKey,
+		model.SettingPool, model.SettingULA, model.SettingVirtualAddresses)
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the configuration: %w", err)

@@ -53,7 +53,7 @@ type Host struct {
 func NewHost(self gateway.ID, store *cluster.Store, attracts func() (devices, replies bool), log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, attracts: attracts, log: log, changed: make(chan struct{}, 1)}
 	h.announcement.changed = make(chan struct{}, 1)
-	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return probe.ChangesNetworks(r) || r.Kind == "setting" },
+	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return probe.ChangesNetworks(r) || r.Kind == cluster.KindSetting },
 		h.changed)
 	return h
 }

@@ -114,7 +114,7 @@ func NewTrunks(cfg TrunksConfig) *Trunks {
 }
 
 func (t *Trunks) onChange(refs []cluster.Ref) {
-	if slices.ContainsFunc(refs, cluster.OfKind("gateway", "admission", "key", "ring")) {
+	if slices.ContainsFunc(refs, cluster.OfKind(cluster.KindGateway, cluster.KindAdmission, cluster.KindKey, cluster.KindKeyStatus)) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.stale = true

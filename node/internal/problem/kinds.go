@@ -325,9 +325,9 @@ var (
 		Summary: "this version cannot read some access rules",
 	})
 	ChangeUnfinished = declare(Kind{
-	Code: "change-unfinished", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
-	Summary: "an apply or another large change was left half done, so devices may lack access",
-})
+		Code: "change-unfinished", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
+		Summary: "an apply or another large change was left half done, so devices may lack access",
+	})
 	ExpectationBroken = declare(Kind{
 		Code: "expectation-broken", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
 		Summary: "the access rules break an expectation",

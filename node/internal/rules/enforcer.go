@@ -101,7 +101,7 @@ func (r *Enforcer) onChange(refs []cluster.Ref) {
 		if r.stale.note(ref) {
 			loop.Wake(r.wakeup)
 		}
-		if ref.Kind == "gateway" || ref.Kind == "admission" {
+		if ref.Kind == cluster.KindGateway || ref.Kind == cluster.KindAdmission {
 			loop.Wake(r.askHost)
 		}
 	}

@@ -22,24 +22,24 @@ type staleRules struct {
 // note records a changed entity, and reports whether the rules may depend on it.
 func (s *staleRules) note(ref cluster.Ref) bool {
 	switch ref.Kind {
-	case "device":
+	case cluster.KindDevice:
 		if key, err := model.ParseKey(ref.ID); err == nil {
 			s.noteDevice(key)
 		}
 	case model.KindRule, model.KindExpectation, model.KindSet:
 		s.rulebook = true
-	case "setting":
+	case cluster.KindSetting:
 		s.rulebook = true
 		s.networks = true
 	case cluster.KindNetwork, cluster.KindBranch:
 		s.networks = true
 	case string(cluster.GrantDeviceLogin):
 		s.logins = true
-	case "user", "owner":
+	case cluster.KindUser, cluster.KindOwner:
 		s.people = true
-	case "gateway":
+	case cluster.KindGateway:
 		s.gateways = true
-	case "admission":
+	case cluster.KindAdmission:
 		s.gateways = true
 		s.people = true // an eviction may void group memberships
 	default:

@@ -18,7 +18,7 @@ import (
 func (m *Manager) settingsLoop(ctx context.Context) error {
 	stale := make(chan struct{}, 1)
 	loop.Follow(m.store.Subscribe, func(r cluster.Ref) bool {
-		return r.Kind == "setting" || r.Kind == "gateway" || r.Kind == "admission" || r.Kind == cluster.KindNetwork
+		return r.Kind == cluster.KindSetting || r.Kind == cluster.KindGateway || r.Kind == cluster.KindAdmission || r.Kind == cluster.KindNetwork
 	}, stale)
 	for {
 		m.refreshSettings()

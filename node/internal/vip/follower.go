@@ -144,7 +144,7 @@ func (f *Follower) Start(ctx context.Context, joined func()) {
 		}
 	}
 	relevant := func(r cluster.Ref) bool {
-		return r.Kind == "gateway" || r.Kind == "admission" || r.ID == model.SettingVirtualAddresses
+		return r.Kind == cluster.KindGateway || r.Kind == cluster.KindAdmission || r.ID == model.SettingVirtualAddresses
 	}
 	loop.Follow(f.store.Subscribe, relevant, f.keeper.changed)
 	f.update(ctx, nil)

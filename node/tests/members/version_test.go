@@ -30,7 +30,7 @@ func TestFirstReleaseIsRefused(t *testing.T) {
 		}, netip.AddrPortFrom(a.Addr, 7946))
 		wantError(f.T, "Join", err, "requires data format 2")
 
-		stored, _ := a.Store().Setting(cluster.SettingRequiredFormat)
+		stored, _ := a.Store().Setting(model.SettingRequiredFormat)
 		wantEqual(f.T, "the format by which members of 0.2.0 refuse", string(stored), strconv.Itoa(cluster.OldestFormat))
 	})
 

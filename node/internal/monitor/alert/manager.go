@@ -119,8 +119,8 @@ func New(cfg Config) *Manager {
 
 func (m *Manager) onChange(refs []cluster.Ref) {
 	if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
-		return r.Kind == "admission" || r.Kind == "gateway" ||
-			(r.Kind == "setting" && (strings.HasPrefix(r.ID, cluster.AlertPrefix) || r.ID == model.SettingAuditReceiver))
+		return r.Kind == cluster.KindAdmission || r.Kind == cluster.KindGateway ||
+			(r.Kind == cluster.KindSetting && (strings.HasPrefix(r.ID, model.AlertPrefix) || r.ID == model.SettingAuditReceiver))
 	}) {
 		m.stale.Store(true)
 		loop.Wake(m.wakeup)

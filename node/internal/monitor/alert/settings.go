@@ -23,8 +23,8 @@ import (
 // Each receiver, changed rule and silence is one setting of the store, in JSON.
 const (
 	ReceiverPrefix = cluster.ReceiverPrefix
-	rulePrefix     = cluster.AlertPrefix + "rule:"
-	silencePrefix  = cluster.AlertPrefix + "silence:"
+	rulePrefix     = model.AlertPrefix + "rule:"
+	silencePrefix  = model.AlertPrefix + "silence:"
 )
 
 const (

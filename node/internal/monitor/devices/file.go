@@ -51,7 +51,7 @@ func NewFileMonitor(cfg FileConfig) *FileMonitor {
 		wakeup:      make(chan struct{}, 1),
 		reconnected: map[model.Key]time.Time{},
 	}
-	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("device"), m.changed)
+	loop.Follow(cfg.Store.Subscribe, cluster.OfKind(cluster.KindDevice), m.changed)
 	loop.Wake(m.changed)
 	return m
 }

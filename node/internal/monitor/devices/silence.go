@@ -66,7 +66,7 @@ type SilenceMonitor struct {
 // NewSilenceMonitor returns a SilenceMonitor, which reports nothing before Run.
 func NewSilenceMonitor(cfg SilenceConfig) *SilenceMonitor {
 	m := &SilenceMonitor{cfg: cfg, changed: make(chan struct{}, 1)}
-	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("device"), m.changed)
+	loop.Follow(cfg.Store.Subscribe, cluster.OfKind(cluster.KindDevice), m.changed)
 	loop.Wake(m.changed)
 	return m
 }

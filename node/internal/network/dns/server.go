@@ -191,12 +191,12 @@ func (s *Server) onChange(refs []cluster.Ref) {
 	defer s.mu.Unlock()
 	for _, ref := range refs {
 		switch ref.Kind {
-		case "device":
+		case cluster.KindDevice:
 			if s.changes.devices == nil {
 				s.changes.devices = map[string]struct{}{}
 			}
 			s.changes.devices[ref.ID] = struct{}{}
-		case "setting", "gateway", "admission", cluster.KindNetwork, cluster.KindBranch:
+		case cluster.KindSetting, cluster.KindGateway, cluster.KindAdmission, cluster.KindNetwork, cluster.KindBranch:
 			s.changes.others = true
 		default:
 			continue
@@ -225,9 +225,9 @@ func (s *Server) catchUp() error {
 	s.mu.Unlock()
 	err := s.apply(c)
 	if err != nil {
-		refs := []cluster.Ref{{Kind: "setting"}}
+		refs := []cluster.Ref{{Kind: cluster.KindSetting}}
 		for id := range c.devices {
-			refs = append(refs, cluster.Ref{Kind: "device", ID: id})
+			refs = append(refs, cluster.Ref{Kind: cluster.KindDevice, ID: id})
 		}
 		s.onChange(refs)
 	}

@@ -186,9 +186,9 @@ func (p *Prober) OfNetwork(n model.Network) Result {
 
 // ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
 func ChangesNetworks(r cluster.Ref) bool {
-	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" ||
-		r.Kind == "admission" ||
-		r == cluster.Ref{Kind: "setting", ID: model.SettingPool}
+	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == cluster.KindGateway ||
+		r.Kind == cluster.KindAdmission ||
+		r == cluster.Ref{Kind: cluster.KindSetting, ID: model.SettingPool}
 }
 
 // NameHash returns a network's key in [peers.Probes.Networks].

@@ -73,7 +73,7 @@ func hasOperatorChosen(before, after []*model.DeviceRecord) bool {
 // mayRepairRules reports whether a change writes only settings and gateways. While the rules cannot be read, all
 // traffic of devices is dropped, and such a change may be the repair.
 func mayRepairRules(o *cluster.Outcome) bool {
-	repairs := cluster.OfKind("setting", "gateway", "admission", cluster.KindBranch)
+	repairs := cluster.OfKind(cluster.KindSetting, cluster.KindGateway, cluster.KindAdmission, cluster.KindBranch)
 	return len(o.Devices) == 0 && !slices.ContainsFunc(o.Changed, func(r cluster.Ref) bool { return !repairs(r) })
 }
 

@@ -82,7 +82,7 @@ func (s *Service) diff(w cluster.Writer, a *configRequest) ([]api.ConfigChange, 
 
 func (d *differ) add(c cluster.ObjectChange) {
 	switch c.Kind {
-	case "setting":
+	case cluster.KindSetting:
 		d.addSetting(c)
 		return
 	case model.KindRule, model.KindExpectation:
@@ -91,7 +91,7 @@ func (d *differ) add(c cluster.ObjectChange) {
 	case model.KindSet:
 		d.addSet(c)
 		return
-	case "device", "user", cluster.KindNetwork, string(cluster.GrantEnrolKey):
+	case cluster.KindDevice, cluster.KindUser, cluster.KindNetwork, string(cluster.GrantEnrolKey):
 	default:
 		if d.forViewer { // such as the invitations of a disabled user
 			return

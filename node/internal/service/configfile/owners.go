@@ -83,7 +83,7 @@ func (s *Service) followOwners(ctx context.Context, w cluster.Writer, _ *configR
 	if err != nil {
 		return err
 	}
-	changesPeople := slices.ContainsFunc(o.Changed, cluster.OfKind("user", "owner"))
+	changesPeople := slices.ContainsFunc(o.Changed, cluster.OfKind(cluster.KindUser, cluster.KindOwner))
 	if !changesPeople && len(o.Devices) == 0 {
 		return nil
 	}

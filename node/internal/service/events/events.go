@@ -94,11 +94,11 @@ func (e *Broadcaster) PublishChanges(refs []cluster.Ref) {
 	}
 	for _, r := range refs {
 		switch r.Kind {
-		case "admission":
+		case cluster.KindAdmission:
 			e.Publish(api.Event{Kind: api.EventJoined, GatewayID: r.ID})
-		case "gateway":
+		case cluster.KindGateway:
 			e.Publish(api.Event{Kind: api.EventChanged, GatewayID: r.ID})
-		case "conflict":
+		case cluster.KindConflict:
 			e.Publish(api.Event{Kind: api.EventConflict, Text: r.ID})
 		}
 	}

@@ -65,9 +65,9 @@ func (c *storeChanges) count(refs []cluster.Ref) {
 	defer c.mu.Unlock()
 	for _, r := range refs {
 		switch r.Kind {
-		case "device":
+		case cluster.KindDevice:
 			c.version.Devices++
-		case "gateway", "admission":
+		case cluster.KindGateway, cluster.KindAdmission:
 			c.version.Gateways++
 		default:
 			c.version.Other++

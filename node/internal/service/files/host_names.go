@@ -30,7 +30,7 @@ type hostNames struct {
 }
 
 func changesHostNames(r cluster.Ref) bool {
-	return r.Kind == "gateway" || r.ID == model.SettingDNSPublicName
+	return r.Kind == cluster.KindGateway || r.ID == model.SettingDNSPublicName
 }
 
 // isUnknown reports whether an endpoint has a host name that does not exist.
