@@ -240,3 +240,29 @@ func TestBothSidesAwaitAFullSync(t *testing.T) {
 		t.Error("the digests are equal, although neither replica covers the other's writes")
 	}
 }
+
+func TestUnmergedEntityCausesOneFullSyncInEachPause(t *testing.T) {
+	c := openSetReplicas(t, 2)
+	a, b := c.all[0], c.all[1]
+	for side, s := range c.all {
+		var elements []string
+		for i := range 6 {
+			elements = append(elements, batchOf(side, i)...)
+			check(t, putFeed(t, s, elements))
+		}
+
+		// The other side will have missed a purge.
+		for round := range 4 {
+			check(t, putFeed(t, s, slices.Concat(elements[50:], batchOf(side, "round", round))))
+		}
+	}
+
+	for range 3 {
+		pull(t, a, b)
+	}
+	for range 2 {
+		if pull(t, a, b) {
+			t.Fatal("the replica asks for another full sync, which cannot advance its vector")
+		}
+	}
+}

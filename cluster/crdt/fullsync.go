@@ -215,7 +215,7 @@ func (s *Store) hasMissedPurge(t *Tx, p *part) bool {
 	}
 	pending := t.pendingHeads()
 	for id, seq := range p.purged {
-		if s.runs.table.head(id, pending).Seq < seq {
+		if s.runs.table.head(id, pending).Seq < seq && !s.unmerged.hasPassed(id, seq) {
 			return true
 		}
 	}

@@ -140,6 +140,14 @@ func (all *unmergedEntities) capped(id ReplicaID, seq uint64) uint64 {
 	return seq
 }
 
+// hasPassed reports whether only a pause keeps the vector below a write that a delta has already covered. A full sync could
+// not advance the vector either, so it waits for the end of the pause.
+func (all *unmergedEntities) hasPassed(id ReplicaID, seq uint64) bool {
+	all.mu.RLock()
+	defer all.mu.RUnlock()
+	return all.capped(id, seq) < seq && all.received[id] >= seq
+}
+
 // noteReceived records the vector of a delta that has been merged.
 func (all *unmergedEntities) noteReceived(to Vector) {
 	all.mu.Lock()
