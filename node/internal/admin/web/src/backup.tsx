@@ -123,7 +123,7 @@ function Missing({ backup, found }: { backup: Upload; found: RestoredObjects }) 
           { head: "Details", class: "md details", cell: o => <span title={o.details}>{o.details}</span> },
           { head: "Kind", cell: o => o.kind },
         ]}
-        empty={<Empty icon="backups" title="The cluster has all devices, networks and rules of this backup" />}
+        empty={<Empty icon="backups" title="The cluster has all devices, networks, sets and rules of this backup" />}
       />
     </section>
   )
@@ -165,7 +165,7 @@ export function Backup() {
               name="what"
               options={[
                 ["lost", "Lost records", "Merges the backup. What was removed stays removed."],
-                ["chosen", "Removed objects", "You choose among the devices, networks and rules that were removed since."],
+                ["chosen", "Removed objects", "You choose among the devices, networks, sets and rules that were removed since."],
               ]}
             />
           </Form>
