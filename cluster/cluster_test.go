@@ -97,6 +97,7 @@ var fullSizeTests = []string{
 	"TestLargeGroup",
 	"TestOutdated",
 	"TestSetAtItsLimits",
+	"TestUnmergedEntityHoldsUpNoJob",
 	"TestUnmergedSetGrantsNothing",
 	"TestPipelineSplits",
 }

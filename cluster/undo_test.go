@@ -120,8 +120,6 @@ func TestLaggingReplicaSwitchesAtOnce(t *testing.T) {
 	wantTagInEffect(t, "after the delta", b, n, "third")
 }
 
-func init() { fullSizeTests = append(fullSizeTests, "TestUnmergedEntityHoldsUpNoJob") }
-
 // The version vector stays below the first cell of an entity that cannot be merged.
 func TestUnmergedEntityHoldsUpNoJob(t *testing.T) {
 	a, b := withTaggedDevices(t, withPool(t, openReplica(t, 0), "10.77.0.0/24"), 3, "old"), openReplica(t, 1)

@@ -23,10 +23,10 @@ func TestStatusNamesAnUnmergedSet(t *testing.T) {
 		synced := func() bool { return bytes.Equal(a.Store().Digest(), b.Store().Digest()) }
 		f.Wait("equal stores", time.Minute, synced)
 
-		// Each side gets what eight gateways would have added.
+		// Each side gets what ten gateways would have added.
 		f.Split(f.Sides(a))
 		for side, g := range f.Gateways {
-			for part := range 8 {
+			for part := range 10 {
 				f.OK(g.Store().Submit(ctx, func(tx *crdt.Tx) error {
 					for i := range model.MaxSetMembers {
 						member := fmt.Sprintf("fd00:1111:2222:3333:4444:100%d:100%d:%x", side, part, 0x1000+i)
@@ -38,6 +38,7 @@ func TestStatusNamesAnUnmergedSet(t *testing.T) {
 				}))
 			}
 		}
+		time.Sleep(time.Minute) // the links close, with the changes that wait in them
 		f.Heal()
 
 		reports := func(g *nodetest.Gateway) bool {
@@ -52,8 +53,8 @@ func TestStatusNamesAnUnmergedSet(t *testing.T) {
 
 		f.OK(a.API().Rulebook.RemoveSet(ctx, "feed", api.SetRemoval{Force: true}))
 		f.Wait("the end of the problem", time.Minute, func() bool { return synced() && !reports(a) && !reports(b) })
-		if n := len(nodetest.Must(a.Store().Rulebook()).Sets["feed"]); n != 8*model.MaxSetMembers {
-			f.T.Errorf("the set has %d members, want the %d of the other side", n, 8*model.MaxSetMembers)
+		if n := len(nodetest.Must(a.Store().Rulebook()).Sets["feed"]); n != 10*model.MaxSetMembers {
+			f.T.Errorf("the set has %d members, want the %d of the other side", n, 10*model.MaxSetMembers)
 		}
 	})
 }
