@@ -226,7 +226,7 @@ func TestKeyIsReplacedDuringAJoin(t *testing.T) {
 	}
 	join := func(key ClusterKey) error {
 		_, identity := datadir.NewSeed()
-		return m.admitNewcomer(ctx, mesh.Newcomer{Key: identity.Public().(ed25519.PublicKey), Kind: mesh.CredentialKey, Secret: key})
+		return m.admitNewcomer(ctx, mesh.Newcomer{Key: identity.Public().(ed25519.PublicKey), Kind: mesh.CredentialKey, Secret: key, MayChangeKey: true})
 	}
 	old, err := m.ClusterKey()
 	if err := errors.Join(err, join(old), m.store.BeginEpoch(ctx, cluster.EpochRequest{Renew: true})); err != nil {
