@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -189,4 +190,61 @@ func TestKeyOfARekeyedDeviceIsAddedAgain(t *testing.T) {
 	add(t, b, "till", testKey(1))
 	converge(t, a, b)
 	wantEqual(t, "Enabled", must(a.Device(testKey(1))).Enabled, false)
+}
+
+// newUpdatedCluster returns a cluster whose gateways all have reported the present format.
+func newUpdatedCluster(t *testing.T, n int) *testCluster {
+	c := newTestCluster(t, n)
+	for i, s := range c.all {
+		check(t, s.PutGateway(t.Context(), model.Gateway{Node: s.node, Name: fmt.Sprint("g", i), Format: Format}))
+	}
+	converge(t, c.all...)
+	return c
+}
+
+// Only a member has the removal when the gateway that has added the object again evicts its author.
+func TestEvictionEnablesNothingThatWasAddedAgain(t *testing.T) {
+	for _, x := range filter(removables(), func(x removable) bool { return x.name != "a member of a set" }) {
+		t.Run(x.name, func(t *testing.T) {
+			c := newUpdatedCluster(t, 3)
+			issuer, member, stolen := c.all[0], c.all[1], c.all[2]
+			x.add(t, issuer.Writer)
+			converge(t, c.all...)
+
+			x.remove(t, stolen.Writer)
+			x.remove(t, issuer.Writer)
+			x.add(t, issuer.Writer)
+			pull(t, storeState{member}, storeState{stolen})
+			pull(t, storeState{member}, storeState{issuer})
+			x.want(t, "before the eviction", false, 1, member)
+
+			check(t, issuer.Evict(t.Context(), stolen.node))
+			converge(t, issuer, member)
+			x.want(t, "after the eviction", false, 0, issuer, member)
+
+			takeOthers(t, issuer, Kept)
+			x.want(t, "once the restriction is undone", true, 0, issuer)
+		})
+	}
+}
+
+func TestLateGatewayDecidesNoConflictForAnAddition(t *testing.T) {
+	for _, x := range removables() {
+		t.Run(x.name, func(t *testing.T) {
+			c := newUpdatedCluster(t, 3)
+			a, away := c.all[0], c.all[2]
+			x.addAgain(t, a.Writer, c.all[1], c.clock)
+			converge(t, c.all...)
+
+			must(away.ResolveConflict(t.Context(), addedAgainID(t, away), true))
+			c.leaveTombstone(a, 9)
+			c.outlast(c.all[:2])
+			c.equal()
+			x.want(t, "after the return", false, 1, c.all...)
+
+			must(a.ResolveConflict(t.Context(), addedAgainID(t, a), true))
+			c.equal()
+			x.want(t, "once a member has decided", true, 0, c.all...)
+		})
+	}
 }

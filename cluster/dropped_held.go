@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"slices"
 	"strings"
@@ -169,7 +170,7 @@ func (t *tx) holdEdits(r ref, was, is *entity) error {
 		if now := is.Get(c.Field); !c.IsAddition() || (now != nil && now.HasEffectOf(&c)) {
 			continue
 		}
-		if err := t.holdLifting(&d, is, c); err != nil {
+		if err := t.holdLifting(&d, was, is, c); err != nil {
 			return err
 		}
 	}
@@ -200,10 +201,19 @@ func (t *tx) holdAddition(d *droppedRecord, was, is *entity, c cell) error {
 }
 
 // holdLifting writes a copy of an addition that has ended, if the entity allows more without its element.
-func (t *tx) holdLifting(d *droppedRecord, is *entity, c cell) error {
+func (t *tx) holdLifting(d *droppedRecord, was, is *entity, c cell) error {
 	r, set := ref(d.Ref), crdt.BaseField(c.Field)
 	if givesAccess(r, set) || t.Stored(r).Has(set, string(c.Value)) {
 		return nil
+	}
+
+	// The write has decided a conflict in favour of the addition; see added_again.go.
+	if set == fieldRemovedParts {
+		rules, part := kindOf(r).removal, string(c.Value)
+		if rules == nil || !containsSorted(rules.addedAgain(was), part) || !containsSorted(rules.parts(is), part) {
+			return nil
+		}
+		return t.restrictAgain(d, &c, cmp.Or(is.Get(c.Field), &cell{}))
 	}
 
 	with := is.Clone()

@@ -78,6 +78,10 @@ func (t *tx) keepRestrictions(drop crdt.Drop) ([]cell, error) {
 		return drop.Others, nil
 	}
 
+	if err := t.keepDisabled(drop); err != nil {
+		return nil, err
+	}
+
 	var kept []cell
 	copies := map[string]int{} // by set
 	for _, c := range drop.Others {
@@ -100,6 +104,26 @@ func (t *tx) keepRestrictions(drop crdt.Drop) ([]cell, error) {
 		return drop.Others, nil
 	}
 	return slices.DeleteFunc(slices.Clone(drop.Others), func(c cell) bool { return isReplaced(drop, kept, &c) }), nil
+}
+
+// keepDisabled disables a device or a rule that was added again, if its removal by hand is dropped; see added_again.go.
+func (t *tx) keepDisabled(drop crdt.Drop) error {
+	f, ok := kindOf(drop.Ref).disablingField()
+	if !ok || !isAddedAgain(drop.Was) || isAddedAgain(t.Stored(drop.Ref)) {
+		return nil
+	}
+
+	for _, c := range drop.Others {
+		if !c.IsAddition() || crdt.BaseField(c.Field) != fieldRemovedParts {
+			continue
+		}
+
+		c.Field = f.name + strings.TrimPrefix(c.Field, fieldRemovedParts)
+		c.Value = []byte(f.disabledBy)
+		_, err := t.keep(drop, &c)
+		return err
+	}
+	return nil
 }
 
 // wasInForce reports whether a dropped cell is a restriction that applied to its entity, perhaps until its deletion.
