@@ -20,7 +20,7 @@ import (
 const fieldRemovedParts = "removed-parts"
 
 // removedField declares fieldRemovedParts.
-var removedField = field{name: fieldRemovedParts, flags: lasting | crdt.Unbounded | unaudited | unreviewed}
+var removedField = field{name: fieldRemovedParts, flags: lasting | crdt.Unbounded | crdt.Churns | unaudited | unreviewed}
 
 // removedFormat is the data format that has introduced fieldRemovedParts.
 const removedFormat = 3

@@ -93,9 +93,12 @@ func open(t testing.TB, cfg Config) *Store {
 // fullSizeTests write transactions that only the buffers of a real store hold.
 var fullSizeTests = []string{
 	"TestEvictionAfterManyRuns",
+	"TestEvictionEndsAnUnmergedSet",
 	"TestFullEntityCanBeRestricted",
 	"TestLargeGroup",
 	"TestOutdated",
+	"TestRenewalRevivesNoReplacedMembers",
+	"TestRenewalWithASetThatIsTooLarge",
 	"TestSetAtItsLimits",
 	"TestUnmergedEntityHoldsUpNoJob",
 	"TestUnmergedSetGrantsNothing",

@@ -35,7 +35,7 @@ var setKind = declare(kind{
 		confirm: func(t *tx, r ref, members []string) error { return t.Remove(r, fieldMembers, members...) },
 		outcome: "removed",
 	},
-	fields: []field{{name: fieldMembers, flags: public | revokes | crdt.Unbounded | lasting}, removedField},
+	fields: []field{{name: fieldMembers, flags: public | revokes | crdt.Unbounded | crdt.Churns | lasting}, removedField},
 })
 
 func setProtections(_ *tx, _ []byte, e *entity) ([]protected, error) {

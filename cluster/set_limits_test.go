@@ -75,3 +75,63 @@ func TestUnmergedSetGrantsNothing(t *testing.T) {
 	wantLen(t, "UnmergedObjects() after the set was emptied", must(a.UnmergedObjects()), 0)
 	wantEqual(t, "the rule is active after the merge", isActive(), true)
 }
+
+// overfill gives the set "feed" more than half of what an entity holds. Long elements stand for many members.
+func overfill(t *testing.T, s *Store) {
+	for i := range 10 {
+		element := fmt.Sprint(s.node, i, strings.Repeat("x", 60<<10))
+		check(t, s.update(t.Context(), func(t *tx) error { return t.Add(setRef("feed"), fieldMembers, element) }))
+	}
+}
+
+// Nobody will send the evicted gateway's writes again.
+func TestEvictionEndsAnUnmergedSet(t *testing.T) {
+	for issuer := range 2 {
+		c := newTestCluster(t, 3)
+		a, b, stolen := c.all[0], c.all[1], c.all[2]
+		overfill(t, a)
+		overfill(t, stolen)
+		pull(t, storeState{a}, storeState{stolen})
+		wantLen(t, "unmerged objects", must(a.UnmergedObjects()), 1)
+
+		check(t, c.all[issuer].Evict(t.Context(), stolen.node))
+		converge(t, a, b)
+		c.clock.move(time.Minute)
+		add(t, b, "laptop", testKey(0))
+		converge(t, a, b)
+		wantLen(t, "unmerged objects after the eviction", must(a.UnmergedObjects()), 0)
+	}
+}
+
+func TestRenewalWithASetThatIsTooLarge(t *testing.T) {
+	c := newTestCluster(t, 3)
+	issuer, member := c.all[0], c.all[1]
+	editSet(t, issuer, "feed", "10.1.0.1")
+	converge(t, c.all...)
+
+	editSet(t, member, "feed", "")
+	overfill(t, issuer)
+	overfill(t, member)
+	check(t, issuer.Evict(t.Context(), memberNode(2)))
+	converge(t, issuer, member)
+
+	same(t, issuer, member)
+	checkConsistent(t, member)
+	wantLen(t, "members that the set has again", must(issuer.Rulebook()).Sets["feed"], 0)
+	wantEqual(t, "the writes that did not fit are listed", len(listedAs(issuer, Dropped)) > 0, true)
+}
+
+// Two members replace each other's additions, while the issuer is out of reach.
+func TestRenewalRevivesNoReplacedMembers(t *testing.T) {
+	const rounds = 6
+	c := newUpdatedCluster(t, 4)
+	issuer, members := c.all[0], c.all[1:3]
+	for round := range rounds {
+		editSet(t, members[round%2], "feed", fullSet(0, round))
+		converge(t, members...)
+	}
+
+	check(t, issuer.Evict(t.Context(), memberNode(3)))
+	converge(t, c.all[:3]...)
+	wantEqual(t, "members of the set", len(must(issuer.Rulebook()).Sets["feed"]), model.MaxSetMembers)
+}

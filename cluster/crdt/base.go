@@ -1,6 +1,7 @@
 package crdt
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -297,8 +298,21 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 	if err != nil {
 		return err
 	}
+	own, excess := splitExcess(e, slices.Concat(taken, stay), own)
+	lost = append(lost, excess...)
+
 	drop := Drop{Renewal: x.onlyTheirs[0], Ref: r, Was: e.Clone(), Own: lost}
 	drop.Purged = x.purgedTombstones(e, slices.Concat(taken, own))
+
+	// The transaction has no room to set these aside.
+	gone := map[string]bool{}
+	for _, c := range excess {
+		gone[c.Field] = gone[c.Field] || e.holds(&c)
+	}
+	if err := t.dropFields(r, gone); err != nil {
+		return err
+	}
+
 	if drop.Others, err = x.dropOthers(t, r, e, slices.Concat(taken, stay, own)); err != nil {
 		return err
 	}
@@ -323,6 +337,54 @@ func (x *replacement) replace(t *Tx, r Ref) error {
 		x.kept[t.Replica] = t.seq
 	}
 	return err
+}
+
+// roomForSchema is the number of bytes that splitExcess leaves in an entity for the writes of [Schema.Dropped].
+const roomForSchema = 16 << 10
+
+// splitExcess divides this gateway's writes to the entity e into those that fit beside the other cells, and the rest. An
+// entity that is too large would keep the replica out of the renewal for good.
+func splitExcess(e *Entity, others, own []Cell) (fitting, excess []Cell) {
+	const limit = maxMergedEntity - roomForSchema
+	if (&Entity{others}).Size()+(&Entity{own}).Size() <= limit {
+		return own, nil
+	}
+
+	var merged Entity
+	for _, c := range others {
+		merged.Merge(c)
+	}
+
+	// First the writes that may take something away from the base, and last those that have been displaced.
+	order := func(c Cell) int {
+		switch {
+		case !e.holds(&c):
+			return 2
+		case c.InSet() && merged.Get(c.Field) == nil:
+			return 1
+		}
+		return 0
+	}
+	slices.SortStableFunc(own, func(a, b Cell) int { return cmp.Compare(order(a), order(b)) })
+
+	size := merged.Size()
+	for _, c := range own {
+		growth := len(c.Raw)
+		if old := merged.Get(c.Field); old != nil {
+			growth -= len(old.Raw)
+		}
+
+		if growth > 0 && size+growth > limit {
+			excess = append(excess, c)
+			continue
+		}
+
+		fitting = append(fitting, c)
+		if taken, _ := merged.Merge(c); taken {
+			size += growth
+		}
+	}
+	return fitting, excess
 }
 
 // Drop is what a replica has dropped from one entity while it entered a renewal.

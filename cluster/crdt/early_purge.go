@@ -80,8 +80,21 @@ func (t *Tx) purgeEarly(r Ref) error {
 		if err := t.notePurged(c); err != nil {
 			return err
 		}
+		if err := t.forgetAddition(r, c); err != nil {
+			return err
+		}
 	}
 	return t.dropFields(r, gone)
+}
+
+// forgetAddition deletes the addition that a removal has displaced. A renewal would otherwise bring the addition back, and
+// nobody could send the removal again.
+func (t *Tx) forgetAddition(r Ref, removal *Cell) error {
+	// Else a thief could erase a restriction for good, by many removals.
+	if !t.schema.Kinds.Of(r).has(removal.Field, Churns) {
+		return nil
+	}
+	return t.setKeyIfChanged(displacedKey(r, removal.Field), nil)
 }
 
 // mayPurge reports whether a cell is a removal without which the vector alone keeps the element away.

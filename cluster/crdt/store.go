@@ -511,6 +511,8 @@ const (
 	Lasting
 	// the field can be written even if its entity has reached the size limit; its writer must limit its values
 	Unbounded
+	// the field is a set that may be replaced again and again; a renewal restores no addition whose removal was purged early
+	Churns
 	FirstFreeFlag
 )
 

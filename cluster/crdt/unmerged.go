@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"gatemesh/internal/epoch"
 )
 
 // The writes of two replicas to one entity always fit together, but those of very many may not. Such an entity is
@@ -44,6 +46,8 @@ type unmergedEntity struct {
 	lacks Vector
 	// skipUntil is the monotonic time at which the pause ends. It is zero once a delta has been allowed to try again.
 	skipUntil time.Time
+	// secrets are those of the renewals that the replica had entered when the pause began.
+	secrets []epoch.Secret
 }
 
 func (u *unmergedEntity) lack(c *Cell) {
@@ -74,6 +78,11 @@ func (s *Store) beginPause(t *Tx, r Ref) error {
 		return err
 	}
 
+	epochs, err := ReadEpochs(t)
+	if err != nil {
+		return err
+	}
+
 	u := s.unmerged.byRef[r]
 	if u == nil {
 		u = &unmergedEntity{}
@@ -87,6 +96,7 @@ func (s *Store) beginPause(t *Tx, r Ref) error {
 		u.lacks = Vector{}
 	}
 	u.skipUntil = s.clock.monotonic().Add(unmergedPause)
+	u.secrets = epochs.secrets
 
 	// Drop the elements that incomplete deltas have brought. They could not be purged, so they would keep the entity full
 	// even after an administrator has emptied it, or their sender has purged them.
@@ -219,6 +229,16 @@ func (s *Store) forgetMerged() error {
 func (u *unmergedEntity) isMerged(t *Tx) (bool, error) {
 	if !u.skipUntil.IsZero() {
 		return false, nil
+	}
+
+	// A renewal may have dropped the lacking cells for good. If a member sends them again, another pause begins.
+	epochs, err := ReadEpochs(t)
+	if err != nil {
+		return false, err
+	}
+
+	if !slices.Equal(epochs.secrets, u.secrets) {
+		return true, nil
 	}
 
 	for id, first := range u.lacks {
