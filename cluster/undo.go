@@ -254,7 +254,13 @@ func (u *undoLog) end(t *tx) error { return t.endChange(u.id, u.part) }
 // endChange puts a change into effect, up to a part.
 func (t *tx) endChange(change changeID, part uint32) error {
 	at := undoID{change, part, undoEnd}.ref()
-	if err := t.Create(at); err != nil {
+	e, err := t.Entity(at)
+	if err != nil {
+		return err
+	}
+
+	// The record may have arrived in a transfer that broke off. It then takes effect only as a write of this gateway.
+	if err := t.Write(at, cell{Generation: e.NextGeneration(t.Time)}); err != nil {
 		return err
 	}
 	if err := t.Add(at, fieldUndoAwaited, flagText(true)); err != nil {

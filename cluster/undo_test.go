@@ -306,3 +306,34 @@ func FuzzUndoRecord(f *testing.F) {
 		view.Reassigned(wallStart, func(b Branch) model.Key { return b.Key })
 	})
 }
+
+// The gateway that has written a change dies while it sends the change, so no vector ever covers the parts.
+func TestRepetitionFinishesAChangeThatArrivedHalf(t *testing.T) {
+	t.Run("in one transaction", func(t *testing.T) { repeatHalfArrived(t, false) })
+	t.Run("in several", func(t *testing.T) { repeatHalfArrived(t, true) })
+}
+
+func repeatHalfArrived(t *testing.T, split bool) {
+	const n = 200
+	a := withTaggedDevices(t, withPool(t, openReplica(t, 0), "10.77.0.0/24"), n, "old")
+	b, c := openReplica(t, 1), openReplica(t, 2)
+	converge(t, a, b, c)
+
+	if split {
+		a.SplitJobs(func() {})
+	}
+	tagDevices(t, a, n, "new", 0)
+	hooks(a).SetPartSize(20_000)
+	all := parts(t, storeState{a}, b.Digest())
+	for _, p := range all[:len(all)/2] {
+		must(b.Merge(p))
+	}
+	wantLen(t, "unfinished changes after the transfer", must(b.UnfinishedChanges()), 1)
+
+	tagDevices(t, b, n, "new", 0)
+	pull(t, storeState{c}, storeState{b})
+	for _, s := range []*Store{b, c} {
+		wantLen(t, "unfinished changes after the repetition", must(s.UnfinishedChanges()), 0)
+		wantTagInEffect(t, "after the repetition", s, n, "new")
+	}
+}

@@ -39,8 +39,9 @@ func dotOf(c *cell) dot { return dot{c.Stamp.Replica, c.Seq} }
 
 // A receivedLog holds the records of a change that are not in effect.
 //
-// An end record takes effect once a complete delta has brought it and the parts before it. Until then, cells of these parts
-// may be missing: a delta can break off within a transaction, and its parts can be lost.
+// An end record takes effect once a complete delta has brought it. Until then, cells of the parts before it may be missing:
+// a delta can break off within a transaction, and its parts can be lost. A complete delta has all that the end's writer had
+// of those parts, even if no vector covers them because their own writer has died during a transfer.
 type receivedLog struct {
 	id    changeID
 	job   Job
@@ -105,14 +106,7 @@ func (l *receivedLog) addEntities(all []replacedCells, version uint64) {
 // endInEffect returns the greatest part up to which the change is in effect. ok is false if no end is in effect.
 func (l *receivedLog) endInEffect(s *Store, txn snapshot) (last uint32, ok bool, err error) {
 	for end, written := range l.ends {
-		needed := crdt.Vector{written.replica: written.seq}
-		for part, d := range l.parts {
-			if part <= end {
-				needed[d.replica] = max(needed[d.replica], d.seq)
-			}
-		}
-
-		covered, err := s.HasReceived(txn, needed)
+		covered, err := s.HasReceived(txn, crdt.Vector{written.replica: written.seq})
 		if err != nil {
 			return 0, false, err
 		}
