@@ -234,8 +234,8 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if err := t.accepts(p.proof); err != nil {
 		return false, err
 	}
-	if p.index == 0 && !p.cellsOnly {
-		s.endPauses()
+	if p.index == 0 && !p.cellsOnly && s.endPauses() {
+		return true, nil // takeLate may have skipped cells of this very part
 	}
 	if err := s.detectRollback(t, p.cells); err != nil {
 		return false, err

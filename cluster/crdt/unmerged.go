@@ -128,8 +128,8 @@ func (all *unmergedEntities) skips(c *PlacedCell) bool {
 	return true
 }
 
-// endPauses lets deltas try the entities whose pause is over.
-func (s *Store) endPauses() {
+// endPauses lets new deltas try the entities whose pause is over, and reports whether there are any.
+func (s *Store) endPauses() (ended bool) {
 	for _, u := range s.unmerged.byRef {
 		if u.skipUntil.IsZero() || s.clock.monotonic().Before(u.skipUntil) {
 			continue
@@ -137,7 +137,9 @@ func (s *Store) endPauses() {
 
 		u.skipUntil = time.Time{}
 		s.incoming = incomingDeltas{} // these have skipped cells, so they must not advance the vector
+		ended = true
 	}
+	return ended
 }
 
 // capped returns how far the vector's entry of a replica may advance towards seq.

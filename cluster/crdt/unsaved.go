@@ -29,6 +29,9 @@ type unsavedWrites struct {
 	changed chan struct{}           // buffered 1: state has changed
 }
 
+// maxUnsaved limits the bytes of the unsaved writes.
+const maxUnsaved = 1 << 20
+
 const (
 	upToDate   int32 = iota
 	outdated         // a change was refused
@@ -51,7 +54,7 @@ func (u *unsavedWrites) add(g *group) bool {
 		all = maps.Clone(*old)
 	}
 	maps.Copy(all, g.writes)
-	if len(all) > maxEntries || all.bytes() > maxBytes {
+	if len(all) > maxEntries || all.bytes() > maxUnsaved {
 		return false
 	}
 	u.writes.Store(&all)
