@@ -38,7 +38,6 @@ func wrongDate(t *testing.T) (s *Store, truth *fakeClock, off *atomic.Int64) {
 	truth, off = &fakeClock{at: wallStart}, new(atomic.Int64)
 	wall := func() time.Time { return truth.now().Add(time.Duration(off.Load())) }
 	s = withPool(t, open(t, Config{Node: testNode(0), Now: wall, Monotonic: truth.now}), "10.0.0.0/24")
-	check(t, s.update(t.Context(), func(t *tx) error { return writeRequiredFormat(t.Tx, Format) })) // or the removal logs that
 	truth.move(7 * 24 * time.Hour)
 	add(t, s, "phone", testKey(0))
 	check(t, s.RemoveDevices(by("anna"), []model.Key{testKey(0)}))

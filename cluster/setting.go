@@ -72,6 +72,12 @@ func settingRevokes(name []byte, c *cell) bool {
 
 // auditSetting shows the summary of an OpaqueSetting in place of its value, and a list in place of its elements.
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
+	// The store raises it in the transaction of some change, whose author has not asked for that.
+	if string(id) == model.SettingRequiredFormat {
+		rec.Action = ""
+		return
+	}
+
 	if l, ok := listOf(string(id)); ok {
 		rec.Changes = l.changes(string(id), was, is)
 	}
