@@ -199,7 +199,7 @@ const restoredKeysNote = "note: API tokens, invitations and logins are not resto
 	"hint: unless a member of the cluster is left, check `gatemesh enrol-key list` after the start, " +
 	"and run `gatemesh enrol-key confirm`"
 
-const drillNote = "note: if a member of the cluster still runs, this gateway waits for `gatemesh gateway admit` there; " +
+const drillNote = "note: if a member of the cluster still runs, this gateway waits until that member admits it; " +
 	"for a drill, start it without a network, because while it finds no member it calls the devices that have --call-at, " +
 	"and sends alerts"
 
