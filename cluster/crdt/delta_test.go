@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"testing"
 )
@@ -212,24 +211,7 @@ func TestCloneOfTheDead(t *testing.T) {
 	}
 }
 
-// wirePartOf makes a part with cells of a node that does not run.
-func wirePartOf(t *testing.T, w wirePart, fields map[string]int) []byte {
-	t.Helper()
-	seq := uint64(0)
-	for _, f := range slices.Sorted(maps.Keys(fields)) {
-		seq++
-		c := Cell{
-			Field: f, Stamp: Stamp{1, NewReplicaID(testNode(50), 1)}, Seq: seq, Value: make([]byte, fields[f]),
-		}.Encoded()
-		w.Cells = append(w.Cells, encodePlaced([]PlacedCell{{settingRef("large"), c}})...)
-	}
-	b, err := Encoder.Marshal(w)
-	check(t, err)
-	return b
-}
-
-// TestLargeEntities: a part whose cells belong to large entities is merged in several transactions; one that does not
-// fit at all does not advance the vector.
+// TestLargeEntities: a part whose cells belong to large entities is merged in several transactions.
 func TestLargeEntities(t *testing.T) {
 	ctx := context.Background()
 	a, b := openReplica(t, 0), openReplica(t, 1)
