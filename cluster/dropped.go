@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
@@ -185,8 +186,10 @@ func isKeptAside(r ref, c *cell) bool {
 	// the key is void, but a configuration file could add it again unless it is deleted for good
 	case string(GrantEnrolKey):
 		return isDeletion(*c) && len(c.Value) > 0
+	// the next write that needs the format requires it again
 	case KindSetting:
-		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
+		name := string(r.ID())
+		return name != model.SettingRequiredFormat && !slices.Contains(slices.Collect(maps.Values(firstKeys)), name)
 	case kindRemoval, KindToken, string(GrantAPIToken), string(GrantInvitation):
 		return false
 	default:

@@ -61,6 +61,9 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 		}
 		w.Wait("the dropped revocation is a problem", time.Minute, isCritical)
 		for _, x := range nodetest.Must(c.API().Conflicts.ListConflicts(ctx)) {
+			if x.Kind != "device" {
+				t.Errorf("the %s %s is listed, want only the two devices", x.Kind, x.Name)
+			}
 			nodetest.Must(c.API().Conflicts.ResolveConflict(ctx, x.ID, api.Resolution{Take: api.TakeOther}))
 		}
 		w.Wait("the problem ends", time.Minute, func() bool { return !isCritical() })
