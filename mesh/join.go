@@ -83,6 +83,9 @@ type JoinConfig struct {
 	// Removed lists the gateways whose removal would reach the cluster with this gateway's data. It is passed to the
 	// member's Config.Accept.
 	Removed []gateway.ID
+	// Resumes names the cluster of which this gateway has a part of the data, after an interrupted join. It is passed to the
+	// member's Config.Accept.
+	Resumes string
 	// Asking is called once a gateway has answered, and before the request is sent that may admit this gateway. If it
 	// returns an error, Join fails with that error. It may be nil.
 	Asking func(member gateway.ID) error
@@ -115,6 +118,7 @@ type joinHello struct {
 	Ephemeral    bool         `cbor:"10,keyasint,omitempty"`
 	MayChangeKey bool         `cbor:"11,keyasint,omitempty"`
 	Removed      []gateway.ID `cbor:"12,keyasint,omitempty"`
+	Resumes      string       `cbor:"13,keyasint,omitempty"`
 }
 
 // joinProof is the body of kindProof that the member sends.
@@ -134,7 +138,7 @@ func parseJoinHello(body []byte) (joinHello, error) {
 	}
 	if len(h.Name) > maxNameLen || len(h.Version) > maxNameLen || len(h.Proof) != sha256.Size ||
 		h.ProtoMin > h.ProtoMax || len(h.Kind) > maxNameLen || len(h.ID) > maxCredential ||
-		len(h.Removed) > MaxRemoved {
+		len(h.Removed) > MaxRemoved || len(h.Resumes) > maxNameLen {
 		return joinHello{}, fmt.Errorf("%w: proof out of bounds", errFrame)
 	}
 	return h, nil
@@ -253,6 +257,7 @@ func (cfg JoinConfig) authenticate(w *wire, self identity) error {
 		Ephemeral:    cfg.Ephemeral,
 		MayChangeKey: cfg.MayChangeKey,
 		Removed:      cfg.Removed,
+		Resumes:      clip(cfg.Resumes),
 	}
 	if c.Kind != CredentialKey {
 		ours.Kind = c.Kind
@@ -445,6 +450,7 @@ func (m *Mesh) answerJoin(
 		Ephemeral:    theirs.Ephemeral,
 		MayChangeKey: theirs.MayChangeKey,
 		Removed:      theirs.Removed,
+		Resumes:      theirs.Resumes,
 	}
 	if theirs.Time != 0 {
 		n.Time = time.UnixMilli(theirs.Time).UTC()

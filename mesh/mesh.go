@@ -213,6 +213,7 @@ type Newcomer struct {
 	Ephemeral     bool           // see JoinConfig
 	MayChangeKey  bool           // see JoinConfig
 	Removed       []gateway.ID   // see JoinConfig
+	Resumes       string         // see JoinConfig
 }
 
 func (c Config) withDefaults() (Config, error) {

@@ -40,6 +40,11 @@ func (m *Manager) crossesSides(c mesh.Newcomer) bool {
 		return m.IsApart(id)
 	}
 
+	// It has data of an unrelated cluster with the same key. It finds that out from the answer, and takes nothing.
+	if checkSameCluster(c.Resumes, m.cluster.ID[:]) != nil {
+		return false
+	}
+
 	// A key that cannot be changed is in some cluster's data already. That is also how a restored gateway of 0.2.0 asks.
 	return c.Kind == mesh.CredentialRestored || (c.Kind == mesh.CredentialKey && !c.MayChangeKey)
 }

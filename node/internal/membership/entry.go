@@ -202,6 +202,7 @@ type joinRequest struct {
 	secret       joinSecret
 	mayChangeKey bool         // see [mesh.JoinConfig]
 	removed      []gateway.ID // see [mesh.JoinConfig]
+	resumes      string       // see [mesh.JoinConfig]
 	// store receives the cluster's data. If store is nil, the data is discarded, and the admission alone is a success.
 	store    *cluster.Store
 	together bool // ask all members at once
@@ -243,6 +244,7 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			Network:      m.cfg.Network,
 			MayChangeKey: req.mayChangeKey,
 			Removed:      req.removed,
+			Resumes:      req.resumes,
 		}
 		if req.asking != nil {
 			cfg.Asking = func(id gateway.ID) error { return req.asking(targets[i].addr, id) }

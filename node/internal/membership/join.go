@@ -222,6 +222,7 @@ func (m *Manager) askForCluster(ctx context.Context, targets []joinTarget) ([]er
 		secret:       m.flagSecret(),
 		store:        m.store,
 		mayChangeKey: m.mayChangeKey(),
+		resumes:      partial,
 		check:        func(id []byte) error { return checkSameCluster(partial, id) },
 		chosen:       func(id []byte) error { return m.recordJoin(cmp.Or(clusterIDText(id), partial)) },
 	}, targets), nil
