@@ -64,7 +64,7 @@ var mutations = []mutation{
 	// The plain `go test ./...` catches these mistakes.
 	{
 		name:  "nothing wakes at the expiry of a rule",
-		edits: []sourceEdit{{"node/internal/rules/expiry.go", "(c.logins.change.IsZero() && c.expiry.IsZero())", "c.logins.change.IsZero()"}},
+		edits: []sourceEdit{{"node/internal/rules/expiry.go", "c.logins.change.IsZero() && c.expiry.IsZero()", "c.logins.change.IsZero()"}},
 		pkg:   "./node/tests/traffic", test: "TestRuleExpiresOnBothSidesOfSplit", failure: `after the expiry: .*`,
 	},
 	{
@@ -174,10 +174,10 @@ var mutations = []mutation{
 
 	// A purge that comes too early costs only a full sync. The mistakes that bring deleted data back are in that sync.
 	foundByStory("TestSimulatorChurn", "purges not announced", []sourceEdit{
-		{"cluster/crdt/fullsync.go", "			h.Purged = max(h.Purged, g.Cell.Seq)\n", ""},
+		{"cluster/crdt/fullsync.go", "	h.Purged = max(h.Purged, c.Seq)\n", ""},
 	}),
 	foundByStory("TestSimulatorChurn", "purges not passed on", []sourceEdit{
-		{"cluster/crdt/merge.go", "		h.Purged = max(h.Purged, p.purged[id])\n", ""},
+		{"cluster/crdt/merge.go", "		h.Purged = min(max(h.Purged, p.purged[id]), h.Seq)\n", ""},
 	}),
 	foundByStory("TestSimulatorChurn", "full sync drops late writes", []sourceEdit{
 		{"cluster/crdt/fullsync.go", "!ok && last.to.Has(&c) {", "!ok {"},

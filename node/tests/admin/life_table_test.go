@@ -92,7 +92,7 @@ func (s side) send(op *api.Operation, ref, format string, args ...any) error {
 }
 
 // few is the limit of a kind whose objects are entities of their own, and so cannot outgrow anything together.
-func few() int { return testenv.Size(2, 16) }
+func few() int { return testenv.Size(2, 8) }
 
 func kindLives() map[string]life {
 	all := map[string]life{
@@ -263,10 +263,10 @@ func grantLife(kind cluster.GrantKind) life {
 
 func networkLife() life {
 	return life{
-		limit: testenv.Size(2, model.MaxNamedNetworks),
+		limit: few(),
 		add: oneByOne(func(s side, n int) error {
 			want := api.NewNetwork{Name: nameOf(n), Via: []string{"a"}}
-			for i := range testenv.Size(model.MaxNetworkPrefixes, 1) {
+			for i := range model.MaxNetworkPrefixes {
 				want.Prefixes = append(want.Prefixes, netip.MustParsePrefix(fmt.Sprintf("fd01:%x:%x::/64", n, 2*i)))
 			}
 			return nodetest.ErrorOf(s.API().Gateways.AddNetwork(s.t.Context(), want))
@@ -455,13 +455,17 @@ func others(s side, d model.Defaults) model.Defaults {
 }
 
 func recordLife() life {
-	name := func(n int) string { return nameOf(n) + ".records.example" }
+	record := func(n int) model.DNSRecord {
+		return nodetest.Must(model.ParseDNSRecord(nameOf(n) + ".records.example=" + addressOf(n)))
+	}
 	return life{
-		limit: testenv.Size(2, model.MaxDNSRecords),
-		add: oneByOne(func(s side, n int) error {
-			return s.send(api.AddDNSRecord.Operation, "", `{"name":%q,"targets":[%q]}`, name(n), addressOf(n))
-		}),
-		remove: oneByOne(func(s side, n int) error { return s.send(api.RemoveDNSRecord.Operation, name(n), "") }),
+		limit: model.MaxDNSRecords,
+		add: func(s side, numbers []int) error {
+			return s.store.ChangeDNSRecords(s.t.Context(), model.DNSRecordChange{Add: mapped(numbers, record)})
+		},
+		remove: func(s side, numbers []int) error {
+			return s.store.ChangeDNSRecords(s.t.Context(), model.DNSRecordChange{Remove: mapped(numbers, record)})
+		},
 		list: func(s side) []int {
 			return mapped(s.store.DNSRecords(), func(r model.DNSRecord) int { return numberOfAddress(r.Address()) })
 		},

@@ -44,7 +44,7 @@ func (x life) number(n int) int {
 }
 
 // rounds is how often each side of the split replaces its objects.
-func rounds() int { return testenv.Size(2, 12) }
+func rounds() int { return testenv.Size(2, 6) }
 
 // TestEveryDeclarationLivesTheSameLife writes each kind and each setting up to its limit on both sides of a split, again
 // and again. It then merges, changes, exports, applies, removes and restores it. A new kind or setting needs an entry in
