@@ -311,15 +311,15 @@ func ruleLife(expect string) life {
 		return nodetest.ErrorOf(s.API().Rulebook.ChangeRules(s.t.Context(), c))
 	}
 
-	limit, from := model.MaxRules, "fd02::1"
+	from := "fd02::1"
 	if expect != "" {
-		limit, from = model.MaxExpectations, "fd02::2"
+		from = "fd02::2"
 	}
 	return life{
-		limit: testenv.Size(2, limit),
+		limit: few(),
 		add: func(s side, numbers []int) error {
 			return change(s, api.RuleChange{Add: mapped(numbers, func(n int) api.NewRule {
-				return api.NewRule{From: from, To: fmt.Sprintf("[%s]:tcp/22", addressOf(n%0xe000)), Expect: expect, Note: nameOf(n)}
+				return api.NewRule{From: from, To: fmt.Sprintf("[%s]:tcp/22", addressOf(n)), Expect: expect, Note: nameOf(n)}
 			})})
 		},
 		remove: func(s side, numbers []int) error {
